@@ -219,6 +219,9 @@ pub enum AgentCliSubcommand {
         #[command(flatten)]
         common: CommonArgs,
     },
+    /// Back up the forest's streams from this node
+    #[command(subcommand)]
+    Backup(BackupSubcommand),
     /// Print a shell completion script
     #[command(after_help = "Examples:\n  forest-agent completions bash >> ~/.bashrc")]
     Completions {
@@ -301,6 +304,42 @@ pub struct DataSafetyArgs {
     pub accept_data_loss: bool,
 }
 
+/// The subcommands of `forest-agent backup`.
+#[derive(Debug, Subcommand)]
+#[command(after_help = "Examples:\n  forest-agent backup create")]
+pub enum BackupSubcommand {
+    /// Write a backup to the share, encrypted to the forest's operator keys
+    #[command(
+        after_help = "Examples:\n  forest-agent backup create\n  forest-agent backup create --stream ORDERS"
+    )]
+    Create {
+        /// The contents of the backup.
+        #[command(flatten)]
+        args: CreateBackupArgs,
+        /// Options shared by all commands.
+        #[command(flatten)]
+        common: CommonArgs,
+    },
+    /// Take, verify or restore a backup as the standard input requests (started by `morpheus backup`)
+    #[command(hide = true)]
+    #[command(after_help = "Examples:\n  forest-agent backup job")]
+    Job(CommonArgs),
+}
+
+/// Arguments of `forest-agent backup create`.
+#[derive(Debug, Args)]
+pub struct CreateBackupArgs {
+    /// Back up only this stream; can be repeated
+    #[arg(long, value_name = "STREAM")]
+    pub stream: Vec<String>,
+    /// Copy every stream, even if an earlier backup has it unchanged
+    #[arg(long)]
+    pub full: bool,
+    /// Back up only if the schedule says so, delete expired backups, and stop when the standard input ends
+    #[arg(long, hide = true, conflicts_with_all = ["stream", "full"])]
+    pub scheduled: bool,
+}
+
 /// Options that every command takes.
 #[derive(Debug, Clone, Args)]
 pub struct CommonArgs {
@@ -363,6 +402,7 @@ impl AgentCliSubcommand {
             | Self::Rejoin { common, .. }
             | Self::Restart { common, .. }
             | Self::Promote { common, .. }
+            | Self::Backup(BackupSubcommand::Create { common, .. } | BackupSubcommand::Job(common))
             | Self::Verify { common, .. }
             | Self::Forget { common, .. }
             | Self::ImportStore { common, .. }

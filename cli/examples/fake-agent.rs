@@ -149,7 +149,7 @@ fn health_body(config: &AgentConfigFile, engine_pid: i32) -> Value {
         "status": if is_unhealthy { "warn" } else { "pass" }, "version": "1", "releaseId": "0", "serviceId": node,
         "role": "none", "cpu_history": [], "routes_encrypted": false, "founder": false, "witness": false, "notes": [],
         "rotation": null, "signed_document": null, "leader": null, "jetstream": null, "certificate": null, "ingress": null,
-        "oldest_held_message_seconds": null, "remote_client_port": null,
+        "backup": null, "oldest_held_message_seconds": null, "remote_client_port": null,
         "load": {"cpu_percent": null, "mem_mb": null, "connections": null},
         "forest_id": config.string_at("forest_id"), "node_id": node, "address": config.string_at("address"),
         "uptime_seconds": 1, "step": "ready",

@@ -3,6 +3,7 @@
 use std::io;
 use std::path::Path;
 
+use forest_core::backup::BackupError;
 use forest_core::binary::WrongEngineKindError;
 use forest_core::output::{ErrorOutput, ReportedError};
 use forest_core::reason::Reason;
@@ -25,7 +26,7 @@ pub enum CliExitCode {
     Failed = 1,
     /// The command line is invalid.
     Usage = 2,
-    /// The forest, node, stream or user does not exist.
+    /// The forest, node, stream, user or backup does not exist.
     NotFound = 3,
     /// The command ran, but the forest is not healthy.
     Unhealthy = 4,
@@ -52,6 +53,12 @@ impl From<WrongEngineKindError> for CliError {
     fn from(error: WrongEngineKindError) -> Self {
         let reason = Reason::BinaryKind;
         Self::new(reason, format!("{error}; {}", reason.remedy()))
+    }
+}
+
+impl From<BackupError> for CliError {
+    fn from(error: BackupError) -> Self {
+        Self::new(error.reason, format!("{}; {}", sanitize::line(&error.message), error.reason.remedy()))
     }
 }
 
@@ -120,9 +127,11 @@ impl CliError {
     pub fn exit_kind(&self) -> CliExitCode {
         match self.reason {
             Reason::Usage | Reason::ConfirmationNeeded => CliExitCode::Usage,
-            Reason::ForestUnknown | Reason::NodeUnknown | Reason::StreamUnknown | Reason::UserUnknown => {
-                CliExitCode::NotFound
-            }
+            Reason::BackupUnknown
+            | Reason::ForestUnknown
+            | Reason::NodeUnknown
+            | Reason::StreamUnknown
+            | Reason::UserUnknown => CliExitCode::NotFound,
             Reason::NotHealthy
             | Reason::ReplicasBehind
             | Reason::RevocationUnfinished

@@ -9,6 +9,7 @@ use std::str::FromStr as _;
 use std::sync::Arc;
 use std::time::Duration;
 
+use forest_core::backup::{BackupDirectory, BackupRepository, BackupStorage};
 use forest_core::cluster_record::{self, ClusterRecordDocument};
 use forest_core::id::ForestId;
 use forest_core::reason::Reason;
@@ -26,6 +27,7 @@ use crate::atomic_file;
 use crate::config::RegistryConfig;
 use crate::error::{CliError, format_error_chain};
 use crate::ui::interrupt;
+use crate::webdav::backups::WebDavBackupStorage;
 use crate::webdav::{WebDavBackend, WebDavClient, dirs};
 
 /// Maximum wait for the registry's write lease during a trial update, which tests access to the registry.
@@ -37,6 +39,8 @@ pub struct RegistryClient {
     backend: Arc<dyn RegistryBackend>,
     /// The same backend, if it is a WebDAV server. Only there does morpheus create the share's directory.
     webdav: Option<Arc<WebDavBackend>>,
+    /// The same directory, for files of any size.
+    backup_storage: Arc<dyn BackupStorage>,
     files: SharedDocumentPaths,
     /// The copies of the registry that local nodes have cached.
     node_caches: Vec<Registry>,
@@ -68,6 +72,7 @@ impl RegistryClient {
                 let backend = Arc::new(WebDavBackend::new(webdav_location, Box::new(client)));
                 Ok(Self {
                     webdav: Some(Arc::clone(&backend)),
+                    backup_storage: Arc::new(WebDavBackupStorage(Arc::clone(&backend))),
                     backend,
                     files,
                     node_caches: Vec::new(),
@@ -84,6 +89,7 @@ impl RegistryClient {
         Ok(Self {
             backend: Arc::new(backend),
             webdav: None,
+            backup_storage: Arc::new(BackupDirectory::at(dir)?),
             files: SharedDocumentPaths::new(&name),
             node_caches: Vec::new(),
             operator: OperatorProfile::default(),
@@ -156,6 +162,11 @@ impl RegistryClient {
     /// Returns the storage backend, for the files on the share that are not shared documents.
     pub fn backend(&self) -> &dyn RegistryBackend {
         &*self.backend
+    }
+
+    /// Returns the backups of `forest` on this share. They outlive the forest.
+    pub fn backups(&self, forest: &ForestId) -> BackupRepository {
+        BackupRepository::on_share(Arc::clone(&self.backup_storage), forest)
     }
 
     /// Returns whether the share is on a WebDAV server that honours `If-Match`. This is known only after an update.

@@ -4,6 +4,7 @@
 //! `reason`, `peers`, `output` and `not_current` in a check.
 
 mod aggregate;
+mod backup;
 mod jetstream;
 mod schema;
 
@@ -23,6 +24,7 @@ use crate::signed_document::SignedDocumentVersion;
 use crate::time::Rfc3339Schema;
 
 pub use aggregate::{forest_status, role_labels};
+pub use backup::BackupHealthReport;
 pub use jetstream::JetStreamUsageReport;
 
 /// The media type of the health endpoint's response.
@@ -133,6 +135,8 @@ pub struct HealthReport {
     pub witness: bool,
     /// JetStream usage on this node, or `null` while the server does not report it.
     pub jetstream: Option<JetStreamUsageReport>,
+    /// The forest's scheduled backups, or `null` if the spec schedules none.
+    pub backup: Option<BackupHealthReport>,
     /// The certificate of this node's servers, or `null` if they do not use TLS.
     pub certificate: Option<CertificateReport>,
     /// The port of `listen.client`, or `null` if that is a loopback address, which other machines cannot reach.

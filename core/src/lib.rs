@@ -9,6 +9,7 @@ extern crate self as forest_core;
 
 pub mod address;
 pub mod agent_yaml;
+pub mod backup;
 pub mod binary;
 pub mod build;
 pub mod ca;

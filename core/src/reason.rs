@@ -481,6 +481,31 @@ reasons! {
     /// The stream inventory was requested by a caller that is neither local nor a peer.
     StreamsHidden = "streams_hidden", "run morpheus streams FOREST, or forest-agent streams on a node";
 
+    section "Backup storage and schedule";
+    /// A file of a backup is missing or differs from what was written.
+    BackupCorrupt = "backup_corrupt",
+        "use another backup, or select the intact streams with --stream; run morpheus backup create FOREST --full so \
+         that later backups do not reuse the file";
+    /// A backup lacks streams that could not be copied. It holds all others.
+    BackupIncomplete = "backup_incomplete", "run morpheus doctor FOREST, and then take another backup";
+    /// The process that took, verified or restored a backup was stopped.
+    BackupInterrupted = "backup_interrupted", "run the command again; existing backups are unchanged";
+    /// The key that a backup needs is missing or invalid.
+    BackupKey = "backup_key",
+        "use the config.yaml of someone who was an operator when the backup was taken, or pass a key of \
+         backup.recipients with --identity";
+    /// There has been no good backup for more than two intervals of the schedule.
+    BackupOverdue = "backup_overdue", "run morpheus backup create FOREST, which reports what is wrong";
+    /// Another backup of the forest is being written to the same place.
+    BackupRunning = "backup_running", "wait for it to finish; the backup of a machine that died expires after a minute";
+    /// The directory of the backups cannot be read or written.
+    BackupStorage = "backup_storage", "check that the share or the directory is available, and its permissions";
+    /// A backup does not fit. Its unfinished files are removed, and earlier backups are unchanged.
+    BackupTargetFull = "backup_target_full",
+        "add space, or delete backups with morpheus backup delete and lower backup.keep";
+    /// The backup does not exist.
+    BackupUnknown = "backup_unknown", "run morpheus backup list FOREST";
+
     section "Peers";
     /// A peer's cluster port is unreachable.
     PeerUnreachable = "peer_unreachable",

@@ -23,6 +23,17 @@ pub(crate) fn format_compact(time: Timestamp) -> String {
     time.strftime("%Y%m%dT%H%M%SZ").to_string()
 }
 
+/// Formats a number of seconds for people, such as `3 h 20 min`.
+#[must_use]
+pub fn format_duration(seconds: u64) -> String {
+    match seconds {
+        0..60 => format!("{seconds} s"),
+        60..3600 => format!("{} min", seconds / 60),
+        3600..86_400 => format!("{} h {} min", seconds / 3600, seconds % 3600 / 60),
+        _ => format!("{} d {} h", seconds / 86_400, seconds % 86_400 / 3600),
+    }
+}
+
 /// The longest duration that is accepted, so that adding it to the current time cannot overflow.
 const MAX_DURATION: Duration = Duration::from_hours(100 * 365 * 24);
 

@@ -128,6 +128,13 @@ groups:
         annotations:
           summary: "the TLS certificate of {{ $labels.node_id }} expires in {{ $value | humanizeDuration }} and has not been renewed"
           next: "morpheus doctor {{ $labels.forest_id }}"
+      - alert: ForestBackupOverdue
+        expr: max by (forest_id) (forest_agent_backup_overdue * on (instance, job) group_left (forest_id) forest_agent_node_info) == 1
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "the last good backup of {{ $labels.forest_id }} is missing or older than two intervals of its schedule"
+          next: "morpheus doctor {{ $labels.forest_id }}"
       - alert: ForestRegistryStale
         expr: (forest_agent_registry_age_seconds > 600) * on (instance, job) group_left (forest_id, node_id) forest_agent_node_info
         labels: { severity: warning }

@@ -2,6 +2,7 @@
 //! to stderr. The exit code is 0 for success, 1 for failure, 2 for a usage error (from clap) and 78 for an invalid
 //! configuration.
 
+mod backup;
 mod check;
 mod check_state;
 mod data_guard;
@@ -36,7 +37,7 @@ use forest_core::output::{CompletionsOutput, ErrorOutput};
 use forest_core::reason::Reason;
 use forest_core::registry::RegistryTimeouts;
 
-use crate::cli::{AgentCli, AgentCliSubcommand};
+use crate::cli::{AgentCli, AgentCliSubcommand, BackupSubcommand};
 use crate::completion;
 use crate::config::{AgentSettings, ConfigError};
 use crate::control::{self, ControlReply, ControlRequest};
@@ -134,6 +135,10 @@ pub fn run(cli: &AgentCli, environment: &ProcessEnv) -> ExitCode {
     if let AgentCliSubcommand::Mount(common) = &cli.command {
         return report_result(mount::run(common, environment), common.json);
     }
+    // A backup is verified on the operator's machine, which has no agent.yaml.
+    if let AgentCliSubcommand::Backup(BackupSubcommand::Job(common)) = &cli.command {
+        return report_result(backup::serve_job(common), false);
+    }
     // A new binary is checked before it is installed, when agent.yaml may not suit it yet.
     if let AgentCliSubcommand::CheckState { state_dir: Some(state_dir), .. } = &cli.command {
         return report_result(check_state::run(state_dir, common.json), common.json);
@@ -165,7 +170,9 @@ pub fn run(cli: &AgentCli, environment: &ProcessEnv) -> ExitCode {
         AgentCliSubcommand::Rejoin { keep_store, common } => rejoin::run(&settings, common, *keep_store),
         AgentCliSubcommand::SelfReport(_) => self_report::run(&settings),
         // These commands were handled above, before the settings were loaded.
-        AgentCliSubcommand::Completions { .. } | AgentCliSubcommand::Mount(_) => Ok(ExitCode::SUCCESS),
+        AgentCliSubcommand::Completions { .. }
+        | AgentCliSubcommand::Mount(_)
+        | AgentCliSubcommand::Backup(BackupSubcommand::Job(_)) => Ok(ExitCode::SUCCESS),
         AgentCliSubcommand::Register { dry_run, common } => {
             register::run(&settings, common, environment, *dry_run)
         }
@@ -198,6 +205,9 @@ pub fn run(cli: &AgentCli, environment: &ProcessEnv) -> ExitCode {
             import_store::run(&settings, common, leave_behind, *safety)
         }
         AgentCliSubcommand::Upgrade { args, common } => upgrade::run(&settings, common, environment, args),
+        AgentCliSubcommand::Backup(BackupSubcommand::Create { args, common }) => {
+            backup::create(&settings, common, args)
+        }
         AgentCliSubcommand::Streams(common) => streams::run(&settings, common),
         AgentCliSubcommand::Verify { args, common } => verify::run(&settings, common, args),
         AgentCliSubcommand::Status { wait, common } => status::run(&settings, common, environment, *wait),

@@ -17,6 +17,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{AgentCliCommandError, CommandResult, ProcessEnv};
 use crate::atomic_file::{allow_traversal, create_trusted_dir};
+use crate::backup::schedule::BackupScheduler;
 use crate::cli::CommonArgs;
 use crate::cluster::health_fanout::NatsHealthReportExchange;
 use crate::cluster::planned_restart::PlannedRestartCoordinator;
@@ -38,7 +39,7 @@ use crate::nimsforest::webhooks::NimsforestWebhookRelay;
 use crate::node::{
     AgentInstanceInfo, CheckResults, ClusterStatusSnapshot, EngineStatusSnapshot, FailoverStatusReceiver,
     HealthCheckResult, NimsforestFailoverStatus, NodeStatusSnapshot, ObservedNetwork, ObservedNodeState,
-    ObservedShare, ReconcileStatsByStep, RegistrySnapshot,
+    ObservedShare, ReconcileStatsByStep, RegistrySnapshot, ScheduledBackupStatus,
 };
 use crate::poll_schedule::idle_poll_interval;
 use crate::reconciler::{
@@ -166,7 +167,8 @@ async fn serve(
     let factory =
         SupervisorFactory::open(&settings.state_dir, &settings.runtime_dir, environment.child_env.clone())?;
     let factory = factory.with_log_filter(build_log_filter(&settings));
-    let (snapshots, snapshot_rx) = watch::channel(Arc::new(initial_snapshot(&settings)));
+    let (backup_tx, backup_rx) = watch::channel(None);
+    let (snapshots, snapshot_rx) = watch::channel(Arc::new(initial_snapshot(&settings, backup_rx)));
     let proxy = start_client_proxy(&settings, &snapshot_rx, &stop)?;
     let versions = BinaryVersionCache::default();
     let (webhooks, webhook_port) = NimsforestWebhookRelay::new();
@@ -184,6 +186,16 @@ async fn serve(
         NatsHealthReportExchange::new(Arc::clone(&settings), observed_rx.clone(), snapshot_rx.clone());
     let health_responder_task = tokio::spawn(health_fanout.clone().serve_requests());
     let (events, background_events) = mpsc::unbounded_channel();
+    let scheduler = BackupScheduler {
+        settings: Arc::clone(&settings),
+        config: common.config.clone(),
+        observed: observed_rx.clone(),
+        snapshots: snapshot_rx.clone(),
+        status: backup_tx,
+        events: events.clone(),
+        stop: stop.clone(),
+    };
+    let backup_task = tokio::spawn(scheduler.run());
     let (streams, stream_health, stream_task) = watch_streams(&settings, &observed_rx, &snapshot_rx, events);
     let restarts =
         PlannedRestartCoordinator::new(Arc::clone(&settings), observed_rx.clone(), streams.clone());
@@ -263,8 +275,8 @@ async fn serve(
     scale_up_task.abort();
     stop.cancel();
     server.wait_until_stopped().await;
-    // The task exits by itself after the cancellation.
-    let _ = event_log_task.await;
+    // These tasks exit by themselves after the cancellation.
+    let _ = tokio::join!(event_log_task, backup_task);
     if let Some(proxy) = proxy {
         proxy.join().await;
     }
@@ -389,7 +401,10 @@ fn restore_cached_share(settings: &AgentSettings, cache: &RegistryCache) -> Obse
     }
 }
 
-fn initial_snapshot(settings: &AgentSettings) -> NodeStatusSnapshot {
+fn initial_snapshot(
+    settings: &AgentSettings,
+    backup: watch::Receiver<Option<ScheduledBackupStatus>>,
+) -> NodeStatusSnapshot {
     let now = Instant::now();
     let mut events = event_log::load_events(&settings.state_dir);
     events.push("agent", "info", None, &format!("forest-agent {} started", env!("CARGO_PKG_VERSION")));
@@ -414,6 +429,7 @@ fn initial_snapshot(settings: &AgentSettings) -> NodeStatusSnapshot {
         proxy_target: None,
         checks: CheckResults::new(|_| HealthCheckResult::starting()),
         cluster: ClusterStatusSnapshot::default(),
+        backup,
         events,
         step_stats: ReconcileStatsByStep::default(),
     }

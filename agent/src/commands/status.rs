@@ -9,6 +9,7 @@ use forest_core::health::{
     CertificateReport, HealthReport, HealthStatus, NimsforestRole, ReportedHealthCheckResult,
 };
 use forest_core::sanitize;
+use forest_core::time::format_duration;
 use serde_json::Value;
 
 use super::output::{print_json, print_sanitized, should_use_colour};
@@ -161,15 +162,6 @@ fn status_colour(status: HealthStatus) -> Color {
         HealthStatus::Pass => Color::Green,
         HealthStatus::Warn => Color::Yellow,
         HealthStatus::Fail => Color::Red,
-    }
-}
-
-fn format_duration(seconds: u64) -> String {
-    match seconds {
-        0..60 => format!("{seconds} s"),
-        60..3600 => format!("{} min", seconds / 60),
-        3600..86_400 => format!("{} h {} min", seconds / 3600, seconds % 3600 / 60),
-        _ => format!("{} d {} h", seconds / 86_400, seconds % 86_400 / 3600),
     }
 }
 

@@ -86,6 +86,7 @@ pub fn render_metrics(
     register_check_metrics(&mut registry, report);
     register_engine_metrics(&mut registry, report, up);
     register_jetstream_metrics(&mut registry, report);
+    register_backup_metrics(&mut registry, report);
     register_peer_metrics(&mut registry, report);
     register_step_metrics(&mut registry, step_stats);
     register_host_metrics(&mut registry, report);
@@ -137,6 +138,16 @@ fn register_agent_metrics(registry: &mut Registry, report: &HealthReport) {
     registry.register("role", "1 for this node's current NimsForest role, 0 for the other roles", roles);
     let status = Some(status_value(report.status));
     register_gauge(registry, "health_status", "Overall health of this node: 0 pass, 1 warn, 2 fail", status);
+}
+
+fn register_backup_metrics(registry: &mut Registry, report: &HealthReport) {
+    let Some(backup) = &report.backup else { return };
+    let age = backup.last_good_age_seconds.map(count_to_f64);
+    register_seconds_gauge(registry, "backup_age", "Time since the start of the last good backup", age);
+    let interval = Some(count_to_f64(backup.interval_seconds));
+    register_seconds_gauge(registry, "backup_interval", "Time between two scheduled backups", interval);
+    let help = "1 if there has been no good backup for more than two intervals, otherwise 0";
+    register_gauge(registry, "backup_overdue", help, Some(f64::from(u8::from(backup.overdue))));
 }
 
 fn register_check_metrics(registry: &mut Registry, report: &HealthReport) {

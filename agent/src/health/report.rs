@@ -79,6 +79,7 @@ pub fn build_report(
         founder: snapshot.cluster.is_founder,
         witness: snapshot.cluster.runs_witness,
         jetstream: snapshot.cluster.jetstream.as_deref().cloned(),
+        backup: snapshot.backup.borrow().as_ref().map(|status| status.report(wall_clock)),
         certificate: snapshot.network.certificate.clone(),
         remote_client_port: (!client_listen.ip().is_loopback()).then_some(client_listen.port()),
         ingress: snapshot.network.ingress_endpoint.clone(),
@@ -131,6 +132,9 @@ fn strip_private_fields(mut report: HealthReport) -> HealthReport {
     report.address = None;
     report.engine.log_tail.clear();
     report.engine.pid = None;
+    if let Some(error) = report.backup.as_mut().and_then(|backup| backup.last_error.as_mut()) {
+        error.message.clear();
+    }
     report.checks[HealthCheckName::EngineProcess].observed_value = Value::Null;
     let stream_health = report.jetstream.iter_mut().filter_map(|usage| usage.stream_health.as_mut());
     stream_health.flat_map(|health| &mut health.problems).for_each(|problem| problem.names.clear());

@@ -65,6 +65,7 @@ pub(crate) fn healthy_snapshot(now: Instant) -> NodeStatusSnapshot {
             peer_ips: Arc::from(vec!["fd00::3".parse().unwrap()]),
             ..ClusterStatusSnapshot::default()
         },
+        backup: tokio::sync::watch::channel(None).1,
         events: AgentEventLog::default(),
         step_stats: ReconcileStatsByStep::default(),
     }

@@ -3,6 +3,7 @@
 //! Only the reconciler updates [`ObservedNodeState`] and publishes a [`NodeStatusSnapshot`]. All other code gets copies. This
 //! module does not depend on the code that probes, decides or applies.
 
+mod backup;
 mod child_process;
 mod cluster;
 mod cluster_view;
@@ -20,6 +21,7 @@ mod share;
 mod snapshot;
 mod step_stats;
 
+pub use backup::ScheduledBackupStatus;
 pub use child_process::{ChildProcessName, DesiredRunSender, ObservedChildProcess, ObservedEngine};
 pub use cluster::ObservedCluster;
 pub use cluster_view::{ProbedClusterState, SystemAccountEndpoint, UnsolicitedRouteTargets};

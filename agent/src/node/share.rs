@@ -11,6 +11,7 @@ use forest_core::cluster_record::{
 use forest_core::registry::{PeerSet, Registry};
 use forest_core::secret::Secret;
 use forest_core::signed_document::SignedDocumentVersion;
+use forest_core::spec::BackupSchedule;
 
 use crate::config::AgentSettings;
 use crate::fault::Fault;
@@ -119,6 +120,8 @@ pub struct SecretsSnapshot {
     pub secrets: ClusterRecordDocument,
     /// The version of the signed document that is in effect.
     pub version: Option<SignedDocumentVersion>,
+    /// The schedule of backups. There is none unless a pinned key has signed it.
+    pub backup_schedule: Option<BackupSchedule>,
     /// The external users. There are none unless a pinned key has signed them.
     pub clients: ExternalClientSettings,
     /// The networks that may reach the monitoring port. There are none unless a pinned key has signed them.

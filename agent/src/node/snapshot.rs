@@ -12,10 +12,11 @@ use forest_core::health::{
 use forest_core::id::{ForestId, NodeId};
 use forest_core::reason::Reason;
 use forest_core::signed_document::SignedDocumentVersion;
+use tokio::sync::watch;
 
 use crate::engine::EngineProperties;
 use crate::fault::Fault;
-use crate::node::{AgentEventLog, CpuHistory, ObservedNetwork, ReconcileStatsByStep};
+use crate::node::{AgentEventLog, CpuHistory, ObservedNetwork, ReconcileStatsByStep, ScheduledBackupStatus};
 
 /// A published state of the node. Cloning is cheap, because large fields are shared.
 #[derive(Debug, Clone)]
@@ -35,6 +36,8 @@ pub struct NodeStatusSnapshot {
     pub proxy_target: Option<ClientProxyTarget>,
     /// Results of the seven health checks.
     pub checks: CheckResults,
+    /// The state of scheduled backups, which the scheduler publishes itself. It is `None` without a schedule.
+    pub backup: watch::Receiver<Option<ScheduledBackupStatus>>,
     /// Recent state changes of the node.
     pub events: AgentEventLog,
     /// Counts and durations of the reconcile steps applied so far.

@@ -49,7 +49,8 @@ pub use registry::cache::RegistryCache;
 pub use registry::queue_lock::lock_path as queue_lock_path;
 pub use registry::{NodeRegistrar, RegistryEntryReconcileStep, read_fault};
 pub use secrets::{
-    SecretsReconcileStep, SecretsStore, accepted_document, cached_secrets, newest_known_version,
+    SecretsReconcileStep, SecretsStore, accepted_document, authorized_document, cached_secrets,
+    newest_known_version,
 };
 pub use server_binary::AuxiliaryServerBinary;
 pub use step::{

@@ -409,6 +409,12 @@ pub fn accepted_document(settings: &AgentSettings) -> Option<TrustedDocument> {
     read_accepted(settings).map(|accepted| accepted.document)
 }
 
+/// Returns the signed document that this node has accepted, if a pinned key has signed it.
+pub fn authorized_document(settings: &AgentSettings) -> Option<TrustedDocument> {
+    let accepted = read_accepted(settings)?;
+    (accepted.is_pinned && !settings.operator.keys.is_empty()).then_some(accepted.document)
+}
+
 /// Returns the newest version of the signed document that this node has accepted, deleted or pinned.
 pub fn newest_known_version(settings: &AgentSettings) -> Option<SignedDocumentVersion> {
     let CachedSecrets { accepted, deleted_version, .. } = read_cache(settings);

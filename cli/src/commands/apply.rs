@@ -14,6 +14,7 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 use crate::args::{DataSafetyArgs, EngineEnvAndFileArgs, NodeBinaryAndMachineArgs, TimeoutArg};
+use crate::config::operator_key::backup_key_notice;
 use crate::converge::StepContext;
 use crate::converge::plan::{ForestPlan, PlanOptions};
 use crate::converge::plant::PlantStep;
@@ -165,7 +166,7 @@ impl PlantForestCommand for ApplyOperation<'_> {
             self.args.accept_exposure,
         )
         .await?;
-        let summary = step.summary(provider)?;
+        let summary = self.with_backup_note(step.summary(provider)?, cx);
         if let Some(output) = self.review(&summary, cx.ui) {
             return Ok(output);
         }
@@ -193,7 +194,7 @@ impl ExistingForestCommand for ApplyOperation<'_> {
         let id = context.forest;
         let plan =
             ForestPlan::new(&context, &registry, &self.spec, PlanOptions { prune, force, downgrade }).await?;
-        let summary = plan.summary.clone();
+        let summary = self.with_backup_note(plan.summary.clone(), cx);
         if summary.changes.is_empty() {
             if !dry_run {
                 plan.update_cloud_firewall().await?;
@@ -228,6 +229,16 @@ impl ApplyOperation<'_> {
             safety: DataSafetyArgs { dry_run, accept_data_loss },
             ..StepContext::new(provider, &self.spec.name, cx)
         }
+    }
+
+    /// Says which key backups depend on, if the plan enables or changes them.
+    fn with_backup_note(&self, mut summary: PlanSummary, cx: &CliCommandContext<'_>) -> PlanSummary {
+        let is_changed =
+            summary.changes.iter().any(|change| change.subject.split('.').next() == Some("backup"));
+        if is_changed && self.spec.backup.is_some() {
+            summary.notes.push(backup_key_notice(cx.config_path, cx.env));
+        }
+        summary
     }
 
     /// Shows the plan and asks for confirmation. Returns the command's output if the plan is not to be run.

@@ -6,6 +6,7 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use forest_core::health::BackupHealthReport;
 use forest_core::id::ForestId;
 use forest_core::reason::Reason;
 use forest_core::redact::Redactor;
@@ -21,7 +22,7 @@ use serde_json::{Value, json};
 use super::status::{format_stream_problem, targets_from_entries};
 use crate::error::CliError;
 use crate::forest::discovery::ForestWithNodeAddresses;
-use crate::forest::doctor::{DoctorFinding, ObservedForestState};
+use crate::forest::doctor::{DoctorFinding, ObservedForestState, backup_health, describe_last_backup};
 use crate::forest::logs::{LogLine, read_redactor, stream_redacted_logs};
 use crate::forest::probe::{NodeProbeAddress, NodeProbeHttpClient, NodeProbeResult};
 use crate::forest::provider::{LogQuery, NodeAccess};
@@ -53,6 +54,8 @@ pub(super) struct DoctorOutput<'a> {
     findings: &'a [DoctorFinding],
     /// Information about streams that requires no action.
     notices: Vec<&'a StreamProblem>,
+    /// The scheduled backups, or `null` if no node reports a schedule.
+    backup: Option<BackupHealthReport>,
 }
 
 /// Maximum age of the log lines in a support bundle.
@@ -88,12 +91,12 @@ impl ExistingForestCommand for DoctorArgs {
         }
         .findings();
         let Some(path) = &self.bundle else {
-            return Ok(self.build_output(&findings, &stream_problems, probes.len()));
+            return Ok(self.build_output(&findings, &stream_problems, &probes));
         };
         let redactor = bundle_redactor(provider.registry_client(), &forest.record.id)?;
         let logs = collect_logs(&forest).await;
         self.write_bundle(path, &findings, &probes, provider.http(), logs, &redactor).await?;
-        Ok(self.build_output(&findings, &stream_problems, probes.len()))
+        Ok(self.build_output(&findings, &stream_problems, &probes))
     }
 
     async fn run_on_unmanaged(
@@ -122,7 +125,7 @@ impl ExistingForestCommand for DoctorArgs {
             let redactor = redactor.transpose()?.unwrap_or_default();
             self.write_bundle(path, &findings, &probes, &http, Vec::new(), &redactor).await?;
         }
-        Ok(self.build_output(&findings, &stream_problems, probes.len()))
+        Ok(self.build_output(&findings, &stream_problems, &probes))
     }
 }
 
@@ -159,12 +162,12 @@ impl DoctorArgs {
         &self,
         findings: &[DoctorFinding],
         stream_problems: &[StreamProblem],
-        nodes: usize,
+        probes: &[NodeProbeResult],
     ) -> CliCommandResult {
         let forest = &self.forest;
         let mut text = match findings.len() {
             0 => {
-                format!("{forest}: no problems found on {}", pluralize(nodes, "node"))
+                format!("{forest}: no problems found on {}", pluralize(probes.len(), "node"))
             }
             1 => format!("{forest}: 1 problem"),
             count => format!("{forest}: {count} problems, the most urgent first"),
@@ -177,6 +180,11 @@ impl DoctorArgs {
         for notice in &notices {
             text.push_str(&format!("\n\n{}", format_stream_problem(notice, forest)));
         }
+        let backup = backup_health(probes);
+        if let Some(backup) = backup.as_ref().filter(|backup| !backup.overdue && backup.last_error.is_none())
+        {
+            text.push_str(&format!("\n\n{}", describe_last_backup(backup)));
+        }
         if let Some(path) = &self.bundle {
             let path = path.display();
             text.push_str(&format!(
@@ -187,7 +195,7 @@ impl DoctorArgs {
         let problem = findings.first().map(|first| {
             CliError::new(Reason::NotHealthy, format!("forest {forest} has problems; next: {}", first.next))
         });
-        CliCommandResult::new(&DoctorOutput { forest_id: forest, findings, notices }, text)
+        CliCommandResult::new(&DoctorOutput { forest_id: forest, findings, notices, backup }, text)
             .with_error(problem)
     }
 

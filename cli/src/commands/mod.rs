@@ -1,6 +1,7 @@
 //! The subcommands of morpheus. Each has its own file, which also defines its arguments.
 
 mod apply;
+mod backup;
 mod check;
 pub mod completions;
 mod config;
@@ -104,6 +105,9 @@ pub enum Command {
     Streams(streams::ListStreamsArgs),
     /// Compare the contents of each stream's replicas, and optionally repair them
     Verify(verify::VerifyStreamsArgs),
+    /// Create, list, verify and restore encrypted backups of a forest
+    #[command(subcommand)]
+    Backup(backup::BackupCommand),
     /// Show a live dashboard of a forest's nodes, load and events
     Watch(watch::WatchDashboardArgs),
     /// Diagnose a forest and list its problems with remedies, the most urgent first
@@ -173,6 +177,7 @@ pub async fn run(cli: Cli, env: &EnvironmentVariables, ui: &Ui) -> Result<CliCom
         Command::Status(args) => args.run_or_watch(cx).await,
         Command::Streams(args) => run_on_forest(&args.forest, &args, cx).await,
         Command::Verify(args) => run_on_forest(&args.forest, &args, cx).await,
+        Command::Backup(command) => backup::run(&command, cx).await,
         Command::Watch(args) => run_on_forest(&args.forest, &args, cx).await,
         Command::Open(args) => run_on_forest(&args.forest, &args, cx).await,
         Command::Doctor(args) => run_on_forest(&args.forest, &args, cx).await,

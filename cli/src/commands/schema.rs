@@ -4,6 +4,7 @@
 
 use clap::Args;
 use forest_core::agent_yaml::AgentYaml;
+use forest_core::backup::job::NodeBackupOutput;
 use forest_core::health::HealthReport;
 use forest_core::output::{self as agent, CompletionsOutput, ErrorOutput};
 use forest_core::spec::ForestSpec;
@@ -18,8 +19,8 @@ use serde::Serialize;
 
 use super::user::output::{UserAddOutput, UserFromOutput, UserListOutput, UserRemoveOutput, UserShowOutput};
 use super::{
-    VersionOutput, apply, config, connect, doctor, env, events, list, open, operator, revoke, streams,
-    use_forest, verify,
+    VersionOutput, apply, backup, config, connect, doctor, env, events, list, open, operator, revoke,
+    streams, use_forest, verify,
 };
 use crate::config::ConfigYaml;
 use crate::error::CliError;
@@ -52,6 +53,12 @@ const OUTPUT_SCHEMAS: &[NamedSchema] = &[
         "morpheus plant, shrink, replace, restart, upgrade, promote, rotate-secrets, teardown",
     ),
     output::<apply::ApplyOutput<'_>>("apply", "morpheus apply"),
+    output::<backup::create::BackupCreateOutput<'_>>("backup-create", "morpheus backup create"),
+    output::<backup::delete::BackupDeleteOutput<'_>>("backup-delete", "morpheus backup delete"),
+    output::<backup::key::BackupKeyOutput>("backup-key", "morpheus backup key"),
+    output::<backup::list::BackupListOutput<'_>>("backup-list", "morpheus backup list"),
+    output::<backup::restore::BackupRestoreOutput<'_>>("backup-restore", "morpheus backup restore"),
+    output::<backup::verify::BackupVerifyOutput<'_>>("backup-verify", "morpheus backup verify"),
     output::<CompletionsOutput>("completions", "morpheus completions, forest-agent completions"),
     output::<config::ConfigValueOutput<'_>>("config-get", "morpheus config get"),
     output::<config::ConfigListOutput<'_>>("config-list", "morpheus config list"),
@@ -91,6 +98,7 @@ const OUTPUT_SCHEMAS: &[NamedSchema] = &[
     output::<agent::ImportStoreOutput>("import-store", "forest-agent import-store"),
     output::<agent::InstallOutput>("install", "forest-agent install"),
     output::<agent::LeaveOutput>("leave", "forest-agent leave"),
+    output::<NodeBackupOutput>("node-backup", "forest-agent backup create"),
     output::<agent::PinOutput>("pin", "forest-agent pin"),
     output::<agent::PromoteOutput>("promote", "forest-agent promote"),
     output::<agent::RegisterOutput>("register", "forest-agent register"),

@@ -86,6 +86,11 @@ impl ExistingForestCommand for TeardownArgs {
             None => format!("{name} has been torn down"),
             Some(_) => report.render_table(),
         };
+        let backups = provider.registry_client().backups(id);
+        if backups.ids().is_ok_and(|ids| !ids.is_empty()) {
+            let path = backups.display_path("");
+            text.push_str(&format!("\nits backups stay in {path}; see `morpheus backup list {name}`"));
+        }
         let report = report.with_cost(provider.cost().await, &mut text);
         Ok(CliCommandResult::new(&report, text).with_error(problem))
     }

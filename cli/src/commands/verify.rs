@@ -2,7 +2,6 @@
 //! node does the work, so no message passes through the operator's machine.
 
 use clap::Args;
-use forest_core::health::HealthStatus;
 use forest_core::output::ReportedError;
 use forest_core::reason::Reason;
 use forest_core::registry::Registry;
@@ -59,22 +58,12 @@ impl ExistingForestCommand for VerifyStreamsArgs {
         let name = &self.forest;
         let _lock = if self.repair { provider.lock(&record.id)? } else { None };
         let forest = ForestWithNodeAddresses::locate(provider, &registry, record).await;
-        let probes = provider.http().probe_all(&forest.nodes.targets).await;
-        let responding = probes.iter().filter_map(|probe| Some((probe, &probe.health.as_ref().ok()?.report)));
-        let best = responding
-            .min_by_key(|(_, report)| (report.status == HealthStatus::Fail, report.leader.is_none()));
-        let Some((probe, _)) = best else {
-            let message = format!(
-                "cannot verify the streams, because no node of {name} responds; run `morpheus doctor {name}`"
-            );
-            return Err(CliError::new(Reason::AgentUnreachable, message));
-        };
+        let node = &forest.select_working_node("verify the streams").await?;
         let streams: Vec<_> = self.stream.iter().map(|stream| format!("--stream={stream}")).collect();
         let mut args = vec!["verify", "--exit-zero"];
         args.extend(streams.iter().map(String::as_str));
         args.extend(self.repair.then_some("--repair"));
         args.extend(self.accept_data_loss.then_some("--accept-data-loss"));
-        let node = &probe.target.node;
         let report = forest.exec(node, &args, node, &mut cx.ui.progress()).await;
         let report = report.map_err(|err| CliError::new(err.reason, err.message.replace("FOREST", name)))?;
         Ok(self.build_output(&report))

@@ -45,6 +45,19 @@ pub fn load(config_path: Option<&Path>, env: &EnvironmentVariables) -> Result<Op
     seed.map(|seed| parse(&format!("{}: {CONFIG_KEY}", path.display()), &seed.into())).transpose()
 }
 
+/// Returns the sentence that tells the operator which key their backups depend on, and where it is stored.
+pub fn backup_key_notice(config_path: Option<&Path>, env: &EnvironmentVariables) -> String {
+    let place = match (env.get(ENV_VAR), locate_config(config_path, env).path) {
+        (Some(_), _) => format!("the variable {ENV_VAR}"),
+        (None, Some(path)) => format!("{CONFIG_KEY} in {}", path.display()),
+        (None, None) => format!("{CONFIG_KEY} in config.yaml"),
+    };
+    format!(
+        "backups are encrypted, and cannot be read without an operator key or a key of backup.recipients; yours is \
+         {place}, so keep a copy of it away from this machine"
+    )
+}
+
 /// Generates an operator key without storing it.
 ///
 /// # Errors

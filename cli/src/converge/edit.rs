@@ -53,6 +53,15 @@ impl SpecEdit {
         Ok(Self { before, after: desired, certificate, new_credentials: BTreeMap::new() })
     }
 
+    /// Turns an edit that was prepared from the document of a `lost` forest into one for its successor, whose document is
+    /// `current`. The users keep their keys.
+    pub(super) fn into_recreation(mut self, lost: &ForestDocument, current: Option<&ForestDocument>) -> Self {
+        self.before =
+            current.map_or_else(|| ForestSpec::new(lost.forest.clone()), |document| document.spec.clone());
+        self.new_credentials = lost.user_credentials.clone();
+        self
+    }
+
     /// Returns one line of the plan for each changed key.
     pub(super) fn changes(&self) -> Vec<PlannedChange> {
         let differences = self.before.differences(&self.after);
@@ -73,8 +82,8 @@ impl SpecEdit {
     /// Creates the keys of the added users on this machine. A user that was removed earlier gets a new key too, because
     /// the old one may have been stolen.
     pub(super) fn create_user_keys(&mut self, cx: &CliCommandContext<'_>) -> Result<(), CliError> {
-        let mut credentials = BTreeMap::new();
-        for name in self.added_users() {
+        let mut credentials = self.new_credentials.clone();
+        for name in self.added_users().filter(|name| !self.new_credentials.contains_key(*name)) {
             let keyring = ClientCredentialStore::for_forest(&self.after.name, cx.env)?;
             credentials.insert(name.clone(), keyring.generate_credentials(name)?);
         }

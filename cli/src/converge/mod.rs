@@ -25,6 +25,7 @@ pub(crate) mod upgrade;
 
 use forest_core::id::{ForestId, NodeId};
 use forest_core::registry::Registry;
+use forest_core::signed_document::ForestDocument;
 
 use crate::args::{DataSafetyArgs, NodeBinaryAndMachineArgs, TimeoutArg};
 use crate::error::CliError;
@@ -49,6 +50,9 @@ pub(crate) struct StepContext<'a, P> {
     pub(crate) safety: DataSafetyArgs,
     /// The command that resumes the work after a failure or an interruption.
     pub(crate) resume_command: String,
+    /// The verified document from the backup of a forest that is being recreated. It supplies the keys and secrets that
+    /// the spec refers to.
+    pub(crate) lost_document: Option<&'a ForestDocument>,
 }
 
 impl<'a, P: ForestAccess> StepContext<'a, P> {
@@ -62,6 +66,7 @@ impl<'a, P: ForestAccess> StepContext<'a, P> {
             timeout: TimeoutArg::default(),
             safety: DataSafetyArgs::default(),
             resume_command: cx.ui.progress().resume_command(&[]),
+            lost_document: None,
         }
     }
 

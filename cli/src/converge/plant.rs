@@ -57,14 +57,21 @@ impl<P: MachineProvisioning + ProviderExtras> PlantStep<P> {
         let prepared = provider
             .prepare(registry, forest, None, usize::from(count), &context.binaries, context.downloader())
             .await?;
-        let launch_inputs = EngineEnvAndFiles::read(launch_options, cx.env)?;
+        let mut launch_inputs = EngineEnvAndFiles::read(launch_options, cx.env)?;
+        if let Some(lost) = context.lost_document {
+            launch_inputs.launch_options.secrets.extend(lost.env.keys().cloned());
+            launch_inputs.values.extend(lost.env.clone());
+        }
         // Compute the record without storing it, so that a name conflict is found before anything costs money.
         let (_, record, nodes) = record_forest(provider, registry, &spec, &prepared, &launch_inputs)?;
         check_engine(&record, &spec, &launch_inputs, accept_exposure)?;
         spec.provider = MachineProviderKind::from_name(&record.provider);
         // The kind is signed so that a forged registry cannot give new nodes another engine.
         spec.engine.kind = record.binaries.engine_kind();
-        let edit = SpecEdit::prepare(unfinished.as_ref(), spec, cx)?;
+        let edit = match context.lost_document {
+            Some(lost) => SpecEdit::prepare(Some(lost), spec, cx)?.into_recreation(lost, unfinished.as_ref()),
+            None => SpecEdit::prepare(unfinished.as_ref(), spec, cx)?,
+        };
         provider.check_available(&record, &nodes).await?;
         Ok(Self { founders: AddNodesStep { record, nodes, prepared }, edit, launch_inputs })
     }

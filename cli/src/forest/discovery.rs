@@ -154,7 +154,7 @@ impl<P: NodeAccess> ForestWithNodeAddresses<'_, P> {
     }
 
     /// Builds an agent command for `node`, which must have a machine.
-    async fn agent_command(&self, node: &NodeId, args: &[&str]) -> Result<Command, CliError> {
+    pub(super) async fn agent_command(&self, node: &NodeId, args: &[&str]) -> Result<Command, CliError> {
         self.host(node)?;
         self.provider.agent_command(self, node, args).await
     }

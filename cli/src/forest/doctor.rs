@@ -3,9 +3,12 @@
 
 use forest_core::binary::EngineKind;
 use forest_core::clock_skew::ClockSkew;
-use forest_core::health::{HealthCheckName, HealthReport, HealthStatus, ReportedHealthCheckResult};
+use forest_core::health::{
+    BackupHealthReport, HealthCheckName, HealthReport, HealthStatus, ReportedHealthCheckResult,
+};
 use forest_core::reason::{Reason, ReceivedReasonCode};
 use forest_core::streams::StreamProblem;
+use forest_core::time::format_duration;
 use forest_core::version::NatsVersion;
 use jiff::Timestamp;
 use schemars::JsonSchema;
@@ -66,6 +69,28 @@ pub struct DoctorFinding {
     pub next: String,
 }
 
+/// Combines the nodes' reports on scheduled backups. Nodes that have not seen the newest backup yet are disregarded.
+pub fn backup_health(probes: &[NodeProbeResult]) -> Option<BackupHealthReport> {
+    let reports = probes.iter().filter_map(|probe| probe.health.as_ref().ok()?.report.backup.as_ref());
+    let age = |report: &&BackupHealthReport| report.last_good_age_seconds.unwrap_or(u64::MAX);
+    let newest = reports.clone().min_by_key(age)?;
+    let mut current =
+        reports.filter(|report| age(report) - age(&newest) <= MAX_CLOCK_BEHIND_SECS.unsigned_abs());
+    Some(BackupHealthReport {
+        overdue: current.clone().any(|report| report.overdue),
+        last_error: current.find_map(|report| report.last_error.clone()),
+        ..newest.clone()
+    })
+}
+
+/// Says how old the last good backup is.
+pub fn describe_last_backup(backup: &BackupHealthReport) -> String {
+    match backup.last_good_age_seconds {
+        Some(age) => format!("the last good backup is {} old", format_duration(age)),
+        None => "there is no good backup yet".to_owned(),
+    }
+}
+
 impl ObservedForestState<'_> {
     /// Returns all problems found in the forest, the most urgent first.
     #[must_use]
@@ -76,6 +101,7 @@ impl ObservedForestState<'_> {
         findings.extend(self.unreachable_node_findings());
         findings.extend(self.failing_check_findings());
         findings.extend(self.stream_findings());
+        findings.extend(self.backup_finding());
         findings.extend(self.version_skew_findings());
         findings.extend(self.orphans.iter().map(|orphan| DoctorFinding {
             status: HealthStatus::Warn,
@@ -136,6 +162,40 @@ impl ObservedForestState<'_> {
             reason: Some(problem.reason.clone()),
             message: sanitize::line(&problem.describe()),
             next: problem.remedy(self.forest),
+        })
+    }
+
+    /// Reports scheduled backups that are overdue, or whose last attempt has failed.
+    fn backup_finding(&self) -> Option<DoctorFinding> {
+        let backup = backup_health(self.probes)?;
+        let age = describe_last_backup(&backup);
+        let (reason, message) = match backup.last_error {
+            Some(error) => {
+                let reason = error.reason.known().unwrap_or(Reason::BackupStorage);
+                let cause = error
+                    .message
+                    .strip_suffix(reason.remedy())
+                    .unwrap_or(&error.message)
+                    .trim_end_matches([' ', ';']);
+                let cause = if cause.is_empty() { reason.code() } else { cause };
+                (reason, format!("a scheduled backup failed ({cause}), and {age}"))
+            }
+            None if backup.overdue => {
+                let interval = format_duration(backup.interval_seconds);
+                (Reason::BackupOverdue, format!("a backup is due every {interval}, but {age}"))
+            }
+            None => return None,
+        };
+        Some(DoctorFinding {
+            status: HealthStatus::Warn,
+            nodes: Vec::new(),
+            reason: Some(reason.into()),
+            message: sanitize::line(&message),
+            next: self.remedy(if reason == Reason::BackupTargetFull {
+                reason
+            } else {
+                Reason::BackupOverdue
+            }),
         })
     }
 

@@ -2,6 +2,7 @@
 
 pub mod agent_exec;
 pub mod artifacts;
+pub(crate) mod backup_job;
 mod catch_up;
 pub(crate) mod client_endpoints;
 pub mod cost;

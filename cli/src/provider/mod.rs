@@ -1,6 +1,7 @@
 //! Providers of machines: the local host, Hetzner Cloud, and existing machines reached over SSH. This is the only
 //! module that distinguishes them. Commands are written once, generic over the traits in `forest::provider`.
 
+pub(crate) mod backups;
 pub(crate) mod checks;
 pub mod hetzner;
 pub mod local;

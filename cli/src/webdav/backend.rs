@@ -162,6 +162,27 @@ impl WebDavBackend {
         Err(RegistryBackendError { op, path, kind: error_kind(op, response.status), source })
     }
 
+    /// Reads up to `length` bytes of a file from `offset`. The result is shorter only at the end of the file.
+    pub(super) fn read_range(
+        &self,
+        path: &str,
+        offset: u64,
+        length: u64,
+    ) -> Result<Vec<u8>, RegistryBackendError> {
+        let op = RegistryBackendOp::Read;
+        let url = self.location.url(path);
+        let range = ("Range", format!("bytes={offset}-{}", offset + length - 1));
+        let response = self.send(op, "GET", url.clone(), vec![range], &[])?;
+        let (kind, source) = match response.status {
+            206 => return Ok(response.body),
+            416 => return Ok(Vec::new()),
+            200 if offset == 0 && response.body.len() as u64 <= length => return Ok(response.body),
+            200 => (RegistryBackendErrorKind::Other, "the server does not support range requests".into()),
+            status => (error_kind(op, status), WebDavStatusError::new("GET", &response).into()),
+        };
+        Err(RegistryBackendError { op, path: url.to_string(), kind, source })
+    }
+
     pub(super) fn put(
         &self,
         op: RegistryBackendOp,

@@ -12,6 +12,7 @@
 //! an error or a log, and the password never appears in `Debug` output. Every request has a timeout.
 
 pub mod backend;
+pub mod backups;
 mod blocking;
 mod conformance;
 pub mod dirs;

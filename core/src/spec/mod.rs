@@ -34,7 +34,7 @@ use crate::jetstream_config::JetStreamSection;
 use crate::suggest::closest_match;
 use crate::yaml::{ConfigField, ConfigFile, ConfigKey, ConfigProblem, KeyCheckedYamlMapping, raw};
 
-pub use backup::BackupSpec;
+pub use backup::{BackupSchedule, BackupSpec};
 pub use clients::{CertificateFilesSpec, ClientProtocol, ClientsSpec, ListenerSetting};
 pub use diff::SpecDifference;
 pub use engine::EngineSpec;
@@ -149,6 +149,12 @@ impl ForestSpec {
             monitoring_from: None,
             backup: None,
         }
+    }
+
+    /// Returns the schedule of backups, or `None` if there is none.
+    #[must_use]
+    pub fn backup_schedule(&self) -> Option<BackupSchedule> {
+        self.backup.as_ref()?.schedule()
     }
 
     /// Parses and validates the text of a spec file.

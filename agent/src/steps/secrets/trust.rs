@@ -160,6 +160,7 @@ pub(super) fn snapshot(
             None => record,
         },
         version: content.map(signed_document::ForestDocument::version),
+        backup_schedule: authorized.and_then(|content| content.spec.backup_schedule()),
         monitoring_from: authorized
             .and_then(|content| content.spec.monitoring_from.clone())
             .unwrap_or_default(),

@@ -148,7 +148,8 @@ async fn find_or_download_server(
     Ok(downloader.obtain(nats_release::DEFAULT_VERSION, std::env::consts::ARCH, not_found).await?.into_path())
 }
 
-fn find_agent_binary(
+/// Returns the forest-agent that `args` name, or else the one next to morpheus or in PATH.
+pub(crate) fn find_agent_binary(
     args: &args::NodeBinaryAndMachineArgs,
     env: &EnvironmentVariables,
 ) -> Result<PathBuf, CliError> {
@@ -180,7 +181,7 @@ pub fn resolve_executable(path: &Path, option: &str) -> Result<PathBuf, CliError
 }
 
 /// Returns every executable called `name` in PATH, in order.
-fn executables_in_path(name: &str, env: &EnvironmentVariables) -> impl Iterator<Item = PathBuf> {
+pub(crate) fn executables_in_path(name: &str, env: &EnvironmentVariables) -> impl Iterator<Item = PathBuf> {
     env.binary_directories().into_iter().map(move |dir| dir.join(name)).filter(|path| is_executable(path))
 }
 

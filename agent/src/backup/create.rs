@@ -1,0 +1,245 @@
+//! Takes a backup: copies each stream that has changed into encrypted files, and builds the manifest.
+
+use std::io::{self, Write};
+
+use forest_core::backup::{
+    BackedUpStream, BackupError, BackupId, BackupIdentity, BackupManifest, BackupRecipient, BackupSummary,
+    DigestingWriter, EncryptingWriter, FileDigest, MANIFEST_FORMAT, OmittedStream, PendingBackup, SnapshotFileKind,
+    encrypt_writer, snapshot_file_path,
+};
+use forest_core::reason::Reason;
+use forest_core::registry::SharedDocument as _;
+use forest_core::signed_document::TrustedDocument;
+use jiff::Timestamp;
+
+use super::data::{self, CaptureOutcome, ProgressCallback, SnapshotSink};
+use super::pipeline::BackgroundWriter;
+use super::{file_fault, open_share_repository};
+use crate::config::AgentSettings;
+use crate::fault::Fault;
+use crate::nats::client::NatsClient;
+
+/// Creates or empties the file at a path of the repository. Flushing the writer completes the file.
+pub type FileCreator<'a> = &'a dyn Fn(&str) -> Result<Box<dyn Write + Send>, BackupError>;
+
+/// The inputs of a backup, wherever it is stored.
+pub struct BackupRequest<'a> {
+    pub settings: &'a AgentSettings,
+    /// The document that this node follows. It names the keys, and is part of the backup.
+    pub document: &'a TrustedDocument,
+    /// The streams to back up, or none for all.
+    pub streams: &'a [String],
+    pub progress: ProgressCallback<'a>,
+}
+
+/// The kind of a backup to the share.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ShareBackupMode {
+    /// An operator has asked for the backup. With `full`, no snapshot is reused.
+    Manual { full: bool },
+    /// The backup is taken only if the schedule says that one is due, and retention follows it.
+    Scheduled,
+}
+
+enum StreamCopyOutcome {
+    Copied(Box<BackedUpStream>),
+    Skipped { reason: String },
+}
+
+impl BackupRequest<'_> {
+    /// Writes the backup to the share. Returns `None` if a scheduled backup is not due. Dropping the future removes the
+    /// unfinished backup.
+    ///
+    /// # Errors
+    /// Fails like [`Self::write_files`], and if the share is unavailable or another backup is running.
+    pub async fn write_to_share(&self, mode: ShareBackupMode) -> Result<Option<BackupManifest>, Fault> {
+        let content = self.document.content();
+        let repository = open_share_repository(self.settings, &self.settings.forest)?;
+        let label = format!("forest-agent {}", self.settings.node);
+        let pending = PendingBackup::begin(&repository, BackupId::at(Timestamp::now()), &label)?;
+        let schedule = content.spec.backup_schedule().filter(|_| mode == ShareBackupMode::Scheduled);
+        if mode == ShareBackupMode::Scheduled {
+            // Another node may have finished a backup since the daemon read the share.
+            let now = Timestamp::now();
+            let latest = repository.latest(&content.instance, now)?;
+            if !schedule.is_some_and(|schedule| latest.time_until_due(schedule.every, now).is_zero()) {
+                return Ok(None);
+            }
+        }
+        let recipients: Vec<_> = BackupRecipient::all_of(content)?.iter().map(ToString::to_string).collect();
+        let reusable = match mode {
+            ShareBackupMode::Manual { full: true } => Vec::new(),
+            _ => pending.reusable_streams(&content.instance, &recipients)?,
+        };
+        let mut manifest =
+            self.write_files(pending.id(), &reusable, &|path| Ok(Box::new(pending.create_file(path)?))).await?;
+        manifest.backup.scheduled = schedule.is_some();
+        pending.commit(&manifest)?;
+        if let Some(schedule) = schedule {
+            repository.apply_retention(&manifest.backup, schedule.keep).map_err(|err| {
+                Fault::new(err.reason, format!("took backup {}, but {err}", manifest.backup.id))
+            })?;
+        }
+        Ok(Some(manifest))
+    }
+
+    /// Writes the files of backup `id` and returns its manifest. A stream that cannot be copied is named in the manifest,
+    /// so that it does not prevent the backup of all others.
+    ///
+    /// # Errors
+    /// Fails if the streams cannot be listed, a requested stream does not exist, or a file cannot be written.
+    pub async fn write_files(
+        &self,
+        id: &BackupId,
+        reusable: &[BackedUpStream],
+        create_file: FileCreator<'_>,
+    ) -> Result<BackupManifest, Fault> {
+        let started_at = Timestamp::now();
+        let recipients = BackupRecipient::all_of(self.document.content())?;
+        let nats = data::connect(self.settings).await?;
+        let names = self.select_streams(&nats).await?;
+        let document = EncryptedFile { path: id.document_path(), recipients: &recipients, create_file }
+            .write(self.document.file().render().as_bytes())?;
+        let mut streams = Vec::new();
+        let mut skipped = Vec::new();
+        let mut failed = Vec::new();
+        for (index, name) in names.into_iter().enumerate() {
+            if let Some(earlier) = reusable.iter().find(|earlier| earlier.name == name)
+                && data::stream_fingerprint(&nats, &name).await.as_ref() == Some(&earlier.fingerprint)
+            {
+                streams.push(earlier.clone());
+                continue;
+            }
+            match self.copy_stream(&nats, id, index, &name, &recipients, create_file).await {
+                Ok(StreamCopyOutcome::Copied(stream)) => streams.push(*stream),
+                Ok(StreamCopyOutcome::Skipped { reason }) => skipped.push(OmittedStream { name, reason }),
+                Err(fault) if fault.reason == Reason::SnapshotFailed => {
+                    failed.push(OmittedStream { name, reason: fault.message });
+                }
+                Err(fault) => return Err(fault),
+            }
+        }
+        let backup = BackupSummary {
+            id: id.clone(),
+            forest_id: self.settings.forest.clone(),
+            instance: self.document.content().instance.clone(),
+            node_id: self.settings.node.to_string(),
+            started_at,
+            scheduled: false,
+            filtered: !self.streams.is_empty(),
+            streams: streams.len(),
+            reused_streams: streams.iter().filter(|stream| stream.copied_by != *id).count(),
+            messages: streams.iter().map(|stream| stream.messages).fold(0, u64::saturating_add),
+            stored_bytes: streams.iter().map(|stream| stream.archive.bytes).sum(),
+            skipped,
+            failed,
+        };
+        let recipients = recipients.iter().map(ToString::to_string).collect();
+        Ok(BackupManifest { format: MANIFEST_FORMAT, backup, recipients, document, streams })
+    }
+
+    /// Returns the names of the streams to back up, in the order in which they must be copied.
+    async fn select_streams(&self, nats: &NatsClient) -> Result<Vec<String>, Fault> {
+        let candidates = data::list_backup_candidates(nats).await?;
+        let mut names: Vec<_> = candidates.into_iter().map(|candidate| candidate.name).collect();
+        if let Some(unknown) = self.streams.iter().find(|name| !names.contains(name)) {
+            return Err(Fault::new(Reason::StreamUnknown, format!("stream {unknown} does not exist")));
+        }
+        names.retain(|name| self.streams.is_empty() || self.streams.contains(name));
+        Ok(names)
+    }
+
+    async fn copy_stream(
+        &self,
+        nats: &NatsClient,
+        id: &BackupId,
+        index: usize,
+        name: &str,
+        recipients: &[BackupRecipient],
+        create_file: FileCreator<'_>,
+    ) -> Result<StreamCopyOutcome, Fault> {
+        let key = BackupIdentity::generate();
+        let readers = [recipients, &[key.recipient()]].concat();
+        let file = |kind| EncryptedFile { path: snapshot_file_path(id, index, name, kind), recipients: &readers, create_file };
+        let mut archive = file(SnapshotFileKind::Archive);
+        let (record, writer) = match data::capture_stream(nats, name, &mut archive, self.progress).await? {
+            CaptureOutcome::Captured { record, writer } => (record, writer),
+            CaptureOutcome::Skipped { reason } => return Ok(StreamCopyOutcome::Skipped { reason }),
+        };
+        let write_fault = |err: io::Error| file_fault("write", &archive.path, &err);
+        let record_json = serde_json::to_vec(&record).map_err(|err| write_fault(err.into()))?;
+        Ok(StreamCopyOutcome::Copied(Box::new(BackedUpStream {
+            archive: writer.finish().map_err(write_fault)?,
+            metadata: file(SnapshotFileKind::Metadata).write(&record.metadata_file())?,
+            record: file(SnapshotFileKind::Record).write(&record_json)?,
+            wrapped_key: key.wrap(&self.settings.forest, id, name, recipients).map_err(write_fault)?,
+            name: name.to_owned(),
+            copied_by: id.clone(),
+            index,
+            messages: record.contents.messages,
+            consumers: record.consumers.len(),
+            fingerprint: record.fingerprint,
+            server_version: record.server_version,
+        })))
+    }
+}
+
+/// A file of the backup that has yet to be written.
+struct EncryptedFile<'a> {
+    path: String,
+    recipients: &'a [BackupRecipient],
+    create_file: FileCreator<'a>,
+}
+
+impl EncryptedFile<'_> {
+    fn open(&self) -> io::Result<EncryptedFileWriter> {
+        let stored = BackgroundWriter::spawn(DigestingWriter::new((self.create_file)(&self.path)?))?;
+        let pipeline = BackgroundWriter::spawn(encrypt_writer(self.recipients, stored)?)?;
+        Ok(EncryptedFileWriter { path: self.path.clone(), pipeline })
+    }
+
+    fn write(&self, content: &[u8]) -> Result<FileDigest, Fault> {
+        let result = self.open().and_then(|mut writer| {
+            writer.pipeline.write_all(content)?;
+            writer.finish()
+        });
+        result.map_err(|err| file_fault("write", &self.path, &err))
+    }
+}
+
+impl SnapshotSink for EncryptedFile<'_> {
+    type Writer = EncryptedFileWriter;
+
+    fn create(&mut self) -> io::Result<EncryptedFileWriter> {
+        self.open().map_err(|err| io::Error::other(file_fault("create", &self.path, &err)))
+    }
+}
+
+/// The stage that hashes and stores encrypted bytes.
+type StorageStage = BackgroundWriter<DigestingWriter<Box<dyn Write + Send>>>;
+
+/// Encrypts on one thread, and hashes and stores on another.
+struct EncryptedFileWriter {
+    path: String,
+    pipeline: BackgroundWriter<EncryptingWriter<StorageStage>>,
+}
+
+impl EncryptedFileWriter {
+    fn finish(self) -> io::Result<FileDigest> {
+        let storage_stage = self.pipeline.finish()?.finish()?;
+        let (mut file, digest) = storage_stage.finish()?.finish();
+        file.flush()?;
+        Ok(digest)
+    }
+}
+
+impl Write for EncryptedFileWriter {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.pipeline.write(bytes).map_err(|err| io::Error::other(file_fault("write", &self.path, &err)))
+    }
+
+    /// Does nothing, because an encrypted file is of no use before it is finished.
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}

@@ -1,0 +1,64 @@
+//! `morpheus backup`: creates, lists, verifies, restores and deletes backups. Only `create` needs the forest to exist.
+
+pub(super) mod create;
+pub(super) mod delete;
+pub(super) mod key;
+pub(super) mod list;
+mod recreate;
+pub(super) mod restore;
+mod select;
+pub(super) mod verify;
+
+use clap::Subcommand;
+use forest_core::backup::BackupSummary;
+
+use crate::error::CliError;
+use crate::provider::{CliCommandContext, run_on_forest};
+use crate::sanitize;
+use crate::ui::CliCommandResult;
+
+/// The subcommands of `morpheus backup`.
+#[derive(Debug, Subcommand)]
+#[command(after_help = "Examples:
+  morpheus backup create grove
+  morpheus backup restore grove --from latest")]
+pub enum BackupCommand {
+    /// Back up the streams, consumers and spec of a forest, while it keeps serving
+    Create(create::CreateBackupArgs),
+    /// List the backups of a forest
+    List(list::ListBackupsArgs),
+    /// Check a backup's digests, restore it into a temporary server on this machine, and compare the result
+    Verify(verify::VerifyBackupArgs),
+    /// Restore streams and consumers from a backup, and recreate the forest first if it no longer exists
+    Restore(Box<restore::RestoreBackupArgs>),
+    /// Delete backups, and the data that no other backup needs
+    Delete(delete::DeleteBackupsArgs),
+    /// Write your key to a file, with which the age tool can decrypt backups
+    Key(key::ExportBackupKeyArgs),
+}
+
+pub(super) async fn run(
+    command: &BackupCommand,
+    cx: &CliCommandContext<'_>,
+) -> Result<CliCommandResult, CliError> {
+    let (forest, result) = match command {
+        BackupCommand::Create(args) => (&args.forest, run_on_forest(args.forest.as_str(), args, cx).await),
+        BackupCommand::List(args) => (&args.forest, list::run(args, cx)),
+        BackupCommand::Verify(args) => (&args.forest, verify::run(args, cx).await),
+        BackupCommand::Restore(args) => (&args.forest, restore::run(args, cx).await),
+        BackupCommand::Delete(args) => (&args.forest, delete::run(args, cx)),
+        BackupCommand::Key(args) => return key::run(args, cx),
+    };
+    // Remedies name the forest with a placeholder.
+    let name_forest =
+        |err: CliError| CliError::new(err.reason, err.message.replace(" FOREST", &format!(" {forest}")));
+    let mut output = result.map_err(name_forest)?;
+    output.error = output.error.map(name_forest);
+    Ok(output)
+}
+
+/// Returns one line for each stream that the backup lacks.
+fn omission_lines(backup: &BackupSummary) -> impl Iterator<Item = String> {
+    let omitted = backup.skipped.iter().chain(&backup.failed);
+    omitted.map(|stream| format!("warning:  not in the backup: {}", sanitize::line(&stream.to_string())))
+}

@@ -1,0 +1,56 @@
+//! `morpheus backup delete`. Backups share snapshots, so deleting their files by hand can damage the remaining ones.
+
+use std::path::PathBuf;
+
+use clap::Args;
+use forest_core::backup::BackupId;
+use forest_core::id::ForestId;
+use schemars::JsonSchema;
+use serde::Serialize;
+
+use super::select::{open_repository, require_backup};
+use crate::error::CliError;
+use crate::provider::CliCommandContext;
+use crate::ui::{CliCommandResult, pluralize};
+
+/// Arguments of `morpheus backup delete`.
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:
+  morpheus backup delete grove 20261227-060000-123")]
+pub struct DeleteBackupsArgs {
+    /// Name of the forest, which need not exist any more
+    pub forest: ForestId,
+    /// The backups to delete, as `morpheus backup list` shows them
+    #[arg(required = true, value_name = "ID")]
+    pub ids: Vec<BackupId>,
+    /// Delete them from this directory (default: from the share)
+    #[arg(long, value_name = "DIR")]
+    pub from: Option<PathBuf>,
+}
+
+/// The backups that were deleted.
+#[derive(Debug, Serialize, JsonSchema)]
+pub(in crate::commands) struct BackupDeleteOutput<'a> {
+    forest_id: &'a ForestId,
+    deleted: &'a [BackupId],
+}
+
+pub(super) fn run(
+    args: &DeleteBackupsArgs,
+    cx: &CliCommandContext<'_>,
+) -> Result<CliCommandResult, CliError> {
+    let repository = open_repository(&args.forest, args.from.as_deref(), cx)?;
+    args.ids.iter().try_for_each(|id| require_backup(&repository, id))?;
+    let remaining = repository.ids()?.iter().filter(|id| !args.ids.contains(id)).count();
+    let backups = pluralize(args.ids.len(), "backup");
+    let path = repository.display_path("");
+    cx.ui.confirm(
+        &format!("{backups} in {path} will be permanently deleted, which leaves {remaining}"),
+        args.forest.as_str(),
+    )?;
+    repository.delete(&args.ids)?;
+    Ok(CliCommandResult::new(
+        &BackupDeleteOutput { forest_id: &args.forest, deleted: &args.ids },
+        format!("deleted {backups}"),
+    ))
+}

@@ -1,0 +1,53 @@
+//! `morpheus backup key`: exports the operator key in the format of age, so that backups stay readable without morpheus.
+
+use std::fs::OpenOptions;
+use std::io::Write as _;
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::PathBuf;
+
+use clap::Args;
+use schemars::JsonSchema;
+use serde::Serialize;
+
+use super::select::operator_identity;
+use crate::error::CliError;
+use crate::provider::CliCommandContext;
+use crate::ui::CliCommandResult;
+
+/// Arguments of `morpheus backup key`.
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:
+  morpheus backup key --to backup.key")]
+pub struct ExportBackupKeyArgs {
+    /// The file to create; protect it like your operator key
+    #[arg(long, value_name = "FILE")]
+    pub to: PathBuf,
+}
+
+/// An exported key.
+#[derive(Debug, Serialize, JsonSchema)]
+pub(in crate::commands) struct BackupKeyOutput {
+    /// The file with the private key.
+    path: String,
+    /// The public key, as manifests list it.
+    recipient: String,
+}
+
+pub(super) fn run(
+    args: &ExportBackupKeyArgs,
+    cx: &CliCommandContext<'_>,
+) -> Result<CliCommandResult, CliError> {
+    let identity = operator_identity(cx)?;
+    let recipient = identity.recipient().to_string();
+    let write = || {
+        let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&args.to)?;
+        writeln!(file, "# public key: {recipient}\n{}", identity.to_secret().expose())?;
+        file.sync_all()
+    };
+    write().map_err(|err| CliError::local_io("create", &args.to, &err))?;
+    let path = args.to.display().to_string();
+    let text = format!(
+        "wrote the key to {path}; it is another form of your operator key, so keep it just as secret"
+    );
+    Ok(CliCommandResult::new(&BackupKeyOutput { path, recipient }, text))
+}

@@ -1,0 +1,92 @@
+//! `morpheus backup list`. It reads only the manifests, so it needs neither a key nor a node.
+
+use std::path::PathBuf;
+
+use clap::Args;
+use forest_core::backup::{BackupId, BackupSummary};
+use forest_core::id::ForestId;
+use forest_core::size::format_bytes;
+use forest_core::time::format_duration;
+use jiff::Timestamp;
+use schemars::JsonSchema;
+use serde::Serialize;
+
+use super::select::open_repository;
+use crate::error::CliError;
+use crate::provider::CliCommandContext;
+use crate::sanitize;
+use crate::ui::table::render_table;
+use crate::ui::{CliCommandResult, pluralize};
+
+/// Arguments of `morpheus backup list`.
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:
+  morpheus backup list grove
+  morpheus backup list grove --from ./backups")]
+pub struct ListBackupsArgs {
+    /// Name of the forest, which need not exist any more; optional if there is a default (see `morpheus use`)
+    pub forest: ForestId,
+    /// List the backups in this directory (default: on the share)
+    #[arg(long, value_name = "DIR")]
+    pub from: Option<PathBuf>,
+}
+
+/// The backups of a forest.
+#[derive(Debug, Serialize, JsonSchema)]
+pub(in crate::commands) struct BackupListOutput<'a> {
+    forest_id: &'a ForestId,
+    /// The path or URL of the directory with the backups.
+    path: String,
+    /// The backups, newest first.
+    backups: Vec<BackupSummary>,
+    unreadable: Vec<UnreadableBackup>,
+}
+
+/// A backup whose manifest cannot be read.
+#[derive(Debug, Serialize, JsonSchema)]
+struct UnreadableBackup {
+    id: BackupId,
+    /// An explanation for people, which may change in any release.
+    problem: String,
+}
+
+pub(super) fn run(args: &ListBackupsArgs, cx: &CliCommandContext<'_>) -> Result<CliCommandResult, CliError> {
+    let repository = open_repository(&args.forest, args.from.as_deref(), cx)?;
+    let mut backups = Vec::new();
+    let mut unreadable = Vec::new();
+    for id in repository.ids()? {
+        match repository.summary(&id) {
+            Ok(backup) => backups.push(backup),
+            // Retention may have deleted the backup since the listing.
+            Err(_) if !repository.ids()?.contains(&id) => {}
+            Err(err) => unreadable.push(UnreadableBackup { id, problem: sanitize::line(&err.message) }),
+        }
+    }
+    let path = repository.display_path("");
+    let mut lines = vec![format!("{} in {path}", pluralize(backups.len(), "backup"))];
+    if !backups.is_empty() {
+        let header = ["id", "age", "kind", "streams", "messages", "size", "contents"];
+        lines.push(render_table(&header, backups.iter().map(table_row)));
+    }
+    lines.extend(unreadable.iter().map(|backup| format!("warning:  {}", backup.problem)));
+    Ok(CliCommandResult::new(
+        &BackupListOutput { forest_id: &args.forest, path, backups, unreadable },
+        lines.join("\n"),
+    ))
+}
+
+fn table_row(backup: &BackupSummary) -> Vec<String> {
+    let age = Timestamp::now().duration_since(backup.started_at).as_secs();
+    let omitted: Vec<_> =
+        backup.failed.iter().chain(&backup.skipped).map(|stream| stream.name.as_str()).collect();
+    let scope = if backup.filtered { "selected streams" } else { "all streams" };
+    vec![
+        backup.id.to_string(),
+        format_duration(age.try_into().unwrap_or_default()),
+        if backup.scheduled { "scheduled" } else { "manual" }.to_owned(),
+        backup.streams.to_string(),
+        backup.messages.to_string(),
+        format_bytes(backup.stored_bytes),
+        if omitted.is_empty() { scope.to_owned() } else { format!("{scope} except {}", omitted.join(", ")) },
+    ]
+}

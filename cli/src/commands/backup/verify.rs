@@ -1,0 +1,159 @@
+//! `morpheus backup verify`. It runs forest-agent and nats-server on this machine, so it shows that a backup can be
+//! restored without anything from the forest.
+
+use std::io;
+use std::path::PathBuf;
+
+use clap::Args;
+use forest_core::backup::job::{AGENT_ARGS, BackupJob, BackupJobResult};
+use forest_core::backup::{BackupError, BackupSummary, SnapshotFileKind};
+use forest_core::id::ForestId;
+use forest_core::output::ReportedError;
+use forest_core::reason::Reason;
+use forest_core::streams::restore::SnapshotVerification;
+use forest_core::version::{MIN_SUPPORTED_VERSION, NatsVersion};
+use schemars::JsonSchema;
+use serde::Serialize;
+use tokio::process::Command;
+
+use super::omission_lines;
+use super::select::{BackupContentArgs, LATEST, OpenedBackup};
+use crate::args::NodeBinaryAndMachineArgs;
+use crate::atomic_file;
+use crate::commands::plant::load_config;
+use crate::error::CliError;
+use crate::forest::backup_job::{JobFileAccess, run_job, unexpected_result_error};
+use crate::provider::CliCommandContext;
+use crate::provider::backups::find_server_for_snapshots;
+use crate::provider::local::binaries::{find_agent_binary, resolve_executable};
+use crate::ui::table::render_table;
+use crate::ui::{CliCommandResult, pluralize};
+
+/// Arguments of `morpheus backup verify`.
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:
+  morpheus backup verify grove
+  morpheus backup verify grove --from ./backups --stream ORDERS")]
+pub struct VerifyBackupArgs {
+    /// Name of the forest, which need not exist any more; optional if there is a default (see `morpheus use`)
+    pub forest: ForestId,
+    /// The backup: its id, `latest`, or the path of its manifest or directory
+    #[arg(long, value_name = "BACKUP", default_value = LATEST)]
+    pub from: String,
+    /// The streams and the key
+    #[command(flatten)]
+    pub content: BackupContentArgs,
+    /// Directory for the temporary server's store, with room for the largest stream (default: your cache directory)
+    #[arg(long, value_name = "DIR")]
+    pub scratch_dir: Option<PathBuf>,
+    /// Path of nats-server (default: from the configuration, then in PATH; otherwise morpheus offers to download it)
+    #[arg(long, value_name = "FILE")]
+    pub engine_binary: Option<PathBuf>,
+    /// Path of forest-agent (default: next to morpheus, then in PATH)
+    #[arg(long, value_name = "FILE")]
+    pub agent_binary: Option<PathBuf>,
+}
+
+/// The result of verifying a backup.
+#[derive(Debug, Serialize, JsonSchema)]
+pub(in crate::commands) struct BackupVerifyOutput<'a> {
+    backup: &'a BackupSummary,
+    streams: &'a [SnapshotVerification],
+    /// The reason why the backup is not sound, or `null` if it is.
+    error: Option<ReportedError>,
+}
+
+pub(super) async fn run(
+    args: &VerifyBackupArgs,
+    cx: &CliCommandContext<'_>,
+) -> Result<CliCommandResult, CliError> {
+    let backup = OpenedBackup::open(&args.forest, &args.from, &args.content, cx)?;
+    let OpenedBackup { repository, manifest, .. } = &backup;
+    let id = &manifest.backup.id;
+    repository.copy_checked(&id.document_path(), manifest.document, io::sink())?;
+    repository.read_document(id, &backup.identities)?;
+    let mut results =
+        if backup.snapshots.is_empty() { Vec::new() } else { args.restore_locally(&backup, cx).await? };
+    // The other files were compared with their digests on their way to the temporary server.
+    for result in results.iter_mut().filter(|result| result.problem.is_none()) {
+        let stream = manifest
+            .streams
+            .iter()
+            .find(|stream| stream.name == result.name)
+            .ok_or_else(unexpected_result_error)?;
+        let check =
+            repository.copy_checked(&stream.path(SnapshotFileKind::Metadata), stream.metadata, io::sink());
+        result.problem = check.err().map(|err| err.message);
+    }
+    Ok(args.build_output(&manifest.backup, &results))
+}
+
+impl VerifyBackupArgs {
+    async fn restore_locally(
+        &self,
+        backup: &OpenedBackup,
+        cx: &CliCommandContext<'_>,
+    ) -> Result<Vec<SnapshotVerification>, CliError> {
+        let binaries = NodeBinaryAndMachineArgs {
+            agent_binary: self.agent_binary.clone(),
+            ..NodeBinaryAndMachineArgs::default()
+        };
+        let mut command = Command::new(find_agent_binary(&binaries, cx.env)?);
+        command.args(AGENT_ARGS).env_clear();
+        let versions =
+            backup.snapshots.iter().filter_map(|snapshot| snapshot.stream.server_version.parse().ok());
+        let version = versions.fold(MIN_SUPPORTED_VERSION, NatsVersion::max);
+        let server_binary = match &self.engine_binary {
+            Some(path) => resolve_executable(path, "--engine-binary")?,
+            None => find_server_for_snapshots(&self.forest, version, load_config(cx)?.engine, cx).await?,
+        };
+        // The system's temporary directory is often in memory, and too small for a stream.
+        let cache = || Some(cx.env.xdg_dir("XDG_CACHE_HOME", ".cache")?.join("morpheus"));
+        let dir = self
+            .scratch_dir
+            .clone()
+            .or_else(cache)
+            .ok_or_else(|| CliError::usage("HOME is not set; pass --scratch-dir"))?;
+        atomic_file::create_private_dir(&dir)?;
+        let scratch_dir =
+            std::path::absolute(&dir).map_err(|err| CliError::local_io("resolve", &dir, &err))?;
+        let job = BackupJob::Verify { snapshots: backup.snapshots.clone(), server_binary, scratch_dir };
+        let files = JobFileAccess::Read(&backup.repository, &backup.snapshots);
+        match run_job(command, "verification", &job, files, &mut cx.ui.progress())? {
+            BackupJobResult::Verified(results) => Ok(results),
+            _ => Err(unexpected_result_error()),
+        }
+    }
+
+    fn build_output(&self, backup: &BackupSummary, streams: &[SnapshotVerification]) -> CliCommandResult {
+        let id = &backup.id;
+        let damaged: Vec<_> = streams
+            .iter()
+            .filter(|stream| stream.problem.is_some())
+            .map(|stream| stream.name.as_str())
+            .collect();
+        let error = if damaged.is_empty() {
+            backup.incompleteness().filter(|_| self.content.stream.is_empty())
+        } else {
+            let message =
+                format!("these streams of backup {id} failed the verification: {}", damaged.join(", "));
+            Some(BackupError::new(Reason::BackupCorrupt, message))
+        };
+        let error = error.map(CliError::from);
+        let rows = streams.iter().map(|stream| {
+            let result = stream.problem.clone().unwrap_or_else(|| "ok".to_owned());
+            vec![stream.name.clone(), stream.messages.to_string(), stream.consumers.to_string(), result]
+        });
+        let sound = streams.len() - damaged.len();
+        let mut lines = vec![format!(
+            "backup {id}: {sound} of {} restored correctly",
+            pluralize(streams.len(), "stream")
+        )];
+        if !streams.is_empty() {
+            lines.push(render_table(&["stream", "messages", "consumers", "result"], rows));
+        }
+        lines.extend(omission_lines(backup));
+        let output = BackupVerifyOutput { backup, streams, error: error.as_ref().map(CliError::to_reported) };
+        CliCommandResult::new(&output, lines.join("\n")).with_error(error)
+    }
+}

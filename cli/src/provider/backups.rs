@@ -1,0 +1,94 @@
+//! Finds what the backup commands need whether or not the forest still exists: its share, and local binaries.
+
+use std::path::PathBuf;
+
+use forest_core::backup::{BackupId, BackupRepository};
+use forest_core::binary::EngineKind;
+use forest_core::id::ForestId;
+use forest_core::reason::Reason;
+use forest_core::version::NatsVersion;
+
+use super::local::LocalForestRecord;
+use super::local::binaries::executables_in_path;
+use super::{CliCommandContext, open_configured_registry, open_local_provider};
+use crate::config::EngineBinarySelectionConfig;
+use crate::error::CliError;
+use crate::forest::server_download::{NatsServerDownloadOutcome, NatsServerDownloader};
+use crate::forest::upgrade_check::query_binary_version;
+
+/// Returns the repository of `forest` on the share that has the backup `id`, or else on the share that has the forest. For
+/// a forest that no longer exists, it is on the configured share unless only the local one has backups.
+///
+/// # Errors
+/// Returns a [`CliError`] if a share that must be consulted cannot be read, or if there is no share.
+pub(crate) fn find_share_repository(
+    forest: &ForestId,
+    id: Option<&BackupId>,
+    cx: &CliCommandContext<'_>,
+) -> Result<BackupRepository, CliError> {
+    let mut local_repository = None;
+    if let Some(local) = open_local_provider(cx.config_path, cx.env)? {
+        let repository = local.registry_client.backups(forest);
+        let is_match = match id {
+            Some(id) => repository.ids()?.contains(id),
+            None => local.registry_client.read().is_ok_and(|registry| registry.forest(forest).is_some()),
+        };
+        if is_match {
+            return Ok(repository);
+        }
+        local_repository = Some(repository);
+    }
+    let Some(client) = open_configured_registry(cx)? else {
+        return local_repository.ok_or_else(|| {
+            CliError::new(Reason::BackupUnknown, "no share is configured; pass a directory with --from")
+        });
+    };
+    let configured = client.backups(forest);
+    if let Some(local) = local_repository
+        && !local.ids()?.is_empty()
+        && configured.ids()?.is_empty()
+        && client.read_or_empty()?.forest(forest).is_none()
+    {
+        return Ok(local);
+    }
+    Ok(configured)
+}
+
+/// Returns a nats-server on this machine that can restore snapshots of `version`: that of the local forest of this name,
+/// the configured one, one in PATH, or else a download.
+///
+/// # Errors
+/// Returns a [`CliError`] if there is none and the operator declines the download.
+pub(crate) async fn find_server_for_snapshots(
+    forest: &ForestId,
+    version: NatsVersion,
+    engine: EngineBinarySelectionConfig,
+    cx: &CliCommandContext<'_>,
+) -> Result<PathBuf, CliError> {
+    let registry =
+        open_local_provider(cx.config_path, cx.env)?.and_then(|local| local.registry_client.read().ok());
+    let record = registry.and_then(|registry| LocalForestRecord::find(&registry, forest));
+    let own = record.and_then(|record| match record.binaries.engine {
+        EngineKind::NatsServer => record.binaries.binary,
+        EngineKind::Nimsforest => record.binaries.standby,
+    });
+    let configured = engine.binary.filter(|_| engine.kind != Some(EngineKind::Nimsforest));
+    for path in own.into_iter().chain(configured).chain(executables_in_path("nats-server", cx.env)) {
+        if query_binary_version(&path)
+            .await
+            .is_some_and(|found| found >= version || found.has_same_minor(version))
+        {
+            return Ok(path);
+        }
+    }
+    let message = format!(
+        "the backup needs nats-server {} or newer. Put it in PATH, or pass --engine-binary",
+        version.minor()
+    );
+    let not_found = CliError::new(Reason::BinaryMissing, message);
+    let downloader = NatsServerDownloader { ui: cx.ui, env: cx.env, dry_run: false };
+    match downloader.obtain(version, std::env::consts::ARCH, not_found.clone()).await? {
+        NatsServerDownloadOutcome::Cached(path) => Ok(path),
+        NatsServerDownloadOutcome::Planned(_) => Err(not_found),
+    }
+}

@@ -1,0 +1,220 @@
+//! The encryption of backups with [age](https://age-encryption.org/v1).
+//!
+//! Every operator key doubles as an age key, so operators have no second secret to keep, and the signed document already
+//! says who may read a backup. The Ed25519 key is converted to X25519, as age itself does for SSH keys
+//! (<https://eprint.iacr.org/2021/509> analyses this joint use).
+//!
+//! Each snapshot is also encrypted to a random key of its own, which the manifest holds in encrypted form. For a restore,
+//! morpheus decrypts that key and gives it to a node, which can then read this snapshot and no other.
+
+#![expect(
+    deprecated,
+    reason = "age prefers post-quantum keys, which cannot be derived from an operator's public key"
+)]
+
+use std::fmt;
+use std::io::{self, BufReader, Read, Write};
+use std::str::FromStr;
+
+use age::secrecy::ExposeSecret as _;
+use age::x25519;
+use bech32::{Bech32, Hrp};
+use curve25519_dalek::edwards::CompressedEdwardsY;
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use sha2::{Digest as _, Sha512};
+use zeroize::Zeroizing;
+
+use super::{BackedUpStream, BackupError, BackupId};
+use crate::id::ForestId;
+use crate::reason::Reason;
+use crate::secret::Secret;
+use crate::signed_document::{ForestDocument, OperatorKey, OperatorPublicKey};
+
+const RECIPIENT_PREFIX: Hrp = Hrp::parse_unchecked("age");
+const IDENTITY_PREFIX: Hrp = Hrp::parse_unchecked("age-secret-key-");
+/// Maximum size of a snapshot's key together with the text that binds it to the snapshot.
+const MAX_BOUND_KEY_BYTES: usize = 4096;
+
+/// A writer that encrypts. Its `finish` method must be called, or the file is unreadable.
+pub type EncryptingWriter<W> = age::stream::StreamWriter<W>;
+
+/// A public key to which backups are encrypted, written as `age1…`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct BackupRecipient(x25519::Recipient);
+
+impl BackupRecipient {
+    /// Returns the keys that may read a forest's backups: those of its operators, and `backup.recipients` of its spec.
+    ///
+    /// # Errors
+    /// Fails with `backup_key` if one of them is not a usable key.
+    pub fn all_of(document: &ForestDocument) -> Result<Vec<Self>, BackupError> {
+        let additional = document.spec.backup.iter().flat_map(|backup| &backup.recipients);
+        document.operators.iter().map(Self::of_operator).chain(additional.map(|key| key.parse())).collect()
+    }
+
+    fn of_operator(key: &OperatorPublicKey) -> Result<Self, BackupError> {
+        let convert = || {
+            let (_, bytes) = nkeys::from_public_key(&key.to_string()).ok()?;
+            let point = CompressedEdwardsY(bytes).decompress().filter(|point| !point.is_small_order())?;
+            bech32::encode::<Bech32>(RECIPIENT_PREFIX, point.to_montgomery().as_bytes()).ok()
+        };
+        convert().ok_or_else(|| key_error(format!("operator key {key} is not a valid Ed25519 key")))?.parse()
+    }
+}
+
+impl FromStr for BackupRecipient {
+    type Err = BackupError;
+
+    fn from_str(text: &str) -> Result<Self, BackupError> {
+        text.parse()
+            .map(Self)
+            .map_err(|_| key_error("not a public X25519 key of age, which starts with age1"))
+    }
+}
+
+impl fmt::Display for BackupRecipient {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(&self.0, f)
+    }
+}
+
+/// A private key that decrypts backups, written as `AGE-SECRET-KEY-1…`. `Debug` shows only the public key.
+#[derive(Clone)]
+pub struct BackupIdentity(x25519::Identity);
+
+impl BackupIdentity {
+    /// Generates a random key for one snapshot.
+    #[must_use]
+    pub fn generate() -> Self {
+        Self(x25519::Identity::generate())
+    }
+
+    /// Converts an operator key. The result is as sensitive as that key, and must not leave the operator's machine.
+    ///
+    /// # Errors
+    /// Fails with `backup_key` if the key cannot be converted.
+    pub fn of_operator(key: &OperatorKey) -> Result<Self, BackupError> {
+        let convert = || {
+            let seed = Zeroizing::new(nkeys::decode_seed(key.seed().expose()).ok()?.1);
+            // The first half of the seed's hash is the secret scalar (RFC 8032, section 5.1.5).
+            let hash: Zeroizing<[u8; 64]> = Zeroizing::new(Sha512::digest(seed.as_slice()).into());
+            bech32::encode_upper::<Bech32>(IDENTITY_PREFIX, &hash[..32]).ok().map(Secret::from)
+        };
+        convert().ok_or_else(|| key_error("failed to convert the operator key"))?.expose().parse()
+    }
+
+    /// Returns the public key.
+    #[must_use]
+    pub fn recipient(&self) -> BackupRecipient {
+        BackupRecipient(self.0.to_public())
+    }
+
+    /// Returns the key as a line of an age identity file.
+    #[must_use]
+    pub fn to_secret(&self) -> Secret {
+        self.0.to_string().expose_secret().into()
+    }
+
+    /// Encrypts this key, that of the snapshot of `stream` in `backup`, for [`BackedUpStream::wrapped_key`].
+    ///
+    /// # Errors
+    /// Fails if there is no recipient.
+    pub fn wrap(
+        &self,
+        forest: &ForestId,
+        backup: &BackupId,
+        stream: &str,
+        recipients: &[BackupRecipient],
+    ) -> io::Result<String> {
+        let mut writer = encrypt_writer(recipients, Vec::new())?;
+        writer.write_all(key_binding(forest, backup, stream).as_bytes())?;
+        writer.write_all(self.to_secret().expose().as_bytes())?;
+        writer.finish().map(const_hex::encode)
+    }
+
+    /// Decrypts the key of a snapshot of `forest` with one of `identities`.
+    ///
+    /// # Errors
+    /// Fails with `backup_key` if none of them fits, and with `backup_corrupt` if the key is another snapshot's.
+    pub fn of_snapshot(
+        forest: &ForestId,
+        stream: &BackedUpStream,
+        identities: &[Self],
+    ) -> Result<Self, BackupError> {
+        let name = format!("the key of stream {}", stream.name);
+        let wrapped =
+            const_hex::decode(&stream.wrapped_key).map_err(|err| BackupError::corrupt(&name, err))?;
+        let text = Secret::read(decrypt_reader(identities, wrapped.as_slice(), &name)?, MAX_BOUND_KEY_BYTES)
+            .map_err(|err| BackupError::io("decrypt", &name, &err))?;
+        let key = text.expose().strip_prefix(&key_binding(forest, &stream.copied_by, &stream.name));
+        key.ok_or_else(|| BackupError::corrupt(&name, "it belongs to another snapshot"))?.parse()
+    }
+}
+
+/// Returns the text that precedes a wrapped key. Without it, a node could put the key of another forest's snapshot into a
+/// manifest, and would receive it decrypted at the next restore.
+fn key_binding(forest: &ForestId, backup: &BackupId, stream: &str) -> String {
+    format!("# snapshot key of {forest} {backup} {stream}\n")
+}
+
+impl FromStr for BackupIdentity {
+    type Err = BackupError;
+
+    fn from_str(text: &str) -> Result<Self, BackupError> {
+        let problem = "not a private X25519 key of age, which starts with AGE-SECRET-KEY-1";
+        text.parse().map(Self).map_err(|_| key_error(problem))
+    }
+}
+
+impl fmt::Debug for BackupIdentity {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("BackupIdentity").field(&self.recipient()).finish()
+    }
+}
+
+impl Serialize for BackupIdentity {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(self.to_secret().expose())
+    }
+}
+
+impl<'de> Deserialize<'de> for BackupIdentity {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        Secret::from(String::deserialize(deserializer)?).expose().parse().map_err(serde::de::Error::custom)
+    }
+}
+
+/// Starts an age file that each of `recipients` can read.
+///
+/// # Errors
+/// Fails if there is no recipient, or with the error of `output`.
+pub fn encrypt_writer<W: Write>(
+    recipients: &[BackupRecipient],
+    output: W,
+) -> io::Result<EncryptingWriter<W>> {
+    let recipients = recipients.iter().map(|recipient| &recipient.0 as &dyn age::Recipient);
+    age::Encryptor::with_recipients(recipients).map_err(|err| key_error(err.to_string()))?.wrap_output(output)
+}
+
+/// Opens the age file `input`, which messages call `name`. The reader returns only authenticated bytes, and fails if the
+/// file was changed or truncated.
+///
+/// # Errors
+/// Fails with `backup_key` if none of `identities` fits, and with `backup_corrupt` if the file's header is damaged.
+pub fn decrypt_reader<R: Read>(
+    identities: &[BackupIdentity],
+    input: R,
+    name: &str,
+) -> Result<impl Read + use<R>, BackupError> {
+    let keys = identities.iter().map(|identity| &identity.0 as &dyn age::Identity);
+    let reader = age::Decryptor::new_buffered(BufReader::new(input)).and_then(|file| file.decrypt(keys));
+    reader.map_err(|err| match err {
+        age::DecryptError::NoMatchingKeys => key_error(format!("{name} is encrypted to other keys")),
+        age::DecryptError::Io(err) => BackupError::io("read", name, &err),
+        _ => BackupError::corrupt(name, "its encryption header is invalid"),
+    })
+}
+
+fn key_error(message: impl Into<String>) -> BackupError {
+    BackupError::new(Reason::BackupKey, message)
+}

@@ -1,0 +1,288 @@
+//! The manifest of a backup, and the paths of the files that it lists.
+//!
+//! A manifest is not encrypted, because nodes need it to reuse snapshots and to delete old ones. It holds the names and
+//! sizes of streams, but no subject, message or secret.
+
+use std::fmt;
+use std::io::{self, Write};
+use std::str::FromStr;
+
+use jiff::Timestamp;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use sha2::Digest as _;
+
+use super::BackupError;
+use crate::binary::Sha256;
+use crate::id::ForestId;
+use crate::reason::Reason;
+use crate::time::Rfc3339Schema;
+
+/// The version of the repository's layout and of the manifest.
+pub const MANIFEST_FORMAT: u32 = 1;
+/// The directory of everything but the manifests, relative to the repository.
+pub(super) const DATA_DIR: &str = "data";
+/// Maximum number of characters of a stream's name in the name of its directory.
+const MAX_DIR_NAME_CHARS: usize = 64;
+
+/// Identifies a backup by the time of its start in UTC, down to the millisecond, such as `20261227-071728-123`.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
+#[serde(try_from = "String")]
+pub struct BackupId(String);
+
+impl BackupId {
+    /// Returns the id of a backup that starts at `time`. Ids sort in the order of their times.
+    #[must_use]
+    pub fn at(time: Timestamp) -> Self {
+        Self(format!("{}-{:03}", time.strftime("%Y%m%d-%H%M%S"), time.subsec_millisecond()))
+    }
+
+    /// Returns the path of the backup's manifest, relative to the repository.
+    #[must_use]
+    pub fn manifest_path(&self) -> String {
+        format!("{self}.json")
+    }
+
+    /// Returns the path of the backup's copy of the signed document, relative to the repository.
+    #[must_use]
+    pub fn document_path(&self) -> String {
+        format!("{}/document.json.age", self.data_dir())
+    }
+
+    pub(super) fn marker_path(&self) -> String {
+        format!("{self}.running")
+    }
+
+    pub(super) fn data_dir(&self) -> String {
+        format!("{DATA_DIR}/{self}")
+    }
+}
+
+impl FromStr for BackupId {
+    type Err = BackupError;
+
+    fn from_str(text: &str) -> Result<Self, BackupError> {
+        let is_valid = text.split('-').map(str::len).eq([8, 6, 3])
+            && text.bytes().all(|byte| byte.is_ascii_digit() || byte == b'-');
+        is_valid.then(|| Self(text.to_owned())).ok_or_else(|| {
+            BackupError::new(
+                Reason::BackupUnknown,
+                format!("`{}` is not the id of a backup", text.escape_default()),
+            )
+        })
+    }
+}
+
+impl TryFrom<String> for BackupId {
+    type Error = BackupError;
+
+    fn try_from(text: String) -> Result<Self, BackupError> {
+        text.parse()
+    }
+}
+
+impl fmt::Display for BackupId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+/// Everything that a backup consists of.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BackupManifest {
+    /// See [`MANIFEST_FORMAT`].
+    pub format: u32,
+    /// The description of the backup as a whole.
+    pub backup: BackupSummary,
+    /// The public age keys that can read the backup.
+    pub recipients: Vec<String>,
+    /// The encrypted copy of the signed document.
+    pub document: FileDigest,
+    /// The streams, in the order in which they were copied.
+    pub streams: Vec<BackedUpStream>,
+}
+
+/// The description of a backup.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct BackupSummary {
+    /// The id of the backup.
+    pub id: BackupId,
+    /// The forest that was backed up.
+    pub forest_id: ForestId,
+    /// Distinguishes that forest from any other of the same name.
+    pub instance: String,
+    /// The node that took the backup.
+    pub node_id: String,
+    /// The start of the backup. It holds what was acknowledged before this time.
+    #[schemars(with = "Rfc3339Schema")]
+    pub started_at: Timestamp,
+    /// Whether the schedule started the backup. Retention deletes only such backups.
+    pub scheduled: bool,
+    /// Whether `--stream` limited the backup to some streams.
+    pub filtered: bool,
+    /// Number of streams in the backup.
+    pub streams: usize,
+    /// Number of those that had not changed, and whose snapshot is that of an earlier backup.
+    pub reused_streams: usize,
+    /// Number of messages in all streams.
+    pub messages: u64,
+    /// Size of all snapshots in bytes, including reused ones.
+    pub stored_bytes: u64,
+    /// Streams that no attempt could copy, such as memory streams before nats-server 2.15.
+    pub skipped: Vec<OmittedStream>,
+    /// Streams that could not be copied this time, for example because they were offline.
+    pub failed: Vec<OmittedStream>,
+}
+
+impl BackupSummary {
+    /// Returns whether the backup holds every stream that the forest's servers can back up.
+    #[must_use]
+    pub fn is_good(&self) -> bool {
+        !self.filtered && self.failed.is_empty()
+    }
+
+    /// Returns the error that names the streams that could not be copied, if there are any.
+    #[must_use]
+    pub fn incompleteness(&self) -> Option<BackupError> {
+        let failed: Vec<_> = self.failed.iter().map(OmittedStream::to_string).collect();
+        let message = format!("backup {} lacks these streams: {}", self.id, failed.join(", "));
+        (!failed.is_empty()).then(|| BackupError::new(Reason::BackupIncomplete, message))
+    }
+}
+
+/// A stream that is not in a backup.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct OmittedStream {
+    /// The name of the stream.
+    pub name: String,
+    /// Why the stream was not copied.
+    pub reason: String,
+}
+
+impl fmt::Display for OmittedStream {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} ({})", self.name, self.reason)
+    }
+}
+
+/// One stream of a backup.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BackedUpStream {
+    /// The name of the stream.
+    pub name: String,
+    /// The backup that took the snapshot.
+    pub copied_by: BackupId,
+    /// The number of the snapshot within that backup.
+    pub index: usize,
+    /// A value that changes whenever the stream or one of its consumers does.
+    pub fingerprint: String,
+    /// The version of the nats-server that made the snapshot.
+    pub server_version: String,
+    /// Number of messages.
+    pub messages: u64,
+    /// Number of consumers.
+    pub consumers: usize,
+    /// The snapshot's own key, encrypted to the backup's recipients, in hexadecimal.
+    pub wrapped_key: String,
+    /// See [`SnapshotFileKind::Archive`].
+    pub archive: FileDigest,
+    /// See [`SnapshotFileKind::Metadata`].
+    pub metadata: FileDigest,
+    /// See [`SnapshotFileKind::Record`].
+    pub record: FileDigest,
+}
+
+impl BackedUpStream {
+    /// Returns the directory of the snapshot, relative to the repository.
+    #[must_use]
+    pub fn dir(&self) -> String {
+        snapshot_dir(&self.copied_by, self.index, &self.name)
+    }
+
+    /// Returns the path of one of the snapshot's files, relative to the repository.
+    #[must_use]
+    pub fn path(&self, kind: SnapshotFileKind) -> String {
+        snapshot_file_path(&self.copied_by, self.index, &self.name, kind)
+    }
+
+    /// Returns the path and the digest of each of the snapshot's files.
+    #[must_use]
+    pub fn files(&self) -> [(String, FileDigest); 3] {
+        [
+            (self.path(SnapshotFileKind::Archive), self.archive),
+            (self.path(SnapshotFileKind::Metadata), self.metadata),
+            (self.path(SnapshotFileKind::Record), self.record),
+        ]
+    }
+}
+
+/// The files of a snapshot. Once they are decrypted, their directory has the layout of `nats stream backup`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SnapshotFileKind {
+    /// `stream.tar.s2`, with the messages.
+    Archive,
+    /// `backup.json`, which only `nats stream restore` reads.
+    Metadata,
+    /// `record.json`, with the configuration and the positions of the consumers.
+    Record,
+}
+
+/// Returns the path of a file of the snapshot number `index` of `backup`, relative to the repository.
+#[must_use]
+pub fn snapshot_file_path(backup: &BackupId, index: usize, stream: &str, kind: SnapshotFileKind) -> String {
+    let name = match kind {
+        SnapshotFileKind::Archive => "stream.tar.s2.age",
+        SnapshotFileKind::Metadata => "backup.json.age",
+        SnapshotFileKind::Record => "record.json.age",
+    };
+    format!("{}/{name}", snapshot_dir(backup, index, stream))
+}
+
+/// The index makes the name unique, because SMB ignores case and forbids characters that a stream's name may have.
+fn snapshot_dir(backup: &BackupId, index: usize, stream: &str) -> String {
+    let portable = |c: char| if c.is_ascii_alphanumeric() || c == '-' { c } else { '_' };
+    let name: String = stream.chars().take(MAX_DIR_NAME_CHARS).map(portable).collect();
+    format!("{}/{index}-{name}", backup.data_dir())
+}
+
+/// The size and digest of a file as it is stored, so that `sha256sum` can check it without a key.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FileDigest {
+    /// Size in bytes.
+    pub bytes: u64,
+    /// Digest of the encrypted content.
+    pub sha256: Sha256,
+}
+
+/// A writer that computes the [`FileDigest`] of what passes through it.
+#[derive(Debug)]
+pub struct DigestingWriter<W> {
+    inner: W,
+    hasher: sha2::Sha256,
+    bytes: u64,
+}
+
+impl<W> DigestingWriter<W> {
+    /// Wraps `inner`.
+    pub fn new(inner: W) -> Self {
+        Self { inner, hasher: sha2::Sha256::new(), bytes: 0 }
+    }
+
+    /// Returns the inner writer, and the digest of everything that it has accepted.
+    pub fn finish(self) -> (W, FileDigest) {
+        (self.inner, FileDigest { bytes: self.bytes, sha256: Sha256(self.hasher.finalize().into()) })
+    }
+}
+
+impl<W: Write> Write for DigestingWriter<W> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let written = self.inner.write(bytes)?;
+        self.hasher.update(&bytes[..written]);
+        self.bytes += written as u64;
+        Ok(written)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.inner.flush()
+    }
+}

@@ -1,0 +1,107 @@
+//! Deletes backups, and the data that no remaining backup needs. A manifest is always deleted before its data, so an
+//! interruption leaves only unused files, which the next cleanup removes.
+
+use std::collections::BTreeSet;
+use std::io;
+
+use super::manifest::DATA_DIR;
+use super::{BackedUpStream, BackupError, BackupId, BackupRepository, BackupStorage, BackupSummary};
+
+/// Returns the scheduled backups of `instance` that are neither among its newest `keep` nor among its newest `keep` good
+/// ones. `backups` are ordered newest first.
+///
+/// Other instances are left alone, so that a forest that was planted again, and is still empty, cannot displace the
+/// backups of the one that was lost.
+pub(super) fn expired_backups(backups: &[BackupSummary], instance: &str, keep: usize) -> Vec<BackupId> {
+    let keep = keep.max(1);
+    let scheduled = backups.iter().filter(|backup| backup.scheduled && backup.instance == instance);
+    let good: BTreeSet<_> =
+        scheduled.clone().filter(|backup| backup.is_good()).take(keep).map(|backup| &backup.id).collect();
+    scheduled.skip(keep).map(|backup| &backup.id).filter(|id| !good.contains(id)).cloned().collect()
+}
+
+impl<S: BackupStorage + ?Sized> BackupRepository<S> {
+    /// Deletes the scheduled backups up to `newest` that exceed `keep`, and returns their ids. Backups with a later id,
+    /// which come from a wrong clock, do not count.
+    ///
+    /// # Errors
+    /// Fails with `backup_storage` if a file cannot be listed or removed.
+    pub fn apply_retention(&self, newest: &BackupSummary, keep: usize) -> Result<Vec<BackupId>, BackupError> {
+        let ids = self.ids()?.into_iter().filter(|id| *id <= newest.id);
+        let backups: Vec<_> = ids.filter_map(|id| self.summary(&id).ok()).collect();
+        let expired = expired_backups(&backups, &newest.instance, keep);
+        if !expired.is_empty() {
+            self.delete(&expired)?;
+        }
+        Ok(expired)
+    }
+
+    /// Deletes backups. While another backup is in progress, their data stays until the next one starts.
+    ///
+    /// # Errors
+    /// Fails with `backup_storage` if a file cannot be listed or removed.
+    pub fn delete(&self, ids: &[BackupId]) -> Result<(), BackupError> {
+        for id in ids {
+            self.remove_file(&id.manifest_path())?;
+        }
+        self.remove_unused_data(None)
+    }
+
+    /// Removes the data to which no manifest refers. It does nothing while a backup other than `own` is in progress.
+    pub(super) fn remove_unused_data(&self, own: Option<&BackupId>) -> Result<(), BackupError> {
+        // The order of the listings makes a lock unnecessary. A backup that starts after the first one writes to a
+        // directory that is not in it, and one that finishes before the second has its manifest in the third.
+        let mut candidates = self.list_ids(DATA_DIR, "")?;
+        if self.list_ids("", ".running")?.iter().any(|id| Some(id) != own) {
+            return Ok(());
+        }
+        let finished = self.ids()?;
+        candidates.retain(|id| !finished.contains(id));
+        let mut used_dirs = BTreeSet::new();
+        for id in &finished {
+            if candidates.is_empty() {
+                break;
+            }
+            match self.manifest(id) {
+                Ok(manifest) => used_dirs.extend(manifest.streams.iter().map(BackedUpStream::dir)),
+                // An unreadable manifest may refer to the data of any earlier backup.
+                Err(_) => candidates.retain(|candidate| candidate > id),
+            }
+        }
+        candidates.iter().try_for_each(|id| self.remove_data(id, &used_dirs))
+    }
+
+    /// Removes the files that backup `id` wrote, except for the snapshots in `used_dirs`.
+    pub(super) fn remove_data(&self, id: &BackupId, used_dirs: &BTreeSet<String>) -> Result<(), BackupError> {
+        self.remove_file(&id.document_path())?;
+        let data_dir = id.data_dir();
+        let dirs = self.list(&data_dir)?.into_iter().map(|name| format!("{data_dir}/{name}"));
+        let (used, unused): (Vec<_>, Vec<_>) = dirs.partition(|dir| used_dirs.contains(dir));
+        unused.iter().try_for_each(|dir| self.remove_dir_with_files(dir))?;
+        if used.is_empty() { self.remove_dir_with_files(&data_dir) } else { Ok(()) }
+    }
+
+    pub(super) fn remove_dir_with_files(&self, dir: &str) -> Result<(), BackupError> {
+        let names = match self.storage.list(&self.storage_path(dir)) {
+            Ok(names) => names,
+            // File managers leave files of their own in the directories that they show.
+            Err(err) if err.kind() == io::ErrorKind::NotADirectory => return self.remove_file(dir),
+            Err(err) => return self.check_removal(dir, Err(err)),
+        };
+        for name in names {
+            self.remove_file(&format!("{dir}/{name}"))?;
+        }
+        self.check_removal(dir, self.storage.remove_empty_dir(&self.storage_path(dir)))
+    }
+
+    pub(super) fn remove_file(&self, path: &str) -> Result<(), BackupError> {
+        self.check_removal(path, self.storage.remove_file(&self.storage_path(path)))
+    }
+
+    fn check_removal(&self, path: &str, result: io::Result<()>) -> Result<(), BackupError> {
+        match result {
+            Err(err) if err.kind() != io::ErrorKind::NotFound => Err(self.io_error("remove", path, &err)),
+            _ => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,249 @@
+use std::fs;
+use std::io::{self, Read as _, Write as _};
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use jiff::Timestamp;
+use proptest::prelude::*;
+
+use super::retention::expired_backups;
+use super::*;
+use crate::cluster_record::ForestCredentials;
+use crate::id::ForestId;
+use crate::reason::Reason;
+use crate::signed_document::{ForestDocument, OperatorKey};
+
+fn forest() -> ForestId {
+    "grove".parse().unwrap()
+}
+
+fn time(hour: i64) -> Timestamp {
+    Timestamp::from_second(1_800_000_000 + hour * 3600).unwrap()
+}
+
+fn id(hour: i64) -> BackupId {
+    BackupId::at(time(hour))
+}
+
+fn repository(dir: &Path) -> BackupRepository<BackupDirectory> {
+    BackupRepository::in_directory(Arc::new(BackupDirectory::at(dir).unwrap()), &forest())
+}
+
+fn summary(hour: i64) -> BackupSummary {
+    BackupSummary {
+        id: id(hour),
+        forest_id: forest(),
+        instance: "first".to_owned(),
+        node_id: "n1".to_owned(),
+        started_at: time(hour),
+        scheduled: true,
+        filtered: false,
+        streams: 2,
+        reused_streams: 0,
+        messages: 2,
+        stored_bytes: 0,
+        skipped: Vec::new(),
+        failed: Vec::new(),
+    }
+}
+
+fn write_file(pending: &PendingBackup<'_>, path: &str) -> FileDigest {
+    let mut file = DigestingWriter::new(pending.create_file(path).unwrap());
+    file.write_all(path.as_bytes()).unwrap();
+    file.finish().1
+}
+
+/// Writes the files of a backup that copies the stream `BUSY`, and reuses `IDLE` if it can.
+fn write_files(pending: &PendingBackup<'_>, hour: i64) -> BackupManifest {
+    let copy = |index, name: &str| {
+        let file = |kind| write_file(pending, &snapshot_file_path(pending.id(), index, name, kind));
+        BackedUpStream {
+            name: name.to_owned(),
+            copied_by: pending.id().clone(),
+            index,
+            fingerprint: String::new(),
+            server_version: "2.15.1".to_owned(),
+            messages: 1,
+            consumers: 0,
+            wrapped_key: String::new(),
+            archive: file(SnapshotFileKind::Archive),
+            metadata: file(SnapshotFileKind::Metadata),
+            record: file(SnapshotFileKind::Record),
+        }
+    };
+    let idle =
+        pending.reusable_streams("first", &[]).unwrap().into_iter().find(|stream| stream.name == "IDLE");
+    BackupManifest {
+        format: MANIFEST_FORMAT,
+        backup: summary(hour),
+        recipients: Vec::new(),
+        document: write_file(pending, &pending.id().document_path()),
+        streams: vec![copy(0, "BUSY"), idle.unwrap_or_else(|| copy(1, "IDLE"))],
+    }
+}
+
+fn back_up(repository: &BackupRepository<BackupDirectory>, hour: i64) -> BackupManifest {
+    let pending = PendingBackup::begin(repository, id(hour), "test").unwrap();
+    let manifest = write_files(&pending, hour);
+    assert!(!repository.ids().unwrap().contains(&id(hour)), "the backup is visible before its commit");
+    pending.commit(&manifest).unwrap();
+    manifest
+}
+
+fn is_intact(repository: &BackupRepository<BackupDirectory>, stream: &BackedUpStream) -> bool {
+    stream.files().iter().all(|(path, digest)| repository.copy_checked(path, *digest, io::sink()).is_ok())
+}
+
+#[test]
+fn retention_keeps_a_reused_snapshot_until_its_last_backup_is_deleted() {
+    let dir = tempfile::tempdir().unwrap();
+    let repository = repository(dir.path());
+    let [first, _, third] = [1, 2, 3].map(|hour| back_up(&repository, hour));
+    assert_eq!(third.streams[1].copied_by, id(1));
+
+    assert_eq!(repository.apply_retention(&third.backup, 1).unwrap(), [id(2), id(1)]);
+    assert!(third.streams.iter().all(|stream| is_intact(&repository, stream)));
+    assert!(!is_intact(&repository, &first.streams[0]));
+
+    repository.delete(&[id(3)]).unwrap();
+    assert!(repository.list("data").unwrap().is_empty());
+}
+
+#[test]
+fn deletion_keeps_data_that_a_running_backup_or_an_unreadable_manifest_may_need() {
+    let dir = tempfile::tempdir().unwrap();
+    let repository = repository(dir.path());
+    back_up(&repository, 1);
+    let pending = PendingBackup::begin(&repository, id(2), "test").unwrap();
+    let second = write_files(&pending, 2);
+    repository.delete(&[id(1)]).unwrap();
+    pending.commit(&second).unwrap();
+
+    fs::write(repository.display_path(&id(2).manifest_path()), "{").unwrap();
+    repository.delete(&[]).unwrap();
+    assert_eq!(repository.manifest(&id(2)).unwrap_err().reason, Reason::BackupCorrupt);
+    assert!(second.streams.iter().all(|stream| is_intact(&repository, stream)));
+}
+
+#[test]
+fn stalled_backup_blocks_others_until_it_expires_and_then_cannot_commit() {
+    let dir = tempfile::tempdir().unwrap();
+    let repository = repository(dir.path());
+    let stalled = PendingBackup::begin(&repository, id(1), "slow node").unwrap();
+    let manifest = write_files(&stalled, 1);
+    assert!(PendingBackup::begin(&repository, id(2), "test").unwrap_err().message.contains("slow node"));
+
+    let marker = fs::File::open(repository.display_path(&id(1).marker_path())).unwrap();
+    marker.set_modified(SystemTime::now() - Duration::from_mins(2)).unwrap();
+    back_up(&repository, 3);
+    assert_eq!(repository.list("data").unwrap(), [id(3).to_string()]);
+    assert_eq!(stalled.commit(&manifest).unwrap_err().reason, Reason::BackupRunning);
+    assert_eq!(repository.ids().unwrap(), [id(3)]);
+}
+
+#[test]
+fn snapshot_is_not_reused_if_it_is_truncated_or_for_other_keys_or_another_instance() {
+    let dir = tempfile::tempdir().unwrap();
+    let repository = repository(dir.path());
+    let first = back_up(&repository, 1);
+    fs::write(repository.display_path(&first.streams[1].path(SnapshotFileKind::Archive)), "").unwrap();
+    let pending = PendingBackup::begin(&repository, id(2), "test").unwrap();
+    assert_eq!(pending.reusable_streams("first", &[]).unwrap(), first.streams[..1]);
+    assert!(pending.reusable_streams("first", &["age1new".to_owned()]).unwrap().is_empty());
+    assert!(pending.reusable_streams("second", &[]).unwrap().is_empty());
+}
+
+#[test]
+fn backup_writes_only_its_own_files_and_its_cleanup_follows_no_link() {
+    let dir = tempfile::tempdir().unwrap();
+    let outside = tempfile::tempdir().unwrap();
+    let victim = outside.path().join("document.json.age");
+    fs::write(&victim, "kept").unwrap();
+    let repository = repository(dir.path());
+    back_up(&repository, 1);
+    std::os::unix::fs::symlink(outside.path(), repository.display_path(&id(0).data_dir())).unwrap();
+
+    let pending = PendingBackup::begin(&repository, id(2), "test").unwrap();
+    assert!(victim.exists());
+    let escape = format!("{}/../{}/document.json.age", id(2).data_dir(), id(1));
+    for path in [id(1).manifest_path(), id(1).document_path(), escape] {
+        assert!(pending.create_file(&path).is_err(), "{path}");
+    }
+}
+
+#[test]
+fn backup_from_the_future_neither_suspends_the_schedule_nor_displaces_others() {
+    let dir = tempfile::tempdir().unwrap();
+    let repository = repository(dir.path());
+    let [_, current] = [1000, 1].map(|hour| back_up(&repository, hour));
+    let latest = repository.latest("first", time(3)).unwrap();
+    assert_eq!(latest.good, Some(time(1)));
+    assert_eq!(latest.time_until_due(Duration::from_hours(6), time(3)), Duration::from_hours(4));
+    assert!(repository.apply_retention(&current.backup, 1).unwrap().is_empty());
+}
+
+#[test]
+fn every_operator_and_nobody_else_can_decrypt() {
+    let [first, second, other] = [(); 3].map(|()| OperatorKey::generate().unwrap());
+    let mut document = ForestDocument::new(
+        forest(),
+        String::new(),
+        first.public_key().clone(),
+        ForestCredentials::generate(None),
+    );
+    document.operators.push(second.public_key().clone());
+    let mut writer = encrypt_writer(&BackupRecipient::all_of(&document).unwrap(), Vec::new()).unwrap();
+    writer.write_all(b"orders").unwrap();
+    let file = writer.finish().unwrap();
+
+    let decrypt = |key| {
+        let mut text = String::new();
+        let identities = [BackupIdentity::of_operator(key).unwrap()];
+        decrypt_reader(&identities, file.as_slice(), "file")?.read_to_string(&mut text).unwrap();
+        Ok::<_, BackupError>(text)
+    };
+    assert_eq!(decrypt(&first).unwrap(), "orders");
+    assert_eq!(decrypt(&second).unwrap(), "orders");
+    assert_eq!(decrypt(&other).unwrap_err().reason, Reason::BackupKey);
+}
+
+#[test]
+fn snapshot_key_is_not_released_for_another_forest_or_stream() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut stream = back_up(&repository(dir.path()), 1).streams.remove(0);
+    let operator = [BackupIdentity::generate()];
+    let key = BackupIdentity::generate();
+    stream.wrapped_key = key.wrap(&forest(), &id(1), "BUSY", &[operator[0].recipient()]).unwrap();
+
+    assert_eq!(
+        BackupIdentity::of_snapshot(&forest(), &stream, &operator).unwrap().recipient(),
+        key.recipient()
+    );
+    assert!(BackupIdentity::of_snapshot(&"elm".parse().unwrap(), &stream, &operator).is_err());
+    stream.name = "OTHER".to_owned();
+    assert!(BackupIdentity::of_snapshot(&forest(), &stream, &operator).is_err());
+}
+
+proptest! {
+    #[test]
+    fn retention_bounds_scheduled_backups_and_never_expires_the_last_good_one(
+        kinds in prop::collection::vec(any::<(bool, bool, bool)>(), 0..40),
+        keep in 0..4_usize,
+    ) {
+        let failure = OmittedStream { name: "A".to_owned(), reason: "offline".to_owned() };
+        let backups: Vec<_> = (0..).zip(kinds).map(|(age, (scheduled, has_failed, is_own))| BackupSummary {
+            scheduled,
+            failed: has_failed.then(|| failure.clone()).into_iter().collect(),
+            instance: if is_own { "first" } else { "lost" }.to_owned(),
+            ..summary(100 - age)
+        }).collect();
+        let expired = expired_backups(&backups, "first", keep);
+
+        let (managed, others): (Vec<_>, Vec<_>) =
+            backups.iter().partition(|backup| backup.scheduled && backup.instance == "first");
+        let last_good = managed.iter().find(|backup| backup.is_good());
+        prop_assert!(others.iter().chain(last_good).all(|backup| !expired.contains(&backup.id)));
+        prop_assert!(managed.len() - expired.len() <= 2 * keep.max(1));
+    }
+}

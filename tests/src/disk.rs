@@ -19,6 +19,18 @@ pub struct SizeLimitedTmpfs {
 }
 
 impl SizeLimitedTmpfs {
+    /// Creates the directory `mountpoint`, and mounts a small tmpfs on it.
+    ///
+    /// # Panics
+    /// Panics if the disk cannot be mounted.
+    #[must_use]
+    pub fn at(mountpoint: &Path) -> Self {
+        let mut disk = Self { mounts: Vec::new(), filler: mountpoint.join("filler") };
+        fs::create_dir_all(mountpoint).expect("failed to create the mountpoint");
+        disk.mount(&["-t", "tmpfs", "-o", &format!("size={SIZE_MIB}m"), "tmpfs"], mountpoint.to_owned());
+        disk
+    }
+
     /// Mounts a small tmpfs that holds the directories `dirs` of `node`. The node must not have been started yet.
     ///
     /// # Panics
@@ -26,9 +38,7 @@ impl SizeLimitedTmpfs {
     #[must_use]
     pub fn for_node_dirs(node: &Node, dirs: &[&str]) -> Self {
         let mountpoint = node.path("disk");
-        let mut disk = Self { mounts: Vec::new(), filler: mountpoint.join("filler") };
-        fs::create_dir_all(&mountpoint).expect("failed to create the mountpoint");
-        disk.mount(&["-t", "tmpfs", "-o", &format!("size={SIZE_MIB}m"), "tmpfs"], mountpoint.clone());
+        let mut disk = Self::at(&mountpoint);
         for dir in dirs {
             let source = mountpoint.join(dir);
             let target = node.path(dir);

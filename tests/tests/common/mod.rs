@@ -1,5 +1,6 @@
 //! Helpers that several test targets share. Each target compiles this module and uses a part of it.
 
+pub(crate) mod backup;
 pub(crate) mod chaos;
 pub(crate) mod cli_host;
 pub(crate) mod cloud;

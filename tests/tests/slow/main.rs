@@ -3,6 +3,7 @@
 // This attribute lets helper functions use `unwrap`, as clippy allows in tests.
 #![cfg(test)]
 
+mod backup;
 mod clock_skew;
 mod cluster;
 mod debian_package;

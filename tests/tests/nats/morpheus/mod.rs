@@ -1,6 +1,7 @@
 //! morpheus with real agents and real nats-servers.
 
 mod apply;
+mod backup;
 mod doctor;
 mod lifecycle;
 mod operator;

@@ -1,0 +1,45 @@
+//! `morpheus backup` creates, verifies and restores encrypted backups, and refuses damaged ones and wrong keys.
+
+use forest_core::backup::{BackupIdentity, SnapshotFileKind};
+use forest_tests::client::BlockingJetStreamTestClient;
+use forest_tests::secret_scan::files_containing;
+
+use crate::common::backup::{
+    add_large_messages, add_message, assert_failure, flip_bit, read_manifest, snapshot_file, stored_message_count,
+};
+use crate::common::cli_host::LocalForestCliFixture;
+use crate::common::schema::assert_matches_schema;
+
+#[test]
+#[ignore = "needs nats-server: make test"]
+fn backup_is_encrypted_and_restores_and_a_wrong_key_or_damaged_file_changes_no_stream() {
+    let cli = LocalForestCliFixture::new();
+    cli.run_ok(&["plant", "local", "small", "--name", "grove"]);
+    let client = BlockingJetStreamTestClient::connect(&cli.addresses("grove", 4222));
+    add_message(&client, "idle", 1, "confidential");
+    add_large_messages(&client, "orders", 1, 2);
+    let first = cli.run_ok(&["backup", "create", "grove"]);
+    add_message(&client, "orders", 1, "third");
+    let second = cli.run_ok(&["backup", "create", "grove"]);
+    add_message(&client, "orders", 1, "fourth");
+    assert_matches_schema("backup-create", &second);
+    assert_matches_schema("backup-list", &cli.run_ok(&["backup", "list", "grove"]));
+    assert_eq!(second["backup"]["reused_streams"], 1);
+    assert_eq!(files_containing(read_manifest(&second).0, &["confidential", "PRIVATE KEY", "AGE-SECRET"]), [""; 0]);
+
+    let restore = |flags: &[&str]| cli.run(&[&["backup", "restore", "grove", "--from"], flags].concat());
+    assert_failure(restore(&["latest"]), "restore_refused");
+    let wrong_key = cli.state.path().join("wrong.key");
+    std::fs::write(&wrong_key, BackupIdentity::generate().to_secret().expose()).unwrap();
+    assert_failure(restore(&["latest", "--overwrite", "--identity", wrong_key.to_str().unwrap()]), "backup_key");
+    flip_bit(&snapshot_file(&second, "orders", SnapshotFileKind::Archive));
+    assert!(assert_failure(restore(&["latest", "--overwrite"]), "backup_corrupt").contains("orders"));
+    assert!(assert_failure(cli.run(&["backup", "verify", "grove"]), "backup_corrupt").contains("orders"));
+    assert_eq!(stored_message_count(&client, "orders"), 4);
+
+    cli.run_ok(&["backup", "delete", "grove", second["backup"]["id"].as_str().unwrap()]);
+    assert_matches_schema("backup-verify", &cli.run_ok(&["backup", "verify", "grove"]));
+    let (_, restored) = restore(&[first["backup"]["id"].as_str().unwrap(), "--overwrite", "--stream", "orders"]);
+    assert_matches_schema("backup-restore", &restored);
+    assert_eq!(stored_message_count(&client, "orders"), 2);
+}

@@ -1,0 +1,78 @@
+//! Backups of remote forests outlive a teardown, and bring the forest back.
+
+use forest_tests::client::BlockingJetStreamTestClient;
+use forest_tests::cloud::CloudServerSimulationMode;
+use forest_tests::cloud::cli_host::{run_command, stripped_agent_binary};
+use forest_tests::nats;
+use forest_tests::secret_scan::files_containing;
+
+use crate::common::backup::{add_large_messages, stored_message_count};
+use crate::common::cloud::{assert_no_cloud_resources, cloud_with_backing};
+use crate::common::ssh::{dir_entry_names, machines_with_share, run_morpheus, run_plant};
+
+/// Connects to the server of the node in whose network namespace the thread is.
+fn connect() -> BlockingJetStreamTestClient {
+    BlockingJetStreamTestClient::connect(&[([127, 0, 0, 1], 4222).into()])
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn ssh_forest_is_backed_up_through_ssh_and_recreated_on_another_machine_without_the_operator_key() {
+    let machines = machines_with_share(2);
+    let run = |line: &str| run_morpheus(&machines, &format!("{line} --json --yes")).assert_exit_code(0).json();
+    run_plant(&machines, "plant ssh root@m1 --name grove --yes").assert_exit_code(0);
+    machines.network.in_namespace(2, || add_large_messages(&connect(), "orders", 1, 6));
+    let dir = machines.path("copies").display().to_string();
+    run("backup create grove");
+    run(&format!("backup create grove --to {dir}"));
+    assert_eq!(run(&format!("backup create grove --to {dir}"))["backup"]["reused_streams"], 1);
+    run("teardown grove --data");
+
+    run_plant(&machines, &format!("backup restore grove --from {dir} --machine root@m2 --yes")).assert_exit_code(0);
+    assert_eq!(machines.network.in_namespace(3, || stored_message_count(&connect(), "orders")), 6);
+
+    // Record everything that morpheus sends to the agent.
+    let agent = machines.disk_path(2, "usr-local-bin/forest-agent");
+    std::fs::rename(&agent, agent.with_file_name("real-agent")).unwrap();
+    let recorder = "#!/bin/sh\ntee -a /usr/local/bin/input | /usr/local/bin/real-agent \"$@\"\n";
+    forest_tests::executables::write_script(&agent, recorder);
+    assert_eq!(run("backup restore grove --from latest --overwrite")["streams"][0]["messages"], 6);
+    run(&format!("backup key --to {dir}/key"));
+    let key_file = std::fs::read_to_string(format!("{dir}/key")).unwrap();
+    let operator_key = key_file.lines().last().unwrap();
+    let input = std::fs::read(agent.with_file_name("input")).unwrap();
+    let input = String::from_utf8_lossy(&input);
+    assert!(input.contains("AGE-SECRET-KEY-") && !input.contains(operator_key));
+    assert_eq!(files_containing(&machines.path("share"), &["AGE-SECRET-KEY-"]), [""; 0]);
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn cloud_backup_outlives_the_teardown_and_is_verified_restored_and_deleted_over_webdav() {
+    let (cloud, cli) = cloud_with_backing(CloudServerSimulationMode::Machine);
+    let run = |args: &[&str]| cli.run(&[args, &["--json", "--yes"]].concat()).assert_exit_code(0).json();
+    let engine = nats::server();
+    run_command(&mut cli.plant_command(&engine, &["small", "--name", "grove"])).assert_exit_code(0);
+    cloud.grant_ssh_access(&cli);
+    cloud.network().in_namespace(cloud.server_hosts()[0].0, || add_large_messages(&connect(), "orders", 1, 6));
+    let created = run(&["backup", "create", "grove"]);
+    run(&["teardown", "grove"]);
+    assert_no_cloud_resources(&cloud);
+
+    assert_eq!(run(&["backup", "list", "grove"])["backups"][0], created["backup"]);
+    let verified = run(&["backup", "verify", "grove", "--engine-binary", engine.to_str().unwrap()]);
+    assert_eq!(verified["streams"][0]["messages"], 6);
+
+    // The simulated ssh does not know the new server yet, so the first run ends after it has recreated the forest.
+    let restore = ["backup", "restore", "grove", "--from", "latest"];
+    let mut recreate = cli.command(&restore);
+    recreate.arg("--yes").arg("--agent-binary").arg(stripped_agent_binary()).arg("--engine-binary").arg(&engine);
+    let output = run_command(&mut recreate);
+    assert!(output.stderr.contains("grove is ready"), "{output:?}");
+    cloud.grant_ssh_access(&cli);
+    run(&restore);
+    assert_eq!(cloud.network().in_namespace(cloud.server_hosts()[0].0, || stored_message_count(&connect(), "orders")), 6);
+
+    run(&["backup", "delete", "grove", created["backup"]["id"].as_str().unwrap()]);
+    assert_eq!(dir_entry_names(&cloud.share_dir().join("backups/grove/data")), [""; 0]);
+}

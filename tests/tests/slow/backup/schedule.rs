@@ -1,0 +1,65 @@
+//! Scheduled backups continue when their node dies, and retention keeps what the remaining backups need.
+
+use forest_tests::client::BlockingJetStreamTestClient;
+use forest_tests::http;
+use forest_tests::wait::{wait_for_value, wait_until};
+use serde_json::Value;
+
+use super::listed_backups;
+use crate::common::backup::{add_message, assert_failure};
+use crate::common::cli_host::{LocalForestCliFixture, kill_matching};
+use crate::common::schema::assert_matches_schema;
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn schedule_reuses_unchanged_streams_expires_old_backups_and_moves_to_another_node() {
+    let cli = LocalForestCliFixture::new();
+    cli.apply_expecting("applied", "name: grove\nnodes: 3", &[]);
+    cli.wait_for_members("grove");
+    let client = BlockingJetStreamTestClient::connect(&cli.addresses("grove", 4222)[1..]);
+    add_message(&client, "orders", 3, "first");
+    let manual = cli.run_ok(&["backup", "create", "grove"])["backup"].clone();
+    add_message(&client, "idle", 3, "only");
+    let applied = cli.apply_expecting("applied", "name: grove\nbackup: { every: 4s, keep: 2 }", &[]);
+    assert!(applied["notes"].to_string().contains("secrets.operator_key"), "{applied:#}");
+
+    let list = || listed_backups(&cli);
+    let first = wait_for_value("a scheduled backup exists", list, |backups| backups.len() > 1).remove(0);
+    let has_expired = |backups: &Vec<Value>| {
+        !backups.contains(&first) && backups.len() == 3 && backups[0]["node_id"] == "grove-node-1"
+    };
+    let backups = wait_for_value("the first scheduled backup has expired", list, has_expired);
+    assert_eq!(backups[0]["reused_streams"], 2);
+    assert_eq!(backups[2], manual);
+    let health_port = cli.addresses("grove", 8223)[2];
+    let health = http::get(health_port, "/health").unwrap().json();
+    assert_matches_schema("health", &health);
+    assert!(health["backup"]["last_good_age_seconds"].is_u64(), "{health:#}");
+    assert!(http::get(health_port, "/metrics").unwrap().body.contains("\nforest_agent_backup_age_seconds "));
+
+    kill_matching(&cli, "grove-node-1/");
+    add_message(&client, "orders", 3, "second");
+    wait_until("another node has backed up the new message", || (list()[0]["messages"] == 3).then_some(()));
+
+    // The snapshot of `idle` was written by a backup that no longer exists.
+    cli.run_ok(&["teardown", "grove"]);
+    let verified = cli.run_ok(&["backup", "verify", "grove", "--engine-binary", cli.engine.to_str().unwrap()]);
+    assert_eq!(verified["backup"]["messages"], 3);
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn offline_stream_is_named_and_does_not_prevent_the_backup_of_the_others() {
+    let cli = LocalForestCliFixture::new();
+    cli.apply_expecting("applied", "name: grove\nnodes: 3", &[]);
+    cli.wait_for_members("grove");
+    let client = BlockingJetStreamTestClient::connect(&cli.addresses("grove", 4222));
+    add_message(&client, "orders", 3, "first");
+    add_message(&client, "single", 1, "only");
+    let cluster = client.run(async |js| js.get_stream("single").await.unwrap().cached_info().cluster.clone());
+    kill_matching(&cli, &format!("{}/", cluster.unwrap().leader.unwrap()));
+    add_message(&client, "orders", 3, "second");
+
+    assert!(assert_failure(cli.run(&["backup", "create", "grove"]), "backup_incomplete").contains("single"));
+    assert_eq!(cli.run_ok(&["backup", "verify", "grove", "--stream", "orders"])["streams"][0]["messages"], 2);
+}

@@ -7,6 +7,7 @@
 )]
 
 mod atomic_file;
+mod backup;
 mod cli;
 mod cluster;
 mod commands;

@@ -250,6 +250,13 @@ reasons! {
     StoreImportConflict = "store_import_conflict",
         "delete the forest's streams if they are not needed, or skip those of the old store with \
          --leave-behind STREAM; then run forest-agent import-store again";
+    /// A stream or one of its consumers could not be read for a backup.
+    SnapshotFailed = "snapshot_failed", "check the stream with morpheus streams, then repeat the backup";
+    /// A backup cannot be restored into the forest as it is.
+    RestoreRefused = "restore_refused", "fix the reported problem, then repeat the restore; nothing was changed";
+    /// A stream could not be restored, or differs from its backup.
+    RestoreFailed = "restore_failed",
+        "fix the reported problem, then repeat the restore; the streams that were completed are kept";
     /// The engine's store is full or unreadable, or belongs to another server.
     EngineStore = "engine_store", "check the free space and permissions of engine.data_dir";
     /// The engine has logged a store error that no probe confirms, so the agent does not restart it.

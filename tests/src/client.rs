@@ -85,7 +85,7 @@ pub async fn publish_with_retry(jetstream: &Context, subject: &str, payload: &st
 }
 
 /// Calls `attempt` until it succeeds, and panics with its last error if the wait times out.
-pub(crate) async fn retry<T, E: std::fmt::Display, F>(action: &str, attempt: impl FnMut() -> F) -> T
+pub async fn retry<T, E: std::fmt::Display, F>(action: &str, attempt: impl FnMut() -> F) -> T
 where
     F: Future<Output = Result<T, E>>,
 {

@@ -186,8 +186,11 @@ fn merged(mut config: Value, settings: &Value) -> Value {
     config
 }
 
-/// Sends a request to `$JS.API.<subject>`, and fails if the response is an error.
-async fn api(js: &Context, subject: &str, request: &Value) -> anyhow::Result<Value> {
+/// Sends a request to `$JS.API.<subject>`.
+///
+/// # Errors
+/// Fails if no response arrives or the response is an error.
+pub async fn api(js: &Context, subject: &str, request: &Value) -> anyhow::Result<Value> {
     let response: Value = js.request(subject.to_owned(), request).await?;
     anyhow::ensure!(response.get("error").is_none(), "{subject}: {}", response["error"]);
     Ok(response)

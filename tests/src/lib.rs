@@ -26,6 +26,7 @@ pub mod netns;
 pub mod nimsforest;
 pub mod node;
 pub mod permissions;
+pub mod plain_snapshot;
 pub mod ports;
 pub mod process;
 pub mod readers;

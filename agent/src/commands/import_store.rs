@@ -22,6 +22,8 @@ use super::data_guard::NodeDataGuard;
 use super::output::{print, print_diagnostic, print_json};
 use super::{AgentCliCommandError, CommandResult, block_on, call_daemon};
 use crate::atomic_file::create_trusted_dir;
+use crate::backup::data::restore::adjustments::{origin_names, reinstate_lifted_settings};
+use crate::backup::data::restore::stream::delete_stream;
 use crate::cli::{CommonArgs, DataSafetyArgs};
 use crate::config::AgentSettings;
 use crate::control::ControlRequest;
@@ -36,7 +38,6 @@ use crate::store_import::journal::{
     StreamBeingImported, StreamRestoreStage,
 };
 use crate::store_import::plan::{ObservedStream, StoreImportAction, StoreImportInputs, next_import_action};
-use crate::store_import::restore_plan::{origin_names, reinstate_lifted_settings};
 use crate::store_import::snapshot;
 
 mod consumers;
@@ -461,7 +462,7 @@ impl ImportStoreCommand<'_> {
             }
             poller.pause().await;
         }
-        snapshot::delete_stream(nats, name).await.map_err(|err| request_error(&err))?;
+        delete_stream(nats, name).await.map_err(|err| request_error(&err))?;
         observed.remove(name);
         Ok(())
     }

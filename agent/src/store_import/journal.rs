@@ -9,11 +9,11 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use crate::backup::data::restore::adjustments::{self, RestoreAdjustment};
 use crate::config::AgentSettings;
 use crate::engine_dir::EngineOwnedDir;
 use crate::fault::Fault;
 use crate::state_file::{AgentStateFile, AgentStateFileContents, StateFileKind};
-use crate::store_import::restore_plan::{self, RestoreAdjustment};
 
 /// Name of the directory for a store import's stream snapshots. It is in `engine.data_dir`, because that disk is sized
 /// for the store.
@@ -114,12 +114,12 @@ pub struct StreamBeingImported {
 impl StreamBeingImported {
     /// Returns the configuration for the stream's restore request, which the import sends on `node`.
     pub fn request_config(&self, node: &str) -> Value {
-        restore_plan::request_config(&self.config, &self.adjustments, node)
+        adjustments::request_config(&self.config, &self.adjustments, node)
     }
 
     /// Returns the configuration that the stream has after the import.
     pub fn final_config(&self) -> Value {
-        restore_plan::final_config(&self.config, &self.adjustments)
+        adjustments::final_config(&self.config, &self.adjustments)
     }
 
     /// Returns whether the stream's restore from its snapshot was never seen to finish and cannot be verified now.

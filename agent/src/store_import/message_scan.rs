@@ -2,19 +2,17 @@
 //!
 //! A scan consumes the messages of a work queue, so it is only for a disposable copy whose snapshot has been taken.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
-use async_nats::Message;
+use async_nats::{HeaderValue, Message};
 use bytes::Bytes;
 use futures::StreamExt as _;
 use serde_json::{Value, json};
 use tokio::time::{Instant, timeout};
 
+use crate::backup::data::sources::{MessageScan, SOURCE_HEADER};
 use crate::nats::client::NatsClient;
 use crate::nats::error::{NatsRequestErrorCause, NatsServerRequestError};
-use crate::store_import::restore_plan::SourcedMessage;
-use crate::store_import::store_copy::source_key;
 
 /// Maximum number of unacknowledged messages. It is far below the number that the client buffers before it drops any.
 const MAX_ACK_PENDING: u64 = 10_000;
@@ -25,44 +23,6 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// An hour in nanoseconds, which prevents redeliveries.
 const ACK_WAIT_NANOS: u64 = 3_600_000_000_000;
 const SIZE_HEADER: &str = "Nats-Msg-Size";
-
-/// The result of reading all messages of a stream.
-#[derive(Debug, Default)]
-pub struct MessageScan {
-    /// Size of the largest message with its headers, in bytes.
-    pub largest_message_bytes: u64,
-    /// The newest message of each source with its stream sequence, by [`source_key`]. Before 2.10, the header names
-    /// only the origin, which is then the key.
-    newest_by_source: BTreeMap<String, (u64, SourcedMessage)>,
-    last_seq: u64,
-    /// The highest sequence below `last_seq` that has no message.
-    last_gap_seq: u64,
-}
-
-impl MessageScan {
-    /// Returns the newest message from `source`, an item of `sources` in the configuration of the scanned stream.
-    /// `stream` is that stream's item in `STREAM.LIST`.
-    pub fn newest_message(&self, stream: &Value, source: &Value) -> Option<SourcedMessage> {
-        let by_origin = || self.newest_by_source.get(source["name"].as_str()?);
-        let (stream_seq, message) = self.newest_by_source.get(&source_key(source)).or_else(by_origin)?;
-        let has_later_gap =
-            self.last_gap_seq > *stream_seq || stream["state"]["last_seq"].as_u64() > Some(self.last_seq);
-        let precedes_consumed_messages = has_later_gap && stream["config"]["retention"] != "limits";
-        Some(SourcedMessage { precedes_consumed_messages, ..*message })
-    }
-
-    fn record(&mut self, message: &Message, stream_seq: u64) {
-        if stream_seq > self.last_seq + 1 {
-            self.last_gap_seq = stream_seq - 1;
-        }
-        self.last_seq = stream_seq;
-        self.largest_message_bytes = self.largest_message_bytes.max(stored_size(message).unwrap_or_default());
-        let header = message.headers.as_ref().and_then(|headers| headers.get("Nats-Stream-Source"));
-        if let Some((key, sourced)) = header.and_then(|header| parse_source_header(header.as_str())) {
-            self.newest_by_source.insert(key, (stream_seq, sourced));
-        }
-    }
-}
 
 /// Reads the headers of all messages of the stream `name`, whose configuration is `stream_config`. Its
 /// `max_consumers` is removed first if `consumer_count` has reached it.
@@ -114,7 +74,8 @@ pub async fn scan_messages(
         let message = message.ok_or_else(|| nats.request_error(&subject, "the connection closed"))?;
         let Some(reply) = message.reply.clone() else { continue };
         let Some((stream_seq, pending)) = parse_ack_subject(reply.as_str()) else { continue };
-        scan.record(&message, stream_seq);
+        let header = message.headers.as_ref().and_then(|headers| headers.get(SOURCE_HEADER));
+        scan.record(stream_seq, stored_size(&message).unwrap_or_default(), header.map(HeaderValue::as_str));
         if pending == 0 {
             return Ok(scan);
         }
@@ -144,25 +105,4 @@ fn parse_ack_subject(subject: &str) -> Option<(u64, u64)> {
     let tokens: Vec<&str> = subject.split('.').collect();
     let offset = if tokens.len() == 9 { 5 } else { 7 };
     Some((tokens.get(offset)?.parse().ok()?, tokens.get(offset + 3)?.parse().ok()?))
-}
-
-/// Parses `ORIGIN SEQUENCE [FILTERS DESTINATIONS [SUBJECT [IDENTITY]]]` into the source's key and the message.
-fn parse_source_header(header: &str) -> Option<(String, SourcedMessage)> {
-    let fields: Vec<&str> = header.split(' ').collect();
-    let (key, sequence) = match fields[..] {
-        [origin, sequence] => (origin.to_owned(), sequence),
-        [origin, sequence, filters, destinations, ..] => {
-            (format!("{origin} {filters} {destinations}"), sequence)
-        }
-        _ => return None,
-    };
-    let origin_seq = sequence.parse().ok()?;
-    Some((
-        key,
-        SourcedMessage {
-            origin_seq,
-            identifies_origin: fields.len() >= 6,
-            precedes_consumed_messages: false,
-        },
-    ))
 }

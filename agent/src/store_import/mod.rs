@@ -15,8 +15,6 @@ pub mod journal;
 pub mod message_scan;
 pub mod plan;
 pub mod preflight;
-mod restore_chunks;
-pub mod restore_plan;
 pub mod running_servers;
 pub mod snapshot;
 pub mod store_copy;

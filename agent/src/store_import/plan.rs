@@ -9,11 +9,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::backup::data::restore::adjustments::origin_names;
 use crate::engine::store::JetStreamStoreContentKind;
 use crate::store_import::journal::{
     MessageRange, StoreImportJournal, StoreImportStage, StreamBeingImported, StreamRestoreStage,
 };
-use crate::store_import::restore_plan::origin_names;
 
 /// The observed state of a stream in the forest.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -6,12 +6,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use forest_core::nats_monitor::{ConsumerInfo, StreamInfo};
 use forest_core::reason::Reason;
-use futures::StreamExt as _;
 use serde::Deserialize as _;
 use serde_json::{Value, json};
 use tokio::io::AsyncWriteExt as _;
-use tokio::time::timeout;
 
+use crate::backup::data::SnapshotError;
+use crate::backup::data::format::frames::ChunkSource as _;
+use crate::backup::data::restore::send::send_unchanged;
+use crate::backup::data::transfer::{SnapshotDownload, SnapshotRequestOptions, SnapshotUpload};
 use crate::engine_dir::EngineOwnedDir;
 use crate::fault::Fault;
 use crate::nats::client::NatsClient;
@@ -21,16 +23,8 @@ use crate::store_import::journal::{
 };
 use crate::store_import::plan::ObservedStream;
 use crate::store_import::preflight::ImportCandidateStream;
-use crate::store_import::restore_chunks::RestoreChunkReader;
 
-/// Chunk size for stream snapshots, in bytes. It fits the smallest common `max_payload`.
-const CHUNK_BYTES: usize = 128 << 10;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(8);
-/// Timeout for the next snapshot chunk, or for the acknowledgement of a restore chunk.
-const CHUNK_TIMEOUT: Duration = Duration::from_secs(60);
-/// Timeout after the last restore chunk, while the server unpacks and loads the stream and, in a cluster, elects its
-/// leader.
-const RESTORE_COMPLETION_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Returns all streams as reported by `STREAM.LIST`.
 pub async fn list_streams(nats: &NatsClient) -> Result<Vec<Value>, NatsServerRequestError> {
@@ -86,42 +80,24 @@ pub async fn snapshot_stream(
     let snapshot_fault =
         |cause: String| Fault::new(Reason::EngineStore, format!("failed to snapshot stream {name}: {cause}"));
     let consumers = consumer_positions(nats, &name).await.map_err(|err| snapshot_fault(err.to_string()))?;
-    let client = nats.client();
-    let inbox = client.new_inbox();
-    let mut chunks = client.subscribe(inbox.clone()).await.map_err(|err| snapshot_fault(err.to_string()))?;
-    let request =
-        json!({"deliver_subject": inbox, "no_consumers": false, "chunk_size": CHUNK_BYTES, "jsck": true});
-    let reply = nats
-        .jetstream_request(&format!("STREAM.SNAPSHOT.{name}"), &request)
-        .await
-        .map_err(|err| snapshot_fault(err.to_string()))?;
+    let options = SnapshotRequestOptions { with_consumers: true, check_messages: true };
+    let mut download =
+        SnapshotDownload::start(nats, &name, options).await.map_err(|err| snapshot_fault(err.to_string()))?;
     let path = dir.untrusted_path().join(file);
     let write_fault = |err: std::io::Error| {
         Fault::new(Reason::DataDir, format!("failed to write {}: {err}", path.display()))
     };
     let mut out = tokio::fs::File::from_std(dir.create_file(file).map_err(write_fault)?);
     loop {
-        let chunk = timeout(CHUNK_TIMEOUT, chunks.next()).await;
-        let chunk = chunk.map_err(|_| {
-            snapshot_fault(format!("no snapshot data received for {} s", CHUNK_TIMEOUT.as_secs()))
-        })?;
-        let chunk = chunk.ok_or_else(|| snapshot_fault("the connection closed".to_owned()))?;
-        if chunk.payload.is_empty() {
-            // Newer servers report the result in the status of the final message.
-            match (chunk.status.map(|status| status.as_u16()), chunk.description) {
-                (None | Some(204), _) => break,
-                (Some(code), cause) => {
-                    return Err(snapshot_fault(format!("{code} {}", cause.unwrap_or_default())));
-                }
-            }
+        let chunk = download.next_chunk().await.map_err(|err| snapshot_fault(err.to_string()))?;
+        if chunk.is_empty() {
+            break;
         }
-        out.write_all(&chunk.payload).await.map_err(write_fault)?;
-        if let Some(reply) = chunk.reply {
-            client.publish(reply, Bytes::new()).await.map_err(|err| snapshot_fault(err.to_string()))?;
-        }
+        out.write_all(&chunk).await.map_err(write_fault)?;
     }
     out.sync_all().await.map_err(write_fault)?;
-    let field = |key: &str| reply.get(key).or_else(|| stream.get(key)).cloned().unwrap_or_default();
+    let field =
+        |key: &str| download.response.get(key).or_else(|| stream.get(key)).cloned().unwrap_or_default();
     let config = field("config");
     let state = field("state");
     let range = message_range(Some(&state));
@@ -150,41 +126,29 @@ pub async fn restore_stream(
     config: &Value,
     dir: &EngineOwnedDir,
 ) -> Result<MessageRange, Fault> {
-    let restore_fault = |err: NatsServerRequestError| {
-        let fault =
-            Fault::new(Reason::StoreImportFailed, format!("failed to restore stream {}: {err}", stream.name));
+    let restore = async {
+        let file = dir.open_file(&stream.snapshot)?;
+        let mut upload = SnapshotUpload::start(nats, config, &stream.state).await?;
+        send_unchanged(file, &mut upload).await?;
+        upload.finish().await
+    };
+    let err = match restore.await {
+        Ok(info) => return Ok(message_range(info.get("state"))),
+        Err(err) => err,
+    };
+    let fault = err.to_fault(Reason::StoreImportFailed, &format!("failed to restore stream {}", stream.name));
+    Err(match err {
+        SnapshotError::File(err) => {
+            let path = dir.untrusted_path().join(&stream.snapshot);
+            Fault::new(Reason::DataDir, format!("failed to read {}: {err}", path.display()))
+        }
         // Older servers cannot read snapshots from 2.15, and an older server may be the leader.
-        match err.is(NatsApiErrorKind::UnknownSnapshotFormat) {
-            true => fault.with_remedy(
-                "run morpheus upgrade, because another server in the forest is older than this node's; then \
-                 run forest-agent import-store again (the old store is kept)",
-            ),
-            false => fault,
-        }
-    };
-    let request = json!({"config": config, "state": stream.state});
-    let reply = nats
-        .jetstream_request(&format!("STREAM.RESTORE.{}", stream.name), &request)
-        .await
-        .map_err(restore_fault)?;
-    let subject = reply.get("deliver_subject").and_then(Value::as_str).unwrap_or_default().to_owned();
-    let path = dir.untrusted_path().join(&stream.snapshot);
-    let read_fault = |err: std::io::Error| {
-        Fault::new(Reason::DataDir, format!("failed to read {}: {err}", path.display()))
-    };
-    let mut chunks = RestoreChunkReader::new(dir.open_file(&stream.snapshot).map_err(read_fault)?);
-    loop {
-        let chunk = chunks.next_chunk().map_err(read_fault)?;
-        let is_last = chunk.is_empty();
-        let request_timeout = if is_last { RESTORE_COMPLETION_TIMEOUT } else { CHUNK_TIMEOUT };
-        let reply = nats
-            .request_retrying_no_responders(&subject, chunk.into(), request_timeout)
-            .await
-            .map_err(restore_fault)?;
-        if is_last {
-            return Ok(message_range(reply.get("state")));
-        }
-    }
+        SnapshotError::Request(err) if err.is(NatsApiErrorKind::UnknownSnapshotFormat) => fault.with_remedy(
+            "run morpheus upgrade, because another server in the forest is older than this node's; then \
+             run forest-agent import-store again (the old store is kept)",
+        ),
+        _ => fault,
+    })
 }
 
 /// Returns the state of each stream in `names` that exists in the forest.
@@ -223,9 +187,4 @@ pub async fn find_overlapping_streams(
         names.extend(listed.filter(|name| *name != stream.name).map(str::to_owned));
     }
     Ok(names)
-}
-
-/// Deletes a stream.
-pub async fn delete_stream(nats: &NatsClient, name: &str) -> Result<(), NatsServerRequestError> {
-    nats.jetstream_request(&format!("STREAM.DELETE.{name}"), &Value::Null).await.map(drop)
 }

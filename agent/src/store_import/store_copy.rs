@@ -11,6 +11,7 @@ use std::sync::Arc;
 use forest_core::reason::Reason;
 use serde_json::Value;
 
+use crate::backup::data::format::varint::take_unsigned;
 use crate::engine::store::STORE_SUBDIR;
 use crate::engine_dir::{EngineOwnedDir, if_exists};
 use crate::fault::Fault;
@@ -84,7 +85,7 @@ fn remove_sourcing_consumers(stream_dir: &EngineOwnedDir) -> io::Result<bool> {
 }
 
 impl IsolatedStream {
-    /// Returns the last sourced sequence of each source that the server has a record of, by [`source_key`]. The
+    /// Returns the last sourced sequence of each source that the server has a record of, by [`crate::backup::data::sources::source_key`]. The
     /// temporary server must have stopped, because it completes the record on exit.
     ///
     /// # Errors
@@ -104,24 +105,6 @@ impl IsolatedStream {
     }
 }
 
-/// Returns the text by which the server identifies a source of the same account, in its record and in the
-/// `Nats-Stream-Source` header: the origin, the filters and the destinations, separated by spaces.
-pub fn source_key(source: &Value) -> String {
-    fn subject(value: &Value) -> &str {
-        value.as_str().filter(|subject| !subject.is_empty()).unwrap_or(">")
-    }
-    let name = source["name"].as_str().unwrap_or_default();
-    match source["subject_transforms"].as_array().filter(|transforms| !transforms.is_empty()) {
-        Some(transforms) => {
-            let join = |key: &str| {
-                transforms.iter().map(|transform| subject(&transform[key])).collect::<Vec<_>>().join("\x0c")
-            };
-            format!("{name} {} {}", join("src"), join("dest"))
-        }
-        None => format!("{name} {} >", subject(&source["filter_subject"])),
-    }
-}
-
 /// Parses a version byte, an entry count and a stream sequence (eight bytes each, little-endian), and then each entry's
 /// key, sequence and origin identity. Sequences and string lengths in entries are LEB128 numbers.
 fn parse_source_record(bytes: &[u8]) -> Option<BTreeMap<String, u64>> {
@@ -129,7 +112,7 @@ fn parse_source_record(bytes: &[u8]) -> Option<BTreeMap<String, u64>> {
     let mut positions = BTreeMap::new();
     while !rest.is_empty() {
         let key = take_string(&mut rest)?;
-        let sequence = take_number(&mut rest)?;
+        let sequence = take_unsigned(&mut rest)?;
         take_string(&mut rest)?;
         // The server writes 0 for a source of which it has seen no message.
         if sequence > 0 {
@@ -139,15 +122,8 @@ fn parse_source_record(bytes: &[u8]) -> Option<BTreeMap<String, u64>> {
     Some(positions)
 }
 
-fn take_number(bytes: &mut &[u8]) -> Option<u64> {
-    let length = bytes.iter().take(10).position(|byte| byte & 0x80 == 0)? + 1;
-    let (number, rest) = bytes.split_at_checked(length)?;
-    *bytes = rest;
-    Some(number.iter().rev().fold(0, |value, byte| (value << 7) | u64::from(byte & 0x7f)))
-}
-
 fn take_string(bytes: &mut &[u8]) -> Option<String> {
-    let length = usize::try_from(take_number(bytes)?).ok()?;
+    let length = usize::try_from(take_unsigned(bytes)?).ok()?;
     let (text, rest) = bytes.split_at_checked(length)?;
     *bytes = rest;
     Some(String::from_utf8_lossy(text).into_owned())
@@ -158,6 +134,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::backup::data::sources::source_key;
 
     #[test]
     fn source_record_of_nats_server_2_15_is_keyed_like_the_configured_sources() {

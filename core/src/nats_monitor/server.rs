@@ -22,6 +22,8 @@ pub struct Varz {
     pub config_load_time: String,
     /// The server's cluster. A standalone server has the default value.
     pub cluster: VarzCluster,
+    /// The server tags, by which streams are placed.
+    pub tags: Vec<String>,
     /// CPU usage in percent of one core.
     pub cpu: f64,
     /// Resident memory of the server process in bytes.

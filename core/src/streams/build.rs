@@ -227,20 +227,8 @@ impl StreamServerResponses {
         InventoryConsumer {
             name: name.to_owned(),
             replication,
-            settings: best.map(|best| ConsumerSettings {
-                durable: best.config.durable_name.is_some(),
-                memory_storage: best.config.mem_storage,
-                expects_acks: best.config.ack_policy.as_deref().is_some_and(|policy| policy != "none"),
-                inactive_threshold_ms: Some(best.config.inactive_threshold.div_ceil(1_000_000))
-                    .filter(|ms| *ms > 0),
-                paused: best.paused,
-                max_ack_pending: u64::try_from(best.config.max_ack_pending).ok().filter(|limit| *limit > 0),
-                required_api_level: best.config.metadata.required_api_level(),
-                mqtt_retained_feed: stream
-                    .is_some_and(|stream| super::is_mqtt_retained_feed(&stream.name, name)),
-                nimsforest_observer: is_observer_name(name)
-                    && stream.is_some_and(|stream| stream.name == RIVER),
-            }),
+            settings: best
+                .map(|best| ConsumerSettings::from_info(best, stream.map(|stream| stream.name.as_str()))),
             progress: best.map(|best| ConsumerProgress {
                 delivered_seq: best.delivered.stream_seq,
                 ack_floor_seq: best.ack_floor.stream_seq,
@@ -384,5 +372,24 @@ fn desired_consumer_replicas(consumer: &ConsumerInfo, stream: &StreamDetail) -> 
         0 if consumer.config.durable_name.is_none() && stream.config.has_limits_retention() => 1,
         0 => stream_replicas,
         count => count.min(stream_replicas),
+    }
+}
+
+impl ConsumerSettings {
+    /// Returns the settings in a server's report on a consumer of `stream`.
+    #[must_use]
+    pub fn from_info(info: &ConsumerInfo, stream: Option<&str>) -> Self {
+        Self {
+            durable: info.config.durable_name.is_some(),
+            memory_storage: info.config.mem_storage,
+            expects_acks: info.config.ack_policy.as_deref().is_some_and(|policy| policy != "none"),
+            inactive_threshold_ms: Some(info.config.inactive_threshold.div_ceil(1_000_000))
+                .filter(|ms| *ms > 0),
+            paused: info.paused,
+            max_ack_pending: u64::try_from(info.config.max_ack_pending).ok().filter(|limit| *limit > 0),
+            required_api_level: info.config.metadata.required_api_level(),
+            mqtt_retained_feed: stream.is_some_and(|stream| super::is_mqtt_retained_feed(stream, &info.name)),
+            nimsforest_observer: is_observer_name(&info.name) && stream == Some(RIVER),
+        }
     }
 }

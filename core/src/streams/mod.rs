@@ -10,6 +10,7 @@ pub mod divergence;
 mod plan;
 mod problems;
 mod restart;
+pub mod restore;
 pub mod scale_down;
 mod table;
 #[cfg(test)]

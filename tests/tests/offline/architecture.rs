@@ -65,7 +65,7 @@ const CALLS_OUTSIDE_STORES: &[(&str, &[&str])] = &[
     ("service_user.rs", &["PASSWD_PATH"]),
     ("steps/local_files.rs", &["fs::read(&self.path)", "fs::create_dir_all(parent)"]),
     ("store_import/running_servers.rs", &["\"/proc\"", "proc.join(", "fs::read_link("]),
-    ("store_import/temp_server.rs", &["File::create(&log)", "File::open(&self.log)"]),
+    ("data/temp_server.rs", &["File::create(&log)", "File::open(&self.log)"]),
 ];
 
 #[test]

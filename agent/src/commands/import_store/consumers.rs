@@ -7,6 +7,8 @@ use forest_core::wait::Poller;
 use serde_json::json;
 
 use super::{ImportStoreCommand, POLL_INTERVAL, RESTORE_SETTLE_TIMEOUT, request_error};
+use crate::backup::data::restore::adjustments::reinstate_lifted_settings;
+use crate::backup::data::restore::stream::delete_stream;
 use crate::commands::AgentCliCommandError;
 use crate::commands::output::print_diagnostic;
 use crate::fault::Fault;
@@ -15,7 +17,6 @@ use crate::store_import::journal::{
     ImportedConsumerPosition, StoreImportJournal, StreamBeingImported, StreamRestoreStage,
 };
 use crate::store_import::plan::ObservedStream;
-use crate::store_import::restore_plan::reinstate_lifted_settings;
 use crate::store_import::snapshot;
 
 /// Maximum number of retried stream restores in one store import, across all streams.
@@ -90,7 +91,7 @@ impl ImportStoreCommand<'_> {
             }
             return self.record_progress(journal, name, StreamRestoreStage::Started);
         }
-        snapshot::delete_stream(nats, name).await.map_err(|err| request_error(&err))
+        delete_stream(nats, name).await.map_err(|err| request_error(&err))
     }
 }
 

@@ -13,6 +13,10 @@ use forest_core::version::NatsVersion;
 
 use super::survey::{LoadedStream, survey_streams};
 use super::{ImportStoreCommand, REQUEST_TIMEOUT};
+use crate::backup::data::restore::adjustments::{
+    DEFAULT_MAX_PAYLOAD_BYTES, RestoreAdjustment, RestoreTarget, plan_restores,
+};
+use crate::backup::data::temp_server::TempNatsServer;
 use crate::commands::data_guard::NodeDataGuard;
 use crate::commands::output::print_diagnostic;
 use crate::commands::{AgentCliCommandError, call_daemon};
@@ -34,10 +38,9 @@ use crate::store_import::journal::{
 use crate::store_import::preflight::{
     IMPORTABLE_ACCOUNT, StoreImportBlocker, StoreImportPreflightFacts, select_streams,
 };
-use crate::store_import::restore_plan::{RestoreAdjustment, RestoreTarget, plan_restores};
 use crate::store_import::snapshot;
 use crate::store_import::store_copy::{IsolatedStream, isolate_streams};
-use crate::store_import::temp_server::{self, COPY_DIR_NAME, TempStoreImportServer};
+use crate::store_import::temp_server::{self, COPY_DIR_NAME};
 
 impl ImportStoreCommand<'_> {
     pub(super) async fn export_store(&self) -> Result<StoreImportJournal, AgentCliCommandError> {
@@ -173,7 +176,7 @@ impl ImportStoreCommand<'_> {
         let on_disk = store::streams_by_account(data_dir)?;
         let isolated = isolate_streams(&copy, on_disk.get(IMPORTABLE_ACCOUNT).into_iter().flatten())?;
         let accounts: Vec<&str> = isolated.values().map(|stream| stream.account.as_str()).collect();
-        let server = TempStoreImportServer::start(self.settings, copy, &accounts).await?;
+        let server = temp_server::start(self.settings, copy, &accounts).await?;
         let mut streams = list_loaded_streams(&server, isolated).await?;
         let survey = StoreImportPreflightFacts {
             on_disk,
@@ -202,6 +205,8 @@ impl ImportStoreCommand<'_> {
             cluster_name: self.settings.forest.to_string(),
             node_names,
             restarts_sourcing: version.is_none_or(restarts_sourcing_after_restore),
+            max_payload_bytes: DEFAULT_MAX_PAYLOAD_BYTES,
+            common_tags: Vec::new(),
         };
         let planned = plan_restores(&facts, &target).into_iter().filter_map(|plan| {
             let stream = snapshots.remove(&plan.name)?;
@@ -257,7 +262,7 @@ impl ImportStoreCommand<'_> {
 
 /// Returns those of the streams `isolated` that the temporary server could load.
 async fn list_loaded_streams(
-    server: &TempStoreImportServer,
+    server: &TempNatsServer,
     isolated: BTreeMap<String, IsolatedStream>,
 ) -> Result<BTreeMap<String, LoadedStream>, Fault> {
     let mut loaded = BTreeMap::new();
@@ -274,7 +279,7 @@ async fn list_loaded_streams(
 /// Returns how many messages each interest stream lost while it was loaded, because only other streams still needed
 /// them.
 fn count_dropped_messages(
-    server: &TempStoreImportServer,
+    server: &TempNatsServer,
     streams: &BTreeMap<String, LoadedStream>,
 ) -> BTreeMap<String, u64> {
     let at_risk = streams.iter().filter(|(_, stream)| stream.location.is_sourced_interest_stream);

@@ -3,9 +3,9 @@
 use forest_core::output::{ImportStoreOutcome, ImportStoreOutput, ImportedStream};
 use forest_core::time::rfc3339;
 
+use crate::backup::data::restore::adjustments::RestoreAdjustment;
 use crate::config::AgentSettings;
 use crate::store_import::journal::{StoreImportJournal, StreamBeingImported};
-use crate::store_import::restore_plan::RestoreAdjustment;
 
 /// Returns the `--json` output of `import-store`.
 pub(super) fn to_output(

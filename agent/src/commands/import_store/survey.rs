@@ -6,15 +6,16 @@ use forest_core::reason::Reason;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
+use crate::backup::data::restore::adjustments::{
+    SourceProgress, StreamSnapshotFacts, local_origin_name, message_size_limit,
+};
+use crate::backup::data::sources::{MessageScan, source_key};
+use crate::backup::data::temp_server::TempNatsServer;
 use crate::commands::output::print_diagnostic;
 use crate::fault::Fault;
 use crate::nats::error::{NatsApiErrorKind, NatsServerRequestError};
-use crate::store_import::message_scan::{MessageScan, scan_messages};
-use crate::store_import::restore_plan::{
-    SourceProgress, StreamSnapshotFacts, local_origin_name, message_size_limit,
-};
-use crate::store_import::store_copy::{IsolatedStream, source_key};
-use crate::store_import::temp_server::TempStoreImportServer;
+use crate::store_import::message_scan::scan_messages;
+use crate::store_import::store_copy::IsolatedStream;
 
 /// A stream that the temporary server has loaded.
 pub(super) struct LoadedStream {
@@ -25,7 +26,7 @@ pub(super) struct LoadedStream {
 
 /// Examines `streams`, whose snapshots must be complete, and stops the temporary server.
 pub(super) async fn survey_streams(
-    server: TempStoreImportServer,
+    server: TempNatsServer,
     streams: &BTreeMap<String, LoadedStream>,
 ) -> Result<BTreeMap<String, StreamSnapshotFacts>, Fault> {
     let mut surveyed = Vec::new();
@@ -72,7 +73,7 @@ pub(super) async fn survey_streams(
 
 /// Queries the origin for the progress of `source`. Returns `None` if `stream` has read nothing from it.
 async fn query_origin(
-    server: &TempStoreImportServer,
+    server: &TempNatsServer,
     stream: &Value,
     source: &Value,
     origin_name: &str,

@@ -407,7 +407,7 @@ fn stream_is_not_restored_if_the_forest_has_a_stream_named_like_its_skipped_orig
 fn only_settings_that_still_have_their_lifted_value_are_reinstated() {
     use serde_json::json;
 
-    use crate::store_import::restore_plan::reinstate_lifted_settings;
+    use crate::backup::data::restore::adjustments::reinstate_lifted_settings;
 
     let requested = json!({"max_msg_size": -1, "placement": {"tags": ["node:a"]}, "num_replicas": 1});
     let intended = json!({"max_msg_size": 100, "num_replicas": 1});

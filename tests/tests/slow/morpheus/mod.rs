@@ -1,6 +1,7 @@
 //! morpheus with real agents and real nats-servers.
 
 mod apply;
+mod backup_data;
 mod binary_cache;
 mod data_safety;
 mod evacuation;

@@ -4,6 +4,7 @@
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
 use forest_tests::node::built_binary;
@@ -15,6 +16,17 @@ use tempfile::TempDir;
 
 /// The agent.yaml line that makes a server sync like the bare servers and the older builds that it is compared with.
 pub(crate) const BASELINE_SYNC_CONFIG: &str = "jetstream: { sync: 2m }";
+
+/// Interval between two readings of a process's peak memory, which disappears with the process.
+const MEMORY_SAMPLE_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The result and the cost of a morpheus command.
+pub(crate) struct MeasuredCommand {
+    pub(crate) output: Value,
+    pub(crate) elapsed: Duration,
+    /// The peak resident memory of the process that did the work.
+    pub(crate) peak_memory_bytes: u64,
+}
 
 /// A build of the `morpheus` and `forest-agent` binaries.
 pub(crate) struct BenchmarkedBinaries {
@@ -95,13 +107,31 @@ impl BenchmarkCliSandbox {
         Ok(())
     }
 
-    /// Returns the pids of the `forest-agent verify` commands that are running in this benchmark environment.
-    pub(crate) fn verifier_pids(&self) -> Vec<u32> {
-        let processes = process::processes_using(self.state_dir.path()).into_iter();
-        processes
-            .filter(|(_, command_line)| command_line.contains("--exit-zero"))
-            .map(|(pid, _)| pid)
-            .collect()
+    /// Runs a morpheus command like [`Self::run_morpheus`], and watches the memory of the processes whose command lines
+    /// contain `worker`.
+    #[expect(clippy::disallowed_methods, reason = "the memory is sampled periodically")]
+    pub(crate) fn measure_morpheus(&self, args: &[&str], worker: &str) -> anyhow::Result<MeasuredCommand> {
+        let find_worker = || {
+            let mut processes = process::processes_using(self.state_dir.path()).into_iter();
+            processes.find(|(_, command_line)| command_line.contains(worker)).map(|(pid, _)| pid)
+        };
+        let mut peak_memory_bytes = 0;
+        let (output, elapsed) = std::thread::scope(|scope| {
+            let command = scope.spawn(|| {
+                let started_at = Instant::now();
+                (self.run_morpheus(args), started_at.elapsed())
+            });
+            let mut pid = None;
+            while !command.is_finished() {
+                pid = pid.filter(|pid| process::is_running(*pid)).or_else(find_worker);
+                peak_memory_bytes = peak_memory_bytes.max(pid.map_or(0, process::peak_memory) << 10);
+                std::thread::sleep(MEMORY_SAMPLE_INTERVAL);
+            }
+            command.join().expect("the thread that runs morpheus panicked")
+        });
+        let output = output?;
+        ensure!(peak_memory_bytes > 0, "no process with `{worker}` was found");
+        Ok(MeasuredCommand { output, elapsed, peak_memory_bytes })
     }
 
     /// Returns the pids of the agents started in this benchmark environment.

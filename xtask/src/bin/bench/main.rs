@@ -2,6 +2,7 @@
 #![expect(clippy::print_stdout, clippy::print_stderr, reason = "benchmarks print their results")]
 
 mod apply;
+mod backup;
 mod build;
 mod failover;
 mod flood;
@@ -67,6 +68,7 @@ fn run(names: &[String]) -> anyhow::Result<()> {
         ("lifecycle", lifecycle::run),
         ("shrink-streams", shrink_streams::run),
         ("verify", verify::run),
+        ("backup", backup::run),
         ("killed", killed::run),
         ("failover", failover::run),
         ("idle", idle::run),

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, ensure};
 use async_nats::jetstream::{Context, consumer, stream};
 use forest_tests::client::{BlockingJetStreamTestClient, create_stream_with_retry, publish_with_retry};
-use forest_tests::{nats, process};
+use forest_tests::nats;
 use futures::StreamExt as _;
 
 use crate::build::{BenchmarkCliSandbox, builds_to_compare};
@@ -18,8 +18,6 @@ const MESSAGES: usize = 250_000;
 const MESSAGE_BYTES: usize = 4000;
 /// Number of messages whose acknowledgements are awaited at once.
 const PUBLISH_CONCURRENCY: usize = 500;
-/// Interval between two readings of the verifier's peak memory, which disappears with the process.
-const MEMORY_SAMPLE_INTERVAL: Duration = Duration::from_millis(50);
 
 pub(crate) fn run() -> anyhow::Result<()> {
     println!(
@@ -79,25 +77,10 @@ async fn read_stream(jetstream: Context) -> anyhow::Result<()> {
 }
 
 /// Returns the duration of one verification, and the peak resident memory in bytes of the process that did the work.
-#[expect(clippy::disallowed_methods, reason = "the memory is sampled periodically")]
 fn time_verify(cli: &BenchmarkCliSandbox) -> anyhow::Result<(Duration, u64)> {
-    let mut peak_memory = 0;
-    let (report, elapsed) = std::thread::scope(|scope| {
-        let command = scope.spawn(|| {
-            let started_at = Instant::now();
-            (cli.run_morpheus(&["verify", "bench"]), started_at.elapsed())
-        });
-        let mut pid = None;
-        while !command.is_finished() {
-            pid = pid.or_else(|| cli.verifier_pids().first().copied());
-            peak_memory = peak_memory.max(pid.map_or(0, process::peak_memory) << 10);
-            std::thread::sleep(MEMORY_SAMPLE_INTERVAL);
-        }
-        command.join().expect("the thread that runs morpheus panicked")
-    });
-    let result = &report?["streams"][0];
+    let measured = cli.measure_morpheus(&["verify", "bench"], "--exit-zero")?;
+    let result = &measured.output["streams"][0];
     let has_read_all = (0..3).all(|index| result["replicas"][index]["messages"] == MESSAGES);
     ensure!(result["outcome"] == "identical" && has_read_all, "unexpected result: {result}");
-    ensure!(peak_memory > 0, "the verifier's process was not found");
-    Ok((elapsed, peak_memory))
+    Ok((measured.elapsed, measured.peak_memory_bytes))
 }

@@ -16,8 +16,8 @@ use serde_json::{Value, json};
 
 use crate::nats::jetstream::node_tag;
 
-/// The `max_payload` of a forest's servers, in bytes. It is the default of nats-server.
-pub const FOREST_MAX_PAYLOAD_BYTES: u64 = 1 << 20;
+/// The default `max_payload` of nats-server, in bytes.
+pub const DEFAULT_MAX_PAYLOAD_BYTES: u64 = 1 << 20;
 
 /// The forest into which snapshots are restored.
 #[derive(Debug, Clone, Default)]
@@ -26,6 +26,10 @@ pub struct RestoreTarget {
     pub node_names: Vec<String>,
     /// Whether the servers treat a restored origin as a new stream.
     pub restarts_sourcing: bool,
+    /// The `max_payload` of the servers, in bytes.
+    pub max_payload_bytes: u64,
+    /// The server tags that every node has.
+    pub common_tags: Vec<String>,
 }
 
 /// What is known about a stream's snapshot.
@@ -40,9 +44,10 @@ pub struct StreamSnapshotFacts {
 }
 
 /// The evidence of how far a stream has read one of its sources. All sequence numbers are those of the origin.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SourceProgress {
-    /// The last sourced sequence according to the server's own record, which servers before 2.15 do not keep.
+    /// The last sourced sequence according to the store's own record, which servers before 2.15 do not keep, or
+    /// according to a running server.
     pub recorded_seq: Option<u64>,
     /// The newest message from this source that the stream still holds.
     pub newest_message: Option<SourcedMessage>,
@@ -53,7 +58,7 @@ pub struct SourceProgress {
 }
 
 /// A stored message that came from a source, according to its `Nats-Stream-Source` header.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SourcedMessage {
     pub origin_seq: u64,
     /// Whether the header identifies the origin's incarnation, as it does since 2.15. If it does not, the server
@@ -102,8 +107,8 @@ impl RestoreAdjustment {
     pub fn describe_warning(&self) -> Option<String> {
         match self {
             Self::LiftMaxPayload { message_bytes } => Some(format!(
-                "its largest message has {message_bytes} bytes; clients can read it, but can publish at most \
-                 {FOREST_MAX_PAYLOAD_BYTES} bytes to the forest"
+                "its largest message has {message_bytes} bytes; clients can read it, but the forest's max_payload \
+                 is too low to publish it"
             )),
             Self::SourceMayRepeat { origin, first_seq, last_seq } => Some(format!(
                 "it may receive messages {first_seq} to {last_seq} of {origin} again, as after a restart of the old \
@@ -162,7 +167,7 @@ pub fn plan_restores(
                 adjustments.push(RestoreAdjustment::LiftMaxMsgSize);
             }
         }
-        if stream.largest_message_bytes > FOREST_MAX_PAYLOAD_BYTES {
+        if stream.largest_message_bytes > target.max_payload_bytes {
             adjustments
                 .push(RestoreAdjustment::LiftMaxPayload { message_bytes: stream.largest_message_bytes });
         }
@@ -224,7 +229,7 @@ pub fn reinstate_lifted_settings(live: &Value, requested: &Value, intended: &Val
 
 /// Returns the size in bytes above which a stored message of a stream with `config` needs an adjustment.
 pub fn message_size_limit(config: &Value) -> u64 {
-    max_msg_size(config).unwrap_or(u64::MAX).min(FOREST_MAX_PAYLOAD_BYTES)
+    max_msg_size(config).unwrap_or(u64::MAX).min(DEFAULT_MAX_PAYLOAD_BYTES)
 }
 
 /// Returns the streams of the same account that a stream with `config` mirrors or sources from.
@@ -244,7 +249,9 @@ fn max_msg_size(config: &Value) -> Option<u64> {
 
 /// Sorts the streams so that each follows its origins, because a stream that finds no origin retries only after ten
 /// seconds or more. Streams that source from each other are taken by name.
-fn order_origins_first(streams: &BTreeMap<String, StreamSnapshotFacts>) -> Vec<(&str, &StreamSnapshotFacts)> {
+pub fn order_origins_first(
+    streams: &BTreeMap<String, StreamSnapshotFacts>,
+) -> Vec<(&str, &StreamSnapshotFacts)> {
     let mut visited = BTreeSet::new();
     let mut ordered = Vec::new();
     // The flag records whether the stream's origins have already been put on the stack.
@@ -263,8 +270,9 @@ fn order_origins_first(streams: &BTreeMap<String, StreamSnapshotFacts>) -> Vec<(
 
 fn is_placement_satisfiable(placement: &Value, target: &RestoreTarget) -> bool {
     let cluster = placement["cluster"].as_str().unwrap_or_default();
-    let tags: Vec<&str> =
+    let mut tags: Vec<&str> =
         placement["tags"].as_array().into_iter().flatten().filter_map(Value::as_str).collect();
+    tags.retain(|tag| !target.common_tags.iter().any(|common| common.eq_ignore_ascii_case(tag)));
     let has_all_tags = |node: &String| tags.iter().all(|tag| tag.eq_ignore_ascii_case(&node_tag(node)));
     (cluster.is_empty() || cluster == target.cluster_name)
         && (tags.is_empty() || target.node_names.iter().any(has_all_tags))

@@ -5,6 +5,8 @@ fn target() -> RestoreTarget {
         cluster_name: "grove".to_owned(),
         node_names: vec!["n1".to_owned()],
         restarts_sourcing: true,
+        max_payload_bytes: DEFAULT_MAX_PAYLOAD_BYTES,
+        common_tags: Vec::new(),
     }
 }
 

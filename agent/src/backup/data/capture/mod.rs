@@ -1,0 +1,216 @@
+//! Takes a consistent copy of one stream and its consumers while clients use it. It changes nothing on the server.
+//!
+//! The server's own snapshot is the fast way to read the messages, but it is not a point-in-time copy. This module
+//! reads along, and corrects it as follows (measured with 2.12.8 and 2.15.1):
+//!
+//! | Flaw of a plain snapshot | Correction |
+//! | --- | --- |
+//! | It lacks a key that is overwritten before the server reaches it. | [`keys`] appends later messages until every key is there. |
+//! | It omits, rewinds or advances consumers. | [`consumers`] reads their positions first. |
+//! | It breaks off when a message block empties or the reader pauses. | The last attempt requests each message, see [`messages`]. |
+
+mod consumers;
+mod copy;
+mod keys;
+mod messages;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use forest_core::nats_monitor::StreamState;
+use forest_core::reason::Reason;
+use forest_core::version::NatsVersion;
+use forest_core::wait::Poller;
+use futures::StreamExt as _;
+use serde_json::{Value, json};
+use sha2::{Digest as _, Sha256};
+
+use super::format::SnapshotFormat;
+use super::restore::adjustments::{StreamSnapshotFacts, order_origins_first};
+use super::restore::marker::is_being_restored;
+use super::{ProgressCallback, SnapshotError, SnapshotSink, StreamBackupRecord};
+use crate::engine::nimsforest::stream_names::LEASE_STREAM;
+use crate::fault::Fault;
+use crate::nats::client::NatsClient;
+use crate::nats::error::{NatsApiErrorKind, NatsServerRequestError};
+use consumers::ListedConsumer;
+use copy::{CopyMethod, copy_stream};
+
+/// Maximum wait for a stream and its consumers to respond, which allows for a leader election.
+const AVAILABILITY_TIMEOUT: Duration = Duration::from_secs(15);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+const MAX_CONCURRENT_INFO_REQUESTS: usize = 16;
+/// Number of snapshots that may fail before the messages are requested one by one.
+const MAX_SNAPSHOT_ATTEMPTS: u32 = 2;
+
+/// A stream that a backup of the whole forest covers.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct BackupCandidate {
+    pub name: String,
+    /// Uncompressed size of the messages. It is 0 if the stream did not respond.
+    pub bytes: u64,
+}
+
+/// The result of [`capture_stream`].
+#[derive(Debug)]
+pub enum CaptureOutcome<W> {
+    /// The whole snapshot has been passed to `writer`, which the caller must still flush and close.
+    Captured { record: Box<StreamBackupRecord>, writer: W },
+    /// The stream cannot be part of a backup.
+    Skipped { reason: String },
+}
+
+/// Lists the streams in the order in which to copy them: a mirror or a sourcing stream precedes its origins. If its copy
+/// were ahead of theirs, it would skip new messages after a restore.
+///
+/// # Errors
+/// Fails with `snapshot_failed` if the meta leader does not respond.
+pub async fn list_backup_candidates(nats: &NatsClient) -> Result<Vec<BackupCandidate>, Fault> {
+    let poller = Poller::new(AVAILABILITY_TIMEOUT, POLL_INTERVAL);
+    let mut names = poller
+        .until(|| nats.stream_names())
+        .await
+        .map_err(|err| Fault::new(Reason::SnapshotFailed, format!("failed to list the streams: {err}")))?;
+    // A restored leader lease would name a node of another time or forest.
+    names.retain(|name| name != LEASE_STREAM);
+    let requests = futures::stream::iter(names).map(async |name| {
+        let info = poller.until(|| fetch_info_if_exists(nats, &name)).await;
+        (name, info.ok().flatten().unwrap_or_default())
+    });
+    let infos: BTreeMap<String, Value> =
+        requests.buffer_unordered(MAX_CONCURRENT_INFO_REQUESTS).collect().await;
+    let facts = infos.iter().map(|(name, info)| {
+        (name.clone(), StreamSnapshotFacts { config: info["config"].clone(), ..Default::default() })
+    });
+    let facts: BTreeMap<_, _> = facts.collect();
+    let candidates = order_origins_first(&facts).into_iter().rev().map(|(name, _)| BackupCandidate {
+        name: name.to_owned(),
+        bytes: infos[name]["state"]["bytes"].as_u64().unwrap_or_default(),
+    });
+    Ok(candidates.collect())
+}
+
+/// Returns a digest that changes with the messages, the configuration and the consumers of `stream`, without reading
+/// any message. Returns `None` if the stream or one of its consumers does not respond.
+pub async fn stream_fingerprint(nats: &NatsClient, stream: &str) -> Option<String> {
+    Some(LiveStream::read(nats, stream).await.ok()??.fingerprint())
+}
+
+/// Writes a snapshot of `stream` and its lasting consumers to `sink`.
+///
+/// # Errors
+/// Fails with `snapshot_failed` if the stream or one of its consumers stays unavailable, and with the fault of the
+/// sink if it cannot be written.
+pub async fn capture_stream<S: SnapshotSink>(
+    nats: &NatsClient,
+    stream: &str,
+    sink: &mut S,
+    progress: ProgressCallback<'_>,
+) -> Result<CaptureOutcome<S::Writer>, Fault> {
+    let result = capture_with_retries(nats, stream, sink, progress).await;
+    result.map_err(|err| err.to_fault(Reason::SnapshotFailed, &format!("failed to back up stream {stream}")))
+}
+
+async fn capture_with_retries<S: SnapshotSink>(
+    nats: &NatsClient,
+    stream: &str,
+    sink: &mut S,
+    progress: ProgressCallback<'_>,
+) -> Result<CaptureOutcome<S::Writer>, SnapshotError> {
+    let mut failures = 0;
+    loop {
+        let poller = Poller::new(AVAILABILITY_TIMEOUT, POLL_INTERVAL);
+        let Some(live) = poller.until(|| LiveStream::read(nats, stream)).await? else {
+            return Ok(CaptureOutcome::Skipped { reason: "it was deleted during the backup".to_owned() });
+        };
+        if let Some(reason) = live.reason_to_skip() {
+            return Ok(CaptureOutcome::Skipped { reason });
+        }
+        let method =
+            if failures < MAX_SNAPSHOT_ATTEMPTS { CopyMethod::Snapshot } else { CopyMethod::MessageRequests };
+        let mut writer = sink.create()?;
+        match copy_stream(nats, &live, method, &mut writer, progress).await {
+            Ok(record) => return Ok(CaptureOutcome::Captured { record: Box::new(record), writer }),
+            Err(err) if method == CopyMethod::MessageRequests || matches!(err, SnapshotError::File(_)) => {
+                return Err(err);
+            }
+            Err(err) => {
+                tracing::debug!(stream, "the snapshot is unusable: {err}");
+                // Another snapshot of a bucket that is being overwritten would be no better.
+                let is_lasting = matches!(err, SnapshotError::Mismatch(_));
+                failures = if is_lasting { MAX_SNAPSHOT_ATTEMPTS } else { failures + 1 };
+            }
+        }
+    }
+}
+
+/// Returns the `STREAM.INFO` response, or `None` if the meta leader confirms that there is no such stream.
+pub(super) async fn fetch_info_if_exists(
+    nats: &NatsClient,
+    stream: &str,
+) -> Result<Option<Value>, NatsServerRequestError> {
+    match nats.fetch_info(stream, None).await {
+        // A server that has failed to load a stream gives the same response.
+        Err(err) if err.is(NatsApiErrorKind::StreamNotFound) => {
+            if nats.stream_names().await?.iter().any(|name| name == stream) { Err(err) } else { Ok(None) }
+        }
+        result => result.map(Some),
+    }
+}
+
+/// A stream and its lasting consumers, as their leaders report them.
+struct LiveStream {
+    name: String,
+    /// The `STREAM.INFO` response.
+    info: Value,
+    state: StreamState,
+    leader_version: NatsVersion,
+    consumers: Vec<ListedConsumer>,
+}
+
+impl LiveStream {
+    /// Returns `None` if the stream does not exist.
+    async fn read(nats: &NatsClient, name: &str) -> Result<Option<Self>, NatsServerRequestError> {
+        let subject = format!("STREAM.INFO.{name}");
+        let Some(info) = fetch_info_if_exists(nats, name).await? else { return Ok(None) };
+        let state = nats.parse_response(&subject, info["state"].clone())?;
+        let version =
+            info["config"]["metadata"]["_nats.ver"].as_str().and_then(|version| version.parse().ok());
+        let leader_version =
+            version.ok_or_else(|| nats.request_error(&subject, "the response has no server version"))?;
+        let consumers = consumers::list_lasting_consumers(nats, name).await?;
+        Ok(Some(Self { name: name.to_owned(), info, state, leader_version, consumers }))
+    }
+
+    fn config(&self) -> &Value {
+        &self.info["config"]
+    }
+
+    fn format(&self) -> SnapshotFormat {
+        SnapshotFormat::written_by(self.leader_version)
+    }
+
+    /// Messages are immutable, so every change to them raises the last sequence or lowers the count. The times tell a
+    /// recreated stream from the earlier one.
+    fn fingerprint(&self) -> String {
+        let consumers: Vec<_> = self.consumers.iter().map(ListedConsumer::fingerprint_input).collect();
+        let StreamState { messages, bytes, first_seq, last_seq, first_ts, last_ts } = &self.state;
+        let input =
+            json!([self.config(), messages, bytes, first_seq, last_seq, first_ts, last_ts, consumers]);
+        const_hex::encode(&Sha256::digest(input.to_string())[..16])
+    }
+
+    fn reason_to_skip(&self) -> Option<String> {
+        if is_being_restored(self.config()) {
+            return Some("its restore has not finished".to_owned());
+        }
+        let is_unsupported =
+            self.config()["storage"] == "memory" && self.format() == SnapshotFormat::StoreFiles;
+        is_unsupported.then(|| {
+            format!(
+                "nats-server {} cannot back up a memory stream; this needs 2.15 or later",
+                self.leader_version
+            )
+        })
+    }
+}

@@ -1,0 +1,136 @@
+//! Confirms that a restored stream matches its backup, on every replica.
+
+use std::net::SocketAddr;
+use std::time::{Duration, Instant};
+
+use forest_core::nats_monitor::ConsumerInfo;
+use forest_core::streams::restore::TransferStage;
+use forest_core::streams::{DataAvailability, InventoryStream, StreamContents};
+use forest_core::wait::Poller;
+use jiff::Timestamp;
+
+use crate::backup::data::progress::TransferMeter;
+use crate::backup::data::record::ConsumerBackupRecord;
+use crate::backup::data::{ProgressCallback, SnapshotError, StreamBackupRecord};
+use crate::health::client::fetch_streams;
+use crate::nats::client::NatsClient;
+use crate::nats::hedge::hedge_request;
+
+/// Maximum wait for the consumers, which appear after their stream and may show position 0 at first.
+const CONSUMER_TIMEOUT: Duration = Duration::from_secs(30);
+/// Time for which the replicas may make no progress.
+const REPLICATION_STALL_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Checks the `contents` that a server reports right after it has restored `record`.
+pub fn check_contents(record: &StreamBackupRecord, contents: StreamContents) -> Result<(), SnapshotError> {
+    // Sources and mirrors resume at once, and their new messages may displace old ones.
+    let has_grown = contents.last_seq > record.contents.last_seq;
+    let has_messages = contents.messages >= record.required_messages
+        || has_grown
+        || record.may_have_expired(Timestamp::now());
+    if has_messages && contents.last_seq >= record.contents.last_seq {
+        return Ok(());
+    }
+    Err(SnapshotError::Mismatch(format!(
+        "it has {} messages and last sequence {}, but the backup has {} messages and last sequence {}",
+        contents.messages, contents.last_seq, record.contents.messages, record.contents.last_seq
+    )))
+}
+
+/// Waits until every consumer has reached its position in `record`. Clients may already have moved it further.
+pub async fn wait_for_consumers(nats: &NatsClient, record: &StreamBackupRecord) -> Result<(), SnapshotError> {
+    for consumer in record.consumers.iter().filter(|consumer| !is_managed_by_server(consumer)) {
+        let poller = Poller::new(CONSUMER_TIMEOUT, POLL_INTERVAL);
+        poller.until(|| check_consumer(nats, &record.name, consumer)).await?;
+    }
+    Ok(())
+}
+
+/// Returns whether the server may reset or delete the consumer before it can be checked.
+fn is_managed_by_server(consumer: &ConsumerBackupRecord) -> bool {
+    let inactive_threshold = consumer.config["inactive_threshold"].as_u64().map(Duration::from_nanos);
+    consumer.config["ack_policy"] == "flow_control"
+        || inactive_threshold.is_some_and(|time| time <= CONSUMER_TIMEOUT)
+}
+
+async fn check_consumer(
+    nats: &NatsClient,
+    stream: &str,
+    consumer: &ConsumerBackupRecord,
+) -> Result<(), SnapshotError> {
+    // A request that arrives during the consumer's first election gets no response.
+    let response = hedge_request(|| nats.fetch_info(stream, Some(&consumer.name))).await?;
+    let ConsumerInfo { delivered, .. } = nats.parse_response("CONSUMER.INFO", response)?;
+    let expected = consumer.state.delivered;
+    if delivered.stream_seq >= expected.stream_seq && delivered.consumer_seq >= expected.consumer_seq {
+        return Ok(());
+    }
+    Err(SnapshotError::Mismatch(format!(
+        "consumer {} is at sequence {} instead of {}",
+        consumer.name, delivered.stream_seq, expected.stream_seq
+    )))
+}
+
+/// Waits until each server itself reports that its replica has the data, according to the agent at `agent`. A leader
+/// calls a follower `current` even while that is still empty.
+pub async fn wait_for_replicas(
+    agent: SocketAddr,
+    record: &StreamBackupRecord,
+    progress: ProgressCallback<'_>,
+) -> Result<(), SnapshotError> {
+    let mut meter =
+        TransferMeter::start(progress, &record.name, TransferStage::Replicating, record.contents.bytes);
+    let mut replicated_seqs = 0;
+    let mut progressed_at = Instant::now();
+    loop {
+        let inventory = fetch_streams(agent).await;
+        let stream = inventory.as_ref().ok().and_then(|inventory| inventory.stream(&record.name));
+        let shortfall = match stream {
+            Some(stream) => find_shortfall(record, stream),
+            None => Some("the forest does not list it".to_owned()),
+        };
+        let Some(shortfall) = shortfall else { return Ok(()) };
+        let replicas = stream.into_iter().flat_map(|stream| &stream.replication.replicas);
+        let contents: Vec<_> = replicas.map(|replica| replica.contents.unwrap_or_default()).collect();
+        meter.set(contents.iter().map(|contents| contents.bytes).min().unwrap_or_default());
+        let seqs: u128 =
+            contents.iter().map(|contents| u128::from(contents.last_seq.min(record.contents.last_seq))).sum();
+        if seqs > replicated_seqs {
+            replicated_seqs = seqs;
+            progressed_at = Instant::now();
+        }
+        if !Poller::with_deadline(progressed_at + REPLICATION_STALL_TIMEOUT, POLL_INTERVAL).pause().await {
+            return Err(inventory.err().map_or(SnapshotError::Mismatch(shortfall), SnapshotError::from));
+        }
+    }
+}
+
+/// Describes the first replica of `stream` or of its consumers that lacks data of `record`.
+fn find_shortfall(record: &StreamBackupRecord, stream: &InventoryStream) -> Option<String> {
+    if stream.replication.availability != DataAvailability::Available {
+        return Some(format!("it is {}", stream.replication.availability.label()));
+    }
+    let leader = stream.contents.unwrap_or_default();
+    for replica in &stream.replication.replicas {
+        let is_complete = replica.contents.is_some_and(|contents| {
+            contents.last_seq >= record.contents.last_seq
+                && (contents.last_seq != leader.last_seq || contents.messages == leader.messages)
+        });
+        if !is_complete {
+            let messages = replica.contents.unwrap_or_default().messages;
+            return Some(format!(
+                "its replica on {} has {messages} of {} messages",
+                replica.node_id, leader.messages
+            ));
+        }
+    }
+    record.consumers.iter().filter(|consumer| !is_managed_by_server(consumer)).find_map(|expected| {
+        // Its existence has been confirmed, so a consumer that is absent now has expired or been deleted.
+        let consumer = stream.consumers.iter().find(|consumer| consumer.name == expected.name)?;
+        let mut replicas = consumer.replication.replicas.iter();
+        let behind =
+            replicas.find(|replica| replica.deliveries < Some(expected.state.delivered.consumer_seq))?;
+        Some(format!("the replica of consumer {} on {} lacks its position", consumer.name, behind.node_id))
+    })
+}

@@ -1,0 +1,166 @@
+//! Restores the streams of a backup into a forest, one after the other.
+//!
+//! ```text
+//!  plan ─► read each snapshot that replaces a stream ─► for each stream, origins first:
+//!            delete what it replaces ─► restore it without subjects ─► confirm every replica ─► add its subjects
+//! ```
+//!
+//! A stream that fails is deleted, and the finished ones stay. Running the same restore again resumes it.
+
+pub mod adjustments;
+mod confirm;
+pub(super) mod marker;
+pub(super) mod plan;
+pub mod send;
+mod space;
+pub mod stream;
+
+use std::collections::BTreeMap;
+
+use forest_core::reason::Reason;
+use forest_core::streams::restore::{RestorePlan, RestoreReport, StreamRestoreAction};
+use forest_core::streams::{InventoryCompleteness, NODE_TAG_PREFIX, format_count};
+use forest_core::version::NatsVersion;
+use futures::future::join_all;
+use jiff::Timestamp;
+use tokio_util::sync::CancellationToken;
+
+use super::{CONNECT_TIMEOUT, ProgressCallback, SnapshotError, SnapshotSource, StreamBackupRecord, connect};
+use crate::config::AgentSettings;
+use crate::fault::Fault;
+use crate::health::client::{fetch_streams, local_address};
+use crate::nats::client::NatsClient;
+use crate::nats::monitor::MonitoringClient;
+use crate::nats::quirks::restarts_sourcing_after_restore;
+use adjustments::RestoreTarget;
+use marker::is_being_restored;
+use plan::{RestoreDestination, StreamRestoreStep, plan_backup_restore};
+use stream::{StreamRestorer, delete_stream, read_existing_config};
+
+/// A planned restore.
+#[derive(Debug)]
+pub struct PreparedRestore {
+    nats: NatsClient,
+    plan: RestorePlan,
+    /// The step for each stream of `plan`.
+    steps: Vec<StreamRestoreStep>,
+    overwrite: bool,
+}
+
+/// Plans the restore of `records` into this node's forest. It changes nothing. Existing streams block the plan unless
+/// `overwrite` is set.
+///
+/// # Errors
+/// Fails with `agent_unreachable` without a running agent, and with `restore_refused` if the forest cannot list its
+/// streams.
+pub async fn prepare_restore(
+    settings: &AgentSettings,
+    records: &[StreamBackupRecord],
+    overwrite: bool,
+) -> Result<PreparedRestore, Fault> {
+    let refusal =
+        |cause: String| Fault::new(Reason::RestoreRefused, format!("failed to plan the restore: {cause}"));
+    let nats = connect(settings).await.map_err(|fault| refusal(fault.message))?;
+    let mut names = nats.stream_names().await.map_err(|err| refusal(err.to_string()))?;
+    names.retain(|name| records.iter().any(|record| record.name == *name));
+    let configs = join_all(names.iter().map(|name| read_existing_config(&nats, name))).await;
+    let existing: BTreeMap<_, _> =
+        names.into_iter().zip(configs).filter_map(|(name, config)| Some((name, config?))).collect();
+    let inventory = fetch_streams(local_address(settings.listen.health)).await;
+    let inventory = inventory.map_err(|err| Fault::new(Reason::AgentUnreachable, err.to_string()))?;
+    if inventory.completeness == InventoryCompleteness::Unknown
+        || inventory.unread_nodes.iter().any(|node| node.may_be_running)
+    {
+        return Err(refusal(inventory.describe_gaps().unwrap_or_default()));
+    }
+    let server = nats.client().server_info();
+    let version = server.version.parse::<NatsVersion>();
+    let version =
+        version.map_err(|_| refusal(format!("the server has the unknown version {}", server.version)))?;
+    let monitor = MonitoringClient::new(CONNECT_TIMEOUT).map_err(|err| refusal(err.to_string()))?;
+    let varz = monitor.varz(settings.listen.monitor).await.map_err(|err| refusal(err.to_string()))?;
+    let target = RestoreTarget {
+        cluster_name: settings.forest.to_string(),
+        node_names: inventory.stores.iter().map(|store| store.node_id.clone()).collect(),
+        restarts_sourcing: restarts_sourcing_after_restore(version),
+        max_payload_bytes: server.max_payload as u64,
+        common_tags: varz.tags.into_iter().filter(|tag| !tag.starts_with(NODE_TAG_PREFIX)).collect(),
+    };
+    let destination = RestoreDestination { target, version, inventory, existing, now: Timestamp::now() };
+    let (plan, steps) = plan_backup_restore(records, &destination, overwrite);
+    Ok(PreparedRestore { nats, plan, steps, overwrite })
+}
+
+impl PreparedRestore {
+    pub fn plan(&self) -> &RestorePlan {
+        &self.plan
+    }
+
+    /// Carries out the plan. It succeeds only when every replica of every stream holds the data.
+    ///
+    /// # Errors
+    /// Fails with `restore_refused` if the plan has blockers, with `interrupted` after `cancel`, with the fault of
+    /// `source` if a snapshot cannot be read, and otherwise with `restore_failed`.
+    pub async fn run(
+        &self,
+        settings: &AgentSettings,
+        source: &dyn SnapshotSource,
+        progress: ProgressCallback<'_>,
+        cancel: &CancellationToken,
+    ) -> Result<RestoreReport, Fault> {
+        if !self.plan.blockers.is_empty() {
+            return Err(Fault::new(Reason::RestoreRefused, self.plan.blockers.join("; ")));
+        }
+        let failure = |name: &str, err: SnapshotError| {
+            err.to_fault(Reason::RestoreFailed, &format!("failed to restore stream {name}"))
+        };
+        for (planned, step) in self.plan.streams.iter().zip(&self.steps) {
+            if planned.action == StreamRestoreAction::Replace {
+                let stored = StreamBackupRecord { format: step.stored_format, ..step.restored.clone() };
+                let result =
+                    cancel.run_until_cancelled(send::check_readable(source, &stored, progress)).await;
+                result.unwrap_or(Err(SnapshotError::Cancelled)).map_err(|err| failure(&planned.name, err))?;
+            }
+        }
+        let agent = Some(local_address(settings.listen.health));
+        let restorer = StreamRestorer { nats: &self.nats, agent, source, progress, cancel };
+        let mut streams = self.plan.streams.clone();
+        for (stream, step) in streams.iter_mut().zip(&self.steps) {
+            if stream.action == StreamRestoreAction::Keep {
+                continue;
+            }
+            if cancel.is_cancelled() {
+                return Err(failure(&stream.name, SnapshotError::Cancelled));
+            }
+            self.delete_replaced_streams(step).await.map_err(|err| failure(&stream.name, err))?;
+            let restored = restorer.restore(step).await.map_err(|err| failure(&stream.name, err))?;
+            if restored.contents.messages < stream.messages {
+                let dropped = format_count(stream.messages - restored.contents.messages, "message");
+                stream
+                    .warnings
+                    .push(format!("the server dropped {dropped} as overwritten, consumed or expired"));
+            }
+            stream.messages = restored.contents.messages;
+            stream.bytes = restored.contents.bytes;
+            stream.config_changes.extend(restored.config_changes);
+        }
+        Ok(RestoreReport { streams })
+    }
+
+    async fn delete_replaced_streams(&self, step: &StreamRestoreStep) -> Result<(), SnapshotError> {
+        for name in &step.delete_first {
+            // Another restore may have finished the stream since this one was planned.
+            if !self.overwrite
+                && read_existing_config(&self.nats, name)
+                    .await
+                    .is_some_and(|config| !is_being_restored(&config))
+            {
+                return Err(SnapshotError::Mismatch(format!(
+                    "stream {name} has been created in the meantime"
+                )));
+            }
+            delete_stream(&self.nats, name).await?;
+        }
+        Ok(())
+    }
+}

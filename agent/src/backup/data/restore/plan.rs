@@ -1,0 +1,348 @@
+//! Plans the restore of a backup into a forest, and finds every reason against it before anything is written. Pure.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use forest_core::size::format_bytes;
+use forest_core::streams::restore::{
+    ConsumerRedelivery, PlannedStreamRestore, RestorePlan, StreamRestoreAction,
+};
+use forest_core::streams::scale_down::{ScalableObjectKind, config_scaled_to, configured_replicas};
+use forest_core::streams::{StreamInventory, StreamSettings, format_count};
+use forest_core::version::NatsVersion;
+use jiff::{SignedDuration, Timestamp};
+use serde_json::Value;
+
+use super::adjustments::{
+    RestoreAdjustment, RestoreTarget, StreamSnapshotFacts, final_config, local_origin_name, origin_names,
+    plan_restores,
+};
+use super::marker::{is_being_restored, mark_restored, restored_from};
+use super::send::select_format;
+use super::space::StoreSpaceLedger;
+use crate::backup::data::StreamBackupRecord;
+use crate::backup::data::format::SnapshotFormat;
+use crate::backup::data::subjects::{listed_subjects, subjects_overlap};
+
+/// The forest into which a backup is restored.
+#[derive(Debug, Clone)]
+pub struct RestoreDestination {
+    pub target: RestoreTarget,
+    pub version: NatsVersion,
+    pub inventory: StreamInventory,
+    /// The configuration of each stream that has the name of one in the backup. It is null if the stream is unavailable.
+    pub existing: BTreeMap<String, Value>,
+    pub now: Timestamp,
+}
+
+/// The instructions for restoring one stream.
+#[derive(Debug, Clone)]
+pub struct StreamRestoreStep {
+    /// The format of the snapshot in the backup.
+    pub stored_format: SnapshotFormat,
+    /// The stream as it is to be restored, with the format in which it is sent.
+    pub restored: StreamBackupRecord,
+    /// The streams to delete first. Besides the stream itself, these are streams that are replaced later, but would
+    /// read from this one or block its subjects until then.
+    pub delete_first: Vec<String>,
+}
+
+impl StreamRestoreStep {
+    /// Plans the restore of `record` with `config` onto `node_count` servers that have `max_payload_bytes`.
+    pub fn new(
+        record: &StreamBackupRecord,
+        config: Value,
+        node_count: usize,
+        max_payload_bytes: u64,
+    ) -> Self {
+        let format = select_format(record, max_payload_bytes);
+        let mut restored = StreamBackupRecord { config, format, ..record.clone() };
+        let replicas = configured_replicas(&restored.config).min(node_count).max(1);
+        let consumers = restored
+            .consumers
+            .iter_mut()
+            .map(|consumer| (ScalableObjectKind::Consumer, &mut consumer.config));
+        for (kind, config) in consumers.chain([(ScalableObjectKind::Stream, &mut restored.config)]) {
+            if configured_replicas(config) > replicas {
+                *config = config_scaled_to(kind, config, replicas);
+            }
+            // A server adds these to its responses to describe itself.
+            if let Some(Value::Object(metadata)) = config.get_mut("metadata") {
+                metadata.retain(|key, _| key != "_nats.ver" && key != "_nats.level");
+            }
+        }
+        mark_restored(&mut restored.config, &record.fingerprint);
+        Self { stored_format: record.format, restored, delete_first: Vec::new() }
+    }
+}
+
+/// Returns the plan for the operator, and a step for each of its streams.
+pub fn plan_backup_restore(
+    records: &[StreamBackupRecord],
+    destination: &RestoreDestination,
+    overwrite: bool,
+) -> (RestorePlan, Vec<StreamRestoreStep>) {
+    let records: BTreeMap<_, _> = records.iter().map(|record| (record.name.as_str(), record)).collect();
+    let planner = BackupRestorePlanner { records, destination, overwrite };
+    let facts = planner
+        .records
+        .values()
+        .map(|record| (record.name.clone(), planner.snapshot_facts(record)))
+        .collect();
+    let target = &destination.target;
+    let mut space = StoreSpaceLedger::new(&destination.inventory);
+    let mut deleted = BTreeSet::new();
+    let mut plan = RestorePlan::default();
+    let mut steps = Vec::new();
+    for adjusted in plan_restores(&facts, target) {
+        let record = planner.records[adjusted.name.as_str()];
+        let config = final_config(&record.config, &adjusted.adjustments);
+        let mut step =
+            StreamRestoreStep::new(record, config, target.node_names.len(), target.max_payload_bytes);
+        let planned = planner.describe(record, &step.restored, &adjusted.adjustments);
+        if planned.action != StreamRestoreAction::Keep {
+            step.delete_first = planner.streams_in_the_way(record);
+            step.delete_first.retain(|name| deleted.insert(name.clone()));
+            for stream in step.delete_first.iter().filter_map(|name| destination.inventory.stream(name)) {
+                space.release(stream);
+            }
+            let blockers = planner.find_blockers(record).into_iter().chain(space.claim(&step.restored));
+            plan.blockers.extend(blockers.map(|blocker| format!("stream {} {blocker}", record.name)));
+        }
+        plan.streams.push(planned);
+        steps.push(step);
+    }
+    (plan, steps)
+}
+
+struct BackupRestorePlanner<'a> {
+    records: BTreeMap<&'a str, &'a StreamBackupRecord>,
+    destination: &'a RestoreDestination,
+    overwrite: bool,
+}
+
+impl BackupRestorePlanner<'_> {
+    fn action(&self, record: &StreamBackupRecord) -> StreamRestoreAction {
+        match self.destination.existing.get(&record.name) {
+            None => StreamRestoreAction::Create,
+            Some(config) if is_being_restored(config) => StreamRestoreAction::Create,
+            Some(config) if !self.overwrite && restored_from(config) == Some(&record.fingerprint) => {
+                StreamRestoreAction::Keep
+            }
+            Some(_) => StreamRestoreAction::Replace,
+        }
+    }
+
+    /// Returns whether this restore writes the stream `name`.
+    fn is_written(&self, name: &str) -> bool {
+        self.records.get(name).is_some_and(|record| self.action(record) != StreamRestoreAction::Keep)
+    }
+
+    /// Returns the last sequence that the stream `name` has after the restore, or `None` if it does not exist then.
+    fn last_seq_of(&self, name: &str) -> Option<u64> {
+        let live = || self.destination.inventory.stream(name)?.contents;
+        self.records.get(name).map(|record| record.contents).or_else(live).map(|contents| contents.last_seq)
+    }
+
+    fn snapshot_facts(&self, record: &StreamBackupRecord) -> StreamSnapshotFacts {
+        let mut sources = record.sources.clone();
+        for (index, progress) in &mut sources {
+            let origin = local_origin_name(&record.config["sources"][*index]);
+            // An absent origin is expected to be restored later.
+            progress.origin_last_seq = origin.and_then(|origin| self.last_seq_of(origin)).unwrap_or(u64::MAX);
+        }
+        StreamSnapshotFacts {
+            config: record.config.clone(),
+            largest_message_bytes: record.largest_message_bytes,
+            sources,
+        }
+    }
+
+    /// Returns the names of the forest's streams, other than that of `record`, whose settings meet `condition`.
+    fn other_streams(
+        &self,
+        record: &StreamBackupRecord,
+        condition: impl Fn(&StreamSettings) -> bool,
+    ) -> Vec<&str> {
+        let streams = self.destination.inventory.streams.iter();
+        let matching = streams.filter(|stream| stream.settings.as_ref().is_some_and(&condition));
+        // The streams of other accounts are named `ACCOUNT/STREAM`.
+        matching
+            .map(|stream| stream.name.as_str())
+            .filter(|name| *name != record.name && !name.contains('/'))
+            .collect()
+    }
+
+    fn readers_of(&self, record: &StreamBackupRecord) -> Vec<&str> {
+        self.other_streams(record, |other| {
+            other.sources.iter().chain(&other.mirror).any(|origin| *origin == record.name)
+        })
+    }
+
+    /// A cluster does not check this on a restore, and both streams would store and acknowledge the same messages.
+    fn overlapping_with(&self, record: &StreamBackupRecord) -> Vec<&str> {
+        self.other_streams(record, |other| {
+            listed_subjects(&record.config["subjects"])
+                .any(|subject| other.subjects.iter().any(|theirs| subjects_overlap(subject, theirs)))
+        })
+    }
+
+    fn streams_in_the_way(&self, record: &StreamBackupRecord) -> Vec<String> {
+        let names = self
+            .readers_of(record)
+            .into_iter()
+            .chain(self.overlapping_with(record))
+            .chain([record.name.as_str()]);
+        names
+            .filter(|name| self.is_written(name) && self.destination.existing.contains_key(*name))
+            .map(str::to_owned)
+            .collect()
+    }
+
+    /// Returns sentences without their subject, which is the stream.
+    fn find_blockers(&self, record: &StreamBackupRecord) -> Vec<String> {
+        let mut blockers = Vec::new();
+        if self.action(record) == StreamRestoreAction::Replace {
+            if !self.overwrite {
+                blockers.push(
+                    "already exists; replace it with --overwrite, or select other streams with --stream"
+                        .to_owned(),
+                );
+            }
+            for reader in
+                self.readers_of(record).into_iter().filter(|reader| !self.records.contains_key(reader))
+            {
+                blockers.push(format!(
+                    "is an origin of {reader}, which would skip or repeat messages; restore {reader} too, or delete it"
+                ));
+            }
+        }
+        for other in self.overlapping_with(record).into_iter().filter(|other| !self.is_written(other)) {
+            blockers
+                .push(format!("has subjects that overlap with those of {other}; change or delete {other}"));
+        }
+        blockers.extend(check_server_version(record, self.destination.version));
+        if record.is_in_memory() && record.largest_message_bytes > self.destination.target.max_payload_bytes {
+            blockers.push(format!(
+                "has a message of {} bytes, but the forest's max_payload is {}; raise max_payload",
+                record.largest_message_bytes,
+                format_bytes(self.destination.target.max_payload_bytes)
+            ));
+        }
+        blockers
+    }
+
+    fn describe(
+        &self,
+        record: &StreamBackupRecord,
+        restored: &StreamBackupRecord,
+        adjustments: &[RestoreAdjustment],
+    ) -> PlannedStreamRestore {
+        let consumers = record.consumers.iter().map(|consumer| ConsumerRedelivery {
+            name: consumer.name.clone(),
+            unacknowledged: consumer.unacknowledged,
+            acknowledged: consumer.repeated,
+        });
+        let mut planned = PlannedStreamRestore {
+            name: record.name.clone(),
+            action: self.action(record),
+            messages: record.contents.messages,
+            bytes: record.contents.bytes,
+            replicas: configured_replicas(&restored.config),
+            consumers: consumers.collect(),
+            config_changes: adjustments
+                .iter()
+                .filter_map(RestoreAdjustment::describe_config_change)
+                .collect(),
+            warnings: adjustments.iter().filter_map(RestoreAdjustment::describe_warning).collect(),
+        };
+        let desired = configured_replicas(&record.config);
+        if planned.replicas < desired {
+            planned.config_changes.push(format!(
+                "it has {} instead of {desired} until the forest has enough nodes",
+                format_count(planned.replicas as u64, "replica")
+            ));
+        }
+        planned.warnings.extend(self.warn_about_contents(restored));
+        if planned.action == StreamRestoreAction::Keep {
+            let live = self.destination.inventory.stream(&record.name).and_then(|stream| stream.contents);
+            planned.messages = live.unwrap_or(record.contents).messages;
+            planned.bytes = live.unwrap_or(record.contents).bytes;
+            planned.warnings.push(
+                "it has already been restored from this backup; --overwrite restores it again".to_owned(),
+            );
+        } else {
+            planned.warnings.extend(self.warn_about_related_streams(record));
+        }
+        planned
+    }
+
+    fn warn_about_contents(&self, restored: &StreamBackupRecord) -> Vec<String> {
+        let now = self.destination.now;
+        let mut warnings = Vec::new();
+        for consumer in restored.consumers.iter().filter(|consumer| consumer.repeated > 0) {
+            warnings.push(format!(
+                "consumer {} redelivers up to {} in addition to {}",
+                consumer.name,
+                format_count(consumer.repeated, "processed message"),
+                format_count(consumer.unacknowledged, "unacknowledged message")
+            ));
+        }
+        if restored.has_aged_messages(now) {
+            warnings
+                .push("messages that have reached its max_age since the backup expire at once".to_owned());
+        }
+        let window =
+            SignedDuration::from_nanos(restored.config["duplicate_window"].as_i64().unwrap_or_default());
+        let has_recent_message =
+            restored.last_message_at.is_some_and(|time| now.duration_since(time) < window);
+        if restored.format == SnapshotFormat::Archive && has_recent_message {
+            warnings
+                .push("a message that is published again is not recognized by its Nats-Msg-Id".to_owned());
+        }
+        warnings
+    }
+
+    fn warn_about_related_streams(&self, record: &StreamBackupRecord) -> Vec<String> {
+        let mut warnings = Vec::new();
+        for reader in self.readers_of(record).into_iter().filter(|reader| !self.is_written(reader)) {
+            warnings.push(format!(
+                "{reader} reads from it and is not restored, so it may skip or repeat messages"
+            ));
+        }
+        for origin in origin_names(&record.config) {
+            match self.last_seq_of(origin) {
+                None => warnings.push(format!("its origin {origin} is neither in the forest nor restored")),
+                Some(last_seq)
+                    if record.config["mirror"].is_object() && last_seq < record.contents.last_seq =>
+                {
+                    warnings.push(format!(
+                        "it is ahead of its origin {origin}, and skips that stream's messages up to sequence {}",
+                        record.contents.last_seq
+                    ));
+                }
+                Some(_) => {}
+            }
+        }
+        let has_removed_messages = record.contents.messages < record.contents.last_seq;
+        for (index, _) in
+            record.sources.iter().filter(|(_, source)| has_removed_messages && source.recorded_seq.is_none())
+        {
+            let origin = local_origin_name(&record.config["sources"][*index]).unwrap_or_default();
+            warnings.push(format!(
+                "its position in {origin} is unknown, so it may receive messages from there again"
+            ));
+        }
+        warnings
+    }
+}
+
+/// Returns the reason why a server of `version` cannot restore `record`, as a sentence without its subject.
+pub fn check_server_version(record: &StreamBackupRecord, version: NatsVersion) -> Option<String> {
+    let writer: NatsVersion = record.server_version.parse().ok()?;
+    (version < writer && !version.has_same_minor(writer)).then(|| {
+        format!("was backed up by nats-server {writer} and cannot be restored by {version}; upgrade to {} or later", writer.minor())
+    })
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,90 @@
+//! Sends a snapshot to a server, in the format that restores it best.
+//!
+//! nats-server 2.15.1 restores an archive message by message. It syncs each one if `sync_interval` is `always`, refuses
+//! one above `max_payload`, keeps a partial stream after a failure, and forgets the message ids for deduplication. None
+//! of this happens with store files, so an archive is converted to those on the way. Store files cannot hold a memory
+//! stream or the state of a memory consumer.
+
+use std::io::Read;
+
+use forest_core::streams::restore::TransferStage;
+
+use crate::backup::data::format::frames::{
+    ChunkSink, DEFAULT_FRAME_BYTES, FrameReader, FrameWriter, SnapshotFile,
+};
+use crate::backup::data::format::store_files::{self, record_bytes};
+use crate::backup::data::format::{SnapshotFormat, SnapshotMessage, SnapshotWriter, archive};
+use crate::backup::data::progress::TransferMeter;
+use crate::backup::data::record::ConsumerBackupRecord;
+use crate::backup::data::{ProgressCallback, SnapshotError, SnapshotSource, StreamBackupRecord};
+
+/// Uncompressed bytes in a frame whose messages the server may sync one by one. It accepts the next chunk only after it
+/// has stored the previous frame, and aborts a restore that accepts nothing for five seconds (`processStreamRestore` in
+/// its source). These are at most a few hundred messages, so that a sync may take over 10 ms.
+const SYNCED_FRAME_BYTES: usize = 8 << 10;
+
+/// Returns the format in which to send the snapshot `record` to a server with `max_payload_bytes`.
+pub fn select_format(record: &StreamBackupRecord, max_payload_bytes: u64) -> SnapshotFormat {
+    let has_memory_consumer = record.consumers.iter().any(ConsumerBackupRecord::has_memory_storage);
+    let fits = record.largest_message_bytes <= max_payload_bytes;
+    if record.is_in_memory() || (has_memory_consumer && fits) {
+        record.format
+    } else {
+        SnapshotFormat::StoreFiles
+    }
+}
+
+/// Reads the snapshot of a stream, which is stored in `stored_format`, and writes it to `sink` with the format and the
+/// consumers of `restored`. The end is written only after the whole file has been read without an error.
+pub async fn send_snapshot(
+    source: &dyn SnapshotSource,
+    stored_format: SnapshotFormat,
+    restored: &StreamBackupRecord,
+    sink: impl ChunkSink,
+    mut on_message: impl FnMut(&SnapshotMessage<'_>),
+) -> Result<(), SnapshotError> {
+    let mut reader = FrameReader::new(SnapshotFile(source.open(&restored.name)?));
+    let may_sync_messages = restored.format == SnapshotFormat::Archive && !restored.is_in_memory();
+    let mut frames =
+        FrameWriter::new(sink, if may_sync_messages { SYNCED_FRAME_BYTES } else { DEFAULT_FRAME_BYTES });
+    if stored_format == SnapshotFormat::StoreFiles {
+        store_files::copy_messages(&restored.name, reader, &mut frames, on_message).await?;
+        store_files::write_consumers_and_end(&mut frames, restored).await?;
+        return frames.finish().await.map(drop);
+    }
+    archive::skip_preamble(&mut reader).await?;
+    let mut writer = SnapshotWriter::start(frames, restored).await?;
+    while let Some((message, length)) = archive::peek_message(&mut reader).await? {
+        on_message(&message);
+        writer.write_message(&message).await?;
+        reader.skip(length);
+    }
+    reader.finish().await?;
+    writer.finish(restored).await.map(drop)
+}
+
+/// Writes the content of a snapshot in either format to `sink` without changing it.
+pub async fn send_unchanged(snapshot: impl Read, sink: impl ChunkSink) -> Result<(), SnapshotError> {
+    // This reader verifies the frames' checksums.
+    let mut decoder = minlz::Reader::new(snapshot);
+    let mut frames = FrameWriter::new(sink, SYNCED_FRAME_BYTES);
+    let mut content = vec![0; SYNCED_FRAME_BYTES];
+    loop {
+        match decoder.read(&mut content)? {
+            0 => return frames.finish().await.map(drop),
+            length => frames.write(&content[..length]).await?,
+        }
+    }
+}
+
+/// Reads a whole snapshot, and fails if it cannot be decrypted or is damaged.
+pub async fn check_readable(
+    source: &dyn SnapshotSource,
+    record: &StreamBackupRecord,
+    progress: ProgressCallback<'_>,
+) -> Result<(), SnapshotError> {
+    let mut meter =
+        TransferMeter::start(progress, &record.name, TransferStage::Checking, record.contents.bytes);
+    let sink = SnapshotFile(std::io::sink());
+    send_snapshot(source, record.format, record, sink, |message| meter.advance(record_bytes(message))).await
+}

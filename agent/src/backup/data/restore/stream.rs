@@ -1,0 +1,205 @@
+//! Restores one stream, and removes it again if that fails.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use forest_core::streams::StreamContents;
+use forest_core::streams::restore::TransferStage;
+use forest_core::wait::Poller;
+use serde_json::{Value, json};
+use tokio_util::sync::CancellationToken;
+
+use super::confirm::{check_contents, wait_for_consumers, wait_for_replicas};
+use super::marker::{mark_unfinished, restore_id};
+use super::plan::StreamRestoreStep;
+use super::send::send_snapshot;
+use crate::backup::data::capture::fetch_info_if_exists;
+use crate::backup::data::format::SnapshotFormat;
+use crate::backup::data::format::store_files::record_bytes;
+use crate::backup::data::progress::TransferMeter;
+use crate::backup::data::transfer::SnapshotUpload;
+use crate::backup::data::{ProgressCallback, SnapshotError, SnapshotSource, StreamBackupRecord};
+use crate::nats::client::NatsClient;
+use crate::nats::error::{NatsApiErrorKind, NatsRequestErrorCause, NatsServerRequestError};
+use crate::nats::hedge::hedge_request;
+
+/// Number of attempts for one stream. A cluster occasionally loses a consumer's position, and a pause of the backup's
+/// storage makes the server give up.
+const MAX_ATTEMPTS: u32 = 3;
+/// Maximum time for which a request is repeated, which allows for a leader election.
+const REQUEST_RETRY_TIMEOUT: Duration = Duration::from_secs(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// Minimum age at which a restored stream is deleted. For a second, the server proposes missing consumers again, and
+/// they would appear on the next stream of that name.
+const CONSUMER_PROPOSAL_DELAY: Duration = Duration::from_millis(1500);
+
+/// The state of a stream right after its restore.
+#[derive(Debug)]
+pub struct RestoredStream {
+    pub contents: StreamContents,
+    /// Lasting changes that the plan could not foresee.
+    pub config_changes: Vec<String>,
+}
+
+/// Restores streams into the server or cluster behind `nats`.
+pub struct StreamRestorer<'a> {
+    pub nats: &'a NatsClient,
+    /// The address of the agent that reports on the replicas, or `None` for a standalone server.
+    pub agent: Option<SocketAddr>,
+    pub source: &'a dyn SnapshotSource,
+    pub progress: ProgressCallback<'a>,
+    pub cancel: &'a CancellationToken,
+}
+
+impl StreamRestorer<'_> {
+    /// Restores a stream that does not exist, and gives it its subjects once it has been verified.
+    pub async fn restore(&self, step: &StreamRestoreStep) -> Result<RestoredStream, SnapshotError> {
+        let mut attempts = 1;
+        loop {
+            match self.attempt(step).await {
+                Err(err) if attempts < MAX_ATTEMPTS && is_transient(&err) && !self.cancel.is_cancelled() => {
+                    tracing::warn!(stream = step.restored.name, "repeating the restore: {err}");
+                    attempts += 1;
+                }
+                result => return result,
+            }
+        }
+    }
+
+    async fn attempt(&self, step: &StreamRestoreStep) -> Result<RestoredStream, SnapshotError> {
+        let record = &step.restored;
+        let id = format!("{:016x}", rand::random::<u64>());
+        let unfinished = StreamBackupRecord { config: unfinished_config(record, &id), ..record.clone() };
+        let mut upload =
+            SnapshotUpload::start(self.nats, &unfinished.config, &unfinished.api_state()).await?;
+        let work = async {
+            let contents = self.load(step.stored_format, &unfinished, &mut upload).await?;
+            let config_changes = self.reinstate_memory_storage(record).await?;
+            let open = || self.nats.update_config(&record.name, None, &record.config);
+            Poller::new(REQUEST_RETRY_TIMEOUT, POLL_INTERVAL).until(open).await?;
+            Ok(RestoredStream { contents, config_changes })
+        };
+        let result = self.cancel.run_until_cancelled(work).await.unwrap_or(Err(SnapshotError::Cancelled));
+        if result.is_err() {
+            upload.abort().await;
+            if let Err(err) = self.discard(&record.name, &id).await {
+                tracing::warn!(stream = record.name, "failed to delete the unfinished stream: {err}");
+            }
+        }
+        result
+    }
+
+    /// Sends the snapshot, and confirms the result.
+    async fn load(
+        &self,
+        stored_format: SnapshotFormat,
+        record: &StreamBackupRecord,
+        upload: &mut SnapshotUpload,
+    ) -> Result<StreamContents, SnapshotError> {
+        let mut meter = TransferMeter::start(
+            self.progress,
+            &record.name,
+            TransferStage::Restoring,
+            record.contents.bytes,
+        );
+        send_snapshot(self.source, stored_format, record, &mut *upload, |message| {
+            meter.advance(record_bytes(message))
+        })
+        .await?;
+        let contents = self.nats.parse_response("STREAM.RESTORE", upload.finish().await?["state"].take())?;
+        check_contents(record, contents)?;
+        wait_for_consumers(self.nats, record).await?;
+        if let Some(agent) = self.agent {
+            wait_for_replicas(agent, record, self.progress).await?;
+        }
+        Ok(contents)
+    }
+
+    /// Gives `mem_storage` back to the consumers that were restored from files. Returns a description of each one for
+    /// which the server refuses that.
+    async fn reinstate_memory_storage(
+        &self,
+        record: &StreamBackupRecord,
+    ) -> Result<Vec<String>, SnapshotError> {
+        let mut changes = Vec::new();
+        let has_used_files = record.format == SnapshotFormat::StoreFiles;
+        for consumer in
+            record.consumers.iter().filter(|consumer| has_used_files && consumer.has_memory_storage())
+        {
+            match self.nats.update_config(&record.name, Some(&consumer.name), &consumer.config).await {
+                Err(NatsServerRequestError { cause: NatsRequestErrorCause::Api(refusal), .. }) => {
+                    changes.push(format!(
+                        "consumer {} now has file storage, which kept its position ({refusal})",
+                        consumer.name
+                    ));
+                }
+                result => result?,
+            }
+        }
+        Ok(changes)
+    }
+
+    /// Deletes what the attempt `id` has left of a stream. A stream that has been opened to clients, or that a client has
+    /// created since, is kept.
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "nothing shows when the server has stopped proposing consumers"
+    )]
+    async fn discard(&self, name: &str, id: &str) -> Result<(), NatsServerRequestError> {
+        tokio::time::sleep(CONSUMER_PROPOSAL_DELAY).await;
+        match read_existing_config(self.nats, name).await {
+            Some(config) if config.is_null() || restore_id(&config) == Some(id) => {
+                delete_stream(self.nats, name).await
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+/// Returns the configuration that a stream has until its restore is verified.
+fn unfinished_config(record: &StreamBackupRecord, restore_id: &str) -> Value {
+    let mut config = record.config.clone();
+    mark_unfinished(&mut config, restore_id);
+    // A snapshot can hold a message from before `max_msg_size` was lowered. It can also hold overwritten values, and the
+    // server would make room for those by dropping the oldest keys.
+    let needs = [
+        ("max_msg_size", record.largest_message_bytes),
+        ("max_msgs", record.contents.messages),
+        ("max_bytes", record.contents.bytes),
+    ];
+    for (limit, needed) in needs {
+        if config[limit].as_u64().is_some_and(|limit| limit > 0 && limit < needed) {
+            config[limit] = json!(needed);
+        }
+    }
+    config
+}
+
+fn is_transient(error: &SnapshotError) -> bool {
+    match error {
+        SnapshotError::Request(err) => {
+            !matches!(err.cause, NatsRequestErrorCause::Api(_)) || err.is(NatsApiErrorKind::ConsumerNotFound)
+        }
+        SnapshotError::BrokenOff(_) | SnapshotError::Mismatch(_) => true,
+        _ => false,
+    }
+}
+
+/// Returns the configuration of the stream `name`, null if it stays unavailable, or `None` if it does not exist. The
+/// name of an abandoned restore remains taken for some seconds, which this waits for.
+pub(super) async fn read_existing_config(nats: &NatsClient, name: &str) -> Option<Value> {
+    let read = || hedge_request(|| fetch_info_if_exists(nats, name));
+    match Poller::new(REQUEST_RETRY_TIMEOUT, POLL_INTERVAL).until(read).await {
+        Ok(info) => info.map(|mut info| info["config"].take()),
+        Err(_) => Some(Value::Null),
+    }
+}
+
+/// Deletes a stream if it exists.
+pub async fn delete_stream(nats: &NatsClient, name: &str) -> Result<(), NatsServerRequestError> {
+    match nats.jetstream_request(&format!("STREAM.DELETE.{name}"), &Value::Null).await {
+        // The meta leader also removes a stream whose own servers are unable to confirm it.
+        Err(err) if nats.stream_names().await?.iter().any(|listed| listed == name) => Err(err),
+        _ => Ok(()),
+    }
+}

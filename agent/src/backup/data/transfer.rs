@@ -1,0 +1,164 @@
+//! The JetStream protocols that carry a snapshot from a server and to one, in chunks.
+
+use std::time::Duration;
+
+use async_nats::Subscriber;
+use bytes::Bytes;
+use futures::StreamExt as _;
+use serde_json::{Value, json};
+use tokio::sync::mpsc;
+use tokio::time::timeout;
+use tokio_util::task::AbortOnDropHandle;
+
+use super::SnapshotError;
+use super::format::frames::{ChunkSink, ChunkSource};
+use crate::nats::client::NatsClient;
+use crate::nats::error::NatsServerRequestError;
+
+/// Maximum size of a chunk in bytes.
+const CHUNK_BYTES: usize = 128 << 10;
+/// Number of chunks that are prepared while the server stores earlier ones.
+const QUEUED_CHUNKS: usize = 48;
+/// Timeout for the next snapshot chunk, or for the acknowledgement of a restore chunk.
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(60);
+const MIN_COMPLETION_TIMEOUT: Duration = Duration::from_secs(120);
+const MIN_LOADED_BYTES_PER_SECOND: u64 = 2 << 20;
+
+/// The options of a snapshot request.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct SnapshotRequestOptions {
+    pub with_consumers: bool,
+    /// Whether the server verifies the checksums of all messages before it responds.
+    pub check_messages: bool,
+}
+
+/// A snapshot that a server is sending. The server sends at most 8 MiB ahead, and gives up after a pause of 5 seconds.
+pub struct SnapshotDownload {
+    nats: NatsClient,
+    chunks: Subscriber,
+    received_chunks: u64,
+    /// The server's response, with the stream's `config` and `state` at the start of the snapshot.
+    pub response: Value,
+}
+
+impl SnapshotDownload {
+    /// Requests a snapshot of `stream` from its leader.
+    pub async fn start(
+        nats: &NatsClient,
+        stream: &str,
+        options: SnapshotRequestOptions,
+    ) -> Result<Self, SnapshotError> {
+        let inbox = nats.client().new_inbox();
+        let chunks = nats.client().subscribe(inbox.clone()).await.map_err(broken_off)?;
+        let request = json!({
+            "deliver_subject": inbox, "chunk_size": chunk_limit(nats),
+            "no_consumers": !options.with_consumers, "jsck": options.check_messages,
+        });
+        let response = nats.jetstream_request(&format!("STREAM.SNAPSHOT.{stream}"), &request).await?;
+        Ok(Self { nats: nats.clone(), chunks, received_chunks: 0, response })
+    }
+}
+
+impl ChunkSource for SnapshotDownload {
+    async fn next_chunk(&mut self) -> Result<Bytes, SnapshotError> {
+        let chunk = timeout(CHUNK_TIMEOUT, self.chunks.next()).await;
+        let chunk =
+            chunk.map_err(|_| broken_off(format!("no data arrived for {} s", CHUNK_TIMEOUT.as_secs())))?;
+        let chunk = chunk.ok_or_else(|| broken_off("the connection closed"))?;
+        // The closing message is empty. Its status is 204 or absent after a success.
+        if let Some(status) = chunk.status.filter(|status| status.as_u16() != 204) {
+            return Err(broken_off(format!("{status} {}", chunk.description.unwrap_or_default())));
+        }
+        if let Some(reply) = chunk.reply {
+            // Chunks are plain messages, which a reconnect can lose. The reply subject ends in the chunk's number.
+            self.received_chunks += 1;
+            let number = reply.rsplit('.').next().and_then(|number| number.parse::<u64>().ok());
+            if number.is_some_and(|number| number > self.received_chunks) {
+                return Err(broken_off("a chunk was lost"));
+            }
+            self.nats.client().publish(reply, Bytes::new()).await.map_err(broken_off)?;
+        }
+        Ok(chunk.payload)
+    }
+}
+
+/// A restore that a server has accepted. The server gives up if it can store no chunk for 5 seconds.
+pub struct SnapshotUpload {
+    nats: NatsClient,
+    /// The subject on which the server receives the chunks.
+    subject: String,
+    chunk_bytes: usize,
+    queue: mpsc::Sender<Bytes>,
+    sender: AbortOnDropHandle<Result<Value, NatsServerRequestError>>,
+}
+
+impl SnapshotUpload {
+    /// Requests the restore of a stream with `config`, which overrides the configuration in the snapshot.
+    pub async fn start(nats: &NatsClient, config: &Value, state: &Value) -> Result<Self, SnapshotError> {
+        let request_subject = format!("STREAM.RESTORE.{}", config["name"].as_str().unwrap_or_default());
+        let response =
+            nats.jetstream_request(&request_subject, &json!({"config": config, "state": state})).await?;
+        let subject = response["deliver_subject"].as_str().unwrap_or_default().to_owned();
+        let (queue, chunks) = mpsc::channel(QUEUED_CHUNKS);
+        let completion_timeout = completion_timeout(state["bytes"].as_u64().unwrap_or_default());
+        let sender = tokio::spawn(send_chunks(nats.clone(), subject.clone(), chunks, completion_timeout));
+        let sender = AbortOnDropHandle::new(sender);
+        Ok(Self { nats: nats.clone(), subject, chunk_bytes: chunk_limit(nats), queue, sender })
+    }
+
+    /// Ends the snapshot, and returns the information on the restored stream. One replica has the data by then.
+    pub async fn finish(&mut self) -> Result<Value, SnapshotError> {
+        // If the queue is closed, the sender's result has the reason.
+        let _ = self.queue.send(Bytes::new()).await;
+        Ok((&mut self.sender).await.map_err(broken_off)??)
+    }
+
+    /// Makes the server give up now, which it does when a chunk has no reply subject.
+    pub async fn abort(self) {
+        self.sender.abort();
+        // If this fails, the server gives up a few seconds later.
+        let _ = self.nats.client().publish(self.subject, Bytes::new()).await;
+    }
+}
+
+impl ChunkSink for &mut SnapshotUpload {
+    async fn write_chunk(&mut self, mut chunk: Bytes) -> Result<(), SnapshotError> {
+        while !chunk.is_empty() {
+            let piece = chunk.split_to(self.chunk_bytes.min(chunk.len()));
+            if self.queue.send(piece).await.is_err() {
+                self.finish().await?;
+                return Err(broken_off("the server accepts no more data"));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Sends the chunks one at a time, and returns the response to the empty one that ends them.
+async fn send_chunks(
+    nats: NatsClient,
+    subject: String,
+    mut chunks: mpsc::Receiver<Bytes>,
+    completion_timeout: Duration,
+) -> Result<Value, NatsServerRequestError> {
+    while let Some(chunk) = chunks.recv().await {
+        if chunk.is_empty() {
+            return nats.request(&subject, chunk, completion_timeout).await;
+        }
+        nats.request_retrying_no_responders(&subject, chunk, CHUNK_TIMEOUT).await?;
+    }
+    Err(nats.request_error(&subject, "the restore was abandoned"))
+}
+
+/// Returns the timeout after the last restore chunk, while the server unpacks and loads a stream of `bytes`.
+fn completion_timeout(bytes: u64) -> Duration {
+    MIN_COMPLETION_TIMEOUT + Duration::from_secs(bytes / MIN_LOADED_BYTES_PER_SECOND)
+}
+
+fn chunk_limit(nats: &NatsClient) -> usize {
+    nats.client().server_info().max_payload.clamp(1, CHUNK_BYTES)
+}
+
+fn broken_off(cause: impl std::fmt::Display) -> SnapshotError {
+    SnapshotError::BrokenOff(format!("{cause}"))
+}

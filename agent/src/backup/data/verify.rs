@@ -1,0 +1,148 @@
+//! Proves that snapshots can be restored, by restoring each into a temporary server and comparing the result.
+//!
+//! The server holds one stream at a time. So it needs space only for the largest, and no mirror or source adds messages.
+
+use std::io;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::Path;
+use std::sync::Arc;
+
+use forest_core::reason::Reason;
+use forest_core::streams::restore::{SnapshotVerification, TransferStage};
+use serde_json::Value;
+use tokio_util::sync::CancellationToken;
+
+use super::format::frames::{ChunkSource, FrameReader, SnapshotFile};
+use super::format::{SnapshotFormat, archive};
+use super::progress::TransferMeter;
+use super::restore::plan::{StreamRestoreStep, check_server_version};
+use super::restore::stream::{StreamRestorer, delete_stream};
+use super::temp_server::{TempNatsServer, TempServerOptions};
+use super::transfer::{SnapshotDownload, SnapshotRequestOptions};
+use super::{ProgressCallback, SnapshotError, SnapshotSource, StreamBackupRecord};
+use crate::engine_dir::EngineOwnedDir;
+use crate::fault::Fault;
+
+const ACCOUNT: &str = "verify";
+
+/// Restores each of `records` into a temporary server, which runs `server_binary` in a private directory within
+/// `scratch_dir`. The server and the directory are removed when the future ends or is dropped.
+///
+/// # Errors
+/// Fails if the server cannot be started. A failure that concerns one stream is part of the result.
+pub async fn verify_snapshots(
+    server_binary: &Path,
+    scratch_dir: &Path,
+    records: &[StreamBackupRecord],
+    source: &dyn SnapshotSource,
+    progress: ProgressCallback<'_>,
+) -> Result<Vec<SnapshotVerification>, Fault> {
+    let dir_fault = |err: io::Error| {
+        Fault::new(
+            Reason::DataDir,
+            format!("failed to create a directory in {}: {err}", scratch_dir.display()),
+        )
+    };
+    let private = std::fs::Permissions::from_mode(0o700);
+    let dir = tempfile::Builder::new()
+        .prefix("backup-verify-")
+        .permissions(private)
+        .tempdir_in(scratch_dir)
+        .map_err(dir_fault)?;
+    let server = TempNatsServer::start(TempServerOptions {
+        name: "backup-verify",
+        binary: server_binary,
+        dir: Arc::new(EngineOwnedDir::open(dir.path()).map_err(dir_fault)?),
+        log: dir.path().join("server.log"),
+        accounts: &[ACCOUNT],
+        user: None,
+    })
+    .await?;
+    let nats = server.connect(ACCOUNT).await?;
+    let cancel = CancellationToken::new();
+    let restorer = StreamRestorer { nats: &nats, agent: None, source, progress, cancel: &cancel };
+    let mut results = Vec::new();
+    for record in records {
+        let result = verify_snapshot(&restorer, record).await;
+        results.push(SnapshotVerification {
+            name: record.name.clone(),
+            messages: result.as_ref().copied().unwrap_or_default(),
+            consumers: record.consumers.len(),
+            problem: result.err().map(|err| err.to_string()),
+        });
+        let deletion = delete_stream(&nats, &record.name).await;
+        deletion.map_err(|err| server.fault_with_log_tail(&format!("the temporary server failed: {err}")))?;
+    }
+    Ok(results)
+}
+
+/// Returns the number of restored messages.
+async fn verify_snapshot(
+    restorer: &StreamRestorer<'_>,
+    record: &StreamBackupRecord,
+) -> Result<u64, SnapshotError> {
+    let server = restorer.nats.client().server_info();
+    if let Some(problem) =
+        server.version.parse().ok().and_then(|version| check_server_version(record, version))
+    {
+        return Err(SnapshotError::Mismatch(format!("it {problem}")));
+    }
+    let mut config = record.config.clone();
+    // An old backup must be compared in full, although its messages would expire in a forest.
+    config["max_age"] = 0.into();
+    config["placement"] = Value::Null;
+    let step = StreamRestoreStep::new(record, config, 1, server.max_payload as u64);
+    let restored = restorer.restore(&step).await?;
+    // The server takes store files over as they are, and their checksums have been verified on the way.
+    if record.format == SnapshotFormat::Archive {
+        let meter = TransferMeter::start(
+            restorer.progress,
+            &record.name,
+            TransferStage::Checking,
+            record.contents.bytes,
+        );
+        let stored = FrameReader::new(SnapshotFile(restorer.source.open(&record.name)?));
+        let served =
+            SnapshotDownload::start(restorer.nats, &record.name, SnapshotRequestOptions::default()).await?;
+        let equal_messages = compare_messages(stored, FrameReader::new(served), meter).await?;
+        // A snapshot that has more messages than its stream's limits allow is trimmed after the restore.
+        let info = restorer.nats.fetch_info(&record.name, None).await?;
+        let counted = info["state"]["messages"].as_u64().unwrap_or_default();
+        if equal_messages < counted && info["state"]["last_seq"] == record.contents.last_seq {
+            return Err(SnapshotError::Mismatch(format!(
+                "only {equal_messages} of its {counted} messages can be read"
+            )));
+        }
+    }
+    Ok(restored.contents.messages)
+}
+
+/// Checks that each message in the archive `served` equals the one with its sequence in `stored`, and returns their
+/// number. The server may have dropped messages, and may have added some at the end.
+async fn compare_messages(
+    mut stored: FrameReader<impl ChunkSource>,
+    mut served: FrameReader<impl ChunkSource>,
+    mut meter: TransferMeter<'_>,
+) -> Result<u64, SnapshotError> {
+    archive::skip_preamble(&mut stored).await?;
+    archive::skip_preamble(&mut served).await?;
+    let mut equal_messages = 0;
+    while let Some((original, stored_length)) = archive::peek_message(&mut stored).await?
+        && let Some((restored, served_length)) = archive::peek_message(&mut served).await?
+    {
+        if restored.seq <= original.seq {
+            if restored != original {
+                return Err(SnapshotError::Mismatch(format!(
+                    "message {} differs after the restore",
+                    restored.seq
+                )));
+            }
+            equal_messages += 1;
+            served.skip(served_length);
+        }
+        stored.skip(stored_length);
+        meter.advance(stored_length);
+    }
+    served.finish().await?;
+    Ok(equal_messages)
+}

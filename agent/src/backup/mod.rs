@@ -1,0 +1,3 @@
+//! Backups of the streams of a forest.
+
+pub mod data;

@@ -1,0 +1,129 @@
+//! A bucket whose keys are constantly overwritten loses none of them in a backup, as it does in a plain snapshot.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
+
+use forest_tests::client::{BlockingJetStreamTestClient, retry};
+use forest_tests::nats;
+use forest_tests::plain_snapshot::{restore_plain_snapshot, take_plain_snapshot};
+use forest_tests::wait::wait_until;
+use futures::future::join_all;
+use serde_json::json;
+
+use super::{cli_with_engine, create_stream, plant, read_messages, request};
+
+const STREAM: &str = "KV_busy";
+const KEYS: u64 = 3_000;
+const VALUE_BYTES: usize = 10_000;
+const BACKUPS: usize = 10;
+const CONCURRENT_WRITES: u64 = 20;
+
+/// Returns the key of the write with this number. Every key is written once at first. After that, the keys are
+/// scattered, so that a write is as likely to hit a key ahead of a snapshot as one behind it.
+fn key_of(write: u64) -> u64 {
+    let round = write / KEYS;
+    if round == 0 { write } else { (write * 1_009 + (write / CONCURRENT_WRITES).pow(2) % 2_999) % KEYS }
+}
+
+/// Overwrites keys until the counter of acknowledged writes is dropped. Each value starts with its write's number.
+fn overwrite_keys(addresses: &[SocketAddr], acknowledged: &Weak<AtomicU64>) {
+    let client = BlockingJetStreamTestClient::connect(addresses);
+    let mut noise = vec![0; 1000 * VALUE_BYTES];
+    rand::fill(noise.as_mut_slice());
+    let mut values = noise.chunks(VALUE_BYTES).cycle();
+    while let Some(acknowledged) = acknowledged.upgrade() {
+        let first = acknowledged.load(Ordering::SeqCst);
+        client.run(async |js| {
+            let writes = (first..first + CONCURRENT_WRITES).zip(&mut values).map(async |(write, noise)| {
+                let value = [&write.to_le_bytes()[..], &noise[8..]].concat();
+                let subject = format!("$KV.busy.{}", key_of(write));
+                retry("put a key", || async {
+                    js.publish(subject.clone(), value.clone().into()).await?.await
+                })
+                .await;
+            });
+            join_all(writes).await;
+        });
+        acknowledged.fetch_add(CONCURRENT_WRITES, Ordering::SeqCst);
+    }
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn busy_bucket_keeps_every_key_although_a_plain_snapshot_of_the_newest_server_does_not() {
+    back_up_busy_bucket(nats::server(), true);
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn busy_bucket_keeps_every_key_on_the_oldest_supported_server() {
+    back_up_busy_bucket(nats::oldest_supported(), false);
+}
+
+fn back_up_busy_bucket(engine: PathBuf, plain_snapshot_loses_keys: bool) {
+    let cli = cli_with_engine(engine);
+    let client = plant(&cli, "grove", &["--nodes", "1", "--sync", "2m"]);
+    // The size limit leaves no room for the overwritten values that a backup also holds.
+    create_stream(
+        &client,
+        &json!({
+            "name": STREAM, "subjects": ["$KV.busy.>"], "max_msgs_per_subject": 1, "max_bytes": 30_200_000,
+            "discard": "new", "allow_rollup_hdrs": true, "deny_delete": true, "allow_direct": true,
+        }),
+    );
+    let acknowledged = Arc::new(AtomicU64::new(0));
+    let addresses = cli.addresses("grove", 4222);
+    let counter = Arc::downgrade(&acknowledged);
+    let writer = std::thread::spawn(move || overwrite_keys(&addresses, &counter));
+    wait_until("every key exists", || (acknowledged.load(Ordering::SeqCst) > KEYS).then_some(()));
+
+    if plain_snapshot_loses_keys {
+        wait_until("a plain snapshot lacks keys", || {
+            (count_keys_in_plain_snapshot(&client) < KEYS).then_some(())
+        });
+    }
+    let mut backups = Vec::new();
+    for _ in 0..BACKUPS {
+        let writes_before = acknowledged.load(Ordering::SeqCst);
+        let backup = cli.run_ok(&["backup", "create", "grove"]);
+        backups.push((backup["backup"]["id"].as_str().unwrap().to_owned(), writes_before));
+    }
+    drop(acknowledged);
+    writer.join().unwrap();
+
+    cli.run_ok(&["backup", "verify", "grove"]);
+    for (id, writes_before) in backups {
+        cli.run_ok(&["backup", "restore", "grove", "--from", &id, "--overwrite"]);
+        assert_every_key_is_current(&client, writes_before);
+    }
+}
+
+fn count_keys_in_plain_snapshot(client: &BlockingJetStreamTestClient) -> u64 {
+    let count = client.run(async |js| {
+        let mut snapshot = Vec::new();
+        let mut restore = take_plain_snapshot(&js, STREAM, &mut snapshot).await.unwrap();
+        restore["config"]["name"] = json!("PLAIN");
+        restore["config"]["subjects"] = json!(["plain"]);
+        restore_plain_snapshot(&js, &restore, snapshot.as_slice()).await.unwrap()
+    });
+    println!("a plain snapshot has {count} of {KEYS} keys");
+    request(client, "STREAM.DELETE.PLAIN", &json!({}));
+    count
+}
+
+/// Checks that every key has one value, which none of the first `writes_before` writes has replaced.
+fn assert_every_key_is_current(client: &BlockingJetStreamTestClient, writes_before: u64) {
+    let last_writes: BTreeMap<_, _> = (0..writes_before).map(|write| (key_of(write), write)).collect();
+    let mut keys = BTreeSet::new();
+    for (_, value) in read_messages(client, STREAM) {
+        let write = u64::from_le_bytes(*value.first_chunk().unwrap());
+        let key = key_of(write);
+        assert_eq!(value.len(), VALUE_BYTES);
+        assert!(write >= last_writes[&key], "key {key} has a value from before the backup");
+        assert!(keys.insert(key), "key {key} has two values");
+    }
+    assert_eq!(keys.len() as u64, KEYS);
+}

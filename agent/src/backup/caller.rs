@@ -43,7 +43,8 @@ impl JobCaller {
 
     /// Starts a file in the caller's repository. Flushing the writer completes it.
     pub fn create_file(&self, path: &str) -> Result<Box<dyn Write + Send>, BackupError> {
-        self.send(&BackupJobEvent::CreateFile(path.to_owned())).map_err(|err| BackupError::io("send", path, &err))?;
+        self.send(&BackupJobEvent::CreateFile(path.to_owned()))
+            .map_err(|err| BackupError::io("send", path, &err))?;
         Ok(Box::new(FileFrameWriter(io::stdout())))
     }
 
@@ -52,7 +53,8 @@ impl JobCaller {
         let (sender, chunks) = mpsc::sync_channel(MAX_QUEUED_FRAMES);
         // If the caller is gone, the first read fails.
         let _ = self.requested_files.send(sender);
-        self.send(&BackupJobEvent::ReadFile(path.to_owned())).map_err(|err| BackupError::io("request", path, &err))?;
+        self.send(&BackupJobEvent::ReadFile(path.to_owned()))
+            .map_err(|err| BackupError::io("request", path, &err))?;
         Ok(Box::new(BackgroundReader::from_chunks(chunks)))
     }
 }
@@ -67,7 +69,8 @@ fn receive_files(requests: &Receiver<ChunkSender>) {
             JobFrame::Data(bytes) => Ok(bytes),
             JobFrame::EndOfFile => Ok(Vec::new()),
             JobFrame::Message(error) => {
-                Err(BackupError::new(error.reason.known().unwrap_or(Reason::BackupStorage), error.message).into())
+                Err(BackupError::new(error.reason.known().unwrap_or(Reason::BackupStorage), error.message)
+                    .into())
             }
         };
         // The rest of a file whose reader was dropped is discarded.

@@ -4,8 +4,8 @@ use std::io::{self, Write};
 
 use forest_core::backup::{
     BackedUpStream, BackupError, BackupId, BackupIdentity, BackupManifest, BackupRecipient, BackupSummary,
-    DigestingWriter, EncryptingWriter, FileDigest, MANIFEST_FORMAT, OmittedStream, PendingBackup, SnapshotFileKind,
-    encrypt_writer, snapshot_file_path,
+    DigestingWriter, EncryptingWriter, FileDigest, MANIFEST_FORMAT, OmittedStream, PendingBackup,
+    SnapshotFileKind, encrypt_writer, snapshot_file_path,
 };
 use forest_core::reason::Reason;
 use forest_core::registry::SharedDocument as _;
@@ -71,8 +71,9 @@ impl BackupRequest<'_> {
             ShareBackupMode::Manual { full: true } => Vec::new(),
             _ => pending.reusable_streams(&content.instance, &recipients)?,
         };
-        let mut manifest =
-            self.write_files(pending.id(), &reusable, &|path| Ok(Box::new(pending.create_file(path)?))).await?;
+        let mut manifest = self
+            .write_files(pending.id(), &reusable, &|path| Ok(Box::new(pending.create_file(path)?)))
+            .await?;
         manifest.backup.scheduled = schedule.is_some();
         pending.commit(&manifest)?;
         if let Some(schedule) = schedule {
@@ -160,7 +161,11 @@ impl BackupRequest<'_> {
     ) -> Result<StreamCopyOutcome, Fault> {
         let key = BackupIdentity::generate();
         let readers = [recipients, &[key.recipient()]].concat();
-        let file = |kind| EncryptedFile { path: snapshot_file_path(id, index, name, kind), recipients: &readers, create_file };
+        let file = |kind| EncryptedFile {
+            path: snapshot_file_path(id, index, name, kind),
+            recipients: &readers,
+            create_file,
+        };
         let mut archive = file(SnapshotFileKind::Archive);
         let (record, writer) = match data::capture_stream(nats, name, &mut archive, self.progress).await? {
             CaptureOutcome::Captured { record, writer } => (record, writer),

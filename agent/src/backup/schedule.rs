@@ -63,7 +63,10 @@ struct ActiveSchedule {
 impl ActiveSchedule {
     fn of(observed: &ObservedNodeState) -> Option<Self> {
         let secrets = observed.share.secrets.as_ref().filter(|_| observed.share.removed_at.is_none())?;
-        Some(Self { every: secrets.backup_schedule?.every, instance: secrets.version.as_ref()?.instance.clone() })
+        Some(Self {
+            every: secrets.backup_schedule?.every,
+            instance: secrets.version.as_ref()?.instance.clone(),
+        })
     }
 }
 
@@ -95,7 +98,8 @@ impl BackupScheduler {
     /// Returns when the schedule differs from `current` or the agent stops.
     async fn wait_for_change(&self, current: Option<&ActiveSchedule>) {
         let mut observed = self.observed.clone();
-        let change = async { observed.wait_for(|state| ActiveSchedule::of(state).as_ref() != current).await.is_ok() };
+        let change =
+            async { observed.wait_for(|state| ActiveSchedule::of(state).as_ref() != current).await.is_ok() };
         if self.stop.run_until_cancelled(change).await != Some(true) {
             self.stop.cancelled().await;
         }
@@ -121,7 +125,8 @@ impl BackupScheduler {
                 if !until_due.is_zero() {
                     pause = until_due.min(MAX_IDLE_POLL_INTERVAL);
                 } else if let Some(rank) = self.rank()
-                    && waiting_since.get_or_insert_with(Instant::now).elapsed() >= start_delay(every, rank, attempts)
+                    && waiting_since.get_or_insert_with(Instant::now).elapsed()
+                        >= start_delay(every, rank, attempts)
                 {
                     let has_failed = self.attempt_backup(&mut status).await;
                     self.status.send_replace(Some(status.clone()));
@@ -144,7 +149,8 @@ impl BackupScheduler {
         let instance = schedule.instance.clone();
         let read = move || {
             let directory = BackupDirectory::new(share.as_fd().try_clone_to_owned().ok()?, share.path());
-            let latest = BackupRepository::on_share(Arc::new(directory), &forest).latest(&instance, Timestamp::now());
+            let latest =
+                BackupRepository::on_share(Arc::new(directory), &forest).latest(&instance, Timestamp::now());
             // A repository that cannot be listed has no usable backup, and the next attempt reports the cause.
             Some(latest.unwrap_or_default())
         };
@@ -156,7 +162,8 @@ impl BackupScheduler {
         let snapshot = Arc::clone(&self.snapshots.borrow());
         let checks = &snapshot.checks;
         let peers = checks[HealthCheckName::PeersReachable].peers.iter().flatten();
-        let rank = peers.filter(|peer| peer.has_route && peer.node.as_str() < self.settings.node.as_str()).count();
+        let rank =
+            peers.filter(|peer| peer.has_route && peer.node.as_str() < self.settings.node.as_str()).count();
         let is_serving = [HealthCheckName::NatsServer, HealthCheckName::NatsJetstream]
             .into_iter()
             .all(|name| checks[name].status != HealthStatus::Fail);
@@ -178,7 +185,8 @@ impl BackupScheduler {
             let _ = self.events.send(format!("took the scheduled backup {}", backup.id));
             status.record_last_good(Some(backup.started_at));
         }
-        let Some(error) = output.error.filter(|error| error.reason.known() != Some(Reason::BackupRunning)) else {
+        let Some(error) = output.error.filter(|error| error.reason.known() != Some(Reason::BackupRunning))
+        else {
             return false;
         };
         tracing::warn!(reason = error.reason.as_str(), err = error.message, "a scheduled backup failed");

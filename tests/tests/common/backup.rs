@@ -3,13 +3,20 @@
 use std::path::{Path, PathBuf};
 
 use forest_core::backup::{BackupManifest, SnapshotFileKind};
-use forest_tests::client::{BlockingJetStreamTestClient, create_stream_with_retry, get_stream_with_retry, publish_with_retry};
+use forest_tests::client::{
+    BlockingJetStreamTestClient, create_stream_with_retry, get_stream_with_retry, publish_with_retry,
+};
 use serde_json::Value;
 
 use super::streams::replicated_stream_config;
 
 /// Creates the stream if needed, and adds `count` messages of 500 kB that do not compress.
-pub(crate) fn add_large_messages(client: &BlockingJetStreamTestClient, stream: &str, replicas: usize, count: usize) {
+pub(crate) fn add_large_messages(
+    client: &BlockingJetStreamTestClient,
+    stream: &str,
+    replicas: usize,
+    count: usize,
+) {
     client.run(async |js| {
         create_stream_with_retry(&js, replicated_stream_config(stream, replicas)).await;
         for _ in 0..count {

@@ -5,7 +5,8 @@ use forest_tests::client::BlockingJetStreamTestClient;
 use forest_tests::secret_scan::files_containing;
 
 use crate::common::backup::{
-    add_large_messages, add_message, assert_failure, flip_bit, read_manifest, snapshot_file, stored_message_count,
+    add_large_messages, add_message, assert_failure, flip_bit, read_manifest, snapshot_file,
+    stored_message_count,
 };
 use crate::common::cli_host::LocalForestCliFixture;
 use crate::common::schema::assert_matches_schema;
@@ -25,13 +26,19 @@ fn backup_is_encrypted_and_restores_and_a_wrong_key_or_damaged_file_changes_no_s
     assert_matches_schema("backup-create", &second);
     assert_matches_schema("backup-list", &cli.run_ok(&["backup", "list", "grove"]));
     assert_eq!(second["backup"]["reused_streams"], 1);
-    assert_eq!(files_containing(read_manifest(&second).0, &["confidential", "PRIVATE KEY", "AGE-SECRET"]), [""; 0]);
+    assert_eq!(
+        files_containing(read_manifest(&second).0, &["confidential", "PRIVATE KEY", "AGE-SECRET"]),
+        [""; 0]
+    );
 
     let restore = |flags: &[&str]| cli.run(&[&["backup", "restore", "grove", "--from"], flags].concat());
     assert_failure(restore(&["latest"]), "restore_refused");
     let wrong_key = cli.state.path().join("wrong.key");
     std::fs::write(&wrong_key, BackupIdentity::generate().to_secret().expose()).unwrap();
-    assert_failure(restore(&["latest", "--overwrite", "--identity", wrong_key.to_str().unwrap()]), "backup_key");
+    assert_failure(
+        restore(&["latest", "--overwrite", "--identity", wrong_key.to_str().unwrap()]),
+        "backup_key",
+    );
     flip_bit(&snapshot_file(&second, "orders", SnapshotFileKind::Archive));
     assert!(assert_failure(restore(&["latest", "--overwrite"]), "backup_corrupt").contains("orders"));
     assert!(assert_failure(cli.run(&["backup", "verify", "grove"]), "backup_corrupt").contains("orders"));
@@ -39,7 +46,8 @@ fn backup_is_encrypted_and_restores_and_a_wrong_key_or_damaged_file_changes_no_s
 
     cli.run_ok(&["backup", "delete", "grove", second["backup"]["id"].as_str().unwrap()]);
     assert_matches_schema("backup-verify", &cli.run_ok(&["backup", "verify", "grove"]));
-    let (_, restored) = restore(&[first["backup"]["id"].as_str().unwrap(), "--overwrite", "--stream", "orders"]);
+    let (_, restored) =
+        restore(&[first["backup"]["id"].as_str().unwrap(), "--overwrite", "--stream", "orders"]);
     assert_matches_schema("backup-restore", &restored);
     assert_eq!(stored_message_count(&client, "orders"), 2);
 }

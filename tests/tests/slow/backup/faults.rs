@@ -13,7 +13,8 @@ use rustix::process::Signal;
 
 use super::{listed_backups, repository_path};
 use crate::common::backup::{
-    add_large_messages, add_message, assert_failure, flip_bit, read_manifest, snapshot_file, stored_message_count,
+    add_large_messages, add_message, assert_failure, flip_bit, read_manifest, snapshot_file,
+    stored_message_count,
 };
 use crate::common::cli_host::LocalForestCliFixture;
 use crate::common::ssh::dir_entry_names;
@@ -34,7 +35,8 @@ fn start_and_suspend_backup(cli: &LocalForestCliFixture, repository: &Path) -> (
         let marker = dir_entry_names(repository).into_iter().find(|name| !earlier.contains(name))?;
         let data_dir = repository.join("data").join(marker.strip_suffix(".running")?);
         fs::metadata(data_dir.join("0-orders/stream.tar.s2.age")).ok().filter(|file| file.len() > 0)?;
-        let writer: serde_json::Value = serde_json::from_slice(&fs::read(repository.join(marker)).ok()?).ok()?;
+        let writer: serde_json::Value =
+            serde_json::from_slice(&fs::read(repository.join(marker)).ok()?).ok()?;
         u32::try_from(writer["pid"].as_u64()?).ok()
     };
     // Polling with pauses could miss the whole backup.
@@ -60,7 +62,10 @@ fn killed_backup_stays_invisible_and_the_next_one_removes_its_files() {
     assert_failure(cli.run(&["backup", "create", "grove"]), "backup_running");
     signal(agent, Signal::KILL);
     let output = command.wait_with_output();
-    assert_failure((output.status.code(), serde_json::from_slice(&output.stdout).unwrap()), "backup_interrupted");
+    assert_failure(
+        (output.status.code(), serde_json::from_slice(&output.stdout).unwrap()),
+        "backup_interrupted",
+    );
     assert_eq!(listed_backups(&cli).len(), 1);
 
     // If morpheus is killed instead, the agent notices and cleans up.
@@ -87,14 +92,19 @@ fn backup_that_would_use_the_reserve_fails_and_doctor_reports_it_until_there_is_
     add_large_messages(&client, "orders", 1, 30);
 
     assert_failure(cli.run(&["backup", "create", "grove"]), "backup_target_full");
-    assert_failure(cli.run(&["backup", "create", "grove", "--to", target.to_str().unwrap()]), "backup_target_full");
+    assert_failure(
+        cli.run(&["backup", "create", "grove", "--to", target.to_str().unwrap()]),
+        "backup_target_full",
+    );
     disk.fill();
     assert_failure(cli.run(&["backup", "create", "grove"]), "backup_target_full");
     assert_eq!(dir_entry_names(&repository.join("data")).len(), 1);
 
     cli.apply_expecting("applied", "name: grove\nbackup: { every: 2s, keep: 1 }", &[]);
     let doctor = || cli.run(&["doctor", "grove"]).1;
-    wait_for_value("doctor reports the failure", doctor, |result| result["findings"][0]["reason"] == "backup_target_full");
+    wait_for_value("doctor reports the failure", doctor, |result| {
+        result["findings"][0]["reason"] == "backup_target_full"
+    });
     assert_eq!(cli.run_ok(&["backup", "verify", "grove"])["streams"][0]["messages"], 1);
 
     disk.resize(96);
@@ -116,7 +126,9 @@ fn verify_finds_damage_in_every_kind_of_file_and_a_full_backup_replaces_it() {
     let id = &manifest.backup.id;
 
     let files = manifest.streams[0].files().map(|(path, _)| path);
-    for path in files.into_iter().chain([id.document_path(), id.manifest_path()]).map(|path| repository.join(path)) {
+    for path in
+        files.into_iter().chain([id.document_path(), id.manifest_path()]).map(|path| repository.join(path))
+    {
         let content = fs::read(&path).unwrap();
         fs::write(&path, &content[..content.len() - 1]).unwrap();
         assert_failure(cli.run(&verify), "backup_corrupt");

@@ -30,7 +30,8 @@ fn forged_document(created: &Value) -> Vec<u8> {
         key.public_key().clone(),
         ForestCredentials::generate(None),
     );
-    let recipients: Vec<BackupRecipient> = manifest.recipients.iter().map(|key| key.parse().unwrap()).collect();
+    let recipients: Vec<BackupRecipient> =
+        manifest.recipients.iter().map(|key| key.parse().unwrap()).collect();
     let mut file = encrypt_writer(&recipients, Vec::new()).unwrap();
     file.write_all(document.sign(&key).unwrap().file().render().as_bytes()).unwrap();
     file.finish().unwrap()
@@ -58,7 +59,17 @@ fn lost_forest_is_recreated_on_another_machine_only_from_a_spec_that_its_operato
     drop(lost);
 
     let cli = LocalForestCliFixture::new();
-    let restore = ["backup", "restore", "grove", "--from", from, "--timeout", "5m", "--engine-binary", cli.engine.to_str().unwrap()];
+    let restore = [
+        "backup",
+        "restore",
+        "grove",
+        "--from",
+        from,
+        "--timeout",
+        "5m",
+        "--engine-binary",
+        cli.engine.to_str().unwrap(),
+    ];
     cli.run_ok(&["operator", "key"]);
     assert_failure(cli.run(&restore), "backup_key");
     fs::write(cli.run_ok(&["config", "path"])["path"].as_str().unwrap(), config).unwrap();
@@ -73,10 +84,18 @@ fn lost_forest_is_recreated_on_another_machine_only_from_a_spec_that_its_operato
     assert_eq!(cli.run_ok(&["list"])["forests"], json!([]));
 
     cli.run_ok(&restore);
-    assert_eq!(stored_message_count(&BlockingJetStreamTestClient::connect(&cli.addresses("grove", 4222)), "orders"), 1);
+    assert_eq!(
+        stored_message_count(&BlockingJetStreamTestClient::connect(&cli.addresses("grove", 4222)), "orders"),
+        1
+    );
     let after = signed_content(&cli);
     for key in ["spec", "user_credentials", "env"] {
-        assert!(before[key].is_object() && after[key] == before[key], "{key}: {} and {}", before[key], after[key]);
+        assert!(
+            before[key].is_object() && after[key] == before[key],
+            "{key}: {} and {}",
+            before[key],
+            after[key]
+        );
     }
     assert_ne!(after["credentials"], before["credentials"]);
 }

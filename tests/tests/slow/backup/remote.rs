@@ -19,7 +19,8 @@ fn connect() -> BlockingJetStreamTestClient {
 #[ignore = "slow: make test-full"]
 fn ssh_forest_is_backed_up_through_ssh_and_recreated_on_another_machine_without_the_operator_key() {
     let machines = machines_with_share(2);
-    let run = |line: &str| run_morpheus(&machines, &format!("{line} --json --yes")).assert_exit_code(0).json();
+    let run =
+        |line: &str| run_morpheus(&machines, &format!("{line} --json --yes")).assert_exit_code(0).json();
     run_plant(&machines, "plant ssh root@m1 --name grove --yes").assert_exit_code(0);
     machines.network.in_namespace(2, || add_large_messages(&connect(), "orders", 1, 6));
     let dir = machines.path("copies").display().to_string();
@@ -28,7 +29,8 @@ fn ssh_forest_is_backed_up_through_ssh_and_recreated_on_another_machine_without_
     assert_eq!(run(&format!("backup create grove --to {dir}"))["backup"]["reused_streams"], 1);
     run("teardown grove --data");
 
-    run_plant(&machines, &format!("backup restore grove --from {dir} --machine root@m2 --yes")).assert_exit_code(0);
+    run_plant(&machines, &format!("backup restore grove --from {dir} --machine root@m2 --yes"))
+        .assert_exit_code(0);
     assert_eq!(machines.network.in_namespace(3, || stored_message_count(&connect(), "orders")), 6);
 
     // Record everything that morpheus sends to the agent.
@@ -54,7 +56,9 @@ fn cloud_backup_outlives_the_teardown_and_is_verified_restored_and_deleted_over_
     let engine = nats::server();
     run_command(&mut cli.plant_command(&engine, &["small", "--name", "grove"])).assert_exit_code(0);
     cloud.grant_ssh_access(&cli);
-    cloud.network().in_namespace(cloud.server_hosts()[0].0, || add_large_messages(&connect(), "orders", 1, 6));
+    cloud
+        .network()
+        .in_namespace(cloud.server_hosts()[0].0, || add_large_messages(&connect(), "orders", 1, 6));
     let created = run(&["backup", "create", "grove"]);
     run(&["teardown", "grove"]);
     assert_no_cloud_resources(&cloud);
@@ -66,12 +70,22 @@ fn cloud_backup_outlives_the_teardown_and_is_verified_restored_and_deleted_over_
     // The simulated ssh does not know the new server yet, so the first run ends after it has recreated the forest.
     let restore = ["backup", "restore", "grove", "--from", "latest"];
     let mut recreate = cli.command(&restore);
-    recreate.arg("--yes").arg("--agent-binary").arg(stripped_agent_binary()).arg("--engine-binary").arg(&engine);
+    recreate
+        .arg("--yes")
+        .arg("--agent-binary")
+        .arg(stripped_agent_binary())
+        .arg("--engine-binary")
+        .arg(&engine);
     let output = run_command(&mut recreate);
     assert!(output.stderr.contains("grove is ready"), "{output:?}");
     cloud.grant_ssh_access(&cli);
     run(&restore);
-    assert_eq!(cloud.network().in_namespace(cloud.server_hosts()[0].0, || stored_message_count(&connect(), "orders")), 6);
+    assert_eq!(
+        cloud
+            .network()
+            .in_namespace(cloud.server_hosts()[0].0, || stored_message_count(&connect(), "orders")),
+        6
+    );
 
     run(&["backup", "delete", "grove", created["backup"]["id"].as_str().unwrap()]);
     assert_eq!(dir_entry_names(&cloud.share_dir().join("backups/grove/data")), [""; 0]);

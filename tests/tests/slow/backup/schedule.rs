@@ -43,7 +43,8 @@ fn schedule_reuses_unchanged_streams_expires_old_backups_and_moves_to_another_no
 
     // The snapshot of `idle` was written by a backup that no longer exists.
     cli.run_ok(&["teardown", "grove"]);
-    let verified = cli.run_ok(&["backup", "verify", "grove", "--engine-binary", cli.engine.to_str().unwrap()]);
+    let verified =
+        cli.run_ok(&["backup", "verify", "grove", "--engine-binary", cli.engine.to_str().unwrap()]);
     assert_eq!(verified["backup"]["messages"], 3);
 }
 

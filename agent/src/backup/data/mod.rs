@@ -28,19 +28,12 @@ use forest_core::reason::Reason;
 use crate::config::AgentSettings;
 use crate::fault::Fault;
 use crate::nats::client::NatsClient;
-pub use capture::{
-    BackupCandidate, CaptureOutcome, capture_stream, list_backup_candidates, stream_fingerprint,
-};
+pub use capture::{CaptureOutcome, capture_stream, list_backup_candidates, stream_fingerprint};
 pub use error::SnapshotError;
 pub use progress::ProgressCallback;
 pub use record::StreamBackupRecord;
 pub use restore::prepare_restore;
 pub use verify::verify_snapshots;
-
-/// Name of the snapshot in a directory that `nats stream restore` reads.
-pub const SNAPSHOT_FILE_NAME: &str = "stream.tar.s2";
-/// Name of the file with the stream's configuration and state in that directory.
-pub const METADATA_FILE_NAME: &str = "backup.json";
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 

@@ -58,7 +58,7 @@ impl ConsumerBackupRecord {
 }
 
 impl StreamBackupRecord {
-    /// Returns the content of [`super::METADATA_FILE_NAME`], which is the body of a restore request.
+    /// Returns the content of `backup.json`, which is the body of a restore request.
     pub fn metadata_file(&self) -> Vec<u8> {
         format!("{:#}\n", json!({"config": self.config, "state": self.api_state()})).into_bytes()
     }

@@ -24,7 +24,7 @@ engine: { kind: nats-server, version: 2.15.1 }
 jetstream: { sync: always, max_file_store: 80% }
 server: { max_payload: 8MB, max_connections: 100 }
 clients: { hostnames: [nats.example.org], from: ['::/0'], websocket: true }
-users: { shop: { publish: ['>'], subscribe: ['*.status'] }, '007': {}, ops: { unrestricted: true } }
+users: { shop: { publish: ['>'], subscribe: ['*.status'] }, '007': {}, app: { unrestricted: true }, ops: { system: true } }
 monitoring_from: []",
     );
     assert_eq!(spec.provider, Some(MachineProviderKind::Hetzner));
@@ -43,6 +43,7 @@ fn spec_error_has_a_line_a_column_and_a_suggestion() {
         ("users:\n  a b: {}", ":3:3: users: invalid name; a user name must be"),
         ("users:\n  a: { publish: [a..b] }", ":3:18: users.a.publish: a subject must be"),
         ("users:\n  a: { publish: [a], unrestricted: true }", ":3:17: users.a.publish: has no effect"),
+        ("users:\n  a: { system: true, publish: [a] }", ":3:16: users.a.system: cannot be combined"),
         ("monitoring_from: [office]", ":2:19: monitoring_from: is not a network; use an address"),
         ("monitoring_from: [any, 10.0.0.1]", ":2:18: monitoring_from: `any` already includes"),
         ("provider: local\nmachines: [a]", ":3:11: machines: applies only to the provider ssh"),

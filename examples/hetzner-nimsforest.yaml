@@ -7,7 +7,7 @@ provider: hetzner
 nodes: 3
 
 hetzner:
-  server_type: cx23
+  server_type: cpx22
   locations: [fsn1, nbg1]
 
 engine:

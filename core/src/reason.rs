@@ -684,8 +684,8 @@ reasons! {
         "request a higher limit in the Hetzner console (Limits), or delete unused resources";
     /// None of the requested server types is available in any requested location.
     HetznerUnavailable = "hetzner_unavailable",
-        "try again later, pass another --server-type or --location to plant, or add types to \
-         machine.hetzner.server_type_fallback";
+        "try again later, name another server type or location in the spec or with --server-type and --location, or \
+         name no type there and add types to machine.hetzner.server_type_fallback";
     /// A resource that morpheus does not manage already has the requested name.
     HetznerNameTaken = "hetzner_name_taken", "rename it in the Hetzner console, or choose another name";
     /// The Hetzner Cloud resource is locked by another action.

@@ -9,7 +9,7 @@ use forest_core::spec::{ForestSpec, MachineProviderKind};
 use super::StepContext;
 use super::add_nodes::AddNodesStep;
 use super::edit::SpecEdit;
-use super::report::PlanSummary;
+use super::report::{ChangeAction, PlanSummary, PlannedChange};
 use crate::args::EngineEnvAndFileArgs;
 use crate::error::CliError;
 use crate::forest::launch_options::EngineEnvAndFiles;
@@ -79,6 +79,11 @@ impl<P: MachineProvisioning + ProviderExtras> PlantStep<P> {
     /// Returns the plan to show: the settings, the users, and the nodes with their price.
     pub(crate) fn summary(&self, provider: &P) -> Result<PlanSummary, CliError> {
         let mut summary = PlanSummary { changes: self.edit.changes(), ..PlanSummary::default() };
+        let record = &self.founders.record;
+        let engine = record.binaries.engine_kind().unwrap_or(EngineKind::NatsServer).display_name();
+        let detail = format!("a new {} forest that runs {engine}", record.provider);
+        summary.changes.retain(|change| !matches!(change.subject.as_str(), "provider" | "engine.kind"));
+        summary.changes.insert(0, PlannedChange::new(ChangeAction::Plant, record.id.as_str(), detail));
         self.founders.describe(provider, &mut summary)?;
         Ok(summary)
     }

@@ -12,6 +12,8 @@ use crate::ui::table::render_table;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum ChangeAction {
+    /// The forest is created, or its creation is finished.
+    Plant,
     /// A node or a user is added.
     Add,
     /// A key of the spec is set, changed or reset to its default.
@@ -29,6 +31,7 @@ pub(crate) enum ChangeAction {
 impl ChangeAction {
     fn as_str(self) -> &'static str {
         match self {
+            Self::Plant => "plant",
             Self::Add => "add",
             Self::Change => "change",
             Self::Remove => "remove",
@@ -43,7 +46,7 @@ impl ChangeAction {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
 pub(crate) struct PlannedChange {
     pub(crate) action: ChangeAction,
-    /// A node's ID, a dotted key of the spec, or the servers that reload or restart.
+    /// The ID of the forest or a node, a dotted key of the spec, or the servers that reload or restart.
     pub(crate) subject: String,
     /// An explanation for people, which may change in any release.
     pub(crate) detail: String,

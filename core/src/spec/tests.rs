@@ -1,6 +1,7 @@
 use serde_json::json;
 
 use super::*;
+use crate::cluster_record::{SubjectAllowLists, UserPermissions};
 use crate::yaml::to_yaml;
 
 fn parse(keys: &str) -> ForestSpec {
@@ -82,4 +83,10 @@ fn differences_name_nested_keys_and_whole_users() {
     let keys: Vec<_> = before.differences(&after).into_iter().map(|difference| difference.key).collect();
     assert_eq!(keys, ["jetstream.sync", "monitoring_from", "users.app", "users.shop"]);
     assert_eq!(before.differences(&before), []);
+}
+
+#[test]
+fn nats_user_with_a_misspelled_publish_key_gets_no_permissions() {
+    let stored: UserSpec = serde_json::from_value(json!({"pubilsh": ["orders.>"]})).unwrap();
+    assert_eq!(stored.permissions(), UserPermissions::Limited(SubjectAllowLists::default()));
 }

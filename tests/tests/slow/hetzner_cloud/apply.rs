@@ -38,7 +38,7 @@ fn plan_of_the_nimsforest_example_shows_the_price_and_orders_nothing_without_con
         |flags: &[&str]| run_command(apply_command(&cli, spec, flags).env("ANTHROPIC_API_KEY", "canary"));
 
     let plan = apply(&["--dry-run"]).assert_exit_code(0).stdout;
-    assert_eq!(plan.matches("cx23 in fsn1").count(), 3, "{plan}");
+    assert_eq!(plan.matches("cpx22 in fsn1").count(), 3, "{plan}");
     assert!(plan.contains("EUR per month for 3 new servers") && !plan.contains("canary"), "{plan}");
     assert_matches_schema("apply", &apply(&["--json"]).assert_exit_code(2).json());
     assert_eq!(cloud.api.project().count_requests("POST", "/servers"), 0);
@@ -67,7 +67,11 @@ fn changed_server_type_replaces_one_node_at_a_time_resumes_and_keeps_the_message
         });
         cloud.grant_ssh_access(&cli);
     };
+    // The configured fallback type is in stock, but the spec does not allow it.
+    assert_eq!(run_command(&mut apply("cx23")).json()["error"]["reason"], "hetzner_unavailable");
+    cloud.api.project().capacity.clear();
     run_command(&mut apply("cx23")).assert_exit_code(0);
+    let earlier_orders = cloud.api.project().count_requests("POST", "/servers");
     cloud.grant_ssh_access(&cli);
     cloud.network().in_namespace(cloud.server_hosts()[0].0, || create_compressed_orders(&connect(), 1));
     assert!(run_command(&mut apply("cpx222")).assert_exit_code(78).stdout.contains("did you mean cpx22?"));
@@ -82,7 +86,7 @@ fn changed_server_type_replaces_one_node_at_a_time_resumes_and_keeps_the_message
     assert_eq!(planned_subjects(&output, "replace"), ["grove-node-1", "grove-node-2"]);
     let servers = cloud.api.project().resources("servers");
     assert_eq!(servers.iter().map(|server| &server["server_type"]["name"]).collect::<Vec<_>>(), ["cpx22"; 2]);
-    assert_eq!(cloud.api.project().count_requests("POST", "/servers"), 4);
+    assert_eq!(cloud.api.project().count_requests("POST", "/servers"), earlier_orders + 2);
     let (host, _) = *cloud.server_hosts().last().unwrap();
     assert_eq!(cloud.network().in_namespace(host, || orders_message_count(&connect())), MESSAGE_COUNT);
     assert_eq!(run_command(&mut apply("cpx22")).assert_exit_code(0).json()["result"], "unchanged");

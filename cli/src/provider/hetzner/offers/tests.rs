@@ -185,3 +185,21 @@ fn default_image_runs_binaries_that_were_built_on_ubuntu_24_04() {
     let glibc = |image| crate::elf::image_glibc_version(image).unwrap();
     assert!(glibc(DEFAULT_IMAGE) >= glibc("ubuntu-24.04"));
 }
+
+#[test]
+fn spec_orders_the_locations_and_allows_only_its_own_server_type() {
+    let mut catalogue = catalogue();
+    catalogue.types.push(sample_server_type("cx33", "x86", "5.49", &["fsn1", "nbg1", "hel1"]));
+    let rank = |locations: [&str; 2]| {
+        let spec = HetznerSpec {
+            server_type: Some("cx33".to_owned()),
+            locations: locations.map(str::to_owned).to_vec(),
+        };
+        rank_offers_for_spec(machine(Some("cx23"), &["cpx22"]), &spec, &catalogue, now())
+    };
+    let offers = rank(["hel1", "fsn1"]).unwrap();
+    let offers: Vec<String> =
+        offers.iter().map(|offer| format!("{}@{}", offer.server_type, offer.location)).collect();
+    assert_eq!(offers, ["cx33@hel1", "cx33@fsn1", "cx33@nbg1"]);
+    assert!(rank(["hel1", "ash"]).unwrap_err().message.contains("network zone of hel1"));
+}

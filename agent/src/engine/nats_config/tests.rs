@@ -143,6 +143,12 @@ fn nats_config_for_external_clients_lists_each_user_with_its_permissions() {
     listen: "127.0.0.1:4222"
     max_connections: 100
     max_pending: 2097152
+    accounts {
+      "$SYS" {
+        users: [
+        ]
+      }
+    }
     authorization {
       users: [
         {nkey: "UDXU4RCSJNZOIQHZNWXHXORDPRTGNJAHAHFRGZNEEJCPQTT2M7NLCNF4"}

@@ -183,8 +183,8 @@ proptest! {
 #[test]
 fn outdated_url_is_replaced_only_for_a_target_without_a_solicited_route() {
     let stages = rotation_stages();
-    let loaded = config(&stages[0], false, 3);
     let desired = config(&stages[3], false, 3);
+    let loaded = transitional_config(&config(&stages[0], false, 3), &desired, true);
     assert!(!needs_reload(&without_unused_urls(&loaded, &desired, &BTreeSet::new()), &desired, true));
 
     let restarted = desired.routes[1].target;

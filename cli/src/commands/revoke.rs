@@ -238,6 +238,11 @@ impl ExistingForestCommand for LockOutCommand<'_> {
         // A node that a forged tombstone had stopped could not describe its routes in the first survey.
         output.next_steps = output.remaining_work(&forest.survey_members().await, keep);
         output.next_steps.extend(lost_version_step);
+        if document.supplied_certificate.is_some() {
+            let step = "The node had the key of clients.certificate. Apply a certificate with a new key, and have \
+                        your CA revoke the old one.";
+            output.next_steps.push(step.to_owned());
+        }
         if ca::is_used_by_clients(&document) {
             let ca = ca::write_bundle(&document, cx)?.ca_file;
             output

@@ -165,6 +165,39 @@ fn applied_monitoring_from_closes_and_opens_the_port_on_the_node_and_in_the_clou
 
 #[test]
 #[ignore = "slow: make test-full"]
+fn enabled_protocols_are_open_to_the_client_networks_on_the_node_and_in_the_cloud_firewall() {
+    let (cloud, cli) = cloud_with_backing(CloudServerSimulationMode::Machine);
+    plant(&cli, &["small"]).assert_exit_code(0);
+    let (_, ip) = cloud.server_hosts()[0];
+    let outside = cloud.add_outside_host();
+    let cloud_sources = |port: u16| {
+        let rules = cloud.api.project().resources("firewalls").remove(0)["rules"].take();
+        let rule =
+            rules.as_array()?.iter().find(|rule| rule["port"].as_str() == Some(port.to_string().as_str()))?;
+        Some(rule["source_ips"].clone())
+    };
+    for (network, is_open) in [("any", true), ("192.0.2.0/24", false)] {
+        let clients = format!("from: [{network}], websocket: 9443, mqtt: true, leafnodes: true");
+        fs::write(
+            cli.path("spec.yaml"),
+            format!("name: grove\nusers: {{ app: {{}} }}\nclients: {{ {clients} }}"),
+        )
+        .unwrap();
+        cli.run(&["apply", "-f", "spec.yaml", "--yes"]).assert_exit_code(0);
+        assert_eq!(cloud_sources(8443), None);
+        for port in [7422, 8883, 9443] {
+            assert_eq!(cloud_sources(port).unwrap(), cloud_sources(4224).unwrap());
+            wait_for_value(
+                "the node's firewall follows the spec",
+                || cloud.network().try_connect(outside, (ip, port)),
+                |outcome| (*outcome == TcpConnectOutcome::Open) == is_open,
+            );
+        }
+    }
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
 fn forged_load_without_tls_makes_auto_grow_add_no_node() {
     let responses = FakeAgentResponses { forged_cpu: Some(99.0), ..FakeAgentResponses::healthy() };
     let (cloud, cli) = cloud_with_backing(CloudServerSimulationMode::FakeAgent(responses));

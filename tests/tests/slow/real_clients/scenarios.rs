@@ -71,11 +71,11 @@ fn wait_for_replicated_mqtt_state(cli: &LocalForestCliFixture, feeds: usize) {
     }
 }
 
-/// Publishes a retained message through the first of `servers` until a later subscriber gets it from the second.
-fn assert_message_is_retained(sensor: &PrintedLogin, servers: [usize; 2], topic: &str) {
+/// Publishes a retained message through the second node until a later subscriber gets it from the third.
+fn assert_message_is_retained(publisher: &PrintedLogin, subscriber: &PrintedLogin, topic: &str) {
     let exchange = || {
-        sensor.run_mosquitto(servers[0], &format!("mosquitto_pub -q 1 -r -t {topic} -m kept"));
-        sensor.run_mosquitto(servers[1], &format!("mosquitto_sub -t {topic} -C 1 -W 5"))
+        publisher.run_mosquitto(1, &format!("mosquitto_pub -q 1 -r -t {topic} -m kept"));
+        subscriber.run_mosquitto(2, &format!("mosquitto_sub -t {topic} -C 1 -W 5"))
     };
     wait_for_value("the retained message arrives", exchange, |output| output == "kept\n");
 }
@@ -121,10 +121,10 @@ fn every_client_continues_after_the_loss_of_the_node_that_it_was_connected_to() 
     let leaf_client = BlockingJetStreamTestClient::connect(&[leaf.leaf_address()]);
     create_orders_stream(&leaf_client, 3);
     let publishers = start_publishers(&app);
-    let session = "mosquitto_sub -c -i display -q 1 -t sensors/door";
+    let session = "mosquitto_sub -c -i display -q 1 -t sensors/valve";
     sensor.expect_mosquitto(0, &format!("{session} -d -E"), SUBSCRIBED);
-    sensor.expect_mosquitto(0, "mosquitto_pub -d -q 1 -t sensors/door -m open", PUBLISHED);
-    assert_message_is_retained(&sensor, [1, 2], "sensors/before");
+    sensor.expect_mosquitto(0, "mosquitto_pub -d -q 1 -t sensors/valve -m open", PUBLISHED);
+    assert_message_is_retained(&sensor, &sensor, "sensors/before");
     let subscriber = sensor.start_mosquitto(2, "mosquitto_sub -v -t sensors/#");
     subscriber.wait_for_output(&["sensors/before kept"]);
     wait_for_replicated_mqtt_state(&cli, 3);
@@ -137,7 +137,7 @@ fn every_client_continues_after_the_loss_of_the_node_that_it_was_connected_to() 
     leaf.wait_for_output(&["Leafnode connection closed"]);
     leaf_client.run(async |jetstream| publish_with_retry(&jetstream, "orders.leaf", "hello").await);
     sensor.expect_mosquitto(1, &format!("{session} -C 1 -W 10"), "open\n");
-    assert_message_is_retained(&sensor, [1, 2], "sensors/after");
+    assert_message_is_retained(&sensor, &sensor, "sensors/after");
     subscriber.wait_for_output(&["sensors/after kept"]);
 }
 
@@ -194,7 +194,8 @@ fn leaf_node_with_its_own_jetstream_mirrors_a_stream_of_the_forest() {
         PrintedLogin::of(&cli, "edge").start_leaf(|config| config.replace("default_js_domain", &store));
     let leaf_client = BlockingJetStreamTestClient::connect(&[leaf.leaf_address()]);
 
-    let origin = stream::Source { name: "ORDERS".into(), domain: Some("grove".into()), ..<_>::default() };
+    let domain = stream::External { api_prefix: "$JS.grove.API".into(), delivery_prefix: None };
+    let origin = stream::Source { name: "ORDERS".into(), external: Some(domain), ..<_>::default() };
     let config = stream::Config { name: "COPY".into(), mirror: Some(origin), ..<_>::default() };
     leaf_client.run(async |jetstream| drop(create_stream_with_retry(&jetstream, config).await));
 
@@ -209,19 +210,19 @@ fn mqtt_state_gets_three_replicas_when_the_forest_grows_and_outlives_the_first_n
         cli.engine = engine;
         apply(&cli, 1, "mqtt: true");
         let sensor = PrintedLogin::of(&cli, "sensor");
-        let session = "mosquitto_sub -c -i display -q 1 -t sensors/door";
+        let session = "mosquitto_sub -c -i display -q 1 -t sensors/valve";
         sensor.expect_mosquitto(0, &format!("{session} -d -E"), SUBSCRIBED);
-        sensor.expect_mosquitto(0, "mosquitto_pub -d -q 1 -t sensors/door -m open", PUBLISHED);
+        sensor.expect_mosquitto(0, "mosquitto_pub -d -q 1 -t sensors/valve -m open", PUBLISHED);
 
         apply(&cli, 3, "mqtt: true");
         let sensor = PrintedLogin::of(&cli, "sensor");
-        assert_message_is_retained(&sensor, [1, 2], "sensors/before");
+        assert_message_is_retained(&sensor, &sensor, "sensors/before");
         wait_for_replicated_mqtt_state(&cli, 3);
         cli.wait_until_healthy("grove", 3);
         cli.run_ok(&["replace", "grove", "grove-node-1"]);
 
         sensor.expect_mosquitto(1, &format!("{session} -C 1 -W 10"), "open\n");
-        assert_message_is_retained(&sensor, [1, 2], "sensors/after");
+        assert_message_is_retained(&sensor, &sensor, "sensors/after");
     }
 }
 
@@ -288,4 +289,20 @@ fn clients_connect_through_nat_with_the_certificate_of_the_forest_and_then_with_
     assert!(!warns());
     fs::remove_file(file("own.pem")).unwrap();
     assert_eq!(apply(&cli, 1, &clients)["result"], "unchanged", "other machines do not need the files");
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn iot_hub_example_passes_mqtt_messages_between_its_users() {
+    let cli = LocalForestCliFixture::new();
+    let spec = include_str!("../../../../examples/iot-hub.yaml").replace("name: iot", "name: grove");
+    let mut command = cli.apply_command(&spec, &[]);
+    let output = forest_tests::command::run_with_timeout(command.env("STORE_KEY", "an-example-store-key"));
+    assert!(output.status.success(), "{output:?}");
+
+    assert_message_is_retained(
+        &PrintedLogin::of(&cli, "sensor"),
+        &PrintedLogin::of(&cli, "dashboard"),
+        "sensors/kitchen",
+    );
 }

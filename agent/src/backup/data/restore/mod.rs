@@ -16,11 +16,14 @@ mod space;
 pub mod stream;
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use forest_core::reason::Reason;
 use forest_core::streams::restore::{RestorePlan, RestoreReport, StreamRestoreAction};
+use forest_core::streams::scale_down::configured_replicas;
 use forest_core::streams::{InventoryCompleteness, NODE_TAG_PREFIX, format_count};
 use forest_core::version::NatsVersion;
+use forest_core::wait::Poller;
 use futures::future::join_all;
 use jiff::Timestamp;
 use tokio_util::sync::CancellationToken;
@@ -32,10 +35,15 @@ use crate::health::client::{fetch_streams, local_address};
 use crate::nats::client::NatsClient;
 use crate::nats::monitor::MonitoringClient;
 use crate::nats::quirks::restarts_sourcing_after_restore;
+use crate::nats::source_position::SourcePinOutcome;
 use adjustments::RestoreTarget;
 use marker::is_being_restored;
 use plan::{RestoreDestination, StreamRestoreStep, plan_backup_restore};
 use stream::{StreamRestorer, delete_stream, read_existing_config};
+
+/// Maximum wait for the sources of a restored stream to connect to their origins.
+const SOURCE_CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// A planned restore.
 #[derive(Debug)]
@@ -140,11 +148,38 @@ impl PreparedRestore {
                     .warnings
                     .push(format!("the server dropped {dropped} as overwritten, consumed or expired"));
             }
+            if self.pin_source_positions(&step.restored).await {
+                let change = "its sources now start at the time of its last message, so that a new leader does not copy them again";
+                stream.config_changes.push(change.to_owned());
+            }
             stream.messages = restored.contents.messages;
             stream.bytes = restored.contents.bytes;
             stream.config_changes.extend(restored.config_changes);
         }
         Ok(RestoreReport { streams })
+    }
+
+    /// The followers of a stream that was restored empty do not know the time of its last message, from which a leader
+    /// resumes a source that has no start sequence. Returns whether that time was added to the configuration.
+    async fn pin_source_positions(&self, restored: &StreamBackupRecord) -> bool {
+        let config = &restored.config;
+        let relies_on_time =
+            restored.sources.keys().all(|index| config["sources"][*index]["opt_start_seq"].is_null());
+        if restored.sources.is_empty()
+            || !relies_on_time
+            || restored.contents.messages > 0
+            || configured_replicas(config) < 2
+        {
+            return false;
+        }
+        let poller = Poller::new(SOURCE_CONNECT_TIMEOUT, POLL_INTERVAL);
+        loop {
+            match self.nats.pin_source_positions(&restored.name).await {
+                Ok(SourcePinOutcome::Pinned) => return true,
+                Ok(SourcePinOutcome::SourcesBehind) | Err(_) if poller.pause().await => {}
+                _ => return false,
+            }
+        }
     }
 
     async fn delete_replaced_streams(&self, step: &StreamRestoreStep) -> Result<(), SnapshotError> {

@@ -118,6 +118,10 @@ pub enum AgentCliSubcommand {
     #[command(hide = true)]
     #[command(after_help = "Examples:\n  forest-agent export-document")]
     ExportDocument(CommonArgs),
+    /// Check the server configuration on standard input with this node's nats-server; morpheus runs it before a change
+    #[command(hide = true)]
+    #[command(after_help = "Examples:\n  forest-agent check-options")]
+    CheckOptions(CommonArgs),
     /// Restart the engine with the current configuration, after moving its memory streams and draining its clients
     #[command(after_help = "Examples:\n  forest-agent restart\n  forest-agent restart --wait 5m")]
     Restart {
@@ -390,6 +394,7 @@ impl AgentCliSubcommand {
             | Self::Install(common)
             | Self::Mount(common)
             | Self::ExportDocument(common)
+            | Self::CheckOptions(common)
             | Self::Pin { common, .. }
             | Self::Check(common)
             | Self::SelfReport(common)

@@ -28,6 +28,8 @@ pub enum StateFileKind {
     MemoryStreamDemand,
     /// Identity of this node's JetStream store. If it is lost, the marker inside the store is used.
     StoreIdentity,
+    /// Digest of the key of an encrypted store. If it is lost, the running server's key is recorded again.
+    StoreEncryption,
     /// Server version that last used the store, kept to prevent downgrades. If it is lost, the server's log and the
     /// store are used.
     EngineVersion,
@@ -54,6 +56,9 @@ pub enum StateFileKind {
     /// Hash of the configuration that the engine was started with, kept until reboot. If it is lost, the process is
     /// assumed to match the current configuration.
     LaunchDigest,
+    /// Digests of the operator's options that a server cannot reload, kept until reboot. If the file is lost, a server
+    /// with such options needs a restart.
+    LoadedServerOptions,
     /// Route changes that the engine has yet to apply, kept until reboot. If the file is lost, the engine reloads its
     /// routes once more.
     PendingRoutes,
@@ -68,6 +73,7 @@ impl StateFileKind {
             Self::JoinMarker => state_dir.join("cluster.json"),
             Self::MemoryStreamDemand => state_dir.join("memory-streams.json"),
             Self::StoreIdentity => state_dir.join("store.json"),
+            Self::StoreEncryption => state_dir.join("store.encryption.json"),
             Self::EngineVersion => state_dir.join("engine-version.json"),
             Self::NimsforestVersion => state_dir.join("nimsforest-version.json"),
             Self::Certificate => state_dir.join("certificate.json"),
@@ -79,6 +85,7 @@ impl StateFileKind {
             Self::TemporaryScaleUps => state_dir.join("scale-ups.json"),
             Self::StoreImport => state_dir.join("store-import.json"),
             Self::LaunchDigest => runtime_dir.join("launch-digest.json"),
+            Self::LoadedServerOptions => runtime_dir.join("nats-server.options.json"),
             Self::PendingRoutes => runtime_dir.join("pending-routes.json"),
             Self::WitnessCredentials => runtime_dir.join("witness-credentials.json"),
         }

@@ -14,6 +14,5 @@ pub(crate) fn render(inputs: &CloudInitInputs) -> Result<String, YamlWriteError>
     let node = AgentYaml::new(inputs.forest.clone(), inputs.node.clone());
     AgentYaml { operator: inputs.operator.clone(), share: Some(share), ..node }
         .with_binaries(engine, inputs.witness.clone())
-        .with_jetstream(inputs.jetstream)
         .to_yaml()
 }

@@ -4,7 +4,6 @@
 use forest_core::agent_yaml::{EngineFileEntry, OperatorSection};
 use forest_core::binary::{BinaryDownloadUrlAndDigest, EngineKind};
 use forest_core::id::{ForestId, NodeId};
-use forest_core::jetstream_config::JetStreamSection;
 use forest_core::secret::Secret;
 use forest_core::yaml::YamlWriteError;
 use url::Url;
@@ -35,8 +34,6 @@ pub struct CloudInitInputs {
     pub witness: Option<BinaryDownloadUrlAndDigest>,
     /// The engine's launch options.
     pub launch_options: EngineSecretAndFileRefs,
-    /// Durability and size limits of the JetStream store.
-    pub jetstream: JetStreamSection,
     /// The machine's private Ed25519 SSH host key in OpenSSH's format, or `None` if the machine generates its keys.
     pub ssh_host_key: Option<Secret>,
 }

@@ -13,6 +13,7 @@ use crate::binary::{BinaryDownloadUrlAndDigest, EngineKind, Sha256};
 use crate::id::{ForestId, NodeId};
 use crate::jetstream_config::JetStreamSection;
 use crate::signed_document::OperatorPins;
+use crate::spec::ServerOptions;
 use crate::yaml::{ConfigFile, YamlWriteError, to_yaml};
 
 /// Default path of the file that contains the share's password.
@@ -78,8 +79,10 @@ crate::config_sections! {
         share: Option<ShareSection>,
         /// The process that provides the NATS server.
         engine: Option<EngineSection>,
-        /// Durability and size limits of the JetStream store.
+        /// Durability and size limits of the JetStream store. Each key overrides that of the forest's spec.
         jetstream: Option<JetStreamSection>,
+        /// Options that are passed to nats-server. Each overrides that of the forest's spec.
+        server: Option<ServerOptions> as "map of options",
         /// The witness: a small second server for forests with fewer than three nodes.
         witness: Option<WitnessSection>,
         /// The node's listen addresses.
@@ -263,6 +266,7 @@ impl AgentYaml {
             share: None,
             engine: None,
             jetstream: None,
+            server: None,
             witness: None,
             listen: None,
             ingress: None,
@@ -279,12 +283,6 @@ impl AgentYaml {
         let witness =
             witness.map(|download| WitnessSection { binary: None, download: Some(download), listen: None });
         Self { engine: Some(engine), witness, ..self }
-    }
-
-    /// Sets the `jetstream` section. An empty one is omitted.
-    #[must_use]
-    pub fn with_jetstream(self, jetstream: JetStreamSection) -> Self {
-        Self { jetstream: (!jetstream.is_empty()).then_some(jetstream), ..self }
     }
 
     /// Sets the `operator` section.

@@ -20,6 +20,7 @@ use serde_json::Value;
 use crate::cluster_record::CredentialRotationProgress;
 use crate::id::{ForestId, NodeId};
 use crate::reason::{Reason, ReceivedReasonCode};
+use crate::server_config::ServerConfigProgress;
 use crate::signed_document::SignedDocumentVersion;
 use crate::time::Rfc3339Schema;
 
@@ -125,6 +126,9 @@ pub struct HealthReport {
     pub rotation: Option<CredentialRotationProgress>,
     /// The version of the signed document that this node follows, or `null` if it has accepted none.
     pub signed_document: Option<SignedDocumentVersion>,
+    /// The node's progress in applying that document's `server` and `jetstream` sections. `null` without a document, and
+    /// until the engine's configuration has been written.
+    pub server_config: Option<ServerConfigProgress>,
     /// Whether the server's routes use TLS.
     pub routes_encrypted: bool,
     /// The meta leader according to this node's server, or `null` if there is none.

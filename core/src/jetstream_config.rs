@@ -1,4 +1,4 @@
-//! The `jetstream` section, which agent.yaml, config.yaml and the forest record share: when a server syncs its store to
+//! The `jetstream` section, which agent.yaml, config.yaml and the forest spec share: when a server syncs its store to
 //! disk, and how much the store may hold.
 //!
 //! Every value is typed, and its text form parses back to the same value.
@@ -48,10 +48,26 @@ impl JetStreamSection {
         })
     }
 
-    /// Returns whether no key is set.
+    /// Returns this section with its unset keys taken from `fallback`.
     #[must_use]
-    pub fn is_empty(&self) -> bool {
-        *self == Self::default()
+    pub fn or(self, fallback: Self) -> Self {
+        Self {
+            sync: self.sync.or(fallback.sync),
+            max_file_store: self.max_file_store.or(fallback.max_file_store),
+            max_memory_store: self.max_memory_store.or(fallback.max_memory_store),
+        }
+    }
+
+    /// Returns the dotted names of the keys to which `overrides` gives another value.
+    #[must_use]
+    pub fn keys_overridden_by(self, overrides: Self) -> Vec<String> {
+        let combined = overrides.or(self);
+        let keys = [
+            ("sync", combined.sync_policy() != self.sync_policy()),
+            ("max_file_store", combined.max_file_store != self.max_file_store),
+            ("max_memory_store", combined.max_memory_store != self.max_memory_store),
+        ];
+        keys.into_iter().filter(|(_, differs)| *differs).map(|(key, _)| format!("jetstream.{key}")).collect()
     }
 
     /// Returns the configured sync policy, or the default.
@@ -208,7 +224,7 @@ impl FromStr for StoreSizeLimit {
 }
 
 /// Parses a whole number with an optional unit into bytes.
-fn parse_size(text: &str) -> Option<u64> {
+pub(crate) fn parse_size(text: &str) -> Option<u64> {
     let (number, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len()));
     let number: u64 = number.parse().ok()?;
     let unit = unit.trim_start().to_ascii_uppercase();

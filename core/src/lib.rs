@@ -33,6 +33,7 @@ pub mod redact;
 pub mod registry;
 pub mod sanitize;
 pub mod secret;
+pub mod server_config;
 pub mod signed_document;
 pub mod size;
 pub mod spec;

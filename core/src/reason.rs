@@ -221,6 +221,10 @@ reasons! {
         "set `listen` in agent.yaml to addresses of this machine and ports that this user may bind";
     /// The engine rejected its configuration.
     EngineConfigRefused = "engine_config_refused", "check the output of `nats-server -t`";
+    /// The options under `server` are invalid, or a secret that they refer to is not set.
+    ServerOptions = "server_options", "correct `server` in the spec or in agent.yaml, or set the secret";
+    /// The store is encrypted, and could not be read with the configured key and cipher.
+    StoreEncryption = "store_encryption", "restore the previous server.jetstream.key and server.jetstream.cipher";
     /// The engine did not exit when asked to stop, and is being killed.
     EngineIgnoresTerm = "engine_ignores_term", "wait for the agent to kill it after the grace period";
     /// The engine is running but unresponsive, or its store does not recover. It is being restarted.

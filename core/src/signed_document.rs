@@ -27,6 +27,7 @@ use crate::id::ForestId;
 use crate::reason::Reason;
 use crate::registry::{CorruptDocumentError, SharedDocument, SharedDocumentPaths};
 use crate::secret::Secret;
+use crate::server_config::ServerConfigRollout;
 use crate::spec::ForestSpec;
 
 pub use key::{InvalidOperatorKey, OperatorKey, OperatorPublicKey};
@@ -98,6 +99,8 @@ pub struct ForestDocument {
     pub credentials: ForestCredentials,
     /// The desired state of the forest.
     pub spec: ForestSpec,
+    /// The secrets of the spec's server options, and the nodes that are trying other options.
+    pub server_rollout: ServerConfigRollout,
     /// The public credentials of exactly the users in the spec.
     pub user_credentials: BTreeMap<NatsUserName, UserCredentials>,
     /// The contents of the files that `clients.certificate` of the spec names.
@@ -127,6 +130,7 @@ impl ForestDocument {
             user_credentials: BTreeMap::new(),
             supplied_certificate: None,
             env: BTreeMap::new(),
+            server_rollout: ServerConfigRollout::default(),
             unknown_keys: Map::new(),
         }
     }
@@ -150,7 +154,9 @@ impl ForestDocument {
     /// Returns all passwords, private keys and values of variables.
     #[must_use]
     pub fn secret_values(&self) -> Vec<Secret> {
-        cluster_record::secret_values(&self.to_json())
+        let mut secrets = cluster_record::secret_values(&self.to_json());
+        secrets.extend(self.server_rollout.secrets().map(|(_, value)| value.clone()));
+        secrets
     }
 
     /// Signs the document.
@@ -178,6 +184,7 @@ impl ForestDocument {
             ("operators", self.operators.iter().map(ToString::to_string).collect()),
             ("credentials", self.credentials.to_json()),
             ("spec", json!(self.spec)),
+            ("server_rollout", json!(self.server_rollout)),
             ("user_credentials", json!(self.user_credentials)),
             ("supplied_certificate", json!(self.supplied_certificate)),
             ("env", json!(env)),
@@ -204,6 +211,7 @@ impl ForestDocument {
             user_credentials: serde_json::from_value(take("user_credentials")?).ok()?,
             supplied_certificate: serde_json::from_value(take("supplied_certificate").unwrap_or_default())
                 .ok()?,
+            server_rollout: serde_json::from_value(take("server_rollout")?).ok()?,
             env: take("env")?.as_object()?.iter().map(variable).collect::<Option<_>>()?,
             unknown_keys: json,
         })

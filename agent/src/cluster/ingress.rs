@@ -17,6 +17,7 @@ use crate::engine::launch_spec::EngineOrWitnessLaunchSpec;
 use crate::engine::nats_config::{
     NatsClusterConfig, NatsServerConfigInputs, NatsServerRole, StoreOptionsSource,
 };
+use crate::engine::server_options::NodeServerOptions;
 use crate::engine::{nats_server, routes};
 
 /// Name of the configuration file, in `runtime_dir`, of the ingress nats-server for external clients.
@@ -48,7 +49,7 @@ pub struct IngressServerLaunchInputs<'a> {
 }
 
 impl IngressServerLaunchInputs<'_> {
-    pub fn launch_spec(&self) -> EngineOrWitnessLaunchSpec {
+    pub fn launch_spec(&self, options: &NodeServerOptions) -> EngineOrWitnessLaunchSpec {
         let Self { settings, clients, tls, .. } = *self;
         let tls = &tls.clone().with_file_names(CERT_FILE_NAME, CA_FILE_NAME);
         let supplied_tls = clients
@@ -87,7 +88,7 @@ impl IngressServerLaunchInputs<'_> {
         // The ingress server has no store and needs no writable directory.
         let command = nats_server::command(self.binary, &config_path, Path::new("/"));
         let command = command.run_as(settings.ingress.user.as_deref(), None);
-        let mut config = config.render();
+        let mut config = config.render_with(options);
         config.add_routes(self.mesh.auxiliary_addresses(), &dial);
         EngineOrWitnessLaunchSpec { command, config, config_path, extra_files }
     }

@@ -15,6 +15,7 @@ use crate::engine::launch_spec::EngineOrWitnessLaunchSpec;
 use crate::engine::nats_config::{
     NatsClusterConfig, NatsServerConfigInputs, NatsServerRole, StoreOptionsSource,
 };
+use crate::engine::server_options::NodeServerOptions;
 use crate::engine::store::downgrade_guard::witness_stores_dir;
 use crate::engine::{nats_server, routes};
 use crate::engine_dir::{if_exists, remove_path};
@@ -76,7 +77,11 @@ pub struct QuorumWitnessLaunchInputs<'a> {
 
 impl QuorumWitnessLaunchInputs<'_> {
     /// Returns the witness's launch spec. Its routes require the forest's password if those of the engine do.
-    pub fn launch_spec(&self, routes: &[SocketAddr]) -> EngineOrWitnessLaunchSpec {
+    pub fn launch_spec(
+        &self,
+        routes: &[SocketAddr],
+        options: &NodeServerOptions,
+    ) -> EngineOrWitnessLaunchSpec {
         let secures_routes = EngineProperties::of(self.settings).secures_routes;
         let credentials = self.record.active_credentials();
         let dial_credentials =
@@ -107,7 +112,9 @@ impl QuorumWitnessLaunchInputs<'_> {
         let extra_files = self.tls.map(TlsFiles::files).unwrap_or_default();
         EngineOrWitnessLaunchSpec {
             command,
-            config: config.render().with_subject_mapping(EngineProperties::of(self.settings).subject_mapping),
+            config: config
+                .render_with(options)
+                .with_subject_mapping(EngineProperties::of(self.settings).subject_mapping),
             config_path,
             extra_files,
         }

@@ -9,6 +9,7 @@ use forest_core::health::{HealthCheckName, HealthReport, HealthStatus, ReportedH
 use forest_core::output::{CheckOutput, DryRunStepOutcome, DryRunStepPrediction};
 use forest_core::reason::Reason;
 use forest_core::sanitize;
+use forest_core::server_config::ConfiguredServer;
 
 use super::output::{print_json, print_sanitized, should_use_colour};
 use super::preflight;
@@ -20,6 +21,7 @@ use crate::engine::EngineProperties;
 use crate::engine::launch_spec::EngineOrWitnessLaunchSpec;
 use crate::engine::nats_config::{NatsServerConfigInputs, NatsServerRole, StoreOptionsSource};
 use crate::engine::nats_server;
+use crate::engine::server_options::NodeServerOptions;
 use crate::engine::store::downgrade_guard::StoreDowngradeGuard;
 use crate::engine::version::BinaryVersionCache;
 use crate::fault::{Fault, format_chain};
@@ -289,6 +291,9 @@ async fn predict_engine(
 
 /// Validates a generated configuration with nats-server, in a temporary directory.
 async fn validate_server_config(settings: &AgentSettings) -> Result<(), Fault> {
+    let cached = steps::cached_secrets(settings);
+    let (signed, variables) = cached.map(|cached| (cached.server_config, cached.env)).unwrap_or_default();
+    let options = NodeServerOptions::resolve(settings, &signed, &variables)?;
     let to_fault = |err: &dyn std::error::Error| Fault::new(Reason::StateDir, format_chain(err));
     let dir = tempfile::tempdir().map_err(|err| to_fault(&err))?;
     let config = NatsServerConfigInputs {
@@ -309,7 +314,8 @@ async fn validate_server_config(settings: &AgentSettings) -> Result<(), Fault> {
     let launch_spec =
         EngineOrWitnessLaunchSpec { command, config_path, config: config.render(), extra_files: Vec::new() };
     launch_spec.write()?;
-    nats_server::check_config(&launch_spec.command, &launch_spec.config_path).await
+    nats_server::check_config(&launch_spec.command, &launch_spec.config_path).await?;
+    options.validate(&settings.engine.binary, ConfiguredServer::Engine).await
 }
 
 fn render(lines: &[DryRunStepPrediction], colour: bool) -> String {

@@ -4,6 +4,7 @@
 
 mod backup;
 mod check;
+mod check_options;
 mod check_state;
 mod data_guard;
 mod forget;
@@ -199,6 +200,7 @@ pub fn run(cli: &AgentCli, environment: &ProcessEnv) -> ExitCode {
         AgentCliSubcommand::Promote { wait, common } => promote::run(&settings, common, *wait),
         AgentCliSubcommand::Pin { args, common } => pin::run(&settings, common, args),
         AgentCliSubcommand::ExportDocument(_) => Ok(pin::export_document(&settings)),
+        AgentCliSubcommand::CheckOptions(_) => check_options::run(&settings, environment),
         AgentCliSubcommand::Remount(common) => remount::run(&settings, common),
         AgentCliSubcommand::Leave { force, safety, common } => leave::run(&settings, common, *force, *safety),
         AgentCliSubcommand::ImportStore { leave_behind, safety, common } => {

@@ -26,6 +26,7 @@ use crate::cluster::{client_gate, store_identity, witness};
 use crate::config::AgentSettings;
 use crate::control::{self, DaemonHandles};
 use crate::engine::EngineProperties;
+use crate::engine::server_options::record_options_hook;
 use crate::engine::version::BinaryVersionCache;
 use crate::engine::{diagnose, launch_options, store::downgrade_guard};
 use crate::event_log;
@@ -51,7 +52,7 @@ use crate::signals::{BlockedSignals, StopOrReloadSignal, exec_replace};
 use crate::state_file::format;
 use crate::steps::{self, RegistryCache};
 use crate::stream_inventory::{StreamHealthReceiver, StreamInventoryGatherer, run_stream_monitor};
-use crate::supervisor::{ChildLogFilter, Redactor, SupervisorFactory, SupervisorLimits};
+use crate::supervisor::{ChildLogFilter, PreStartHook, Redactor, SupervisorFactory, SupervisorLimits};
 use crate::{logging, probe, systemd};
 
 /// Timeout for a new agent binary to print its version. Ten seconds proved too short on a machine with a slow disk and
@@ -336,7 +337,10 @@ fn start_supervisors(
         let release = proxy.release_handle();
         engine_hook = engine_hook.preceded_by(move || release.release_blocking());
     }
-    let supervise = |name, hook| factory.supervise_with_hook(Some(hook), name, SupervisorLimits::default());
+    let supervise = |name, hook: PreStartHook| {
+        let hook = hook.followed_by(record_options_hook(settings));
+        factory.supervise_with_hook(Some(hook), name, SupervisorLimits::default())
+    };
     ChildSupervisors {
         engine: supervise("engine", engine_hook),
         witness: supervise("witness", downgrade_guard::witness_downgrade_hook(settings, versions)),

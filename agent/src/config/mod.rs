@@ -22,6 +22,7 @@ use forest_core::id::{ForestId, NodeId};
 use forest_core::jetstream_config::JetStreamSection;
 use forest_core::secret::Secret;
 use forest_core::signed_document::OperatorPins;
+use forest_core::spec::ServerOptions;
 use ipnet::IpNet;
 
 pub use forest_core::agent_yaml::{AuxServerListenAddresses, EngineFileEntry};
@@ -173,6 +174,8 @@ pub struct EngineSettings {
     pub data_dir: PathBuf,
     /// Durability and size limits of the store, from the top-level `jetstream` section.
     pub jetstream: JetStreamSection,
+    /// Options for the node's nats-servers, from the top-level `server` section.
+    pub options: ServerOptions,
     /// The user that the engine and witness run as. Defaults to the user named in the systemd unit, or else the agent's
     /// own user.
     pub user: Option<String>,

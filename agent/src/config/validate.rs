@@ -7,6 +7,7 @@ use forest_core::agent_yaml::AgentYaml;
 use forest_core::binary::EngineKind;
 use forest_core::jetstream_config::{JetStreamSection, StoreSizeLimit};
 use forest_core::signed_document::{InvalidOperatorKey, OperatorPins};
+use forest_core::spec::ServerOptions;
 use forest_core::yaml::raw::YamlNode;
 use forest_core::yaml::{ConfigField, ConfigFile, ConfigProblem, KeyCheckedYamlMapping};
 
@@ -38,7 +39,7 @@ pub(super) fn parse_settings(node: &YamlNode) -> Result<AgentSettings, ConfigPro
         )?,
         operator: root.get("operator").map(parse_operator).transpose()?.unwrap_or_default(),
         share,
-        engine: parse_engine(&root.section("engine")?, parse_jetstream(&root.section("jetstream")?)?)?,
+        engine: parse_engine(&root)?,
         witness: parse_witness(&root.section("witness")?)?,
         listen: parse_listen(&root.section("listen")?)?,
         ingress: parse_ingress(&root.section("ingress")?)?,
@@ -52,7 +53,7 @@ pub(super) fn parse_settings(node: &YamlNode) -> Result<AgentSettings, ConfigPro
     check_paths(&root, &settings)?;
     check_witness_download(&root, &settings)?;
     check_standby_server(&root, &settings)?;
-    check_jetstream_is_configurable(&root, &settings)?;
+    check_server_is_configurable(&root, &settings)?;
     let server = settings.engine.server.as_ref().map(|server| &server.path);
     let binaries = [Some(&settings.engine.binary), settings.witness.binary.as_ref(), server];
     if let Some(share) = &mut settings.share
@@ -89,11 +90,9 @@ fn parse_operator(field: ConfigField<'_>) -> Result<OperatorPins, ConfigProblem>
     })
 }
 
-/// Parses the `engine` section of agent.yaml. The default binary depends on the kind.
-fn parse_engine(
-    table: &KeyCheckedYamlMapping<'_>,
-    jetstream: JetStreamSection,
-) -> Result<EngineSettings, ConfigProblem> {
+/// Parses the `engine` section of agent.yaml, with `jetstream` and `server`. The default binary depends on the kind.
+fn parse_engine(root: &KeyCheckedYamlMapping<'_>) -> Result<EngineSettings, ConfigProblem> {
+    let table = &root.section("engine")?;
     let kind = parse_engine_kind(&table.get_or_default("kind"))?;
     let binary = match kind {
         EngineKind::NatsServer => {
@@ -108,7 +107,12 @@ fn parse_engine(
         download: table.get("download").map(parse_download).transpose()?,
         server: table.get("server").map(parse_standby_server).transpose()?.flatten(),
         data_dir: value::parse_absolute_path(&table.get_or_default("data_dir"))?,
-        jetstream,
+        jetstream: parse_jetstream(&root.section("jetstream")?)?,
+        options: root
+            .get("server")
+            .map(|field| ServerOptions::parse(&field))
+            .transpose()?
+            .unwrap_or_default(),
         user: table.get("user").map(|field| parse_user(&field)).transpose()?,
         launch_options: launch_options::parse_launch_options(table)?,
     })
@@ -118,12 +122,13 @@ fn parse_jetstream(table: &KeyCheckedYamlMapping<'_>) -> Result<JetStreamSection
     JetStreamSection::parse(table, |field| field.text().map(str::to_owned))
 }
 
-/// Rejects JetStream settings that NimsForest would ignore, so that the operator does not rely on them.
-fn check_jetstream_is_configurable(
+/// Rejects server settings that NimsForest would ignore, so that the operator does not rely on them.
+fn check_server_is_configurable(
     root: &KeyCheckedYamlMapping<'_>,
     settings: &AgentSettings,
 ) -> Result<(), ConfigProblem> {
-    match settings.engine.jetstream.key_ignored_by_embedded_server() {
+    let server_key = (!settings.engine.options.is_empty()).then_some("server");
+    match settings.engine.jetstream.key_ignored_by_embedded_server().or(server_key) {
         Some(key) if settings.engine.kind == EngineKind::Nimsforest => Err(root.problem(
             key,
             "NimsForest's embedded server cannot be configured: it syncs every 2m and chooses its own limits",

@@ -27,6 +27,7 @@ pub mod ports;
 mod properties;
 pub mod restart_request;
 pub mod routes;
+pub mod server_options;
 pub mod store;
 pub mod version;
 

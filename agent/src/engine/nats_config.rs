@@ -4,6 +4,7 @@
 //! ASCII is written as is. Quotes, backslashes and all other bytes are written as hex escapes, which nats-server reads
 //! back as the same byte. nats-server expands `$` only outside quotes.
 
+mod operator;
 mod protocols;
 mod system_users;
 
@@ -16,11 +17,14 @@ use forest_core::cluster_record::{
     Credentials, ExternalClientSettings, ExternalNatsUser, InboxPrefix, NatsSubject,
 };
 use forest_core::secret::Secret;
+use forest_core::server_config::ResolvedServerOptions;
+pub(crate) use forest_core::server_config::quote;
 use forest_core::streams::NODE_TAG_PREFIX;
 
 use crate::config::IngressClientLimits;
 use crate::engine::certificate::TlsFiles;
 use crate::engine::nats_server::CLIENT_GATE_FILE_NAME;
+use crate::engine::server_options::NodeServerOptions;
 use crate::engine::store::options::JetStreamStoreOptions;
 use crate::nats::jetstream::node_tag;
 
@@ -171,10 +175,17 @@ impl From<String> for RenderedNatsConfig {
 }
 
 impl NatsServerConfigInputs<'_> {
-    /// Renders the nats-server configuration. The output is deterministic.
+    /// Renders the configuration of a server that gets none of the operator's options.
     pub fn render(&self) -> RenderedNatsConfig {
+        self.render_with(&NodeServerOptions::default())
+    }
+
+    /// Renders the configuration with those of the operator's `options` that apply to the server's role. The output is
+    /// deterministic.
+    pub(crate) fn render_with(&self, options: &NodeServerOptions) -> RenderedNatsConfig {
         let mut text = NatsConfigTextBuilder::default();
         text.comment("written by forest-agent; changes are overwritten");
+        operator::add_options(&mut text, self, options);
         text.value("server_name", &quote(self.name.as_bytes()));
         text.value("listen", &quote(self.client_listen.to_string().as_bytes()));
         if let NatsServerRole::Engine { monitor, accepts_streams, has_client_gate, max_payload } = self.role {
@@ -372,6 +383,8 @@ struct NatsConfigTextBuilder {
     depth: usize,
     /// Byte offset in the config text at which the routes are inserted.
     routes_offset: Option<usize>,
+    /// The operator's options. They replace the agent's top-level values, and are added to its top-level blocks.
+    operator_options: ResolvedServerOptions,
 }
 
 impl NatsConfigTextBuilder {
@@ -385,31 +398,23 @@ impl NatsConfigTextBuilder {
     }
 
     fn value(&mut self, key: &str, value: &str) {
-        self.line(&format!("{key}: {value}"));
+        if self.depth > 0 || self.operator_options.get(key).is_none() {
+            self.line(&format!("{key}: {value}"));
+        }
     }
 
     fn block(&mut self, key: &str, content: impl FnOnce(&mut Self)) {
         self.line(&format!("{key} {{"));
         self.depth += 1;
         content(self);
+        if self.depth == 1 {
+            for line in self.operator_options.lines(Some(key)) {
+                self.line(&line);
+            }
+        }
         self.depth -= 1;
         self.line("}");
     }
-}
-
-/// Returns `bytes` as a quoted string in nats-server's config syntax.
-pub(crate) fn quote(bytes: &[u8]) -> String {
-    let mut quoted = String::from("\"");
-    for byte in bytes {
-        match byte {
-            b'"' | b'\\' | 0..0x20 | 0x7f.. => {
-                let _ = write!(quoted, "\\x{byte:02x}");
-            }
-            plain => quoted.push(char::from(*plain)),
-        }
-    }
-    quoted.push('"');
-    quoted
 }
 
 #[cfg(test)]

@@ -74,6 +74,7 @@ pub fn build_report(
         cpu_history: snapshot.engine.cpu_history.peaks(),
         rotation: snapshot.cluster.rotation,
         signed_document: snapshot.cluster.signed_document.clone(),
+        server_config: snapshot.cluster.server_config,
         routes_encrypted: snapshot.network.routes_encrypted == Some(true),
         leader: snapshot.cluster.leader.clone(),
         founder: snapshot.cluster.is_founder,

@@ -7,6 +7,7 @@ use std::time::Duration;
 use forest_core::address::NodeAddress;
 use forest_core::cluster_record::CredentialRotationProgress;
 use forest_core::health::{CertificateReport, IngressServerReport};
+use forest_core::server_config::{ServerConfigProgress, ServerConfigState};
 
 use crate::atomic_file::FileIdentity;
 use crate::fault::Fault;
@@ -33,6 +34,12 @@ pub struct ObservedNodeState {
     pub cluster: ObservedCluster,
     /// The NimsForest application.
     pub nimsforest: ObservedNimsforest,
+    /// The progress of the engine and the witness in applying the signed server configuration.
+    pub engine_config: Option<ServerConfigProgress>,
+    /// The last counter in `engine_config`, which stays known while that is `None`.
+    pub written_config_counter: Option<u64>,
+    /// The progress of the ingress server in applying it. It is also set if the node needs no such server.
+    pub ingress_config: Option<ServerConfigProgress>,
     /// Whether the node is idle and is therefore polled less often.
     pub is_idle: bool,
 }
@@ -87,6 +94,10 @@ pub enum ObservedStateUpdate {
     Certificate(Option<CertificateReport>),
     /// Stage of the credential rotation that a child process has applied.
     RotationApplied(ChildProcessName, Option<CredentialRotationProgress>),
+    /// The progress of the engine and the witness in applying the signed server configuration.
+    EngineConfig(Option<ServerConfigProgress>),
+    /// The progress of the ingress server in applying the signed server configuration.
+    IngressConfig(Option<ServerConfigProgress>),
     /// Time at which the node was removed on purpose, or `None` if it is not removed.
     Removed(Option<String>),
 }
@@ -125,6 +136,16 @@ impl ObservedNodeState {
         })
     }
 
+    /// Returns the progress of all of this node's servers in applying the signed server configuration.
+    #[must_use]
+    pub fn server_config_progress(&self) -> Option<ServerConfigProgress> {
+        let mut progress = self.engine_config?;
+        if progress.state == ServerConfigState::Applied && self.ingress_config != Some(progress) {
+            progress.state = ServerConfigState::Loading;
+        }
+        Some(progress)
+    }
+
     /// Applies an update to the observed state.
     pub fn apply_update(&mut self, update: ObservedStateUpdate) {
         match update {
@@ -149,6 +170,12 @@ impl ObservedNodeState {
                 ChildProcessName::Ingress => self.ingress.applied_rotation = progress,
                 ChildProcessName::AdminServer => {}
             },
+            ObservedStateUpdate::EngineConfig(progress) => {
+                self.engine_config = progress;
+                self.written_config_counter =
+                    progress.map(|progress| progress.counter).or(self.written_config_counter);
+            }
+            ObservedStateUpdate::IngressConfig(progress) => self.ingress_config = progress,
             ObservedStateUpdate::Removed(removed_at) => self.share.removed_at = removed_at.map(Into::into),
         }
     }

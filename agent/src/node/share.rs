@@ -10,10 +10,12 @@ use forest_core::cluster_record::{
 };
 use forest_core::registry::{PeerSet, Registry};
 use forest_core::secret::Secret;
+use forest_core::server_config::{ServerConfig, ServerConfigProgress, ServerConfigState};
 use forest_core::signed_document::SignedDocumentVersion;
 use forest_core::spec::BackupSchedule;
 
 use crate::config::AgentSettings;
+use crate::engine::server_options::NodeServerOptions;
 use crate::fault::Fault;
 use crate::share::ShareDir;
 
@@ -54,6 +56,20 @@ impl ObservedShare {
     #[must_use]
     pub fn cluster_record(&self) -> Option<&SharedClusterRecord> {
         self.secrets.as_ref()?.secrets.record()
+    }
+
+    /// Returns the operator's options for this node's servers. Blocks, but writes nothing.
+    pub(crate) fn server_options(&self, settings: &AgentSettings) -> Result<NodeServerOptions, Fault> {
+        // No server of a cluster starts before the secrets have been read.
+        self.secrets.as_ref().map_or_else(
+            || Ok(NodeServerOptions::default()),
+            |read| NodeServerOptions::resolve(settings, &read.server_config, &read.env),
+        )
+    }
+
+    /// Returns the progress of a server that has reached `state` with the signed document that was last read.
+    pub(crate) fn server_config_progress(&self, state: ServerConfigState) -> Option<ServerConfigProgress> {
+        Some(ServerConfigProgress { counter: self.secrets.as_ref()?.version.as_ref()?.counter, state })
     }
 
     /// Returns the peer set from the last valid registry.
@@ -128,6 +144,8 @@ pub struct SecretsSnapshot {
     pub monitoring_from: Vec<String>,
     /// The engine's variables, by name. There are none unless a pinned key has signed them.
     pub env: BTreeMap<String, Secret>,
+    /// The configuration that is assigned to this node. It is empty unless a pinned key has signed it.
+    pub server_config: ServerConfig,
     /// Describes what the node has found on the share and ignores.
     pub ignored_change: Option<Fault>,
     /// Time at which the forest's secrets were read from the share, or `None` for the cached copy in `state_dir`.

@@ -11,6 +11,7 @@ use forest_core::health::{
 };
 use forest_core::id::{ForestId, NodeId};
 use forest_core::reason::Reason;
+use forest_core::server_config::ServerConfigProgress;
 use forest_core::signed_document::SignedDocumentVersion;
 use tokio::sync::watch;
 
@@ -80,6 +81,8 @@ pub struct ClusterStatusSnapshot {
     pub oldest_held_at: Option<Instant>,
     /// Version of the signed document that this node follows.
     pub signed_document: Option<SignedDocumentVersion>,
+    /// The progress in applying that document's server configuration.
+    pub server_config: Option<ServerConfigProgress>,
 }
 
 /// NimsForest process and port to which the client proxy relays clients.

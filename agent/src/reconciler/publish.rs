@@ -109,6 +109,7 @@ impl NodeStatusPublisher {
                 runs_witness: inputs.observed.witness.pid.is_some(),
                 jetstream: inputs.probe.and_then(|probe| probe.jetstream.clone()),
                 rotation: inputs.observed.applied_rotation(),
+                server_config: inputs.observed.server_config_progress(),
                 oldest_held_at: inputs.observed.nimsforest.relay.oldest_held_at(),
                 signed_document: inputs.observed.share.secrets.as_ref().and_then(|read| read.version.clone()),
             },

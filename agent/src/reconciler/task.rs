@@ -189,6 +189,7 @@ impl Reconciler {
 
     fn handle_checked(&mut self, name: ReconcileStepName, outcome: ReconcileStepCheckOutcome) {
         let binary = self.observed.engine.binary_identity;
+        let config_counter = self.observed.written_config_counter;
         let addresses = self.observed.network.addresses.clone();
         for update in outcome.updates {
             self.observed.apply_update(update);
@@ -197,12 +198,14 @@ impl Reconciler {
             // The node's registry entry must be updated.
             self.steps.require_share_read();
         }
-        // The crashes of a previous binary or on a missing store are no reason to back off any longer.
+        // The crashes of a previous binary or configuration, or on a missing store, are no reason to back off any longer.
+        let has_config_changed =
+            config_counter.is_some() && self.observed.written_config_counter != config_counter;
         let has_binary_changed = binary.is_some() && self.observed.engine.binary_identity != binary;
         let has_store_returned = name == ReconcileStepName::DataDir
             && matches!(outcome.result, Ok(ReconcileStepSyncStatus::InSync(_)))
             && self.diagnoser.has_reason(&[Reason::StoreMissing, Reason::StoreMismatch]);
-        if has_binary_changed || has_store_returned {
+        if has_binary_changed || has_config_changed || has_store_returned {
             self.children.engine.retry_now();
         }
         self.stop_engine_if_removed();

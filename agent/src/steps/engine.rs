@@ -20,6 +20,7 @@ use crate::engine::restart_request::RestartRequestFile;
 use crate::engine::routes::pending::PendingRoutesFile;
 use crate::engine::routes::tls_state::routes_use_tls;
 use crate::engine::store::downgrade_guard::StoreDowngradeGuard;
+use crate::engine::store::encryption;
 use crate::engine::version::BinaryVersionCache;
 use crate::fault::Fault;
 use crate::node::{
@@ -37,6 +38,7 @@ mod binaries;
 mod decide;
 mod desired;
 mod restart;
+mod server_options;
 mod store_options;
 mod swap;
 
@@ -130,7 +132,10 @@ impl EngineReconcileStep {
         let comparison = run_blocking(move || {
             // Read this first, because the next configuration does not apply to the running server yet.
             let routes_encrypted = snapshot.engine.pid().map(|_| routes_use_tls(&step.settings));
-            let restart_needed = store.and_then(|store| store.restart_needed_fault(&step.settings));
+            let restart_needed =
+                store.and_then(|store| store.restart_needed_fault(&step.settings)).or_else(|| {
+                    snapshot.witness.pid.and_then(|_| server_options::witness_restart_fault(&step.settings))
+                });
             Ok((routes_encrypted, restart_needed, step.compare(&snapshot, id_conflict)))
         })
         .await;
@@ -150,7 +155,10 @@ impl EngineReconcileStep {
             None => result,
         };
         let certificate = ObservedStateUpdate::Certificate(self.certificates.report());
+        let config_state = server_options::config_state(&result, is_responding);
+        let config_progress = config_state.and_then(|state| observed.share.server_config_progress(state));
         let observed_updates = vec![
+            ObservedStateUpdate::EngineConfig(config_progress),
             ObservedStateUpdate::RotationApplied(ChildProcessName::Engine, rotation_progress),
             ObservedStateUpdate::RoutesEncrypted(routes_encrypted),
             certificate,
@@ -158,6 +166,14 @@ impl EngineReconcileStep {
         let outcome = ReconcileStepCheckOutcome::new(result, observed_updates);
         outcome.with_persist(move || {
             updates.into_iter().try_for_each(|update| self.persist(update))?;
+            // A server that reports its store has opened it, so the key in its configuration is the right one.
+            let has_opened_store = is_config_loaded && store.is_some();
+            let proven =
+                has_opened_store.then(|| observed.share.server_options(&self.settings).ok()).flatten();
+            encryption::update_record(
+                &self.settings,
+                proven.and_then(|node| node.options.encryption_digest()),
+            )?;
             store.map_or(Ok(()), |store| store.persist(&self.settings)).map(|()| Vec::new())
         })
     }

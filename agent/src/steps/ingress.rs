@@ -16,6 +16,7 @@ use forest_core::cluster_record::ExternalClientSettings;
 use forest_core::cluster_record::rotation::CredentialRotationStage;
 use forest_core::health::IngressServerReport;
 use forest_core::reason::Reason;
+use forest_core::server_config::ServerConfigState;
 use forest_core::time::rfc3339;
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -37,6 +38,7 @@ use crate::engine::launch_spec::EngineOrWitnessLaunchSpec;
 use crate::engine::nats_config::RenderedNatsConfig;
 use crate::engine::nats_server::NatsServerEngine;
 use crate::engine::nimsforest::client_port;
+use crate::engine::server_options::LoadedServerOptionsFile;
 use crate::engine::version::{BinaryVersionCache, runs_different_binary};
 use crate::engine::{nats_server, routes};
 use crate::fault::Fault;
@@ -191,7 +193,10 @@ impl IngressServerReconcileStep {
             clients: &clients,
             tls: &tls,
         };
-        Ok(DesiredIngressServer::Run(Box::new(inputs.launch_spec()), Box::new(clients)))
+        Ok(DesiredIngressServer::Run(
+            Box::new(inputs.launch_spec(&observed.share.server_options(&self.settings)?)),
+            Box::new(clients),
+        ))
     }
 
     /// Compares the ingress server's actual state with its desired state. Blocks, but writes nothing.
@@ -252,7 +257,7 @@ impl IngressServerReconcileStep {
         if unresponsive.is_some_and(is_hung) {
             return Ok(ServerConfigUpdateMethod::RestartNow);
         }
-        if runs_different_binary(pid, binary) {
+        if runs_different_binary(pid, binary) || self.has_unreloadable_options(spec) {
             return Ok(ServerConfigUpdateMethod::Restart);
         }
         // A server started by a previous agent run has loaded the file, unless a leftover draft shows that the agent
@@ -298,6 +303,12 @@ impl IngressServerReconcileStep {
         self.state().responding_since.is_some_and(|(_, since)| since.elapsed() < PEER_DIAL_DELAY)
     }
 
+    /// Returns whether `spec` changes any of the operator's options that the latest process cannot reload.
+    fn has_unreloadable_options(&self, spec: &EngineOrWitnessLaunchSpec) -> bool {
+        let loaded = LoadedServerOptionsFile::new(&self.settings, &spec.config_path);
+        !loaded.changes_to(&spec.config.without_routes()).is_empty()
+    }
+
     async fn run_check(self, observed: IngressStepInputs) -> ReconcileStepCheckOutcome {
         let step = self.clone();
         let snapshot = observed.clone();
@@ -339,10 +350,15 @@ impl IngressServerReconcileStep {
             .filter(|progress| {
                 progress.stage != CredentialRotationStage::Offered || !self.waits_for_peers_to_dial()
             });
+        let config_progress = observed
+            .share
+            .server_config_progress(ServerConfigState::Applied)
+            .filter(|_| matches!(result, Ok(ReconcileStepSyncStatus::InSync(_))));
         ReconcileStepCheckOutcome::new(
             result,
             vec![
                 ObservedStateUpdate::Ingress(report),
+                ObservedStateUpdate::IngressConfig(config_progress),
                 ObservedStateUpdate::RotationApplied(ChildProcessName::Ingress, rotation_progress),
             ],
         )
@@ -407,7 +423,9 @@ impl IngressServerReconcileStep {
         clients: &ExternalClientSettings,
         observed: &IngressStepInputs,
     ) -> Result<String, Fault> {
-        if observed.ingress.active && observed.ingress.pid.is_none() {
+        // Options that keep the server from starting must be replaced without a pid. Their record shows what it loads.
+        if observed.ingress.active && observed.ingress.pid.is_none() && !self.has_unreloadable_options(&spec)
+        {
             // Wait for the pid, because it would be unclear which configuration a starting process has loaded.
             return Err(Fault::new(
                 Reason::IngressUnavailable,
@@ -428,12 +446,18 @@ impl IngressServerReconcileStep {
             spec_to_write.write_draft()
         })
         .await?;
-        nats_server::check_config(&spec.command, draft.path()).await?;
+        nats_server::check_config(&spec.command, draft.path()).await.map_err(|fault| {
+            observed.share.server_options(&self.settings).unwrap_or_default().redact(fault)
+        })?;
         let spec_to_write = spec.clone();
         run_blocking(move || spec_to_write.write()).await?;
         self.request_run(ChildProcessControlRequest::Run(spec.command.clone()));
         match (method, observed.ingress.pid) {
-            (ServerConfigUpdateMethod::Reload(config), Some(pid)) => self.reload(pid, config, &spec).await?,
+            (ServerConfigUpdateMethod::Reload(config), Some(pid)) => {
+                self.reload(pid, config, &spec).await?;
+                LoadedServerOptionsFile::new(&self.settings, &spec.config_path)
+                    .record(&spec.config.without_routes())?;
+            }
             (ServerConfigUpdateMethod::Restart, Some(pid)) => {
                 // The clients of a single node have nowhere to go, so a drain would only prolong their outage.
                 let has_peers = !observed.share.peers().peers.is_empty();

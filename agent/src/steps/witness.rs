@@ -208,7 +208,7 @@ impl QuorumWitnessReconcileStep {
         let tls = tls.as_ref();
         let inputs =
             witness::QuorumWitnessLaunchInputs { settings, binary: &binary, name, record, address, tls };
-        let spec = inputs.launch_spec(&membership.routes);
+        let spec = inputs.launch_spec(&membership.routes, &observed.share.server_options(settings)?);
         let certificate = tls.map(|tls| tls.digest.as_str()).unwrap_or_default();
         Ok((spec, routes::credentials_digest(credentials.accept, credentials.sys) + certificate))
     }

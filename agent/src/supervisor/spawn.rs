@@ -86,6 +86,12 @@ impl PreStartHook {
         Self(Arc::new(hook))
     }
 
+    /// Returns a hook that calls this hook and, if it succeeds, `next`.
+    #[must_use]
+    pub fn followed_by(self, next: Self) -> Self {
+        Self::new(move |command| (self.0)(command).and_then(|()| (next.0)(command)))
+    }
+
     /// Returns a hook that calls `prepare` first and then this hook.
     pub fn preceded_by(self, prepare: impl Fn() + Send + Sync + 'static) -> Self {
         Self::new(move |command| {

@@ -119,6 +119,8 @@ fn unknown_config_keys_are_reported_with_their_position_and_a_suggestion() {
 #[test]
 fn jetstream_values_are_validated_and_refused_if_nimsforest_would_ignore_them() {
     for (lines, expected) in [
+        ("server: { Port: 1 }\n", "server.Port: cannot be set, because the agent"),
+        ("engine: { kind: nimsforest }\nserver: { debug: true }\n", "server: NimsForest's embedded server"),
         ("jetstream: { sync: never }\n", "jetstream.sync: the value is not a sync policy; use `always`"),
         ("jetstream: { max_file_store: 80 }\n", "jetstream.max_file_store: the value is not a store limit"),
         (

@@ -3,7 +3,10 @@
 use std::path::PathBuf;
 
 use clap::Args;
+use forest_core::reason::Reason;
 use forest_core::registry::Registry;
+use forest_core::secret::Secret;
+use forest_core::signed_document::ForestDocument;
 use schemars::JsonSchema;
 use serde::Serialize;
 
@@ -56,11 +59,23 @@ impl ExistingForestCommand for EngineEnvArgs {
             let forest = ForestWithNodeAddresses::locate_live(provider, &record.id).await?;
             forest.refresh_signed_document().await?;
             record = forest.record;
-            provider.registry_client().update_signed(&record.id, |document| {
+            let document = provider.registry_client().update_signed(&record.id, |document| {
+                require_same_store_key(document, &values)?;
                 document.env.extend(values.iter().cloned());
                 Ok(())
             })?;
-            advice = format!("\n{}", provider.set_env(&record, &values, &mut cx.ui.progress()).await?);
+            // A secret of the server options reaches the servers in a rollout, and not through their environment.
+            let option_secrets = document.spec.server.secret_names();
+            let mut variables = values.clone();
+            variables.retain(|(name, _)| !option_secrets.contains(name.as_str()));
+            if !variables.is_empty() {
+                advice = format!("\n{}", provider.set_env(&record, &variables, &mut cx.ui.progress()).await?);
+            }
+            if variables.len() < values.len() {
+                advice.push_str(
+                    "\nnext: run `morpheus apply -f FILE` to roll the new value out to the server options",
+                );
+            }
         }
         let forest = &record.id;
         let document = provider.registry_client().read_signed(&record.id)?;
@@ -70,4 +85,21 @@ impl ExistingForestCommand for EngineEnvArgs {
         let text = format!("engine environment variables of {forest}: {listing}{advice}");
         Ok(CliCommandResult::new(&EnvOutput { forest_id: forest.as_str(), variables: names, changed }, text))
     }
+}
+
+/// Refuses `values` if they would replace the key with which the forest's stores are encrypted.
+fn require_same_store_key(document: &ForestDocument, values: &[(String, Secret)]) -> Result<(), CliError> {
+    let current = document.committed_server_config();
+    let mut changed = current.clone();
+    changed.secrets.extend(values.iter().cloned());
+    let [before, after] = [current, changed].map(|config| config.resolve().ok()?.encryption_digest());
+    if before == after {
+        return Ok(());
+    }
+    let message = format!(
+        "the stores of forest {} would be unreadable with a new value of server.jetstream.key; nothing was changed; \
+         to use another key, restore a backup into a new forest",
+        document.forest
+    );
+    Err(CliError::new(Reason::StoreEncryption, message))
 }

@@ -240,9 +240,9 @@ impl<P: MachineProvisioning + ProviderExtras> GrowOrRepairContext<'_, P> {
 /// Describes the settings for new nodes that the registry holds, so that the operator can check them after a compromise.
 fn describe_registry_settings<P: record::ForestBinariesSpec>(
     record: &ForestRegistryRecord<P>,
-) -> [String; 3] {
+) -> [String; 2] {
     let stored = json!(record);
-    ["binaries", "jetstream", "launch_options"].map(|key| match stored.get(key) {
+    ["binaries", "launch_options"].map(|key| match stored.get(key) {
         Some(value) => format!("registry setting {key}: {value}"),
         None => format!("registry setting {key}: not set"),
     })

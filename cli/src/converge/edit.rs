@@ -136,7 +136,7 @@ fn require_supported_change(before: &ForestSpec, after: &ForestSpec) -> Result<(
     Err(CliError::new(Reason::NotSupported, format!("{problem}; nothing was changed")))
 }
 
-fn describe_difference(SpecDifference { key, before, after }: &SpecDifference) -> PlannedChange {
+pub(super) fn describe_difference(SpecDifference { key, before, after }: &SpecDifference) -> PlannedChange {
     let text = |value: Option<&Value>| value.map_or_else(|| "(default)".to_owned(), format_value);
     match (key.starts_with("users."), before.as_ref(), after.as_ref()) {
         (true, None, after) => PlannedChange::new(ChangeAction::Add, key, text(after)),

@@ -19,6 +19,7 @@ pub(crate) mod plant;
 pub(crate) mod remove_nodes;
 pub(crate) mod replace_node;
 pub(crate) mod report;
+mod server_config;
 pub(crate) mod settings;
 pub(crate) mod stored_spec;
 pub(crate) mod upgrade;

@@ -22,12 +22,13 @@ use super::node_changes::{NodeChanges, ObservedNodes};
 use super::remove_nodes::RemoveNodesStep;
 use super::replace_node::ReplaceNodeStep;
 use super::report::{ChangeAction, PlanSummary, PlannedChange};
+use super::server_config::ServerConfigStep;
 use super::settings::SettingsStep;
 use super::stored_spec::server_versions;
 use super::upgrade::UpgradeStep;
 use crate::args::EngineEnvAndFileArgs;
 use crate::error::CliError;
-use crate::forest::data_guard::{CommandDataGuard, node_names};
+use crate::forest::data_guard::{CommandDataGuard, node_names, regression_error};
 use crate::forest::discovery::ForestWithNodeAddresses;
 use crate::forest::engine_binary::find_or_download_release;
 use crate::forest::launch_options::EngineEnvAndFiles;
@@ -55,6 +56,7 @@ pub(crate) struct ForestPlan<'a, P: Provider> {
     /// Its signed document at that time.
     document: ForestDocument,
     settings: Option<SettingsStep>,
+    server_config: Option<ServerConfigStep>,
     nodes: NodeChanges,
     /// The engine binary to upgrade to.
     new_engine: Option<PathBuf>,
@@ -75,14 +77,27 @@ impl<'a, P: Provider> ForestPlan<'a, P> {
         let record = ForestRegistryRecord::require_live(registry, context.forest)?;
         let forest = ForestWithNodeAddresses::locate(context.provider, registry, record).await;
         let (document, reports) = forest.read_newest_document().await?;
-        let settings = SettingsStep::plan(context, &forest, &document, &reports, spec.clone()).await?;
+        // An unfinished rollout may be what keeps an ingress server down, so the settings must not wait for that server.
+        let settled_reports = if document.server_rollout.is_finished() { reports.as_slice() } else { &[] };
+        let settings = SettingsStep::plan(context, &forest, &document, settled_reports, spec.clone()).await?;
         let changes_servers = settings.edit.before.hetzner != settings.edit.after.hetzner;
         let mut summary = PlanSummary::default();
         settings.describe(&mut summary);
         let settings = (!summary.changes.is_empty()).then_some(settings);
+        let server_config =
+            ServerConfigStep::plan(context, &forest, &document, &reports, spec, &mut summary).await?;
         let nodes = NodeChanges::default();
-        let mut plan =
-            Self { context, options, forest, document, settings, nodes, new_engine: None, summary };
+        let mut plan = Self {
+            context,
+            options,
+            forest,
+            document,
+            settings,
+            server_config,
+            nodes,
+            new_engine: None,
+            summary,
+        };
         plan.require_same_launch_options(&spec.engine)?;
         let observed = plan.observe_nodes(registry, &reports)?;
         plan.nodes = NodeChanges::plan(spec, &observed)?;
@@ -267,6 +282,9 @@ impl<'a, P: Provider> ForestPlan<'a, P> {
         };
         let firewall_result = self.update_cloud_firewall().await;
         problem.map_or(firewall_result, Err)?;
+        if let Some(step) = &self.server_config {
+            self.roll_out(step).await?;
+        }
         for replacement in &self.nodes.replace {
             let step = ReplaceNodeStep::plan(context, replacement.old.as_str()).await?;
             self.approve(&step.guard)?;
@@ -289,6 +307,16 @@ impl<'a, P: Provider> ForestPlan<'a, P> {
             self.finish_step(step.run(context).await?)?;
         }
         Ok(())
+    }
+
+    /// Rolls the server configuration out, and compares the streams afterwards if engines were restarted.
+    async fn roll_out(&self, step: &ServerConfigStep) -> Result<(), CliError> {
+        let Some(guard) = step.guard_data(self.context, &self.forest).await else {
+            return step.run(self.context, &self.forest).await;
+        };
+        self.approve(&guard)?;
+        step.run(self.context, &self.forest).await?;
+        regression_error(&guard.compare(&self.forest, self.context.cx.ui).await).map_or(Ok(()), Err)
     }
 
     /// Makes the provider's firewall match the stored spec. Even an empty plan needs this, because an earlier command may

@@ -3,6 +3,7 @@
 use forest_core::binary::EngineKind;
 use forest_core::id::ForestId;
 use forest_core::registry::Registry;
+use forest_core::server_config::ServerConfig;
 use forest_core::signed_document::ForestDocument;
 use forest_core::spec::{ForestSpec, MachineProviderKind};
 
@@ -10,11 +11,12 @@ use super::StepContext;
 use super::add_nodes::AddNodesStep;
 use super::edit::SpecEdit;
 use super::report::{ChangeAction, PlanSummary, PlannedChange};
+use super::server_config::desired;
 use crate::args::EngineEnvAndFileArgs;
 use crate::error::CliError;
 use crate::forest::launch_options::EngineEnvAndFiles;
 use crate::forest::probe::NodeProbeAddress;
-use crate::forest::provider::{ForestAccess, MachineProvisioning, ProviderExtras};
+use crate::forest::provider::{ForestAccess, MachineProvisioning, PreflightResult as _, ProviderExtras};
 use crate::forest::provision::{NodeProvisioner, ProvisionOutcome, update_record};
 use crate::forest::record::{
     self, ForestBinariesSpec, ForestLifecycleStatus, ForestRecordChange, ForestRegistryRecord,
@@ -35,6 +37,9 @@ pub(crate) struct PlantStep<P: MachineProvisioning> {
     /// The forest's first nodes.
     pub(crate) founders: AddNodesStep<P>,
     edit: SpecEdit,
+    server_config: ServerConfig,
+    /// Whether the forest's nats-server could be run on this machine to check the server options.
+    are_options_validated: bool,
     launch_inputs: EngineEnvAndFiles,
 }
 
@@ -68,12 +73,21 @@ impl<P: MachineProvisioning + ProviderExtras> PlantStep<P> {
         spec.provider = MachineProviderKind::from_name(&record.provider);
         // The kind is signed so that a forged registry cannot give new nodes another engine.
         spec.engine.kind = record.binaries.engine_kind();
+        let server_config = desired::read(unfinished.as_ref().or(context.lost_document), &spec, cx.env)?;
+        let are_options_validated =
+            desired::validate_locally(&server_config, prepared.local_engine_path()).await?;
         let edit = match context.lost_document {
             Some(lost) => SpecEdit::prepare(Some(lost), spec, cx)?.into_recreation(lost, unfinished.as_ref()),
             None => SpecEdit::prepare(unfinished.as_ref(), spec, cx)?,
         };
         provider.check_available(&record, &nodes).await?;
-        Ok(Self { founders: AddNodesStep { record, nodes, prepared }, edit, launch_inputs })
+        Ok(Self {
+            founders: AddNodesStep { record, nodes, prepared },
+            edit,
+            server_config,
+            are_options_validated,
+            launch_inputs,
+        })
     }
 
     /// Returns the plan to show: the settings, the users, and the nodes with their price.
@@ -85,6 +99,10 @@ impl<P: MachineProvisioning + ProviderExtras> PlantStep<P> {
         summary.changes.retain(|change| !matches!(change.subject.as_str(), "provider" | "engine.kind"));
         summary.changes.insert(0, PlannedChange::new(ChangeAction::Plant, record.id.as_str(), detail));
         self.founders.describe(provider, &mut summary)?;
+        if !self.are_options_validated {
+            let note = "the forest's nats-server cannot run on this machine, so only the new nodes will check `server`";
+            summary.notes.push(note.to_owned());
+        }
         Ok(summary)
     }
 
@@ -132,7 +150,9 @@ impl<P: MachineProvisioning + ProviderExtras> PlantStep<P> {
         self.edit.create_user_keys(context.cx)?;
         registry_client.update_signed(&record.id, |document| {
             document.env.extend(self.launch_inputs.values.iter().cloned());
-            self.edit.write(document)
+            self.edit.write(document)?;
+            document.commit_server_config(&self.server_config);
+            Ok(())
         })?;
         Ok(())
     }
@@ -167,7 +187,6 @@ fn record_forest<P: MachineProvisioning>(
     let request = NewForestSettings {
         count: spec.node_count().unwrap_or(1),
         launch_options: launch_inputs.launch_options.clone(),
-        jetstream: spec.jetstream,
         ..provider.plant_request(registry, &spec.name, prepared)?
     };
     record::plant(registry, &spec.name, &request, &RegistryChangeAuthor::current())

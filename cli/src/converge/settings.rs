@@ -42,8 +42,10 @@ impl SettingsStep {
         mut desired: ForestSpec,
     ) -> Result<Self, CliError> {
         let stored = &document.spec;
-        // The steps that change nodes and binaries record these keys when they have done so.
+        // The steps that change nodes, binaries and server options record these keys when they have done so.
         desired.nodes = stored.nodes;
+        desired.jetstream = stored.jetstream;
+        desired.server.clone_from(&stored.server);
         desired.machines.clone_from(&stored.machines);
         desired.engine.version = stored.engine.version;
         let changed_user = stored.users.iter().find(|(name, user)| desired.users.get(*name) != Some(*user));

@@ -154,10 +154,16 @@ pub(crate) trait NodeAccess: ForestAccess {
     ) -> Result<(), CliError>;
 }
 
+/// The part of a provider's preflight result that commands use.
+pub(crate) trait PreflightResult {
+    /// Returns the engine binary for the new nodes, if it is a file on this machine.
+    fn local_engine_path(&self) -> Option<&Path>;
+}
+
 /// The creation and repair of the machines of a forest's nodes.
 pub(crate) trait MachineProvisioning: ForestAccess {
     /// The result of the preflight checks that run before nodes are created.
-    type Preflight;
+    type Preflight: PreflightResult;
 
     /// Checks that `additional_nodes` nodes can be created, without changing the forest. `record` is set if the forest
     /// is already recorded.

@@ -19,7 +19,6 @@ use std::net::Ipv4Addr;
 use std::path::Path;
 
 use forest_core::id::{ForestId, NodeId};
-use forest_core::jetstream_config::JetStreamSection;
 use forest_core::reason::Reason;
 use forest_core::registry::{ProcessIdentity, Registry};
 use forest_core::time::rfc3339;
@@ -104,9 +103,6 @@ pub struct ForestRegistryRecord<P> {
     /// The environment variables and files of the engines.
     #[serde(default, skip_serializing_if = "StoredEngineLaunchOptions::is_empty")]
     pub launch_options: StoredEngineLaunchOptions,
-    /// The JetStream settings that every new node gets.
-    #[serde(default, skip_serializing_if = "JetStreamSection::is_empty")]
-    pub jetstream: JetStreamSection,
     /// The time at which nodes were last added.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub grown_at: Option<Timestamp>,

@@ -108,7 +108,7 @@ impl<P: NodeAccess> ForestWithNodeAddresses<'_, P> {
     }
 
     /// Restarts the engine of `node`, unless that would cost the quorum while other nodes are down.
-    pub(super) async fn restart_node(
+    pub(crate) async fn restart_node(
         &self,
         node: &NodeId,
         timeout: Duration,

@@ -41,7 +41,6 @@ fn example_inputs() -> CloudInitInputs {
         },
         witness: Some(download("file:///mnt/forest/bin/nats-server")),
         launch_options: forest_cloud_init::EngineSecretAndFileRefs::default(),
-        jetstream: forest_core::jetstream_config::JetStreamSection::default(),
         ssh_host_key: None,
     }
 }

@@ -40,7 +40,7 @@ pub use diff::SpecDifference;
 pub use engine::EngineSpec;
 pub use hetzner::HetznerSpec;
 pub use networks::ANY_NETWORK;
-pub use server::ServerOptions;
+pub use server::{OPTION_BLOCKS, REFUSED_SERVER_OPTIONS, RefusedServerOptions, ServerOptions};
 pub use users::UserSpec;
 
 /// Maximum length of a forest name. It leaves room for `<forest>-node-<n>` to be a valid node ID.
@@ -76,8 +76,9 @@ pub struct ForestSpec {
     /// Durability and size limits of the JetStream stores.
     #[serde(default, skip_serializing_if = "is_default")]
     pub jetstream: JetStreamSection,
-    /// Options that are passed to nats-server.
+    /// Options that are passed to nats-server, such as `max_payload: 8MB`. `${NAME}` in a value stands for a secret.
     #[serde(default, skip_serializing_if = "is_default")]
+    #[schemars(extend("x-type" = "map of options"))]
     pub server: ServerOptions,
     /// How clients outside the forest connect.
     #[serde(default, skip_serializing_if = "is_default")]

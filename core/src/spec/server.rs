@@ -1,22 +1,240 @@
-//! The `server` section of the forest spec: options that are passed to nats-server.
+//! The `server` section of the forest spec and of agent.yaml: options that are passed to nats-server.
+//!
+//! nats-server ignores the case of option names and accepts several names for many options. The parser replaces them
+//! with one canonical name, so that no spelling avoids the list of refused options and later code compares names as they
+//! are. It does not know which options exist. The forest's own nats-server decides that.
+
+mod names;
+
+use std::collections::BTreeSet;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
+use crate::env_var;
+use crate::streams::NODE_TAG_PREFIX;
 use crate::yaml::{ConfigField, ConfigProblem};
 
-/// Options of nats-server, by name.
+pub use names::{OPTION_BLOCKS, REFUSED_SERVER_OPTIONS, RefusedServerOptions};
+
+/// The lowest `max_connections`. The agent's own connections count towards the limit.
+const MIN_CONNECTION_LIMIT: i64 = 10;
+
+/// Options of nats-server, by name. `${NAME}` in a value stands for the secret `NAME`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(transparent)]
 pub struct ServerOptions(pub Map<String, Value>);
 
 impl ServerOptions {
-    pub(super) fn parse(field: &ConfigField<'_>) -> Result<Self, ConfigProblem> {
-        let mut options = Map::new();
-        for (name, value) in field.pairs()? {
-            options.insert(name.to_owned(), value.text()?.into());
+    /// Reads the section. Whole numbers and booleans become typed values, and every other scalar stays text.
+    ///
+    /// # Errors
+    /// Returns [`ConfigProblem`] for the first option that is refused, is set twice, or contains a literal secret.
+    pub fn parse(field: &ConfigField<'_>) -> Result<Self, ConfigProblem> {
+        if field.is_unset() {
+            return Ok(Self::default());
         }
-        Ok(Self(options))
+        parse_block(field, None).map(Self)
+    }
+
+    /// Returns whether no option is set.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Returns the names of the secrets that the options refer to.
+    #[must_use]
+    pub fn secret_names(&self) -> BTreeSet<&str> {
+        let mut names = BTreeSet::new();
+        let mut values: Vec<&Value> = self.0.values().collect();
+        while let Some(value) = values.pop() {
+            match value {
+                Value::String(text) => names.extend(secret_references(text)),
+                Value::Array(items) => values.extend(items),
+                Value::Object(entries) => values.extend(entries.values()),
+                _ => {}
+            }
+        }
+        names
+    }
+}
+
+/// Returns the name in each `${NAME}` of `text`. The name is empty if the closing brace is missing.
+fn secret_references(text: &str) -> impl Iterator<Item = &str> {
+    text.split("${").skip(1).map(|rest| rest.split_once('}').map_or("", |(name, _)| name))
+}
+
+/// Parses the top level of the section, or one of the [`OPTION_BLOCKS`].
+fn parse_block(field: &ConfigField<'_>, block: Option<&str>) -> Result<Map<String, Value>, ConfigProblem> {
+    let mut options = Map::new();
+    for (written_name, field) in field.pairs()? {
+        if !env_var::is_valid_name(written_name) {
+            let remedy = "use letters, digits and underscores, and write a block as a nested mapping";
+            return Err(field.problem("has an invalid option name", remedy));
+        }
+        let dotted_name = names::canonical_name(block, written_name);
+        if let Some(refused) = names::find_refusal(&dotted_name) {
+            return Err(field.problem(format!("cannot be set, because {}", refused.reason), refused.remedy));
+        }
+        let name = dotted_name.rsplit('.').next().unwrap_or_default();
+        let value = match dotted_name.as_str() {
+            block if OPTION_BLOCKS.contains(&block) => parse_block(&field, Some(block))?.into(),
+            "jetstream.key" => parse_secret(&field)?,
+            "server_tags" => parse_tags(&field)?,
+            "max_connections" => parse_connection_limit(&field)?,
+            // The operator chooses the keys of these, so none of them implies a secret.
+            "mappings" | "server_metadata" => parse_value(&field, &[])?,
+            _ => parse_value(&field, names::SECRET_KEYS)?,
+        };
+        if options.insert(name.to_owned(), value).is_some() {
+            return Err(
+                field.problem(format!("sets `{dotted_name}` a second time"), "keep only one of its names")
+            );
+        }
+    }
+    Ok(options)
+}
+
+/// Parses a value of any shape. Below it, the values of `secret_keys` must be references to secrets.
+fn parse_value(field: &ConfigField<'_>, secret_keys: &[&str]) -> Result<Value, ConfigProblem> {
+    if let Ok(items) = field.list() {
+        return items.iter().map(|item| parse_value(item, secret_keys)).collect();
+    }
+    let Ok(pairs) = field.pairs() else { return parse_scalar(field) };
+    let mut entries = Map::new();
+    for (key, field) in pairs {
+        // nats-server has no escape sequences in keys.
+        if key.is_empty() || !key.bytes().all(|byte| matches!(byte, b' '..=b'~') && !b"\"\\".contains(&byte))
+        {
+            return Err(field.problem("has an invalid key", "use printable ASCII without `\"` and `\\`"));
+        }
+        let is_secret = secret_keys.contains(&key.to_ascii_lowercase().as_str());
+        let value = if is_secret { parse_secret(&field)? } else { parse_value(&field, secret_keys)? };
+        entries.insert(key.to_owned(), value);
+    }
+    Ok(entries.into())
+}
+
+fn parse_scalar(field: &ConfigField<'_>) -> Result<Value, ConfigProblem> {
+    let text = field.text()?;
+    if secret_references(text).any(|name| env_var::name_error(name).is_some()) {
+        let remedy = "write `${NAME}`, with a name that `morpheus env` accepts";
+        return Err(field.problem("has an invalid reference to a secret", remedy));
+    }
+    if url_credential(text).is_some_and(|credential| !is_secret_reference(credential)) {
+        return Err(literal_secret_problem(field));
+    }
+    let number = text.parse::<i64>().ok().filter(|number| number.to_string() == text);
+    let flag = text.parse::<bool>().ok();
+    Ok(number.map(Value::from).or(flag.map(Value::from)).unwrap_or_else(|| text.into()))
+}
+
+/// Returns the password or token in a URL.
+fn url_credential(text: &str) -> Option<&str> {
+    let (_, after_scheme) = text.split_once("://")?;
+    let (user_info, _) = after_scheme.split('/').next()?.rsplit_once('@')?;
+    Some(user_info.split_once(':').map_or(user_info, |(_, password)| password))
+}
+
+fn is_secret_reference(text: &str) -> bool {
+    text.strip_prefix("${").and_then(|rest| rest.strip_suffix('}')).is_some_and(env_var::is_valid_name)
+}
+
+fn parse_secret(field: &ConfigField<'_>) -> Result<Value, ConfigProblem> {
+    if is_secret_reference(field.text()?) { parse_scalar(field) } else { Err(literal_secret_problem(field)) }
+}
+
+fn literal_secret_problem(field: &ConfigField<'_>) -> ConfigProblem {
+    field.problem(
+        "holds a secret, which must not be written in this file",
+        "write \"${NAME}\" in its place, and export NAME or set it with `morpheus env FOREST NAME`",
+    )
+}
+
+/// Parses one tag or a list of tags into a list.
+fn parse_tags(field: &ConfigField<'_>) -> Result<Value, ConfigProblem> {
+    let parse_tag = |tag: &ConfigField<'_>| {
+        if tag.text()?.trim().to_ascii_lowercase().starts_with(NODE_TAG_PREFIX) {
+            let message = format!("cannot start with `{NODE_TAG_PREFIX}`, because the agent sets that tag");
+            return Err(tag.problem(message, "choose another tag"));
+        }
+        parse_scalar(tag)
+    };
+    match field.list() {
+        Ok(tags) => tags.iter().map(parse_tag).collect(),
+        Err(_) => Ok(vec![parse_tag(field)?].into()),
+    }
+}
+
+fn parse_connection_limit(field: &ConfigField<'_>) -> Result<Value, ConfigProblem> {
+    let limit = parse_scalar(field)?;
+    if limit.as_i64().is_some_and(|limit| limit < MIN_CONNECTION_LIMIT) {
+        let remedy = format!("allow at least {MIN_CONNECTION_LIMIT} connections");
+        return Err(field.problem("would lock the agent out of its server", remedy));
+    }
+    Ok(limit)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::spec::ForestSpec;
+
+    fn parse(section: &str) -> Result<ServerOptions, ConfigProblem> {
+        ForestSpec::parse(&format!("name: grove\nserver: {section}\n")).map(|spec| spec.server)
+    }
+
+    #[test]
+    fn option_names_are_made_canonical_but_subjects_keep_their_case() {
+        let options = parse("{ Max_Conn: 50, maps: { Orders.*: b }, JetStream: { EK: '${KEY}' } }").unwrap();
+        let expected =
+            json!({"max_connections": 50, "mappings": {"Orders.*": "b"}, "jetstream": {"key": "${KEY}"}});
+        assert_eq!(json!(options), expected);
+        assert_eq!(options.secret_names(), ["KEY"].into());
+        assert!(parse("").unwrap().is_empty());
+    }
+
+    #[test]
+    fn owned_options_are_refused_under_any_alias_case_or_nesting() {
+        for (section, key) in [
+            ("{ ACCOUNTS: {} }", "server.ACCOUNTS"),
+            ("{ root_operators: x }", "server.root_operators"),
+            ("{ gateway: { name: x } }", "server.gateway"),
+            ("{ net: 0.0.0.0 }", "server.net"),
+            ("{ Include: other.conf }", "server.Include"),
+            ("{ Jetstream: { Store: /tmp } }", "server.Jetstream.Store"),
+            ("{ jetstream: { max_mem: 1G } }", "server.jetstream.max_mem"),
+            ("{ cluster: { cluster_advertise: x } }", "server.cluster.cluster_advertise"),
+            ("{ ws: { Authentication: {} } }", "server.ws.Authentication"),
+            ("{ leaf: { port: 7422 } }", "server.leaf.port"),
+            ("{ tls: { certificates: [] } }", "server.tls.certificates"),
+        ] {
+            let problem = parse(section).unwrap_err();
+            assert_eq!((problem.key.as_str(), problem.position.line), (key, 2));
+            assert!(problem.message.starts_with("cannot be set, because"), "{}", problem.message);
+        }
+    }
+
+    #[test]
+    fn malformed_options_and_literal_secrets_are_refused_without_repeating_them() {
+        for (section, message) in [
+            ("{ jetstream: false }", "is a single value"),
+            ("{ jetstream.store_dir: x }", "invalid option name"),
+            ("{ max_subs: 5, max_subscriptions: 6 }", "a second time"),
+            ("{ mappings: { 'a\": canary': b } }", "invalid key"),
+            ("{ server_tags: 'Node:a' }", "the agent sets that tag"),
+            ("{ max_conn: -1 }", "lock the agent out"),
+            ("{ pid_file: '${canary' }", "invalid reference"),
+            ("{ jetstream: { encryption_key: canary } }", "holds a secret"),
+            ("{ leafnodes: { remotes: [{ url: 'nats://me:canary@hub' }] } }", "holds a secret"),
+            ("{ leafnodes: { remotes: [{ Seed: canary }] } }", "holds a secret"),
+        ] {
+            let problem = format!("{:?}", parse(section).unwrap_err());
+            assert!(problem.contains(message) && !problem.contains("canary"), "{section}: {problem}");
+        }
     }
 }

@@ -1,6 +1,6 @@
 //! The rules that involve more than one key of the forest spec.
 
-use super::{ForestSpec, MAX_NODES, MachineProviderKind};
+use super::{ClientProtocol, ForestSpec, MAX_NODES, MachineProviderKind};
 use crate::binary::EngineKind;
 use crate::yaml::{ConfigProblem, KeyCheckedYamlMapping};
 
@@ -10,6 +10,7 @@ pub(super) fn check_combinations(
     root: &KeyCheckedYamlMapping<'_>,
 ) -> Result<(), ConfigProblem> {
     check_machines(spec, root)?;
+    check_server_options(spec, root)?;
     check_engine(spec, root)
 }
 
@@ -29,6 +30,25 @@ fn check_machines(spec: &ForestSpec, root: &KeyCheckedYamlMapping<'_>) -> Result
     if machines > 0 && spec.nodes.is_some_and(|nodes| usize::from(nodes) != machines) {
         let message = format!("differs from the number of machines, which is {machines}");
         return Err(root.problem("nodes", message, "remove `nodes`, because each machine becomes one node"));
+    }
+    Ok(())
+}
+
+fn check_server_options(spec: &ForestSpec, root: &KeyCheckedYamlMapping<'_>) -> Result<(), ConfigProblem> {
+    if spec.engine.kind == Some(EngineKind::Nimsforest) && !spec.server.is_empty() {
+        let message = "NimsForest's embedded server reads no configuration";
+        return Err(root.problem("server", message, "remove the section, or use nats-server"));
+    }
+    for protocol in [ClientProtocol::WebSocket, ClientProtocol::Mqtt] {
+        let key = protocol.key();
+        if spec.server.0.contains_key(key) && !spec.clients.listeners().contains_key(&protocol) {
+            let remedy = format!("remove it, or add `{key}: true` under `clients`");
+            return Err(root.problem(
+                &format!("server.{key}"),
+                "configures a listener that is not enabled",
+                remedy,
+            ));
+        }
     }
     Ok(())
 }

@@ -125,6 +125,12 @@ impl<'a> ConfigField<'a> {
         self.schema.key(&self.path)
     }
 
+    /// Returns whether the key has no value, as when all lines of a mapping are commented out.
+    #[must_use]
+    pub fn is_unset(&self) -> bool {
+        matches!(self.node.kind, YamlValue::Empty)
+    }
+
     /// Creates a configuration error for this value.
     pub fn problem(&self, message: impl Into<String>, remedy: impl Into<String>) -> ConfigProblem {
         ConfigProblem {

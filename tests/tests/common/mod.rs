@@ -12,6 +12,7 @@ pub(crate) mod incompatible;
 pub(crate) mod meta_snapshot;
 pub(crate) mod registrars;
 pub(crate) mod schema;
+pub(crate) mod server_options;
 pub(crate) mod ssh;
 pub(crate) mod store_import;
 pub(crate) mod streams;

@@ -9,7 +9,6 @@ use forest_cloud_init::{
 };
 use forest_core::agent_yaml::EngineFileEntry;
 use forest_core::binary::{BinaryDownloadUrlAndDigest, EngineKind};
-use forest_core::jetstream_config::{JetStreamSection, JetStreamSyncPolicy};
 use forest_core::secret::Secret;
 
 const DIGEST: &str = "5891b5b522d5df086d0ff0b110fbd9d21bb4fc7163af34d08286a2e846f6be03";
@@ -46,10 +45,6 @@ fn config_from_user_data(username: &str) -> AgentSettings {
                 sha256: DIGEST.parse().unwrap(),
             }],
         },
-        jetstream: JetStreamSection {
-            sync: Some(JetStreamSyncPolicy::SERVER_DEFAULT),
-            ..JetStreamSection::default()
-        },
         ssh_host_key: None,
     };
     let text = inputs.render().unwrap();
@@ -66,7 +61,6 @@ fn agent_parses_the_config_embedded_in_the_generated_cloud_init_user_data() {
     assert_eq!((share.host.as_str(), share.path.as_str()), ("u12345.your-storagebox.de", "backup/morpheus"));
     assert_eq!(share.password_file, Path::new("/etc/morpheus/storagebox.password"));
     assert_eq!(settings.engine.kind.as_str(), "nimsforest");
-    assert_eq!(settings.engine.jetstream.sync, Some(JetStreamSyncPolicy::SERVER_DEFAULT));
     let launch_options = &settings.engine.launch_options;
     assert_eq!(
         (launch_options.secrets[0].as_str(), launch_options.files[0].path.as_path()),

@@ -117,3 +117,12 @@ fn plain_yaml(value: &Value) -> String {
         _ => value.to_string(),
     }
 }
+
+#[test]
+fn every_refused_server_option_is_documented_with_its_reason() {
+    let page = read("docs/server-options.md").to_lowercase();
+    for refused in forest_core::spec::REFUSED_SERVER_OPTIONS {
+        let row = format!("| `{}` | {}. | {}. |", refused.names.join("`, `"), refused.reason, refused.remedy);
+        assert!(page.contains(&row.to_lowercase()), "docs/server-options.md lacks this row: {row}");
+    }
+}

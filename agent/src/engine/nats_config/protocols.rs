@@ -54,7 +54,7 @@ pub(super) fn render_listeners(
 ///
 /// A leaf node with its own JetStream answers `$JS.API` itself, so it needs another name for the forest's. A server
 /// with JetStream creates such mappings for its domain, but the ingress server has none.
-fn domain_mappings(domain: &str) -> impl Iterator<Item = (String, String)> {
+pub(super) fn domain_mappings(domain: &str) -> impl Iterator<Item = (String, String)> {
     let source = |subject: &str| format!("$JS.{domain}.API.{subject}");
     let api = JETSTREAM_API_SUBJECTS.map(|subject| (source(subject), format!("$JS.API.{subject}")));
     let buckets = BUCKET_SUBJECTS.map(|subject| (source(subject), subject.to_owned()));

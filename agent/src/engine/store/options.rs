@@ -1,6 +1,6 @@
 //! The JetStream options that are chosen at each start of a server: its sync policy and its store limits.
 //!
-//! They follow agent.yaml, the size of the disk and the size of the memory. The free space is not used, because a
+//! They follow the `jetstream` section and the size of the disk and the memory. The free space is not used, because a
 //! server that restarted while the disk was briefly full would keep a tiny limit.
 //!
 //! A limit is never below what the server needs to recover its streams:
@@ -21,6 +21,7 @@ use forest_core::size::format_bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::config::AgentSettings;
+use crate::engine::server_options::configured_jetstream_section;
 use crate::engine::store;
 use crate::fault::Fault;
 use crate::state_file::{AgentStateFile, AgentStateFileContents, StateFileKind};
@@ -68,7 +69,7 @@ impl JetStreamStoreOptions {
         })
     }
 
-    /// Returns the options that agent.yaml asks for on this machine, whatever the streams need.
+    /// Returns the options that the operator asks for on this machine, whatever the streams need.
     ///
     /// # Errors
     /// Fails with `data_dir` if the store's file system cannot be inspected.
@@ -76,7 +77,7 @@ impl JetStreamStoreOptions {
         let info = rustix::system::sysinfo();
         let memory = info.totalram.saturating_mul(u64::from(info.mem_unit));
         let disk = store::file_system_size(&settings.engine.data_dir)?;
-        Ok(Self::for_capacity(&settings.engine.jetstream, memory, disk))
+        Ok(Self::for_capacity(&configured_jetstream_section(settings), memory, disk))
     }
 
     fn for_capacity(section: &JetStreamSection, memory: u64, disk: u64) -> Self {
@@ -95,7 +96,7 @@ impl JetStreamStoreOptions {
     /// # Errors
     /// Fails like [`Self::for_next_start`].
     pub fn changes_at_next_start(self, settings: &AgentSettings) -> Result<Vec<String>, Fault> {
-        let section = &settings.engine.jetstream;
+        let section = &configured_jetstream_section(settings);
         // This runs in every reconcile pass, so read the streams' files only if there may be a change.
         if self.changes_to(Self::configured(settings)?, section).is_empty() {
             return Ok(Vec::new());

@@ -8,6 +8,7 @@ use forest_core::cluster_record::rotation::CredentialRotationStage;
 use super::EngineReconcileStep;
 use super::decide::{EngineReconcileInputs, LaunchOptionsMatch, ObservedEngineState};
 use super::desired::{DesiredEngine, EngineRunSpec, NatsServerBinary, desired_engine};
+use super::server_options::engine_restart_fault;
 use crate::engine::launch_digest::EngineLaunchConfigHash;
 use crate::engine::launch_spec::EngineOrWitnessLaunchSpec;
 use crate::engine::nats_server::NatsServerEngine;
@@ -37,13 +38,15 @@ impl EngineReconcileStep {
         // The `store_import` step reports a journal that cannot be read.
         let import = StoreImportJournalFile::new(&self.settings).read().ok().flatten();
         let max_payload = import.and_then(|journal| journal.required_max_payload());
-        let server = match &binary {
-            Ok(binary) => Ok(NatsServerBinary {
+        let options = observed.share.server_options(&self.settings);
+        let server = match (&binary, &options) {
+            (Ok(binary), Ok(options)) => Ok(NatsServerBinary {
                 binary,
                 has_client_gate: self.requires_client_gate(binary, observed)?,
                 max_payload,
+                options,
             }),
-            Err(fault) => Err(fault.clone()),
+            (Err(fault), _) | (_, Err(fault)) => Err(fault.clone()),
         };
         desired_engine(&self.settings, server, observed, new_password_only, &self.certificates)
     }
@@ -117,6 +120,7 @@ impl EngineReconcileStep {
             has_pending_routes: pid
                 .is_some_and(|pid| PendingRoutesFile::new(settings).is_recorded(pid, &spec.config)),
             launch_match,
+            unreloadable_change: engine_restart_fault(settings, spec),
             start_blocker: pid
                 .and_then(|_| self.check_downgrades(run).err().or(observed.firewall_start_blocker.clone())),
             restart,

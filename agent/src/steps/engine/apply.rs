@@ -17,6 +17,7 @@ use crate::engine::launch_spec::{DraftServerConfigFile, EngineOrWitnessLaunchSpe
 use crate::engine::nats_config::RenderedNatsConfig;
 use crate::engine::nats_server::NatsServerEngine;
 use crate::engine::routes::pending::PendingRoutesFile;
+use crate::engine::server_options::LoadedServerOptionsFile;
 use crate::engine::store::options_file::StoreOptionsFile;
 use crate::engine::{lame_duck, nats_server};
 use crate::fault::Fault;
@@ -121,7 +122,9 @@ impl EngineReconcileStep {
         let store = RunningEngineStore::observe(&self.settings, observed);
         let (run, draft) = run_blocking(move || step.prepare_start(run, store)).await?;
         let spec = run.server_spec;
-        nats_server::check_config(&spec.command, draft.path()).await?;
+        nats_server::check_config(&spec.command, draft.path()).await.map_err(|fault| {
+            observed.share.server_options(&self.settings).unwrap_or_default().redact(fault)
+        })?;
         let spec_to_write = spec.clone();
         run_blocking(move || {
             drop(draft);
@@ -207,8 +210,11 @@ impl EngineReconcileStep {
         self.state().record_reload_signal(Instant::now());
         let log = self.settings.state_dir.join("log/engine.log");
         let reload_result = reload_server(pid, &log, Some(self.settings.listen.monitor)).await;
+        let loaded_options = LoadedServerOptionsFile::new(&self.settings, &spec.config_path);
         run_blocking(move || spec.write()).await?;
         reload_result?;
+        let loaded_text = config.without_routes();
+        run_blocking(move || loaded_options.record(&loaded_text)).await?;
         self.state().record_loaded_config(pid, config);
         Ok(())
     }

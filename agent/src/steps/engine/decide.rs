@@ -147,6 +147,8 @@ pub(super) struct ObservedEngineState<'a> {
     /// Whether the engine process is recorded as having loaded the whole configuration except the routes.
     pub(super) has_pending_routes: bool,
     pub(super) launch_match: LaunchOptionsMatch,
+    /// Describes the operator's options that have changed and that only a restart can apply.
+    pub(super) unreloadable_change: Option<Fault>,
     /// The reason why the engine must not start, because its binary is not allowed to use the JetStream store or the
     /// firewall does not protect it.
     pub(super) start_blocker: Option<Fault>,
@@ -311,6 +313,10 @@ fn decide_process(
             }
             LaunchOptionsMatch::Differs => return ReconcileDecision::Waiting(restart_needed_fault(pid)),
             LaunchOptionsMatch::NoLaunchSpec => {}
+        }
+        // The server would reject the whole reload, and log the option's value, which may be a secret.
+        if let Some(fault) = &actual.unreloadable_change {
+            return ReconcileDecision::Waiting(fault.clone());
         }
     }
     if let Some(reload_decision) =

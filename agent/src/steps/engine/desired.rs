@@ -17,6 +17,7 @@ use crate::engine::launch_spec::{EngineOrWitnessLaunchSpec, SingleNodeClusterPor
 use crate::engine::nats_config::{
     NatsClusterConfig, NatsServerConfigInputs, NatsServerRole, StoreOptionsSource,
 };
+use crate::engine::server_options::NodeServerOptions;
 use crate::engine::{Engine, EngineProperties, configured_engine, launch_options, nats_server, routes};
 use crate::fault::Fault;
 use crate::node::{ObservedClusterMember, ObservedShare};
@@ -51,6 +52,8 @@ pub(super) struct NatsServerBinary<'a> {
     pub(super) has_client_gate: bool,
     /// The `max_payload` in bytes that an unfinished store import needs, if the default is too small for it.
     pub(super) max_payload: Option<u64>,
+    /// The operator's options.
+    pub(super) options: &'a NodeServerOptions,
 }
 
 /// Everything needed to start the engine or keep it running.
@@ -249,7 +252,7 @@ fn member_spec(
 
 fn server_launch_spec(
     settings: &AgentSettings,
-    NatsServerBinary { binary, has_client_gate, max_payload }: NatsServerBinary<'_>,
+    NatsServerBinary { binary, has_client_gate, max_payload, options }: NatsServerBinary<'_>,
     accepts_streams: bool,
     cluster: Option<NatsClusterConfig<'_>>,
 ) -> EngineOrWitnessLaunchSpec {
@@ -272,6 +275,7 @@ fn server_launch_spec(
     let command = nats_server::command(binary, &config_path, &engine.data_dir)
         .run_as(engine.user.as_deref(), Some(&engine.data_dir));
     let extra_files = cluster.and_then(|cluster| cluster.tls).map(TlsFiles::files).unwrap_or_default();
-    let config = config.render().with_subject_mapping(EngineProperties::of(settings).subject_mapping);
+    let config =
+        config.render_with(options).with_subject_mapping(EngineProperties::of(settings).subject_mapping);
     EngineOrWitnessLaunchSpec { command, config_path, config, extra_files }
 }

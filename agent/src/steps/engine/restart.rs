@@ -11,6 +11,7 @@ use forest_core::wait::Poller;
 use jiff::Timestamp;
 
 use super::EngineReconcileStep;
+use super::server_options::witness_restart_fault;
 use crate::cluster::inputs::MembershipPlanWithInputs;
 use crate::cluster::restart_order::{RollingRestartAction, RollingRestartInputs, next_restart_action};
 use crate::cluster::witness::{self, loaded_config::LoadedWitnessConfigFile};
@@ -148,6 +149,7 @@ impl EngineReconcileStep {
             let binary = self.witness_binary.path.as_deref();
             binary.is_ok_and(|binary| !runs_different_binary(pid, binary))
                 && std::fs::metadata(format!("/proc/{pid}")).is_ok_and(|process| process.uid() == user)
+                && witness_restart_fault(&self.settings).is_none()
                 && LoadedWitnessConfigFile::new(&self.settings)
                     .is_current(pid, &witness::config_path(&self.settings))
         };

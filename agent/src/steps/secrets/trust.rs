@@ -166,6 +166,7 @@ pub(super) fn snapshot(
             .unwrap_or_default(),
         clients: authorized.map(signed_document::ForestDocument::clients).unwrap_or_default(),
         env: authorized.map(|content| content.env.clone()).unwrap_or_default(),
+        server_config: authorized.map(|content| content.server_config_of(&settings.node)).unwrap_or_default(),
         ignored_change: None,
         read_at: None,
         is_cached: false,

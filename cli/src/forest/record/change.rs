@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 
 use forest_core::id::{ForestId, NodeId};
-use forest_core::jetstream_config::JetStreamSection;
 use forest_core::reason::Reason;
 use forest_core::registry::{Registry, add_tombstone, edit_forest, remove_entry};
 use forest_core::time::rfc3339;
@@ -34,8 +33,6 @@ pub struct NewForestSettings<P> {
     pub binaries: P,
     /// The environment variables and files of the engines.
     pub launch_options: StoredEngineLaunchOptions,
-    /// Durability and size limits of the nodes' JetStream stores.
-    pub jetstream: JetStreamSection,
 }
 
 impl<P: ForestBinariesSpec> NewForestSettings<P> {
@@ -49,7 +46,6 @@ impl<P: ForestBinariesSpec> NewForestSettings<P> {
             network: None,
             binaries,
             launch_options: StoredEngineLaunchOptions::default(),
-            jetstream: JetStreamSection::default(),
         }
     }
 
@@ -68,7 +64,6 @@ impl<P: ForestBinariesSpec> NewForestSettings<P> {
             upgrading: None,
             previous: Vec::new(),
             launch_options: self.launch_options.clone(),
-            jetstream: self.jetstream,
             grown_at: None,
         }
     }

@@ -47,7 +47,6 @@ fn request(count: u8) -> NewForestSettings<TestBinaries> {
         network: None,
         binaries: None,
         launch_options: StoredEngineLaunchOptions::default(),
-        jetstream: JetStreamSection::default(),
     }
 }
 

@@ -31,7 +31,6 @@ pub(super) fn render(
         operator: placeholder_operator_section(),
         binaries,
         launch_options,
-        jetstream: record.jetstream,
     };
     let example = preflight.accounts.as_ref().and_then(|accounts| accounts.placeholder_account(MASK.into()));
     let configured_account =

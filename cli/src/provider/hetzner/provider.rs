@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::path::Path;
 use std::time::Duration;
 
 use forest_core::id::{ForestId, NodeId};
@@ -36,8 +37,8 @@ use crate::forest::launch_options::EngineEnvAndFiles;
 use crate::forest::plant_preview::CloudPlantPreview;
 use crate::forest::probe::{NodeProbeAddress, NodeProbeHttpClient, has_ipv6};
 use crate::forest::provider::{
-    ForestAccess, MachineProvisioning, MachineRemoval, MachineTeardownOptions, NodeMachine, ProviderExtras,
-    TunnelUse,
+    ForestAccess, MachineProvisioning, MachineRemoval, MachineTeardownOptions, NodeMachine, PreflightResult,
+    ProviderExtras, TunnelUse,
 };
 use crate::forest::record::{NewForestSettings, RegistryChangeAuthor};
 use crate::forest::report::{NodeWithoutAddress, OrphanedResource};
@@ -137,6 +138,12 @@ impl SshAccess for HetznerProvider {
         _: TunnelUse,
     ) -> Result<Command, CliError> {
         Ok(self.node_ssh_client(forest, node)?.command(&[&["-N"], options].concat(), &[]))
+    }
+}
+
+impl PreflightResult for HetznerPreflightResult {
+    fn local_engine_path(&self) -> Option<&Path> {
+        self.binary_set.as_ref()?.local_engine_path()
     }
 }
 
@@ -242,7 +249,6 @@ impl MachineProvisioning for HetznerProvider {
             operator: self.registry_client.read_signed(&record.id)?.pins().to_section(),
             binaries,
             launch_options: &launch_options,
-            jetstream: record.jetstream,
         };
         // Detect invalid user data before any server is created.
         for node in nodes {

@@ -215,7 +215,6 @@ mod tests {
             network: None,
             binaries: None,
             launch_options: crate::forest::launch_options::StoredEngineLaunchOptions::default(),
-            jetstream: forest_core::jetstream_config::JetStreamSection::default(),
         };
         let (registry, record, _) = plant(&Registry::empty(), &grove(), &request, writer).unwrap();
         (registry.unwrap(), record)

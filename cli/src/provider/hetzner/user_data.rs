@@ -6,7 +6,6 @@ use forest_cloud_init::{
 use forest_core::agent_yaml::OperatorSection;
 use forest_core::binary::{BinaryDownloadUrlAndDigest, ParseSha256Error};
 use forest_core::id::{ForestId, NodeId};
-use forest_core::jetstream_config::JetStreamSection;
 use forest_core::reason::Reason;
 use forest_core::secret::Secret;
 use url::Url;
@@ -33,8 +32,6 @@ pub struct CloudInitDataInputs<'a> {
     pub binaries: &'a NodeBinariesOnShare,
     /// Launch options of the engines.
     pub launch_options: &'a StoredEngineLaunchOptions,
-    /// Durability and size limits of the JetStream stores.
-    pub jetstream: JetStreamSection,
 }
 
 impl CloudInitDataInputs<'_> {
@@ -76,7 +73,6 @@ impl CloudInitDataInputs<'_> {
             },
             witness: binaries.witness.as_ref().map(download_from_share).transpose()?,
             launch_options,
-            jetstream: self.jetstream,
             ssh_host_key: Some(ssh_host_key),
         };
         data.render().map_err(|err| user_data_error(&err.to_string()))

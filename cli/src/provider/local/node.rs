@@ -62,7 +62,7 @@ fn render_agent_yaml(
         state_dir: Some(dir.state()),
         runtime_dir: Some(dir.runtime()),
         node_info: Some(dir.node_info()),
-        ..AgentYaml::new(forest.clone(), node.clone()).with_jetstream(record.jetstream).with_operator(pins)
+        ..AgentYaml::new(forest.clone(), node.clone()).with_operator(pins)
     };
     let text = config.to_yaml().map_err(|err| {
         let message = format!("failed to render agent.yaml for {node}: {err}");

@@ -1,6 +1,7 @@
 //! The provider traits for local forests.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -27,7 +28,7 @@ use crate::forest::logs::{LogLine, keep_newest};
 use crate::forest::probe::NodeProbeHttpClient;
 use crate::forest::provider::{
     ArtifactDelivery, ForestAccess, LogQuery, MachineProvisioning, MachineRemoval, MachineTeardownOptions,
-    NodeAccess, NodeMachine, ProviderExtras, UpgradeBinaryPaths, UpgradeRestartOptions,
+    NodeAccess, NodeMachine, PreflightResult, ProviderExtras, UpgradeBinaryPaths, UpgradeRestartOptions,
 };
 use crate::forest::record::{self, NewForestSettings};
 use crate::forest::report::OrphanedResource;
@@ -132,6 +133,12 @@ impl NodeAccess for LocalForestProvider {
             }
             logs.wait_poll_interval().await;
         }
+    }
+}
+
+impl PreflightResult for LocalForestBinaries {
+    fn local_engine_path(&self) -> Option<&Path> {
+        self.binary.as_deref()
     }
 }
 

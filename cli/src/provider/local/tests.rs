@@ -32,7 +32,6 @@ fn request(count: u8, seed: u64) -> NewForestSettings<LocalForestBinaries> {
         network: LoopbackNetwork::choose(seed, &BTreeSet::new()),
         binaries,
         launch_options: StoredEngineLaunchOptions::default(),
-        jetstream: forest_core::jetstream_config::JetStreamSection::default(),
     }
 }
 

@@ -63,6 +63,14 @@ pub struct NodeBinarySet {
 }
 
 impl NodeBinarySet {
+    /// Returns the path of the engine binary, if it is a file on this machine.
+    pub(crate) fn local_engine_path(&self) -> Option<&Path> {
+        match &self.engine.source {
+            BinarySource::File(path) => Some(path),
+            _ => None,
+        }
+    }
+
     /// Finds and validates the agent and engine binaries for new nodes. The command line takes precedence, then the
     /// configuration, then the directory of morpheus and `PATH`. If that yields no suitable nats-server as the
     /// engine or as NimsForest's standby server, `downloader` provides one.

@@ -216,7 +216,7 @@ impl SshProvider {
             }
             NodeRegistryAccessMethod::MountedPath(path) => (None, Some(path.clone())),
         };
-        let node = AgentYaml::new(record.id.clone(), node.clone()).with_jetstream(record.jetstream);
+        let node = AgentYaml::new(record.id.clone(), node.clone());
         Ok(AgentYaml { address: machine.peer_address.ip(), share, registry, ..node }
             .with_binaries(engine, witness))
     }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::path::Path;
 
 use forest_core::agent_yaml::{AgentYaml, OperatorSection};
 use forest_core::id::{ForestId, NodeId};
@@ -24,7 +25,7 @@ use crate::forest::engine_binary::require_signed_engine;
 use crate::forest::launch_options::{ArtifactContents, EngineEnvAndFiles, StoredEngineLaunchOptions};
 use crate::forest::plant_preview::{PlannedMachineInstall, PlannedStoreUse, placeholder_operator_section};
 use crate::forest::probe::NodeProbeAddress;
-use crate::forest::provider::{MachineProvisioning, NodeMachine, ProviderExtras};
+use crate::forest::provider::{MachineProvisioning, NodeMachine, PreflightResult, ProviderExtras};
 use crate::forest::record::{ForestLifecycleStatus, NewForestSettings};
 use crate::forest::server_download::NatsServerDownloader;
 use crate::forest::upgrade_check;
@@ -43,6 +44,12 @@ pub(crate) struct SshPreflightResult {
     engine_files: Vec<ArtifactContents>,
     survey: MachineSurvey,
     notes: Vec<String>,
+}
+
+impl PreflightResult for SshPreflightResult {
+    fn local_engine_path(&self) -> Option<&Path> {
+        self.binary_set.as_ref()?.local_engine_path()
+    }
 }
 
 impl MachineProvisioning for SshProvider {

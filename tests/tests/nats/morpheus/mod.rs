@@ -5,6 +5,7 @@ mod backup;
 mod doctor;
 mod lifecycle;
 mod operator;
+mod server_options;
 mod streams;
 mod unsupported;
 mod users;

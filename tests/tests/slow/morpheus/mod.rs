@@ -15,6 +15,7 @@ mod restart;
 mod rotation;
 mod route_tls;
 mod scenarios;
+mod server_options;
 mod stalled_sources;
 mod streams;
 mod tty;

@@ -92,7 +92,6 @@ impl VmNetworkAndBinariesFixture {
             },
             witness: None,
             launch_options: forest_cloud_init::EngineSecretAndFileRefs::default(),
-            jetstream: forest_core::jetstream_config::JetStreamSection::default(),
             ssh_host_key: None,
         }
     }

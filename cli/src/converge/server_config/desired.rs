@@ -1,0 +1,158 @@
+//! Builds the server configuration that a spec asks for, and makes the checks that need no node.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::process::Stdio;
+use std::time::Duration;
+
+use forest_core::binary::EngineKind;
+use forest_core::reason::Reason;
+use forest_core::secret::Secret;
+use forest_core::server_config::{ConfiguredServer, InvalidServerOptions, ServerConfig, describe_rejection};
+use forest_core::signed_document::ForestDocument;
+use forest_core::spec::ForestSpec;
+use tokio::process::Command;
+
+use crate::environment::EnvironmentVariables;
+use crate::error::CliError;
+
+/// Timeout of `nats-server -t`, which takes milliseconds on a healthy machine.
+const CONFIG_CHECK_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Returns the configuration of `spec`. A secret comes from the forest's `document`, which a new forest does not have,
+/// or else from `env`.
+///
+/// # Errors
+/// Fails with `not_supported` if the engine cannot follow it, with `server_options` if it is incomplete or
+/// contradictory, and with `store_encryption` if a store would become unreadable.
+pub(crate) fn read(
+    document: Option<&ForestDocument>,
+    spec: &ForestSpec,
+    env: &EnvironmentVariables,
+) -> Result<ServerConfig, CliError> {
+    let forest = &spec.name;
+    let engine = document.and_then(|document| document.spec.engine.kind).or(spec.engine.kind);
+    let first_option = spec.server.0.keys().next().map(|name| format!("server.{name}"));
+    let ignored_key = first_option.as_deref().or(spec.jetstream.key_ignored_by_embedded_server());
+    if let Some(key) = ignored_key.filter(|_| engine == Some(EngineKind::Nimsforest)) {
+        let message = format!(
+            "{key} cannot be applied, because NimsForest's embedded server reads no configuration; nothing was \
+             changed; remove the key"
+        );
+        return Err(CliError::new(Reason::NotSupported, message));
+    }
+    // Later entries win. The secrets of an unfinished rollout are not variables of the forest yet.
+    let known =
+        document.into_iter().flat_map(|document| document.server_rollout.secrets().chain(&document.env));
+    let known: BTreeMap<&str, &Secret> = known.map(|(name, value)| (name.as_str(), value)).collect();
+    let find_secret = |name: &str| {
+        let value = known.get(name).copied().cloned().or_else(|| env.get(name).map(Secret::from))?;
+        Some((name.to_owned(), value))
+    };
+    let secrets = spec.server.secret_names().into_iter().filter_map(find_secret).collect();
+    let config = ServerConfig { jetstream: spec.jetstream, options: spec.server.clone(), secrets };
+    let options = config.resolve().map_err(|err| invalid_options_error(&err))?;
+    options.check_consistency().map_err(|err| invalid_options_error(&err))?;
+    let digests = document.map(ForestDocument::store_encryption_digests).unwrap_or_default();
+    if digests.into_iter().any(|digest| Some(digest) != options.encryption_digest()) {
+        let message = format!(
+            "the stores of forest {forest} are encrypted, and would be unreadable without the same \
+             server.jetstream.key and server.jetstream.cipher; nothing was changed; keep both, or restore a backup \
+             into a new forest"
+        );
+        return Err(CliError::new(Reason::StoreEncryption, message));
+    }
+    Ok(config)
+}
+
+fn invalid_options_error(err: &InvalidServerOptions) -> CliError {
+    let remedy = match err {
+        InvalidServerOptions::MissingSecret(name) => format!("; run `export {name}=…` first"),
+        InvalidServerOptions::PayloadExceedsPending { .. } => String::new(),
+    };
+    CliError::new(Reason::ServerOptions, format!("{err}{remedy}; nothing was changed"))
+}
+
+/// Checks `config` with the nats-server `binary` that a new forest will run. Returns `false` if that is not possible,
+/// because the binary is not on this machine or is for another architecture.
+///
+/// # Errors
+/// Fails with `server_options` if the server rejects the options.
+pub(crate) async fn validate_locally(config: &ServerConfig, binary: Option<&Path>) -> Result<bool, CliError> {
+    if config.options.is_empty() {
+        return Ok(true);
+    }
+    let Some(binary) = binary else { return Ok(false) };
+    let options = config.resolve().map_err(|err| invalid_options_error(&err))?;
+    let io_error = |err| CliError::local_io("write a file in", &std::env::temp_dir(), &err);
+    let file = tempfile::NamedTempFile::with_suffix(".conf").map_err(io_error)?;
+    for server in [ConfiguredServer::Engine, ConfiguredServer::Ingress] {
+        let text = options.for_server(server).to_config_file();
+        std::fs::write(file.path(), &text).map_err(io_error)?;
+        let mut command = Command::new(binary);
+        command.args(["-t", "-c"]).arg(file.path()).env_clear().stdin(Stdio::null()).kill_on_drop(true);
+        let Ok(Ok(output)) = tokio::time::timeout(CONFIG_CHECK_TIMEOUT, command.output()).await else {
+            return Ok(false);
+        };
+        if !output.status.success() {
+            let errors = String::from_utf8_lossy(&output.stderr);
+            let Some(errors) = errors.strip_prefix("nats-server: ") else { return Ok(false) };
+            let cause = describe_rejection(errors, &text, config.secrets.values());
+            let message = format!("nats-server rejects the server options: {cause}; nothing was changed");
+            return Err(CliError::new(Reason::ServerOptions, message));
+        }
+    }
+    Ok(true)
+}
+
+#[cfg(test)]
+mod tests {
+    use forest_core::cluster_record::ForestCredentials;
+    use forest_core::signed_document::OperatorKey;
+
+    use super::*;
+
+    fn document_with_two_secrets() -> ForestDocument {
+        let operator = OperatorKey::generate().unwrap().public_key().clone();
+        let credentials = ForestCredentials::generate(None);
+        let mut document =
+            ForestDocument::new("grove".parse().unwrap(), "a".to_owned(), operator, credentials);
+        document.env = [("A".to_owned(), "first".into()), ("B".to_owned(), "second".into())].into();
+        document
+    }
+
+    fn read_keys(document: &ForestDocument, keys: &str) -> Result<ServerConfig, Reason> {
+        let spec = ForestSpec::parse(&format!("name: grove\n{keys}")).unwrap();
+        read(Some(document), &spec, &EnvironmentVariables::default()).map_err(|err| err.reason)
+    }
+
+    #[test]
+    fn key_and_cipher_are_fixed_as_soon_as_one_node_has_been_given_them() {
+        let mut document = document_with_two_secrets();
+        let encrypted = read_keys(&document, "server: { jetstream: { key: '${A}' } }").unwrap();
+        document.assign_server_config(&"grove-node-1".parse().unwrap(), &encrypted);
+        for (block, refusal) in [
+            ("{ ek: '${A}', cipher: chachapoly }", None),
+            ("{}", Some(Reason::StoreEncryption)),
+            ("{ key: '${B}' }", Some(Reason::StoreEncryption)),
+            ("{ key: '${A}', cipher: aes }", Some(Reason::StoreEncryption)),
+            ("{ key: '${C}' }", Some(Reason::ServerOptions)),
+        ] {
+            assert_eq!(
+                read_keys(&document, &format!("server: {{ jetstream: {block} }}")).err(),
+                refusal,
+                "{block}"
+            );
+        }
+    }
+
+    #[test]
+    fn nimsforest_forest_refuses_what_its_embedded_server_would_ignore() {
+        let mut document = document_with_two_secrets();
+        document.spec.engine.kind = Some(EngineKind::Nimsforest);
+        for keys in ["server: { max_payload: 8MB }", "jetstream: { sync: always }"] {
+            assert_eq!(read_keys(&document, keys), Err(Reason::NotSupported));
+        }
+        assert!(read_keys(&document, "jetstream: { sync: 2m }").is_ok());
+    }
+}

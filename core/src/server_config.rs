@@ -1,0 +1,195 @@
+//! The operator's configuration of a node's servers, on its way from the spec to nats-server. The module is pure.
+//!
+//! ```text
+//!   ServerConfig ──resolve──► ResolvedServerOptions ──for_server──► the options of one server ──► its config file
+//!   (signed)                  (typed, with secrets)                            └──► StartOnlyOptions: reload or restart?
+//! ```
+//!
+//! The spec in the signed document holds the configuration that has proved to work. During a rollout,
+//! [`ServerConfigRollout`] assigns a new one to single nodes, so a node that crashes before its turn starts with the old
+//! one. Each configuration carries the values of its secrets, so a changed secret also takes a rollout.
+
+mod resolved;
+mod scope;
+mod syntax;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use serde_json::{Map, Value};
+
+use crate::id::NodeId;
+use crate::jetstream_config::JetStreamSection;
+use crate::secret::Secret;
+use crate::signed_document::ForestDocument;
+use crate::spec::ServerOptions;
+
+pub use resolved::{InvalidServerOptions, ResolvedServerOptions, StartOnlyOptions};
+pub use scope::ConfiguredServer;
+pub use syntax::{describe_rejection, mask_secrets, quote};
+
+/// The options of the `jetstream` block that decide how a store is encrypted.
+const ENCRYPTION_OPTIONS: [&str; 2] = ["key", "cipher"];
+
+/// Everything in the spec that configures a node's servers, with the secrets that it refers to.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ServerConfig {
+    /// The spec's `jetstream` section.
+    pub jetstream: JetStreamSection,
+    /// The spec's `server` section.
+    pub options: ServerOptions,
+    /// The secrets that `options` refers to, by name. They are serialized in plain text.
+    #[serde(serialize_with = "serialize_secrets", deserialize_with = "deserialize_secrets")]
+    pub secrets: BTreeMap<String, Secret>,
+}
+
+impl ServerConfig {
+    /// Returns the options as nats-server gets them.
+    ///
+    /// # Errors
+    /// Fails like [`ResolvedServerOptions::new`].
+    pub fn resolve(&self) -> Result<ResolvedServerOptions, InvalidServerOptions> {
+        ResolvedServerOptions::new(&self.options, &self.secrets)
+    }
+
+    /// Returns the configuration for a node that returns from `failed` to this one. If `failed` has enabled encryption,
+    /// the node keeps it, because its server may have encrypted a part of the store before it failed.
+    #[must_use]
+    pub fn rolled_back_from(mut self, failed: &Self) -> Self {
+        if self.jetstream_option("key").is_some() || failed.jetstream_option("key").is_none() {
+            return self;
+        }
+        let block = self.options.0.get("jetstream").and_then(Value::as_object);
+        let mut block = block.cloned().unwrap_or_default();
+        let mut encryption = Map::new();
+        for name in ENCRYPTION_OPTIONS {
+            block.shift_remove(name);
+            encryption.extend(failed.jetstream_option(name).map(|value| (name.to_owned(), value.clone())));
+        }
+        let encryption = ServerOptions(encryption);
+        for name in encryption.secret_names() {
+            self.secrets.extend(failed.secrets.get(name).map(|secret| (name.to_owned(), secret.clone())));
+        }
+        block.extend(encryption.0);
+        self.options.0.insert("jetstream".to_owned(), block.into());
+        self
+    }
+
+    fn jetstream_option(&self, name: &str) -> Option<&Value> {
+        self.options.0.get("jetstream")?.get(name)
+    }
+}
+
+/// The part of the signed document that complements the spec's `server` and `jetstream` sections.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ServerConfigRollout {
+    /// The secrets of the spec's `server` section, with the values that were rolled out.
+    #[serde(serialize_with = "serialize_secrets", deserialize_with = "deserialize_secrets")]
+    secrets: BTreeMap<String, Secret>,
+    /// The nodes that an unfinished rollout has given another configuration than the spec's.
+    nodes: BTreeMap<NodeId, ServerConfig>,
+}
+
+impl ServerConfigRollout {
+    /// Returns whether all nodes are assigned the spec's configuration.
+    #[must_use]
+    pub fn is_finished(&self) -> bool {
+        self.nodes.is_empty()
+    }
+
+    /// Returns the name and value of every secret that any node's configuration refers to.
+    pub fn secrets(&self) -> impl Iterator<Item = (&String, &Secret)> {
+        self.secrets.iter().chain(self.nodes.values().flat_map(|config| &config.secrets))
+    }
+}
+
+impl ForestDocument {
+    /// Returns the configuration of all nodes that no rollout has reached, including new ones.
+    #[must_use]
+    pub fn committed_server_config(&self) -> ServerConfig {
+        ServerConfig {
+            jetstream: self.spec.jetstream,
+            options: self.spec.server.clone(),
+            secrets: self.server_rollout.secrets.clone(),
+        }
+    }
+
+    /// Returns the configuration that `node` must follow.
+    #[must_use]
+    pub fn server_config_of(&self, node: &NodeId) -> ServerConfig {
+        self.server_rollout.nodes.get(node).cloned().unwrap_or_else(|| self.committed_server_config())
+    }
+
+    /// Assigns `config` to `node` alone.
+    pub fn assign_server_config(&mut self, node: &NodeId, config: &ServerConfig) {
+        if *config == self.committed_server_config() {
+            self.server_rollout.nodes.remove(node);
+        } else {
+            self.server_rollout.nodes.insert(node.clone(), config.clone());
+        }
+    }
+
+    /// Makes `config` part of the spec and assigns it to all nodes. Secrets that are new become variables of the forest.
+    pub fn commit_server_config(&mut self, config: &ServerConfig) {
+        self.spec.jetstream = config.jetstream;
+        self.spec.server = config.options.clone();
+        self.server_rollout = ServerConfigRollout { secrets: config.secrets.clone(), nodes: BTreeMap::new() };
+        for (name, value) in &config.secrets {
+            self.env.entry(name.clone()).or_insert_with(|| value.clone());
+        }
+    }
+
+    /// Returns the [encryption digest](ResolvedServerOptions::encryption_digest) of every store that may be encrypted.
+    #[must_use]
+    pub fn store_encryption_digests(&self) -> BTreeSet<String> {
+        let committed = self.committed_server_config();
+        let configs = self.server_rollout.nodes.values().chain([&committed]);
+        configs.filter_map(|config| config.resolve().ok()?.encryption_digest()).collect()
+    }
+}
+
+/// A node's progress in applying the `server` and `jetstream` sections.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct ServerConfigProgress {
+    /// The counter of the signed document from which the node has written its engine's configuration.
+    pub counter: u64,
+    /// Whether the node's servers have loaded that configuration.
+    pub state: ServerConfigState,
+}
+
+/// The state of a configuration that a node has written.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum ServerConfigState {
+    /// A server has yet to start with it or to reload it, which needs no action from the operator.
+    Loading,
+    /// It takes effect when the engine is restarted.
+    RestartNeeded,
+    /// All servers of the node have loaded it.
+    Applied,
+}
+
+/// The result of `forest-agent check-options` if the node's servers accept the configuration.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CheckOptionsOutput {
+    /// The dotted keys of the spec that the node's agent.yaml overrides, such as `server.max_payload`.
+    pub overridden: Vec<String>,
+}
+
+fn serialize_secrets<S: Serializer>(
+    secrets: &BTreeMap<String, Secret>,
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
+    serializer.collect_map(secrets.iter().map(|(name, value)| (name, value.expose())))
+}
+
+fn deserialize_secrets<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<BTreeMap<String, Secret>, D::Error> {
+    let secrets = BTreeMap::<String, String>::deserialize(deserializer)?;
+    Ok(secrets.into_iter().map(|(name, value)| (name, value.into())).collect())
+}
+
+#[cfg(test)]
+mod tests;

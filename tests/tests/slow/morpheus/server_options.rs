@@ -1,0 +1,151 @@
+//! Rollouts of server options: reloads, restarts, rollbacks and interruptions.
+
+use std::net::TcpListener;
+use std::path::PathBuf;
+
+use forest_tests::client::{
+    BackgroundPublisher, BlockingJetStreamTestClient, create_stream_with_retry, get_stream_with_retry,
+    publish_with_retry,
+};
+use forest_tests::command::RunningCommand;
+use forest_tests::process::signal;
+use forest_tests::secret_scan::files_containing;
+use forest_tests::wait::wait_until;
+use forest_tests::{http, nats};
+use rustix::process::Signal;
+
+use crate::common::cli_host::LocalForestCliFixture;
+use crate::common::server_options::{
+    apply_command, apply_ok, assert_apply_fails, assert_message_passes_ingress, varz_values,
+};
+use crate::common::streams::{assert_none_lost, create_orders_stream, replicated_stream_config};
+
+/// The profiling port in the options that keep a server from starting.
+const PROFILING_PORT: u16 = 6543;
+
+fn occupy_profiling_ports(cli: &LocalForestCliFixture) -> Vec<TcpListener> {
+    cli.addresses("grove", PROFILING_PORT)
+        .into_iter()
+        .map(|address| TcpListener::bind(address).unwrap())
+        .collect()
+}
+
+fn reload_restart_and_roll_back_under_load(engine: PathBuf) {
+    let mut cli = LocalForestCliFixture::new();
+    cli.engine = engine;
+    let reloadable = "nodes: 3\nusers: { shop: { publish: [echo] } }\nserver:\n  max_connections: 500\n";
+    apply_ok(&cli, reloadable);
+    cli.wait_for_members("grove");
+    let client = BlockingJetStreamTestClient::connect(&cli.addresses("grove", 4222));
+    create_orders_stream(&client);
+    let publisher = BackgroundPublisher::start(cli.addresses("grove", 4222), "orders.new");
+    let engines = cli.engine_pids();
+
+    let reloadable = format!("{reloadable}  max_payload: 8MB\n  server_tags: [ssd]\n");
+    assert_eq!(apply_ok(&cli, &reloadable), ["reload engines"]);
+    assert_eq!(varz_values(&cli, "/max_payload"), [8 << 20; 3]);
+    cli.assert_engines_not_restarted(&engines);
+    assert_message_passes_ingress(&cli, 8 << 20);
+
+    let restarting = format!("jetstream: {{ max_file_store: 1GiB }}\n{reloadable}  max_subs: 9000\n");
+    assert_eq!(apply_ok(&cli, &restarting), ["restart engines", "restart ingress servers"]);
+    assert_eq!(varz_values(&cli, "/max_subscriptions"), [9000; 3]);
+    assert_eq!(varz_values(&cli, "/max_connections"), [500; 3]);
+    assert_eq!(varz_values(&cli, "/jetstream/config/max_storage"), [1 << 30; 3]);
+
+    let engines = cli.engine_pids();
+    let _listeners = occupy_profiling_ports(&cli);
+    let failing = format!("{restarting}  prof_port: {PROFILING_PORT}\n");
+    assert_apply_fails(&cli, &failing, "was rolled back and is healthy, and no other node was changed");
+    assert_eq!(cli.engine_pids().iter().filter(|pid| engines.contains(pid)).count(), 2);
+    cli.wait_until_healthy("grove", 3);
+    assert!(apply_ok(&cli, &restarting).is_empty());
+
+    let count = publisher.acknowledged_count();
+    wait_until("the publisher continues", || (publisher.acknowledged_count() > count).then_some(()));
+    assert_none_lost(&client, &publisher.stop().acknowledged);
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn reload_restart_and_rollback_lose_no_acknowledged_message() {
+    reload_restart_and_roll_back_under_load(nats::server());
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn reload_restart_and_rollback_lose_no_acknowledged_message_on_the_oldest_server() {
+    reload_restart_and_roll_back_under_load(nats::oldest_supported());
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn interrupted_rollout_keeps_bad_options_from_a_crashing_node_and_can_be_undone_or_finished() {
+    let cli = LocalForestCliFixture::new();
+    apply_ok(&cli, "nodes: 3");
+    cli.wait_for_members("grove");
+    let monitors = cli.addresses("grove", 8222);
+    let keys = format!("server: {{ prof_port: {PROFILING_PORT}, max_subs: 9000 }}");
+    let interrupt_at_first_restart = || {
+        let before = cli.engine_pids();
+        let mut apply = RunningCommand::new(&mut apply_command(&cli, &keys));
+        let first = wait_until("an engine has stopped", || {
+            before.iter().position(|pid| !PathBuf::from(format!("/proc/{pid}")).exists())
+        });
+        assert!(!apply.kill().success());
+        first
+    };
+
+    let listeners = occupy_profiling_ports(&cli);
+    let other = (interrupt_at_first_restart() + 1) % 3;
+    let varz = || http::get(monitors[other], "/varz").ok().map(|response| response.json());
+    let crashed = wait_until("the other engine responds", varz);
+    signal(u32::try_from(cli.engine_pids()[other].as_u64().unwrap()).unwrap(), Signal::KILL);
+    let restarted =
+        wait_until("it has restarted", || varz().filter(|varz| varz["server_id"] != crashed["server_id"]));
+    assert!(restarted["max_subscriptions"].is_null(), "{restarted:#}");
+    apply_ok(&cli, "");
+    cli.wait_until_healthy("grove", 3);
+
+    drop(listeners);
+    interrupt_at_first_restart();
+    cli.wait_until_healthy("grove", 3);
+    let engines = cli.engine_pids();
+    apply_ok(&cli, &keys);
+    assert_eq!(varz_values(&cli, "/max_subscriptions"), [9000; 3]);
+    assert_eq!(cli.engine_pids().iter().filter(|pid| engines.contains(pid)).count(), 1);
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn existing_store_is_encrypted_and_keeps_its_key_through_a_rollback_and_a_grow() {
+    let cli = LocalForestCliFixture::new();
+    apply_ok(&cli, "");
+    let client = BlockingJetStreamTestClient::connect(&cli.addresses("grove", 4222));
+    client.run(async |jetstream| {
+        create_stream_with_retry(&jetstream, replicated_stream_config("orders", 1)).await;
+        publish_with_retry(&jetstream, "orders.new", "confidential-order").await;
+    });
+    let plain_files = || files_containing(cli.state.path(), &["confidential-order"]);
+    assert!(!plain_files().is_empty());
+
+    let encrypted = "server:\n  jetstream: { key: '${STORE_KEY}', cipher: aes }\n";
+    let _listeners = occupy_profiling_ports(&cli);
+    assert_apply_fails(
+        &cli,
+        &format!("{encrypted}  prof_port: {PROFILING_PORT}"),
+        "keeps server.jetstream.key",
+    );
+    assert_apply_fails(&cli, "", "would be unreadable");
+    apply_ok(&cli, &format!("nodes: 2\n{encrypted}"));
+
+    assert_eq!(plain_files(), [""; 0]);
+    let logs = files_containing(cli.state.path(), &["Encryption:"]);
+    assert_eq!(logs.iter().filter(|path| path.contains("engine.log")).count(), 2, "{logs:?}");
+    assert!(logs.iter().any(|path| path.contains("witness.log")), "{logs:?}");
+    let message = client
+        .run(async |jetstream| get_stream_with_retry(&jetstream, "orders").await.get_raw_message(1).await);
+    assert_eq!(message.unwrap().payload, "confidential-order");
+    let with_key = files_containing(cli.state.path(), &["canary-key"]);
+    assert!(with_key.iter().all(|path| !path.contains(".log")), "{with_key:?}");
+}

@@ -507,7 +507,7 @@ reasons! {
          backup.recipients with --identity";
     /// There has been no good backup for more than two intervals of the schedule.
     BackupOverdue = "backup_overdue", "run morpheus backup create FOREST, which reports what is wrong";
-    /// Another backup of the forest is being written to the same place.
+    /// Another backup of the forest is being written to the same place, or is being restored from it.
     BackupRunning = "backup_running", "wait for it to finish; the backup of a machine that died expires after a minute";
     /// The directory of the backups cannot be read or written.
     BackupStorage = "backup_storage", "check that the share or the directory is available, and its permissions";

@@ -1,6 +1,7 @@
 //! Takes a backup: copies each stream that has changed into encrypted files, and builds the manifest.
 
 use std::io::{self, Write};
+use std::time::Duration;
 
 use forest_core::backup::{
     BackedUpStream, BackupError, BackupId, BackupIdentity, BackupManifest, BackupRecipient, BackupSummary,
@@ -10,6 +11,7 @@ use forest_core::backup::{
 use forest_core::reason::Reason;
 use forest_core::registry::SharedDocument as _;
 use forest_core::signed_document::TrustedDocument;
+use forest_core::wait::Poller;
 use jiff::Timestamp;
 
 use super::data::{self, CaptureOutcome, ProgressCallback, SnapshotSink};
@@ -18,6 +20,10 @@ use super::{file_fault, open_share_repository};
 use crate::config::AgentSettings;
 use crate::fault::Fault;
 use crate::nats::client::NatsClient;
+
+/// Maximum time that an operator's backup waits for another one, such as a scheduled one that has little to copy.
+const OTHER_BACKUP_TIMEOUT: Duration = Duration::from_secs(15);
+const OTHER_BACKUP_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Creates or empties the file at a path of the repository. Flushing the writer completes the file.
 pub type FileCreator<'a> = &'a dyn Fn(&str) -> Result<Box<dyn Write + Send>, BackupError>;
@@ -55,8 +61,16 @@ impl BackupRequest<'_> {
     pub async fn write_to_share(&self, mode: ShareBackupMode) -> Result<Option<BackupManifest>, Fault> {
         let content = self.document.content();
         let repository = open_share_repository(self.settings, &self.settings.forest)?;
-        let label = format!("forest-agent {}", self.settings.node);
-        let pending = PendingBackup::begin(&repository, BackupId::at(Timestamp::now()), &label)?;
+        let label = format!("a backup by {}", self.settings.node);
+        let poller = Poller::new(OTHER_BACKUP_TIMEOUT, OTHER_BACKUP_POLL_INTERVAL);
+        let pending = loop {
+            match PendingBackup::begin(&repository, BackupId::at(Timestamp::now()), &label) {
+                Err(err) if err.reason == Reason::BackupRunning && mode != ShareBackupMode::Scheduled => {
+                    poller.pause_or(err).await?;
+                }
+                result => break result?,
+            }
+        };
         let schedule = content.spec.backup_schedule().filter(|_| mode == ShareBackupMode::Scheduled);
         if mode == ShareBackupMode::Scheduled {
             // Another node may have finished a backup since the daemon read the share.

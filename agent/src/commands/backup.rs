@@ -4,13 +4,14 @@ use std::io;
 use std::path::Path;
 use std::process::ExitCode;
 
-use forest_core::backup::BackupRecipient;
 use forest_core::backup::job::{BackupJob, BackupJobEvent, BackupJobResult, NodeBackupOutput};
+use forest_core::backup::{BackupId, BackupRecipient, PendingBackup};
 use forest_core::output::ReportedError;
 use forest_core::reason::Reason;
 use forest_core::signed_document::TrustedDocument;
 use forest_core::size::format_bytes;
 use forest_core::streams::restore::{SnapshotVerification, TransferProgress};
+use jiff::Timestamp;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
@@ -129,6 +130,12 @@ async fn run_job(
             if dry_run {
                 return Ok(BackupJobResult::Planned(restore.plan().clone()));
             }
+            // Retention must not delete a snapshot after the stream that it replaces is gone. A share that is too full
+            // for the marker takes no backup either, so the restore proceeds without it.
+            let label = format!("a restore by {}", settings.node);
+            let _marker = repository
+                .as_ref()
+                .map(|repository| PendingBackup::hold(repository, BackupId::at(Timestamp::now()), &label));
             restore.run(settings, &source, progress, cancel).await.map(BackupJobResult::Restored)
         }
         BackupJob::Verify { snapshots, server_binary, scratch_dir } => {

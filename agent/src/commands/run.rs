@@ -12,7 +12,7 @@ use forest_core::registry::{SingleInstanceLock, SingleInstanceLockError};
 use forest_core::wait::Poller;
 use futures::FutureExt;
 use tokio::sync::{Notify, mpsc, watch};
-use tokio::task::JoinHandle;
+use tokio::task::{JoinHandle, JoinSet};
 use tokio_util::sync::CancellationToken;
 
 use super::{AgentCliCommandError, CommandResult, ProcessEnv};
@@ -48,7 +48,7 @@ use crate::reconciler::{
     ShutdownRequests,
 };
 use crate::registry_watcher::RegistryWatcher;
-use crate::signals::{BlockedSignals, StopOrReloadSignal, exec_replace};
+use crate::signals::{BlockedSignals, SignalListener, StopOrReloadSignal, exec_replace};
 use crate::state_file::format;
 use crate::steps::{self, RegistryCache};
 use crate::stream_inventory::{StreamHealthReceiver, StreamInventoryGatherer, run_stream_monitor};
@@ -156,18 +156,11 @@ async fn serve(
     signals: &BlockedSignals,
 ) -> Result<AgentStopOrReload, AgentCliCommandError> {
     let (signal_tx, signal_requests) = mpsc::unbounded_channel();
-    if signals.is_stop_requested() {
-        // The send cannot fail, because the receiver is still in scope.
-        let _ = signal_tx.send(StopOrReloadSignal::Stop);
-    }
     let weak_signal_tx = signal_tx.downgrade();
-    let listener =
-        signals.listen(signal_tx).map_err(|err| AgentCliCommandError::new(Reason::NoSignals, err))?;
+    let listener = forward_signals(signals, signal_tx)?;
+    let mut tasks = JoinSet::new();
     let stop = CancellationToken::new();
-    // This also creates the instance id, which identifies the installation to other nodes and to local commands.
-    let factory =
-        SupervisorFactory::open(&settings.state_dir, &settings.runtime_dir, environment.child_env.clone())?;
-    let factory = factory.with_log_filter(build_log_filter(&settings));
+    let factory = open_supervisor_factory(&settings, environment)?;
     let (backup_tx, backup_rx) = watch::channel(None);
     let (snapshots, snapshot_rx) = watch::channel(Arc::new(initial_snapshot(&settings, backup_rx)));
     let proxy = start_client_proxy(&settings, &snapshot_rx, &stop)?;
@@ -182,10 +175,9 @@ async fn serve(
     let event_writer =
         event_log::run_event_writer(settings.state_dir.clone(), snapshot_rx.clone(), stop.clone());
     let event_log_task = tokio::spawn(event_writer);
-    let shared_observed_rx = observed_rx.clone();
     let health_fanout =
         NatsHealthReportExchange::new(Arc::clone(&settings), observed_rx.clone(), snapshot_rx.clone());
-    let health_responder_task = tokio::spawn(health_fanout.clone().serve_requests());
+    tasks.spawn(health_fanout.clone().serve_requests());
     let (events, background_events) = mpsc::unbounded_channel();
     let scheduler = BackupScheduler {
         settings: Arc::clone(&settings),
@@ -200,7 +192,7 @@ async fn serve(
     let (streams, stream_health, stream_task) = watch_streams(&settings, &observed_rx, &snapshot_rx, events);
     let restarts =
         PlannedRestartCoordinator::new(Arc::clone(&settings), observed_rx.clone(), streams.clone());
-    let scale_up_task = tokio::spawn(restarts.clone().restore_replica_counts());
+    tasks.spawn(restarts.clone().restore_replica_counts().map(drop));
     let server = HealthServer::start(
         settings.listen.health,
         snapshot_rx.clone(),
@@ -212,40 +204,36 @@ async fn serve(
     let (engine_pid_tx, engine_pid_rx) = watch::channel(None);
     let (probe_tx, probe_results) = mpsc::channel(4);
     let proxy_errors = proxy.as_ref().map(NimsforestClientTcpProxy::listen_error);
-    let status = children.engine.status();
-    let prober = probe::run(
+    tasks.spawn(probe::run(
         Arc::clone(&settings),
         engine_pid_rx,
-        status,
-        observed_rx,
+        children.engine.status(),
+        observed_rx.clone(),
         probe_tx,
         proxy_errors,
         stream_health,
-    );
-    let prober = tokio::spawn(prober);
+    ));
     let (_registry_watcher, registry_changes) =
         RegistryWatcher::start(&settings).map_err(|err| AgentCliCommandError::new(Reason::NoThread, err))?;
     let (desired_tx, desired_runs) = mpsc::unbounded_channel();
     let step_deps = environment.step_deps(cache, &versions);
     let (steps, registrar) = steps::for_daemon(&settings, step_deps, &desired_tx, streams, restarts.clone());
-    let client_gate_task =
-        tokio::spawn(client_gate::run_client_gate(Arc::clone(&settings), shared_observed_rx.clone()));
+    tasks.spawn(client_gate::run_client_gate(Arc::clone(&settings), observed_rx.clone()));
     let handover = ShutdownHandover::new(&settings);
-    let failover = controller::run_failover_controller(
+    tasks.spawn(controller::run_failover_controller(
         Arc::clone(&settings),
-        shared_observed_rx.clone(),
+        observed_rx.clone(),
         desired_tx,
         failover_tx,
         handover.clone(),
         restarts.clone(),
-    );
-    let failover_task = tokio::spawn(failover);
+    ));
     let reconcile_requests = Arc::new(Notify::new());
     let control_task = tokio::spawn(control::serve(DaemonHandles {
         settings: Arc::clone(&settings),
         process_id: crate::instance_id::process_instance_id(),
         snapshots: snapshot_rx,
-        observed: shared_observed_rx,
+        observed: observed_rx,
         reconcile_requests: Arc::clone(&reconcile_requests),
         signal_requests: weak_signal_tx,
         registrar: registrar.clone(),
@@ -268,12 +256,8 @@ async fn serve(
         Reconciler::new(settings, steps, children, outputs, systemd::SystemdNotifier::from_env());
     let shutdown_mode = reconciler.run(inbox).await;
     control_task.abort();
-    prober.abort();
-    client_gate_task.abort();
-    failover_task.abort();
-    health_responder_task.abort();
     stream_task.abort();
-    scale_up_task.abort();
+    tasks.abort_all();
     stop.cancel();
     server.wait_until_stopped().await;
     // These tasks exit by themselves after the cancellation.
@@ -286,6 +270,29 @@ async fn serve(
     }
     listener.close().await;
     Ok(shutdown_mode)
+}
+
+/// Sends stop and reload signals to `requests`, starting with a stop that is already pending.
+fn forward_signals(
+    signals: &BlockedSignals,
+    requests: mpsc::UnboundedSender<StopOrReloadSignal>,
+) -> Result<SignalListener, AgentCliCommandError> {
+    if signals.is_stop_requested() {
+        // The send cannot fail, because the caller holds the receiver.
+        let _ = requests.send(StopOrReloadSignal::Stop);
+    }
+    signals.listen(requests).map_err(|err| AgentCliCommandError::new(Reason::NoSignals, err))
+}
+
+/// Opens the factory of supervisors. This also creates the instance id, which identifies the installation to other nodes
+/// and to local commands.
+fn open_supervisor_factory(
+    settings: &AgentSettings,
+    environment: &ProcessEnv,
+) -> Result<SupervisorFactory, AgentCliCommandError> {
+    let factory =
+        SupervisorFactory::open(&settings.state_dir, &settings.runtime_dir, environment.child_env.clone())?;
+    Ok(factory.with_log_filter(build_log_filter(settings)))
 }
 
 /// Hands NimsForest over to another node, or else lets it finish its work, before the agent stops.

@@ -39,11 +39,30 @@ pub struct PendingBackup<'a> {
 }
 
 impl<'a> PendingBackup<'a> {
-    /// Starts the backup `id`, and removes what interrupted backups left. `label` names this process to other writers.
+    /// Starts the backup `id`, and removes what interrupted backups left. Other writers call it `label`.
     ///
     /// # Errors
     /// Fails with `backup_running` if another backup is in progress, or if the repository cannot be written.
     pub fn begin(
+        repository: &'a BackupRepository<BackupDirectory>,
+        id: BackupId,
+        label: &str,
+    ) -> Result<Self, BackupError> {
+        let pending = Self::hold(repository, id, label)?;
+        pending.require_no_other_writer(&ProcessIdentity::current(label))?;
+        // A file server refuses to delete files that a dead machine had open, which must not prevent a new backup.
+        if let Err(err) = repository.remove_unused_data(Some(&pending.id)) {
+            tracing::warn!(%err, "failed to remove unused backup data");
+        }
+        Ok(pending)
+    }
+
+    /// Only creates the marker. Until the result is dropped, no backup starts and no data is deleted, which protects a
+    /// restore from retention.
+    ///
+    /// # Errors
+    /// Fails if the id is taken, or if the repository cannot be written.
+    pub fn hold(
         repository: &'a BackupRepository<BackupDirectory>,
         id: BackupId,
         label: &str,
@@ -59,13 +78,9 @@ impl<'a> PendingBackup<'a> {
             Err(err) => return Err(repository.io_error("create", &marker, &err)),
         }
         let mut pending = Self { repository, id, heartbeat: None, may_be_committed: false };
-        let process = ProcessIdentity::current(label);
-        pending.start_heartbeat(&process).map_err(|err| repository.io_error("write", &marker, &err))?;
-        pending.require_no_other_writer(&process)?;
-        // A file server refuses to delete files that a dead machine had open, which must not prevent a new backup.
-        if let Err(err) = repository.remove_unused_data(Some(&pending.id)) {
-            tracing::warn!(%err, "failed to remove unused backup data");
-        }
+        pending
+            .start_heartbeat(&ProcessIdentity::current(label))
+            .map_err(|err| repository.io_error("write", &marker, &err))?;
         Ok(pending)
     }
 
@@ -121,11 +136,8 @@ impl<'a> PendingBackup<'a> {
             let writer =
                 repository.read_json::<ProcessIdentity>(&marker).ok().filter(|writer| writer.pid != 0);
             if age < MARKER_TTL && !writer.as_ref().is_some_and(|writer| writer.has_exited(process)) {
-                let writer = writer.map_or_else(|| "another process".to_owned(), |writer| writer.to_string());
-                return Err(BackupError::new(
-                    Reason::BackupRunning,
-                    format!("{writer} is taking backup {other}"),
-                ));
+                let writer = writer.map_or_else(|| "another backup".to_owned(), |writer| writer.to_string());
+                return Err(BackupError::new(Reason::BackupRunning, format!("{writer} is in progress")));
             }
             repository.remove_file(&marker)?;
         }
@@ -248,7 +260,7 @@ impl<'a> PendingBackup<'a> {
         if err.kind() != io::ErrorKind::NotFound {
             return self.repository.io_error("write", &self.id.manifest_path(), err);
         }
-        let message = format!("backup {} was stalled for so long that another backup took over", self.id);
+        let message = format!("backup {} stalled for over a minute, and another backup replaced it", self.id);
         BackupError::new(Reason::BackupRunning, message)
     }
 }

@@ -113,7 +113,7 @@ impl CreateBackupArgs {
         let repository = BackupRepository::in_directory(Arc::new(BackupDirectory::at(dir)?), &self.forest);
         let id = BackupId::at(Timestamp::now());
         let path = repository.display_path(&id.manifest_path());
-        let pending = PendingBackup::begin(&repository, id.clone(), "morpheus")?;
+        let pending = PendingBackup::begin(&repository, id.clone(), "a backup by morpheus")?;
         let reusable =
             if self.full { Vec::new() } else { pending.reusable_streams(&document.instance, &recipients)? };
         let job = BackupJob::CreateForCaller { streams: self.stream.clone(), id, reusable, recipients };

@@ -24,6 +24,7 @@ use crate::converge::report::PlanSummary;
 use crate::error::CliError;
 use crate::forest::provider::Provider;
 use crate::provider::{self, CliCommandContext, PlantForestCommand};
+use crate::shell_quote::quote;
 use crate::ui::{CliCommandResult, pluralize, print_stderr};
 
 /// The options of `morpheus backup restore` that apply only if the forest must be recreated.
@@ -125,10 +126,15 @@ impl PlantForestCommand for RecreateOperation<'_> {
         spec.engine.version = spec.engine.version.filter(|_| binaries.named_engine().is_none());
         binaries.engine_version = spec.engine.version;
         binaries.hetzner = spec.hetzner.clone();
+        // By the time of a second attempt, `latest` may be a scheduled backup of the new forest.
+        let from_option = |value: &str| format!("--from {}", quote(value));
+        let command_line = cx.ui.progress().resume_command(&[]);
         let context = StepContext {
             binaries,
             timeout: recreate.timeout,
             safety: DataSafetyArgs { dry_run: *dry_run, accept_data_loss: false },
+            resume_command: command_line
+                .replace(&from_option(&self.args.from), &from_option(&self.backup.reference)),
             lost_document: Some(&document),
             ..StepContext::new(provider, forest, cx)
         };

@@ -1,4 +1,5 @@
-//! End-to-end scenario for an existing machine: `morpheus plant ssh` as a user with sudo, then `upgrade` and `teardown`.
+//! End-to-end scenario for an existing machine: `morpheus plant ssh` as a user with sudo, then `upgrade`, a
+//! scheduled backup with its restore, and `teardown`.
 //!
 //! The VM has real systemd, sshd and sudo, a `.bashrc` that prints, and mounts the Storage Box over CIFS.
 
@@ -99,6 +100,8 @@ pub(super) fn run(
     let logs = operator.run(&["logs", FOREST, "--tail", "5"], &[])?;
     ensure!(logs.contains("grove-node-1") && !logs.contains("welcome"), "unexpected log lines");
 
+    back_up_and_restore(&operator, guest)?;
+
     operator.run(&["teardown", FOREST], &[])?;
     let leftovers = guest.sh(
         "ls -d /usr/local/bin/forest-agent* /etc/morpheus/* /opt/nimsforest /etc/systemd/system/forest-*.service \
@@ -107,6 +110,27 @@ pub(super) fn run(
     ensure!(leftovers.is_empty(), "teardown left: {leftovers}");
     guest.sh("test -d /var/lib/nimsforest/jetstream/jetstream").context("teardown deleted the store")?;
     print_observation("torn down", "no unit, process, mount or binary is left, and the store was kept");
+    Ok(())
+}
+
+/// Lets the agent take backups from within its unit's sandbox to the CIFS mount, and restores one.
+fn back_up_and_restore(operator: &OperatorHome, guest: &mut GuestVm) -> anyhow::Result<()> {
+    fs::write(
+        operator.dir.join("spec.yaml"),
+        format!("name: {FOREST}\nbackup: {{ every: 20s, keep: 1 }}\n"),
+    )?;
+    operator.run(&["apply", "-f", "spec.yaml"], &[])?;
+    guest.wait_for_health("a backup exists", |health| health["backup"]["last_good_age_seconds"].is_u64())?;
+    let list_manifests = format!("ls /mnt/forest/backups/{FOREST}/*.json");
+    let first = guest.sh(&list_manifests)?;
+    guest.wait_until("retention has deleted the first backup", |guest| {
+        Ok(guest.sh(&list_manifests).ok().filter(|manifests| !manifests.contains(&first)))
+    })?;
+    operator.run(&["backup", "create", FOREST, "--to", "copies"], &[])?;
+    operator
+        .run(&["backup", "verify", FOREST, "--from", "copies"], &[("--engine-binary", &nats::server())])?;
+    operator.run(&["backup", "restore", FOREST, "--from", "latest", "--overwrite"], &[])?;
+    ensure!(publish_and_count(guest)? == 3, "the restore lost a message");
     Ok(())
 }
 

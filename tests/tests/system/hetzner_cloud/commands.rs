@@ -118,6 +118,9 @@ fn cloud_dry_run_shows_servers_prices_and_cloud_init_data_and_creates_nothing() 
         .replace(host_key, "********")
         .replace(&document.operators[0].to_string(), "OPERATOR_KEY")
         .replace(&document.instance, "INSTANCE");
+    // A dry run cannot know which version of the signed document the node will pin.
+    let (before_counter, rest) = redacted.split_once(", min_counter: ").unwrap();
+    let redacted = format!("{before_counter}{}", rest.trim_start_matches(|c: char| c.is_ascii_digit()));
     let redacted = redacted.replace(&account.password, "********").replace(&account.username, "u12345-subN");
     // In this simulation, subaccounts have their own port. URLs have lowercase host names.
     assert_eq!(redacted.replace(":8490/", ":8480/").replace("-subN.", "-subn."), user_data);

@@ -27,6 +27,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::config::AgentSettings;
 use crate::node::{NodeStatusSnapshot, ObservedNodeState, ScheduledBackupStatus};
+use crate::signals::with_signals_unblocked;
 
 /// The running binary, even if an upgrade has replaced its file.
 const OWN_EXECUTABLE: &str = "/proc/self/exe";
@@ -199,7 +200,8 @@ impl BackupScheduler {
         let mut command = Command::new(OWN_EXECUTABLE);
         command.arg0("forest-agent");
         command.args(["backup", "create", "--scheduled", "--json", "--config"]).arg(&self.config).env_clear();
-        let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn()?;
+        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null());
+        let mut child = with_signals_unblocked(|| command.spawn())??;
         let mut stdout = child.stdout.take().ok_or(std::io::ErrorKind::BrokenPipe)?;
         let mut output = Vec::new();
         if self.stop.run_until_cancelled(stdout.read_to_end(&mut output)).await.is_none() {

@@ -26,7 +26,6 @@ fn cli_with_engine(engine: PathBuf) -> LocalForestCliFixture {
 /// Plants a local forest with the further `plant` arguments `options`, and connects to it.
 fn plant(cli: &LocalForestCliFixture, forest: &str, options: &[&str]) -> BlockingJetStreamTestClient {
     cli.run_ok(&[&["plant", "local", "--name", forest], options].concat());
-    cli.wait_for_members(forest);
     BlockingJetStreamTestClient::connect(&cli.addresses(forest, 4222))
 }
 

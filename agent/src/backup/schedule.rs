@@ -115,7 +115,9 @@ impl BackupScheduler {
         let mut previous = LatestBackups::default();
         loop {
             let mut pause = (every / 4).min(MAX_DUE_POLL_INTERVAL);
-            if let Some(latest) = self.stop.run_until_cancelled(self.read_latest(schedule)).await.flatten() {
+            if let Some(latest) =
+                self.stop.run_until_cancelled(self.read_latest(schedule, previous)).await.flatten()
+            {
                 status.record_last_good(latest.good);
                 self.status.send_replace(Some(status.clone()));
                 if std::mem::replace(&mut previous, latest) != latest {
@@ -144,7 +146,7 @@ impl BackupScheduler {
 
     /// Reads the manifests, or returns `None` if the share is unavailable. It waits for as long as the share hangs, so
     /// that at most one thread is blocked.
-    async fn read_latest(&self, schedule: &ActiveSchedule) -> Option<LatestBackups> {
+    async fn read_latest(&self, schedule: &ActiveSchedule, previous: LatestBackups) -> Option<LatestBackups> {
         let share = self.observed.borrow().share.dir.clone()?;
         let forest = self.settings.forest.clone();
         let instance = schedule.instance.clone();
@@ -152,8 +154,8 @@ impl BackupScheduler {
             let directory = BackupDirectory::new(share.as_fd().try_clone_to_owned().ok()?, share.path());
             let latest =
                 BackupRepository::on_share(Arc::new(directory), &forest).latest(&instance, Timestamp::now());
-            // A repository that cannot be listed has no usable backup, and the next attempt reports the cause.
-            Some(latest.unwrap_or_default())
+            // If the repository stays unreadable, the next backup that is due reports the cause.
+            Some(latest.unwrap_or(previous))
         };
         tokio::task::spawn_blocking(read).await.ok()?
     }

@@ -10,7 +10,7 @@ use forest_core::output::ReportedError;
 use forest_core::reason::Reason;
 use forest_core::signed_document::TrustedDocument;
 use forest_core::size::format_bytes;
-use forest_core::streams::restore::{SnapshotVerification, TransferProgress};
+use forest_core::streams::restore::{SnapshotVerification, StreamRestoreAction, TransferProgress};
 use jiff::Timestamp;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
@@ -112,7 +112,7 @@ async fn run_job(
             .await?;
             Ok(BackupJobResult::Created(Box::new(manifest)))
         }
-        BackupJob::Restore { snapshots, on_share_of, overwrite, dry_run } => {
+        BackupJob::Restore { snapshots, on_share_of, overwrite, resume, confirmed_replacements } => {
             let settings = &load_settings(config)?;
             let repository =
                 on_share_of.map(|forest| open_share_repository(settings, &forest)).transpose()?;
@@ -126,9 +126,15 @@ async fn run_job(
                 .map(|snapshot| source.read_record(snapshot))
                 .collect::<Result<Vec<_>, _>>()?;
             let restore =
-                until_cancelled(cancel, data::prepare_restore(settings, &records, overwrite)).await?;
-            if dry_run {
+                until_cancelled(cancel, data::prepare_restore(settings, &records, overwrite, resume)).await?;
+            let Some(confirmed) = confirmed_replacements else {
                 return Ok(BackupJobResult::Planned(restore.plan().clone()));
+            };
+            let mut replaced =
+                restore.plan().streams.iter().filter(|stream| stream.action == StreamRestoreAction::Replace);
+            if let Some(stream) = replaced.find(|stream| !confirmed.contains(&stream.name)) {
+                let message = format!("stream {} was created after the restore was planned", stream.name);
+                return Err(Fault::new(Reason::RestoreRefused, message));
             }
             // Retention must not delete a snapshot after the stream that it replaces is gone. A share that is too full
             // for the marker takes no backup either, so the restore proceeds without it.

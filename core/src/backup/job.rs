@@ -65,8 +65,10 @@ pub enum BackupJob {
         on_share_of: Option<ForestId>,
         /// Whether existing streams may be replaced.
         overwrite: bool,
-        /// Whether the restore is only planned.
-        dry_run: bool,
+        /// Whether streams that were already restored from these snapshots stay despite `overwrite`.
+        resume: bool,
+        /// The streams whose replacement the operator has confirmed, or `None` if the restore is only planned.
+        confirmed_replacements: Option<Vec<String>>,
     },
     /// Restores snapshots, which the caller sends, into a temporary server. It needs no node.
     Verify {

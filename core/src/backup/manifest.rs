@@ -7,7 +7,7 @@ use std::fmt;
 use std::io::{self, Write};
 use std::str::FromStr;
 
-use jiff::Timestamp;
+use jiff::{SignedDuration, Timestamp};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use sha2::Digest as _;
@@ -22,6 +22,8 @@ use crate::time::Rfc3339Schema;
 pub const MANIFEST_FORMAT: u32 = 1;
 /// The directory of everything but the manifests, relative to the repository.
 pub(super) const DATA_DIR: &str = "data";
+/// Tolerated difference between the clocks of two machines.
+const MAX_CLOCK_SKEW: SignedDuration = SignedDuration::from_mins(5);
 /// Maximum number of characters of a stream's name in the name of its directory.
 const MAX_DIR_NAME_CHARS: usize = 64;
 
@@ -139,6 +141,12 @@ impl BackupSummary {
     #[must_use]
     pub fn is_good(&self) -> bool {
         !self.filtered && self.failed.is_empty()
+    }
+
+    /// Returns whether the backup was dated by a wrong clock, and must therefore not count as the latest.
+    #[must_use]
+    pub fn is_in_future(&self, now: Timestamp) -> bool {
+        now.duration_until(self.started_at) > MAX_CLOCK_SKEW
     }
 
     /// Returns the error that names the streams that could not be copied, if there are any.

@@ -1,10 +1,11 @@
 //! Reads a repository, on any storage.
 
+use std::collections::BTreeSet;
 use std::io::{self, BufReader, Read, Write};
 use std::sync::Arc;
 use std::time::Duration;
 
-use jiff::{SignedDuration, Timestamp};
+use jiff::Timestamp;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
@@ -19,8 +20,8 @@ use crate::signed_document::SignedForestDocument;
 
 /// Maximum size of a manifest, which is enough for about 15,000 streams.
 pub(super) const MAX_MANIFEST_BYTES: u64 = 32 << 20;
-/// A backup that is dated further ahead than this comes from a wrong clock, and must not suspend the schedule.
-const MAX_CLOCK_SKEW: SignedDuration = SignedDuration::from_mins(5);
+/// Delay before the first retry after a backup that lacks streams.
+const MIN_RETRY_DELAY: Duration = Duration::from_mins(1);
 const COPY_BUFFER_BYTES: usize = 256 << 10;
 
 /// The operations that reading and deleting backups needs. Paths are relative and separated by `/`.
@@ -61,10 +62,19 @@ pub struct LatestBackups {
 
 impl LatestBackups {
     /// Returns the time from `now` until a backup is due if one is taken `every` so often, or zero if it is due.
+    /// A backup that lacks streams is repeated sooner.
     #[must_use]
     pub fn time_until_due(&self, every: Duration, now: Timestamp) -> Duration {
-        let age = |time| Duration::try_from(now.duration_since(time)).unwrap_or_default();
-        self.attempted.map_or(Duration::ZERO, |time| every.saturating_sub(age(time)))
+        let Some(attempted) = self.attempted else { return Duration::ZERO };
+        let between =
+            |start: Timestamp, end| Duration::try_from(start.duration_until(end)).unwrap_or_default();
+        let delay = match self.good {
+            Some(good) if good == attempted => every,
+            // Waiting for as long as a good backup has been due doubles the delay with each retry.
+            Some(good) => between(good, attempted).saturating_sub(every).max(MIN_RETRY_DELAY).min(every),
+            None => every / 4,
+        };
+        delay.saturating_sub(between(attempted, now))
     }
 }
 
@@ -151,6 +161,15 @@ impl<S: BackupStorage + ?Sized> BackupRepository<S> {
     pub fn manifest(&self, id: &BackupId) -> Result<BackupManifest, BackupError> {
         let manifest: BackupManifest = self.read_json(&id.manifest_path())?;
         self.check_header(id, manifest.format, &manifest.backup)?;
+        // A restore releases the key of every entry, so a node must not be able to list a stream's whole history.
+        let mut names = BTreeSet::new();
+        if !manifest.streams.iter().all(|stream| names.insert(&stream.name) && stream.copied_by <= *id) {
+            let path = self.display_path(&id.manifest_path());
+            return Err(BackupError::corrupt(
+                &path,
+                "it lists a stream twice, or a snapshot of a later backup",
+            ));
+        }
         Ok(manifest)
     }
 
@@ -197,10 +216,7 @@ impl<S: BackupStorage + ?Sized> BackupRepository<S> {
     pub fn latest(&self, instance: &str, now: Timestamp) -> Result<LatestBackups, BackupError> {
         let mut latest = LatestBackups::default();
         for backup in self.ids()?.iter().filter_map(|id| self.summary(id).ok()) {
-            if backup.instance != instance
-                || backup.filtered
-                || now.duration_until(backup.started_at) > MAX_CLOCK_SKEW
-            {
+            if backup.instance != instance || backup.filtered || backup.is_in_future(now) {
                 continue;
             }
             latest.attempted.get_or_insert(backup.started_at);

@@ -27,6 +27,10 @@ impl<S: BackupStorage + ?Sized> BackupRepository<S> {
     /// # Errors
     /// Fails with `backup_storage` if a file cannot be listed or removed.
     pub fn apply_retention(&self, newest: &BackupSummary, keep: usize) -> Result<Vec<BackupId>, BackupError> {
+        // A restore that began during the backup may be reading one that is about to expire.
+        if !self.list_ids("", ".running")?.is_empty() {
+            return Ok(Vec::new());
+        }
         let ids = self.ids()?.into_iter().filter(|id| *id <= newest.id);
         let backups: Vec<_> = ids.filter_map(|id| self.summary(&id).ok()).collect();
         let expired = expired_backups(&backups, &newest.instance, keep);

@@ -184,6 +184,36 @@ fn backup_from_the_future_neither_suspends_the_schedule_nor_displaces_others() {
 }
 
 #[test]
+fn incomplete_backup_is_repeated_with_a_growing_delay() {
+    let minutes = |hour| {
+        let latest = LatestBackups { good: Some(time(0)), attempted: Some(time(hour)) };
+        latest.time_until_due(Duration::from_hours(6), time(hour)).as_secs() / 60
+    };
+    assert_eq!([6, 7, 8, 50].map(minutes), [1, 60, 120, 360]);
+}
+
+#[test]
+fn retention_waits_for_a_restore() {
+    let dir = tempfile::tempdir().unwrap();
+    let repository = repository(dir.path());
+    let [_, second] = [1, 2].map(|hour| back_up(&repository, hour));
+    let marker = PendingBackup::hold(&repository, id(3), "restore").unwrap();
+    assert!(repository.apply_retention(&second.backup, 1).unwrap().is_empty());
+    drop(marker);
+    assert_eq!(repository.apply_retention(&second.backup, 1).unwrap(), [id(1)]);
+}
+
+#[test]
+fn manifest_with_two_snapshots_of_one_stream_is_rejected() {
+    let dir = tempfile::tempdir().unwrap();
+    let repository = repository(dir.path());
+    let [first, mut second] = [1, 2].map(|hour| back_up(&repository, hour));
+    second.streams.push(first.streams[0].clone());
+    fs::write(repository.display_path(&id(2).manifest_path()), serde_json::to_vec(&second).unwrap()).unwrap();
+    assert_eq!(repository.manifest(&id(2)).unwrap_err().reason, Reason::BackupCorrupt);
+}
+
+#[test]
 fn every_operator_and_nobody_else_can_decrypt() {
     let [first, second, other] = [(); 3].map(|()| OperatorKey::generate().unwrap());
     let mut document = ForestDocument::new(

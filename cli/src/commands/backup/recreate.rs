@@ -5,9 +5,11 @@
 //! because the lost machines may be in other hands.
 
 use std::cell::OnceCell;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::Args;
+use forest_core::backup::SnapshotFileKind;
+use forest_core::binary::EngineKind;
 use forest_core::reason::Reason;
 use forest_core::signed_document::{DocumentRejection, ForestDocument, OperatorPins, OperatorPublicKey};
 use forest_core::spec::MachineProviderKind;
@@ -22,7 +24,8 @@ use crate::converge::StepContext;
 use crate::converge::plant::PlantStep;
 use crate::converge::report::PlanSummary;
 use crate::error::CliError;
-use crate::forest::provider::Provider;
+use crate::forest::provider::{PreflightResult as _, Provider};
+use crate::forest::upgrade_check::query_binary_version;
 use crate::provider::{self, CliCommandContext, PlantForestCommand};
 use crate::shell_quote::quote;
 use crate::ui::{CliCommandResult, pluralize, print_stderr};
@@ -143,6 +146,9 @@ impl PlantForestCommand for RecreateOperation<'_> {
         let step =
             PlantStep::plan(&context, &registry, document.spec.clone(), &files, recreate.accept_exposure)
                 .await?;
+        let server = step.founders.prepared.local_engine_path();
+        self.check_snapshots(server.filter(|_| document.spec.engine.kind == Some(EngineKind::NatsServer)))
+            .await?;
         let mut plan = step.summary(provider)?;
         plan.notes.extend(self.notes());
         let text = self.plan.get_or_init(|| plan).render(forest.as_str());
@@ -165,12 +171,40 @@ impl PlantForestCommand for RecreateOperation<'_> {
 }
 
 impl RecreateOperation<'_> {
+    /// Makes the checks that need no forest, before any machine is created. `server` is the new nodes' nats-server, whose
+    /// version is known only if it runs on this machine.
+    async fn check_snapshots(&self, server: Option<&Path>) -> Result<(), CliError> {
+        for snapshot in &self.backup.snapshots {
+            for kind in [SnapshotFileKind::Record, SnapshotFileKind::Archive] {
+                drop(self.backup.repository.open(&snapshot.stream.path(kind))?);
+            }
+        }
+        let needed = self.backup.server_version();
+        if let Some(server) = server
+            && let Some(found) = query_binary_version(server).await
+            && found < needed
+            && !found.has_same_minor(needed)
+        {
+            let message = format!(
+                "nats-server {found} cannot restore a backup of {needed}; nothing was changed; pass a newer one with \
+                 --engine-binary"
+            );
+            return Err(CliError::new(Reason::RestoreRefused, message));
+        }
+        Ok(())
+    }
+
     fn notes(&self) -> Vec<String> {
         let streams = pluralize(self.backup.snapshots.len(), "stream");
-        let mut notes = vec![format!("the spec and {streams} come from backup {}", self.backup.reference)];
+        let version = self.document.counter;
+        let mut notes = vec![format!(
+            "version {version} of the spec and {streams} come from backup {}",
+            self.backup.reference
+        )];
         if !self.document.spec.users.is_empty() {
             notes.push(
-                "the users keep their keys, including any that you revoked after the backup".to_owned(),
+                "the users above keep their keys, so check that none of them is one that you have revoked"
+                    .to_owned(),
             );
             notes.push("the forest gets a new CA, which you must give to external clients".to_owned());
         }

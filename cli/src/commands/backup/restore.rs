@@ -47,6 +47,9 @@ pub struct RestoreBackupArgs {
     /// Replace streams that already exist, which discards their current messages; no other option implies this
     #[arg(long)]
     pub overwrite: bool,
+    /// With --overwrite: keep the streams that an interrupted run has already restored from this backup
+    #[arg(long, requires = "overwrite")]
+    pub resume: bool,
     /// Show the plan, and change nothing
     #[arg(long)]
     pub dry_run: bool,
@@ -68,7 +71,7 @@ pub(in crate::commands) struct BackupRestoreOutput<'a> {
     streams: &'a [PlannedStreamRestore],
     /// The reasons why the restore is refused.
     blockers: &'a [String],
-    /// The refusal, or `null` if there is none.
+    /// The refusal, or the streams that the backup lacks. It is `null` if there is neither.
     error: Option<ReportedError>,
 }
 
@@ -110,15 +113,16 @@ impl ExistingForestCommand for RestoreOperation<'_> {
             provider.registry_client().backups(owner).display_path("") == repository.display_path("");
         let files =
             if is_on_share { JobFileAccess::None } else { JobFileAccess::Read(repository, snapshots) };
-        let job = |dry_run| BackupJob::Restore {
+        let job = |confirmed_replacements| BackupJob::Restore {
             snapshots: snapshots.clone(),
             on_share_of: is_on_share.then(|| owner.clone()),
             overwrite: self.args.overwrite,
-            dry_run,
+            resume: self.args.resume,
+            confirmed_replacements,
         };
         let mut progress = cx.ui.progress();
         let BackupJobResult::Planned(plan) =
-            forest.run_backup_job(&node, &job(true), files, &mut progress).await?
+            forest.run_backup_job(&node, &job(None), files, &mut progress).await?
         else {
             return Err(unexpected_result_error());
         };
@@ -129,14 +133,14 @@ impl ExistingForestCommand for RestoreOperation<'_> {
         if self.args.dry_run || !plan.blockers.is_empty() {
             return Ok(self.output(&plan.streams, &plan.blockers, text));
         }
-        self.confirm_replacements(&plan, &text, cx.ui)?;
+        let confirmed = self.confirm_replacements(&plan, &text, cx.ui)?;
         progress.set_resume_hint(InterruptedCommandHint {
             notice: "the streams that are already restored stay, and the unfinished one is removed"
                 .to_owned(),
             resume_command: self.resume_command(),
             undo_command: None,
         });
-        match forest.run_backup_job(&node, &job(false), files, &mut progress).await {
+        match forest.run_backup_job(&node, &job(Some(confirmed)), files, &mut progress).await {
             Ok(BackupJobResult::Restored(report)) => {
                 Ok(self.output(&report.streams, &[], self.render("restored", &report.streams)))
             }
@@ -151,20 +155,21 @@ impl ExistingForestCommand for RestoreOperation<'_> {
 }
 
 impl RestoreOperation<'_> {
-    fn confirm_replacements(&self, plan: &RestorePlan, text: &str, ui: &Ui) -> Result<(), CliError> {
+    /// Returns the names of the streams that the plan replaces, once the operator has agreed.
+    fn confirm_replacements(&self, plan: &RestorePlan, text: &str, ui: &Ui) -> Result<Vec<String>, CliError> {
         let replaced = plan.streams.iter().filter(|stream| stream.action == StreamRestoreAction::Replace);
-        let replaced: Vec<_> = replaced.map(|stream| sanitize::line(&stream.name)).collect();
+        let replaced: Vec<_> = replaced.map(|stream| stream.name.clone()).collect();
         if replaced.is_empty() {
-            return Ok(());
+            return Ok(replaced);
         }
         if ui.can_prompt() {
             print_stderr(text, "\n");
         }
         let prompt = format!(
             "the current messages and consumers of {} will be permanently deleted",
-            replaced.join(", ")
+            sanitize::line(&replaced.join(", "))
         );
-        ui.confirm(&prompt, self.args.forest.as_str())
+        ui.confirm(&prompt, self.args.forest.as_str()).map(|()| replaced)
     }
 
     /// Names the backup by its id, because `latest` may by then be a scheduled backup of the half-restored forest.
@@ -176,7 +181,7 @@ impl RestoreOperation<'_> {
         words.extend(
             content.identity.iter().map(|path| format!("--identity {}", quote(&path.to_string_lossy()))),
         );
-        words.extend(overwrite.then(|| "--overwrite".to_owned()));
+        words.extend(overwrite.then(|| "--overwrite --resume".to_owned()));
         words.join(" ")
     }
 
@@ -224,6 +229,12 @@ impl RestoreOperation<'_> {
             );
             CliError::new(Reason::RestoreRefused, message)
         });
+        let incompleteness =
+            self.backup.manifest.backup.incompleteness().filter(|_| self.args.content.stream.is_empty());
+        let error = error.or(incompleteness.map(|err| {
+            let advice = "restore each of them with `--from latest --stream NAME`, which finds the last backup that has it";
+            CliError::new(err.reason, format!("{}; {advice}", sanitize::line(&err.message)))
+        }));
         let output = BackupRestoreOutput {
             forest_id: &self.args.forest,
             backup: &self.backup.manifest.backup,

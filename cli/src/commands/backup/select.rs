@@ -11,6 +11,8 @@ use forest_core::backup::{
 use forest_core::id::ForestId;
 use forest_core::reason::Reason;
 use forest_core::secret::Secret;
+use forest_core::version::{MIN_SUPPORTED_VERSION, NatsVersion};
+use jiff::Timestamp;
 
 use crate::config::operator_key;
 use crate::error::CliError;
@@ -84,6 +86,13 @@ impl OpenedBackup {
             None => repository.display_path(&id.manifest_path()),
         };
         Ok(Self { repository, manifest, identities, snapshots, reference })
+    }
+
+    /// Returns the version of the newest nats-server that made one of the selected snapshots.
+    pub(super) fn server_version(&self) -> NatsVersion {
+        let versions =
+            self.snapshots.iter().filter_map(|snapshot| snapshot.stream.server_version.parse().ok());
+        versions.fold(MIN_SUPPORTED_VERSION, NatsVersion::max)
     }
 }
 
@@ -162,7 +171,7 @@ fn find_latest(repository: &BackupRepository, streams: &[String]) -> Result<Back
             [] => !manifest.backup.filtered && !manifest.streams.is_empty(),
             _ => streams.iter().all(|name| has_stream(&manifest, name)),
         };
-        if is_suitable {
+        if is_suitable && !manifest.backup.is_in_future(Timestamp::now()) {
             return Ok(manifest);
         }
         if newest

@@ -10,8 +10,8 @@ use forest_core::backup::{BackupError, BackupSummary, SnapshotFileKind};
 use forest_core::id::ForestId;
 use forest_core::output::ReportedError;
 use forest_core::reason::Reason;
+use forest_core::signed_document::{OperatorPins, OperatorPublicKey};
 use forest_core::streams::restore::SnapshotVerification;
-use forest_core::version::{MIN_SUPPORTED_VERSION, NatsVersion};
 use schemars::JsonSchema;
 use serde::Serialize;
 use tokio::process::Command;
@@ -21,6 +21,7 @@ use super::select::{BackupContentArgs, LATEST, OpenedBackup};
 use crate::args::NodeBinaryAndMachineArgs;
 use crate::atomic_file;
 use crate::commands::plant::load_config;
+use crate::config::operator_key;
 use crate::error::CliError;
 use crate::forest::backup_job::{JobFileAccess, run_job, unexpected_result_error};
 use crate::provider::CliCommandContext;
@@ -59,6 +60,8 @@ pub struct VerifyBackupArgs {
 pub(in crate::commands) struct BackupVerifyOutput<'a> {
     backup: &'a BackupSummary,
     streams: &'a [SnapshotVerification],
+    /// The key that has signed the backup's spec, or `null` if it is this machine's operator key.
+    other_signer: Option<String>,
     /// The reason why the backup is not sound, or `null` if it is.
     error: Option<ReportedError>,
 }
@@ -71,7 +74,7 @@ pub(super) async fn run(
     let OpenedBackup { repository, manifest, .. } = &backup;
     let id = &manifest.backup.id;
     repository.copy_checked(&id.document_path(), manifest.document, io::sink())?;
-    repository.read_document(id, &backup.identities)?;
+    let other_signer = check_signature(&backup, cx)?;
     let mut results =
         if backup.snapshots.is_empty() { Vec::new() } else { args.restore_locally(&backup, cx).await? };
     // The other files were compared with their digests on their way to the temporary server.
@@ -85,7 +88,26 @@ pub(super) async fn run(
             repository.copy_checked(&stream.path(SnapshotFileKind::Metadata), stream.metadata, io::sink());
         result.problem = check.err().map(|err| err.message);
     }
-    Ok(args.build_output(&manifest.backup, &results))
+    Ok(args.build_output(&manifest.backup, &results, other_signer.as_ref()))
+}
+
+/// Checks the signature of the backup's spec. Returns its signer if that is not this machine's operator key.
+fn check_signature(
+    backup: &OpenedBackup,
+    cx: &CliCommandContext<'_>,
+) -> Result<Option<OperatorPublicKey>, CliError> {
+    let BackupSummary { id, forest_id, instance, .. } = &backup.manifest.backup;
+    let file = backup.repository.read_document(id, &backup.identities)?;
+    let pins = OperatorPins {
+        keys: file.signer().into_iter().collect(),
+        instance: Some(instance.clone()),
+        min_counter: 0,
+    };
+    file.verify(forest_id, &pins, None).map_err(|rejection| {
+        BackupError::corrupt(&backup.repository.display_path(&id.document_path()), rejection)
+    })?;
+    let own_key = operator_key::load(cx.config_path, cx.env)?;
+    Ok(file.signer().filter(|signer| own_key.is_none_or(|key| key.public_key() != signer)))
 }
 
 impl VerifyBackupArgs {
@@ -100,9 +122,7 @@ impl VerifyBackupArgs {
         };
         let mut command = Command::new(find_agent_binary(&binaries, cx.env)?);
         command.args(AGENT_ARGS).env_clear();
-        let versions =
-            backup.snapshots.iter().filter_map(|snapshot| snapshot.stream.server_version.parse().ok());
-        let version = versions.fold(MIN_SUPPORTED_VERSION, NatsVersion::max);
+        let version = backup.server_version();
         let server_binary = match &self.engine_binary {
             Some(path) => resolve_executable(path, "--engine-binary")?,
             None => find_server_for_snapshots(&self.forest, version, load_config(cx)?.engine, cx).await?,
@@ -125,7 +145,12 @@ impl VerifyBackupArgs {
         }
     }
 
-    fn build_output(&self, backup: &BackupSummary, streams: &[SnapshotVerification]) -> CliCommandResult {
+    fn build_output(
+        &self,
+        backup: &BackupSummary,
+        streams: &[SnapshotVerification],
+        other_signer: Option<&OperatorPublicKey>,
+    ) -> CliCommandResult {
         let id = &backup.id;
         let damaged: Vec<_> = streams
             .iter()
@@ -153,7 +178,19 @@ impl VerifyBackupArgs {
             lines.push(render_table(&["stream", "messages", "consumers", "result"], rows));
         }
         lines.extend(omission_lines(backup));
-        let output = BackupVerifyOutput { backup, streams, error: error.as_ref().map(CliError::to_reported) };
+        let other_signer = other_signer.map(ToString::to_string);
+        lines.extend(other_signer.iter().map(|key| {
+            format!(
+                "warning:  the spec is signed by {key}, and not by you; if that is not an operator's key, the backup is \
+                 forged, and otherwise you need --signer to recreate the forest"
+            )
+        }));
+        let output = BackupVerifyOutput {
+            backup,
+            streams,
+            other_signer,
+            error: error.as_ref().map(CliError::to_reported),
+        };
         CliCommandResult::new(&output, lines.join("\n")).with_error(error)
     }
 }

@@ -50,4 +50,8 @@ fn backup_is_encrypted_and_restores_and_a_wrong_key_or_damaged_file_changes_no_s
         restore(&[first["backup"]["id"].as_str().unwrap(), "--overwrite", "--stream", "orders"]);
     assert_matches_schema("backup-restore", &restored);
     assert_eq!(stored_message_count(&client, "orders"), 2);
+
+    add_message(&client, "orders", 1, "after the restore");
+    assert_eq!(restore(&["latest", "--overwrite", "--resume"]).0, Some(0));
+    assert_eq!(stored_message_count(&client, "orders"), 3);
 }

@@ -80,6 +80,11 @@ fn lost_forest_is_recreated_on_another_machine_only_from_a_spec_that_its_operato
     fs::write(&document_path, forged_document(&created)).unwrap();
     assert_failure(cli.run(&restore), "unsigned_change");
     fs::write(&document_path, genuine).unwrap();
+    let older_server = forest_tests::nats::oldest_supported();
+    let with_older_server = [&restore[..restore.len() - 1], &[older_server.to_str().unwrap()]].concat();
+    if older_server != cli.engine {
+        assert_failure(cli.run(&with_older_server), "restore_refused");
+    }
     cli.run_ok(&[&restore[..], &["--dry-run"]].concat());
     assert_eq!(cli.run_ok(&["list"])["forests"], json!([]));
 

@@ -63,4 +63,8 @@ fn offline_stream_is_named_and_does_not_prevent_the_backup_of_the_others() {
 
     assert!(assert_failure(cli.run(&["backup", "create", "grove"]), "backup_incomplete").contains("single"));
     assert_eq!(cli.run_ok(&["backup", "verify", "grove", "--stream", "orders"])["streams"][0]["messages"], 2);
+
+    cli.run_ok(&["teardown", "grove"]);
+    cli.apply_expecting("applied", "name: elm", &[]);
+    assert_failure(cli.run(&["backup", "restore", "elm", "--from", "grove/latest"]), "backup_incomplete");
 }

@@ -123,6 +123,10 @@ async fn capture_with_retries<S: SnapshotSink>(
         let Some(live) = poller.until(|| LiveStream::read(nats, stream)).await? else {
             return Ok(CaptureOutcome::Skipped { reason: "it was deleted during the backup".to_owned() });
         };
+        // This is a failure, so that retention keeps the backup from which the restore can be resumed.
+        if is_being_restored(live.config()) {
+            return Err(SnapshotError::Mismatch("its restore has not finished".to_owned()));
+        }
         if let Some(reason) = live.reason_to_skip() {
             return Ok(CaptureOutcome::Skipped { reason });
         }
@@ -201,9 +205,6 @@ impl LiveStream {
     }
 
     fn reason_to_skip(&self) -> Option<String> {
-        if is_being_restored(self.config()) {
-            return Some("its restore has not finished".to_owned());
-        }
         let is_unsupported =
             self.config()["storage"] == "memory" && self.format() == SnapshotFormat::StoreFiles;
         is_unsupported.then(|| {

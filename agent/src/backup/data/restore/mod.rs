@@ -56,7 +56,7 @@ pub struct PreparedRestore {
 }
 
 /// Plans the restore of `records` into this node's forest. It changes nothing. Existing streams block the plan unless
-/// `overwrite` is set.
+/// `overwrite` is set. With `is_resumed`, streams that were already restored from these snapshots are kept regardless.
 ///
 /// # Errors
 /// Fails with `agent_unreachable` without a running agent, and with `restore_refused` if the forest cannot list its
@@ -65,6 +65,7 @@ pub async fn prepare_restore(
     settings: &AgentSettings,
     records: &[StreamBackupRecord],
     overwrite: bool,
+    is_resumed: bool,
 ) -> Result<PreparedRestore, Fault> {
     let refusal =
         |cause: String| Fault::new(Reason::RestoreRefused, format!("failed to plan the restore: {cause}"));
@@ -94,7 +95,8 @@ pub async fn prepare_restore(
         max_payload_bytes: server.max_payload as u64,
         common_tags: varz.tags.into_iter().filter(|tag| !tag.starts_with(NODE_TAG_PREFIX)).collect(),
     };
-    let destination = RestoreDestination { target, version, inventory, existing, now: Timestamp::now() };
+    let destination =
+        RestoreDestination { target, version, inventory, existing, is_resumed, now: Timestamp::now() };
     let (plan, steps) = plan_backup_restore(records, &destination, overwrite);
     Ok(PreparedRestore { nats, plan, steps, overwrite })
 }

@@ -31,6 +31,8 @@ pub struct RestoreDestination {
     pub inventory: StreamInventory,
     /// The configuration of each stream that has the name of one in the backup. It is null if the stream is unavailable.
     pub existing: BTreeMap<String, Value>,
+    /// Whether an interrupted restore has already replaced some streams, which clients may have written to since.
+    pub is_resumed: bool,
     pub now: Timestamp,
 }
 
@@ -125,7 +127,10 @@ impl BackupRestorePlanner<'_> {
         match self.destination.existing.get(&record.name) {
             None => StreamRestoreAction::Create,
             Some(config) if is_being_restored(config) => StreamRestoreAction::Create,
-            Some(config) if !self.overwrite && restored_from(config) == Some(&record.fingerprint) => {
+            Some(config)
+                if (!self.overwrite || self.destination.is_resumed)
+                    && restored_from(config) == Some(&record.fingerprint) =>
+            {
                 StreamRestoreAction::Keep
             }
             Some(_) => StreamRestoreAction::Replace,

@@ -39,6 +39,7 @@ fn forest(live: &[StreamBackupRecord]) -> RestoreDestination {
     let assigned =
         AssignedStreams::Listed(live.iter().map(|stream| (stream.name.clone(), Vec::new())).collect());
     RestoreDestination {
+        is_resumed: false,
         target: RestoreTarget {
             cluster_name: "grove".to_owned(),
             node_names: vec!["n1".to_owned()],

@@ -99,57 +99,61 @@ impl Reconciler {
         loop {
             let mut skip_publish = false;
             tokio::select! {
-                _ = poll_timer.tick() => skip_publish = !self.handle_poll_tick(&inbox.registry_changes),
-                _ = heartbeat.tick() => {
-                    self.systemd.ping_watchdog();
-                    // The state is published when the disk check finishes.
-                    skip_publish = self.monitor.start_disk_check();
-                }
-                Some(has_store_changed) = self.monitor.finish_disk_check() => {
-                    self.update_hangs();
-                    if has_store_changed {
-                        self.reconcile_now();
-                    }
-                }
-                Some(job) = self.steps.next_finished() => match job {
-                    FinishedStepJob::Checked(name, outcome) => {
-                        self.handle_checked(name, outcome);
-                        // Do not publish in the middle of a pass. The next check starts at once, and the heartbeat
-                        // publishes if one hangs.
-                        skip_publish = self.steps.machine().is_in_pass();
-                    }
-                    FinishedStepJob::Applied(name, result, duration) => {
-                        self.publisher.record_apply(name, result.is_ok(), duration);
-                        self.steps.record_apply(name, result, &self.observed);
-                    }
-                },
-                Some(result) = self.diagnoser.next_finished() => {
-                    let is_crash_loop = self.status.engine.borrow().crash_loop;
-                    if self.diagnoser.record_result(result, is_crash_loop) {
-                        self.children.engine.retry_now();
-                    }
-                }
-                Ok(()) = self.status.engine.changed() => self.handle_engine_status(),
-                Ok(()) = self.status.witness.changed() => self.handle_witness_status(),
-                Ok(()) = self.status.ingress.changed() => self.handle_ingress_status(),
-                Ok(()) = self.observed.nimsforest.failover_status.0.changed() => self.reconcile_now(),
-                Some(()) = inbox.registry_changes.next() => self.reconcile_now(),
-                () = inbox.reconcile_requests.notified() => self.reconcile_now(),
-                Some(probe) = inbox.probe_results.recv() => self.handle_probe(probe),
-                Some((child, desired)) = inbox.desired_runs.recv() => self.set_desired_run(child, desired),
-                Some(message) = inbox.background_events.recv() => {
-                    self.publisher.record_event("streams", None, &message);
-                }
-                request = inbox.shutdown_requests.next() => match request {
-                    Ok(mode) => return self.shut_down(mode).await,
-                    Err(cause) => {
-                        let message = format!("not reloading: {cause}; the current agent keeps running");
-                        // Record an event, because `systemctl reload` has already returned success.
-                        self.publisher.record_event("reload", Some(Reason::ReloadRefused), &message);
-                        tracing::error!("{message}");
-                    }
-                },
+                            _ = poll_timer.tick() => skip_publish = !self.handle_poll_tick(&inbox.registry_changes),
+                            _ = heartbeat.tick() => {
+                                self.systemd.ping_watchdog();
+                                // The state is published when the disk check finishes.
+                                skip_publish = self.monitor.start_disk_check();
+                            }
+                            Some(has_store_changed) = self.monitor.finish_disk_check() => {
+                                self.update_hangs();
+                                if has_store_changed {
+                                    self.reconcile_now();
+                                }
+                            }
+                            Some(job) = self.steps.next_finished() => match job {
+                                FinishedStepJob::Checked(name, outcome) => {
+                                    self.handle_checked(name, outcome);
+                                    // Do not publish in the middle of a pass. The next check starts at once, and the heartbeat
+                                    // publishes if one hangs.
+                                    skip_publish = self.steps.machine().is_in_pass();
+                                }
+                                FinishedStepJob::Applied(name, result, duration) => {
+                                    self.publisher.record_apply(name, result.is_ok(), duration);
+            // The crashes of an ingress server with a previous configuration are no reason to back off.
+            if name == ReconcileStepName::Ingress && result.is_ok() {
+            self.children.ingress.retry_now();
             }
+                                    self.steps.record_apply(name, result, &self.observed);
+                                }
+                            },
+                            Some(result) = self.diagnoser.next_finished() => {
+                                let is_crash_loop = self.status.engine.borrow().crash_loop;
+                                if self.diagnoser.record_result(result, is_crash_loop) {
+                                    self.children.engine.retry_now();
+                                }
+                            }
+                            Ok(()) = self.status.engine.changed() => self.handle_engine_status(),
+                            Ok(()) = self.status.witness.changed() => self.handle_witness_status(),
+                            Ok(()) = self.status.ingress.changed() => self.handle_ingress_status(),
+                            Ok(()) = self.observed.nimsforest.failover_status.0.changed() => self.reconcile_now(),
+                            Some(()) = inbox.registry_changes.next() => self.reconcile_now(),
+                            () = inbox.reconcile_requests.notified() => self.reconcile_now(),
+                            Some(probe) = inbox.probe_results.recv() => self.handle_probe(probe),
+                            Some((child, desired)) = inbox.desired_runs.recv() => self.set_desired_run(child, desired),
+                            Some(message) = inbox.background_events.recv() => {
+                                self.publisher.record_event("streams", None, &message);
+                            }
+                            request = inbox.shutdown_requests.next() => match request {
+                                Ok(mode) => return self.shut_down(mode).await,
+                                Err(cause) => {
+                                    let message = format!("not reloading: {cause}; the current agent keeps running");
+                                    // Record an event, because `systemctl reload` has already returned success.
+                                    self.publisher.record_event("reload", Some(Reason::ReloadRefused), &message);
+                                    tracing::error!("{message}");
+                                }
+                            },
+                        }
             if !skip_publish {
                 self.publish();
             }

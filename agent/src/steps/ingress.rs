@@ -508,7 +508,10 @@ fn last_logged_error(log: &Path) -> Option<String> {
     file.take(LOG_TAIL_BYTES).read_to_end(&mut bytes).ok()?;
     let text = String::from_utf8_lossy(&bytes).into_owned();
     let extract_error = |line: &str| {
-        ["[FTL] ", "[ERR] "].into_iter().find_map(|level| Some(line.split_once(level)?.1.to_owned()))
+        // A server that rejects its options at the start has no logger yet, and prints its name instead of a level.
+        ["[FTL] ", "[ERR] ", "nats-server: "]
+            .into_iter()
+            .find_map(|level| Some(line.split_once(level)?.1.to_owned()))
     };
     text.lines().rev().find_map(extract_error)
 }

@@ -29,6 +29,9 @@ use crate::sanitize;
 use crate::ui::format_node_list;
 use crate::ui::progress::ProgressReporter;
 
+/// The default of `ingress.max_pending` in agent.yaml, in bytes.
+const DEFAULT_INGRESS_PENDING: u64 = 16 << 20;
+
 /// A change to the servers' configuration that every node has validated.
 pub(super) struct ServerConfigStep {
     /// The configuration to which a node is rolled back.
@@ -103,7 +106,7 @@ impl ServerConfigStep {
         let needs_restart = |server| !keys_that_need_restart(current, &self.desired, server).is_empty();
         // An engine that is down gets the new configuration when its supervisor next starts it.
         let restarts_engine =
-            is_serving(report) && (needs_restart(ConfiguredServer::Engine) || awaits_restart(report));
+            is_engine_running(report) && (needs_restart(ConfiguredServer::Engine) || awaits_restart(report));
         self.restarts_ingress |= report.ingress.is_some() && needs_restart(ConfiguredServer::Ingress);
         if restarts_engine {
             self.restarted_engines.push(target.node.clone());
@@ -158,7 +161,7 @@ impl ServerConfigStep {
             PlannedChange::new(ChangeAction::Restart, subject, format!("{order}, for {cause}"))
         };
         if !self.restarted_engines.is_empty() {
-            let order = format!("one node at a time ({})", format_node_list(&self.restarted_engines));
+            let order = format!("{}, one at a time", format_node_list(&self.restarted_engines));
             changes.push(restart("engines", ConfiguredServer::Engine, order));
         }
         if self.restarts_ingress {
@@ -194,8 +197,8 @@ impl ServerConfigStep {
     }
 }
 
-fn is_serving(report: &HealthReport) -> bool {
-    report.checks[HealthCheckName::NatsServer].status != HealthStatus::Fail
+fn is_engine_running(report: &HealthReport) -> bool {
+    report.checks[HealthCheckName::EngineProcess].status != HealthStatus::Fail
 }
 
 fn awaits_restart(report: &HealthReport) -> bool {
@@ -216,6 +219,19 @@ fn keys_that_need_restart(
         |section: JetStreamSection| JetStreamSection { sync: Some(section.sync_policy()), ..section };
     if server == ConfiguredServer::Engine && effective(from.jetstream) != effective(to.jetstream) {
         keys.insert("jetstream".to_owned());
+    }
+    if server == ConfiguredServer::Ingress {
+        let [before, after] = [from, to].map(|config| config.resolve().unwrap_or_default());
+        // The agent derives the ingress server's `max_pending` and some of its mappings from these options.
+        if before.raised_ingress_pending(DEFAULT_INGRESS_PENDING)
+            != after.raised_ingress_pending(DEFAULT_INGRESS_PENDING)
+        {
+            keys.insert("server.max_payload".to_owned());
+        }
+        if before.get("jetstream.domain").is_some_and(|domain| Some(domain) != after.get("jetstream.domain"))
+        {
+            keys.insert("server.jetstream.domain".to_owned());
+        }
     }
     keys
 }

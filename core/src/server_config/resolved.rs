@@ -19,6 +19,12 @@ const TEXT_KEYS: &[&str] =
 const DEFAULT_MAX_PAYLOAD: u64 = 1 << 20;
 /// nats-server's default `max_pending`, in bytes.
 const DEFAULT_MAX_PENDING: u64 = 64 << 20;
+/// Number of messages of the largest size that may wait for an external client, unless `max_pending` is set.
+const MIN_PENDING_MESSAGES: u64 = 2;
+/// The lowest values of the limits that also apply to the agent's own connections. A reload accepts lower ones, and the
+/// node then looks healthy until the agent next connects or sends a larger request.
+const MIN_LIMITS: [(&str, i64); 3] =
+    [("max_connections", 10), ("max_control_line", 512), ("max_payload", 1000)];
 
 /// The reason why options cannot be given to a server.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -26,6 +32,9 @@ pub enum InvalidServerOptions {
     /// A referenced secret has no value.
     #[error("the server options refer to the secret {0}, which is empty or not set")]
     MissingSecret(String),
+    /// The named limit is below its minimum.
+    #[error("server.{0} must be at least {1}, because it also limits the agent's own connections")]
+    LimitTooLow(&'static str, i64),
     /// The server would not start, although `nats-server -t` accepts the options.
     #[error(
         "server.max_payload ({payload} bytes) exceeds server.max_pending ({pending} bytes); lower the former or raise \
@@ -66,11 +75,16 @@ impl ResolvedServerOptions {
         Ok(Self(resolved))
     }
 
-    /// Checks the rules between options that nats-server applies only when it starts or reloads.
+    /// Checks the rules that `nats-server -t` does not.
     ///
     /// # Errors
-    /// Fails if `max_payload` exceeds `max_pending`.
+    /// Fails if a limit would lock the agent out, or if `max_payload` exceeds `max_pending`.
     pub fn check_consistency(&self) -> Result<(), InvalidServerOptions> {
+        for (name, minimum) in MIN_LIMITS {
+            if self.get(name).and_then(Value::as_i64).is_some_and(|limit| limit < minimum) {
+                return Err(InvalidServerOptions::LimitTooLow(name, minimum));
+            }
+        }
         let payload = self.number("max_payload").unwrap_or(DEFAULT_MAX_PAYLOAD);
         let pending = self.number("max_pending").filter(|bytes| *bytes > 0).unwrap_or(DEFAULT_MAX_PENDING);
         if payload > pending {
@@ -78,6 +92,14 @@ impl ResolvedServerOptions {
         } else {
             Ok(())
         }
+    }
+
+    /// Returns the `max_pending` in bytes that an ingress server needs for `max_payload`, if the operator has set none and
+    /// the server's own `limit` in bytes is too low.
+    #[must_use]
+    pub fn raised_ingress_pending(&self, limit: u64) -> Option<u64> {
+        let required = self.number("max_payload")?.saturating_mul(MIN_PENDING_MESSAGES);
+        (self.get("max_pending").is_none() && required > limit).then_some(required)
     }
 
     /// Returns these options together with `overrides`, which take precedence.

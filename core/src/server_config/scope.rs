@@ -5,7 +5,7 @@
 ///
 /// Any other option takes a restart. Trying a reload first is not safe, because the server logs the old and the new value
 /// of an option that it cannot reload, and either may be a secret. The witness is never reloaded, so its options are not
-/// listed.
+/// listed. Neither is `pid_file`, because a reload accepts a path with which the server would not start again.
 const RELOADABLE_OPTIONS: &[&str] = &[
     "connect_error_reports",
     "debug",
@@ -19,7 +19,6 @@ const RELOADABLE_OPTIONS: &[&str] = &[
     "mqtt.ack_wait",
     "mqtt.max_ack_pending",
     "no_fast_producer_stall",
-    "pid_file",
     "ping_interval",
     "ping_max",
     "ports_file_dir",

@@ -66,7 +66,13 @@ fn restart_is_needed_only_for_options_that_a_reload_cannot_change() {
 }
 
 #[test]
-fn payload_limit_above_the_pending_limit_is_inconsistent() {
+fn limits_that_lock_the_agent_out_or_contradict_each_other_are_refused() {
+    for section in ["{ max_conn: -1 }", "{ max_control_line: 64 }", "{ max_payload: 10 }"] {
+        assert!(
+            matches!(resolve(section).check_consistency(), Err(InvalidServerOptions::LimitTooLow(..))),
+            "{section}"
+        );
+    }
     assert!(resolve("{ max_payload: 65MB }").check_consistency().is_err());
     assert!(resolve("{ max_payload: 65MB, max_pending: 128MB }").check_consistency().is_ok());
 }

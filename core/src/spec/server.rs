@@ -18,9 +18,6 @@ use crate::yaml::{ConfigField, ConfigProblem};
 
 pub use names::{OPTION_BLOCKS, REFUSED_SERVER_OPTIONS, RefusedServerOptions};
 
-/// The lowest `max_connections`. The agent's own connections count towards the limit.
-const MIN_CONNECTION_LIMIT: i64 = 10;
-
 /// Options of nats-server, by name. `${NAME}` in a value stands for the secret `NAME`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(transparent)]
@@ -83,7 +80,6 @@ fn parse_block(field: &ConfigField<'_>, block: Option<&str>) -> Result<Map<Strin
             block if OPTION_BLOCKS.contains(&block) => parse_block(&field, Some(block))?.into(),
             "jetstream.key" => parse_secret(&field)?,
             "server_tags" => parse_tags(&field)?,
-            "max_connections" => parse_connection_limit(&field)?,
             // The operator chooses the keys of these, so none of them implies a secret.
             "mappings" | "server_metadata" => parse_value(&field, &[])?,
             _ => parse_value(&field, names::SECRET_KEYS)?,
@@ -168,15 +164,6 @@ fn parse_tags(field: &ConfigField<'_>) -> Result<Value, ConfigProblem> {
     }
 }
 
-fn parse_connection_limit(field: &ConfigField<'_>) -> Result<Value, ConfigProblem> {
-    let limit = parse_scalar(field)?;
-    if limit.as_i64().is_some_and(|limit| limit < MIN_CONNECTION_LIMIT) {
-        let remedy = format!("allow at least {MIN_CONNECTION_LIMIT} connections");
-        return Err(field.problem("would lock the agent out of its server", remedy));
-    }
-    Ok(limit)
-}
-
 #[cfg(test)]
 mod tests {
     use serde_json::json;
@@ -227,7 +214,6 @@ mod tests {
             ("{ max_subs: 5, max_subscriptions: 6 }", "a second time"),
             ("{ mappings: { 'a\": canary': b } }", "invalid key"),
             ("{ server_tags: 'Node:a' }", "the agent sets that tag"),
-            ("{ max_conn: -1 }", "lock the agent out"),
             ("{ pid_file: '${canary' }", "invalid reference"),
             ("{ jetstream: { encryption_key: canary } }", "holds a secret"),
             ("{ leafnodes: { remotes: [{ url: 'nats://me:canary@hub' }] } }", "holds a secret"),

@@ -7,9 +7,6 @@ use super::{NatsConfigTextBuilder, NatsServerConfigInputs, NatsServerRole, proto
 use crate::engine::server_options::NodeServerOptions;
 use crate::nats::jetstream::node_tag;
 
-/// Number of messages of the largest size that may wait for an external client, unless the operator sets `max_pending`.
-const MIN_PENDING_MESSAGES: u64 = 2;
-
 /// Writes the operator's top-level options for the server of `inputs`, and makes `text` add the others to their blocks.
 ///
 /// Call this before the client gate is included: the last value of an option wins, and the gate sets `max_connections`.
@@ -37,8 +34,7 @@ pub(super) fn add_options(
             }
         }
         NatsServerRole::Ingress { limits, .. } => {
-            let required = configured_payload.unwrap_or_default().saturating_mul(MIN_PENDING_MESSAGES);
-            if options.get("max_pending").is_none() && required > limits.max_pending_bytes {
+            if let Some(required) = options.raised_ingress_pending(limits.max_pending_bytes) {
                 options.set("max_pending", required);
             }
             if let Some(domain) = node.options.get("jetstream.domain").and_then(Value::as_str) {

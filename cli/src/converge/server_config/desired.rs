@@ -68,7 +68,9 @@ pub(crate) fn read(
 fn invalid_options_error(err: &InvalidServerOptions) -> CliError {
     let remedy = match err {
         InvalidServerOptions::MissingSecret(name) => format!("; run `export {name}=…` first"),
-        InvalidServerOptions::PayloadExceedsPending { .. } => String::new(),
+        InvalidServerOptions::LimitTooLow(..) | InvalidServerOptions::PayloadExceedsPending { .. } => {
+            String::new()
+        }
     };
     CliError::new(Reason::ServerOptions, format!("{err}{remedy}; nothing was changed"))
 }

@@ -16,7 +16,7 @@ use forest_core::signed_document::ForestDocument;
 use forest_core::wait::Poller;
 use futures::future::join_all;
 
-use super::{ServerConfigStep, is_serving};
+use super::ServerConfigStep;
 use crate::converge::StepContext;
 use crate::error::CliError;
 use crate::forest::discovery::ForestWithNodeAddresses;
@@ -29,6 +29,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const FAILURE_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Number of engine starts during a node's turn that count as a failure: the planned one, and two after exits.
 const MAX_ENGINE_STARTS: u64 = 3;
+/// Time that a failing engine with outdated options gets to exit. Its supervisor then starts it with the current ones,
+/// and no restart is needed.
+const FAILING_ENGINE_EXIT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time for which a node must report that it refuses its configuration. An earlier report may be about the last one.
 const REFUSAL_CONFIRMATION_DELAY: Duration = Duration::from_secs(10);
 const REFUSAL_REASONS: [Reason; 4] = [
@@ -191,15 +194,22 @@ impl<'a, P: NodeAccess> NodeTurn<'a, P> {
         let timeout = self.context.timeout.unwrap_or(P::RESTART_TIMEOUT);
         let mut poller = Poller::new(timeout, POLL_INTERVAL);
         let mut has_restarted = false;
+        let mut outdated_since: Option<Instant> = None;
         progress.set_status(node.as_str(), "loading the server configuration");
         loop {
             let report = self.report().await;
             let loaded = report.as_ref().and_then(|report| report.server_config);
             let state = loaded.filter(|loaded| loaded.counter >= counter).map(|loaded| loaded.state);
+            outdated_since = (state == Some(ServerConfigState::RestartNeeded))
+                .then(|| outdated_since.unwrap_or_else(Instant::now));
+            let stays_up = |report: &HealthReport| {
+                report.checks[HealthCheckName::NatsServer].status != HealthStatus::Fail
+                    || outdated_since.is_some_and(|since| since.elapsed() >= FAILING_ENGINE_EXIT_TIMEOUT)
+            };
             match (state, &report) {
                 (Some(ServerConfigState::Applied), Some(report)) if self.is_healthy(report) => return Ok(()),
                 (Some(ServerConfigState::RestartNeeded), Some(report))
-                    if is_serving(report) && !has_restarted =>
+                    if stays_up(report) && !has_restarted =>
                 {
                     self.forest.host(node).map_err(|_| TurnError::NeedsManualRestart)?;
                     self.forest.restart_node(node, timeout, self.context.safety, progress).await?;

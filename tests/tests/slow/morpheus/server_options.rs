@@ -149,3 +149,20 @@ fn existing_store_is_encrypted_and_keeps_its_key_through_a_rollback_and_a_grow()
     let with_key = files_containing(cli.state.path(), &["canary-key"]);
     assert!(with_key.iter().all(|path| !path.contains(".log")), "{with_key:?}");
 }
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn engine_that_runs_but_is_unusable_and_ingress_server_that_does_not_start_are_rolled_back() {
+    let cli = LocalForestCliFixture::new();
+    let base = "name: grove\nnodes: 3\nusers: { shop: {} }\nclients: { websocket: true }\n";
+    cli.apply_expecting("applied", base, &[]);
+    let file = cli.state.path().join("failing.yaml");
+    // The agent needs more subscriptions, and a JWT cookie needs operator mode. Only the timeout detects either.
+    for options in ["max_subscriptions: 1", "websocket: { jwt_cookie: token }"] {
+        std::fs::write(&file, format!("{base}server: {{ {options} }}\n")).unwrap();
+        let (_, result) = cli.run(&["apply", "-f", file.to_str().unwrap(), "--timeout", "30s"]);
+        let message = result["error"]["message"].as_str().unwrap_or_default();
+        assert!(message.contains("was rolled back and is healthy"), "{result:#}");
+        cli.wait_until_healthy("grove", 3);
+    }
+}

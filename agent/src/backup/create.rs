@@ -48,7 +48,7 @@ pub enum ShareBackupMode {
 }
 
 enum StreamCopyOutcome {
-    Copied(Box<BackedUpStream>),
+    Copied { stream: Box<BackedUpStream>, unavailable_consumers: Vec<String> },
     Skipped { reason: String },
 }
 
@@ -126,7 +126,13 @@ impl BackupRequest<'_> {
                 continue;
             }
             match self.copy_stream(&nats, id, index, &name, &recipients, create_file).await {
-                Ok(StreamCopyOutcome::Copied(stream)) => streams.push(*stream),
+                Ok(StreamCopyOutcome::Copied { stream, unavailable_consumers }) => {
+                    failed.extend(unavailable_consumers.iter().map(|consumer| OmittedStream {
+                        name: format!("{name} > {consumer}"),
+                        reason: "the consumer did not respond; its stream was copied without it".to_owned(),
+                    }));
+                    streams.push(*stream);
+                }
                 Ok(StreamCopyOutcome::Skipped { reason }) => skipped.push(OmittedStream { name, reason }),
                 Err(fault) if fault.reason == Reason::SnapshotFailed => {
                     failed.push(OmittedStream { name, reason: fault.message });
@@ -187,7 +193,7 @@ impl BackupRequest<'_> {
         };
         let write_fault = |err: io::Error| file_fault("write", &archive.path, &err);
         let record_json = serde_json::to_vec(&record).map_err(|err| write_fault(err.into()))?;
-        Ok(StreamCopyOutcome::Copied(Box::new(BackedUpStream {
+        let stream = Box::new(BackedUpStream {
             archive: writer.finish().map_err(write_fault)?,
             metadata: file(SnapshotFileKind::Metadata).write(&record.metadata_file())?,
             record: file(SnapshotFileKind::Record).write(&record_json)?,
@@ -199,7 +205,8 @@ impl BackupRequest<'_> {
             consumers: record.consumers.len(),
             fingerprint: record.fingerprint,
             server_version: record.server_version,
-        })))
+        });
+        Ok(StreamCopyOutcome::Copied { stream, unavailable_consumers: record.unavailable_consumers })
     }
 }
 

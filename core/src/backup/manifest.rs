@@ -153,7 +153,7 @@ impl BackupSummary {
     #[must_use]
     pub fn incompleteness(&self) -> Option<BackupError> {
         let failed: Vec<_> = self.failed.iter().map(OmittedStream::to_string).collect();
-        let message = format!("backup {} lacks these streams: {}", self.id, failed.join(", "));
+        let message = format!("backup {} lacks these streams or consumers: {}", self.id, failed.join(", "));
         (!failed.is_empty()).then(|| BackupError::new(Reason::BackupIncomplete, message))
     }
 }

@@ -24,8 +24,8 @@ pub struct StreamBackupRecord {
     pub config: Value,
     /// The messages in the snapshot, including any that were removed from the stream during the copy.
     pub contents: StreamContents,
-    /// Number of messages that a restored stream must have, unless they have expired. It is below the number in
-    /// `contents` if the server may drop overwritten or consumed messages.
+    /// Number of messages that a restored stream must have, unless they reach `max_age`. It is below the number in
+    /// `contents` if the server may drop overwritten, consumed or expiring messages.
     pub required_messages: u64,
     /// Size of the largest message with its headers, in bytes.
     pub largest_message_bytes: u64,
@@ -35,6 +35,8 @@ pub struct StreamBackupRecord {
     /// The progress of each source in the same account, by its index in the configuration's `sources`.
     pub sources: BTreeMap<usize, SourceProgress>,
     pub consumers: Vec<ConsumerBackupRecord>,
+    /// The consumers that are missing from the snapshot because they did not respond.
+    pub unavailable_consumers: Vec<String>,
 }
 
 /// One consumer in a backup.
@@ -83,14 +85,5 @@ impl StreamBackupRecord {
         max_age
             .zip(self.first_message_at)
             .is_some_and(|(max_age, first)| now.duration_since(first) >= max_age)
-    }
-
-    /// Returns whether the passing of time may have removed messages from a restored stream by `now`.
-    pub fn may_have_expired(&self, now: Timestamp) -> bool {
-        /// Allowance for a server whose clock is ahead.
-        const MAX_CLOCK_SKEW: SignedDuration = SignedDuration::from_secs(60);
-        self.has_aged_messages(now + MAX_CLOCK_SKEW)
-            || self.config["allow_msg_ttl"] == true
-            || self.config["allow_msg_schedules"] == true
     }
 }

@@ -114,7 +114,7 @@ async fn verify_snapshot(
             )));
         }
     }
-    Ok(restored.contents.messages)
+    Ok(restored.messages)
 }
 
 /// Checks that each message in the archive `served` equals the one with its sequence in `stored`, and returns their

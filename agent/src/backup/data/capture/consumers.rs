@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 
 use forest_core::nats_monitor::ConsumerInfo;
 use forest_core::streams::ConsumerSettings;
-use futures::{StreamExt as _, TryStreamExt as _};
+use futures::StreamExt as _;
 use serde_json::{Value, json};
 
 use super::MAX_CONCURRENT_INFO_REQUESTS;
@@ -17,7 +17,7 @@ use crate::backup::data::format::consumer_state::{SequencePair, StoredConsumerSt
 use crate::backup::data::record::ConsumerBackupRecord;
 use crate::backup::data::subjects::{listed_subjects, subjects_overlap};
 use crate::nats::client::NatsClient;
-use crate::nats::error::{NatsApiErrorKind, NatsServerRequestError};
+use crate::nats::error::NatsServerRequestError;
 
 /// Maximum number of deliveries for which the start of a consumer is searched. Each takes eight bytes.
 const MAX_TRACED_DELIVERIES: u64 = 100_000;
@@ -42,18 +42,29 @@ impl ListedConsumer {
     }
 }
 
-/// Returns the consumers that are meant to outlive their clients, sorted by name.
-///
-/// # Errors
-/// Fails if a consumer does not respond. `CONSUMER.LIST` would omit it instead.
+/// Returns the consumers that are meant to outlive their clients, and the names of those that exist but do not respond.
+/// Both are sorted by name. Nothing shows whether an unavailable consumer is durable.
 pub(super) async fn list_lasting_consumers(
     nats: &NatsClient,
     stream: &str,
-) -> Result<Vec<ListedConsumer>, NatsServerRequestError> {
+) -> Result<(Vec<ListedConsumer>, Vec<String>), NatsServerRequestError> {
     let names = list_names(nats, stream).await?;
     let requests = futures::stream::iter(&names).map(|name| read_if_lasting(nats, stream, name));
-    let consumers: Vec<_> = requests.buffered(MAX_CONCURRENT_INFO_REQUESTS).try_collect().await?;
-    Ok(consumers.into_iter().flatten().collect())
+    let results: Vec<_> = requests.buffered(MAX_CONCURRENT_INFO_REQUESTS).collect().await;
+    let mut consumers = Vec::new();
+    let mut unavailable = Vec::new();
+    for (name, result) in names.iter().zip(results) {
+        match result {
+            Ok(consumer) => consumers.extend(consumer),
+            Err(_) => unavailable.push(name.clone()),
+        }
+    }
+    if !unavailable.is_empty() {
+        // Only the meta leader can tell a deleted consumer from one that its server has failed to load.
+        let remaining = list_names(nats, stream).await?;
+        unavailable.retain(|name| remaining.contains(name));
+    }
+    Ok((consumers, unavailable))
 }
 
 async fn list_names(nats: &NatsClient, stream: &str) -> Result<Vec<String>, NatsServerRequestError> {
@@ -69,10 +80,7 @@ async fn read_if_lasting(
     name: &str,
 ) -> Result<Option<ListedConsumer>, NatsServerRequestError> {
     let subject = format!("CONSUMER.INFO.{stream}.{name}");
-    let response = match nats.fetch_info(stream, Some(name)).await {
-        Err(err) if err.is(NatsApiErrorKind::ConsumerNotFound) => return Ok(None),
-        result => result?,
-    };
+    let response = nats.fetch_info(stream, Some(name)).await?;
     let info: ConsumerInfo = nats.parse_response(&subject, response.clone())?;
     if ConsumerSettings::from_info(&info, Some(stream)).is_transient() {
         return Ok(None);
@@ -92,6 +100,10 @@ pub(super) struct ConsumerPositionTracker<'a> {
     rewound_to: Option<SequencePair>,
     /// Number of the consumer's messages between `rewound_to` and its last delivery.
     passed_messages: u64,
+    /// Whether the stream keeps messages only for its consumers.
+    retains_messages: bool,
+    /// Number of the consumer's messages after its last delivery. They are counted only with `retains_messages`.
+    pub(super) undelivered_messages: u64,
     /// The sequences of the newest of those messages, at most one for each delivery, if the start is searched.
     newest_passed: Option<VecDeque<u64>>,
 }
@@ -126,19 +138,26 @@ impl<'a> ConsumerPositionTracker<'a> {
             filters,
             rewound_to,
             passed_messages: 0,
+            retains_messages: stream_config["retention"] != "limits",
+            undelivered_messages: 0,
             newest_passed: searches_start.then(VecDeque::new),
         }
     }
 
     pub(super) fn observe(&mut self, message: &SnapshotMessage<'_>) {
         let delivered = self.listed.delivered;
-        if self.rewound_to.is_none_or(|start| message.seq <= start.stream_seq)
-            || message.seq > delivered.stream_seq
-        {
+        let is_undelivered = message.seq > delivered.stream_seq;
+        let is_repeated = self.rewound_to.is_some_and(|start| message.seq > start.stream_seq);
+        let is_counted = if is_undelivered { self.retains_messages } else { is_repeated };
+        if !is_counted {
             return;
         }
         let subject = String::from_utf8_lossy(message.subject);
         if !self.filters.is_empty() && !self.filters.iter().any(|filter| subjects_overlap(filter, &subject)) {
+            return;
+        }
+        if is_undelivered {
+            self.undelivered_messages += 1;
             return;
         }
         self.passed_messages += 1;

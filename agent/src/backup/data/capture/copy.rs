@@ -59,13 +59,17 @@ pub(super) async fn copy_stream(
             server_version: live.leader_version.to_string(),
             format: live.format(),
             config: live.config().clone(),
+            unavailable_consumers: live.unavailable_consumers.clone(),
             sources: read_source_progress(nats, &live.name, &live.info).await,
             ..Default::default()
         },
         copied: StreamContents::default(),
         last_time_nanos: 0,
+        expiring_messages: 0,
+        copies_blocks,
         scan: MessageScan::default(),
-        subjects: (overwrites_subjects(live.config()) && !copies_blocks).then(CopiedSubjects::new),
+        subjects: (overwrites_subjects(live.config()) && !copies_blocks)
+            .then(|| CopiedSubjects::new(live.config())),
         consumers: live.consumers.iter().map(track).collect(),
     };
     let frames = FrameWriter::new(SnapshotFile(file), DEFAULT_FRAME_BYTES);
@@ -86,6 +90,10 @@ struct StreamCopy<'a> {
     /// The messages that have been written.
     copied: StreamContents,
     last_time_nanos: i64,
+    /// Number of written messages that have a TTL or a schedule.
+    expiring_messages: u64,
+    /// Whether message blocks are copied, which include deleted messages.
+    copies_blocks: bool,
     scan: MessageScan,
     /// The subjects of the written messages, if the stream can lose keys.
     subjects: Option<CopiedSubjects>,
@@ -195,16 +203,19 @@ impl StreamCopy<'_> {
         let fetcher = MessageFetcher::new(self.nats, &self.live.name);
         let mut pager = SubjectPager::default();
         while let Some(mut missing) = pager.next_page(self.nats, &self.live.name).await? {
-            loop {
-                missing
-                    .retain(|subject| self.subjects.as_mut().is_some_and(|copied| !copied.contains(subject)));
-                let held = fetch_newest_values(&fetcher, &mut missing).await?;
-                let Some(last_seq) = held.keys().next_back().copied() else { break };
-                if held.keys().any(|seq| *seq <= self.copied.last_seq) {
+            while let Some(subjects) = self.subjects.as_mut().filter(|_| !missing.is_empty()) {
+                missing.retain(|(subject, live_messages)| subjects.may_lack_value(subject, *live_messages));
+                let mut passed = fetch_newest_values(&fetcher, &mut missing).await?;
+                let held = passed.split_off(&(self.copied.last_seq + 1));
+                if passed
+                    .values()
+                    .any(|message| subjects.revisions(message.as_snapshot_message().subject) == 0)
+                {
                     return Err(SnapshotError::BrokenOff(
                         "the server left out a message that still exists".to_owned(),
                     ));
                 }
+                let last_seq = held.keys().next_back().copied().unwrap_or_default();
                 self.copy_up_to(last_seq, held, writer).await?;
             }
         }
@@ -242,11 +253,12 @@ impl StreamCopy<'_> {
         self.copied.bytes += bytes as u64;
         self.copied.last_seq = message.seq;
         self.last_time_nanos = message.time_nanos;
+        self.expiring_messages += u64::from(may_expire(message.headers));
         let source_header =
             if self.record.sources.is_empty() { None } else { find_source_header(message.headers) };
         self.scan.record(message.seq, (message.headers.len() + message.payload.len()) as u64, source_header);
         if let Some(subjects) = &mut self.subjects {
-            subjects.insert(message.subject);
+            subjects.insert(message.subject, message.seq > self.record.contents.last_seq);
         }
         for consumer in &mut self.consumers {
             consumer.observe(message);
@@ -286,8 +298,8 @@ impl StreamCopy<'_> {
         let stream = json!({"config": record.config, "state": record.contents});
         for (index, source) in &mut record.sources {
             source.newest_message = self.scan.newest_message(&stream, &record.config["sources"][*index]);
-            source.recorded_seq =
-                source.recorded_seq.max(source.newest_message.map(|message| message.origin_seq));
+            let newest_seq = source.newest_message.map_or(0, |message| message.origin_seq);
+            source.recorded_seq = source.recorded_seq.map(|seq| seq.max(newest_seq));
         }
         let last_seq = record.contents.last_seq;
         let consumers = self.consumers.iter();
@@ -296,10 +308,20 @@ impl StreamCopy<'_> {
             .collect();
         if record.config["retention"] != "limits" {
             // A restored stream drops the messages that none of its consumers needs any longer.
-            let undelivered = end.consumers.iter().map(|consumer| consumer.num_pending).max();
-            let needed = undelivered.filter(|_| end.fingerprint() == record.fingerprint).unwrap_or_default();
-            record.required_messages = record.required_messages.min(needed);
+            let needed = if self.copies_blocks {
+                let undelivered = end.consumers.iter().map(|consumer| consumer.num_pending).max();
+                undelivered.filter(|_| end.fingerprint() == record.fingerprint)
+            } else {
+                self.consumers.iter().map(|consumer| consumer.undelivered_messages).max()
+            };
+            let is_unread_queue = record.config["retention"] == "workqueue" && record.consumers.is_empty();
+            if !is_unread_queue {
+                let overwritten = record.contents.messages.saturating_sub(record.required_messages);
+                record.required_messages =
+                    record.required_messages.min(needed.unwrap_or_default().saturating_sub(overwritten));
+            }
         }
+        record.required_messages = record.required_messages.saturating_sub(self.expiring_messages);
     }
 }
 
@@ -307,18 +329,26 @@ impl StreamCopy<'_> {
 /// messages by sequence.
 async fn fetch_newest_values(
     fetcher: &MessageFetcher<'_>,
-    missing: &mut Vec<String>,
+    missing: &mut Vec<(String, u64)>,
 ) -> Result<BTreeMap<u64, FetchedMessage>, SnapshotError> {
     let mut held = BTreeMap::new();
     let mut held_bytes = 0;
     while !missing.is_empty() && held_bytes < MAX_HELD_BYTES {
-        let subjects = missing.split_off(missing.len().saturating_sub(fetcher.batch_size));
+        let batch = missing.split_off(missing.len().saturating_sub(fetcher.batch_size));
+        let subjects: Vec<String> = batch.into_iter().map(|(subject, _)| subject).collect();
         for message in fetcher.newest_of(&subjects).await? {
             held_bytes += size_of::<FetchedMessage>() + record_bytes(&message.as_snapshot_message());
             held.insert(message.seq, message);
         }
     }
     Ok(held)
+}
+
+/// Returns whether a message with `headers` can disappear by itself, apart from the stream's `max_age`.
+fn may_expire(headers: &[u8]) -> bool {
+    headers
+        .split(|byte| *byte == b'\n')
+        .any(|line| line.starts_with(b"Nats-TTL:") || line.starts_with(b"Nats-Schedule:"))
 }
 
 /// Returns how many messages were removed from a stream between two of its states.

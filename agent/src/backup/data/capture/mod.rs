@@ -87,19 +87,23 @@ pub async fn list_backup_candidates(nats: &NatsClient) -> Result<Vec<BackupCandi
         name: name.to_owned(),
         bytes: infos[name]["state"]["bytes"].as_u64().unwrap_or_default(),
     });
-    Ok(candidates.collect())
+    let mut candidates: Vec<BackupCandidate> = candidates.collect();
+    // A stream that did not respond may turn out to read from any other.
+    candidates.sort_by_key(|candidate| !infos[&candidate.name].is_null());
+    Ok(candidates)
 }
 
 /// Returns a digest that changes with the messages, the configuration and the consumers of `stream`, without reading
 /// any message. Returns `None` if the stream or one of its consumers does not respond.
 pub async fn stream_fingerprint(nats: &NatsClient, stream: &str) -> Option<String> {
-    Some(LiveStream::read(nats, stream).await.ok()??.fingerprint())
+    let live = LiveStream::read(nats, stream).await.ok()??;
+    live.unavailable_consumers.is_empty().then(|| live.fingerprint())
 }
 
-/// Writes a snapshot of `stream` and its lasting consumers to `sink`.
+/// Writes a snapshot of `stream` and its lasting consumers to `sink`. The record names consumers that stay unavailable.
 ///
 /// # Errors
-/// Fails with `snapshot_failed` if the stream or one of its consumers stays unavailable, and with the fault of the
+/// Fails with `snapshot_failed` if the stream stays unavailable, and with the fault of the
 /// sink if it cannot be written.
 pub async fn capture_stream<S: SnapshotSink>(
     nats: &NatsClient,
@@ -119,8 +123,7 @@ async fn capture_with_retries<S: SnapshotSink>(
 ) -> Result<CaptureOutcome<S::Writer>, SnapshotError> {
     let mut failures = 0;
     loop {
-        let poller = Poller::new(AVAILABILITY_TIMEOUT, POLL_INTERVAL);
-        let Some(live) = poller.until(|| LiveStream::read(nats, stream)).await? else {
+        let Some(live) = LiveStream::read_when_available(nats, stream).await? else {
             return Ok(CaptureOutcome::Skipped { reason: "it was deleted during the backup".to_owned() });
         };
         // This is a failure, so that retention keeps the backup from which the restore can be resumed.
@@ -170,6 +173,7 @@ struct LiveStream {
     state: StreamState,
     leader_version: NatsVersion,
     consumers: Vec<ListedConsumer>,
+    unavailable_consumers: Vec<String>,
 }
 
 impl LiveStream {
@@ -182,8 +186,30 @@ impl LiveStream {
             info["config"]["metadata"]["_nats.ver"].as_str().and_then(|version| version.parse().ok());
         let leader_version =
             version.ok_or_else(|| nats.request_error(&subject, "the response has no server version"))?;
-        let consumers = consumers::list_lasting_consumers(nats, name).await?;
-        Ok(Some(Self { name: name.to_owned(), info, state, leader_version, consumers }))
+        let (consumers, unavailable_consumers) = consumers::list_lasting_consumers(nats, name).await?;
+        Ok(Some(Self {
+            name: name.to_owned(),
+            info,
+            state,
+            leader_version,
+            consumers,
+            unavailable_consumers,
+        }))
+    }
+
+    /// Reads the stream until it and its consumers respond, or the time is up.
+    async fn read_when_available(
+        nats: &NatsClient,
+        name: &str,
+    ) -> Result<Option<Self>, NatsServerRequestError> {
+        let poller = Poller::new(AVAILABILITY_TIMEOUT, POLL_INTERVAL);
+        loop {
+            let live = poller.until(|| Self::read(nats, name)).await?;
+            if live.as_ref().is_none_or(|live| live.unavailable_consumers.is_empty()) || !poller.pause().await
+            {
+                return Ok(live);
+            }
+        }
     }
 
     fn config(&self) -> &Value {

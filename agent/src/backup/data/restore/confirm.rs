@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use forest_core::nats_monitor::ConsumerInfo;
 use forest_core::streams::restore::TransferStage;
+use forest_core::streams::scale_down::configured_replicas;
 use forest_core::streams::{DataAvailability, InventoryStream, StreamContents};
 use forest_core::wait::Poller;
 use jiff::Timestamp;
@@ -20,15 +21,19 @@ use crate::nats::hedge::hedge_request;
 const CONSUMER_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time for which the replicas may make no progress.
 const REPLICATION_STALL_TIMEOUT: Duration = Duration::from_secs(60);
+/// Allowance for a server whose clock is ahead.
+const MAX_CLOCK_SKEW: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Checks the `contents` that a server reports right after it has restored `record`.
 pub fn check_contents(record: &StreamBackupRecord, contents: StreamContents) -> Result<(), SnapshotError> {
     // Sources and mirrors resume at once, and their new messages may displace old ones.
     let has_grown = contents.last_seq > record.contents.last_seq;
-    let has_messages = contents.messages >= record.required_messages
-        || has_grown
-        || record.may_have_expired(Timestamp::now());
+    // `max_age` removes messages only from the start.
+    let has_aged = record.has_aged_messages(Timestamp::now() + MAX_CLOCK_SKEW);
+    let aged_messages =
+        if has_aged { contents.first_seq.saturating_sub(record.contents.first_seq) } else { 0 };
+    let has_messages = contents.messages + aged_messages >= record.required_messages || has_grown;
     if has_messages && contents.last_seq >= record.contents.last_seq {
         return Ok(());
     }
@@ -48,7 +53,7 @@ pub async fn wait_for_consumers(nats: &NatsClient, record: &StreamBackupRecord) 
 }
 
 /// Returns whether the server may reset or delete the consumer before it can be checked.
-fn is_managed_by_server(consumer: &ConsumerBackupRecord) -> bool {
+pub fn is_managed_by_server(consumer: &ConsumerBackupRecord) -> bool {
     let inactive_threshold = consumer.config["inactive_threshold"].as_u64().map(Duration::from_nanos);
     consumer.config["ack_policy"] == "flow_control"
         || inactive_threshold.is_some_and(|time| time <= CONSUMER_TIMEOUT)
@@ -128,6 +133,11 @@ fn find_shortfall(record: &StreamBackupRecord, stream: &InventoryStream) -> Opti
     record.consumers.iter().filter(|consumer| !is_managed_by_server(consumer)).find_map(|expected| {
         // Its existence has been confirmed, so a consumer that is absent now has expired or been deleted.
         let consumer = stream.consumers.iter().find(|consumer| consumer.name == expected.name)?;
+        let desired = configured_replicas(&expected.config);
+        let is_scaling = desired > 0 && consumer.replication.replicas.len() != desired;
+        if is_scaling || consumer.replication.availability != DataAvailability::Available {
+            return Some(format!("consumer {} does not have its replicas", consumer.name));
+        }
         let mut replicas = consumer.replication.replicas.iter();
         let behind =
             replicas.find(|replica| replica.deliveries < Some(expected.state.delivered.consumer_seq))?;

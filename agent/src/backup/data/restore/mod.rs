@@ -9,6 +9,7 @@
 
 pub mod adjustments;
 mod confirm;
+mod consumer_replicas;
 pub(super) mod marker;
 pub(super) mod plan;
 pub mod send;
@@ -135,6 +136,7 @@ impl PreparedRestore {
         let agent = Some(local_address(settings.listen.health));
         let restorer = StreamRestorer { nats: &self.nats, agent, source, progress, cancel };
         let mut streams = self.plan.streams.clone();
+        let mut deleted: Vec<&str> = Vec::new();
         for (stream, step) in streams.iter_mut().zip(&self.steps) {
             if stream.action == StreamRestoreAction::Keep {
                 continue;
@@ -143,9 +145,19 @@ impl PreparedRestore {
                 return Err(failure(&stream.name, SnapshotError::Cancelled));
             }
             self.delete_replaced_streams(step).await.map_err(|err| failure(&stream.name, err))?;
-            let restored = restorer.restore(step).await.map_err(|err| failure(&stream.name, err))?;
-            if restored.contents.messages < stream.messages {
-                let dropped = format_count(stream.messages - restored.contents.messages, "message");
+            deleted.extend(step.delete_first.iter().map(String::as_str));
+            let restored = restorer.restore(step).await.map_err(|err| {
+                let mut fault = failure(&stream.name, err);
+                if !deleted.is_empty() {
+                    fault
+                        .message
+                        .push_str(&format!("; deleted and not restored yet: {}", deleted.join(", ")));
+                }
+                fault
+            })?;
+            deleted.retain(|name| *name != stream.name);
+            if restored.messages < stream.messages {
+                let dropped = format_count(stream.messages - restored.messages, "message");
                 stream
                     .warnings
                     .push(format!("the server dropped {dropped} as overwritten, consumed or expired"));
@@ -154,9 +166,8 @@ impl PreparedRestore {
                 let change = "its sources now start at the time of its last message, so that a new leader does not copy them again";
                 stream.config_changes.push(change.to_owned());
             }
-            stream.messages = restored.contents.messages;
-            stream.bytes = restored.contents.bytes;
-            stream.config_changes.extend(restored.config_changes);
+            stream.messages = restored.messages;
+            stream.bytes = restored.bytes;
         }
         Ok(RestoreReport { streams })
     }

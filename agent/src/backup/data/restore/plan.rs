@@ -46,6 +46,9 @@ pub struct StreamRestoreStep {
     /// The streams to delete first. Besides the stream itself, these are streams that are replaced later, but would
     /// read from this one or block its subjects until then.
     pub delete_first: Vec<String>,
+    /// Whether the sources are added only when the stream is complete. Reading removes messages from a work queue or an
+    /// interest stream, so deleting the unfinished stream would lose them.
+    pub defers_sources: bool,
 }
 
 impl StreamRestoreStep {
@@ -72,8 +75,14 @@ impl StreamRestoreStep {
                 metadata.retain(|key, _| key != "_nats.ver" && key != "_nats.level");
             }
         }
+        // The storage cannot be changed back afterwards without losing the position at the next restart.
+        for consumer in &mut restored.consumers {
+            if format == SnapshotFormat::StoreFiles && consumer.has_memory_storage() {
+                consumer.config["mem_storage"] = false.into();
+            }
+        }
         mark_restored(&mut restored.config, &record.fingerprint);
-        Self { stored_format: record.format, restored, delete_first: Vec::new() }
+        Self { stored_format: record.format, restored, delete_first: Vec::new(), defers_sources: false }
     }
 }
 
@@ -100,6 +109,8 @@ pub fn plan_backup_restore(
         let config = final_config(&record.config, &adjusted.adjustments);
         let mut step =
             StreamRestoreStep::new(record, config, target.node_names.len(), target.max_payload_bytes);
+        step.defers_sources = record.config["sources"].is_array()
+            && origin_names(&record.config).any(|origin| planner.removes_read_messages(origin));
         let planned = planner.describe(record, &step.restored, &adjusted.adjustments);
         if planned.action != StreamRestoreAction::Keep {
             step.delete_first = planner.streams_in_the_way(record);
@@ -146,6 +157,15 @@ impl BackupRestorePlanner<'_> {
     fn last_seq_of(&self, name: &str) -> Option<u64> {
         let live = || self.destination.inventory.stream(name)?.contents;
         self.records.get(name).map(|record| record.contents).or_else(live).map(|contents| contents.last_seq)
+    }
+
+    fn removes_read_messages(&self, name: &str) -> bool {
+        let live = self.destination.inventory.stream(name).and_then(|stream| stream.settings.as_ref());
+        let recorded = self.records.get(name).and_then(|record| record.config["retention"].as_str());
+        matches!(
+            recorded.or(live.map(|settings| settings.retention.as_str())),
+            Some("workqueue" | "interest")
+        )
     }
 
     fn snapshot_facts(&self, record: &StreamBackupRecord) -> StreamSnapshotFacts {
@@ -220,6 +240,15 @@ impl BackupRestorePlanner<'_> {
                     "is an origin of {reader}, which would skip or repeat messages; restore {reader} too, or delete it"
                 ));
             }
+        } else if !self.overwrite {
+            // The reader may hold the only copy of newer messages, so the operator can choose to keep it.
+            for reader in
+                self.readers_of(record).into_iter().filter(|reader| !self.records.contains_key(reader))
+            {
+                blockers.push(format!(
+"is an origin of {reader}, which may skip or repeat messages; restore {reader} too, or accept that with --overwrite"
+));
+            }
         }
         for other in self.overlapping_with(record).into_iter().filter(|other| !self.is_written(other)) {
             blockers
@@ -267,6 +296,13 @@ impl BackupRestorePlanner<'_> {
                 format_count(planned.replicas as u64, "replica")
             ));
         }
+        for (original, consumer) in record.consumers.iter().zip(&restored.consumers) {
+            if original.has_memory_storage() && !consumer.has_memory_storage() {
+                planned
+                    .config_changes
+                    .push(format!("consumer {} gets file storage, which keeps its position", consumer.name));
+            }
+        }
         planned.warnings.extend(self.warn_about_contents(restored));
         if planned.action == StreamRestoreAction::Keep {
             let live = self.destination.inventory.stream(&record.name).and_then(|stream| stream.contents);
@@ -290,6 +326,11 @@ impl BackupRestorePlanner<'_> {
                 consumer.name,
                 format_count(consumer.repeated, "processed message"),
                 format_count(consumer.unacknowledged, "unacknowledged message")
+            ));
+        }
+        for name in &restored.unavailable_consumers {
+            warnings.push(format!(
+                "consumer {name} is not restored, because it did not respond during the backup"
             ));
         }
         if restored.has_aged_messages(now) {
@@ -329,9 +370,13 @@ impl BackupRestorePlanner<'_> {
             }
         }
         let has_removed_messages = record.contents.messages < record.contents.last_seq;
-        for (index, _) in
-            record.sources.iter().filter(|(_, source)| has_removed_messages && source.recorded_seq.is_none())
-        {
+        let uncertain = record.sources.iter().filter(|(_, source)| {
+            source.recorded_seq.is_none()
+                && source
+                    .newest_message
+                    .map_or(has_removed_messages, |message| message.precedes_consumed_messages)
+        });
+        for (index, _) in uncertain {
             let origin = local_origin_name(&record.config["sources"][*index]).unwrap_or_default();
             warnings.push(format!(
                 "its position in {origin} is unknown, so it may receive messages from there again"

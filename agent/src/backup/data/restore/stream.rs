@@ -5,11 +5,13 @@ use std::time::Duration;
 
 use forest_core::streams::StreamContents;
 use forest_core::streams::restore::TransferStage;
+use forest_core::streams::scale_down::configured_replicas;
 use forest_core::wait::Poller;
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
 use super::confirm::{check_contents, wait_for_consumers, wait_for_replicas};
+use super::consumer_replicas::log_consumer_positions;
 use super::marker::{mark_unfinished, restore_id};
 use super::plan::StreamRestoreStep;
 use super::send::send_snapshot;
@@ -27,19 +29,11 @@ use crate::nats::hedge::hedge_request;
 /// storage makes the server give up.
 const MAX_ATTEMPTS: u32 = 3;
 /// Maximum time for which a request is repeated, which allows for a leader election.
-const REQUEST_RETRY_TIMEOUT: Duration = Duration::from_secs(20);
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
+pub(super) const REQUEST_RETRY_TIMEOUT: Duration = Duration::from_secs(20);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Minimum age at which a restored stream is deleted. For a second, the server proposes missing consumers again, and
 /// they would appear on the next stream of that name.
 const CONSUMER_PROPOSAL_DELAY: Duration = Duration::from_millis(1500);
-
-/// The state of a stream right after its restore.
-#[derive(Debug)]
-pub struct RestoredStream {
-    pub contents: StreamContents,
-    /// Lasting changes that the plan could not foresee.
-    pub config_changes: Vec<String>,
-}
 
 /// Restores streams into the server or cluster behind `nats`.
 pub struct StreamRestorer<'a> {
@@ -53,7 +47,7 @@ pub struct StreamRestorer<'a> {
 
 impl StreamRestorer<'_> {
     /// Restores a stream that does not exist, and gives it its subjects once it has been verified.
-    pub async fn restore(&self, step: &StreamRestoreStep) -> Result<RestoredStream, SnapshotError> {
+    pub async fn restore(&self, step: &StreamRestoreStep) -> Result<StreamContents, SnapshotError> {
         let mut attempts = 1;
         loop {
             match self.attempt(step).await {
@@ -66,18 +60,17 @@ impl StreamRestorer<'_> {
         }
     }
 
-    async fn attempt(&self, step: &StreamRestoreStep) -> Result<RestoredStream, SnapshotError> {
+    async fn attempt(&self, step: &StreamRestoreStep) -> Result<StreamContents, SnapshotError> {
         let record = &step.restored;
         let id = format!("{:016x}", rand::random::<u64>());
-        let unfinished = StreamBackupRecord { config: unfinished_config(record, &id), ..record.clone() };
+        let unfinished = StreamBackupRecord { config: unfinished_config(step, &id), ..record.clone() };
         let mut upload =
             SnapshotUpload::start(self.nats, &unfinished.config, &unfinished.api_state()).await?;
         let work = async {
             let contents = self.load(step.stored_format, &unfinished, &mut upload).await?;
-            let config_changes = self.reinstate_memory_storage(record).await?;
             let open = || self.nats.update_config(&record.name, None, &record.config);
             Poller::new(REQUEST_RETRY_TIMEOUT, POLL_INTERVAL).until(open).await?;
-            Ok(RestoredStream { contents, config_changes })
+            Ok(contents)
         };
         let result = self.cancel.run_until_cancelled(work).await.unwrap_or(Err(SnapshotError::Cancelled));
         if result.is_err() {
@@ -111,36 +104,13 @@ impl StreamRestorer<'_> {
         wait_for_consumers(self.nats, record).await?;
         if let Some(agent) = self.agent {
             wait_for_replicas(agent, record, self.progress).await?;
+            log_consumer_positions(self.nats, agent, record).await?;
         }
         Ok(contents)
     }
 
-    /// Gives `mem_storage` back to the consumers that were restored from files. Returns a description of each one for
-    /// which the server refuses that.
-    async fn reinstate_memory_storage(
-        &self,
-        record: &StreamBackupRecord,
-    ) -> Result<Vec<String>, SnapshotError> {
-        let mut changes = Vec::new();
-        let has_used_files = record.format == SnapshotFormat::StoreFiles;
-        for consumer in
-            record.consumers.iter().filter(|consumer| has_used_files && consumer.has_memory_storage())
-        {
-            match self.nats.update_config(&record.name, Some(&consumer.name), &consumer.config).await {
-                Err(NatsServerRequestError { cause: NatsRequestErrorCause::Api(refusal), .. }) => {
-                    changes.push(format!(
-                        "consumer {} now has file storage, which kept its position ({refusal})",
-                        consumer.name
-                    ));
-                }
-                result => result?,
-            }
-        }
-        Ok(changes)
-    }
-
     /// Deletes what the attempt `id` has left of a stream. A stream that has been opened to clients, or that a client has
-    /// created since, is kept.
+    /// created since, is kept. So is an unavailable one, which could be either.
     #[expect(
         clippy::disallowed_methods,
         reason = "nothing shows when the server has stopped proposing consumers"
@@ -148,17 +118,26 @@ impl StreamRestorer<'_> {
     async fn discard(&self, name: &str, id: &str) -> Result<(), NatsServerRequestError> {
         tokio::time::sleep(CONSUMER_PROPOSAL_DELAY).await;
         match read_existing_config(self.nats, name).await {
-            Some(config) if config.is_null() || restore_id(&config) == Some(id) => {
-                delete_stream(self.nats, name).await
-            }
+            Some(config) if restore_id(&config) == Some(id) => delete_stream(self.nats, name).await,
             _ => Ok(()),
         }
     }
 }
 
 /// Returns the configuration that a stream has until its restore is verified.
-fn unfinished_config(record: &StreamBackupRecord, restore_id: &str) -> Value {
+fn unfinished_config(step: &StreamRestoreStep, restore_id: &str) -> Value {
+    let record = &step.restored;
     let mut config = record.config.clone();
+    if step.defers_sources {
+        config["sources"] = Value::Null;
+        // Without sources or subjects, the stream would listen on its own name.
+        config["subjects"] = json!([]);
+    }
+    // The consumers of an interest stream could not be scaled. One without a durable name would be left with one replica.
+    let are_all_durable = record.consumers.iter().all(|consumer| consumer.config["durable_name"].is_string());
+    if config["retention"] == "interest" && configured_replicas(&config) > 1 && are_all_durable {
+        config["retention"] = json!("limits");
+    }
     mark_unfinished(&mut config, restore_id);
     // A snapshot can hold a message from before `max_msg_size` was lowered. It can also hold overwritten values, and the
     // server would make room for those by dropping the oldest keys.

@@ -13,7 +13,7 @@ use super::{
     cli_with_engine, create_consumer, create_stream, named, plant, read_messages, receive, request,
     stream_info,
 };
-use crate::common::cli_host::LocalForestCliFixture;
+use crate::common::cli_host::{LocalForestCliFixture, kill_matching};
 
 const MAX_PAYLOAD_BYTES: usize = 1 << 20;
 const ONE_HOUR_NANOS: u64 = 3_600_000_000_000;
@@ -37,6 +37,8 @@ fn check_all(engine: PathBuf) {
     check_consumer_positions(&cli, &client);
     check_finished_work_queue(&cli, &client);
     check_sequences_and_message_ids(&cli, &client);
+    check_reader_of_work_queue(&cli, &client);
+    check_consumer_on_dead_node(&cli, &client);
 }
 
 /// Backs up `streams`, verifies the backup, replaces the streams with it, and returns the report.
@@ -153,4 +155,32 @@ fn check_sequences_and_message_ids(cli: &LocalForestCliFixture, client: &Blockin
     assert_eq!(stream_info(client, "GAPS")["config"]["republish"], republish);
     assert!(publish_once("GAPS", "b").duplicate);
     assert_eq!(["EMPTY", "OFFSET", "GAPS"].map(|stream| publish_once(stream, "f").sequence), [1, 1000, 6]);
+}
+
+fn check_reader_of_work_queue(cli: &LocalForestCliFixture, client: &BlockingJetStreamTestClient) {
+    create_stream(client, &json!({"name": "OUTBOX", "num_replicas": 3, "retention": "workqueue"}));
+    create_stream(client, &json!({"name": "SENT", "num_replicas": 3, "sources": [{"name": "OUTBOX"}]}));
+    publish(client, "OUTBOX", 3);
+    wait_for_state(client, "SENT", "messages", 3);
+
+    round_trip(cli, &["OUTBOX", "SENT"]);
+
+    publish(client, "OUTBOX", 1);
+    wait_for_state(client, "SENT", "messages", 4);
+    assert!(stream_info(client, "SENT")["config"]["subjects"].is_null());
+}
+
+/// The stream is copied, and the backup is reported as incomplete.
+fn check_consumer_on_dead_node(cli: &LocalForestCliFixture, client: &BlockingJetStreamTestClient) {
+    create_consumer(client, "FEED", "single", json!({"num_replicas": 1}));
+    let info = request(client, "CONSUMER.INFO.FEED.single", &json!({}));
+    kill_matching(cli, info["cluster"]["leader"].as_str().unwrap());
+    request(client, "STREAM.NAMES", &json!({}));
+    wait_for_state(client, "FEED", "messages", 15);
+
+    let (code, result) = cli.run(&["backup", "create", "grove", "--stream", "FEED"]);
+
+    assert_ne!(code, Some(0));
+    assert_eq!(result["backup"]["messages"], 15, "{result:#}");
+    named(&result["backup"]["failed"], "FEED > single");
 }

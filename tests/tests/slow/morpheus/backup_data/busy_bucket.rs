@@ -1,6 +1,6 @@
 //! A bucket whose keys are constantly overwritten loses none of them in a backup, as it does in a plain snapshot.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -54,23 +54,29 @@ fn overwrite_keys(addresses: &[SocketAddr], acknowledged: &Weak<AtomicU64>) {
 #[test]
 #[ignore = "slow: make test-full"]
 fn busy_bucket_keeps_every_key_although_a_plain_snapshot_of_the_newest_server_does_not() {
-    back_up_busy_bucket(nats::server(), true);
+    back_up_busy_bucket(nats::server(), 1, true);
 }
 
 #[test]
 #[ignore = "slow: make test-full"]
 fn busy_bucket_keeps_every_key_on_the_oldest_supported_server() {
-    back_up_busy_bucket(nats::oldest_supported(), false);
+    back_up_busy_bucket(nats::oldest_supported(), 1, false);
 }
 
-fn back_up_busy_bucket(engine: PathBuf, plain_snapshot_loses_keys: bool) {
+#[test]
+#[ignore = "slow: make test-full"]
+fn busy_bucket_with_history_has_no_key_with_only_an_outdated_revision() {
+    back_up_busy_bucket(nats::server(), 2, false);
+}
+
+fn back_up_busy_bucket(engine: PathBuf, history: u64, plain_snapshot_loses_keys: bool) {
     let cli = cli_with_engine(engine);
     let client = plant(&cli, "grove", &["--nodes", "1", "--sync", "2m"]);
     // The size limit leaves no room for the overwritten values that a backup also holds.
     create_stream(
         &client,
         &json!({
-            "name": STREAM, "subjects": ["$KV.busy.>"], "max_msgs_per_subject": 1, "max_bytes": 30_200_000,
+            "name": STREAM, "subjects": ["$KV.busy.>"], "max_msgs_per_subject": history, "max_bytes": history * 30_200_000,
             "discard": "new", "allow_rollup_hdrs": true, "deny_delete": true, "allow_direct": true,
         }),
     );
@@ -114,16 +120,17 @@ fn count_keys_in_plain_snapshot(client: &BlockingJetStreamTestClient) -> u64 {
     count
 }
 
-/// Checks that every key has one value, which none of the first `writes_before` writes has replaced.
+/// Checks that every key has a value that none of the first `writes_before` writes has replaced.
 fn assert_every_key_is_current(client: &BlockingJetStreamTestClient, writes_before: u64) {
     let last_writes: BTreeMap<_, _> = (0..writes_before).map(|write| (key_of(write), write)).collect();
-    let mut keys = BTreeSet::new();
+    let mut keys = BTreeMap::new();
     for (_, value) in read_messages(client, STREAM) {
         let write = u64::from_le_bytes(*value.first_chunk().unwrap());
-        let key = key_of(write);
         assert_eq!(value.len(), VALUE_BYTES);
-        assert!(write >= last_writes[&key], "key {key} has a value from before the backup");
-        assert!(keys.insert(key), "key {key} has two values");
+        keys.insert(key_of(write), write);
+    }
+    for (key, write) in &keys {
+        assert!(*write >= last_writes[key], "key {key} has a value from before the backup");
     }
     assert_eq!(keys.len() as u64, KEYS);
 }

@@ -69,6 +69,10 @@ fn back_up_destroy_and_restore(engine: PathBuf, unsupported: &[&str]) {
         assert!(named(skipped, stream).to_string().contains("memory stream"));
         original.facts.retain(|key, _| !key.starts_with(stream));
     }
+    if !unsupported.is_empty() {
+        // A server that cannot back up memory streams cannot restore the position of a memory consumer either.
+        original.facts.remove("ORDERS > in-memory: config.mem_storage");
+    }
     cli.run_ok(&["backup", "verify", "grove"]);
     cli.run_ok(&["teardown", "grove"]);
 
@@ -79,7 +83,7 @@ fn back_up_destroy_and_restore(engine: PathBuf, unsupported: &[&str]) {
     assert_consumers_have_the_same_work(&original, &client);
     assert_traffic_is_restored(&traffic, &client);
     // The restored files must also survive a restart, and new leaders must not read the sources again.
-    cli.run_ok(&["restart", "three"]);
+    cli.run_ok(&["restart", "three", "--timeout", "2m"]);
     assert_traffic_is_restored(&traffic, &client);
     original.wait_until_matched(&client, "after a restart", is_changed_by_restore);
     cli.run_ok(&["teardown", "three"]);

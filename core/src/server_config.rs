@@ -121,6 +121,11 @@ impl ForestDocument {
         self.server_rollout.nodes.get(node).cloned().unwrap_or_else(|| self.committed_server_config())
     }
 
+    /// Returns the committed configuration and those of an unfinished rollout.
+    pub fn server_configs(&self) -> impl Iterator<Item = ServerConfig> {
+        self.server_rollout.nodes.values().cloned().chain([self.committed_server_config()])
+    }
+
     /// Assigns `config` to `node` alone.
     pub fn assign_server_config(&mut self, node: &NodeId, config: &ServerConfig) {
         if *config == self.committed_server_config() {
@@ -143,9 +148,7 @@ impl ForestDocument {
     /// Returns the [encryption digest](ResolvedServerOptions::encryption_digest) of every store that may be encrypted.
     #[must_use]
     pub fn store_encryption_digests(&self) -> BTreeSet<String> {
-        let committed = self.committed_server_config();
-        let configs = self.server_rollout.nodes.values().chain([&committed]);
-        configs.filter_map(|config| config.resolve().ok()?.encryption_digest()).collect()
+        self.server_configs().filter_map(|config| config.resolve().ok()?.encryption_digest()).collect()
     }
 }
 

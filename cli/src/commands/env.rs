@@ -6,6 +6,7 @@ use clap::Args;
 use forest_core::reason::Reason;
 use forest_core::registry::Registry;
 use forest_core::secret::Secret;
+use forest_core::server_config::ServerConfig;
 use forest_core::signed_document::ForestDocument;
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -65,9 +66,9 @@ impl ExistingForestCommand for EngineEnvArgs {
                 Ok(())
             })?;
             // A secret of the server options reaches the servers in a rollout, and not through their environment.
-            let option_secrets = document.spec.server.secret_names();
+            let option_secrets = document.server_rollout.secrets().map(|(name, _)| name).collect::<Vec<_>>();
             let mut variables = values.clone();
-            variables.retain(|(name, _)| !option_secrets.contains(name.as_str()));
+            variables.retain(|(name, _)| !option_secrets.contains(&name));
             if !variables.is_empty() {
                 advice = format!("\n{}", provider.set_env(&record, &variables, &mut cx.ui.progress()).await?);
             }
@@ -89,11 +90,13 @@ impl ExistingForestCommand for EngineEnvArgs {
 
 /// Refuses `values` if they would replace the key with which the forest's stores are encrypted.
 fn require_same_store_key(document: &ForestDocument, values: &[(String, Secret)]) -> Result<(), CliError> {
-    let current = document.committed_server_config();
-    let mut changed = current.clone();
-    changed.secrets.extend(values.iter().cloned());
-    let [before, after] = [current, changed].map(|config| config.resolve().ok()?.encryption_digest());
-    if before == after {
+    let keeps_key = |current: ServerConfig| {
+        let mut changed = current.clone();
+        changed.secrets.extend(values.iter().cloned());
+        let [before, after] = [current, changed].map(|config| config.resolve().ok()?.encryption_digest());
+        before == after
+    };
+    if document.server_configs().all(keeps_key) {
         return Ok(());
     }
     let message = format!(

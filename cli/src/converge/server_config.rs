@@ -6,6 +6,7 @@ mod rollout;
 
 use std::collections::BTreeSet;
 
+use forest_core::binary::EngineKind;
 use forest_core::health::{HealthCheckName, HealthReport, HealthStatus};
 use forest_core::id::NodeId;
 use forest_core::jetstream_config::JetStreamSection;
@@ -58,7 +59,10 @@ impl ServerConfigStep {
         spec: &ForestSpec,
         summary: &mut PlanSummary,
     ) -> Result<Option<Self>, CliError> {
-        let desired = desired::read(Some(document), spec, context.cx.env)?;
+        // The document of a forest that was set up by hand does not name its engine.
+        let mut spec = spec.clone();
+        spec.engine.kind = reports.iter().find_map(|report| EngineKind::from_name(&report.engine.kind));
+        let desired = desired::read(Some(document), &spec, context.cx.env)?;
         let committed = document.committed_server_config();
         if desired == committed && document.server_rollout.is_finished() {
             summary.notes.extend(reports.iter().filter(|report| awaits_restart(report)).map(|report| {
@@ -81,6 +85,8 @@ impl ServerConfigStep {
                 }
                 // A node that has yet to be created starts with the committed configuration.
                 None if forest.record.is_pending(node) => {}
+                // A node that is down must not prevent an undo. It returns to a configuration that is known to work.
+                None if step.desired == step.committed => {}
                 None => {
                     let message = format!(
                         "{node} does not respond, so it cannot check the new server configuration; nothing was \

@@ -16,7 +16,7 @@ use forest_core::signed_document::ForestDocument;
 use forest_core::wait::Poller;
 use futures::future::join_all;
 
-use super::ServerConfigStep;
+use super::{ServerConfigStep, is_engine_running};
 use crate::converge::StepContext;
 use crate::error::CliError;
 use crate::forest::discovery::ForestWithNodeAddresses;
@@ -75,6 +75,7 @@ impl ServerConfigStep {
                             context.with_resume_advice(&CliError::new(Reason::EngineRestartNeeded, message))
                         );
                     }
+                    Err(TurnError::Interrupted(error)) => return Err(context.with_resume_advice(&error)),
                     Err(TurnError::Failed(error)) => {
                         return Err(self.roll_back(&turn, &error, &mut progress).await);
                     }
@@ -119,7 +120,9 @@ impl ServerConfigStep {
             Err(TurnError::NeedsManualRestart) => {
                 format!("run `forest-agent restart` on {node} to finish its rollback")
             }
-            Err(TurnError::Failed(error)) => format!("the rollback of {node} failed too: {}", error.message),
+            Err(TurnError::Failed(error) | TurnError::Interrupted(error)) => {
+                format!("the rollback of {node} failed too: {}", error.message)
+            }
         };
         let message = format!(
             "the new server configuration failed: {}\n{outcome}\nnext: check `morpheus logs {forest} {node}`, correct \
@@ -148,6 +151,9 @@ fn assign<P: NodeAccess>(
 enum TurnError {
     /// The engine must restart, and morpheus cannot run commands on its machine.
     NeedsManualRestart,
+    /// The restart was refused or cut short for a reason other than the configuration.
+    Interrupted(CliError),
+    /// The node is not healthy with the configuration.
     Failed(CliError),
 }
 
@@ -212,7 +218,11 @@ impl<'a, P: NodeAccess> NodeTurn<'a, P> {
                     if stays_up(report) && !has_restarted =>
                 {
                     self.forest.host(node).map_err(|_| TurnError::NeedsManualRestart)?;
-                    self.forest.restart_node(node, timeout, self.context.safety, progress).await?;
+                    if let Err(error) =
+                        self.forest.restart_node(node, timeout, self.context.safety, progress).await
+                    {
+                        return Err(self.classify_restart_error(error, report).await);
+                    }
                     has_restarted = true;
                     poller = Poller::new(timeout, POLL_INTERVAL);
                 }
@@ -223,6 +233,20 @@ impl<'a, P: NodeAccess> NodeTurn<'a, P> {
                     report.as_ref().map_or_else(|| "its agent does not respond".to_owned(), first_problem);
                 return Err(self.unhealthy(&format!("timed out after {} s: {cause}", timeout.as_secs())));
             }
+        }
+    }
+
+    /// Decides whether the configuration is to blame for a failed restart. It is not if the engine never stopped, or if it
+    /// is healthy and only its replicas are slow. `before` is the node's report before the restart.
+    async fn classify_restart_error(&self, error: CliError, before: &HealthReport) -> TurnError {
+        let is_blameless = self.report().await.is_some_and(|after| {
+            self.is_healthy(&after)
+                || (is_engine_running(&after) && after.engine.restarts == before.engine.restarts)
+        });
+        if is_blameless || error.reason == Reason::SshFailed {
+            TurnError::Interrupted(error)
+        } else {
+            TurnError::Failed(error)
         }
     }
 

@@ -1,13 +1,12 @@
 // Publishes to a stream with the official Node.js client until it is killed.
 // Usage: node publish.cjs URLS SEED_FILE CA_FILE SUBJECT
 //
-// It sets no server name for TLS, because the URLs that morpheus prints must work as they are. A WebSocket takes its CA
-// from NODE_EXTRA_CA_CERTS.
+// It sets no server name for TLS, because the URLs that morpheus prints must work as they are.
 const { readFileSync } = require("node:fs");
 const { setTimeout: delay } = require("node:timers/promises");
+const WebSocket = require("ws");
 
-// Older versions of Node.js lack these globals.
-globalThis.WebSocket ??= require("ws");
+// Older versions of Node.js lack this global.
 globalThis.crypto ??= require("node:crypto").webcrypto;
 const { connect, nkeyAuthenticator, wsconnect } = require("@nats-io/transport-node");
 
@@ -17,6 +16,7 @@ async function main(urls, seedFile, caFile, subject) {
     authenticator: nkeyAuthenticator(Buffer.from(readFileSync(seedFile, "utf8").trim())),
     // The test stops the first server.
     noRandomize: true,
+    wsFactory: async (url) => ({ socket: new WebSocket(url, { ca: readFileSync(caFile) }), encrypted: true }),
   };
   const client = await (urls.startsWith("wss:") ? wsconnect(options) : connect({ ...options, tls: { caFile } }));
   for (;;) {

@@ -21,7 +21,7 @@ use crate::engine::server_options::NodeServerOptions;
 use crate::engine::{nats_server, routes};
 
 /// Name of the configuration file, in `runtime_dir`, of the ingress nats-server for external clients.
-const CONFIG_FILE_NAME: &str = "ingress.conf";
+pub const CONFIG_FILE_NAME: &str = "ingress.conf";
 /// Names of the ingress server's copies of the TLS files. Its user cannot read those of the other servers.
 const CERT_FILE_NAME: &str = "ingress.pem";
 const CA_FILE_NAME: &str = "ingress.ca.pem";

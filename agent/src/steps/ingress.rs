@@ -145,7 +145,7 @@ impl IngressServerReconcileStep {
         let Some(last_read) = &observed.share.secrets else {
             return Ok(DesiredIngressServer::Unknown);
         };
-        let clients = last_read.clients.clone();
+        let mut clients = last_read.clients.clone();
         if observed.share.removed_at.is_some() {
             return Ok(DesiredIngressServer::Stopped("the node was removed from the forest"));
         }
@@ -183,6 +183,7 @@ impl IngressServerReconcileStep {
                 "cannot start the ingress server: the forest has no CA to issue its TLS certificate",
             ));
         };
+        listeners::omit_blocked(&self.settings, &mut clients);
         let inputs = IngressServerLaunchInputs {
             settings: &self.settings,
             binary: &self.binary.path.clone()?,
@@ -254,7 +255,11 @@ impl IngressServerReconcileStep {
         let is_hung = |(unresponsive_pid, since): (u32, Instant)| {
             unresponsive_pid == pid && !hang_timeout.is_zero() && since.elapsed() >= hang_timeout
         };
-        if unresponsive.is_some_and(is_hung) {
+        // After a revocation, only a restart closes the routes of the compromised node.
+        let is_revoked = loaded
+            .as_ref()
+            .is_some_and(|loaded| *loaded != spec.config && !routes::shares_password(loaded, &spec.config));
+        if is_revoked || unresponsive.is_some_and(is_hung) {
             return Ok(ServerConfigUpdateMethod::RestartNow);
         }
         if runs_different_binary(pid, binary) || self.has_unreloadable_options(spec) {
@@ -275,18 +280,10 @@ impl IngressServerReconcileStep {
         if loaded_by_previous_agent || loaded.as_ref() == Some(&spec.config) {
             return Ok(reload_if_needed(&spec.config));
         }
-        if let Some(loaded) = &self.state().loaded_clients
-            && loaded.requires_restart_for(clients)
-        {
-            listeners::require_new_ports_free(loaded, clients, self.settings.ingress_listen().client.ip())?;
+        if self.state().loaded_clients.as_ref().is_some_and(|loaded| loaded.requires_restart_for(clients)) {
             return Ok(ServerConfigUpdateMethod::Restart);
         }
-        Ok(match loaded {
-            Some(loaded) if routes::shares_password(&loaded, &spec.config) => reload_if_needed(&loaded),
-            // After a revocation, only a restart closes the routes of the compromised node.
-            Some(_) => ServerConfigUpdateMethod::RestartNow,
-            None => ServerConfigUpdateMethod::Restart,
-        })
+        Ok(loaded.map_or(ServerConfigUpdateMethod::Restart, |loaded| reload_if_needed(&loaded)))
     }
 
     /// Records whether a restart is pending, and returns whether it must wait for other nodes.
@@ -313,6 +310,12 @@ impl IngressServerReconcileStep {
         let step = self.clone();
         let snapshot = observed.clone();
         let comparison = run_blocking(move || step.compare(&snapshot)).await;
+        let blocked_listener = match &comparison {
+            Ok((DesiredIngressServer::Run(_, clients), _)) => {
+                listeners::omitted(&observed.share, clients).pop()
+            }
+            _ => None,
+        };
         let (result, report) = match comparison {
             Ok((DesiredIngressServer::Run(_, clients), ReconcileDecision::InSync(detail))) => {
                 let probe_result = self.probe_client_port(observed.ingress).await;
@@ -354,6 +357,13 @@ impl IngressServerReconcileStep {
             .share
             .server_config_progress(ServerConfigState::Applied)
             .filter(|_| matches!(result, Ok(ReconcileStepSyncStatus::InSync(_))));
+        // This comes last, because a blocked port must not hold up a rotation.
+        let result = match (result, blocked_listener) {
+            (Ok(ReconcileStepSyncStatus::InSync(_)), Some(listener)) => {
+                Err(listeners::blocked_port_fault(listener))
+            }
+            (result, _) => result,
+        };
         ReconcileStepCheckOutcome::new(
             result,
             vec![
@@ -423,8 +433,14 @@ impl IngressServerReconcileStep {
         clients: &ExternalClientSettings,
         observed: &IngressStepInputs,
     ) -> Result<String, Fault> {
+        let omitted = listeners::omitted(&observed.share, clients);
+        let has_blocked_port =
+            omitted.iter().any(|(_, port)| listeners::is_in_config_file(&self.settings, *port));
         // Options that keep the server from starting must be replaced without a pid. Their record shows what it loads.
-        if observed.ingress.active && observed.ingress.pid.is_none() && !self.has_unreloadable_options(&spec)
+        if observed.ingress.active
+            && observed.ingress.pid.is_none()
+            && !has_blocked_port
+            && !self.has_unreloadable_options(&spec)
         {
             // Wait for the pid, because it would be unclear which configuration a starting process has loaded.
             return Err(Fault::new(

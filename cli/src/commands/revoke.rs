@@ -323,8 +323,8 @@ impl RevokeOutput {
             format!(
                 "{node} could read the secrets of forest {other}, and write its registry entries. Compare those with your \
                  machines, and run `morpheus revoke {other} NODE` for any that you do not know. Change its variables. If \
-                 it runs nats-server, run `morpheus rotate-secrets {other} --ca`, and `--switch-ca` if it says so. \
-                 If it runs NimsForest, replace its CA \
+                 it runs nats-server, run `morpheus rotate-secrets {other} --ca --discard-prepared`, and \
+                 `--switch-ca` if it says so. If it runs NimsForest, replace its CA \
                  with `morpheus operator recover {other} --from-scratch`, which discards its users, variables and other \
                  operators. Then run `morpheus restart {other}`."
             )

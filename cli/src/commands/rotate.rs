@@ -32,6 +32,9 @@ pub struct RotateSecretsArgs {
     /// Also replace the certificate authority (CA); if external clients use it, only publish a bundle with both CAs
     #[arg(long)]
     pub ca: bool,
+    /// With --ca: do not reuse a CA that an earlier run has published, because its key may have leaked
+    #[arg(long, requires = "ca")]
+    pub discard_prepared: bool,
     /// Switch to the CA that --ca has published, once every external client has the bundle
     #[arg(long, conflicts_with_all = ["ca", "share"])]
     pub switch_ca: bool,
@@ -77,6 +80,9 @@ impl ExistingForestCommand for RotateSecretsArgs {
         };
         let registry_client = provider.registry_client();
         let http = provider.http();
+        if self.discard_prepared {
+            ca::discard_prepared(registry_client, id)?;
+        }
         let document = registry_client.read_signed(id)?;
         let credentials = &document.credentials;
         // A resumed rotation that includes a new CA still replaces the CA, whatever the flags.

@@ -21,7 +21,7 @@ use forest_core::signed_document::ForestDocument;
 use forest_core::spec::{ANY_NETWORK, ForestSpec, UserSpec};
 use ipnet::IpNet;
 
-use self::connection::{ConnectionDetails, ConnectionTestResults};
+use self::connection::{ConnectionDetails, ConnectionTestResults, find_unreachable_listeners};
 use self::output::{
     UserAddOutput, UserFromOutput, UserListEntry, UserListOutput, UserRemoveOutput, UserShowOutput,
 };
@@ -247,7 +247,10 @@ impl UserAddArgs {
         if user.permissions.allow_lists().is_some() {
             text.push_str(&format!("\ninbox:    {} (set this as the client's inbox prefix)", user.inbox()));
         }
-        let warnings = [self.permissions.warnings(&user.permissions), test.failures()].concat();
+        let mut warnings = [self.permissions.warnings(&user.permissions), test.failures()].concat();
+        if !tested_servers.is_empty() {
+            warnings.extend(find_unreachable_listeners(&clients, &endpoints).await);
+        }
         text.extend(warnings.iter().map(|warning| format!("\nwarning:  {warning}")));
         if !self.no_test {
             let urls = pluralize(endpoints.nats_urls().len(), "URL");

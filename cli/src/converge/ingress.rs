@@ -52,6 +52,13 @@ pub(super) fn plan(
         let detail = format!("a new certificate, valid until {}", certificate.not_after);
         plan.changes.push(PlannedChange::new(ChangeAction::Change, "clients.certificate", detail));
     }
+    // Either change is what an outdated checkout would cause, and the stored key cannot be recovered afterwards.
+    if let Some(current) = &before.certificate
+        && after.certificate.as_ref().is_none_or(|new| new.not_after < current.not_after)
+    {
+        let detail = format!("it is valid until {}, and the spec names no newer one", current.not_after);
+        plan.changes.push(PlannedChange::new(ChangeAction::Remove, "the current certificate", detail));
+    }
     if has_users && !before.users.is_empty() && before.requires_restart_for(&after) {
         plan.changes.push(PlannedChange::new(
             ChangeAction::Restart,

@@ -1,39 +1,62 @@
-//! Checks the WebSocket, MQTT and leaf node listeners before the ingress server restarts to open them.
+//! Leaves out a WebSocket, MQTT or leaf node listener whose port another program uses. A server that cannot open one of
+//! its ports exits, which would also lock out the clients of all other ports.
 
-use std::net::{IpAddr, SocketAddr, TcpListener};
+use std::net::SocketAddr;
 
 use forest_core::cluster_record::ExternalClientSettings;
+use forest_core::spec::ClientProtocol;
 
 use super::ingress_fault;
+use crate::cluster::ingress::CONFIG_FILE_NAME;
+use crate::config::AgentSettings;
+use crate::engine::ports::{self, PortOwner};
 use crate::fault::Fault;
+use crate::node::ObservedShare;
 
-/// Checks that the ports that `desired` adds are free at `host`. A server that cannot open one of them exits, which
-/// would also lock out the clients of all other ports.
-pub(super) fn require_new_ports_free(
-    loaded: &ExternalClientSettings,
-    desired: &ExternalClientSettings,
-    host: IpAddr,
-) -> Result<(), Fault> {
-    for (protocol, port) in &desired.listeners {
-        if loaded.listeners.values().any(|open_port| open_port == port) {
-            continue;
-        }
-        let address = SocketAddr::new(host, *port);
-        if TcpListener::bind(address).is_err_and(|err| err.kind() == std::io::ErrorKind::AddrInUse) {
-            let message = format!(
-                "another program uses port {port}, so the ingress server keeps its previous settings"
-            );
-            let remedy = format!("stop that program, or set `clients.{}` to another port", protocol.key());
-            return Err(ingress_fault(&message).with_remedy(remedy));
-        }
+/// Removes the listeners whose ports belong to other programs from `clients`. Blocks for a few milliseconds.
+pub(super) fn omit_blocked(settings: &AgentSettings, clients: &mut ExternalClientSettings) {
+    if clients.listeners.is_empty() {
+        return;
     }
-    Ok(())
+    let client = settings.ingress_listen().client;
+    // The server opens its client port last, so it then has all of its ports. That spares the search for their owners.
+    let is_serving = ports::listeners().any(|(address, _)| address == client);
+    let config_path = settings.runtime_dir.join(CONFIG_FILE_NAME);
+    let is_ingress_server = |owner: PortOwner| match owner {
+        PortOwner::Process { pid, .. } => procfs::process::Process::new(pid.cast_signed())
+            .and_then(|process| process.cmdline())
+            .is_ok_and(|args| args.iter().any(|arg| config_path.as_os_str() == arg.as_str())),
+        PortOwner::Unidentified => false,
+    };
+    clients.listeners.retain(|_, port| {
+        is_serving && is_in_config_file(settings, *port)
+            || ports::find_owner(Some(client.ip()), *port).is_none_or(is_ingress_server)
+    });
+}
+
+/// Returns whether the ingress server's configuration file has a listener on `port`.
+pub(super) fn is_in_config_file(settings: &AgentSettings, port: u16) -> bool {
+    let address = SocketAddr::new(settings.ingress_listen().client.ip(), port);
+    std::fs::read_to_string(settings.runtime_dir.join(CONFIG_FILE_NAME))
+        .is_ok_and(|config| config.contains(&format!("listen: \"{address}\"")))
+}
+
+/// Returns the listeners of the signed document that [`omit_blocked`] has removed from `clients`.
+pub(super) fn omitted(share: &ObservedShare, clients: &ExternalClientSettings) -> Vec<(ClientProtocol, u16)> {
+    let signed = share.secrets.iter().flat_map(|last_read| last_read.clients.listeners.clone());
+    signed.filter(|(protocol, _)| !clients.accepts(*protocol)).collect()
+}
+
+/// Explains why the listener for `protocol` is missing.
+pub(super) fn blocked_port_fault((protocol, port): (ClientProtocol, u16)) -> Fault {
+    let key = protocol.key();
+    ingress_fault(&format!("another program uses port {port}, so the ingress server runs without {key}"))
+        .with_remedy(format!("stop that program, or set `clients.{key}` to another port"))
 }
 
 #[cfg(test)]
 mod tests {
     use forest_core::cluster_record::{ExternalNatsUser, UserPermissions};
-    use forest_core::spec::ClientProtocol;
 
     use super::*;
 
@@ -59,14 +82,5 @@ mod tests {
         assert!(requires_restart(&settings(&leaf, &["a", "b"]), &settings(&leaf, &["a"])));
         assert!(!requires_restart(&settings(&leaf, &["a"]), &settings(&leaf, &["a", "b"])));
         assert!(!requires_restart(&settings(&mqtt, &["a", "b"]), &settings(&mqtt, &["a"])));
-    }
-
-    #[test]
-    fn port_in_use_is_refused_unless_the_ingress_server_itself_has_it() {
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let address = listener.local_addr().unwrap();
-        let desired = settings(&[(ClientProtocol::Mqtt, address.port())], &[]);
-        assert!(require_new_ports_free(&settings(&[], &[]), &desired, address.ip()).is_err());
-        assert!(require_new_ports_free(&desired, &desired, address.ip()).is_ok());
     }
 }

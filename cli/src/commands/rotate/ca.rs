@@ -20,6 +20,15 @@ pub(crate) fn is_used_by_clients(document: &ForestDocument) -> bool {
     !clients.users.is_empty() && clients.certificate.is_none()
 }
 
+/// Removes any prepared CA from the signed document.
+pub(super) fn discard_prepared(registry_client: &RegistryClient, forest: &ForestId) -> Result<(), CliError> {
+    registry_client.update_signed(forest, |document| {
+        document.credentials.prepared_ca = None;
+        Ok(())
+    })?;
+    Ok(())
+}
+
 /// Prepares a new CA, unless one is prepared already, and writes the bundle for the clients.
 pub(super) fn prepare(
     registry_client: &RegistryClient,
@@ -33,8 +42,14 @@ pub(super) fn prepare(
         Ok(())
     })?;
     let bundle = write_bundle(&document, cx)?;
+    let outcome = match document.credentials.prepared_ca == Some(new_ca) {
+        true => format!("prepared a new CA for forest {forest}"),
+        false => format!(
+            "kept the CA that was prepared for forest {forest} earlier (--discard-prepared replaces it)"
+        ),
+    };
     let text = format!(
-        "prepared a new CA for forest {forest}; the servers still use the current CA and passwords\n\
+        "{outcome}; the servers still use the current CA and passwords\n\
          bundle:   {} (both CAs)\n\
          next:     give the bundle to every external client and restart the client, then run \
          `morpheus rotate-secrets {forest} --switch-ca`",

@@ -13,7 +13,7 @@ use forest_core::spec::ClientProtocol;
 use futures::future::join_all;
 use schemars::JsonSchema;
 use serde::Serialize;
-use tokio::net::TcpStream;
+use tokio::net::{TcpStream, lookup_host};
 use tokio::time::timeout;
 
 use crate::error::CliError;
@@ -100,11 +100,7 @@ impl ConnectionDetails {
 
     async fn log_in(&self, url: &str, seed: &Secret) -> Result<(), LoginFailure> {
         // async-nats reports a rejected certificate as an I/O error too, so a plain connection tells the two apart.
-        match timeout(CONNECT_TIMEOUT, TcpStream::connect(url.trim_start_matches("tls://"))).await {
-            Ok(Ok(_)) => {}
-            Ok(Err(err)) => return Err(LoginFailure::Unreachable(err)),
-            Err(elapsed) => return Err(LoginFailure::Unreachable(elapsed.into())),
-        }
+        connect_tcp(url).await?;
         let mut options = ConnectOptions::with_nkey(seed.expose().to_owned())
             .name("morpheus connection test")
             .connection_timeout(LOGIN_TIMEOUT)
@@ -119,8 +115,30 @@ impl ConnectionDetails {
     }
 }
 
+/// Describes each URL of the additional protocols that accepts no TCP connection from this machine.
+pub(super) async fn find_unreachable_listeners(
+    clients: &ExternalClientSettings,
+    endpoints: &ClientEndpoints,
+) -> Vec<String> {
+    let urls = clients.listeners.keys().filter_map(|protocol| endpoints.urls(clients, *protocol)).flatten();
+    let attempts = urls
+        .map(|url| async move { connect_tcp(&url).await.err().map(|failure| format!("{url} {failure}")) });
+    join_all(attempts).await.into_iter().flatten().collect()
+}
+
+async fn connect_tcp(url: &str) -> Result<(), LoginFailure> {
+    let host_and_port = url.split_once("://").map_or(url, |(_, rest)| rest);
+    let addresses: Vec<_> = lookup_host(host_and_port).await.map_err(LoginFailure::Unresolved)?.collect();
+    match timeout(CONNECT_TIMEOUT, TcpStream::connect(addresses.as_slice())).await {
+        Ok(result) => result.map(drop).map_err(LoginFailure::Unreachable),
+        Err(elapsed) => Err(LoginFailure::Unreachable(elapsed.into())),
+    }
+}
+
 #[derive(Debug, thiserror::Error)]
 enum LoginFailure {
+    #[error("has a host name that does not resolve: {0}")]
+    Unresolved(std::io::Error),
     #[error("is unreachable from this machine: {0}")]
     Unreachable(std::io::Error),
     #[error("is reachable, but the login failed: {0}")]
@@ -144,15 +162,16 @@ impl ConnectionTestResults {
 
     /// Returns an error if no login succeeded, unless `clients.from` may be what keeps this machine out.
     pub(super) fn error(&self, forest: &ForestId, clients: &ExternalClientSettings) -> Option<CliError> {
-        let is_rejected = self.0.iter().any(|(_, result)| matches!(result, Err(LoginFailure::Rejected(_))));
-        if !self.working_urls().is_empty() || !is_rejected && clients.from.is_some() {
+        let may_be_filtered =
+            self.0.iter().all(|(_, result)| matches!(result, Err(LoginFailure::Unreachable(_))));
+        if !self.working_urls().is_empty() || may_be_filtered && clients.from.is_some() {
             return None;
         }
         let failure = self.failures().into_iter().next()?;
-        let repair = if is_rejected {
-            String::new()
-        } else {
+        let repair = if may_be_filtered {
             format!("if a firewall blocks the port, run `morpheus repair {forest}`; ")
+        } else {
+            String::new()
         };
         let message = format!(
             "the user is saved, but cannot connect: {failure}; {repair}if clients use a DNS name or a NAT address, check \
@@ -176,6 +195,7 @@ mod tests {
             ConnectionTestResults(results).error(&"grove".parse().unwrap(), &clients).is_some()
         };
         assert!(fails(vec![unreachable()], false));
+        assert!(fails(vec![Err(LoginFailure::Unresolved(std::io::ErrorKind::NotFound.into()))], true));
         assert!(fails(vec![rejected], true));
         assert!(!fails(vec![unreachable()], true));
         assert!(!fails(vec![unreachable(), Ok(())], false));

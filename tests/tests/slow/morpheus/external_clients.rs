@@ -176,7 +176,10 @@ fn ca_is_switched_only_after_a_bundle_with_both_cas_was_published_and_the_switch
     assert_matches_schema("action", &prepared);
     assert_eq!(prepared["ca_bundle"]["switch_pending"], true);
     let read_published = || fs::read_to_string(prepared["ca_bundle"]["ca_file"].as_str().unwrap()).unwrap();
+    let discarded_bundle = read_published();
+    cli.run_ok(&["rotate-secrets", "grove", "--ca", "--discard-prepared"]);
     let bundle = read_published();
+    assert_ne!(bundle, discarded_bundle);
 
     // Neither a repetition, a plain rotation nor an unconfirmed switch changes the CA or the bundle.
     cli.run_ok(&["rotate-secrets", "grove", "--ca"]);

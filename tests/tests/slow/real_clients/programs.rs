@@ -78,7 +78,6 @@ impl PrintedLogin {
         let mut command = Command::new("node");
         command.arg(test_file("clients/publish.cjs"));
         command.env("NODE_PATH", test_file("../.tools/nats-js/node_modules"));
-        command.env("NODE_EXTRA_CA_CERTS", self.text("ca_file"));
         RunningClient::start(command.args([urls, self.text("key_file"), self.text("ca_file"), subject]))
     }
 

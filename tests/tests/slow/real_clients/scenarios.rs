@@ -24,6 +24,12 @@ const SUBSCRIBED: &str = "Subscribed (mid: 1): 1";
 /// Applies a spec for the forest `grove` that has these keys in its `clients` section.
 #[track_caller]
 fn apply(cli: &LocalForestCliFixture, nodes: u8, clients: &str) -> Value {
+    let (code, output) = try_apply(cli, nodes, clients);
+    assert_eq!(code, Some(0), "{output:#}");
+    output
+}
+
+fn try_apply(cli: &LocalForestCliFixture, nodes: u8, clients: &str) -> (Option<i32>, Value) {
     let spec = format!(
         "name: grove\nprovider: local\nnodes: {nodes}\nengine: {{ binary: {} }}\nclients: {{ {clients} }}\n\
          users:\n  app: {{ unrestricted: true }}\n  \
@@ -32,7 +38,7 @@ fn apply(cli: &LocalForestCliFixture, nodes: u8, clients: &str) -> Value {
     );
     let path = cli.state.path().join("grove.yaml");
     fs::write(&path, spec).unwrap();
-    cli.run_ok(&["apply", "-f", path.to_str().unwrap(), "--timeout", "5m"])
+    cli.run(&["apply", "-f", path.to_str().unwrap(), "--timeout", "5m"])
 }
 
 fn create_orders_stream(client: &BlockingJetStreamTestClient, num_replicas: usize) {
@@ -237,7 +243,10 @@ fn clients_connect_through_nat_with_the_certificate_of_the_forest_and_then_with_
     assert_eq!((code, &unreachable["tested_servers"]), (Some(1), &json!([])), "{unreachable}");
     cli.run_ok(&["user", "add", "grove", "app", "--no-test"]);
     let private = cli.addresses("grove", 4222)[0];
-    for port in [4224, 7422, 8443, 8883] {
+    forward(&public, private, 4224);
+    let warnings = cli.run_ok(&["user", "add", "grove", "app"])["warnings"].to_string();
+    assert!(warnings.contains(":8883 is unreachable"), "{warnings}");
+    for port in [7422, 8443, 8883] {
         forward(&public, private, port);
     }
     let assert_clients_connect = || {
@@ -287,6 +296,10 @@ fn clients_connect_through_nat_with_the_certificate_of_the_forest_and_then_with_
     write_certificate(DEFAULT_CERTIFICATE_TTL);
     assert_eq!(apply(&cli, 1, &clients)["result"], "applied");
     assert!(!warns());
+    write_certificate(DEFAULT_CERTIFICATE_TTL / 2);
+    for outdated in [clients.as_str(), ALL_PROTOCOLS] {
+        assert_eq!(try_apply(&cli, 1, outdated).1["result"], "refused");
+    }
     fs::remove_file(file("own.pem")).unwrap();
     assert_eq!(apply(&cli, 1, &clients)["result"], "unchanged", "other machines do not need the files");
 }
@@ -305,4 +318,26 @@ fn iot_hub_example_passes_mqtt_messages_between_its_users() {
         &PrintedLogin::of(&cli, "dashboard"),
         "sensors/kitchen",
     );
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn port_that_another_program_takes_disables_only_its_own_protocol_until_it_is_free() {
+    let cli = LocalForestCliFixture::new();
+    apply(&cli, 1, ALL_PROTOCOLS);
+    let app = PrintedLogin::of(&cli, "app");
+    create_orders_stream(&BlockingJetStreamTestClient::connect(&cli.addresses("grove", 4222)), 1);
+    let mqtt_address = cli.addresses("grove", 8883)[0];
+    let take_port = || {
+        kill_matching(&cli, "ingress.conf");
+        TcpListener::bind(mqtt_address)
+    };
+    let other_program = wait_for_value("the test has the port", take_port, Result::is_ok);
+
+    let status = || cli.run(&["status", "grove"]).1.to_string();
+    wait_for_value("the node reports the port", status, |status| status.contains("uses port 8883"));
+    start_publishers(&app);
+
+    drop(other_program);
+    app.expect_mosquitto(0, "mosquitto_pub -d -q 1 -t orders/mqtt -m x", PUBLISHED);
 }

@@ -5,21 +5,30 @@
 //! `findings/nats-server-rebuilds-a-restored-consumer-without-its-position.sh`). A consumer that grows from one replica
 //! does write its state to the log. So each replicated consumer is scaled to one replica and back.
 //!
-//! The consumers of a work queue cannot be scaled, but a queue has no acknowledged message to repeat. They change their
-//! leader instead, after which the server includes them in its next periodic Raft snapshot.
+//! The consumers of a work queue cannot be scaled. They need no position, because a queue holds no acknowledged message,
+//! so all of their replicas start without one.
 
 use std::net::SocketAddr;
 
 use forest_core::streams::scale_down::configured_replicas;
 use forest_core::wait::Poller;
-use serde_json::Value;
 
 use super::confirm::{is_managed_by_server, wait_for_replicas};
 use super::stream::{POLL_INTERVAL, REQUEST_RETRY_TIMEOUT};
+use crate::backup::data::format::consumer_state::StoredConsumerState;
 use crate::backup::data::record::ConsumerBackupRecord;
 use crate::backup::data::{SnapshotError, StreamBackupRecord};
 use crate::nats::client::NatsClient;
 use crate::nats::error::NatsRequestErrorCause;
+
+/// Removes the positions from `record` if it is a replicated work queue. Its consumers then deliver all that it holds.
+pub fn clear_work_queue_positions(record: &mut StreamBackupRecord) {
+    if record.config["retention"] == "workqueue" && configured_replicas(&record.config) > 1 {
+        for consumer in record.consumers.iter_mut().filter(|consumer| !is_managed_by_server(consumer)) {
+            consumer.state = StoredConsumerState::default();
+        }
+    }
+}
 
 /// Logs the positions of the consumers of the restored stream `record`.
 /// `agent` is the address of the agent that reports on the replicas.
@@ -32,15 +41,8 @@ pub async fn log_consumer_positions(
     replicated
         .consumers
         .retain(|consumer| replica_count(record, consumer) > 1 && !is_managed_by_server(consumer));
-    if replicated.consumers.is_empty() {
+    if replicated.consumers.is_empty() || record.config["retention"] != "limits" {
         return Ok(());
-    }
-    if record.config["retention"] != "limits" {
-        for consumer in &replicated.consumers {
-            let subject = format!("CONSUMER.LEADER.STEPDOWN.{}.{}", record.name, consumer.name);
-            nats.jetstream_request(&subject, &Value::Null).await?;
-        }
-        return wait_for_replicas(agent, record, &|_| {}).await;
     }
     // Before 2.15, two replicas that are added at once can elect one of themselves while they are empty.
     for count in [1, 2] {

@@ -16,6 +16,7 @@ use super::adjustments::{
     RestoreAdjustment, RestoreTarget, StreamSnapshotFacts, final_config, local_origin_name, origin_names,
     plan_restores,
 };
+use super::consumer_replicas::clear_work_queue_positions;
 use super::marker::{is_being_restored, mark_restored, restored_from};
 use super::send::select_format;
 use super::space::StoreSpaceLedger;
@@ -81,6 +82,7 @@ impl StreamRestoreStep {
                 consumer.config["mem_storage"] = false.into();
             }
         }
+        clear_work_queue_positions(&mut restored);
         mark_restored(&mut restored.config, &record.fingerprint);
         Self { stored_format: record.format, restored, delete_first: Vec::new(), defers_sources: false }
     }

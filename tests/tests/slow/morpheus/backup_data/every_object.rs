@@ -103,7 +103,10 @@ fn back_up_destroy_and_restore(engine: PathBuf, unsupported: &[&str]) {
 fn is_changed_by_restore(key: &str) -> bool {
     let facts =
         ["forest.restored_from", "config.sources", "delivered/stream_seq", "num_ack_pending", "num_pending"];
-    key.starts_with("LIVE") || facts.iter().any(|fact| key.ends_with(fact))
+    // The consumer of a work queue starts again with the messages that are left.
+    key.starts_with("LIVE")
+        || key == "JOBS > worker: ack_floor/stream_seq"
+        || facts.iter().any(|fact| key.ends_with(fact))
 }
 
 fn ack_floor(client: &BlockingJetStreamTestClient) -> u64 {

@@ -87,7 +87,7 @@ enum ApplyResult {
     Refused,
     /// All changes were made.
     Applied,
-    /// A step failed. The steps before it remain in effect.
+    /// A step failed, or a node did not respond. Earlier steps remain in effect.
     Failed,
 }
 
@@ -198,6 +198,9 @@ impl ExistingForestCommand for ApplyOperation<'_> {
         if summary.changes.is_empty() {
             if !dry_run {
                 plan.update_cloud_firewall().await?;
+            }
+            if let Err(error) = plan.require_all_confirmed() {
+                return Ok(self.output(ApplyResult::Failed, &summary, String::new(), Some(error)));
             }
             return Ok(self.output(ApplyResult::Unchanged, &summary, summary.render(id.as_str()), None));
         }

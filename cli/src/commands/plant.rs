@@ -18,7 +18,7 @@ use crate::converge::add_nodes::AddNodesStep;
 use crate::converge::plant::{PlantStep, unfinished_document};
 use crate::error::CliError;
 use crate::forest::plant_preview::render_machine_installs;
-use crate::forest::provider::{MachineProvisioning, ProviderExtras};
+use crate::forest::provider::{MachineProvisioning, NodeAccess, ProviderExtras};
 use crate::forest::report::{MultiNodeCommandReport, PerNodeCommandResult};
 use crate::name_generator;
 use crate::provider::{self, CliCommandContext, PlantForestCommand};
@@ -224,7 +224,7 @@ struct PlantForestOperation<'a> {
 }
 
 impl PlantForestCommand for PlantForestOperation<'_> {
-    async fn run<P: MachineProvisioning + ProviderExtras>(
+    async fn run<P: NodeAccess + MachineProvisioning + ProviderExtras>(
         &self,
         provider: &P,
         taken_names: &[String],

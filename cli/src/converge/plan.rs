@@ -20,7 +20,7 @@ use super::add_nodes::AddNodesStep;
 use super::edit::changed_concurrently_error;
 use super::node_changes::{NodeChanges, ObservedNodes};
 use super::remove_nodes::RemoveNodesStep;
-use super::replace_node::ReplaceNodeStep;
+use super::replace_node::{CATCH_UP_TIMEOUT, ReplaceNodeStep};
 use super::report::{ChangeAction, PlanSummary, PlannedChange};
 use super::server_config::ServerConfigStep;
 use super::settings::SettingsStep;
@@ -57,6 +57,7 @@ pub(crate) struct ForestPlan<'a, P: Provider> {
     document: ForestDocument,
     settings: Option<SettingsStep>,
     server_config: Option<ServerConfigStep>,
+    observed: ObservedNodes,
     nodes: NodeChanges,
     /// The engine binary to upgrade to.
     new_engine: Option<PathBuf>,
@@ -95,6 +96,7 @@ impl<'a, P: Provider> ForestPlan<'a, P> {
             settings,
             server_config,
             nodes,
+            observed: ObservedNodes::default(),
             new_engine: None,
             summary,
         };
@@ -105,7 +107,46 @@ impl<'a, P: Provider> ForestPlan<'a, P> {
         plan.plan_replacements(&observed).await?;
         plan.plan_removals(registry, &observed).await?;
         plan.plan_upgrade(&spec.engine, &reports).await?;
+        plan.observed = observed;
+        plan.require_no_stray_machine()?;
         Ok(plan)
+    }
+
+    /// Refuses to add nodes while the forest has a machine that is not a member. Any node can drop members from the
+    /// registry, and every `apply` would then order more servers.
+    fn require_no_stray_machine(&self) -> Result<(), CliError> {
+        let NodeChanges { replace, remove, add } = &self.nodes;
+        let is_stray = |node: &&NodeId| {
+            !self.observed.members.contains(node)
+                && !remove.contains(node)
+                && replace.iter().all(|other| other.old != **node)
+        };
+        let Some(node) = self.observed.machines.keys().find(is_stray).filter(|_| *add > 0) else {
+            return Ok(());
+        };
+        let id = self.context.forest;
+        let message = format!(
+            "not adding nodes, because {node} still has a machine but is not a member of forest {id}; nothing was \
+             changed; check it with `morpheus doctor {id}`, or remove it with `morpheus shrink {id} {node}`"
+        );
+        Err(CliError::new(Reason::NotHealthy, message))
+    }
+
+    /// Checks that the forest is known to match the spec, given that the plan is empty.
+    ///
+    /// # Errors
+    /// Fails with `not_healthy` if a node did not respond. It may, for example, still accept a removed user.
+    pub(crate) fn require_all_confirmed(&self) -> Result<(), CliError> {
+        if self.observed.unreachable.is_empty() {
+            return Ok(());
+        }
+        let message = format!(
+            "there is nothing to change, but {} did not respond and may still have earlier users and settings; run \
+             `morpheus repair {}`",
+            format_node_list(&self.observed.unreachable),
+            self.context.forest
+        );
+        Err(CliError::new(Reason::NotHealthy, message))
     }
 
     /// Refuses variables and files that the forest was not given, because nodes get them when they are installed.
@@ -285,6 +326,9 @@ impl<'a, P: Provider> ForestPlan<'a, P> {
         if let Some(step) = &self.server_config {
             self.roll_out(step).await?;
         }
+        if !self.nodes.replace.is_empty() || !self.nodes.remove.is_empty() {
+            self.wait_for_earlier_successors().await?;
+        }
         for replacement in &self.nodes.replace {
             let step = ReplaceNodeStep::plan(context, replacement.old.as_str()).await?;
             self.approve(&step.guard)?;
@@ -317,6 +361,20 @@ impl<'a, P: Provider> ForestPlan<'a, P> {
         self.approve(&guard)?;
         step.run(self.context, &self.forest).await?;
         regression_error(&guard.compare(&self.forest, self.context.cx.ui).await).map_or(Ok(()), Err)
+    }
+
+    /// Waits for the replicas of the nodes that earlier commands added as successors. Such a command may have been
+    /// interrupted after it had removed the old machine, and no further node may leave before they have caught up.
+    async fn wait_for_earlier_successors(&self) -> Result<(), CliError> {
+        let ObservedNodes { members, pending, unreachable, successors, .. } = &self.observed;
+        let finished = successors.iter().filter(|(old, _)| !members.contains(old));
+        let mut nodes: Vec<NodeId> = finished.map(|(_, new)| new.clone()).collect();
+        nodes.retain(|node| {
+            let is_running = members.contains(node) && !pending.contains(node) && !unreachable.contains(node);
+            is_running && !self.nodes.remove.contains(node) && !successors.contains_key(node)
+        });
+        let timeout = self.context.timeout.unwrap_or(CATCH_UP_TIMEOUT);
+        self.forest.wait_for_replicas(&nodes, timeout, &mut self.context.cx.ui.progress()).await
     }
 
     /// Makes the provider's firewall match the stored spec. Even an empty plan needs this, because an earlier command may

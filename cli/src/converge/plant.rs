@@ -2,6 +2,7 @@
 
 use forest_core::binary::EngineKind;
 use forest_core::id::ForestId;
+use forest_core::reason::Reason;
 use forest_core::registry::Registry;
 use forest_core::server_config::ServerConfig;
 use forest_core::signed_document::ForestDocument;
@@ -9,14 +10,17 @@ use forest_core::spec::{ForestSpec, MachineProviderKind};
 
 use super::StepContext;
 use super::add_nodes::AddNodesStep;
-use super::edit::SpecEdit;
+use super::edit::{SpecEdit, changed_concurrently_error};
 use super::report::{ChangeAction, PlanSummary, PlannedChange};
 use super::server_config::desired;
 use crate::args::EngineEnvAndFileArgs;
 use crate::error::CliError;
+use crate::forest::discovery::ForestWithNodeAddresses;
 use crate::forest::launch_options::EngineEnvAndFiles;
 use crate::forest::probe::NodeProbeAddress;
-use crate::forest::provider::{ForestAccess, MachineProvisioning, PreflightResult as _, ProviderExtras};
+use crate::forest::provider::{
+    ForestAccess, MachineProvisioning, NodeAccess, PreflightResult as _, ProviderExtras,
+};
 use crate::forest::provision::{NodeProvisioner, ProvisionOutcome, update_record};
 use crate::forest::record::{
     self, ForestBinariesSpec, ForestLifecycleStatus, ForestRecordChange, ForestRegistryRecord,
@@ -43,7 +47,7 @@ pub(crate) struct PlantStep<P: MachineProvisioning> {
     launch_inputs: EngineEnvAndFiles,
 }
 
-impl<P: MachineProvisioning + ProviderExtras> PlantStep<P> {
+impl<P: NodeAccess + MachineProvisioning + ProviderExtras> PlantStep<P> {
     /// Plans the forest that `spec` describes. Its binaries and machines are those of the `context`.
     ///
     /// # Errors
@@ -74,6 +78,7 @@ impl<P: MachineProvisioning + ProviderExtras> PlantStep<P> {
         // The kind is signed so that a forged registry cannot give new nodes another engine.
         spec.engine.kind = record.binaries.engine_kind();
         let server_config = desired::read(unfinished.as_ref().or(context.lost_document), &spec, cx.env)?;
+        check_existing_nodes(context, registry, &server_config).await?;
         let are_options_validated =
             desired::validate_locally(&server_config, prepared.local_engine_path()).await?;
         let edit = match context.lost_document {
@@ -156,6 +161,39 @@ impl<P: MachineProvisioning + ProviderExtras> PlantStep<P> {
         })?;
         Ok(())
     }
+}
+
+/// Protects the nodes of a plant that is resumed. They may already hold data, because a forest counts as unfinished
+/// while one founder is missing, and because any node can write that status.
+async fn check_existing_nodes<P: NodeAccess>(
+    context: &StepContext<'_, P>,
+    registry: &Registry,
+    server_config: &ServerConfig,
+) -> Result<(), CliError> {
+    let StepContext { provider, forest: id, .. } = *context;
+    let Some(record) = ForestRegistryRecord::find(registry, id) else { return Ok(()) };
+    let document = provider.registry_client().read_signed(id).ok();
+    let is_own =
+        |document: &ForestDocument| document_instance(&record).is_none_or(|own| own == document.instance);
+    let Some(document) = document.filter(is_own) else { return Ok(()) };
+    let forest = ForestWithNodeAddresses::locate(provider, registry, record).await;
+    // A plan that is based on a replayed document would sign its users and operators again.
+    forest.import_signed_documents().await?;
+    if provider.registry_client().read_signed(id)?.version() != document.version() {
+        return Err(changed_concurrently_error(&document.spec));
+    }
+    let mut changed = document.clone();
+    changed.commit_server_config(server_config);
+    if changed != document
+        && forest.health_reports().await.iter().flatten().any(|report| report.leader.is_some())
+    {
+        let message = format!(
+            "forest {id} is unfinished but already serves JetStream, and a plant cannot change `server` or `jetstream` \
+             one node at a time; nothing was changed; finish it with `morpheus repair {id}`, then run this command again"
+        );
+        return Err(CliError::new(Reason::NotSupported, message));
+    }
+    Ok(())
 }
 
 /// Returns the signed document of an interrupted plant of the forest, if it got as far as signing its spec.

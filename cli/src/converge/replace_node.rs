@@ -34,7 +34,7 @@ use crate::ui::progress::ProgressReporter;
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Default wait for the rebuilt replicas to catch up.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_mins(15);
+pub(super) const CATCH_UP_TIMEOUT: Duration = Duration::from_mins(15);
 
 /// A checked replacement of one node.
 pub(crate) struct ReplaceNodeStep<'a, P: ForestAccess> {

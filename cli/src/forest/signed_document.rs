@@ -133,7 +133,7 @@ impl<P: NodeAccess> ForestWithNodeAddresses<'_, P> {
     ///
     /// # Errors
     /// Returns a [`CliError`] if the configuration is invalid or the copy cannot be written.
-    async fn import_signed_documents(&self) -> Result<Vec<DocumentRejection>, CliError> {
+    pub(crate) async fn import_signed_documents(&self) -> Result<Vec<DocumentRejection>, CliError> {
         let id = &self.record.id;
         let registry_client = self.provider.registry_client();
         let own = registry_client.read_signed(id).ok().map(|document| document.version());

@@ -6,7 +6,7 @@ use forest_tests::client::{BackgroundPublisher, BlockingJetStreamTestClient, cre
 use forest_tests::command::{RunningCommand, run_with_timeout};
 use forest_tests::wait::wait_until;
 use forest_tests::{nats, signed};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::common::cli_host::{LocalForestCliFixture, kill_matching, numbered_node_ids, planned_subjects};
 use crate::common::streams::{assert_none_lost, create_orders_stream, replicated_stream_config};
@@ -72,6 +72,7 @@ fn prune_of_a_dead_node_names_the_lost_stream_and_needs_accept_data_loss() {
         jetstream.get_stream("single").await.unwrap().cached_info().cluster.clone().unwrap().leader.unwrap()
     });
     kill_matching(&cli, &host);
+    assert_eq!(cli.apply_expecting("failed", "name: grove", &[])["error"]["reason"], "not_healthy");
     let spec = "name: grove\nnodes: 3";
 
     wait_until("the plan names the stream", || {
@@ -96,4 +97,27 @@ fn large_messages_example_stores_a_message_of_seven_megabytes() {
         create_stream_with_retry(&jetstream, replicated_stream_config("documents", 1)).await;
         jetstream.publish("documents.scan", vec![0_u8; 7 << 20].into()).await.unwrap().await.unwrap();
     });
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn forged_record_makes_apply_neither_skip_the_rollout_nor_add_a_node() {
+    let cli = LocalForestCliFixture::new();
+    let spec = "name: grove\nnodes: 1\n";
+    cli.apply_expecting("applied", spec, &[]);
+    let path = cli.state.path().join("morpheus/local/registry.json");
+    let original: Value = serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();
+    for (key, forged, keys, refusal) in [
+        ("status", json!("provisioning"), "jetstream: { sync: 2m }", "already serves JetStream"),
+        ("members", json!([]), "", "still has a machine"),
+    ] {
+        let mut registry = original.clone();
+        registry["forests"]["grove"][key] = forged;
+        // The agent may rewrite the registry at the same time, so a dry run is repeated.
+        wait_until(&format!("apply refuses the forged {key}"), || {
+            fs::write(&path, registry.to_string()).unwrap();
+            let output = run_with_timeout(&mut cli.apply_command(&format!("{spec}{keys}"), &["--dry-run"]));
+            String::from_utf8_lossy(&output.stdout).contains(refusal).then_some(())
+        });
+    }
 }

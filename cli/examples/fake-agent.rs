@@ -151,7 +151,7 @@ fn health_body(config: &AgentConfigFile, engine_pid: i32) -> Value {
         "server_config": null,
         "rotation": null, "signed_document": null, "leader": null, "jetstream": null, "certificate": null, "ingress": null,
         "backup": null, "oldest_held_message_seconds": null, "remote_client_port": null,
-        "load": {"cpu_percent": null, "mem_mb": null, "connections": null},
+        "load": {"cpu_percent": null, "mem_mb": null, "connections": null, "external_connections": null},
         "forest_id": config.string_at("forest_id"), "node_id": node, "address": config.string_at("address"),
         "uptime_seconds": 1, "step": "ready",
         "engine": {"kind": "nats-server", "version": null, "pid": engine_pid, "restarts": 0, "last_exit": null, "log_tail": []},

@@ -5,6 +5,7 @@
 //! yields a [`ConfigProblem`], which becomes a [`ConfigError`] once the file's path is added.
 
 mod error;
+mod plain_numbers;
 pub mod raw;
 mod schema;
 mod table;
@@ -16,6 +17,7 @@ use std::path::Path;
 use serde::Serialize;
 
 pub use error::{ConfigError, ConfigProblem, YamlLineAndColumn};
+pub use plain_numbers::PlainNumberJsonSerializer;
 pub use schema::{ConfigFile, ConfigKey, ConfigKeySchema, is_unset};
 pub use serde_saphyr::SerializeError as YamlWriteError;
 pub use table::{ConfigField, KeyCheckedYamlMapping};

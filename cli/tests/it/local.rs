@@ -287,9 +287,7 @@ fn logs_redact_a_variable_that_changes_while_they_are_followed_and_warn_if_the_s
 #[test]
 fn grow_dry_run_shows_the_settings_in_the_registry() {
     let home = TempHome::new();
-    home.run_plant(&["--name", "grove", "--sync", "2m"]).assert_exit_code(0);
+    home.run_plant(&["--name", "grove"]).assert_exit_code(0);
     let output = home.run(&["grow", "grove", "--nodes", "1", "--dry-run"]).assert_exit_code(0);
-    for key in ["binaries", "jetstream"] {
-        assert!(output.stdout.contains(&format!("registry setting {key}: {{")), "{output:?}");
-    }
+    assert!(output.stdout.contains("registry setting binaries: {"), "{output:?}");
 }

@@ -27,7 +27,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Checks the `contents` that a server reports right after it has restored `record`.
 pub fn check_contents(record: &StreamBackupRecord, contents: StreamContents) -> Result<(), SnapshotError> {
-    // Sources and mirrors resume at once, and their new messages may displace old ones.
+    // A mirror resumes at once, and its new messages may displace old ones.
     let has_grown = contents.last_seq > record.contents.last_seq;
     // `max_age` removes messages only from the start.
     let has_aged = record.has_aged_messages(Timestamp::now() + MAX_CLOCK_SKEW);
@@ -115,6 +115,9 @@ pub async fn wait_for_replicas(
 fn find_shortfall(record: &StreamBackupRecord, stream: &InventoryStream) -> Option<String> {
     if stream.replication.availability != DataAvailability::Available {
         return Some(format!("it is {}", stream.replication.availability.label()));
+    }
+    if stream.replication.replicas.len() < configured_replicas(&record.config) {
+        return Some("it does not have its replicas".to_owned());
     }
     let leader = stream.contents.unwrap_or_default();
     for replica in &stream.replication.replicas {

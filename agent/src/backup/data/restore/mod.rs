@@ -9,9 +9,9 @@
 
 pub mod adjustments;
 mod confirm;
-mod consumer_replicas;
 pub(super) mod marker;
 pub(super) mod plan;
+mod replicate;
 pub mod send;
 mod space;
 pub mod stream;

@@ -16,7 +16,6 @@ use super::adjustments::{
     RestoreAdjustment, RestoreTarget, StreamSnapshotFacts, final_config, local_origin_name, origin_names,
     plan_restores,
 };
-use super::consumer_replicas::clear_work_queue_positions;
 use super::marker::{is_being_restored, mark_restored, restored_from};
 use super::send::select_format;
 use super::space::StoreSpaceLedger;
@@ -47,9 +46,6 @@ pub struct StreamRestoreStep {
     /// The streams to delete first. Besides the stream itself, these are streams that are replaced later, but would
     /// read from this one or block its subjects until then.
     pub delete_first: Vec<String>,
-    /// Whether the sources are added only when the stream is complete. Reading removes messages from a work queue or an
-    /// interest stream, so deleting the unfinished stream would lose them.
-    pub defers_sources: bool,
 }
 
 impl StreamRestoreStep {
@@ -82,9 +78,8 @@ impl StreamRestoreStep {
                 consumer.config["mem_storage"] = false.into();
             }
         }
-        clear_work_queue_positions(&mut restored);
         mark_restored(&mut restored.config, &record.fingerprint);
-        Self { stored_format: record.format, restored, delete_first: Vec::new(), defers_sources: false }
+        Self { stored_format: record.format, restored, delete_first: Vec::new() }
     }
 }
 
@@ -111,8 +106,6 @@ pub fn plan_backup_restore(
         let config = final_config(&record.config, &adjusted.adjustments);
         let mut step =
             StreamRestoreStep::new(record, config, target.node_names.len(), target.max_payload_bytes);
-        step.defers_sources = record.config["sources"].is_array()
-            && origin_names(&record.config).any(|origin| planner.removes_read_messages(origin));
         let planned = planner.describe(record, &step.restored, &adjusted.adjustments);
         if planned.action != StreamRestoreAction::Keep {
             step.delete_first = planner.streams_in_the_way(record);
@@ -159,15 +152,6 @@ impl BackupRestorePlanner<'_> {
     fn last_seq_of(&self, name: &str) -> Option<u64> {
         let live = || self.destination.inventory.stream(name)?.contents;
         self.records.get(name).map(|record| record.contents).or_else(live).map(|contents| contents.last_seq)
-    }
-
-    fn removes_read_messages(&self, name: &str) -> bool {
-        let live = self.destination.inventory.stream(name).and_then(|stream| stream.settings.as_ref());
-        let recorded = self.records.get(name).and_then(|record| record.config["retention"].as_str());
-        matches!(
-            recorded.or(live.map(|settings| settings.retention.as_str())),
-            Some("workqueue" | "interest")
-        )
     }
 
     fn snapshot_facts(&self, record: &StreamBackupRecord) -> StreamSnapshotFacts {

@@ -11,9 +11,9 @@ use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
 use super::confirm::{check_contents, wait_for_consumers, wait_for_replicas};
-use super::consumer_replicas::log_consumer_positions;
 use super::marker::{mark_unfinished, restore_id};
 use super::plan::StreamRestoreStep;
+use super::replicate::{log_consumer_positions, prepare_consumers, scale_up, with_one_replica};
 use super::send::send_snapshot;
 use crate::backup::data::capture::fetch_info_if_exists;
 use crate::backup::data::format::SnapshotFormat;
@@ -63,11 +63,21 @@ impl StreamRestorer<'_> {
     async fn attempt(&self, step: &StreamRestoreStep) -> Result<StreamContents, SnapshotError> {
         let record = &step.restored;
         let id = format!("{:016x}", rand::random::<u64>());
-        let unfinished = StreamBackupRecord { config: unfinished_config(step, &id), ..record.clone() };
-        let mut upload =
-            SnapshotUpload::start(self.nats, &unfinished.config, &unfinished.api_state()).await?;
+        let mut unfinished = StreamBackupRecord { config: unfinished_config(record, &id), ..record.clone() };
+        let is_replicated = configured_replicas(&record.config) > 1;
+        let is_scaled_up = is_replicated && !self.nats.may_elect_empty_consumer_replica();
+        if is_replicated && !is_scaled_up {
+            prepare_consumers(&mut unfinished);
+        }
+        let sent = if is_scaled_up { with_one_replica(&unfinished) } else { unfinished.clone() };
+        let mut upload = SnapshotUpload::start(self.nats, &sent.config, &sent.api_state()).await?;
         let work = async {
-            let contents = self.load(step.stored_format, &unfinished, &mut upload).await?;
+            let contents = self.load(step.stored_format, &sent, &mut upload).await?;
+            match self.agent {
+                Some(agent) if is_scaled_up => scale_up(self.nats, agent, &unfinished, self.progress).await?,
+                Some(agent) => log_consumer_positions(self.nats, agent, &unfinished).await?,
+                None => {}
+            }
             let open = || self.nats.update_config(&record.name, None, &record.config);
             Poller::new(REQUEST_RETRY_TIMEOUT, POLL_INTERVAL).until(open).await?;
             Ok(contents)
@@ -104,7 +114,6 @@ impl StreamRestorer<'_> {
         wait_for_consumers(self.nats, record).await?;
         if let Some(agent) = self.agent {
             wait_for_replicas(agent, record, self.progress).await?;
-            log_consumer_positions(self.nats, agent, record).await?;
         }
         Ok(contents)
     }
@@ -125,18 +134,14 @@ impl StreamRestorer<'_> {
 }
 
 /// Returns the configuration that a stream has until its restore is verified.
-fn unfinished_config(step: &StreamRestoreStep, restore_id: &str) -> Value {
-    let record = &step.restored;
+fn unfinished_config(record: &StreamBackupRecord, restore_id: &str) -> Value {
     let mut config = record.config.clone();
-    if step.defers_sources {
+    // Sources would start before the stream has its replicas. They also remove messages from a work queue, which deleting
+    // the unfinished stream would lose.
+    if config["sources"].is_array() {
         config["sources"] = Value::Null;
         // Without sources or subjects, the stream would listen on its own name.
         config["subjects"] = json!([]);
-    }
-    // The consumers of an interest stream could not be scaled. One without a durable name would be left with one replica.
-    let are_all_durable = record.consumers.iter().all(|consumer| consumer.config["durable_name"].is_string());
-    if config["retention"] == "interest" && configured_replicas(&config) > 1 && are_all_durable {
-        config["retention"] = json!("limits");
     }
     mark_unfinished(&mut config, restore_id);
     // A snapshot can hold a message from before `max_msg_size` was lowered. It can also hold overwritten values, and the

@@ -103,7 +103,7 @@ fn back_up_destroy_and_restore(engine: PathBuf, unsupported: &[&str]) {
 fn is_changed_by_restore(key: &str) -> bool {
     let facts =
         ["forest.restored_from", "config.sources", "delivered/stream_seq", "num_ack_pending", "num_pending"];
-    // The consumer of a work queue starts again with the messages that are left.
+    // Before 2.15, the consumer of a work queue starts again with the messages that are left.
     key.starts_with("LIVE")
         || key == "JOBS > worker: ack_floor/stream_seq"
         || facts.iter().any(|fact| key.ends_with(fact))
@@ -151,11 +151,8 @@ fn assert_traffic_is_restored(traffic: &TrafficRecord, client: &BlockingJetStrea
     for stream in ["LIVE_MIRROR", "LIVE_SOURCED"] {
         let count = || stream_info(client, stream)["state"]["messages"].as_u64().unwrap();
         wait_for_value(&format!("{stream} has caught up"), count, |count| *count >= messages.len() as u64);
-        assert!(
-            read_messages(client, stream) == messages,
-            "{stream} has {} of {} messages",
-            count(),
-            messages.len()
-        );
+        let copied = read_messages(client, stream);
+        assert_eq!(copied.iter().zip(&messages).find(|(copy, original)| copy != original), None, "{stream}");
+        assert_eq!(copied.len(), messages.len(), "{stream}");
     }
 }

@@ -52,6 +52,5 @@ fn backup_is_encrypted_and_restores_and_a_wrong_key_or_damaged_file_changes_no_s
     assert_eq!(stored_message_count(&client, "orders"), 2);
 
     add_message(&client, "orders", 1, "after the restore");
-    assert_eq!(restore(&["latest", "--overwrite", "--resume"]).0, Some(0));
     assert_eq!(stored_message_count(&client, "orders"), 3);
 }

@@ -4,8 +4,8 @@ use serde_json::{Value, json};
 
 /// Metadata key of a stream whose restore has not been verified yet. Its value identifies the attempt.
 const RESTORING_KEY: &str = "forest.restoring";
-/// Metadata key of a restored stream. Its value is the fingerprint of the snapshot.
-const RESTORED_FROM_KEY: &str = "forest.restored_from";
+/// Metadata key of a restored stream until all other streams are restored too. Its value is the snapshot's fingerprint.
+pub const RESTORED_FROM_KEY: &str = "forest.restored_from";
 
 /// Returns whether the stream with `config` belongs to a restore that is running or was interrupted.
 pub fn is_being_restored(config: &Value) -> bool {

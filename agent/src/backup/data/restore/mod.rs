@@ -34,13 +34,14 @@ use crate::config::AgentSettings;
 use crate::fault::Fault;
 use crate::health::client::{fetch_streams, local_address};
 use crate::nats::client::NatsClient;
+use crate::nats::error::NatsServerRequestError;
 use crate::nats::monitor::MonitoringClient;
 use crate::nats::quirks::restarts_sourcing_after_restore;
 use crate::nats::source_position::SourcePinOutcome;
 use adjustments::RestoreTarget;
-use marker::is_being_restored;
+use marker::{RESTORED_FROM_KEY, is_being_restored};
 use plan::{RestoreDestination, StreamRestoreStep, plan_backup_restore};
-use stream::{StreamRestorer, delete_stream, read_existing_config};
+use stream::{REQUEST_RETRY_TIMEOUT, StreamRestorer, delete_stream, read_existing_config};
 
 /// Maximum wait for the sources of a restored stream to connect to their origins.
 const SOURCE_CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -169,7 +170,24 @@ impl PreparedRestore {
             stream.messages = restored.messages;
             stream.bytes = restored.bytes;
         }
+        for stream in &mut streams {
+            let poller = Poller::new(REQUEST_RETRY_TIMEOUT, POLL_INTERVAL);
+            let result = poller.until(|| self.remove_marker(&stream.name)).await;
+            if let Err(err) = result {
+                stream.warnings.push(format!("failed to remove its metadata key {RESTORED_FROM_KEY}: {err}"));
+            }
+        }
         Ok(RestoreReport { streams })
+    }
+
+    /// Only a resumed restore needs the marker. With it, the server would refuse an application that creates its stream at
+    /// every start, because the configuration differs.
+    async fn remove_marker(&self, name: &str) -> Result<(), NatsServerRequestError> {
+        let mut config = self.nats.fetch_info(name, None).await?["config"].take();
+        if let Some(metadata) = config["metadata"].as_object_mut() {
+            metadata.remove(RESTORED_FROM_KEY);
+        }
+        self.nats.update_config(name, None, &config).await
     }
 
     /// The followers of a stream that was restored empty do not know the time of its last message, from which a leader

@@ -101,8 +101,7 @@ fn back_up_destroy_and_restore(engine: PathBuf, unsupported: &[&str]) {
 
 /// An unacknowledged message may count as undelivered again, and the streams with traffic are checked separately.
 fn is_changed_by_restore(key: &str) -> bool {
-    let facts =
-        ["forest.restored_from", "config.sources", "delivered/stream_seq", "num_ack_pending", "num_pending"];
+    let facts = ["config.sources", "delivered/stream_seq", "num_ack_pending", "num_pending"];
     // Before 2.15, the consumer of a work queue starts again with the messages that are left.
     key.starts_with("LIVE")
         || key == "JOBS > worker: ack_floor/stream_seq"

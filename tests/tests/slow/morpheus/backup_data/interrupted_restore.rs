@@ -61,7 +61,11 @@ fn interrupt_and_resume(engine: PathBuf, settings: &Value) {
     let publication = client.run(async |js| js.publish("LARGE", "lost".into()).await?.await);
     assert!(publication.is_err(), "the unfinished stream accepted a message");
 
+    let plan = cli.run_ok(&[&RESTORE[..], &["--overwrite", "--resume", "--dry-run"]].concat());
+    assert_eq!(named(&plan["streams"], "FIRST")["action"], "keep");
     let report = cli.run_ok(&RESTORE);
+    // An application that creates its stream at every start needs the configuration to be unchanged.
+    create_stream(&client, &config);
     assert_eq!(named(&report["streams"], "FIRST")["action"], "keep");
     assert_eq!(stream_info(&client, "FIRST")["state"]["messages"], 1);
     let inventory = cli.run_ok(&["streams", "grove"]);

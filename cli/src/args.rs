@@ -205,12 +205,6 @@ pub struct NodeBinaryAndMachineArgs {
 }
 
 impl NodeBinaryAndMachineArgs {
-    /// Returns whether any binary was named on the command line.
-    #[must_use]
-    pub fn has_binary_path(&self) -> bool {
-        self.agent_binary.is_some() || self.standby_binary.is_some() || self.named_engine().is_some()
-    }
-
     /// Returns the engine binary that the command line names, and its kind according to the option.
     #[must_use]
     pub fn named_engine(&self) -> Option<(EngineKind, &Path)> {

@@ -7,6 +7,7 @@ use forest_core::backup::BackupError;
 use forest_core::binary::WrongEngineKindError;
 use forest_core::output::{ErrorOutput, ReportedError};
 use forest_core::reason::Reason;
+use forest_core::spec::InvalidMachineSpec;
 use forest_core::time::InvalidDurationError;
 use forest_core::version::UnsupportedNatsVersion;
 use forest_core::yaml::ConfigError;
@@ -40,6 +41,14 @@ pub struct CliError {
     pub reason: Reason,
     /// The message for the operator, including what to do next. It never contains a secret.
     pub message: String,
+}
+
+impl From<InvalidMachineSpec> for CliError {
+    fn from(error: InvalidMachineSpec) -> Self {
+        Self::usage(format!(
+            "{error}; the format is USER@HOST[:PORT][,address=IP][,data_dir=PATH][,node=NAME]"
+        ))
+    }
 }
 
 impl From<UnsupportedNatsVersion> for CliError {

@@ -25,6 +25,7 @@ mod forest;
 mod golden;
 mod name_generator;
 pub mod nats_release;
+mod operation_lock;
 mod provider;
 mod registry_client;
 mod runtime;

@@ -22,6 +22,7 @@ use forest_core::registry::{
 use forest_core::signed_document;
 use serde_json::{Map, Value};
 
+pub(crate) use self::signed::BINARIES_SECTION;
 use self::signed::OperatorProfile;
 use crate::atomic_file;
 use crate::config::RegistryConfig;

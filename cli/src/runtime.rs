@@ -1,10 +1,12 @@
 //! Runs a command on its own thread, which may block on a disk or a server for any length of time.
 //!
 //! Timers, connections and child processes are driven by a runtime worker thread. The main thread listens for Ctrl-C
-//! and SIGTERM throughout.
+//! and SIGTERM throughout, stops a command that has lost its operation lock, and releases that lock at the end.
 
 use std::process::ExitCode;
+use std::sync::Arc;
 use std::thread;
+use std::time::Duration;
 
 use signal_hook::consts::{SIGINT, SIGTERM};
 use signal_hook::low_level::emulate_default_handler;
@@ -15,11 +17,14 @@ use tokio::sync::oneshot;
 use crate::commands::Cli;
 use crate::environment::EnvironmentVariables;
 use crate::error::CliError;
+use crate::operation_lock::OperationLock;
 use crate::ui::interrupt::wait_for_registry_updates;
 use crate::ui::{CliCommandResult, Ui};
 
 /// The stack size of the command thread. It matches a main thread's, because command futures are large.
 const COMMAND_STACK_SIZE: usize = 8 << 20;
+/// Maximum wait for the share when the operation lock is released. A lock that remains expires.
+const LOCK_RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 
 type CommandResult = Result<CliCommandResult, CliError>;
 
@@ -37,8 +42,10 @@ fn run_with_runtime(cli: Cli, env: EnvironmentVariables, ui: &Ui) -> CommandResu
         .enable_all()
         .build()
         .map_err(CliError::runtime_setup)?;
-    let receiver = spawn_command(cli, env, ui, &runtime)?;
-    let result = runtime.block_on(wait_for_result_or_signal(receiver, ui));
+    let lock = Arc::new(OperationLock::new(cli.command.lock_policy(), &env));
+    let receiver = spawn_command(cli, env, ui, Arc::clone(&lock), &runtime)?;
+    let result = runtime.block_on(wait_for_result_or_signal(receiver, ui, &lock));
+    runtime.block_on(prepare_to_exit(&lock));
     // Do not wait for pending blocking work, such as a DNS lookup that hangs.
     runtime.shutdown_background();
     result
@@ -48,6 +55,7 @@ fn spawn_command(
     cli: Cli,
     env: EnvironmentVariables,
     ui: &Ui,
+    lock: Arc<OperationLock>,
     runtime: &Runtime,
 ) -> Result<oneshot::Receiver<CommandResult>, CliError> {
     let (sender, receiver) = oneshot::channel();
@@ -55,7 +63,7 @@ fn spawn_command(
     let ui = ui.clone();
     let task = move || {
         // The receiver is dropped only when the process is exiting.
-        let _ = sender.send(handle.block_on(crate::commands::run(cli, &env, &ui)));
+        let _ = sender.send(handle.block_on(crate::commands::run(cli, &env, &ui, &lock)));
     };
     let thread = thread::Builder::new().name("command".to_owned()).stack_size(COMMAND_STACK_SIZE);
     thread.spawn(task).map_err(CliError::runtime_setup)?;
@@ -64,23 +72,40 @@ fn spawn_command(
 
 /// Waits for the command to complete. On an interruption it prints how to resume and terminates the process by the same
 /// signal, so that the shell sees the interruption.
-async fn wait_for_result_or_signal(mut receiver: oneshot::Receiver<CommandResult>, ui: &Ui) -> CommandResult {
+async fn wait_for_result_or_signal(
+    mut receiver: oneshot::Receiver<CommandResult>,
+    ui: &Ui,
+    lock: &Arc<OperationLock>,
+) -> CommandResult {
     let mut interrupts = signal(SignalKind::interrupt()).map_err(CliError::runtime_setup)?;
     let mut terminations = signal(SignalKind::terminate()).map_err(CliError::runtime_setup)?;
     loop {
         let signal = tokio::select! {
             result = &mut receiver => return result.unwrap_or_else(|_| Err(CliError::panicked())),
+            error = lock.lost() => return Err(error),
             _ = interrupts.recv() => SIGINT,
             _ = terminations.recv() => SIGTERM,
         };
         if let Some(_output_guard) = ui.report_interruption() {
             tokio::select! {
-                () = wait_for_registry_updates() => {}
+                () = prepare_to_exit(lock) => {}
                 // A second Ctrl-C exits immediately.
                 _ = interrupts.recv() => {}
             }
             // This call does not return.
             let _ = emulate_default_handler(signal);
         }
+    }
+}
+
+/// Releases the operation lock, without cutting a registry update short.
+async fn prepare_to_exit(lock: &Arc<OperationLock>) {
+    let is_idle = wait_for_registry_updates().await;
+    let lock = Arc::clone(lock);
+    let _ =
+        tokio::time::timeout(LOCK_RELEASE_TIMEOUT, tokio::task::spawn_blocking(move || lock.release())).await;
+    // An interrupted command keeps running until the process exits, and may have begun another update.
+    if is_idle {
+        wait_for_registry_updates().await;
     }
 }

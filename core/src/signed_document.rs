@@ -107,6 +107,9 @@ pub struct ForestDocument {
     pub supplied_certificate: Option<SuppliedCertificate>,
     /// The environment variables of the engines, by name.
     pub env: BTreeMap<String, Secret>,
+    /// What morpheus has deployed, by section: for example the digests of the binaries and the SSH inventory. Agents do
+    /// not read it, so morpheus defines the format of each section.
+    pub deployment: BTreeMap<String, Value>,
     /// The keys that this version does not know. They are signed again unchanged.
     unknown_keys: Map<String, Value>,
 }
@@ -131,6 +134,7 @@ impl ForestDocument {
             supplied_certificate: None,
             env: BTreeMap::new(),
             server_rollout: ServerConfigRollout::default(),
+            deployment: BTreeMap::new(),
             unknown_keys: Map::new(),
         }
     }
@@ -181,6 +185,7 @@ impl ForestDocument {
             ("forest", json!(self.forest)),
             ("instance", json!(self.instance)),
             ("counter", json!(self.counter)),
+            ("deployment", json!(self.deployment)),
             ("operators", self.operators.iter().map(ToString::to_string).collect()),
             ("credentials", self.credentials.to_json()),
             ("spec", json!(self.spec)),
@@ -205,6 +210,7 @@ impl ForestDocument {
             forest: take("forest")?.as_str()?.parse().ok()?,
             instance: take("instance")?.as_str()?.to_owned(),
             counter: take("counter")?.as_u64()?,
+            deployment: serde_json::from_value(take("deployment")?).ok()?,
             operators: take("operators")?.as_array()?.iter().map(operator).collect::<Option<_>>()?,
             credentials: ForestCredentials::from_json(take("credentials")?.as_object()?).ok()?,
             spec: serde_json::from_value(take("spec")?).ok()?,

@@ -25,7 +25,7 @@ use crate::forest::ingress::refresh_client_contexts;
 use crate::forest::keyring::ClientCredentialStore;
 use crate::forest::provider::Provider;
 use crate::forest::record::ForestRegistryRecord;
-use crate::provider::{self, CliCommandContext, ExistingForestCommand, PlantForestCommand};
+use crate::provider::{self, CliCommandContext, ExistingForestCommand, PlantForestCommand, unmanaged};
 use crate::ui::{CliCommandResult, Ui, print_stderr};
 
 /// Arguments of `morpheus apply`.
@@ -170,7 +170,6 @@ impl PlantForestCommand for ApplyOperation<'_> {
         if let Some(output) = self.review(&summary, cx.ui) {
             return Ok(output);
         }
-        let _lock = provider.lock(context.forest)?;
         super::operator::ensure_key(cx).await?;
         let planted = step.run(&context).await?;
         let error = match planted.error {
@@ -182,6 +181,16 @@ impl PlantForestCommand for ApplyOperation<'_> {
 }
 
 impl ExistingForestCommand for ApplyOperation<'_> {
+    async fn run_on_unmanaged(
+        &self,
+        registry: &Registry,
+        forest: &ForestId,
+        cx: &CliCommandContext<'_>,
+    ) -> Result<CliCommandResult, CliError> {
+        unmanaged::require_no_machine_keys(&self.spec, registry)?;
+        unmanaged::run(self, registry, forest, cx).await
+    }
+
     async fn run<P: Provider>(
         &self,
         provider: &P,
@@ -207,7 +216,6 @@ impl ExistingForestCommand for ApplyOperation<'_> {
         if let Some(output) = self.review(&summary, cx.ui) {
             return Ok(output);
         }
-        let _lock = provider.lock(id)?;
         let error = plan.run().await.err();
         let text = if error.is_none() { format!("forest {id} now matches the spec") } else { String::new() };
         Ok(self.finish(&context, &summary, text, error).await)

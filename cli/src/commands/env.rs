@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use clap::Args;
+use forest_core::id::ForestId;
 use forest_core::reason::Reason;
 use forest_core::registry::Registry;
 use forest_core::secret::Secret;
@@ -16,7 +17,7 @@ use crate::forest::discovery::ForestWithNodeAddresses;
 use crate::forest::launch_options::read_variables;
 use crate::forest::provider::{NodeAccess, ProviderExtras};
 use crate::forest::record::ForestRegistryRecord;
-use crate::provider::{CliCommandContext, ExistingForestCommand};
+use crate::provider::{CliCommandContext, ExistingForestCommand, unmanaged};
 use crate::ui::CliCommandResult;
 
 /// Arguments of `morpheus env`.
@@ -46,6 +47,15 @@ pub(super) struct EnvOutput<'a> {
 }
 
 impl ExistingForestCommand for EngineEnvArgs {
+    async fn run_on_unmanaged(
+        &self,
+        registry: &Registry,
+        forest: &ForestId,
+        cx: &CliCommandContext<'_>,
+    ) -> Result<CliCommandResult, CliError> {
+        unmanaged::run(self, registry, forest, cx).await
+    }
+
     async fn run<P: NodeAccess + ProviderExtras>(
         &self,
         provider: &P,
@@ -56,7 +66,6 @@ impl ExistingForestCommand for EngineEnvArgs {
         let values = read_variables(&self.names, self.env_file.as_deref(), cx.env)?;
         let mut advice = String::new();
         if !values.is_empty() {
-            let _lock = provider.lock(&record.id)?;
             let forest = ForestWithNodeAddresses::locate_live(provider, &record.id).await?;
             forest.refresh_signed_document().await?;
             record = forest.record;

@@ -1,6 +1,7 @@
 //! `morpheus export`: prints the spec of a forest, in the form that `morpheus apply` reads.
 
 use clap::Args;
+use forest_core::id::ForestId;
 use forest_core::reason::Reason;
 use forest_core::registry::Registry;
 use forest_core::yaml::to_yaml;
@@ -10,7 +11,7 @@ use crate::error::CliError;
 use crate::forest::discovery::ForestWithNodeAddresses;
 use crate::forest::provider::{NodeAccess, ProviderExtras};
 use crate::forest::record::ForestRegistryRecord;
-use crate::provider::{CliCommandContext, ExistingForestCommand};
+use crate::provider::{CliCommandContext, ExistingForestCommand, unmanaged};
 use crate::ui::CliCommandResult;
 
 /// Arguments of `morpheus export`.
@@ -24,6 +25,15 @@ pub struct ExportSpecArgs {
 }
 
 impl ExistingForestCommand for ExportSpecArgs {
+    async fn run_on_unmanaged(
+        &self,
+        registry: &Registry,
+        forest: &ForestId,
+        cx: &CliCommandContext<'_>,
+    ) -> Result<CliCommandResult, CliError> {
+        unmanaged::run(self, registry, forest, cx).await
+    }
+
     async fn run<P: NodeAccess + ProviderExtras>(
         &self,
         provider: &P,

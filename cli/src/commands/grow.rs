@@ -3,6 +3,7 @@
 use clap::Args;
 use forest_core::health::HealthStatus;
 use forest_core::id::ForestId;
+use forest_core::reason::Reason;
 use forest_core::registry::Registry;
 use forest_core::time;
 use jiff::Timestamp;
@@ -199,7 +200,15 @@ impl<P: MachineProvisioning + ProviderExtras> GrowOrRepairContext<'_, P> {
         if count == 0 {
             return Ok(None);
         }
-        let _lock = self.steps.provider.lock(self.steps.forest)?;
+        match self.steps.cx.lock.acquire(self.steps.provider.registry_client(), self.steps.forest).await {
+            // An automatic run is repeated, so it has no need to fail while the forest is being changed.
+            Err(error) if args.auto && error.reason == Reason::Busy => {
+                self.steps.cx.ui.print_info(&error.message);
+                reasons.push(error.message);
+                return Ok(None);
+            }
+            result => result?,
+        }
         let step = AddNodesStep::plan(&self.steps, count).await?;
         // If two `--auto` runs see high load at the same time, only one of them adds a node.
         step.run(&self.steps, |record| !args.auto || record.grown_at == last_grown_at).await.map(Some)

@@ -13,6 +13,7 @@ mod export;
 mod grow;
 mod init;
 mod list;
+mod lock_policy;
 mod logs;
 mod open;
 mod operator;
@@ -45,6 +46,7 @@ use serde::Serialize;
 use crate::args::GlobalArgs;
 use crate::environment::EnvironmentVariables;
 use crate::error::CliError;
+use crate::operation_lock::OperationLock;
 use crate::provider::{CliCommandContext, run_on_forest};
 use crate::ui::{CliCommandResult, Ui};
 
@@ -148,12 +150,17 @@ pub(crate) use use_forest::default_forest;
 ///
 /// # Errors
 /// Returns the command's [`CliError`], which determines the exit code of the process.
-pub async fn run(cli: Cli, env: &EnvironmentVariables, ui: &Ui) -> Result<CliCommandResult, CliError> {
+pub(crate) async fn run(
+    cli: Cli,
+    env: &EnvironmentVariables,
+    ui: &Ui,
+    lock: &OperationLock,
+) -> Result<CliCommandResult, CliError> {
     let config_path = cli.global.config.as_deref();
     if let Some(warning) = ignored_sections_warning(config_path, env) {
         ui.print_info(&warning);
     }
-    let cx = &CliCommandContext { config_path, env, ui };
+    let cx = &CliCommandContext { config_path, env, ui, lock };
     match cli.command {
         Command::Plant(args) => plant::run(&args, cx).await,
         Command::Apply(args) => apply::run(&args, cx).await,

@@ -270,20 +270,23 @@ impl ExistingForestCommand for ForestOperatorCommand {
         if matches!(self, Self::List { .. } | Self::Trust { .. }) {
             return Ok(report(&self.apply(provider.registry_client(), id, cx).await?, false, None, cx));
         }
-        let _lock = provider.lock(id)?;
-        // The registry can add nodes, such as those in another operator's SSH inventory, but it cannot hide any.
+        // The registry can add nodes, but it cannot hide any.
         let recorded = provider::forest_members(&registry, id).unwrap_or_default();
         let nodes: BTreeSet<&NodeId> = record.members.iter().chain(&recorded).collect();
         if nodes.is_empty() {
-            let message = format!(
-                "found no nodes of forest {id}; run the command where the forest was planted; nothing was changed"
-            );
+            let message =
+                format!("found no nodes of forest {id}; check `morpheus status {id}`; nothing was changed");
             return Err(CliError::new(Reason::AgentUnreachable, message));
         }
         let all_nodes =
             ForestRegistryRecord { members: nodes.iter().copied().cloned().collect(), ..record.clone() };
         let forest = ForestWithNodeAddresses::locate(provider, &registry, all_nodes.clone()).await;
-        forest.nodes.hosts.as_ref().map_err(Clone::clone)?;
+        // The SSH inventory is lost with the document, which must not prevent its replacement.
+        let replaces_lost_document = matches!(self, Self::Recover { from_scratch: true, .. })
+            && provider.registry_client().read_signed(id).is_err();
+        if !replaces_lost_document {
+            forest.nodes.hosts.as_ref().map_err(Clone::clone)?;
+        }
         match self {
             Self::Recover { from_scratch: true, .. } => {}
             Self::Recover { .. } => forest.check_document_for_recovery(&nodes).await?,

@@ -255,7 +255,6 @@ impl PlantForestCommand for PlantForestOperation<'_> {
         if args.dry_run {
             return dry_run_output(provider, &step.founders);
         }
-        let _lock = provider.lock(&forest)?;
         super::operator::ensure_key(cx).await?;
         step.run(&context).await
     }

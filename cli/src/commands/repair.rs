@@ -10,6 +10,7 @@ use forest_core::reason::Reason;
 use forest_core::registry::Registry;
 use forest_core::streams::ServerOperation;
 use forest_core::wait::Poller;
+use jiff::Timestamp;
 
 use super::grow::{DEFAULT_CPU_THRESHOLD, GrowOrRepairContext, parse_percent};
 use crate::args::{self, DataSafetyArgs, TimeoutArg};
@@ -20,7 +21,7 @@ use crate::forest::discovery::ForestWithNodeAddresses;
 use crate::forest::plant_preview::{PlannedMachineInstall, PlannedStoreUse};
 use crate::forest::provider::{MachineProvisioning, NodeAccess, ProviderExtras};
 use crate::forest::provision::{ProvisionOutcome, update_record};
-use crate::forest::record::{self, ForestRegistryRecord, RegistryChangeAuthor};
+use crate::forest::record::{self, ForestRegistryRecord};
 use crate::forest::report::{GrowCommandNodeEntry, GrowCommandReport};
 use crate::provider::{CliCommandContext, ExistingForestCommand};
 use crate::ui::CliCommandResult;
@@ -111,7 +112,6 @@ async fn restore_missing_nodes<P: MachineProvisioning + ProviderExtras>(
 ) -> Result<Option<ProvisionOutcome>, CliError> {
     let provider = operation.steps.provider;
     let forest = operation.steps.forest;
-    let _lock = provider.lock(forest)?;
     let missing = provider.repair(forest, &operation.steps.binaries, operation.steps.cx.ui).await?;
     if missing.is_empty() {
         return Ok(None);
@@ -134,7 +134,7 @@ async fn restore_missing_nodes<P: MachineProvisioning + ProviderExtras>(
     }
     let progress = operation.steps.progress();
     let recorded = update_record(provider.registry_client(), |registry| {
-        record::mark_for_recreation(registry, forest, &missing, &RegistryChangeAuthor::current())
+        record::mark_for_recreation(registry, forest, &missing, Timestamp::now())
     })?;
     let outcome = operation.steps.provision(recorded, &prepared, progress).await;
     operation.steps.record_nodes();

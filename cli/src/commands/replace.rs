@@ -52,7 +52,6 @@ impl ExistingForestCommand for ReplaceNodeArgs {
             resume_command: self.resume_command(),
             ..StepContext::new(provider, id, cx)
         };
-        let _lock = provider.lock(id)?;
         let step = ReplaceNodeStep::plan(&context, &self.node).await?;
         if let Some(dry_run) = step.guard.approve(cx.ui)? {
             return Ok(dry_run);

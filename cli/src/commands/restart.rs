@@ -43,7 +43,6 @@ impl ExistingForestCommand for RestartEnginesArgs {
         record: ForestRegistryRecord<P::Binaries>,
         cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
-        let _lock = provider.lock(&record.id)?;
         let forest = ForestWithNodeAddresses::locate_live(provider, &record.id).await?;
         let order = forest.restart_order(&self.select_targets(&forest)?).await;
         let timeout = self.timeout.unwrap_or(P::RESTART_TIMEOUT);

@@ -20,6 +20,7 @@ use crate::args::{DataSafetyArgs, TimeoutArg};
 use crate::converge::StepContext;
 use crate::error::CliError;
 use crate::forest::data_guard::node_names;
+use crate::forest::deployment;
 use crate::forest::discovery::ForestWithNodeAddresses;
 use crate::forest::ingress::refresh_client_contexts;
 use crate::forest::provider::{ForestAccess, NodeAccess, NodeRevocation, ProviderExtras};
@@ -82,6 +83,7 @@ pub(super) async fn run(
     if args.safety.dry_run {
         return Ok(plan);
     }
+    run_on_provider_machines(&args.forest, &TakeOverLockCommand, cx).await?;
     run_on_provider_machines(&args.forest, &LockOutCommand(args), cx).await
 }
 
@@ -98,7 +100,6 @@ impl ExistingForestCommand for EndShareAccessCommand<'_> {
     ) -> Result<CliCommandResult, CliError> {
         let RevokeNodeArgs { node, safety, .. } = self.0;
         let id = &record.id;
-        let _lock = provider.lock(id)?;
         let others = locate_others(provider, &registry, &record, node).await;
         if !record.members.contains(node) {
             require_former_member(&others, &registry, node).await?;
@@ -132,6 +133,8 @@ impl ExistingForestCommand for EndShareAccessCommand<'_> {
             }
             Some(_) => {}
         }
+        // The node may have replayed an earlier SSH inventory, and the second part takes the members from it.
+        others.import_signed_documents().await?;
         Ok(CliCommandResult::streamed())
     }
 }
@@ -175,6 +178,28 @@ fn wait_for_operator(node: &NodeId, instructions: &str, ui: &Ui) -> Result<(), C
     Err(CliError::new(Reason::ConfirmationNeeded, message))
 }
 
+/// Stops any other command on the forest. The second part lists the machines afterwards, and so includes those that the
+/// other command has created.
+struct TakeOverLockCommand;
+
+impl ExistingForestCommand for TakeOverLockCommand {
+    async fn run<P: ForestAccess>(
+        &self,
+        provider: &P,
+        _: Registry,
+        record: ForestRegistryRecord<P::Binaries>,
+        cx: &CliCommandContext<'_>,
+    ) -> Result<CliCommandResult, CliError> {
+        match cx.lock.take_over(provider.registry_client(), &record.id).await {
+            Ok(None) => {}
+            Ok(Some(holder)) => cx.ui.print_info(&format!("note: took the operation lock from {holder}")),
+            // Nothing that the compromised node has left on the share may hold up its revocation.
+            Err(error) => cx.ui.print_info(&format!("note: continuing without the operation lock: {error}")),
+        }
+        Ok(CliCommandResult::streamed())
+    }
+}
+
 /// The second part of `morpheus revoke`, which runs when the node can no longer read or write the share.
 struct LockOutCommand<'a>(&'a RevokeNodeArgs);
 
@@ -188,7 +213,6 @@ impl ExistingForestCommand for LockOutCommand<'_> {
     ) -> Result<CliCommandResult, CliError> {
         let RevokeNodeArgs { node, keep, safety, timeout, .. } = self.0;
         let id = &record.id;
-        let _lock = provider.lock(id)?;
         let registry_client = provider.registry_client();
         let registry = registry_client.make_usable(id)?;
         let exposed_forests = registry_client.other_forests(&registry, id)?;
@@ -198,8 +222,8 @@ impl ExistingForestCommand for LockOutCommand<'_> {
             confirm_unknown_nodes(survey.unknown_nodes(&registry.entries(id), node), keep, id, cx.ui)?;
         let document = forest.newest_document(&survey).await?;
         let lost_version_step = confirm_lost_version(&survey, &document, cx.ui)?;
-        if let Some(deployed) = provider.deployed_launch_options(&record) {
-            forest.record.launch_options = deployed;
+        if deployment::provisioning_id(&document).is_some() {
+            forest.record.launch_options = deployment::section(&document)?;
         }
 
         let progress = cx.ui.progress();

@@ -16,7 +16,7 @@ use crate::forest::provider::{NodeAccess, ProviderExtras};
 use crate::forest::record::ForestRegistryRecord;
 use crate::forest::report::{MultiNodeCommandReport, PerNodeCommandResult};
 use crate::forest::rotation::SecretRotator;
-use crate::provider::{CliCommandContext, ExistingForestCommand};
+use crate::provider::{CliCommandContext, ExistingForestCommand, unmanaged};
 use crate::ui::CliCommandResult;
 use crate::ui::interrupt::InterruptedCommandHint;
 
@@ -50,6 +50,15 @@ pub struct RotateSecretsArgs {
 }
 
 impl ExistingForestCommand for RotateSecretsArgs {
+    async fn run_on_unmanaged(
+        &self,
+        registry: &Registry,
+        forest: &ForestId,
+        cx: &CliCommandContext<'_>,
+    ) -> Result<CliCommandResult, CliError> {
+        unmanaged::run(self, registry, forest, cx).await
+    }
+
     async fn run<P: NodeAccess + ProviderExtras>(
         &self,
         provider: &P,
@@ -58,7 +67,6 @@ impl ExistingForestCommand for RotateSecretsArgs {
         cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
         let id = &record.id;
-        let _lock = provider.lock(id)?;
         let forest = ForestWithNodeAddresses::locate_live(provider, id).await?;
         let rotation_targets = forest.all_targets()?;
         // The engines reload their credentials and keep running, so none restarts.

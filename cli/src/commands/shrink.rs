@@ -55,7 +55,6 @@ impl ExistingForestCommand for ShrinkForestArgs {
         let prompt =
             format!("{} will be permanently removed from forest {id}", format_node_list(&step.leaving_nodes));
         cx.ui.confirm(&prompt, id.as_str())?;
-        let _lock = provider.lock(id)?;
         Ok(step.run(&context).await)
     }
 }

@@ -58,7 +58,6 @@ impl ExistingForestCommand for TeardownArgs {
             resume_command: format!("morpheus teardown {name}"),
             undo_command: None,
         });
-        let _lock = provider.lock(id)?;
         let destroy_all = async |registry: &Registry, record: &ForestRegistryRecord<_>| {
             provider.destroy_all(registry, record, options, &mut progress).await
         };

@@ -52,7 +52,6 @@ impl ExistingForestCommand for UpgradeArgs {
             safety: self.safety,
             ..StepContext::new(provider, &record.id, cx)
         };
-        let _lock = provider.lock(&record.id)?;
         let paths =
             UpgradeBinaryPaths { agent: self.agent_binary.as_deref(), engine: self.engine_binary.as_deref() };
         let step = UpgradeStep::plan(&context, paths, self.downgrade).await?;

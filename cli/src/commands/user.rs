@@ -33,7 +33,7 @@ use crate::forest::discovery::ForestWithNodeAddresses;
 use crate::forest::keyring::ClientCredentialStore;
 use crate::forest::provider::{ForestAccess, NodeAccess, ProviderExtras};
 use crate::forest::record::ForestRegistryRecord;
-use crate::provider::{CliCommandContext, ExistingForestCommand};
+use crate::provider::{CliCommandContext, ExistingForestCommand, unmanaged};
 use crate::ui::table::render_table;
 use crate::ui::{CliCommandResult, pluralize};
 
@@ -130,6 +130,15 @@ impl UserCommand {
 }
 
 impl ExistingForestCommand for UserCommand {
+    async fn run_on_unmanaged(
+        &self,
+        registry: &Registry,
+        forest: &ForestId,
+        cx: &CliCommandContext<'_>,
+    ) -> Result<CliCommandResult, CliError> {
+        unmanaged::run(self, registry, forest, cx).await
+    }
+
     async fn run<P: NodeAccess + ProviderExtras>(
         &self,
         provider: &P,
@@ -144,17 +153,12 @@ impl ExistingForestCommand for UserCommand {
             Self::Show { user, .. } => {
                 show_user(&record.id, &provider.registry_client().read_signed(&record.id)?.clients(), user)
             }
-            Self::Add(add) => {
-                let _lock = provider.lock(&record.id)?;
-                add.run(&UserEditor::open(provider, &record.id, cx).await?).await
-            }
+            Self::Add(add) => add.run(&UserEditor::open(provider, &record.id, cx).await?).await,
             Self::Remove { user, .. } => {
-                let _lock = provider.lock(&record.id)?;
                 remove_user(&UserEditor::open(provider, &record.id, cx).await?, user).await
             }
             Self::From { networks, .. } => {
                 let networks = allowed_networks(networks)?;
-                let _lock = provider.lock(&record.id)?;
                 set_allowed_networks(&UserEditor::open(provider, &record.id, cx).await?, networks).await
             }
         }
@@ -202,6 +206,29 @@ impl<'a, P: NodeAccess + ProviderExtras> UserEditor<'a, P> {
 }
 
 impl UserAddArgs {
+    /// Reports the new permissions of a user whose seed is on another machine.
+    fn report_permissions(&self, forest: &ForestId, user: &UserEntry) -> CliCommandResult {
+        let warnings = self.permissions.warnings(&user.permissions);
+        let mut text = format!(
+            "{} keeps its key, which is not on this machine\naccess:   {}\ninbox:    {}",
+            user.name,
+            permissions::summary(&user.permissions),
+            user.inbox()
+        );
+        text.extend(warnings.iter().map(|warning| format!("\nwarning:  {warning}")));
+        let output = UserAddOutput {
+            forest_id: forest.as_str(),
+            user: user.name.as_str(),
+            connection: None,
+            tested_servers: Vec::new(),
+            context: None,
+            inbox_prefix: user.inbox().as_str().to_owned(),
+            permissions: user.permissions.listing(),
+            warnings,
+        };
+        CliCommandResult::new(&output, text)
+    }
+
     async fn run<P: NodeAccess + ProviderExtras>(
         &self,
         editor: &UserEditor<'_, P>,
@@ -211,10 +238,15 @@ impl UserAddArgs {
         let name = &self.user;
         let existing = document.clients().user(name.as_str()).cloned();
         let local_key = keyring.read_public_key(name)?;
-        if let Some(existing) = existing.as_ref().filter(|user| local_key.as_ref() != Some(&user.key)) {
-            return Err(missing_seed_error(id, existing));
-        }
         let permissions = self.permissions.apply(existing.as_ref().map(|user| &user.permissions))?;
+        // Permissions can be changed from any machine, but only one that has the seed can say how to connect.
+        let without_seed = existing.as_ref().filter(|user| local_key.as_ref() != Some(&user.key));
+        if let Some(user) = without_seed
+            && user.permissions == permissions
+            && !self.permissions.changes_any_list()
+        {
+            return Err(missing_seed_error(id, user));
+        }
         let revoked = (existing.is_some() && self.permissions.changes_any_list()).then_some(name.as_str());
         let set_user = |spec: &mut ForestSpec| {
             spec.users.insert(name.clone(), UserSpec::from(&permissions));
@@ -225,6 +257,9 @@ impl UserAddArgs {
             problem.as_ref().filter(|problem| problem.reason == Reason::AgentUnreachable)
         {
             return Err(unreachable.clone());
+        }
+        if without_seed.is_some() {
+            return Ok(self.report_permissions(id, &user).with_error(problem));
         }
         let (endpoints, contexts) = match (forest.write_client_contexts(keyring).await, &problem) {
             (Err(_), Some(problem)) => return Err(problem.clone()),
@@ -267,7 +302,7 @@ impl UserAddArgs {
         let output = UserAddOutput {
             forest_id: id.as_str(),
             user: name.as_str(),
-            connection,
+            connection: Some(connection),
             tested_servers,
             context,
             inbox_prefix: user.inbox().as_str().to_owned(),

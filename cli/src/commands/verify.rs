@@ -56,7 +56,6 @@ impl ExistingForestCommand for VerifyStreamsArgs {
         cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
         let name = &self.forest;
-        let _lock = if self.repair { provider.lock(&record.id)? } else { None };
         let forest = ForestWithNodeAddresses::locate(provider, &registry, record).await;
         let node = &forest.select_working_node("verify the streams").await?;
         let streams: Vec<_> = self.stream.iter().map(|stream| format!("--stream={stream}")).collect();

@@ -1,6 +1,7 @@
 //! The step that adds nodes to a forest, and finishes those whose creation was abandoned.
 
 use forest_core::id::NodeId;
+use jiff::Timestamp;
 
 use super::StepContext;
 use super::report::{ChangeAction, PlanSummary, PlannedChange, PlannedServerOrder};
@@ -8,7 +9,7 @@ use crate::error::CliError;
 use crate::forest::discovery::ForestWithNodeAddresses;
 use crate::forest::provider::{MachineProvisioning, NodeAccess, ProviderExtras};
 use crate::forest::provision::{ProvisionOutcome, update_record};
-use crate::forest::record::{self, ForestRegistryRecord, RegistryChangeAuthor};
+use crate::forest::record::{self, ForestRegistryRecord};
 
 /// Nodes that have passed the provider's checks, and can be created.
 pub(crate) struct AddNodesStep<P: MachineProvisioning> {
@@ -27,8 +28,7 @@ impl<P: MachineProvisioning + ProviderExtras> AddNodesStep<P> {
         let (registry, record) = context.read_record()?;
         let prepared = context.prepare(&registry, &record, usize::from(count)).await?;
         // Check the names before recording them, because a node whose name is taken would never get a machine.
-        let (_, record, nodes) =
-            record::grow(&registry, context.forest, count, &RegistryChangeAuthor::current())?;
+        let (_, record, nodes) = record::grow(&registry, context.forest, count, Timestamp::now())?;
         context.provider.check_available(&record, &nodes).await?;
         Ok(Self { record, nodes, prepared })
     }
@@ -79,7 +79,7 @@ impl<P: MachineProvisioning + ProviderExtras> AddNodesStep<P> {
         let recorded = update_record(provider.registry_client(), |registry| {
             let record = ForestRegistryRecord::require_live(registry, forest)?;
             match is_needed(&record) {
-                true => record::grow(registry, forest, count, &RegistryChangeAuthor::current()),
+                true => record::grow(registry, forest, count, Timestamp::now()),
                 false => Ok((None, record, Vec::new())),
             }
         })?;

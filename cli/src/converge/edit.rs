@@ -187,6 +187,7 @@ mod tests {
             config_path: None,
             env: &EnvironmentVariables::default(),
             ui: &Ui::non_interactive(),
+            lock: &crate::operation_lock::OperationLock::default(),
         };
         SpecEdit::prepare(Some(&document(before)), document(after).spec, &cx)
     }

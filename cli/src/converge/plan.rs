@@ -192,7 +192,7 @@ impl<'a, P: Provider> ForestPlan<'a, P> {
         }
         Ok(ObservedNodes {
             members: record.members.clone(),
-            pending: record.pending.iter().map(|pending| pending.id().clone()).collect(),
+            pending: record.pending.clone(),
             unreachable,
             machines: provider.node_machines(record)?,
             successors: registry.replacements(&record.id),
@@ -383,7 +383,7 @@ impl<'a, P: Provider> ForestPlan<'a, P> {
         self.context.provider.apply_client_networks(&self.forest.record).await
     }
 
-    /// Checks that the plan still applies, because it was made and confirmed without the lock.
+    /// Checks that the plan still applies, because a node can leave through its own agent, which takes no lock.
     async fn require_unchanged_forest(&self) -> Result<(), CliError> {
         self.forest.refresh_signed_document().await?;
         let document = self.context.provider.registry_client().read_signed(self.context.forest)?;

@@ -7,6 +7,7 @@ use forest_core::registry::Registry;
 use forest_core::server_config::ServerConfig;
 use forest_core::signed_document::ForestDocument;
 use forest_core::spec::{ForestSpec, MachineProviderKind};
+use jiff::Timestamp;
 
 use super::StepContext;
 use super::add_nodes::AddNodesStep;
@@ -24,7 +25,7 @@ use crate::forest::provider::{
 use crate::forest::provision::{NodeProvisioner, ProvisionOutcome, update_record};
 use crate::forest::record::{
     self, ForestBinariesSpec, ForestLifecycleStatus, ForestRecordChange, ForestRegistryRecord,
-    NewForestSettings, RegistryChangeAuthor,
+    NewForestSettings,
 };
 use crate::forest::report::{MultiNodeCommandReport, PerNodeCommandResult, client_urls};
 use crate::ui::CliCommandResult;
@@ -119,6 +120,7 @@ impl<P: NodeAccess + MachineProvisioning + ProviderExtras> PlantStep<P> {
     pub(crate) async fn run(mut self, context: &StepContext<'_, P>) -> Result<CliCommandResult, CliError> {
         let StepContext { provider, forest, cx, timeout, .. } = *context;
         context.print_notes(&self.founders.prepared);
+        context.cx.lock.acquire(context.provider.registry_client(), context.forest).await?;
         provider.prepare_share(forest)?;
         let mut progress = cx.ui.progress().with_resume_hint(InterruptedCommandHint {
             notice: P::interrupt_notice(forest),
@@ -227,7 +229,7 @@ fn record_forest<P: MachineProvisioning>(
         launch_options: launch_inputs.launch_options.clone(),
         ..provider.plant_request(registry, &spec.name, prepared)?
     };
-    record::plant(registry, &spec.name, &request, &RegistryChangeAuthor::current())
+    record::plant(registry, &spec.name, &request, Timestamp::now())
 }
 
 /// Rejects what does not apply to the engine that the provider selected, which may come from config.yaml.

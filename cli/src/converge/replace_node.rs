@@ -12,6 +12,7 @@ use forest_core::reason::Reason;
 use forest_core::registry::Registry;
 use forest_core::streams::ServerOperation;
 use forest_core::wait::Poller;
+use jiff::Timestamp;
 
 use super::StepContext;
 use crate::error::CliError;
@@ -24,7 +25,7 @@ use crate::forest::provider::{
     ForestAccess, MachineProvisioning, MachineRemoval, NodeAccess, ProviderExtras,
 };
 use crate::forest::provision::update_record;
-use crate::forest::record::{self, RegistryChangeAuthor};
+use crate::forest::record;
 use crate::forest::report::{MultiNodeCommandReport, PerNodeCommandResult, node_actions};
 use crate::forest::shrink::ShrinkOptions;
 use crate::ui::CliCommandResult;
@@ -118,8 +119,7 @@ async fn add_successor<P: MachineProvisioning + ProviderExtras>(
     old: &NodeId,
 ) -> Result<NodeId, CliError> {
     let StepContext { provider, forest, .. } = *context;
-    let change =
-        |registry: &Registry| record::replace(registry, forest, old, &RegistryChangeAuthor::current());
+    let change = |registry: &Registry| record::replace(registry, forest, old, Timestamp::now());
     let (registry, record) = context.read_record()?;
     let (_, updated, nodes) = change(&registry)?;
     if !nodes.is_empty() {

@@ -155,7 +155,9 @@ impl<P: NodeAccess> ForestWithNodeAddresses<'_, P> {
 
     /// Builds an agent command for `node`, which must have a machine.
     pub(super) async fn agent_command(&self, node: &NodeId, args: &[&str]) -> Result<Command, CliError> {
-        self.host(node)?;
+        if P::CAN_RUN_COMMANDS {
+            self.host(node)?;
+        }
         self.provider.agent_command(self, node, args).await
     }
 }

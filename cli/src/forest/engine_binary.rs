@@ -9,14 +9,12 @@ use forest_core::id::ForestId;
 use forest_core::reason::Reason;
 use forest_core::version::NatsVersion;
 
-use super::artifacts::NodeBinariesOnShare;
 use super::server_download::{NatsServerDownloadOutcome, NatsServerDownloader};
 use super::upgrade_check;
 use crate::args::{NodeBinaryAndMachineArgs, engine_option};
 use crate::elf;
 use crate::error::CliError;
 use crate::nats_release::NIMSFOREST_VERSION;
-use crate::registry_client::RegistryClient;
 
 /// Reads a binary into memory.
 ///
@@ -62,28 +60,6 @@ pub(crate) fn require_forest_engine(
         }
         _ => Ok(()),
     }
-}
-
-/// Checks the `binaries` for new nodes against the engine in the forest's signed document. This protects a CLI host that
-/// has no record of what the forest runs.
-///
-/// # Errors
-/// Fails with `binary_kind` if they do not suit that engine, or if the document cannot be verified.
-pub(crate) fn require_signed_engine(
-    registry_client: &RegistryClient,
-    forest: &ForestId,
-    binaries: &NodeBinariesOnShare,
-) -> Result<(), CliError> {
-    let Some(kind) = registry_client.read_signed(forest)?.spec.engine.kind else { return Ok(()) };
-    if binaries.engine_kind == kind && binaries.witness.is_some() == (kind == EngineKind::Nimsforest) {
-        return Ok(());
-    }
-    let message = format!(
-        "forest {forest} was planted with {}, but the registry lists other binaries, and any node can modify the \
-         registry; run the command on the machine that planted the forest; nothing was changed",
-        kind.display_name()
-    );
-    Err(CliError::new(Reason::BinaryKind, message))
 }
 
 /// Checks that `--standby-binary` is given only for an engine that has a standby server.

@@ -94,9 +94,9 @@ pub fn restart_instructions(
 #[must_use]
 pub fn unverified_launch_options_error(forest: &ForestId) -> CliError {
     let message = format!(
-        "cannot verify the engine launch options of {forest}: this machine did not set them, and any node can \
-         modify the registry; run the command on the machine that planted the forest or, if the plant is \
-         unfinished, pass the options again (--env, --env-file, --file)"
+        "the registry lists engine variables or files for {forest} that are not in its signed document, and any node \
+         can modify the registry; if the plant is unfinished, pass the options again (--env, --env-file, --file), and \
+         otherwise see docs/revoke.md"
     );
     CliError::new(Reason::BinaryMissing, message)
 }

@@ -7,6 +7,7 @@ mod catch_up;
 pub(crate) mod client_endpoints;
 pub mod cost;
 pub(crate) mod data_guard;
+pub(crate) mod deployment;
 pub(crate) mod discovery;
 pub(crate) mod doctor;
 pub(crate) mod engine_binary;

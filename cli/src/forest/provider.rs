@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use forest_core::id::{ForestId, NodeId};
 use forest_core::reason::Reason;
-use forest_core::registry::{Registry, SingleInstanceLock};
+use forest_core::registry::Registry;
 use forest_core::secret::Secret;
 use jiff::Timestamp;
 use tokio::process::Command;
@@ -19,7 +19,7 @@ use tokio::process::Command;
 use super::artifacts::ShareArtifactRef;
 use super::cost::MonthlyCost;
 use super::discovery::{ForestWithNodeAddresses, NodeDiscoveryResult};
-use super::launch_options::{EngineEnvAndFiles, StoredEngineLaunchOptions, restart_instructions};
+use super::launch_options::{EngineEnvAndFiles, restart_instructions};
 use super::logs::LogLine;
 use super::plant_preview::{CloudPlantPreview, PlannedMachineInstall};
 use super::probe::NodeProbeHttpClient;
@@ -105,12 +105,6 @@ pub(crate) trait ForestAccess: Sized {
         record: &ForestRegistryRecord<Self::Binaries>,
     ) -> NodeDiscoveryResult;
 
-    /// Locks the forest for this command. By default there is no lock: any CLI host may work on the forest, and the
-    /// registry record coordinates them.
-    fn lock(&self, _: &ForestId) -> Result<Option<SingleInstanceLock>, CliError> {
-        Ok(None)
-    }
-
     /// Returns troubleshooting advice for a machine that does not respond.
     fn unreachable_hint(_: IpAddr) -> String {
         String::new()
@@ -123,6 +117,8 @@ pub(crate) trait NodeAccess: ForestAccess {
     const RESTART_TIMEOUT: Duration;
     /// Whether the logs come from the servers' own files, and have therefore not been redacted by an agent.
     const HAS_RAW_LOGS: bool;
+    /// Whether morpheus can run commands on the nodes. It cannot if they were set up by hand.
+    const CAN_RUN_COMMANDS: bool = true;
 
     /// Builds the command that runs forest-agent on a node with the given arguments.
     async fn agent_command(
@@ -290,14 +286,6 @@ pub(crate) trait NodeRevocation: MachineRemoval {
         record: &ForestRegistryRecord<Self::Binaries>,
         node: &NodeId,
     ) -> Result<Option<String>, CliError>;
-
-    /// Returns the launch options that this CLI host gave to the forest, or `None` if it has no record of them.
-    fn deployed_launch_options(
-        &self,
-        _: &ForestRegistryRecord<Self::Binaries>,
-    ) -> Option<StoredEngineLaunchOptions> {
-        None
-    }
 
     /// Gives up the machine of a revoked node, without logging in to it.
     async fn discard_machine(

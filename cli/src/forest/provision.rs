@@ -163,12 +163,11 @@ impl<P: MachineProvisioning + ProviderExtras> NodeProvisioner<'_, P> {
     }
 }
 
-/// Returns how many nodes each of `nodes` must know, including itself. Nodes that another command is still creating do
+/// Returns how many nodes each of `nodes` must know, including itself. Nodes that an earlier command left pending do
 /// not count.
 fn expected_member_count<P>(record: &ForestRegistryRecord<P>, nodes: &[NodeId]) -> usize {
-    let is_created_elsewhere =
-        |node: &&NodeId| !nodes.contains(node) && record.pending.iter().any(|pending| pending.id() == *node);
-    record.members.len() - record.members.iter().filter(is_created_elsewhere).count()
+    let is_unfinished = |node: &&NodeId| !nodes.contains(node) && record.pending.contains(node);
+    record.members.len() - record.members.iter().filter(is_unfinished).count()
 }
 
 impl ProvisionOutcome {

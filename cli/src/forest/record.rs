@@ -6,9 +6,8 @@
 //!                          └─────────────────────────┴──mark_removing──► removing ──clear_entries, remove──► (none)
 //! ```
 //!
-//! Members are recorded before their machines are created, and stay pending until they have been seen healthy once. A
-//! pending member records which command is creating it. Two operators who grow a forest at the same time therefore each
-//! add their own nodes, and the next command resumes any nodes that were abandoned.
+//! Members are recorded before their machines are created, and stay pending until they have been seen healthy once. Only
+//! the holder of the operation lock creates nodes, so it resumes any that an earlier command left pending.
 
 mod change;
 mod rebuild;
@@ -20,9 +19,8 @@ use std::path::Path;
 
 use forest_core::id::{ForestId, NodeId};
 use forest_core::reason::Reason;
-use forest_core::registry::{ProcessIdentity, Registry};
-use forest_core::time::rfc3339;
-use jiff::{SignedDuration, Timestamp};
+use forest_core::registry::Registry;
+use jiff::Timestamp;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
@@ -40,11 +38,11 @@ pub use change::{
     set_launch_options, tombstone_and_remove_entries,
 };
 
-/// Age after which a node that is still being created counts as abandoned. No command works on a node for longer.
-const PENDING_NODE_TTL: SignedDuration = SignedDuration::from_hours(2);
-
 /// The provider-specific record of the binaries that a forest's nodes run.
 pub trait ForestBinariesSpec: Clone + PartialEq + Serialize + DeserializeOwned {
+    /// Whether the registry has a record of such a forest. If not, its members are the nodes that have registered.
+    const HAS_STORED_RECORD: bool = true;
+
     /// Chooses between the recorded binaries and the requested ones when a plant is resumed.
     fn merge_on_resume(self, requested: &Self) -> Self {
         requested.clone()
@@ -92,7 +90,7 @@ pub struct ForestRegistryRecord<P> {
     pub members: Vec<NodeId>,
     /// Nodes of the forest that have not been seen healthy yet.
     #[serde(default)]
-    pub pending: Vec<NodeBeingCreated>,
+    pub pending: Vec<NodeId>,
     pub binaries: P,
     /// The node that is currently being upgraded. It is `None` when no upgrade is in progress.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -120,63 +118,22 @@ pub enum ForestLifecycleStatus {
     Removing,
 }
 
-/// A node that is being created.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(untagged)]
-pub enum NodeBeingCreated {
-    /// A local node that is being created. It needs no owner, because only one command at a time works on a local
-    /// forest.
-    Local(NodeId),
-    /// A remote node, which any operator's machine may be creating.
-    Remote {
-        id: NodeId,
-        /// The time at which the node's creation began, in RFC 3339.
-        since: String,
-        /// The process that is creating the node.
-        owner: ProcessIdentity,
-    },
-}
-
-impl NodeBeingCreated {
-    pub fn id(&self) -> &NodeId {
-        match self {
-            Self::Local(id) | Self::Remote { id, .. } => id,
-        }
-    }
-
-    /// Returns whether the node's creation has been abandoned, as far as the process `writer` can determine.
-    fn is_abandoned(&self, writer: &RegistryChangeAuthor) -> bool {
-        let Self::Remote { since, owner, .. } = self else { return true };
-        let since: Option<Timestamp> = since.parse().ok();
-        let is_expired = since.is_none_or(|since| writer.now.duration_since(since) > PENDING_NODE_TTL);
-        is_expired || owner.has_exited(&writer.owner)
-    }
-}
-
-/// The process that changes a forest record, and the time of the change.
-#[derive(Debug, Clone)]
-pub struct RegistryChangeAuthor {
-    pub owner: ProcessIdentity,
-    pub now: Timestamp,
-}
-
-impl RegistryChangeAuthor {
-    /// Returns this process and the current time, as the author of a change to a forest record.
-    pub fn current() -> Self {
-        Self { owner: ProcessIdentity::current("morpheus"), now: Timestamp::now() }
-    }
-}
-
 impl<P: ForestBinariesSpec> ForestRegistryRecord<P> {
     /// Returns the forest's record in the registry, if it exists and has this provider's format. Nodes with a tombstone
     /// are removed from the members, because a node can leave through its own agent without updating the record.
     pub fn find(registry: &Registry, forest: &ForestId) -> Option<Self> {
-        let mut record = Self::parse_stored(registry, forest)?;
+        let mut record = if P::HAS_STORED_RECORD {
+            Self::parse_stored(registry, forest)?
+        } else {
+            let registered = registry.entries(forest).into_iter().filter_map(|entry| entry.id.parse().ok());
+            let identity = json!({"provisioning": "none", "binaries": null});
+            Self::from_machines(forest, identity, registered.collect())?
+        };
         // During a teardown every member has a tombstone, but the members are still needed for the report.
         if record.status != ForestLifecycleStatus::Removing {
             let is_member = |node: &NodeId| registry.tombstone(forest, node).is_none();
             record.members.retain(is_member);
-            record.pending.retain(|pending| is_member(pending.id()));
+            record.pending.retain(is_member);
         }
         Some(record)
     }
@@ -241,24 +198,11 @@ impl<P: ForestBinariesSpec> ForestRegistryRecord<P> {
 
     /// Returns whether this node has not been seen healthy yet.
     pub fn is_pending(&self, node: &NodeId) -> bool {
-        self.pending.iter().any(|pending| pending.id() == node)
+        self.pending.contains(node)
     }
 
-    /// Returns whether a command is still creating this node.
-    pub fn is_being_created(&self, node: &NodeId, writer: &RegistryChangeAuthor) -> bool {
-        self.pending.iter().any(|pending| pending.id() == node && !pending.is_abandoned(writer))
-    }
-
-    /// Returns the forest record entry that marks this node as being created by the process `writer`.
-    fn pending_entry(&self, id: NodeId, writer: &RegistryChangeAuthor) -> NodeBeingCreated {
-        match self.network {
-            Some(_) => NodeBeingCreated::Local(id),
-            None => NodeBeingCreated::Remote { id, since: rfc3339(writer.now), owner: writer.owner.clone() },
-        }
-    }
-
-    /// Adds `count` nodes to the forest record, marked as being created by the process `writer`, and returns their IDs.
-    fn add_members(&mut self, count: usize, writer: &RegistryChangeAuthor) -> Result<Vec<NodeId>, CliError> {
+    /// Adds `count` pending nodes to the forest record, and returns their IDs.
+    fn add_members(&mut self, count: usize) -> Result<Vec<NodeId>, CliError> {
         let mut added = Vec::new();
         for _ in 0..count {
             let id = nth_node_id(&self.id, self.next_node);
@@ -273,7 +217,7 @@ impl<P: ForestBinariesSpec> ForestRegistryRecord<P> {
                 })?;
             self.next_node += 1;
             self.members.push(id.clone());
-            self.pending.push(self.pending_entry(id.clone(), writer));
+            self.pending.push(id.clone());
             added.push(id);
         }
         Ok(added)

@@ -146,8 +146,11 @@ impl<P: NodeAccess> ForestWithNodeAddresses<'_, P> {
             states.chain(self.unregistered_members().map(|_| NodeDocumentState::Unknown)).collect();
         let nodes = self.nodes.targets.iter().map(|target| &target.node).chain(self.unregistered_members());
         let wanted = nodes.zip(&states).filter(|(_, state)| state.needs_fetch(&states));
-        let files = join_all(wanted.map(|(node, _)| self.export_document(node))).await;
-        let mut unverified = Vec::new();
+        let files = join_all(wanted.clone().map(|(node, _)| self.export_document(node))).await;
+        // A replayed document may predate the SSH inventory, and must not be signed just because no node can be asked.
+        let inaccessible =
+            wanted.filter(|(node, state)| **state == NodeDocumentState::Newer && self.host(node).is_err());
+        let mut unverified: Vec<_> = inaccessible.map(|_| DocumentRejection::Unreadable).collect();
         for file in files.iter().flatten() {
             match registry_client.import_signed(id, file)? {
                 Ok(()) | Err(DocumentRejection::Outdated { .. }) => {}
@@ -158,7 +161,7 @@ impl<P: NodeAccess> ForestWithNodeAddresses<'_, P> {
     }
 
     /// Returns the members that have a machine but cannot be probed. A client of the share may have deleted their entries.
-    fn unregistered_members(&self) -> impl Iterator<Item = &NodeId> {
+    fn unregistered_members(&self) -> impl Iterator<Item = &NodeId> + Clone {
         self.record
             .members
             .iter()

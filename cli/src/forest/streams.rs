@@ -60,6 +60,9 @@ impl<P: NodeAccess> ForestWithNodeAddresses<'_, P> {
         probes: &[NodeProbeResult],
         ui: &Ui,
     ) -> Result<StreamInventory, CliError> {
+        if !P::CAN_RUN_COMMANDS {
+            return unmanaged_stream_inventory(self.provider.http(), self.record.id.as_str(), probes).await;
+        }
         let fetch = async |target: &NodeProbeAddress| {
             self.query_agent(&target.node, "streams", &mut ui.progress()).await
         };

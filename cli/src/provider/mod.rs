@@ -7,6 +7,7 @@ pub mod hetzner;
 pub mod local;
 mod remote;
 pub mod ssh;
+pub(crate) mod unmanaged;
 
 use std::path::Path;
 
@@ -23,6 +24,7 @@ use crate::forest::probe::NodeProbeHttpClient;
 use crate::forest::provider::{ForestAccess as _, Provider};
 use crate::forest::record::ForestRegistryRecord;
 use crate::forest::report::ForestListing;
+use crate::operation_lock::OperationLock;
 use crate::registry_client::RegistryClient;
 use crate::ui::interrupt::InterruptedCommandHint;
 use crate::ui::progress::ProgressReporter;
@@ -42,9 +44,34 @@ pub(crate) struct CliCommandContext<'a> {
     pub(crate) config_path: Option<&'a Path>,
     pub(crate) env: &'a EnvironmentVariables,
     pub(crate) ui: &'a Ui,
+    pub(crate) lock: &'a OperationLock,
 }
 
 impl CliCommandContext<'_> {
+    /// Reads the registry. If it has `forest` and the command changes it, the forest is locked and the registry is read
+    /// again, because the previous holder may have changed it.
+    async fn read_and_lock(
+        &self,
+        share: &RegistryClient,
+        forest: Option<&ForestId>,
+    ) -> Result<Registry, CliError> {
+        let registry = share.read()?;
+        let forest = forest.filter(|id| registry.forest(id).is_some() || !registry.entries(id).is_empty());
+        match forest {
+            Some(forest) if self.lock_at_start(share, forest).await? => share.read(),
+            _ => Ok(registry),
+        }
+    }
+
+    /// Locks `forest` if the command's policy says so, and returns whether it does.
+    async fn lock_at_start(&self, share: &RegistryClient, forest: &ForestId) -> Result<bool, CliError> {
+        let is_needed = self.lock.is_needed_at_start();
+        if is_needed {
+            self.lock.acquire(share, forest).await?;
+        }
+        Ok(is_needed)
+    }
+
     /// Returns a client for the nodes of a forest in the configured registry that morpheus did not plant.
     pub(crate) fn unmanaged_probe_client(&self, forest: &ForestId) -> Result<NodeProbeHttpClient, CliError> {
         let http = NodeProbeHttpClient::new()?;
@@ -65,7 +92,8 @@ pub(crate) trait ExistingForestCommand {
         cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError>;
 
-    /// Runs the command on an unmanaged forest, whose nodes registered themselves. By default this is unsupported.
+    /// Runs the command on an unmanaged forest, whose nodes registered themselves. By default this is unsupported. A
+    /// command that only needs the signed document calls [`unmanaged::run`].
     async fn run_on_unmanaged(
         &self,
         _: &Registry,
@@ -186,14 +214,14 @@ pub(crate) async fn run_on_forest(
     let mut known_names = Vec::new();
     let id = name.parse::<ForestId>().ok();
     if let Some(local) = open_local_provider(cx.config_path, cx.env)? {
-        let registry = local.registry_client.read()?;
+        let registry = cx.read_and_lock(&local.registry_client, id.as_ref()).await?;
         if let Some(record) = id.as_ref().and_then(|id| local::LocalForestRecord::find(&registry, id)) {
             return command.run(&local, registry, record, cx).await;
         }
         known_names.extend(registry.forest_names());
     }
     if let Some(registry_client) = open_configured_registry(cx)? {
-        let registry = registry_client.read()?;
+        let registry = cx.read_and_lock(&registry_client, id.as_ref()).await?;
         if let Some(id) = id.filter(|id| registry.forest(id).is_some() || !registry.entries(id).is_empty()) {
             if let Some(record) = ssh::find_record(&registry, &id) {
                 let provider = SshProvider::open(cx.config_path, cx.env)?;
@@ -238,8 +266,8 @@ pub(crate) async fn run_on_provider_machines(
         return Err(CliError::not_found(Reason::ForestUnknown, name, &known_names));
     }
     let message = format!(
-        "found no machines of forest {id}, neither in this machine's SSH inventory nor with the configured API token; \
-         run the command where the forest was planted, or follow the manual steps in docs/revoke.md"
+        "found no machines of forest {id}, neither in a verified signed document nor with the configured API token; \
+         run the command on a machine that has worked with the forest, or see docs/revoke.md"
     );
     Err(CliError::new(Reason::NotSupported, message))
 }
@@ -255,14 +283,19 @@ pub(crate) async fn try_run_on_provider_machines(
 ) -> Result<Option<CliCommandResult>, CliError> {
     let read = |client: &RegistryClient| client.read().unwrap_or_else(|_| Registry::empty());
     let Ok(id) = name.parse::<ForestId>() else { return Ok(None) };
-    if let Some(local) = open_local_provider(cx.config_path, cx.env)? {
+    if let Some(local) = open_local_provider(cx.config_path, cx.env)?
+        && !local.nodes_with_directory(&id).is_empty()
+    {
+        cx.lock_at_start(&local.registry_client, &id).await?;
         let registry = read(&local.registry_client);
         if let Some(record) = local.record_from_directories(&registry, &id)? {
             return command.run(&local, registry, record, cx).await.map(Some);
         }
     }
-    let Some(registry) = open_configured_registry(cx)?.as_ref().map(read) else { return Ok(None) };
-    if let Some(record) = ssh::record_from_inventory(cx.env, &registry, &id)? {
+    let Some(registry_client) = open_configured_registry(cx)? else { return Ok(None) };
+    cx.lock_at_start(&registry_client, &id).await?;
+    let registry = read(&registry_client);
+    if let Some(record) = ssh::record_from_inventory(&registry_client, &id)? {
         return command
             .run(&SshProvider::open(cx.config_path, cx.env)?, registry, record, cx)
             .await

@@ -31,6 +31,9 @@ use crate::ui::print_stderr;
 
 /// Directory of this machine's copies of signed documents, relative to the state directory.
 const COPIES_DIR: &str = "documents";
+/// The section of the deployment with the digests of the binaries. A recovery from scratch discards it, because the thief
+/// of a key may have signed a binary that new nodes would run as root.
+pub(crate) const BINARIES_SECTION: &str = "binaries";
 
 /// Locates this machine's operator key and its copies of signed documents. The default has neither.
 #[derive(Clone, Default)]
@@ -126,8 +129,8 @@ impl RegistryClient {
     }
 
     /// Publishes a new instance of the document, whose only operator is this machine. It has the content of the newest
-    /// verified document, or new credentials and nothing else if `from_scratch` is set. Nodes ignore it until root pins
-    /// it on them.
+    /// verified document, or only new credentials and the deployment if `from_scratch` is set. Nodes ignore it until root
+    /// pins it on them.
     ///
     /// # Errors
     /// Fails like [`Self::update_signed`], except that the key need not be an operator's.
@@ -140,7 +143,12 @@ impl RegistryClient {
         self.publish(forest, None, |newest| {
             let instance = signed_document::generate_instance();
             if from_scratch {
-                return sign(&first_document(forest, instance, &key)?, &key);
+                let mut next = first_document(forest, instance, &key)?;
+                // Without the SSH inventory, the new key could not be pinned on the nodes.
+                next.deployment =
+                    newest.map(|newest| newest.content().deployment.clone()).unwrap_or_default();
+                next.deployment.remove(BINARIES_SECTION);
+                return sign(&next, &key);
             }
             let mut next = newest.map_err(|err| self.untrusted_error(forest, &err))?.content().clone();
             next.instance = instance;

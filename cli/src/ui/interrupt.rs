@@ -125,10 +125,10 @@ impl Drop for DelayExitDuringUpdateGuard {
 }
 
 /// Waits for running registry updates to finish. The wait is short, because an update may itself be blocked on the
-/// lease.
-pub(crate) async fn wait_for_registry_updates() {
+/// lease. Returns whether they have finished.
+pub(crate) async fn wait_for_registry_updates() -> bool {
     let is_idle = || async { UPDATES_IN_PROGRESS.load(Ordering::SeqCst) == 0 };
-    Poller::new(REGISTRY_UPDATE_TIMEOUT, POLL_INTERVAL).until_true(is_idle).await;
+    Poller::new(REGISTRY_UPDATE_TIMEOUT, POLL_INTERVAL).until_true(is_idle).await
 }
 
 #[cfg(test)]

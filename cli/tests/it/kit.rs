@@ -129,7 +129,10 @@ impl TempHome {
             std::fs::read_dir(self.state_dir()).expect("failed to list the state directory").flatten();
         let remaining: Vec<_> =
             remaining.map(|entry| entry.file_name().to_string_lossy().into_owned()).collect();
-        assert!(!remaining.contains(&format!(".{forest}.lock")), "{remaining:?}");
+        assert!(
+            !remaining.iter().any(|name| name.starts_with(&format!("{forest}.operation-"))),
+            "{remaining:?}"
+        );
     }
 }
 

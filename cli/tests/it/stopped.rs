@@ -68,11 +68,18 @@ fn command_waiting_for_the_registry_write_lease_can_be_interrupted_by_a_signal()
     wait_until("the registry lease is free", || std::fs::create_dir(&lease).is_ok());
     std::fs::write(lease.join("0123456789abcdef0123456789abcdef"), "{}").unwrap();
     let teardown = spawn_with_stderr(&mut home.command(&["teardown", "grove", "--yes"]));
-    let lock = home.state_dir().join(".grove.lock");
-    wait_until("teardown holds the forest lock", || {
-        std::fs::read_to_string(&lock).is_ok_and(|text| text.trim() == teardown.id().to_string())
-    });
+    let is_locked = || {
+        let mut entries = std::fs::read_dir(home.state_dir()).unwrap().flatten();
+        entries.any(|entry| entry.file_name().to_string_lossy().starts_with("grove.operation-"))
+    };
+    wait_until("teardown holds the operation lock", is_locked);
+    let refused = home.command(&["restart", "grove"]).output().unwrap();
+    assert!(
+        String::from_utf8_lossy(&refused.stderr).contains("locked by `morpheus teardown`"),
+        "{refused:?}"
+    );
     let stderr = interrupt(teardown, Signal::TERM);
+    assert!(!is_locked(), "an interrupted command should release its lock");
     assert!(stderr.contains("the remaining nodes of forest grove keep running"), "{stderr}");
     assert_eq!(value_after(&stderr, "to resume:"), "morpheus teardown grove");
     assert_eq!(

@@ -39,6 +39,7 @@ pub use clients::{CertificateFilesSpec, ClientProtocol, ClientsSpec, ListenerSet
 pub use diff::SpecDifference;
 pub use engine::EngineSpec;
 pub use hetzner::HetznerSpec;
+pub use machines::{InvalidMachineSpec, MachineSpec};
 pub use networks::ANY_NETWORK;
 pub use server::{OPTION_BLOCKS, REFUSED_SERVER_OPTIONS, RefusedServerOptions, ServerOptions};
 pub use users::UserSpec;

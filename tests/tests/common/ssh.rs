@@ -6,9 +6,9 @@ use std::process::Command;
 
 use forest_tests::cloud::CapturedCommandOutput;
 use forest_tests::cloud::cli_host::{run_command, stripped_agent_binary};
-use forest_tests::nats;
 use forest_tests::ssh::SimulatedSshMachines;
 use forest_tests::wait::wait_for_value;
+use forest_tests::{nats, signed};
 use serde_json::Value;
 
 pub(crate) fn dir_entry_names(dir: &Path) -> Vec<String> {
@@ -70,4 +70,12 @@ pub(crate) fn assert_uninstalled(machines: &SimulatedSshMachines, n: usize) {
 #[track_caller]
 pub(crate) fn retry_until_success(machines: &SimulatedSshMachines, line: &str) -> CapturedCommandOutput {
     wait_for_value(line, || run_morpheus(machines, line), |output| output.code == Some(0))
+}
+
+/// Signs a successor of the forest's document that has no SSH inventory.
+pub(crate) fn remove_inventory(machines: &SimulatedSshMachines, forest: &str) {
+    let mut document = signed::read_document(&machines.path("share"), forest);
+    document.counter += 1;
+    document.deployment.remove("ssh_inventory").unwrap();
+    signed::write_document(&machines.path("share"), &document, &signed::OPERATOR_KEY);
 }

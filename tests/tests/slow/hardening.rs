@@ -19,7 +19,7 @@ use futures::StreamExt as _;
 use rustix::process::{Pid, Resource, Rlimit, prlimit};
 
 use crate::common::cluster::TestForest;
-use crate::common::ssh::{machines_with_share, plant_command, run_morpheus, run_plant};
+use crate::common::ssh::{machines_with_share, plant_command, remove_inventory, run_morpheus, run_plant};
 use crate::common::store_import::{
     SMALL_STORE, assert_store_intact, import_ok, import_refused, node_with_standalone_store,
 };
@@ -217,12 +217,12 @@ fn forced_removal_names_a_machine_that_keeps_credentials_because_it_is_not_in_th
     let machines = machines_with_share(2);
     let _ = run_plant(&machines, "plant ssh root@m1 root@m2 --name grove --yes").assert_exit_code(0);
     let _ = machines.run(2, "forest-agent leave").assert_exit_code(0);
-    fs::remove_dir_all(machines.path(".local/state/morpheus/machines")).unwrap();
+    remove_inventory(&machines, "grove");
 
     for (n, command) in [(2, "shrink grove grove-node-2"), (1, "teardown grove")] {
         let stderr = run_morpheus(&machines, &format!("{command} --force --yes")).assert_exit_code(0).stderr;
         assert!(
-            stderr.contains(&format!("note: grove-node-{n} is not in this machine's SSH inventory")),
+            stderr.contains(&format!("note: grove-node-{n} is not in the forest's SSH inventory")),
             "{stderr}"
         );
     }

@@ -16,6 +16,7 @@ mod nimsforest;
 mod real_clients;
 mod register;
 mod revoke;
+mod second_machine;
 mod ssh_forest;
 mod ssh_machines;
 mod state_files;

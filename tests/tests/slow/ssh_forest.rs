@@ -92,15 +92,11 @@ fn cluster_creation_over_ssh_resumes_after_a_kill_and_refuses_machines_of_anothe
     let planted = run_plant(&machines, line).assert_exit_code(0).json();
     assert_eq!(planted["nodes"].as_array().unwrap().len(), 2, "{planted:#}");
 
-    // A machine in use is detected from the local inventory or, without that, on the machine itself.
+    // A machine in use is detected from the inventory or, under another name, on the machine itself.
     let elm = "plant ssh root@m2 --name elm --yes";
     assert!(run_plant(&machines, elm).assert_exit_code(2).stderr.contains("root@m2 is already a node"));
-    let own = machines.path(".local/state/morpheus/machines");
-    let other = machines.path("other");
-    fs::rename(&own, &other).unwrap();
-    let refused = run_plant(&machines, elm).assert_exit_code(1).stderr;
+    let refused = run_plant(&machines, &elm.replace("root@m2", "m2")).assert_exit_code(1).stderr;
     assert!(refused.contains("for grove grove-node-2"), "{refused}");
-    fs::rename(&other, &own).unwrap();
 
     machines.kill(2);
     assert!(run_morpheus(&machines, "teardown grove --yes").assert_exit_code(1).stderr.contains("--force"));

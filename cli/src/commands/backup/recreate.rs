@@ -164,7 +164,6 @@ impl PlantForestCommand for RecreateOperation<'_> {
             &format!("forest {forest} does not exist, and will be recreated from its backup"),
             forest.as_str(),
         )?;
-        let _lock = provider.lock(forest)?;
         ensure_key(cx).await?;
         step.run(&context).await
     }

@@ -105,7 +105,6 @@ impl ExistingForestCommand for RestoreOperation<'_> {
         cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
         let OpenedBackup { repository, snapshots, .. } = &self.backup;
-        let _lock = if self.args.dry_run { None } else { provider.lock(&record.id)? };
         let forest = ForestWithNodeAddresses::locate(provider, &registry, record).await;
         let node = forest.select_working_node("restore the backup").await?;
         let owner = repository.forest();

@@ -11,8 +11,9 @@ use super::connection::ConnectionDetails;
 pub struct UserAddOutput<'a> {
     pub forest_id: &'a str,
     pub user: &'a str,
+    /// How to connect. These keys are absent if the user's seed is on another machine.
     #[serde(flatten)]
-    pub connection: ConnectionDetails,
+    pub connection: Option<ConnectionDetails>,
     /// The URLs of `servers` at which morpheus has logged in as the user.
     pub tested_servers: Vec<String>,
     /// Name of the `nats` CLI context, or `null` if a context with that name already existed.

@@ -3,14 +3,13 @@
 use std::collections::BTreeSet;
 
 use forest_core::id::{ForestId, NodeId};
-use forest_core::reason::Reason;
 use forest_core::registry::{Registry, add_tombstone, edit_forest, remove_entry};
 use forest_core::time::rfc3339;
 use jiff::Timestamp;
 use serde_json::json;
 
 use super::{
-    ForestBinariesSpec, ForestLifecycleStatus, ForestRegistryRecord, LoopbackNetwork, RegistryChangeAuthor,
+    ForestBinariesSpec, ForestLifecycleStatus, ForestRegistryRecord, LoopbackNetwork,
     StoredEngineLaunchOptions, name_taken_error, size_name,
 };
 use crate::error::CliError;
@@ -77,12 +76,12 @@ pub fn plant<P: ForestBinariesSpec>(
     registry: &Registry,
     forest: &ForestId,
     request: &NewForestSettings<P>,
-    writer: &RegistryChangeAuthor,
+    now: Timestamp,
 ) -> Result<ForestRecordChange<P>, CliError> {
     let record = match ForestRegistryRecord::<P>::find(registry, forest) {
         None if registry.forest(forest).is_none() => {
             let mut record = request.initial_record(forest);
-            record.add_members(usize::from(request.count), writer)?;
+            record.add_members(usize::from(request.count))?;
             record
         }
         Some(record)
@@ -103,7 +102,7 @@ pub fn plant<P: ForestBinariesSpec>(
         }
         existing => return Err(name_taken_error(forest, existing.as_ref())),
     };
-    let next = edit_forest(registry, forest, writer.now, |stored| {
+    let next = edit_forest(registry, forest, now, |stored| {
         let defaults = [
             ("provider", request.provider),
             ("location", &request.location),
@@ -112,7 +111,7 @@ pub fn plant<P: ForestBinariesSpec>(
         for (key, text) in defaults {
             stored.entry(key).or_insert_with(|| text.into());
         }
-        stored.entry("created_at").or_insert_with(|| rfc3339(writer.now).into());
+        stored.entry("created_at").or_insert_with(|| rfc3339(now).into());
         // If enough founders start together, they can bootstrap without a witness.
         stored.entry("founders").or_insert_with(|| record.members.iter().map(NodeId::as_str).collect());
         record.write_into(stored);
@@ -130,45 +129,37 @@ pub fn grow<P: ForestBinariesSpec>(
     registry: &Registry,
     forest: &ForestId,
     count: u8,
-    writer: &RegistryChangeAuthor,
+    now: Timestamp,
 ) -> Result<ForestRecordChange<P>, CliError> {
     let mut record = ForestRegistryRecord::require_live(registry, forest)?;
-    let abandoned = record.pending.iter().filter(|pending| pending.is_abandoned(writer));
-    let mut nodes: Vec<NodeId> = abandoned.map(|pending| pending.id().clone()).collect();
-    reassign_pending(&mut record, &nodes, writer);
+    let mut nodes = record.pending.clone();
     let additional = usize::from(count).saturating_sub(nodes.len());
-    nodes.extend(record.add_members(additional, writer)?);
+    nodes.extend(record.add_members(additional)?);
     if !nodes.is_empty() {
-        record.grown_at = Some(writer.now);
+        record.grown_at = Some(now);
     }
-    Ok((edit_forest(registry, forest, writer.now, |stored| record.write_into(stored)), record, nodes))
+    Ok((edit_forest(registry, forest, now, |stored| record.write_into(stored)), record, nodes))
 }
 
 /// Adds a node to the forest record as the successor of `old`, or resumes the creation of the recorded successor. There
 /// is no node to provision if the successor has already been healthy.
 ///
 /// # Errors
-/// Fails like [`grow`], and with `busy` if another command is creating the successor.
+/// Fails like [`grow`].
 pub fn replace<P: ForestBinariesSpec>(
     registry: &Registry,
     forest: &ForestId,
     old: &NodeId,
-    writer: &RegistryChangeAuthor,
+    now: Timestamp,
 ) -> Result<ForestRecordChange<P>, CliError> {
     let mut record = ForestRegistryRecord::require_live(registry, forest)?;
     let mut replacements = registry.replacements(forest);
     let nodes = match replacements.get(old).filter(|new| record.members.contains(new)) {
-        Some(new) if record.is_being_created(new, writer) => {
-            let message =
-                format!("another command is creating {new} to replace {old}; wait for it to finish");
-            return Err(CliError::new(Reason::Busy, message));
-        }
         Some(new) => Vec::from_iter(record.is_pending(new).then(|| new.clone())),
-        None => record.add_members(1, writer)?,
+        None => record.add_members(1)?,
     };
-    reassign_pending(&mut record, &nodes, writer);
     replacements.extend(nodes.iter().map(|new| (old.clone(), new.clone())));
-    let next = edit_forest(registry, forest, writer.now, |stored| {
+    let next = edit_forest(registry, forest, now, |stored| {
         record.write_into(stored);
         stored.insert("replaced".to_owned(), json!(replacements));
     });
@@ -183,32 +174,16 @@ pub fn mark_for_recreation<P: ForestBinariesSpec>(
     registry: &Registry,
     forest: &ForestId,
     nodes: &[NodeId],
-    writer: &RegistryChangeAuthor,
+    now: Timestamp,
 ) -> Result<ForestRecordChange<P>, CliError> {
     let mut record = ForestRegistryRecord::require_live(registry, forest)?;
     let missing: Vec<NodeId> = record.members.iter().filter(|node| nodes.contains(node)).cloned().collect();
     // Local nodes only need to be started, so they do not become pending.
     if record.network.is_none() {
-        record.pending.retain(|pending| !missing.contains(pending.id()));
-        let reassigned: Vec<_> =
-            missing.iter().map(|node| record.pending_entry(node.clone(), writer)).collect();
-        record.pending.extend(reassigned);
+        record.pending.retain(|pending| !missing.contains(pending));
+        record.pending.extend(missing.iter().cloned());
     }
-    Ok((edit_forest(registry, forest, writer.now, |stored| record.write_into(stored)), record, missing))
-}
-
-/// Makes the process `writer` responsible for creating these unfinished nodes.
-fn reassign_pending<P: ForestBinariesSpec>(
-    record: &mut ForestRegistryRecord<P>,
-    nodes: &[NodeId],
-    writer: &RegistryChangeAuthor,
-) {
-    let pending = std::mem::take(&mut record.pending).into_iter();
-    record.pending = pending
-        .map(|entry| {
-            if nodes.contains(entry.id()) { record.pending_entry(entry.id().clone(), writer) } else { entry }
-        })
-        .collect();
+    Ok((edit_forest(registry, forest, now, |stored| record.write_into(stored)), record, missing))
 }
 
 /// Marks the `healthy` nodes as ready in the forest record. The forest becomes active when no node is still being
@@ -220,7 +195,7 @@ pub fn mark_ready<P: ForestBinariesSpec>(
     now: Timestamp,
 ) -> Option<Registry> {
     let mut record = ForestRegistryRecord::<P>::require_live(registry, forest).ok()?;
-    record.pending.retain(|pending| !healthy.contains(pending.id()));
+    record.pending.retain(|pending| !healthy.contains(pending));
     if record.pending.is_empty() {
         record.status = ForestLifecycleStatus::Active;
     }
@@ -236,7 +211,7 @@ pub fn remove_member<P: ForestBinariesSpec>(
 ) -> Option<Registry> {
     let mut record = ForestRegistryRecord::<P>::require_live(registry, forest).ok()?;
     record.members.retain(|member| member != node);
-    record.pending.retain(|pending| pending.id() != node);
+    record.pending.retain(|pending| pending != node);
     record.upgrading.take_if(|upgrading| upgrading == node);
     if record.pending.is_empty() {
         record.status = ForestLifecycleStatus::Active;

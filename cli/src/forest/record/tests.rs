@@ -12,8 +12,8 @@ const NOW: Timestamp = Timestamp::UNIX_EPOCH;
 type TestBinaries = Option<artifacts::NodeBinariesOnShare>;
 type TestRecord = ForestRegistryRecord<TestBinaries>;
 
-fn grow(registry: &Registry, count: u8, writer: &RegistryChangeAuthor) -> ForestRecordChange<TestBinaries> {
-    super::grow(registry, &grove(), count, writer).unwrap()
+fn grow(registry: &Registry, count: u8) -> ForestRecordChange<TestBinaries> {
+    super::grow(registry, &grove(), count, NOW).unwrap()
 }
 
 fn mark_ready(registry: &Registry, nodes: &[NodeId]) -> Option<Registry> {
@@ -22,16 +22,6 @@ fn mark_ready(registry: &Registry, nodes: &[NodeId]) -> Option<Registry> {
 
 fn mark_removing(registry: &Registry) -> Option<Registry> {
     super::mark_removing::<TestBinaries>(registry, &grove(), NOW)
-}
-
-/// Returns a forest record writer on another host, whose process cannot be checked for liveness.
-fn writer_on(host: &str, now: Timestamp) -> RegistryChangeAuthor {
-    let owner = ProcessIdentity {
-        host: host.to_owned(),
-        boot_id: host.to_owned(),
-        ..ProcessIdentity::current("morpheus")
-    };
-    RegistryChangeAuthor { owner, now }
 }
 
 fn grove() -> ForestId {
@@ -51,7 +41,7 @@ fn request(count: u8) -> NewForestSettings<TestBinaries> {
 }
 
 fn provisioning_registry(count: u8) -> Registry {
-    plant(&Registry::empty(), &grove(), &request(count), &writer_on("a", NOW)).unwrap().0.unwrap()
+    plant(&Registry::empty(), &grove(), &request(count), NOW).unwrap().0.unwrap()
 }
 
 fn names(nodes: &[NodeId]) -> Vec<&str> {
@@ -69,50 +59,23 @@ fn resumed_cluster_creation_keeps_its_instance_id_and_a_conflicting_creation_is_
     let registry = provisioning_registry(2);
     let resumed =
         NewForestSettings { provisioning_id: "p2".to_owned(), location: "hel1".to_owned(), ..request(2) };
-    let (next, record, nodes) = plant(&registry, &grove(), &resumed, &writer_on("b", NOW)).unwrap();
+    let (next, record, nodes) = plant(&registry, &grove(), &resumed, NOW).unwrap();
     assert_eq!((next, record.provisioning_id.as_str()), (None, "p1"));
     assert_eq!(names(&nodes), ["grove-node-1", "grove-node-2"]);
-    let err = plant(&registry, &grove(), &request(3), &writer_on("a", NOW)).unwrap_err();
+    let err = plant(&registry, &grove(), &request(3), NOW).unwrap_err();
     assert!(err.reason == Reason::NameTaken && err.message.contains("with 2 nodes"), "{err}");
-    let err = plant(&active_registry(2), &grove(), &request(2), &writer_on("a", NOW)).unwrap_err();
+    let err = plant(&active_registry(2), &grove(), &request(2), NOW).unwrap_err();
     assert!(err.message.contains("already exists"), "{err}");
     let local =
         Registry::parse(br#"{"forests":{"grove":{"provider":"local","status":"provisioning"}}}"#).unwrap();
-    assert_eq!(
-        plant(&local, &grove(), &request(2), &writer_on("a", NOW)).unwrap_err().reason,
-        Reason::NameTaken
-    );
+    assert_eq!(plant(&local, &grove(), &request(2), NOW).unwrap_err().reason, Reason::NameTaken);
 }
 
 #[test]
-fn concurrent_grow_commands_add_distinct_nodes_and_a_later_one_resumes_abandoned_nodes() {
-    let registry = active_registry(1);
-    let (first, _, first_nodes) = grow(&registry, 2, &writer_on("a", NOW));
-    let (second, record, second_nodes) = grow(&first.unwrap(), 2, &writer_on("b", NOW));
-    assert_eq!(
-        (names(&first_nodes), names(&second_nodes)),
-        (vec!["grove-node-2", "grove-node-3"], vec!["grove-node-4", "grove-node-5"])
-    );
-    assert_eq!((record.members.len(), record.next_node), (5, 6));
-    // Three hours later the nodes count as abandoned.
-    let later = NOW + SignedDuration::from_hours(3);
-    let (third, record, resumed) = grow(&second.unwrap(), 3, &writer_on("c", later));
-    assert_eq!(names(&resumed), ["grove-node-2", "grove-node-3", "grove-node-4", "grove-node-5"]);
-    assert_eq!(
-        record.members.len(),
-        5,
-        "all four abandoned nodes are resumed, although only three were requested"
-    );
-    assert!(third.unwrap().render().contains("\"c\""));
-}
-
-#[test]
-fn grow_command_resumes_the_unfinished_nodes_of_a_dead_cli_process() {
-    let owner = ProcessIdentity { pid: 1, pid_start: u64::MAX, ..ProcessIdentity::current("morpheus") };
-    let (next, ..) = grow(&active_registry(1), 1, &RegistryChangeAuthor { owner, now: NOW });
-    let this_process = RegistryChangeAuthor { owner: ProcessIdentity::current("morpheus"), now: NOW };
-    let (_, record, resumed) = grow(&next.unwrap(), 1, &this_process);
-    assert_eq!((names(&resumed), record.members.len()), (vec!["grove-node-2"], 2));
+fn grow_resumes_all_pending_nodes_before_it_adds_any() {
+    let interrupted = grow(&active_registry(1), 2).0.unwrap();
+    assert_eq!(names(&grow(&interrupted, 1).2), ["grove-node-2", "grove-node-3"]);
+    assert_eq!(names(&grow(&interrupted, 3).2), ["grove-node-2", "grove-node-3", "grove-node-4"]);
 }
 
 #[test]
@@ -138,16 +101,6 @@ fn teardown_tombstones_every_node_then_removes_the_nodes_and_the_cluster_from_th
 fn cluster_state_stored_in_the_registry_matches_the_golden_file() {
     let grove = grove();
     let mut states = Vec::new();
-    let owner = ProcessIdentity {
-        label: "morpheus".to_owned(),
-        host: "cli-host".to_owned(),
-        boot_id: "b".to_owned(),
-        pid: 7,
-        pid_start: 9,
-        pid_ns: "pid:[1]".to_owned(),
-        image: "i".to_owned(),
-    };
-    let writer = RegistryChangeAuthor { owner, now: NOW };
     let artifact = |name: &str| ShareArtifactRef { file: name.to_owned(), sha256: "a".repeat(64) };
     let binaries = |agent| -> TestBinaries {
         Some(artifacts::NodeBinariesOnShare {
@@ -164,12 +117,12 @@ fn cluster_state_stored_in_the_registry_matches_the_golden_file() {
         *registry = next.unwrap();
         states.push((label, registry.clone()));
     };
-    let next = plant(&registry, &grove, &plant_request, &writer).unwrap().0;
+    let next = plant(&registry, &grove, &plant_request, NOW).unwrap().0;
     record_step("provisioning", &mut registry, next);
     let members = TestRecord::find(&registry, &grove).unwrap().members;
     let next = mark_ready(&registry, &members);
     record_step("planted", &mut registry, next);
-    let next = grow(&registry, 1, &writer).0;
+    let next = grow(&registry, 1).0;
     record_step("growing", &mut registry, next);
     let next = mark_ready(&registry, &["grove-node-3".parse().unwrap()]);
     record_step("grown", &mut registry, next);
@@ -181,7 +134,7 @@ fn cluster_state_stored_in_the_registry_matches_the_golden_file() {
     record_step("upgraded", &mut registry, next);
     let next = set_binaries_for_new_nodes(&registry, &grove, &binaries("agent-3"), NOW);
     record_step("different binaries for new nodes", &mut registry, next);
-    let next = mark_for_recreation::<TestBinaries>(&registry, &grove, &members[..1], &writer).unwrap().0;
+    let next = mark_for_recreation::<TestBinaries>(&registry, &grove, &members[..1], NOW).unwrap().0;
     record_step("a machine is recreated", &mut registry, next);
     let next = remove_member::<TestBinaries>(&registry, &grove, &members[0], NOW);
     record_step("shrunk", &mut registry, next);
@@ -190,7 +143,7 @@ fn cluster_state_stored_in_the_registry_matches_the_golden_file() {
     let launch_options =
         StoredEngineLaunchOptions { secrets: vec!["KEY".to_owned()], files: vec![engine_file] };
     let plant_request = NewForestSettings { launch_options, ..plant_request };
-    let next = plant(&registry, &"elm".parse().unwrap(), &plant_request, &writer).unwrap().0;
+    let next = plant(&registry, &"elm".parse().unwrap(), &plant_request, NOW).unwrap().0;
     record_step("second forest with launch options", &mut registry, next);
     let next = mark_removing(&registry);
     record_step("partly torn down", &mut registry, next);
@@ -219,13 +172,12 @@ fn unsafe_file_names_and_instance_ids_read_from_the_registry_are_discarded() {
 
 proptest! {
     #[test]
-    fn growing_a_cluster_never_reuses_a_node_number(steps in prop::collection::vec((1u8..4, any::<bool>(), 0usize..3), 1..12)) {
+    fn growing_a_cluster_never_reuses_a_node_number(steps in prop::collection::vec((1u8..4, any::<bool>()), 1..12)) {
         let mut registry = active_registry(1);
         let mut used_names = BTreeSet::from(["grove-node-1".to_owned()]);
-        for (count, becomes_ready, host) in steps {
-            let writer = writer_on(["a", "b", "c"][host], NOW);
+        for (count, becomes_ready) in steps {
             let before = TestRecord::find(&registry, &grove()).unwrap();
-            let (next, record, nodes) = grow(&registry, count, &writer);
+            let (next, record, nodes) = grow(&registry, count);
             registry = next.unwrap_or(registry);
             prop_assert!(nodes.len() >= usize::from(count));
             for node in nodes.iter().filter(|node| !before.members.contains(node)) {
@@ -241,22 +193,17 @@ proptest! {
 
 #[test]
 fn replacement_adds_one_node_however_often_it_is_resumed_and_another_if_that_node_is_removed() {
-    let writer = writer_on("laptop", NOW);
-    let (planted, _, members) = plant(&Registry::empty(), &grove(), &request(2), &writer).unwrap();
+    let (planted, _, members) = plant(&Registry::empty(), &grove(), &request(2), NOW).unwrap();
     let active = mark_ready(&planted.unwrap(), &members).unwrap();
-    let replace_first = |registry: &Registry, writer: &RegistryChangeAuthor| {
-        replace::<TestBinaries>(registry, &grove(), &members[0], writer)
-    };
-    let (begun, _, added) = replace_first(&active, &writer).unwrap();
+    let replace_first = |registry: &Registry| replace::<TestBinaries>(registry, &grove(), &members[0], NOW);
+    let (begun, _, added) = replace_first(&active).unwrap();
     let begun = begun.unwrap();
     assert_eq!(begun.replacements(&grove())[&members[0]].as_str(), "grove-node-3");
 
-    assert_eq!(replace_first(&begun, &writer_on("phone", NOW)).unwrap_err().reason, Reason::Busy);
-    let later = writer_on("phone", NOW + PENDING_NODE_TTL * 2);
-    assert_eq!(replace_first(&begun, &later).unwrap().2, added);
-    let (_, record, nodes) = replace_first(&mark_ready(&begun, &added).unwrap(), &writer).unwrap();
+    assert_eq!(replace_first(&begun).unwrap().2, added);
+    let (_, record, nodes) = replace_first(&mark_ready(&begun, &added).unwrap()).unwrap();
     assert_eq!((record.members.len(), nodes.len()), (3, 0));
 
     let given_up = tombstone_and_remove_entries(&begun, &grove(), &added, NOW).unwrap();
-    assert_eq!(replace_first(&given_up, &writer).unwrap().2[0].as_str(), "grove-node-4");
+    assert_eq!(replace_first(&given_up).unwrap().2[0].as_str(), "grove-node-4");
 }

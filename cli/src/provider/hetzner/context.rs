@@ -10,7 +10,6 @@ use super::accounts::StorageBoxSubaccountManager;
 use super::api::storage::StorageBoxClient;
 use super::api::types::CloudServer;
 use super::api::{HetznerApiCredentials, HetznerClient, HetznerErrorCode, credentials};
-use super::artifacts::trust::DeployedBinaryRecordStore;
 use crate::config::registry::{SmbShare, load_storage_box};
 use crate::config::{
     CliConfig, CloudMachineConfig, EngineBinarySelectionConfig, RegistryConfig, load_api_token,
@@ -38,8 +37,6 @@ pub struct HetznerProvider {
     pub registry_client: RegistryClient,
     /// HTTP client for querying nodes.
     pub http: NodeProbeHttpClient,
-    /// Local records of the binaries that this CLI host has deployed.
-    pub deployment_records: DeployedBinaryRecordStore,
     /// The nodes whose servers `repair` has selected for a rebuild, until they are provisioned.
     pub(super) failed_boots: RefCell<Vec<NodeId>>,
     /// The servers that the API listed when the nodes were last located.
@@ -80,7 +77,6 @@ impl HetznerProvider {
             ))?
             .with_operator(Some(&config_path), env),
             http: NodeProbeHttpClient::new()?,
-            deployment_records: DeployedBinaryRecordStore::new(env),
             failed_boots: RefCell::default(),
             located_servers: RefCell::default(),
             env: env.clone(),

@@ -25,6 +25,7 @@ pub mod destroy;
 pub mod firewall;
 pub mod host_key;
 pub mod hosts;
+mod instance;
 pub mod inventory;
 pub mod labels;
 mod node_accounts;

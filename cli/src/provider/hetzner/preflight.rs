@@ -10,7 +10,6 @@ use jiff::Timestamp;
 use super::accounts::StorageBoxSubaccountManager;
 use super::api::types::CloudServer;
 use super::artifacts::SHARE_BIN_DIR;
-use super::artifacts::trust::select_trusted_binaries;
 use super::context::{HetznerProvider, MAX_SHARE_CONNECTIONS};
 use super::create::plan::SshPublicKey;
 use super::labels::ForestCloudLabels;
@@ -23,10 +22,12 @@ use crate::config::EngineKind;
 use crate::elf::CpuArchitecture;
 use crate::error::CliError;
 use crate::forest::artifacts::{self, NodeBinariesOnShare};
+use crate::forest::deployment::{self, SignedBinaries};
 use crate::forest::engine_binary;
 use crate::forest::probe::has_ipv6;
 use crate::forest::server_download::NatsServerDownloader;
 use crate::provider::remote::binaries::{NodeBinarySet, TargetPlatform};
+use crate::provider::remote::expected_binaries::require_expected_binaries;
 use crate::sanitize;
 use crate::ui::{Ui, pluralize};
 
@@ -40,7 +41,7 @@ pub struct HetznerPreflightResult {
     pub key: SshPublicKey,
     /// Binaries for the new nodes. None of them is trusted on the basis of the registry alone.
     pub binaries: NodeBinariesOnShare,
-    /// Binaries that the existing nodes run, according to the registry.
+    /// Binaries that the existing nodes run, according to the signed document or else the registry.
     pub recorded_binaries: Option<NodeBinariesOnShare>,
     /// Sources of the binaries to upload, or `None` if all are already on the share.
     pub binary_set: Option<NodeBinarySet>,
@@ -106,7 +107,9 @@ impl HetznerProvider {
             return Err(CliError::new(Reason::SshNoKey, message));
         };
         let key = self.avoid_key_name_collision(key).await?;
-        let recorded_binaries = record.and_then(|record| record.binaries.clone());
+        let signed: SignedBinaries =
+            record.map_or(Ok(None), |record| deployment::read(&self.registry_client, record))?;
+        let recorded_binaries = signed.clone().or_else(|| record?.binaries.clone());
         if let Some(binaries) = &recorded_binaries {
             offers.retain(|offer| has_architecture(offer, &binaries.architecture));
             if offers.is_empty() {
@@ -118,7 +121,8 @@ impl HetznerProvider {
                 return Err(CliError::new(Reason::ConfigInvalid, message));
             }
         }
-        let (binaries, binary_set) = self.resolve_binaries(record, &offers[0], args, downloader).await?;
+        let (binaries, binary_set) =
+            self.resolve_binaries(record, signed, &offers[0], args, downloader).await?;
         let total_nodes = count + record.map_or(0, |record| record.members.len());
         let accounts = self.accounts().await?;
         if let Some(accounts) = &accounts {
@@ -198,6 +202,7 @@ impl HetznerProvider {
     async fn resolve_binaries(
         &self,
         record: Option<&HetznerForestRecord>,
+        signed: SignedBinaries,
         offer: &HetznerServerOffer,
         args: &args::NodeBinaryAndMachineArgs,
         downloader: NatsServerDownloader<'_>,
@@ -209,37 +214,26 @@ impl HetznerProvider {
             );
             CliError::new(Reason::ConfigInvalid, message)
         })?;
-        let existing = record.and_then(|record| {
-            let deployed = self.deployment_records.deployed_binaries(&record.forest_labels());
-            Some((&record.id, deployed.correct(record.binaries.as_ref(), architecture.name())?, deployed))
-        });
-        if let Some((forest, recorded, deployed)) = &existing {
-            engine_binary::require_forest_engine(args, forest, recorded.engine_kind)?;
-            if deployed.contains_all(recorded) && self.find_missing_binary(recorded, None).await?.is_none() {
-                return Ok((recorded.clone(), None));
-            }
+        let recorded = record.and_then(|record| record.binaries.as_ref());
+        if let Some((record, expected)) = record.zip(signed.as_ref().or(recorded)) {
+            engine_binary::require_forest_engine(args, &record.id, expected.engine_kind)?;
+        }
+        if let Some(signed) = &signed
+            && self.find_missing_binary(signed, None).await?.is_none()
+        {
+            return Ok((signed.clone(), None));
         }
         let platform = TargetPlatform { architecture, image: self.machine.image.clone() };
-        let search_result = NodeBinarySet::find(args, &self.engine, platform, &self.env, downloader).await;
-        let Some((_, recorded, deployed)) = existing else {
-            let binary_set = search_result?;
-            return Ok((binary_set.to_record(), Some(binary_set)));
-        };
-        let local = search_result.as_ref().ok().map(NodeBinarySet::to_record);
-        match (select_trusted_binaries(&recorded, &deployed, local.as_ref(), args), search_result) {
-            // If a specified file is invalid, that error is more useful than one about a missing binary.
-            (Err(_), Err(err)) if args.has_binary_path() => Err(err),
-            // A checksum mismatch must be reported. A download that merely failed must not hide an untrusted binary.
-            (Err(_), Err(err)) if err.reason == Reason::DownloadSha256 => Err(err),
-            (Err(untrusted), _) => Err(untrusted),
-            (Ok(binaries), search_result) => {
-                let binary_set = search_result?;
-                match self.find_missing_binary(&binaries, local.as_ref()).await? {
-                    Some(missing) => Err(missing),
-                    None => Ok((binaries, Some(binary_set))),
-                }
-            }
+        let binary_set = NodeBinarySet::find(args, &self.engine, platform, &self.env, downloader).await?;
+        let found = binary_set.to_record();
+        if let Some(signed) = signed {
+            let missing = self.find_missing_binary(&signed, Some(&found)).await?;
+            return missing.map_or(Ok((signed, Some(binary_set))), Err);
         }
+        if let Some(recorded) = recorded {
+            require_expected_binaries(recorded, Some(&found), args)?;
+        }
+        Ok((found, Some(binary_set)))
     }
 
     /// Returns the error for the first of `binaries` that is neither on the share nor among the `local` ones.
@@ -254,7 +248,7 @@ impl HetznerProvider {
             {
                 let message = format!(
                     "{} is not on the share, and this machine has different binaries; pass the binary that the \
-                     forest runs with {}, or run the command on the machine that planted the forest",
+                     forest runs with {}, or replace it with `morpheus upgrade`",
                     binary.file,
                     role.cli_option()
                 );

@@ -31,7 +31,6 @@ use crate::error::CliError;
 use crate::forest::artifacts::NodeBinariesOnShare;
 use crate::forest::cost::MonthlyCost;
 use crate::forest::discovery::{ForestWithNodeAddresses, NodeDiscoveryResult};
-use crate::forest::engine_binary::require_signed_engine;
 use crate::forest::hosts::ProviderReportedAddress;
 use crate::forest::launch_options::EngineEnvAndFiles;
 use crate::forest::plant_preview::CloudPlantPreview;
@@ -40,7 +39,7 @@ use crate::forest::provider::{
     ForestAccess, MachineProvisioning, MachineRemoval, MachineTeardownOptions, NodeMachine, PreflightResult,
     ProviderExtras, TunnelUse,
 };
-use crate::forest::record::{NewForestSettings, RegistryChangeAuthor};
+use crate::forest::record::NewForestSettings;
 use crate::forest::report::{NodeWithoutAddress, OrphanedResource};
 use crate::forest::server_download::NatsServerDownloader;
 use crate::forest::teardown::NodeOutcome;
@@ -101,13 +100,7 @@ impl ForestAccess for HetznerProvider {
         if servers.is_ok() {
             self.located_servers.replace(listed_servers.to_vec());
         }
-        let drift = ForestMembershipDrift::detect(
-            registry,
-            record,
-            listed_servers,
-            listed_servers,
-            &RegistryChangeAuthor::current(),
-        );
+        let drift = ForestMembershipDrift::detect(registry, record, listed_servers, listed_servers);
         let orphan_servers =
             drift.orphan_servers.into_iter().map(|(_, id)| OrphanedResource { kind: "server", id });
         let orphan_entries = drift
@@ -185,7 +178,6 @@ impl MachineProvisioning for HetznerProvider {
         // A refusal must come before the new nodes are recorded. A plant brings its own launch options.
         if let Some(record) = record {
             self.verify_launch_options(record).await?;
-            require_signed_engine(&self.registry_client, forest, &preflight.binaries)?;
         }
         let is_same_engine = preflight
             .recorded_binaries
@@ -350,7 +342,6 @@ impl MachineRemoval for HetznerProvider {
     async fn clean_up_after_teardown(&self, record: &HetznerForestRecord) -> Result<(), CliError> {
         let forest_labels = record.forest_labels();
         ssh::delete_known_hosts(&forest_labels, &self.env);
-        self.deployment_records.delete(&forest_labels);
         PendingSubaccountPasswords::new(&self.env, &forest_labels)?.delete_all()?;
         // Resources that still have the forest's label belong to another instance. Report them and leave them to the
         // operator.

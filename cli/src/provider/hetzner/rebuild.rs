@@ -20,7 +20,6 @@ use super::host_key::is_host_key_label;
 use super::hosts::probe_target;
 use super::record::HetznerForestRecord;
 use crate::error::CliError;
-use crate::forest::record::RegistryChangeAuthor;
 use crate::sanitize;
 use crate::ui::Ui;
 use crate::ui::progress::ProgressReporter;
@@ -58,9 +57,7 @@ impl HetznerProvider {
         let examine = async |server: &CloudServer| {
             let target = probe_target(server).filter(|_| forest_labels.matches(&server.labels))?;
             let node = target.node.clone();
-            if !record.members.contains(&node)
-                || record.is_being_created(&node, &RegistryChangeAuthor::current())
-            {
+            if !record.members.contains(&node) {
                 return None;
             }
             if server.status == CloudServerStatus::Off {

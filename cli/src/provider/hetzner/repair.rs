@@ -17,7 +17,7 @@ use super::node_accounts::may_have_accounts;
 use super::record::HetznerForestRecord;
 use crate::error::CliError;
 use crate::forest::probe::NodeProbeAddress;
-use crate::forest::record::{RegistryChangeAuthor, tombstone_and_remove_entries};
+use crate::forest::record::tombstone_and_remove_entries;
 use crate::ui::{Ui, pluralize};
 
 /// Mismatches between a forest's member list, its Hetzner servers and its registry entries.
@@ -40,14 +40,12 @@ impl ForestMembershipDrift {
         record: &HetznerForestRecord,
         before: &[CloudServer],
         after: &[CloudServer],
-        writer: &RegistryChangeAuthor,
     ) -> Self {
         let forest_labels = record.forest_labels();
         let is_member = |name: &str| record.members.iter().any(|node| node.as_str() == name);
         let has_server =
             |node: &NodeId| owned_servers(after, &forest_labels).any(|server| server.name == node.as_str());
-        let missing =
-            record.members.iter().filter(|node| !has_server(node) && !record.is_being_created(node, writer));
+        let missing = record.members.iter().filter(|node| !has_server(node));
         let orphans = owned_servers(before, &forest_labels).filter(|server| {
             !is_member(&server.name)
                 && owned_servers(after, &forest_labels).any(|other| other.id == server.id)
@@ -78,13 +76,7 @@ impl HetznerProvider {
         let registry = self.registry_client.read()?;
         let record = HetznerForestRecord::require_live(&registry, forest)?;
         let after = api.servers(&selector).await?;
-        let mut drift = ForestMembershipDrift::detect(
-            &registry,
-            &record,
-            &before,
-            &after,
-            &RegistryChangeAuthor::current(),
-        );
+        let mut drift = ForestMembershipDrift::detect(&registry, &record, &before, &after);
         let responding = self.responding_orphans(forest, &drift.orphan_servers, &after, ui).await;
         drift.orphan_servers.retain(|(_, name)| !responding.contains(name));
         // Keep the entries of responding nodes, because a node stops without its entry.
@@ -179,7 +171,7 @@ fn owned_servers<'a>(
 
 #[cfg(test)]
 mod tests {
-    use forest_core::registry::{ProcessIdentity, SharedDocument as _};
+    use forest_core::registry::SharedDocument as _;
     use jiff::Timestamp;
     use serde_json::json;
 
@@ -194,19 +186,7 @@ mod tests {
         "grove".parse().unwrap()
     }
 
-    /// Returns a registry writer identity whose process does not exist on this host.
-    fn exited_writer() -> RegistryChangeAuthor {
-        RegistryChangeAuthor {
-            owner: ProcessIdentity { pid: 0x3fff_fff0, ..ProcessIdentity::current("morpheus") },
-            now: NOW,
-        }
-    }
-
-    fn current_writer() -> RegistryChangeAuthor {
-        RegistryChangeAuthor { owner: ProcessIdentity::current("morpheus"), now: NOW }
-    }
-
-    fn planted(writer: &RegistryChangeAuthor) -> (Registry, HetznerForestRecord) {
+    fn planted() -> (Registry, HetznerForestRecord) {
         let request = NewForestSettings {
             provider: "hetzner",
             count: 2,
@@ -216,7 +196,7 @@ mod tests {
             binaries: None,
             launch_options: crate::forest::launch_options::StoredEngineLaunchOptions::default(),
         };
-        let (registry, record, _) = plant(&Registry::empty(), &grove(), &request, writer).unwrap();
+        let (registry, record, _) = plant(&Registry::empty(), &grove(), &request, NOW).unwrap();
         (registry.unwrap(), record)
     }
 
@@ -233,7 +213,7 @@ mod tests {
         after: &[CloudServer],
     ) -> ForestMembershipDrift {
         let record = HetznerForestRecord::find(registry, &grove()).unwrap();
-        ForestMembershipDrift::detect(registry, &record, before, after, &current_writer())
+        ForestMembershipDrift::detect(registry, &record, before, after)
     }
 
     fn nodes(names: &[&str]) -> Vec<NodeId> {
@@ -241,14 +221,9 @@ mod tests {
     }
 
     #[test]
-    fn repair_reports_a_node_without_a_hetzner_server_as_missing_unless_it_is_being_created() {
+    fn repair_reports_a_node_without_a_hetzner_server_as_missing() {
         let one = [server(1, "grove-node-1", "p1")];
-        let (registry, record) = planted(&current_writer());
-        assert_eq!(
-            detect_drift(&registry, &one, &one),
-            ForestMembershipDrift::default(),
-            "a server that is being created is not missing"
-        );
+        let (registry, record) = planted();
         let ready =
             mark_ready::<Option<NodeBinariesOnShare>>(&registry, &grove(), &record.members, NOW).unwrap();
         assert_eq!(detect_drift(&ready, &one, &one).missing_servers, nodes(&["grove-node-2"]));
@@ -258,24 +233,21 @@ mod tests {
             ForestMembershipDrift::default(),
             "a server that appears in the second listing is not missing"
         );
-        assert_eq!(
-            detect_drift(&planted(&exited_writer()).0, &one, &one).missing_servers,
-            nodes(&["grove-node-2"])
-        );
+        assert_eq!(detect_drift(&planted().0, &one, &one).missing_servers, nodes(&["grove-node-2"]));
         let (recreating, record, missing) = mark_for_recreation::<Option<NodeBinariesOnShare>>(
             &ready,
             &grove(),
             &nodes(&["grove-node-2", "x"]),
-            &current_writer(),
+            NOW,
         )
         .unwrap();
         assert_eq!((missing, record.pending.len()), (nodes(&["grove-node-2"]), 1));
-        assert_eq!(detect_drift(&recreating.unwrap(), &one, &one), ForestMembershipDrift::default());
+        assert_eq!(detect_drift(&recreating.unwrap(), &one, &one).missing_servers, nodes(&["grove-node-2"]));
     }
 
     #[test]
     fn repair_finds_orphaned_servers_and_registry_nodes_but_ignores_another_clusters_servers() {
-        let (registry, _) = planted(&current_writer());
+        let (registry, _) = planted();
         let mut text: serde_json::Value = serde_json::from_str(&registry.render()).unwrap();
         text["nodes"]["grove"] =
             json!([{"id": "grove-node-9", "ip": "::9"}, {"id": "grove-node-1", "ip": "::1"}]);

@@ -1,26 +1,37 @@
-//! Cuts a compromised cloud server off. Everything here comes from the Hetzner API or from this CLI host, and nothing
-//! from the share.
+//! Cuts a compromised cloud server off. Everything here comes from the Hetzner API or from the signed document, and
+//! nothing from what a node can write.
+
+use std::collections::BTreeSet;
 
 use forest_core::id::{ForestId, NodeId};
 use forest_core::registry::Registry;
+use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use super::accounts::ACCOUNT_LABEL;
 use super::api::types::{CloudServer, CloudServerStatus, HetznerAction};
 use super::context::HetznerProvider;
+use super::instance::select_instance;
 use super::labels::ForestCloudLabels;
 use super::provider::SERVER_DELETE_TIMEOUT;
 use super::record::{HetznerForestRecord, PROVIDER_NAME};
 use crate::error::CliError;
-use crate::forest::launch_options::StoredEngineLaunchOptions;
-use crate::forest::provider::NodeRevocation;
-use crate::provider::remote::instance::select_instance;
+use crate::forest::deployment::{self, DeploymentSection};
+use crate::forest::provider::{MachineRemoval as _, NodeRevocation};
 
 /// What the operator must do about a node that has no server in the forest.
 const NO_SERVER_INSTRUCTIONS: &str = "It is not one of the forest's cloud servers. Power its machine off or disconnect it. \
     Unless morpheus created a subaccount for it, change the password of the account with which it mounted the share, set \
     it with `morpheus config set registry.password` if this machine uses the account, and run `forest-agent remount` on \
     the other nodes that use it.";
+
+/// The nodes whose servers `revoke` has deleted, after their access to the share had ended.
+#[derive(Default, PartialEq, Serialize, Deserialize)]
+struct RevokedNodes(BTreeSet<NodeId>);
+
+impl DeploymentSection for RevokedNodes {
+    const KEY: &'static str = "revoked_nodes";
+}
 
 impl HetznerProvider {
     /// Returns the record that the labels of the forest's servers imply, or `None` if it has no servers.
@@ -32,7 +43,7 @@ impl HetznerProvider {
         let any_instance = ForestCloudLabels { forest: forest.clone(), instance_id: String::new() };
         let servers = self.api()?.servers(&any_instance.forest_selector()).await?;
         let instances = servers.iter().filter_map(|server| server.labels.get("instance").cloned()).collect();
-        let Some(instance_id) = select_instance(instances, registry, forest, "the Hetzner project")? else {
+        let Some(instance_id) = select_instance(instances, registry, forest)? else {
             return Ok(None);
         };
         let identity = json!({"provider": PROVIDER_NAME, "provisioning": instance_id});
@@ -69,11 +80,11 @@ impl NodeRevocation for HetznerProvider {
         account_result?;
         let Some(server) = server else {
             // Neither the node's name nor a tombstone proves that an earlier run deleted its server.
-            let is_revoked = self.deployment_records.is_revoked(&labels, node);
+            let revoked = deployment::read::<RevokedNodes>(&self.registry_client, record);
+            let is_revoked = revoked.is_ok_and(|revoked| revoked.0.contains(node));
             return Ok((!is_revoked).then(|| NO_SERVER_INSTRUCTIONS.to_owned()));
         };
         if server.labels.contains_key(ACCOUNT_LABEL) && self.accounts().await?.is_some() {
-            self.deployment_records.record_revoked(&labels, node)?;
             return Ok(None);
         }
         Ok(Some(format!(
@@ -84,7 +95,13 @@ impl NodeRevocation for HetznerProvider {
         )))
     }
 
-    fn deployed_launch_options(&self, record: &HetznerForestRecord) -> Option<StoredEngineLaunchOptions> {
-        self.deployment_records.launch_options(&record.forest_labels())
+    async fn discard_machine(&self, record: &HetznerForestRecord, node: &NodeId) -> Result<(), CliError> {
+        let servers = self.api()?.servers(&record.forest_labels().forest_selector()).await?;
+        if servers.iter().any(|server| server.name == node.as_str()) {
+            deployment::update(&self.registry_client, record, |revoked: &mut RevokedNodes| {
+                revoked.0.insert(node.clone());
+            })?;
+        }
+        self.destroy_node(record, node).await
     }
 }

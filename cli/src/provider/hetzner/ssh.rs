@@ -1,7 +1,7 @@
 //! Builds SSH commands for cloud nodes. ssh accepts only the host keys that the API lists for the server, also at the
 //! first contact, so it does not matter that Hetzner reuses the addresses of deleted servers.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use forest_core::binary::Sha256;
 use forest_core::reason::Reason;
@@ -17,7 +17,7 @@ use crate::environment::EnvironmentVariables;
 use crate::error::CliError;
 use crate::forest::hosts::ProviderReportedAddress;
 use crate::forest::probe::has_ipv6;
-use crate::provider::remote::ssh::SshCommandBuilder;
+use crate::provider::remote::ssh::{SshCommandBuilder, quote_option_path};
 
 /// SSH login user. Hetzner's images have no other.
 const LOGIN_USER: &str = "root";
@@ -89,12 +89,6 @@ impl CloudSshClient {
         tracing::debug!("ssh {}: {}", self.host.ip(), remote_args.join(" "));
         self.commands.command(&self.host.ip().to_string(), extra_options, remote_args)
     }
-}
-
-/// Quotes a path for an ssh option that takes several paths and expands `%` tokens.
-fn quote_option_path(path: &Path) -> String {
-    let text = path.display().to_string().replace('\\', r"\\").replace('"', "\\\"").replace('%', "%%");
-    format!("\"{text}\"")
 }
 
 pub fn delete_known_hosts(forest_labels: &ForestCloudLabels, env: &EnvironmentVariables) {

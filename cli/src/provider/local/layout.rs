@@ -35,11 +35,6 @@ impl LocalForestDirLayout {
         self.0.join("forests")
     }
 
-    /// Returns the lock file that admits one command per forest at a time.
-    pub fn lock(&self, forest: &ForestId) -> PathBuf {
-        self.0.join(format!(".{forest}.lock"))
-    }
-
     /// Returns the directory that holds all of a forest's state except its registry record.
     pub fn forest(&self, forest: &ForestId) -> PathBuf {
         self.forests().join(forest.as_str())

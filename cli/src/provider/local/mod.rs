@@ -1,11 +1,10 @@
 //! The local provider. Each node is a background agent on its own loopback address, and all nodes share one registry in
-//! an ordinary directory. Only one command works on a forest at a time ([`lock`]).
+//! an ordinary directory.
 
 pub mod binaries;
 pub mod binary_cache;
 pub mod launch;
 pub mod layout;
-pub mod lock;
 pub mod logs;
 pub mod node;
 pub mod ports;

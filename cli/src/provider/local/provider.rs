@@ -7,14 +7,14 @@ use std::time::Duration;
 
 use forest_core::id::{ForestId, NodeId};
 use forest_core::reason::Reason;
-use forest_core::registry::{Registry, SingleInstanceLock};
+use forest_core::registry::Registry;
 use forest_core::secret::Secret;
 use futures::future::join_all;
 use jiff::Timestamp;
 use tokio::process::Command;
 
 use super::binaries::{self, LocalForestBinaries, SINGLE_NIMSFOREST_NODE_MESSAGE};
-use super::{LocalForestProvider, LocalForestRecord, binary_cache, lock, probe_target, process};
+use super::{LocalForestProvider, LocalForestRecord, binary_cache, probe_target, process};
 use crate::args;
 use crate::atomic_file;
 use crate::config::EngineKind;
@@ -54,10 +54,6 @@ impl ForestAccess for LocalForestProvider {
 
     fn registry_client(&self) -> &RegistryClient {
         &self.registry_client
-    }
-
-    fn lock(&self, forest: &ForestId) -> Result<Option<SingleInstanceLock>, CliError> {
-        lock::acquire(&self.layout, forest).map(Some)
     }
 
     async fn locate(&self, registry: &Registry, record: &LocalForestRecord) -> NodeDiscoveryResult {
@@ -289,10 +285,10 @@ impl MachineRemoval for LocalForestProvider {
         Ok(outcomes)
     }
 
-    async fn clean_up_after_teardown(&self, record: &LocalForestRecord) -> Result<(), CliError> {
+    async fn clean_up_after_teardown(&self, _: &LocalForestRecord) -> Result<(), CliError> {
         // This removes the directory only if it is empty.
         let _ = std::fs::remove_dir(self.layout.forests());
-        lock::remove(&self.layout, &record.id)
+        Ok(())
     }
 }
 

@@ -6,15 +6,11 @@ use super::*;
 use crate::forest::artifacts::ShareArtifactRef;
 use crate::forest::launch_options::{ShareEngineFileRef, StoredEngineLaunchOptions};
 use crate::forest::record::{
-    NewForestSettings, RegistryChangeAuthor, grow, mark_ready, mark_removing, plant, remove_member,
-    set_binaries, set_launch_options,
+    NewForestSettings, grow, mark_ready, mark_removing, plant, remove_member, set_binaries,
+    set_launch_options,
 };
 
 const NOW: Timestamp = Timestamp::UNIX_EPOCH;
-
-fn writer() -> RegistryChangeAuthor {
-    RegistryChangeAuthor { now: NOW, ..RegistryChangeAuthor::current() }
-}
 
 fn request(count: u8, seed: u64) -> NewForestSettings<LocalForestBinaries> {
     let binaries = LocalForestBinaries {
@@ -40,7 +36,7 @@ fn grove() -> ForestId {
 }
 
 fn provisioning_registry(count: u8) -> Registry {
-    plant(&Registry::empty(), &grove(), &request(count, 7), &writer()).unwrap().0.unwrap()
+    plant(&Registry::empty(), &grove(), &request(count, 7), NOW).unwrap().0.unwrap()
 }
 
 fn find_record(registry: &Registry) -> LocalForestRecord {
@@ -52,7 +48,7 @@ fn mark_nodes_ready(registry: &Registry, nodes: &[NodeId]) -> Option<Registry> {
 }
 
 fn grow_by(registry: &Registry, count: u8) -> (Option<Registry>, LocalForestRecord, Vec<NodeId>) {
-    grow(registry, &grove(), count, &writer()).unwrap()
+    grow(registry, &grove(), count, NOW).unwrap()
 }
 
 #[test]
@@ -72,7 +68,7 @@ fn growing_a_local_cluster_fails_when_its_loopback_subnet_has_no_addresses_left(
     for count in [100, 54] {
         registry = mark_all_ready(&grow_by(&registry, count).0.unwrap());
     }
-    let err = grow::<LocalForestBinaries>(&registry, &grove(), 1, &writer()).unwrap_err();
+    let err = grow::<LocalForestBinaries>(&registry, &grove(), 1, NOW).unwrap_err();
     assert!(err.message.contains("addresses in its network"), "{err}");
 }
 
@@ -110,7 +106,7 @@ fn local_cluster_state_stored_in_the_registry_matches_the_golden_file() {
     let next = set_launch_options::<LocalForestBinaries>(&registry, &grove, &launch_options, NOW);
     record_state("launch options set", &mut registry, next);
     let request_with_options = NewForestSettings { launch_options, ..request(1, 9) };
-    let next = plant(&registry, &"elm".parse().unwrap(), &request_with_options, &writer()).unwrap().0;
+    let next = plant(&registry, &"elm".parse().unwrap(), &request_with_options, NOW).unwrap().0;
     record_state("second forest with launch options", &mut registry, next);
     let next = mark_removing::<LocalForestBinaries>(&registry, &grove, NOW);
     record_state("partly torn down", &mut registry, next);

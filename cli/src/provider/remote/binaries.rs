@@ -174,24 +174,25 @@ impl NodeBinarySet {
 pub(crate) struct RemoteUpgradeBinaries {
     /// All binaries that the nodes will run, including the new files.
     pub(crate) binary_set: NodeBinarySet,
-    /// The binaries that nodes are asked to upgrade to. These are only the ones that the operator specified on this CLI
-    /// host, now or in the upgrade being resumed. The registry alone cannot cause an upgrade.
+    /// The binaries that nodes are asked to upgrade to. These are only the ones that an operator specified, now or in the
+    /// upgrade being resumed. The registry alone cannot cause an upgrade.
     pub(crate) changed_binaries: Vec<(NodeBinaryKind, ShareArtifactRef)>,
 }
 
 impl RemoteUpgradeBinaries {
-    /// Validates the given files as replacements for the recorded binaries of nodes that run `image`. `is_resumed`
-    /// selects the recorded binaries that an interrupted upgrade on this CLI host specified.
+    /// Validates the given files as replacements for the binaries of nodes that run `image`. With `is_resumed`, the nodes
+    /// also get the `signed` binaries that no file replaces.
     ///
     /// # Errors
-    /// Returns a [`CliError`] if the record names no usable binaries, or a file cannot run on the nodes.
+    /// Returns a [`CliError`] if the forest's binaries are unknown, or a file cannot run on the nodes.
     pub(crate) fn inspect(
         record: &ForestRegistryRecord<Option<NodeBinariesOnShare>>,
+        signed: Option<&NodeBinariesOnShare>,
         files: UpgradeBinaryPaths<'_>,
         image: &str,
-        is_resumed: impl Fn(NodeBinaryKind, &ShareArtifactRef) -> bool,
+        is_resumed: bool,
     ) -> Result<Self, CliError> {
-        let current = record.binaries.as_ref().ok_or_else(|| {
+        let current = signed.or(record.binaries.as_ref()).ok_or_else(|| {
             let message =
                 format!("the registry does not record which binaries the nodes of {} run", record.id);
             CliError::new(Reason::NotSupported, message)
@@ -231,9 +232,18 @@ impl RemoteUpgradeBinaries {
             (NodeBinaryKind::Engine(engine_kind), files.engine, &binary_set.engine.artifact),
         ];
         let changed =
-            candidates.into_iter().filter(|(role, file, binary)| file.is_some() || is_resumed(*role, binary));
+            candidates.into_iter().filter(|(_, file, _)| file.is_some() || is_resumed && signed.is_some());
         let changed_binaries = changed.map(|(role, _, binary)| (role, binary.clone())).collect();
         Ok(Self { binary_set, changed_binaries })
+    }
+
+    /// Puts the changed binaries into `signed`. If nothing is signed yet, that remains so, because only the registry
+    /// vouches for the unchanged binaries.
+    pub(crate) fn apply_to(&self, signed: &mut Option<NodeBinariesOnShare>) {
+        let Some(signed) = signed else { return };
+        for (role, binary) in &self.changed_binaries {
+            signed.set(*role, binary.clone());
+        }
     }
 
     /// Returns each changed binary as the name of its `forest-agent upgrade` option and its URL in a node's `dir`.

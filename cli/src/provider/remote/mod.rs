@@ -2,7 +2,7 @@
 //! binaries from the CLI host, and are reached over SSH.
 
 pub(super) mod binaries;
-pub(super) mod instance;
+pub(super) mod expected_binaries;
 mod journal;
 pub(super) mod ssh;
 

@@ -1,7 +1,7 @@
 //! Builds ssh commands that never prompt. A node may be compromised, so neither the SSH agent, nor X11, nor morpheus's
 //! environment variables are forwarded to it.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
 use forest_core::reason::Reason;
@@ -57,6 +57,12 @@ impl SshCommandBuilder {
         }
         command
     }
+}
+
+/// Quotes a path for an ssh option that takes several paths and expands `%` tokens.
+pub fn quote_option_path(path: &Path) -> String {
+    let text = path.display().to_string().replace('\\', r"\\").replace('"', "\\\"").replace('%', "%%");
+    format!("\"{text}\"")
 }
 
 /// Returns the path of the `ssh` binary.

@@ -1,4 +1,5 @@
-//! Logs in to existing machines with the operator's own SSH configuration, keys and known hosts.
+//! Logs in to existing machines with the operator's own SSH configuration, keys and known hosts. The SSH inventory
+//! supplies the aliases and host keys that those lack.
 //!
 //! A command logs in to each machine at most once while the connection lasts, because hosts limit the rate of logins:
 //! `ufw limit ssh` blocks the sixth in 30 seconds. A failed login is not repeated in that time either.
@@ -34,6 +35,8 @@ type LastLogin = Arc<tokio::sync::Mutex<Option<(Instant, Result<Arc<SshConnectio
 pub(super) struct SshClient {
     commands: SshCommandBuilder,
     temp_dir: PathBuf,
+    /// The directory of the `known_hosts` files with keys from the SSH inventory.
+    known_hosts_dir: PathBuf,
     cache: Arc<Mutex<SshClientCache>>,
 }
 
@@ -41,6 +44,8 @@ pub(super) struct SshClient {
 struct SshClientCache {
     logins: BTreeMap<SshLoginTarget, LastLogin>,
     settings: BTreeMap<String, SshHostSettings>,
+    /// The machines of the inventories that the command has read.
+    machines: BTreeMap<NodeId, SshMachine>,
     /// The addresses that the nodes have written to the registry.
     registered_addresses: BTreeMap<NodeId, IpAddr>,
 }
@@ -54,6 +59,7 @@ impl SshClient {
         Ok(Self {
             commands: SshCommandBuilder::new(Vec::new(), env)?,
             temp_dir: env.get("TMPDIR").filter(is_usable).unwrap_or("/tmp").into(),
+            known_hosts_dir: env.state_dir()?.join("known_hosts"),
             cache: Arc::default(),
         })
     }
@@ -62,12 +68,29 @@ impl SshClient {
         access(&mut self.cache.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
+    /// Makes the aliases and host keys of these `machines` available to later logins.
+    pub(super) fn remember_machines(&self, machines: &BTreeMap<NodeId, SshMachine>) {
+        self.with_cache(|cache| cache.machines.extend(machines.clone()));
+    }
+
+    /// Returns the machine of `node` as the inventory had it when it was last read.
+    pub(super) fn machine_of(&self, node: &NodeId) -> Option<SshMachine> {
+        self.with_cache(|cache| cache.machines.get(node).cloned())
+    }
+
+    fn machine_at(&self, destination: &str) -> Option<SshMachine> {
+        self.with_cache(|cache| {
+            cache.machines.values().find(|machine| machine.destination == destination).cloned()
+        })
+    }
+
     /// Returns the settings that the operator's SSH configuration has for `destination`.
     async fn settings(&self, destination: &str) -> SshHostSettings {
         if let Some(settings) = self.with_cache(|cache| cache.settings.get(destination).cloned()) {
             return settings;
         }
-        let settings = SshHostSettings::query(&self.commands, destination).await;
+        let signed_alias = self.machine_at(destination).and_then(|machine| machine.alias_target);
+        let settings = SshHostSettings::query(&self.commands, destination, signed_alias).await;
         self.with_cache(|cache| cache.settings.insert(destination.to_owned(), settings.clone()));
         settings
     }
@@ -114,7 +137,10 @@ impl SshClient {
             }
             _ => {}
         }
-        let settings = self.settings(destination).await;
+        let mut settings = self.settings(destination).await;
+        if let Some(machine) = self.machine_at(destination) {
+            settings.trust_host_keys(&machine.host_keys, &self.known_hosts_dir).await?;
+        }
         let result =
             SshConnection::open(&self.commands, target, &settings, &self.temp_dir).await.map(Arc::new);
         *last_login = Some((Instant::now(), result.clone()));

@@ -65,6 +65,7 @@ pub(super) struct MachineIdentity {
 pub(super) struct SshConnection {
     pub(super) target: SshLoginTarget,
     pub(super) identity: MachineIdentity,
+    pub(super) settings: SshHostSettings,
     commands: SshCommandBuilder,
     /// The values of the `-o` options of every ssh command for this machine.
     options: Vec<String>,
@@ -92,6 +93,7 @@ impl SshConnection {
             options: settings.login_options(target.moved_to),
             target,
             identity: MachineIdentity::default(),
+            settings: settings.clone(),
             commands: commands.clone(),
             master: Mutex::new(None),
             dir: dir.map_err(|err| CliError::local_io("create a directory in", temp_dir, &err))?,

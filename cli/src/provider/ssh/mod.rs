@@ -3,9 +3,9 @@
 //! It keeps three things apart: the SSH destination at which morpheus reaches a machine, the address at which the other
 //! nodes reach it, and its identity, which is its node ID and its machine-id.
 //!
-//! The mapping from nodes to machines is stored only on the CLI host (`inventory`). Nodes can write to the registry, so
-//! a compromised node could otherwise redirect commands that run as root. Binaries also come from the CLI host
-//! (`deployment`), over SSH.
+//! The mapping from nodes to machines is in the signed document (`inventory`). Nodes can write to the registry, so a
+//! compromised node could otherwise redirect commands that run as root. Binaries are uploaded over SSH, and the signed
+//! document has their digests (`deployment`).
 
 pub(super) mod check;
 mod client;
@@ -14,13 +14,13 @@ mod deployment;
 mod facts;
 mod install;
 mod inventory;
+mod known_hosts;
 mod peer_address;
 mod plan;
 mod provider;
 mod provisioning;
 mod revocation;
 mod settings;
-mod spec;
 mod survey;
 
 use std::path::{Path, PathBuf};
@@ -30,7 +30,6 @@ use forest_core::reason::Reason;
 use forest_core::registry::Registry;
 
 use self::client::SshClient;
-use self::inventory::SshInventoryStore;
 pub(super) use self::revocation::record_from_inventory;
 use crate::config::registry::{SmbShare, load, load_storage_box};
 use crate::config::{CliConfig, EngineBinarySelectionConfig, RegistryConfig, locate_config};
@@ -69,7 +68,6 @@ pub struct SshProvider {
     node_access: NodeRegistryAccessMethod,
     registry_client: RegistryClient,
     http: NodeProbeHttpClient,
-    inventories: SshInventoryStore,
     ssh: SshClient,
     env: EnvironmentVariables,
 }
@@ -107,7 +105,6 @@ impl SshProvider {
             registry_client: RegistryClient::open_configured(registry_config)?
                 .with_operator(Some(&path), env),
             http: NodeProbeHttpClient::new()?,
-            inventories: SshInventoryStore::new(env)?,
             ssh: SshClient::new(env)?,
             env: env.clone(),
         })

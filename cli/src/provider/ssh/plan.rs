@@ -9,11 +9,11 @@ use std::path::Path;
 
 use forest_core::id::{ForestId, NodeId};
 use forest_core::reason::Reason;
+use forest_core::spec::MachineSpec;
 
 use super::facts::{FoundStore, InstalledAgentConfig, OwningNode};
 use super::inventory::SshMachine;
 use super::peer_address::PeerAddress;
-use super::spec::MachineSpec;
 use crate::error::CliError;
 use crate::forest::plant_preview::PlannedStoreUse;
 

@@ -19,6 +19,7 @@ use super::inventory::{SshMachine, not_in_inventory_error};
 use super::{SshForestRecord, SshProvider};
 use crate::error::CliError;
 use crate::forest::artifacts::NodeBinariesOnShare;
+use crate::forest::deployment::{self, SignedBinaries};
 use crate::forest::discovery::{ForestWithNodeAddresses, NodeDiscoveryResult, orphaned_entries};
 use crate::forest::hosts::{ProviderReportedAddress, ProviderReportedAddresses};
 use crate::forest::probe::{NodeProbeAddress, NodeProbeHttpClient};
@@ -51,10 +52,10 @@ impl ForestAccess for SshProvider {
         "; to investigate, run on that machine: sudo systemctl status forest-agent".to_owned()
     }
 
-    /// Finds the nodes' addresses without logging in. The local list of SSH machines takes precedence over
+    /// Finds the nodes' addresses without logging in. The SSH inventory takes precedence over
     /// self-reported addresses, which are queried only for nodes that are not in it.
     async fn locate(&self, registry: &Registry, record: &SshForestRecord) -> NodeDiscoveryResult {
-        let hosts = match self.inventories.load(record) {
+        let hosts = match self.load_inventory(record) {
             Ok(inventory) => Ok(self.locate_machines(registry, record, &inventory.machines).await),
             Err(error) => Err(error),
         };
@@ -70,9 +71,8 @@ impl ForestAccess for SshProvider {
                 }
                 (None, Some(target)) => targets.push(target),
                 (None, None) => {
-                    let error =
-                        "the node is not in this machine's SSH inventory and has not registered itself"
-                            .to_owned();
+                    let error = "the node is not in the forest's SSH inventory and has not registered itself"
+                        .to_owned();
                     absent.push(NodeWithoutAddress { node_id: node.to_string(), error });
                 }
             }
@@ -109,8 +109,7 @@ impl MachineRemoval for SshProvider {
     /// Uninstalls a node. An unreachable machine is skipped, because the node's tombstone keeps it from starting an
     /// engine if it returns.
     async fn destroy_node(&self, record: &SshForestRecord, node: &NodeId) -> Result<(), CliError> {
-        let mut inventory = self.inventories.load(record)?;
-        let Some(machine) = inventory.machines.remove(node) else {
+        let Some(machine) = self.load_inventory(record)?.machines.remove(node) else {
             warn_machine_unknown(node);
             return Ok(());
         };
@@ -118,7 +117,8 @@ impl MachineRemoval for SshProvider {
             Err(error) if error.reason == Reason::SshFailed => warn_machine_skipped(&machine, &error),
             result => result?,
         }
-        self.inventories.save(record, &inventory)
+        ForestWithNodeAddresses::locate_live(self, &record.id).await?.refresh_signed_document().await?;
+        self.update_inventory(record, |machines| drop(machines.remove(node)))
     }
 
     /// Uninstalls all nodes. A damaged inventory, or a node that is missing from it, is an error unless forced, because
@@ -130,7 +130,7 @@ impl MachineRemoval for SshProvider {
         options: MachineTeardownOptions,
         progress: &mut ProgressReporter,
     ) -> Result<Vec<NodeOutcome>, CliError> {
-        let machines = match self.inventories.load(record) {
+        let machines = match self.load_inventory(record) {
             Err(_) if options.force => {
                 let note =
                     "note: the SSH inventory is unreadable; run on each machine: forest-agent uninstall";
@@ -177,8 +177,7 @@ impl MachineRemoval for SshProvider {
     }
 
     async fn clean_up_after_teardown(&self, record: &SshForestRecord) -> Result<(), CliError> {
-        self.inventories.delete(record);
-        Ok(())
+        self.artifact_cache(record)?.delete()
     }
 }
 
@@ -190,7 +189,8 @@ impl ArtifactDelivery for SshProvider {
         record: &SshForestRecord,
         paths: UpgradeBinaryPaths<'_>,
     ) -> Result<RemoteUpgradeBinaries, CliError> {
-        RemoteUpgradeBinaries::inspect(record, paths, "", |_, _| false)
+        let signed: SignedBinaries = deployment::read(&self.registry_client, record)?;
+        RemoteUpgradeBinaries::inspect(record, signed.as_ref(), paths, "", false)
     }
 
     async fn upload(
@@ -205,15 +205,13 @@ impl ArtifactDelivery for SshProvider {
             let downloads = self.copy_upgrade_binaries(&forest.record, node, upgrade, progress).await?;
             forest.check_upgrade(node, &downloads, restart, progress).await?;
         }
-        let mut inventory = self.inventories.load(&forest.record)?;
-        if let Some(deployed) = &mut inventory.binaries {
-            let mut copies = Vec::new();
-            for (role, binary) in &upgrade.changed_binaries {
-                deployed.set(*role, binary.clone());
-                copies.push((binary.clone(), upgrade.binary_set.load_contents(binary, progress).await?));
-            }
-            self.inventories.save_with_artifacts(&forest.record, &inventory, &copies)?;
+        forest.refresh_signed_document().await?;
+        deployment::update(&self.registry_client, &forest.record, |signed| upgrade.apply_to(signed))?;
+        let mut copies = Vec::new();
+        for (_, binary) in &upgrade.changed_binaries {
+            copies.push((binary.clone(), upgrade.binary_set.load_contents(binary, progress).await?));
         }
+        self.update_artifact_cache(&forest.record, &copies)?;
         Ok(Some(upgrade.binary_set.to_record()))
     }
 
@@ -249,9 +247,12 @@ impl SshProvider {
         upgrade.downloads(REMOTE_ARTIFACT_DIR)
     }
 
-    /// Connects to the machine that the local list of SSH machines has for a node, and checks its identity.
+    /// Connects to the machine that the SSH inventory has for a node, and checks its identity.
     async fn connect(&self, record: &SshForestRecord, node: &NodeId) -> Result<Arc<SshConnection>, CliError> {
-        let machine = self.inventories.load(record)?.machines.remove(node);
+        let machine = match self.ssh.machine_of(node) {
+            None => self.load_inventory(record)?.machines.remove(node),
+            known => known,
+        };
         self.ssh.connect_to_node(node, &machine.ok_or_else(|| not_in_inventory_error(node))?).await
     }
 
@@ -304,7 +305,7 @@ fn warn_machine_skipped(machine: &SshMachine, error: &CliError) {
 /// Tells the operator that `node` was removed without a login to its machine, which this machine does not know.
 fn warn_machine_unknown(node: &NodeId) {
     let note = format!(
-        "note: {node} is not in this machine's SSH inventory, so its machine may still have the forest's \
+        "note: {node} is not in the forest's SSH inventory, so its machine may still have the forest's \
          credentials; unless it was uninstalled before, run as root on that machine: forest-agent uninstall"
     );
     print_stderr(&note, "\n");
@@ -335,13 +336,11 @@ mod tests {
         }))
         .unwrap();
         let registry = Registry::empty();
-        assert!(provider.locate(&registry, &record).await.hosts.is_ok(), "a missing inventory is empty");
-
-        let path = provider.inventories.path(&record);
+        let path = dir.path().join("secrets/grove.signed.json");
         fs::create_dir_all(path.parent().unwrap()).unwrap();
         fs::write(&path, "{damaged").unwrap();
         let error = provider.locate(&registry, &record).await.hosts.unwrap_err();
-        assert_eq!(error.reason, Reason::LocalState);
+        assert_eq!(error.reason, Reason::UnsignedChange);
         assert!(error.message.contains(path.to_str().unwrap()), "{error}");
         assert_eq!(provider.destroy_node(&record, &record.members[0]).await, Err(error.clone()));
         let destroy_all = async |force| {
@@ -352,7 +351,5 @@ mod tests {
         assert_eq!(fs::read_to_string(&path).unwrap(), "{damaged");
 
         assert_eq!(destroy_all(true).await, Ok(Vec::new()));
-        provider.clean_up_after_teardown(&record).await.unwrap();
-        assert!(!path.exists());
     }
 }

@@ -20,8 +20,8 @@ use super::{PROVIDER_NAME, SshForestRecord, SshProvider, find_record};
 use crate::args;
 use crate::error::CliError;
 use crate::forest::artifacts::NodeBinariesOnShare;
+use crate::forest::deployment::{self, SignedBinaries};
 use crate::forest::discovery::ForestWithNodeAddresses;
-use crate::forest::engine_binary::require_signed_engine;
 use crate::forest::launch_options::{ArtifactContents, EngineEnvAndFiles, StoredEngineLaunchOptions};
 use crate::forest::plant_preview::{PlannedMachineInstall, PlannedStoreUse, placeholder_operator_section};
 use crate::forest::probe::NodeProbeAddress;
@@ -73,6 +73,13 @@ impl MachineProvisioning for SshProvider {
         let interrupted = if record.is_none() { find_record(registry, forest) } else { None };
         let new_nodes = if interrupted.is_some() { 0 } else { new_nodes };
         let known = record.or(interrupted.as_ref());
+        if let Some(record) = record {
+            // The binaries must not be selected from a replayed document.
+            ForestWithNodeAddresses::locate(self, registry, record.clone())
+                .await
+                .import_signed_documents()
+                .await?;
+        }
         let running = match known {
             Some(record) => self.find_running_nodes(registry, record, is_repair).await?,
             None => BTreeMap::new(),
@@ -107,8 +114,7 @@ impl MachineProvisioning for SshProvider {
             None => NodeBinarySet::find(binary_args, &self.engine, platform, &self.env, downloader).await?,
         };
         if let Some(record) = record.filter(|_| has_new_machine) {
-            require_signed_engine(&self.registry_client, forest, &binary_set.to_record())?;
-            preflight.engine_files = self.load_engine_files(record)?;
+            preflight.engine_files = self.load_engine_files(record).await?;
             let is_other_engine =
                 recorded.is_some_and(|recorded| recorded.engine != binary_set.to_record().engine);
             if let Some(server) = binary_args.engine_binary.as_ref().filter(|_| is_other_engine) {
@@ -145,29 +151,23 @@ impl MachineProvisioning for SshProvider {
         progress: &mut ProgressReporter,
     ) -> Result<Vec<NodeAwaitingReadiness>, CliError> {
         let record = &*record;
-        let mut inventory = self.inventories.load(record)?;
         let mut files = preflight.engine_files.clone();
         if !launch_inputs.launch_options.is_empty() {
-            inventory.launch_options = launch_inputs.launch_options.clone();
+            deployment::replace(&self.registry_client, record, &launch_inputs.launch_options)?;
             files = launch_inputs.contents.clone();
         } else if record.status == ForestLifecycleStatus::Provisioning {
             // The plant is being resumed without its options.
-            files = self.load_engine_files(record)?;
+            files = self.load_engine_files(record).await?;
         }
+        let launch_options: StoredEngineLaunchOptions = deployment::read(&self.registry_client, record)?;
         let mut errors = Vec::new();
         let mut installs = Vec::new();
         for (node, plan) in preflight.survey.assign(nodes) {
             match plan {
                 Ok(plan) => {
                     let operator = || Ok(self.registry_client.read_signed(&record.id)?.pins().to_section());
-                    let config = self.render_config(
-                        record,
-                        (node, plan),
-                        preflight,
-                        &inventory.launch_options,
-                        operator,
-                    )?;
-                    inventory.machines.insert(node.clone(), plan.machine.clone());
+                    let config =
+                        self.render_config(record, (node, plan), preflight, &launch_options, operator)?;
                     installs.push((node, plan, config));
                 }
                 Err(error) => errors.push(error),
@@ -180,22 +180,25 @@ impl MachineProvisioning for SshProvider {
             }
             // Binaries that the operator named for these nodes only do not become the forest's.
             if record.binaries.as_ref() == Some(binaries) {
-                inventory.binaries = Some(binaries.clone());
+                deployment::update(&self.registry_client, record, |signed: &mut SignedBinaries| {
+                    signed.get_or_insert_with(|| binaries.clone());
+                })?;
             }
         }
-        // Save the inventory before changing any machine.
-        self.inventories.save_with_artifacts(record, &inventory, &files)?;
+        self.update_artifact_cache(record, &files)?;
+        // Sign the inventory before changing any machine.
+        self.update_inventory(record, |machines| {
+            machines.extend(installs.iter().map(|(node, plan, _)| ((*node).clone(), plan.machine.clone())));
+        })?;
         let install = async |(node, plan, config): &(&NodeId, &MachinePlan, String)| {
             let Some(binaries) = binaries.as_ref().filter(|_| !plan.is_running) else {
                 return plan.write_config(config).await;
             };
             self.prepare_machine(record, plan, &files).await?;
             // This is recorded before the node can create a store, so that no later run moves that store aside.
-            let mut inventory = self.inventories.load(record)?;
-            inventory
-                .machines
-                .insert((*node).clone(), SshMachine { is_installed: true, ..plan.machine.clone() });
-            self.inventories.save(record, &inventory)?;
+            self.update_inventory(record, |machines| {
+                machines.insert((*node).clone(), SshMachine { is_installed: true, ..plan.machine.clone() });
+            })?;
             self.install(plan, config, &binaries.agent).await
         };
         let task = format!("installing on {}", pluralize(nodes.len(), "machine"));
@@ -227,11 +230,11 @@ impl MachineProvisioning for SshProvider {
         let scope =
             SurveyScope { record: Some(&record), is_repair: true, new_nodes: 0, named, running: &running };
         let survey = self.survey(&scope).await?;
-        let machines = self.inventories.load(&record)?.machines;
+        let machines = self.load_inventory(&record)?.machines;
         let mut nodes = Vec::new();
         let mut errors = Vec::new();
         for (node, plan) in survey.members.iter().filter(|(node, _)| record.members.contains(node)) {
-            let is_pending = record.pending.iter().any(|pending| pending.id() == node);
+            let is_pending = record.pending.contains(node);
             match plan {
                 Ok(plan) if plan.is_running && !is_pending && plan.matches(machines.get(node)) => {}
                 Ok(_) => nodes.push(node.clone()),
@@ -291,7 +294,7 @@ impl MachineProvisioning for SshProvider {
 
 impl ProviderExtras for SshProvider {
     fn node_machines(&self, record: &SshForestRecord) -> Result<BTreeMap<NodeId, NodeMachine>, CliError> {
-        let machines = self.inventories.load(record)?.machines.into_iter();
+        let machines = self.load_inventory(record)?.machines.into_iter();
         Ok(machines.map(|(node, machine)| (node, NodeMachine::Ssh(spec_item(&machine)))).collect())
     }
 
@@ -378,10 +381,17 @@ impl SshPreflightResult {
 }
 
 impl MachinePlan {
-    /// Returns whether the inventory's entry needs no update. Its list of addresses is only a hint.
+    /// Returns whether the inventory's entry needs no update. Its list of addresses is only a hint, and operators may define
+    /// an alias differently or know different keys of the same host.
     fn matches(&self, recorded: Option<&SshMachine>) -> bool {
         recorded.is_some_and(|recorded| {
-            *recorded == SshMachine { addresses: recorded.addresses.clone(), ..self.machine.clone() }
+            let mut observed = self.machine.clone();
+            observed.addresses.clone_from(&recorded.addresses);
+            observed.alias_target.clone_from(&recorded.alias_target);
+            if observed.host_keys.is_subset(&recorded.host_keys) {
+                observed.host_keys.clone_from(&recorded.host_keys);
+            }
+            observed == *recorded
         })
     }
 

@@ -2,31 +2,25 @@
 //! share.
 
 use forest_core::id::{ForestId, NodeId};
-use forest_core::registry::Registry;
 use serde_json::json;
 
-use super::inventory::SshInventoryStore;
+use super::inventory::SshMachineInventory;
 use super::{NodeRegistryAccessMethod, PROVIDER_NAME, SshForestRecord, SshProvider};
-use crate::environment::EnvironmentVariables;
 use crate::error::CliError;
-use crate::forest::launch_options::StoredEngineLaunchOptions;
+use crate::forest::deployment;
 use crate::forest::provider::NodeRevocation;
-use crate::provider::remote::instance::select_instance;
+use crate::registry_client::RegistryClient;
 
-/// Returns the record that this machine's SSH inventory implies, or `None` if it has no inventory of the forest.
+/// Returns the record that the forest's SSH inventory implies, or `None` if no verified document lists machines.
 pub(crate) fn record_from_inventory(
-    env: &EnvironmentVariables,
-    registry: &Registry,
+    registry_client: &RegistryClient,
     forest: &ForestId,
 ) -> Result<Option<SshForestRecord>, CliError> {
-    let inventories = SshInventoryStore::new(env)?;
-    let instance = select_instance(inventories.instances(forest), registry, forest, "the SSH inventory")?;
-    let identity = json!({"provider": PROVIDER_NAME, "provisioning": instance});
-    let Some(empty) = SshForestRecord::from_machines(forest, identity.clone(), Vec::new()) else {
-        return Ok(None);
-    };
-    let machines = inventories.load(&empty)?.machines.into_keys().collect();
-    Ok(SshForestRecord::from_machines(forest, identity, machines))
+    let Ok(document) = registry_client.read_signed(forest) else { return Ok(None) };
+    let SshMachineInventory { machines } = deployment::section(&document)?;
+    let identity = json!({"provider": PROVIDER_NAME, "provisioning": deployment::provisioning_id(&document)});
+    let record = SshForestRecord::from_machines(forest, identity, machines.into_keys().collect());
+    Ok(record.filter(|record| !record.members.is_empty()))
 }
 
 impl NodeRevocation for SshProvider {
@@ -45,16 +39,7 @@ impl NodeRevocation for SshProvider {
         Ok(Some(format!("Power the machine off or disconnect it, and {share_steps}.")))
     }
 
-    fn deployed_launch_options(&self, record: &SshForestRecord) -> Option<StoredEngineLaunchOptions> {
-        let inventory = self.inventories.load(record).ok()?;
-        // An inventory that only names machines says nothing about what they run.
-        (inventory.binaries.is_some() || !inventory.launch_options.is_empty())
-            .then_some(inventory.launch_options)
-    }
-
     async fn discard_machine(&self, record: &SshForestRecord, node: &NodeId) -> Result<(), CliError> {
-        let mut inventory = self.inventories.load(record)?;
-        inventory.machines.remove(node);
-        self.inventories.save(record, &inventory)
+        self.update_inventory(record, |machines| drop(machines.remove(node)))
     }
 }

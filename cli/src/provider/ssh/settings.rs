@@ -1,10 +1,16 @@
 //! Reads the settings that the operator's SSH configuration has for a destination, and derives the options that
 //! override those which would break a command.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use crate::provider::remote::ssh::SshCommandBuilder;
+use serde::{Deserialize, Serialize};
+
+use super::known_hosts;
+use crate::error::CliError;
+use crate::provider::remote::ssh::{SshCommandBuilder, quote_option_path};
 
 /// The connect timeout in seconds, unless the operator has configured one. It limits the wait for a dead machine.
 const DEFAULT_CONNECT_TIMEOUT_SECONDS: u32 = 15;
@@ -13,6 +19,14 @@ const RESOLVE_TIMEOUT: Duration = Duration::from_secs(5);
 /// them, so each is passed only if ssh prints it. `IgnoreUnknown` would replace the operator's own list.
 const NEWER_OPTIONS: [(&str, &str); 3] =
     [("sessiontype", "default"), ("stdinnull", "no"), ("forkafterauthentication", "no")];
+
+/// The host, port and user that an SSH configuration gives to an alias.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct SshAliasTarget {
+    host_name: String,
+    port: u16,
+    user: String,
+}
 
 /// The effective SSH settings for a destination, as printed by `ssh -G`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -24,19 +38,46 @@ pub(super) struct SshHostSettings {
     pub(super) is_proxied: bool,
     /// Maximum time to establish the connection.
     pub(super) connect_timeout: Duration,
+    /// What the destination stands for, if the configuration gives it another host name and no proxy.
+    pub(super) alias_target: Option<SshAliasTarget>,
+    known_hosts_files: Vec<PathBuf>,
     overrides: Vec<String>,
 }
 
 impl SshHostSettings {
-    /// Queries ssh, which makes no connection for this. If that fails, the login reports why.
-    pub(super) async fn query(commands: &SshCommandBuilder, destination: &str) -> Self {
-        let (host, port) = split_port(destination);
-        let options: Vec<&str> = port.into_iter().flat_map(|port| ["-p", port]).chain(["-G"]).collect();
-        let output = commands.command(&host, &options, &[]).output().await;
-        Self::parse(&String::from_utf8_lossy(&output.map(|output| output.stdout).unwrap_or_default()))
+    /// Queries ssh, which makes no connection for this. If that fails, the login reports why. `signed_alias` applies
+    /// unless the operator's configuration says how to reach the destination.
+    pub(super) async fn query(
+        commands: &SshCommandBuilder,
+        destination: &str,
+        signed_alias: Option<SshAliasTarget>,
+    ) -> Self {
+        let own = Self::query_with(commands, destination, Vec::new()).await;
+        match signed_alias {
+            Some(SshAliasTarget { host_name, port, user })
+                if own.alias_target.is_none() && !own.is_proxied =>
+            {
+                let host_name = host_name.replace('%', "%%");
+                let overrides =
+                    vec![format!("HostName={host_name}"), format!("Port={port}"), format!("User={user}")];
+                Self::query_with(commands, destination, overrides).await
+            }
+            _ => own,
+        }
     }
 
-    fn parse(text: &str) -> Self {
+    async fn query_with(commands: &SshCommandBuilder, destination: &str, overrides: Vec<String>) -> Self {
+        let (host, port) = split_port(destination);
+        let mut options: Vec<&str> = port.into_iter().flat_map(|port| ["-p", port]).chain(["-G"]).collect();
+        options.extend(overrides.iter().flat_map(|option| ["-o", option.as_str()]));
+        let output = commands.command(&host, &options, &[]).output().await;
+        let stdout = output.map(|output| output.stdout).unwrap_or_default();
+        let mut settings = Self::parse(&host, &String::from_utf8_lossy(&stdout));
+        settings.overrides.extend(overrides);
+        settings
+    }
+
+    fn parse(destination: &str, text: &str) -> Self {
         let value = |key: &str| text.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix(' '));
         let host_name = value("hostname").unwrap_or_default().to_owned();
         let host_key_name = match (value("hostkeyalias"), value("port")) {
@@ -48,13 +89,50 @@ impl SshHostSettings {
         let timeout: u32 = timeout.unwrap_or(DEFAULT_CONNECT_TIMEOUT_SECONDS);
         let known = NEWER_OPTIONS.into_iter().filter(|(key, _)| value(key).is_some());
         let overrides = known.map(|(key, value)| format!("{key}={value}"));
+        let is_proxied = value("proxyjump").or(value("proxycommand")).is_some_and(|proxy| proxy != "none");
+        let named_host = destination.rsplit('@').next().unwrap_or_default();
+        let is_alias = !is_proxied && !named_host.eq_ignore_ascii_case(&host_name);
+        let alias_target = value("port").zip(value("user")).filter(|_| is_alias).and_then(|(port, user)| {
+            Some(SshAliasTarget {
+                host_name: host_name.clone(),
+                port: port.parse().ok()?,
+                user: user.to_owned(),
+            })
+        });
+        let file_lists = ["userknownhostsfile", "globalknownhostsfile"].into_iter().filter_map(value);
         Self {
             host_name,
             host_key_name,
-            is_proxied: value("proxyjump").or(value("proxycommand")).is_some_and(|proxy| proxy != "none"),
+            is_proxied,
+            alias_target,
+            known_hosts_files: file_lists.flat_map(str::split_whitespace).map(PathBuf::from).collect(),
             connect_timeout: Duration::from_secs(timeout.into()),
             overrides: overrides.chain([format!("ConnectTimeout={timeout}")]).collect(),
         }
+    }
+
+    /// Returns the `known_hosts` entries that ssh has for the destination with these settings.
+    pub(super) async fn host_keys(&self) -> BTreeSet<String> {
+        known_hosts::find_entries(&self.host_key_name, &self.known_hosts_files).await
+    }
+
+    /// Makes ssh accept the `signed` host keys, unless the operator has a key for the host. They are written to `dir`.
+    pub(super) async fn trust_host_keys(
+        &mut self,
+        signed: &BTreeSet<String>,
+        dir: &Path,
+    ) -> Result<(), CliError> {
+        let own = self.host_keys().await;
+        let effective = known_hosts::effective_entries(&own, signed);
+        if effective != own {
+            let file = known_hosts::write_file(dir, &effective)?;
+            self.overrides.push(format!("UserKnownHostsFile={}", quote_option_path(&file)));
+            self.overrides.extend(
+                ["StrictHostKeyChecking=yes", "UpdateHostKeys=no", "CheckHostIP=no"].map(String::from),
+            );
+            self.known_hosts_files = vec![file];
+        }
+        Ok(())
     }
 
     /// Resolves the host name on this machine.
@@ -75,7 +153,8 @@ impl SshHostSettings {
                 "CheckHostIP=no".to_owned(),
             ]
         });
-        self.overrides.iter().cloned().chain(redirect).collect()
+        // ssh uses the first value of an option, and the overrides may have a host name too.
+        redirect.chain(self.overrides.iter().cloned()).collect()
     }
 }
 
@@ -105,10 +184,12 @@ mod tests {
 
     #[test]
     fn only_options_that_the_installed_ssh_knows_are_overridden() {
-        let old = SshHostSettings::parse("hostname a\nport 22\nconnecttimeout none\n");
+        let old = SshHostSettings::parse("a", "hostname a\nport 22\nconnecttimeout none\n");
         assert_eq!(old.login_options(None), ["ConnectTimeout=15"]);
-        let new =
-            SshHostSettings::parse("hostname a\nport 2222\nconnecttimeout 40\nstdinnull yes\nproxyjump b\n");
+        let new = SshHostSettings::parse(
+            "a",
+            "hostname a\nport 2222\nconnecttimeout 40\nstdinnull yes\nproxyjump b\n",
+        );
         assert_eq!(new.login_options(None), ["stdinnull=no", "ConnectTimeout=40"]);
         assert!(new.is_proxied && !old.is_proxied);
         assert!(new.login_options("10.0.0.2".parse().ok()).contains(&"HostKeyAlias=[a]:2222".to_owned()));

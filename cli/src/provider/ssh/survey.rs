@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use forest_core::id::NodeId;
 use forest_core::reason::Reason;
+use forest_core::spec::MachineSpec;
 use futures::future::{join_all, try_join_all};
 
 use super::connection::SshConnection;
@@ -16,12 +17,10 @@ use super::facts::{DEFAULT_DATA_DIR, FoundStore, InstalledAgentConfig, MachineFa
 use super::inventory::{SshMachine, not_in_inventory_error};
 use super::peer_address::{MachineAddresses, PeerAddress, select_peer_addresses};
 use super::plan::{MachineOwnerEvidence, identify_node, merge_peer_address, plan_member_store};
-use super::spec::MachineSpec;
 use super::{NodeRegistryAccessMethod, SshForestRecord, SshProvider};
 use crate::elf::CpuArchitecture;
 use crate::error::CliError;
 use crate::forest::plant_preview::PlannedStoreUse;
-use crate::forest::record::{NodeBeingCreated, RegistryChangeAuthor};
 use crate::ui::pluralize;
 
 /// A machine, and what installing or repairing its node does there.
@@ -63,20 +62,16 @@ impl SshProvider {
     /// # Errors
     /// Fails if there are too few machines, or if a new or named machine cannot be used.
     pub(super) async fn survey(&self, scope: &SurveyScope<'_>) -> Result<MachineSurvey, CliError> {
-        let inventory = scope.record.map(|record| self.inventories.load(record)).transpose()?;
+        let inventory = scope.record.map(|record| self.load_inventory(record)).transpose()?;
         let machines = inventory.unwrap_or_default().machines;
         let parse =
             |texts: &[String]| texts.iter().map(|text| text.parse()).collect::<Result<Vec<MachineSpec>, _>>();
         let mut named = parse(scope.named)?;
         let candidates = if named.is_empty() { parse(&self.configured_machines)? } else { named.clone() };
-        let pending =
-            || scope.record.into_iter().flat_map(|record| &record.pending).map(NodeBeingCreated::id);
+        let pending = || scope.record.into_iter().flat_map(|record| &record.pending);
         let unassigned = pending().filter(|node| !machines.contains_key(*node)).count();
         // `grow` first resumes the nodes of an interrupted run, which have their machines already.
-        let author = RegistryChangeAuthor::current();
-        let is_abandoned =
-            |node: &NodeId| scope.record.is_some_and(|record| !record.is_being_created(node, &author));
-        let resumed = pending().filter(|node| machines.contains_key(*node) && is_abandoned(node)).count();
+        let resumed = pending().filter(|node| machines.contains_key(*node)).count();
         let wanted = scope.new_nodes.max(unassigned);
         let required =
             if scope.is_repair { 0 } else { scope.new_nodes.saturating_sub(resumed).max(unassigned) };
@@ -118,7 +113,7 @@ impl SshProvider {
                 machines.iter().filter_map(|(node, machine)| Some((node.clone(), find_spec(machine)?))),
             );
         }
-        let is_concerned = |node: &&NodeId| match record.pending.iter().any(|pending| pending.id() == *node) {
+        let is_concerned = |node: &&NodeId| match record.pending.contains(node) {
             true => machines.contains_key(*node) || named.contains_key(*node),
             false => scope.is_repair,
         };
@@ -214,7 +209,7 @@ impl SshProvider {
             peer_address: merge_peer_address(spec.and_then(|spec| spec.address), config, recorded_address),
             data_dir,
             is_installed: recorded.is_none_or(|recorded| recorded.is_installed),
-            ..describe_machine(&connection, &facts)
+            ..describe_machine(&connection, &facts).await
         };
         let store = match (is_running, machine.is_installed) {
             (true, _) => PlannedStoreUse::Reuse,
@@ -234,8 +229,9 @@ impl SshProvider {
         specs: &[MachineSpec],
         count: RangeInclusive<usize>,
     ) -> Result<Vec<MachinePlan>, CliError> {
+        let used = self.load_all_machines();
         let (in_use, available): (Vec<&MachineSpec>, Vec<&MachineSpec>) =
-            specs.iter().partition(|spec| self.inventories.is_in_use(&spec.destination));
+            specs.iter().partition(|spec| used.iter().any(|machine| machine.destination == spec.destination));
         if available.len() < *count.start() {
             let in_use: String =
                 in_use.into_iter().map(|spec| format!("; {} is already a node", spec.destination)).collect();
@@ -276,7 +272,7 @@ impl SshProvider {
         let machine = SshMachine {
             peer_address: spec.address.map_or(PeerAddress::Auto, PeerAddress::Configured),
             data_dir: spec.data_dir.clone(),
-            ..describe_machine(&connection, &facts)
+            ..describe_machine(&connection, &facts).await
         };
         let store = check_new_machine(record, &connection, &machine).await?;
         Ok(MachinePlan { connection, facts, machine, store, is_running: false })
@@ -292,6 +288,8 @@ impl SshProvider {
 
     /// Probes every configured machine and reports whether it is a node or can become one.
     pub(crate) async fn probe_configured_machines(&self) -> Vec<Result<String, CliError>> {
+        // This machine may know their host keys only from the inventories.
+        self.load_all_machines();
         let probe = async |text: &String| {
             let MachineSpec { destination, data_dir, .. } = text.parse()?;
             let connection = self.ssh.connect(&destination).await?;
@@ -309,9 +307,11 @@ impl SshProvider {
 }
 
 /// Returns the inventory entry of a machine that has no node and no settings yet.
-fn describe_machine(connection: &SshConnection, facts: &MachineFacts) -> SshMachine {
+async fn describe_machine(connection: &SshConnection, facts: &MachineFacts) -> SshMachine {
     SshMachine {
         destination: connection.target.destination.clone(),
+        alias_target: connection.settings.alias_target.clone(),
+        host_keys: connection.settings.host_keys().await,
         moved_to: connection.target.moved_to,
         machine_id: connection.identity.machine_id.clone(),
         addresses: facts.addresses.iter().map(|assigned| assigned.address.addr()).collect(),

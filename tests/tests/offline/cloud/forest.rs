@@ -5,10 +5,11 @@ use std::path::PathBuf;
 
 use forest_core::id::ForestId;
 use forest_core::registry::Registry;
+use jiff::Timestamp;
 use morpheus::testing::config::RegistryConfig;
 use morpheus::testing::forest::artifacts::NodeBinariesOnShare;
 use morpheus::testing::forest::provision::update_record;
-use morpheus::testing::forest::record::{self, NewForestSettings, RegistryChangeAuthor};
+use morpheus::testing::forest::record::{self, NewForestSettings};
 use morpheus::testing::forest::teardown::teardown as teardown_forest;
 use morpheus::testing::provider::hetzner::destroy::destroy_forest;
 use morpheus::testing::provider::hetzner::record::HetznerForestRecord;
@@ -87,7 +88,7 @@ async fn plant(
     let settings = NewForestSettings::<Option<NodeBinariesOnShare>>::new("hetzner", "fsn1", None);
     let request = NewForestSettings { count: 2, provisioning_id: command.to_owned(), ..settings };
     let (plan, nodes) = update_record(&share.client, |registry| {
-        record::plant(registry, &forest_id(), &request, &RegistryChangeAuthor::current())
+        record::plant(registry, &forest_id(), &request, Timestamp::now())
     })?;
     create_servers(&provisioner, &plan, nodes, offers).await
 }
@@ -106,9 +107,7 @@ async fn grow(
 
 /// Adds `count` nodes to the forest's record in the registry.
 fn record_growth(share: &TempShare, count: u8) -> Result<(HetznerForestRecord, Vec<NodeId>), CliError> {
-    update_record(&share.client, |registry| {
-        record::grow(registry, &forest_id(), count, &RegistryChangeAuthor::current())
-    })
+    update_record(&share.client, |registry| record::grow(registry, &forest_id(), count, Timestamp::now()))
 }
 
 async fn create_servers(
@@ -170,7 +169,7 @@ async fn cluster_creation_and_teardown_complete_when_rerun_after_a_kill_at_any_c
 }
 
 #[tokio::test]
-async fn concurrent_cluster_creations_yield_one_cluster_and_concurrent_grows_each_add_nodes() {
+async fn concurrent_cluster_creations_yield_one_cluster_that_can_grow() {
     let fake = FakeHetzner::start();
     let share = TempShare::new();
     let offers = server_offers().await;
@@ -179,9 +178,7 @@ async fn concurrent_cluster_creations_yield_one_cluster_and_concurrent_grows_eac
     one.unwrap();
     other.unwrap();
     assert_complete(&fake, 2);
-    let (one, other) = tokio::join!(grow(&fake, &share, &offers, 2), grow(&fake, &share, &offers, 2));
-    one.unwrap();
-    other.unwrap();
+    grow(&fake, &share, &offers, 4).await.unwrap();
     assert_complete(&fake, 6);
     assert_eq!(share.plan().unwrap().next_node, 7);
     teardown(&fake, &share).await.unwrap();

@@ -78,30 +78,30 @@ fn cloud_cluster_creation_and_teardown_complete_when_rerun_after_the_cli_is_kill
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn concurrent_create_grow_and_teardown_commands_leave_consistent_cloud_resources() {
+fn second_operator_sees_who_holds_the_lock_and_resumes_the_interrupted_command() {
     let (cloud, one) = healthy_cloud();
     let other = cloud.cli_host();
-    let run_concurrently =
-        |command: &dyn Fn(&OperatorMachineFixture) -> Command, held_path: &'static str, calls: usize| {
-            let before = cloud.api.project().count_requests("POST", held_path);
-            cloud.api.inject(ApiFaultInjectionRule::on("POST", held_path, InjectedApiFault::Hold).always());
-            let started = [&one, &other].map(|cli| RunningCommand::new(&mut command(cli)));
-            let expected = before + calls;
-            wait_until("both commands have sent their requests", || {
-                (cloud.api.project().count_requests("POST", held_path) >= expected).then_some(())
-            });
-            cloud.api.project().fault_rules.clear();
-            started.map(|command| wait_for_output(command).assert_exit_code(0))
-        };
-    // Hold the firewall creation, so that neither command finds an existing firewall.
-    let _ = run_concurrently(&plant, "/firewalls", 2);
+    let interrupt_and_resume = |command: &dyn Fn(&OperatorMachineFixture) -> Command, holder: &str| {
+        let count_requests = || cloud.api.project().count_requests("POST", "/servers");
+        let before = count_requests();
+        cloud.api.inject(ApiFaultInjectionRule::on("POST", "/servers", InjectedApiFault::Hold).always());
+        let first = RunningCommand::new(command(&one).env("USER", "alice"));
+        wait_until("the command is creating servers", || (count_requests() > before).then_some(()));
+        for mut conflicting in [command(&other), teardown(&other)] {
+            let refused = run_command(&mut conflicting).assert_exit_code(1).json();
+            assert_eq!(refused["error"]["reason"], "busy", "{refused:#}");
+            assert!(refused["error"]["message"].as_str().unwrap().contains(holder), "{refused:#}");
+        }
+        signal(first.id(), Signal::INT);
+        let _ = wait_for_output(first);
+        cloud.api.project().fault_rules.clear();
+        run_command(&mut command(&other)).assert_exit_code(0);
+    };
+    interrupt_and_resume(&plant, "`morpheus plant`, which alice");
     assert_exact_resources(&cloud, 2);
-    let _ = run_concurrently(&|cli| cli.command(&["grow", "grove", "--nodes", "2", "--json"]), "/servers", 4);
-    assert_exact_resources(&cloud, 6);
-    assert_eq!(cloud.registry()["forests"]["grove"]["next_node"], 7);
-    // Both tear the forest down concurrently.
-    let outputs = [&one, &other].map(|cli| RunningCommand::new(&mut teardown(cli))).map(wait_for_output);
-    assert!(outputs.iter().all(|output| [Some(0), Some(3)].contains(&output.code)), "{outputs:?}");
+    interrupt_and_resume(&|cli| cli.command(&["grow", "grove", "--nodes", "2", "--json"]), "`morpheus grow`");
+    assert_exact_resources(&cloud, 4);
+    run_command(&mut teardown(&other)).assert_exit_code(0);
     assert_no_leftovers(&cloud);
 }
 

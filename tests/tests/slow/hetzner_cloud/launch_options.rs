@@ -112,15 +112,10 @@ fn new_cloud_nodes_get_nimsforest_and_its_files_without_options_whatever_the_reg
         forest["binaries"]["engine_kind"] = json!("nats-server");
         forest["binaries"]["engine"] = forest["binaries"]["witness"].take();
     });
-    // Another CLI host has no record of the binaries, so only the signed document reveals the forgery.
-    let records = cli.path(".local/state/morpheus/binaries");
-    let instance = cloud.registry()["forests"]["grove"]["provisioning"].as_str().unwrap().to_owned();
-    let record = records.join(format!("grove-{instance}.json"));
-    fs::rename(&record, records.join("aside")).unwrap();
+    fs::remove_dir_all(cli.path(".local/state/morpheus")).unwrap();
     let mut grow = cli.command(&["grow", "grove", "--nodes", "1", "--json", "--engine-binary", &server]);
     let refused = run_command(grow.arg("--agent-binary").arg(stripped_agent_binary())).json();
     assert_eq!(refused["error"]["reason"], "binary_kind", "{refused:#}");
-    fs::rename(records.join("aside"), record).unwrap();
 
     cli.run(&["grow", "grove", "--nodes", "1"]).assert_exit_code(0);
     let bodies: Vec<String> =

@@ -1,6 +1,6 @@
 //! Repair of drift between the forest record, servers and registry entries, and automatic growth under load.
 
-use forest_tests::cloud::cli_host::{run_command, stripped_agent_binary, wait_for_output};
+use forest_tests::cloud::cli_host::{run_command, wait_for_output};
 use forest_tests::cloud::{
     CloudServerSimulationMode, FakeAgentResponses, OperatorMachineFixture, SimulatedCloud,
 };
@@ -155,11 +155,7 @@ fn concurrent_autoscaling_commands_add_only_one_node() {
     run_command(&mut cli.plant_command(&nats::server(), &["small", "--name", "grove"])).assert_exit_code(0);
     cloud.register_members("grove");
     let other = cloud.cli_host();
-    let both = [&cli, &other].map(|cli| {
-        // The second CLI host did not plant the forest, so it must name the binaries for new nodes.
-        let mut grow = cli.command(&["grow", "grove", "--auto", "--agent-binary"]);
-        RunningCommand::new(grow.arg(stripped_agent_binary()).arg("--engine-binary").arg(nats::server()))
-    });
+    let both = [&cli, &other].map(|cli| RunningCommand::new(&mut cli.command(&["grow", "grove", "--auto"])));
     let _ = both.map(|command| wait_for_output(command).assert_exit_code(0));
     assert_exact_resources(&cloud, 2);
 }

@@ -161,3 +161,51 @@ fn nodes_that_were_set_up_by_hand_run_without_a_key_and_accept_users_once_they_p
     wait_for_value("the node without a key has the document", || keyless.health(), has_document);
     assert!(!keyless.path("run/ingress.conf").exists() && first.path("run/ingress.conf").exists());
 }
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn forest_that_was_set_up_by_hand_follows_a_spec_and_rotates_its_credentials() {
+    let cli = LocalForestCliFixture::new();
+    let first = node_builder("grove-node-1", &nats::server()).start();
+    first.wait_until_healthy();
+    let second = node_builder("grove-node-2", &nats::server()).registry(&first.registry).start();
+    second.wait_until_healthy();
+    let nodes = [&first, &second];
+    let config = cli.config_path();
+    fs::write(&config, format!("registry:\n  type: local\n  path: {}\n", first.registry.display())).unwrap();
+    let run = |args: &[&str]| cli.run_as(&signed::OPERATOR_KEY, &[args, &["--config", &config]].concat());
+    let apply = |keys: &str| {
+        let file = cli.state.path().join("grove.yaml");
+        fs::write(&file, format!("name: grove\n{keys}\n")).unwrap();
+        run(&["apply", "-f", file.to_str().unwrap()])
+    };
+    let refused = run(&["user", "add", "grove", "shop"]);
+    assert!(refused["error"]["message"].as_str().unwrap().contains("operator init grove"), "{refused:#}");
+    let initialized = run(&["operator", "init", "grove"]);
+    let pin: Vec<&str> = initialized["pin_command"].as_str().unwrap().split(' ').skip(1).collect();
+    for node in nodes {
+        assert!(node.run(&pin).status.success());
+    }
+    wait_for_value(
+        "the forest is healthy",
+        || run(&["status", "grove"]),
+        |status| status["status"] == "pass",
+    );
+
+    let spec = "users: { shop: {} }\nserver: { max_payload: 2MB }";
+    for expected in ["applied", "unchanged"] {
+        let output = apply(spec);
+        assert_eq!(output["result"], expected, "{output:#}");
+    }
+    assert!(nodes.iter().all(|node| node.health()["ingress"].is_object()));
+    assert_eq!(apply("nodes: 3")["error"]["reason"], "not_supported");
+    assert_eq!(run(&["user", "add", "grove", "app"])["user"], "app");
+    assert_eq!(run(&["export", "grove"])["users"].as_object().unwrap().len(), 2);
+
+    assert_eq!(run(&["rotate-secrets", "grove"])["error"], Value::Null);
+    let password = signed::read_document(&first.path("share"), "grove").credentials.route.password;
+    for node in nodes {
+        assert_eq!(node.health()["rotation"]["epoch"], 1);
+        assert!(fs::read_to_string(node.path("run/ingress.conf")).unwrap().contains(password.expose()));
+    }
+}

@@ -101,7 +101,7 @@ fn unusable_machine_is_refused_with_the_cause_and_a_dry_run_changes_nothing() {
     assert_eq!(plan["machines"][1]["address"], address.to_string(), "{plan:#}");
     assert_eq!(read_registry(&machines), Value::Null);
     assert_eq!(dir_entry_names(&machines.disk_path(1, "opt")), [""; 0]);
-    assert!(!machines.path(".local/state/morpheus/machines").exists());
+    assert!(!machines.path("share/secrets").exists());
 
     let _ = run_plant(&machines, "plant ssh root@m1 --name grove --yes").assert_exit_code(0);
     let grow = format!("grow grove --nodes 1 --machine root@m2,address={address} --json");

@@ -12,7 +12,7 @@ use forest_tests::wait::wait_until;
 
 use super::read_agent_yaml;
 use crate::common::ssh::{
-    dir_entry_names, machines_with_share, retry_until_success, run_morpheus, run_plant,
+    dir_entry_names, machines_with_share, remove_inventory, retry_until_success, run_morpheus, run_plant,
 };
 
 const MESSAGES: u64 = 20;
@@ -107,7 +107,7 @@ fn repair_of_a_single_node_keeps_manual_settings_and_finds_its_store_on_another_
     fs::rename(machines.disk_path(1, DATA_DIR), machines.disk_path(1, "mnt/data")).unwrap();
     let refused = run_plant(&machines, "repair birch --yes").assert_exit_code(1).stderr;
     assert!(refused.contains("--machine root@m1,data_dir=/mnt/data"), "{refused}");
-    fs::remove_dir_all(machines.path(".local/state/morpheus/machines")).unwrap();
+    remove_inventory(&machines, "birch");
     let _ =
         run_plant(&machines, "repair birch --yes --machine root@m1,data_dir=/mnt/data").assert_exit_code(0);
     assert_eq!(count_orders(&machines), MESSAGES);

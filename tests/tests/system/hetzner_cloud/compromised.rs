@@ -4,7 +4,7 @@
 use std::fs;
 use std::path::PathBuf;
 
-use forest_tests::cloud::cli_host::{run_command, stripped_agent_binary};
+use forest_tests::cloud::cli_host::run_command;
 use forest_tests::cloud::{
     CapturedCommandOutput, CloudServerSimulationMode, FakeAgentResponses, OperatorMachineFixture,
     SimulatedCloud,
@@ -53,8 +53,8 @@ fn newer_engine(cli: &OperatorMachineFixture) -> PathBuf {
 fn binary_injected_into_the_registry_by_a_compromised_node_is_not_installed_on_other_nodes() {
     let (cloud, cli) = plant_two_nodes();
     inject_malicious_agent(&cloud);
-    // Simulate a forest that was planted from another CLI host, so that this one has no record of its binaries.
-    let _ = fs::remove_dir_all(cli.path(".local/state/morpheus/binaries"));
+    // Simulate a forest that was planted from another CLI host.
+    fs::remove_dir_all(cli.path(".local/state/morpheus")).unwrap();
     let engine = newer_engine(&cli);
     // The fake ssh lists no streams, so the commands that stop or recreate a server need the flag.
     cli.run(&["upgrade", "grove", "--accept-data-loss", "--engine-binary", engine.to_str().unwrap()])
@@ -67,16 +67,8 @@ fn binary_injected_into_the_registry_by_a_compromised_node_is_not_installed_on_o
 
     // The user data of new and recreated servers does not refer to the attacker's binary either.
     cloud.delete_out_of_band("grove-node-2");
-    for args in [&["grow", "grove", "--nodes", "1"][..], &["repair", "grove", "--yes", "--accept-data-loss"]]
-    {
-        let refused = cli.run(&[args, &["--json"]].concat()).assert_exit_code(1).json();
-        assert_eq!(refused["error"]["reason"], "binary_missing", "{refused:#}");
-        let message = refused["error"]["message"].as_str().unwrap();
-        assert!(message.contains("--agent-binary FILE") && !message.contains("--engine-binary"), "{message}");
-    }
-    let mut repair = cli.command(&["repair", "grove", "--accept-data-loss", "--agent-binary"]);
-    run_command(repair.arg(stripped_agent_binary()).arg("--engine-binary").arg(nats::server()))
-        .assert_exit_code(0);
+    inject_malicious_agent(&cloud);
+    cli.run(&["repair", "grove", "--yes", "--accept-data-loss"]).assert_exit_code(0);
     let create_request = cloud
         .api
         .project()

@@ -1,6 +1,5 @@
 //! The binaries and engine files that cloud nodes fetch from the share.
 
-pub mod trust;
 mod upload;
 
 /// Directory of binaries on the share.

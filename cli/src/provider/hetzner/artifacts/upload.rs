@@ -1,5 +1,5 @@
 //! Uploads binaries and the engines' launch options to the share, and deletes those that are no longer used. Nodes are
-//! directed only to files that this CLI host uploaded or specified itself.
+//! directed only to files whose digests an operator has signed.
 
 use forest_core::cluster_record;
 use forest_core::id::{ForestId, NodeId};
@@ -11,6 +11,7 @@ use jiff::{SignedDuration, Timestamp};
 use super::SHARE_BIN_DIR;
 use crate::error::CliError;
 use crate::forest::artifacts::{self, NodeBinariesOnShare, ShareArtifactRef};
+use crate::forest::deployment::{self, SignedBinaries};
 use crate::forest::discovery::ForestWithNodeAddresses;
 use crate::forest::launch_options::{
     EngineEnvAndFiles, StoredEngineLaunchOptions, unverified_launch_options_error,
@@ -33,10 +34,18 @@ impl ArtifactDelivery for HetznerProvider {
         record: &HetznerForestRecord,
         files: UpgradeBinaryPaths<'_>,
     ) -> Result<RemoteUpgradeBinaries, CliError> {
-        let deployed = self.deployment_records.deployed_binaries(&record.forest_labels());
-        RemoteUpgradeBinaries::inspect(record, files, &self.machine.image, |role, binary| {
-            record.upgrading.is_some() && deployed.contains(role, binary)
-        })
+        if record.upgrading.is_some() {
+            // The nodes must not get the binaries of a replayed document.
+            ForestWithNodeAddresses::locate_live(self, &record.id).await?.import_signed_documents().await?;
+        }
+        let signed: SignedBinaries = deployment::read(&self.registry_client, record)?;
+        RemoteUpgradeBinaries::inspect(
+            record,
+            signed.as_ref(),
+            files,
+            &self.machine.image,
+            record.upgrading.is_some(),
+        )
     }
 
     async fn upload(
@@ -47,8 +56,7 @@ impl ArtifactDelivery for HetznerProvider {
         restart: UpgradeRestartOptions,
         progress: &mut ProgressReporter,
     ) -> Result<Option<NodeBinariesOnShare>, CliError> {
-        let changed = upgrade.changed_binaries.iter().map(|(role, binary)| (*role, binary));
-        let files: Vec<_> = changed.clone().map(|(_, binary)| binary.clone()).collect();
+        let files: Vec<_> = upgrade.changed_binaries.iter().map(|(_, binary)| binary.clone()).collect();
         self.upload_missing_binaries(&files, Some(&upgrade.binary_set), progress).await?;
         let downloads = upgrade.downloads(&mounted_bin_dir())?;
         for node in nodes {
@@ -59,7 +67,8 @@ impl ArtifactDelivery for HetznerProvider {
                 return Err(refusal);
             }
         }
-        self.deployment_records.record_binaries(&forest.record.forest_labels(), changed)?;
+        forest.refresh_signed_document().await?;
+        deployment::update(&self.registry_client, &forest.record, |signed| upgrade.apply_to(signed))?;
         Ok(Some(upgrade.binary_set.to_record()))
     }
 
@@ -106,27 +115,23 @@ impl HetznerProvider {
         launch_inputs: &EngineEnvAndFiles,
     ) -> Result<StoredEngineLaunchOptions, CliError> {
         if launch_inputs.launch_options.is_empty() {
-            let verified = self.verify_launch_options(record).await?;
-            // Empty options are recorded too, so that `revoke` can restore them.
-            self.deployment_records.record_launch_options(&record.forest_labels(), &verified)?;
-            return Ok(verified);
+            return self.verify_launch_options(record).await;
         }
         for (file, bytes) in &launch_inputs.contents {
             if self.artifact_store.size(&format!("{SHARE_BIN_DIR}/{}", file.file)).await?.is_none() {
                 self.artifact_store.upload(SHARE_BIN_DIR, &file.file, bytes, |_| ()).await?;
             }
         }
-        self.deployment_records
-            .record_launch_options(&record.forest_labels(), &launch_inputs.launch_options)?;
+        deployment::replace(&self.registry_client, record, &launch_inputs.launch_options)?;
         Ok(launch_inputs.launch_options.clone())
     }
 
-    /// Returns the forest's launch options, provided that this CLI host set them and their files are on the share.
+    /// Returns the forest's launch options, provided that they are signed and their files are on the share.
     pub(crate) async fn verify_launch_options(
         &self,
         record: &HetznerForestRecord,
     ) -> Result<StoredEngineLaunchOptions, CliError> {
-        let deployed = self.deployment_records.launch_options(&record.forest_labels()).unwrap_or_default();
+        let deployed: StoredEngineLaunchOptions = deployment::read(&self.registry_client, record)?;
         if deployed != record.launch_options {
             return Err(unverified_launch_options_error(&record.id));
         }
@@ -144,7 +149,7 @@ impl HetznerProvider {
         Ok(deployed)
     }
 
-    /// Records the binaries for new nodes locally, and in the registry if it names different ones.
+    /// Signs the binaries for new nodes, and records them in the registry if it names different ones.
     pub(crate) fn record_deployment(
         &self,
         record: &mut HetznerForestRecord,
@@ -152,22 +157,22 @@ impl HetznerProvider {
     ) -> Result<(), CliError> {
         let forest = record.id.clone();
         let binaries = &preflight.binaries;
+        // The preflight checks may have read a replayed document, which has been refreshed since.
+        if deployment::read::<SignedBinaries>(&self.registry_client, record)?
+            .is_some_and(|signed| signed != *binaries)
+        {
+            let message =
+                format!("the nodes of {forest} had a newer signed document, which lists other binaries");
+            return Err(CliError::new(Reason::DocumentOutdated, message));
+        }
         if record.binaries.as_ref() != Some(binaries) {
-            // Another CLI host may have recorded different binaries since the preflight checks.
-            if record.binaries.is_some() && record.binaries != preflight.recorded_binaries {
-                let message = format!(
-                    "another command has just changed the binaries of {forest} in the registry; rerun this \
-                     command"
-                );
-                return Err(CliError::new(Reason::Busy, message));
-            }
             let new_binaries = Some(binaries.clone());
             self.registry_client.update(|registry| {
                 Ok(record::set_binaries_for_new_nodes(registry, &forest, &new_binaries, Timestamp::now()))
             })?;
             (record.previous, record.binaries) = (record.artifacts(), new_binaries);
         }
-        self.deployment_records.record_binaries(&record.forest_labels(), binaries.with_roles())
+        deployment::replace(&self.registry_client, record, &Some(binaries.clone()))
     }
 
     /// Atomically uploads each binary that is not on the share yet.

@@ -1,4 +1,4 @@
-//! Chooses among forests of the same name that a provider knows.
+//! Chooses among forests of the same name in a Hetzner project.
 
 use std::collections::BTreeSet;
 
@@ -12,12 +12,11 @@ use crate::error::CliError;
 /// only if there are several.
 ///
 /// # Errors
-/// Fails if there are several and the registry names none of them. `source` says where they were found.
+/// Fails if there are several and the registry names none of them.
 pub(crate) fn select_instance(
     mut instances: BTreeSet<String>,
     registry: &Registry,
     forest: &ForestId,
-    source: &str,
 ) -> Result<Option<String>, CliError> {
     if instances.len() <= 1 {
         return Ok(instances.pop_first());
@@ -25,7 +24,7 @@ pub(crate) fn select_instance(
     let recorded = registry.forest(forest).and_then(|record| record.get("provisioning")?.as_str());
     recorded.and_then(|recorded| instances.take(recorded)).map(Some).ok_or_else(|| {
         let message = format!(
-            "{source} has several forests named {forest}, with the IDs {}; set forests.{forest}.provisioning in \
+            "the project has several forests named {forest}, with the IDs {}; set forests.{forest}.provisioning in \
              registry.json to the right one",
             Vec::from_iter(instances).join(", ")
         );

@@ -1,0 +1,61 @@
+//! The table of the commands that take the operation lock. It lists every command, so that a new one needs a decision.
+
+use super::Command;
+use super::backup::BackupCommand;
+use super::operator::{ForestOperatorCommand, OperatorCommand};
+use super::user::UserCommand;
+use crate::operation_lock::LockPolicy::{self, AtStart, Never, OnDemand};
+
+impl Command {
+    /// Returns when this command takes the lock of its forest.
+    pub(crate) fn lock_policy(&self) -> LockPolicy {
+        let unless = |is_read_only: bool, name| if is_read_only { Never } else { AtStart(name) };
+        match self {
+            // A new forest is locked once its name and its plan are settled. That also applies to `apply`.
+            Self::Plant(_) => OnDemand("plant"),
+            // Without --nodes, the command usually just reports the load.
+            Self::Grow(args) if args.nodes.is_none() => OnDemand("grow"),
+            // It takes the lock over, after the compromised node has lost its access to the share.
+            Self::Revoke(_) => OnDemand("revoke"),
+            Self::Apply(args) => unless(args.dry_run, "apply"),
+            Self::Grow(args) => unless(args.dry_run, "grow"),
+            Self::Repair(args) => unless(args.safety.dry_run, "repair"),
+            Self::Shrink(args) => unless(args.safety.dry_run, "shrink"),
+            Self::Restart(args) => unless(args.safety.dry_run, "restart"),
+            Self::Replace(args) => unless(args.safety.dry_run, "replace"),
+            Self::Upgrade(args) => unless(args.safety.dry_run, "upgrade"),
+            Self::RotateSecrets(args) => unless(args.safety.dry_run, "rotate-secrets"),
+            Self::Env(args) => unless(args.names.is_empty() && args.env_file.is_none(), "env"),
+            Self::Verify(args) => unless(!args.repair, "verify --repair"),
+            Self::User(command) => {
+                unless(matches!(command, UserCommand::List { .. } | UserCommand::Show { .. }), "user")
+            }
+            Self::Operator(OperatorCommand::Forest(command)) => unless(
+                matches!(command, ForestOperatorCommand::List { .. } | ForestOperatorCommand::Trust { .. }),
+                "operator",
+            ),
+            Self::Backup(BackupCommand::Restore(args)) => unless(args.dry_run, "backup restore"),
+            Self::Promote(_) => AtStart("promote"),
+            Self::Teardown(_) => AtStart("teardown"),
+            Self::Operator(OperatorCommand::Key | OperatorCommand::Init { .. })
+            | Self::Backup(_)
+            | Self::List
+            | Self::Use(_)
+            | Self::Export(_)
+            | Self::Status(_)
+            | Self::Streams(_)
+            | Self::Watch(_)
+            | Self::Doctor(_)
+            | Self::Events(_)
+            | Self::Open(_)
+            | Self::Logs(_)
+            | Self::Connect(_)
+            | Self::Check(_)
+            | Self::Init(_)
+            | Self::Config(_)
+            | Self::Schema(_)
+            | Self::Version
+            | Self::Completions(_) => Never,
+        }
+    }
+}

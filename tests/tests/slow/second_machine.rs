@@ -1,0 +1,191 @@
+//! Commands on a forest that another machine planted. Each runs with nothing but the configuration and the keys.
+
+use std::fs;
+use std::path::Path;
+
+use forest_tests::cloud::cli_host::{run_command, stripped_agent_binary, wait_for_output};
+use forest_tests::cloud::{CapturedCommandOutput, CloudServerSimulationMode};
+use forest_tests::command::RunningCommand;
+use forest_tests::ssh::SimulatedSshMachines;
+use forest_tests::terminal::PtySession;
+use forest_tests::wait::{wait_for_value, wait_until};
+use forest_tests::{nats, signed};
+
+use crate::common::cloud::{assert_no_leftovers, cloud_with_backing};
+use crate::common::ssh::{
+    assert_uninstalled, dir_entry_names, machines_with_share, morpheus_command, run_morpheus, run_plant,
+};
+
+/// Deletes everything that morpheus has written to a home directory.
+fn clear_home(home: &Path) {
+    for dir in [".local", ".config", ".cache"].map(|name| home.join(name)) {
+        if dir.exists() {
+            fs::remove_dir_all(dir).unwrap();
+        }
+    }
+}
+
+/// Removes the alias and the host key of machine `n` from the operator's SSH configuration.
+fn forget_machine(machines: &SimulatedSshMachines, n: usize) {
+    let address = format!("{} ", machines.network.address(n + 1));
+    for (file, known, unknown) in
+        [(".ssh/config", format!("Host m{n}\n"), "Host other\n"), (".ssh/known_hosts", address, "other ")]
+    {
+        let text = fs::read_to_string(machines.path(file)).unwrap();
+        assert!(text.contains(&known), "{text}");
+        fs::write(machines.path(file), text.replace(&known, unknown)).unwrap();
+    }
+}
+
+/// Runs the commands on the two-node forest `grove`. `new_machines` has the options for its third, fourth and fifth node.
+fn run_every_command(home: &Path, new_machines: [&str; 3], run: impl Fn(&str) -> CapturedCommandOutput) {
+    let run_afresh = |line: &str| {
+        clear_home(home);
+        run(line.trim_end())
+    };
+    let succeed = |line: &str| {
+        wait_for_value(
+            "the forest is healthy",
+            || run_afresh("status grove"),
+            |status| status.code == Some(0),
+        );
+        let output = run_afresh(line);
+        assert_eq!(output.code, Some(0), "{line}: {output:?}");
+        output.stdout
+    };
+    assert!(succeed("list").contains("grove"));
+    for command in ["streams", "verify", "events", "doctor", "env", "grow", "operator sign", "connect --json"]
+    {
+        succeed(&format!("{command} grove"));
+    }
+    succeed(&format!("grow grove --nodes 1 {}", new_machines[0]));
+    let upgrade = format!(
+        "--engine-binary {} --agent-binary {}",
+        nats::server().display(),
+        stripped_agent_binary().display()
+    );
+    succeed(&format!("upgrade grove --yes {upgrade}"));
+    succeed(&format!("replace grove grove-node-1 --yes {}", new_machines[1]));
+    for node in run_afresh("status grove --json").json()["nodes"].as_array().unwrap() {
+        assert_eq!(node["health"]["engine"]["version"], nats::NEWEST_VERSION, "{node:#}");
+    }
+    fs::write(home.join("grove.yaml"), succeed("export grove") + "users: { shop: {} }\n").unwrap();
+    succeed("apply -f grove.yaml --yes");
+    succeed("user add grove shop --publish orders");
+    assert!(succeed("user show grove shop").contains("orders"));
+    for line in [
+        "rotate-secrets grove",
+        "user remove grove shop",
+        "backup create grove",
+        "backup restore grove --from latest --yes",
+        "restart grove grove-node-2",
+        "repair grove --yes",
+        &format!("grow grove --nodes 1 {}", new_machines[2]),
+        "shrink grove grove-node-5 --yes",
+        "operator recover grove --yes",
+    ] {
+        succeed(line);
+    }
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn every_command_works_on_an_ssh_forest_without_local_state_aliases_or_host_keys() {
+    let mut machines = machines_with_share(5);
+    run_plant(&machines, "plant ssh m1 m2 --name grove --yes").assert_exit_code(0);
+    (1..=2).for_each(|n| forget_machine(&machines, n));
+    // New nodes must not get the copies of a node that has changed them.
+    for entry in fs::read_dir(machines.disk_path(1, "opt/nimsforest/binaries")).unwrap().flatten() {
+        if entry.file_name().to_string_lossy().starts_with("nats-server") {
+            fs::copy("/bin/true", entry.path()).unwrap();
+        }
+    }
+    let home = machines.home.path().to_owned();
+    let new_machines = ["--machine m3", "--machine m4", "--machine m5"];
+    run_every_command(&home, new_machines, |line| run_morpheus(&machines, line));
+
+    machines.kill(3);
+    for line in [
+        "logs grove grove-node-2",
+        "revoke grove grove-node-3 --share-access-ended --yes",
+        "teardown grove --yes",
+    ] {
+        clear_home(&home);
+        run_morpheus(&machines, line).assert_exit_code(0);
+    }
+    assert_uninstalled(&machines, 4);
+    assert!(!machines.disk_path(2, "usr-local-bin/forest-agent").exists());
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn every_command_works_on_a_cloud_forest_without_local_state() {
+    let (cloud, first) = cloud_with_backing(CloudServerSimulationMode::Machine);
+    run_command(&mut first.plant_command(&nats::oldest_supported(), &["--nodes", "2", "--name", "grove"]))
+        .assert_exit_code(0);
+    let second = cloud.cli_host();
+    let run = |line: &str| {
+        cloud.grant_ssh_access(&second);
+        second.run(&line.split(' ').collect::<Vec<_>>())
+    };
+    run_every_command(second.home.path(), [""; 3], run);
+
+    for line in ["revoke grove grove-node-3 --yes", "teardown grove --yes"] {
+        clear_home(second.home.path());
+        run(line).assert_exit_code(0);
+    }
+    assert_no_leftovers(&cloud);
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn second_machine_refuses_a_changed_host_key_and_a_document_from_before_the_inventory() {
+    let machines = machines_with_share(2);
+    run_plant(&machines, "plant ssh m1 --name grove --yes").assert_exit_code(0);
+    forget_machine(&machines, 1);
+    clear_home(machines.home.path());
+    run_morpheus(&machines, "logs grove").assert_exit_code(0);
+
+    // sshd loads its host key for each connection.
+    for file in ["etc/ssh/host_key", "etc/ssh/host_key.pub"] {
+        fs::copy(machines.disk_path(2, file), machines.disk_path(1, file)).unwrap();
+    }
+    machines.prepend_ssh_config("StrictHostKeyChecking no");
+    let refused = run_morpheus(&machines, "logs grove").assert_exit_code(1);
+    assert!(refused.stderr.contains("Host key verification failed"), "{refused:?}");
+
+    let mut replayed = signed::read_document(&machines.path("share"), "grove");
+    replayed.counter = 1;
+    replayed.deployment.clear();
+    signed::write_document(&machines.path("share"), &replayed, &signed::OPERATOR_KEY);
+    clear_home(machines.home.path());
+    let refused = run_morpheus(&machines, "user add grove shop").assert_exit_code(1);
+    assert!(refused.stderr.contains("most nodes of grove follow"), "{refused:?}");
+    assert_eq!(signed::read_document(&machines.path("share"), "grove"), replayed);
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn lock_is_renewed_while_its_command_waits_and_revoke_stops_that_command() {
+    let mut machines = machines_with_share(3);
+    run_plant(&machines, "plant ssh m1 m2 m3 --name grove --yes").assert_exit_code(0);
+    let share = machines.path("share");
+    let lock_file = || dir_entry_names(&share).into_iter().find(|name| name.starts_with("grove.operation-"));
+    // This command waits at its prompt.
+    let teardown = PtySession::start(&mut morpheus_command(&machines, "teardown grove"));
+    let first_file = wait_until("the forest is locked", lock_file);
+    wait_until("the lock is renewed", || lock_file().filter(|name| *name != first_file));
+    assert!(run_morpheus(&machines, "user add grove shop").stderr.contains("locked by `morpheus teardown`"));
+    run_morpheus(&machines, "restart grove --dry-run").assert_exit_code(0);
+
+    machines.kill(3);
+    let revoke = RunningCommand::new(&mut morpheus_command(
+        &machines,
+        "revoke grove grove-node-3 --share-access-ended --yes",
+    ));
+    teardown.wait_for_text("has lost the forest's operation lock");
+    assert_eq!(teardown.wait_with_output().0.code(), Some(1));
+    let revoked = wait_for_output(revoke).assert_exit_code(0);
+    assert!(revoked.stderr.contains("took the operation lock from `morpheus teardown`"), "{revoked:?}");
+    assert_eq!(lock_file(), None);
+}

@@ -139,9 +139,17 @@ async fn run_job(
             // Retention must not delete a snapshot after the stream that it replaces is gone. A share that is too full
             // for the marker takes no backup either, so the restore proceeds without it.
             let label = format!("a restore by {}", settings.node);
-            let _marker = repository
-                .as_ref()
-                .map(|repository| PendingBackup::hold(repository, BackupId::at(Timestamp::now()), &label));
+            // A scheduled backup of the half-restored forest would count as good, so the schedule pauses too.
+            let is_own_repository =
+                repository.as_ref().is_some_and(|source| *source.forest() == settings.forest);
+            let scheduled_repository = (!is_own_repository && has_backup_schedule(settings))
+                .then(|| open_share_repository(settings, &settings.forest))
+                .and_then(Result::ok);
+            let _markers: Vec<_> = repository
+                .iter()
+                .chain(&scheduled_repository)
+                .map(|repository| PendingBackup::hold(repository, BackupId::at(Timestamp::now()), &label))
+                .collect();
             restore.run(settings, &source, progress, cancel).await.map(BackupJobResult::Restored)
         }
         BackupJob::Verify { snapshots, server_binary, scratch_dir } => {
@@ -177,6 +185,11 @@ async fn verify(
     }
     results.extend(data::verify_snapshots(server_binary, scratch_dir, &records, source, progress).await?);
     Ok(results)
+}
+
+fn has_backup_schedule(settings: &AgentSettings) -> bool {
+    steps::authorized_document(settings)
+        .is_some_and(|document| document.content().spec.backup_schedule().is_some())
 }
 
 fn load_settings(config: &Path) -> Result<AgentSettings, Fault> {

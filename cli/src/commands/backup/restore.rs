@@ -189,6 +189,8 @@ impl RestoreOperation<'_> {
         let mut lines =
             vec![format!("{verb} {count} from backup {} into {}", self.backup.reference, self.args.forest)];
         let rows = streams.iter().map(|stream| {
+            // This id is bound to the snapshot's key, so it reveals an old snapshot that was put into a newer backup.
+            let snapshot = self.backup.snapshots.iter().find(|snapshot| snapshot.stream.name == stream.name);
             vec![
                 stream.name.clone(),
                 stream.action.label().to_owned(),
@@ -196,11 +198,12 @@ impl RestoreOperation<'_> {
                 format_bytes(stream.bytes),
                 stream.replicas.to_string(),
                 stream.consumers.len().to_string(),
+                snapshot.map(|snapshot| snapshot.stream.copied_by.to_string()).unwrap_or_default(),
             ]
         });
         if !streams.is_empty() {
-            lines
-                .push(render_table(&["stream", "action", "messages", "size", "replicas", "consumers"], rows));
+            let headers = ["stream", "action", "messages", "size", "replicas", "consumers", "copied"];
+            lines.push(render_table(&headers, rows));
         }
         for stream in streams {
             let describe = |remark: &String| sanitize::line(&format!("{}: {remark}", stream.name));
@@ -231,7 +234,8 @@ impl RestoreOperation<'_> {
         let incompleteness =
             self.backup.manifest.backup.incompleteness().filter(|_| self.args.content.stream.is_empty());
         let error = error.or(incompleteness.map(|err| {
-            let advice = "restore each of them with `--from latest --stream NAME`, which finds the last backup that has it";
+            let advice = "restore a missing stream with `--from latest --stream NAME`, which finds the last backup that \
+                          has it, and create a missing consumer again";
             CliError::new(err.reason, format!("{}; {advice}", sanitize::line(&err.message)))
         }));
         let output = BackupRestoreOutput {

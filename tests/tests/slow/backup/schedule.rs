@@ -3,10 +3,11 @@
 use forest_tests::client::BlockingJetStreamTestClient;
 use forest_tests::http;
 use forest_tests::wait::{wait_for_value, wait_until};
+use futures::StreamExt as _;
 use serde_json::Value;
 
 use super::listed_backups;
-use crate::common::backup::{add_message, assert_failure};
+use crate::common::backup::{add_large_messages, add_message, assert_failure, read_manifest};
 use crate::common::cli_host::{LocalForestCliFixture, kill_matching};
 use crate::common::schema::assert_matches_schema;
 
@@ -67,4 +68,33 @@ fn offline_stream_is_named_and_does_not_prevent_the_backup_of_the_others() {
     cli.run_ok(&["teardown", "grove"]);
     cli.apply_expecting("applied", "name: elm", &[]);
     assert_failure(cli.run(&["backup", "restore", "elm", "--from", "grove/latest"]), "backup_incomplete");
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn restore_from_a_directory_pauses_the_schedule() {
+    let cli = LocalForestCliFixture::new();
+    cli.apply_expecting("applied", "name: grove\nbackup: { every: 6h }", &[]);
+    let client = BlockingJetStreamTestClient::connect(&cli.addresses("grove", 4222));
+    wait_until("a scheduled backup exists", || listed_backups(&cli).pop());
+    let on_share = cli.run_ok(&["backup", "create", "grove"]);
+    let (repository, _) = read_manifest(&on_share);
+    add_large_messages(&client, "orders", 1, 20);
+    let copies = cli.state.path().join("copies");
+    let copies = copies.to_str().unwrap();
+    cli.run_ok(&["backup", "create", "grove", "--to", copies]);
+
+    let has_marker = || {
+        let mut paths = repository.read_dir().unwrap().map(|entry| entry.unwrap().path());
+        paths.any(|path| path.extension().is_some_and(|extension| extension == "running"))
+    };
+    let restore = client.run(async |js| {
+        let mut chunks = js.client().subscribe("$JS.SNAPSHOT.RESTORE.orders.*").await.unwrap();
+        let restore = cli.start(&["backup", "restore", "grove", "--from", copies, "--overwrite"]);
+        chunks.next().await.unwrap();
+        assert!(has_marker(), "the restore does not hold the repository on the share");
+        restore
+    });
+    assert!(restore.wait_with_output().status.success());
+    assert!(!has_marker());
 }

@@ -4,7 +4,7 @@
 //! upgrade comes last, because it needs every node to be healthy. Each step is checked when the plan is made, and again
 //! when its turn comes, because the steps before it have changed the forest.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use forest_core::binary::EngineKind;
 use forest_core::health::HealthReport;
@@ -12,7 +12,7 @@ use forest_core::id::NodeId;
 use forest_core::reason::Reason;
 use forest_core::registry::Registry;
 use forest_core::signed_document::ForestDocument;
-use forest_core::spec::{EngineSpec, ForestSpec};
+use forest_core::spec::{EngineSpec, ForestSpec, MachineProviderKind};
 use forest_core::streams::ServerOperation;
 
 use super::StepContext;
@@ -29,6 +29,7 @@ use super::upgrade::UpgradeStep;
 use crate::args::EngineEnvAndFileArgs;
 use crate::error::CliError;
 use crate::forest::data_guard::{CommandDataGuard, node_names, regression_error};
+use crate::forest::deployment::{self, SignedBinaries};
 use crate::forest::discovery::ForestWithNodeAddresses;
 use crate::forest::engine_binary::find_or_download_release;
 use crate::forest::launch_options::EngineEnvAndFiles;
@@ -272,7 +273,7 @@ impl<'a, P: Provider> ForestPlan<'a, P> {
             running.extend(self.document.spec.engine.version);
         }
         let change = match (&engine.binary, engine.version) {
-            (Some(path), _) if is_unfinished || !record.binaries.is_same_engine(path)? => {
+            (Some(path), _) if is_unfinished || !self.is_deployed_engine(path)? => {
                 self.new_engine = Some(path.clone());
                 PlannedChange::new(ChangeAction::Change, "engine.binary", path.display().to_string())
             }
@@ -308,6 +309,15 @@ impl<'a, P: Provider> ForestPlan<'a, P> {
         self.summary.changes.extend([change, restart]);
         self.summary.add_stream_effects(guard.plan());
         Ok(())
+    }
+
+    /// Returns whether the forest was given the engine at `path`. A remote node could hold back an upgrade by writing
+    /// the new digest into the registry, so only a local forest's record counts.
+    fn is_deployed_engine(&self, path: &Path) -> Result<bool, CliError> {
+        match self.document.spec.provider {
+            Some(MachineProviderKind::Local) => self.forest.record.binaries.is_same_engine(path),
+            _ => deployment::section::<SignedBinaries>(&self.document)?.is_same_engine(path),
+        }
     }
 
     /// Runs the steps in order, and stops at the first failure. The caller holds the forest's lock.

@@ -8,10 +8,13 @@ use std::thread::{self, JoinHandle};
 const CHUNK_BYTES: usize = 256 << 10;
 const MAX_QUEUED_CHUNKS: usize = 6;
 
+/// A thread that returns its writer when the input ends.
+type WriterThread<W> = JoinHandle<io::Result<W>>;
+
 /// A writer whose inner writer runs on another thread. An error appears at a later write, or at [`Self::finish`].
 pub(super) struct BackgroundWriter<W> {
     chunk: Vec<u8>,
-    worker: Option<(SyncSender<Vec<u8>>, JoinHandle<io::Result<W>>)>,
+    worker: Option<(SyncSender<Vec<u8>>, WriterThread<W>)>,
 }
 
 impl<W: Write + Send + 'static> BackgroundWriter<W> {

@@ -81,7 +81,7 @@ impl ServerConfigStep {
         for node in &forest.record.members {
             match reports.iter().find(|report| report.node_id == node.as_str()) {
                 Some(report) => {
-                    step.add_node(forest.target(node.as_str())?, &document.server_config_of(node), report)
+                    step.add_node(forest.target(node.as_str())?, &document.server_config_of(node), report);
                 }
                 // A node that has yet to be created starts with the committed configuration.
                 None if forest.record.is_pending(node) => {}

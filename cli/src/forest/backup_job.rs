@@ -193,7 +193,7 @@ fn receive_events(
     loop {
         match job::read_frame(&mut output)? {
             JobFrame::Data(bytes) => {
-                file.as_mut().ok_or_else(violation)?.write_all(&bytes).map_err(write_error)?
+                file.as_mut().ok_or_else(violation)?.write_all(&bytes).map_err(write_error)?;
             }
             JobFrame::EndOfFile => file.take().ok_or_else(violation)?.flush().map_err(write_error)?,
             JobFrame::Message(BackupJobEvent::CreateFile(path)) => {
@@ -202,7 +202,7 @@ fn receive_events(
             }
             JobFrame::Message(BackupJobEvent::ReadFile(path)) => request_file(path),
             JobFrame::Message(BackupJobEvent::Progress(transfer)) => {
-                show_progress(&transfer, &mut current_label, progress)
+                show_progress(&transfer, &mut current_label, progress);
             }
             JobFrame::Message(BackupJobEvent::Finished(Ok(result))) => return Ok(result),
             JobFrame::Message(BackupJobEvent::Finished(Err(error))) => {

@@ -26,7 +26,7 @@ pub(super) async fn find_entries(host: &str, files: &[PathBuf]) -> BTreeSet<Stri
             .await
         {
             Ok(output) => {
-                entries.extend(String::from_utf8_lossy(&output.stdout).lines().filter_map(for_any_host))
+                entries.extend(String::from_utf8_lossy(&output.stdout).lines().filter_map(for_any_host));
             }
             Err(err) => tracing::warn!(%err, "failed to run ssh-keygen, so no host key is recorded"),
         }

@@ -38,7 +38,7 @@ impl StreamInventory {
                 );
             }
             _ if is_removal && is_affected(active) => {
-                nodes.extend(others().filter(|node| self.has_read(node)).min())
+                nodes.extend(others().filter(|node| self.has_read(node)).min());
             }
             _ if is_removal && sheds_replicas => {}
             _ => nodes.clear(),

@@ -106,7 +106,7 @@ impl StreamRestorer<'_> {
             record.contents.bytes,
         );
         send_snapshot(self.source, stored_format, record, &mut *upload, |message| {
-            meter.advance(record_bytes(message))
+            meter.advance(record_bytes(message));
         })
         .await?;
         let contents = self.nats.parse_response("STREAM.RESTORE", upload.finish().await?["state"].take())?;

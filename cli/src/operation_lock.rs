@@ -47,6 +47,9 @@ pub(crate) enum LockPolicy {
     AtStart(&'static str),
     /// The command asks for the lock once it has decided to make a change.
     OnDemand(&'static str),
+    /// The command may be the response to an attacker who can forge or delete the lock. It gets a free lock at the start,
+    /// takes a held one over once it is confirmed, and continues if it loses it.
+    Emergency(&'static str),
 }
 
 #[derive(Debug, Clone, Copy, Default)]
@@ -83,7 +86,12 @@ impl OperationLock {
 
     /// Returns whether the command must get the lock before it reads the forest.
     pub(crate) fn is_needed_at_start(&self) -> bool {
-        matches!(self.policy, LockPolicy::AtStart(_))
+        matches!(self.policy, LockPolicy::AtStart(_) | LockPolicy::Emergency(_))
+    }
+
+    /// Returns whether the command must run even if it cannot get or keep the lock.
+    pub(crate) fn is_for_emergency(&self) -> bool {
+        matches!(self.policy, LockPolicy::Emergency(_))
     }
 
     /// Locks `forest` until the command ends, unless the command has the lock already or needs none.
@@ -144,6 +152,9 @@ impl OperationLock {
 
     /// Waits until the command has lost its lock, and returns the error with which it must stop.
     pub(crate) async fn lost(&self) -> CliError {
+        if self.is_for_emergency() {
+            return std::future::pending().await;
+        }
         let mut states = self.state.subscribe();
         let cause = loop {
             let state = *states.borrow_and_update();
@@ -168,7 +179,11 @@ impl OperationLock {
 
     /// Describes this command as the holder of a lock, or returns `None` if it has no need to lock `forest`.
     fn new_holder(&self, forest: &ForestId) -> Option<LockHolder> {
-        let (LockPolicy::AtStart(command) | LockPolicy::OnDemand(command)) = self.policy else { return None };
+        let (LockPolicy::AtStart(command) | LockPolicy::OnDemand(command) | LockPolicy::Emergency(command)) =
+            self.policy
+        else {
+            return None;
+        };
         let renewal = self.renewal.lock().unwrap_or_else(PoisonError::into_inner);
         renewal
             .as_ref()

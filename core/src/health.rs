@@ -129,6 +129,9 @@ pub struct HealthReport {
     /// The node's progress in applying that document's `server` and `jetstream` sections. `null` without a document, and
     /// until the engine's configuration has been written.
     pub server_config: Option<ServerConfigProgress>,
+    /// Whether the node ignores the forest's spec, because it pins no operator key.
+    #[serde(default)]
+    pub ignores_spec: bool,
     /// Whether the server's routes use TLS.
     pub routes_encrypted: bool,
     /// The meta leader according to this node's server, or `null` if there is none.

@@ -145,6 +145,18 @@ impl ForestDocument {
         }
     }
 
+    /// Replaces the server configuration with what the nodes need to open the stores that they wrote under `previous`:
+    /// the `jetstream` section, and the store key and cipher of each node.
+    pub fn keep_store_settings_of(&mut self, previous: &Self) {
+        let store_settings = |config: &ServerConfig| {
+            ServerConfig { jetstream: config.jetstream, ..ServerConfig::default() }.rolled_back_from(config)
+        };
+        self.commit_server_config(&store_settings(&previous.committed_server_config()));
+        for (node, config) in &previous.server_rollout.nodes {
+            self.assign_server_config(node, &store_settings(config));
+        }
+    }
+
     /// Returns the [encryption digest](ResolvedServerOptions::encryption_digest) of every store that may be encrypted.
     #[must_use]
     pub fn store_encryption_digests(&self) -> BTreeSet<String> {

@@ -75,6 +75,7 @@ pub fn build_report(
         rotation: snapshot.cluster.rotation,
         signed_document: snapshot.cluster.signed_document.clone(),
         server_config: snapshot.cluster.server_config,
+        ignores_spec: snapshot.cluster.ignores_spec,
         routes_encrypted: snapshot.network.routes_encrypted == Some(true),
         leader: snapshot.cluster.leader.clone(),
         founder: snapshot.cluster.is_founder,

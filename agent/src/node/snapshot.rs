@@ -83,6 +83,8 @@ pub struct ClusterStatusSnapshot {
     pub signed_document: Option<SignedDocumentVersion>,
     /// The progress in applying that document's server configuration.
     pub server_config: Option<ServerConfigProgress>,
+    /// Whether the node ignores the forest's spec, because it pins no operator key.
+    pub ignores_spec: bool,
 }
 
 /// NimsForest process and port to which the client proxy relays clients.

@@ -110,6 +110,7 @@ impl NodeStatusPublisher {
                 jetstream: inputs.probe.and_then(|probe| probe.jetstream.clone()),
                 rotation: inputs.observed.applied_rotation(),
                 server_config: inputs.observed.server_config_progress(),
+                ignores_spec: inputs.settings.operator.keys.is_empty(),
                 oldest_held_at: inputs.observed.nimsforest.relay.oldest_held_at(),
                 signed_document: inputs.observed.share.secrets.as_ref().and_then(|read| read.version.clone()),
             },

@@ -157,7 +157,7 @@ impl PlantForestCommand for ApplyOperation<'_> {
             Some(EngineKind::NatsServer) | None => context.binaries.engine_binary = engine.binary,
         }
         let launch_options = EngineEnvAndFileArgs { env: engine.env, env_file: None, files: engine.files };
-        let registry = provider.registry_client().read_or_empty()?;
+        let registry = cx.read_for_plant(provider.registry_client(), context.forest).await?;
         let step = PlantStep::plan(
             &context,
             &registry,
@@ -204,11 +204,12 @@ impl ExistingForestCommand for ApplyOperation<'_> {
         let plan =
             ForestPlan::new(&context, &registry, &self.spec, PlanOptions { prune, force, downgrade }).await?;
         let summary = self.with_backup_note(plan.summary.clone(), cx);
+        let unpinned_error = plan.unpinned_nodes_error();
         if summary.changes.is_empty() {
             if !dry_run {
                 plan.update_cloud_firewall().await?;
             }
-            if let Err(error) = plan.require_all_confirmed() {
+            if let Some(error) = plan.require_all_confirmed().err().or(unpinned_error) {
                 return Ok(self.output(ApplyResult::Failed, &summary, String::new(), Some(error)));
             }
             return Ok(self.output(ApplyResult::Unchanged, &summary, summary.render(id.as_str()), None));
@@ -216,7 +217,7 @@ impl ExistingForestCommand for ApplyOperation<'_> {
         if let Some(output) = self.review(&summary, cx.ui) {
             return Ok(output);
         }
-        let error = plan.run().await.err();
+        let error = plan.run().await.err().or(unpinned_error);
         let text = if error.is_none() { format!("forest {id} now matches the spec") } else { String::new() };
         Ok(self.finish(&context, &summary, text, error).await)
     }

@@ -4,7 +4,7 @@ use super::Command;
 use super::backup::BackupCommand;
 use super::operator::{ForestOperatorCommand, OperatorCommand};
 use super::user::UserCommand;
-use crate::operation_lock::LockPolicy::{self, AtStart, Never, OnDemand};
+use crate::operation_lock::LockPolicy::{self, AtStart, Emergency, Never, OnDemand};
 
 impl Command {
     /// Returns when this command takes the lock of its forest.
@@ -30,12 +30,16 @@ impl Command {
             Self::User(command) => {
                 unless(matches!(command, UserCommand::List { .. } | UserCommand::Show { .. }), "user")
             }
+            Self::Operator(OperatorCommand::Forest(
+                ForestOperatorCommand::Remove { .. } | ForestOperatorCommand::Recover { .. },
+            )) => Emergency("operator"),
             Self::Operator(OperatorCommand::Forest(command)) => unless(
                 matches!(command, ForestOperatorCommand::List { .. } | ForestOperatorCommand::Trust { .. }),
                 "operator",
             ),
             Self::Backup(BackupCommand::Restore(args)) => unless(args.dry_run, "backup restore"),
             Self::Promote(_) => AtStart("promote"),
+            Self::Teardown(args) if args.force => Emergency("teardown --force"),
             Self::Teardown(_) => AtStart("teardown"),
             Self::Operator(OperatorCommand::Key | OperatorCommand::Init { .. })
             | Self::Backup(_)

@@ -18,7 +18,9 @@ use serde::Serialize;
 
 use crate::config::operator_key;
 use crate::error::CliError;
+use crate::forest::deployment;
 use crate::forest::discovery::ForestWithNodeAddresses;
+use crate::forest::launch_options::StoredEngineLaunchOptions;
 use crate::forest::provider::NodeAccess;
 use crate::forest::record::ForestRegistryRecord;
 use crate::provider::{self, CliCommandContext, ExistingForestCommand};
@@ -100,7 +102,7 @@ pub enum ForestOperatorCommand {
     Recover {
         /// Name of the forest
         forest: String,
-        /// Discard all users and variables, and replace the passwords and the CA
+        /// Discard users, variables and most of the spec, and replace the passwords and the CA
         #[arg(long)]
         from_scratch: bool,
     },
@@ -224,6 +226,7 @@ impl ForestOperatorCommand {
                         "{key} is this machine's own key; run this command on the machine of another operator"
                     )));
                 }
+                cx.take_over_lock(registry_client, forest).await;
                 let mut was_listed = false;
                 let document = registry_client.update_signed(forest, |document| {
                     was_listed = document.operators.contains(key);
@@ -240,13 +243,14 @@ impl ForestOperatorCommand {
             }
             Self::Recover { from_scratch, .. } => {
                 let loss = if *from_scratch {
-                    "; its users, variables and credentials will be discarded"
+                    describe_recovery_from_scratch(registry_client.read_signed(forest).ok().as_ref())
                 } else {
-                    ""
+                    String::new()
                 };
                 let prompt = format!("this machine's key will replace all operator keys of {forest}{loss}");
                 cx.ui.confirm(&prompt, forest.as_str())?;
                 ensure_key(cx).await?;
+                cx.take_over_lock(registry_client, forest).await;
                 registry_client.take_over_signed(forest, *from_scratch)?
             }
         };
@@ -319,6 +323,32 @@ impl ExistingForestCommand for ForestOperatorCommand {
     ) -> Result<CliCommandResult, CliError> {
         Ok(report(&self.apply(&require_registry(cx)?, forest, cx).await?, self.changes_keys(), None, cx))
     }
+}
+
+/// Returns the end of the prompt for `recover --from-scratch`: what it discards of `document`, and what it signs again
+/// although the thief of a key may have changed it.
+fn describe_recovery_from_scratch(document: Option<&ForestDocument>) -> String {
+    let Some(document) = document else {
+        return "; no document can be verified, so its spec, users, variables, credentials and any store key will be \
+                discarded"
+            .to_owned();
+    };
+    let mut text = "; its users, variables and credentials will be discarded, and so will `clients`, `monitoring_from`, \
+                    `backup` and `server` in its spec, except for the store key"
+        .to_owned();
+    // A section that cannot be read is not used by any command either.
+    let launch_options: StoredEngineLaunchOptions = deployment::section(document).unwrap_or_default();
+    let mut kept = provider::describe_signed_machines(document);
+    for file in &launch_options.files {
+        kept.push(format!("engine file {} with SHA-256 {}", file.path, file.artifact.sha256));
+    }
+    if !kept.is_empty() {
+        text.push_str("\nthe following will be signed again, so check that all of it is yours:");
+    }
+    for line in kept {
+        text.push_str(&format!("\n  {}", line.escape_debug()));
+    }
+    text
 }
 
 /// Returns the arguments of the agent command that pins the keys of `document`.

@@ -231,7 +231,10 @@ impl PlantForestCommand for PlantForestOperation<'_> {
         cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
         let args = self.args;
-        let registry = provider.registry_client().read_or_empty()?;
+        let registry = match &args.name {
+            Some(name) if !args.dry_run => cx.read_for_plant(provider.registry_client(), name).await?,
+            _ => provider.registry_client().read_or_empty()?,
+        };
         let forest = self.choose_name(&registry, taken_names)?;
         let sync_arg = args.sync.map(|sync| format!(" --sync {sync}")).unwrap_or_default();
         let resume_args = format!(

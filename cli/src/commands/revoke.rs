@@ -106,7 +106,7 @@ impl ExistingForestCommand for EndShareAccessCommand<'_> {
         }
         if others.record.members.is_empty() {
             let message = format!(
-                "forest {id} has no other node; run `morpheus teardown {id}`, and plant a new forest"
+                "forest {id} has no other node; run `morpheus teardown {id} --force`, and plant a new forest"
             );
             return Err(CliError::new(Reason::LeaveLastNode, message));
         }
@@ -190,12 +190,7 @@ impl ExistingForestCommand for TakeOverLockCommand {
         record: ForestRegistryRecord<P::Binaries>,
         cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
-        match cx.lock.take_over(provider.registry_client(), &record.id).await {
-            Ok(None) => {}
-            Ok(Some(holder)) => cx.ui.print_info(&format!("note: took the operation lock from {holder}")),
-            // Nothing that the compromised node has left on the share may hold up its revocation.
-            Err(error) => cx.ui.print_info(&format!("note: continuing without the operation lock: {error}")),
-        }
+        cx.take_over_lock(provider.registry_client(), &record.id).await;
         Ok(CliCommandResult::streamed())
     }
 }

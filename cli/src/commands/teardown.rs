@@ -27,7 +27,7 @@ pub struct TeardownArgs {
     /// For SSH forests: also delete the nodes' data
     #[arg(long)]
     pub data: bool,
-    /// For SSH forests: skip machines that are unreachable
+    /// Override the operation lock, and skip unreachable machines of an SSH forest
     #[arg(long)]
     pub force: bool,
 }
@@ -52,6 +52,9 @@ impl ExistingForestCommand for TeardownArgs {
             false => format!("forest {name} and the data of {nodes} will be permanently deleted"),
         };
         cx.ui.confirm(&prompt, name)?;
+        if self.force {
+            cx.take_over_lock(provider.registry_client(), id).await;
+        }
         let options = MachineTeardownOptions { delete_data: self.data, force: self.force };
         let mut progress = cx.ui.progress().with_resume_hint(InterruptedCommandHint {
             notice: format!("the remaining nodes of forest {name} keep running"),

@@ -59,6 +59,8 @@ pub(crate) struct ForestPlan<'a, P: Provider> {
     settings: Option<SettingsStep>,
     server_config: Option<ServerConfigStep>,
     observed: ObservedNodes,
+    /// The nodes that ignore the spec, because they pin no operator key.
+    unpinned: Vec<NodeId>,
     nodes: NodeChanges,
     /// The engine binary to upgrade to.
     new_engine: Option<PathBuf>,
@@ -89,6 +91,10 @@ impl<'a, P: Provider> ForestPlan<'a, P> {
         let server_config =
             ServerConfigStep::plan(context, &forest, &document, &reports, spec, &mut summary).await?;
         let nodes = NodeChanges::default();
+        let ignores_spec = |node: &&NodeId| {
+            reports.iter().any(|report| report.ignores_spec && report.node_id == node.as_str())
+        };
+        let unpinned = forest.record.members.iter().filter(ignores_spec).cloned().collect();
         let mut plan = Self {
             context,
             options,
@@ -98,6 +104,7 @@ impl<'a, P: Provider> ForestPlan<'a, P> {
             server_config,
             nodes,
             observed: ObservedNodes::default(),
+            unpinned,
             new_engine: None,
             summary,
         };
@@ -131,6 +138,20 @@ impl<'a, P: Provider> ForestPlan<'a, P> {
              changed; check it with `morpheus doctor {id}`, or remove it with `morpheus shrink {id} {node}`"
         );
         Err(CliError::new(Reason::NotHealthy, message))
+    }
+
+    /// Returns the failure to report if a node ignores the spec. The plan still runs, so that one node cannot keep a
+    /// change from the others.
+    pub(crate) fn unpinned_nodes_error(&self) -> Option<CliError> {
+        (!self.unpinned.is_empty()).then(|| {
+            let nodes = format_node_list(&self.unpinned);
+            let message = format!(
+                "the spec has no effect on {nodes}, where no operator key is pinned; run the pin_command of `morpheus \
+                 operator list {} --json` there",
+                self.context.forest
+            );
+            CliError::new(Reason::OperatorKey, message)
+        })
     }
 
     /// Checks that the forest is known to match the spec, given that the plan is empty.

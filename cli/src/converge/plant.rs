@@ -46,6 +46,8 @@ pub(crate) struct PlantStep<P: MachineProvisioning> {
     /// Whether the forest's nats-server could be run on this machine to check the server options.
     are_options_validated: bool,
     launch_inputs: EngineEnvAndFiles,
+    /// Whether the registry had the forest when the step was planned. Only then was it planned under the lock.
+    is_resumed: bool,
 }
 
 impl<P: NodeAccess + MachineProvisioning + ProviderExtras> PlantStep<P> {
@@ -93,6 +95,7 @@ impl<P: NodeAccess + MachineProvisioning + ProviderExtras> PlantStep<P> {
             server_config,
             are_options_validated,
             launch_inputs,
+            is_resumed: registry.forest(forest).is_some(),
         })
     }
 
@@ -121,6 +124,13 @@ impl<P: NodeAccess + MachineProvisioning + ProviderExtras> PlantStep<P> {
         let StepContext { provider, forest, cx, timeout, .. } = *context;
         context.print_notes(&self.founders.prepared);
         context.cx.lock.acquire(context.provider.registry_client(), context.forest).await?;
+        if !self.is_resumed && provider.registry_client().read_or_empty()?.forest(forest).is_some() {
+            let message = format!(
+                "another command has planted a forest named {forest} in the meantime; nothing was changed; check \
+                 `morpheus status {forest}`"
+            );
+            return Err(CliError::new(Reason::NameTaken, message));
+        }
         provider.prepare_share(forest)?;
         let mut progress = cx.ui.progress().with_resume_hint(InterruptedCommandHint {
             notice: P::interrupt_notice(forest),

@@ -37,6 +37,7 @@ use hetzner::context::HetznerProvider;
 use hetzner::storage_box::{self, DesiredStorageBox};
 use local::LocalForestProvider;
 use ssh::SshProvider;
+pub(crate) use ssh::describe_signed_machines;
 
 /// The configuration path, environment and terminal UI with which a CLI command runs.
 pub(crate) struct CliCommandContext<'a> {
@@ -66,10 +67,43 @@ impl CliCommandContext<'_> {
     /// Locks `forest` if the command's policy says so, and returns whether it does.
     async fn lock_at_start(&self, share: &RegistryClient, forest: &ForestId) -> Result<bool, CliError> {
         let is_needed = self.lock.is_needed_at_start();
-        if is_needed {
-            self.lock.acquire(share, forest).await?;
+        if is_needed && let Err(error) = self.lock.acquire(share, forest).await {
+            if !self.lock.is_for_emergency() {
+                return Err(error);
+            }
+            self.ui.print_info(&format!("note: this command will override the operation lock ({error})"));
         }
         Ok(is_needed)
+    }
+
+    /// Reads the registry for a plant of `forest`. A plant that is resumed locks the forest first, because another
+    /// command could otherwise change the machines after they were surveyed.
+    ///
+    /// # Errors
+    /// Fails if the share is not accessible, or with `busy`.
+    pub(crate) async fn read_for_plant(
+        &self,
+        share: &RegistryClient,
+        forest: &ForestId,
+    ) -> Result<Registry, CliError> {
+        let registry = share.read_or_empty()?;
+        if registry.forest(forest).is_none() {
+            return Ok(registry);
+        }
+        self.lock.acquire(share, forest).await?;
+        share.read_or_empty()
+    }
+
+    /// Locks `forest` whoever holds it. This cannot fail, because nothing that an attacker has left on the share may
+    /// hold up the command that locks them out.
+    pub(crate) async fn take_over_lock(&self, share: &RegistryClient, forest: &ForestId) {
+        match self.lock.take_over(share, forest).await {
+            Ok(None) => {}
+            Ok(Some(holder)) => self.ui.print_info(&format!("note: took the operation lock from {holder}")),
+            Err(error) => {
+                self.ui.print_info(&format!("note: continuing without the operation lock: {error}"))
+            }
+        }
     }
 
     /// Returns a client for the nodes of a forest in the configured registry that morpheus did not plant.

@@ -129,8 +129,8 @@ impl RegistryClient {
     }
 
     /// Publishes a new instance of the document, whose only operator is this machine. It has the content of the newest
-    /// verified document, or only new credentials and the deployment if `from_scratch` is set. Nodes ignore it until root
-    /// pins it on them.
+    /// verified document, or with `from_scratch` only new credentials and what describes the machines and their stores.
+    /// Nodes ignore it until root pins it on them.
     ///
     /// # Errors
     /// Fails like [`Self::update_signed`], except that the key need not be an operator's.
@@ -144,10 +144,9 @@ impl RegistryClient {
             let instance = signed_document::generate_instance();
             if from_scratch {
                 let mut next = first_document(forest, instance, &key)?;
-                // Without the SSH inventory, the new key could not be pinned on the nodes.
-                next.deployment =
-                    newest.map(|newest| newest.content().deployment.clone()).unwrap_or_default();
-                next.deployment.remove(BINARIES_SECTION);
+                if let Ok(newest) = newest {
+                    keep_infrastructure(newest.content(), &mut next);
+                }
                 return sign(&next, &key);
             }
             let mut next = newest.map_err(|err| self.untrusted_error(forest, &err))?.content().clone();
@@ -456,6 +455,17 @@ fn sign(document: &ForestDocument, key: &OperatorKey) -> Result<TrustedDocument,
         );
         CliError::new(Reason::RegistryWrite, message)
     })
+}
+
+/// Copies what a recovery from scratch keeps. Everything that lets a client in or sends data out is left behind.
+fn keep_infrastructure(previous: &ForestDocument, next: &mut ForestDocument) {
+    // Without the SSH inventory, the new key could not be pinned on the nodes.
+    next.deployment.clone_from(&previous.deployment);
+    next.deployment.remove(BINARIES_SECTION);
+    next.spec.provider = previous.spec.provider;
+    next.spec.hetzner.clone_from(&previous.spec.hetzner);
+    next.spec.engine.kind = previous.spec.engine.kind;
+    next.keep_store_settings_of(previous);
 }
 
 fn key_error(forest: &ForestId, problem: &str) -> CliError {

@@ -126,7 +126,15 @@ fn every_command_works_on_a_cloud_forest_without_local_state() {
     let second = cloud.cli_host();
     let run = |line: &str| {
         cloud.grant_ssh_access(&second);
-        second.run(&line.split(' ').collect::<Vec<_>>())
+        let command = RunningCommand::new(&mut second.command(&line.split(' ').collect::<Vec<_>>()));
+        // This command logs in to the server that it creates, which the simulated ssh does not know yet.
+        if line.starts_with("replace") {
+            wait_until("the successor has registered", || {
+                cloud.registry()["nodes"]["grove"].to_string().contains("grove-node-4").then_some(())
+            });
+            cloud.grant_ssh_access(&second);
+        }
+        wait_for_output(command)
     };
     run_every_command(second.home.path(), [""; 3], run);
 
@@ -134,6 +142,8 @@ fn every_command_works_on_a_cloud_forest_without_local_state() {
         clear_home(second.home.path());
         run(line).assert_exit_code(0);
     }
+    // Backups outlive their forest.
+    fs::remove_dir_all(cloud.share_dir().join("backups")).unwrap();
     assert_no_leftovers(&cloud);
 }
 
@@ -188,4 +198,23 @@ fn lock_is_renewed_while_its_command_waits_and_revoke_stops_that_command() {
     let revoked = wait_for_output(revoke).assert_exit_code(0);
     assert!(revoked.stderr.contains("took the operation lock from `morpheus teardown`"), "{revoked:?}");
     assert_eq!(lock_file(), None);
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn emergency_command_takes_a_held_lock_only_when_it_is_confirmed() {
+    let machines = machines_with_share(1);
+    run_plant(&machines, "plant ssh m1 --name grove --yes").assert_exit_code(0);
+    let holder = PtySession::start(&mut morpheus_command(&machines, "teardown grove"));
+    holder.wait_for_text("type grove to confirm");
+
+    let unconfirmed = run_morpheus(&machines, "operator recover grove --from-scratch");
+    for text in ["grove-node-1 on m1, an alias of", "host key ssh-", "--yes"] {
+        assert!(unconfirmed.stderr.contains(text), "{unconfirmed:?}");
+    }
+    assert!(run_morpheus(&machines, "teardown grove --yes").stderr.contains("locked by `morpheus teardown`"));
+
+    run_morpheus(&machines, "teardown grove --force --yes").assert_exit_code(0);
+    holder.wait_for_text("has lost the forest's operation lock");
+    assert_uninstalled(&machines, 1);
 }

@@ -142,7 +142,7 @@ impl PlantForestCommand for RecreateOperation<'_> {
             ..StepContext::new(provider, forest, cx)
         };
         let files = EngineEnvAndFileArgs { files: recreate.files.clone(), ..EngineEnvAndFileArgs::default() };
-        let registry = provider.registry_client().read_or_empty()?;
+        let registry = cx.read_for_plant(provider.registry_client(), forest).await?;
         let step =
             PlantStep::plan(&context, &registry, document.spec.clone(), &files, recreate.accept_exposure)
                 .await?;

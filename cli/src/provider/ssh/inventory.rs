@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use forest_core::id::NodeId;
 use forest_core::reason::Reason;
+use forest_core::signed_document::ForestDocument;
 use serde::{Deserialize, Serialize};
 
 use super::facts::DEFAULT_DATA_DIR;
@@ -65,6 +66,21 @@ pub(super) struct SshMachineInventory {
 
 impl DeploymentSection for SshMachineInventory {
     const KEY: &'static str = "ssh_inventory";
+}
+
+/// Returns one line for each machine in the inventory of `document`, with where a login leads and which keys it accepts.
+pub(crate) fn describe_signed_machines(document: &ForestDocument) -> Vec<String> {
+    let inventory: SshMachineInventory = deployment::section(document).unwrap_or_default();
+    let describe = |(node, machine): (&NodeId, &SshMachine)| {
+        let mut parts = vec![format!("{node} on {}", machine.destination)];
+        parts.extend(machine.alias_target.as_ref().map(|target| format!("an alias of {target}")));
+        parts.extend(machine.moved_to.map(|address| format!("moved to {address}")));
+        parts.extend(
+            machine.host_keys.iter().map(|entry| format!("host key {}", entry.trim_start_matches("* "))),
+        );
+        parts.join(", ")
+    };
+    inventory.machines.iter().map(describe).collect()
 }
 
 impl SshProvider {

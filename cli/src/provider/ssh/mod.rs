@@ -30,6 +30,7 @@ use forest_core::reason::Reason;
 use forest_core::registry::Registry;
 
 use self::client::SshClient;
+pub(crate) use self::inventory::describe_signed_machines;
 pub(super) use self::revocation::record_from_inventory;
 use crate::config::registry::{SmbShare, load, load_storage_box};
 use crate::config::{CliConfig, EngineBinarySelectionConfig, RegistryConfig, locate_config};

@@ -2,6 +2,7 @@
 //! override those which would break a command.
 
 use std::collections::BTreeSet;
+use std::fmt;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -28,10 +29,29 @@ pub(super) struct SshAliasTarget {
     user: String,
 }
 
+impl fmt::Display for SshAliasTarget {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}@{} port {}", self.user, self.host_name, self.port)
+    }
+}
+
+impl SshAliasTarget {
+    /// Returns the options that lead to this target. They leave a port or user alone if the operator has configured it,
+    /// which is the case if it differs between the `own` settings and ssh's `defaults`.
+    fn overrides(&self, own: &SshHostSettings, defaults: &SshHostSettings) -> Vec<String> {
+        let mut overrides = vec![format!("HostName={}", self.host_name.replace('%', "%%"))];
+        overrides.extend((own.port == defaults.port).then(|| format!("Port={}", self.port)));
+        overrides.extend((own.user == defaults.user).then(|| format!("User={}", self.user)));
+        overrides
+    }
+}
+
 /// The effective SSH settings for a destination, as printed by `ssh -G`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct SshHostSettings {
     host_name: String,
+    port: Option<String>,
+    user: Option<String>,
     /// The name under which `known_hosts` has the host's key.
     host_key_name: String,
     /// Whether ssh connects through `ProxyJump` or `ProxyCommand`.
@@ -52,23 +72,26 @@ impl SshHostSettings {
         destination: &str,
         signed_alias: Option<SshAliasTarget>,
     ) -> Self {
-        let own = Self::query_with(commands, destination, Vec::new()).await;
+        let own = Self::query_with(commands, destination, &[], Vec::new()).await;
         match signed_alias {
-            Some(SshAliasTarget { host_name, port, user })
-                if own.alias_target.is_none() && !own.is_proxied =>
-            {
-                let host_name = host_name.replace('%', "%%");
-                let overrides =
-                    vec![format!("HostName={host_name}"), format!("Port={port}"), format!("User={user}")];
-                Self::query_with(commands, destination, overrides).await
+            Some(target) if own.alias_target.is_none() && !own.is_proxied => {
+                let defaults =
+                    Self::query_with(commands, destination, &["-F", "/dev/null"], Vec::new()).await;
+                Self::query_with(commands, destination, &[], target.overrides(&own, &defaults)).await
             }
             _ => own,
         }
     }
 
-    async fn query_with(commands: &SshCommandBuilder, destination: &str, overrides: Vec<String>) -> Self {
+    async fn query_with(
+        commands: &SshCommandBuilder,
+        destination: &str,
+        flags: &[&str],
+        overrides: Vec<String>,
+    ) -> Self {
         let (host, port) = split_port(destination);
         let mut options: Vec<&str> = port.into_iter().flat_map(|port| ["-p", port]).chain(["-G"]).collect();
+        options.extend_from_slice(flags);
         options.extend(overrides.iter().flat_map(|option| ["-o", option.as_str()]));
         let output = commands.command(&host, &options, &[]).output().await;
         let stdout = output.map(|output| output.stdout).unwrap_or_default();
@@ -102,6 +125,8 @@ impl SshHostSettings {
         let file_lists = ["userknownhostsfile", "globalknownhostsfile"].into_iter().filter_map(value);
         Self {
             host_name,
+            port: value("port").map(str::to_owned),
+            user: value("user").map(str::to_owned),
             host_key_name,
             is_proxied,
             alias_target,
@@ -172,6 +197,15 @@ pub(super) fn split_port(destination: &str) -> (String, Option<&str>) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn signed_alias_leaves_the_operators_own_user_and_port_alone() {
+        let target = SshAliasTarget { host_name: "a".to_owned(), port: 2222, user: "alice".to_owned() };
+        let defaults = SshHostSettings::parse("web1", "port 22\nuser local\n");
+        let overrides = |own: &str| target.overrides(&SshHostSettings::parse("web1", own), &defaults);
+        assert_eq!(overrides("port 22\nuser bob\n"), ["HostName=a", "Port=2222"]);
+        assert_eq!(overrides("port 23\nuser local\n"), ["HostName=a", "User=alice"]);
+    }
 
     #[test]
     fn port_is_split_from_a_destination_but_not_from_an_ipv6_address() {

@@ -1,5 +1,7 @@
 use std::fs;
 
+use forest_core::server_config::ServerConfig;
+use forest_core::spec::ForestSpec;
 use serde_json::Value;
 use tempfile::TempDir;
 
@@ -132,4 +134,28 @@ fn recovery_keeps_the_content_under_a_new_instance_whose_only_operator_is_the_ne
     assert_eq!(recovered.credentials, share.first.credentials);
     assert_eq!(recovered.operators, [new_key.public_key().clone()]);
     assert_ne!(recovered.instance, share.first.instance);
+}
+
+#[test]
+fn recovery_from_scratch_keeps_the_store_key_and_no_other_option_or_secret() {
+    let config = |server: &str| {
+        let text = format!("name: grove\njetstream: {{ sync: always }}\nserver: {server}\n");
+        let spec = ForestSpec::parse(&text).unwrap();
+        let secrets =
+            spec.server.secret_names().into_iter().map(|name| (name.to_owned(), "s".into())).collect();
+        ServerConfig { jetstream: spec.jetstream, options: spec.server, secrets }
+    };
+    let share = SignedShare::new();
+    let laptop = share.machine("laptop");
+    let before = config("{ jetstream: { key: '${KEY}' }, server_metadata: { rack: '${RACK}' } }");
+    let configure = |document: &mut ForestDocument| {
+        document.commit_server_config(&before);
+        Ok(())
+    };
+    laptop.update_signed(&grove(), configure).unwrap();
+
+    let recovered = laptop.take_over_signed(&grove(), true).unwrap();
+    assert_eq!(recovered.committed_server_config(), config("{ jetstream: { key: '${KEY}' } }"));
+    assert_eq!(recovered.env.keys().collect::<Vec<_>>(), ["KEY"]);
+    assert_ne!(recovered.credentials, share.first.credentials);
 }

@@ -137,7 +137,9 @@ fn require_supported_change(before: &ForestSpec, after: &ForestSpec) -> Result<(
 }
 
 pub(super) fn describe_difference(SpecDifference { key, before, after }: &SpecDifference) -> PlannedChange {
-    let text = |value: Option<&Value>| value.map_or_else(|| "(default)".to_owned(), format_value);
+    // The interval has no default: without it, the forest takes no backups.
+    let unset = if key == "backup.every" { "(no scheduled backups)" } else { "(default)" };
+    let text = |value: Option<&Value>| value.map_or_else(|| unset.to_owned(), format_value);
     match (key.starts_with("users."), before.as_ref(), after.as_ref()) {
         (true, None, after) => PlannedChange::new(ChangeAction::Add, key, text(after)),
         (true, _, None) => PlannedChange::new(ChangeAction::Remove, key, "its key is revoked"),
@@ -209,6 +211,12 @@ mod tests {
             changes.iter().map(|change| (change.subject.as_str(), change.requires_prune)).collect();
         assert_eq!(lines, [("jetstream.sync", false), ("users.new", false), ("users.old", true)]);
         assert_eq!(changes[0].detail, "2m → (default)");
+    }
+
+    #[test]
+    fn plan_says_that_removing_the_schedule_stops_backups() {
+        let edit = prepare("backup: { every: 6h }", "users: {}").unwrap();
+        assert_eq!(edit.changes()[0].detail, "6h → (no scheduled backups)");
     }
 
     #[test]

@@ -86,7 +86,18 @@ pub(super) async fn run(
         let text = format!("{}\ndry run: nothing was changed", plan.render(args.forest.as_str()));
         return Ok(operation.output(&[], &[], text));
     }
-    run_on_forest(args.forest.as_str(), &operation, cx).await
+    let forest = &args.forest;
+    let owner = operation.backup.repository.forest();
+    run_on_forest(forest.as_str(), &operation, cx).await.map_err(|err| {
+        if err.reason != Reason::ForestUnknown || owner == forest {
+            return err;
+        }
+        let advice = format!(
+            "a backup of {owner} can recreate only {owner}, so create {forest} first with `morpheus plant` or \
+             `morpheus apply`"
+        );
+        CliError::new(err.reason, format!("{err}; {advice}"))
+    })
 }
 
 /// One run of `morpheus backup restore`.

@@ -163,7 +163,7 @@ pub(super) fn require_backup(repository: &BackupRepository, id: &BackupId) -> Re
 
 /// Returns the newest backup that has all `streams`, or without such a selection the newest that covers the whole forest.
 /// An empty backup is the last resort, because a forest that was planted again takes one before it is restored.
-fn find_latest(repository: &BackupRepository, streams: &[String]) -> Result<BackupManifest, BackupError> {
+fn find_latest(repository: &BackupRepository, streams: &[String]) -> Result<BackupManifest, CliError> {
     let mut newest = None;
     for id in repository.ids()? {
         let manifest = repository.manifest(&id)?;
@@ -182,10 +182,13 @@ fn find_latest(repository: &BackupRepository, streams: &[String]) -> Result<Back
         }
     }
     newest.ok_or_else(|| {
-        BackupError::new(
-            Reason::BackupUnknown,
-            format!("there are no backups in {}", repository.display_path("")),
-        )
+        let message = format!(
+            "there are no backups in {}; pass a directory of backups with --from, or take one with \
+             `morpheus backup create {}`",
+            repository.display_path(""),
+            repository.forest()
+        );
+        CliError::new(Reason::BackupUnknown, message)
     })
 }
 

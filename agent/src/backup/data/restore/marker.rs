@@ -22,12 +22,17 @@ pub fn restored_from(config: &Value) -> Option<&str> {
     config["metadata"][RESTORED_FROM_KEY].as_str()
 }
 
+/// Returns the subject that a stream has instead of its own during the restore `restore_id`.
+pub fn restore_subject(restore_id: &str) -> String {
+    format!("_FOREST_RESTORING.{restore_id}")
+}
+
 /// Marks a stream as unfinished, and takes away its subjects. It then acknowledges no message that deleting it would
 /// lose.
 pub fn mark_unfinished(config: &mut Value, restore_id: &str) {
     config["metadata"][RESTORING_KEY] = json!(restore_id);
     if config["subjects"].is_array() {
-        config["subjects"] = json!([format!("_FOREST_RESTORING.{restore_id}")]);
+        config["subjects"] = json!([restore_subject(restore_id)]);
         // The server would refuse a destination that matches the temporary subject.
         config["republish"] = Value::Null;
     }

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
 use super::confirm::{check_contents, wait_for_consumers, wait_for_replicas};
-use super::marker::{mark_unfinished, restore_id};
+use super::marker::{mark_unfinished, restore_id, restore_subject};
 use super::plan::StreamRestoreStep;
 use super::replicate::{log_consumer_positions, prepare_consumers, scale_up, with_one_replica};
 use super::send::send_snapshot;
@@ -31,6 +31,10 @@ const MAX_ATTEMPTS: u32 = 3;
 /// Maximum time for which a request is repeated, which allows for a leader election.
 pub(super) const REQUEST_RETRY_TIMEOUT: Duration = Duration::from_secs(20);
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// Time after which a server has given up a restore that receives no data.
+const ABANDONED_RESTORE_TIMEOUT: Duration = Duration::from_secs(6);
+/// The wildcard for the id in the subject of an unfinished stream.
+const ANY_RESTORE: &str = "*";
 /// Minimum age at which a restored stream is deleted. For a second, the server proposes missing consumers again, and
 /// they would appear on the next stream of that name.
 const CONSUMER_PROPOSAL_DELAY: Duration = Duration::from_millis(1500);
@@ -119,13 +123,17 @@ impl StreamRestorer<'_> {
     }
 
     /// Deletes what the attempt `id` has left of a stream. A stream that has been opened to clients, or that a client has
-    /// created since, is kept. So is an unavailable one, which could be either.
+    /// created since, is kept. So is an unavailable mirror, which could be either.
     #[expect(
         clippy::disallowed_methods,
         reason = "nothing shows when the server has stopped proposing consumers"
     )]
     async fn discard(&self, name: &str, id: &str) -> Result<(), NatsServerRequestError> {
         tokio::time::sleep(CONSUMER_PROPOSAL_DELAY).await;
+        if has_restore_subject(self.nats, name, id).await {
+            return delete_stream(self.nats, name).await;
+        }
+        // A mirror has no subjects.
         match read_existing_config(self.nats, name).await {
             Some(config) if restore_id(&config) == Some(id) => delete_stream(self.nats, name).await,
             _ => Ok(()),
@@ -169,14 +177,35 @@ fn is_transient(error: &SnapshotError) -> bool {
     }
 }
 
-/// Returns the configuration of the stream `name`, null if it stays unavailable, or `None` if it does not exist. The
-/// name of an abandoned restore remains taken for some seconds, which this waits for.
+/// Returns the configuration of the stream `name`, null if it stays unavailable, or `None` if it does not exist.
+///
+/// An abandoned restore can leave a name that is assigned but has no stream. Its configuration is only the mark of an
+/// unfinished restore.
 pub(super) async fn read_existing_config(nats: &NatsClient, name: &str) -> Option<Value> {
+    let is_unfinished = has_restore_subject(nats, name, ANY_RESTORE).await;
+    let timeout = if is_unfinished { ABANDONED_RESTORE_TIMEOUT } else { REQUEST_RETRY_TIMEOUT };
     let read = || hedge_request(|| fetch_info_if_exists(nats, name));
-    match Poller::new(REQUEST_RETRY_TIMEOUT, POLL_INTERVAL).until(read).await {
-        Ok(info) => info.map(|mut info| info["config"].take()),
-        Err(_) => Some(Value::Null),
+    if let Ok(info) = Poller::new(timeout, POLL_INTERVAL).until(read).await {
+        return info.map(|mut info| info["config"].take());
     }
+    let mut config = Value::Null;
+    if has_restore_subject(nats, name, ANY_RESTORE).await {
+        mark_unfinished(&mut config, ANY_RESTORE);
+    }
+    Some(config)
+}
+
+/// Returns whether the meta leader confirms that the stream `name` has the temporary subject of the restore `id`. It knows
+/// the subjects even of a stream that no server runs.
+async fn has_restore_subject(nats: &NatsClient, name: &str, id: &str) -> bool {
+    let listens_on = async |subject: String| {
+        let response = nats.jetstream_request("STREAM.NAMES", &json!({"subject": subject})).await.ok()?;
+        Some(response["streams"].as_array().is_some_and(|names| names.contains(&json!(name))))
+    };
+    // A stream whose subject starts with a wildcard matches the second subject too.
+    let subject = restore_subject(id);
+    listens_on(subject.clone()).await == Some(true)
+        && listens_on(format!("_NOT{subject}")).await == Some(false)
 }
 
 /// Deletes a stream if it exists.

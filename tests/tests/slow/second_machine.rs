@@ -92,7 +92,7 @@ fn run_every_command(home: &Path, new_machines: [&str; 3], run: impl Fn(&str) ->
 #[ignore = "slow: make test-full"]
 fn every_command_works_on_an_ssh_forest_without_local_state_aliases_or_host_keys() {
     let mut machines = machines_with_share(5);
-    run_plant(&machines, "plant ssh m1 m2 --name grove --yes").assert_exit_code(0);
+    run_plant(&machines, "plant ssh --machine m1 --machine m2 --name grove --yes").assert_exit_code(0);
     (1..=2).for_each(|n| forget_machine(&machines, n));
     // New nodes must not get the copies of a node that has changed them.
     for entry in fs::read_dir(machines.disk_path(1, "opt/nimsforest/binaries")).unwrap().flatten() {
@@ -151,7 +151,7 @@ fn every_command_works_on_a_cloud_forest_without_local_state() {
 #[ignore = "slow: make test-full"]
 fn second_machine_refuses_a_changed_host_key_and_a_document_from_before_the_inventory() {
     let machines = machines_with_share(2);
-    run_plant(&machines, "plant ssh m1 --name grove --yes").assert_exit_code(0);
+    run_plant(&machines, "plant ssh --machine m1 --name grove --yes").assert_exit_code(0);
     forget_machine(&machines, 1);
     clear_home(machines.home.path());
     run_morpheus(&machines, "logs grove").assert_exit_code(0);
@@ -178,7 +178,8 @@ fn second_machine_refuses_a_changed_host_key_and_a_document_from_before_the_inve
 #[ignore = "slow: make test-full"]
 fn lock_is_renewed_while_its_command_waits_and_revoke_stops_that_command() {
     let mut machines = machines_with_share(3);
-    run_plant(&machines, "plant ssh m1 m2 m3 --name grove --yes").assert_exit_code(0);
+    run_plant(&machines, "plant ssh --machine m1 --machine m2 --machine m3 --name grove --yes")
+        .assert_exit_code(0);
     let share = machines.path("share");
     let lock_file = || dir_entry_names(&share).into_iter().find(|name| name.starts_with("grove.operation-"));
     // This command waits at its prompt.
@@ -204,7 +205,7 @@ fn lock_is_renewed_while_its_command_waits_and_revoke_stops_that_command() {
 #[ignore = "slow: make test-full"]
 fn emergency_command_takes_a_held_lock_only_when_it_is_confirmed() {
     let machines = machines_with_share(1);
-    run_plant(&machines, "plant ssh m1 --name grove --yes").assert_exit_code(0);
+    run_plant(&machines, "plant ssh --machine m1 --name grove --yes").assert_exit_code(0);
     let holder = PtySession::start(&mut morpheus_command(&machines, "teardown grove"));
     holder.wait_for_text("type grove to confirm");
 

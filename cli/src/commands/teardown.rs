@@ -88,6 +88,8 @@ impl ExistingForestCommand for TeardownArgs {
             None => format!("{name} has been torn down"),
             Some(_) => report.render_table(),
         };
+        // If the command were killed while it queries the cost, no later one would delete the lock of a removed forest.
+        cx.lock.release();
         let backups = provider.registry_client().backups(id);
         if backups.ids().is_ok_and(|ids| !ids.is_empty()) {
             let path = backups.display_path("");

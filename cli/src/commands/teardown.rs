@@ -70,6 +70,8 @@ impl ExistingForestCommand for TeardownArgs {
         let (outcomes, problem) = match result.await {
             Ok(outcomes) => match combine_errors(name, &outcomes) {
                 None => {
+                    // If the command were killed from here on, a rerun would find no forest and leave the lock file.
+                    cx.lock.release();
                     let cleanup = provider.clean_up_after_teardown(&record).await;
                     (outcomes, cleanup.and_then(|()| delete_client_keys(id, cx.env)).err())
                 }
@@ -88,8 +90,6 @@ impl ExistingForestCommand for TeardownArgs {
             None => format!("{name} has been torn down"),
             Some(_) => report.render_table(),
         };
-        // If the command were killed while it queries the cost, no later one would delete the lock of a removed forest.
-        cx.lock.release();
         let backups = provider.registry_client().backups(id);
         if backups.ids().is_ok_and(|ids| !ids.is_empty()) {
             let path = backups.display_path("");

@@ -95,7 +95,7 @@ fn cluster_creation_over_ssh_resumes_after_a_kill_and_refuses_machines_of_anothe
     // A machine in use is detected from the inventory or, under another name, on the machine itself.
     let elm = "plant ssh root@m2 --name elm --yes";
     assert!(run_plant(&machines, elm).assert_exit_code(2).stderr.contains("root@m2 is already a node"));
-    let refused = run_plant(&machines, &elm.replace("root@m2", "m2")).assert_exit_code(1).stderr;
+    let refused = run_plant(&machines, &elm.replace("root@m2", "--machine m2")).assert_exit_code(1).stderr;
     assert!(refused.contains("for grove grove-node-2"), "{refused}");
 
     machines.kill(2);

@@ -24,7 +24,7 @@ pub mod forest {
         pub use crate::forest::provision::update_record;
     }
     pub mod record {
-        pub use crate::forest::record::{NewForestSettings, grow, plant};
+        pub use crate::forest::record::{NewForestSettings, grow, mark_ready, plant};
     }
     pub mod artifacts {
         pub use crate::forest::artifacts::{NodeBinariesOnShare, ShareArtifactRef};

@@ -1,11 +1,9 @@
 //! `morpheus teardown`: destroys a forest and removes it from the registry.
 
 use clap::Args;
-use forest_core::id::ForestId;
 use forest_core::reason::Reason;
 use forest_core::registry::Registry;
 
-use crate::environment::EnvironmentVariables;
 use crate::error::CliError;
 use crate::forest::keyring::ClientCredentialStore;
 use crate::forest::provider::{ArtifactDelivery, MachineRemoval, MachineTeardownOptions, ProviderExtras};
@@ -55,6 +53,17 @@ impl ExistingForestCommand for TeardownArgs {
         if self.force {
             cx.take_over_lock(provider.registry_client(), id).await;
         }
+        let backups = provider.registry_client().backups(id);
+        let has_backups = backups.ids().is_ok_and(|ids| !ids.is_empty());
+        // Without a home directory, this machine has no client keys.
+        let keyring = ClientCredentialStore::for_forest(id, cx.env).ok();
+        // A restore brings the users back, but no backup holds their private keys.
+        let keeps_user_keys =
+            has_backups && keyring.as_ref().is_some_and(|keyring| !keyring.users().is_empty());
+        let delete_client_keys = || match &keyring {
+            Some(keyring) if !keeps_user_keys => keyring.delete_all(),
+            _ => Ok(()),
+        };
         let options = MachineTeardownOptions { delete_data: self.data, force: self.force };
         let mut progress = cx.ui.progress().with_resume_hint(InterruptedCommandHint {
             notice: format!("the remaining nodes of forest {name} keep running"),
@@ -73,7 +82,7 @@ impl ExistingForestCommand for TeardownArgs {
                     // If the command were killed from here on, a rerun would find no forest and leave the lock file.
                     cx.lock.release();
                     let cleanup = provider.clean_up_after_teardown(&record).await;
-                    (outcomes, cleanup.and_then(|()| delete_client_keys(id, cx.env)).err())
+                    (outcomes, cleanup.and_then(|()| delete_client_keys()).err())
                 }
                 problem => (outcomes, problem),
             },
@@ -90,19 +99,16 @@ impl ExistingForestCommand for TeardownArgs {
             None => format!("{name} has been torn down"),
             Some(_) => report.render_table(),
         };
-        let backups = provider.registry_client().backups(id);
-        if backups.ids().is_ok_and(|ids| !ids.is_empty()) {
+        if has_backups {
             let path = backups.display_path("");
             text.push_str(&format!("\nits backups stay in {path}; see `morpheus backup list {name}`"));
+        }
+        if keeps_user_keys {
+            text.push_str("\nits users' keys stay on this machine, because a restored forest accepts them");
         }
         let report = report.with_cost(provider.cost().await, &mut text);
         Ok(CliCommandResult::new(&report, text).with_error(problem))
     }
-}
-
-/// Deletes the forest's client keys from this machine. Without a home directory there are none to delete.
-fn delete_client_keys(forest: &ForestId, env: &EnvironmentVariables) -> Result<(), CliError> {
-    ClientCredentialStore::for_forest(forest, env).map_or(Ok(()), |keyring| keyring.delete_all())
 }
 
 /// Combines the failures of all nodes into one error.

@@ -107,6 +107,16 @@ async fn grow(
 
 /// Adds `count` nodes to the forest's record in the registry.
 fn record_growth(share: &TempShare, count: u8) -> Result<(HetznerForestRecord, Vec<NodeId>), CliError> {
+    // These servers run no agent. Their nodes would stay pending, and a grow resumes pending nodes before it adds any.
+    let members = share.plan().unwrap().members;
+    share.client.update(|registry| {
+        Ok(record::mark_ready::<Option<NodeBinariesOnShare>>(
+            registry,
+            &forest_id(),
+            &members,
+            Timestamp::now(),
+        ))
+    })?;
     update_record(&share.client, |registry| record::grow(registry, &forest_id(), count, Timestamp::now()))
 }
 

@@ -56,6 +56,10 @@ fn lost_forest_is_recreated_on_another_machine_only_from_a_spec_that_its_operato
     let created = lost.run_ok(&["backup", "create", "grove", "--to", from]);
     let before = signed_content(&lost);
     let config = fs::read(lost.run_ok(&["config", "path"])["path"].as_str().unwrap()).unwrap();
+    lost.run_ok(&["backup", "create", "grove"]);
+    lost.run_ok(&["teardown", "grove"]);
+    let seed_path = lost.state.path().join("config/morpheus/clients/grove/shop.nk");
+    assert!(seed_path.exists(), "teardown should keep the key of a user that a backup can bring back");
     drop(lost);
 
     let cli = LocalForestCliFixture::new();

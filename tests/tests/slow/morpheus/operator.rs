@@ -184,8 +184,7 @@ fn forest_that_was_set_up_by_hand_follows_a_spec_and_rotates_its_credentials() {
     let initialized = run(&["operator", "init", "grove"]);
     let pin: Vec<&str> = initialized["pin_command"].as_str().unwrap().split(' ').skip(1).collect();
     assert!(first.run(&pin).status.success());
-    let names_second_node =
-        |output: &Value| output["error"].to_string().contains("the node grove-node-2,");
+    let names_second_node = |output: &Value| output["error"].to_string().contains("the node grove-node-2,");
     wait_for_value("apply reports the node without a key", || apply(""), names_second_node);
     assert!(second.run(&pin).status.success());
     wait_for_value("the node has the key", || second.health(), |health| health["ignores_spec"] == false);

@@ -68,6 +68,11 @@ fn binary_injected_into_the_registry_by_a_compromised_node_is_not_installed_on_o
     // The user data of new and recreated servers does not refer to the attacker's binary either.
     cloud.delete_out_of_band("grove-node-2");
     inject_malicious_agent(&cloud);
+    cloud.edit_registry(|registry| {
+        let binaries = &mut registry["forests"]["grove"]["binaries"];
+        binaries["engine"] = binaries["agent"].clone();
+        binaries["engine_kind"] = json!("nimsforest");
+    });
     cli.run(&["repair", "grove", "--yes", "--accept-data-loss"]).assert_exit_code(0);
     let create_request = cloud
         .api
@@ -80,6 +85,7 @@ fn binary_injected_into_the_registry_by_a_compromised_node_is_not_installed_on_o
     assert!(text.contains("node_id: grove-node-2") && !text.contains(MALICIOUS_BINARY), "{text}");
     let binaries = cloud.registry()["forests"]["grove"]["binaries"].clone();
     assert!(!binaries.to_string().contains(MALICIOUS_BINARY), "{binaries}");
+    assert_eq!(binaries["engine_kind"], "nats-server");
 }
 
 /// Repair must not delete a cloud server just because the registry omits it. Otherwise an attacker who edits the

@@ -155,7 +155,8 @@ fn health_body(config: &AgentConfigFile, engine_pid: i32) -> Value {
         "load": {"cpu_percent": null, "mem_mb": null, "connections": null, "external_connections": null},
         "forest_id": config.string_at("forest_id"), "node_id": node, "address": config.string_at("address"),
         "uptime_seconds": 1, "step": "ready",
-        "engine": {"kind": "nats-server", "version": null, "pid": engine_pid, "restarts": 0, "last_exit": null, "log_tail": []},
+        "engine": {"kind": "nats-server", "version": null, "pid": engine_pid, "restarts": 0, "last_exit": null,
+            "last_crash": null, "log_tail": []},
         "checks": {
             "engine:process": passing_check("pid"), "nats:server": passing_check("ms"),
             "nats:jetstream": if is_unhealthy { failing_check } else { passing_check("nodes") }, "peers:reachable": passing_check("peers"),

@@ -5,6 +5,8 @@
 
 mod aggregate;
 mod backup;
+mod crash;
+mod headline;
 mod jetstream;
 mod schema;
 
@@ -26,6 +28,8 @@ use crate::time::Rfc3339Schema;
 
 pub use aggregate::{forest_status, role_labels};
 pub use backup::BackupHealthReport;
+pub use crash::EngineCrashReport;
+pub use headline::{ForestHeadline, NodeObservation, forest_headline, unreachable_seconds};
 pub use jetstream::JetStreamUsageReport;
 
 /// The media type of the health endpoint's response.
@@ -205,6 +209,8 @@ pub struct EngineProcessStatusReport {
     pub restarts: u64,
     /// The engine's most recent exit, if any.
     pub last_exit: Option<LastEngineExit>,
+    /// The most recent exit that the agent did not ask for, or `null` if it has noticed none since it started.
+    pub last_crash: Option<EngineCrashReport>,
     /// The engine's last log lines, oldest first. Empty for callers that are neither local nor peers.
     pub log_tail: Vec<String>,
 }
@@ -436,6 +442,8 @@ pub struct PeerConnectivityReport {
     /// The route's round-trip time in milliseconds, as last measured by the server.
     #[schemars(range(min = 0))]
     pub rtt_ms: Option<f64>,
+    /// Seconds since this node found the peer unreachable, or `null` while it is reachable.
+    pub unreachable_seconds: Option<u64>,
     /// A description of the failure to reach the peer, if any.
     pub error: Option<String>,
 }

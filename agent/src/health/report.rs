@@ -4,8 +4,8 @@ use std::net::IpAddr;
 use std::time::Instant;
 
 use forest_core::health::{
-    EngineProcessStatusReport, HealthCheckName, HealthChecks, HealthReport, HealthStatus,
-    InformationalHealthNotice, PeerConnectivityReport, ReportedHealthCheckResult,
+    EngineCrashReport, EngineProcessStatusReport, HealthCheckName, HealthChecks, HealthReport, HealthStatus,
+    InformationalHealthNotice, LastEngineExit, PeerConnectivityReport, ReportedHealthCheckResult,
 };
 use forest_core::reason::{Reason, ReceivedReasonCode};
 use forest_core::time::rfc3339;
@@ -64,7 +64,7 @@ pub fn build_report(
         address: snapshot.network.address().map(|address| address.to_string()),
         uptime_seconds: now.saturating_duration_since(snapshot.agent.started_at).as_secs(),
         step: snapshot.step.to_owned(),
-        engine: build_engine_report(snapshot),
+        engine: build_engine_report(snapshot, wall_clock),
         role: snapshot.role,
         oldest_held_message_seconds: snapshot
             .cluster
@@ -145,7 +145,12 @@ fn strip_private_fields(mut report: HealthReport) -> HealthReport {
     report
 }
 
-fn build_engine_report(snapshot: &NodeStatusSnapshot) -> EngineProcessStatusReport {
+fn build_crash_report(exit: &LastEngineExit, wall_clock: Timestamp) -> Option<EngineCrashReport> {
+    let age = wall_clock.duration_since(exit.time.parse().ok()?);
+    Some(EngineCrashReport { exit: exit.clone(), age_seconds: age.as_secs().try_into().unwrap_or(0) })
+}
+
+fn build_engine_report(snapshot: &NodeStatusSnapshot, wall_clock: Timestamp) -> EngineProcessStatusReport {
     let engine = &snapshot.engine;
     EngineProcessStatusReport {
         kind: engine.properties.name.to_owned(),
@@ -153,6 +158,7 @@ fn build_engine_report(snapshot: &NodeStatusSnapshot) -> EngineProcessStatusRepo
         pid: engine.pid,
         restarts: engine.restarts,
         last_exit: engine.last_exit.clone(),
+        last_crash: engine.last_crash.as_ref().and_then(|exit| build_crash_report(exit, wall_clock)),
         log_tail: engine.log_tail.to_vec(),
     }
 }
@@ -180,7 +186,7 @@ fn build_checks(
             observed_unit: name.unit().to_owned(),
             output: output.clone(),
             reason: result.reason.map(Into::into),
-            peers: result.peers.as_ref().map(|peers| peer_reports(peers)),
+            peers: result.peers.as_ref().map(|peers| peer_reports(peers, snapshot, now)),
             not_current: result.not_current.clone(),
         };
         if name == HealthCheckName::PeersReachable
@@ -263,7 +269,12 @@ fn round_to_thousandths(value: f64) -> f64 {
     (value * 1000.0).round() / 1000.0
 }
 
-fn peer_reports(peers: &[crate::node::PeerReachabilityResult]) -> Vec<PeerConnectivityReport> {
+fn peer_reports(
+    peers: &[crate::node::PeerReachabilityResult],
+    snapshot: &NodeStatusSnapshot,
+    now: Instant,
+) -> Vec<PeerConnectivityReport> {
+    let seconds_since = |since: &Instant| now.saturating_duration_since(*since).as_secs();
     peers
         .iter()
         .map(|peer| PeerConnectivityReport {
@@ -272,6 +283,7 @@ fn peer_reports(peers: &[crate::node::PeerReachabilityResult]) -> Vec<PeerConnec
             tcp: peer.reachable,
             route: peer.has_route,
             rtt_ms: peer.rtt.map(|rtt| round_to_thousandths(rtt.as_secs_f64() * 1000.0)),
+            unreachable_seconds: snapshot.cluster.unreachable_since.get(&peer.node).map(seconds_since),
             error: peer.error.clone(),
         })
         .collect()

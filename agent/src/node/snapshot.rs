@@ -1,5 +1,6 @@
 //! The snapshot that the reconciler publishes. It holds the latest known value of everything that `/health` reports.
 
+use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -7,7 +8,8 @@ use std::time::{Duration, Instant};
 use forest_core::clock_skew::ClockSkew;
 use forest_core::cluster_record::CredentialRotationProgress;
 use forest_core::health::{
-    EngineLoad, HealthStatus, JetStreamUsageReport, LastEngineExit, NimsforestRole, PerHealthCheck,
+    EngineLoad, HealthCheckName, HealthStatus, JetStreamUsageReport, LastEngineExit, NimsforestRole,
+    PerHealthCheck,
 };
 use forest_core::id::{ForestId, NodeId};
 use forest_core::reason::Reason;
@@ -67,6 +69,8 @@ pub struct AgentInstanceInfo {
 pub struct ClusterStatusSnapshot {
     /// Addresses of the peers, which may see more detail than untrusted callers.
     pub peer_ips: Arc<[IpAddr]>,
+    /// The unreachable peers by node id, each with the time at which it was first found so.
+    pub unreachable_since: BTreeMap<String, Instant>,
     /// Name of the meta leader.
     pub leader: Option<String>,
     /// Whether this node bootstrapped the cluster.
@@ -85,6 +89,15 @@ pub struct ClusterStatusSnapshot {
     pub server_config: Option<ServerConfigProgress>,
     /// Whether the node ignores the forest's spec, because it pins no operator key.
     pub ignores_spec: bool,
+}
+
+impl ClusterStatusSnapshot {
+    /// Returns the value of `unreachable_since` for the snapshot that follows this one at `now` with these `checks`.
+    pub fn next_unreachable_since(&self, checks: &CheckResults, now: Instant) -> BTreeMap<String, Instant> {
+        let peers = checks[HealthCheckName::PeersReachable].peers.iter().flatten();
+        let since = |node: &str| self.unreachable_since.get(node).copied().unwrap_or(now);
+        peers.filter(|peer| !peer.reachable).map(|peer| (peer.node.clone(), since(&peer.node))).collect()
+    }
 }
 
 /// NimsForest process and port to which the client proxy relays clients.
@@ -106,6 +119,8 @@ pub struct EngineStatusSnapshot {
     /// Number of engine starts after the first.
     pub restarts: u64,
     pub last_exit: Option<LastEngineExit>,
+    /// The most recent exit that the agent did not ask for.
+    pub last_crash: Option<LastEngineExit>,
     pub log_tail: Arc<[String]>,
     /// The load that the engine last reported.
     pub load: EngineLoad,

@@ -83,6 +83,7 @@ impl NodeStatusPublisher {
         let load = inputs.probe.map(NodeHealthProbeResult::load).unwrap_or_default();
         let mut cpu_history = previous.engine.cpu_history.clone();
         cpu_history.record(load.cpu_percent, inputs.now);
+        let unreachable_since = previous.cluster.next_unreachable_since(&checks, inputs.now);
         let snapshot = NodeStatusSnapshot {
             last_heartbeat: inputs.now,
             network: inputs.observed.network.clone(),
@@ -93,6 +94,7 @@ impl NodeStatusPublisher {
                 pid: engine.pid(),
                 restarts: engine.restarts,
                 last_exit: engine.last_exit.clone(),
+                last_crash: engine.last_crash.clone(),
                 log_tail: engine.log_tail.iter().cloned().collect(),
                 load,
                 cpu_history,
@@ -104,6 +106,7 @@ impl NodeStatusPublisher {
             checks,
             cluster: ClusterStatusSnapshot {
                 peer_ips: peer_addresses(&inputs.observed.share.peers()).into_iter().collect(),
+                unreachable_since,
                 leader: inputs.observed.cluster.view.reported_leader.clone(),
                 is_founder: is_founder(inputs),
                 runs_witness: inputs.observed.witness.pid.is_some(),

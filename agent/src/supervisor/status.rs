@@ -15,6 +15,8 @@ pub struct ChildProcessStatus {
     pub restarts: u64,
     /// The most recent exit. For a child process adopted from a dead agent, only the time is known.
     pub last_exit: Option<LastEngineExit>,
+    /// The most recent exit that was neither requested nor announced.
+    pub last_crash: Option<LastEngineExit>,
     /// Pid of the most recent one-off command that has exited (see [`super::ChildProcessControlRequest::RunOnce`]).
     pub last_one_off_pid: Option<u32>,
     /// Whether the child process exited too often in a short time and is being restarted slowly. Cleared by a long

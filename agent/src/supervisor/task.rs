@@ -74,6 +74,7 @@ pub(super) struct SupervisorTask {
     running: Option<RunningChild>,
     pending: Option<PendingSpawn>,
     last_exit: Option<LastEngineExit>,
+    last_crash: Option<LastEngineExit>,
     last_one_off_pid: Option<u32>,
     exit_log_tail: Vec<String>,
     spawn_error: Option<SpawnError>,
@@ -92,6 +93,7 @@ impl SupervisorTask {
             running: None,
             pending: None,
             last_exit: None,
+            last_crash: None,
             last_one_off_pid: None,
             exit_log_tail: Vec::new(),
             spawn_error: None,
@@ -272,7 +274,10 @@ impl SupervisorTask {
             _ if self.state.exit_expected => {
                 tracing::info!(child, pid, code, signal, "child process exited for a planned restart");
             }
-            _ => tracing::warn!(child, pid, code, signal, "child process exited unexpectedly"),
+            _ => {
+                tracing::warn!(child, pid, code, signal, "child process exited unexpectedly");
+                self.last_crash = Some(LastEngineExit { code, signal, time: rfc3339(Timestamp::now()) });
+            }
         }
         run_blocking(move || {
             // Kill the leftovers by token first, because that waits for them to exit. A dying process can no longer be
@@ -376,6 +381,7 @@ impl SupervisorTask {
             phase: self.phase(),
             restarts: self.state.restarts,
             last_exit: self.last_exit.clone(),
+            last_crash: self.last_crash.clone(),
             last_one_off_pid: self.last_one_off_pid,
             crash_loop: self.state.crash_loop,
             ignores_sigterm: self.state.ignores_sigterm,

@@ -40,6 +40,9 @@ pub struct StreamHealthReport {
     pub completeness: InventoryCompleteness,
     /// Number of stream replicas that are running but have not caught up with their leaders.
     pub replicas_behind: u64,
+    /// Number of streams that had no known leader in the latest inventory, however briefly.
+    #[serde(default)]
+    pub streams_without_leader: u64,
     /// The lasting problems, one for each reason code, the most urgent first.
     pub problems: Vec<StreamProblem>,
 }
@@ -232,7 +235,16 @@ impl StreamProblemTracker {
             })
         });
         let replicas = inventory.streams.iter().flat_map(|stream| &stream.replication.replicas);
+        let has_leader = |stream: &InventoryStream| {
+            matches!(
+                stream.replication.availability,
+                DataAvailability::Available | DataAvailability::UnderReplicated
+            )
+        };
         StreamHealthReport {
+            streams_without_leader: to_u64(
+                inventory.streams.iter().filter(|stream| !has_leader(stream)).count(),
+            ),
             completeness: inventory.completeness,
             replicas_behind: to_u64(replicas.filter(|replica| replica.state == ReplicaState::Behind).count()),
             problems: problems.collect(),

@@ -5,5 +5,6 @@ use std::process::ExitCode;
 use forest_agent::ProcessEnv;
 
 fn main() -> ExitCode {
+    forest_core::build::record_commit(forest_commit::hash_and_date!());
     forest_agent::main(&ProcessEnv::from_process())
 }

@@ -1,15 +1,33 @@
-//! Build information. Release builds get their commit and its date from the compile-time variables `FOREST_COMMIT` and
-//! `FOREST_DATE`. Other builds have neither.
+//! Build information. The commit is compiled into each binary's `main` and not into this library, so that a new commit
+//! recompiles no library.
 
 use std::env::consts::{ARCH, OS};
-use std::sync::LazyLock;
+use std::sync::{LazyLock, OnceLock};
 
 /// The version of all binaries in the workspace, such as `0.1.0`.
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");
-/// The abbreviated commit hash.
-pub const COMMIT: Option<&str> = option_env!("FOREST_COMMIT");
-/// The commit date, such as `2026-12-20`.
-pub const DATE: Option<&str> = option_env!("FOREST_DATE");
+
+/// The commit from which the running binary was built, as far as it is known.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct SourceCommit {
+    /// The abbreviated commit hash.
+    pub hash: Option<&'static str>,
+    /// The commit date, such as `2026-12-20`.
+    pub date: Option<&'static str>,
+}
+
+static COMMIT: OnceLock<SourceCommit> = OnceLock::new();
+
+/// Records the result of `forest_commit::hash_and_date!()`. Call it first in `main`. Later calls have no effect.
+pub fn record_commit((hash, date): (Option<&'static str>, Option<&'static str>)) {
+    COMMIT.get_or_init(|| SourceCommit { hash, date });
+}
+
+/// Returns the commit that `main` passed to [`record_commit`].
+#[must_use]
+pub fn commit() -> SourceCommit {
+    COMMIT.get().copied().unwrap_or_default()
+}
 
 /// Returns the target platform, such as `x86_64-linux`.
 #[must_use]
@@ -17,8 +35,9 @@ pub fn target() -> String {
     format!("{ARCH}-{OS}")
 }
 
-/// The full version string, such as `0.1.0 (1f3c9ab, 2026-12-20, x86_64-linux)`.
+/// The full version string, such as `0.1.0 (1f3c9ab2d4, 2026-12-20, x86_64-linux)`.
 pub static FULL_VERSION: LazyLock<String> = LazyLock::new(|| {
-    let details = COMMIT.into_iter().chain(DATE).map(str::to_owned);
+    let SourceCommit { hash, date } = commit();
+    let details = hash.into_iter().chain(date).map(str::to_owned);
     format!("{VERSION} ({})", details.chain([target()]).collect::<Vec<_>>().join(", "))
 });

@@ -24,6 +24,7 @@ use std::process::ExitCode;
 use clap::Parser as _;
 
 fn main() -> ExitCode {
+    forest_core::build::record_commit(forest_commit::hash_and_date!());
     match cli::XtaskSubcommand::parse().run() {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {

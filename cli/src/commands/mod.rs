@@ -224,7 +224,7 @@ fn ignored_sections_warning(config_path: Option<&Path>, env: &EnvironmentVariabl
 #[derive(Debug, Serialize, JsonSchema)]
 struct VersionOutput {
     version: &'static str,
-    /// The commit from which a release was built.
+    /// The commit from which morpheus was built.
     commit: Option<&'static str>,
     /// The date of that commit.
     date: Option<&'static str>,
@@ -235,8 +235,8 @@ struct VersionOutput {
 fn version_output() -> CliCommandResult {
     let output = VersionOutput {
         version: build::VERSION,
-        commit: build::COMMIT,
-        date: build::DATE,
+        commit: build::commit().hash,
+        date: build::commit().date,
         target: build::target(),
     };
     CliCommandResult::new(&output, format!("morpheus {}", *build::FULL_VERSION))

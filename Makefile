@@ -7,17 +7,23 @@ export CARGO_TARGET_DIR := $(CURDIR)/target
 BUILD_TESTS = cargo build --locked --workspace --bins --tests --examples
 TEST_OPTIONS = $(if $(REPEAT),--repeat $(REPEAT)) $(if $(BUSY_THREADS),--busy-threads $(BUSY_THREADS)) $(FILTER)
 
+# macOS or Android, where only morpheus runs. It is empty on Linux. Older versions of macOS have no `uname -o`.
+NON_LINUX_SYSTEM := $(subst Darwin,macOS,$(filter Darwin Android,$(shell uname -o 2>/dev/null || uname -s)))
+NEEDS_LINUX = `make $(MAKECMDGOALS)` needs Linux, because forest-agent does not run on $(NON_LINUX_SYSTEM). Run it in a \
+	Linux virtual machine, or install morpheus as docs/platforms.md describes and use `morpheus plant cloud` or \
+	`morpheus plant ssh`
+
 .PHONY: help build demo test test-system test-full test-live vm lint fmt doc deny tools manual book pictures alerts bench fuzz dist \
-	installed fresh newcomer prerequisites require-root build-tests
+	installed fresh newcomer prerequisites require-linux require-root build-tests
 
 help: ## show this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
-build: prerequisites ## build morpheus and forest-agent in target/release
-	cargo build --locked --release -p forest-agent -p morpheus
+build: prerequisites ## build morpheus and (on Linux) forest-agent in target/release
+	cargo build --locked --release $(if $(NON_LINUX_SYSTEM),,-p forest-agent) -p morpheus
 
 # xtask runs the demo. It uses only libraries that the two binaries need, so one build compiles each of them once.
-demo: prerequisites ## show a three-node forest and a single agent on this machine, with a real nats-server
+demo: require-linux prerequisites ## show a three-node forest and a single agent on this machine, with a real nats-server
 	cargo build --locked --release -p forest-agent -p morpheus -p xtask
 	target/release/xtask demo
 
@@ -30,7 +36,7 @@ test-system: require-root build-tests ## run the tests that need root and Debian
 test-full: require-root build-tests ## run both tiers, the slow scenarios and the regular virtual machine scenarios (needs root)
 	target/debug/xtask test full $(TEST_OPTIONS)
 
-test-live: prerequisites ## check everything against the real Hetzner Cloud (needs HCLOUD_TOKEN; shows the cost and asks first)
+test-live: require-linux prerequisites ## check everything against the real Hetzner Cloud (needs HCLOUD_TOKEN; shows the cost and asks first)
 	$(if $(HCLOUD_TOKEN),,$(error `make test-live` needs the API token of an empty Hetzner Cloud project in HCLOUD_TOKEN))
 	cargo build --locked --release -p forest-agent -p morpheus -p xtask
 	target/release/xtask live
@@ -38,14 +44,14 @@ test-live: prerequisites ## check everything against the real Hetzner Cloud (nee
 vm: require-root build-tests ## run scenarios on virtual machines with cloud-init, systemd and CIFS (needs root; VM="NAME..." selects some)
 	target/debug/xtask vm $(VM)
 
-lint: prerequisites ## check formatting and run clippy
+lint: require-linux prerequisites ## check formatting and run clippy
 	cargo fmt --all --check
 	cargo clippy --locked --workspace --all-targets --all-features -- -D warnings
 
 fmt: ## format the code
 	cargo fmt --all
 
-doc: prerequisites ## build the API documentation and fail on warnings
+doc: require-linux prerequisites ## build the API documentation and fail on warnings
 	RUSTDOCFLAGS="-D warnings" cargo doc --locked --workspace --all-features --no-deps
 
 deny: ## check dependencies for banned crates, licences, sources and (if the database is reachable) advisories
@@ -56,7 +62,7 @@ deny: ## check dependencies for banned crates, licences, sources and (if the dat
 tools: build-tests ## install the pinned nats-servers into .tools/
 	target/debug/xtask tools
 
-manual: ## regenerate docs/commands.md from the command lines of both binaries
+manual: require-linux ## regenerate docs/commands.md from the command lines of both binaries
 	$(BUILD_TESTS) --all-features
 	target/debug/xtask manual
 
@@ -69,7 +75,7 @@ pictures: tools ## regenerate docs/pictures from a real forest (needs root, Chro
 alerts: tools ## check the Prometheus alert rules against a real forest with injected faults
 	tools/alerts.sh
 
-bench: ## run the benchmarks in a release build (BENCH=NAME selects one; FOREST_BEFORE=DIR compares with another build)
+bench: require-linux ## run the benchmarks in a release build (BENCH=NAME selects one; FOREST_BEFORE=DIR compares with another build)
 	@tools/install.sh bench
 	cargo build --locked --release --workspace --all-features
 	target/release/xtask tools
@@ -105,12 +111,15 @@ fresh: require-root ## run `make demo` and `make test` as an ordinary user on a 
 newcomer: require-root ## run the README's commands on a minimal Debian and record them in docs/transcripts
 	tools/fresh.sh newcomer $(SUITE)
 
-build-tests: prerequisites
+build-tests: require-linux prerequisites
 	$(BUILD_TESTS)
 
 prerequisites:
-	@tools/prerequisites.sh
+	@sh tools/prerequisites.sh
 
 # $(error) prints one line. A failing recipe would make `make` print a second.
-require-root:
+require-linux:
+	$(if $(NON_LINUX_SYSTEM),$(error $(NEEDS_LINUX)),@:)
+
+require-root: require-linux
 	$(if $(filter 0,$(shell id -u)),@:,$(error `make $(MAKECMDGOALS)` needs root to create namespaces and mounts; `make test` does not))

@@ -3,11 +3,16 @@
 # This is a shell script because it runs before anything can be compiled.
 set -eu
 missing=0
+system=$(uname -o 2>/dev/null || uname -s)
 
-# require COMMAND DESCRIPTION DEBIAN FEDORA ARCH ALPINE SUSE: the last five are the package names.
+# require COMMAND DESCRIPTION DEBIAN FEDORA ARCH ALPINE SUSE TERMUX: the last six are the package names.
 require() {
     ! command -v "$1" >/dev/null || return 0
     missing=1
+    case $system in
+        Android) echo "error: $2 is missing. Install it with: pkg install $8" >&2; return 0 ;;
+        Darwin) echo "error: $2 is missing. Install it with: xcode-select --install" >&2; return 0 ;;
+    esac
     if command -v apt-get >/dev/null; then install="apt-get install $3"
     elif command -v dnf >/dev/null; then install="dnf install $4"
     elif command -v pacman >/dev/null; then install="pacman -S $5"
@@ -22,8 +27,11 @@ require() {
 
 if ! command -v cargo >/dev/null; then
     missing=1
-    echo "error: Rust (cargo) is missing. Install it as described at https://rustup.rs" >&2
+    case $system in
+        Android) echo "error: Rust (cargo) is missing. Install it with: pkg install rust" >&2 ;;
+        *) echo "error: Rust (cargo) is missing. Install it as described at https://rustup.rs" >&2 ;;
+    esac
 fi
-require cc "a C compiler (cc)" "gcc libc6-dev" gcc gcc build-base gcc
-require curl curl curl curl curl curl curl
+require cc "a C compiler (cc)" "gcc libc6-dev" gcc gcc build-base gcc clang
+require curl curl curl curl curl curl curl curl
 exit "$missing"

@@ -24,3 +24,32 @@ jobs:
         run: rustup toolchain install
       - uses: Swatinem/rust-cache@v2
       - run: make lint doc deny
+
+  platforms:
+    name: morpheus for ${{ matrix.target }}
+    strategy:
+      fail-fast: false
+      matrix:
+        include:
+          - { target: aarch64-apple-darwin, runner: macos-15 }
+          - { target: aarch64-linux-android, runner: ubuntu-24.04 }
+    runs-on: ${{ matrix.runner }}
+    timeout-minutes: 20
+    env:
+      TARGET: ${{ matrix.target }}
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - name: Install the toolchain of rust-toolchain.toml
+        run: rustup toolchain install && rustup target add "$TARGET"
+      - name: Use the runner's Android NDK for the C code of ring
+        if: endsWith(matrix.target, '-android')
+        run: |
+          tools="$ANDROID_NDK_HOME/toolchains/llvm/prebuilt/linux-x86_64/bin"
+          echo "TARGET_CC=$tools/aarch64-linux-android24-clang" >> "$GITHUB_ENV"
+          echo "TARGET_AR=$tools/llvm-ar" >> "$GITHUB_ENV"
+      - uses: Swatinem/rust-cache@v2
+      - run: cargo check --locked -p morpheus --target "$TARGET"
+        env:
+          RUSTFLAGS: -D warnings

@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
-use forest_core::clock_skew::with_clock_hint;
 use forest_core::error::root_cause_message;
-use forest_core::http::{self, ProxyPolicy, TrustRoots};
+use forest_core::http::{self, ProxyPolicy};
 use reqwest::StatusCode;
 use reqwest::redirect::Policy;
 use url::{Host, Url};
+
+use crate::system_roots::{self, with_tls_hint};
 
 /// Size limit for a download. It stops an endless response from exhausting memory.
 pub const MAX_DOWNLOAD_BYTES: usize = 512 << 20;
@@ -27,7 +28,7 @@ pub enum DownloadError {
 
 impl From<reqwest::Error> for DownloadError {
     fn from(err: reqwest::Error) -> Self {
-        Self::Transfer(with_clock_hint(root_cause_message(&err.without_url()), jiff::Timestamp::now()))
+        Self::Transfer(with_tls_hint(root_cause_message(&err.without_url()), jiff::Timestamp::now()))
     }
 }
 
@@ -70,7 +71,7 @@ pub async fn get(
         Err(cause) => attempt.error(cause),
     });
     let is_loopback = DownloadSecurityLevel::for_url(url) == DownloadSecurityLevel::Loopback;
-    let builder = http::client_builder(ProxyPolicy::unless_loopback(is_loopback), TrustRoots::System);
+    let builder = http::client_builder(ProxyPolicy::unless_loopback(is_loopback), system_roots::load());
     let client = builder.connect_timeout(timeout).read_timeout(timeout).redirect(redirects).build()?;
     let mut response = client.get(url.clone()).send().await?;
     if !response.status().is_success() {

@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 use std::path::PathBuf;
 
+use forest_core::platform::OperatingSystem;
 use forest_core::reason::Reason;
 use forest_core::secret::Secret;
 
@@ -36,6 +37,19 @@ impl EnvironmentVariables {
     /// Returns the names of the set environment variables that are reserved for morpheus.
     pub fn reserved_names(&self) -> Vec<String> {
         self.0.keys().filter(|name| is_reserved(name)).cloned().collect()
+    }
+
+    /// Returns the operating system whose code paths a test has selected with `MORPHEUS_SIMULATE_OS`.
+    ///
+    /// # Errors
+    /// Fails with `usage` if the value is unknown.
+    pub fn simulated_system(&self) -> Result<Option<OperatingSystem>, CliError> {
+        match self.get("MORPHEUS_SIMULATE_OS") {
+            None => Ok(None),
+            Some("macos") => Ok(Some(OperatingSystem::MacOs)),
+            Some("android") => Ok(Some(OperatingSystem::Android)),
+            Some(_) => Err(CliError::usage("MORPHEUS_SIMULATE_OS must be macos or android, or not be set")),
+        }
     }
 
     /// Returns the directories in which to search for binaries, in order.

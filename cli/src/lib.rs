@@ -30,6 +30,7 @@ mod provider;
 mod registry_client;
 mod runtime;
 mod shell_quote;
+mod system_roots;
 #[doc(hidden)]
 pub mod testing;
 mod ui;
@@ -40,7 +41,7 @@ use std::process::ExitCode;
 
 use commands::completions;
 use environment::EnvironmentVariables;
-use forest_core::sanitize;
+use forest_core::{platform, sanitize};
 use provider::local::launch;
 
 /// Parses the command line, runs the command, prints its outcome and returns the exit code.
@@ -57,6 +58,12 @@ pub fn main() -> ExitCode {
     match command_line::parse(args.iter().cloned(), || commands::default_forest(&environment)) {
         Ok((cli, args)) => {
             let ui = ui::Ui::new(&cli.global, &environment, args);
+            match environment.simulated_system() {
+                Ok(Some(system)) => system.simulate(),
+                Ok(None) => {}
+                Err(error) => return ui.report_error(&error),
+            }
+            platform::raise_open_file_limit();
             runtime::run(cli, environment, &ui)
         }
         Err(exit) => exit.print(),

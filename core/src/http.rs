@@ -30,7 +30,9 @@ impl ProxyPolicy {
 pub enum TrustRoots {
     /// None, for a client that uses only plain HTTP. This avoids loading the system's hundreds of certificates.
     Empty,
-    /// Those of the operating system.
+    /// Those of the operating system, for forest-agent. On Android, reqwest would need a Java VM for this, so morpheus
+    /// reads the system's roots itself.
+    #[cfg(target_os = "linux")]
     System,
     /// Only the given ones, such as a forest's own CA.
     Only(Vec<Certificate>),
@@ -47,6 +49,7 @@ pub fn client_builder(proxy: ProxyPolicy, roots: TrustRoots) -> ClientBuilder {
     };
     match roots {
         TrustRoots::Empty => builder.tls_certs_only([]),
+        #[cfg(target_os = "linux")]
         TrustRoots::System => builder,
         TrustRoots::Only(certificates) => builder.tls_certs_only(certificates),
     }

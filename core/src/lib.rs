@@ -27,7 +27,7 @@ pub mod jetstream_config;
 pub mod nats_monitor;
 pub mod node_info;
 pub mod output;
-pub mod proc;
+pub mod platform;
 pub mod reason;
 pub mod redact;
 pub mod registry;

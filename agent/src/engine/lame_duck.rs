@@ -7,7 +7,7 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use forest_core::proc::stat;
+use forest_core::platform::proc::stat;
 use forest_core::wait::Poller;
 use rustix::process::{Pid, Signal, kill_process};
 

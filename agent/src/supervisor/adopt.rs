@@ -10,7 +10,7 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::time::{Duration, Instant};
 
-use forest_core::proc::{ProcessStat, boot_id, stat};
+use forest_core::platform::proc::{ProcessStat, boot_id, stat};
 
 use super::env_marker;
 use super::pid_records::{ChildPidFileEntry, PidWithStartTime};

@@ -14,7 +14,7 @@ use std::path::PathBuf;
 use std::process::Stdio;
 use std::sync::{Arc, mpsc};
 
-use forest_core::proc::{boot_id, stat};
+use forest_core::platform::proc::{boot_id, stat};
 use forest_core::reason::Reason;
 use tokio::sync::oneshot;
 

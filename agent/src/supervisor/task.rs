@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use forest_core::health::LastEngineExit;
-use forest_core::proc::boot_id;
+use forest_core::platform::proc::boot_id;
 use forest_core::time::rfc3339;
 use jiff::Timestamp;
 use tokio::sync::{mpsc, oneshot, watch};

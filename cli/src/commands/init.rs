@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use clap::{Args, ValueEnum};
+use forest_core::platform;
 use forest_core::reason::Reason;
 use forest_core::secret::Secret;
 
@@ -12,6 +13,7 @@ use crate::config::{
     self, CliConfig, edit, load_api_token, load_machine_config, locate_config, operator_key,
 };
 use crate::error::CliError;
+use crate::provider::local::REMOTE_FOREST_ADVICE;
 use crate::provider::{CliCommandContext, ProvisionedShare};
 use crate::ui::CliCommandResult;
 
@@ -65,10 +67,11 @@ fn write_template(cx: &CliCommandContext<'_>) -> Result<CliCommandResult, CliErr
     let path = search.path.unwrap_or(search.path_for_new_file);
     let existing = if path.exists() { config::read_config_file(&path)? } else { String::new() };
     write_config(&path, &with_operator_key(config::TEMPLATE, &existing, &path, cx)?)?;
-    let text = format!(
-        "wrote {}; next: run `morpheus plant local`, or `morpheus init cloud` to set up Hetzner Cloud",
-        path.display()
-    );
+    let next = match platform::is_linux() {
+        true => "run `morpheus plant local`, or `morpheus init cloud` to set up Hetzner Cloud",
+        false => REMOTE_FOREST_ADVICE,
+    };
+    let text = format!("wrote {}; next: {next}", path.display());
     Ok(CliCommandResult::new(&ConfigPathOutput::new(&path), text))
 }
 

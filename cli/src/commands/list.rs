@@ -1,11 +1,13 @@
 //! `morpheus list`: lists the forests in the local and the configured registry.
 
 use forest_core::output::ReportedError;
+use forest_core::platform;
 use schemars::JsonSchema;
 use serde::Serialize;
 
 use crate::error::CliError;
 use crate::forest::report::ForestListing;
+use crate::provider::local::REMOTE_FOREST_ADVICE;
 use crate::provider::{self, CliCommandContext};
 use crate::ui::CliCommandResult;
 use crate::ui::table::{or_dash, render_table};
@@ -37,6 +39,7 @@ pub(super) fn run(cx: &CliCommandContext<'_>) -> Result<CliCommandResult, CliErr
     });
     let text = match forests.is_empty() {
         true if problem.is_some() => String::new(),
+        true if !platform::is_linux() => format!("no forests yet; {REMOTE_FOREST_ADVICE}"),
         true => "no forests yet; create one with `morpheus plant local`".to_owned(),
         false => {
             render_table(&["forest", "provider", "location", "size", "nodes", "status", "created"], rows)

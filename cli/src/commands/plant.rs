@@ -7,6 +7,7 @@ use clap::error::{ContextKind, ContextValue};
 use clap::{Arg, Args, ValueEnum};
 use forest_core::id::ForestId;
 use forest_core::jetstream_config::{JetStreamSection, JetStreamSyncPolicy};
+use forest_core::platform;
 use forest_core::reason::Reason;
 use forest_core::registry::Registry;
 use forest_core::spec::{ForestSpec, HetznerSpec};
@@ -21,6 +22,7 @@ use crate::forest::plant_preview::render_machine_installs;
 use crate::forest::provider::{MachineProvisioning, NodeAccess, ProviderExtras};
 use crate::forest::report::{MultiNodeCommandReport, PerNodeCommandResult};
 use crate::name_generator;
+use crate::provider::local::REMOTE_FOREST_ADVICE;
 use crate::provider::{self, CliCommandContext, PlantForestCommand};
 use crate::ui::CliCommandResult;
 
@@ -152,7 +154,7 @@ pub(super) async fn run(
         }
         machines => machines,
     };
-    let target = target.or(config.provider).ok_or_else(|| CliError::usage(MISSING_TARGET_MESSAGE))?;
+    let target = target.or(config.provider).ok_or_else(missing_target_error)?;
     if target != MachineProviderKind::Hetzner && !args.cloud_servers.to_command_line().is_empty() {
         return Err(CliError::usage("--server-type and --location apply only to `morpheus plant cloud`"));
     }
@@ -173,6 +175,13 @@ pub(super) async fn run(
         cx,
     )
     .await
+}
+
+fn missing_target_error() -> CliError {
+    match platform::is_linux() {
+        true => CliError::usage(MISSING_TARGET_MESSAGE),
+        false => CliError::usage(format!("specify a target: ssh or cloud\nnext: {REMOTE_FOREST_ADVICE}")),
+    }
 }
 
 /// Loads the configuration file, which a local forest does not need.

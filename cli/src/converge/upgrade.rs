@@ -57,7 +57,7 @@ impl<'a, P: NodeAccess + ArtifactDelivery + ProviderExtras> UpgradeStep<'a, P> {
                     // A node's server version shows only whether it is active, so no change is reported.
                     None
                 } else {
-                    if let Some(new_version) = upgrade_check::query_binary_version(engine).await {
+                    if let Some(new_version) = upgrade_check::node_server_version(engine).await {
                         versions.check_target_version(new_version, allow_downgrade, guard.baseline())?;
                     }
                     Some(versions)

@@ -7,6 +7,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use forest_core::id::{ForestId, NodeId};
+use forest_core::platform;
 use forest_core::reason::Reason;
 use forest_core::registry::Registry;
 use forest_core::streams::StreamInventory;
@@ -62,10 +63,21 @@ pub fn require_supported_file(path: &Path) -> Result<(), CliError> {
 
 /// Returns the version of the nats-server at `path`, or `None` if it prints none or cannot run on this machine.
 pub async fn query_binary_version(path: &Path) -> Option<NatsVersion> {
+    // Every nats-server that morpheus handles is for Linux.
+    if !platform::is_linux() {
+        return None;
+    }
     let mut command = Command::new(path);
     command.arg("--version").env_clear().stdin(Stdio::null()).kill_on_drop(true);
     let output = tokio::time::timeout(VERSION_TIMEOUT, command.output()).await.ok()?.ok()?;
     NatsVersion::from_version_output(&String::from_utf8_lossy(&output.stdout))
+}
+
+/// Returns the version of a nats-server that is meant for the nodes. If it cannot run on this machine, the version
+/// comes from its Go build information, where builds from a source archive have none.
+pub(crate) async fn node_server_version(path: &Path) -> Option<NatsVersion> {
+    let read_build_info = || NatsVersion::from_go_build_info(std::fs::read(path).ok()?.as_slice()).ok()?;
+    query_binary_version(path).await.or_else(read_build_info)
 }
 
 /// Checks that a new node may run this nats-server alongside the existing nodes. An older version could lose replicated
@@ -79,7 +91,7 @@ pub async fn check_join_version(
     forest: &ForestId,
     binary: &Path,
 ) -> Result<(), CliError> {
-    let Some(new_version) = query_binary_version(binary).await else { return Ok(()) };
+    let Some(new_version) = node_server_version(binary).await else { return Ok(()) };
     new_version.require_supported(binary.display())?;
     let Some(newest) = registry.engine_version(forest) else { return Ok(()) };
     if newest.compatibility_of(new_version) == StoreVersionCompatibility::SameOrNewer {
@@ -303,6 +315,15 @@ mod tests {
         );
         let error = check_join_version(&registry, &wood, &binary("2.11.11")).await.unwrap_err();
         assert_eq!(error.reason, Reason::EngineUnsupported);
+    }
+
+    #[tokio::test]
+    async fn version_of_a_server_that_cannot_run_here_is_read_from_its_build_information() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        for (recorded, expected) in [("v2.12.8", "2.12.8".parse().ok()), ("(devel)", None)] {
+            std::fs::write(&file, format!("mod\tgithub.com/nats-io/nats-server/v2\t{recorded}\t")).unwrap();
+            assert_eq!(node_server_version(file.path()).await, expected);
+        }
     }
 
     fn baseline(store_version: &str) -> PreUpgradeForestState {

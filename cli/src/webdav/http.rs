@@ -7,8 +7,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use forest_core::clock_skew::with_clock_hint;
-use forest_core::http::{self, BodyReadError, ProxyPolicy, TrustRoots};
+use forest_core::http::{self, BodyReadError, ProxyPolicy};
 use forest_core::registry::{MAX_DOCUMENT_BYTES, RegistryBackendErrorKind};
 use forest_core::secret::Secret;
 use forest_core::storage_box;
@@ -21,6 +20,7 @@ use url::Url;
 use super::blocking::AsyncRuntimeThread;
 use super::location::WebDavRegistryUrl;
 use crate::error::CliError;
+use crate::system_roots::{self, with_tls_hint};
 
 /// Timeout for a whole WebDAV request. It is much shorter than the age at which the registry lease is considered
 /// abandoned.
@@ -221,7 +221,7 @@ fn classify_error(err: &reqwest::Error) -> HttpTransportError {
         next = inner_error.source();
     }
     match tls {
-        Some(cause) => HttpTransportError::Tls(with_clock_hint(cause, Timestamp::now())),
+        Some(cause) => HttpTransportError::Tls(with_tls_hint(cause, Timestamp::now())),
         None if err.is_dns() => HttpTransportError::DnsFailed,
         None if err.is_connect() && err.is_timeout() => {
             HttpTransportError::ConnectFailed(format!("timed out after {} s", CONNECT_TIMEOUT.as_secs()))
@@ -236,7 +236,7 @@ fn classify_error(err: &reqwest::Error) -> HttpTransportError {
 
 /// Returns a builder for a client of the WebDAV server at `location`.
 pub(super) fn client_builder(location: &WebDavRegistryUrl) -> reqwest::ClientBuilder {
-    http::client_builder(ProxyPolicy::unless_loopback(location.is_local()), TrustRoots::System)
+    http::client_builder(ProxyPolicy::unless_loopback(location.is_local()), system_roots::load())
         .http1_only()
         .dns_resolver(Arc::new(StorageBoxResolver))
 }

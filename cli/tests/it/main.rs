@@ -9,6 +9,7 @@ mod kit;
 mod local;
 mod operator;
 mod output;
+mod platform;
 mod release_server;
 mod reports;
 mod schema;

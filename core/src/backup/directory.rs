@@ -10,6 +10,7 @@ use rustix::fs::{AtFlags, Dir, Mode, OFlags};
 use rustix::io::Errno;
 
 use super::{BackupError, BackupStorage};
+use crate::platform::fs::sync_file;
 use crate::reason::Reason;
 use crate::registry::safe_open;
 use crate::size::format_bytes;
@@ -174,6 +175,6 @@ impl Write for ReserveKeepingFile {
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        Ok(self.file.sync_all().map_err(|err| BackupError::io("write", &self.path, &err))?)
+        Ok(sync_file(&self.file).map_err(|err| BackupError::io("write", &self.path, &err))?)
     }
 }

@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use jiff::Timestamp;
-use rustix::time::{ClockId, clock_gettime};
+
+use crate::platform;
 
 /// The time operations that the registry's update algorithm needs.
 pub trait Clock: Send + Sync {
@@ -22,11 +23,7 @@ pub struct SystemClock;
 
 impl Clock for SystemClock {
     fn boottime(&self) -> Duration {
-        let time = clock_gettime(ClockId::Boottime);
-        Duration::new(
-            u64::try_from(time.tv_sec).unwrap_or_default(),
-            u32::try_from(time.tv_nsec).unwrap_or_default(),
-        )
+        platform::time_since_boot()
     }
 
     fn now(&self) -> Timestamp {

@@ -258,7 +258,8 @@ impl SingleInstanceLock {
         let file_id =
             |path: &Path| std::fs::metadata(path).map(|metadata| (metadata.dev(), metadata.ino())).ok();
         let lock = file_id(path)?;
-        let descriptors = std::fs::read_dir(format!("/proc/{pid}/fd")).ok()?;
+        let descriptors =
+            crate::platform::proc::path(&format!("{pid}/fd")).and_then(std::fs::read_dir).ok()?;
         descriptors.flatten().any(|fd| file_id(&fd.path()) == Some(lock)).then_some(pid)
     }
 

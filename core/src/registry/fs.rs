@@ -22,6 +22,7 @@ use super::clock::Clock;
 use super::flock::{RegistryLeaseQueueHeadGuard, RegistryUpdateQueue};
 use super::safe_open::{self, FileReadRefusalReason};
 use super::timeouts::RegistryTimeouts;
+use crate::platform;
 
 /// The lock file on the share on which registry updaters queue. It is never renamed, replaced or removed.
 pub(super) const QUEUE_LOCK_FILE: &str = ".registry.flock";
@@ -35,9 +36,6 @@ const DIR_MODE: Mode = Mode::from_raw_mode(0o700);
 
 /// Name prefix of files that were moved aside to be replaced.
 pub(super) const REPLACED_PREFIX: &str = ".registry.old.";
-
-/// The statfs(2) magic numbers of the kernel's CIFS client, for SMB 1 and for later versions.
-const CIFS_MAGIC_NUMBERS: [u32; 2] = [0xff53_4d42, 0xfe53_4d42];
 
 /// A registry backend for one directory of a file system.
 #[derive(Debug)]
@@ -109,15 +107,14 @@ impl FsRegistryBackend {
     }
 
     fn is_on_cifs(&self) -> bool {
-        let detect = || rustix::fs::fstatfs(&self.dir).is_ok_and(|statfs| is_cifs(statfs.f_type));
-        *self.cifs.get_or_init(detect)
+        *self.cifs.get_or_init(|| platform::fs::is_on_cifs(self.dir.as_fd()))
     }
 
     /// Writes a file and syncs it. The sync reports any error that closing the file would.
     fn write_and_sync(&self, path: &str, flags: OFlags, bytes: &[u8]) -> io::Result<()> {
         let file = self.write(path, flags, bytes)?;
         // An empty file is only a placeholder and has no data to lose.
-        if bytes.is_empty() { Ok(()) } else { file.sync_all() }
+        if bytes.is_empty() { Ok(()) } else { platform::fs::sync_file(&file) }
     }
 
     fn write(&self, path: &str, flags: OFlags, bytes: &[u8]) -> io::Result<File> {
@@ -345,12 +342,6 @@ impl RegistryBackend for FsRegistryBackend {
 /// Returns the name suffix of temporary files that belong to `target`.
 pub(super) fn temp_file_suffix(target: &str) -> String {
     format!(".{}", target.replace('/', "_"))
-}
-
-/// Returns whether `magic` identifies CIFS. Its integer type depends on the platform, but the value has 32 bits.
-fn is_cifs(magic: impl TryInto<i64>) -> bool {
-    let magic = magic.try_into().unwrap_or_default();
-    CIFS_MAGIC_NUMBERS.iter().any(|cifs_magic| magic & 0xffff_ffff == i64::from(*cifs_magic))
 }
 
 fn is_unsupported(err: &io::Error) -> bool {

@@ -1,5 +1,6 @@
 //! The identity of a lease holder. It names the process in messages, and lets another process on the same machine
-//! detect that the holder has exited. The only files read are in /proc.
+//! detect that the holder has exited. The only files read are in /proc. On a system without it, every holder counts
+//! as alive until its lease expires.
 
 use std::fmt;
 use std::fs;
@@ -9,7 +10,7 @@ use rustix::io::Errno;
 use rustix::process::{Pid, test_kill_process};
 use serde::{Deserialize, Serialize};
 
-use crate::proc::{boot_id, stat};
+use crate::platform::proc::{self, boot_id, stat};
 
 /// Random id of this process image. An exec changes it, whereas the pid and start time stay the same.
 static PROCESS_IMAGE_ID: LazyLock<String> = LazyLock::new(|| format!("{:016x}", rand::random::<u64>()));
@@ -41,7 +42,7 @@ impl ProcessIdentity {
     #[must_use]
     pub fn current(label: &str) -> Self {
         let pid = std::process::id();
-        let pid_ns = fs::read_link("/proc/self/ns/pid").unwrap_or_default();
+        let pid_ns = proc::path("self/ns/pid").and_then(fs::read_link).unwrap_or_default();
         Self {
             label: label.to_owned(),
             host: rustix::system::uname().nodename().to_string_lossy().into_owned(),

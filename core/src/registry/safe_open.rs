@@ -9,19 +9,18 @@
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Read as _};
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 
-use rustix::fs::{AtFlags, FileType, Mode, OFlags, ResolveFlags};
+use rustix::fs::{AtFlags, FileType, Mode, OFlags};
 use rustix::io::Errno;
 
 use super::backend::MAX_DOCUMENT_BYTES;
+use crate::platform::fs::open_beneath;
 
 const BASE_OPEN_FLAGS: OFlags =
     OFlags::NONBLOCK.union(OFlags::NOCTTY).union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
-const RESOLVE_FLAGS: ResolveFlags =
-    ResolveFlags::BENEATH.union(ResolveFlags::NO_SYMLINKS).union(ResolveFlags::NO_MAGICLINKS);
 
 /// The reason for refusing to read a path. It is returned inside an [`io::Error`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -61,7 +60,7 @@ pub fn open(dir: impl AsFd, path: &str, flags: OFlags, mode: Mode) -> io::Result
         Err(Errno::ISDIR) => Err(FileReadRefusalReason::NotRegular("a directory").into()),
         // Some special files fail with these errors. `statat` is safe here, because the open just found no link in the
         // path.
-        Err(errno @ (Errno::NXIO | Errno::NODEV | Errno::ACCESS)) => {
+        Err(errno @ (Errno::NXIO | Errno::NODEV | Errno::ACCESS | Errno::OPNOTSUPP)) => {
             let stat_result = rustix::fs::statat(dir, path, AtFlags::SYMLINK_NOFOLLOW);
             let special_type = stat_result
                 .ok()
@@ -131,37 +130,6 @@ fn describe_special_file(kind: FileType) -> Option<&'static str> {
         FileType::Socket => "a socket",
         _ => "a device",
     })
-}
-
-fn open_beneath(dir: BorrowedFd<'_>, path: &str, flags: OFlags, mode: Mode) -> Result<OwnedFd, Errno> {
-    match rustix::fs::openat2(dir, path, flags, mode, RESOLVE_FLAGS) {
-        // Kernels before 5.6 have no `openat2`, and some sandboxes deny system calls that they do not know.
-        Err(Errno::NOSYS | Errno::PERM) => open_by_components(dir, path, flags, mode),
-        result => result,
-    }
-}
-
-/// Fallback for `openat2`: opens one path component at a time, without following links.
-fn open_by_components(dir: BorrowedFd<'_>, path: &str, flags: OFlags, mode: Mode) -> Result<OwnedFd, Errno> {
-    if path.starts_with('/') || path.split('/').any(|part| part == "..") {
-        return Err(Errno::XDEV);
-    }
-    let (parents, name) = path.rsplit_once('/').unwrap_or(("", path));
-    let mut current_dir: Option<OwnedFd> = None;
-    for part in parents.split('/').filter(|part| !part.is_empty()) {
-        let parent_fd = current_dir.as_ref().map_or(dir, AsFd::as_fd);
-        let next = rustix::fs::openat(
-            parent_fd,
-            part,
-            OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC,
-            Mode::empty(),
-        )?;
-        if FileType::from_raw_mode(rustix::fs::fstat(&next)?.st_mode) == FileType::Symlink {
-            return Err(Errno::LOOP);
-        }
-        current_dir = Some(next);
-    }
-    rustix::fs::openat(current_dir.as_ref().map_or(dir, AsFd::as_fd), name, flags, mode)
 }
 
 #[cfg(test)]

@@ -238,6 +238,17 @@ fn at_most_four_agent_files_outside_the_engine_implementations_mention_the_engin
     );
 }
 
+/// Some of these compile for Android or macOS, and fail only when they run.
+#[test]
+fn morpheus_uses_linux_only_interfaces_only_through_the_platform_module() {
+    for interface in ["\"/proc", "pidfd_", "openat2(", "OFlags::PATH", "ClockId::Boottime"] {
+        let mut uses = [lines_with("core/src", interface), lines_with("cli/src", interface)].concat();
+        uses.retain(|line| !line.starts_with("core/src/platform/"));
+        assert_eq!(uses, [""; 0], "{interface} is allowed only in forest_core::platform");
+    }
+    assert_eq!(lines_with("cli/src", "TrustRoots::System"), [""; 0], "use system_roots::load");
+}
+
 #[test]
 fn only_one_source_module_uses_the_file_locking_crate() {
     let is_elsewhere = |line: &String| {

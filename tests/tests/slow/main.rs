@@ -13,6 +13,7 @@ mod hardening;
 mod hetzner_cloud;
 mod morpheus;
 mod nimsforest;
+mod platform;
 mod real_clients;
 mod register;
 mod revoke;

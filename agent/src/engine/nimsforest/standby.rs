@@ -27,7 +27,7 @@ pub(super) fn is_standby_process(settings: &AgentSettings, pid: u32) -> Option<b
     is_standby_cmdline(
         &settings.runtime_dir.join(nats_server::CONFIG_FILE_NAME),
         || fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default(),
-        || forest_core::proc::stat(pid).is_ok_and(|stat| stat.state != 'Z'),
+        || forest_core::platform::proc::stat(pid).is_ok_and(|stat| stat.state != 'Z'),
     )
 }
 

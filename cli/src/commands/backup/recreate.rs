@@ -25,7 +25,7 @@ use crate::converge::plant::PlantStep;
 use crate::converge::report::PlanSummary;
 use crate::error::CliError;
 use crate::forest::provider::{PreflightResult as _, Provider};
-use crate::forest::upgrade_check::query_binary_version;
+use crate::forest::upgrade_check::node_server_version;
 use crate::provider::{self, CliCommandContext, PlantForestCommand};
 use crate::shell_quote::quote;
 use crate::ui::{CliCommandResult, pluralize, print_stderr};
@@ -171,7 +171,7 @@ impl PlantForestCommand for RecreateOperation<'_> {
 
 impl RecreateOperation<'_> {
     /// Makes the checks that need no forest, before any machine is created. `server` is the new nodes' nats-server, whose
-    /// version is known only if it runs on this machine.
+    /// version may be unknown.
     async fn check_snapshots(&self, server: Option<&Path>) -> Result<(), CliError> {
         for snapshot in &self.backup.snapshots {
             for kind in [SnapshotFileKind::Record, SnapshotFileKind::Archive] {
@@ -180,7 +180,7 @@ impl RecreateOperation<'_> {
         }
         let needed = self.backup.server_version();
         if let Some(server) = server
-            && let Some(found) = query_binary_version(server).await
+            && let Some(found) = node_server_version(server).await
             && found < needed
             && !found.has_same_minor(needed)
         {

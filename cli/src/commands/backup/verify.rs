@@ -1,14 +1,15 @@
 //! `morpheus backup verify`. It runs forest-agent and nats-server on this machine, so it shows that a backup can be
-//! restored without anything from the forest.
+//! restored without anything from the forest. `--checksums-only` runs neither, and therefore works on every system.
 
 use std::io;
 use std::path::PathBuf;
 
 use clap::Args;
 use forest_core::backup::job::{AGENT_ARGS, BackupJob, BackupJobResult};
-use forest_core::backup::{BackupError, BackupSummary, SnapshotFileKind};
+use forest_core::backup::{BackedUpStream, BackupError, BackupRepository, BackupSummary, SnapshotFileKind};
 use forest_core::id::ForestId;
 use forest_core::output::ReportedError;
+use forest_core::platform::{self, OperatingSystem};
 use forest_core::reason::Reason;
 use forest_core::signed_document::{OperatorPins, OperatorPublicKey};
 use forest_core::streams::restore::SnapshotVerification;
@@ -44,6 +45,9 @@ pub struct VerifyBackupArgs {
     /// The streams and the key
     #[command(flatten)]
     pub content: BackupContentArgs,
+    /// Check the key, the signature and the checksums of all files, but restore nothing (required on macOS and Android)
+    #[arg(long, conflicts_with_all = ["scratch_dir", "engine_binary", "agent_binary"])]
+    pub checksums_only: bool,
     /// Directory for the temporary server's store, with room for the largest stream (default: your cache directory)
     #[arg(long, value_name = "DIR")]
     pub scratch_dir: Option<PathBuf>,
@@ -60,6 +64,8 @@ pub struct VerifyBackupArgs {
 pub(in crate::commands) struct BackupVerifyOutput<'a> {
     backup: &'a BackupSummary,
     streams: &'a [SnapshotVerification],
+    /// Whether the streams were restored. If not, only checksums were compared, and the counts are the manifest's.
+    restored: bool,
     /// The key that has signed the backup's spec, or `null` if it is this machine's operator key.
     other_signer: Option<String>,
     /// The reason why the backup is not sound, or `null` if it is.
@@ -70,14 +76,25 @@ pub(super) async fn run(
     args: &VerifyBackupArgs,
     cx: &CliCommandContext<'_>,
 ) -> Result<CliCommandResult, CliError> {
+    if !args.checksums_only && !platform::is_linux() {
+        let message = format!(
+            "a trial restore needs forest-agent, which does not run on {}; add --checksums-only to check the \
+             backup's files, or run this command on Linux",
+            OperatingSystem::current()
+        );
+        return Err(CliError::new(Reason::NotSupported, message));
+    }
     let backup = OpenedBackup::open(&args.forest, &args.from, &args.content, cx)?;
     let OpenedBackup { repository, manifest, .. } = &backup;
     let id = &manifest.backup.id;
     repository.copy_checked(&id.document_path(), manifest.document, io::sink())?;
     let other_signer = check_signature(&backup, cx)?;
-    let mut results =
-        if backup.snapshots.is_empty() { Vec::new() } else { args.restore_locally(&backup, cx).await? };
-    // The other files were compared with their digests on their way to the temporary server.
+    let mut results = if args.checksums_only || backup.snapshots.is_empty() {
+        backup.snapshots.iter().map(|snapshot| compare_checksums(repository, &snapshot.stream)).collect()
+    } else {
+        args.restore_locally(&backup, cx).await?
+    };
+    // A restore does not read the metadata file. The other files have been compared with their digests by now.
     for result in results.iter_mut().filter(|result| result.problem.is_none()) {
         let stream = manifest
             .streams
@@ -89,6 +106,20 @@ pub(super) async fn run(
         result.problem = check.err().map(|err| err.message);
     }
     Ok(args.build_output(&manifest.backup, &results, other_signer.as_ref()))
+}
+
+/// Compares the files that a restore of `stream` would read with their digests.
+fn compare_checksums(repository: &BackupRepository, stream: &BackedUpStream) -> SnapshotVerification {
+    let files = [(SnapshotFileKind::Record, stream.record), (SnapshotFileKind::Archive, stream.archive)];
+    let result = files
+        .into_iter()
+        .try_for_each(|(kind, digest)| repository.copy_checked(&stream.path(kind), digest, io::sink()));
+    SnapshotVerification {
+        name: stream.name.clone(),
+        messages: if result.is_ok() { stream.messages } else { 0 },
+        consumers: stream.consumers,
+        problem: result.err().map(|err| err.message),
+    }
 }
 
 /// Checks the signature of the backup's spec. Returns its signer if that is not this machine's operator key.
@@ -170,10 +201,13 @@ impl VerifyBackupArgs {
             vec![stream.name.clone(), stream.messages.to_string(), stream.consumers.to_string(), result]
         });
         let sound = streams.len() - damaged.len();
-        let mut lines = vec![format!(
-            "backup {id}: {sound} of {} restored correctly",
-            pluralize(streams.len(), "stream")
-        )];
+        let outcome = if self.checksums_only {
+            "had correct checksums; no restore was tried"
+        } else {
+            "restored correctly"
+        };
+        let mut lines =
+            vec![format!("backup {id}: {sound} of {} {outcome}", pluralize(streams.len(), "stream"))];
         if !streams.is_empty() {
             lines.push(render_table(&["stream", "messages", "consumers", "result"], rows));
         }
@@ -188,6 +222,7 @@ impl VerifyBackupArgs {
         let output = BackupVerifyOutput {
             backup,
             streams,
+            restored: !self.checksums_only,
             other_signer,
             error: error.as_ref().map(CliError::to_reported),
         };

@@ -6,6 +6,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use forest_core::binary::EngineKind;
+use forest_core::platform;
 use forest_core::reason::Reason;
 use forest_core::secret::Secret;
 use forest_core::server_config::{ConfiguredServer, InvalidServerOptions, ServerConfig, describe_rejection};
@@ -76,7 +77,7 @@ fn invalid_options_error(err: &InvalidServerOptions) -> CliError {
 }
 
 /// Checks `config` with the nats-server `binary` that a new forest will run. Returns `false` if that is not possible,
-/// because the binary is not on this machine or is for another architecture.
+/// because the binary is not on this machine or is for another architecture or operating system.
 ///
 /// # Errors
 /// Fails with `server_options` if the server rejects the options.
@@ -84,7 +85,7 @@ pub(crate) async fn validate_locally(config: &ServerConfig, binary: Option<&Path
     if config.options.is_empty() {
         return Ok(true);
     }
-    let Some(binary) = binary else { return Ok(false) };
+    let Some(binary) = binary.filter(|_| platform::is_linux()) else { return Ok(false) };
     let options = config.resolve().map_err(|err| invalid_options_error(&err))?;
     let io_error = |err| CliError::local_io("write a file in", &std::env::temp_dir(), &err);
     let file = tempfile::NamedTempFile::with_suffix(".conf").map_err(io_error)?;

@@ -19,6 +19,7 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use forest_core::id::{ForestId, NodeId};
+use forest_core::platform::{self, OperatingSystem};
 use forest_core::reason::Reason;
 use forest_core::registry::Registry;
 use forest_core::wait::Poller;
@@ -36,6 +37,10 @@ use crate::name_generator;
 use crate::registry_client::RegistryClient;
 use binaries::LocalForestBinaries;
 use layout::{LocalForestDirLayout, LocalForestNodeDir};
+
+/// How to get a first forest on a system that does not support local ones.
+pub(crate) const REMOTE_FOREST_ADVICE: &str = "run `morpheus init cloud` and `morpheus plant cloud`, or configure a \
+    registry and run `morpheus plant ssh USER@HOST` to use your own Linux machines";
 
 /// Poll interval while an agent is being replaced.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -63,8 +68,11 @@ impl LocalForestProvider {
     /// Returns a [`CliError`] if the OS is not Linux, no home directory is known, or the state directory cannot be
     /// created.
     pub fn open(config_path: Option<&std::path::Path>, env: &EnvironmentVariables) -> Result<Self, CliError> {
-        if !cfg!(target_os = "linux") {
-            let message = "local forests require Linux, because each node needs its own loopback address";
+        if !platform::is_linux() {
+            let message = format!(
+                "local forests need Linux, because forest-agent does not run on {}\nnext: {REMOTE_FOREST_ADVICE}",
+                OperatingSystem::current()
+            );
             return Err(CliError::new(Reason::NotSupported, message));
         }
         let layout = layout(env)?;

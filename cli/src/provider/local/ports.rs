@@ -5,6 +5,7 @@ use std::io::ErrorKind;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::time::Duration;
 
+use forest_core::platform::proc;
 use forest_core::reason::Reason;
 use forest_core::wait::Poller;
 
@@ -57,7 +58,7 @@ fn try_bind(address: SocketAddr) -> Result<(), CliError> {
 
 /// Returns the loopback networks that have a TCP listener.
 pub fn networks_in_use() -> BTreeSet<LoopbackNetwork> {
-    let table = std::fs::read_to_string("/proc/net/tcp").unwrap_or_default();
+    let table = proc::path("net/tcp").and_then(std::fs::read_to_string).unwrap_or_default();
     table.lines().filter_map(parse_listen_address).filter_map(LoopbackNetwork::containing).collect()
 }
 

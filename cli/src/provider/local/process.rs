@@ -8,15 +8,13 @@
 
 use std::ffi::OsStr;
 use std::io;
-use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStrExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use forest_core::platform::{Pidfd, proc};
 use forest_core::wait::Poller;
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::io::Errno;
-use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
+use rustix::process::Signal;
 
 use super::layout::LocalForestNodeDir;
 
@@ -31,7 +29,7 @@ const MAX_EXEC_POLLS: u32 = 500;
 #[derive(Debug)]
 pub struct ProcessPidfdHandle {
     pid: i32,
-    fd: OwnedFd,
+    fd: Pidfd,
 }
 
 /// Finds a node's agent processes. There is normally at most one.
@@ -78,17 +76,18 @@ fn contains(text: &[u8], part: &[u8]) -> bool {
 
 /// Reads a file under `/proc/PID`. The result is empty if the process is gone, inaccessible or a zombie.
 fn read_proc_file(pid: i32, file: &str) -> Vec<u8> {
-    std::fs::read(format!("/proc/{pid}/{file}")).unwrap_or_default()
+    proc::path(&format!("{pid}/{file}")).and_then(std::fs::read).unwrap_or_default()
+}
+
+fn executable_path(pid: i32) -> io::Result<PathBuf> {
+    proc::path(&format!("{pid}/exe")).and_then(std::fs::read_link)
 }
 
 /// Reads a process's command line. It is briefly empty during an exec, such as an agent upgrade, so this waits for the
 /// exec to finish.
 fn command_line(pid: i32) -> Vec<u8> {
     // Kernel threads and zombies never have a command line, but they have no executable either.
-    retry_during_exec(
-        || read_proc_file(pid, "cmdline"),
-        || std::fs::read_link(format!("/proc/{pid}/exe")).is_ok(),
-    )
+    retry_during_exec(|| read_proc_file(pid, "cmdline"), || executable_path(pid).is_ok())
 }
 
 #[expect(clippy::disallowed_methods, reason = "polls a condition a limited number of times")]
@@ -107,15 +106,13 @@ fn retry_during_exec(
 }
 
 fn find_processes(predicate: impl Fn(i32) -> bool) -> Vec<ProcessPidfdHandle> {
-    let Ok(entries) = std::fs::read_dir("/proc") else {
+    let Ok(entries) = proc::path("").and_then(std::fs::read_dir) else {
         return Vec::new();
     };
     let pid = |name: &OsStr| name.to_str()?.parse::<i32>().ok();
     let pids = entries.flatten().filter_map(|entry| pid(&entry.file_name()));
     pids.filter(|pid| predicate(*pid))
-        .filter_map(|pid| {
-            Some(ProcessPidfdHandle { pid, fd: pidfd_open(Pid::from_raw(pid)?, PidfdFlags::empty()).ok()? })
-        })
+        .filter_map(|pid| Some(ProcessPidfdHandle { pid, fd: Pidfd::open(pid).ok()? }))
         // Check again now that the pidfd is open, in case the PID was reused.
         .filter(|process| predicate(process.pid))
         .collect()
@@ -131,17 +128,17 @@ impl ProcessPidfdHandle {
     /// # Errors
     /// Fails if the kernel rejects the signal. A process that has already exited is not an error.
     pub fn terminate(&self) -> io::Result<()> {
-        self.signal(Signal::TERM)
+        self.fd.send_signal(Signal::TERM)
     }
 
     /// Sends SIGHUP, which makes an agent execute its new binary.
     pub fn send_sighup(&self) -> io::Result<()> {
-        self.signal(Signal::HUP)
+        self.fd.send_signal(Signal::HUP)
     }
 
     /// Returns whether the process is running this file, with symlinks resolved.
     pub fn is_running_binary(&self, file: &Path) -> bool {
-        let running = std::fs::read_link(format!("/proc/{}/exe", self.pid));
+        let running = executable_path(self.pid);
         running.is_ok_and(|running| std::fs::canonicalize(file).is_ok_and(|file| file == running))
     }
 
@@ -152,24 +149,12 @@ impl ProcessPidfdHandle {
 
     /// Sends SIGKILL to the process.
     pub fn kill(&self) -> io::Result<()> {
-        self.signal(Signal::KILL)
-    }
-
-    fn signal(&self, signal: Signal) -> io::Result<()> {
-        match pidfd_send_signal(&self.fd, signal) {
-            Ok(()) | Err(Errno::SRCH) => Ok(()),
-            Err(err) => Err(err.into()),
-        }
-    }
-
-    fn has_exited(&self) -> bool {
-        let now = Timespec { tv_sec: 0, tv_nsec: 0 };
-        poll(&mut [PollFd::new(&self.fd, PollFlags::IN)], Some(&now)).is_ok_and(|ready| ready > 0)
+        self.fd.send_signal(Signal::KILL)
     }
 
     /// Waits up to `timeout` for the process to exit, and returns whether it did.
     pub async fn wait_for_exit(&self, timeout: Duration) -> bool {
-        Poller::new(timeout, POLL_INTERVAL).until_true(|| async { self.has_exited() }).await
+        Poller::new(timeout, POLL_INTERVAL).until_true(|| async { self.fd.has_exited() }).await
     }
 }
 

@@ -4,6 +4,7 @@
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
+use forest_core::platform::OperatingSystem;
 use forest_core::reason::Reason;
 use tokio::process::Command;
 
@@ -73,7 +74,11 @@ pub fn find_ssh_binary(env: &EnvironmentVariables) -> Result<PathBuf, CliError> 
     let dirs = std::env::split_paths(env.get("PATH").unwrap_or_default());
     let mut candidates = dirs.filter(|dir| dir.is_absolute()).map(|dir| dir.join("ssh"));
     candidates.find(|path| path.is_file()).ok_or_else(|| {
-        let message = "ssh is not in PATH: install it (Debian, Ubuntu: sudo apt-get install openssh-client)";
-        CliError::new(Reason::BinaryMissing, message)
+        let remedy = match OperatingSystem::current() {
+            OperatingSystem::Linux => "install it (Debian, Ubuntu: sudo apt-get install openssh-client)",
+            OperatingSystem::MacOs => "add /usr/bin to PATH",
+            OperatingSystem::Android => "install it with `pkg install openssh`",
+        };
+        CliError::new(Reason::BinaryMissing, format!("ssh is not in PATH: {remedy}"))
     })
 }

@@ -11,6 +11,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use forest_core::id::NodeId;
+use forest_core::platform::OperatingSystem;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 
@@ -58,7 +59,11 @@ impl SshClient {
             |dir: &&str| dir.starts_with('/') && dir.len() <= MAX_TEMP_DIR_BYTES && dir.bytes().all(is_plain);
         Ok(Self {
             commands: SshCommandBuilder::new(Vec::new(), env)?,
-            temp_dir: env.get("TMPDIR").filter(is_usable).unwrap_or("/tmp").into(),
+            temp_dir: env
+                .get("TMPDIR")
+                .filter(is_usable)
+                .unwrap_or(OperatingSystem::current().fallback_temp_dir())
+                .into(),
             known_hosts_dir: env.state_dir()?.join("known_hosts"),
             cache: Arc::default(),
         })

@@ -2,6 +2,7 @@ use std::fs;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 
 use super::*;
+use crate::platform::fs::is_cifs;
 use crate::registry::backend::FileReplacePrecondition;
 
 fn temp_backend() -> (tempfile::TempDir, FsRegistryBackend) {

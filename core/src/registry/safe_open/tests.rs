@@ -1,10 +1,12 @@
 use std::fs;
+use std::os::fd::BorrowedFd;
 use std::os::unix::fs::symlink;
 use std::os::unix::net::UnixListener;
 
 use rustix::fs::CWD;
 
 use super::*;
+use crate::platform::fs::open_by_components;
 
 type OpenFn = fn(BorrowedFd<'_>, &str, OFlags, Mode) -> Result<OwnedFd, Errno>;
 
@@ -30,6 +32,7 @@ fn safe_file_open_rejects_symlinks_and_directory_escapes_in_any_path_component()
     symlink("deep", path_of("in/link")).unwrap();
     symlink("file", path_of("in/deep/other")).unwrap();
     symlink("/", path_of("root")).unwrap();
+    create_fifo(&path_of("pipe"));
     let flags = OFlags::RDONLY | BASE_OPEN_FLAGS;
     for open in RESOLVERS {
         let open = |path: &str| open(fd.as_fd(), path, flags, Mode::empty()).map(drop);
@@ -41,6 +44,7 @@ fn safe_file_open_rejects_symlinks_and_directory_escapes_in_any_path_component()
             assert_eq!(open(escaping), Err(Errno::XDEV), "{escaping}");
         }
         assert_eq!(open("in/none/file"), Err(Errno::NOENT));
+        assert_eq!(open("pipe/file"), Err(Errno::NOTDIR));
     }
     assert!(
         open_dir(&fd, "in/deep").is_ok() && open_dir(&fd, "").is_ok() && open_dir(&fd, "in/link").is_err()

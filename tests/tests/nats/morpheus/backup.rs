@@ -42,6 +42,7 @@ fn backup_is_encrypted_and_restores_and_a_wrong_key_or_damaged_file_changes_no_s
     flip_bit(&snapshot_file(&second, "orders", SnapshotFileKind::Archive));
     assert!(assert_failure(restore(&["latest", "--overwrite"]), "backup_corrupt").contains("orders"));
     assert!(assert_failure(cli.run(&["backup", "verify", "grove"]), "backup_corrupt").contains("orders"));
+    assert_failure(cli.run(&["backup", "verify", "grove", "--checksums-only"]), "backup_corrupt");
     assert_eq!(stored_message_count(&client, "orders"), 4);
 
     cli.run_ok(&["backup", "delete", "grove", second["backup"]["id"].as_str().unwrap()]);

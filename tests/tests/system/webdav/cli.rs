@@ -89,3 +89,22 @@ fn status_command_finds_a_self_registered_node_in_the_webdav_registry_and_querie
     let (code, unknown) = cli.run_json(PASSWORD, &["status", "grov"]);
     assert_eq!((code, &unknown["error"]["reason"]), (Some(3), &json!("forest_unknown")));
 }
+
+#[test]
+#[ignore = "needs root and system packages: make test-system"]
+fn malformed_ca_certificate_is_skipped_and_an_empty_trust_store_is_reported() {
+    let apache = ApacheServer::start(ApacheOptions { tls: true, ..ApacheOptions::default() });
+    let mut cli = WebDavCliFixture::new(&apache, "registry.json");
+    let bundle = cli.home.path().join("roots.pem");
+    cli.certificate = Some(bundle.clone());
+    let malformed = "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n";
+
+    std::fs::write(&bundle, malformed).unwrap();
+    let (_, output) = cli.run_json(PASSWORD, &["list"]);
+    assert!(output["error"]["message"].as_str().unwrap().contains("found no CA certificates"), "{output}");
+
+    let root = std::fs::read_to_string(apache.certificate_path()).unwrap();
+    std::fs::write(&bundle, format!("{malformed}{root}")).unwrap();
+    let (code, output) = cli.run_json(PASSWORD, &["list"]);
+    assert_eq!(code, Some(0), "{output}");
+}

@@ -5,7 +5,6 @@ use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use backon::{BackoffBuilder as _, ConstantBuilder, ExponentialBackoff, ExponentialBuilder, Retryable as _};
-use forest_core::clock_skew::with_clock_hint;
 use forest_core::error::root_cause_message;
 use forest_core::http::{self, BodyReadError, ProxyPolicy, TrustRoots};
 use reqwest::{Client, Method};
@@ -17,6 +16,7 @@ use super::credentials::HetznerApiCredentials;
 use super::error::{HetznerApiError, HetznerErrorCode, HttpNoResponseCause};
 use super::rate_limit::HetznerRateLimiter;
 use crate::error::CliError;
+use crate::system_roots::{self, with_tls_hint};
 
 /// Maximum size of a Hetzner API response body, in bytes.
 const MAX_BODY_BYTES: usize = 16 << 20;
@@ -126,7 +126,7 @@ impl HetznerHttpTransport {
         credentials: HetznerApiCredentials,
         timing: HetznerApiTiming,
     ) -> Result<Self, CliError> {
-        let roots = if credentials.is_plain_http { TrustRoots::Empty } else { TrustRoots::System };
+        let roots = if credentials.is_plain_http { TrustRoots::Empty } else { system_roots::load() };
         // The client must not follow redirects, which could leak the token to another host.
         let builder = http::client_builder(ProxyPolicy::unless_loopback(credentials.is_loopback), roots)
             .user_agent(concat!("morpheus/", env!("CARGO_PKG_VERSION")))
@@ -251,7 +251,7 @@ fn no_response_error(
     let cause = match err.is_timeout() {
         true => format!("timed out after {} s", timeout.as_secs_f32()),
         // Report only the root cause, because the outer errors repeat the URL.
-        false => with_clock_hint(root_cause_message(err), jiff::Timestamp::now()),
+        false => with_tls_hint(root_cause_message(err), jiff::Timestamp::now()),
     };
     HetznerApiError::NoResponse { request: request_line, kind, cause }
 }

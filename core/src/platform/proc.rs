@@ -1,7 +1,21 @@
-//! Reads the process information in /proc that several programs need.
+//! Reads the process information in /proc that several programs need. Every function fails unless the system is
+//! Linux.
 
 use std::fs;
 use std::io;
+use std::path::{Path, PathBuf};
+
+/// Returns the path of `entry` in /proc, such as `net/tcp` or `1/cmdline`.
+///
+/// # Errors
+/// Fails with [`io::ErrorKind::Unsupported`] unless the system is Linux.
+pub fn path(entry: &str) -> io::Result<PathBuf> {
+    if super::is_linux() {
+        Ok(Path::new("/proc").join(entry))
+    } else {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+}
 
 /// Selected fields of `/proc/PID/stat`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -21,7 +35,7 @@ pub struct ProcessStat {
 /// # Errors
 /// Fails if the file cannot be read or parsed, for example because the process does not exist.
 pub fn stat(pid: u32) -> io::Result<ProcessStat> {
-    let text = fs::read_to_string(format!("/proc/{pid}/stat"))?;
+    let text = fs::read_to_string(path(&format!("{pid}/stat"))?)?;
     parse_stat(&text)
         .ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "unexpected format of /proc/PID/stat"))
 }
@@ -43,7 +57,7 @@ fn parse_stat(text: &str) -> Option<ProcessStat> {
 /// # Errors
 /// Fails if the file in /proc cannot be read.
 pub fn boot_id() -> io::Result<String> {
-    let id = fs::read_to_string("/proc/sys/kernel/random/boot_id")?;
+    let id = fs::read_to_string(path("sys/kernel/random/boot_id")?)?;
     Ok(id.trim().to_owned())
 }
 

@@ -1,0 +1,42 @@
+//! The certificate authorities that the operator's machine trusts.
+//!
+//! reqwest's default verifier asks the operating system to check each certificate. On Android that needs a Java VM,
+//! which a Termux process does not have, and on macOS it ignores `SSL_CERT_FILE`. morpheus therefore only reads the
+//! roots from the system, and rustls verifies certificates in the same way everywhere.
+
+use std::sync::LazyLock;
+
+use forest_core::clock_skew::with_clock_hint;
+use forest_core::http::TrustRoots;
+use jiff::Timestamp;
+use reqwest::Certificate;
+use rustls::RootCertStore;
+
+/// The roots are read once, because a command creates several clients.
+static SYSTEM_ROOTS: LazyLock<Vec<Certificate>> = LazyLock::new(|| {
+    let loaded = rustls_native_certs::load_native_certs();
+    for err in &loaded.errors {
+        tracing::debug!("failed to read CA certificates: {err}");
+    }
+    // reqwest refuses to build a client if a single root is malformed.
+    let usable = loaded.certs.into_iter().filter(|root| RootCertStore::empty().add(root.clone()).is_ok());
+    usable.filter_map(|root| Certificate::from_der(&root).ok()).collect()
+});
+
+/// Returns the roots in `SSL_CERT_FILE` and `SSL_CERT_DIR` if either is set, or else those of the Linux distribution,
+/// the macOS keychain or Termux.
+pub(crate) fn load() -> TrustRoots {
+    TrustRoots::Only(SYSTEM_ROOTS.clone())
+}
+
+/// Adds the likely reason to the message of a TLS error if it lies with this machine: a wrong clock, or no roots at
+/// all. Other messages are returned unchanged.
+pub(crate) fn with_tls_hint(cause: String, now: Timestamp) -> String {
+    // reqwest hides rustls's error type, so the text of rustls 0.23 is matched.
+    if cause.contains("UnknownIssuer") && SYSTEM_ROOTS.is_empty() {
+        return format!(
+            "{cause} (found no CA certificates; install ca-certificates, or correct SSL_CERT_FILE)"
+        );
+    }
+    with_clock_hint(cause, now)
+}

@@ -51,9 +51,7 @@ pub async fn run_event_writer(
         }
         let events = snapshots.borrow().events.clone();
         if events != last_written {
-            let result = serde_json::to_vec(&events.all())
-                .map_err(anyhow::Error::from)
-                .and_then(|text| Ok(write_atomic_unsynced(&path, &text, 0o600)?));
+            let result = write_events(path.clone(), &events).await;
             if let Err(err) = &result
                 && !last_write_failed
             {
@@ -66,6 +64,11 @@ pub async fn run_event_writer(
             return;
         }
     }
+}
+
+async fn write_events(path: PathBuf, events: &AgentEventLog) -> anyhow::Result<()> {
+    let text = serde_json::to_vec(&events.all())?;
+    Ok(tokio::task::spawn_blocking(move || write_atomic_unsynced(&path, &text, 0o600)).await??)
 }
 
 #[cfg(test)]

@@ -62,9 +62,9 @@ const VERSION_TIMEOUT: Duration = Duration::from_secs(60);
 /// Delay between attempts to execute a file that is still open for writing.
 const EXEC_RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// Idle time after which a blocking thread exits. It is just long enough to keep one thread alive for the disk check
-/// that runs every second.
-const BLOCKING_THREAD_IDLE_TIMEOUT: Duration = Duration::from_millis(1500);
+/// Maximum size of the pool for local disk I/O. Two or three threads do the usual work. The others keep the supervisors
+/// working while a stalled disk blocks one thread for each step that uses it.
+const MAX_DISK_THREADS: usize = 8;
 
 /// Maximum wait at shutdown for a registry update in progress, which holds the registry's write lease.
 const REGISTRY_UPDATE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -92,10 +92,7 @@ pub(super) fn run(
         tracing::warn!(err = format_chain(&err), "failed to write the state directory's format version");
     }
     loop {
-        let mut runtime = tokio::runtime::Builder::new_multi_thread();
-        let runtime =
-            runtime.worker_threads(2).thread_keep_alive(BLOCKING_THREAD_IDLE_TIMEOUT).enable_all().build();
-        let runtime = runtime.map_err(|err| AgentCliCommandError::new(Reason::NoRuntime, err))?;
+        let runtime = build_runtime().map_err(|err| AgentCliCommandError::new(Reason::NoRuntime, err))?;
         let shutdown_mode = runtime.block_on(serve(Arc::clone(settings), common, environment, &signals));
         // A thread that is blocked on the share must not delay the shutdown.
         runtime.shutdown_background();
@@ -110,6 +107,17 @@ pub(super) fn run(
             ),
         }
     }
+}
+
+/// Builds the daemon's runtime. All tasks share the main thread, so none of them may block. The threads for disk I/O
+/// start when they are first needed and never exit, because starting a thread costs more than most of their jobs.
+fn build_runtime() -> std::io::Result<tokio::runtime::Runtime> {
+    tokio::runtime::Builder::new_current_thread()
+        .thread_name("disk-io")
+        .max_blocking_threads(MAX_DISK_THREADS)
+        .thread_keep_alive(Duration::MAX)
+        .enable_all()
+        .build()
 }
 
 fn acquire_instance_lock(path: &Path) -> Result<SingleInstanceLock, AgentCliCommandError> {

@@ -14,7 +14,9 @@ use crate::node::{ObservedNodeState, ObservedShare, ObservedStateUpdate};
 use crate::reconciler::state_machine::{
     ReconcileAction, ReconcileEvent, ReconcileStateMachine, ReconcileStepState,
 };
-use crate::steps::{OrderedSteps, ReconcileStepCheckOutcome, ReconcileStepName, ReconcileStepSyncStatus};
+use crate::steps::{
+    DiskThreadQuota, OrderedSteps, ReconcileStepCheckOutcome, ReconcileStepName, ReconcileStepSyncStatus,
+};
 
 /// Timeout of a reconcile step's check. It exceeds every check's own timeouts and ensures that a pass ends even if one
 /// is missing.
@@ -42,6 +44,7 @@ pub(super) struct ReconcileStepRunner {
     steps: OrderedSteps,
     machine: ReconcileStateMachine,
     jobs: FuturesUnordered<BoxFuture<'static, FinishedStepJob>>,
+    thread_quotas: HashMap<ReconcileStepName, DiskThreadQuota>,
     share_access: ShareAccess,
     /// Last error of each reconcile step whose apply has not succeeded since, used to avoid logging the same error
     /// twice.
@@ -56,6 +59,7 @@ impl ReconcileStepRunner {
             steps,
             machine: ReconcileStateMachine::new(&names, initial_retry_delay),
             jobs: FuturesUnordered::new(),
+            thread_quotas: HashMap::new(),
             share_access: ShareAccess::Read,
             last_apply_errors: HashMap::new(),
         }
@@ -119,14 +123,15 @@ impl ReconcileStepRunner {
         for action in self.machine.handle_event(event, Instant::now(), rand::random()) {
             let (ReconcileAction::Check(name) | ReconcileAction::Apply(name)) = action;
             let Some((_, step)) = self.steps.iter().find(|(known, _)| *known == name) else { continue };
+            let quota = self.thread_quotas.entry(name).or_default().clone();
             self.jobs.push(match action {
                 ReconcileAction::Check(_) => match self.cached_check(name, &observed.share) {
                     Some(outcome) => std::future::ready(FinishedStepJob::Checked(name, outcome)).boxed(),
-                    None => run_check(name, step.check_with(observed)).boxed(),
+                    None => quota.limit(run_check(name, step.check_with(observed))).boxed(),
                 },
                 ReconcileAction::Apply(_) => {
                     tracing::debug!(step = name.as_str(), "applying step");
-                    run_apply(name, step.apply_with(observed)).boxed()
+                    quota.limit(run_apply(name, step.apply_with(observed))).boxed()
                 }
             });
         }

@@ -11,8 +11,8 @@
 use std::any::Any;
 use std::io;
 use std::panic::{self, AssertUnwindSafe};
-use std::sync::mpsc::{self, Receiver, RecvTimeoutError, SyncSender};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::mpsc::{self, SyncSender};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::Duration;
 
@@ -37,19 +37,14 @@ pub enum IoWorkerError {
 
 type BlockingJob = Box<dyn FnOnce() + Send>;
 
-/// Idle time after which the I/O worker's thread exits.
-const THREAD_IDLE_TIMEOUT: Duration = Duration::from_millis(500);
-
-type JobSender = Arc<Mutex<Option<SyncSender<BlockingJob>>>>;
-
-/// An I/O worker that runs one job at a time. Its thread starts on demand and exits when idle.
+/// An I/O worker that runs one job at a time. Its thread starts with the first job and exits when the worker is dropped.
 #[derive(Debug)]
 pub struct IoWorker {
     name: String,
     /// Lock held by the running I/O job. Callers queue on it, each until its own deadline.
     queue_lock: Arc<tokio::sync::Mutex<()>>,
     running: Arc<Mutex<Option<RunningIoJob>>>,
-    thread: JobSender,
+    thread: Mutex<Option<SyncSender<BlockingJob>>>,
 }
 
 /// The job that the I/O worker is currently running.
@@ -73,7 +68,7 @@ impl IoWorker {
             name: name.to_owned(),
             queue_lock: Arc::default(),
             running: Arc::default(),
-            thread: JobSender::default(),
+            thread: Mutex::default(),
         }
     }
 
@@ -149,10 +144,9 @@ impl IoWorker {
             None => job,
         };
         let (jobs, receiver) = mpsc::sync_channel::<BlockingJob>(1);
-        let weak_sender = Arc::downgrade(&self.thread);
         let spawn_result = thread::Builder::new()
             .name(self.name.clone())
-            .spawn(move || run_worker_loop(&receiver, &weak_sender));
+            .spawn(move || receiver.into_iter().for_each(|job| job()));
         if let Err(source) = spawn_result {
             *lock(&self.running) = None;
             let worker = self.name.clone();
@@ -162,34 +156,6 @@ impl IoWorker {
         drop(jobs.send(job));
         *thread = Some(jobs);
         Ok(())
-    }
-}
-
-/// The I/O worker thread's main loop. It exits under the lock that senders hold, so no job is sent to an exiting
-/// thread.
-fn run_worker_loop(
-    receiver: &Receiver<BlockingJob>,
-    weak_sender: &Weak<Mutex<Option<SyncSender<BlockingJob>>>>,
-) {
-    loop {
-        match receiver.recv_timeout(THREAD_IDLE_TIMEOUT) {
-            Ok(job) => job(),
-            Err(RecvTimeoutError::Disconnected) => return,
-            Err(RecvTimeoutError::Timeout) => {
-                let Some(jobs) = weak_sender.upgrade() else { return };
-                let mut sender = lock(&jobs);
-                match receiver.try_recv() {
-                    Ok(job) => {
-                        drop(sender);
-                        job();
-                    }
-                    Err(_) => {
-                        *sender = None;
-                        return;
-                    }
-                }
-            }
-        }
     }
 }
 

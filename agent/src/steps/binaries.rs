@@ -124,11 +124,8 @@ impl ReconcileStep for BinaryDownloadStep {
     fn check(&self, is_share_available: bool) -> BoxFuture<'static, ReconcileStepCheckOutcome> {
         let step = self.clone();
         async move {
-            let (result, identity) =
-                match tokio::task::spawn_blocking(move || step.compare(is_share_available)).await {
-                    Ok(comparison) => comparison,
-                    Err(err) => (Err(Fault::new(Reason::EngineNotExecutable, err.to_string())), None),
-                };
+            let comparison = run_blocking(move || Ok(step.compare(is_share_available))).await;
+            let (result, identity) = comparison.unwrap_or_else(|fault| (Err(fault), None));
             ReconcileStepCheckOutcome::new(
                 result,
                 identity.map(ObservedStateUpdate::Binary).into_iter().collect(),

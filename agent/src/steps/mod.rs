@@ -36,7 +36,7 @@ use crate::stream_inventory::StreamInventoryGatherer;
 
 pub use address::NodeAddressSelectionStep;
 pub use binaries::BinaryDownloadStep;
-pub use blocking::{ensure_dir_creatable, run_blocking};
+pub use blocking::{DiskThreadQuota, ensure_dir_creatable, run_blocking};
 pub use engine::EngineReconcileStep;
 pub use firewall::{
     FirewallReconcileStep, initial_firewall_start_blocker, remove_rules as remove_firewall_rules,

@@ -23,9 +23,6 @@ use crate::nats::monitor::dial_address;
 /// The name of every connection that an agent opens, by which it is told apart from those of applications.
 pub const AGENT_CLIENT_NAME: &str = "forest-agent";
 const RECONNECT_DELAY: Duration = Duration::from_millis(250);
-/// Reconnect delay that in effect stops reconnecting. The library keeps retrying a connection after its last owner has
-/// dropped it, even if every attempt is refused.
-const ABANDONED_RECONNECT_DELAY: Duration = Duration::from_hours(24 * 365);
 /// Timeout and retry interval for a subscription on another server to propagate to this one.
 const INTEREST_PROPAGATION_RETRY: (Duration, Duration) = (Duration::from_secs(10), Duration::from_millis(20));
 /// Minimum interval between reconnects of a [`CachedNatsClient`] after timeouts, because every request times out while
@@ -97,7 +94,7 @@ impl NatsClient {
         let is_first = AtomicBool::new(true);
         // The library also applies this delay before the first connection attempt.
         let delay = move |_| match weak_owners.strong_count() {
-            0 => ABANDONED_RECONNECT_DELAY,
+            0 => end_connection_task(),
             _ if is_first.swap(false, Ordering::Relaxed) => Duration::ZERO,
             _ => RECONNECT_DELAY,
         };
@@ -310,6 +307,18 @@ impl CachedNatsClient {
     }
 }
 
+/// Ends the task of async-nats that calls this, which frees its socket and buffers.
+///
+/// async-nats 0.51 keeps reconnecting after the last client has been dropped, and has no way to cancel that. It would
+/// retry revoked credentials forever, or send requests long after their callers gave up. tokio catches the unwinding
+/// at the task's boundary, and no panic message is printed.
+fn end_connection_task() -> ! {
+    std::panic::resume_unwind(Box::new("the NATS client was dropped"))
+}
+
+#[cfg(not(panic = "unwind"))]
+compile_error!("forest-agent needs `panic = \"unwind\"`; see docs/footprint.md");
+
 fn connect_error(addr: SocketAddr, cause: impl Into<NatsRequestErrorCause>) -> NatsServerRequestError {
     NatsServerRequestError::new(format!("failed to connect to nats://{addr}"), cause)
 }
@@ -331,6 +340,32 @@ async fn time_inbox_echo(client: &Client) -> Result<Duration, NatsRequestErrorCa
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn client_that_is_dropped_while_its_server_is_down_leaves_no_task_behind() {
+        use tokio::io::AsyncWriteExt as _;
+
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let addr = listener.local_addr().unwrap();
+        let accept_once = async move {
+            let (mut stream, _) = listener.accept().await.unwrap();
+            stream.write_all(b"INFO {}\r\nPONG\r\n").await.unwrap();
+            stream
+        };
+        let (stream, nats) = tokio::join!(accept_once, NatsClient::connect(addr, Duration::from_secs(60)));
+        let nats = nats.unwrap();
+        drop(stream);
+        let poller = Poller::new(Duration::from_secs(60), Duration::from_millis(10));
+        while nats.client.connection_state() == State::Connected {
+            poller.pause_or("the client is still connected").await.unwrap();
+        }
+
+        drop(nats);
+
+        while tokio::runtime::Handle::current().metrics().num_alive_tasks() > 0 {
+            poller.pause_or("a task of the client is still alive").await.unwrap();
+        }
+    }
 
     #[tokio::test]
     async fn process_that_occupies_the_client_port_receives_a_signature_and_no_secret() {

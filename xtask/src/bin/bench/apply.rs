@@ -12,8 +12,8 @@ use forest_tests::wait::wait_until;
 use forest_tests::{http, nats, process};
 use rustix::process::Signal;
 
+use crate::bare::{BenchmarkServerProcesses, bare_server_config};
 use crate::build::builds_to_compare;
-use crate::plant::{BenchmarkServerProcesses, bare_server_config};
 use crate::{PAIRS, print_latency_row};
 
 const NODES: u8 = 3;

@@ -1,65 +1,16 @@
-//! Compares the time until `morpheus plant local` is healthy with the time until the same number of bare nats-servers
-//! elect a meta leader. The difference is the cost of supervision, registry, credentials and witness.
+//! Clusters of nats-servers without agents, credentials or TLS, which are the baseline of several benchmarks.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use forest_tests::wait::wait_until;
+use anyhow::ensure;
+use forest_tests::wait::sleep_poll_interval;
 use forest_tests::{http, nats};
 
-use crate::build::{BenchmarkedBinaries, builds_to_compare};
-use crate::print_latency_row;
-
-const ROUNDS: usize = 9;
-const BOOTSTRAP_RUNS: usize = 50;
-/// The minimum time before a server starts another Raft election.
-const ELECTION_TIMEOUT: Duration = Duration::from_secs(4);
-
-pub(crate) fn run() -> anyhow::Result<()> {
-    let builds = builds_to_compare();
-    for nodes in [1, 3, 5] {
-        println!("== {nodes}-node forest, until JetStream is usable ({ROUNDS} alternating rounds)");
-        let mut times = vec![Vec::new(); builds.len()];
-        let mut baseline_times = Vec::new();
-        for _ in 0..ROUNDS {
-            for (build, times) in builds.iter().zip(&mut times) {
-                times.push(time_plant(build, nodes, &nats::server())?);
-            }
-            baseline_times.push(time_bare_cluster(nodes)?);
-        }
-        for (build, times) in builds.iter().zip(&mut times) {
-            print_latency_row(&format!("morpheus plant local, every /health passes: {}", build.name), times);
-        }
-        print_latency_row("bare nats-servers from a script, no agent, no secrets", &mut baseline_times);
-    }
-    Ok(())
-}
-
-/// Bootstraps many single-node forests. The slow runs show how often the first election fails.
-pub(crate) fn bench_bootstrap() -> anyhow::Result<()> {
-    println!("== bootstrap of a single-node forest with its witness ({BOOTSTRAP_RUNS} runs)");
-    let build = &builds_to_compare()[0];
-    let server = nats::server();
-    let mut times: Vec<_> =
-        (0..BOOTSTRAP_RUNS).map(|_| time_plant(build, 1, &server)).collect::<Result<_, _>>()?;
-    let slow_count = times.iter().filter(|elapsed| **elapsed >= ELECTION_TIMEOUT).count();
-    let name = server.file_name().unwrap_or_default().display();
-    print_latency_row(&format!("{name}, {slow_count} needed a second election: now"), &mut times);
-    Ok(())
-}
-
-fn time_plant(build: &BenchmarkedBinaries, nodes: u8, server: &Path) -> anyhow::Result<Duration> {
-    let cli = build.new_cli_env()?;
-    let server = server.display().to_string();
-    let count = nodes.to_string();
-    let started_at = Instant::now();
-    cli.run_morpheus(&["plant", "local", "--nodes", &count, "--name", "bench", "--engine-binary", &server])?;
-    let elapsed = started_at.elapsed();
-    cli.run_morpheus(&["teardown", "bench"])?;
-    Ok(elapsed)
-}
+/// The same limit as that of `morpheus plant local`.
+const HEALTHY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The server processes of one benchmark round, which are killed on drop.
 pub(crate) struct BenchmarkServerProcesses(pub(crate) Vec<Child>);
@@ -73,7 +24,8 @@ impl Drop for BenchmarkServerProcesses {
     }
 }
 
-fn time_bare_cluster(nodes: u8) -> anyhow::Result<Duration> {
+/// Starts `nodes` servers at once, and returns the time until each passes `/healthz`, which needs a meta leader.
+pub(crate) fn time_bare_cluster(nodes: u8) -> anyhow::Result<Duration> {
     let dir = tempfile::tempdir()?;
     let address = |n: u8| Ipv4Addr::new(127, 200, 200, n);
     let mut servers = BenchmarkServerProcesses(Vec::new());
@@ -86,12 +38,10 @@ fn time_bare_cluster(nodes: u8) -> anyhow::Result<Duration> {
     }
     for n in 1..=nodes {
         let monitor: SocketAddr = (address(n), 8222).into();
-        wait_until("JetStream is usable", || {
-            let jsz = http::get(monitor, "/jsz").ok()?.json();
-            let usable =
-                nodes == 1 || jsz["meta_cluster"]["leader"].as_str().is_some_and(|leader| !leader.is_empty());
-            usable.then_some(())
-        });
+        while !http::get(monitor, "/healthz").is_ok_and(|response| response.code == 200) {
+            ensure!(started_at.elapsed() < HEALTHY_TIMEOUT, "{nodes} bare servers did not become healthy");
+            sleep_poll_interval();
+        }
     }
     Ok(started_at.elapsed())
 }

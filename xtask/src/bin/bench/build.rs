@@ -1,5 +1,5 @@
 //! The builds to compare: the current one, and the one whose two binaries are in the directory named by
-//! `FOREST_BEFORE`.
+//! `FOREST_BEFORE`. `FOREST_NOW` names a directory to use instead of the current build, such as an unpacked release.
 
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -8,8 +8,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
 use forest_tests::node::built_binary;
-use forest_tests::process;
 use forest_tests::process::signal;
+use forest_tests::wait::wait_until;
+use forest_tests::{nats, process};
 use rustix::process::Signal;
 use serde_json::Value;
 use tempfile::TempDir;
@@ -35,7 +36,10 @@ pub(crate) struct BenchmarkedBinaries {
 }
 
 pub(crate) fn builds_to_compare() -> Vec<BenchmarkedBinaries> {
-    let current_dir = built_binary("morpheus").parent().map(PathBuf::from).unwrap_or_default();
+    let current_dir = match std::env::var_os("FOREST_NOW") {
+        Some(dir) => dir.into(),
+        None => built_binary("morpheus").parent().map(PathBuf::from).unwrap_or_default(),
+    };
     let previous =
         std::env::var_os("FOREST_BEFORE").map(|dir| BenchmarkedBinaries { name: "before", dir: dir.into() });
     std::iter::once(BenchmarkedBinaries { name: "now", dir: current_dir }).chain(previous).collect()
@@ -86,6 +90,42 @@ impl BenchmarkCliSandbox {
         serde_json::from_str(&stdout).with_context(|| format!("{args:?} printed invalid JSON: {stdout}"))
     }
 
+    /// Plants a local forest, and returns the time until all of its nodes were healthy.
+    pub(crate) fn time_plant(&self, forest: &str, nodes: u8) -> anyhow::Result<Duration> {
+        let server = nats::server().display().to_string();
+        let count = nodes.to_string();
+        let started_at = Instant::now();
+        self.run_morpheus(&[
+            "plant",
+            "local",
+            "--nodes",
+            &count,
+            "--name",
+            forest,
+            "--engine-binary",
+            &server,
+        ])?;
+        Ok(started_at.elapsed())
+    }
+
+    fn node_dir(&self, forest: &str, node: &str) -> PathBuf {
+        self.state_dir.path().join("morpheus/local/forests").join(forest).join(node)
+    }
+
+    /// Returns the pids of a node's agent and servers.
+    pub(crate) fn node_pids(&self, forest: &str, node: &str) -> Vec<u32> {
+        // The trailing slash keeps node 1 from matching node 10.
+        let dir = self.node_dir(forest, node).join("");
+        process::processes_using(&dir).into_iter().map(|(pid, _)| pid).collect()
+    }
+
+    /// Returns the address in a node's agent.yaml. Unlike `morpheus status`, this causes no work for the agents.
+    pub(crate) fn configured_address(&self, forest: &str, node: &str) -> anyhow::Result<IpAddr> {
+        let config = std::fs::read_to_string(self.node_dir(forest, node).join("agent.yaml"))?;
+        let address = config.lines().find_map(|line| line.strip_prefix("address: "));
+        Ok(address.context("agent.yaml has no address")?.trim_matches('"').parse()?)
+    }
+
     /// Returns the addresses of a forest's nodes, in node order.
     pub(crate) fn node_addresses(&self, forest: &str) -> anyhow::Result<Vec<IpAddr>> {
         let status = self.run_morpheus(&["status", forest])?;
@@ -96,7 +136,7 @@ impl BenchmarkCliSandbox {
 
     /// Runs the agent subcommand `subcommand` for `node` to completion.
     pub(crate) fn run_agent_command(&self, forest: &str, node: &str, subcommand: &str) -> anyhow::Result<()> {
-        let dir = self.state_dir.path().join("morpheus/local/forests").join(forest).join(node);
+        let dir = self.node_dir(forest, node);
         let mut command = Command::new(self.morpheus.with_file_name("forest-agent"));
         let output = command.args([subcommand, "--config"]).arg(dir.join("agent.yaml")).output()?;
         ensure!(
@@ -146,8 +186,13 @@ impl BenchmarkCliSandbox {
 
 impl Drop for BenchmarkCliSandbox {
     fn drop(&mut self) {
-        for (pid, _) in process::processes_using(self.state_dir.path()) {
-            signal(pid, Signal::KILL);
-        }
+        // An agent may start another server before it is killed itself.
+        wait_until("the processes of the benchmark have exited", || {
+            let processes = process::processes_using(self.state_dir.path());
+            for (pid, _) in &processes {
+                signal(*pid, Signal::KILL);
+            }
+            processes.is_empty().then_some(())
+        });
     }
 }

@@ -20,7 +20,7 @@ use forest_tests::wait::{sleep_before_fault, wait_until};
 use forest_tests::{http, nats, process};
 use rustix::process::{Pid, Signal, kill_process_group};
 
-use crate::{plant, print_latency_row};
+use crate::{bare, print_latency_row};
 
 /// The number of rounds in the crash recovery benchmark. Each has its own forest, so that all of them can warm up
 /// during the same minute.
@@ -131,7 +131,7 @@ fn start_agent_nodes(registry: &Path) -> Vec<Node> {
 fn start_shell_loop_server(round: u8, n: u8) -> anyhow::Result<ShellSupervisedServer> {
     let dir = tempfile::tempdir()?;
     let address = |n| Ipv4Addr::new(127, 200, 201 + round, n);
-    std::fs::write(dir.path().join("conf"), plant::bare_server_config(dir.path(), n, 3, address))?;
+    std::fs::write(dir.path().join("conf"), bare::bare_server_config(dir.path(), n, 3, address))?;
     let mut shell = Command::new("sh");
     shell.args(["-c", r#"while [ -e conf ]; do "$0" -c conf -P pid; done"#]).arg(nats::server());
     let shell = shell.current_dir(dir.path()).stderr(Stdio::null()).process_group(0).spawn()?;

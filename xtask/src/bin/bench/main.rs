@@ -3,17 +3,18 @@
 
 mod apply;
 mod backup;
+mod bare;
+mod bootstrap;
 mod build;
 mod failover;
 mod flood;
 mod grow;
 mod health;
-mod idle;
 mod killed;
 mod lifecycle;
-mod plant;
 mod register;
 mod routes;
+mod scale;
 mod shrink_streams;
 mod verify;
 mod webdav;
@@ -60,8 +61,8 @@ fn run(names: &[String]) -> anyhow::Result<()> {
         ("updates", bench_registry_updates),
         ("webdav", webdav::run),
         ("concurrent-register", webdav::bench_concurrent_register),
-        ("plant", plant::run),
-        ("bootstrap", plant::bench_bootstrap),
+        ("scale", scale::run),
+        ("bootstrap", bootstrap::run),
         ("apply", apply::run),
         ("routes", routes::run),
         ("grow", grow::run),
@@ -71,7 +72,6 @@ fn run(names: &[String]) -> anyhow::Result<()> {
         ("backup", backup::run),
         ("killed", killed::run),
         ("failover", failover::run),
-        ("idle", idle::run),
         ("register", register::run),
     ];
     if let Some(name) = names.iter().find(|name| benchmarks.iter().all(|(known, _)| known != name)) {

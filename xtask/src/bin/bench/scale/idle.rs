@@ -1,63 +1,114 @@
-//! Measures the resource usage of an idle agent, in a three-node forest without clients.
-//!
-//! Two daemons that are common on small machines are measured in the same minute, with similar work: monit checks one
-//! of the servers, and the Prometheus node exporter is scraped.
+//! Measures the resource usage of idle agents, in forests without clients.
 
 use std::fs;
 use std::net::{IpAddr, SocketAddr};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use anyhow::Context as _;
-use forest_tests::{http, nats, process};
+use anyhow::{Context as _, ensure};
+use forest_tests::http;
+use nix::time::clock_getcpuclockid;
+use nix::unistd::Pid;
+use tempfile::TempDir;
 
-use crate::build::builds_to_compare;
-use crate::plant::BenchmarkServerProcesses;
+use super::forest::PlantedForest;
+use super::results::{Metric, ScaleResults, megabytes};
+use super::{SMALL_FOREST_NODES, sleep_until};
+use crate::bare::BenchmarkServerProcesses;
 
-/// Warm-up time for startup activity to finish before idle resource usage is measured.
-const WARM_UP_DELAY: Duration = Duration::from_secs(60);
-/// The length of the measurement of idle resource usage.
-const MEASUREMENT_DURATION: Duration = Duration::from_secs(60);
-/// The Prometheus exporter's scrape interval, in seconds.
-const SCRAPE_INTERVAL_SECS: u64 = 15;
+const SCRAPE_INTERVAL: Duration = Duration::from_secs(15);
+/// The length of a measurement, in scrape intervals.
+const SCRAPE_COUNT: u32 = 2;
 
-pub(crate) fn run() -> anyhow::Result<()> {
-    println!("== idle agent in a three-node forest without clients (median of the three agents)");
-    let server = nats::server().display().to_string();
-    let dir = tempfile::tempdir()?;
-    let mut cli_envs = Vec::new();
-    let mut subjects = Vec::new();
-    for build in builds_to_compare() {
-        let cli = build.new_cli_env()?;
-        cli.run_morpheus(&["plant", "local", "medium", "--name", build.name, "--engine-binary", &server])?;
-        subjects.push((build.name, cli.agent_pids()));
-        cli_envs.push(cli);
-    }
-    let ip = cli_envs[0].node_addresses(subjects[0].0)?[0];
-    let metrics = SocketAddr::new(ip, 9100);
-    let mut daemons = BenchmarkServerProcesses(vec![start_monit(dir.path(), ip)?]);
-    daemons.0.push(spawn_quietly(
-        Command::new("prometheus-node-exporter").arg(format!("--web.listen-address={metrics}")),
-    )?);
-    subjects.extend(["monit", "exporter"].into_iter().zip(daemons.0.iter().map(|daemon| vec![daemon.id()])));
-    sleep_for(WARM_UP_DELAY);
-    std::thread::scope(|scope| {
-        let measurements: Vec<_> =
-            subjects.iter().map(|(name, pids)| (name, scope.spawn(|| measure_idle_usage(pids)))).collect();
-        for _ in 0..MEASUREMENT_DURATION.as_secs() / SCRAPE_INTERVAL_SECS {
-            http::get(metrics, "/metrics")?;
-            sleep_for(Duration::from_secs(SCRAPE_INTERVAL_SECS));
-        }
-        for (name, measurement) in measurements {
-            println!("  {name:<8} {}", measurement.join().expect("a measurement thread panicked")?);
-        }
-        Ok(())
-    })
+/// Two daemons that are common on small machines and do similar work: monit checks a server, and the Prometheus node
+/// exporter is scraped.
+pub(super) struct ReferenceDaemons {
+    processes: BenchmarkServerProcesses,
+    exporter_address: SocketAddr,
+    _dir: TempDir,
 }
 
-/// Starts monit, which checks the server at `ip` as often as an agent does.
+impl ReferenceDaemons {
+    const NAMES: [&str; 2] = ["monit", "node_exporter"];
+
+    /// Starts both daemons for the node at `ip`.
+    pub(super) fn start(ip: IpAddr) -> anyhow::Result<Self> {
+        let dir = tempfile::tempdir()?;
+        let exporter_address = SocketAddr::new(ip, 9100);
+        let mut processes = BenchmarkServerProcesses(vec![start_monit(dir.path(), ip)?]);
+        let mut exporter = Command::new("prometheus-node-exporter");
+        processes.0.push(spawn_quietly(exporter.arg(format!("--web.listen-address={exporter_address}")))?);
+        Ok(Self { processes, exporter_address, _dir: dir })
+    }
+
+    fn scrape(&self) -> anyhow::Result<()> {
+        http::get(self.exporter_address, "/metrics").map(drop).context("failed to scrape the node exporter")
+    }
+}
+
+/// The mean resource usage of several processes. Unlike the median, it includes work that only one agent does.
+#[derive(Default)]
+struct MeanUsage {
+    cpu_seconds: f64,
+    resident_megabytes: f64,
+    anonymous_megabytes: f64,
+    threads: f64,
+}
+
+impl MeanUsage {
+    fn read(pids: &[u32]) -> anyhow::Result<Self> {
+        ensure!(!pids.is_empty(), "no agent is running");
+        let count = f64::from(u32::try_from(pids.len())?);
+        let mut mean = Self::default();
+        for &pid in pids {
+            let pid = i32::try_from(pid)?;
+            let status = procfs::process::Process::new(pid)?.status()?;
+            // /proc counts CPU time in steps of 10 ms, which is as much as an idle agent uses in a whole measurement.
+            let cpu_time = Duration::from(clock_getcpuclockid(Pid::from_raw(pid))?.now()?);
+            mean.cpu_seconds += cpu_time.as_secs_f64() / count;
+            mean.resident_megabytes += megabytes(status.vmrss.context("a process has exited")? << 10) / count;
+            mean.anonymous_megabytes += megabytes(status.rssanon.unwrap_or_default() << 10) / count;
+            mean.threads += f64::from(u32::try_from(status.threads)?) / count;
+        }
+        Ok(mean)
+    }
+}
+
+/// Measures the agents of all `forests` and the `references` during the same period.
+pub(super) fn measure(
+    forests: &[PlantedForest],
+    references: Option<&ReferenceDaemons>,
+    results: &mut ScaleResults,
+) -> anyhow::Result<()> {
+    let mut subjects: Vec<_> =
+        forests.iter().map(|forest| (forest.build, forest.nodes, forest.cli.agent_pids())).collect();
+    if let Some(references) = references {
+        // The first scrape is more expensive than later ones, and is not counted.
+        references.scrape()?;
+        let daemons = ReferenceDaemons::NAMES.into_iter().zip(&references.processes.0);
+        subjects.extend(daemons.map(|(name, child)| (name, SMALL_FOREST_NODES, vec![child.id()])));
+    }
+    let first_readings: Vec<_> = subjects.iter().map(|(_, _, pids)| MeanUsage::read(pids)).collect();
+    let started_at = Instant::now();
+    for scrape in 1..=SCRAPE_COUNT {
+        references.map_or(Ok(()), ReferenceDaemons::scrape)?;
+        sleep_until(started_at + SCRAPE_INTERVAL * scrape);
+    }
+    for ((name, nodes, pids), first) in subjects.into_iter().zip(first_readings) {
+        let readings = first.and_then(|first| Ok((first, MeanUsage::read(&pids)?)));
+        let Some((first, last)) = results.check(name, readings) else { continue };
+        let cpu_percent = 100.0 * (last.cpu_seconds - first.cpu_seconds) / started_at.elapsed().as_secs_f64();
+        results.record(Metric::IdleCpu, name, nodes.into(), cpu_percent);
+        results.record(Metric::IdleMemory, name, nodes.into(), last.resident_megabytes);
+        results.record(Metric::IdleAnonymousMemory, name, nodes.into(), last.anonymous_megabytes);
+        results.record(Metric::IdleThreads, name, nodes.into(), last.threads);
+    }
+    Ok(())
+}
+
+/// Starts monit, which checks the server at `ip` every five seconds.
 fn start_monit(dir: &Path, ip: IpAddr) -> anyhow::Result<Child> {
     let files =
         ["pidfile", "idfile", "statefile"].map(|file| format!("set {file} {}/{file}\n", dir.display()));
@@ -74,51 +125,4 @@ fn spawn_quietly(command: &mut Command) -> anyhow::Result<Child> {
     child.with_context(|| {
         format!("failed to run {}: `make bench` installs it", command.get_program().display())
     })
-}
-
-fn measure_idle_usage(pids: &[u32]) -> anyhow::Result<String> {
-    let before: Vec<_> = pids.iter().map(|pid| cpu_ticks(*pid)).collect::<Result<_, _>>()?;
-    let mut threads = Vec::new();
-    for _ in 0..MEASUREMENT_DURATION.as_secs() {
-        sleep_for(Duration::from_secs(1));
-        threads.push(median(pids.iter().map(|pid| process::thread_count(*pid) as u64).collect()));
-    }
-    threads.sort_unstable();
-    let after: Vec<_> = pids.iter().map(|pid| cpu_ticks(*pid)).collect::<Result<_, _>>()?;
-    let ticks = median(after.iter().zip(&before).map(|(after, before)| after - before).collect());
-    let memory = median(pids.iter().map(|pid| process::resident_memory(*pid)).collect());
-    let binary_metadata = pids.first().map(|pid| fs::metadata(format!("/proc/{pid}/exe")));
-    // A tick is a hundredth of a second.
-    #[expect(clippy::cast_precision_loss, reason = "the count is far below 2^52")]
-    let cpu = ticks as f64 / MEASUREMENT_DURATION.as_secs_f64();
-    Ok(format!(
-        "{:.1} MB of memory, {} to {} threads, {cpu:.2} % of a core, {:.1} MB binary",
-        megabytes(memory),
-        threads.first().context("no agent is running")?,
-        threads[threads.len() - 1],
-        megabytes(binary_metadata.context("no agent is running")??.len()),
-    ))
-}
-
-#[expect(clippy::disallowed_methods, reason = "the sleep is the measurement period")]
-fn sleep_for(time: Duration) {
-    std::thread::sleep(time);
-}
-
-fn median(mut values: Vec<u64>) -> u64 {
-    values.sort_unstable();
-    values.get(values.len() / 2).copied().unwrap_or_default()
-}
-
-#[expect(clippy::cast_precision_loss, reason = "the size is far below 2^52")]
-fn megabytes(bytes: u64) -> f64 {
-    bytes as f64 / 1e6
-}
-
-/// Returns the process's CPU time so far, in clock ticks.
-fn cpu_ticks(pid: u32) -> anyhow::Result<u64> {
-    let stat = fs::read_to_string(format!("/proc/{pid}/stat"))?;
-    let fields = stat.rsplit(") ").next().unwrap_or_default().split_whitespace();
-    let times = fields.skip(11).take(2).map(str::parse::<u64>);
-    Ok(times.sum::<Result<_, _>>()?)
 }

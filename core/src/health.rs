@@ -29,6 +29,7 @@ use crate::time::Rfc3339Schema;
 pub use aggregate::{forest_status, role_labels};
 pub use backup::BackupHealthReport;
 pub use crash::EngineCrashReport;
+pub(crate) use headline::CONSEQUENCES_OF_AN_OUTAGE;
 pub use headline::{ForestHeadline, NodeObservation, forest_headline, unreachable_seconds};
 pub use jetstream::JetStreamUsageReport;
 

@@ -37,6 +37,7 @@ pub mod server_config;
 pub mod signed_document;
 pub mod size;
 pub mod spec;
+pub mod status_page;
 pub mod storage_box;
 pub mod streams;
 pub mod suggest;

@@ -5,6 +5,7 @@
 //! schemas from the types, so the doc comments here are also the descriptions that users read. Readers ignore unknown
 //! keys, which a newer agent may add.
 
+mod clients;
 mod commands;
 mod endpoints;
 
@@ -13,6 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::reason::ReceivedReasonCode;
 
+pub use clients::*;
 pub use commands::*;
 pub use endpoints::*;
 

@@ -2,6 +2,7 @@
 
 use std::fs::File;
 use std::io::{Read as _, Seek as _};
+use std::os::unix::fs::FileExt as _;
 use std::process::{Child, Command, ExitStatus, Output, Stdio};
 use std::time::{Duration, Instant};
 
@@ -87,6 +88,20 @@ impl RunningCommand {
             }
             sleep_poll_interval();
         }
+    }
+
+    /// Returns what the command has written to its standard output so far.
+    ///
+    /// # Panics
+    /// Panics if the output cannot be read.
+    #[must_use]
+    pub fn stdout_so_far(&self) -> Vec<u8> {
+        let [stdout, _] = &self.captured_output;
+        let length = stdout.metadata().expect("failed to inspect the command's output").len();
+        let mut bytes = vec![0; length.try_into().expect("the command's output is too large")];
+        // The command shares the file offset, so it must not be moved.
+        stdout.read_exact_at(&mut bytes, 0).expect("failed to read the command's output");
+        bytes
     }
 
     fn captured_output(&mut self) -> [Vec<u8>; 2] {

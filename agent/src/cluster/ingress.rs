@@ -30,8 +30,11 @@ const SUPPLIED_CERT_FILE_NAME: &str = "ingress.supplied.pem";
 
 /// Returns the server name of a node's ingress server, the nats-server that accepts external clients.
 pub fn ingress_server_name(node: &NodeId) -> String {
-    format!("i-{node}")
+    format!("{INGRESS_NAME_PREFIX}{node}")
 }
+
+/// The text that precedes the node id in the name of an ingress server.
+pub const INGRESS_NAME_PREFIX: &str = "i-";
 
 /// Inputs for the command line and configuration of the ingress nats-server, which accepts external clients.
 #[derive(Clone, Copy)]

@@ -6,6 +6,7 @@ mod backup;
 mod check;
 mod check_options;
 mod check_state;
+mod clients;
 mod data_guard;
 mod forget;
 mod import_store;
@@ -211,6 +212,7 @@ pub fn run(cli: &AgentCli, environment: &ProcessEnv) -> ExitCode {
             backup::create(&settings, common, args)
         }
         AgentCliSubcommand::Streams(common) => streams::run(&settings, common),
+        AgentCliSubcommand::Clients(common) => clients::run(&settings, common),
         AgentCliSubcommand::Verify { args, common } => verify::run(&settings, common, args),
         AgentCliSubcommand::Status { wait, common } => status::run(&settings, common, environment, *wait),
     };

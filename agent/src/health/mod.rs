@@ -6,7 +6,6 @@ pub mod client;
 mod conn_limit;
 mod forest_cache;
 pub mod metrics;
-mod page;
 mod report;
 mod report_cache;
 mod server;

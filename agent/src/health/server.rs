@@ -21,6 +21,7 @@ use forest_core::output::{
     ForestHealthResponseNode, HttpProbeStatus, LivenessResponse, ReadinessResponse, UnmetReadinessCheck,
 };
 use forest_core::reason::Reason;
+use forest_core::status_page::{StatusPage, StatusPageNode, StatusPageServer};
 use forest_core::streams::StreamHealthReport;
 use futures::future::BoxFuture;
 use futures::{Stream, StreamExt as _, stream};
@@ -32,7 +33,6 @@ use tokio_util::sync::CancellationToken;
 use crate::health::accept::{HealthListenerLimits, accept, listen};
 use crate::health::forest_cache::{ForestHealthCache, NodeHealth};
 use crate::health::metrics::{self, render_metrics};
-use crate::health::page::StatusPage;
 use crate::health::report_cache::HealthReportCache;
 use crate::health::tls::TlsAcceptorCache;
 use crate::health::{HttpCallerTrustLevel, build_report, redact_peer_report};
@@ -250,48 +250,33 @@ async fn get_readyz(
     probe_response(status, ReadinessResponse { status, missing })
 }
 
-/// `GET /`: the status page. Its Content Security Policy allows only its own script, and requests only to this server.
+/// `GET /`: the status page. It shows what `/forest` and `/events` reveal to the same caller.
 async fn get_page(
     State(state): State<HealthHandlerState>,
     ConnectInfo(caller): ConnectInfo<SocketAddr>,
 ) -> Response {
     let snapshot = Arc::clone(&state.snapshots.borrow());
     let trust = HttpCallerTrustLevel::for_address(caller.ip(), &snapshot);
-    let streams = async {
-        match trust {
-            HttpCallerTrustLevel::Trusted => Some(state.streams.gather().await),
-            HttpCallerTrustLevel::Untrusted => None,
-        }
+    let health_by_node = state.forest_cache.get().await;
+    let redact = |health: &NodeHealth| NodeHealth {
+        report: redact_peer_report(health.report.clone(), trust),
+        events: redact_events(trust, health.events.clone()),
     };
-    let (health_by_node, streams) = tokio::join!(state.forest_cache.get(), streams);
-    let redact = |health: &NodeHealth| redact_peer_report(health.report.clone(), trust);
-    let nodes =
-        health_by_node.iter().map(|(node, health)| (node.clone(), health.as_ref().map(redact))).collect();
-    let health = health_by_node.iter().filter_map(|(node, health)| Some((node, health.as_ref()?)));
-    let events = health.flat_map(|(node, health)| {
-        redact_events(trust, health.events.clone()).into_iter().map(|event| (node.as_str(), event))
-    });
-    let page = StatusPage {
+    let redacted: Vec<_> =
+        health_by_node.iter().map(|(node, health)| (node.as_str(), health.as_ref().map(redact))).collect();
+    let mut page = StatusPage {
         forest: snapshot.agent.forest.as_str(),
-        node: snapshot.agent.node.as_str(),
-        status: forest_status(&health_by_node),
-        nodes: &nodes,
-        streams: streams.as_deref(),
-        events: &events.collect::<Vec<_>>(),
+        server: StatusPageServer::Agent(snapshot.agent.node.as_str()),
+        nodes: Vec::new(),
+        events: Vec::new(),
+        now: Timestamp::now(),
     };
-    let nonce = format!("{:032x}", rand::random::<u128>());
-    let policy = format!(
-        "default-src 'none'; style-src 'nonce-{nonce}'; script-src 'nonce-{nonce}'; connect-src 'self'; \
-         base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
-    );
-    let headers = [
-        (header::CONTENT_TYPE, "text/html; charset=utf-8".to_owned()),
-        (header::CACHE_CONTROL, "no-store".to_owned()),
-        (header::CONTENT_SECURITY_POLICY, policy),
-        (header::X_CONTENT_TYPE_OPTIONS, "nosniff".to_owned()),
-        (header::REFERRER_POLICY, "no-referrer".to_owned()),
-    ];
-    (headers, page.render(&nonce).into_string()).into_response()
+    for (name, health) in &redacted {
+        let observation = health.as_ref().map(|health| &health.report).into();
+        page.nodes.push(StatusPageNode { name, observation, error: None });
+        page.events.extend(health.iter().flat_map(|health| &health.events).map(|event| (*name, event)));
+    }
+    page.to_http_response().into_response()
 }
 
 /// Returns the overall status of the forest, computed as in `morpheus status`.

@@ -116,7 +116,7 @@ pub enum Command {
     Doctor(doctor::DoctorArgs),
     /// Show the recent events of all nodes in chronological order
     Events(events::EventsArgs),
-    /// Open the status page of a forest in a browser
+    /// Show a forest's nodes, streams, clients and backups in a browser, until you press Ctrl-C
     Open(open::OpenStatusPageArgs),
     /// Print the logs of a forest's agents and engines
     Logs(logs::LogsArgs),

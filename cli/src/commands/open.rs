@@ -1,56 +1,78 @@
-//! `morpheus open`: opens the status page, which every node of a forest serves, in a browser.
+//! `morpheus open`: serves the status page of a forest on this machine, and opens it in a browser.
+//!
+//! The agents' own page needs no login, so it cannot show streams, clients or backups. morpheus reads those with the
+//! operator's credentials. Its page also depends on no single node, and works for nodes that only ssh can reach.
+//!
+//! ```text
+//! browser ──► server ── page requested ──► collector ──► source ──► nodes, share
+//!               ▲                              │
+//!               └────── view ◄── snapshot ─────┘
+//! ```
 
-use std::net::SocketAddr;
-use std::process::{Command, Stdio};
+mod collector;
+mod server;
+mod source;
+#[cfg(test)]
+mod tests;
+mod view;
+
+use std::process::Stdio;
 
 use clap::Args;
 use forest_core::id::ForestId;
-use forest_core::reason::Reason;
 use forest_core::registry::Registry;
 use schemars::JsonSchema;
 use serde::Serialize;
+use tokio::process::Command;
 
-use super::status::targets_from_entries;
 use crate::error::CliError;
 use crate::forest::discovery::ForestWithNodeAddresses;
-use crate::forest::probe::{NodeProbeAddress, NodeProbeHttpClient};
-use crate::forest::provider::ForestAccess;
+use crate::forest::provider::NodeAccess;
 use crate::forest::record::ForestRegistryRecord;
-use crate::provider::{CliCommandContext, ExistingForestCommand};
-use crate::ui::CliCommandResult;
+use crate::provider::{CliCommandContext, ExistingForestCommand, open_configured_registry};
+use crate::ui::{CliCommandResult, Ui};
+use collector::PageDataCollector;
+use server::LocalPageServer;
+use source::{PageDataSource, UnmanagedForestSource};
 
-/// Programs that open a URL in the default browser.
-const BROWSER_LAUNCHERS: [&str; 2] = ["xdg-open", "open"];
+/// Programs that open a URL in the default browser, in order of preference.
+const BROWSER_LAUNCHERS: &[&str] =
+    if cfg!(target_os = "macos") { &["open"] } else { &["termux-open-url", "xdg-open"] };
 
 /// Arguments of `morpheus open`.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
-  morpheus open grove")]
+  morpheus open grove
+  morpheus open grove --no-browser --port 8080")]
 pub struct OpenStatusPageArgs {
     /// Name of the forest; optional if there is a default (see `morpheus use`)
     pub forest: String,
+    /// Port on 127.0.0.1 at which to serve the page (default: any free port)
+    #[arg(long, value_name = "PORT")]
+    pub port: Option<u16>,
+    /// Print the address of the page without opening a browser
+    #[arg(long)]
+    pub no_browser: bool,
 }
 
-/// The status page of a forest.
+/// The status page of a forest. The command prints this once, and serves the page until it is stopped.
 #[derive(Debug, Serialize, JsonSchema)]
 pub(super) struct OpenOutput<'a> {
     forest_id: &'a str,
-    /// The node that serves the page.
-    node_id: &'a str,
+    /// The address of the page. Any user of this machine who knows it can read the page.
     #[schemars(pattern("^http://"))]
     url: &'a str,
 }
 
 impl ExistingForestCommand for OpenStatusPageArgs {
-    async fn run<P: ForestAccess>(
+    async fn run<P: NodeAccess>(
         &self,
         provider: &P,
         registry: Registry,
         record: ForestRegistryRecord<P::Binaries>,
         cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
-        let forest = ForestWithNodeAddresses::locate(provider, &registry, record).await;
-        self.show_status_page(provider.http(), &forest.nodes.targets, cx.ui.can_prompt()).await
+        self.serve(ForestWithNodeAddresses::locate(provider, &registry, record).await, cx.ui).await
     }
 
     async fn run_on_unmanaged(
@@ -59,56 +81,42 @@ impl ExistingForestCommand for OpenStatusPageArgs {
         forest: &ForestId,
         cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
-        self.show_status_page(
-            &cx.unmanaged_probe_client(forest)?,
-            &targets_from_entries(registry, forest).0,
-            false,
-        )
-        .await
+        let http = cx.unmanaged_probe_client(forest)?;
+        self.serve(UnmanagedForestSource::new(forest, registry, http, open_configured_registry(cx)?), cx.ui)
+            .await
     }
 }
 
 impl OpenStatusPageArgs {
-    /// Returns the status page URL of the first node that responds, and opens it in a browser if requested.
-    async fn show_status_page(
-        &self,
-        http: &NodeProbeHttpClient,
-        targets: &[NodeProbeAddress],
-        launch_browser: bool,
-    ) -> Result<CliCommandResult, CliError> {
-        let probes = http.probe_all(targets).await;
-        let target =
-            probes.iter().find(|probe| probe.health.is_ok()).map(|probe| &probe.target).ok_or_else(|| {
-                let message = format!(
-                    "all nodes of forest {0} are unreachable; run `morpheus status {0}`",
-                    self.forest
-                );
-                CliError::new(Reason::AgentUnreachable, message)
-            })?;
-        if !http.has_direct_route(target).await {
-            let message = format!(
-                "{0} can be reached only through ssh, which a browser cannot use; run `morpheus watch {1}`, or run \
-                 `ssh -N -L {2}:127.0.0.1:{2} USER@HOST` and open http://127.0.0.1:{2}/",
-                target.node, self.forest, target.health_port
-            );
-            return Err(CliError::new(Reason::NotSupported, message));
+    /// Serves the page until the operator interrupts the command.
+    async fn serve(&self, source: impl PageDataSource, ui: &Ui) -> Result<CliCommandResult, CliError> {
+        let collector = PageDataCollector::new(source).await;
+        let server = LocalPageServer::start(self.port, collector.reader()).await?;
+        let interrupted = ui.interrupt_signal()?;
+        let text = format!(
+            "the status page of {} is at {}\npress Ctrl-C to stop serving it",
+            self.forest, server.url
+        );
+        ui.print_stream_item(&OpenOutput { forest_id: &self.forest, url: &server.url }, &text)?;
+        if !self.no_browser && ui.can_prompt() {
+            launch_browser(&server.single_use_url);
         }
-        let url = format!("http://{}/", SocketAddr::new(target.ip, target.health_port));
-        if launch_browser {
-            let try_launch = |launcher: &&str| {
-                let mut command = Command::new(launcher);
-                command
-                    .arg(&url)
-                    .stdin(Stdio::null())
-                    .stdout(Stdio::null())
-                    .stderr(Stdio::null())
-                    .spawn()
-                    .is_ok()
-            };
-            // The URL is printed anyway, so a missing browser is not an error.
-            let _ = BROWSER_LAUNCHERS.iter().any(try_launch);
+        tokio::select! {
+            () = collector.run(ui) => {}
+            () = interrupted => {}
         }
-        let output = OpenOutput { forest_id: &self.forest, node_id: target.node.as_str(), url: &url };
-        Ok(CliCommandResult::new(&output, format!("the status page of {} is at {url}", self.forest)))
+        Ok(CliCommandResult::streamed())
+    }
+}
+
+/// Opens `url` in the default browser. A missing browser is not an error, because the address has been printed.
+fn launch_browser(url: &str) {
+    for launcher in BROWSER_LAUNCHERS {
+        let mut command = Command::new(launcher);
+        command.arg(url).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
+        // In its own process group, the browser survives the Ctrl-C that stops this command.
+        if command.process_group(0).spawn().is_ok() {
+            return;
+        }
     }
 }

@@ -105,6 +105,7 @@ const OUTPUT_SCHEMAS: &[NamedSchema] = &[
     output::<agent::RejoinOutput>("rejoin", "forest-agent rejoin"),
     output::<agent::RemountOutput>("remount", "forest-agent remount"),
     output::<agent::RestartOutput>("restart", "forest-agent restart"),
+    output::<agent::ClientListOutput>("clients", "forest-agent clients"),
     output::<agent::SelfReportOutput>("self-report", "forest-agent self-report"),
     output::<agent::UninstallOutput>("uninstall", "forest-agent uninstall"),
     output::<agent::UpgradeOutput>("upgrade", "forest-agent upgrade"),

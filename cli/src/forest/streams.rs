@@ -70,7 +70,7 @@ impl<P: NodeAccess> ForestWithNodeAddresses<'_, P> {
     }
 
     /// Runs a read-only agent command on `node`, with a timeout.
-    pub(super) async fn query_agent<T: DeserializeOwned>(
+    pub(crate) async fn query_agent<T: DeserializeOwned>(
         &self,
         node: &NodeId,
         command: &str,

@@ -16,7 +16,7 @@ use crate::time::format_duration;
 const MAX_NAMED_NODES: usize = 2;
 
 /// The reasons that a working node reports because other nodes are down.
-const CONSEQUENCES_OF_AN_OUTAGE: [Reason; 8] = [
+pub(crate) const CONSEQUENCES_OF_AN_OUTAGE: [Reason; 8] = [
     Reason::PeerUnreachable,
     Reason::PeerNoRoute,
     Reason::MemberNotCurrent,
@@ -45,7 +45,7 @@ impl<'a> From<Option<&'a HealthReport>> for NodeObservation<'a> {
 }
 
 impl<'a> NodeObservation<'a> {
-    fn report(self) -> Option<&'a HealthReport> {
+    pub(crate) fn report(self) -> Option<&'a HealthReport> {
         match self {
             Self::Reported(report) => Some(report),
             Self::Responding | Self::Silent => None,

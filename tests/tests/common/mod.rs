@@ -14,5 +14,6 @@ pub(crate) mod registrars;
 pub(crate) mod schema;
 pub(crate) mod server_options;
 pub(crate) mod ssh;
+pub(crate) mod status_page;
 pub(crate) mod store_import;
 pub(crate) mod streams;

@@ -74,11 +74,6 @@ impl NodeProbeHttpClient {
         tunnels.insert(node.clone(), NodeTunnel { forwarder, direct_ip, route });
     }
 
-    /// Returns whether other programs on this machine can reach a node's agent at the address of `target`.
-    pub(crate) async fn has_direct_route(&self, target: &NodeProbeAddress) -> bool {
-        self.find_tunnel(&target.node).is_none() || self.check_direct_route(target).await.is_ok()
-    }
-
     /// Returns the address from which a node sees this machine connect. The request never goes through a tunnel.
     pub(crate) async fn address_seen_by(&self, target: &NodeProbeAddress) -> Result<IpAddr, NodeProbeError> {
         let request = self.prepare_direct_request(target, target.health_port, "livez").await?;

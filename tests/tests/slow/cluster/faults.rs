@@ -147,14 +147,10 @@ fn hung_network_share_is_shown_on_the_status_page_and_does_not_block_nats_publis
     }
     let before = publisher.acknowledged_count();
     wait_until("messages are acknowledged", || (publisher.acknowledged_count() > before + 50).then_some(()));
-    let page = wait_until("the web page shows the hung share and the stream", || {
+    wait_until("the web page shows the hung share on every node", || {
         let page = forest.nodes[0].get("/")?.body;
-        (page.matches("registry_hung").count() >= 3 && page.contains(">ORDERS<")).then_some(page)
+        (page.contains("registry_hung") && page.matches(">warning<").count() == 3).then_some(())
     });
-    // `make pictures` renders this file in a browser.
-    if let Some(file) = std::env::var_os("FOREST_PAGE") {
-        fs::write(file, page).unwrap();
-    }
     share.resume();
     let acknowledged = publisher.stop().acknowledged;
     let stored = BlockingJetStreamTestClient::connect(&forest.client_addresses())

@@ -22,6 +22,7 @@ use tokio::time::{interval, timeout};
 
 use crate::common::cli_host::LocalForestCliFixture;
 use crate::common::schema::assert_matches_schema;
+use crate::common::status_page::OpenedStatusPage;
 
 /// Interval between the messages of a steady publisher.
 const PUBLISH_INTERVAL: Duration = Duration::from_millis(5);
@@ -248,7 +249,12 @@ fn reports_count_local_and_external_clients_and_not_the_agents_connections() {
     wait_for_total(22);
     wait_for_text("/metrics", "forest_agent_client_connections 22");
     wait_for_text("/metrics", "forest_agent_external_client_connections 21");
-    wait_for_text("/", "<td>22</td>");
+    wait_for_text("/", r#"id="client-count">22<"#);
+    OpenedStatusPage::start(&mut cli.command(&["open", "grove"])).wait_for(&[
+        "22 connections",
+        r#""User">app<"#,
+        ">no login<",
+    ]);
     let status = || {
         String::from_utf8(command::run_with_timeout(&mut cli.raw_command(&["status", "grove"])).stdout)
             .unwrap()

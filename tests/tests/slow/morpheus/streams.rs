@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 
 use crate::common::cli_host::{LocalForestCliFixture, kill_matching};
 use crate::common::schema::assert_matches_schema;
+use crate::common::status_page::OpenedStatusPage;
 use crate::common::streams::{create_orders_stream, replicated_stream_config};
 
 #[test]
@@ -22,6 +23,11 @@ fn one_replica_stream_on_a_dead_node_is_reported_as_offline_until_the_node_retur
     let placement = stream::Placement { cluster: None, tags: vec!["node:grove-node-3".to_owned()] };
     let logs = stream::Config { placement: Some(placement), ..replicated_stream_config("logs", 1) };
     client.run(async |js| drop(create_stream_with_retry(&js, logs).await));
+
+    let opened_page = OpenedStatusPage::start(&mut cli.command(&["open", "grove"]));
+    opened_page.wait_for(&["3 of 3 nodes up", "2 streams", "has no backup"]);
+    cli.run_ok(&["backup", "create", "grove"]);
+    opened_page.wait_for(&["1 backup, no schedule", ">all streams<"]);
 
     kill_matching(&cli, "grove-node-3");
     let expected = json!([["stream_offline", ["logs"]], ["stream_replica_down", ["orders"]]]);
@@ -43,7 +49,8 @@ fn one_replica_stream_on_a_dead_node_is_reported_as_offline_until_the_node_retur
         "{findings}"
     );
     let page = http::get(first_agent, "/").unwrap().body;
-    assert!(page.contains(">offline<") && page.contains("node-3 <span class=\"warn\">unreachable"), "{page}");
+    assert!(page.contains("2 of 3 nodes up") && !page.contains("<table"), "{page}");
+    opened_page.wait_for(&["1 stream is offline: logs", ">offline<", "grove-node-3 <b>unreachable"]);
     wait_for_value(
         "the metrics count the offline stream",
         || http::get(first_agent, "/metrics").unwrap().body,

@@ -15,6 +15,7 @@ use crate::common::ssh::{
     assert_uninstalled, machines_with_share, morpheus_command, read_registry, retry_until_success,
     run_morpheus, run_plant,
 };
+use crate::common::status_page::OpenedStatusPage;
 
 /// Runs a shell script in the network namespace of `host`, where 1 is the operator's.
 fn configure_network(machines: &SimulatedSshMachines, host: usize, script: &str) {
@@ -57,6 +58,13 @@ fn forest_behind_a_jump_host_is_planted_and_monitored_through_ssh() {
     for line in ["events grove", "streams grove", "repair grove"] {
         let _ = assert_one_login_each(&machines, &[1], || run_morpheus(&machines, line));
     }
+
+    let logins = machines.login_count(1);
+    let page = OpenedStatusPage::start(&mut morpheus_command(&machines, "open grove --json"));
+    let sections = ["2 of 2 nodes up", "has no streams", "No client is connected", "has no backup"];
+    machines.network.in_namespace(1, || page.wait_for(&sections));
+    assert_eq!(machines.login_count(1), logins + 1);
+    page.stop();
 
     let logins = machines.login_count(1);
     let connect = PtySession::start(&mut morpheus_command(&machines, "connect grove --port 4333"));

@@ -1,0 +1,175 @@
+//! `forest-agent clients`: lists the clients of the whole forest. `morpheus open` runs it on a node, because the client
+//! port accepts only local connections. The daemon takes no part in it.
+
+use std::cmp::Reverse;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use comfy_table::Table;
+use comfy_table::presets::NOTHING;
+use forest_core::output::{ClientListOutput, ConnectedClient};
+use forest_core::reason::Reason;
+use futures::StreamExt as _;
+use jiff::Timestamp;
+use serde::Deserialize;
+use serde_json::json;
+use tokio::time::{Instant, timeout_at};
+
+use super::output::{print, print_json};
+use super::{CommandResult, block_on};
+use crate::cli::CommonArgs;
+use crate::cluster::ingress::INGRESS_NAME_PREFIX;
+use crate::config::AgentSettings;
+use crate::fault::Fault;
+use crate::nats::client::{AGENT_CLIENT_NAME, NatsClient};
+
+/// Every server responds on this subject with the connections of the requester's own account. It needs no system user
+/// (see `registerSystemImports` in nats-server's events.go).
+const ACCOUNT_CONNZ_SUBJECT: &str = "$SYS.REQ.ACCOUNT.PING.CONNZ";
+const MAX_CONNECTIONS_PER_SERVER: usize = 100;
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time for which responses are collected. Their number is not known in advance.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// One server's response. The daemon only counts connections, so its `Connz` type lacks these details.
+#[derive(Deserialize)]
+struct AccountConnzResponse {
+    server: RespondingServer,
+    data: ConnectionPage,
+}
+
+#[derive(Deserialize)]
+struct RespondingServer {
+    name: String,
+}
+
+#[derive(Deserialize)]
+struct ConnectionPage {
+    total: usize,
+    connections: Option<Vec<ConnectionDetails>>,
+}
+
+/// The fields of `ConnInfo` in nats-server's monitor.go. `in` and `out` are from the server's point of view.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct ConnectionDetails {
+    name: String,
+    mqtt_client: Option<String>,
+    authorized_user: Option<String>,
+    ip: String,
+    kind: String,
+    /// The protocol of a client. A leaf node has none.
+    #[serde(rename = "type")]
+    protocol: Option<String>,
+    lang: String,
+    version: String,
+    start: Timestamp,
+    subscriptions: u64,
+    in_msgs: u64,
+    out_msgs: u64,
+}
+
+pub(super) fn run(settings: &AgentSettings, common: &CommonArgs) -> CommandResult {
+    let responses = block_on(query_servers(settings))?
+        .map_err(|err| Fault::new(Reason::NatsUnreachable, format!("failed to list the clients: {err}")))?;
+    let list = merge_responses(responses);
+    if common.json {
+        print_json(&list);
+    } else {
+        print(&render(&list));
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+async fn query_servers(settings: &AgentSettings) -> anyhow::Result<Vec<AccountConnzResponse>> {
+    let nats = NatsClient::connect(settings.listen.client, CONNECT_TIMEOUT).await?;
+    let inbox = nats.client().new_inbox();
+    let mut replies = nats.client().subscribe(inbox.clone()).await?;
+    let request = json!({"auth": true, "sort": "msgs_from", "limit": MAX_CONNECTIONS_PER_SERVER});
+    nats.client().publish_with_reply(ACCOUNT_CONNZ_SUBJECT, inbox, request.to_string().into()).await?;
+    let deadline = Instant::now() + RESPONSE_TIMEOUT;
+    let mut responses = Vec::new();
+    while Instant::now() < deadline
+        && let Ok(Some(reply)) = timeout_at(deadline, replies.next()).await
+    {
+        // An application that subscribes to all subjects may reply too.
+        if let Ok(response) = serde_json::from_slice(&reply.payload) {
+            responses.push(response);
+        }
+    }
+    anyhow::ensure!(!responses.is_empty(), "no server responded to {ACCOUNT_CONNZ_SUBJECT}");
+    Ok(responses)
+}
+
+fn merge_responses(responses: Vec<AccountConnzResponse>) -> ClientListOutput {
+    let server_names: Vec<_> = responses.iter().map(|response| response.server.name.clone()).collect();
+    let mut list = ClientListOutput::default();
+    for AccountConnzResponse { server, data } in responses {
+        let connections = data.connections.unwrap_or_default();
+        list.total = list.total.saturating_add(data.total.max(connections.len()));
+        for connection in connections {
+            let has_login = connection.authorized_user.is_some();
+            // A node's own name can start with the prefix too, as EC2 instance ids do.
+            let ingress_node = server
+                .name
+                .strip_prefix(INGRESS_NAME_PREFIX)
+                .filter(|node| has_login || server_names.iter().any(|name| name == node));
+            // On an ingress server, a connection without a login is a port probe or has not been admitted yet.
+            if !has_login && (connection.name == AGENT_CLIENT_NAME || ingress_node.is_some()) {
+                list.total -= 1;
+                continue;
+            }
+            list.clients.push(ConnectedClient {
+                name: connection.mqtt_client.unwrap_or(connection.name),
+                node_id: ingress_node.unwrap_or(&server.name).to_owned(),
+                user: connection.authorized_user,
+                ip: connection.ip,
+                protocol: connection.protocol.unwrap_or_else(|| connection.kind.to_lowercase()),
+                library: format!("{} {}", connection.lang, connection.version).trim().to_owned(),
+                connected_at: connection.start,
+                subscriptions: connection.subscriptions,
+                published_messages: connection.in_msgs,
+                received_messages: connection.out_msgs,
+            });
+        }
+    }
+    list.clients.sort_by_key(|client| (Reverse(client.published_messages), client.connected_at));
+    list
+}
+
+fn render(list: &ClientListOutput) -> String {
+    let mut table = Table::new();
+    table.load_preset(NOTHING).set_header(["NAME", "NODE", "ADDRESS", "PROTOCOL", "PUBLISHED", "RECEIVED"]);
+    for client in &list.clients {
+        let published = client.published_messages.to_string();
+        let received = client.received_messages.to_string();
+        let cells = [&client.name, &client.node_id, &client.ip, &client.protocol, &published, &received];
+        // Clients choose their names, so control characters must not reach the terminal.
+        table.add_row(cells.map(|cell| cell.replace(char::is_control, "?")));
+    }
+    match list.total - list.clients.len() {
+        0 => table.trim_fmt(),
+        omitted => format!("{}\n\nand {omitted} more", table.trim_fmt()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn client_list_omits_agents_and_probes_but_not_a_user_with_the_agents_name() {
+        let responses = json!([
+            {"server": {"name": "i-0a"}, "data": {"total": 2, "connections": [{"name": AGENT_CLIENT_NAME}, {"name": "app"}]}},
+            {"server": {"name": "i-i-0a"}, "data": {"total": 5, "connections": [
+                {},
+                {"name": AGENT_CLIENT_NAME, "authorized_user": "UABC", "in_msgs": 7},
+            ]}},
+        ]);
+        let list = merge_responses(serde_json::from_value(responses).unwrap());
+        let clients: Vec<_> =
+            list.clients.iter().map(|client| (client.name.as_str(), client.node_id.as_str())).collect();
+        assert_eq!(clients, [(AGENT_CLIENT_NAME, "i-0a"), ("app", "i-0a")]);
+        assert_eq!(list.total, 5);
+    }
+}

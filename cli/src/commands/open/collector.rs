@@ -1,0 +1,292 @@
+//! Keeps the data of the status page current while a browser is requesting it, and is idle otherwise.
+//!
+//! Each kind of data has its own loop, so a share that hangs or a slow ssh login does not delay the nodes' health.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use forest_core::backup::{BackupId, BackupRepository, BackupSummary};
+use forest_core::health::HealthStatus;
+use forest_core::id::NodeId;
+use forest_core::output::{AgentEventLogEntry, ClientListOutput};
+use forest_core::reason::Reason;
+use forest_core::storage_box::login_retry_delay;
+use forest_core::streams::StreamInventory;
+use forest_core::wait::Poller;
+use futures::future::join_all;
+use jiff::Timestamp;
+use tokio::sync::watch;
+
+use super::source::PageDataSource;
+use crate::error::CliError;
+use crate::forest::probe::NodeProbeResult;
+use crate::forest::report::NodeWithoutAddress;
+use crate::registry_client::RegistryClient;
+use crate::ui::Ui;
+
+/// Minimum interval between probes of the nodes, and between all reads of a local forest.
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+/// Minimum interval between reads of a remote forest's streams, clients and events. The first two can cost an ssh login.
+const REMOTE_DETAILS_INTERVAL: Duration = Duration::from_secs(15);
+/// Minimum interval between reads of a remote share and of the provider's list of machines.
+const REMOTE_SHARE_INTERVAL: Duration = Duration::from_secs(30);
+/// Time for which a request waits for a new probe. After that, it gets the previous one, and the page shows its age.
+const FRESH_PROBE_TIMEOUT: Duration = Duration::from_secs(4);
+/// Number of backups whose manifests are read.
+const MAX_BACKUPS: usize = 10;
+
+/// Everything that the page shows. A section is `None` until its first read has finished.
+#[derive(Debug, Clone, Default)]
+pub(super) struct PageSnapshot {
+    pub(super) forest: String,
+    pub(super) probed_at: Timestamp,
+    pub(super) probes: Vec<NodeProbeResult>,
+    pub(super) absent: Vec<NodeWithoutAddress>,
+    pub(super) events: Vec<(NodeId, Vec<AgentEventLogEntry>)>,
+    pub(super) streams: Option<SectionReading<StreamInventory>>,
+    pub(super) clients: Option<SectionReading<ClientListOutput>>,
+    pub(super) backups: Option<SectionReading<RecentBackups>>,
+    /// The names of the external users, by public key.
+    pub(super) user_names: BTreeMap<String, String>,
+}
+
+/// The result of the latest attempt to read a section's data.
+#[derive(Debug, Clone)]
+pub(super) struct SectionReading<T> {
+    pub(super) time: Timestamp,
+    pub(super) result: Result<T, CliError>,
+}
+
+impl<T> SectionReading<T> {
+    pub(super) fn new(result: Result<T, CliError>) -> Self {
+        Self { time: Timestamp::now(), result }
+    }
+
+    fn login_outcome(&self) -> LoginOutcome {
+        match &self.result {
+            Err(error) if error.reason == Reason::SshFailed => LoginOutcome::PossiblyRefused,
+            _ => LoginOutcome::NotRefused,
+        }
+    }
+}
+
+/// The newest backups on the share.
+#[derive(Debug, Clone, Default)]
+pub(super) struct RecentBackups {
+    /// Number of all backups of the forest.
+    pub(super) total: usize,
+    /// The backups, newest first.
+    pub(super) readable: Vec<BackupSummary>,
+    pub(super) unreadable: Vec<(BackupId, CliError)>,
+}
+
+/// Whether a refresh may have been refused a login. Repeating that quickly can get this machine banned.
+enum LoginOutcome {
+    NotRefused,
+    PossiblyRefused,
+}
+
+/// The server's access to the collected data.
+pub(super) struct PageSnapshotReader {
+    pub(super) requests: watch::Sender<()>,
+    pub(super) snapshots: watch::Receiver<Arc<PageSnapshot>>,
+}
+
+impl PageSnapshotReader {
+    /// Wakes the collector, and returns the snapshot after the next probe of the nodes.
+    pub(super) async fn read(&self) -> Arc<PageSnapshot> {
+        let mut snapshots = self.snapshots.clone();
+        let previous = snapshots.borrow().probed_at;
+        self.requests.send_replace(());
+        let next_probe = snapshots.wait_for(|snapshot| snapshot.probed_at != previous);
+        drop(tokio::time::timeout(FRESH_PROBE_TIMEOUT, next_probe).await);
+        Arc::clone(&self.snapshots.borrow())
+    }
+}
+
+/// Reads a forest and publishes [`PageSnapshot`]s.
+pub(super) struct PageDataCollector<S> {
+    /// The source is replaced when the nodes are located again, while other loops may still use the previous one.
+    source: RefCell<Rc<S>>,
+    requests: watch::Sender<()>,
+    snapshots: watch::Sender<Arc<PageSnapshot>>,
+}
+
+impl<S: PageDataSource> PageDataCollector<S> {
+    /// Creates a collector and probes the nodes once, so that there is always a page to show.
+    pub(super) async fn new(source: S) -> Self {
+        let snapshot = PageSnapshot { forest: source.forest().to_string(), ..PageSnapshot::default() };
+        let collector = Self {
+            source: RefCell::new(Rc::new(source)),
+            requests: watch::Sender::new(()),
+            snapshots: watch::Sender::new(Arc::new(snapshot)),
+        };
+        collector.refresh_probes().await;
+        collector
+    }
+
+    pub(super) fn reader(&self) -> PageSnapshotReader {
+        PageSnapshotReader { requests: self.requests.clone(), snapshots: self.snapshots.subscribe() }
+    }
+
+    /// Refreshes the snapshot until the future is dropped.
+    pub(super) async fn run(&self, ui: &Ui) {
+        futures::join!(
+            self.repeat(PROBE_INTERVAL, || self.refresh_probes()),
+            self.repeat(REMOTE_DETAILS_INTERVAL, || self.refresh_events()),
+            self.repeat(REMOTE_DETAILS_INTERVAL, || self.refresh_streams(ui)),
+            self.repeat(REMOTE_DETAILS_INTERVAL, || self.refresh_clients()),
+            self.repeat(REMOTE_SHARE_INTERVAL, || self.refresh_from_share()),
+        );
+    }
+
+    /// Calls `refresh` now, and again whenever the interval has passed and the page has been requested.
+    async fn repeat<F: Future<Output = LoginOutcome>>(
+        &self,
+        remote_interval: Duration,
+        refresh: impl Fn() -> F,
+    ) {
+        let mut requests = self.requests.subscribe();
+        let mut refusals = 0;
+        loop {
+            refusals = match refresh().await {
+                LoginOutcome::NotRefused => 0,
+                LoginOutcome::PossiblyRefused => refusals + 1,
+            };
+            let interval = if self.is_local() { PROBE_INTERVAL } else { remote_interval };
+            Poller::without_timeout(interval.max(login_retry_delay(refusals))).pause().await;
+            if requests.changed().await.is_err() {
+                return;
+            }
+        }
+    }
+
+    fn is_local(&self) -> bool {
+        let source = self.source();
+        !source.targets().is_empty() && source.targets().iter().all(|target| target.ip.is_loopback())
+    }
+
+    fn source(&self) -> Rc<S> {
+        Rc::clone(&self.source.borrow())
+    }
+
+    fn probes(&self) -> Vec<NodeProbeResult> {
+        self.snapshots.borrow().probes.clone()
+    }
+
+    fn publish(&self, change: impl FnOnce(&mut PageSnapshot)) {
+        self.snapshots.send_modify(|snapshot| change(Arc::make_mut(snapshot)));
+    }
+
+    async fn refresh_probes(&self) -> LoginOutcome {
+        let source = self.source();
+        let probes = source.http().probe_all(source.targets()).await;
+        self.publish(|snapshot| {
+            snapshot.probes = probes;
+            snapshot.absent = source.absent().to_vec();
+            snapshot.probed_at = Timestamp::now();
+        });
+        LoginOutcome::NotRefused
+    }
+
+    async fn refresh_events(&self) -> LoginOutcome {
+        let source = self.source();
+        let responses = join_all(source.targets().iter().map(|target| source.http().events(target))).await;
+        let events = source
+            .targets()
+            .iter()
+            .zip(responses)
+            .filter_map(|(target, events)| Some((target.node.clone(), events.ok()?)))
+            .collect();
+        self.publish(|snapshot| snapshot.events = events);
+        LoginOutcome::NotRefused
+    }
+
+    async fn refresh_streams(&self, ui: &Ui) -> LoginOutcome {
+        let reading = SectionReading::new(self.source().list_streams(&self.probes(), ui).await);
+        let outcome = reading.login_outcome();
+        self.publish(|snapshot| snapshot.streams = Some(reading));
+        outcome
+    }
+
+    async fn refresh_clients(&self) -> LoginOutcome {
+        let probes = self.probes();
+        // A node that knows the meta leader has routes to most of the others.
+        let best_node = probes
+            .iter()
+            .filter_map(|probe| Some((&probe.target.node, &probe.health.as_ref().ok()?.report)))
+            .filter(|(_, report)| report.status != HealthStatus::Fail)
+            .min_by_key(|(_, report)| (report.leader.is_none(), report.status));
+        let reading = SectionReading::new(match best_node {
+            Some((node, _)) => self.source().list_clients(node).await,
+            None => {
+                Err(CliError::new(Reason::AgentUnreachable, "cannot list the clients, because no node is up"))
+            }
+        });
+        let outcome = reading.login_outcome();
+        self.publish(|snapshot| snapshot.clients = Some(reading));
+        outcome
+    }
+
+    /// Reads the members, the users and the backups. If the share cannot be read, the known members and users remain.
+    async fn refresh_from_share(&self) -> LoginOutcome {
+        let backups = match self.refresh_members_and_users().await {
+            Ok(()) => self.list_backups().await,
+            Err(error) => Err(error),
+        };
+        let outcome = if backups.is_ok() { LoginOutcome::NotRefused } else { LoginOutcome::PossiblyRefused };
+        self.publish(|snapshot| snapshot.backups = Some(SectionReading::new(backups)));
+        outcome
+    }
+
+    async fn refresh_members_and_users(&self) -> Result<(), CliError> {
+        let registry = self.read_share(RegistryClient::read).await?;
+        let source = self.source().relocate(&registry).await?;
+        let forest = source.forest().clone();
+        self.source.replace(Rc::new(source));
+        // A forest that was set up by hand may have no signed document, and then it has no users.
+        if let Ok(document) = self.read_share(move |share| share.read_signed(&forest)).await {
+            let users = document.clients().users;
+            let names = users.iter().map(|user| (user.key.to_string(), user.name.to_string())).collect();
+            self.publish(|snapshot| snapshot.user_names = names);
+        }
+        Ok(())
+    }
+
+    async fn list_backups(&self) -> Result<RecentBackups, CliError> {
+        let forest = self.source().forest().clone();
+        let previous = self.snapshots.borrow().backups.clone();
+        let known = previous.and_then(|reading| reading.result.ok()).unwrap_or_default().readable;
+        self.read_share(move |share| read_recent_backups(&share.backups(&forest), &known)).await
+    }
+
+    /// Runs `read` on another thread, because the share can block for any length of time.
+    async fn read_share<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(&RegistryClient) -> Result<T, CliError> + Send + 'static,
+    ) -> Result<T, CliError> {
+        let share = self.source().share().cloned();
+        let share = share.ok_or_else(|| CliError::new(Reason::NotSupported, "no share is configured"))?;
+        tokio::task::spawn_blocking(move || read(&share)).await.map_err(|_| CliError::panicked())?
+    }
+}
+
+/// Lists the newest backups. A manifest never changes, so those in `known` are not downloaded again.
+fn read_recent_backups(
+    repository: &BackupRepository,
+    known: &[BackupSummary],
+) -> Result<RecentBackups, CliError> {
+    let ids = repository.ids()?;
+    let mut backups = RecentBackups { total: ids.len(), ..RecentBackups::default() };
+    for id in ids.into_iter().take(MAX_BACKUPS) {
+        let cached = known.iter().find(|backup| backup.id == id).cloned();
+        match cached.map_or_else(|| repository.summary(&id), Ok) {
+            Ok(backup) => backups.readable.push(backup),
+            Err(error) => backups.unreadable.push((id, error.into())),
+        }
+    }
+    Ok(backups)
+}

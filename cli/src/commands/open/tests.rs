@@ -1,0 +1,180 @@
+//! Tests of the rendered page and of the access to it.
+
+use std::sync::Arc;
+
+use forest_core::health::{HealthCheckName, HealthStatus};
+use forest_core::http::{ProxyPolicy, TrustRoots, client_builder};
+use forest_core::output::{AgentEventLogEntry, ClientListOutput, ConnectedClient};
+use forest_core::reason::Reason;
+use forest_core::streams::{InventoryStream, StreamInventory};
+use jiff::{SignedDuration, Timestamp};
+use serde_json::json;
+use tokio::sync::watch;
+
+use super::collector::{PageSnapshot, PageSnapshotReader, RecentBackups, SectionReading};
+use super::server::LocalPageServer;
+use super::view::build_page;
+use crate::error::CliError;
+use crate::forest::doctor::tests::{healthy_probe, kill_node, report_mut};
+use crate::forest::report::NodeWithoutAddress;
+
+fn healthy_forest(node_count: u8) -> PageSnapshot {
+    let probes = (1..=node_count).map(healthy_probe).collect();
+    PageSnapshot {
+        forest: "grove".to_owned(),
+        probes,
+        probed_at: Timestamp::now(),
+        ..PageSnapshot::default()
+    }
+}
+
+fn render(snapshot: &PageSnapshot) -> String {
+    build_page(snapshot, Timestamp::now()).to_http_response().1
+}
+
+fn stream(name: &str, availability: &str) -> InventoryStream {
+    let replicas = json!([
+        {"node_id": "grove-node-1", "state": "current", "lag": 0},
+        {"node_id": "grove-node-2", "state": "behind", "lag": 12},
+        {"node_id": "grove-node-3", "state": "unreachable", "lag": 0},
+    ]);
+    let stream = json!({
+        "name": name,
+        "replication": {"availability": availability, "leader": "grove-node-1", "replicas": replicas},
+        "contents": {"messages": 1_002_030, "bytes": 1, "first_seq": 1, "last_seq": 1},
+        "message_times": {},
+        "consumers": [],
+    });
+    serde_json::from_value(stream).unwrap()
+}
+
+fn set_streams(snapshot: &mut PageSnapshot, streams: Vec<InventoryStream>) {
+    snapshot.streams =
+        Some(SectionReading::new(Ok(StreamInventory { streams, ..StreamInventory::default() })));
+}
+
+#[track_caller]
+fn assert_in_order(page: &str, parts: &[&str]) {
+    let mut rest = page;
+    for part in parts {
+        rest = rest.split_once(part).unwrap_or_else(|| panic!("`{part}` is missing from: {rest}")).1;
+    }
+}
+
+#[test]
+fn status_page_leads_with_a_dead_node_and_shows_its_peers_as_up() {
+    let mut snapshot = healthy_forest(3);
+    kill_node(&mut snapshot.probes, 1);
+    let page = render(&snapshot);
+    assert_in_order(
+        &page,
+        &["Degraded", "2 of 3 nodes up", "grove-node-2 unreachable", "morpheus doctor grove"],
+    );
+    assert_in_order(&page, &["<b>grove-node-2</b>", ">unreachable<", "<b>grove-node-1</b>", ">up<", ">up<"]);
+}
+
+#[test]
+fn status_page_warns_about_nodes_that_cannot_reach_a_running_peer() {
+    let mut snapshot = healthy_forest(3);
+    kill_node(&mut snapshot.probes, 1);
+    snapshot.probes[1] = healthy_probe(2);
+    assert_eq!(render(&snapshot).matches(">warning<").count(), 2);
+}
+
+#[test]
+fn status_page_lists_the_worst_streams_first_with_the_state_of_each_replica() {
+    let mut snapshot = healthy_forest(3);
+    set_streams(&mut snapshot, vec![stream("ORDERS", "under_replicated"), stream("LOST", "leaderless")]);
+    let page = render(&snapshot);
+    assert_in_order(&page, &["LOST", ">leaderless<", "ORDERS", "1,002,030"]);
+    assert_in_order(
+        &page,
+        &["grove-node-1 <b>leader", "grove-node-2 <b>12 behind", "grove-node-3 <b>unreachable"],
+    );
+}
+
+#[test]
+fn status_page_distinguishes_pending_failed_and_old_sections() {
+    let mut snapshot = healthy_forest(1);
+    snapshot.clients = Some(SectionReading::new(Err(CliError::new(Reason::SshFailed, "login refused"))));
+    let time = Timestamp::now() - SignedDuration::from_hours(48);
+    snapshot.backups = Some(SectionReading { time, result: Ok(RecentBackups::default()) });
+    assert_in_order(&render(&snapshot), &["Loading", "login refused", "as of 2 d", "has no backup"]);
+}
+
+#[test]
+fn status_page_escapes_all_text_from_nodes_and_clients() {
+    let injection = || "</style><script>alert(1)</script>`<script>`\" onload=\"x".to_owned();
+    let mut snapshot = healthy_forest(2);
+    let report = report_mut(&mut snapshot.probes[0]);
+    report.engine.version = Some(injection());
+    report.leader = Some(injection());
+    report.checks[HealthCheckName::ShareMounted].status = HealthStatus::Warn;
+    report.checks[HealthCheckName::ShareMounted].output = injection();
+    snapshot.absent.push(NodeWithoutAddress { node_id: injection(), error: injection() });
+    let event = AgentEventLogEntry {
+        time: injection(),
+        step: injection(),
+        status: injection(),
+        reason: None,
+        message: injection(),
+    };
+    snapshot.events.push((snapshot.probes[0].target.node.clone(), vec![event]));
+    set_streams(&mut snapshot, vec![stream(&injection(), "available")]);
+    let client = ConnectedClient { name: injection(), library: injection(), ..ConnectedClient::default() };
+    snapshot.clients = Some(SectionReading::new(Ok(ClientListOutput { total: 1, clients: vec![client] })));
+
+    let page = render(&snapshot);
+
+    assert_eq!(page.matches("<script").count(), 1, "{page}");
+    assert!(!page.contains("\" onload=\"x"), "{page}");
+}
+
+#[test]
+fn status_page_of_thirty_nodes_is_small_self_contained_and_in_numeric_order() {
+    let mut snapshot = healthy_forest(30);
+    for (own, probe) in (1..).zip(&mut snapshot.probes) {
+        let peer = |number| json!({"node_id": format!("grove-node-{number}"), "tcp": true, "route": true, "rtt_ms": 0.4});
+        let peers = (1..=30).filter(|number| ![own, 12].contains(number)).map(peer).collect();
+        let report = report_mut(probe);
+        report.checks[HealthCheckName::PeersReachable].peers = serde_json::from_value(peers).unwrap();
+        report.leader = Some("grove-node-4".to_owned());
+        report.cpu_history = [0, 130, 50].repeat(20);
+    }
+    kill_node(&mut snapshot.probes, 11);
+    snapshot.probes.reverse();
+
+    let page = render(&snapshot);
+
+    assert_in_order(&page, &["<b>grove-node-12</b>", "<b>grove-node-9</b>", "<b>grove-node-10</b>"]);
+    assert_in_order(&page, &["peaked at 130 %", "57,130 58,0 59,80", "406 of 435 up"]);
+    assert!(page.len() < 200_000 && !page.contains("http:"));
+    // `make pictures` checks this file in a browser.
+    if let Some(file) = std::env::var_os("FOREST_PAGE") {
+        std::fs::write(file, page).unwrap();
+    }
+}
+
+#[tokio::test]
+async fn status_page_is_served_only_at_its_secret_address_and_once_through_the_browsers_link() {
+    let snapshots = watch::channel(Arc::new(healthy_forest(1))).1;
+    let reader = PageSnapshotReader { requests: watch::Sender::new(()), snapshots };
+    let server = LocalPageServer::start(None, reader).await.unwrap();
+    let client = client_builder(ProxyPolicy::Direct, TrustRoots::Empty)
+        .redirect(reqwest::redirect::Policy::none())
+        .build()
+        .unwrap();
+    let (origin, token) = server.url.rsplit_once('/').unwrap();
+
+    let page = client.get(&server.url).send().await.unwrap();
+    assert!(page.headers()["content-security-policy"].to_str().unwrap().starts_with("default-src 'none'"));
+    assert!(page.text().await.unwrap().contains("grove-node-1"));
+    let redirect = client.get(&server.single_use_url).send().await.unwrap();
+    assert_eq!(redirect.headers()["location"], format!("/{token}"));
+
+    for url in [origin, &server.url[..server.url.len() - 1], server.single_use_url.as_str()] {
+        let response = client.get(url).send().await.unwrap();
+        assert_eq!(response.status(), 403, "{url}");
+        assert!(!response.text().await.unwrap().contains("grove"));
+    }
+}

@@ -1,0 +1,298 @@
+//! Builds the status page with the sections that only `morpheus open` shows: streams, clients and backups.
+
+use forest_core::backup::BackupSummary;
+use forest_core::health::NodeObservation;
+use forest_core::output::{ClientListOutput, ConnectedClient};
+use forest_core::size::format_bytes;
+use forest_core::status_page::widgets::{
+    MISSING_VALUE, StatusTone, format_number, render_age, render_notice, render_panel, seconds_since,
+};
+use forest_core::status_page::{StatusPage, StatusPageNode, StatusPageServer};
+use forest_core::streams::{
+    DataAvailability, InventoryReplica, InventoryStream, ReplicaState, StreamInventory,
+};
+use forest_core::time::format_duration;
+use jiff::Timestamp;
+use maud::{Markup, html};
+
+use super::collector::{PageSnapshot, RecentBackups, SectionReading};
+use crate::ui::pluralize;
+
+const STYLE: &str = include_str!("style.css");
+/// Maximum number of streams, and of clients, that the page shows.
+const MAX_ROWS: usize = 50;
+/// Number of subjects that are shown for a stream.
+const MAX_SUBJECTS: usize = 3;
+/// Age in seconds from which a section says when its data was read.
+const NOTABLE_AGE_SECONDS: u64 = 10;
+
+/// The heading of a table column, and the CSS class that lays it out.
+type TableColumn = (&'static str, &'static str);
+
+const STREAM_COLUMNS: [TableColumn; 6] = [
+    ("Stream", "text"),
+    ("State", "state"),
+    ("Replicas", "wide"),
+    ("Consumers", "number"),
+    ("Messages", "number"),
+    ("Size", "number"),
+];
+const CLIENT_COLUMNS: [TableColumn; 7] = [
+    ("Client", "text"),
+    ("User", "text"),
+    ("Node", "text"),
+    ("Connected", "text"),
+    ("Subscriptions", "number"),
+    ("Published", "number"),
+    ("Received", "number"),
+];
+const BACKUP_COLUMNS: [TableColumn; 6] = [
+    ("Backup", "wide"),
+    ("Contents", "text"),
+    ("Started", "text"),
+    ("Streams", "number"),
+    ("Messages", "number"),
+    ("Size", "number"),
+];
+
+/// The contents of a section whose data could be read.
+struct SectionContents {
+    /// The text next to the title.
+    summary: String,
+    body: Markup,
+}
+
+/// Builds the page for `snapshot`, with ages as of `now`.
+pub(super) fn build_page(snapshot: &PageSnapshot, now: Timestamp) -> StatusPage<'_> {
+    let probed = snapshot.probes.iter().map(|probe| StatusPageNode {
+        name: probe.target.node.as_str(),
+        observation: match &probe.health {
+            Ok(health) => NodeObservation::Reported(&health.report),
+            Err(_) if probe.varz.is_ok() => NodeObservation::Responding,
+            Err(_) => NodeObservation::Silent,
+        },
+        error: probe.health.as_ref().err().map(ToString::to_string),
+    });
+    let absent = snapshot.absent.iter().map(|node| StatusPageNode {
+        name: &node.node_id,
+        observation: NodeObservation::Silent,
+        error: Some(node.error.clone()),
+    });
+    let events = snapshot
+        .events
+        .iter()
+        .flat_map(|(node, events)| events.iter().map(move |event| (node.as_str(), event)));
+    let sections = html! {
+        (render_section("Streams", snapshot.streams.as_ref(), now, |streams| render_streams(streams, &snapshot.forest)))
+        (render_section("Clients", snapshot.clients.as_ref(), now, |clients| render_clients(clients, snapshot, now)))
+        (render_section("Backups", snapshot.backups.as_ref(), now, |backups| render_backups(backups, snapshot, now)))
+    };
+    StatusPage {
+        forest: &snapshot.forest,
+        server: StatusPageServer::Morpheus { probed_at: snapshot.probed_at, sections, style: STYLE },
+        nodes: probed.chain(absent).collect(),
+        events: events.collect(),
+        now,
+    }
+}
+
+/// Renders a section with its data, or with the reason why there is none.
+fn render_section<T>(
+    title: &str,
+    reading: Option<&SectionReading<T>>,
+    now: Timestamp,
+    render: impl FnOnce(&T) -> SectionContents,
+) -> Markup {
+    let id = title.to_lowercase();
+    let Some(reading) = reading else {
+        return render_panel(&id, title, "", &html! { p .empty { "Loading…" } });
+    };
+    let SectionContents { mut summary, body } = match &reading.result {
+        Ok(data) => render(data),
+        Err(error) => SectionContents {
+            summary: "Unknown".to_owned(),
+            body: render_notice(StatusTone::Warn, &error.message),
+        },
+    };
+    let age = seconds_since(reading.time, now);
+    if age >= NOTABLE_AGE_SECONDS {
+        summary = format!("{summary}, as of {} ago", format_duration(age));
+    }
+    render_panel(&id, title, &summary, &body)
+}
+
+/// Renders a table whose first column names each row. A table without rows is omitted.
+fn render_table<const N: usize>(
+    columns: &[TableColumn; N],
+    rows: impl ExactSizeIterator<Item = [Markup; N]>,
+) -> Markup {
+    if rows.len() == 0 {
+        return html! {};
+    }
+    html! {
+        table {
+            thead { tr { @for (heading, class) in columns { th scope="col" class=(class) { (heading) } } } }
+            tbody {
+                @for row in rows {
+                    tr {
+                        @for (index, (cell, (heading, class))) in row.iter().zip(columns).enumerate() {
+                            @if index == 0 {
+                                th scope="row" class=(class) { (cell) }
+                            } @else {
+                                td class=(class) data-label=(heading) { (cell) }
+                            }
+                        }
+                    }
+                }
+            }
+        }
+    }
+}
+
+fn render_streams(inventory: &StreamInventory, forest: &str) -> SectionContents {
+    let mut streams = inventory.streams_by_urgency();
+    // A diverged stream counts as available, but must not be hidden behind larger ones.
+    streams.sort_by_key(|stream| std::cmp::Reverse(stream_tone(stream)));
+    let body = html! {
+        (render_table(&STREAM_COLUMNS, streams.iter().copied().take(MAX_ROWS).map(stream_cells)))
+        @if streams.len() > MAX_ROWS {
+            (render_notice(StatusTone::Info, &format!("The first {MAX_ROWS} are shown. To list all, run `morpheus streams {forest}`")))
+        }
+        @if let Some(gaps) = inventory.describe_gaps() {
+            (render_notice(StatusTone::Info, &gaps))
+        } @else if streams.is_empty() {
+            p .empty { "This forest has no streams." }
+        }
+    };
+    SectionContents { summary: pluralize(streams.len(), "stream"), body }
+}
+
+fn stream_tone(stream: &InventoryStream) -> StatusTone {
+    match stream.replication.availability {
+        DataAvailability::Offline | DataAvailability::Leaderless => StatusTone::Fail,
+        DataAvailability::Unknown | DataAvailability::UnderReplicated => StatusTone::Warn,
+        DataAvailability::Available if !stream.suspect_replicas().is_empty() => StatusTone::Warn,
+        DataAvailability::Available => StatusTone::Pass,
+    }
+}
+
+fn stream_cells(stream: &InventoryStream) -> [Markup; 6] {
+    let replication = &stream.replication;
+    let subjects = stream.settings.as_ref().map_or(&[][..], |settings| &settings.subjects);
+    let (shown, hidden) = subjects.split_at(MAX_SUBJECTS.min(subjects.len()));
+    let lacks_replicas = replication.scaled_down_from.is_some()
+        || replication.desired_replicas != Some(replication.replicas.len());
+    [
+        html! { (stream.name) small { (shown.join(", ")) @if !hidden.is_empty() { " and " (hidden.len()) " more" } } },
+        stream_tone(stream).render_badge(replication.state_label()),
+        html! {
+            @if replication.replicas.is_empty() { "None is running" } @else {
+                ul .replicas { @for replica in &replication.replicas { (render_replica(replica, replication.leader.as_deref())) } }
+                @if lacks_replicas { small { (replication.format_replica_count()) } }
+            }
+        },
+        html! { @if stream.settings.is_some() { (stream.consumers.len()) } @else { (MISSING_VALUE) } },
+        html! { @if let Some(contents) = stream.contents { (format_number(contents.messages)) } @else { (MISSING_VALUE) } },
+        html! { @if let Some(contents) = stream.contents { (format_bytes(contents.bytes)) } @else { (MISSING_VALUE) } },
+    ]
+}
+
+fn render_replica(replica: &InventoryReplica, leader: Option<&str>) -> Markup {
+    let remark = replica.remark();
+    let tone = match replica.state {
+        ReplicaState::Stopped | ReplicaState::Unreachable => StatusTone::Fail,
+        ReplicaState::Current if remark.is_none() => StatusTone::Pass,
+        ReplicaState::Current | ReplicaState::Behind | ReplicaState::Leaderless => StatusTone::Warn,
+    };
+    html! {
+        li .(tone.class()) {
+            (tone.render_icon()) (replica.node_id)
+            @if leader == Some(replica.node_id.as_str()) { " " b { "leader" } }
+            @if let Some(remark) = remark { " " b { (remark) } }
+        }
+    }
+}
+
+fn render_clients(list: &ClientListOutput, snapshot: &PageSnapshot, now: Timestamp) -> SectionContents {
+    let shown = &list.clients[..MAX_ROWS.min(list.clients.len())];
+    let body = html! {
+        (render_table(&CLIENT_COLUMNS, shown.iter().map(|client| client_cells(client, snapshot, now))))
+        @if list.total > shown.len() {
+            (render_notice(StatusTone::Info, &format!("The {} that have published the most messages are shown.", shown.len())))
+        } @else if shown.is_empty() {
+            p .empty { "No client is connected. To connect one, run " code { "morpheus connect " (snapshot.forest) } }
+        }
+    };
+    SectionContents { summary: pluralize(list.total, "connection"), body }
+}
+
+fn client_cells(client: &ConnectedClient, snapshot: &PageSnapshot, now: Timestamp) -> [Markup; 7] {
+    let user = client.user.as_ref().map(|user| snapshot.user_names.get(user).unwrap_or(user));
+    [
+        html! { @if client.name.is_empty() { span .muted { "unnamed" } } @else { (client.name) } small { (client.library) } },
+        html! { @if let Some(user) = user { (user) } @else { span .muted { "no login" } } small { (client.ip) } },
+        html! { (client.node_id) small { (client.protocol) } },
+        render_age(client.connected_at, now),
+        html! { (format_number(client.subscriptions)) },
+        html! { (format_number(client.published_messages)) },
+        html! { (format_number(client.received_messages)) },
+    ]
+}
+
+fn render_backups(backups: &RecentBackups, snapshot: &PageSnapshot, now: Timestamp) -> SectionContents {
+    let forest = &snapshot.forest;
+    let reports: Vec<_> =
+        snapshot.probes.iter().filter_map(|probe| Some(&probe.health.as_ref().ok()?.report)).collect();
+    // The node that knows the newest backup is the best informed.
+    let schedule = reports
+        .iter()
+        .filter_map(|report| report.backup.as_ref())
+        .min_by_key(|schedule| schedule.last_good_age_seconds.unwrap_or(u64::MAX));
+    let failures = reports.iter().filter_map(|report| {
+        let reason = &report.backup.as_ref()?.last_error.as_ref()?.reason;
+        Some(format!(
+            "The last backup on {0} failed ({reason}). For details, run `morpheus logs {forest} {0}`",
+            report.node_id
+        ))
+    });
+    let body = html! {
+        @if schedule.is_some_and(|schedule| schedule.overdue) {
+            (render_notice(StatusTone::Warn, &format!("The scheduled backup is overdue. Run `morpheus backup create {forest}`")))
+        }
+        @for failure in failures { (render_notice(StatusTone::Warn, &failure)) }
+        (render_table(&BACKUP_COLUMNS, backups.readable.iter().map(|backup| backup_cells(backup, now))))
+        @for (id, error) in &backups.unreadable { (render_notice(StatusTone::Warn, &format!("Backup {id} cannot be read: {error}"))) }
+        @if backups.total == 0 {
+            p .empty { "The share has no backup of this forest. To create one, run " code { "morpheus backup create " (forest) } }
+        } @else if backups.total > backups.readable.len() + backups.unreadable.len() {
+            (render_notice(StatusTone::Info, &format!("To list the older ones, run `morpheus backup list {forest}`")))
+        }
+    };
+    let count = pluralize(backups.total, "backup");
+    let summary = match schedule {
+        Some(schedule) => format!("{count}, scheduled every {}", format_duration(schedule.interval_seconds)),
+        None if reports.is_empty() => count,
+        None => format!("{count}, no schedule"),
+    };
+    SectionContents { summary, body }
+}
+
+fn backup_cells(backup: &BackupSummary, now: Timestamp) -> [Markup; 6] {
+    let omitted: Vec<_> =
+        backup.failed.iter().chain(&backup.skipped).map(|stream| stream.name.as_str()).collect();
+    let contents = if !omitted.is_empty() {
+        html! { (StatusTone::Warn.render_badge("incomplete")) small { "without " (omitted.join(", ")) } }
+    } else if backup.filtered {
+        StatusTone::Info.render_badge("selected streams")
+    } else {
+        StatusTone::Pass.render_badge("all streams")
+    };
+    [
+        html! { (backup.id.to_string()) small { @if backup.scheduled { "scheduled" } @else { "manual" } } },
+        contents,
+        render_age(backup.started_at, now),
+        html! { (backup.streams) },
+        html! { (format_number(backup.messages)) },
+        html! { (format_bytes(backup.stored_bytes)) },
+    ]
+}

@@ -1,0 +1,256 @@
+//! Renders the status page of a forest as one self-contained HTML document.
+//!
+//! Each agent serves the page with what the health reports contain. `morpheus open` serves the same page with additional
+//! sections, whose code and styles are in morpheus so that the daemon does not carry them.
+//!
+//! Data from nodes is never treated as markup: maud escapes it, and the browser runs only the page's own script. Without
+//! that script, the page shows the state at the time of the request.
+
+mod nodes;
+mod routes;
+pub mod widgets;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use jiff::Timestamp;
+use maud::{DOCTYPE, Markup, PreEscaped, html};
+
+use crate::health::{
+    ForestHeadline, HealthReport, HealthStatus, NodeObservation, forest_headline, forest_status,
+};
+use crate::output::AgentEventLogEntry;
+use crate::size::format_bytes;
+use crate::streams::StreamHealthReport;
+use nodes::NodeRow;
+use widgets::{
+    MISSING_VALUE, StatusTone, format_number, render_age, render_notice, render_panel, render_prose,
+};
+
+const STYLE: &str = include_str!("style.css");
+const SCRIPT: &str = include_str!("live.js");
+const ICONS: &str = include_str!("icons.svg");
+/// Number of events that the page shows.
+const MAX_EVENTS: usize = 30;
+/// Number of events that are visible before the list is expanded.
+const VISIBLE_EVENTS: usize = 5;
+
+/// The data that the status page shows. The caller removes whatever the viewer may not see.
+pub struct StatusPage<'a> {
+    /// The forest id.
+    pub forest: &'a str,
+    /// The program that serves the page.
+    pub server: StatusPageServer<'a>,
+    /// All nodes of the forest, in any order.
+    pub nodes: Vec<StatusPageNode<'a>>,
+    /// Recent events in the order in which each node recorded them, each with the name of its node.
+    pub events: Vec<(&'a str, &'a AgentEventLogEntry)>,
+    /// The time from which ages are computed.
+    pub now: Timestamp,
+}
+
+/// The program that serves a status page.
+pub enum StatusPageServer<'a> {
+    /// The agent of the node with this id.
+    Agent(&'a str),
+    /// `morpheus open`.
+    Morpheus {
+        /// The time at which the nodes were probed.
+        probed_at: Timestamp,
+        /// The sections that follow the nodes.
+        sections: Markup,
+        /// The CSS for those sections.
+        style: &'static str,
+    },
+}
+
+/// One node on the status page.
+pub struct StatusPageNode<'a> {
+    /// The node id, as commands accept it.
+    pub name: &'a str,
+    /// The node's response.
+    pub observation: NodeObservation<'a>,
+    /// The reason why there is no health report, if it is known.
+    pub error: Option<String>,
+}
+
+impl StatusPage<'_> {
+    /// Returns the HTTP headers and the body of the page. Its Content Security Policy allows only its own style and
+    /// script, and requests only to its own server.
+    #[must_use]
+    pub fn to_http_response(&self) -> ([(&'static str, String); 5], String) {
+        let nonce = format!("{:032x}", rand::random::<u128>());
+        let policy = format!(
+            "default-src 'none'; style-src 'nonce-{nonce}'; script-src 'nonce-{nonce}'; connect-src 'self'; \
+             base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
+        );
+        let headers = [
+            ("content-type", "text/html; charset=utf-8".to_owned()),
+            ("cache-control", "no-store".to_owned()),
+            ("content-security-policy", policy),
+            ("x-content-type-options", "nosniff".to_owned()),
+            ("referrer-policy", "no-referrer".to_owned()),
+        ];
+        (headers, self.render_document(&nonce).into_string())
+    }
+
+    fn reports(&self) -> impl Iterator<Item = &HealthReport> {
+        self.nodes.iter().filter_map(|node| node.observation.report())
+    }
+
+    /// Returns the meta leader that most nodes name. A node that is cut off may still name a former one.
+    fn meta_leader(&self) -> Option<&str> {
+        let mut votes = BTreeMap::<&str, usize>::new();
+        for leader in self.reports().filter_map(|report| report.leader.as_deref()) {
+            *votes.entry(leader).or_default() += 1;
+        }
+        votes.into_iter().max_by_key(|(_, count)| *count).map(|(leader, _)| leader)
+    }
+
+    fn render_document(&self, nonce: &str) -> Markup {
+        let observations: Vec<_> = self.nodes.iter().map(|node| (node.name, node.observation)).collect();
+        let headline = forest_headline(&observations);
+        let rows = NodeRow::for_page(self, headline.nodes_up < headline.nodes_total);
+        let (server_name, events_url, extra_style) = match &self.server {
+            StatusPageServer::Agent(node) => (*node, Some("events?follow"), ""),
+            StatusPageServer::Morpheus { style, .. } => ("morpheus open", None, *style),
+        };
+        html! {
+            (DOCTYPE)
+            html lang="en" {
+                head {
+                    meta charset="utf-8";
+                    meta name="viewport" content="width=device-width, initial-scale=1";
+                    title { (self.forest) ": " (headline.to_string()) }
+                    style nonce=(nonce) { (PreEscaped(STYLE)) (PreEscaped(extra_style)) }
+                }
+                body data-events=[events_url] {
+                    (PreEscaped(ICONS))
+                    p #offline role="alert" { (server_name) " is not responding. This page shows the last known state." }
+                    (self.render_top_bar())
+                    main {
+                        (self.render_headline(&headline))
+                        (self.render_totals())
+                        div .cluster { (nodes::render_section(&rows)) (routes::render_section(&rows)) }
+                        @if let StatusPageServer::Morpheus { sections, .. } = &self.server { (sections) }
+                        (self.render_events())
+                        @if events_url.is_some() {
+                            p .footnote { "To see streams, clients and backups, run " code { "morpheus open " (self.forest) } }
+                        }
+                    }
+                    script nonce=(nonce) { (PreEscaped(SCRIPT)) }
+                }
+            }
+        }
+    }
+
+    fn render_top_bar(&self) -> Markup {
+        html! {
+            header #top-bar {
+                p .forest { svg .icon aria-hidden="true" { use href="#icon-forest" {} } (self.forest) }
+                p .source {
+                    @match &self.server {
+                        StatusPageServer::Agent(node) => { "As seen from " (node) }
+                        StatusPageServer::Morpheus { probed_at, .. } => { "Updated " (render_age(*probed_at, self.now)) }
+                    }
+                }
+            }
+        }
+    }
+
+    fn render_headline(&self, headline: &ForestHeadline) -> Markup {
+        let streams = StreamHealthReport::select(self.reports()).map(|(_, health)| health);
+        let problems = streams.map_or(&[][..], |health| &health.problems);
+        let statuses: Vec<_> =
+            self.nodes.iter().map(|node| node.observation.report().map(|report| report.status)).collect();
+        let status = forest_status(&statuses)
+            .max(streams.map_or(HealthStatus::Pass, StreamHealthReport::forest_status));
+        let tone = StatusTone::from(status);
+        let label = match status {
+            HealthStatus::Pass => "Healthy",
+            HealthStatus::Warn => "Degraded",
+            HealthStatus::Fail => "Failing",
+        };
+        html! {
+            div #headline .panel {
+                div .verdict .(tone.class()) {
+                    (tone.render_icon())
+                    div {
+                        // Only the heading is announced, because the causes contain a running duration.
+                        h1 aria-live="polite" aria-atomic="true" { span { (label) ":" } " " (headline.node_summary()) }
+                        p { @for cause in &headline.causes { strong { (cause) } "; " } (headline.streams) }
+                    }
+                    @if status != HealthStatus::Pass {
+                        p .next-step { small { "Next step" } code { "morpheus doctor " (self.forest) } }
+                    }
+                }
+                @for problem in problems {
+                    @let tone = if problem.is_notice() { StatusTone::Info } else { problem.status.into() };
+                    (render_notice(tone, &format!("{}; {}", problem.describe_with_nodes(), problem.remedy(self.forest))))
+                }
+            }
+        }
+    }
+
+    fn render_totals(&self) -> Markup {
+        let versions: BTreeSet<_> =
+            self.reports().filter_map(|report| report.engine.version.as_deref()).collect();
+        let versions = Vec::from_iter(versions).join(", ");
+        let clients = self.reports().filter_map(|report| report.load.connections).reduce(u64::saturating_add);
+        let stored = self
+            .reports()
+            .filter_map(|report| report.jetstream.as_ref())
+            .map(|usage| usage.storage_bytes)
+            .reduce(u64::saturating_add);
+        let totals = [
+            ("leader", "Meta leader", self.meta_leader().map(str::to_owned)),
+            ("versions", "nats-server", Some(versions).filter(|versions| !versions.is_empty())),
+            ("client-count", "Clients", clients.map(format_number)),
+            ("stored", "Stored, all replicas", stored.map(format_bytes)),
+        ];
+        html! {
+            dl .totals {
+                @for (id, label, value) in totals {
+                    div .panel { dt { (label) } dd id=(id) { (value.as_deref().unwrap_or(MISSING_VALUE)) } }
+                }
+            }
+        }
+    }
+
+    fn render_events(&self) -> Markup {
+        let mut events = self.events.clone();
+        // The sort is stable, so events within one second keep their order until the list is reversed.
+        events.sort_by(|(_, first), (_, second)| first.time.cmp(&second.time));
+        events.reverse();
+        events.truncate(MAX_EVENTS);
+        let (visible, older) = events.split_at(VISIBLE_EVENTS.min(events.len()));
+        let body = html! {
+            @if visible.is_empty() { p .empty { "No events to show." } } @else { (self.render_event_list(visible)) }
+            @if !older.is_empty() {
+                details #older-events { summary { "Older events" } (self.render_event_list(older)) }
+            }
+        };
+        render_panel("events", "Recent events", "", &body)
+    }
+
+    fn render_event_list(&self, events: &[(&str, &AgentEventLogEntry)]) -> Markup {
+        html! {
+            ol .events {
+                @for (node, event) in events {
+                    li {
+                        (StatusTone::from_event_status(&event.status).render_labelled_icon())
+                        span .muted {
+                            @if let Ok(time) = event.time.parse::<Timestamp>() { (render_age(time, self.now)) }
+                        }
+                        b { (node) }
+                        p {
+                            span .muted { (event.step) } " "
+                            // Untrusted viewers get no message.
+                            @if event.message.is_empty() { (event.status) } @else { (render_prose(&event.message)) }
+                            @if let Some(reason) = &event.reason { " " code { (reason.as_str()) } }
+                        }
+                    }
+                }
+            }
+        }
+    }
+}

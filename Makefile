@@ -69,7 +69,7 @@ manual: require-linux ## regenerate docs/commands.md from the command lines of b
 book: ## build the documentation in target/book and check its links
 	tools/book.sh
 
-pictures: tools ## regenerate docs/pictures from a real forest (needs root, Chromium and tmux)
+pictures: tools ## regenerate docs/pictures from a real forest (needs Chromium and tmux)
 	tools/pictures.sh
 
 alerts: tools ## check the Prometheus alert rules against a real forest with injected faults

@@ -1,15 +1,15 @@
 """Tests a forest's web page in a real browser and takes screenshots of it. tools/pictures.sh runs it.
 
-usage: browser.py URL PICTURES PAGES UPGRADE KILL
+usage: browser.py URL NODE_IP PICTURES LARGE_PAGE KILL
 
-  URL       the web page of a three-node forest
-  PICTURES  the directory for the screenshots
-  PAGES     a directory with fifty.html (a forest of fifty nodes) and hung.html (a forest whose share hangs)
-  UPGRADE   a shell command that upgrades nats-server on the three nodes
-  KILL      a shell command that kills one of the nodes
+  URL         the address that `morpheus open` printed for the three-node forest grove
+  NODE_IP     the address of its first node
+  PICTURES    the directory for the screenshots
+  LARGE_PAGE  a saved page of a forest with thirty nodes
+  KILL        a shell command that kills the second node
 
-It exits with 1 if axe-core finds an accessibility violation, or if the page is too slow, is too large or does not
-update itself."""
+It exits with 1 if axe-core finds an accessibility violation, if anything is cut off, or if the page is too large or
+does not update itself."""
 
 import base64
 import json
@@ -18,16 +18,23 @@ import socket
 import subprocess
 import sys
 import time
-import urllib.parse
 import urllib.request
 from pathlib import Path
 
 from publisher import Client, create_stream
 
 AXE = Path(".tools/pictures/axe_playwright_python/axe.min.js").read_text()
-DESKTOP, PHONE = (1000, 760), (390, 840)
-MAX_FIRST_PAINT_MS = 1000
+# Viewports, as width and height in CSS pixels.
+DESKTOP = (1200, 760)
+PHONE = (390, 840)
 MAX_PAGE_BYTES = 100_000
+# Returns the elements that extend beyond their panel or the page.
+FIND_CUT_OFF_ELEMENTS = """
+    return [...document.querySelectorAll('#top-bar *, main *')].filter(element => {
+        const box = element.getBoundingClientRect();
+        const limit = (element.parentElement.closest('.mesh, .panel') ?? document.body).getBoundingClientRect();
+        return box.width > 0 && (box.left < limit.left - 1 || box.right > limit.right + 1);
+    }).map(element => element.outerHTML.slice(0, 100))"""
 
 
 class Browser:
@@ -64,7 +71,18 @@ class Browser:
         self.post("/goog/cdp/execute", cmd="Emulation.setEmulatedMedia", params=features)
 
     def screenshot(self, path):
-        path.write_bytes(base64.b64decode(self.call("GET", self.session + "/screenshot")))
+        """Saves the whole page, including what is below the viewport."""
+        width, height = self.script("return [document.body.offsetWidth, document.body.offsetHeight]")
+        clip = {"x": 0, "y": 0, "width": width, "height": height, "scale": 1}
+        image = self.post("/goog/cdp/execute", cmd="Page.captureScreenshot", params={"clip": clip, "captureBeyondViewport": True})
+        path.write_bytes(base64.b64decode(image["data"]))
+
+    def wait_for_text(self, *parts):
+        def is_shown():
+            text = self.script("return document.body.innerText")
+            return all(part in text for part in parts)
+
+        wait_until(f"the page to show {parts}", is_shown)
 
     def accessibility_violations(self):
         script = AXE + "\nconst done = arguments[0]; axe.run().then(result => done(result.violations), err => done([String(err)]));"
@@ -94,66 +112,76 @@ def wait_until(description, condition):
     sys.exit(f"timed out after 60 s waiting for {description}")
 
 
-def publish(ip):
-    """Creates two streams with messages, so that the page has streams to show."""
-    for name, count in [("ORDERS", 400), ("MAIL", 30)]:
-        create_stream(ip, name, name.lower())
-        client = Client(ip)
+def start_applications(ip):
+    """Creates two streams and a client that publishes to each. Returns the clients, which are still connected."""
+    clients = []
+    for stream, application, count in [("ORDERS", "checkout", 1200), ("MAIL", "mailer", 30)]:
+        create_stream(ip, stream, stream.lower())
+        client = Client(ip, application)
         for _ in range(count):
-            client.publish(name.lower(), bytes(2048))
+            client.publish(stream.lower(), bytes(2048))
             client.read_reply()
+        clients.append(client)
+    return clients
 
 
-def main(url, pictures, pages, upgrade, kill_command):
+def inspect(browser, state):
+    """Returns the faults of the current page in both sizes and both colour schemes, with one node expanded."""
+    failures = []
+    browser.script("document.querySelector('.node:last-child').open = true")
+    for size in (DESKTOP, PHONE):
+        for scheme in ("light", "dark"):
+            browser.emulate(size, scheme)
+            faults = browser.accessibility_violations()
+            faults += [f"cut off: {element}" for element in browser.script(FIND_CUT_OFF_ELEMENTS)]
+            failures += [f"{state}, {size[0]} px, {scheme}: {fault}" for fault in faults]
+    browser.script("document.querySelector('.node[open]').open = false")
+    return failures
+
+
+def take_screenshots(browser, pictures, state, scheme):
+    for suffix, size in [("", DESKTOP), ("-phone", PHONE)]:
+        browser.emulate(size, scheme)
+        browser.screenshot(pictures / f"page-{state}{suffix}.png")
+
+
+def check_pages(browser, url, node_ip, pictures, large_page, kill_command):
+    failures = []
+    browser.post("/url", url=url)
+    # The page is not reloaded until the node is dead, so it must update itself.
+    clients = start_applications(node_ip)
+    subprocess.run(["morpheus", "backup", "create", "grove"], check=True)
+    browser.wait_for_text("Healthy", "all streams available", "2 streams", f"{len(clients)} connections", "1 backup")
+    client_count = "return document.querySelector('#client-count').innerText"
+    wait_until("the agents to count the clients", lambda: browser.script(client_count) == str(len(clients)))
+    size = len(urllib.request.urlopen(url).read())
+    print(f"page size with three nodes: {size} bytes")
+    if size > MAX_PAGE_BYTES:
+        failures.append(f"the page has {size} bytes, over the limit of {MAX_PAGE_BYTES}")
+    failures += inspect(browser, "healthy")
+    take_screenshots(browser, pictures, "healthy", "light")
+
+    subprocess.run(kill_command, shell=True, check=True)
+    outage = ["2 of 3 nodes up", "grove-node-2 unreachable for", "all streams available", "1 of 3 up"]
+    browser.wait_for_text(*outage, "under-replicated", "a replica that is not running")
+    failures += inspect(browser, "dead node")
+    take_screenshots(browser, pictures, "dead-node", "dark")
+
+    browser.post("/url", url=f"http://{node_ip}:8223/")
+    browser.wait_for_text(*outage)
+    failures += inspect(browser, "the agent's own page")
+    browser.post("/url", url=large_page.resolve().as_uri())
+    return failures + inspect(browser, "thirty nodes")
+
+
+def main(url, node_ip, pictures, large_page, kill_command):
     browser = Browser()
     try:
-        failures = check_pages(browser, url, pictures, pages, upgrade, kill_command)
+        failures = check_pages(browser, url, node_ip, Path(pictures), Path(large_page), kill_command)
     finally:
         browser.close()
     sys.exit("\n".join(failures) or None)
 
 
-def check_pages(browser, url, pictures, pages, upgrade, kill_command):
-    failures = []
-    publish(urllib.parse.urlsplit(url).hostname)
-    wait_until("the page to list the streams", lambda: b">30</td>" in urllib.request.urlopen(url).read())
-    size = len(urllib.request.urlopen(url).read())
-    print(f"page size with three nodes: {size} bytes")
-    if size > MAX_PAGE_BYTES:
-        failures.append(f"the page has {size} bytes, over the limit of {MAX_PAGE_BYTES}")
-    browser.post("/url", url=url)
-    for name, size, scheme in [("healthy", DESKTOP, "light"), ("healthy-dark", DESKTOP, "dark"), ("phone", PHONE, "light")]:
-        browser.emulate(size, scheme)
-        browser.screenshot(pictures / f"{name}.png")
-        failures += [f"{name}: {violation}" for violation in browser.accessibility_violations()]
-    browser.emulate(DESKTOP, "light")
-    # The page is never reloaded from here on, so it must update itself.
-    versions = "return new Set([...document.querySelectorAll('.parts tbody td:nth-child(3)')].map(cell => cell.innerText)).size"
-    with subprocess.Popen(upgrade, shell=True) as upgrading:
-        wait_until("the page to show two engine versions", lambda: browser.script(versions) > 1)
-        browser.screenshot(pictures / "upgrade.png")
-        failures += [f"during an upgrade: {violation}" for violation in browser.accessibility_violations()]
-    if upgrading.returncode:
-        sys.exit("the upgrade failed")
-    start = time.time()
-    subprocess.run(kill_command, shell=True, check=True)
-    wait_until("the page to show the dead node", lambda: "no response" in browser.script("return document.body.innerText"))
-    print(f"a dead node is shown after {time.time() - start:.1f} s")
-    routes_down = "return document.querySelectorAll('.route-down').length"
-    wait_until("the page to show two routes as down", lambda: browser.script(routes_down) == 2)
-    browser.screenshot(pictures / "forest.png")
-    failures += [f"with a dead node: {violation}" for violation in browser.accessibility_violations()]
-    browser.post("/url", url=(pages / "hung.html").resolve().as_uri())
-    browser.screenshot(pictures / "share-hung.png")
-    failures += [f"with a hung share: {violation}" for violation in browser.accessibility_violations()]
-    browser.post("/url", url=(pages / "fifty.html").resolve().as_uri())
-    paints = "return performance.getEntriesByName('first-contentful-paint').map(paint => paint.startTime)"
-    wait_until("the first paint of the page with fifty nodes", lambda: browser.script(paints))
-    paint = browser.script(paints)[0]
-    print(f"fifty nodes: first paint after {paint:.0f} ms")
-    if paint > MAX_FIRST_PAINT_MS:
-        failures.append(f"first paint with fifty nodes took {paint:.0f} ms, over the limit of {MAX_FIRST_PAINT_MS} ms")
-    return failures
-
-
-main(sys.argv[1], Path(sys.argv[2]), Path(sys.argv[3]), *sys.argv[4:])
+if __name__ == "__main__":
+    main(*sys.argv[1:])

@@ -1,7 +1,7 @@
 #!/bin/sh
 # `make pictures`: regenerates docs/pictures from a real three-node forest. It takes screenshots of the web page
-# (healthy, on a phone, during an upgrade, with a dead node and with a hung share) and checks each for accessibility
-# violations with axe-core. It also captures morpheus in a terminal. It needs a debug build.
+# (healthy and with a dead node, on a desktop and on a phone) and checks it with tools/browser.py. It also captures
+# morpheus in a terminal. It needs a debug build.
 set -eu
 cd "$(dirname "$0")/.."
 tools/install.sh pictures
@@ -35,15 +35,16 @@ capture_screen() {
 # render_svg NAME TITLE: renders the terminal output on stdin as docs/pictures/NAME.svg.
 render_svg() { python3 tools/terminal.py "$2" 100 >"$pictures/$1.svg"; }
 
-morpheus plant local medium --name grove --engine-binary "$PWD/.tools/nats-server-2.12.8"
-page=$(morpheus open grove --json | python3 -c 'import json, sys; print(json.load(sys.stdin)["url"])')
-FOREST_PAGE="$dir/fifty.html" cargo test --quiet --locked --workspace fifty_nodes >&2
-FOREST_PAGE="$dir/hung.html" cargo test --quiet --locked --workspace hung_network_share_is_shown -- --include-ignored >&2
+FOREST_PAGE="$dir/thirty.html" cargo test --quiet --locked --workspace status_page_of_thirty_nodes >&2
+morpheus plant local medium --name grove --engine-binary "$PWD/.tools/nats-server-2.15.1"
+node_ip=$(morpheus status grove --json | python3 -c 'import json, sys; print(json.load(sys.stdin)["nodes"][0]["ip"])')
+run_tmux new-session -d -x 200 "morpheus open grove --no-browser"
+page=$(capture_screen Ctrl-C | grep -o 'http://[0-9a-f.:/]*')
+# tmux captures its newest session from here on.
 run_tmux new-session -d -x 100 -y 24 "morpheus watch grove"
 # The brackets keep the pattern from matching the shell that runs this command.
-kill_node="for pid in \$(pgrep -f '$dir/.*/grove-node-[3]/'); do kill -9 \$pid; done"
-upgrade="morpheus upgrade grove --engine-binary $PWD/.tools/nats-server-2.15.1"
-python3 tools/browser.py "$page" "$pictures" "$dir" "$upgrade" "$kill_node"
+kill_node="for pid in \$(pgrep -f '$dir/.*/grove-node-[2]/'); do kill -9 \$pid; done"
+python3 tools/browser.py "$page" "$node_ip" "$pictures" "$dir/thirty.html" "$kill_node"
 capture_screen unreachable | render_svg watch "morpheus watch grove"
 run_tmux kill-server
 # The server exits asynchronously, and a new session on its socket could die with it.

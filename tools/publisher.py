@@ -9,9 +9,10 @@ import sys
 class Client:
     """A connection to a node's client port, 4222."""
 
-    def __init__(self, ip):
+    def __init__(self, ip, name=""):
         self.server = socket.create_connection((ip, 4222), timeout=10)
-        self.server.sendall(b'CONNECT {"verbose":false,"pedantic":false}\r\nSUB replies 1\r\n')
+        options = json.dumps({"verbose": False, "pedantic": False, "name": name, "lang": "python"})
+        self.server.sendall(f"CONNECT {options}\r\nSUB replies 1\r\n".encode())
 
     def publish(self, subject, payload):
         self.server.sendall(f"PUB {subject} replies {len(payload)}\r\n".encode() + payload + b"\r\n")

@@ -41,6 +41,8 @@ struct AccountConnzResponse {
 #[derive(Deserialize)]
 struct RespondingServer {
     name: String,
+    #[serde(default)]
+    jetstream: bool,
 }
 
 #[derive(Deserialize)]
@@ -102,27 +104,25 @@ async fn query_servers(settings: &AgentSettings) -> anyhow::Result<Vec<AccountCo
 }
 
 fn merge_responses(responses: Vec<AccountConnzResponse>) -> ClientListOutput {
-    let server_names: Vec<_> = responses.iter().map(|response| response.server.name.clone()).collect();
     let mut list = ClientListOutput::default();
     for AccountConnzResponse { server, data } in responses {
         let connections = data.connections.unwrap_or_default();
         list.total = list.total.saturating_add(data.total.max(connections.len()));
+        // A node's own name can start with the prefix too, as EC2 instance ids do.
+        let ingress_node = server.name.strip_prefix(INGRESS_NAME_PREFIX).filter(|_| !server.jetstream);
         for connection in connections {
-            let has_login = connection.authorized_user.is_some();
-            // A node's own name can start with the prefix too, as EC2 instance ids do.
-            let ingress_node = server
-                .name
-                .strip_prefix(INGRESS_NAME_PREFIX)
-                .filter(|node| has_login || server_names.iter().any(|name| name == node));
+            // An engine has no users, but reports a generated one.
+            // See findings/nats-server-names-a-user-for-anonymous-clients.sh.
+            let user = connection.authorized_user.filter(|_| ingress_node.is_some());
             // On an ingress server, a connection without a login is a port probe or has not been admitted yet.
-            if !has_login && (connection.name == AGENT_CLIENT_NAME || ingress_node.is_some()) {
+            if user.is_none() && (connection.name == AGENT_CLIENT_NAME || ingress_node.is_some()) {
                 list.total -= 1;
                 continue;
             }
             list.clients.push(ConnectedClient {
                 name: connection.mqtt_client.unwrap_or(connection.name),
                 node_id: ingress_node.unwrap_or(&server.name).to_owned(),
-                user: connection.authorized_user,
+                user,
                 ip: connection.ip,
                 protocol: connection.protocol.unwrap_or_else(|| connection.kind.to_lowercase()),
                 library: format!("{} {}", connection.lang, connection.version).trim().to_owned(),
@@ -160,7 +160,10 @@ mod tests {
     #[test]
     fn client_list_omits_agents_and_probes_but_not_a_user_with_the_agents_name() {
         let responses = json!([
-            {"server": {"name": "i-0a"}, "data": {"total": 2, "connections": [{"name": AGENT_CLIENT_NAME}, {"name": "app"}]}},
+            {"server": {"name": "i-0a", "jetstream": true}, "data": {"total": 2, "connections": [
+                {"name": AGENT_CLIENT_NAME, "authorized_user": "nats-8knF0Lzg"},
+                {"name": "app", "authorized_user": "nats-8knF0Lzg"},
+            ]}},
             {"server": {"name": "i-i-0a"}, "data": {"total": 5, "connections": [
                 {},
                 {"name": AGENT_CLIENT_NAME, "authorized_user": "UABC", "in_msgs": 7},

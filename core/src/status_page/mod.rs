@@ -29,6 +29,8 @@ use widgets::{
 const STYLE: &str = include_str!("style.css");
 const SCRIPT: &str = include_str!("live.js");
 const ICONS: &str = include_str!("icons.svg");
+/// Number of nodes above which the page uses a denser layout.
+const MAX_SPACIOUS_NODES: usize = 7;
 /// Number of events that the page shows.
 const MAX_EVENTS: usize = 30;
 /// Number of events that are visible before the list is expanded.
@@ -130,7 +132,10 @@ impl StatusPage<'_> {
                     main {
                         (self.render_headline(&headline))
                         (self.render_totals())
-                        div .cluster { (nodes::render_section(&rows)) (routes::render_section(&rows)) }
+                        div .cluster .dense[rows.len() > MAX_SPACIOUS_NODES] {
+                            (nodes::render_section(&rows))
+                            (routes::render_section(&rows))
+                        }
                         @if let StatusPageServer::Morpheus { sections, .. } = &self.server { (sections) }
                         (self.render_events())
                         @if events_url.is_some() {

@@ -57,7 +57,6 @@ impl<'a> NodeRow<'a> {
                     (_, None) => (StatusTone::Pass, "up", report.engine.recent_crash()),
                 }
             }
-            NodeObservation::Responding => (StatusTone::Warn, "no report", node.error.clone()),
             NodeObservation::Silent => {
                 let problem = match unreachable_seconds(node.name, page.reports()) {
                     Some(seconds) => format!("No response for {}", format_duration(seconds)),
@@ -65,6 +64,7 @@ impl<'a> NodeRow<'a> {
                 };
                 (StatusTone::Fail, "unreachable", Some(problem))
             }
+            _ => (StatusTone::Warn, "no report", node.error.clone()),
         };
         Self {
             name: node.name,

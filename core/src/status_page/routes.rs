@@ -22,8 +22,6 @@ const ICON_SIZE: usize = 24;
 const DISC_RADIUS: usize = 15;
 /// Upper bound for the width of a character in the names' monospace font.
 const CHARACTER_WIDTH: usize = 8;
-/// Number of nodes above which the routes are drawn thinner.
-const MAX_SPARSE_NODES: usize = 7;
 
 /// Renders the diagram. A forest with one node has none.
 pub(super) fn render_section(rows: &[NodeRow<'_>]) -> Markup {
@@ -47,7 +45,7 @@ pub(super) fn render_section(rows: &[NodeRow<'_>]) -> Markup {
     let summary = format!("{} of {} up", up_lines.len(), rows.len() * (rows.len() - 1) / 2);
     let slowest = rows.iter().flat_map(NodeRow::peers).filter_map(|peer| peer.rtt_ms).reduce(f64::max);
     let body = html! {
-        svg .mesh .dense[rows.len() > MAX_SPARSE_NODES] width=(width) viewBox={ "0 0 " (width) " " (height) }
+        svg .mesh width=(width) viewBox={ "0 0 " (width) " " (height) }
             role="img" aria-label={ "Routes between the nodes: " (summary) } {
             path .route-up d=(up_lines.concat()) {}
             path .route-down d=(down_lines.concat()) {}

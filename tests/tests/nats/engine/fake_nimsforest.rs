@@ -51,18 +51,20 @@ async fn log_of_first_exit_in_a_pair() -> String {
 #[tokio::test]
 #[ignore = "needs nats-server: make test"]
 async fn one_of_two_clustered_fake_nimsforests_exits_with_a_jetstream_consumer_conflict() {
-    // Like the real program, the fake gives up after five seconds, which a slow leader election can exceed.
-    let mut log = log_of_first_exit_in_a_pair().await;
-    for _ in 0..5 {
-        if log.contains("context deadline exceeded") || log.contains("temporarily unavailable") {
-            log = log_of_first_exit_in_a_pair().await;
-        }
-    }
     // Both start at once. The slower one fails on the decomposer consumer or, if it checked that too early, on the
     // tree's consumer.
     let conflict_errors = ["consumer is already bound", "filtered consumer not unique"];
-    assert!(conflict_errors.iter().any(|error| log.contains(error)), "{log}");
-    // The other node may or may not become operational, because quorum can be lost before it finishes starting.
+    // Like the real program, the fake repeats no request. It can therefore exit before the conflict, while the cluster
+    // is still electing a leader or the other fake is creating the same stream.
+    let mut other_errors = Vec::new();
+    for _ in 0..8 {
+        let log = log_of_first_exit_in_a_pair().await;
+        if conflict_errors.iter().any(|error| log.contains(error)) {
+            return;
+        }
+        other_errors.extend(log.lines().filter(|line| line.contains("Failed to")).map(str::to_owned));
+    }
+    panic!("no attempt ended in a consumer conflict: {other_errors:#?}");
 }
 
 #[tokio::test]

@@ -22,6 +22,8 @@ pub struct Varz {
     pub config_load_time: String,
     /// The server's cluster. A standalone server has the default value.
     pub cluster: VarzCluster,
+    /// The server's JetStream settings.
+    pub jetstream: VarzJetStream,
     /// The server tags, by which streams are placed.
     pub tags: Vec<String>,
     /// CPU usage in percent of one core.
@@ -53,6 +55,26 @@ impl Varz {
 pub struct VarzCluster {
     /// The cluster name.
     pub name: String,
+}
+
+/// The `jetstream` section of `/varz`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+#[serde(default)]
+pub struct VarzJetStream {
+    /// The `jetstream.limits` block of the server's configuration.
+    pub limits: JetStreamServerLimits,
+}
+
+/// Upper bounds for the settings of streams and consumers. A value that is not positive means no limit.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
+#[serde(default)]
+pub struct JetStreamServerLimits {
+    /// Limit for a consumer's `max_ack_pending`, in messages.
+    pub max_ack_pending: i64,
+    /// Limit for a pull consumer's `max_batch`, in messages.
+    pub max_request_batch: i64,
+    /// Limit for a stream's `duplicate_window`, in nanoseconds.
+    pub max_duplicate_window: i64,
 }
 
 /// The `/healthz` response: the server's own health check.

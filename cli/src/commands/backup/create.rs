@@ -123,6 +123,32 @@ impl CreateBackupArgs {
     }
 }
 
+/// Takes a backup if the newest one of a forest with a schedule is empty, and returns it.
+///
+/// A new forest takes its first scheduled backup at once, before anything can be restored into it. That backup would count
+/// as the last good one for a whole interval.
+pub(super) async fn supersede_empty_backup<P: NodeAccess>(
+    forest: &ForestWithNodeAddresses<'_, P>,
+    forest_id: &ForestId,
+    ui: &Ui,
+) -> Result<Option<BackupSummary>, CliError> {
+    let share = forest.provider.registry_client();
+    if share.read_signed(forest_id)?.spec.backup_schedule().is_none() {
+        return Ok(None);
+    }
+    let repository = share.backups(forest_id);
+    let newest = repository.ids()?.first().map(|id| repository.summary(id)).transpose()?;
+    if newest.is_none_or(|newest| newest.streams > 0) {
+        return Ok(None);
+    }
+    let job = BackupJob::CreateOnShare { streams: Vec::new(), full: false };
+    let backup = run_on_node(forest, &job, JobFileAccess::None, ui).await?.backup;
+    match backup.incompleteness() {
+        Some(err) => Err(CliError::new(err.reason, err.message)),
+        None => Ok(Some(backup)),
+    }
+}
+
 async fn run_on_node<P: NodeAccess>(
     forest: &ForestWithNodeAddresses<'_, P>,
     job: &BackupJob,

@@ -207,13 +207,6 @@ impl RecreateOperation<'_> {
             );
             notes.push("the forest gets a new CA, which you must give to external clients".to_owned());
         }
-        if self.document.spec.backup.is_some() {
-            notes.push(format!(
-                "the first scheduled backup may run before the streams are restored, so run \
-                 `morpheus backup create {}` afterwards",
-                self.args.forest
-            ));
-        }
         if self.document.operators.len() > 1 {
             notes
                 .push("you become the only operator; add the others with `morpheus operator add`".to_owned());

@@ -13,6 +13,7 @@ use forest_core::streams::restore::{PlannedStreamRestore, RestorePlan, StreamRes
 use schemars::JsonSchema;
 use serde::Serialize;
 
+use super::create::supersede_empty_backup;
 use super::omission_lines;
 use super::recreate::{RecreateForestArgs, recreate_if_lost};
 use super::select::{BackupContentArgs, OpenedBackup};
@@ -152,7 +153,10 @@ impl ExistingForestCommand for RestoreOperation<'_> {
         });
         match forest.run_backup_job(&node, &job(Some(confirmed)), files, &mut progress).await {
             Ok(BackupJobResult::Restored(report)) => {
-                Ok(self.output(&report.streams, &[], self.render("restored", &report.streams)))
+                drop(progress);
+                let mut lines = vec![self.render("restored", &report.streams)];
+                lines.extend(self.protect_restored_streams(&forest, cx.ui).await);
+                Ok(self.output(&report.streams, &[], lines.join("\n")))
             }
             Ok(_) => Err(unexpected_result_error()),
             Err(err) if err.reason == Reason::BackupCorrupt => Err(err),
@@ -165,6 +169,29 @@ impl ExistingForestCommand for RestoreOperation<'_> {
 }
 
 impl RestoreOperation<'_> {
+    /// Backs up a forest whose last backup is empty, and returns a line about the result. The restore has succeeded either
+    /// way.
+    async fn protect_restored_streams<P: NodeAccess>(
+        &self,
+        forest: &ForestWithNodeAddresses<'_, P>,
+        ui: &Ui,
+    ) -> Option<String> {
+        // After a partial restore, `latest` must keep selecting the backup that has the other streams.
+        if !self.args.content.stream.is_empty() {
+            return None;
+        }
+        let name = &self.args.forest;
+        Some(match supersede_empty_backup(forest, name, ui).await.transpose()? {
+            Ok(backup) => {
+                format!("note:     took backup {}, because the last one of {name} was empty", backup.id)
+            }
+            Err(err) => format!(
+                "warning:  the restored streams may have no backup yet: {}; run `morpheus backup create {name}`",
+                sanitize::line(&err.message)
+            ),
+        })
+    }
+
     /// Returns the names of the streams that the plan replaces, once the operator has agreed.
     fn confirm_replacements(&self, plan: &RestorePlan, text: &str, ui: &Ui) -> Result<Vec<String>, CliError> {
         let replaced = plan.streams.iter().filter(|stream| stream.action == StreamRestoreAction::Replace);

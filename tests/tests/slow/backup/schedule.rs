@@ -98,3 +98,24 @@ fn restore_from_a_directory_pauses_the_schedule() {
     assert!(restore.wait_with_output().status.success());
     assert!(!has_marker());
 }
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn restore_into_a_new_forest_checks_its_limits_and_supersedes_its_empty_scheduled_backup() {
+    let cli = LocalForestCliFixture::new();
+    cli.apply_expecting("applied", "name: elm", &[]);
+    add_message(&BlockingJetStreamTestClient::connect(&cli.addresses("elm", 4222)), "orders", 1, "first");
+    cli.run_ok(&["backup", "create", "elm"]);
+    cli.run_ok(&["teardown", "elm"]);
+
+    let limited = "name: fir\nserver: { jetstream: { limits: { duplicate_window: 10s } } }";
+    cli.apply_expecting("applied", limited, &[]);
+    let refusal =
+        assert_failure(cli.run(&["backup", "restore", "fir", "--from", "elm/latest"]), "restore_refused");
+    assert!(refusal.contains("has a duplicate window of 2m"), "{refusal}");
+
+    cli.apply_expecting("applied", "name: grove\nbackup: { every: 6h }", &[]);
+    wait_until("a scheduled backup exists", || listed_backups(&cli).pop());
+    cli.run_ok(&["backup", "restore", "grove", "--from", "elm/latest"]);
+    assert_eq!(listed_backups(&cli)[0]["messages"], 1);
+}

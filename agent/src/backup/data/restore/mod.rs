@@ -97,8 +97,16 @@ pub async fn prepare_restore(
         max_payload_bytes: server.max_payload as u64,
         common_tags: varz.tags.into_iter().filter(|tag| !tag.starts_with(NODE_TAG_PREFIX)).collect(),
     };
-    let destination =
-        RestoreDestination { target, version, inventory, existing, is_resumed, now: Timestamp::now() };
+    let limits = varz.jetstream.limits;
+    let destination = RestoreDestination {
+        target,
+        version,
+        limits,
+        inventory,
+        existing,
+        is_resumed,
+        now: Timestamp::now(),
+    };
     let (plan, steps) = plan_backup_restore(records, &destination, overwrite);
     Ok(PreparedRestore { nats, plan, steps, overwrite })
 }

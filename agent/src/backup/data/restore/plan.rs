@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use forest_core::nats_monitor::JetStreamServerLimits;
 use forest_core::size::format_bytes;
 use forest_core::streams::restore::{
     ConsumerRedelivery, PlannedStreamRestore, RestorePlan, StreamRestoreAction,
@@ -28,6 +29,7 @@ use crate::backup::data::subjects::{listed_subjects, subjects_overlap};
 pub struct RestoreDestination {
     pub target: RestoreTarget,
     pub version: NatsVersion,
+    pub limits: JetStreamServerLimits,
     pub inventory: StreamInventory,
     /// The configuration of each stream that has the name of one in the backup. It is null if the stream is unavailable.
     pub existing: BTreeMap<String, Value>,
@@ -232,8 +234,9 @@ impl BackupRestorePlanner<'_> {
                 self.readers_of(record).into_iter().filter(|reader| !self.records.contains_key(reader))
             {
                 blockers.push(format!(
-"is an origin of {reader}, which may skip or repeat messages; restore {reader} too, or accept that with --overwrite"
-));
+                    "is an origin of {reader}, which may skip or repeat messages; restore {reader} too, or accept that \
+                     with --overwrite"
+                ));
             }
         }
         for other in self.overlapping_with(record).into_iter().filter(|other| !self.is_written(other)) {
@@ -241,6 +244,7 @@ impl BackupRestorePlanner<'_> {
                 .push(format!("has subjects that overlap with those of {other}; change or delete {other}"));
         }
         blockers.extend(check_server_version(record, self.destination.version));
+        blockers.extend(check_server_limits(record, self.destination.limits));
         if record.is_in_memory() && record.largest_message_bytes > self.destination.target.max_payload_bytes {
             blockers.push(format!(
                 "has a message of {} bytes, but the forest's max_payload is {}; raise max_payload",
@@ -370,6 +374,33 @@ impl BackupRestorePlanner<'_> {
         }
         warnings
     }
+}
+
+/// Returns the settings of `record` that a server with `limits` would reject, as sentences without their subject.
+fn check_server_limits(record: &StreamBackupRecord, limits: JetStreamServerLimits) -> Vec<String> {
+    let excessive =
+        |setting: &Value, limit: i64| setting.as_i64().filter(|value| limit > 0 && *value > limit);
+    let mut blockers = Vec::new();
+    if let Some(nanos) = excessive(&record.config["duplicate_window"], limits.max_duplicate_window) {
+        blockers.push(format!(
+            "has a duplicate window of {:#}; raise server.jetstream.limits.duplicate_window in the spec",
+            SignedDuration::from_nanos(nanos)
+        ));
+    }
+    for consumer in &record.consumers {
+        for (setting, option, limit) in [
+            ("max_ack_pending", "max_ack_pending", limits.max_ack_pending),
+            ("max_batch", "max_request_batch", limits.max_request_batch),
+        ] {
+            if let Some(value) = excessive(&consumer.config[setting], limit) {
+                blockers.push(format!(
+                    "has the consumer {} with {setting} {value}; raise server.jetstream.limits.{option} in the spec",
+                    consumer.name
+                ));
+            }
+        }
+    }
+    blockers
 }
 
 /// Returns the reason why a server of `version` cannot restore `record`, as a sentence without its subject.

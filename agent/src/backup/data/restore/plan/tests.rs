@@ -40,6 +40,7 @@ fn forest(live: &[StreamBackupRecord]) -> RestoreDestination {
         AssignedStreams::Listed(live.iter().map(|stream| (stream.name.clone(), Vec::new())).collect());
     RestoreDestination {
         is_resumed: false,
+        limits: JetStreamServerLimits::default(),
         target: RestoreTarget {
             cluster_name: "grove".to_owned(),
             node_names: vec!["n1".to_owned()],
@@ -102,6 +103,17 @@ fn origin_is_replaced_only_together_with_its_readers_which_are_deleted_first() {
     assert_eq!(steps[0].delete_first, ["A", "B"]);
     assert_eq!(steps[1].delete_first, [""; 0]);
     assert_eq!(steps[1].restored.config["sources"][0]["opt_start_seq"], 4);
+}
+
+#[test]
+fn consumer_above_a_server_limit_blocks_the_restore() {
+    let mut stream = plain("A");
+    let config = json!({"max_ack_pending": 1000, "max_batch": 10});
+    stream.consumers.push(ConsumerBackupRecord { name: "worker".to_owned(), config, ..Default::default() });
+    let mut destination = forest(&[]);
+    destination.limits.max_ack_pending = 999;
+    destination.limits.max_request_batch = 10;
+    assert_blocked(&[stream], &destination, false, "worker with max_ack_pending 1000");
 }
 
 #[test]

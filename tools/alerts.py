@@ -151,6 +151,19 @@ def fill_disk(state, ip):
         pass
 
 
+def check_backup_alert(state, nodes):
+    """Schedules backups while a file takes the place of their directory, and then removes that file."""
+    obstacle = next(state.rglob("registry.json")).with_name("backups")
+    obstacle.touch()
+    spec = state / "backup.yaml"
+    for interval, scenario, expected in [("5s", "backups fail", {"ForestBackupOverdue": 1}), ("6h", "backups work again", {})]:
+        spec.write_text(f"name: grove\nbackup: {{ every: {interval} }}\n")
+        subprocess.run([MORPHEUS, "apply", "--file", spec, "--yes"], check=True, stdout=subprocess.DEVNULL)
+        expect_alerts(scenario, nodes, expected)
+        if expected:
+            obstacle.unlink()
+
+
 def main(state):
     nodes = {node["node_id"]: node["ip"] for node in status()["nodes"]}
     first, second, third = nodes
@@ -158,6 +171,7 @@ def main(state):
     check_dashboard(nodes, state)
     expect_alerts("healthy", nodes, {})
     expect_alerts("80 days later without certificate renewal", nodes, {"ForestCertificateExpiring": 3}, time_offset=80 * DAY)
+    check_backup_alert(state, nodes)
     kill_node(state, third)
     expect_alerts("one node is down", nodes, {"ForestNodeUnreachable": 2, "ForestStreamUnderReplicated": 1})
     kill_node(state, second)

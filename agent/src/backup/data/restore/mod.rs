@@ -13,6 +13,7 @@ pub(super) mod marker;
 pub(super) mod plan;
 mod replicate;
 pub mod send;
+mod sourcing_consumers;
 mod space;
 pub mod stream;
 

@@ -19,6 +19,7 @@ use super::adjustments::{
 };
 use super::marker::{is_being_restored, mark_restored, restored_from};
 use super::send::select_format;
+use super::sourcing_consumers::acknowledge_sourced_messages;
 use super::space::StoreSpaceLedger;
 use crate::backup::data::StreamBackupRecord;
 use crate::backup::data::format::SnapshotFormat;
@@ -108,6 +109,9 @@ pub fn plan_backup_restore(
         let config = final_config(&record.config, &adjusted.adjustments);
         let mut step =
             StreamRestoreStep::new(record, config, target.node_names.len(), target.max_payload_bytes);
+        for reader in planner.records.values() {
+            acknowledge_sourced_messages(&mut step.restored, reader);
+        }
         let planned = planner.describe(record, &step.restored, &adjusted.adjustments);
         if planned.action != StreamRestoreAction::Keep {
             step.delete_first = planner.streams_in_the_way(record);

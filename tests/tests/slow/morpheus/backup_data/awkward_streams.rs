@@ -157,15 +157,20 @@ fn check_sequences_and_message_ids(cli: &LocalForestCliFixture, client: &Blockin
     assert_eq!(["EMPTY", "OFFSET", "GAPS"].map(|stream| publish_once(stream, "f").sequence), [1, 1000, 6]);
 }
 
+/// The backup usually starts before the queue has removed the messages that were sourced.
 fn check_reader_of_work_queue(cli: &LocalForestCliFixture, client: &BlockingJetStreamTestClient) {
     create_stream(client, &json!({"name": "OUTBOX", "num_replicas": 3, "retention": "workqueue"}));
     create_stream(client, &json!({"name": "SENT", "num_replicas": 3, "sources": [{"name": "OUTBOX"}]}));
-    publish(client, "OUTBOX", 3);
+    // With message ids, deduplication would hide messages that are sourced twice.
+    for _ in 0..3 {
+        client.run(async |js| js.publish("OUTBOX", "early".into()).await?.await).unwrap();
+    }
     wait_for_state(client, "SENT", "messages", 3);
 
     round_trip(cli, &["OUTBOX", "SENT"]);
 
     publish(client, "OUTBOX", 1);
+    wait_for_state(client, "OUTBOX", "messages", 0);
     wait_for_state(client, "SENT", "messages", 4);
     assert!(stream_info(client, "SENT")["config"]["subjects"].is_null());
 }

@@ -117,6 +117,22 @@ fn consumer_above_a_server_limit_blocks_the_restore() {
 }
 
 #[test]
+fn only_the_consumer_of_a_restored_source_is_advanced_past_the_sourced_messages() {
+    let mut reader = record("A", &json!({"sources": [{"name": "B", "filter_subject": "B.new"}]}));
+    reader.sources.insert(0, SourceProgress { recorded_seq: Some(3), ..Default::default() });
+    let mut queue = record("B", &json!({"retention": "workqueue"}));
+    for (stream, filter) in [("A", "B.new"), ("A", "B.old"), ("C", "B.new")] {
+        let config = json!({"filter_subject": filter, "metadata": {"_nats.src.stream": stream}});
+        queue.consumers.push(ConsumerBackupRecord { config, ..Default::default() });
+    }
+
+    let (_, steps) = plan_backup_restore(&[reader, queue], &forest(&[]), false);
+
+    let floors = steps[0].restored.consumers.iter().map(|consumer| consumer.state.ack_floor.stream_seq);
+    assert_eq!(floors.collect::<Vec<_>>(), [3, 0, 0]);
+}
+
+#[test]
 fn overlapping_subjects_block_the_restore_even_with_overwrite() {
     let other = record("B", &json!({"subjects": ["*.new"]}));
     assert_blocked(&[plain("A")], &forest(&[other]), true, "overlap with those of B");

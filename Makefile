@@ -23,7 +23,7 @@ build: prerequisites ## build morpheus and (on Linux) forest-agent in target/rel
 	cargo build --locked --release $(if $(NON_LINUX_SYSTEM),,-p forest-agent) -p morpheus
 
 # xtask runs the demo. It uses only libraries that the two binaries need, so one build compiles each of them once.
-demo: require-linux prerequisites ## show a three-node forest and a single agent on this machine, with a real nats-server
+demo: require-linux prerequisites ## plant, break and repair a three-node forest on this machine, with a real nats-server
 	cargo build --locked --release -p forest-agent -p morpheus -p xtask
 	target/release/xtask demo
 

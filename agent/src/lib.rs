@@ -22,6 +22,7 @@ mod firewall;
 mod health;
 mod instance_id;
 mod log_line;
+mod log_repeats;
 mod logging;
 mod nats;
 mod network;

@@ -50,7 +50,11 @@ pub fn init(env: &LoggingEnvVars) {
 /// Returns the default log filter.
 fn default_filter() -> Targets {
     let noisy_crates = ["async_nats", "hyper"].map(|target| (target, LevelFilter::WARN));
-    Targets::new().with_default(LevelFilter::INFO).with_targets(noisy_crates)
+    // The connector logs an error when a rotation retires its credentials. The agent reports failed connections itself.
+    Targets::new()
+        .with_default(LevelFilter::INFO)
+        .with_targets(noisy_crates)
+        .with_target("async_nats::connector", LevelFilter::OFF)
 }
 
 /// Returns whether stderr is the stream named in `JOURNAL_STREAM`. A child process of a unit inherits the variable, but

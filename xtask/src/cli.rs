@@ -6,7 +6,7 @@ use crate::nats_server::{self, PinnedNatsServerVersion};
 #[derive(clap::Parser)]
 #[command(name = "xtask")]
 pub(crate) enum XtaskSubcommand {
-    /// Show a three-node forest and a single agent, using the two programs next to this executable.
+    /// Plant, break and repair a three-node forest, using the two programs next to this executable.
     Demo,
     /// Run a test tier, after installing what it needs.
     Test(crate::test_runner::XtaskTestCommandArgs),

@@ -164,7 +164,7 @@ impl PlannedRestartCoordinator {
                     format_name_list(&moving)
                 ));
             } else if !lagging.is_empty() {
-                note(waiting_note(&lagging));
+                note(format!("waiting for replicas before the restart: {}", format_name_list(&lagging)));
             }
             if (is_settled && lagging.is_empty()) || !poller.pause().await {
                 if !unpinned.is_empty() {
@@ -234,7 +234,7 @@ impl PlannedRestartCoordinator {
             if lagging.is_empty() {
                 return Ok(());
             }
-            note(waiting_note(&lagging));
+            note(format!("waiting for replicas to catch up: {}", format_name_list(&lagging)));
             let outcome = format!("the engine of {node} is running, but do not restart another node yet");
             poller.pause_or(behind_fault(&outcome, timeout, &lagging)).await?;
         }
@@ -382,10 +382,6 @@ impl PlannedRestartCoordinator {
 
 fn has_report_of(inventory: &StreamInventory, node: &str) -> bool {
     inventory.unread_nodes.iter().all(|unread| unread.node_id != node)
-}
-
-fn waiting_note(lagging: &[String]) -> String {
-    format!("waiting for replicas to catch up: {}", format_name_list(lagging))
 }
 
 fn behind_fault(outcome: &str, timeout: Duration, lagging: &[String]) -> Fault {

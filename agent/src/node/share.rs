@@ -78,6 +78,11 @@ impl ObservedShare {
         self.registry.as_ref().map(|snapshot| Arc::clone(&snapshot.peers)).unwrap_or_default()
     }
 
+    /// Returns the ids of the other nodes in the last valid registry.
+    pub(crate) fn peer_ids(&self) -> impl Iterator<Item = &str> {
+        self.registry.iter().flat_map(|snapshot| &snapshot.peers.peers).map(|peer| peer.id.as_str())
+    }
+
     /// Returns the names of all servers that this forest may have had, including witnesses.
     pub(crate) fn known_server_names(&self) -> BTreeSet<String> {
         let Some(secrets) = self.secrets.as_ref().map(|snapshot| &snapshot.secrets) else {

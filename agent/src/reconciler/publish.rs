@@ -1,9 +1,9 @@
 //! Publishes the reconciler's state as the snapshot, events, systemd's status line and log messages.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use forest_core::health::{HealthCheckName, HealthStatus, NimsforestRole};
+use forest_core::health::{HealthStatus, NimsforestRole};
 use forest_core::reason::Reason;
 use tokio::sync::watch;
 
@@ -11,11 +11,12 @@ use crate::engine::EngineProperties;
 use crate::firewall::policy::peer_addresses;
 use crate::node::{
     AgentEventLog, CheckResults, ClientProxyTarget, ClusterStatusSnapshot, EngineStatusSnapshot,
-    HealthCheckResult, NodeHealthProbeResult, NodeStatusSnapshot, ObservedNodeState,
+    NodeHealthProbeResult, NodeStatusSnapshot, ObservedNodeState,
 };
 use crate::reconciler::checks::{HealthCheckInputs, compute_checks};
-use crate::reconciler::log_policy::{HealthChangeLogAction, HealthChangeLogPolicy};
+use crate::reconciler::events::{NodeEvent, NodeEventDetector, NodeEventInputs};
 use crate::steps::ReconcileStepName;
+use crate::supervisor::ChildProcessStatus;
 use crate::systemd;
 
 /// Step name that `/health` shows while the child processes are being stopped.
@@ -37,7 +38,7 @@ pub(super) struct NodeStatusPublisher {
     outputs: ReconcilerOutputs,
     systemd: systemd::SystemdNotifier,
     status_line: String,
-    log_policy: HealthChangeLogPolicy,
+    event_detector: NodeEventDetector,
     /// Whether, at the previous publish, the founder was waiting for the nodes that were planted with it.
     was_awaiting_bootstrap_peers: bool,
 }
@@ -48,7 +49,7 @@ impl NodeStatusPublisher {
             outputs,
             systemd,
             status_line: String::new(),
-            log_policy: HealthChangeLogPolicy::default(),
+            event_detector: NodeEventDetector::default(),
             was_awaiting_bootstrap_peers: false,
         }
     }
@@ -66,12 +67,15 @@ impl NodeStatusPublisher {
         let checks = compute_checks(inputs);
         let previous = Arc::clone(&self.outputs.snapshots.borrow());
         let mut events = previous.events.clone();
-        self.report_check_changes(&previous.checks, &checks, &mut events, inputs.now);
+        log_check_changes(&previous.checks, &checks);
         self.report_witness_fallback(inputs, &mut events);
         let step = step_override.unwrap_or_else(|| current_step(inputs, &checks));
-        if step != previous.step {
-            let status = if step == "ready" { "pass" } else { "info" };
-            events.push(step, status, None, "the agent reached this setup step");
+        // It is no news that the checks fail while the agent stops the servers.
+        if step != STOPPING_STEP {
+            let event_inputs = NodeEventInputs::collect(inputs, &checks, step);
+            for event in self.event_detector.observe(&event_inputs, &checks, inputs.now) {
+                log_and_record(&event, &mut events);
+            }
         }
         let status = systemd::status_text(step, &checks);
         if status != self.status_line {
@@ -123,20 +127,12 @@ impl NodeStatusPublisher {
         self.outputs.snapshots.send_replace(Arc::new(snapshot));
     }
 
-    fn report_check_changes(
-        &mut self,
-        previous: &CheckResults,
-        checks: &CheckResults,
-        events: &mut AgentEventLog,
-        now: Instant,
-    ) {
-        for ((key, old), (_, new)) in previous.iter().into_iter().zip(checks.iter()) {
-            if let Some(action) = self.log_policy.decide(key, old, new, now) {
-                log_check(key, new, action);
-            }
-            if (old.status, old.reason) != (new.status, new.reason) {
-                events.push(key.as_str(), new.status.as_str(), new.reason, &new.output);
-            }
+    /// Records an event if the server that `step` manages has been restarted after a crash.
+    pub(super) fn record_server_status(&mut self, step: ReconcileStepName, status: &ChildProcessStatus) {
+        if let Some(event) = self.event_detector.observe_server(step, status) {
+            self.outputs
+                .snapshots
+                .send_modify(|snapshot| log_and_record(&event, &mut Arc::make_mut(snapshot).events));
         }
     }
 
@@ -209,14 +205,20 @@ fn is_founder(inputs: &HealthCheckInputs<'_>) -> bool {
     record.is_some_and(|record| record.founder == inputs.settings.node.as_str())
 }
 
-fn log_check(key: HealthCheckName, check: &HealthCheckResult, action: HealthChangeLogAction) {
-    match action {
-        HealthChangeLogAction::Recovered => tracing::info!("{key} passes: {}", check.output),
-        HealthChangeLogAction::Info(reason) => {
-            tracing::info!(reason = reason.code(), "{key}: {}", check.output);
-        }
-        HealthChangeLogAction::Warning(reason) => {
-            tracing::warn!(reason = reason.code(), "{key}: {}", check.output);
+/// Logs every change of a health check at debug level, including those that do not become events.
+fn log_check_changes(previous: &CheckResults, checks: &CheckResults) {
+    for (name, check) in checks.iter() {
+        if (previous[name].status, previous[name].reason) != (check.status, check.reason) {
+            tracing::debug!(reason = check.reason.map(Reason::code), "{name}: {}", check.output);
         }
     }
+}
+
+fn log_and_record(event: &NodeEvent, events: &mut AgentEventLog) {
+    let NodeEvent { subject, status, reason, message } = event;
+    match reason {
+        Some(reason) => tracing::warn!(reason = reason.code(), "{subject}: {message}"),
+        None => tracing::info!("{subject}: {message}"),
+    }
+    events.push(subject, status.map_or("info", HealthStatus::as_str), *reason, message);
 }

@@ -10,6 +10,7 @@ use futures::future::{BoxFuture, FutureExt};
 use futures::stream::{FuturesUnordered, StreamExt};
 
 use crate::fault::Fault;
+use crate::log_repeats::RepeatedLogFilter;
 use crate::node::{ObservedNodeState, ObservedShare, ObservedStateUpdate};
 use crate::reconciler::state_machine::{
     ReconcileAction, ReconcileEvent, ReconcileStateMachine, ReconcileStepState,
@@ -49,6 +50,7 @@ pub(super) struct ReconcileStepRunner {
     /// Last error of each reconcile step whose apply has not succeeded since, used to avoid logging the same error
     /// twice.
     last_apply_errors: HashMap<ReconcileStepName, String>,
+    logged_summaries: RepeatedLogFilter,
 }
 
 impl ReconcileStepRunner {
@@ -62,6 +64,7 @@ impl ReconcileStepRunner {
             thread_quotas: HashMap::new(),
             share_access: ShareAccess::Read,
             last_apply_errors: HashMap::new(),
+            logged_summaries: RepeatedLogFilter::default(),
         }
     }
 
@@ -105,8 +108,20 @@ impl ReconcileStepRunner {
         let step = name.as_str();
         match &result {
             Ok(summary) => {
-                self.last_apply_errors.remove(&name);
-                tracing::info!(step, "{summary}");
+                let has_recovered = self.last_apply_errors.remove(&name).is_some();
+                // The firewall's summary differs for each number of peers.
+                let kind = if name == ReconcileStepName::Firewall { step } else { summary.as_str() };
+                if self.logged_summaries.admits(kind, Instant::now()) || has_recovered {
+                    tracing::info!(step, "{summary}");
+                } else {
+                    tracing::debug!(step, "{summary}");
+                }
+            }
+            // The step has to wait for other nodes. A health check reports it if that lasts.
+            Err(fault) if matches!(fault.reason, Reason::WaitsForFounder | Reason::Leaving) => {
+                if self.logged_summaries.admits(&fault.message, Instant::now()) {
+                    tracing::info!(step, reason = fault.reason.code(), "{fault}");
+                }
             }
             Err(fault) => {
                 let previous_error = self.last_apply_errors.insert(name, fault.message.clone());

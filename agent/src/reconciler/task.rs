@@ -261,10 +261,12 @@ impl Reconciler {
             probe.engine = None;
             probe.jetstream = None;
         }
+        self.publisher.record_server_status(ReconcileStepName::Engine, &status);
         self.diagnoser.record_status(program, status);
     }
 
     fn handle_witness_status(&mut self) {
+        self.publisher.record_server_status(ReconcileStepName::Witness, &self.status.witness.borrow());
         let has_changed = self.observed.witness.merge_status(&self.status.witness.borrow_and_update());
         let program = self.observed.engine.last_program(&self.settings);
         self.monitor.record_status(program, &self.status);
@@ -275,6 +277,7 @@ impl Reconciler {
     }
 
     fn handle_ingress_status(&mut self) {
+        self.publisher.record_server_status(ReconcileStepName::Ingress, &self.status.ingress.borrow());
         if self.observed.ingress.merge_status(&self.status.ingress.borrow_and_update()) {
             self.reconcile_now();
         }

@@ -157,7 +157,7 @@ async fn wait_for_recovery<P: MachineProvisioning + ProviderExtras>(
         let report = operation.probe_load().await?;
         match first_failing_node(&report) {
             Some(node) if !poller.has_timed_out() => {
-                progress.set_status(&node.node_id, "the node is not healthy yet");
+                progress.set_status(&node.node_id, "recovering");
             }
             _ => return Ok(report),
         }

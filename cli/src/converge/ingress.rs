@@ -14,6 +14,7 @@ use crate::error::CliError;
 use crate::forest::discovery::ForestWithNodeAddresses;
 use crate::forest::provider::ForestAccess;
 use crate::forest::readiness::describe_worst_check;
+use crate::forest::startup_phase::classify_wait;
 use crate::forest::supplied_certificate::has_local_files;
 use crate::ui::progress::ProgressReporter;
 
@@ -124,6 +125,10 @@ pub(super) async fn wait_for_nodes<P: ForestAccess>(
             if is_behind || !has_loaded_clients(&report, document) {
                 pending.push(format!("{}: {}", target.node, describe_worst_check(&report)));
                 progress.set_status(target.node.as_str(), "applying the change");
+                let (kind, cause) = classify_wait(Ok(&report), &describe_worst_check(&report));
+                progress.set_wait(target.node.as_str(), kind, &cause);
+            } else {
+                progress.end_wait(target.node.as_str());
             }
         }
         let any_reachable = unreachable.len() < forest.nodes.targets.len();

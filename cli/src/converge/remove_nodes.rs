@@ -66,10 +66,12 @@ impl<'a, P: NodeAccess + MachineRemoval + ProviderExtras> RemoveNodesStep<'a, P>
             let is_remaining = |target: &&NodeProbeAddress| !leaving_nodes.contains(&target.node);
             let remaining: Vec<NodeProbeAddress> =
                 forest.nodes.targets.iter().filter(is_remaining).cloned().collect();
+            progress.set_status(id.as_str(), "checking the remaining nodes");
             let _ = forest
                 .health_waiter(RECOVERY_TIMEOUT)
                 .wait_until_healthy(id, &remaining, &mut progress)
                 .await;
+            progress.clear();
         }
         let data_safety = match problem {
             None => guard.compare(&forest, cx.ui).await,

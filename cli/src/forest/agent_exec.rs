@@ -106,7 +106,7 @@ pub async fn run<T: DeserializeOwned>(
             is_in_plan =
                 line == AGENT_PLAN_HEADING || (is_in_plan && (line.ends_with(':') || line.starts_with("  ")));
             if !is_in_plan {
-                progress.set_status(node, &line);
+                progress.set_status(node, line.strip_prefix("forest-agent: ").unwrap_or(&line));
             }
             last_stderr_line = line;
         }

@@ -11,8 +11,9 @@ use forest_core::reason::Reason;
 use jiff::Timestamp;
 
 use super::probe::{NodeProbeAddress, NodeProbeError, NodeProbeHttpClient, NodeProbeResult};
-use super::readiness::{describe_root_cause, startup_progress_message};
+use super::readiness::describe_root_cause;
 use super::report::unreachable_node_remedy;
+use super::startup_phase::describe_fault;
 
 /// What is known about a node whose health report could not be fetched.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -111,7 +112,7 @@ pub(super) async fn explain_tls_failure(
         && report.step != "ready"
     {
         let problem = describe_root_cause(&report);
-        return NodeProbeError::NoCertificate { problem, progress: startup_progress_message(&report) };
+        return NodeProbeError::NoCertificate { problem, is_fault: describe_fault(&report).is_some() };
     }
     NodeProbeError::TlsRejected { url: url.clone(), cause: cause.clone() }
 }

@@ -34,6 +34,7 @@ pub mod rotation;
 pub(crate) mod server_download;
 pub(crate) mod shrink;
 mod signed_document;
+pub(crate) mod startup_phase;
 pub(crate) mod streams;
 pub(crate) mod supplied_certificate;
 pub mod teardown;

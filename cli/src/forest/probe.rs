@@ -119,9 +119,9 @@ pub enum NodeProbeError {
     TlsRejected { url: String, cause: String },
     #[error("the agent is running, but TLS fails because its clock is {0} this machine's")]
     ClockSkew(ClockSkew),
-    /// The agent has not read the forest's secrets yet. `progress` is set if that is a normal part of its startup.
+    /// The agent has not read the forest's secrets yet. `is_fault` is set unless that is a normal part of its startup.
     #[error("the agent has no certificate yet; its unauthenticated report says: {problem}")]
-    NoCertificate { problem: String, progress: Option<&'static str> },
+    NoCertificate { problem: String, is_fault: bool },
 }
 
 impl NodeProbeError {

@@ -103,40 +103,6 @@ pub(super) fn undiscovered_peer_count(report: &HealthReport, peers: usize) -> us
     known_peers.map_or(0, |known_peers| peers.saturating_sub(known_peers.len()))
 }
 
-/// Returns a short progress message if the node is in a normal, transient startup state.
-pub(super) fn startup_progress_message(report: &HealthReport) -> Option<&'static str> {
-    if clock_skew_check(report).is_some() {
-        return None;
-    }
-    if let Some((_, check)) = failing_check_of_step(report) {
-        // The agent or the forest's founder is about to write these.
-        let transient_reasons = [Reason::EntryMissing, Reason::EntryDrifted, Reason::SecretsMissing];
-        return transient_reasons
-            .iter()
-            .any(|reason| check.has_reason(*reason))
-            .then_some("the node is adding itself to the registry");
-    }
-    let checks = report.checks.iter();
-    [
-        (
-            &[Reason::Starting, Reason::EngineStarting, Reason::NatsUnreachable, Reason::NatsUnhealthy][..],
-            "the NATS server is starting",
-        ),
-        (
-            &[Reason::JetstreamNoLeader, Reason::JetstreamApiUnreachable],
-            "waiting for a JetStream meta leader",
-        ),
-        (&[Reason::PeerUnreachable, Reason::PeerNoRoute], "waiting for the other nodes"),
-        (&[Reason::MemberNotCurrent], "catching up with the meta group"),
-    ]
-    .into_iter()
-    .find(|(reasons, _)| {
-        reasons.iter().any(|reason| checks.iter().any(|(_, check)| check.has_reason(*reason)))
-    })
-    .map(|(_, message)| message)
-    .or_else(|| (report.step != "ready" && report.is_settled()).then_some("finishing startup"))
-}
-
 /// Explains why a node is unhealthy. The health check of the agent's current reconcile step comes first, because the
 /// other failures follow from it. Otherwise the worst check is used.
 pub fn describe_root_cause(report: &HealthReport) -> String {
@@ -176,7 +142,8 @@ pub fn describe_worst_check(report: &HealthReport) -> String {
     )
 }
 
-fn describe_check(check_name: HealthCheckName, check: &ReportedHealthCheckResult) -> String {
+/// Describes a health check that does not pass: its name, output and reason code.
+pub(super) fn describe_check(check_name: HealthCheckName, check: &ReportedHealthCheckResult) -> String {
     let reason = check.reason.as_ref().map_or_else(String::new, |reason| format!(" ({reason})"));
     let output = if check.output.is_empty() { "unhealthy" } else { &check.output };
     sanitize::line(&format!("{check_name}: {output}{reason}"))

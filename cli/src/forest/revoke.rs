@@ -29,7 +29,7 @@ use super::provider::{NodeAccess, NodeRevocation};
 use crate::args::DataSafetyArgs;
 use crate::error::CliError;
 use crate::sanitize;
-use crate::ui::progress::ProgressReporter;
+use crate::ui::progress::{ProgressReporter, WaitKind};
 
 /// Interval between requests for a node's report. Each runs a command on the node.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -97,7 +97,11 @@ impl NodeLockout<'_> {
             forest.exec::<IgnoredOutput>(member, &["rejoin", "--keep-store"], member, progress).await?;
         }
         // A change that waits for a restart can keep a member from reporting the rotation, so a timeout is no failure yet.
-        let _ = self.wait_for_members(forest, progress, |report| rotation_gap(report, rotation)).await;
+        let _ = self
+            .wait_for_members(forest, progress, "switching to the new credentials", |report| {
+                rotation_gap(report, rotation)
+            })
+            .await;
         if let Err(error) = self.remove_foreign_voters(forest, progress).await {
             // A server that still has a route takes part in the meta group, and must not be able to hold up the rest.
             if !self.restart_members_with_foreign_routes(forest, progress).await {
@@ -116,7 +120,7 @@ impl NodeLockout<'_> {
         let nodes = [&forest.record.members, self.kept].concat();
         let gap =
             |report: &SelfReportOutput| lockout_gap(report, rotation).or_else(|| voter_gap(report, &nodes));
-        self.wait_for_members(forest, progress, gap).await?;
+        self.wait_for_members(forest, progress, "verifying the lockout", gap).await?;
         self.survey
             .responding()
             .for_each(|member| progress.finish(member.as_str(), "restarted and verified"));
@@ -220,6 +224,7 @@ impl NodeLockout<'_> {
         &self,
         forest: &ForestWithNodeAddresses<'_, P>,
         progress: &mut ProgressReporter,
+        phase: &str,
         problem: impl Fn(&SelfReportOutput) -> Option<String>,
     ) -> Result<(), CliError> {
         let poller = Poller::new(self.timeout, POLL_INTERVAL);
@@ -229,11 +234,13 @@ impl NodeLockout<'_> {
                 .await
                 .map_or_else(|error| Some(error.message), |report| problem(&report))
             {
-                progress.set_status(member.as_str(), &cause);
+                progress.set_status(member.as_str(), phase);
+                progress.set_wait(member.as_str(), WaitKind::Normal, &cause);
                 poller
                     .pause_or(CliError::new(Reason::RevocationUnfinished, format!("{member}: {cause}")))
                     .await?;
             }
+            progress.end_wait(member.as_str());
         }
         Ok(())
     }

@@ -7,6 +7,7 @@
 use std::time::Duration;
 
 use forest_core::ca::CertificateAuthority;
+use forest_core::cluster_record::rotation::CredentialRotationStage;
 use forest_core::cluster_record::{CredentialRotationProgress, ForestCredentials};
 use forest_core::health::{HealthCheckName, HealthReport, HealthStatus};
 use forest_core::id::{ForestId, NodeId};
@@ -17,9 +18,10 @@ use jiff::Timestamp;
 
 use super::probe::{NodeProbeAddress, NodeProbeError, NodeProbeHttpClient};
 use super::readiness::{describe_worst_check, undiscovered_peer_count};
+use super::startup_phase::classify_wait;
 use crate::error::CliError;
 use crate::registry_client::RegistryClient;
-use crate::ui::progress;
+use crate::ui::progress::{ProgressReporter, WaitKind};
 
 /// Maximum wait for transient health problems, such as those right after a plant or grow, before a credential rotation
 /// is refused.
@@ -86,6 +88,32 @@ fn lag_cause(node_health: &NodeHealth, progress: CredentialRotationProgress) -> 
             Some(format!("the node has not reached rotation stage {stage} yet"))
         }
         Ok(report) => Some(describe_worst_check(report)),
+    }
+}
+
+/// Shows the rotation stage on the line of each node, and records why the `lagging` ones have not completed it.
+fn show_stage(
+    progress: &mut ProgressReporter,
+    stage: CredentialRotationStage,
+    nodes: &[NodeHealth],
+    lagging: &[(NodeId, String)],
+) {
+    let phase = match stage {
+        CredentialRotationStage::Offered => "adding the new credentials",
+        CredentialRotationStage::Accepted => "switching to the new credentials",
+        CredentialRotationStage::Done => "removing the old credentials",
+    };
+    for NodeHealth { node, health } in nodes {
+        progress.set_status(node.as_str(), phase);
+        match lagging.iter().find(|(lagging_node, _)| lagging_node == node) {
+            // A rotation never stops an agent.
+            Some((_, cause)) if health.is_err() => progress.set_wait(node.as_str(), WaitKind::Fault, cause),
+            Some((_, cause)) => {
+                let (kind, cause) = classify_wait(health.as_ref(), cause);
+                progress.set_wait(node.as_str(), kind, &cause);
+            }
+            None => progress.end_wait(node.as_str()),
+        }
     }
 }
 
@@ -174,7 +202,7 @@ impl SecretRotator<'_> {
     pub async fn run(
         &self,
         timeout: Duration,
-        progress: &mut progress::ProgressReporter,
+        progress: &mut ProgressReporter,
     ) -> Result<(Vec<NodeProbeAddress>, Result<(), CliError>), CliError> {
         let poller = Poller::new(timeout, POLL_INTERVAL);
         let health_poller = Poller::new(timeout.min(HEALTH_WAIT_TIMEOUT), POLL_INTERVAL);
@@ -200,10 +228,11 @@ impl SecretRotator<'_> {
                             return Err(blocker);
                         }
                         let cause = blocker.message.trim_end_matches(UNCHANGED_SUFFIX);
-                        progress.set_status(self.forest.as_str(), cause);
+                        progress.set_wait(self.forest.as_str(), WaitKind::Normal, cause);
                         health_poller.pause().await;
                         continue;
                     }
+                    progress.end_wait(self.forest.as_str());
                     credentials = self.begin(credentials.rotation_progress())?;
                     has_started = true;
                 }
@@ -211,9 +240,7 @@ impl SecretRotator<'_> {
                     credentials = self.update_credentials(|current| current.advance_rotation(from))?;
                 }
                 SecretRotationAction::Wait(lagging) => {
-                    for (node, cause) in &lagging {
-                        progress.set_status(node.as_str(), cause);
-                    }
+                    show_stage(progress, credentials.rotation_progress().stage, &node_health, &lagging);
                     if !poller.pause().await {
                         return Ok((targets, Err(self.timeout_error(&credentials, &lagging))));
                     }

@@ -41,9 +41,11 @@ impl<P: NodeAccess + ArtifactDelivery> ForestWithNodeAddresses<'_, P> {
             // Start only from a healthy forest. An existing fault would be blamed on the new binary, and a second node
             // down could cost the quorum.
             None => {
+                progress.set_status(self.record.id.as_str(), "checking the health of the nodes");
                 self.health_waiter(restart.timeout)
                     .wait_until_healthy(&self.record.id, &targets, progress)
                     .await?;
+                progress.clear();
                 Vec::new()
             }
             Some(_) => {
@@ -71,6 +73,7 @@ impl<P: NodeAccess + ArtifactDelivery> ForestWithNodeAddresses<'_, P> {
                         self.wait_for_server(target, restart.timeout).await
                     }
                     Ok(()) => {
+                        progress.set_status(target.node.as_str(), "rejoining the cluster");
                         self.health_waiter(restart.timeout)
                             .wait_until_healthy(&self.record.id, &targets, progress)
                             .await
@@ -128,7 +131,7 @@ impl<P: NodeAccess + ArtifactDelivery> ForestWithNodeAddresses<'_, P> {
             && let Err(error) = self.exec::<IgnoredOutput>(node, &["install"], node, progress).await
         {
             // This is not fatal: the agent keeps running under its previous systemd unit, with that unit's permissions.
-            progress.set_status(node.as_str(), &error.message);
+            progress.print_line(node.as_str(), &error.message);
         }
         Ok(())
     }

@@ -1,4 +1,4 @@
-//! Waits for nodes to become healthy, and reports each node's stage, how long it has been there, and why.
+//! Waits for nodes to become healthy, and shows each node's phase and the cause of a wait that lasts.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -14,14 +14,11 @@ use futures::future::join_all;
 use tokio::time::Instant;
 
 use super::probe::{NodeProbeAddress, NodeProbeError, NodeProbeHttpClient};
-use super::readiness::{NodeReadinessCriteria, startup_progress_message};
+use super::readiness::NodeReadinessCriteria;
+use super::startup_phase::{NodeStartupPhase, classify_wait};
 use crate::error::CliError;
-use crate::ui::progress::ProgressReporter;
+use crate::ui::progress::{ProgressReporter, WaitKind, format_coarse_duration};
 
-/// Time that a booting machine may be unreachable before the progress line shows the elapsed time.
-const BOOT_NOTICE_DELAY: Duration = Duration::from_secs(90);
-/// Time that a node may stay in one startup stage before the progress line shows the details and the elapsed time.
-const STALL_NOTICE_DELAY: Duration = Duration::from_secs(30);
 /// Number of trailing bytes of an agent's log that are searched for its last line.
 const MAX_LOG_TAIL_BYTES: usize = 4096;
 
@@ -79,6 +76,17 @@ pub struct HealthWaiter<'a> {
 struct ObservedNodeStartupStage {
     description: String,
     since: Instant,
+    /// The furthest phase that the node has reached.
+    phase: NodeStartupPhase,
+}
+
+/// What the progress lines show during a wait.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum WaitDisplay {
+    /// The nodes are starting, and each line moves through the startup phases.
+    StartupPhases,
+    /// The nodes have been running, and a line appears only for a fault or a wait that lasts.
+    ProblemsOnly,
 }
 
 impl HealthWaiter<'_> {
@@ -90,7 +98,7 @@ impl HealthWaiter<'_> {
         criteria: &NodeReadinessCriteria,
         progress: &mut ProgressReporter,
     ) -> BTreeMap<NodeId, NodeReadinessOutcome> {
-        let outcomes = self.poll_until_done(&mut nodes, criteria, progress).await;
+        let outcomes = self.poll_until_done(&mut nodes, criteria, WaitDisplay::StartupPhases, progress).await;
         for (node, outcome) in &outcomes {
             progress.finish(node.as_str(), outcome.failure_message().unwrap_or("ready"));
         }
@@ -118,7 +126,8 @@ impl HealthWaiter<'_> {
         // Check twice, because the first report may be stale.
         let poller = Poller::without_timeout(poll_interval(targets));
         for _ in 0..2 {
-            let outcomes = self.poll_until_done(&mut nodes, &criteria, progress).await;
+            let outcomes =
+                self.poll_until_done(&mut nodes, &criteria, WaitDisplay::ProblemsOnly, progress).await;
             let describe = |(node, outcome): (&NodeId, &NodeReadinessOutcome)| {
                 Some(format!("{node}: {}", outcome.failure_message()?))
             };
@@ -153,6 +162,7 @@ impl HealthWaiter<'_> {
         &self,
         nodes: &mut [NodeAwaitingReadiness],
         criteria: &NodeReadinessCriteria,
+        display: WaitDisplay,
         progress: &mut ProgressReporter,
     ) -> BTreeMap<NodeId, NodeReadinessOutcome> {
         let poller = Poller::new(self.timeout, poll_interval(nodes.iter().map(|node| &node.target)));
@@ -174,10 +184,17 @@ impl HealthWaiter<'_> {
                 let stage = stages.entry(id.clone()).or_insert_with(|| ObservedNodeStartupStage {
                     description: String::new(),
                     since: Instant::now(),
+                    phase: NodeStartupPhase::AwaitingAgent,
                 });
                 if stage.description != description {
-                    *stage = ObservedNodeStartupStage { description, since: Instant::now() };
+                    stage.description = description;
+                    stage.since = Instant::now();
                 }
+                stage.phase = stage.phase.max(match (is_healthy, awaits_nimsforest) {
+                    (true, false) => NodeStartupPhase::Ready,
+                    (true, true) => NodeStartupPhase::AwaitingNimsforest,
+                    (false, _) => NodeStartupPhase::of_unready_node(&node.target, &response),
+                });
                 let time_in_stage = stage.since.elapsed();
                 let outcome = match node.agent.as_mut().and_then(agent_exit_message) {
                     Some(exit_message) => Some(NodeReadinessOutcome::Exited(exit_message)),
@@ -187,15 +204,9 @@ impl HealthWaiter<'_> {
                     }
                     None => None,
                 };
-                let line = outcome.as_ref().map_or_else(
-                    || progress_line(&response, &stage.description, time_in_stage),
-                    |outcome| outcome.failure_message().unwrap_or("ready").to_owned(),
-                );
-                progress.set_status(id.as_str(), &line);
+                show_progress(progress, display, id.as_str(), stage, &response, outcome.as_ref());
                 outcomes.extend(outcome.map(|outcome| (id.clone(), outcome)));
             }
-            let ready = outcomes.values().filter(|outcome| **outcome == NodeReadinessOutcome::Ready).count();
-            progress.set_ready_count(ready, nodes.len());
             if outcomes.len() == nodes.len() {
                 return outcomes;
             }
@@ -244,22 +255,32 @@ fn describe_stage(
     }
 }
 
-/// Returns the progress line for a node. Normal startup states get a short message until they last too long.
-fn progress_line(
+/// Updates the progress line of `node` after a probe.
+fn show_progress(
+    progress: &mut ProgressReporter,
+    display: WaitDisplay,
+    node: &str,
+    stage: &ObservedNodeStartupStage,
     response: &Result<HealthReport, NodeProbeError>,
-    description: &str,
-    time_in_stage: Duration,
-) -> String {
-    let notice_delay = if response.is_err() { BOOT_NOTICE_DELAY } else { STALL_NOTICE_DELAY };
-    if time_in_stage < notice_delay {
-        let short_message = match response {
-            Ok(report) => startup_progress_message(report),
-            Err(NodeProbeError::NoCertificate { progress, .. }) => *progress,
-            Err(_) => None,
-        };
-        return short_message.map_or_else(|| description.to_owned(), str::to_owned);
+    outcome: Option<&NodeReadinessOutcome>,
+) {
+    let is_starting = display == WaitDisplay::StartupPhases;
+    if is_starting {
+        progress.set_status(node, stage.phase.label());
     }
-    format!("{description} (for {})", format_coarse_duration(time_in_stage))
+    match outcome {
+        Some(NodeReadinessOutcome::Ready) => progress.end_wait(node),
+        Some(NodeReadinessOutcome::Exited(cause)) => progress.set_status(node, cause),
+        // The wait ends with this probe, and its caller reports the cause.
+        Some(NodeReadinessOutcome::TimedOut(..)) => {}
+        None if is_starting && stage.phase == NodeStartupPhase::AwaitingAgent => {
+            progress.set_wait(node, WaitKind::Boot, &stage.description);
+        }
+        None => {
+            let (kind, cause) = classify_wait(response.as_ref(), &stage.description);
+            progress.set_wait(node, kind, &cause);
+        }
+    }
 }
 
 /// Returns the exit status and the last log line of an agent that has exited.
@@ -283,49 +304,5 @@ fn server_unavailable_cause(response: &Result<HealthReport, NodeProbeError>) -> 
             (server.status == HealthStatus::Fail).then(|| server.output.clone())
         }
         Err(cause) => Some(cause.to_string()),
-    }
-}
-
-/// Formats a duration coarsely, because a line that changes every second is hard to read.
-fn format_coarse_duration(time: Duration) -> String {
-    match time.as_secs() / 30 {
-        0 => "a few seconds".to_owned(),
-        1 => "half a minute".to_owned(),
-        2 | 3 => "a minute".to_owned(),
-        half_minutes => format!("{} minutes", half_minutes / 2),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn elapsed_wait_time_is_shown_as_a_rough_phrase_such_as_half_a_minute() {
-        let formatted = [0, 29, 30, 60, 119, 120, 601]
-            .map(|seconds| format_coarse_duration(Duration::from_secs(seconds)));
-        assert_eq!(
-            formatted,
-            [
-                "a few seconds",
-                "a few seconds",
-                "half a minute",
-                "a minute",
-                "a minute",
-                "2 minutes",
-                "10 minutes"
-            ]
-        );
-    }
-
-    #[test]
-    fn progress_line_of_an_unreachable_node_shows_the_elapsed_time_only_after_normal_boot_time() {
-        let unreachable = Err(NodeProbeError::refused());
-        let target = NodeProbeAddress::with_default_ports("a-1".parse().unwrap(), "::9".parse().unwrap());
-        let description = describe_stage(&target, &unreachable, &NodeReadinessCriteria::default());
-        assert_eq!(progress_line(&unreachable, &description, Duration::from_secs(10)), description);
-        assert!(
-            progress_line(&unreachable, &description, Duration::from_secs(125)).ends_with("(for 2 minutes)")
-        );
     }
 }

@@ -1,23 +1,27 @@
-//! Per-node progress on stderr: spinners on a terminal, and plain lines elsewhere.
+//! Per-node progress on stderr: spinners on a terminal, and one plain line for each phase elsewhere.
+
+mod line;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use forest_core::size;
 use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
 
+use self::line::ProgressLine;
+pub use self::line::WaitKind;
+pub(crate) use self::line::format_coarse_duration;
 use crate::sanitize;
 use crate::ui::interrupt::{CtrlCHandlerState, InterruptedCommandHint};
 use crate::ui::print_stderr;
 
-/// The label of the progress line that counts the ready nodes.
-const SUMMARY_LABEL: &str = "nodes";
-
 /// A progress reporter with one line per node.
 pub struct ProgressReporter {
     mode: ProgressDisplayMode,
-    last_messages: BTreeMap<String, String>,
+    lines: BTreeMap<String, ProgressLine>,
+    /// The time at which a line last began a phase or finished.
+    last_advance: Instant,
     interrupt_state: CtrlCHandlerState,
 }
 
@@ -57,7 +61,7 @@ impl ProgressReporter {
     }
 
     fn with_mode(mode: ProgressDisplayMode, interrupt_state: CtrlCHandlerState) -> Self {
-        Self { mode, last_messages: BTreeMap::new(), interrupt_state }
+        Self { mode, lines: BTreeMap::new(), last_advance: Instant::now(), interrupt_state }
     }
 
     /// Sets the resume hint to print if the command is interrupted from now on.
@@ -76,33 +80,54 @@ impl ProgressReporter {
         self.interrupt_state.resume_command(extra_options)
     }
 
-    /// Shows the current activity of `node`. An unchanged message is not repeated.
+    /// Shows the current activity of `node`, in the form `phase` or `phase: detail`. A phase that the node has left is
+    /// ignored until [`Self::finish`].
     pub fn set_status(&mut self, node: &str, message: &str) {
-        let message = &sanitize::line(message);
-        if self.last_messages.get(node).is_some_and(|previous| previous == message) {
-            return;
+        if self.lines.entry(node.to_owned()).or_default().set_status(&sanitize::line(message)) {
+            self.last_advance = Instant::now();
         }
-        self.last_messages.insert(node.to_owned(), message.to_owned());
+        self.draw(node);
+    }
+
+    /// Records why `node` is not done. Call it at each poll: the cause is shown once the wait is too long for its kind.
+    pub fn set_wait(&mut self, node: &str, kind: WaitKind, cause: &str) {
+        let line = self.lines.entry(node.to_owned()).or_default();
+        line.set_wait(kind, &sanitize::line(cause), self.last_advance, Instant::now());
+        self.draw(node);
+    }
+
+    /// Records that `node` no longer waits.
+    pub fn end_wait(&mut self, node: &str) {
+        if let Some(line) = self.lines.get_mut(node) {
+            line.end_wait();
+        }
+        self.draw(node);
+    }
+
+    fn draw(&mut self, node: &str) {
+        let Some(line) = self.lines.get_mut(node) else { return };
         match &self.mode {
             ProgressDisplayMode::Silent => {}
-            ProgressDisplayMode::Lines => print_stderr(&format!("{node}  {message}"), "\n"),
+            ProgressDisplayMode::Lines => {
+                if let Some(text) = line.take_printable(Instant::now()) {
+                    self.print_line(node, &text);
+                }
+            }
+            ProgressDisplayMode::Spinners(spinners) if line.text().is_empty() => spinners.lock().remove(node),
             ProgressDisplayMode::Spinners(spinners) => {
-                spinners
-                    .lock()
-                    .get_or_create(node, SPINNER_TEMPLATE)
-                    .set_message(sanitize::text(message).into_owned());
+                let text = sanitize::text(line.text()).into_owned();
+                spinners.lock().get_or_create(node, SPINNER_TEMPLATE).set_message(text);
             }
         }
     }
 
-    /// Shows how many nodes are ready, while some but not all of them are.
-    pub fn set_ready_count(&mut self, ready: usize, total: usize) {
-        if (1..total).contains(&ready) {
-            return self.set_status(SUMMARY_LABEL, &format!("{ready} of {total} are ready"));
-        }
-        if let ProgressDisplayMode::Spinners(spinners) = &self.mode {
-            spinners.lock().remove(SUMMARY_LABEL);
-            self.last_messages.remove(SUMMARY_LABEL);
+    /// Prints a line about `node` that no later status replaces.
+    pub fn print_line(&self, node: &str, message: &str) {
+        let print = || print_stderr(&format!("{node}  {}", sanitize::line(message)), "\n");
+        match &self.mode {
+            ProgressDisplayMode::Silent => {}
+            ProgressDisplayMode::Lines => print(),
+            ProgressDisplayMode::Spinners(spinners) => spinners.lock().multi_progress.suspend(print),
         }
     }
 
@@ -111,11 +136,11 @@ impl ProgressReporter {
         match &self.mode {
             ProgressDisplayMode::Silent => {}
             ProgressDisplayMode::Lines => {
-                // Without a progress bar, one line per 20 % is enough.
+                // Steps of 20 % limit the number of lines of a long transfer.
                 let percent = (transferred * 5).checked_div(total).unwrap_or_default() * 20;
                 self.set_status(
                     label,
-                    &format!("{percent} % of {}", size::format_bytes(total.max(transferred))),
+                    &format!("in progress: {percent} % of {}", size::format_bytes(total.max(transferred))),
                 );
             }
             ProgressDisplayMode::Spinners(spinners) => {
@@ -131,18 +156,20 @@ impl ProgressReporter {
     pub fn clear(&mut self) {
         if let ProgressDisplayMode::Spinners(spinners) = &self.mode {
             drop(spinners.clear_and_lock());
-            self.last_messages.clear();
+            self.lines.clear();
         }
     }
 
     /// Shows the final result for `node`. On a terminal, a permanent line replaces the spinner.
     pub fn finish(&mut self, node: &str, message: &str) {
-        let ProgressDisplayMode::Spinners(spinners) = &self.mode else {
-            return self.set_status(node, message);
-        };
-        let mut bars = spinners.lock();
-        bars.remove(node);
-        bars.multi_progress.suspend(|| print_stderr(&format!("{node}  {}", sanitize::line(message)), "\n"));
+        self.last_advance = Instant::now();
+        let line = self.lines.remove(node).unwrap_or_default();
+        match &self.mode {
+            ProgressDisplayMode::Spinners(spinners) => spinners.lock().remove(node),
+            ProgressDisplayMode::Lines if line.was_last_printed(&sanitize::line(message)) => return,
+            ProgressDisplayMode::Lines | ProgressDisplayMode::Silent => {}
+        }
+        self.print_line(node, message);
     }
 }
 

@@ -77,7 +77,8 @@ fn cluster_creation_timeout_names_the_unhealthy_node_and_its_failing_health_chec
     // The timeout leaves enough time for the other two nodes on a loaded machine.
     let mut plant = home.plant_command(&["medium", "--name", "grove", "--timeout", "15s"]);
     let timed_out = run_command(plant.env("FAKE_WARN", "grove-node-2")).assert_exit_code(4);
-    assert!(timed_out.stderr.contains("nodes  2 of 3 are ready"), "{timed_out:?}");
+    let is_ready = [1, 2, 3].map(|number| timed_out.stderr.contains(&format!("grove-node-{number}  ready")));
+    assert_eq!(is_ready, [true, false, true], "{timed_out:?}");
     let timed_out = run_command(
         home.plant_command(&["medium", "--name", "grove", "--timeout", "1", "--json"])
             .env("FAKE_WARN", "grove-node-2"),

@@ -10,6 +10,7 @@ pub(crate) mod debian_package;
 pub(crate) mod faulty_engine;
 pub(crate) mod incompatible;
 pub(crate) mod meta_snapshot;
+pub(crate) mod quiet;
 pub(crate) mod registrars;
 pub(crate) mod schema;
 pub(crate) mod server_options;

@@ -117,8 +117,8 @@ fn agent_check_command_reports_no_failure_on_a_node_that_starts_cleanly() {
     let started_at = Instant::now();
     grove.start();
     grove.wait_until_healthy();
-    // Transient startup states are logged as warnings once they have lasted 20 seconds.
-    let is_slow = started_at.elapsed() > Duration::from_secs(20);
+    // Transient startup states are logged as warnings once they have lasted a minute.
+    let is_slow = started_at.elapsed() > Duration::from_secs(60);
     let warnings: Vec<String> =
         grove.log().lines().filter(|line| line.contains(" WARN ")).map(str::to_owned).collect();
     assert!(is_slow || warnings.is_empty(), "a healthy start should log no warnings: {warnings:#?}");

@@ -1,7 +1,9 @@
-//! The first part of the demo: morpheus plants a three-node forest, repairs it after a crash and tears it down.
+//! The demo's story: morpheus plants a three-node forest, repairs it after a crash and tears it down. The output should
+//! stay within 80 lines, so that it can be read at a glance.
 
 use anyhow::{Context as _, ensure};
 use async_nats::jetstream;
+use serde_json::Value;
 
 use super::print_heading;
 use super::sandbox::{DemoSandbox, MORPHEUS};
@@ -19,30 +21,23 @@ pub(super) async fn show(sandbox: &DemoSandbox) -> anyhow::Result<()> {
     let plant = ["plant", "local", "medium", "--name", "grove", "--yes", "--engine-binary", &server];
     sandbox.show(MORPHEUS, &plant).await?;
 
-    print_heading("Check its health. morpheus queries the agent of each node.");
-    wait_until_healthy(sandbox).await?;
-    sandbox.show(MORPHEUS, &["status", "grove"]).await?;
-
-    print_heading(
-        "Check its load. `grow --nodes N` would add nodes, and `grow --auto` would decide by the load.",
-    );
-    sandbox.show(MORPHEUS, &["grow", "grove"]).await?;
-
-    let url = first_client_url(sandbox).await?;
+    let forest = wait_until_healthy(sandbox).await?;
+    // This is the URL of grove-node-1, which stays up throughout the demo.
+    let url = forest["client_urls"][0].as_str().context("`morpheus status --json` lists no client URL")?;
     print_heading(&format!(
         "An application connects to {url}, creates a stream with three replicas and publishes {BATCH_SIZE} messages."
     ));
-    let client = retry("a connection", async || Ok(async_nats::connect(&url).await?)).await?;
+    let client = retry("a connection", async || Ok(async_nats::connect(url).await?)).await?;
     let jetstream = jetstream::new(client);
     create_stream(&jetstream).await?;
     publish(&jetstream, 0..BATCH_SIZE).await?;
     println!("    Messages acknowledged by a quorum: {}", count_messages(&jetstream).await?);
 
-    print_heading("Simulate a crash: kill the agent and the NATS server of grove-node-2 with SIGKILL.");
+    print_heading(
+        "Kill the agent and the NATS server of grove-node-2. morpheus reports what failed and what to do.",
+    );
     let node_directory = sandbox.path().join("morpheus/local/forests/grove/grove-node-2");
     ensure!(sandbox.kill_processes(&node_directory) > 0, "no process runs in {}", node_directory.display());
-
-    print_heading("morpheus reports which node failed, why, and what to do next.");
     let status = sandbox.show_unchecked(MORPHEUS, &["status", "grove"]).await?;
     ensure!(!status.success(), "`morpheus status` did not report the failed node");
 
@@ -54,36 +49,27 @@ pub(super) async fn show(sandbox: &DemoSandbox) -> anyhow::Result<()> {
 
     print_heading("Run the suggested command to restart the failed node.");
     sandbox.show(MORPHEUS, &["repair", "grove"]).await?;
+    let forest = wait_until_healthy(sandbox).await?;
 
-    print_heading("The node catches up, and all three nodes are healthy again.");
-    wait_until_healthy(sandbox).await?;
-    sandbox.show(MORPHEUS, &["status", "grove"]).await?;
+    super::agent::show(sandbox, &forest["nodes"][2]).await?;
+
+    print_heading("Count the messages, and tear the forest down.");
     let stored = count_messages(&jetstream).await?;
     ensure!(stored == 2 * BATCH_SIZE, "the stream has {stored} of {} messages", 2 * BATCH_SIZE);
     println!("    Messages in the stream: {stored}. None was lost.");
     drop(jetstream);
-
-    print_heading("Tear the forest down.");
-    sandbox.show(MORPHEUS, &["teardown", "grove", "--yes"]).await?;
+    sandbox.show(MORPHEUS, &["teardown", "grove", "--yes", "--quiet"]).await?;
     sandbox.ensure_no_processes()?;
     println!("    No process is left running.");
     Ok(())
 }
 
-async fn wait_until_healthy(sandbox: &DemoSandbox) -> anyhow::Result<()> {
+/// Waits until all nodes are healthy, and returns the output of `morpheus status --json`.
+async fn wait_until_healthy(sandbox: &DemoSandbox) -> anyhow::Result<Value> {
     retry("all nodes to be healthy", async || {
-        let output = sandbox.output(MORPHEUS, &["status", "grove"]).await?;
+        let output = sandbox.output(MORPHEUS, &["status", "grove", "--json"]).await?;
         ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stdout));
-        Ok(())
+        serde_json::from_slice(&output.stdout).context("`morpheus status --json` printed invalid JSON")
     })
     .await
-}
-
-/// Returns the URL of grove-node-1, which stays up throughout the demo.
-async fn first_client_url(sandbox: &DemoSandbox) -> anyhow::Result<String> {
-    let output = sandbox.output(MORPHEUS, &["status", "grove", "--json"]).await?;
-    let status: serde_json::Value =
-        serde_json::from_slice(&output.stdout).context("`morpheus status --json` printed invalid JSON")?;
-    let url = status["client_urls"][0].as_str().context("`morpheus status --json` lists no client URL")?;
-    Ok(url.to_owned())
 }

@@ -1,11 +1,11 @@
-//! `make demo`: shows a three-node forest and then a single agent, with the commands that a user would type.
+//! `make demo`: plants, breaks and repairs a three-node forest, with the commands that a user would type.
 //!
 //! The demo listens on loopback addresses only and writes only below a temporary directory. It stops every process
 //! that it started, also after an error, Ctrl-C, SIGTERM or SIGHUP.
 
+mod agent;
 mod forest;
 mod sandbox;
-mod single_node;
 
 use anyhow::{Context as _, bail};
 use tokio::signal::unix::{SignalKind, signal};
@@ -36,7 +36,6 @@ pub(crate) fn run() -> anyhow::Result<()> {
 
 async fn show(sandbox: &DemoSandbox) -> anyhow::Result<()> {
     forest::show(sandbox).await?;
-    single_node::show(sandbox).await?;
     print_heading(
         "The demo is complete. Continue with README.md, `morpheus --help` or `forest-agent --help`.",
     );

@@ -13,7 +13,7 @@ use tokio::process::Command;
 use super::print_indented;
 use crate::retry::RETRY_INTERVAL;
 
-pub(super) const AGENT: &str = "forest-agent";
+const AGENT: &str = "forest-agent";
 pub(super) const MORPHEUS: &str = "morpheus";
 
 /// How long the demo's cleanup waits for killed processes to exit.
@@ -55,7 +55,7 @@ impl DemoSandbox {
     }
 
     /// Prepares a command that does not see the user's own configuration, credentials or forests.
-    pub(super) fn command(&self, program: &str, args: &[&str]) -> Command {
+    fn command(&self, program: &str, args: &[&str]) -> Command {
         let mut command = Command::new(self.binary_directory.join(program));
         command.args(args).current_dir(self.path()).stdin(Stdio::null()).kill_on_drop(true);
         command.env_clear().envs(std::env::var_os("PATH").map(|path| ("PATH", path)));

@@ -1,5 +1,8 @@
 //! `Leave`: persists the request that this node leave its forest, and follows the `leave` step, which carries it out.
 
+use std::time::{Duration, Instant};
+
+use forest_core::cluster_record::NodeLeaveStage;
 use forest_core::health::HealthCheckName;
 use forest_core::reason::Reason;
 
@@ -10,6 +13,9 @@ use crate::control::protocol::{ControlReply, ControlRequest};
 use crate::engine::store::{self, JetStreamStoreContentKind};
 use crate::fault::Fault;
 use crate::removal_marker::RemovalMarker;
+
+/// Time that a stage of the leave may take before its note says what it is waiting for.
+const STAGE_DETAIL_DELAY: Duration = Duration::from_secs(30);
 
 impl ControlOperation {
     pub(super) async fn leave(&mut self, force: bool) -> Result<ControlReply, Fault> {
@@ -26,6 +32,8 @@ impl ControlOperation {
     /// Waits until the node has left or the request `request_id` has been refused.
     pub(super) async fn wait_for_leave(&mut self, request_id: &str) -> Result<ControlReply, Fault> {
         let file = LeaveRequestFile::new(&self.daemon.settings);
+        let mut stage = None;
+        let mut stage_began_at = Instant::now();
         loop {
             let request = self.run_blocking(|settings| LeaveRequestFile::new(settings).try_read()).await?;
             let request = request.filter(|request| request.request == request_id).ok_or_else(|| {
@@ -36,15 +44,37 @@ impl ControlOperation {
                 let result = self.run_blocking(|settings| Ok(confirm_evacuation(settings, request))).await?;
                 return Ok(ControlReply::Leave(Box::new(result)));
             }
-            let report = self.report();
-            let check = &report.checks[HealthCheckName::NatsJetstream];
-            if check.has_reason(Reason::Leaving) {
-                // The remedy tells the operator to wait, which this command is already doing.
-                let remedy = format!("; {}", Reason::Leaving.remedy());
-                self.note(check.output.replace(remedy.as_str(), ""));
+            let recorded_stage = self.recorded_leave_stage();
+            if recorded_stage > stage {
+                stage = recorded_stage;
+                stage_began_at = Instant::now();
             }
+            self.note(self.describe_leave_stage(stage, stage_began_at.elapsed()));
             self.next_snapshot().await;
         }
+    }
+
+    fn recorded_leave_stage(&self) -> Option<NodeLeaveStage> {
+        let observed = self.daemon.observed.borrow();
+        let leaving = observed.share.cluster_record()?.leaving.as_ref()?;
+        (leaving.node == self.daemon.settings.node.as_str()).then_some(leaving.stage)
+    }
+
+    fn describe_leave_stage(&self, stage: Option<NodeLeaveStage>, time_in_stage: Duration) -> String {
+        let phase = match stage {
+            None => "preparing to leave",
+            Some(NodeLeaveStage::Moving) => "evacuating streams",
+            Some(NodeLeaveStage::Stopping) => "draining clients",
+            Some(NodeLeaveStage::Stopped) => "leaving the cluster",
+        };
+        let report = self.report();
+        let check = &report.checks[HealthCheckName::NatsJetstream];
+        if time_in_stage < STAGE_DETAIL_DELAY || !check.has_reason(Reason::Leaving) {
+            return phase.to_owned();
+        }
+        // The remedy tells the operator to wait, which this command is already doing.
+        let remedy = format!("; {}", Reason::Leaving.remedy());
+        format!("{phase}: {}", check.output.replace(remedy.as_str(), ""))
     }
 }
 

@@ -8,6 +8,7 @@ mod file;
 mod filter;
 mod lines;
 mod rate_limit;
+mod routine;
 mod tailer;
 #[cfg(test)]
 mod tests;

@@ -11,10 +11,12 @@ use tokio::sync::watch;
 use super::file::{LogFileReadCursor, LogReadPosition};
 use super::lines::{LineSplitter, sanitize_line};
 use super::rate_limit::{LineRateLimiter, LogFloodDetector, SuppressedLogCounts};
+use super::routine::routine_message;
 use super::{
     ChildLogFilter, ChildLogLineRetentionClass, ChildProcessLogSummary, LineSink, RetainedLogLine,
     RetainedRunLog,
 };
+use crate::log_repeats::RepeatedLogFilter;
 use crate::supervisor::limits::ChildLogLimits;
 
 /// Size of one log read in bytes, and the amount that is read from the end of a flooded log.
@@ -48,6 +50,7 @@ pub(super) struct LogTailer {
 /// Destinations of a child process's log lines: the rate-limited sink, the tail and the retained lines.
 struct LogLineDestinations {
     rate_limiter: LineRateLimiter,
+    routine_lines: RepeatedLogFilter,
     sink: LineSink,
     filter: ChildLogFilter,
     run_log: RetainedRunLog,
@@ -65,12 +68,14 @@ impl LogLineDestinations {
         let redacted = redacted.as_ref().map_or(line, String::as_bytes);
         let retained = RetainedLogLine { raw: self.shorten(line), redacted: self.shorten(redacted) };
         self.push_to_tail(retained.redacted.clone());
+        let is_news =
+            routine_message(&retained.raw).is_none_or(|kind| self.routine_lines.admits(kind, Instant::now()));
         match (self.filter.classify)(&retained.raw) {
             ChildLogLineRetentionClass::Recurring => self.recurring_line = Some((retained, Instant::now())),
             class if self.run_log.accepts(class) => self.run_log.lines.push(retained),
             _ => {}
         }
-        if self.rate_limiter.try_pass() {
+        if is_news && self.rate_limiter.try_pass() {
             (self.sink)(&sanitize_line(redacted));
         }
     }
@@ -118,6 +123,7 @@ impl LogTailer {
         let now = Instant::now();
         let outputs = LogLineDestinations {
             rate_limiter: LineRateLimiter::new(limits.lines_per_second, now),
+            routine_lines: RepeatedLogFilter::default(),
             sink,
             filter,
             run_log: RetainedRunLog::default(),

@@ -386,25 +386,16 @@ fn removing_a_node_is_advised_only_if_its_peers_confirm_that_it_is_down() {
 }
 
 #[test]
-fn health_warnings_that_are_normal_during_node_startup_become_short_progress_messages() {
-    let message_for = |step: &str, failing: Option<(HealthCheckName, Reason)>| {
-        let mut node = healthy_probe(1);
-        if let Some((check, reason)) = failing {
-            set_check(&mut node, check, Warn, reason);
-        }
-        report_mut(&mut node).step = step.to_owned();
-        crate::forest::readiness::startup_progress_message(report_mut(&mut node))
-    };
-    let registering = Some("the node is adding itself to the registry");
-    assert_eq!(message_for("registry", Some((RegistryEntry, Reason::EntryMissing))), registering);
-    assert_eq!(message_for("secrets", Some((RegistryEntry, Reason::SecretsMissing))), registering);
-    assert_eq!(
-        message_for("engine", Some((NatsServer, Reason::NatsUnreachable))),
-        Some("the NATS server is starting")
-    );
-    assert_eq!(message_for("witness", None), Some("finishing startup"));
-    assert_eq!(message_for("registry", Some((RegistryEntry, Reason::RegistryHung))), None);
-    assert_eq!(message_for("ready", None), None);
+fn progress_names_a_fault_among_the_states_that_are_normal_during_startup() {
+    use crate::forest::startup_phase::describe_fault;
+
+    let mut node = healthy_probe(1);
+    set_check(&mut node, EngineProcess, Fail, Reason::DataDir);
+    set_check(&mut node, NatsServer, Fail, Reason::NatsUnreachable);
+    set_check(&mut node, FirewallRules, Warn, Reason::FirewallDrifted);
+    assert_eq!(describe_fault(report_mut(&mut node)), None);
+    set_check(&mut node, RegistryEntry, Warn, Reason::RegistryHung);
+    assert!(describe_fault(report_mut(&mut node)).unwrap().ends_with("(registry_hung)"));
 }
 
 #[test]

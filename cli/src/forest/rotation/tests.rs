@@ -1,4 +1,3 @@
-use forest_core::cluster_record::rotation::CredentialRotationStage;
 use proptest::prelude::*;
 use serde_json::{Value, json};
 

@@ -10,7 +10,7 @@ use forest_core::wait::Poller;
 use super::api::{HetznerApiTiming, credentials};
 use crate::environment::EnvironmentVariables;
 use crate::error::CliError;
-use crate::ui::progress::ProgressReporter;
+use crate::ui::progress::{ProgressReporter, WaitKind};
 
 /// Delay between attempts that did not get as far as a login.
 const UNREACHABLE_RETRY_DELAY: Duration = Duration::from_secs(5);
@@ -42,10 +42,9 @@ pub(in crate::provider) async fn retry_until_active<T>(
             }
             _ => return Err(err),
         };
-        progress.set_status(
-            label,
-            &format!("waiting for the new subaccount, which can take minutes: {}", err.message),
-        );
+        let phase = "waiting for the new subaccount, which can take minutes";
+        progress.set_status(label, phase);
+        progress.set_wait(label, WaitKind::Normal, &format!("{phase}: {}", err.message));
         Poller::without_timeout(delay.mul_f64(scale)).pause().await;
     }
 }

@@ -31,8 +31,8 @@ use crate::forest::server_download::NatsServerDownloader;
 use crate::forest::upgrade_check;
 use crate::forest::wait::NodeAwaitingReadiness;
 use crate::provider::remote::binaries::{NodeBinarySet, TargetPlatform};
+use crate::ui::Ui;
 use crate::ui::progress::ProgressReporter;
-use crate::ui::{Ui, pluralize};
 
 /// Results of the checks that run before nodes are installed over SSH.
 pub(crate) struct SshPreflightResult {
@@ -201,10 +201,10 @@ impl MachineProvisioning for SshProvider {
             })?;
             self.install(plan, config, &binaries.agent).await
         };
-        let task = format!("installing on {}", pluralize(nodes.len(), "machine"));
-        progress.set_status(&task, "copying binaries");
+        for node in nodes {
+            progress.set_status(node.as_str(), "installing the agent");
+        }
         errors.extend(join_all(installs.iter().map(install)).await.into_iter().filter_map(Result::err));
-        progress.finish(&task, if errors.is_empty() { "done" } else { "failed" });
         if let Some(error) = combine_errors(&errors) {
             return Err(error);
         }

@@ -5,6 +5,7 @@ mod backup;
 mod doctor;
 mod lifecycle;
 mod operator;
+mod quiet;
 mod server_options;
 mod streams;
 mod unsupported;

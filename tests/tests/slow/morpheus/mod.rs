@@ -9,6 +9,7 @@ mod every_object;
 mod external_clients;
 mod interrupted;
 mod operator;
+mod quiet;
 mod registry;
 mod replace;
 mod restart;

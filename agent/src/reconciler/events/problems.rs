@@ -1,0 +1,157 @@
+//! Turns health checks into events. A fault is reported at once, a state that also occurs in normal operation only if it
+//! lasts, and a recovery only if its problem was reported.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use forest_core::health::{HealthCheckName, HealthStatus, LastEngineExit};
+use forest_core::reason::Reason;
+
+use super::activity::ForestActivityTracker;
+use super::{NodeEvent, NodeEventInputs};
+use crate::node::{CheckResults, HealthCheckResult};
+use crate::steps::ReconcileStepName;
+use crate::supervisor::ChildProcessStatus;
+
+/// Time for which a transient state may last in a forest that is not changing. It covers a leader election.
+const STEADY_REPORT_DELAY: Duration = Duration::from_secs(10);
+/// Time for which a transient state may last while a change of the forest makes no progress.
+const CHANGING_REPORT_DELAY: Duration = Duration::from_secs(60);
+
+/// The problem of one health check.
+#[derive(Debug, Default)]
+struct TrackedProblem {
+    /// The result in the check's last event, unless that was a recovery.
+    reported: Option<(HealthStatus, Reason)>,
+    /// The time since which the check has had other problems than the reported one. Successive ones share this timer.
+    unreported_since: Option<Instant>,
+}
+
+/// The problems of a node, and which of them have been reported.
+#[derive(Debug, Default)]
+pub(super) struct ProblemTracker {
+    problems: BTreeMap<HealthCheckName, TrackedProblem>,
+    reported_lost_peers: BTreeSet<String>,
+    /// The last crash of each server, by the name of the step that manages it.
+    known_crashes: BTreeMap<&'static str, LastEngineExit>,
+}
+
+impl ProblemTracker {
+    pub(super) fn observe(
+        &mut self,
+        inputs: &NodeEventInputs<'_>,
+        checks: &CheckResults,
+        activity: &ForestActivityTracker,
+        now: Instant,
+    ) -> Vec<NodeEvent> {
+        // No change of the forest explains a lost peer, and a second one is news although the reason stays the same.
+        let lost_peers = activity.peers_lost_for(STEADY_REPORT_DELAY, now);
+        let has_lost_peer = !lost_peers.is_subset(&self.reported_lost_peers);
+        self.reported_lost_peers = lost_peers;
+        let mut events = Vec::new();
+        for (name, check) in checks.iter() {
+            let event = |message| NodeEvent {
+                subject: name.as_str(),
+                status: Some(check.status),
+                reason: check.reason,
+                message,
+            };
+            let problem = self.problems.entry(name).or_default();
+            let Some(reason) = check.reason else {
+                if std::mem::take(problem).reported.is_some() {
+                    events.push(event(check.output.clone()));
+                }
+                continue;
+            };
+            let is_peer_loss = has_lost_peer && name == HealthCheckName::PeersReachable;
+            let is_known = problem.reported == Some((check.status, reason)) && !is_peer_loss;
+            if is_known || is_explained(name, reason, inputs, activity) {
+                problem.unreported_since = None;
+                continue;
+            }
+            let since = *problem.unreported_since.get_or_insert(now);
+            let deadline = if activity.is_changing(inputs, now) {
+                since.max(activity.last_progress.unwrap_or(since)) + CHANGING_REPORT_DELAY
+            } else {
+                since + STEADY_REPORT_DELAY
+            };
+            let message = if !may_be_normal(check, reason, activity) {
+                check.output.clone()
+            } else if is_peer_loss {
+                with_duration(check, STEADY_REPORT_DELAY)
+            } else if now >= deadline {
+                with_duration(check, now.saturating_duration_since(since))
+            } else {
+                continue;
+            };
+            events.push(event(message));
+            *problem = TrackedProblem { reported: Some((check.status, reason)), unreported_since: None };
+        }
+        events
+    }
+
+    pub(super) fn observe_server(
+        &mut self,
+        step: ReconcileStepName,
+        status: &ChildProcessStatus,
+    ) -> Option<NodeEvent> {
+        let crash = status.last_crash.as_ref().filter(|_| status.pid().is_some())?;
+        let is_known = self.known_crashes.insert(step.as_str(), crash.clone()).as_ref() == Some(crash);
+        let engine_problem =
+            self.problems.get(&HealthCheckName::EngineProcess).and_then(|problem| problem.reported);
+        let is_covered =
+            step == ReconcileStepName::Engine && matches!(engine_problem, Some((HealthStatus::Fail, _)));
+        if is_known || is_covered {
+            return None;
+        }
+        let cause = match (crash.signal, crash.code) {
+            (Some(signal), _) => format!(" on signal {signal}"),
+            (None, Some(code)) => format!(" with code {code}"),
+            (None, None) => String::new(),
+        };
+        let reason = match step {
+            ReconcileStepName::Witness => Reason::WitnessDown,
+            ReconcileStepName::Ingress => Reason::IngressUnavailable,
+            _ => Reason::EngineExited,
+        };
+        Some(NodeEvent {
+            subject: step.as_str(),
+            status: Some(HealthStatus::Warn),
+            reason: Some(reason),
+            message: format!("the process exited unexpectedly{cause} at {} and was restarted", crash.time),
+        })
+    }
+}
+
+fn with_duration(check: &HealthCheckResult, duration: Duration) -> String {
+    format!("{} (for {} s)", check.output, duration.as_secs())
+}
+
+/// Returns whether a problem needs no event however long it lasts, because it was requested or follows from another.
+fn is_explained(
+    name: HealthCheckName,
+    reason: Reason,
+    inputs: &NodeEventInputs<'_>,
+    activity: &ForestActivityTracker,
+) -> bool {
+    if inputs.is_removed {
+        return activity.expects_removal
+            || (name, reason) != (HealthCheckName::EngineProcess, Reason::Removed);
+    }
+    match reason {
+        // `engine:process` reports why the engine is not running.
+        Reason::NatsUnreachable | Reason::PeerNoRoute => inputs.engine_pid.is_none(),
+        // An evacuation takes as long as the streams are large.
+        Reason::Leaving => inputs.is_leave_advancing,
+        _ => false,
+    }
+}
+
+/// Returns whether the problem also occurs when nothing is wrong.
+fn may_be_normal(check: &HealthCheckResult, reason: Reason, activity: &ForestActivityTracker) -> bool {
+    match reason {
+        // The first node of a forest that is set up by hand creates the registry.
+        Reason::RegistryMissing => !activity.has_been_ready,
+        _ => reason.is_transient() || (check.in_progress && reason.may_await_setup()),
+    }
+}

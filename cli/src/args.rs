@@ -177,7 +177,8 @@ impl DataSafetyArgs {
 /// The binaries that nodes run, and the existing machines to run them on.
 #[derive(Debug, Clone, Default, Args)]
 pub struct NodeBinaryAndMachineArgs {
-    /// Path of forest-agent (default: next to morpheus, then in PATH)
+    /// Path of forest-agent (default: the one for the nodes' architecture that was installed with morpheus, then in
+    /// PATH)
     #[arg(long, value_name = "FILE")]
     pub agent_binary: Option<PathBuf>,
     /// Path of nats-server (default: from the configuration, then in PATH; otherwise morpheus offers to

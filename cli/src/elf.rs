@@ -6,6 +6,9 @@ use object::Endianness;
 use object::elf::{EM_AARCH64, EM_X86_64, ET_DYN, ET_EXEC, FileHeader64};
 use object::read::elf::{FileHeader as _, ProgramHeader as _, SectionHeader as _};
 
+/// The dynamic linker of 64-bit Android executables, whose ELF header is the same as on Linux.
+const ANDROID_INTERPRETER: &[u8] = b"/system/bin/linker64";
+
 /// CPU architecture of a server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum CpuArchitecture {
@@ -73,6 +76,9 @@ pub(crate) enum ElfError {
     /// The executable's CPU architecture is unsupported. Holds the ELF machine number.
     #[error("the file is built for an unsupported CPU architecture (ELF machine {0})")]
     UnsupportedMachine(u16),
+    /// The executable needs Android's C library, as those from Termux packages do.
+    #[error("the file is built for Android, and does not run on a Linux distribution")]
+    Android,
 }
 
 impl From<object::read::Error> for ElfError {
@@ -94,6 +100,11 @@ pub(crate) fn parse_requirements(bytes: &[u8]) -> Result<BinaryPlatformRequireme
         EM_AARCH64 => CpuArchitecture::Arm,
         other => return Err(ElfError::UnsupportedMachine(other)),
     };
+    for segment in header.program_headers(endian, bytes)? {
+        if segment.interpreter(endian, bytes)? == Some(ANDROID_INTERPRETER) {
+            return Err(ElfError::Android);
+        }
+    }
     let sections = header.sections(endian, bytes)?;
     let mut glibc = None;
     for section in sections.iter() {

@@ -167,8 +167,9 @@ pub(crate) async fn run(
         Command::Export(args) => run_on_forest(&args.forest, &args, cx).await,
         Command::Grow(args) => run_on_forest(&args.forest, &args, cx).await,
         Command::Repair(args) => run_on_forest(&args.forest, &args, cx).await,
-        Command::Upgrade(args) if args.agent_binary.is_none() && args.engine_binary.is_none() => {
-            let message = "specify what to upgrade: --agent-binary FILE, --engine-binary FILE, or both";
+        Command::Upgrade(args) if !args.selects_a_binary() => {
+            let message = "specify what to upgrade: the agent (--bundled-agent or --agent-binary FILE), the engine \
+                           (--engine-version VERSION or --engine-binary FILE), or both";
             Err(CliError::usage(message))
         }
         Command::Upgrade(args) => run_on_forest(&args.forest, &args, cx).await,

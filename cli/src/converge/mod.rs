@@ -78,7 +78,7 @@ impl<'a, P: ForestAccess> StepContext<'a, P> {
         Ok((registry, record))
     }
 
-    fn downloader(&self) -> NatsServerDownloader<'a> {
+    pub(crate) fn downloader(&self) -> NatsServerDownloader<'a> {
         NatsServerDownloader { ui: self.cx.ui, env: self.cx.env, dry_run: self.safety.dry_run }
     }
 

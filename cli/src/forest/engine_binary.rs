@@ -9,10 +9,10 @@ use forest_core::id::ForestId;
 use forest_core::reason::Reason;
 use forest_core::version::NatsVersion;
 
+use super::binary_search::{candidate_paths, runs_on_linux};
 use super::server_download::{NatsServerDownloadOutcome, NatsServerDownloader};
 use super::upgrade_check;
 use crate::args::{NodeBinaryAndMachineArgs, engine_option};
-use crate::elf;
 use crate::error::CliError;
 use crate::nats_release::NIMSFOREST_VERSION;
 
@@ -139,8 +139,7 @@ impl StandbyServerRequirement {
         let mut rejected = Vec::new();
         for path in candidates {
             let contents = read_binary(&path)?;
-            let requirements = elf::parse_requirements(&contents);
-            if requirements.is_ok_and(|requirements| requirements.architecture.name() != architecture) {
+            if !runs_on_linux(&contents, architecture) {
                 continue;
             }
             match server_version(&path, &contents).await {
@@ -170,17 +169,15 @@ pub(crate) async fn find_or_download_release(
     architecture: &str,
     downloader: NatsServerDownloader<'_>,
 ) -> Result<NatsServerDownloadOutcome, CliError> {
-    for path in downloader.env.binary_directories().into_iter().map(|dir| dir.join("nats-server")) {
+    for path in candidate_paths("nats-server", architecture, downloader.env) {
         let Ok(contents) = read_binary(&path) else { continue };
-        let is_other_architecture = elf::parse_requirements(&contents)
-            .is_ok_and(|requirements| requirements.architecture.name() != architecture);
-        if !is_other_architecture && server_version(&path, &contents).await == Some(version) {
+        if runs_on_linux(&contents, architecture) && server_version(&path, &contents).await == Some(version) {
             return Ok(NatsServerDownloadOutcome::Cached(path));
         }
     }
     let message = format!(
-        "nats-server {version} for {architecture} is not in PATH. Put it there, or set engine.binary instead of \
-         engine.version"
+        "nats-server {version} for {architecture} is not in PATH. Put it there, or name a binary instead of a \
+         version (engine.binary or --engine-binary)"
     );
     downloader.obtain(version, architecture, CliError::new(Reason::BinaryMissing, message)).await
 }
@@ -195,6 +192,8 @@ async fn server_version(path: &Path, contents: &[u8]) -> Option<NatsVersion> {
 
 #[cfg(test)]
 mod tests {
+    use std::env::consts::ARCH;
+
     use super::*;
     use crate::environment::EnvironmentVariables;
     use crate::ui::Ui;
@@ -220,14 +219,14 @@ mod tests {
         for (embedded, expected) in
             [("v2.12.3", &servers[1]), ("(devel)", &servers[1]), ("v2.15.0", &servers[0])]
         {
-            let found = embedding(embedded).find_or_download(servers.to_vec(), "x86_64", downloader).await;
+            let found = embedding(embedded).find_or_download(servers.to_vec(), ARCH, downloader).await;
             assert!(
                 matches!(&found, Ok(NatsServerDownloadOutcome::Cached(path)) if path == expected),
                 "{found:?}"
             );
         }
         for (embedded, release) in [("v2.12.3", "v2.12.8"), ("v2.14.2", "v2.14.2")] {
-            let search = embedding(embedded).find_or_download(servers[..1].to_vec(), "x86_64", downloader);
+            let search = embedding(embedded).find_or_download(servers[..1].to_vec(), ARCH, downloader);
             let message = search.await.unwrap_err().message;
             assert!(
                 message.contains("is version 2.15.1") && message.contains("--standby-binary"),

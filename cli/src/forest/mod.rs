@@ -3,6 +3,7 @@
 pub mod agent_exec;
 pub mod artifacts;
 pub(crate) mod backup_job;
+pub(crate) mod binary_search;
 mod catch_up;
 pub(crate) mod client_endpoints;
 pub mod cost;

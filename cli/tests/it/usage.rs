@@ -204,3 +204,33 @@ fn plant_command_explains_how_to_name_a_host_without_a_user() {
     let output = TempHome::new().run(&["plant", "ssh", "localhost"]).assert_exit_code(2);
     assert!(output.stderr.contains("--machine HOST") && !output.stderr.contains("similar"), "{output:?}");
 }
+
+#[test]
+fn version_shows_the_commit_of_a_build_from_a_git_checkout() {
+    let mut git = std::process::Command::new("git");
+    git.current_dir(env!("CARGO_MANIFEST_DIR")).args(["ls-files", "--error-unmatch", "Cargo.toml"]);
+    let is_checkout = git.output().is_ok_and(|output| output.status.success());
+    let home = TempHome::new();
+
+    let version = home.run(&["version", "--json"]).assert_exit_code(0).json();
+
+    let commit = version["commit"].as_str();
+    assert_eq!(commit.is_some(), is_checkout || option_env!("FOREST_COMMIT").is_some(), "{version}");
+    assert!(home.run(&["--version"]).assert_exit_code(0).stdout.contains(commit.unwrap_or_default()));
+}
+
+#[test]
+fn upgrade_refuses_contradictory_or_incomplete_choices_of_binaries() {
+    let home = TempHome::new();
+    for options in [
+        "--bundled-agent --agent-binary a",
+        "--engine-version 2.15.1 --engine-binary a",
+        "--engine-version latest",
+        "--bundled-agent --downgrade",
+    ] {
+        let args: Vec<&str> = ["upgrade", "grove"].into_iter().chain(options.split(' ')).collect();
+        home.run(&args).assert_exit_code(2);
+    }
+    // Valid options get as far as the lookup of the forest.
+    home.run(&["upgrade", "grove", "--engine-version", "2.12.8", "--downgrade"]).assert_exit_code(3);
+}

@@ -114,8 +114,8 @@ impl HetznerProvider {
             offers.retain(|offer| has_architecture(offer, &binaries.architecture));
             if offers.is_empty() {
                 let message = format!(
-                    "machine.hetzner.server_type: the nodes of this forest are {} machines; choose a type \
-                     with that architecture",
+                    "the nodes of this forest are {} machines, and a forest cannot mix architectures; choose such a \
+                     type with hetzner.server_type in the spec or machine.hetzner.server_type in the configuration",
                     sanitize::line(&binaries.architecture)
                 );
                 return Err(CliError::new(Reason::ConfigInvalid, message));

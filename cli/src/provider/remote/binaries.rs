@@ -1,7 +1,6 @@
 //! Finds the binaries for the nodes on the CLI host, validates them before any cost is incurred, and provides them for
 //! upload to the share or to the machines.
 
-use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -14,11 +13,12 @@ use crate::elf::{self, CpuArchitecture};
 use crate::environment::EnvironmentVariables;
 use crate::error::CliError;
 use crate::forest::artifacts::{NodeBinariesOnShare, NodeBinaryKind, ShareArtifactRef};
+use crate::forest::binary_search::{candidate_paths, search_binary};
 use crate::forest::engine_binary::{self, StandbyServerRequirement, read_binary};
+use crate::forest::fetch;
 use crate::forest::provider::UpgradeBinaryPaths;
 use crate::forest::record::ForestRegistryRecord;
 use crate::forest::server_download::{NatsServerDownloadOutcome, NatsServerDownloader};
-use crate::forest::{fetch, upgrade_check};
 use crate::ui::progress::ProgressReporter;
 use crate::{nats_release, sanitize};
 
@@ -90,7 +90,7 @@ impl NodeBinarySet {
         let agent = match &args.agent_binary {
             Some(path) => named("forest-agent", path, "--agent-binary")?,
             None => {
-                let path = search_binary("forest-agent", &platform, env)?;
+                let path = search_binary("forest-agent", platform.architecture.name(), env)?;
                 BinaryWithSource::from_file("forest-agent", path, &platform)?
             }
         };
@@ -334,7 +334,7 @@ async fn find_or_download_server(
     env: &EnvironmentVariables,
     downloader: NatsServerDownloader<'_>,
 ) -> Result<BinaryWithSource, CliError> {
-    let outcome = match search_binary("nats-server", platform, env) {
+    let outcome = match search_binary("nats-server", platform.architecture.name(), env) {
         Ok(path) => NatsServerDownloadOutcome::Cached(path),
         Err(not_found) => {
             downloader.obtain(nats_release::DEFAULT_VERSION, platform.architecture.name(), not_found).await?
@@ -355,7 +355,7 @@ async fn find_standby_server(
         requirement.check(&path).await?;
         return BinaryWithSource::from_file("nats-server", path, platform);
     }
-    let candidates = candidate_paths("nats-server", platform, downloader.env);
+    let candidates = candidate_paths("nats-server", platform.architecture.name(), downloader.env);
     let outcome = requirement.find_or_download(candidates, platform.architecture.name(), downloader).await?;
     BinaryWithSource::from_download(outcome, platform)
 }
@@ -403,69 +403,6 @@ fn resolve_file(path: &Path, option: &str) -> Result<PathBuf, CliError> {
             Err(CliError::new(Reason::BinaryMissing, message))
         }
     }
-}
-
-/// Returns the executables called `name` in the directory of morpheus, then `PATH`. In each directory a name with the
-/// architecture suffix takes precedence over the plain name.
-fn candidate_paths(name: &str, platform: &TargetPlatform, env: &EnvironmentVariables) -> Vec<PathBuf> {
-    let exe_dir = std::env::current_exe().ok().and_then(|exe| exe.parent().map(Path::to_owned));
-    let dirs = exe_dir.into_iter().chain(env.binary_directories());
-    let paths = dirs.flat_map(|dir| [dir.join(format!("{name}-{}", platform.architecture)), dir.join(name)]);
-    let is_executable = |path: &PathBuf| {
-        path.metadata().is_ok_and(|meta| meta.is_file() && meta.permissions().mode() & 0o111 != 0)
-    };
-    paths.filter(is_executable).collect()
-}
-
-/// Returns the first of the [`candidate_paths`]. Binaries for other architectures and unsupported nats-server versions
-/// are skipped.
-fn search_binary(
-    name: &str,
-    platform: &TargetPlatform,
-    env: &EnvironmentVariables,
-) -> Result<PathBuf, CliError> {
-    let mut rejected = Vec::new();
-    let mut unsupported = None;
-    for path in candidate_paths(name, platform, env) {
-        let contents = read_binary(&path)?;
-        match elf::parse_requirements(&contents) {
-            Ok(requirements) if requirements.architecture == platform.architecture => {
-                match upgrade_check::require_supported_contents(&path.display().to_string(), &contents) {
-                    Err(too_old) if name == "nats-server" => unsupported = Some(too_old),
-                    _ => return Ok(path),
-                }
-            }
-            Ok(requirements) => {
-                rejected.push(format!("{} is built for {}", path.display(), requirements.architecture));
-            }
-            Err(err) => rejected.push(format!("{} {err}", path.display())),
-        }
-    }
-    Err(unsupported.unwrap_or_else(|| missing_binary_error(name, platform, &rejected)))
-}
-
-fn missing_binary_error(name: &str, platform: &TargetPlatform, rejected: &[String]) -> CliError {
-    let arch = platform.architecture;
-    let rejected_list =
-        if rejected.is_empty() { String::new() } else { format!(" ({})", rejected.join("; ")) };
-    let remedy = match name {
-        "nats-server" => format!(
-            "download the {arch} release (https://github.com/nats-io/nats-server/releases) and put it in \
-             PATH as nats-server-{arch}, pass its path with --engine-binary, or set engine.download_url and \
-             engine.sha256"
-        ),
-        _ => format!(
-            "build it (cargo build --release -p forest-agent --target {arch}-unknown-linux-gnu) and put it \
-             next to morpheus as {name}-{arch}, or pass its path with --agent-binary"
-        ),
-    };
-    let reason = if rejected.is_empty() { Reason::BinaryMissing } else { Reason::BinaryArchitecture };
-    CliError::new(
-        reason,
-        format!(
-            "no {name} binary for the nodes' architecture {arch} found on this machine{rejected_list}; {remedy}"
-        ),
-    )
 }
 
 /// Checks that the binary can run on the target platform and, for an engine, that it has the kind that `name`

@@ -1,4 +1,5 @@
 use std::fs;
+use std::os::unix::fs::PermissionsExt as _;
 
 use tempfile::TempDir;
 
@@ -205,4 +206,59 @@ fn nats_server_download_for_the_quorum_witness_has_the_minor_version_nimsforest_
     let err = find(&dir, &engine, CpuArchitecture::X86).unwrap_err();
 
     assert!(err.message.contains("releases/download/v2.12."), "{err}");
+}
+
+#[test]
+fn agent_of_a_release_is_chosen_by_the_architecture_of_the_nodes() {
+    let prefix = tempfile::tempdir().unwrap();
+    let bin = prefix.path().join("bin");
+    fs::create_dir(&bin).unwrap();
+    fs::create_dir_all(prefix.path().join("lib/morpheus")).unwrap();
+    write_executable(&prefix, "bin/forest-agent", X86);
+    let env = EnvironmentVariables::from([("PATH", bin.to_str().unwrap())]);
+    let err = search_binary("forest-agent", "aarch64", &env).unwrap_err();
+    assert!(err.message.contains("install a release of morpheus"), "{err}");
+
+    for (architecture, machine) in [("aarch64", ARM), ("x86_64", X86)] {
+        let bundled =
+            write_executable(&prefix, &format!("lib/morpheus/forest-agent-{architecture}"), machine);
+        assert_eq!(search_binary("forest-agent", architecture, &env), Ok(bundled));
+    }
+}
+
+/// Returns an arm64 executable whose only segment names its dynamic linker.
+fn dynamic_executable(interpreter: &str) -> Vec<u8> {
+    let mut header = executable(ARM);
+    // These are e_phoff, e_phentsize and e_phnum.
+    (header[32], header[54], header[56]) = (64, 56, 1);
+    let mut segment = vec![0; 56];
+    // These are p_type (PT_INTERP), p_offset and p_filesz.
+    (segment[0], segment[8], segment[32]) = (3, 120, u8::try_from(interpreter.len() + 1).unwrap());
+    [header, segment, format!("{interpreter}\0").into_bytes()].concat()
+}
+
+#[tokio::test]
+async fn nats_server_from_homebrew_or_termux_is_never_chosen_for_the_nodes() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().to_str().unwrap();
+    let env = EnvironmentVariables::from([("PATH", path), ("XDG_CACHE_HOME", path)]);
+    let downloader = NatsServerDownloader { ui: &Ui::non_interactive(), env: &env, dry_run: true };
+    let server = write_executable(&dir, "nats-server", ARM);
+    let version = nats_release::NIMSFOREST_VERSION;
+    let build_info = format!("mod\tgithub.com/nats-io/nats-server/v2\tv{version}\t");
+    let mach_o_magic = vec![0xcf, 0xfa, 0xed, 0xfe];
+    for (header, expected) in [
+        (mach_o_magic, None),
+        (dynamic_executable("/system/bin/linker64"), None),
+        (dynamic_executable("/lib/ld-linux-aarch64.so.1"), Some(server.clone())),
+    ] {
+        fs::write(&server, [&header, build_info.as_bytes()].concat()).unwrap();
+
+        assert_eq!(search_binary("nats-server", "aarch64", &env).ok(), expected);
+        let by_version = engine_binary::find_or_download_release(version, "aarch64", downloader);
+        assert_eq!(by_version.await.unwrap().into_path(), expected);
+        let standby =
+            StandbyServerRequirement::default().find_or_download(vec![server.clone()], "aarch64", downloader);
+        assert_eq!(standby.await.unwrap().into_path(), expected);
+    }
 }

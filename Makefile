@@ -99,8 +99,11 @@ fuzz: prerequisites ## fuzz the parsers of untrusted input for five minutes each
 			target/fuzz/$$parser fuzz/corpus/$$parser || exit 1; \
 	done
 
-dist: ## build Debian packages and a tarball of both binaries in dist/
-	tools/dist.sh
+DIST_TARGETS = x86_64-unknown-linux-musl aarch64-unknown-linux-musl
+dist: ## build the release archives and Debian packages in dist/ (DIST_TARGETS="TARGET..."; default: both Linux targets)
+	@tools/install.sh packages
+	tools/dist-build.sh $(DIST_TARGETS)
+	tools/dist.sh $(DIST_TARGETS)
 
 installed: require-root dist ## install, use and remove those packages on a Debian without Rust (SUITE="bookworm trixie")
 	tools/fresh.sh installed $(SUITE)

@@ -1,48 +1,88 @@
 #!/bin/sh
-# `make dist`: builds the release files in dist/: a Debian package and an SBOM for each binary, a tarball with both
-# binaries, the install script, and SHA256SUMS.
+# Packages the binaries from tools/dist-build.sh into dist/: an archive for each target, Debian packages for the Linux
+# targets, an SBOM for each binary, the install script and SHA256SUMS. Every morpheus gets the agents of all the given
+# Linux targets.
 #
-# The binaries run on any system with glibc 2.28 (2018) or newer, because zig links them against that version. They are
-# not linked statically, because a static glibc still loads the system's NSS modules, which must match its version.
+#   tools/dist.sh TARGET...
+#
+#   DIST_URL       the URL of the directory in which the files will be published, for the install script
+#   DIST_HOST_DIR  a directory with forest-agent, morpheus and xtask (feature `manual`) for this machine, which generate
+#                  the completions and man pages (default: they are built)
 set -eu
+[ $# -gt 0 ] || { sed -n 's/^#   //p' "$0" >&2; exit 2; }
 cd "$(dirname "$0")/.."
 umask 022
 version=$(sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml | head -n 1)
-architecture=$(dpkg --print-architecture)
-host=$(rustc -vV | sed -n 's/^host: //p')
-# Make the build reproducible: the same commit produces the same files.
-SOURCE_DATE_EPOCH=$(git log -1 --format=%ct)
-# `--version` prints these.
-FOREST_COMMIT=$(git rev-parse --short=10 HEAD)
-FOREST_DATE=$(git log -1 --format=%cs)
-export SOURCE_DATE_EPOCH FOREST_COMMIT FOREST_DATE
-
-tools/install.sh packages
-PYTHONPATH=$PWD/.tools/zig .tools/zig/bin/cargo-zigbuild zigbuild --locked --profile dist --target "$host.2.28" \
-    -p forest-agent -p morpheus -p xtask --features xtask/manual
-build_dir=target/$host/dist
-rm -rf dist
-mkdir dist
+target_dir=${CARGO_TARGET_DIR:-target}
+# With a fixed time, the same binaries produce the same archives and packages.
+: "${SOURCE_DATE_EPOCH:=$(git log -1 --format=%ct)}"
+export SOURCE_DATE_EPOCH
 staging=$(mktemp -d)
 trap 'rm -rf "$staging"' EXIT
+agents_dir=$staging/agents
+output=$staging/dist
+mkdir "$agents_dir" "$output"
 
-for binary in forest-agent morpheus; do tools/package.sh "$binary" "$build_dir" "$version" dist >/dev/null; done
+log() { echo "dist: $*" >&2; }
+fail() { log "$@"; exit 1; }
 
-name=forest-$version-$architecture
-mkdir "$staging/$name"
-cp "$build_dir/forest-agent" "$build_dir/morpheus" README.md LICENSE-MIT LICENSE-APACHE "$staging/$name"
-tar --create --gzip --file "dist/$name.tar.gz" --directory "$staging" --sort=name --owner=0 --group=0 --numeric-owner \
-    --mtime="@$SOURCE_DATE_EPOCH" "$name"
-# cargo-cyclonedx writes an SBOM into the directory of every crate in the workspace. Keep those of the two binaries.
-.tools/cyclonedx/bin/cargo-cyclonedx cyclonedx --quiet --manifest-path agent/Cargo.toml --format json --target "$host"
-mv agent/forest-agent.cdx.json cli/morpheus.cdx.json "$staging"
-rm -f ./*/*.cdx.json
-mv "$staging"/*.cdx.json dist
+is_linux() {
+    case $1 in *-linux-musl) ;; *) return 1 ;; esac
+}
+
+# require_static FILE: a binary that loads shared libraries would not run on every distribution.
+require_static() {
+    segments=$(readelf --program-headers "$1")
+    case $segments in *INTERP*) fail "$1 is linked dynamically; unset RUSTFLAGS and build it again" ;; esac
+}
+
+# write_sboms TARGET: cargo-cyclonedx writes into the directory of every crate. This keeps the files of the binaries.
+write_sboms() {
+    .tools/cyclonedx/bin/cargo-cyclonedx cyclonedx --quiet --manifest-path agent/Cargo.toml --format json --target "$1"
+    mv cli/morpheus.cdx.json "$output/morpheus-$1.cdx.json"
+    if is_linux "$1"; then mv agent/forest-agent.cdx.json "$output/forest-agent-$1.cdx.json"; fi
+    for manifest in */Cargo.toml */*/Cargo.toml; do rm -f "${manifest%/*}"/*.cdx.json; done
+}
+
+for target; do
+    build_dir=$target_dir/$target/dist
+    [ -f "$build_dir/morpheus" ] || fail "$build_dir/morpheus is missing; run tools/dist-build.sh $target"
+    is_linux "$target" || continue
+    require_static "$build_dir/morpheus"
+    require_static "$build_dir/forest-agent"
+    cp "$build_dir/forest-agent" "$agents_dir/forest-agent-${target%%-*}"
+done
+[ -n "$(ls "$agents_dir")" ] || fail "morpheus needs an agent for its nodes; add a Linux target"
+for architecture in x86_64 aarch64; do
+    [ -e "$agents_dir/forest-agent-$architecture" ] ||
+        log "warning: without the target $architecture-unknown-linux-musl, morpheus has no agent for $architecture nodes"
+done
+
+tools/install.sh packages
+if [ -z "${DIST_HOST_DIR:-}" ]; then
+    cargo build --locked -p forest-agent -p morpheus -p xtask --features xtask/manual
+    export DIST_HOST_DIR="$target_dir/debug"
+fi
+
+for target; do
+    build_dir=$target_dir/$target/dist
+    tools/archive.sh "$target" "$build_dir/morpheus" "$agents_dir" "$version" "$output"
+    write_sboms "$target"
+    is_linux "$target" || continue
+    tools/package.sh forest-agent "$build_dir" "$version" "$output" >/dev/null
+    tools/package.sh morpheus "$build_dir" "$version" "$output" "$agents_dir" >/dev/null
+done
 # Check the packages against Debian policy.
-lintian --fail-on error,warning dist/*.deb
+lintian --fail-on error,warning "$output"/*.deb
+
 # Embed the digests in install.sh. A user who trusts that script does not need to trust the host of the other files.
-digests=$(cd dist && sha256sum ./*.deb ./*.tar.gz | sed 's| \./| |')
-awk -v digests="$digests" '{ if ($0 == "@DIGESTS@") print digests; else print }' packaging/install.sh >dist/install.sh
-chmod 755 dist/install.sh
-(cd dist && sha256sum ./*.deb ./*.tar.gz ./*.cdx.json install.sh | sed 's| \./| |' >SHA256SUMS)
+digests=$(cd "$output" && sha256sum -- *.deb *.tar.gz)
+DIGESTS=$digests awk '
+    $0 == "@DIGESTS@" { print ENVIRON["DIGESTS"]; next }
+    split($0, parts, "@RELEASE_URL@") == 2 { print parts[1] ENVIRON["DIST_URL"] parts[2]; next }
+    { print }' packaging/install.sh >"$output/install.sh"
+chmod 755 "$output/install.sh"
+(cd "$output" && sha256sum -- *.deb *.tar.gz *.cdx.json install.sh >SHA256SUMS)
+rm -rf dist
+mv "$output" dist
 ls -sh dist

@@ -8,11 +8,12 @@
 #   tools/install.sh clients     the Node.js and Python NATS clients, for `make test-full`
 #   tools/install.sh deny        cargo-deny, for `make deny`
 #   tools/install.sh nats-py     the Python NATS client, for tools/nats-py.sh
-#   tools/install.sh packages    zig and cargo-cyclonedx (compiled, which takes minutes), for `make dist`
+#   tools/install.sh packages    cargo-cyclonedx (compiled, which takes minutes), for `make dist`
 #   tools/install.sh pictures    the Python libraries for `make pictures`
 #   tools/install.sh prometheus  prometheus and promtool, for `make alerts`
 #   tools/install.sh webdav [python] [dufs]
 #                                WebDAV servers that Debian does not package (dufs is compiled, which takes minutes)
+#   tools/install.sh zig         zig and cargo-zigbuild, for `make dist`
 set -eu
 cd "$(dirname "$0")/.."
 mkdir -p .tools
@@ -111,7 +112,6 @@ case ${1:-} in
     nats-py) install_python_packages nats-py ;;
     packages)
         require lintian lintian
-        install_python_packages zig
         install_crate cyclonedx cargo-cyclonedx@0.5.10
         ;;
     pictures)
@@ -133,5 +133,6 @@ case ${1:-} in
             esac
         done
         ;;
+    zig) install_python_packages zig ;;
     *) sed -n 's/^#   //p' "$0" >&2; exit 2 ;;
 esac

@@ -17,7 +17,7 @@ record /home/you/.local/bin/morpheus --version
 as_user rm -r /home/you/.local
 # A file with the wrong digest must not be installed.
 cp -r /dist /damaged
-echo >>"$(echo /damaged/*.tar.gz)"
+for archive in /damaged/*.tar.gz; do echo >>"$archive"; done
 if as_user sh /damaged/install.sh --prefix /home/you/.local; then
     echo "install.sh accepted a damaged archive" >&2
     exit 1
@@ -26,10 +26,11 @@ fi
 apt-get update -q >/dev/null
 sh /dist/install.sh >/dev/null
 record morpheus --version
+"/usr/lib/morpheus/forest-agent-$(uname -m)" --version
 record morpheus plant local medium --name grove
 record morpheus status grove
 record morpheus grow grove --nodes 1
-apt-get install -y -q --reinstall /dist/*.deb >/dev/null
+apt-get install -y -q --reinstall /dist/*_"$(dpkg --print-architecture)".deb >/dev/null
 record morpheus status grove
 record morpheus teardown grove --yes
 as_user bash -c '. /usr/share/bash-completion/completions/morpheus && complete -p morpheus'

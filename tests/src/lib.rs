@@ -30,6 +30,7 @@ pub mod plain_snapshot;
 pub mod ports;
 pub mod process;
 pub mod readers;
+pub mod release;
 pub mod rogue_server;
 pub mod screen;
 pub mod secret_scan;

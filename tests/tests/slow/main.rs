@@ -6,6 +6,7 @@
 mod backup;
 mod clock_skew;
 mod cluster;
+mod commit_stamp;
 mod debian_package;
 mod engine_faults;
 mod flood;
@@ -14,6 +15,7 @@ mod hetzner_cloud;
 mod morpheus;
 mod nimsforest;
 mod platform;
+mod node_architecture;
 mod real_clients;
 mod register;
 mod revoke;

@@ -1,0 +1,174 @@
+//! An installed morpheus chooses the agent and nats-server for its nodes, without an option that names a file.
+//!
+//! The nodes have this machine's architecture, unless `FOREST_TEST_ARM64` names a directory with arm64 builds of
+//! `forest-agent` and `nats-server-VERSION`. That needs qemu-user as a binfmt_misc handler.
+
+use std::fs;
+use std::os::unix::fs::symlink;
+use std::path::{Path, PathBuf};
+
+use forest_tests::cloud::CloudServerSimulationMode;
+use forest_tests::cloud::cli_host::{run_command, stripped_agent_binary, wait_for_output};
+use forest_tests::command::RunningCommand;
+use forest_tests::executables::{built_binary, copy_executable, write_script};
+use forest_tests::nats::{self, OLDEST_SUPPORTED_VERSION};
+use forest_tests::wait::wait_until;
+
+use crate::common::cloud::{cloud_with_backing, healthy_cloud};
+use crate::common::ssh::{dir_entry_names, machines_with_share};
+
+/// The offset of `e_machine` in an ELF header.
+const ELF_MACHINE_OFFSET: usize = 18;
+/// Each architecture with its ELF machine number and a Hetzner server type.
+const ARCHITECTURES: [(&str, u8, &str); 2] = [("x86_64", 62, "cx23"), ("aarch64", 183, "cax11")];
+
+/// morpheus with the layout of a release, and with nats-servers in its cache of downloads.
+struct InstalledRelease {
+    home: PathBuf,
+    /// The architecture whose binaries run. Those for the other one only have its ELF header.
+    architecture: &'static str,
+}
+
+impl InstalledRelease {
+    fn new(home: &Path) -> Self {
+        let arm64_dir = std::env::var_os("FOREST_TEST_ARM64").map(PathBuf::from);
+        let architecture = if arm64_dir.is_some() { "aarch64" } else { std::env::consts::ARCH };
+        for dir in ["release/bin", "release/lib/morpheus", ".cache/morpheus"] {
+            fs::create_dir_all(home.join(dir)).unwrap();
+        }
+        copy_executable(&built_binary("morpheus"), &home.join("release/bin/morpheus"));
+        symlink("release/bin/morpheus", home.join("morpheus")).unwrap();
+        for (dir, name, native) in [
+            ("release/lib/morpheus", "forest-agent".to_owned(), stripped_agent_binary()),
+            (".cache/morpheus", format!("nats-server-{}", nats::NEWEST_VERSION), nats::server()),
+            (".cache/morpheus", format!("nats-server-{OLDEST_SUPPORTED_VERSION}"), nats::oldest_supported()),
+        ] {
+            let source = arm64_dir.as_ref().map_or(native, |dir| dir.join(&name));
+            for (suffix, machine, _) in ARCHITECTURES {
+                let path = home.join(dir).join(format!("{name}-{suffix}"));
+                copy_executable(&source, &path);
+                if suffix != architecture {
+                    // Without segments and sections, not even an emulator starts the file.
+                    let mut header = fs::read(&source).unwrap()[..64].to_vec();
+                    header[ELF_MACHINE_OFFSET] = machine;
+                    header[32..48].fill(0);
+                    fs::write(path, header).unwrap();
+                }
+            }
+        }
+        Self { home: home.to_owned(), architecture }
+    }
+
+    fn morpheus(&self) -> PathBuf {
+        self.home.join("morpheus")
+    }
+
+    /// Changes the bundled agent, as the installation of a newer release would, and returns its contents.
+    fn update_agent(&self) -> Vec<u8> {
+        let path = self.home.join(format!("release/lib/morpheus/forest-agent-{}", self.architecture));
+        let contents = [fs::read(&path).unwrap(), b"newer".to_vec()].concat();
+        fs::write(path, &contents).unwrap();
+        contents
+    }
+
+    /// Writes `spec.yaml`, with the older nats-server and the given keys.
+    fn write_spec(&self, keys: &str) {
+        let spec = format!("name: grove\nengine: {{ version: {OLDEST_SUPPORTED_VERSION} }}\n{keys}\n");
+        fs::write(self.home.join("spec.yaml"), spec).unwrap();
+    }
+}
+
+fn upgrade_line() -> String {
+    format!("upgrade grove --bundled-agent --engine-version {} --yes --json", nats::NEWEST_VERSION)
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn cloud_forest_gets_the_binaries_for_its_server_type_and_keeps_its_architecture() {
+    for (architecture, server_type, other_type) in [("aarch64", "cax11", "cx23"), ("x86_64", "cx23", "cax11")]
+    {
+        let (cloud, cli) = healthy_cloud();
+        cloud.api.project().capacity.clear();
+        let release = InstalledRelease::new(cli.home.path());
+        let run =
+            |line: &str| run_command(cli.command_with_binary(&release.morpheus(), &[]).args(line.split(' ')));
+
+        run(&format!("plant cloud small --name grove --server-type {server_type} --yes")).assert_exit_code(0);
+        run("grow grove --nodes 1 --yes").assert_exit_code(0);
+        let spec = format!("name: grove\nnodes: 2\nhetzner: {{ server_type: {other_type} }}");
+        fs::write(cli.path("spec.yaml"), spec).unwrap();
+        let refused = run("apply -f spec.yaml --yes --prune").assert_exit_code(78);
+
+        assert!(refused.stderr.contains("cannot mix architectures"), "{refused:?}");
+        let project = cloud.api.project();
+        let types: Vec<_> =
+            project.resources("servers").iter().map(|server| server["server_type"]["name"].clone()).collect();
+        assert_eq!(types, [server_type; 2]);
+        let files = dir_entry_names(&cloud.share_dir().join("bin"));
+        assert_eq!(files.iter().filter(|file| file.contains(architecture)).count(), 2, "{files:?}");
+    }
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn cloud_forest_is_applied_upgraded_and_replaced_with_the_binaries_of_a_release() {
+    let (cloud, cli) = cloud_with_backing(CloudServerSimulationMode::Machine);
+    let release = InstalledRelease::new(cli.home.path());
+    let run = |line: &str| {
+        run_command(cli.command_with_binary(&release.morpheus(), &[]).args(line.split(' ')))
+            .assert_exit_code(0)
+    };
+    let (_, _, server_type) =
+        ARCHITECTURES.into_iter().find(|(name, ..)| *name == release.architecture).unwrap();
+    release.write_spec(&format!("nodes: 1\nhetzner: {{ server_type: {server_type} }}"));
+    cloud.api.project().capacity.clear();
+    run("apply -f spec.yaml --yes");
+    cloud.grant_ssh_access(&cli);
+    let agent = release.update_agent();
+
+    assert_eq!(run(&upgrade_line()).json()["engines"][0]["after"], nats::NEWEST_VERSION);
+
+    let bin = cloud.share_dir().join("bin");
+    assert!(
+        dir_entry_names(&bin).iter().any(|file| fs::read(bin.join(file)).is_ok_and(|bytes| bytes == agent))
+    );
+
+    let args = ["replace", "grove", "grove-node-1", "--yes"];
+    let replace = RunningCommand::new(&mut cli.command_with_binary(&release.morpheus(), &args));
+    wait_until("the new server runs", || (cloud.server_hosts().len() == 2).then_some(()));
+    cloud.grant_ssh_access(&cli);
+    wait_for_output(replace).assert_exit_code(0);
+    assert_eq!(cloud.api.project().resources("servers")[0]["server_type"]["name"], server_type);
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn ssh_forest_is_applied_upgraded_replaced_and_grown_with_the_binaries_of_a_release() {
+    let machines = machines_with_share(3);
+    let release = InstalledRelease::new(machines.home.path());
+    for n in 1..=3 {
+        let uname = format!("#!/bin/sh\necho {}\n", release.architecture);
+        write_script(&machines.disk_path(n, "usr-local-bin/uname"), &uname);
+    }
+    let run = |line: &str| {
+        run_command(machines.command(release.morpheus().to_str().unwrap()).args(line.split(' ')))
+            .assert_exit_code(0)
+    };
+    release.write_spec("machines: [root@m1]");
+    run("apply -f spec.yaml --yes");
+    let agent = release.update_agent();
+    let has_new_agent = |n| fs::read(machines.disk_path(n, "usr-local-bin/forest-agent")).unwrap() == agent;
+
+    let dry_run = run("upgrade grove --bundled-agent --engine-version 2.99.0 --dry-run");
+    let go_architecture = if release.architecture == "aarch64" { "arm64" } else { "amd64" };
+    assert!(dry_run.stderr.contains(&format!("v2.99.0-linux-{go_architecture}.tar.gz")), "{dry_run:?}");
+    assert!(!has_new_agent(1));
+    assert_eq!(run(&upgrade_line()).json()["engines"][0]["after"], nats::NEWEST_VERSION);
+    assert!(has_new_agent(1));
+
+    // New nodes get the forest's own agent, even after another release has been installed.
+    release.update_agent();
+    run("replace grove grove-node-1 --machine root@m2 --yes");
+    run("grow grove --nodes 1 --machine root@m3 --yes");
+    assert!(has_new_agent(2) && has_new_agent(3));
+}

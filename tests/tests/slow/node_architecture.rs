@@ -1,14 +1,15 @@
 //! An installed morpheus chooses the agent and nats-server for its nodes, without an option that names a file.
 //!
 //! The nodes have this machine's architecture, unless `FOREST_TEST_ARM64` names a directory with arm64 builds of
-//! `forest-agent` and `nats-server-VERSION`. That needs qemu-user as a binfmt_misc handler.
+//! `forest-agent` and `nats-server-VERSION`. That needs qemu-user as a binfmt_misc handler. Upgrades are then
+//! only planned, because the agent would find the emulator in `/proc/PID/exe` and replace that.
 
 use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
-use forest_tests::cloud::CloudServerSimulationMode;
 use forest_tests::cloud::cli_host::{run_command, stripped_agent_binary, wait_for_output};
+use forest_tests::cloud::{CapturedCommandOutput, CloudServerSimulationMode};
 use forest_tests::command::RunningCommand;
 use forest_tests::executables::{built_binary, copy_executable, write_script};
 use forest_tests::nats::{self, OLDEST_SUPPORTED_VERSION};
@@ -63,12 +64,30 @@ impl InstalledRelease {
         self.home.join("morpheus")
     }
 
-    /// Changes the bundled agent, as the installation of a newer release would, and returns its contents.
-    fn update_agent(&self) -> Vec<u8> {
-        let path = self.home.join(format!("release/lib/morpheus/forest-agent-{}", self.architecture));
-        let contents = [fs::read(&path).unwrap(), b"newer".to_vec()].concat();
-        fs::write(path, &contents).unwrap();
-        contents
+    fn agent_path(&self) -> PathBuf {
+        self.home.join(format!("release/lib/morpheus/forest-agent-{}", self.architecture))
+    }
+
+    /// Changes the bundled agent, as the installation of a newer release would.
+    fn update_agent(&self) {
+        let contents = [fs::read(self.agent_path()).unwrap(), b"newer".to_vec()].concat();
+        fs::write(self.agent_path(), contents).unwrap();
+    }
+
+    /// Upgrades the agent and the engine with the morpheus commands that `run` executes. Returns the contents of the
+    /// agent that the forest must have afterwards.
+    fn upgrade(&self, run: impl Fn(&str) -> CapturedCommandOutput) -> Vec<u8> {
+        let dry_run = run("upgrade grove --bundled-agent --engine-version 2.99.0 --dry-run");
+        let go_architecture = if self.architecture == "aarch64" { "arm64" } else { "amd64" };
+        assert!(dry_run.stderr.contains(&format!("v2.99.0-linux-{go_architecture}.tar.gz")), "{dry_run:?}");
+        assert!(dry_run.stderr.contains(&format!("forest-agent-{}", self.architecture)), "{dry_run:?}");
+        if self.architecture == std::env::consts::ARCH {
+            self.update_agent();
+            let line =
+                format!("upgrade grove --bundled-agent --engine-version {} --json", nats::NEWEST_VERSION);
+            assert_eq!(run(&line).json()["engines"][0]["after"], nats::NEWEST_VERSION);
+        }
+        fs::read(self.agent_path()).unwrap()
     }
 
     /// Writes `spec.yaml`, with the older nats-server and the given keys.
@@ -76,10 +95,6 @@ impl InstalledRelease {
         let spec = format!("name: grove\nengine: {{ version: {OLDEST_SUPPORTED_VERSION} }}\n{keys}\n");
         fs::write(self.home.join("spec.yaml"), spec).unwrap();
     }
-}
-
-fn upgrade_line() -> String {
-    format!("upgrade grove --bundled-agent --engine-version {} --yes --json", nats::NEWEST_VERSION)
 }
 
 #[test]
@@ -124,10 +139,8 @@ fn cloud_forest_is_applied_upgraded_and_replaced_with_the_binaries_of_a_release(
     cloud.api.project().capacity.clear();
     run("apply -f spec.yaml --yes");
     cloud.grant_ssh_access(&cli);
-    let agent = release.update_agent();
 
-    assert_eq!(run(&upgrade_line()).json()["engines"][0]["after"], nats::NEWEST_VERSION);
-
+    let agent = release.upgrade(run);
     let bin = cloud.share_dir().join("bin");
     assert!(
         dir_entry_names(&bin).iter().any(|file| fs::read(bin.join(file)).is_ok_and(|bytes| bytes == agent))
@@ -156,14 +169,9 @@ fn ssh_forest_is_applied_upgraded_replaced_and_grown_with_the_binaries_of_a_rele
     };
     release.write_spec("machines: [root@m1]");
     run("apply -f spec.yaml --yes");
-    let agent = release.update_agent();
-    let has_new_agent = |n| fs::read(machines.disk_path(n, "usr-local-bin/forest-agent")).unwrap() == agent;
 
-    let dry_run = run("upgrade grove --bundled-agent --engine-version 2.99.0 --dry-run");
-    let go_architecture = if release.architecture == "aarch64" { "arm64" } else { "amd64" };
-    assert!(dry_run.stderr.contains(&format!("v2.99.0-linux-{go_architecture}.tar.gz")), "{dry_run:?}");
-    assert!(!has_new_agent(1));
-    assert_eq!(run(&upgrade_line()).json()["engines"][0]["after"], nats::NEWEST_VERSION);
+    let agent = release.upgrade(run);
+    let has_new_agent = |n| fs::read(machines.disk_path(n, "usr-local-bin/forest-agent")).unwrap() == agent;
     assert!(has_new_agent(1));
 
     // New nodes get the forest's own agent, even after another release has been installed.

@@ -10,7 +10,7 @@
 //! PREFIX/lib/morpheus/forest-agent-x86_64
 //! ```
 
-use std::env::consts::{ARCH, OS};
+use std::env::consts::ARCH;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
@@ -49,7 +49,7 @@ pub(crate) fn candidate_paths(name: &str, architecture: &str, env: &EnvironmentV
 pub(crate) fn runs_on_linux(contents: &[u8], architecture: &str) -> bool {
     match elf::parse_requirements(contents) {
         Ok(requirements) => requirements.architecture.name() == architecture,
-        Err(_) => contents.starts_with(b"#!") && OS == "linux" && ARCH == architecture,
+        Err(_) => contents.starts_with(b"#!") && forest_core::platform::is_linux() && ARCH == architecture,
     }
 }
 

@@ -18,6 +18,7 @@ mod engine;
 mod engine_dir;
 mod event_log;
 mod fault;
+mod file_events;
 mod firewall;
 mod health;
 mod instance_id;

@@ -1,31 +1,27 @@
 //! The prober: periodically probes the engine and the peers, and sends the results to the reconciler. It changes
 //! nothing.
+//!
+//! A probe runs at the poll interval, and also when the engine logs a line, the connection to a peer ends or the
+//! membership changes. While all peers are healthy, the number of its requests does not depend on the size of the forest.
 
 pub(crate) mod engine;
 mod local_clients;
 mod local_servers;
 mod nimsforest;
+mod peer_connection;
+mod peers;
 mod schedule;
 mod source_mismatch;
 mod unreachable_peers;
 
-use std::collections::BTreeSet;
-use std::io;
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use forest_core::ca::skew_invalidates_certificates;
-use forest_core::clock_skew::ClockSkew;
-use forest_core::nats_monitor::{Routez, RoutezEntry};
-use forest_core::registry::{RegisteredNode, RegistryNodeEntry};
-use futures::future::join_all;
-use jiff::Timestamp;
-use tokio::net::TcpStream;
+use forest_core::registry::RegisteredNode;
 use tokio::sync::{mpsc, watch};
 
 use crate::cluster::membership::witness_assignment_for;
-use crate::cluster::observe;
+use crate::cluster::observe::{self, PeerLeaderSearch};
 use crate::config::AgentSettings;
 use crate::engine::EngineProperties;
 use crate::nats::client::CachedNatsClient;
@@ -34,14 +30,15 @@ use crate::nats::monitor::{MonitoringClient, dial_address};
 use crate::nimsforest::proxy::ProxyErrorReceiver;
 use crate::node::{
     ClientCounts, EngineProbeResult, NodeHealthProbeResult, ObservedNodeState, ObservedShare,
-    PeerReachabilityResult, ProbedClusterState, SystemAccountEndpoint,
+    ProbedClusterState, SystemAccountEndpoint,
 };
-use crate::poll_schedule::idle_poll_interval;
-use crate::stream_inventory::StreamHealthReceiver;
+use crate::poll_schedule::{IDLE_RECHECK_INTERVAL, idle_poll_interval, next_aligned_tick};
+use crate::stream_inventory::{LocalServerConnections, StreamHealthReceiver, StreamInventoryGatherer};
 use crate::supervisor::ChildProcessStatus;
 use engine::{EngineHealthProber, EngineProbeAddresses};
 use local_clients::EngineClientCounter;
-use schedule::{ClusterMembershipFingerprint, MIN_PROBE_INTERVAL, fast_probe_interval};
+use peers::PeerReachabilityTracker;
+use schedule::{ClusterMembershipFingerprint, MIN_PROBE_INTERVAL, fast_probe_interval, min_probe_pause};
 use unreachable_peers::UnreachablePeerCache;
 
 /// Timeout of a single request in a health probe.
@@ -51,7 +48,7 @@ const LOG_TRIGGER_DELAY: Duration = Duration::from_secs(1);
 
 /// Runs the probe loop until the reconciler closes its channels. `engine_pid` carries the engine's pid, `status` its
 /// supervisor's status, and `observed` the observed state, which lists the peers. The results include the latest
-/// `stream_health`.
+/// `stream_health`, whose `gatherer` may use the connections of an idle prober.
 #[expect(clippy::disallowed_methods, reason = "probing is a periodic task")]
 pub async fn run(
     settings: Arc<AgentSettings>,
@@ -60,7 +57,7 @@ pub async fn run(
     mut observed: watch::Receiver<ObservedNodeState>,
     results: mpsc::Sender<NodeHealthProbeResult>,
     proxy_errors: Option<ProxyErrorReceiver>,
-    mut stream_health: StreamHealthReceiver,
+    (gatherer, mut stream_health): (StreamInventoryGatherer, StreamHealthReceiver),
 ) {
     let mut server_prober = match NodeServerProber::new() {
         Ok(prober) => prober,
@@ -71,40 +68,41 @@ pub async fn run(
     };
     let mut fast_probes = 0;
     let mut previous_trigger = ClusterMembershipFingerprint::default();
-    // Peers that had a route at the previous probe.
-    let mut routed_peers: BTreeSet<String> = BTreeSet::new();
+    let mut peer_tracker = PeerReachabilityTracker::default();
+    peer_tracker.set_silence_limit(settings.poll_interval);
+    let mut last_full_probe = Instant::now();
+    // The previous responses of a healthy engine, if nothing has happened since.
+    let mut baseline: Option<EngineProbeResult> = None;
     let mut unreachable_peers = UnreachablePeerCache::default();
     loop {
         let started_at = Instant::now();
         let pid = *engine_pid.borrow_and_update();
-        status.mark_unchanged();
+        let has_logged = status.borrow_and_update().has_changed();
         let state = observed.borrow().clone();
         let targets = unreachable_peers.peers_to_probe(&state.share.peers().peers, pid, started_at);
-        let servers = server_prober.run(&settings, &state, pid, &targets);
-        let peer_connects =
-            targets.iter().map(|peer| check_peer_reachable(peer, routed_peers.contains(peer.id.as_str())));
+        peer_tracker.set_peers(&targets);
+        peer_tracker.renew_oldest_connection(started_at);
+        if has_logged || started_at >= last_full_probe + IDLE_RECHECK_INTERVAL {
+            baseline = None;
+        }
+        if baseline.is_none() {
+            last_full_probe = started_at;
+        }
+        let servers = server_prober.run(&settings, &state, pid, &targets, baseline.take());
         let nimsforest_probe = nimsforest::probe_application(&state.nimsforest.runs, pid, started_at);
-        let probes = async { tokio::join!(servers, join_all(peer_connects), nimsforest_probe) };
-        let ((engine, view, clients), peer_connects, nimsforest_health) = tokio::select! {
-            outputs = probes => outputs,
+        let probes = Box::pin(async { tokio::join!(servers, nimsforest_probe) });
+        let ((engine, view, clients), nimsforest_health) = tokio::select! {
+            outputs = peer_tracker.dial_during(&settings, &state.share, started_at, probes) => outputs,
             // The engine process changed. The old one will not respond, so start again with the new one.
             Ok(()) = engine_pid.changed() => continue,
         };
-        let routes = engine.as_ref().and_then(|engine| engine.routez.as_ref().ok());
-        let peers = targets.into_iter().zip(peer_connects);
-        let own_entry = source_mismatch::own_entry(&settings, &state.share);
-        let own_entry = own_entry.as_ref();
-        let peers =
-            join_all(peers.map(|(peer, connect_result)| {
-                evaluate_peer(&settings, peer, connect_result, routes, own_entry)
-            }));
+        peer_tracker.set_routes(engine.as_ref().and_then(|engine| engine.routez.as_ref().ok()));
         let witness = probe_witness(&settings, &state.share, state.witness.pid, engine.as_ref(), &view);
-        let (peers, witness) = tokio::join!(peers, witness);
-        let peers = unreachable_peers.complete(peers);
+        let witness = peer_tracker.dial_during(&settings, &state.share, started_at, witness).await;
+        let peers = unreachable_peers.complete(peer_tracker.results());
         let latest_stream_health = stream_health.borrow_and_update().clone();
         let jetstream =
             engine.as_ref().and_then(|engine| engine.jetstream_usage(latest_stream_health)).map(Arc::new);
-        routed_peers = peers.iter().filter(|peer| peer.has_route).map(|peer| peer.node.clone()).collect();
         let proxy_error = proxy_errors.as_ref().and_then(|proxy_errors| proxy_errors.borrow().clone());
         let finished_at = Instant::now();
         let result = NodeHealthProbeResult {
@@ -130,6 +128,12 @@ pub async fn run(
         let is_transitioning =
             (result.engine.is_some() && !is_engine_ok) || trigger.is_membership_changing(&result);
         let is_healthy = is_engine_ok && !is_transitioning && !result.has_connectivity_problem();
+        let is_idle = state.is_idle && is_healthy;
+        let is_settled = is_idle && result.is_settled(&settings, &state.share);
+        let next_baseline = result.engine.as_ref().filter(|_| is_settled).cloned();
+        gatherer.share_connections(server_prober.connections().filter(|_| is_settled));
+        let is_waiting = !is_engine_ok || trigger.involves(settings.node.as_str());
+        let min_pause = min_probe_pause(targets.len(), is_waiting);
         if results.send(result).await.is_err() {
             return;
         }
@@ -137,25 +141,24 @@ pub async fn run(
         previous_trigger = trigger;
         // The interval is measured from start to start, so that a probe that waited for an unreachable peer does not
         // delay the next one.
-        let normal_delay = settings.poll_interval.saturating_sub(started_at.elapsed());
-        let is_idle = state.is_idle && is_healthy;
-        let max_delay = if is_idle {
-            idle_poll_interval(settings.poll_interval).saturating_sub(started_at.elapsed())
-        } else {
-            normal_delay
-        };
+        let interval =
+            if is_idle { idle_poll_interval(settings.poll_interval) } else { settings.poll_interval };
+        let due_at = if is_idle { next_aligned_tick(interval, started_at) } else { started_at + interval };
+        peer_tracker.set_silence_limit(interval);
+        let max_delay = due_at.saturating_duration_since(Instant::now());
         let delay = if is_transitioning {
-            fast_probe_interval(fast_probes, started_at.elapsed()).min(max_delay)
+            fast_probe_interval(fast_probes, started_at.elapsed()).max(min_pause).min(max_delay)
         } else {
             max_delay
         };
         tokio::select! {
-            () = tokio::time::sleep(delay.max(MIN_PROBE_INTERVAL.min(settings.poll_interval))) => {}
+            () = tokio::time::sleep(delay.max(MIN_PROBE_INTERVAL.min(settings.poll_interval))) => baseline = next_baseline,
+            () = peer_tracker.connection_lost() => {}
             changed = engine_pid.changed() => if changed.is_err() { return },
-            () = wait_for_state(&mut observed, |observed| ClusterMembershipFingerprint::from_observed(observed) != previous_trigger || (is_idle && !observed.is_idle)) => {}
+            () = wait_for_change(&mut observed, &previous_trigger, is_idle, finished_at + min_pause) => {}
             Ok(()) = stream_health.changed() => {}
             // An unhealthy engine may log endlessly and is already probed often enough.
-            () = wait_for_log_line(&mut status), if is_healthy => {}
+            () = wait_for_log_line(&status, finished_at + LOG_TRIGGER_DELAY), if is_healthy => {}
         }
     }
 }
@@ -166,15 +169,26 @@ struct NodeServerProber {
     monitor: MonitoringClient,
     system_client: CachedNatsClient,
     client_counter: EngineClientCounter,
+    leader_search: PeerLeaderSearch,
 }
 
 impl NodeServerProber {
     fn new() -> Result<Self, reqwest::Error> {
+        let engine = EngineHealthProber::new(REQUEST_TIMEOUT)?;
         Ok(Self {
-            engine: EngineHealthProber::new(REQUEST_TIMEOUT)?,
-            monitor: MonitoringClient::new(REQUEST_TIMEOUT)?,
+            monitor: engine.monitor().clone(),
+            engine,
+            leader_search: PeerLeaderSearch::default(),
             system_client: CachedNatsClient::default(),
             client_counter: EngineClientCounter::default(),
+        })
+    }
+
+    fn connections(&self) -> Option<LocalServerConnections> {
+        Some(LocalServerConnections {
+            monitor: self.monitor.clone(),
+            client: self.engine.connected_client()?.clone(),
+            system: self.system_client.connected()?.clone(),
         })
     }
 
@@ -185,15 +199,28 @@ impl NodeServerProber {
         state: &ObservedNodeState,
         pid: Option<u32>,
         peers: &[RegisteredNode],
+        baseline: Option<EngineProbeResult>,
     ) -> (Option<EngineProbeResult>, ProbedClusterState, ClientCounts) {
+        let baseline = baseline.filter(|_| self.engine.pid() == pid);
         self.engine.set_pid(pid);
-        let engine = if pid.is_some() { Some(self.engine.run(&engine_target(settings)).await) } else { None };
+        let target = engine_target(settings);
+        let engine = match (pid, baseline) {
+            (None, _) => None,
+            (Some(_), None) => Some(self.engine.run(&target).await),
+            (Some(_), Some(baseline)) => Some(self.engine.refresh(&target, baseline).await),
+        };
+        let founder = state.share.cluster_record().map(|record| record.founder.as_str());
         let process = engine.as_ref().zip(pid);
         let system_endpoint = SystemAccountEndpoint::select(settings, &state.cluster_member());
         let (mut view, local) = tokio::join!(
             observe::observe_cluster(&mut self.system_client, &self.monitor, process, system_endpoint, peers),
             self.client_counter.count(&self.monitor, settings.listen.monitor, process),
         );
+        if view.reported_leader.is_none() {
+            view.peer_reported_leader = self.leader_search.find(&self.monitor, peers, founder).await;
+        } else {
+            self.leader_search = PeerLeaderSearch::default();
+        }
         let servers = local_servers::probe(settings, state, &mut self.system_client, engine.as_ref()).await;
         view.foreign_routes = servers.foreign_routes;
         view.unsolicited_targets = servers.unsolicited_targets;
@@ -201,20 +228,25 @@ impl NodeServerProber {
     }
 }
 
-/// Waits until the observed state satisfies `predicate`.
-async fn wait_for_state(
+/// Waits until the membership differs from `previous` or the idle period ends, and at least until `earliest`.
+async fn wait_for_change(
     observed: &mut watch::Receiver<ObservedNodeState>,
-    predicate: impl FnMut(&ObservedNodeState) -> bool,
+    previous: &ClusterMembershipFingerprint,
+    was_idle: bool,
+    earliest: Instant,
 ) {
     // An error means that the sender is gone and the prober is about to stop.
-    let _ = observed.wait_for(predicate).await;
+    let _ =
+        observed.wait_for(|observed| !previous.matches(observed) || (was_idle && !observed.is_idle)).await;
+    tokio::time::sleep_until(earliest.into()).await;
 }
 
-/// Waits until the engine logs a line, as it does when a route closes or the leader changes.
-#[expect(clippy::disallowed_methods, reason = "the delay debounces log lines")]
-async fn wait_for_log_line(status: &mut watch::Receiver<ChildProcessStatus>) {
-    tokio::time::sleep(LOG_TRIGGER_DELAY).await;
-    let _ = status.changed().await;
+/// Waits until the engine logs a line, as it does when a route closes or the leader changes, and at least until
+/// `earliest`.
+async fn wait_for_log_line(status: &watch::Receiver<ChildProcessStatus>, earliest: Instant) {
+    // A clone is used, so that the change stays visible if the timer starts the next probe first.
+    let _ = status.clone().changed().await;
+    tokio::time::sleep_until(earliest.into()).await;
 }
 
 /// Probes the local witness. Its port is probed only if the meta group does not list it as current.
@@ -245,85 +277,4 @@ async fn probe_witness(
 fn engine_target(settings: &AgentSettings) -> EngineProbeAddresses {
     let client = EngineProperties::of(settings).has_fixed_client_port.then_some(settings.listen.client);
     EngineProbeAddresses { node: settings.node.clone(), monitor: settings.listen.monitor, client }
-}
-
-#[derive(Debug, thiserror::Error)]
-enum PeerConnectError {
-    #[error("TCP {port}: {err}")]
-    Failed { port: u16, err: io::Error },
-    #[error("TCP {port}: connect timed out after {} s", timeout.as_secs())]
-    TimedOut { port: u16, timeout: Duration },
-}
-
-impl PeerConnectError {
-    fn is_refused(&self) -> bool {
-        matches!(self, Self::Failed { err, .. } if err.kind() == io::ErrorKind::ConnectionRefused)
-    }
-}
-
-/// Checks that the peer's cluster port is reachable. If a route to the peer exists, reaching its monitoring port is
-/// enough, because every connection to the cluster port leaves two lines in the peer's log.
-async fn check_peer_reachable(target: &RegisteredNode, has_route: bool) -> Result<(), PeerConnectError> {
-    if has_route && try_connect(target.monitor_addr(), REQUEST_TIMEOUT / 2).await.is_ok() {
-        return Ok(());
-    }
-    try_connect(target.cluster_addr(), REQUEST_TIMEOUT).await
-}
-
-async fn try_connect(address: SocketAddr, timeout: Duration) -> Result<(), PeerConnectError> {
-    let port = address.port();
-    match tokio::time::timeout(timeout, TcpStream::connect(address)).await {
-        Ok(Ok(_)) => Ok(()),
-        Ok(Err(err)) => Err(PeerConnectError::Failed { port, err }),
-        Err(_) => Err(PeerConnectError::TimedOut { port, timeout }),
-    }
-}
-
-/// Returns the skew of the peer's clock if it makes the two servers reject each other's certificates.
-async fn harmful_clock_skew(settings: &AgentSettings, peer: &RegisteredNode) -> Option<ClockSkew> {
-    let request = crate::health::client::fetch_identity(peer.agent_addr());
-    let identity = tokio::time::timeout(REQUEST_TIMEOUT / 2, request).await.ok()?.ok()?;
-    ClockSkew::between(&identity.time, Timestamp::now())
-        .filter(|skew| skew_invalidates_certificates(*skew, settings.certificate_lifetime))
-}
-
-async fn evaluate_peer(
-    settings: &AgentSettings,
-    target: RegisteredNode,
-    connect_result: Result<(), PeerConnectError>,
-    routes: Option<&Routez>,
-    own_entry: Option<&RegistryNodeEntry>,
-) -> PeerReachabilityResult {
-    let reachable = connect_result.is_ok();
-    let error = connect_result.err();
-    let routes = routes.filter(|_| reachable).map_or(&[][..], |routez| &routez.routes);
-    let peer_route = routes.iter().find(|route| route.remote_name == target.id.as_str());
-    let has_route = peer_route.is_some();
-    let rtt = peer_route.and_then(RoutezEntry::round_trip);
-    // Suspect a firewall only if the connection was not refused and the peer is not on loopback, because a firewall
-    // drops packets silently.
-    let is_dropped = error.as_ref().is_some_and(|error| !error.is_refused());
-    let unlisted_source = match own_entry.filter(|_| is_dropped && !target.address.ip().is_loopback()) {
-        Some(own_entry) => source_mismatch::unlisted_source_address(target.agent_addr(), own_entry).await,
-        None => None,
-    };
-    let needs_tls_route = reachable && !has_route && EngineProperties::of(settings).secures_routes;
-    let clock_skew = if needs_tls_route { harmful_clock_skew(settings, &target).await } else { None };
-    let error = match error {
-        Some(error) if unlisted_source.is_some() => {
-            Some(format!("{error}; the peer sees a source address that is not in this node's registry entry"))
-        }
-        None if !has_route => Some("the peer is reachable but has no route to this node".to_owned()),
-        error => error.map(|error| error.to_string()),
-    };
-    PeerReachabilityResult {
-        node: target.id.into(),
-        address: target.address.to_string(),
-        reachable,
-        has_route,
-        rtt,
-        error,
-        unlisted_source,
-        clock_skew,
-    }
 }

@@ -10,6 +10,8 @@
 //! without a hint (within a minute on an idle share). Watching by path is therefore safe, even if nothing is mounted.
 //! The directory is never listed, because others may put thousands of files in it. On an idle share only the
 //! directory's timestamp is polled, which every lease changes. That takes one request instead of three.
+//!
+//! A registry on a local disk needs no polling, so there the thread sleeps until the kernel reports a change.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -24,6 +26,7 @@ use tokio::sync::{mpsc, watch};
 
 use crate::atomic_file::{FileIdentity, file_identity, identity_from_metadata};
 use crate::config::AgentSettings;
+use crate::file_events::FileChangeSubscriber;
 
 /// Duration of fast polling of the registry files after a change, because one change is usually followed by more.
 const FAST_POLL_TTL: Duration = Duration::from_secs(10);
@@ -37,12 +40,15 @@ struct RegistryPollIntervals {
     idle: Duration,
     /// Maximum time for which polling the registry directory's timestamp replaces polling the files.
     full_poll: Duration,
+    /// Whether to try file events. On the share, finding out that there are none would cost a request.
+    may_have_events: bool,
 }
 
 const LOCAL_DISK_INTERVALS: RegistryPollIntervals = RegistryPollIntervals {
     active: Duration::from_millis(25),
     idle: Duration::from_secs(1),
     full_poll: Duration::ZERO,
+    may_have_events: true,
 };
 /// Poll intervals for a registry on the share. The kernel queries the file server at most once a second, however often
 /// we poll.
@@ -50,6 +56,7 @@ const SHARE_INTERVALS: RegistryPollIntervals = RegistryPollIntervals {
     active: Duration::from_millis(250),
     idle: Duration::from_secs(2),
     full_poll: FULL_POLL_INTERVAL,
+    may_have_events: false,
 };
 
 /// Delay after which a new write is certain to get a later whole-second mtime, provided the file server's clock runs at
@@ -60,7 +67,8 @@ const MTIME_SETTLE_DELAY: Duration = Duration::from_millis(1100);
 /// returned.
 #[derive(Debug)]
 pub struct RegistryWatcher {
-    _stop_on_drop: thread_mpsc::Sender<()>,
+    /// Holds the only sender of the channel that wakes the thread.
+    _stop_on_drop: Arc<thread_mpsc::SyncSender<()>>,
 }
 
 /// Receiver of notifications that the registry or the secrets files changed.
@@ -108,21 +116,34 @@ impl RegistryWatcher {
     ) -> io::Result<(Self, RegistryChangeReceiver)> {
         let (notify_tx, notifications) = mpsc::channel(1);
         let (deadline_tx, poll_deadline) = watch::channel(Instant::now());
-        let (stop_tx, stop_rx) = thread_mpsc::channel();
-        let work = move || run_watch_loop(&dir, files, intervals, &notify_tx, &deadline_tx, &stop_rx);
+        let (wake_tx, wake_rx) = thread_mpsc::sync_channel(1);
+        let wake_tx = Arc::new(wake_tx);
+        let weak_wake_tx = Arc::downgrade(&wake_tx);
+        let events = FileChangeSubscriber::new(move || {
+            if let Some(wake_tx) = weak_wake_tx.upgrade() {
+                // A full channel means that the thread is about to wake up.
+                let _ = wake_tx.try_send(());
+            }
+        });
+        let work =
+            move || run_watch_loop(&dir, files, intervals, &notify_tx, &deadline_tx, &events, &wake_rx);
         std::thread::Builder::new().name("registry-watch".to_owned()).spawn(work)?;
-        Ok((Self { _stop_on_drop: stop_tx }, RegistryChangeReceiver { notifications, poll_deadline }))
+        Ok((Self { _stop_on_drop: wake_tx }, RegistryChangeReceiver { notifications, poll_deadline }))
     }
 }
 
+#[expect(clippy::disallowed_methods, reason = "the delay debounces file events")]
 fn run_watch_loop(
     dir: &Path,
     files: [PathBuf; 3],
     intervals: RegistryPollIntervals,
     notify_tx: &mpsc::Sender<()>,
     deadline_tx: &watch::Sender<Instant>,
-    stop_rx: &thread_mpsc::Receiver<()>,
+    events: &FileChangeSubscriber,
+    wake_rx: &thread_mpsc::Receiver<()>,
 ) {
+    let parents = files.iter().filter_map(|file| file.parent());
+    let directories: BTreeSet<PathBuf> = parents.chain([dir]).map(Path::to_owned).collect();
     let (change_tx, changes) = thread_mpsc::channel();
     let Some(mut watched) = WatchedRegistryFiles::new(files, change_tx) else { return };
     let mut last_identity = None;
@@ -130,13 +151,16 @@ fn run_watch_loop(
     let mut last_poll = Instant::now();
     let mut renotify_at: Option<Instant> = None;
     loop {
+        let polled_at = Instant::now();
+        let has_events =
+            intervals.may_have_events && directories.iter().all(|path| events.subscribe_once(path));
         let dir_identity = file_identity(dir);
         if std::mem::replace(&mut last_identity, dir_identity) != dir_identity {
             last_change = Instant::now();
         }
         let is_active = last_change.elapsed() < FAST_POLL_TTL;
         if is_active || last_poll.elapsed() >= intervals.full_poll {
-            watched.poll();
+            watched.poll(has_events);
             last_poll = Instant::now();
         }
         let has_changed = changes.try_iter().count() > 0;
@@ -146,12 +170,21 @@ fn run_watch_loop(
             let _ = notify_tx.try_send(());
             renotify_at = has_changed.then(|| Instant::now() + MTIME_SETTLE_DELAY);
         }
-        let interval = if is_active { intervals.active } else { intervals.idle };
+        let interval = if has_events {
+            renotify_at
+                .map_or(FULL_POLL_INTERVAL, |renotify_at| renotify_at.saturating_duration_since(polled_at))
+        } else if is_active {
+            intervals.active
+        } else {
+            intervals.idle
+        };
         if dir_identity.is_some() {
             deadline_tx.send_replace(Instant::now() + interval + MTIME_SETTLE_DELAY);
         }
-        if stop_rx.recv_timeout(interval) != Err(RecvTimeoutError::Timeout) {
-            return;
+        match wake_rx.recv_timeout(interval) {
+            Ok(()) => std::thread::sleep(intervals.active.saturating_sub(polled_at.elapsed())),
+            Err(RecvTimeoutError::Timeout) => {}
+            Err(RecvTimeoutError::Disconnected) => return,
         }
     }
 }
@@ -193,8 +226,9 @@ impl WatchedRegistryFiles {
     }
 
     /// Polls the registry and the secrets files. Creation, deletion and a change of file type are detected here, because
-    /// `PollWatcher` would list a directory and cannot watch a missing path.
-    fn poll(&mut self) {
+    /// `PollWatcher` would list a directory and cannot watch a missing path. If the directories `have_events`, it is not
+    /// run, because it would report each change again after the thread has gone to sleep.
+    fn poll(&mut self, have_events: bool) {
         let mut is_any_watched = false;
         for (file, last_identity) in self.files.iter().zip(&mut self.identities) {
             let current = std::fs::symlink_metadata(file).ok().filter(std::fs::Metadata::is_file);
@@ -216,7 +250,7 @@ impl WatchedRegistryFiles {
             };
             let _ = self.change_tx.send(());
         }
-        if is_any_watched {
+        if is_any_watched && !have_events {
             let _ = self.watcher.poll();
         }
     }
@@ -289,7 +323,7 @@ mod tests {
         changes.poll_deadline.changed().await.unwrap();
         assert!(changes.is_watcher_healthy(checked_at));
         assert!(
-            !changes.is_watcher_healthy(Instant::now() + FAST_POLL_TTL),
+            !changes.is_watcher_healthy(Instant::now() + FULL_POLL_INTERVAL * 2),
             "a hung poll makes the watcher unhealthy"
         );
     }

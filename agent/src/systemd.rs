@@ -1,5 +1,7 @@
 //! Notifications to systemd: ready, watchdog, reloading, stopping and the status line.
 
+use std::time::Duration;
+
 use sd_notify::NotifyState;
 
 use crate::node::CheckResults;
@@ -7,13 +9,14 @@ use crate::node::CheckResults;
 /// Sends notifications to systemd through `NOTIFY_SOCKET`. It does nothing if that variable is not set.
 #[derive(Debug, Clone, Copy)]
 pub struct SystemdNotifier {
-    watchdog_enabled: bool,
+    /// The time within which systemd expects a ping, if its watchdog is enabled.
+    pub watchdog_timeout: Option<Duration>,
 }
 
 impl SystemdNotifier {
     /// Creates a notifier, reading from the environment whether systemd's watchdog is enabled.
     pub fn from_env() -> Self {
-        Self { watchdog_enabled: sd_notify::watchdog_enabled().is_some() }
+        Self { watchdog_timeout: sd_notify::watchdog_enabled() }
     }
 
     /// Reports to systemd that the reconciler and `/health` are running.
@@ -23,7 +26,7 @@ impl SystemdNotifier {
 
     /// Pings systemd's watchdog, if it is enabled, to show that the reconciler is making progress.
     pub fn ping_watchdog(self) {
-        if self.watchdog_enabled {
+        if self.watchdog_timeout.is_some() {
             send(&[NotifyState::Watchdog]);
         }
     }

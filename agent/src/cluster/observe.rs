@@ -1,10 +1,10 @@
 //! Observes the cluster: the meta group, and whether any member reports a meta leader. All requests are read-only.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use forest_core::nats_monitor::Jsz;
 use forest_core::registry::RegisteredNode;
-use futures::future::join_all;
+use futures::stream::{FuturesUnordered, StreamExt as _};
 
 use crate::engine::store::options::ReportedJetStreamStore;
 use crate::nats::client::CachedNatsClient;
@@ -13,7 +13,45 @@ use crate::nats::system::{self, MetaGroup};
 use crate::nats::witness_replicas::{self, StreamReplicaOnQuorumWitness};
 use crate::node::{EngineProbeResult, ProbedClusterState, SystemAccountEndpoint};
 
-/// Probes the cluster. `engine` is the latest probe result of the local engine, with its pid at that time.
+/// Pause between two searches of all peers for a meta leader, for each peer beyond the second.
+const SEARCH_PAUSE_PER_PEER: Duration = Duration::from_millis(100);
+
+/// Finds a peer that reports a meta leader, usually with requests to only one of them.
+///
+/// Every result comes from a new response. A leader may be found a few seconds late, which is safe, because a node that
+/// knows of no leader only waits.
+#[derive(Debug, Default)]
+pub struct PeerLeaderSearch {
+    /// The peer that reported a leader at the previous search.
+    last_source: Option<String>,
+    next_full_search: Option<Instant>,
+}
+
+impl PeerLeaderSearch {
+    /// Returns one of `peers` and the leader that it reports. In a new forest, the `founder` is the first to have one.
+    pub async fn find(
+        &mut self,
+        monitor: &MonitoringClient,
+        peers: &[RegisteredNode],
+        founder: Option<&str>,
+    ) -> Option<(String, String)> {
+        let pause = SEARCH_PAUSE_PER_PEER * u32::try_from(peers.len().saturating_sub(2)).unwrap_or(u32::MAX);
+        let now = Instant::now();
+        let is_full_search_due = now >= *self.next_full_search.get_or_insert(now + pause);
+        let preferred = self.last_source.as_deref().or(founder.filter(|_| !is_full_search_due));
+        let (first, others): (Vec<_>, Vec<_>) =
+            peers.iter().partition(|peer| Some(peer.id.as_str()) == preferred);
+        let mut found = find_peer_with_leader(monitor, &first).await;
+        if found.is_none() && (is_full_search_due || self.last_source.is_some()) {
+            found = find_peer_with_leader(monitor, &others).await;
+            self.next_full_search = Some(Instant::now() + pause);
+        }
+        self.last_source = found.as_ref().map(|(peer, _)| peer.clone());
+        found
+    }
+}
+
+/// Probes the cluster through the local engine. `engine` is its latest probe result, with its pid at that time.
 pub async fn observe_cluster(
     cached_client: &mut CachedNatsClient,
     monitor: &MonitoringClient,
@@ -29,14 +67,14 @@ pub async fn observe_cluster(
     let jsz = local_engine.and_then(|(probe, _)| probe.jsz.as_ref().ok());
     let reported_leader = jsz.and_then(meta_leader_name);
     let meta_group_size = jsz.and_then(|jsz| jsz.meta_cluster.as_ref()).map_or(0, |meta| meta.cluster_size);
-    let mut peer_reported_leader = None;
     let mut meta_group = None;
     let mut witness_replicas = Vec::new();
     match (&reported_leader, sys) {
-        (None, _) => peer_reported_leader = find_peer_with_leader(monitor, peers).await,
-        (Some(_), Some(sys)) => {
+        (None, _) => {}
+        (Some(leader), Some(sys)) => {
+            let leader_id = local_engine.and_then(|(probe, _)| probe.routez.as_ref().ok()?.server_id(leader));
             (meta_group, witness_replicas) =
-                query_system_account(cached_client, sys, monitor.request_timeout()).await;
+                query_system_account(cached_client, sys, leader_id, monitor.request_timeout()).await;
         }
         (Some(leader), None) => {
             let own_jsz = local_engine.filter(|(probe, _)| probe.node.as_str() == leader).and(jsz);
@@ -54,7 +92,6 @@ pub async fn observe_cluster(
         reported_leader,
         store: jsz.and_then(ReportedJetStreamStore::from_jsz),
         meta_group_size,
-        peer_reported_leader,
         meta_group,
         witness_replicas,
         ..ProbedClusterState::default()
@@ -68,16 +105,23 @@ fn meta_leader_name(jsz: &Jsz) -> Option<String> {
 
 async fn find_peer_with_leader(
     monitor: &MonitoringClient,
-    peers: &[RegisteredNode],
+    peers: &[&RegisteredNode],
 ) -> Option<(String, String)> {
-    let queries = peers.iter().map(|peer| async move {
-        let addr = peer.monitor_addr();
-        let leader = meta_leader_name(&monitor.jsz(addr).await.ok()?)?;
-        // Check the server name, because the address may now belong to an unrelated server.
-        let varz = monitor.varz(addr).await.ok()?;
-        (varz.server_name == peer.id.as_str()).then(|| (peer.id.to_string(), leader))
-    });
-    join_all(queries).await.into_iter().flatten().next()
+    let mut queries: FuturesUnordered<_> = peers.iter().map(|peer| ask_for_leader(monitor, peer)).collect();
+    while let Some(response) = queries.next().await {
+        if response.is_some() {
+            return response;
+        }
+    }
+    None
+}
+
+async fn ask_for_leader(monitor: &MonitoringClient, peer: &RegisteredNode) -> Option<(String, String)> {
+    let addr = peer.monitor_addr();
+    let leader = meta_leader_name(&monitor.jsz(addr).await.ok()?)?;
+    // Check the server name, because the address may now belong to an unrelated server.
+    let varz = monitor.varz(addr).await.ok()?;
+    (varz.server_name == peer.id.as_str()).then(|| (peer.id.to_string(), leader))
 }
 
 /// Fetches the meta group from the leader's monitoring port, for nodes without a system account user. Returns `None` if
@@ -95,6 +139,7 @@ async fn fetch_group_from_leader(
 async fn query_system_account(
     cached_client: &mut CachedNatsClient,
     endpoint: SystemAccountEndpoint,
+    leader_id: Option<&str>,
     request_timeout: Duration,
 ) -> (Option<MetaGroup>, Vec<StreamReplicaOnQuorumWitness>) {
     let SystemAccountEndpoint { address, credentials, witness } = endpoint;
@@ -113,7 +158,7 @@ async fn query_system_account(
         }
     };
     let (group, witness_replicas) =
-        futures::join!(system::fetch_meta_group(&nats, request_timeout), on_witness);
+        futures::join!(system::fetch_meta_group_from(&nats, leader_id, request_timeout), on_witness);
     (
         group.map_err(log_failure).unwrap_or_default(),
         witness_replicas.map_err(log_failure).unwrap_or_default(),

@@ -23,6 +23,7 @@ use crate::nats::client::NatsClient;
 use crate::nats::error::NatsServerRequestError;
 use crate::nats::source_position::SourcePinOutcome;
 use crate::node::{NodeStatusSnapshot, ObservedNodeState};
+use crate::poll_schedule::aligned_interval;
 use crate::stream_inventory::StreamInventoryGatherer;
 use plan::{ReplicaCountChange, ReplicaRestoreLimits, plan_replica_restore};
 
@@ -76,10 +77,10 @@ impl ReplicaCountRestorer {
     }
 
     /// Keeps the state of MQTT clients replicated, and notifies `new_records` when a stream is to be scaled up.
-    #[expect(clippy::disallowed_methods, reason = "the delay is the interval of a periodic check")]
     async fn replicate_mqtt_state(&self, new_records: &Notify) {
+        let mut timer = aligned_interval(MQTT_INTERVAL);
         loop {
-            sleep(MQTT_INTERVAL).await;
+            timer.tick().await;
             let Some(membership) = self.membership_if_mqtt_is_enabled() else { continue };
             let nodes =
                 (membership.routed_peers.len() + 1).saturating_sub(membership.limits.replaced_nodes.len());

@@ -219,7 +219,7 @@ async fn serve(
         observed_rx.clone(),
         probe_tx,
         proxy_errors,
-        stream_health,
+        (streams.clone(), stream_health),
     ));
     let (_registry_watcher, registry_changes) =
         RegistryWatcher::start(&settings).map_err(|err| AgentCliCommandError::new(Reason::NoThread, err))?;

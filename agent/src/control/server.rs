@@ -10,13 +10,14 @@ use forest_core::wait::Poller;
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
-use tokio::time::{interval, timeout};
+use tokio::time::timeout;
 
 use super::operations::{ControlOperation, DaemonHandles};
 use super::protocol::{ControlConnection, ControlProgress, DaemonIdentity, DaemonMessage};
 use super::socket;
 use crate::atomic_file::device_and_inode;
 use crate::fault::Fault;
+use crate::poll_schedule::aligned_interval;
 
 /// Maximum size of a request in bytes. The largest one contains a path.
 pub(super) const MAX_REQUEST_BYTES: u64 = 16 << 10;
@@ -58,7 +59,7 @@ async fn accept_connections(
 ) -> io::Result<()> {
     let path = socket::path(&daemon.settings);
     let own_inode = device_and_inode(&path);
-    let mut socket_check = interval(SOCKET_CHECK_INTERVAL);
+    let mut socket_check = aligned_interval(SOCKET_CHECK_INTERVAL);
     loop {
         tokio::select! {
             accepted = listener.accept() => {

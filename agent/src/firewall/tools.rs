@@ -17,7 +17,7 @@ use crate::fault::{Fault, format_chain};
 /// Timeout for one command. nft normally finishes within milliseconds, and ufw within half a second.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(15);
 /// The file that records whether ufw is enabled.
-const UFW_CONF_PATH: &str = "/etc/ufw/ufw.conf";
+pub const UFW_CONF_PATH: &str = "/etc/ufw/ufw.conf";
 /// The files in which ufw stores its rules.
 const UFW_RULES_PATHS: [&str; 2] = ["/etc/ufw/user.rules", "/etc/ufw/user6.rules"];
 

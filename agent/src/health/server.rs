@@ -64,7 +64,7 @@ impl FromRef<HealthHandlerState> for SnapshotReceiver {
 
 /// Keep-alive interval of an event stream. It must be below the 30 s idle timeout.
 const SSE_KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
-/// Time without a reconciler heartbeat after which `/livez` fails. The heartbeat comes every second.
+/// Time without a reconciler heartbeat after which `/livez` fails. An idle node has one at least every ten seconds.
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The running HTTP server for the health endpoints.

@@ -118,6 +118,11 @@ impl NatsClient {
         &self.client
     }
 
+    /// Returns whether the connection is up and no request on it has timed out.
+    pub fn is_reliable(&self) -> bool {
+        self.client.connection_state() == State::Connected && !self.had_timeout.load(Ordering::Relaxed)
+    }
+
     /// Measures a round trip by sending a message to this client through the server.
     ///
     /// # Errors
@@ -269,6 +274,11 @@ pub struct CachedNatsClient {
 }
 
 impl CachedNatsClient {
+    /// Returns the cached connection, unless it is down or due to be replaced.
+    pub fn connected(&self) -> Option<&NatsClient> {
+        self.cached.as_ref().map(|(_, _, nats)| nats).filter(|nats| nats.is_reliable())
+    }
+
     /// Drops the cached connection if it uses credentials other than `user`, because it would retry with them forever.
     pub fn drop_if_credentials_differ(&mut self, user: &Credentials) {
         self.cached.take_if(|(_, cached, _)| cached.as_ref() != Some(user));

@@ -48,7 +48,19 @@ impl NatsClient {
     /// Checks that the JetStream API responds, including the part that the meta leader serves.
     pub async fn check_api_ready(&self, request_timeout: Duration) -> Result<(), NatsServerRequestError> {
         hedge_request(|| self.request("$JS.API.INFO", "".into(), request_timeout)).await?;
-        hedge_request(|| self.request("$JS.API.STREAM.NAMES", "".into(), request_timeout)).await.map(drop)
+        self.check_meta_leader_responds(request_timeout).await
+    }
+
+    /// Checks that the meta leader responds to a JetStream API request.
+    pub async fn check_meta_leader_responds(
+        &self,
+        request_timeout: Duration,
+    ) -> Result<(), NatsServerRequestError> {
+        // An offset beyond the last stream keeps the response small.
+        const EMPTY_PAGE: &str = r#"{"offset":1000000000}"#;
+        hedge_request(|| self.request("$JS.API.STREAM.NAMES", EMPTY_PAGE.into(), request_timeout))
+            .await
+            .map(drop)
     }
 
     /// Asks the leader of `stream` to hand over to the replica on `node`.

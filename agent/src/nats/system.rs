@@ -2,6 +2,7 @@
 //! request has a timeout.
 
 use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use forest_core::nats_monitor::{Connz, Jsz, Routez, ServerPingInfo};
@@ -53,6 +54,11 @@ impl MetaGroup {
         self
     }
 
+    /// Returns whether the leader lists a member by a placeholder. Unlike a server name, that contains spaces.
+    pub fn has_unnamed_member(&self) -> bool {
+        self.members.iter().any(|member| member.name.contains(' '))
+    }
+
     pub fn has_member(&self, name: &str) -> bool {
         self.members.iter().any(|member| member.name == name)
     }
@@ -88,10 +94,25 @@ pub async fn fetch_meta_group(
     nats: &NatsClient,
     request_timeout: Duration,
 ) -> Result<Option<MetaGroup>, NatsServerRequestError> {
+    fetch_meta_group_from(nats, None, request_timeout).await
+}
+
+/// Fetches the meta group like [`fetch_meta_group`], but first asks only the server with the id `leader_id`. A request
+/// to all servers makes each of them work, although only the leader responds.
+pub async fn fetch_meta_group_from(
+    nats: &NatsClient,
+    leader_id: Option<&str>,
+    request_timeout: Duration,
+) -> Result<Option<MetaGroup>, NatsServerRequestError> {
     let subject = "$SYS.REQ.SERVER.PING.JSZ";
+    let leader_subject = leader_id.map(|id| format!("$SYS.REQ.SERVER.{id}.JSZ"));
+    let is_first_attempt = AtomicBool::new(true);
     // Only the leader responds to this request, so it times out if there is none.
     let request = json!({"leader_only": true}).to_string();
-    let response = hedge_request(|| nats.try_request(subject, request.clone().into(), request_timeout));
+    let response = hedge_request(|| {
+        let direct = leader_subject.as_deref().filter(|_| is_first_attempt.swap(false, Ordering::Relaxed));
+        nats.try_request(direct.unwrap_or(subject), request.clone().into(), request_timeout)
+    });
     let Some(mut reply) = response.await? else { return Ok(None) };
     let data = reply.get_mut("data").map(Value::take).unwrap_or_else(|| json!({}));
     Ok(MetaGroup::from_jsz(&nats.parse_response(subject, data)?))

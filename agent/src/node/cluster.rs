@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use forest_core::registry::RegisteredNode;
 
 use crate::config::AgentSettings;
+use crate::nats::system::MetaGroup;
 use crate::node::{ClusterJoinSlotTracker, NodeHealthProbeResult, ObservedShare, ProbedClusterState};
 
 /// Minimum interval between probes that count towards a missing route. A server redials only once a second.
@@ -58,7 +59,10 @@ impl ObservedCluster {
                 .unwrap_or((pid, probe.finished_at))
         });
         let mut view = probe.view.clone();
-        view.meta_group = view.meta_group.map(|group| group.resolve_names(&share.known_server_names()));
+        // Listing the known names is costly in a large forest.
+        if view.meta_group.as_ref().is_some_and(MetaGroup::has_unnamed_member) {
+            view.meta_group = view.meta_group.map(|group| group.resolve_names(&share.known_server_names()));
+        }
         let has_changed = *self.view != view;
         self.view = Arc::new(view);
         has_changed

@@ -33,10 +33,10 @@ pub struct ForeignRoutes {
 
 impl ForeignRoutes {
     /// Finds the foreign routes among `routes`. Without a registry there are no members to compare with.
-    pub fn find(
+    pub fn find<'a>(
         settings: &AgentSettings,
         observed: &ObservedNodeState,
-        routes: &[RoutezEntry],
+        routes: impl IntoIterator<Item = &'a RoutezEntry>,
         is_complete: bool,
     ) -> Self {
         let Some(snapshot) = &observed.share.registry else { return Self::default() };

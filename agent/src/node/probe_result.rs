@@ -8,11 +8,15 @@ use forest_core::id::NodeId;
 use forest_core::nats_monitor::{Healthz, Jsz, Routez, Varz};
 use forest_core::streams::StreamHealthReport;
 
+use crate::config::AgentSettings;
+use crate::engine::EngineProperties;
 use crate::nats::client::PubSubRoundTripResult;
 use crate::nats::error::NatsServerRequestError;
 use crate::nats::liveness::{LivenessProbeResult, PortProbeResult};
 use crate::node::nats_checks::{check_jetstream, check_server};
-use crate::node::{NimsforestApplicationProbeResult, PeerReachabilityResult, ProbedClusterState};
+use crate::node::{
+    NimsforestApplicationProbeResult, ObservedShare, PeerReachabilityResult, ProbedClusterState,
+};
 
 /// Maximum duration of a health probe of the local servers: five sequential requests that each take almost their full
 /// timeout.
@@ -105,6 +109,25 @@ impl NodeHealthProbeResult {
     /// missing.
     pub fn has_connectivity_problem(&self) -> bool {
         self.is_api_unreachable() || self.has_missing_route()
+    }
+
+    /// Returns whether the forest is healthy and has exactly the members that it should have, so that no decision is
+    /// waiting for a timeout. It is never true with NimsForest, whose failover depends on regular passes.
+    pub fn is_settled(&self, settings: &AgentSettings, share: &ObservedShare) -> bool {
+        let (Some(record), Some(group)) = (share.cluster_record(), &self.view.meta_group) else {
+            return false;
+        };
+        let nodes = self.peers.len() + 1;
+        !EngineProperties::of(settings).has_standby_server
+            && record.join_slots.is_empty()
+            && record.leaving.is_none()
+            && record.witness.as_ref().is_none_or(|witness| nodes < 3 && !witness.retiring)
+            && group.members.len() == nodes + usize::from(record.witness.is_some())
+            && group.members.iter().all(|member| member.current)
+            && self.peers.iter().all(|peer| peer.has_route)
+            && self.view.foreign_routes.servers.is_empty()
+            && self.is_engine_healthy()
+            && self.is_jetstream_healthy()
     }
 
     /// Returns whether the `nats:server` check passes.

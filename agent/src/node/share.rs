@@ -36,6 +36,8 @@ pub struct ObservedShare {
     pub registry: Option<Arc<RegistrySnapshot>>,
     /// The forest's secrets, read from the share or cached by a previous run.
     pub secrets: Option<Arc<SecretsSnapshot>>,
+    /// Time at which an idle node last confirmed that the registry and the secrets are as it has read them.
+    pub confirmed_at: Option<Instant>,
     /// Names of the quarantined corrupt registry files next to the registry.
     pub quarantined_files: Arc<[String]>,
     /// Time at which this node was removed from the registry on purpose.
@@ -47,9 +49,16 @@ impl ObservedShare {
     #[must_use]
     pub fn is_fresh(&self, settings: &AgentSettings) -> bool {
         let limit = settings.poll_interval * MAX_FRESH_POLL_INTERVALS + FRESHNESS_MARGIN;
-        let is_recent = |time: Option<Instant>| time.is_some_and(|time| time.elapsed() <= limit);
+        let is_recent =
+            |time: Option<Instant>| time.is_some_and(|time| self.known_current_at(time).elapsed() <= limit);
         is_recent(self.registry.as_ref().and_then(|read| read.read_at))
             && is_recent(self.secrets.as_ref().and_then(|read| read.read_at))
+    }
+
+    /// Returns the last time at which a file that was read at `read_at` was known to be unchanged.
+    #[must_use]
+    pub fn known_current_at(&self, read_at: Instant) -> Instant {
+        self.confirmed_at.map_or(read_at, |confirmed_at| confirmed_at.max(read_at))
     }
 
     /// Returns the cluster's bootstrap record from the secrets that were last read.

@@ -8,7 +8,7 @@ use forest_core::id::NodeId;
 use forest_core::nats_monitor::Varz;
 
 use crate::engine::nimsforest::client_port;
-use crate::nats::client::{CachedNatsClient, PubSubRoundTripResult};
+use crate::nats::client::{CachedNatsClient, NatsClient, PubSubRoundTripResult};
 use crate::nats::error::NatsServerRequestError;
 use crate::nats::liveness::{self, PortProbeResult};
 use crate::nats::monitor::{MonitoringClient, dial_address};
@@ -48,6 +48,50 @@ impl EngineHealthProber {
     /// Sets the pid of the engine process that the next health probe checks.
     pub fn set_pid(&mut self, pid: Option<u32>) {
         self.pid = pid;
+    }
+
+    pub(super) fn pid(&self) -> Option<u32> {
+        self.pid
+    }
+
+    pub(super) fn monitor(&self) -> &MonitoringClient {
+        &self.monitor
+    }
+
+    pub(super) fn connected_client(&self) -> Option<&NatsClient> {
+        self.nats_client.connected()
+    }
+
+    /// Probes an engine that was healthy at the `previous` probe and has logged nothing since. Cancel safe.
+    ///
+    /// Both ports and the meta leader must respond as in [`Self::run`], but all requests are sent at once, `/varz` and
+    /// `/jsz` replace `/healthz`, and the routes are listed only if their number has changed.
+    pub(super) async fn refresh(
+        &mut self,
+        target: &EngineProbeAddresses,
+        previous: EngineProbeResult,
+    ) -> EngineProbeResult {
+        let Some(client) = self.connected_client().cloned() else { return self.run(target).await };
+        let timeout = self.monitor.request_timeout();
+        let (varz, jsz, round_trip, api) = tokio::join!(
+            self.monitor.varz(target.monitor),
+            self.monitor.jsz(target.monitor),
+            client.round_trip(timeout),
+            client.check_meta_leader_responds(timeout),
+        );
+        let mut result = EngineProbeResult { varz, jsz, round_trip, api, ..previous };
+        match (&result.varz, &result.routez) {
+            (Ok(varz), Ok(routez)) if varz.routes == routez.routes.len() => {}
+            (Ok(_), _) => result.routez = self.monitor.routez(target.monitor).await,
+            (Err(err), _) => {
+                result.healthz = Err(err.clone());
+                result.routez = Err(err.clone());
+                let client_address = self.client_address.map(dial_address);
+                result.port_status =
+                    liveness::probe_ports(dial_address(target.monitor), client_address, timeout).await;
+            }
+        }
+        result
     }
 
     /// Sends all health probe requests to the engine and returns their results. Cancel safe.

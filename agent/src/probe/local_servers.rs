@@ -45,8 +45,8 @@ pub(super) async fn probe(
         Some(witness_assignment_for(observed.share.cluster_record()?, settings.node.as_str())?.name.clone())
     });
     let ingress = observed.ingress.pid.map(|_| ingress_server_name(&settings.node));
-    let witness_id = witness.as_ref().and_then(|name| server_id(engine_routes, name));
-    let ingress_id = ingress.as_ref().and_then(|name| server_id(engine_routes, name));
+    let witness_id = witness.as_ref().and_then(|name| engine_routes.server_id(name));
+    let ingress_id = ingress.as_ref().and_then(|name| engine_routes.server_id(name));
     // Without a meta group the engine may be starting, and a connection attempt would only delay the probe.
     let should_ask = observed.cluster.view.meta_group.is_some() && witness_id.or(ingress_id).is_some();
     let nats = match SystemAccountEndpoint::select(settings, &observed.cluster_member())
@@ -76,20 +76,13 @@ pub(super) async fn probe(
     }
     let is_complete =
         witness.is_some() == witness_routes.is_some() && ingress.is_some() == ingress_routes.is_some();
-    let mut routes = engine_routes.routes.clone();
-    routes.extend(witness_routes.into_iter().chain(ingress_routes).flat_map(|routez| routez.routes));
+    let servers = [Some(engine_routes), witness_routes.as_ref(), ingress_routes.as_ref()];
+    let routes = servers.into_iter().flatten().flat_map(|routez| &routez.routes);
     LocalServersProbeResult {
-        foreign_routes: ForeignRoutes::find(settings, observed, &routes, is_complete),
+        foreign_routes: ForeignRoutes::find(settings, observed, routes, is_complete),
         unsolicited_targets,
         external_clients: if ingress.is_some() { ingress_clients } else { Some(0) },
     }
-}
-
-/// Returns the id of the server `name`, if the engine has a route to it.
-fn server_id<'a>(engine_routes: &'a Routez, name: &str) -> Option<&'a str> {
-    let route = engine_routes.routes.iter().find(|route| route.remote_name == name)?;
-    // The id becomes part of a subject.
-    Some(route.remote_id.as_str()).filter(|id| id.bytes().all(|byte| byte.is_ascii_alphanumeric()))
 }
 
 async fn list_routes(nats: Option<&NatsClient>, server_id: Option<&str>) -> Option<Routez> {

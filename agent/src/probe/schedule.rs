@@ -1,10 +1,11 @@
 //! Probe schedule: probes are frequent while the cluster is changing, and back off if the change takes long. This
 //! module does no I/O.
 
-use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use forest_core::cluster_record::SharedClusterRecord;
+use forest_core::registry::PeerSet;
 
 use crate::node::{NodeHealthProbeResult, ObservedNodeState};
 
@@ -15,23 +16,40 @@ const FAST_PROBE_BACKOFF_THRESHOLD: u32 = 20;
 /// Cap on the probe duration used to estimate load. A slower probe was waiting for a response, which says nothing about
 /// how busy this machine is.
 const MAX_COUNTED_PROBE_DURATION: Duration = Duration::from_millis(100);
+/// Pause between two probes for each peer beyond the second, on a node that is waiting for a change of the cluster.
+const WAITING_PAUSE_PER_PEER: Duration = Duration::from_millis(10);
+/// The same pause on a healthy node that only observes the change.
+const OBSERVING_PAUSE_PER_PEER: Duration = Duration::from_millis(30);
+const MAX_PROBE_PAUSE: Duration = Duration::from_secs(1);
 
-/// The cluster record, node ids and server pids. Any change to them triggers an immediate health probe.
+/// The cluster record, peers and server pids. Any change to them triggers a health probe.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct ClusterMembershipFingerprint {
     record: Option<SharedClusterRecord>,
-    nodes: BTreeSet<String>,
+    nodes: Arc<PeerSet>,
     server_pids: [Option<u32>; 2],
 }
 
 impl ClusterMembershipFingerprint {
     pub(super) fn from_observed(observed: &ObservedNodeState) -> Self {
         let server_pids = [observed.engine.pid(), observed.witness.pid];
-        Self {
-            record: observed.share.cluster_record().cloned(),
-            nodes: observed.share.peers().node_ids(),
-            server_pids,
-        }
+        Self { record: observed.share.cluster_record().cloned(), nodes: observed.share.peers(), server_pids }
+    }
+
+    /// Returns whether `observed` has this fingerprint, without copying anything.
+    pub(super) fn matches(&self, observed: &ObservedNodeState) -> bool {
+        self.server_pids == [observed.engine.pid(), observed.witness.pid]
+            && self.record.as_ref() == observed.share.cluster_record()
+            && self.nodes == observed.share.peers()
+    }
+
+    /// Returns whether `node` is joining, leaving or hosting the witness, so that others may be waiting for it.
+    pub(super) fn involves(&self, node: &str) -> bool {
+        self.record.as_ref().is_some_and(|record| {
+            record.join_slots.iter().any(|slot| slot.node == node)
+                || record.leaving.as_ref().is_some_and(|leaving| leaving.node == node)
+                || record.witness.as_ref().is_some_and(|witness| witness.node == node)
+        })
     }
 
     /// Returns whether a server is joining, leaving or catching up. Always false on a node without an engine, because
@@ -55,9 +73,24 @@ pub(super) fn fast_probe_interval(fast_probes: u32, probe_duration: Duration) ->
     doubled.max(probe_duration.min(MAX_COUNTED_PROBE_DURATION) * 2)
 }
 
+/// Returns the minimum pause between two probes while the membership changes. The responses grow with the number of
+/// `peers`, so the pause does too. A new engine process or a lost peer is probed regardless of it.
+pub(super) fn min_probe_pause(peers: usize, is_waiting: bool) -> Duration {
+    let per_peer = if is_waiting { WAITING_PAUSE_PER_PEER } else { OBSERVING_PAUSE_PER_PEER };
+    per_peer.saturating_mul(u32::try_from(peers.saturating_sub(2)).unwrap_or(u32::MAX)).min(MAX_PROBE_PAUSE)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn pause_between_probes_grows_with_the_forest_and_is_shorter_on_a_waiting_node() {
+        assert_eq!(min_probe_pause(2, false), Duration::ZERO);
+        assert!(min_probe_pause(14, true) < min_probe_pause(29, true));
+        assert!(min_probe_pause(29, true) < min_probe_pause(29, false));
+        assert_eq!(min_probe_pause(usize::MAX, true), MAX_PROBE_PAUSE);
+    }
 
     #[test]
     fn health_probe_interval_during_cluster_changes_starts_at_50_ms_and_backs_off() {

@@ -105,6 +105,11 @@ impl StoreErrorHintTracker {
         Some(hint)
     }
 
+    /// Returns whether the log has recently suggested a failed write.
+    pub(super) fn has_recent_write_error(&self, now: Instant) -> bool {
+        self.own_write_error.recent(now).or(self.any_write_error.recent(now)).is_some()
+    }
+
     /// Records that a probe has confirmed `hint`.
     pub(super) fn confirm(&mut self, hint: StoreWriteErrorHint) {
         if self.pid == Some(hint.pid) {

@@ -11,6 +11,7 @@ mod children;
 mod crash_cause;
 mod diagnosis;
 mod events;
+mod host_changes;
 mod log_errors;
 mod nimsforest_runs;
 mod publish;
@@ -21,6 +22,7 @@ pub mod state_machine;
 mod step_runner;
 mod store_probe;
 mod task;
+mod timers;
 mod watchdog;
 
 pub use children::ChildSupervisors;

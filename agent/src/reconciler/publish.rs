@@ -58,6 +58,19 @@ impl NodeStatusPublisher {
         self.outputs.observed.send_replace(observed.clone());
     }
 
+    /// Publishes the time at which the share was confirmed to be unchanged. No task waits for that, so none is woken.
+    pub(super) fn publish_share_confirmation(&self, confirmed_at: Instant) {
+        self.outputs.observed.send_if_modified(|observed| {
+            observed.share.confirmed_at = Some(confirmed_at);
+            false
+        });
+    }
+
+    /// Returns the age of the published snapshot.
+    pub(super) fn snapshot_age(&self) -> Duration {
+        self.outputs.snapshots.borrow().last_heartbeat.elapsed()
+    }
+
     pub(super) fn publish_engine_pid(&self, pid: Option<u32>) {
         self.outputs.engine_pid.send_if_modified(|published| std::mem::replace(published, pid) != pid);
     }

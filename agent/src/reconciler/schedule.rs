@@ -3,60 +3,85 @@
 
 use std::time::{Duration, Instant};
 
-use crate::poll_schedule::IdlePollingTracker;
+use crate::poll_schedule::{IDLE_RECHECK_INTERVAL, IdlePollingTracker};
 use crate::reconciler::step_runner::ShareAccess;
 
-/// Maximum time between reads of the share, even if no change is detected.
-const SHARE_REREAD_INTERVAL: Duration = Duration::from_secs(60);
+/// Minimum number of passes within the lifetime of a certificate, whose renewal no event announces.
+const PASSES_PER_CERTIFICATE: u32 = 100;
+
+/// The inputs of the steps for which a change would have been reported.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum UnchangedStepInputs {
+    Nothing,
+    Share,
+    /// The share, this host and the cluster.
+    All,
+}
+
+/// The work for one tick of the poll timer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum PeriodicWork {
+    Pass(ShareAccess),
+    /// The results of the last pass still hold.
+    Confirm,
+}
 
 /// The schedule of the reconcile passes that no event has triggered.
 pub(super) struct PeriodicPassSchedule {
-    poll_interval: Duration,
     pub(super) activity: IdlePollingTracker,
+    /// Maximum time between two passes that check everything.
+    recheck_interval: Duration,
     /// Start time of the last scheduled reconcile pass that read the share.
     last_share_read: Instant,
 }
 
 impl PeriodicPassSchedule {
-    pub(super) fn new(poll_interval: Duration, now: Instant) -> Self {
-        Self { poll_interval, activity: IdlePollingTracker::new(now), last_share_read: now }
+    pub(super) fn new(certificate_lifetime: Duration, now: Instant) -> Self {
+        let recheck_interval = IDLE_RECHECK_INTERVAL.min(certificate_lifetime / PASSES_PER_CERTIFICATE);
+        Self { activity: IdlePollingTracker::new(now), recheck_interval, last_share_read: now }
     }
 
-    /// Handles a tick of the poll timer. If a pass is due, returns whether it reads the share.
-    ///
-    /// Every read is a network request, made by every node for as long as it runs. An idle node therefore skips most of
-    /// them while `is_share_watched`, which means that something else detects changes and an unresponsive share.
-    pub(super) fn try_start_pass(&mut self, is_share_watched: bool, now: Instant) -> Option<ShareAccess> {
-        if !self.activity.try_start_poll(self.poll_interval, now) {
-            return None;
+    /// Returns the work for a poll that is due. An idle node does not read what is `unchanged`, because a pass takes
+    /// hundreds of system calls, and every read of the share is a network request.
+    pub(super) fn next_work(&mut self, unchanged: UnchangedStepInputs, now: Instant) -> PeriodicWork {
+        let may_skip = self.activity.is_idle(now) && now < self.last_share_read + self.recheck_interval;
+        match unchanged {
+            UnchangedStepInputs::All if may_skip => PeriodicWork::Confirm,
+            UnchangedStepInputs::Share if may_skip => PeriodicWork::Pass(ShareAccess::Skip),
+            _ => {
+                self.last_share_read = now;
+                PeriodicWork::Pass(ShareAccess::Read)
+            }
         }
-        if is_share_watched
-            && self.activity.is_idle(now)
-            && now < self.last_share_read + SHARE_REREAD_INTERVAL
-        {
-            return Some(ShareAccess::Skip);
-        }
-        self.last_share_read = now;
-        Some(ShareAccess::Read)
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use super::UnchangedStepInputs::{All, Nothing, Share};
     use super::*;
 
-    #[test]
-    fn pass_skips_the_share_only_while_the_node_is_idle_and_the_share_is_watched_and_was_read_recently() {
+    const FULL_PASS: PeriodicWork = PeriodicWork::Pass(ShareAccess::Read);
+
+    fn schedule(certificate_lifetime: Duration) -> impl FnMut(u64, UnchangedStepInputs) -> PeriodicWork {
         let start = Instant::now();
-        let mut schedule = PeriodicPassSchedule::new(Duration::from_secs(1), start);
-        let mut tick = |seconds, is_share_watched| {
-            schedule.try_start_pass(is_share_watched, start + Duration::from_secs(seconds))
-        };
-        assert_eq!(tick(1, true), Some(ShareAccess::Read), "the node is not idle yet");
-        assert_eq!(tick(40, true), Some(ShareAccess::Skip));
-        assert_eq!(tick(41, true), None, "an idle node polls less often");
-        assert_eq!(tick(50, false), Some(ShareAccess::Read));
-        assert_eq!(tick(105, true), Some(ShareAccess::Skip));
-        assert_eq!(tick(110, true), Some(ShareAccess::Read), "the last read was a minute ago");
+        let mut schedule = PeriodicPassSchedule::new(certificate_lifetime, start);
+        move |seconds, unchanged| schedule.next_work(unchanged, start + Duration::from_secs(seconds))
+    }
+
+    #[test]
+    fn unchanged_inputs_are_skipped_only_while_the_node_is_idle_and_they_were_read_recently() {
+        let mut tick = schedule(Duration::from_hours(24));
+        assert_eq!(tick(1, All), FULL_PASS, "the node is not idle yet");
+        assert_eq!(tick(40, Share), PeriodicWork::Pass(ShareAccess::Skip));
+        assert_eq!(tick(50, Nothing), FULL_PASS);
+        assert_eq!(tick(105, All), PeriodicWork::Confirm);
+        assert_eq!(tick(110, All), FULL_PASS, "the last read was a minute ago");
+    }
+
+    #[test]
+    fn no_pass_is_skipped_if_certificates_expire_within_minutes() {
+        let mut tick = schedule(Duration::from_mins(2));
+        assert_eq!([tick(40, All), tick(45, All)], [FULL_PASS; 2]);
     }
 }

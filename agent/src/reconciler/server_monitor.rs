@@ -23,6 +23,8 @@ use crate::reconciler::watchdog::{FreeDiskSpaceLevel, ServerHangWatchdog};
 
 /// Free bytes below which JetStream's next writes are likely to fail.
 const DISK_FULL_THRESHOLD: u64 = 32 << 20;
+/// Free bytes below which even an idle node checks its disks every second.
+const AMPLE_SPACE_THRESHOLD: u64 = 2 << 30;
 
 /// Owner of the hang watchdogs and of the disk check that they depend on.
 pub(super) struct RunningServerMonitor {
@@ -45,6 +47,8 @@ struct DiskCheckResult {
     /// Whether the file systems of both the engine's log and its store are completely full. Failed writes are then not
     /// logged.
     log_and_store_full: bool,
+    /// Whether both disks are unlikely to fill up between two checks of an idle node.
+    has_ample_space: bool,
     /// Device and inode of the store directory.
     store_inode: Option<(u64, u64)>,
 }
@@ -68,6 +72,13 @@ impl RunningServerMonitor {
             last_disk_check: DiskCheckResult::default(),
             settings,
         }
+    }
+
+    /// Returns whether a disk is nearly full or a server has logged a failed write, which calls for frequent checks.
+    pub(super) fn is_disk_at_risk(&self, now: Instant) -> bool {
+        !self.last_disk_check.has_ample_space
+            || self.engine_hints.has_recent_write_error(now)
+            || self.witness_hints.has_recent_write_error(now)
     }
 
     /// Starts a disk check in the background. Returns `false` if the previous one is still running.
@@ -196,19 +207,25 @@ impl RunningServerMonitor {
 fn check_disks(settings: &AgentSettings) -> DiskCheckResult {
     let store = &settings.engine.data_dir;
     let state = &settings.state_dir;
+    let free = [free_bytes(store), free_bytes(state)];
     DiskCheckResult {
-        engine: disk_space(store),
-        witness: disk_space(state),
+        engine: disk_space(free[0]),
+        witness: disk_space(free[1]),
+        has_ample_space: free.iter().all(|bytes| *bytes >= Some(AMPLE_SPACE_THRESHOLD)),
         log_and_store_full: has_no_free_blocks(store) && has_no_free_blocks(state),
         store_inode: device_and_inode(store),
     }
 }
 
-/// Classifies the free space on the file system of `dir`.
-fn disk_space(dir: &Path) -> FreeDiskSpaceLevel {
-    match rustix::fs::statvfs(dir).map(|stat| stat.f_bavail.saturating_mul(stat.f_frsize)) {
-        Ok(free) if free < DISK_FULL_THRESHOLD => FreeDiskSpaceLevel::Full,
-        Ok(free) if free < 2 * DISK_FULL_THRESHOLD => FreeDiskSpaceLevel::Low,
+fn free_bytes(dir: &Path) -> Option<u64> {
+    rustix::fs::statvfs(dir).ok().map(|stat| stat.f_bavail.saturating_mul(stat.f_frsize))
+}
+
+/// Classifies the free space of a file system.
+fn disk_space(free_bytes: Option<u64>) -> FreeDiskSpaceLevel {
+    match free_bytes {
+        Some(free) if free < DISK_FULL_THRESHOLD => FreeDiskSpaceLevel::Full,
+        Some(free) if free < 2 * DISK_FULL_THRESHOLD => FreeDiskSpaceLevel::Low,
         _ => FreeDiskSpaceLevel::Sufficient,
     }
 }

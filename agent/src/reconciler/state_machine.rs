@@ -30,6 +30,8 @@ const MAX_STAGES: usize = 24;
 pub enum ReconcileEvent {
     /// The poll timer fired, or a change calls for a reconcile pass.
     PassRequested,
+    /// Nothing that the steps read has changed since the last pass, except for the steps from `check_from` on.
+    InputsUnchanged { check_from: Option<ReconcileStepName> },
     /// A reconcile step's check has finished.
     Checked(ReconcileStepName, Result<ReconcileStepSyncStatus, Fault>),
     /// Applying a reconcile step has finished.
@@ -122,6 +124,19 @@ impl ReconcileStateMachine {
                 Vec::new()
             }
             ReconcileEvent::PassRequested => self.check_from(0, now),
+            // A check that hangs or has failed must not be reported as confirmed.
+            ReconcileEvent::InputsUnchanged { .. }
+                if self.is_in_pass() || self.first_out_of_sync().is_some() =>
+            {
+                self.handle_event(ReconcileEvent::PassRequested, now, jitter)
+            }
+            ReconcileEvent::InputsUnchanged { check_from } => {
+                let index = check_from.and_then(|step| self.index(step)).unwrap_or(self.records.len());
+                for (_, record) in &mut self.records[..index] {
+                    record.checked_at = Some(now);
+                }
+                self.check_from(index, now)
+            }
             ReconcileEvent::Checked(step, result) => self.handle_checked(step, result, now),
             ReconcileEvent::Applied(step, result) => self.handle_applied(step, result, now, jitter),
         }

@@ -2,7 +2,6 @@
 //! reconciler's loop and have timeouts, so a step that hangs blocks nothing else.
 
 use std::collections::HashMap;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use forest_core::reason::Reason;
@@ -11,7 +10,7 @@ use futures::stream::{FuturesUnordered, StreamExt};
 
 use crate::fault::Fault;
 use crate::log_repeats::RepeatedLogFilter;
-use crate::node::{ObservedNodeState, ObservedShare, ObservedStateUpdate};
+use crate::node::ObservedNodeState;
 use crate::reconciler::state_machine::{
     ReconcileAction, ReconcileEvent, ReconcileStateMachine, ReconcileStepState,
 };
@@ -78,6 +77,13 @@ impl ReconcileStepRunner {
         self.advance(ReconcileEvent::PassRequested, observed);
     }
 
+    /// Renews the results of the steps without a pass, because their inputs are known to be unchanged. A running ingress
+    /// server is still checked, because only its step probes it.
+    pub(super) fn confirm_unchanged(&mut self, observed: &ObservedNodeState) {
+        let check_from = observed.ingress.pid.map(|_| ReconcileStepName::Ingress);
+        self.advance(ReconcileEvent::InputsUnchanged { check_from }, observed);
+    }
+
     /// Makes the rest of the current pass read the share.
     pub(super) fn require_share_read(&mut self) {
         self.share_access = ShareAccess::Read;
@@ -140,7 +146,7 @@ impl ReconcileStepRunner {
             let Some((_, step)) = self.steps.iter().find(|(known, _)| *known == name) else { continue };
             let quota = self.thread_quotas.entry(name).or_default().clone();
             self.jobs.push(match action {
-                ReconcileAction::Check(_) => match self.cached_check(name, &observed.share) {
+                ReconcileAction::Check(_) => match self.cached_check(name) {
                     Some(outcome) => std::future::ready(FinishedStepJob::Checked(name, outcome)).boxed(),
                     None => quota.limit(run_check(name, step.check_with(observed))).boxed(),
                 },
@@ -153,28 +159,11 @@ impl ReconcileStepRunner {
     }
 
     /// Returns the cached check result of a reconcile step that reads the share, if this pass skips the share.
-    fn cached_check(
-        &self,
-        name: ReconcileStepName,
-        share: &ObservedShare,
-    ) -> Option<ReconcileStepCheckOutcome> {
+    fn cached_check(&self, name: ReconcileStepName) -> Option<ReconcileStepCheckOutcome> {
         let record = self.machine.record(name).filter(|_| self.share_access == ShareAccess::Skip)?;
         let ReconcileStepState::InSync(detail) = &record.state else { return None };
-        let updates = match name {
-            ReconcileStepName::Share => Vec::new(),
-            ReconcileStepName::Secrets => {
-                let mut snapshot = share.secrets.clone()?;
-                Arc::make_mut(&mut snapshot).read_at = Some(Instant::now());
-                vec![ObservedStateUpdate::Secrets(snapshot)]
-            }
-            ReconcileStepName::Registry => {
-                let mut snapshot = share.registry.clone()?;
-                Arc::make_mut(&mut snapshot).read_at = Some(Instant::now());
-                vec![ObservedStateUpdate::Registry(snapshot)]
-            }
-            _ => return None,
-        };
-        Some(ReconcileStepCheckOutcome::new(Ok(ReconcileStepSyncStatus::InSync(detail.clone())), updates))
+        matches!(name, ReconcileStepName::Share | ReconcileStepName::Secrets | ReconcileStepName::Registry)
+            .then(|| Ok(ReconcileStepSyncStatus::InSync(detail.clone())).into())
     }
 }
 

@@ -7,7 +7,6 @@ use std::time::{Duration, Instant};
 use forest_core::reason::Reason;
 use futures::FutureExt;
 use tokio::sync::{Notify, mpsc};
-use tokio::time::MissedTickBehavior;
 
 use crate::config::AgentSettings;
 use crate::engine::configured_engine;
@@ -15,19 +14,18 @@ use crate::node::{ChildProcessName, NodeHealthProbeResult, ObservedNodeState};
 use crate::reconciler::checks::HealthCheckInputs;
 use crate::reconciler::children::{ChildStatusReceivers, ChildSupervisors};
 use crate::reconciler::diagnosis::EngineExitDiagnoser;
+use crate::reconciler::host_changes::HostChangeDetector;
 use crate::reconciler::nimsforest_runs::track_runs;
 use crate::reconciler::publish::{NodeStatusPublisher, ReconcilerOutputs, STOPPING_STEP};
-use crate::reconciler::schedule::PeriodicPassSchedule;
+use crate::reconciler::schedule::{PeriodicPassSchedule, PeriodicWork, UnchangedStepInputs};
 use crate::reconciler::server_monitor::RunningServerMonitor;
 use crate::reconciler::shutdown::{AgentStopOrReload, ShutdownRequests};
 use crate::reconciler::step_runner::{FinishedStepJob, ReconcileStepRunner, ShareAccess};
+use crate::reconciler::timers::{HEARTBEAT_INTERVAL, ReconcilerTimers};
 use crate::registry_watcher::RegistryChangeReceiver;
 use crate::steps::{OrderedSteps, ReconcileStepCheckOutcome, ReconcileStepName, ReconcileStepSyncStatus};
 use crate::supervisor::ChildProcessControlRequest;
 use crate::systemd::SystemdNotifier;
-
-/// Heartbeat interval. The reconciler signals liveness at least this often, regardless of `poll_interval`.
-const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The channels on which the rest of the agent notifies the reconciler.
 pub struct ReconcilerInbox {
@@ -52,6 +50,9 @@ pub struct Reconciler {
     last_probe: Option<NodeHealthProbeResult>,
     steps: ReconcileStepRunner,
     schedule: PeriodicPassSchedule,
+    host_changes: HostChangeDetector,
+    /// Whether the last probe found the forest healthy and complete.
+    is_forest_settled: bool,
     children: ChildSupervisors,
     status: ChildStatusReceivers,
     monitor: RunningServerMonitor,
@@ -74,7 +75,9 @@ impl Reconciler {
             observed,
             last_probe: None,
             steps: ReconcileStepRunner::new(steps, settings.poll_interval.max(Duration::from_secs(1))),
-            schedule: PeriodicPassSchedule::new(settings.poll_interval, Instant::now()),
+            schedule: PeriodicPassSchedule::new(settings.certificate_lifetime, Instant::now()),
+            host_changes: HostChangeDetector::new(&settings),
+            is_forest_settled: false,
             status: children.subscribe(),
             children,
             monitor: RunningServerMonitor::new(Arc::clone(&settings)),
@@ -90,70 +93,75 @@ impl Reconciler {
     /// Cancel safety: every `select!` branch awaits only a receiver, a timer or a background job, none of which loses
     /// data when another branch completes first.
     pub async fn run(mut self, mut inbox: ReconcilerInbox) -> AgentStopOrReload {
-        let mut poll_timer = tokio::time::interval(self.settings.poll_interval);
-        poll_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut heartbeat = tokio::time::interval(HEARTBEAT_INTERVAL.min(self.settings.poll_interval));
-        heartbeat.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut timers = ReconcilerTimers::normal(self.settings.poll_interval);
         self.systemd.notify_ready();
         self.stop_engine_if_removed();
         loop {
+            self.adjust_timers(&mut timers);
             let mut skip_publish = false;
             tokio::select! {
-                            _ = poll_timer.tick() => skip_publish = !self.handle_poll_tick(&inbox.registry_changes),
-                            _ = heartbeat.tick() => {
-                                self.systemd.ping_watchdog();
-                                // The state is published when the disk check finishes.
-                                skip_publish = self.monitor.start_disk_check();
-                            }
-                            Some(has_store_changed) = self.monitor.finish_disk_check() => {
-                                self.update_hangs();
-                                if has_store_changed {
-                                    self.reconcile_now();
-                                }
-                            }
-                            Some(job) = self.steps.next_finished() => match job {
-                                FinishedStepJob::Checked(name, outcome) => {
-                                    self.handle_checked(name, outcome);
-                                    // Do not publish in the middle of a pass. The next check starts at once, and the heartbeat
-                                    // publishes if one hangs.
-                                    skip_publish = self.steps.machine().is_in_pass();
-                                }
-                                FinishedStepJob::Applied(name, result, duration) => {
-                                    self.publisher.record_apply(name, result.is_ok(), duration);
-            // The crashes of an ingress server with a previous configuration are no reason to back off.
-            if name == ReconcileStepName::Ingress && result.is_ok() {
-            self.children.ingress.retry_now();
-            }
-                                    self.steps.record_apply(name, result, &self.observed);
-                                }
-                            },
-                            Some(result) = self.diagnoser.next_finished() => {
-                                let is_crash_loop = self.status.engine.borrow().crash_loop;
-                                if self.diagnoser.record_result(result, is_crash_loop) {
-                                    self.children.engine.retry_now();
-                                }
-                            }
-                            Ok(()) = self.status.engine.changed() => self.handle_engine_status(),
-                            Ok(()) = self.status.witness.changed() => self.handle_witness_status(),
-                            Ok(()) = self.status.ingress.changed() => self.handle_ingress_status(),
-                            Ok(()) = self.observed.nimsforest.failover_status.0.changed() => self.reconcile_now(),
-                            Some(()) = inbox.registry_changes.next() => self.reconcile_now(),
-                            () = inbox.reconcile_requests.notified() => self.reconcile_now(),
-                            Some(probe) = inbox.probe_results.recv() => self.handle_probe(probe),
-                            Some((child, desired)) = inbox.desired_runs.recv() => self.set_desired_run(child, desired),
-                            Some(message) = inbox.background_events.recv() => {
-                                self.publisher.record_event("streams", None, &message);
-                            }
-                            request = inbox.shutdown_requests.next() => match request {
-                                Ok(mode) => return self.shut_down(mode).await,
-                                Err(cause) => {
-                                    let message = format!("not reloading: {cause}; the current agent keeps running");
-                                    // Record an event, because `systemctl reload` has already returned success.
-                                    self.publisher.record_event("reload", Some(Reason::ReloadRefused), &message);
-                                    tracing::error!("{message}");
-                                }
-                            },
+                _ = timers.poll.tick() => {
+                    skip_publish = !self.handle_poll_tick(&inbox.registry_changes, timers.is_slow);
+                }
+                () = self.host_changes.file_changed(), if timers.is_slow => {
+                    self.handle_poll_tick(&inbox.registry_changes, true);
+                }
+                _ = timers.heartbeat.tick() => {
+                    self.systemd.ping_watchdog();
+                    // The state is published when the disk check finishes.
+                    skip_publish = self.monitor.start_disk_check();
+                }
+                Some(has_store_changed) = self.monitor.finish_disk_check() => {
+                    self.update_hangs();
+                    if has_store_changed {
+                        self.reconcile_now();
+                    }
+                    // On an idle node, the probe that started at the same tick is about to publish.
+                    skip_publish = timers.is_slow && self.publisher.snapshot_age() < timers.heartbeat.period() * 3 / 2;
+                }
+                Some(job) = self.steps.next_finished() => match job {
+                    FinishedStepJob::Checked(name, outcome) => {
+                        self.handle_checked(name, outcome);
+                        // Do not publish in the middle of a pass. The next check starts at once, and the heartbeat
+                        // publishes if one hangs.
+                        skip_publish = self.steps.machine().is_in_pass();
+                    }
+                    FinishedStepJob::Applied(name, result, duration) => {
+                        self.publisher.record_apply(name, result.is_ok(), duration);
+                        // The crashes of an ingress server with a previous configuration are no reason to back off.
+                        if name == ReconcileStepName::Ingress && result.is_ok() {
+                            self.children.ingress.retry_now();
                         }
+                        self.steps.record_apply(name, result, &self.observed);
+                    }
+                },
+                Some(result) = self.diagnoser.next_finished() => {
+                    let is_crash_loop = self.status.engine.borrow().crash_loop;
+                    if self.diagnoser.record_result(result, is_crash_loop) {
+                        self.children.engine.retry_now();
+                    }
+                }
+                Ok(()) = self.status.engine.changed() => self.handle_engine_status(),
+                Ok(()) = self.status.witness.changed() => self.handle_witness_status(),
+                Ok(()) = self.status.ingress.changed() => self.handle_ingress_status(),
+                Ok(()) = self.observed.nimsforest.failover_status.0.changed() => self.reconcile_now(),
+                Some(()) = inbox.registry_changes.next() => self.reconcile_now(),
+                () = inbox.reconcile_requests.notified() => self.reconcile_now(),
+                Some(probe) = inbox.probe_results.recv() => self.handle_probe(probe),
+                Some((child, desired)) = inbox.desired_runs.recv() => self.set_desired_run(child, desired),
+                Some(message) = inbox.background_events.recv() => {
+                    self.publisher.record_event("streams", None, &message);
+                }
+                request = inbox.shutdown_requests.next() => match request {
+                    Ok(mode) => return self.shut_down(mode).await,
+                    Err(cause) => {
+                        let message = format!("not reloading: {cause}; the current agent keeps running");
+                        // Record an event, because `systemctl reload` has already returned success.
+                        self.publisher.record_event("reload", Some(Reason::ReloadRefused), &message);
+                        tracing::error!("{message}");
+                    }
+                },
+            }
             if !skip_publish {
                 self.publish();
             }
@@ -167,18 +175,52 @@ impl Reconciler {
         self.steps.request_pass(ShareAccess::Read, &self.observed);
     }
 
-    /// Handles a `poll_interval` tick. Returns whether a reconcile pass was due.
-    fn handle_poll_tick(&mut self, registry_changes: &RegistryChangeReceiver) -> bool {
+    /// Slows the timers down while the node is idle and nothing is wrong, and speeds them up again afterwards.
+    fn adjust_timers(&self, timers: &mut ReconcilerTimers) {
+        let should_be_slow = self.observed.is_idle
+            && self.is_forest_settled
+            && self.steps.machine().first_out_of_sync().is_none()
+            && !self.monitor.is_disk_at_risk(Instant::now());
+        if should_be_slow && !timers.is_slow {
+            tracing::debug!("the node is idle; waiting for events");
+            *timers = ReconcilerTimers::slow(self.settings.poll_interval, self.systemd.watchdog_timeout);
+        } else if !should_be_slow && timers.is_slow {
+            *timers = ReconcilerTimers::normal(self.settings.poll_interval);
+        }
+    }
+
+    /// Handles a tick of the poll timer, which `is_slow` if it already ticks at the idle rate. Returns whether a
+    /// reconcile pass was due.
+    fn handle_poll_tick(&mut self, registry_changes: &RegistryChangeReceiver, is_slow: bool) -> bool {
         let now = Instant::now();
         if self.steps.machine().first_out_of_sync().is_some() || self.observed.engine.pid().is_none() {
             self.schedule.activity.record_activity(now);
         }
         self.set_idle(self.schedule.activity.is_idle(now));
-        // The watcher does not notice when a quarantined file is deleted.
-        let is_share_watched = self.settings.share.is_some()
-            && self.observed.share.quarantined_files.is_empty()
-            && registry_changes.is_watcher_healthy(now);
-        let Some(share_access) = self.schedule.try_start_pass(is_share_watched, now) else { return false };
+        if !is_slow && !self.schedule.activity.try_start_poll(self.settings.poll_interval, now) {
+            return false;
+        }
+        let is_host_unchanged = self.is_forest_settled && self.host_changes.is_unchanged(now);
+        // The watcher does not notice when a quarantined file is deleted, and a pass in progress may hang on the share.
+        let is_registry_unchanged = self.observed.share.quarantined_files.is_empty()
+            && registry_changes.is_watcher_healthy(now)
+            && !self.steps.machine().is_in_pass();
+        let unchanged = if is_registry_unchanged && is_host_unchanged {
+            UnchangedStepInputs::All
+        } else if is_registry_unchanged && self.settings.share.is_some() {
+            UnchangedStepInputs::Share
+        } else {
+            UnchangedStepInputs::Nothing
+        };
+        let work = self.schedule.next_work(unchanged, now);
+        if work != PeriodicWork::Pass(ShareAccess::Read) {
+            self.observed.share.confirmed_at = Some(now);
+            self.publisher.publish_share_confirmation(now);
+        }
+        let PeriodicWork::Pass(share_access) = work else {
+            self.steps.confirm_unchanged(&self.observed);
+            return false;
+        };
         self.diagnoser.recheck_port_in_use(&self.status.engine.borrow());
         self.steps.request_pass(share_access, &self.observed);
         true
@@ -303,6 +345,7 @@ impl Reconciler {
         } else if !is_healthy || probe.has_connectivity_problem() {
             self.schedule.activity.record_activity(Instant::now());
         }
+        self.is_forest_settled = probe.is_settled(&self.settings, &self.observed.share);
         self.last_probe = Some(probe);
     }
 

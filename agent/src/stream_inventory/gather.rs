@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use forest_core::nats_monitor::Jsz;
+use forest_core::nats_monitor::{Jsz, Routez};
 use forest_core::registry::RegisteredNode;
 use forest_core::streams::{AssignedStreams, StreamInventory, StreamServerResponses, UnreadNode};
 use futures::future::join_all;
@@ -40,6 +40,17 @@ pub struct StreamInventoryGatherer {
     observed: watch::Receiver<ObservedNodeState>,
     snapshots: watch::Receiver<Arc<NodeStatusSnapshot>>,
     latest: Arc<Mutex<Option<CachedInventory>>>,
+    shared_connections: watch::Sender<Option<LocalServerConnections>>,
+}
+
+/// Open connections to the local server. In a small forest, connecting costs more than the rest of an inventory.
+#[derive(Debug, Clone)]
+pub struct LocalServerConnections {
+    pub monitor: MonitoringClient,
+    /// A client of the forest's own account.
+    pub client: NatsClient,
+    /// A client of the system account.
+    pub system: NatsClient,
 }
 
 #[derive(Debug)]
@@ -55,7 +66,23 @@ impl StreamInventoryGatherer {
         observed: watch::Receiver<ObservedNodeState>,
         snapshots: watch::Receiver<Arc<NodeStatusSnapshot>>,
     ) -> Self {
-        Self { settings, observed, snapshots, latest: Arc::default() }
+        Self {
+            settings,
+            observed,
+            snapshots,
+            latest: Arc::default(),
+            shared_connections: watch::Sender::new(None),
+        }
+    }
+
+    /// Sets the connections that inventories use. With `None`, each inventory opens its own.
+    pub fn share_connections(&self, connections: Option<LocalServerConnections>) {
+        self.shared_connections.send_replace(connections);
+    }
+
+    fn shared_connections(&self) -> Option<LocalServerConnections> {
+        let connections = self.shared_connections.borrow().clone();
+        connections.filter(|shared| shared.client.is_reliable() && shared.system.is_reliable())
     }
 
     /// Returns an inventory that was finished at most a second ago. It takes at most four seconds, and records in the
@@ -126,7 +153,10 @@ impl StreamInventoryGatherer {
 
     /// Asks the meta leader for the names of all streams, and returns them with the connection that was used.
     async fn list_streams(&self) -> Result<(NatsClient, Vec<String>), NatsServerRequestError> {
-        let nats = self.connect().await?;
+        let nats = match self.shared_connections() {
+            Some(shared) => shared.client,
+            None => self.connect().await?,
+        };
         let names = nats.stream_names().await?;
         Ok((nats, names))
     }
@@ -181,20 +211,24 @@ impl StreamInventoryGatherer {
                 format!("the server of {} is unavailable: {cause}", settings.node),
             )
         };
-        let monitor = MonitoringClient::new(PHASE_TIMEOUT).map_err(|err| local_error(err.to_string()))?;
+        let (monitor, shared_system) = match self.shared_connections() {
+            Some(shared) => (shared.monitor, Some(shared.system)),
+            None => (MonitoringClient::new(PHASE_TIMEOUT).map_err(|err| local_error(err.to_string()))?, None),
+        };
         let routez = monitor
             .routez(settings.listen.monitor)
             .await
             .map_err(|err| local_error(err.cause.to_string()))?;
-        let routed: BTreeSet<_> = routez.routes.into_iter().map(|route| route.remote_name).collect();
+        let routed: BTreeSet<_> = routez.routes.iter().map(|route| route.remote_name.clone()).collect();
         let endpoint = SystemAccountEndpoint::select(settings, &self.observed.borrow().cluster_member());
         let system = match endpoint {
+            _ if shared_system.is_some() => shared_system,
             Some(endpoint) if EngineProperties::of(settings).has_system_user && !routed.is_empty() => Some(
                 NatsClient::connect_as(endpoint.address, Some(&endpoint.credentials), PHASE_TIMEOUT).await?,
             ),
             _ => None,
         };
-        Ok(ServerStreamReader { settings, monitor, system, routed })
+        Ok(ServerStreamReader { settings, monitor, system, routed, routez })
     }
 }
 
@@ -207,6 +241,7 @@ struct ServerStreamReader<'a> {
     system: Option<NatsClient>,
     /// Names of the servers to which the local server has a route.
     routed: BTreeSet<String>,
+    routez: Routez,
 }
 
 impl ServerStreamReader<'_> {
@@ -226,9 +261,13 @@ impl ServerStreamReader<'_> {
                     "server_name": peer.id, "exact_match": true,
                     "accounts": true, "streams": true, "consumer": true, "config": true,
                 });
-                let mut response = system.request(SUBJECT, request.to_string().into(), PHASE_TIMEOUT).await?;
+                // Every server has to read a request to `PING`, so a server whose id is known is addressed directly.
+                let server = self.routez.server_id(peer.id.as_str()).unwrap_or("PING");
+                let subject = format!("$SYS.REQ.SERVER.{server}.JSZ");
+                let mut response =
+                    system.request(&subject, request.to_string().into(), PHASE_TIMEOUT).await?;
                 let data = response.get_mut("data").map(serde_json::Value::take).unwrap_or_default();
-                system.parse_response(SUBJECT, data)?
+                system.parse_response(&subject, data)?
             }
         };
         Ok(jsz)

@@ -6,5 +6,5 @@ mod monitor;
 pub mod stalled_origins;
 mod suspect_leaders;
 
-pub use gather::StreamInventoryGatherer;
+pub use gather::{LocalServerConnections, StreamInventoryGatherer};
 pub use monitor::{StreamHealthReceiver, run_stream_monitor};

@@ -235,10 +235,16 @@ impl HealthWaiter<'_> {
     }
 }
 
-/// Returns the poll interval, which is shorter if all nodes are local.
+/// Returns the poll interval, which is shorter if all nodes are local. Local nodes share this machine's CPU and each
+/// report lists every peer, so their interval grows with their number.
 fn poll_interval<'a>(targets: impl IntoIterator<Item = &'a NodeProbeAddress>) -> Duration {
-    let all_local = targets.into_iter().all(|target| target.ip.is_loopback());
-    Duration::from_millis(if all_local { 50 } else { 700 })
+    const MIN_INTERVAL: Duration = Duration::from_millis(50);
+    const INTERVAL_PER_LOCAL_NODE: Duration = Duration::from_millis(12);
+    const REMOTE_INTERVAL: Duration = Duration::from_millis(700);
+    let intervals = targets
+        .into_iter()
+        .map(|target| if target.ip.is_loopback() { INTERVAL_PER_LOCAL_NODE } else { REMOTE_INTERVAL });
+    intervals.sum::<Duration>().clamp(MIN_INTERVAL, REMOTE_INTERVAL)
 }
 
 /// Describes a node's startup stage. The text changes only when the node's state does.

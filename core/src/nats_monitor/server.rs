@@ -30,6 +30,8 @@ pub struct Varz {
     pub cpu: f64,
     /// Resident memory of the server process in bytes.
     pub mem: u64,
+    /// Number of route connections, of which there can be several to each peer.
+    pub routes: usize,
     /// Number of connected clients.
     pub connections: u64,
     /// Number of client connections that the server has accepted since it started.
@@ -140,6 +142,18 @@ pub struct ConnzEntry {
 pub struct Routez {
     /// The connections to the peers.
     pub routes: Vec<RoutezEntry>,
+}
+
+impl Routez {
+    /// Returns the id of the server `name`, for use in a subject. Returns `None` if there is no route to it, or if the
+    /// routes lead to several servers of that name, as they do while those of a crashed host have not timed out.
+    #[must_use]
+    pub fn server_id(&self, name: &str) -> Option<&str> {
+        let mut routes = self.routes.iter().filter(|route| route.remote_name == name);
+        let id = routes.next()?.remote_id.as_str();
+        let is_valid = !id.is_empty() && id.bytes().all(|byte| byte.is_ascii_alphanumeric());
+        (is_valid && routes.all(|route| route.remote_id == id)).then_some(id)
+    }
 }
 
 /// One route connection to a peer server.

@@ -58,6 +58,7 @@ const CALLS_OUTSIDE_STORES: &[(&str, &[&str])] = &[
     ("firewall/random_port.rs", &["read_to_string(PORT_RANGE_FILE)"]),
     ("cluster/client_gate.rs", &["fs::read(&self.file)"]),
     ("cluster/store_identity.rs", &["/proc/self/mountinfo"]),
+    ("reconciler/host_changes.rs", &["/proc/self/mountinfo"]),
     ("commands/uninstall.rs", &["fs::remove_dir(dir)"]),
     ("engine/nimsforest.rs", &["File::open(binary)"]),
     ("store/downgrade_guard.rs", &["let files = fs::read_dir", "log_files", "fs::read_dir(root)"]),

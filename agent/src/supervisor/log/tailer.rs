@@ -183,6 +183,13 @@ impl LogTailer {
         Ok(new_bytes)
     }
 
+    /// Returns whether everything has been read and no published state is waiting to expire.
+    pub(super) fn is_settled(&self) -> bool {
+        self.outputs.recurring_line.is_none()
+            && !self.state.borrow().is_flooding
+            && self.file.len().is_ok_and(|len| len == self.file.offset())
+    }
+
     /// Reads the remaining output of a child process that has exited, including an unterminated last line, and
     /// discards its significant lines.
     pub(super) fn drain_after_exit(&mut self) -> io::Result<()> {

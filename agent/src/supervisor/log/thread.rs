@@ -1,5 +1,5 @@
 //! The thread that tails the logs of all children. One thread is enough, because the logs share a disk and would all
-//! block if it hung.
+//! block if it hung. A log is polled while it grows. Once it is silent, the thread sleeps until the file changes.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -14,12 +14,16 @@ use tokio::sync::{oneshot, watch};
 use super::file::LogFileReadCursor;
 use super::tailer::{LogTailer, READ_CHUNK_BYTES};
 use super::{ChildLogFilter, ChildProcessLogSummary, LineSink, LogTailerHandle};
+use crate::file_events::FileChangeSubscriber;
+use crate::poll_schedule::{IDLE_RECHECK_INTERVAL, next_aligned_tick};
 use crate::supervisor::limits::ChildLogLimits;
 
 /// Bytes per poll above which a log is polled faster.
 const FAST_POLL_BYTES_THRESHOLD: u64 = READ_CHUNK_BYTES as u64;
-/// Time without output after which a log is polled less often. Usually three of the four child processes are not
-/// running.
+/// Time without output after which the thread waits for a change of the file. By then the read position has been saved
+/// and suppressed lines have been reported.
+const SUBSCRIBE_DELAY: Duration = Duration::from_secs(3);
+/// Time without output after which a log is polled less often, if it has to be polled.
 const IDLE_DELAY: Duration = Duration::from_secs(30);
 
 /// Handle of the thread that tails the children's logs. The thread exits when all handles and logs have been dropped.
@@ -62,7 +66,15 @@ impl LogThread {
         static NEXT: AtomicU64 = AtomicU64::new(0);
         let id = NEXT.fetch_add(1, Ordering::Relaxed);
         let (sender, state) = watch::channel(ChildProcessLogSummary::default());
+        let commands = self.commands.clone();
+        let changes = FileChangeSubscriber::new(move || {
+            let request =
+                LogTailerThreadCommand::Request(id, LogSyncOrCloseRequest::Sync, oneshot::channel().0);
+            // The thread may have exited in the meantime.
+            let _ = commands.send(request);
+        });
         let log = TailedLog {
+            changes,
             path,
             limits,
             tailer_args: Some((filter, sink, sender)),
@@ -106,10 +118,7 @@ fn run_log_thread(inbox: &mpsc::Receiver<LogTailerThreadCommand>) {
             }
         }
         let now = Instant::now();
-        // A wakeup costs more than a poll, so idle logs are polled whenever the thread is awake.
-        let should_poll =
-            |log: &&mut TailedLog| log.next_poll <= now || log.last_activity + IDLE_DELAY <= now;
-        logs.values_mut().filter(should_poll).for_each(TailedLog::poll);
+        logs.values_mut().filter(|log| log.next_poll <= now).for_each(TailedLog::poll);
     }
 }
 
@@ -125,21 +134,30 @@ pub(super) struct TailedLog {
     /// Time of the last output in the log, or the last request about it.
     last_activity: Instant,
     next_poll: Instant,
+    changes: FileChangeSubscriber,
 }
 
 impl TailedLog {
     fn poll(&mut self) {
+        let is_subscribed =
+            self.last_activity.elapsed() >= SUBSCRIBE_DELAY && self.changes.subscribe_once(&self.path);
         let new_bytes = self.with_tailer(LogTailer::poll).unwrap_or_default();
         let now = Instant::now();
         if new_bytes > 0 {
             self.last_activity = now;
         }
-        self.next_poll = now
-            + poll_interval(
+        let is_silent =
+            new_bytes == 0 && !self.error_logged && self.tailer.as_ref().is_some_and(LogTailer::is_settled);
+        let interval = if is_subscribed && is_silent {
+            IDLE_RECHECK_INTERVAL
+        } else {
+            poll_interval(
                 self.limits.poll_interval,
                 new_bytes,
                 now.saturating_duration_since(self.last_activity),
-            );
+            )
+        };
+        self.next_poll = next_aligned_tick(interval, now);
     }
 
     /// Handles a request to sync or close a tailed log, and returns whether the log is open. The requester must not

@@ -1,0 +1,310 @@
+//! Tracks whether each peer is reachable, without contacting the healthy ones at every probe.
+//!
+//! A peer with a route counts as reachable while a [connection](super::peer_connection) to it stays open. Any other peer
+//! is dialed. A peer is unreachable only if this node has failed to connect to its cluster port, and never on the word
+//! of another node, because morpheus takes each node's result as independent evidence.
+
+use std::collections::BTreeMap;
+use std::future::poll_fn;
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::task::Poll;
+use std::time::{Duration, Instant};
+
+use forest_core::ca::skew_invalidates_certificates;
+use forest_core::clock_skew::ClockSkew;
+use forest_core::nats_monitor::Routez;
+use forest_core::registry::RegisteredNode;
+use futures::FutureExt as _;
+use futures::future::join_all;
+use jiff::Timestamp;
+use tokio::net::TcpStream;
+use tokio::sync::Notify;
+
+use super::peer_connection::{PeerConnectionEnd, PeerKeepaliveConnection};
+use super::{REQUEST_TIMEOUT, source_mismatch};
+use crate::config::AgentSettings;
+use crate::engine::EngineProperties;
+use crate::node::{ObservedShare, PeerReachabilityResult};
+use crate::poll_schedule::IDLE_RECHECK_INTERVAL;
+
+/// Pause before a peer is dialed again, for each peer without an open connection. It limits a node to about five
+/// attempts a second while many peers are starting.
+const REDIAL_DELAY_PER_PEER: Duration = Duration::from_millis(200);
+const MAX_REDIAL_DELAY: Duration = Duration::from_secs(4);
+/// Time that a new peer gets to establish a route before the cause of a missing one is investigated.
+const NEW_PEER_ROUTE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Minimum lifetime of a connection whose end starts a probe, so that a peer cannot cause a busy loop.
+const MIN_CONNECTION_LIFETIME: Duration = Duration::from_secs(1);
+
+/// The reachability of all peers.
+#[derive(Debug, Default)]
+pub(super) struct PeerReachabilityTracker {
+    peers: Vec<TrackedPeer>,
+    silence_limit: Duration,
+}
+
+#[derive(Debug)]
+struct TrackedPeer {
+    node: RegisteredNode,
+    tracked_since: Instant,
+    /// Whether the engine lists a route to the peer.
+    is_routed: bool,
+    rtt: Option<Duration>,
+    connection: Option<PeerKeepaliveConnection>,
+    /// Whether the connection has ended since the peer was last dialed.
+    has_lost_connection: bool,
+    /// `None` if the peer must be dialed at once.
+    last_dial: Option<PeerDialResult>,
+}
+
+#[derive(Debug)]
+struct PeerDialResult {
+    finished_at: Instant,
+    error: Option<PeerConnectError>,
+    unlisted_source: Option<IpAddr>,
+    clock_skew: Option<ClockSkew>,
+}
+
+impl PeerReachabilityTracker {
+    /// Sets the peers to track. Nothing is kept about a peer whose addresses or ports have changed.
+    pub(super) fn set_peers(&mut self, nodes: &[RegisteredNode]) {
+        if self.peers.iter().map(|peer| &peer.node).eq(nodes) {
+            return;
+        }
+        let mut previous = std::mem::take(&mut self.peers);
+        for node in nodes {
+            self.peers.push(match previous.iter().position(|peer| peer.node == *node) {
+                Some(index) => previous.swap_remove(index),
+                None => TrackedPeer::new(node.clone()),
+            });
+        }
+    }
+
+    /// Sets the time after which a silent peer is dialed.
+    pub(super) fn set_silence_limit(&mut self, limit: Duration) {
+        if std::mem::replace(&mut self.silence_limit, limit) != limit {
+            for peer in &mut self.peers {
+                peer.connection.take_if(|connection| connection.set_silence_limit(limit).is_err());
+            }
+        }
+    }
+
+    /// Records the engine's routes. A peer that has gained or lost its route must be dialed again.
+    pub(super) fn set_routes(&mut self, routez: Option<&Routez>) {
+        let routes = routez.iter().flat_map(|routez| &routez.routes);
+        let routes: BTreeMap<_, _> = routes.map(|route| (route.remote_name.as_str(), route)).collect();
+        for peer in &mut self.peers {
+            let route = routes.get(peer.node.id.as_str());
+            peer.rtt = route.and_then(|route| route.round_trip());
+            if std::mem::replace(&mut peer.is_routed, route.is_some()) != route.is_some() {
+                peer.connection = None;
+                // A lost route only confirms a failed attempt, and repeating that could take seconds.
+                peer.last_dial.take_if(|dial| route.is_some() || dial.error.is_none());
+            }
+        }
+    }
+
+    /// Closes the oldest connection if it has been open for a while, because only a new one reveals a firewall that lets
+    /// established ones pass.
+    pub(super) fn renew_oldest_connection(&mut self, now: Instant) {
+        let connected = self.peers.iter_mut().filter(|peer| peer.connection.is_some());
+        let oldest = connected.min_by_key(|peer| peer.last_dial.as_ref().map(|dial| dial.finished_at));
+        if let Some(peer) = oldest
+            && peer.last_dial.take_if(|dial| now >= dial.finished_at + IDLE_RECHECK_INTERVAL).is_some()
+        {
+            peer.connection = None;
+        }
+    }
+
+    /// Waits until the connection to a peer ends. Cancel safe.
+    pub(super) async fn connection_lost(&mut self) {
+        poll_fn(|context| {
+            let mut result = Poll::Pending;
+            let mut is_any_silent = false;
+            for peer in &mut self.peers {
+                let Some(connection) = &mut peer.connection else { continue };
+                let Poll::Ready(end) = connection.poll_closed(context) else { continue };
+                is_any_silent |= end == PeerConnectionEnd::Silent;
+                peer.connection = None;
+                if peer
+                    .last_dial
+                    .take_if(|dial| dial.finished_at.elapsed() >= MIN_CONNECTION_LIFETIME)
+                    .is_some()
+                {
+                    peer.has_lost_connection = true;
+                    result = Poll::Ready(());
+                }
+            }
+            // A partition silences several peers, whose timeouts should run together and not one after another.
+            for peer in self.peers.iter_mut().filter(|peer| is_any_silent && peer.connection.is_some()) {
+                peer.connection = None;
+                peer.last_dial = None;
+            }
+            result
+        })
+        .await;
+    }
+
+    /// Runs `work`, and meanwhile dials the peers that are due at `now` or lose their connection. A failed peer can make
+    /// both wait for a timeout. Cancel safe.
+    pub(super) async fn dial_during<T>(
+        &mut self,
+        settings: &AgentSettings,
+        share: &ObservedShare,
+        now: Instant,
+        work: impl Future<Output = T>,
+    ) -> T {
+        let finished = Notify::new();
+        let dials = async {
+            loop {
+                self.dial_due_peers(settings, share, now).await;
+                tokio::select! {
+                    biased;
+                    () = finished.notified() => break,
+                    () = self.connection_lost() => {}
+                }
+            }
+        };
+        let (output, ()) = tokio::join!(work.inspect(|_| finished.notify_one()), dials);
+        output
+    }
+
+    /// Dials the peers that have no connection and no result that was recent at `now`. Cancel safe.
+    async fn dial_due_peers(&mut self, settings: &AgentSettings, share: &ObservedShare, now: Instant) {
+        self.connection_lost().now_or_never();
+        let unconnected: Vec<_> = self.peers.iter_mut().filter(|peer| peer.connection.is_none()).collect();
+        let count = u32::try_from(unconnected.len()).unwrap_or(u32::MAX);
+        let delay = REDIAL_DELAY_PER_PEER.saturating_mul(count).min(MAX_REDIAL_DELAY);
+        let mut dials = Vec::new();
+        for peer in unconnected {
+            if peer.last_dial.as_ref().is_none_or(|dial| now >= dial.finished_at + delay) {
+                dials.push(peer.dial(settings, share, self.silence_limit));
+            }
+        }
+        join_all(dials).await;
+    }
+
+    /// Returns the result for each peer. Call it directly after [`Self::dial_during`], which leaves none without one.
+    pub(super) fn results(&self) -> Vec<PeerReachabilityResult> {
+        self.peers.iter().filter_map(TrackedPeer::result).collect()
+    }
+}
+
+impl TrackedPeer {
+    fn new(node: RegisteredNode) -> Self {
+        Self {
+            node,
+            tracked_since: Instant::now(),
+            is_routed: false,
+            rtt: None,
+            connection: None,
+            has_lost_connection: false,
+            last_dial: None,
+        }
+    }
+
+    fn is_new(&self) -> bool {
+        self.tracked_since.elapsed() < NEW_PEER_ROUTE_TIMEOUT
+    }
+
+    async fn dial(&mut self, settings: &AgentSettings, share: &ObservedShare, silence_limit: Duration) {
+        let (connection, error) = match self.connect(silence_limit).await {
+            Ok(connection) => (connection, None),
+            Err(err) => (None, Some(err)),
+        };
+        // Suspect a firewall only if the connection was not refused and the peer is not on loopback, because a firewall
+        // drops packets silently.
+        let is_dropped =
+            error.as_ref().is_some_and(|error| !error.is_refused()) && !self.node.address.ip().is_loopback();
+        let unlisted_source = match is_dropped.then(|| source_mismatch::own_entry(settings, share)).flatten()
+        {
+            Some(entry) => source_mismatch::unlisted_source_address(self.node.agent_addr(), &entry).await,
+            None => None,
+        };
+        let lacks_tls_route = !self.is_new()
+            && error.is_none()
+            && !self.is_routed
+            && EngineProperties::of(settings).secures_routes;
+        let clock_skew = if lacks_tls_route { harmful_clock_skew(settings, &self.node).await } else { None };
+        self.connection = connection;
+        self.has_lost_connection = false;
+        self.last_dial =
+            Some(PeerDialResult { finished_at: Instant::now(), error, unlisted_source, clock_skew });
+    }
+
+    /// Checks that the peer's cluster port is reachable. If the peer has a route or is new, reaching its monitoring port
+    /// is enough, because every connection to the cluster port leaves two lines in the peer's log.
+    async fn connect(
+        &self,
+        silence_limit: Duration,
+    ) -> Result<Option<PeerKeepaliveConnection>, PeerConnectError> {
+        if (self.is_routed || self.is_new())
+            && !self.has_lost_connection
+            && let Ok(stream) = try_connect(self.node.monitor_addr(), REQUEST_TIMEOUT / 2).await
+        {
+            if !self.is_routed {
+                return Ok(None);
+            }
+            return Ok(PeerKeepaliveConnection::hold(stream, silence_limit).await.ok());
+        }
+        try_connect(self.node.cluster_addr(), REQUEST_TIMEOUT).await.map(|_| None)
+    }
+
+    fn result(&self) -> Option<PeerReachabilityResult> {
+        let dial = self.last_dial.as_ref()?;
+        let reachable = dial.error.is_none();
+        let has_route = reachable && self.is_routed;
+        let error = match &dial.error {
+            Some(error) if dial.unlisted_source.is_some() => Some(format!(
+                "{error}; the peer sees a source address that is not in this node's registry entry"
+            )),
+            None if !has_route => Some("the peer is reachable but has no route to this node".to_owned()),
+            error => error.as_ref().map(ToString::to_string),
+        };
+        Some(PeerReachabilityResult {
+            node: self.node.id.to_string(),
+            address: self.node.address.to_string(),
+            reachable,
+            has_route,
+            rtt: self.rtt.filter(|_| has_route),
+            error,
+            unlisted_source: dial.unlisted_source,
+            clock_skew: dial.clock_skew,
+        })
+    }
+}
+
+#[derive(Debug, thiserror::Error)]
+enum PeerConnectError {
+    #[error("TCP {port}: {err}")]
+    Failed { port: u16, err: io::Error },
+    #[error("TCP {port}: connect timed out after {} s", timeout.as_secs())]
+    TimedOut { port: u16, timeout: Duration },
+}
+
+impl PeerConnectError {
+    fn is_refused(&self) -> bool {
+        matches!(self, Self::Failed { err, .. } if err.kind() == io::ErrorKind::ConnectionRefused)
+    }
+}
+
+async fn try_connect(address: SocketAddr, timeout: Duration) -> Result<TcpStream, PeerConnectError> {
+    let port = address.port();
+    match tokio::time::timeout(timeout, TcpStream::connect(address)).await {
+        Ok(Ok(stream)) => Ok(stream),
+        Ok(Err(err)) => Err(PeerConnectError::Failed { port, err }),
+        Err(_) => Err(PeerConnectError::TimedOut { port, timeout }),
+    }
+}
+
+/// Returns the skew of the peer's clock if it makes the two servers reject each other's certificates.
+async fn harmful_clock_skew(settings: &AgentSettings, peer: &RegisteredNode) -> Option<ClockSkew> {
+    let request = crate::health::client::fetch_identity(peer.agent_addr());
+    let identity = tokio::time::timeout(REQUEST_TIMEOUT / 2, request).await.ok()?.ok()?;
+    ClockSkew::between(&identity.time, Timestamp::now())
+        .filter(|skew| skew_invalidates_certificates(*skew, settings.certificate_lifetime))
+}
+
+#[cfg(test)]
+mod tests;

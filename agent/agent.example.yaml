@@ -11,8 +11,8 @@ address: auto
 
 # Path of registry.json. With a share, it must be below the mountpoint.
 registry: /mnt/forest/registry.json
-# Interval between reconcile passes: 100ms to 10m. An idle node slows a shorter interval to about 5s, and then reads the
-# registry on a share only when it changes and once a minute.
+# Interval between reconcile passes: 100ms to 10m. An idle node slows a shorter interval to about 5s, and then runs a
+# pass only when something has changed, and once a minute.
 poll_interval: 5s
 # Restart a running engine if neither its monitoring port nor its client port has responded for this long: 1s to 1h, or 0
 # to disable.

@@ -325,6 +325,29 @@ mod tests {
     }
 
     #[test]
+    fn unchanged_inputs_renew_results_without_checks_only_if_all_steps_are_in_sync() {
+        let unchanged = |check_from| ReconcileEvent::InputsUnchanged { check_from };
+        let start = Instant::now();
+        let later = start + Duration::from_secs(5);
+        assert_eq!(
+            machine().handle_event(unchanged(None), start, 0.0),
+            [ReconcileAction::Check(ReconcileStepName::Address)]
+        );
+
+        let mut machine = machine();
+        run_pass(&mut machine, start, |_| Ok(ReconcileStepSyncStatus::InSync(String::new())));
+        assert_eq!(machine.handle_event(unchanged(None), later, 0.0), []);
+        let ingress = ReconcileStepName::Ingress;
+        assert_eq!(
+            machine.handle_event(unchanged(Some(ingress)), later, 0.0),
+            [ReconcileAction::Check(ingress)]
+        );
+
+        machine.handle_event(unchanged(None), later + Duration::from_secs(5), 0.0);
+        assert_eq!(machine.record(ingress).unwrap().checked_at, Some(later), "its check has not finished");
+    }
+
+    #[test]
     fn failing_network_share_blocks_node_registration_but_not_running_the_nats_server() {
         let mut machine = machine();
         let now = Instant::now();

@@ -1,7 +1,7 @@
 //! Publishes the reconciler's state as the snapshot, events, systemd's status line and log messages.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use forest_core::health::{HealthStatus, NimsforestRole};
 use forest_core::reason::Reason;

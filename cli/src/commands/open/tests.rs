@@ -148,7 +148,8 @@ fn status_page_of_thirty_nodes_is_small_self_contained_and_in_numeric_order() {
 
     assert_in_order(&page, &["<b>grove-node-12</b>", "<b>grove-node-9</b>", "<b>grove-node-10</b>"]);
     assert_in_order(&page, &["peaked at 130 %", "57,130 58,0 59,80", "406 of 435 up"]);
-    assert!(page.len() < 200_000 && !page.contains("http:"));
+    assert!(page.len() < 200_000, "{} bytes", page.len());
+    assert!(!["<link", "src=", "url("].iter().any(|reference| page.contains(reference)));
     // `make pictures` checks this file in a browser.
     if let Some(file) = std::env::var_os("FOREST_PAGE") {
         std::fs::write(file, page).unwrap();

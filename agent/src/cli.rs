@@ -14,6 +14,9 @@ use url::Url;
 
 use crate::config::BinaryDownloadUrlAndDigest;
 
+/// Path of agent.yaml on a node that runs the agent as a system service.
+pub const DEFAULT_CONFIG_PATH: &str = "/etc/morpheus/agent.yaml";
+
 /// Turns a bare machine into a NATS cluster node and keeps it healthy.
 #[derive(Debug, Parser)]
 #[command(name = "forest-agent", version = forest_core::build::FULL_VERSION.as_str(), arg_required_else_help = true, propagate_version = true)]
@@ -355,7 +358,7 @@ pub struct CommonArgs {
         long,
         value_name = "FILE",
         env = "FOREST_AGENT_CONFIG",
-        default_value = "/etc/morpheus/agent.yaml"
+        default_value = DEFAULT_CONFIG_PATH
     )]
     pub config: PathBuf,
     /// Print JSON to stdout

@@ -7,6 +7,7 @@ use clap::{Args, ValueEnum};
 use forest_core::binary::EngineKind;
 use forest_core::id::{ForestId, NodeId};
 use forest_core::spec::{ANY_NETWORK, HetznerSpec, MAX_FOREST_NAME_LEN};
+use forest_core::suggested_command::quote_if_needed;
 use forest_core::time;
 use forest_core::version::NatsVersion;
 
@@ -104,8 +105,12 @@ impl EngineEnvAndFileArgs {
     #[must_use]
     pub fn to_command_line(&self) -> String {
         let env = self.env.iter().map(|name| format!(" --env {name}"));
-        let file = self.env_file.iter().map(|path| format!(" --env-file {}", path.display()));
-        let files = self.files.iter().map(|path| format!(" --file {}", path.display()));
+        let file = self
+            .env_file
+            .iter()
+            .map(|path| format!(" --env-file {}", quote_if_needed(&path.to_string_lossy())));
+        let files =
+            self.files.iter().map(|path| format!(" --file {}", quote_if_needed(&path.to_string_lossy())));
         env.chain(file).chain(files).collect()
     }
 }

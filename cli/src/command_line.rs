@@ -4,12 +4,24 @@ use std::ffi::OsString;
 use std::io;
 use std::process::ExitCode;
 
-use clap::Parser;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
+use clap::{CommandFactory as _, Parser};
 
 use crate::commands::{Cli, Command};
 use crate::error::{CliError, CliExitCode};
 use crate::ui;
+
+/// Verbs that other tools use, with the subcommands that may have the same meaning here. They are not aliases, because
+/// the arguments differ and a guess must not destroy a forest.
+const FOREIGN_VERBS: [(&[&str], &[&str]); 7] = [
+    (&["create", "new"], &["plant", "add"]),
+    (&["delete", "destroy", "remove", "rm"], &["teardown", "remove", "delete"]),
+    (&["scale", "resize"], &["grow", "shrink"]),
+    (&["ls", "ps"], &["list"]),
+    (&["shell", "exec"], &["ssh"]),
+    (&["up"], &["plant", "start"]),
+    (&["down"], &["stop"]),
+];
 
 /// A command line that runs no command: a request for help or the version, or a usage error.
 #[derive(Debug)]
@@ -44,9 +56,28 @@ pub fn parse(
     }
     match parsed {
         Ok(cli) => Ok((cli, arguments)),
-        Err(error) => {
+        Err(mut error) => {
+            suggest_for_foreign_verb(&mut error, &arguments);
             Err(Box::new(CliParseEarlyExit { error, json: requests_structured_output(&arguments) }))
         }
+    }
+}
+
+/// Replaces clap's suggestion, which is based on spelling, if the unknown subcommand is a verb of another tool.
+fn suggest_for_foreign_verb(error: &mut clap::Error, arguments: &[OsString]) {
+    let Some(ContextValue::String(typed)) = error.get(ContextKind::InvalidSubcommand) else { return };
+    let root = Cli::command();
+    let preceding = arguments.iter().take_while(|argument| argument.to_str() != Some(typed.as_str()));
+    let parent = preceding.fold(&root, |parent, argument| parent.find_subcommand(argument).unwrap_or(parent));
+    let suggestions: Vec<String> = FOREIGN_VERBS
+        .into_iter()
+        .filter(|(verbs, _)| verbs.contains(&typed.as_str()))
+        .flat_map(|(_, subcommands)| subcommands)
+        .filter(|name| parent.find_subcommand(name).is_some())
+        .map(|name| (*name).to_owned())
+        .collect();
+    if !suggestions.is_empty() {
+        error.insert(ContextKind::SuggestedSubcommand, ContextValue::Strings(suggestions));
     }
 }
 

@@ -171,8 +171,7 @@ impl OperationLock {
             }
         };
         let message = format!(
-            "stopped, because this command has lost the forest's operation lock: {cause}\nnext: check `morpheus \
-             status`, and run this command again to resume"
+            "stopped, because this command has lost the forest's operation lock: {cause}\nnext: check `morpheus status FOREST`, and run this command again to resume"
         );
         CliError::new(Reason::Busy, message)
     }

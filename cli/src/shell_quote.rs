@@ -1,10 +1,7 @@
 //! Quoting for remote shell commands. ssh joins its arguments with spaces and the remote root shell splits them again,
 //! so every argument of a remote command must be quoted here.
 
-/// Quotes `word` so that a POSIX shell reads it as one literal argument.
-pub(crate) fn quote(word: &str) -> String {
-    format!("'{}'", word.replace('\'', r"'\''"))
-}
+pub(crate) use forest_core::suggested_command::quote;
 
 #[cfg(test)]
 mod tests {

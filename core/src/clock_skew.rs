@@ -51,7 +51,9 @@ pub fn with_clock_hint(cause: String, now: Timestamp) -> String {
         return cause;
     }
     let now = crate::time::rfc3339(now);
-    format!("{cause}; this machine's clock shows {now}: if that is wrong, run `timedatectl set-ntp true`")
+    format!(
+        "{cause}; this machine's clock shows {now}: if that is wrong, run `sudo timedatectl set-ntp true`"
+    )
 }
 
 #[cfg(test)]

@@ -41,6 +41,7 @@ pub mod status_page;
 pub mod storage_box;
 pub mod streams;
 pub mod suggest;
+pub mod suggested_command;
 #[doc(hidden)]
 pub mod testing;
 pub mod time;

@@ -100,17 +100,17 @@ reasons! {
     /// The password file is missing, unreadable or empty.
     SharePasswordFile = "share_password_file", "write the password to share.password_file, with mode 0600";
     /// mount(2) failed for another reason.
-    ShareMountFailed = "share_mount_failed", "check the kernel log (dmesg) for CIFS messages";
+    ShareMountFailed = "share_mount_failed", "check the kernel log (`sudo dmesg`) for CIFS messages";
     /// The share is mounted but does not respond in time.
     ShareHung = "share_hung", "check the SMB server; the agent resumes automatically when it responds";
     /// The share is mounted but returns errors, and is being remounted.
     ShareDead = "share_dead", "wait for the agent to remount the share";
     /// Nothing is mounted at the mountpoint.
-    ShareNotMounted = "share_not_mounted", "start the agent (forest-agent run), which mounts the share";
+    ShareNotMounted = "share_not_mounted", "start the agent with `forest-agent run`, which mounts the share";
 
     section "Registry";
     /// registry.json does not exist.
-    RegistryMissing = "registry_missing", "create it with morpheus plant, or restore it";
+    RegistryMissing = "registry_missing", "create it with `morpheus plant`, or restore it";
     /// registry.json cannot be parsed.
     RegistryCorrupt = "registry_corrupt",
         "wait for the agent to restore the last good copy, which it does once the file has stayed corrupt \
@@ -156,7 +156,7 @@ reasons! {
     /// Another running node is registered with this address.
     AddressConflict = "address_conflict", "give one of the two nodes a different address";
     /// The node has been deliberately removed from the forest.
-    Removed = "removed", "to add it again, run forest-agent rejoin on that node";
+    Removed = "removed", "to add it again, run `forest-agent rejoin`";
 
     section "Node directories and store";
     /// node-info.json cannot be written.
@@ -167,17 +167,18 @@ reasons! {
     EngineUser = "engine_user", "run `forest-agent install` again to create the user and its directories";
     /// This node's JetStream store is missing. The engine is not started on an empty directory.
     StoreMissing = "store_missing",
-        "mount the store's volume, and the agent resumes automatically; if the store is permanently lost, \
-         run forest-agent restart --accept-empty-store";
+        "mount the store's volume, and the agent resumes automatically; if the store is permanently lost, run \
+         `forest-agent restart --accept-empty-store`";
     /// The JetStream directory contains a different store than this node had. The engine is not started on
     /// it.
     StoreMismatch = "store_mismatch",
-        "mount the correct volume, and the agent resumes automatically; to start with an empty store \
-         instead, move the directory's contents aside and run forest-agent restart --accept-empty-store";
+        "mount the correct volume, and the agent resumes automatically; to start with an empty store instead, move \
+         the directory's contents aside and run `forest-agent restart --accept-empty-store`";
     /// state_dir or runtime_dir cannot be written, or this user may not use the control socket.
     StateDir = "state_dir", "check the permissions and free space of state_dir and runtime_dir";
     /// The agent refused to reload, because agent.yaml or the installed binary failed its check. It keeps running.
-    ReloadRefused = "reload_refused", "fix the reported error, then run systemctl reload forest-agent";
+    ReloadRefused = "reload_refused",
+        "fix the reported error, then reload the agent again (under systemd, `sudo systemctl reload forest-agent`)";
     /// The node's state has a format that this forest-agent cannot read. Nothing was changed.
     StateFormat = "state_format",
         "install a forest-agent that reads this format, such as the version that last ran on this node";
@@ -232,7 +233,7 @@ reasons! {
         "wait for the restart; if this happens again, check the engine's log and its disk";
     /// The engine's configuration has changed in a way that requires a restart.
     EngineRestartNeeded = "engine_restart_needed",
-        "run morpheus restart FOREST, or forest-agent restart on the node, when convenient";
+        "run `morpheus restart FOREST` (on a single node, `sudo forest-agent restart`) when convenient";
     /// The engine is logging at an excessive rate.
     EngineLogFlood = "engine_log_flood",
         "check the engine's log; its size is limited, so the oldest lines have been dropped";
@@ -240,22 +241,22 @@ reasons! {
     EngineStopped = "engine_stopped", "see the current step for the cause";
     /// The store was written by a standalone server, and a clustered server would delete its streams.
     StandaloneStore = "standalone_store",
-        "stop the standalone server if it is still running, then run forest-agent import-store";
+        "stop the standalone server if it is still running, then run `forest-agent import-store`";
     /// The streams of a standalone store are being imported into the forest.
     StoreImporting = "store_importing",
-        "if forest-agent import-store is no longer running, run it again to resume the import";
+        "if `forest-agent import-store` is no longer running, run it again to resume the import";
     /// The standalone server's JetStream store cannot be imported in its current state. Nothing was changed.
     StoreImportRefused = "store_import_refused",
         "fix the reported problem, or skip a stream that cannot be imported with --leave-behind STREAM";
     /// A stream could not be restored, or differs from the original after the import.
     StoreImportFailed = "store_import_failed",
-        "fix the reported problem, then run forest-agent import-store again; the old store is kept";
+        "fix the reported problem, then run `forest-agent import-store` again; the old store is kept";
     /// The forest already has different streams with the same names.
     StoreImportConflict = "store_import_conflict",
-        "delete the forest's streams if they are not needed, or skip those of the old store with \
-         --leave-behind STREAM; then run forest-agent import-store again";
+        "delete the forest's streams if they are not needed, or skip those of the old store with --leave-behind \
+         STREAM; then run `forest-agent import-store` again";
     /// A stream or one of its consumers could not be read for a backup.
-    SnapshotFailed = "snapshot_failed", "check the stream with morpheus streams, then repeat the backup";
+    SnapshotFailed = "snapshot_failed", "check the stream with `morpheus streams FOREST`, then repeat the backup";
     /// A backup cannot be restored into the forest as it is.
     RestoreRefused = "restore_refused", "fix the reported problem, then repeat the restore; nothing was changed";
     /// A stream could not be restored, or differs from its backup.
@@ -265,7 +266,7 @@ reasons! {
     EngineStore = "engine_store", "check the free space and permissions of engine.data_dir";
     /// The engine has logged a store error that no probe confirms, so the agent does not restart it.
     StoreErrorLogged = "store_error_logged",
-        "check the engine's log and its disk; if a stream accepts no messages, run forest-agent restart";
+        "check the engine's log and its disk; if a stream accepts no messages, run `forest-agent restart`";
     /// The engine does not start, because its snapshot of the JetStream meta group is damaged. The streams' files
     /// are intact, but the repair needs another server's snapshot.
     MetaSnapshotDamaged = "meta_snapshot_damaged",
@@ -282,23 +283,23 @@ reasons! {
         "start the agent on a node that has a cached copy, or restore secrets/FOREST.json";
     /// The share holds users, credentials or variables that no trusted operator key has signed. They are ignored.
     UnsignedChange = "unsigned_change",
-        "run morpheus operator sign FOREST to restore the signed document; if no operator made the change, a \
+        "run `morpheus operator sign FOREST` to restore the signed document; if no operator made the change, a \
          client of the share is compromised (docs/operators.md)";
     /// The signed document on the share is older than one that was already accepted. It is ignored.
     DocumentOutdated = "document_outdated",
-        "run morpheus operator sign FOREST; unless the share was restored from a backup, a client of the share is \
+        "run `morpheus operator sign FOREST`; unless the share was restored from a backup, a client of the share is \
          compromised (docs/operators.md)";
     /// The signed document on the share belongs to another forest, or to another instance of this one. It is ignored.
     DocumentForeign = "document_foreign",
-        "run morpheus operator sign FOREST; after a recovery, pin the new instance on this node \
+        "run `morpheus operator sign FOREST`; after a recovery, pin the new instance on this node \
          (docs/operators.md)";
     /// The forest's signed document is not on the share.
     DocumentMissing = "document_missing",
-        "run morpheus operator sign FOREST, or morpheus operator init FOREST for nodes that were set up by hand";
+        "run `morpheus operator sign FOREST`, or `morpheus operator init FOREST` for nodes that were set up by hand";
     /// This machine has no operator key, or the forest does not list its key.
     OperatorKey = "operator_key",
-        "copy secrets.operator_key from the machine that planted the forest, have an operator run morpheus \
-         operator add, or run morpheus operator recover FOREST if the key is lost";
+        "copy secrets.operator_key from the machine that planted the forest, have an operator run `morpheus \
+         operator add FOREST KEY`, or run `morpheus operator recover FOREST` if the key is lost";
     /// The store is empty, and the meta group that the node must join has no leader yet.
     WaitsForFounder = "waits_for_founder", "wait for a meta leader, or start the forest's existing nodes";
     /// This node bootstrapped the forest, its store is empty, and no member reports a meta leader. Waiting
@@ -311,14 +312,14 @@ reasons! {
          state_dir)";
     /// The store belongs to a previous forest with the same name.
     BootstrapMismatch = "bootstrap_mismatch",
-        "back up its data, move engine.data_dir aside, then run forest-agent restart --accept-empty-store";
+        "back up its data, move engine.data_dir aside, then run `forest-agent restart --accept-empty-store`";
     /// The meta group has lost its quorum.
     QuorumLost = "quorum_lost",
         "start the missing members, or restore the network between the nodes; docs/scaling.md describes the \
          recovery from machines that are permanently lost";
     /// A member of the meta group is lagging or unreachable.
     MemberNotCurrent = "member_not_current",
-        "run morpheus doctor FOREST to find out whether that node is down; it is never peer-removed automatically";
+        "run `morpheus doctor FOREST` to find out whether that node is down; it is never peer-removed automatically";
     /// The server is running but is not a member of the meta group yet.
     NotMember = "not_member", "wait for it to join, which takes five minutes after a peer-remove";
     /// The witness, the extra server that gives a small forest its quorum, is not running.
@@ -331,11 +332,11 @@ reasons! {
     Leaving = "leaving", "wait for the leave to finish; it continues in the background";
     /// The node cannot leave, because the remaining nodes would have no quorum.
     LeaveQuorum = "leave_quorum",
-        "bring the unreachable nodes back first; morpheus doctor FOREST shows why they are unreachable";
+        "bring the unreachable nodes back first; `morpheus doctor FOREST` shows why they are unreachable";
     /// The node cannot leave, because it is the forest's only node.
     LeaveLastNode = "leave_last_node",
-        "tear down the whole forest (morpheus teardown), or add a node first; --force --accept-data-loss \
-         destroys the listed data";
+        "tear down the whole forest with `morpheus teardown FOREST`, or add a node first; --force \
+         --accept-data-loss destroys the listed data";
     /// The node cannot leave, because streams would be lost.
     LeaveStreams = "leave_streams",
         "move or delete the listed streams; --force --accept-data-loss destroys them";
@@ -344,23 +345,25 @@ reasons! {
         "see the plan with --dry-run; remove the cause, or pass --accept-data-loss to accept the listed losses";
     /// After an operation, a stream or a consumer is worse off than its plan announced.
     DataRegression = "data_regression",
-        "unless clients deleted that data meanwhile, check morpheus streams and the logs before the next \
+        "unless clients deleted that data meanwhile, check `morpheus streams FOREST` and the logs before the next \
          operation";
     /// A credential rotation is waiting for nodes that have not completed its current stage.
     RotationUnfinished = "rotation_unfinished",
-        "fix what morpheus doctor FOREST reports for the listed nodes, then run morpheus rotate-secrets again";
+        "fix what `morpheus doctor FOREST` reports for the listed nodes, then run `morpheus rotate-secrets FOREST` \
+         again";
     /// A compromised node has not been locked out completely yet.
-    RevocationUnfinished = "revocation_unfinished", "fix the reported problem, then run morpheus revoke again";
+    RevocationUnfinished = "revocation_unfinished",
+        "fix the reported problem, then run `morpheus revoke FOREST NODE` again";
     /// The node to be removed as dead is still running.
-    NodeAlive = "node_alive", "run forest-agent leave on that node instead";
+    NodeAlive = "node_alive", "run `sudo forest-agent leave` on that node instead";
     /// The ingress server on this node is not accepting external clients.
     IngressUnavailable = "ingress_unavailable", "check state_dir/log/ingress.log";
     /// This node's server certificate expires soon and has not been renewed.
     CertificateExpiring = "certificate_expiring",
-        "check this machine's clock and the agent's log, then run forest-agent restart";
+        "check this machine's clock and the agent's log, then run `forest-agent restart`";
     /// The certificate that the operator supplied for external clients expires soon, or has expired.
     SuppliedCertificateExpiring = "supplied_certificate_expiring",
-        "renew the files of clients.certificate, then run morpheus apply";
+        "renew the files of clients.certificate, then run `morpheus apply -f FILE`";
     /// A stream has a replica on the witness, which must not hold data.
     StreamOnWitness = "stream_on_witness", "wait for the agent to move the replica";
     /// The engine rejected its new configuration on reload.
@@ -383,7 +386,8 @@ reasons! {
     /// The node that runs NimsForest is unreachable, and a forest of two nodes cannot fail over
     /// automatically.
     NimsforestNoFailover = "nimsforest_no_failover",
-        "start that node again; automatic failover needs three or more nodes (morpheus grow)";
+        "start that node again; automatic failover needs three or more nodes, so add one with `morpheus grow FOREST \
+         --nodes 1`";
     /// NimsForest streams have only one replica although the forest has three or more nodes. A node is
     /// unreachable or has just joined.
     NimsforestUnderReplicated = "nimsforest_under_replicated",
@@ -391,8 +395,8 @@ reasons! {
     /// A message has waited in the holding stream for more than a minute. No NimsForest is operational, or the
     /// agent on its node is stopped or behind.
     NimsforestMessagesHeld = "nimsforest_messages_held",
-        "check that NimsForest and its agent run on the active node (morpheus status); the messages are kept \
-         until then";
+        "check that NimsForest and its agent run on the active node (see `morpheus status FOREST`); the messages \
+         are kept until then";
     /// NimsForest failed to start, because consumers from its previous run still exist on its work queue
     /// stream.
     NimsforestWorkQueue = "nimsforest_work_queue",
@@ -409,24 +413,24 @@ reasons! {
 
     /// NimsForest is running, but components defined in its forest.yaml are missing or fail.
     NimsforestRuntime = "nimsforest_runtime",
-        "fix the reported error in forest.yaml or a file that it references, then run \
-         morpheus restart FOREST, or forest-agent restart on the node";
+        "fix the reported error in forest.yaml or a file that it references, then run `morpheus restart FOREST` (on \
+         a single node, `sudo forest-agent restart`)";
     /// Another process uses the port for NimsForest's webhooks or its management API.
     NimsforestPortTaken = "nimsforest_port_taken",
-        "stop that process, or set NIMSFOREST_WEBHOOK_ADDR or NIMSFOREST_API to a free port, then run \
-         morpheus restart FOREST, or forest-agent restart on the node";
+        "stop that process, or set NIMSFOREST_WEBHOOK_ADDR or NIMSFOREST_API to a free port, then run `morpheus \
+         restart FOREST` (on a single node, `sudo forest-agent restart`)";
     /// NimsForest cannot decode a message in one of its streams, and receives it again without end.
     NimsforestUndecodableMessage = "nimsforest_undecodable_message",
-        "find the message with nats stream view RIVER (or HUMUS) and delete it with nats stream rmm; the \
-         warning ends a minute later";
+        "find the message with `nats stream view RIVER` (or HUMUS) and delete it with `nats stream rmm STREAM \
+         SEQUENCE`; the warning ends a minute later";
     /// NimsForest is not the version that the agent was tested with.
     NimsforestUntestedVersion = "nimsforest_untested_version",
-        "test restarts and failover with this version before you rely on them, or install a build of the \
-         tested commit with morpheus upgrade";
+        "test restarts and failover with this version before you rely on them, or install a build of the tested \
+         commit with `morpheus upgrade FOREST --engine-binary FILE`";
     /// NimsForest has no API key for an AI service, and falls back to simple rules.
     NimsforestNoKey = "nimsforest_no_key",
-        "set ANTHROPIC_API_KEY or OPENAI_API_KEY (in engine.env_file, or with morpheus env FOREST \
-         ANTHROPIC_API_KEY), then run morpheus restart FOREST, or forest-agent restart on the node";
+        "set ANTHROPIC_API_KEY or OPENAI_API_KEY (in engine.env_file, or with `morpheus env FOREST \
+         ANTHROPIC_API_KEY`), then run `morpheus restart FOREST` (on a single node, `sudo forest-agent restart`)";
 
     section "NATS and JetStream";
     /// The NATS monitoring port does not respond.
@@ -448,57 +452,59 @@ reasons! {
     section "Streams and consumers";
     /// A stream exists, but no responding server runs a replica of it.
     StreamOffline = "stream_offline",
-        "bring its machine back and run morpheus repair FOREST; the messages are lost if the node is removed, \
-         or if repair recreates a missing cloud machine; if all nodes are up, look for the stream's name in \
-         morpheus logs FOREST";
+        "bring its machine back and run `morpheus repair FOREST`; the messages are lost if the node is removed, or \
+         if repair recreates a missing cloud machine; if all nodes are up, look for the stream's name in `morpheus \
+         logs FOREST`";
     /// A stream has had no leader for ten seconds, and cannot accept messages.
     StreamLeaderless = "stream_leaderless",
-        "bring back a majority of its nodes with morpheus repair FOREST; if they are all up and no store \
-         is full, look for the stream's name in morpheus logs FOREST";
+        "bring back a majority of its nodes with `morpheus repair FOREST`; if they are all up and no store is full, \
+         look for the stream's name in `morpheus logs FOREST`";
     /// A stream works, but one of its replicas is on an unreachable node or is not running.
     StreamReplicaDown = "stream_replica_down",
-        "run morpheus repair FOREST before you stop another node; if the node is up, look for the stream's name in morpheus logs FOREST";
+        "run `morpheus repair FOREST` before you stop another node; if the node is up, look for the stream's name \
+         in `morpheus logs FOREST`";
     /// A stream is assigned to fewer nodes than its configured number of replicas.
     StreamUnderReplicated = "stream_under_replicated",
-        "add a node with morpheus grow FOREST --nodes 1, and the server places the missing replica on it";
+        "add a node with `morpheus grow FOREST --nodes 1`, and the server places the missing replica on it";
     /// A replica of a stream lacks messages that another one has, or has other contents.
     StreamDiverged = "stream_diverged",
-        "run morpheus verify FOREST --repair before you add, remove or replace a node";
+        "run `morpheus verify FOREST --repair` before you add, remove or replace a node";
     /// A stream has stopped reading a source or the stream that it mirrors, although that stream works.
     StreamSourceStalled = "stream_source_stalled",
-        "if the stream has several replicas, run nats stream cluster step-down STREAM, after which a work queue may \
-         repeat finished jobs; if it has one, restart its node with morpheus restart FOREST NODE";
+        "if the stream has several replicas, run `nats stream cluster step-down STREAM`, after which a work queue \
+         may repeat finished jobs; if it has one, restart its node with `morpheus restart FOREST NODE`";
     /// A stream has fewer than three replicas in a forest of three or more nodes. This is only a notice.
     StreamNotFaultTolerant = "stream_not_fault_tolerant",
-        "to keep a stream available when a node fails, run nats stream edit STREAM --replicas 3";
+        "to keep a stream available when a node fails, run `nats stream edit STREAM --replicas 3`";
     /// A consumer has been offline or without a leader for 20 seconds, although its stream works.
     ConsumerUnavailable = "consumer_unavailable",
-        "bring its node back with morpheus repair FOREST; if all nodes are up, look for the consumer's name in \
-         morpheus logs FOREST";
+        "bring its node back with `morpheus repair FOREST`; if all nodes are up, look for the consumer's name in \
+         `morpheus logs FOREST`";
     /// A consumer has been at `max_ack_pending` for a minute without progress, and delivers no new messages.
     ConsumerStuck = "consumer_stuck",
-        "check that its application is running and acknowledges messages, or raise the limit with nats consumer \
-         edit STREAM CONSUMER --max-pending N";
+        "check that its application is running and acknowledges messages, or raise the limit with `nats consumer \
+         edit STREAM CONSUMER --max-pending N`";
     /// A node's file or memory store is above 85 % of its limit.
     StoreNearlyFull = "store_nearly_full",
-        "limit the largest streams with nats stream edit STREAM --max-age AGE, or delete messages with nats \
-         stream purge STREAM --keep N; to keep them, enlarge the disk or raise the limit in the jetstream section of \
-         agent.yaml";
+        "limit the largest streams with `nats stream edit STREAM --max-age AGE`, or delete messages with `nats \
+         stream purge STREAM --keep N`; to keep them, enlarge the disk or raise the limit in the jetstream section \
+         of the spec";
     /// A node's file or memory store has reached its limit, so its server refuses new messages.
     StoreFull = "store_full",
-        "discard a large stream's oldest messages with nats stream edit STREAM --max-bytes SIZE, which takes effect \
-         even if it times out; to keep them, raise jetstream.max_file_store or max_memory_store in \
-         agent.yaml, reload the agent and run forest-agent restart";
+        "discard a large stream's oldest messages with `nats stream edit STREAM --max-bytes SIZE`, which takes \
+         effect even if it times out; to keep them, raise jetstream.max_file_store or max_memory_store in the spec \
+         and run `morpheus apply -f FILE`; a limit in agent.yaml needs a reload of the agent and `forest-agent \
+         restart`";
     /// The stream inventory was requested by a caller that is neither local nor a peer.
-    StreamsHidden = "streams_hidden", "run morpheus streams FOREST, or forest-agent streams on a node";
+    StreamsHidden = "streams_hidden", "run `morpheus streams FOREST`, or `sudo forest-agent streams` on a node";
 
     section "Backup storage and schedule";
     /// A file of a backup is missing or differs from what was written.
     BackupCorrupt = "backup_corrupt",
-        "use another backup, or select the intact streams with --stream; run morpheus backup create FOREST --full so \
-         that later backups do not reuse the file";
+        "use another backup, or select the intact streams with --stream; run `morpheus backup create FOREST --full` \
+         so that later backups do not reuse the file";
     /// A backup lacks streams that could not be copied. It holds all others.
-    BackupIncomplete = "backup_incomplete", "run morpheus doctor FOREST, and then take another backup";
+    BackupIncomplete = "backup_incomplete", "run `morpheus doctor FOREST`, and then take another backup";
     /// The process that took, verified or restored a backup was stopped.
     BackupInterrupted = "backup_interrupted", "run the command again; existing backups are unchanged";
     /// The key that a backup needs is missing or invalid.
@@ -506,16 +512,16 @@ reasons! {
         "use the config.yaml of someone who was an operator when the backup was taken, or pass a key of \
          backup.recipients with --identity";
     /// There has been no good backup for more than two intervals of the schedule.
-    BackupOverdue = "backup_overdue", "run morpheus backup create FOREST, which reports what is wrong";
+    BackupOverdue = "backup_overdue", "run `morpheus backup create FOREST`, which reports what is wrong";
     /// Another backup of the forest is being written to the same place, or is being restored from it.
     BackupRunning = "backup_running", "wait for it to finish; the backup of a machine that died expires after a minute";
     /// The directory of the backups cannot be read or written.
     BackupStorage = "backup_storage", "check that the share or the directory is available, and its permissions";
     /// A backup does not fit. Its unfinished files are removed, and earlier backups are unchanged.
     BackupTargetFull = "backup_target_full",
-        "add space, or delete backups with morpheus backup delete and lower backup.keep";
+        "add space, or delete backups with `morpheus backup delete FOREST ID` and lower backup.keep";
     /// The backup does not exist.
-    BackupUnknown = "backup_unknown", "run morpheus backup list FOREST";
+    BackupUnknown = "backup_unknown", "run `morpheus backup list FOREST`";
 
     section "Peers";
     /// A peer's cluster port is unreachable.
@@ -529,12 +535,12 @@ reasons! {
     PeerNoRoute = "peer_no_route", "check that both servers use the same cluster name and credentials";
     /// A server on this node has a route to a server that belongs to no member of the forest, and that can read all messages.
     RouteToNonMember = "route_to_non_member",
-        "stop that server if it is yours; otherwise the forest's credentials have leaked, so run morpheus revoke FOREST \
-         NODE for the node that they were taken from";
+        "stop that server if it is yours; otherwise the forest's credentials have leaked, so run `morpheus revoke \
+         FOREST NODE` for the node that they were taken from";
     /// The clocks of two machines differ. A large difference makes them reject each other's TLS certificates.
     ClockSkew = "clock_skew",
-        "compare `date -u` on the machines, and run `timedatectl set-ntp true` where it is wrong; the nodes then \
-         recover automatically";
+        "compare `date -u` on the machines, and run `sudo timedatectl set-ntp true` where it is wrong; the nodes \
+         then recover automatically";
     /// The routes between the nodes' servers are not encrypted. This is a note in /health, and no check warns
     /// about it.
     RoutesUnencrypted = "routes_unencrypted",
@@ -555,7 +561,7 @@ reasons! {
         "boot a kernel with nf_tables and its inet family, or protect the ports with another firewall and \
          set firewall.manage to false";
     /// nft is not installed.
-    NftMissing = "nft_missing", "run apt-get install nftables";
+    NftMissing = "nft_missing", "run `sudo apt-get install nftables`";
     /// This process is not permitted to read or write firewall rules.
     FirewallNotPermitted = "firewall_not_permitted",
         "run the agent as root or with CAP_NET_ADMIN, or protect the ports with another firewall and set \
@@ -575,9 +581,9 @@ reasons! {
     /// The forest has no such node.
     NodeUnknown = "node_unknown", "choose one of the listed nodes";
     /// The forest has no such stream.
-    StreamUnknown = "stream_unknown", "run morpheus streams FOREST to list the streams";
+    StreamUnknown = "stream_unknown", "run `morpheus streams FOREST` to list the streams";
     /// The replicas of some streams could not be compared, for example because one is not running.
-    VerificationIncomplete = "verification_incomplete", "run morpheus doctor FOREST, and verify again";
+    VerificationIncomplete = "verification_incomplete", "run `morpheus doctor FOREST`, and verify again";
     /// The forest has no such user.
     UserUnknown = "user_unknown", "choose one of the listed users";
     /// The command needs confirmation, but is not running interactively.
@@ -598,14 +604,15 @@ reasons! {
     AgentExited = "agent_exited", "check the agent's log";
     /// A node's agent is unreachable.
     AgentUnreachable = "agent_unreachable",
-        "run morpheus repair FOREST; if that does not help, morpheus doctor FOREST finds out whether the node is down";
+        "run `morpheus repair FOREST`; if that does not help, `morpheus doctor FOREST` finds out whether the node \
+         is down";
     /// A process is still running after it was killed.
     StillRunning = "still_running", "inspect the reported process";
     /// Nodes did not become healthy in time.
     NotHealthy = "not_healthy", "check the listed nodes";
     /// Replicas of streams or consumers did not catch up with their leaders in time.
     ReplicasBehind = "replicas_behind",
-        "check the listed replicas with morpheus streams FOREST, then run the command again with a longer timeout";
+        "check the listed replicas with `morpheus streams FOREST`, then run the command again with a longer timeout";
     /// A stream or consumer that exists only in a server's memory could not be moved before a restart.
     MemoryStateNotMoved = "memory_state_not_moved",
         "fix the reported cause and run the command again, or pass --accept-data-loss to restart anyway";
@@ -630,31 +637,31 @@ reasons! {
         "check the share's free space and permissions and this machine's network, then run the command \
          again; completed steps are not repeated";
     /// No SSH public key was found for logging in to new machines.
-    SshNoKey = "ssh_no_key", "create one (ssh-keygen -t ed25519), or set machine.ssh.key_path";
+    SshNoKey = "ssh_no_key", "create one with `ssh-keygen -t ed25519`, or set machine.ssh.key_path";
     /// ssh to a node failed.
-    SshFailed = "ssh_failed",
-        "fix the error that ssh reports; run morpheus check ssh to see what is required";
+    SshFailed = "ssh_failed", "fix the error that ssh reports; run `morpheus check ssh` to see what is required";
     /// This machine has no IPv6 connectivity, and the nodes have only IPv6 addresses.
     NoIpv6 = "no_ipv6",
         "use a network with IPv6, or set machine.ipv4.enabled to true (for a small extra charge)";
 
     section "Commands on a node";
     /// No agent is running on this machine.
-    NoAgent = "no_agent", "run morpheus repair FOREST, or start the agent with forest-agent run";
+    NoAgent = "no_agent", "run `morpheus repair FOREST`, or start the agent with `forest-agent run`";
     /// The agent that responds on the control socket uses a different state directory.
     OtherAgent = "other_agent",
         "pass that agent's agent.yaml with --config, or set another `runtime_dir`";
     /// The command and the running agent do not understand each other, because they are different builds.
     AgentIncompatible = "agent_incompatible",
-        "run the command with the agent's own binary, or reload the agent with systemctl reload forest-agent";
+        "run the command with the agent's own binary, or reload the agent (under systemd, `sudo systemctl reload \
+         forest-agent`)";
     /// An agent is already running with this state directory.
     AlreadyRunning = "already_running", "stop that agent, then run the command again";
     /// systemd is not running, so the units cannot be installed.
     NoSystemd = "no_systemd", "run `forest-agent run` under your own process supervisor";
     /// The units, the service user or their files could not be installed.
-    InstallFailed = "install_failed", "fix the reported error, then run forest-agent install again";
+    InstallFailed = "install_failed", "fix the reported error, then run `forest-agent install` again";
     /// Some of the agent's units or files could not be removed.
-    UninstallFailed = "uninstall_failed", "fix the reported error, then run forest-agent uninstall again";
+    UninstallFailed = "uninstall_failed", "fix the reported error, then run `forest-agent uninstall` again";
     /// The mount helper cannot accept requests on its socket.
     NoSocket = "no_socket", "check `systemctl status forest-share.socket`";
     /// The process cannot start its asynchronous runtime.
@@ -698,7 +705,7 @@ reasons! {
     HetznerProtected = "hetzner_protected",
         "disable the protection in the Hetzner console, then run the command again";
     /// The Storage Box has an access setting disabled that morpheus or the nodes need.
-    StorageboxAccessDisabled = "storagebox_access_disabled", "run morpheus check storage --fix to enable it";
+    StorageboxAccessDisabled = "storagebox_access_disabled", "run `morpheus check storage --fix` to enable it";
     /// Hetzner has locked the Storage Box.
     StorageboxLocked = "storagebox_locked",
         "look for the cause in the Hetzner console or ask Hetzner's support, then run the command again";

@@ -333,7 +333,7 @@ impl NodeStoreIdentityChecker {
 
 /// Advice shown to the operator in case the disk with the JetStream store is permanently lost.
 const LOST_STORE_REMEDY: &str =
-    "if the store is permanently lost, run: forest-agent restart --accept-empty-store";
+    "if the store is permanently lost, run `forest-agent restart --accept-empty-store`";
 
 fn new_store_id() -> String {
     format!("{:016x}", rand::random::<u64>())

@@ -452,5 +452,5 @@ async fn restore_single_consumers(nats: &NatsClient, widened: WidenedSingleConsu
         format_name_list(&streams)
     );
     Err(Fault::new(Reason::LeaveStreams, message)
-        .with_remedy("find them with `morpheus streams`, and set their `num_replicas` to 1"))
+        .with_remedy("find them with `forest-agent streams`, and set their `num_replicas` to 1"))
 }

@@ -25,6 +25,7 @@ mod run;
 mod self_report;
 mod status;
 mod streams;
+mod suggestions;
 mod uninstall;
 mod upgrade;
 mod verify;
@@ -49,6 +50,7 @@ use crate::logging::LoggingEnvVars;
 use crate::state_file::format;
 use crate::steps::{ReconcileStepDeps, RegistryCache};
 use output::{print_diagnostic, print_json};
+use suggestions::AgentSuggestionContext;
 
 /// `EX_CONFIG` from sysexits: the configuration is invalid. The systemd unit does not restart the agent after this
 /// code.
@@ -63,6 +65,8 @@ pub struct ProcessEnv {
     pub log: LoggingEnvVars,
     /// Whether `NO_COLOR` disables coloured output.
     pub no_colour: bool,
+    /// Whether sudo started this process.
+    pub is_under_sudo: bool,
     /// Variables that child processes inherit.
     pub child_env: Vec<(OsString, OsString)>,
     /// `FOREST_AGENT_ENGINE_USER`, set by the systemd unit: the user that the servers run as if `agent.yaml` names
@@ -87,6 +91,7 @@ impl ProcessEnv {
                 journal_stream: std::env::var("JOURNAL_STREAM").ok(),
             },
             no_colour: std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty()),
+            is_under_sudo: std::env::var_os("SUDO_USER").is_some(),
             child_env: crate::supervisor::inherited_env(std::env::vars_os()),
             engine_user: std::env::var("FOREST_AGENT_ENGINE_USER").ok().filter(|user| !user.is_empty()),
             share_socket: std::env::var_os("FOREST_AGENT_SHARE_SOCKET").map(PathBuf::from),
@@ -153,6 +158,16 @@ pub fn run(cli: &AgentCli, environment: &ProcessEnv) -> ExitCode {
         Ok(settings) => settings,
         Err(err) => return report_config_error(&err, common.json),
     };
+    // JSON is read by morpheus, which adapts the commands to its own user.
+    if !common.json {
+        let is_root = rustix::process::geteuid().is_root();
+        output::set_suggestion_context(AgentSuggestionContext::new(
+            settings.forest.as_str(),
+            &common.config,
+            environment.is_under_sudo,
+            is_root,
+        ));
+    }
     settings.engine.user = settings.engine.user.or_else(|| environment.engine_user.clone());
     if settings.engine.user.is_some() && rustix::process::geteuid().is_root() {
         settings.ingress.user.get_or_insert_with(|| crate::service_user::INGRESS_USER_NAME.to_owned());

@@ -3,15 +3,28 @@
 
 use std::io::{self, IsTerminal, Write};
 use std::process::ExitCode;
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use forest_core::sanitize;
 use serde::Serialize;
 
 use super::ProcessEnv;
+use super::suggestions::AgentSuggestionContext;
 
 /// Set if writing a command's result to stdout has failed.
 static STDOUT_FAILED: AtomicBool = AtomicBool::new(false);
+
+static SUGGESTION_CONTEXT: OnceLock<AgentSuggestionContext> = OnceLock::new();
+
+/// Adapts the suggested commands in all later output to `context`. Only the first call has an effect.
+pub(super) fn set_suggestion_context(context: AgentSuggestionContext) {
+    SUGGESTION_CONTEXT.get_or_init(|| context);
+}
+
+fn adapt_suggestions(text: &str) -> String {
+    SUGGESTION_CONTEXT.get().map_or_else(|| text.to_owned(), |context| context.adapt(text))
+}
 
 /// Prints a command's result as text, followed by a newline.
 pub(super) fn print(text: &str) {
@@ -20,6 +33,10 @@ pub(super) fn print(text: &str) {
 
 /// Prints text that may contain colour codes, followed by a newline. The caller must have sanitized everything else in it.
 pub(super) fn print_sanitized(text: &str) {
+    print_verbatim(&adapt_suggestions(text));
+}
+
+fn print_verbatim(text: &str) {
     let mut out = io::stdout().lock();
     record_write_result(writeln!(out, "{text}").and_then(|()| out.flush()));
 }
@@ -43,13 +60,13 @@ pub(super) fn final_exit_code(code: ExitCode) -> ExitCode {
 /// Prints a command's result as pretty-printed JSON.
 pub(super) fn print_json(value: &impl Serialize) {
     match serde_json::to_string_pretty(value) {
-        Ok(text) => print_sanitized(&sanitize::json(&text)),
+        Ok(text) => print_verbatim(&sanitize::json(&text)),
         Err(err) => record_write_result(Err(err.into())),
     }
 }
 
 pub(super) fn print_diagnostic(text: &str) {
-    let _ = writeln!(io::stderr().lock(), "forest-agent: {}", sanitize::text(text));
+    let _ = writeln!(io::stderr().lock(), "forest-agent: {}", adapt_suggestions(&sanitize::text(text)));
 }
 
 /// Returns whether to use colours: stdout is a terminal and `NO_COLOR` is not set.

@@ -87,7 +87,7 @@ fn missing_secret_fault(settings: &AgentSettings, name: &str) -> Fault {
         false => "",
     };
     let remedy = format!(
-        "{first_step}on the machine with the CLI, export {name} and run: morpheus env {} {name}",
+        "{first_step}on the machine with the CLI, export {name} and run `morpheus env {} {name}`",
         settings.forest
     );
     Fault::new(Reason::EngineEnv, message).with_remedy(remedy)
@@ -131,7 +131,7 @@ mod tests {
         let fault = resolve().unwrap_err();
         assert!(fault.message.ends_with("line 2: is not NAME=value"), "{fault}");
         let fault = resolve_env(&settings, None).unwrap_err();
-        assert!(fault.remedy().ends_with("morpheus env grove A"), "{}", fault.remedy());
+        assert!(fault.remedy().ends_with("morpheus env grove A`"), "{}", fault.remedy());
     }
 
     #[test]

@@ -8,6 +8,7 @@ use forest_core::health::{
     InformationalHealthNotice, LastEngineExit, PeerConnectivityReport, ReportedHealthCheckResult,
 };
 use forest_core::reason::{Reason, ReceivedReasonCode};
+use forest_core::suggested_command::fill_placeholder;
 use forest_core::time::rfc3339;
 use jiff::{SignedDuration, Timestamp};
 use serde_json::Value;
@@ -230,6 +231,7 @@ fn build_checks(
             check.output =
                 format!("last checked {} s ago; previous result: {previous_output}", age.as_secs());
         }
+        check.output = fill_placeholder(&check.output, "FOREST", snapshot.agent.forest.as_str());
         check
     })
 }

@@ -159,7 +159,8 @@ impl IngressServerReconcileStep {
                 engine.display_name
             ));
             return Err(fault.with_remedy(
-                "remove the users with `morpheus user remove`, and use `morpheus connect` to connect over \
+                "remove the users with `morpheus user remove FOREST NAME`, and use \
+                     `morpheus connect FOREST` to connect over \
                  ssh",
             ));
         }

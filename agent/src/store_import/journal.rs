@@ -257,7 +257,7 @@ impl StoreImportJournalFile {
             let message = format!("{path} is corrupt while a store import is in progress");
             return Err(Fault::new(Reason::StateDir, message).with_remedy(format!(
                 "check for {dir}/jetstream.standalone-0, which holds the intact streams; if it does not \
-                 exist, delete {path} and run forest-agent import-store again"
+                 exist, delete {path} and run `forest-agent import-store` again"
             )));
         }
         self.file.try_read()

@@ -144,8 +144,8 @@ pub async fn restore_stream(
         }
         // Older servers cannot read snapshots from 2.15, and an older server may be the leader.
         SnapshotError::Request(err) if err.is(NatsApiErrorKind::UnknownSnapshotFormat) => fault.with_remedy(
-            "run morpheus upgrade, because another server in the forest is older than this node's; then \
-             run forest-agent import-store again (the old store is kept)",
+            "run `morpheus upgrade FOREST --engine-binary FILE`, because another server in the forest is older than this node's; then \
+             run `forest-agent import-store` again (the old store is kept)",
         ),
         _ => fault,
     })

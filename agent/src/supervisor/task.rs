@@ -140,6 +140,8 @@ impl SupervisorTask {
     async fn adopt(&mut self) {
         spawn_lock::wait_until_free(&self.deps.spawn_lock_path).await;
         let record = self.deps.records.get(&self.deps.name);
+        // The record is deleted whenever an agent sees its child exit.
+        let was_running = record.as_ref().is_some_and(|record| record.process.is_some());
         let prefix = self.deps.token_prefix.clone();
         let adopted = run_blocking(move || adopt::adopt(record.as_ref(), &prefix)).await.flatten();
         let record = adopted.as_ref().map(|adopted| ChildPidFileEntry {
@@ -151,6 +153,11 @@ impl SupervisorTask {
         self.save_record(record).await;
         let Some(AdoptedProcess { id, fd, token, command: command_digest }) = adopted else {
             // The child process may have exited while no agent was running.
+            self.last_crash = was_running.then(|| LastEngineExit {
+                code: None,
+                signal: None,
+                time: rfc3339(Timestamp::now()),
+            });
             self.deps.log.drain_after_exit().await;
             return;
         };

@@ -28,7 +28,9 @@ use crate::forest::probe::{NodeProbeAddress, NodeProbeHttpClient, NodeProbeResul
 use crate::forest::provider::{LogQuery, NodeAccess};
 use crate::forest::record::{self, ForestRegistryRecord};
 use crate::forest::streams::reported_stream_health;
-use crate::provider::{CliCommandContext, ExistingForestCommand, open_configured_registry};
+use crate::provider::{
+    CliCommandContext, ExistingForestCommand, open_configured_registry, stopped_forest_error,
+};
 use crate::registry_client::RegistryClient;
 use crate::ui::{CliCommandResult, pluralize, print_stderr};
 
@@ -80,7 +82,7 @@ impl ExistingForestCommand for DoctorArgs {
         }
         let probes = provider.http().probe_all(&forest.nodes.targets).await;
         let stream_problems = forest.stream_health(&probes, cx.ui).await.unwrap_or_default().problems;
-        let findings = ObservedForestState {
+        let mut findings = ObservedForestState {
             forest: forest.record.id.as_str(),
             probes: &probes,
             absent: &forest.nodes.absent,
@@ -90,6 +92,14 @@ impl ExistingForestCommand for DoctorArgs {
             now: Timestamp::now(),
         }
         .findings();
+        if forest.record.status == record::ForestLifecycleStatus::Active
+            && provider.is_stopped(&forest.record.id)
+        {
+            let unreachable = Some(Reason::AgentUnreachable.into());
+            for finding in findings.iter_mut().filter(|finding| finding.reason == unreachable) {
+                finding.next = stopped_forest_error(&self.forest).message;
+            }
+        }
         let Some(path) = &self.bundle else {
             return Ok(self.build_output(&findings, &stream_problems, &probes));
         };

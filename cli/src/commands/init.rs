@@ -162,8 +162,8 @@ impl InitConfigArgs {
         write_config(&path, &with_values(&original, &path, &values)?)?;
         crate::provider::wait_for_share(cx).await?;
         let text = format!(
-            "wrote {}; the registry is on the Storage Box {name}\nnext:     morpheus check, then morpheus \
-             plant cloud medium --name grove --dry-run",
+            "wrote {}; the registry is on the Storage Box {name}\nnext:     run `morpheus check`, then \
+         `morpheus plant cloud medium --name grove --dry-run`",
             path.display()
         );
         let output = ConfigPathOutput { storage_box: Some(name), ..ConfigPathOutput::new(&path) };

@@ -22,6 +22,8 @@ impl Command {
             Self::Repair(args) => unless(args.safety.dry_run, "repair"),
             Self::Shrink(args) => unless(args.safety.dry_run, "shrink"),
             Self::Restart(args) => unless(args.safety.dry_run, "restart"),
+            Self::Stop(args) => unless(args.safety.dry_run, "stop"),
+            Self::Start(args) => unless(args.safety.dry_run, "start"),
             Self::Replace(args) => unless(args.safety.dry_run, "replace"),
             Self::Upgrade(args) => unless(args.safety.dry_run, "upgrade"),
             Self::RotateSecrets(args) => unless(args.safety.dry_run, "rotate-secrets"),
@@ -53,6 +55,7 @@ impl Command {
             | Self::Events(_)
             | Self::Open(_)
             | Self::Logs(_)
+            | Self::Ssh(_)
             | Self::Connect(_)
             | Self::Check(_)
             | Self::Init(_)

@@ -26,7 +26,10 @@ mod revoke;
 mod rotate;
 pub mod schema;
 mod shrink;
+mod ssh;
+mod start;
 mod status;
+mod stop;
 mod streams;
 mod teardown;
 mod upgrade;
@@ -76,7 +79,7 @@ pub enum Command {
     Export(export::ExportSpecArgs),
     /// Show the load of a forest, or add nodes
     Grow(grow::GrowForestArgs),
-    /// Restart stopped agents (for example after a reboot), recreate missing machines and clean up leftovers
+    /// Restart stopped agents, recreate missing machines and clean up leftovers
     Repair(repair::RepairForestArgs),
     /// Permanently remove nodes from a forest, after moving their stream replicas to other nodes
     Shrink(shrink::ShrinkForestArgs),
@@ -94,6 +97,10 @@ pub enum Command {
     RotateSecrets(rotate::RotateSecretsArgs),
     /// Lock a compromised node out: cut it off, remove it, replace all credentials and restart the servers
     Revoke(revoke::RevokeNodeArgs),
+    /// Stop a local forest, and keep its data on disk
+    Stop(stop::StopForestArgs),
+    /// Start a local forest after `morpheus stop` or a reboot
+    Start(start::StartForestArgs),
     /// Destroy a forest, including its machines or processes and its data
     Teardown(teardown::TeardownArgs),
     /// List all forests
@@ -120,6 +127,8 @@ pub enum Command {
     Open(open::OpenStatusPageArgs),
     /// Print the logs of a forest's agents and engines
     Logs(logs::LogsArgs),
+    /// Open a shell on a node, or run a command there
+    Ssh(ssh::NodeShellArgs),
     /// Print a client URL for a forest, opening an SSH tunnel if its nodes are remote
     Connect(connect::ConnectToForestCommandArgs),
     /// Manage the users of external clients, which connect with TLS and an nkey
@@ -180,6 +189,9 @@ pub(crate) async fn run(
         Command::Shrink(args) => run_on_forest(&args.forest, &args, cx).await,
         Command::Replace(args) => run_on_forest(&args.forest, &args, cx).await,
         Command::Teardown(args) => run_on_forest(&args.forest, &args, cx).await,
+        Command::Stop(args) => run_on_forest(&args.forest, &args, cx).await,
+        Command::Start(args) => run_on_forest(&args.forest, &args, cx).await,
+        Command::Ssh(args) => run_on_forest(&args.forest, &args, cx).await,
         Command::List => list::run(cx),
         Command::Use(args) => use_forest::run(&args, cx),
         Command::Status(args) => args.run_or_watch(cx).await,

@@ -305,7 +305,7 @@ impl PlantForestOperation<'_> {
         {
             return Err(CliError::usage(format!(
                 "the unfinished plant of forest {forest} used --monitoring open; resume with --monitoring closed, and \
-                 then set monitoring_from with `morpheus apply`"
+                 then set monitoring_from with `morpheus apply -f FILE`"
             )));
         }
         Ok(ForestSpec {

@@ -307,7 +307,7 @@ fn confirm_unknown_nodes(
     if let Some(node) = keep.iter().find(|node| !unknown.contains_key(node.as_str())) {
         let message = format!(
             "cannot keep {node}: --keep is only for registered nodes that morpheus did not create; if a forged \
-             removal has stopped it, first run `forest-agent rejoin --keep-store` on it"
+             removal has stopped it, first run `sudo forest-agent rejoin --keep-store` on it"
         );
         return Err(CliError::usage(message));
     }
@@ -335,7 +335,7 @@ impl RevokeOutput {
         let mut steps = Vec::new();
         if !self.exposed_variables.is_empty() {
             let names = self.exposed_variables.join(", ");
-            steps.push(format!("Change these secrets where they were issued, and set them with `morpheus env {forest}`: {names}."));
+            steps.push(format!("Change these secrets where they were issued, and set them with `morpheus env {forest} NAME`: {names}."));
         }
         steps.push(format!("Change any secret that was in a message, or in a file on {node}."));
         steps.extend(self.exposed_forests.iter().map(|other| {
@@ -350,8 +350,8 @@ impl RevokeOutput {
         }));
         steps
             .extend(kept.iter().map(|kept| {
-                format!("On {kept}, which morpheus does not manage, run `forest-agent rejoin --keep-store` in case a forged \
-                 removal has stopped it, and then `forest-agent restart`.")
+                format!("On {kept}, which morpheus does not manage, run `sudo forest-agent rejoin --keep-store` in case a forged \
+                 removal has stopped it, and then `sudo forest-agent restart`.")
             }));
         steps.extend(survey.unprotected().map(|member| {
             format!("Block {node} on the route ports of {member}, where neither certificates nor the agent's firewall do.")

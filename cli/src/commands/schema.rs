@@ -50,7 +50,7 @@ const CONFIG_FILE_SCHEMAS: &[NamedSchema] = &[
 const OUTPUT_SCHEMAS: &[NamedSchema] = &[
     output::<MultiNodeCommandReport>(
         "action",
-        "morpheus plant, shrink, replace, restart, upgrade, promote, rotate-secrets, teardown",
+        "morpheus plant, shrink, replace, restart, upgrade, promote, rotate-secrets, stop, teardown",
     ),
     output::<apply::ApplyOutput<'_>>("apply", "morpheus apply"),
     output::<backup::create::BackupCreateOutput<'_>>("backup-create", "morpheus backup create"),
@@ -71,7 +71,7 @@ const OUTPUT_SCHEMAS: &[NamedSchema] = &[
     output::<env::EnvOutput<'_>>("env", "morpheus env"),
     output::<ErrorOutput>("error", "any command or request that fails without a result"),
     output::<events::ForestEventsOutput<'_>>("forest-events", "morpheus events"),
-    output::<GrowCommandReport>("grow", "morpheus grow, morpheus repair"),
+    output::<GrowCommandReport>("grow", "morpheus grow, morpheus repair, morpheus start"),
     output::<list::ListOutput>("list", "morpheus list"),
     output::<LogLine>("logs", "one line of morpheus logs"),
     output::<open::OpenOutput<'_>>("open", "morpheus open"),

@@ -8,7 +8,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use clap::Args;
-use forest_core::health::{HealthStatus, InformationalHealthNotice, NimsforestRole};
+use forest_core::health::{ForestHeadline, HealthStatus, InformationalHealthNotice, NimsforestRole};
 use forest_core::id::ForestId;
 use forest_core::reason::Reason;
 use forest_core::registry::Registry;
@@ -25,10 +25,10 @@ use crate::forest::readiness::{clock_skew_check, describe_root_cause};
 use crate::forest::record::{self, ForestRegistryRecord};
 use crate::forest::report::{self, OrphanedResource, StatusReport};
 use crate::forest::streams::{reported_stream_health, unmanaged_stream_inventory};
-use crate::provider::{CliCommandContext, ExistingForestCommand, run_on_forest};
+use crate::provider::{CliCommandContext, ExistingForestCommand, run_on_forest, stopped_forest_error};
 use crate::sanitize;
-use crate::ui::CliCommandResult;
 use crate::ui::table::{or_dash, render_table};
+use crate::ui::{CliCommandResult, suggestions};
 
 /// Arguments of `morpheus status`.
 #[derive(Debug, Args)]
@@ -100,18 +100,23 @@ impl ExistingForestCommand for StatusArgs {
                 None if has_stream_problem || probes.iter().any(reports_clock_skew) => {
                     format!("run `morpheus doctor {name}`")
                 }
-                None => format!("run `morpheus logs {name}` or `morpheus connect {name}` to investigate"),
+                None => format!("run `morpheus doctor {name}` or `morpheus logs {name}`"),
             },
             false if has_stream_problem => format!("run `morpheus doctor {name}`"),
             false => format!("run `morpheus repair {name}`, then check `morpheus logs {name}`"),
         };
+        let headline = report::headline(&probes, &forest.nodes.absent);
         let report = report::status_report(name, &forest.record.provider, &probes, forest.nodes.orphans);
         let report = report.with_absent(forest.nodes.absent).with_stream_health(stream_health);
+        let is_active = forest.record.status == record::ForestLifecycleStatus::Active;
+        if is_active && headline.nodes_up == 0 && provider.is_stopped(&forest.record.id) {
+            return Ok(render_stopped(&StatusReport { stopped: true, ..report }));
+        }
         let client_hint = match format_client_hint(&report.client_urls) {
             client_hint if client_hint.is_empty() => format!("\n\nclients:  morpheus connect {name}"),
             client_hint => client_hint,
         };
-        Ok(render_status(&report, &probes, &client_hint, &advice, details))
+        Ok(render_status(&report, &headline, &probes, &client_hint, &advice, details))
     }
 
     async fn run_on_unmanaged(
@@ -136,9 +141,10 @@ impl ExistingForestCommand for StatusArgs {
         let client_hint = format_client_hint(&report.client_urls);
         Ok(render_status(
             &report,
+            &report::headline(&probes, &[]),
             &probes,
             &client_hint,
-            "investigate the unhealthy nodes and streams listed above",
+            &format!("run `morpheus doctor {forest}`"),
             details,
         ))
     }
@@ -166,6 +172,7 @@ pub(super) fn targets_from_entries(
 /// the tables of `-o wide`.
 fn render_status(
     report: &StatusReport,
+    headline: &ForestHeadline,
     probes: &[NodeProbeResult],
     client_hint: &str,
     advice: &str,
@@ -177,6 +184,7 @@ fn render_status(
         let probe = probes.iter().find(|probe| probe.target.node.as_str() == node.node_id);
         let (status, detail) = probe
             .map_or_else(|| ("unreachable", node.error.clone().unwrap_or_default()), node_health_summary);
+        let detail = suggestions::for_node(&detail, &node.node_id);
         let mut row = vec![node.node_id.clone(), node.ip.clone(), status.to_owned(), detail];
         if has_roles {
             row.insert(2, or_dash(probe.map(|probe| probe.role().as_str().to_owned())));
@@ -188,7 +196,7 @@ fn render_status(
     } else {
         &["node", "address", "health", ""]
     };
-    let mut text = format!("{name}: {}\n{}", report.status.as_str(), render_table(headers, rows));
+    let mut text = format!("{name}: {}\n{headline}\n{}", report.status.as_str(), render_table(headers, rows));
     if let Some(details) = details {
         text.push_str(&format!("\n\n{details}\n"));
     }
@@ -199,6 +207,7 @@ fn render_status(
     if report.status != HealthStatus::Pass && completeness == Some(InventoryCompleteness::Unknown) {
         text.push_str("\nwarn: more streams may be affected, because the meta leader did not list them");
     }
+    text.extend(probes.iter().filter_map(|probe| format_recent_crash(probe, name)));
     for orphan in &report.orphans {
         text.push_str(&format!("\norphaned: {} {}", orphan.kind, sanitize::line(&orphan.id)));
     }
@@ -218,6 +227,21 @@ fn render_status(
     let problem = (report.status != HealthStatus::Pass)
         .then(|| CliError::new(Reason::NotHealthy, format!("forest {name} is not healthy; next: {advice}")));
     CliCommandResult::new(report, text).with_error(problem)
+}
+
+fn render_stopped(report: &StatusReport) -> CliCommandResult {
+    let rows =
+        report.nodes.iter().map(|node| vec![node.node_id.clone(), node.ip.clone(), "stopped".to_owned()]);
+    let text =
+        format!("{}: stopped\n{}", report.forest_id, render_table(&["node", "address", "health"], rows));
+    CliCommandResult::new(report, text).with_error(Some(stopped_forest_error(&report.forest_id)))
+}
+
+/// Returns a new line about a recent crash on a node of `forest`. No health check shows it after the recovery.
+fn format_recent_crash(probe: &NodeProbeResult, forest: &str) -> Option<String> {
+    let crash = probe.health.as_ref().ok()?.report.engine.recent_crash()?;
+    let node = &probe.target.node;
+    Some(format!("\nnote: {node}: {crash}; see `morpheus logs {forest} {node}`"))
 }
 
 /// Formats a stream problem of `forest` as one line, with its severity and its remedy.

@@ -55,7 +55,6 @@ impl ExistingForestCommand for VerifyStreamsArgs {
         record: ForestRegistryRecord<P::Binaries>,
         cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
-        let name = &self.forest;
         let forest = ForestWithNodeAddresses::locate(provider, &registry, record).await;
         let node = &forest.select_working_node("verify the streams").await?;
         let streams: Vec<_> = self.stream.iter().map(|stream| format!("--stream={stream}")).collect();
@@ -63,8 +62,7 @@ impl ExistingForestCommand for VerifyStreamsArgs {
         args.extend(streams.iter().map(String::as_str));
         args.extend(self.repair.then_some("--repair"));
         args.extend(self.accept_data_loss.then_some("--accept-data-loss"));
-        let report = forest.exec(node, &args, node, &mut cx.ui.progress()).await;
-        let report = report.map_err(|err| CliError::new(err.reason, err.message.replace("FOREST", name)))?;
+        let report = forest.exec(node, &args, node, &mut cx.ui.progress()).await?;
         Ok(self.build_output(&report))
     }
 }

@@ -120,7 +120,7 @@ impl DashboardDataSource for UnmanagedForestDashboardSource {
         _: mpsc::UnboundedSender<DashboardBackgroundResult>,
     ) -> Result<(), CliError> {
         let message = format!(
-            "cannot show the logs of {node} because morpheus did not plant it; run `journalctl -u \
+            "cannot show the logs of {node} because morpheus did not plant it; run `sudo journalctl -u \
                  forest-agent` on its machine"
         );
         Err(CliError::new(Reason::NotSupported, message))

@@ -197,7 +197,8 @@ fn find_lost_quorum(forest: &str, old: &NodeId, probes: &[NodeProbeResult]) -> O
     let message = format!(
         "a new node cannot join {forest}, because no node reports a meta leader; nothing was changed; bring the \
          missing nodes back with `morpheus repair {forest}`; if {old} is permanently lost and another node is \
-         running, run `forest-agent forget {old} --rescue` on that node, and then `morpheus grow {forest} --nodes 1`"
+         running, run `morpheus ssh {forest} NODE -- \
+         forest-agent forget {old} --rescue` for that node, and then `morpheus grow {forest} --nodes 1`"
     );
     Some(CliError::new(Reason::QuorumLost, message))
 }

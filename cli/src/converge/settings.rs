@@ -1,7 +1,9 @@
 //! The step that changes the settings and users of a running forest: it signs the spec, and waits until the nodes
 //! follow it.
 
+use forest_core::binary::EngineKind;
 use forest_core::health::HealthReport;
+use forest_core::reason::Reason;
 use forest_core::signed_document::ForestDocument;
 use forest_core::spec::ForestSpec;
 
@@ -36,7 +38,7 @@ impl SettingsStep {
     /// Returns a [`CliError`] if the forest cannot follow the spec.
     pub(crate) async fn plan<P: NodeAccess>(
         context: &StepContext<'_, P>,
-        _: &ForestWithNodeAddresses<'_, P>,
+        forest: &ForestWithNodeAddresses<'_, P>,
         document: &ForestDocument,
         reports: &[HealthReport],
         mut desired: ForestSpec,
@@ -50,6 +52,10 @@ impl SettingsStep {
         desired.engine.version = stored.engine.version;
         let changed_user = stored.users.iter().find(|(name, user)| desired.users.get(*name) != Some(*user));
         let edit = SpecEdit::prepare(Some(document), desired.clone(), context.cx)?;
+        // The spec of a forest that was set up by hand does not name its engine.
+        if edit.after.engine.kind.is_none() && edit.added_users().next().is_some() {
+            require_engine_with_users(forest).await?;
+        }
         Ok(Self {
             revoked_user: changed_user.map(|(name, _)| name.to_string()),
             ingress_plan: ingress::plan(document, &edit, &desired.clients, reports)?,
@@ -86,6 +92,25 @@ impl SettingsStep {
         }
         Ok(SettingsOutcome { document, problem })
     }
+}
+
+/// Fails with `not_supported` if the nodes report that they run NimsForest, which would never accept a user.
+async fn require_engine_with_users<P: NodeAccess>(
+    forest: &ForestWithNodeAddresses<'_, P>,
+) -> Result<(), CliError> {
+    let probes = forest.provider.http().probe_all(&forest.nodes.targets).await;
+    let reports: Vec<_> = probes.iter().filter_map(|probe| probe.health.as_ref().ok()).collect();
+    if reports.is_empty()
+        || reports.iter().any(|health| health.report.engine.kind != EngineKind::Nimsforest.as_str())
+    {
+        return Ok(());
+    }
+    let message = format!(
+        "forest {} runs nimsforest, which does not accept external clients; use an SSH tunnel to a node instead \
+         (`ssh -N -L 4222:127.0.0.1:4222 USER@HOST`); nothing was changed",
+        forest.record.id
+    );
+    Err(CliError::new(Reason::NotSupported, message))
 }
 
 /// Waits until the nodes of a forest that has just been planted accept its users.

@@ -19,6 +19,7 @@ use super::report::{NodeWithoutAddress, OrphanedResource};
 use super::wait::HealthWaiter;
 use crate::error::CliError;
 use crate::ui::progress::ProgressReporter;
+use crate::ui::suggestions;
 
 /// The nodes of a forest that the provider found, and any missing or leftover resources.
 #[derive(Debug)]
@@ -136,6 +137,9 @@ impl<P: NodeAccess> ForestWithNodeAddresses<'_, P> {
     ) -> Result<T, CliError> {
         agent_exec::run(self.agent_command(node, args).await?, args, None, progress_node.as_str(), progress)
             .await
+            .map_err(|error| {
+                CliError::new(error.reason, suggestions::for_node(&error.message, node.as_str()))
+            })
     }
 
     /// Runs an agent command on `node` with a secret on its standard input, and returns its JSON result.

@@ -8,6 +8,7 @@ use forest_core::health::{
 };
 use forest_core::reason::{Reason, ReceivedReasonCode};
 use forest_core::streams::StreamProblem;
+use forest_core::suggested_command::fill_placeholder;
 use forest_core::time::format_duration;
 use forest_core::version::NatsVersion;
 use jiff::Timestamp;
@@ -20,6 +21,7 @@ use super::readiness::clock_skew_check;
 use super::report::{NodeWithoutAddress, OrphanedResource};
 use crate::error::CliError;
 use crate::sanitize;
+use crate::ui::suggestions;
 
 /// Tolerated lag of a node's clock in seconds. It is measured by the timestamps of the health checks, which are always
 /// slightly old.
@@ -274,8 +276,10 @@ impl ObservedForestState<'_> {
                     continue;
                 }
                 let reason = check.reason.as_ref().and_then(ReceivedReasonCode::known);
-                let remedy = reason.map_or("", Reason::remedy);
-                let description = check.output.strip_suffix(remedy).unwrap_or(&check.output);
+                let remedy = fill_placeholder(reason.map_or("", Reason::remedy), "FOREST", self.forest);
+                let output = fill_placeholder(&check.output, "FOREST", self.forest);
+                let description =
+                    suggestions::for_node(output.strip_suffix(&remedy).unwrap_or(&output), &report.node_id);
                 let description = description.trim_end_matches([' ', ';']);
                 findings.push(DoctorFinding {
                     status,
@@ -283,7 +287,7 @@ impl ObservedForestState<'_> {
                     reason: check.reason.clone(),
                     message: sanitize::line(if description.is_empty() { name.as_str() } else { description }),
                     next: match reason {
-                        Some(reason) => self.remedy(reason),
+                        Some(reason) => suggestions::for_node(&self.remedy(reason), &report.node_id),
                         None => format!("run `morpheus logs {} {}`", self.forest, report.node_id),
                     },
                 });

@@ -79,13 +79,13 @@ pub fn restart_instructions(
 ) -> String {
     let unknown = values.iter().filter(|(name, _)| !launch_options.secrets.contains(name));
     let unknown: Vec<&str> = unknown.map(|(name, _)| name.as_str()).collect();
-    let advice = "the new values take effect when an engine restarts; run `morpheus restart`";
+    let advice = "the new values take effect when an engine restarts; run `morpheus restart FOREST`";
     if unknown.is_empty() {
         return advice.to_owned();
     }
     format!(
         "{advice}\nthe nodes are not configured to pass on {0}: on each node, first add {0} to \
-         engine.secrets in /etc/morpheus/agent.yaml and run `systemctl reload forest-agent`",
+         engine.secrets in /etc/morpheus/agent.yaml and run `sudo systemctl reload forest-agent`",
         unknown.join(", ")
     )
 }

@@ -5,7 +5,6 @@
 //! the dispatch of commands needs a complete [`Provider`]. A method with a default is optional.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
 use std::path::Path;
 use std::time::Duration;
 
@@ -51,6 +50,22 @@ pub(crate) enum TunnelUse {
     Run,
     /// morpheus prints the command, so it must work after morpheus has exited.
     Print,
+}
+
+/// A shell or a command that the operator runs on a node.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct NodeSession<'a> {
+    /// The program and its arguments. It is empty for a shell.
+    pub(crate) command: &'a [&'a str],
+    /// Whether the session is attached to a terminal.
+    pub(crate) has_terminal: bool,
+}
+
+impl NodeSession<'_> {
+    /// Returns the options of ssh for this session. `-t` overrides an earlier `RequestTTY=no`.
+    pub(crate) fn ssh_options(self) -> [&'static str; 3] {
+        [if self.has_terminal { "-t" } else { "-T" }, "-o", "ClearAllForwardings=yes"]
+    }
 }
 
 /// The paths of the binaries for an upgrade.
@@ -105,8 +120,13 @@ pub(crate) trait ForestAccess: Sized {
         record: &ForestRegistryRecord<Self::Binaries>,
     ) -> NodeDiscoveryResult;
 
+    /// Returns whether the forest is known to have no running process. That is never known of remote machines.
+    fn is_stopped(&self, _: &ForestId) -> bool {
+        false
+    }
+
     /// Returns troubleshooting advice for a machine that does not respond.
-    fn unreachable_hint(_: IpAddr) -> String {
+    fn unreachable_hint(_: &NodeId) -> String {
         String::new()
     }
 }
@@ -126,6 +146,14 @@ pub(crate) trait NodeAccess: ForestAccess {
         forest: &ForestWithNodeAddresses<'_, Self>,
         node: &NodeId,
         args: &[&str],
+    ) -> Result<Command, CliError>;
+
+    /// Builds the command for an operator's session on a node. The node's agent need not be running.
+    async fn session_command(
+        &self,
+        forest: &ForestWithNodeAddresses<'_, Self>,
+        node: &NodeId,
+        session: NodeSession<'_>,
     ) -> Result<Command, CliError>;
 
     /// Builds the command that forwards a port from a node. Returns `None` if local clients can reach it directly.
@@ -342,6 +370,14 @@ pub(crate) trait ArtifactDelivery: ForestAccess {
 
 /// Features in which the providers differ, most of which only some have.
 pub(crate) trait ProviderExtras: ForestAccess {
+    /// Whether the provider implements [`Self::stop_all`].
+    const CAN_STOP_FORESTS: bool = false;
+
+    /// Stops all nodes at once and keeps their data. Returns the result for each node.
+    async fn stop_all(&self, _: &ForestRegistryRecord<Self::Binaries>) -> Vec<NodeOutcome> {
+        Vec::new()
+    }
+
     /// Returns the current cost of the provider's resources, or `None` if there is no cost or it is unknown.
     async fn cost(&self) -> Option<MonthlyCost> {
         None

@@ -13,15 +13,25 @@ const OUTPUT_END: &str = "\nmorpheus-output-end\n";
 
 /// Returns the command line with which any login shell runs `args` as root, through sudo for any other user.
 pub(crate) fn root_command_line(args: &[&str]) -> String {
-    // sudo keeps the user's umask and directory, and may keep a PATH without the administration tools.
-    let framed = format!(
-        "PATH=$PATH:/usr/local/sbin:/usr/local/bin:/usr/sbin:/sbin; cd /; umask 022\n\
-         printf {}; \"$@\"; status=$?; printf {}; exit $status",
+    let script = format!(
+        "printf {}; \"$@\"; status=$?; printf {}; exit $status",
         quote(OUTPUT_START),
         quote(OUTPUT_END)
     );
+    root_script_line(&script, args)
+}
+
+/// Like [`root_command_line`], but without the marker lines, for output that goes straight to the operator.
+pub(crate) fn unmarked_root_command_line(args: &[&str]) -> String {
+    root_script_line("exec \"$@\"", args)
+}
+
+fn root_script_line(script: &str, args: &[&str]) -> String {
+    // sudo keeps the user's umask and directory, and may keep a PATH without the administration tools.
+    let script =
+        format!("PATH=$PATH:/usr/local/sbin:/usr/local/bin:/usr/sbin:/sbin; cd /; umask 022\n{script}");
     let args: Vec<String> =
-        ["/bin/sh", "-c", &framed, "sh"].iter().chain(args).map(|arg| quote(arg)).collect();
+        ["/bin/sh", "-c", &script, "sh"].iter().chain(args).map(|arg| quote(arg)).collect();
     portable_command_line(&format!(
         "set -- {}\n[ \"$(id -u)\" = 0 ] || set -- sudo -n -- \"$@\"\nexec \"$@\"",
         args.join(" ")

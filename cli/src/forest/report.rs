@@ -1,7 +1,9 @@
 //! The JSON reports of the commands, and the pure functions that build them from probe results. The formats are a
 //! public contract, and `morpheus schema` generates their schemas from these types.
 
-use forest_core::health::{HealthReport, HealthStatus, forest_status};
+use forest_core::health::{
+    ForestHeadline, HealthReport, HealthStatus, NodeObservation, forest_headline, forest_status,
+};
 use forest_core::id::ForestId;
 use forest_core::output::ReportedError;
 use forest_core::streams::{DataSafetyReport, StreamHealthReport};
@@ -44,6 +46,8 @@ pub struct StatusReport {
     /// The forest's overall health: `pass` if all nodes pass and no stream or store has a problem, `fail` without a
     /// working majority, otherwise `warn`.
     pub status: HealthStatus,
+    /// Whether this is a local forest that has no running process, as after `morpheus stop` or a reboot.
+    pub stopped: bool,
     /// The provider of the forest's machines.
     pub provider: String,
     /// The client URLs of the engines that are reachable from this machine.
@@ -160,7 +164,7 @@ pub(super) fn unreachable_node_remedy(forest: &str, node: &str) -> String {
 #[derive(Debug, Clone, PartialEq, Serialize, JsonSchema)]
 pub struct MultiNodeCommandReport {
     pub forest_id: String,
-    #[schemars(extend("enum" = ["plant", "shrink", "replace", "restart", "upgrade", "promote", "rotate-secrets", "teardown"]))]
+    #[schemars(extend("enum" = ["plant", "shrink", "replace", "restart", "upgrade", "promote", "rotate-secrets", "stop", "teardown"]))]
     pub action: &'static str,
     /// The nodes that the command acted on.
     pub nodes: Vec<PerNodeCommandResult>,
@@ -199,7 +203,7 @@ pub struct PerNodeCommandResult {
     pub node_id: String,
     pub ip: String,
     /// The result of the command for this node.
-    #[schemars(extend("enum" = ["planned", "pass", "warn", "fail", "unreachable", "exited", "removed", "failed"]))]
+    #[schemars(extend("enum" = ["planned", "pass", "warn", "fail", "unreachable", "exited", "stopped", "removed", "failed"]))]
     pub status: String,
 }
 
@@ -268,6 +272,24 @@ pub fn agent_statuses(probes: &[NodeProbeResult]) -> Vec<Option<HealthStatus>> {
     probes.iter().map(|probe| probe.health.as_ref().ok().map(|health| health.report.status)).collect()
 }
 
+/// Summarizes a forest in one line, from the probes of its nodes and the nodes that could not be probed.
+pub fn headline<'a>(
+    probes: impl IntoIterator<Item = &'a NodeProbeResult>,
+    absent: &'a [NodeWithoutAddress],
+) -> ForestHeadline {
+    let probed = probes.into_iter().map(|probe| {
+        let observation = match &probe.health {
+            Ok(health) => NodeObservation::Reported(&health.report),
+            Err(_) if probe.varz.is_ok() => NodeObservation::Responding,
+            Err(error) if error.is_unauthenticated_response() => NodeObservation::Unverified,
+            Err(_) => NodeObservation::Silent,
+        };
+        (probe.target.node.as_str(), observation)
+    });
+    let absent = absent.iter().map(|node| (node.node_id.as_str(), NodeObservation::Silent));
+    forest_headline(&probed.chain(absent).collect::<Vec<_>>())
+}
+
 /// Builds the `status` report from probe results.
 pub fn status_report(
     forest: &str,
@@ -286,6 +308,7 @@ pub fn status_report(
     StatusReport {
         forest_id: forest.to_owned(),
         status: forest_status(&agent_statuses(probes)),
+        stopped: false,
         provider: provider.to_owned(),
         client_urls: client_urls(probes),
         nodes: probes.iter().map(node).collect(),

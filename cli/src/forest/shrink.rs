@@ -103,7 +103,7 @@ impl<P: NodeAccess + MachineRemoval> ForestWithNodeAddresses<'_, P> {
         let probes = self.provider.http().probe_all(&self.nodes.targets).await;
         let advice = match NodeLiveness::of(node.as_str(), &probes) {
             NodeLiveness::Down => "pass --force to remove a dead node",
-            _ => "run `morpheus doctor` to find the cause; the node may still be running",
+            _ => "run `morpheus doctor FOREST` to find the cause; the node may still be running",
         };
         CliError::new(
             cause.reason,

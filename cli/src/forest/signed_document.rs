@@ -91,7 +91,7 @@ impl<P: NodeAccess> ForestWithNodeAddresses<'_, P> {
         {
             let message = format!(
                 "most nodes of {id} follow a signed document that this machine cannot accept, because {rejection}; \
-                 run `forest-agent pin` on a node to see its keys, then `morpheus operator trust {id} KEY`; if this \
+                 run `sudo forest-agent pin` on a node to see its keys, then `morpheus operator trust {id} KEY`; if this \
                  error remains, delete secrets/.{id}.signed.last-good.json and secrets/{id}.signed.json from the \
                  share, so that the nodes restore theirs, and trust the key again; \
                  nothing was changed"
@@ -190,7 +190,7 @@ impl<P: NodeAccess> ForestWithNodeAddresses<'_, P> {
         }
         let message = format!(
             "the nodes of {id} do not confirm the content of this machine's signed document, which may be a \
-             replayed one; make sure that they are reachable, run `forest-agent pin` on a node to see its keys, \
+             replayed one; make sure that they are reachable, run `sudo forest-agent pin` on a node to see its keys, \
              then `morpheus operator trust {id} KEY`, or discard all users, variables and credentials with \
              `morpheus operator recover {id} --from-scratch`; nothing was changed"
         );

@@ -100,7 +100,8 @@ pub(crate) async fn unmanaged_stream_inventory(
 ) -> Result<StreamInventory, CliError> {
     let fetch = async |target: &NodeProbeAddress| {
         http.streams(target).await.map_err(|err| {
-            let message = format!("failed to list the streams: {err}; run `forest-agent streams` on a node");
+            let message =
+                format!("failed to list the streams: {err}; run `sudo forest-agent streams` on a node");
             CliError::new(Reason::AgentUnreachable, message)
         })
     };

@@ -186,7 +186,7 @@ impl PreUpgradeForestState {
         {
             let message = format!(
                 "cannot determine which nats-server version wrote the store of {node}, and an older \
-                 version could destroy its messages; retry once `morpheus status` shows the node as \
+                 version could destroy its messages; retry once `morpheus status FOREST` shows the node as \
                  healthy; nothing was changed"
             );
             return Err(CliError::new(Reason::AgentUnreachable, message));
@@ -203,8 +203,7 @@ impl PreUpgradeForestState {
                     return Err(downgrade_error(node, *newest, new_version, cause));
                 }
                 None => {
-                    let cause =
-                        "failed to list the streams to check their compatibility; see `morpheus streams`";
+                    let cause = "failed to list the streams to check their compatibility; see `morpheus streams FOREST`";
                     return Err(downgrade_error(node, *newest, new_version, cause));
                 }
                 Some(streams) => streams.streams_above_api_level(level),

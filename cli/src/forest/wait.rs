@@ -1,7 +1,6 @@
 //! Waits for nodes to become healthy, and shows each node's phase and the cause of a wait that lasts.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::process::Child;
 use std::time::Duration;
@@ -69,7 +68,7 @@ pub struct HealthWaiter<'a> {
     /// The maximum wait for the nodes to become healthy.
     pub timeout: Duration,
     /// Returns troubleshooting advice for a machine that does not respond.
-    pub unreachable_hint: fn(IpAddr) -> String,
+    pub unreachable_hint: fn(&NodeId) -> String,
 }
 
 /// A node's last observed startup stage, and when it entered that stage.
@@ -229,7 +228,7 @@ impl HealthWaiter<'_> {
             ),
             Err(cause) => NodeReadinessOutcome::TimedOut(
                 None,
-                format!("unreachable for {time_in_stage}: {cause}{}", (self.unreachable_hint)(target.ip)),
+                format!("unreachable for {time_in_stage}: {cause}{}", (self.unreachable_hint)(&target.node)),
             ),
         }
     }

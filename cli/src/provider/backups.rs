@@ -26,6 +26,7 @@ pub(crate) fn find_share_repository(
     id: Option<&BackupId>,
     cx: &CliCommandContext<'_>,
 ) -> Result<BackupRepository, CliError> {
+    cx.ui.set_forest(forest.as_str());
     let mut local_repository = None;
     if let Some(local) = open_local_provider(cx.config_path, cx.env)? {
         let repository = local.registry_client.backups(forest);

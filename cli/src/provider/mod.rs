@@ -22,12 +22,13 @@ use crate::environment::EnvironmentVariables;
 use crate::error::CliError;
 use crate::forest::probe::NodeProbeHttpClient;
 use crate::forest::provider::{ForestAccess as _, Provider};
-use crate::forest::record::ForestRegistryRecord;
+use crate::forest::record::{ForestLifecycleStatus, ForestRegistryRecord};
 use crate::forest::report::ForestListing;
 use crate::operation_lock::OperationLock;
 use crate::registry_client::RegistryClient;
 use crate::ui::interrupt::InterruptedCommandHint;
 use crate::ui::progress::ProgressReporter;
+use crate::ui::suggestions::ForestReach;
 use crate::ui::{CliCommandResult, Ui};
 use checks::{SetupCheckArea, SetupCheckCollector};
 use hetzner::accounts::{ShareAccount, StorageBoxSubaccountManager};
@@ -86,6 +87,7 @@ impl CliCommandContext<'_> {
         share: &RegistryClient,
         forest: &ForestId,
     ) -> Result<Registry, CliError> {
+        self.ui.set_forest(forest.as_str());
         let registry = share.read_or_empty()?;
         if registry.forest(forest).is_none() {
             return Ok(registry);
@@ -245,18 +247,20 @@ pub(crate) async fn run_on_forest(
     command: &impl ExistingForestCommand,
     cx: &CliCommandContext<'_>,
 ) -> Result<CliCommandResult, CliError> {
+    cx.ui.set_forest(name);
     let mut known_names = Vec::new();
     let id = name.parse::<ForestId>().ok();
     if let Some(local) = open_local_provider(cx.config_path, cx.env)? {
         let registry = cx.read_and_lock(&local.registry_client, id.as_ref()).await?;
         if let Some(record) = id.as_ref().and_then(|id| local::LocalForestRecord::find(&registry, id)) {
-            return command.run(&local, registry, record, cx).await;
+            return run_on_local_forest(&local, registry, record, command, cx).await;
         }
         known_names.extend(registry.forest_names());
     }
     if let Some(registry_client) = open_configured_registry(cx)? {
         let registry = cx.read_and_lock(&registry_client, id.as_ref()).await?;
         if let Some(id) = id.filter(|id| registry.forest(id).is_some() || !registry.entries(id).is_empty()) {
+            cx.ui.set_forest_reach(ForestReach::Remote);
             if let Some(record) = ssh::find_record(&registry, &id) {
                 let provider = SshProvider::open(cx.config_path, cx.env)?;
                 provider.http().trust_forest(provider.registry_client(), &id);
@@ -268,12 +272,45 @@ pub(crate) async fn run_on_forest(
                     provider.http().trust_forest(provider.registry_client(), &id);
                     command.run(&provider, registry, record, cx).await
                 }
-                None => command.run_on_unmanaged(&registry, &id, cx).await,
+                None => {
+                    cx.ui.set_forest_reach(ForestReach::Unmanaged);
+                    command.run_on_unmanaged(&registry, &id, cx).await
+                }
             };
         }
         known_names.extend(registry.forest_names());
     }
     Err(CliError::not_found(Reason::ForestUnknown, name, &known_names))
+}
+
+/// Runs a command on a local forest. If it finds no node because the forest is stopped, its error says so.
+async fn run_on_local_forest(
+    local: &LocalForestProvider,
+    registry: Registry,
+    record: local::LocalForestRecord,
+    command: &impl ExistingForestCommand,
+    cx: &CliCommandContext<'_>,
+) -> Result<CliCommandResult, CliError> {
+    let id = record.id.clone();
+    let running = record.members.iter().find(|node| local.is_agent_running(&id, node));
+    let server = running.and_then(|node| record.address(node)).map(|ip| (ip, 4222).into());
+    cx.ui.set_forest_reach(ForestReach::Local(server));
+    let is_stopped =
+        record.status == ForestLifecycleStatus::Active && running.is_none() && local.is_stopped(&id);
+    command.run(local, registry, record, cx).await.map_err(|error| match error.reason {
+        Reason::AgentUnreachable | Reason::DataAtRisk if is_stopped => {
+            CliError::new(error.reason, format!("{error}\nnote: {}", stopped_forest_error(id.as_str())))
+        }
+        _ => error,
+    })
+}
+
+/// Returns the error for a local forest that has no running process.
+pub(crate) fn stopped_forest_error(forest: &str) -> CliError {
+    CliError::new(
+        Reason::NotHealthy,
+        format!("forest {forest} is stopped; start it with `morpheus start {forest}`"),
+    )
 }
 
 /// Runs a command on the forest `name` as its provider knows it, because the registry may be forged or unreadable. The
@@ -315,6 +352,7 @@ pub(crate) async fn try_run_on_provider_machines(
     command: &impl ExistingForestCommand,
     cx: &CliCommandContext<'_>,
 ) -> Result<Option<CliCommandResult>, CliError> {
+    cx.ui.set_forest(name);
     let read = |client: &RegistryClient| client.read().unwrap_or_else(|_| Registry::empty());
     let Ok(id) = name.parse::<ForestId>() else { return Ok(None) };
     if let Some(local) = open_local_provider(cx.config_path, cx.env)?

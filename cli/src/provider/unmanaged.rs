@@ -26,8 +26,8 @@ use crate::forest::logs::LogLine;
 use crate::forest::probe::{NodeProbeAddress, NodeProbeHttpClient};
 use crate::forest::provider::{
     ArtifactDelivery, ForestAccess, LogQuery, MachineProvisioning, MachineRemoval, MachineTeardownOptions,
-    NodeAccess, NodeMachine, NodeRevocation, PreflightResult, ProviderExtras, UpgradeBinaryPaths,
-    UpgradeRestartOptions,
+    NodeAccess, NodeMachine, NodeRevocation, NodeSession, PreflightResult, ProviderExtras,
+    UpgradeBinaryPaths, UpgradeRestartOptions,
 };
 use crate::forest::record::{ForestBinariesSpec, ForestRegistryRecord, NewForestSettings};
 use crate::forest::report::NodeWithoutAddress;
@@ -179,6 +179,15 @@ impl NodeAccess for UnmanagedProvider {
         _: &ForestWithNodeAddresses<'_, Self>,
         _: &NodeId,
         _: &[&str],
+    ) -> Result<Command, CliError> {
+        Err(unmanaged_forest_error(&self.forest))
+    }
+
+    async fn session_command(
+        &self,
+        _: &ForestWithNodeAddresses<'_, Self>,
+        _: &NodeId,
+        _: NodeSession<'_>,
     ) -> Result<Command, CliError> {
         Err(unmanaged_forest_error(&self.forest))
     }

@@ -176,7 +176,7 @@ impl RegistryClient {
         });
         let verified = verified.map_err(|rejection| {
             let message = format!(
-                "cannot trust the signed document of {forest}, because {rejection}; run `forest-agent pin` on a node \
+                "cannot trust the signed document of {forest}, because {rejection}; run `sudo forest-agent pin` on a node \
                  to see the forest's operator keys"
             );
             CliError::new(rejection.reason(), message)
@@ -372,7 +372,7 @@ impl RegistryClient {
         let file = self.backend.display_path(&signed_document::document_paths(forest).file);
         let advice = match rejection {
             DocumentRejection::UnknownSigner(_) => format!(
-                "if `forest-agent pin` on a node lists that key, run `morpheus operator trust {forest} KEY`"
+                "if `sudo forest-agent pin` on a node lists that key, run `morpheus operator trust {forest} KEY`"
             ),
             _ => format!("run `morpheus operator sign {forest}` to restore it from the nodes"),
         };

@@ -8,10 +8,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use forest_core::suggested_command::quote_if_needed;
 use forest_core::wait::Poller;
-
-use crate::sanitize;
-use crate::shell_quote::quote;
 
 /// Maximum wait for a running registry update after an interruption, because an aborted update would block the next
 /// writer.
@@ -96,15 +94,6 @@ impl CtrlCHandlerState {
             args.extend([(*option).to_owned(), quote_if_needed(value)]);
         }
         format!("morpheus {}", args.join(" "))
-    }
-}
-
-/// Formats an argument for a shell, quoting it only if necessary.
-fn quote_if_needed(arg: &str) -> String {
-    let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_./=:,@%+".contains(c);
-    match !arg.is_empty() && arg.chars().all(is_plain) {
-        true => arg.to_owned(),
-        false => sanitize::line(&quote(arg)),
     }
 }
 

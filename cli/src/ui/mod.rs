@@ -6,12 +6,14 @@ pub mod interrupt;
 mod log;
 pub mod progress;
 pub(crate) mod screen;
+pub(crate) mod suggestions;
 pub(crate) mod table;
 mod yaml;
 
 use std::ffi::OsString;
 use std::io::{self, IsTerminal, Write};
 use std::process::ExitCode;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use rustix::termios::{LocalModes, OptionalActions, Termios, tcgetattr, tcsetattr};
 use serde::Serialize;
@@ -25,6 +27,7 @@ use crate::sanitize;
 use forest_core::reason::Reason;
 use interrupt::{CtrlCHandlerState, InterruptedCommandHint};
 use progress::{ProgressReporter, SharedSpinners};
+use suggestions::{ForestReach, SuggestionContext};
 
 /// The escape sequence that clears the terminal and moves the cursor to the top left.
 const CLEAR_SCREEN: &str = "\u{1b}[H\u{1b}[2J";
@@ -41,17 +44,30 @@ pub struct CliCommandResult {
     pub error: Option<CliError>,
     /// Whether to print JSON even if it was not requested.
     always_json: bool,
+    /// The exit code of a program that ran for the operator, with which morpheus exits too.
+    child_exit_code: Option<u8>,
 }
 
 impl CliCommandResult {
     /// Creates the result of a command that succeeded. `output` is one of the types that `morpheus schema` describes.
     pub fn new(output: &impl Serialize, text: impl Into<String>) -> Self {
-        Self { json: to_json(output), text: text.into(), error: None, always_json: false }
+        Self {
+            json: to_json(output),
+            text: text.into(),
+            error: None,
+            always_json: false,
+            child_exit_code: None,
+        }
     }
 
     /// Creates the result of a command that has already printed everything.
     pub fn streamed() -> Self {
         Self::new(&Value::Null, "")
+    }
+
+    /// Creates the result of a command that gave the terminal to a program, which exited with `code`.
+    pub fn from_child_exit(code: u8) -> Self {
+        Self { child_exit_code: Some(code), ..Self::streamed() }
     }
 
     pub fn with_error(self, error: Option<CliError>) -> Self {
@@ -84,6 +100,7 @@ pub struct Ui {
     colours: ColourSupport,
     spinners: SharedSpinners,
     interrupt_state: CtrlCHandlerState,
+    suggestions: Arc<Mutex<SuggestionContext>>,
     /// The terminal settings at startup, which are restored after an interruption.
     initial_termios: Option<Termios>,
 }
@@ -103,7 +120,8 @@ impl Ui {
         env: &EnvironmentVariables,
         args: impl IntoIterator<Item = OsString>,
     ) -> Self {
-        let args = args.into_iter().map(|arg| arg.to_string_lossy().into_owned());
+        let args: Vec<_> = args.into_iter().map(|arg| arg.to_string_lossy().into_owned()).collect();
+        let suggestions = SuggestionContext::new(args.first(), global.config.as_deref(), env);
         let format = global.output_format();
         if global.verbose {
             log::init();
@@ -121,7 +139,8 @@ impl Ui {
                 stderr: colour::is_enabled(&io::stderr(), env),
             },
             spinners: SharedSpinners::default(),
-            interrupt_state: CtrlCHandlerState::new(args.collect()),
+            interrupt_state: CtrlCHandlerState::new(args),
+            suggestions: Arc::new(Mutex::new(suggestions)),
             initial_termios: tcgetattr(io::stdin()).ok(),
         }
     }
@@ -130,6 +149,25 @@ impl Ui {
     #[cfg(test)]
     pub(crate) fn non_interactive() -> Self {
         Self::new(&GlobalArgs { json: true, ..GlobalArgs::default() }, &EnvironmentVariables::default(), [])
+    }
+
+    fn suggestions(&self) -> MutexGuard<'_, SuggestionContext> {
+        self.suggestions.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Names the forest that the commands in later messages refer to.
+    pub(crate) fn set_forest(&self, forest: &str) {
+        self.suggestions().forest = Some(forest.to_owned());
+    }
+
+    /// Adapts the commands in later messages to the way in which the forest's nodes are reached.
+    pub(crate) fn set_forest_reach(&self, reach: ForestReach) {
+        self.suggestions().reach = Some(reach);
+    }
+
+    /// Sanitizes a message, and adapts the commands that it suggests.
+    fn prepare_text(&self, text: &str) -> String {
+        sanitize::text(&self.suggestions().adapt(text)).into_owned()
     }
 
     /// Returns whether the output is machine-readable (JSON or YAML).
@@ -144,8 +182,10 @@ impl Ui {
 
     /// Serializes a value as YAML if that was requested, and otherwise as indented JSON.
     fn serialize(&self, value: &Value) -> String {
+        let mut value = value.clone();
+        self.suggestions().adapt_json(&mut value);
         match self.format {
-            OutputFormat::Yaml => sanitize::text(&yaml::to_yaml(value)).into_owned(),
+            OutputFormat::Yaml => sanitize::text(&yaml::to_yaml(&value)).into_owned(),
             _ => sanitize::json(&format!("{value:#}")).into_owned(),
         }
     }
@@ -219,7 +259,7 @@ impl Ui {
         } else if self.stderr_is_terminal || !hint.is_empty() {
             // Start a new line after the `^C` that the terminal echoed.
             print_stderr(if self.stderr_is_terminal { "\n" } else { "" }, "");
-            print_stderr(&hint, if hint.is_empty() { "" } else { "\n" });
+            print_stderr(&self.prepare_text(&hint), if hint.is_empty() { "" } else { "\n" });
         }
         Some(spinner_guard)
     }
@@ -286,7 +326,7 @@ impl Ui {
     /// Prints an informational message to stderr, unless the output is quiet or machine-readable.
     pub fn print_info(&self, message: &str) {
         if !self.is_machine_readable() && !self.quiet {
-            print_stderr(message, "\n");
+            print_stderr(&self.prepare_text(message), "\n");
         }
     }
 
@@ -304,9 +344,9 @@ impl Ui {
         if self.is_machine_readable() {
             return print_stdout(&self.serialize_stream_item(&output.json));
         }
-        let text = sanitize::text(&output.text);
-        let text = if self.colours.stdout { colour::colourize_statuses(&text) } else { text.into_owned() };
-        let error = output.error.as_ref().map(|error| format!("\n{}", sanitize::text(&error.message)));
+        let text = self.prepare_text(&output.text);
+        let text = if self.colours.stdout { colour::colourize_statuses(&text) } else { text };
+        let error = output.error.as_ref().map(|error| format!("\n{}", self.prepare_text(&error.message)));
         let clear = if io::stdout().is_terminal() { CLEAR_SCREEN } else { "" };
         print_stdout(&format!("{clear}{text}{}", error.unwrap_or_default()))
     }
@@ -319,7 +359,7 @@ impl Ui {
         } else if self.is_machine_readable() || output.always_json {
             print_stdout(&self.serialize(&output.json))
         } else {
-            let text = sanitize::text(&output.text);
+            let text = self.prepare_text(&output.text);
             let write_result = match (text.is_empty(), self.colours.stdout) {
                 (true, _) => Ok(true),
                 (false, true) => print_stdout(&colour::colourize_statuses(&text)),
@@ -333,7 +373,7 @@ impl Ui {
             return ExitCode::from(write_error.exit_kind() as u8);
         }
         let exit = output.error.as_ref().map_or(CliExitCode::Success, CliError::exit_kind);
-        ExitCode::from(exit as u8)
+        ExitCode::from(output.child_exit_code.unwrap_or(exit as u8))
     }
 
     /// Prints an error and returns its exit code.
@@ -349,7 +389,7 @@ impl Ui {
         let prefix = if self.colours.stderr { colour::error_prefix() } else { "error:".to_owned() };
         let mut stderr = io::stderr().lock();
         // If stderr is closed, the error cannot be reported anywhere.
-        let _ = writeln!(stderr, "{prefix} {}", sanitize::text(&error.message));
+        let _ = writeln!(stderr, "{prefix} {}", self.prepare_text(&error.message));
     }
 }
 

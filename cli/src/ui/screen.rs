@@ -45,7 +45,7 @@ impl Drop for FullScreenTerminal {
 fn draw_error(err: &io::Error) -> CliError {
     CliError::new(
         Reason::LocalState,
-        format!("failed to draw on the terminal: {err}; run `morpheus status` for plain text output"),
+        format!("failed to draw on the terminal: {err}; run `morpheus status FOREST` for plain text output"),
     )
 }
 

@@ -15,4 +15,5 @@ mod reports;
 mod schema;
 mod server_download;
 mod stopped;
+mod suggestions;
 mod usage;

@@ -34,6 +34,8 @@ pub enum NodeObservation<'a> {
     Reported(&'a HealthReport),
     /// The node's server responds, but its agent returned no report.
     Responding,
+    /// The agent responds, but could not be authenticated, so the state of its server is unknown.
+    Unverified,
     /// The node returned no report, and its server is not known to respond.
     Silent,
 }
@@ -48,7 +50,7 @@ impl<'a> NodeObservation<'a> {
     pub(crate) fn report(self) -> Option<&'a HealthReport> {
         match self {
             Self::Reported(report) => Some(report),
-            Self::Responding | Self::Silent => None,
+            Self::Responding | Self::Unverified | Self::Silent => None,
         }
     }
 
@@ -56,7 +58,7 @@ impl<'a> NodeObservation<'a> {
         match self {
             Self::Reported(report) => report.status != HealthStatus::Fail,
             Self::Responding => true,
-            Self::Silent => false,
+            Self::Unverified | Self::Silent => false,
         }
     }
 }
@@ -142,7 +144,7 @@ impl NodeProblem {
     fn find(observation: NodeObservation<'_>, has_outage: bool) -> Option<Self> {
         let report = match observation {
             NodeObservation::Silent => return Some(Self::Unreachable),
-            NodeObservation::Responding => return Some(Self::NoReport),
+            NodeObservation::Responding | NodeObservation::Unverified => return Some(Self::NoReport),
             NodeObservation::Reported(report) => report,
         };
         let reason_of =

@@ -90,3 +90,9 @@ fn nats_user_with_a_misspelled_publish_key_gets_no_permissions() {
     let stored: UserSpec = serde_json::from_value(json!({"pubilsh": ["orders.>"]})).unwrap();
     assert_eq!(stored.permissions(), UserPermissions::Limited(SubjectAllowLists::default()));
 }
+
+#[test]
+fn server_option_at_the_top_level_is_pointed_to_the_server_section() {
+    let error = ForestSpec::parse("name: grove\nmax_payload: 8MB").unwrap_err();
+    assert!(error.to_string().contains("put it under `server:`"), "{error}");
+}

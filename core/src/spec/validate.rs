@@ -86,7 +86,7 @@ fn check_engine(spec: &ForestSpec, root: &KeyCheckedYamlMapping<'_>) -> Result<(
         ));
     }
     if !spec.users.is_empty() {
-        let remedy = "remove the users, and connect with `morpheus connect`";
+        let remedy = "remove the users, and connect with `morpheus connect FOREST`";
         return Err(root.problem("users", "NimsForest does not accept external clients", remedy));
     }
     Ok(())

@@ -26,6 +26,11 @@ pub enum ServerOperation {
         /// The nodes whose servers restart. It is empty for an operation that only reloads them.
         nodes: Vec<String>,
     },
+    /// Stops all servers at once, and keeps their stores.
+    Stop {
+        /// All nodes of the forest, or none if it is already stopped.
+        nodes: Vec<String>,
+    },
     /// Adds a new node, and then removes an existing one, whether it is alive or dead.
     Replace {
         /// The node to remove.
@@ -48,7 +53,10 @@ impl ServerOperation {
     #[must_use]
     pub fn nodes(&self) -> &[String] {
         match self {
-            Self::Remove { nodes } | Self::Restart { nodes } | Self::Recreate { nodes } => nodes,
+            Self::Remove { nodes }
+            | Self::Restart { nodes }
+            | Self::Stop { nodes }
+            | Self::Recreate { nodes } => nodes,
             Self::Replace { node } => std::slice::from_ref(node),
             Self::Import { .. } => &[],
         }

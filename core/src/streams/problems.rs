@@ -14,6 +14,7 @@ use super::{
 };
 use crate::health::{HealthReport, HealthStatus};
 use crate::reason::{Reason, ReceivedReasonCode};
+use crate::suggested_command::fill_placeholder;
 
 /// Time for which a stream's problem must last. An election takes up to nine seconds.
 const STREAM_GRACE_PERIOD: Duration = Duration::from_secs(10);
@@ -153,10 +154,20 @@ impl StreamProblem {
         }
     }
 
-    /// Returns the remedy for the problem in `forest`.
+    /// Returns the remedy for the problem in `forest`. Its commands name the stream and the node if there is only one.
     #[must_use]
     pub fn remedy(&self, forest: &str) -> String {
-        self.reason.known().map_or("run morpheus streams FOREST", Reason::remedy).replace("FOREST", forest)
+        let remedy = self.reason.known().map_or("run `morpheus streams FOREST`", Reason::remedy);
+        let mut remedy = fill_placeholder(remedy, "FOREST", forest);
+        if let [node] = self.nodes.as_slice() {
+            remedy = fill_placeholder(&remedy, "NODE", node);
+        }
+        if let [name] = self.names.as_slice() {
+            for (placeholder, value) in ["STREAM", "CONSUMER"].into_iter().zip(name.split(" > ")) {
+                remedy = fill_placeholder(&remedy, placeholder, value);
+            }
+        }
+        remedy
     }
 }
 

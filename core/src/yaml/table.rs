@@ -321,11 +321,11 @@ fn unknown_key_problem(
         position: key.position,
         key: join(path, &key.name),
         message: "unknown key".to_owned(),
-        remedy: unknown_key_remedy(schema, &key.name, valid_keys),
+        remedy: unknown_key_remedy(schema, path, &key.name, valid_keys),
     }
 }
 
-fn unknown_key_remedy(schema: &ConfigKeySchema, key: &str, valid_keys: &[&str]) -> String {
+fn unknown_key_remedy(schema: &ConfigKeySchema, path: &str, key: &str, valid_keys: &[&str]) -> String {
     if let Some((_, remedy)) = schema.unsupported_keys.iter().find(|(name, _)| *name == key) {
         return (*remedy).to_owned();
     }
@@ -335,6 +335,11 @@ fn unknown_key_remedy(schema: &ConfigKeySchema, key: &str, valid_keys: &[&str]) 
     match schema.keys.iter().map(ConfigKey::split_name).find(|(_, name)| *name == key) {
         Some(("", _)) => format!("`{key}` belongs at the top level"),
         Some((table, _)) => format!("`{key}` belongs under `{table}`"),
+        // The options under `server` are passed through, so there is no list in which to look the key up.
+        None if path.is_empty() && valid_keys.contains(&"server") => format!(
+            "valid keys: {}; if `{key}` is an option of nats-server, put it under `server:`",
+            valid_keys.join(", ")
+        ),
         None => format!("valid keys: {}", valid_keys.join(", ")),
     }
 }

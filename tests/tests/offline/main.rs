@@ -13,4 +13,5 @@ mod engine_kind;
 mod hetzner;
 mod install_script;
 mod repository;
+mod suggested_commands;
 mod wording;

@@ -41,7 +41,7 @@ pub(super) fn find_obstacle(stream: &InventoryStream, node: &str) -> Option<Stri
     // Any replica may come to lead while the new one is copied from the leader.
     let suspect = stream.suspect_replicas().into_iter().find(|suspect| *suspect != node);
     if let Some(suspect) = suspect.or(stream.suspect_leader()) {
-        return Some(format!("its replica on {suspect} has diverged; run `morpheus verify` with --repair"));
+        return Some(format!("its replica on {suspect} has diverged; run `morpheus verify FOREST --repair`"));
     }
     raft_groups(stream).find_map(|(consumer, group)| {
         let subject = consumer.map_or_else(|| "it".to_owned(), |name| format!("its consumer {name}"));

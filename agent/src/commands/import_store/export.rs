@@ -151,7 +151,7 @@ impl ImportStoreCommand<'_> {
                 in_memory.join(", ")
             ));
         }
-        let remedy = "stop and disable that server (for example `systemctl disable --now nats-server`), \
+        let remedy = "stop and disable that server (for example `sudo systemctl disable --now nats-server`), \
              then run `forest-agent import-store` again";
         Err(Fault::new(Reason::StoreImportRefused, message).with_remedy(remedy).into())
     }
@@ -251,8 +251,8 @@ impl ImportStoreCommand<'_> {
                 [] => "free up disk space, or skip streams with --leave-behind STREAM; nothing was changed"
                     .to_owned(),
                 flags => format!(
-                    "to skip these streams, run `forest-agent import-store {}`; nothing was changed",
-                    flags.join(" ")
+                    "to skip these streams, run `forest-agent import-store {flags}`; nothing was changed",
+                    flags = flags.join(" ")
                 ),
             };
             fault.with_remedy(remedy).into()

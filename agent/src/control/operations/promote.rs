@@ -52,7 +52,7 @@ impl ControlOperation {
             // The switchover restarts the holder's server. The `engine` step prepares the restart of this node's.
             self.prepare_restart(&holder, timeout).await.map_err(|fault| {
                 fault.with_remedy(
-                    "fix the reported cause, or run `forest-agent restart --accept-data-loss` on that node",
+                    "fix the reported cause, or run `sudo forest-agent restart --accept-data-loss` on that node",
                 )
             })?;
             self.note(format!(

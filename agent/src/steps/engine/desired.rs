@@ -152,7 +152,7 @@ pub(super) fn desired_engine(
         (NextClusterJoinAction::Wait(ClusterJoinWaitReason::StandaloneStore), _)
             if engine.properties().may_run_standalone =>
         {
-            let remedy = "remove the other nodes with `morpheus shrink`: NimsForest's store on this node is \
+            let remedy = "remove the other nodes with `morpheus shrink FOREST NODE`: NimsForest's store on this node is \
                  standalone and cannot join a cluster. NimsForest then starts automatically";
             Ok(DesiredEngine::DoNotStart(
                 ClusterJoinWaitReason::StandaloneStore.to_fault().with_remedy(remedy),

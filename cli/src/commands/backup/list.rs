@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use clap::Args;
 use forest_core::backup::{BackupId, BackupSummary};
 use forest_core::id::ForestId;
+use forest_core::reason::Reason;
 use forest_core::size::format_bytes;
 use forest_core::time::format_duration;
 use jiff::Timestamp;
@@ -13,7 +14,7 @@ use serde::Serialize;
 
 use super::select::open_repository;
 use crate::error::CliError;
-use crate::provider::CliCommandContext;
+use crate::provider::{CliCommandContext, list_forests};
 use crate::sanitize;
 use crate::ui::table::render_table;
 use crate::ui::{CliCommandResult, pluralize};
@@ -62,6 +63,9 @@ pub(super) fn run(args: &ListBackupsArgs, cx: &CliCommandContext<'_>) -> Result<
             Err(err) => unreadable.push(UnreadableBackup { id, problem: sanitize::line(&err.message) }),
         }
     }
+    if backups.is_empty() && unreadable.is_empty() && args.from.is_none() {
+        require_known_forest(&args.forest, cx)?;
+    }
     let path = repository.display_path("");
     let mut lines = vec![format!("{} in {path}", pluralize(backups.len(), "backup"))];
     if !backups.is_empty() {
@@ -73,6 +77,17 @@ pub(super) fn run(args: &ListBackupsArgs, cx: &CliCommandContext<'_>) -> Result<
         &BackupListOutput { forest_id: &args.forest, path, backups, unreadable },
         lines.join("\n"),
     ))
+}
+
+/// Fails if the registries can be read and do not have `forest`. Without backups either, the name is probably mistyped.
+fn require_known_forest(forest: &ForestId, cx: &CliCommandContext<'_>) -> Result<(), CliError> {
+    let Ok((forests, None)) = list_forests(cx) else { return Ok(()) };
+    let known: Vec<String> = forests.into_iter().map(|forest| forest.forest_id).collect();
+    if known.iter().any(|name| name == forest.as_str()) {
+        return Ok(());
+    }
+    let error = CliError::not_found(Reason::ForestUnknown, forest.as_str(), &known);
+    Err(CliError::new(error.reason, format!("{error}; the share has no backups under that name either")))
 }
 
 fn table_row(backup: &BackupSummary) -> Vec<String> {

@@ -208,8 +208,10 @@ impl RecreateOperation<'_> {
             notes.push("the forest gets a new CA, which you must give to external clients".to_owned());
         }
         if self.document.operators.len() > 1 {
-            notes
-                .push("you become the only operator; add the others with `morpheus operator add`".to_owned());
+            notes.push(
+                "you become the only operator; add the others with `morpheus operator add FOREST KEY`"
+                    .to_owned(),
+            );
         }
         notes
     }

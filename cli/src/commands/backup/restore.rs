@@ -94,8 +94,8 @@ pub(super) async fn run(
             return err;
         }
         let advice = format!(
-            "a backup of {owner} can recreate only {owner}, so create {forest} first with `morpheus plant` or \
-             `morpheus apply`"
+            "a backup of {owner} can recreate only {owner}, so create {forest} first with \
+                 `morpheus plant --name {forest}` or `morpheus apply -f FILE`"
         );
         CliError::new(err.reason, format!("{err}; {advice}"))
     })

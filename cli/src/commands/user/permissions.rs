@@ -83,7 +83,7 @@ impl UserPermissionArgs {
         };
         if changes_account {
             let message = "an existing user cannot be moved into or out of the system account, because its clients would \
-                           stop working; choose another name, or run `morpheus user remove` first";
+                           stop working; choose another name, or run `morpheus user remove FOREST NAME` first";
             return Err(CliError::usage(message));
         }
         if self.unrestricted {

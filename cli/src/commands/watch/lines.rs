@@ -17,6 +17,7 @@ use crate::commands::events::{NodeEventOutput, format_event};
 use crate::commands::status::node_health_summary;
 use crate::error::CliError;
 use crate::forest::probe::NodeProbeResult;
+use crate::forest::report;
 use crate::ui::Ui;
 
 /// Minimum number of probes between registry reads that look for added or removed nodes.
@@ -33,6 +34,7 @@ pub(super) async fn print_changes(
     let mut history = NodeEventHistory::default();
     let mut health_tracker = HealthChangeTracker::default();
     let mut stream_tracker = StreamProblemChangeTracker::default();
+    let mut last_stream_summary = String::new();
     let mut probe_count = 0;
     loop {
         let update = tokio::select! {
@@ -50,7 +52,14 @@ pub(super) async fn print_changes(
                     }
                 }
                 let node_changes = probes.iter().filter_map(|probe| health_tracker.detect_change(probe));
-                node_changes.chain(stream_tracker.detect_changes(&probes)).collect()
+                let changes: Vec<_> = node_changes.chain(stream_tracker.detect_changes(&probes)).collect();
+                // The causes include a duration, which changes with every probe.
+                let headline = report::headline(&probes, &nodes.absent);
+                if !changes.is_empty() || headline.streams != last_stream_summary {
+                    ui.print_info(&headline.to_string());
+                }
+                last_stream_summary = headline.streams;
+                changes
             }
             DashboardFeedUpdate::History(node, events) => {
                 // Skip the history from before the watch began. `morpheus events` shows it.

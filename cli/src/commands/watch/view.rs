@@ -1,7 +1,6 @@
 //! Draws the dashboard. Text that comes from nodes is sanitized first.
 
-use forest_core::health::{HealthCheckName, HealthStatus, ReportedHealthCheckResult};
-use forest_core::reason::ReceivedReasonCode;
+use forest_core::health::{HealthCheckName, ReportedHealthCheckResult};
 use forest_core::streams::StreamHealthReport;
 use ratatui::Frame;
 use ratatui::layout::{Constraint, Layout, Rect};
@@ -14,6 +13,7 @@ use super::state::{
 };
 use crate::commands::events::format_event;
 use crate::commands::status::node_health_summary;
+use crate::forest::report;
 use crate::sanitize;
 
 /// The header and width of each column of the dashboard's node table. On a narrow terminal, columns are dropped from
@@ -33,8 +33,21 @@ const SPARKLINE_COLUMN: usize = 2;
 const COLUMN_GAP: u16 = 2;
 
 pub(super) fn draw(dashboard: &TerminalDashboardState, frame: &mut Frame<'_>) {
-    let rows = [Constraint::Length(1), Constraint::Fill(1), Constraint::Length(1)];
-    let [header, body, footer] = Layout::vertical(rows).areas(frame.area());
+    let headline = headline_text(dashboard);
+    // Wrapping at spaces leaves the ends of rows unused, so a headline that wraps gets a spare row.
+    let headline_height = match headline.len().div_ceil(usize::from(frame.area().width).max(1)) {
+        0 | 1 => 1,
+        2 => 3,
+        _ => 4,
+    };
+    let rows = [
+        Constraint::Length(1),
+        Constraint::Length(headline_height),
+        Constraint::Fill(1),
+        Constraint::Length(1),
+    ];
+    let [header, headline_area, body, footer] = Layout::vertical(rows).areas(frame.area());
+    frame.render_widget(Paragraph::new(headline).wrap(Wrap { trim: true }), headline_area);
     frame.render_widget(header_line(dashboard), header);
     let keys = match dashboard.page {
         TerminalDashboardScreen::Forest => {
@@ -83,10 +96,16 @@ fn colored_status(status: &str) -> Span<'static> {
     Span::styled(status.to_owned(), colour)
 }
 
+fn headline_text(dashboard: &TerminalDashboardState) -> String {
+    let nodes = dashboard.nodes();
+    if nodes.is_empty() && dashboard.absent.is_empty() {
+        return "querying the nodes".to_owned();
+    }
+    sanitize_line(&report::headline(nodes.iter().map(|node| &node.probe), &dashboard.absent).to_string())
+}
+
 fn header_line(dashboard: &TerminalDashboardState) -> Line<'static> {
     let nodes = dashboard.nodes();
-    let statuses = nodes.iter().map(|node| node.report().map_or(HealthStatus::Fail, |report| report.status));
-    let healthy_count = statuses.filter(|status| *status == HealthStatus::Pass).count();
     let leader = nodes.iter().filter_map(|node| node.report()?.leader.clone()).next();
     let leader =
         leader.map(|leader| format!("   meta leader: {}", sanitize_line(&leader))).unwrap_or_default();
@@ -97,10 +116,7 @@ fn header_line(dashboard: &TerminalDashboardState) -> Line<'static> {
             .map(|node| format!(" > {}", node.probe.target.node))
             .unwrap_or_default(),
     };
-    Line::from(vec![
-        Span::from(format!("{}{breadcrumb}", dashboard.forest)).bold(),
-        Span::from(format!("   {healthy_count} of {} healthy{leader}", nodes.len() + dashboard.absent.len())),
-    ])
+    Line::from(vec![Span::from(format!("{}{breadcrumb}", dashboard.forest)).bold(), Span::from(leader)])
 }
 
 fn draw_forest_page(dashboard: &TerminalDashboardState, frame: &mut Frame<'_>, area: Rect) {
@@ -262,15 +278,10 @@ fn draw_node_page(node: &TerminalDashboardNodeState, frame: &mut Frame<'_>, area
 }
 
 fn check_line(name: HealthCheckName, check: &ReportedHealthCheckResult) -> Line<'static> {
-    let remedy = check
-        .reason
-        .as_ref()
-        .and_then(ReceivedReasonCode::known)
-        .map(|reason| format!("; {}", reason.remedy()));
     Line::from(vec![
         colored_status(check.status.as_str()),
         Span::from(format!("  {name}  ")),
-        Span::from(sanitize_line(&format!("{}{}", check.output, remedy.unwrap_or_default()))),
+        Span::from(sanitize_line(&check.output)),
     ])
 }
 
@@ -293,9 +304,15 @@ mod tests {
     fn dashboard_cluster_overview_adapts_to_any_terminal_size() {
         let dashboard = sample_dashboard();
         let wide = render_to_string(&dashboard, 100, 20);
-        for part in
-            ["grove   0 of 3 healthy", "grove-node-2  no agent", "40.0", "100.0", "··", "VERSION", "q: quit"]
-        {
+        for part in [
+            "2 of 3 nodes up; grove-node-3 unreachable",
+            "grove-node-2  no agent",
+            "40.0",
+            "100.0",
+            "··",
+            "VERSION",
+            "q: quit",
+        ] {
             assert!(wide.contains(part), "no {part:?} in\n{wide}");
         }
         let narrow = render_to_string(&dashboard, 60, 12);

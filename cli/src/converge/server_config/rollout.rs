@@ -70,7 +70,8 @@ impl ServerConfigStep {
                 match turn.converge(counter, &mut progress).await {
                     Ok(()) => progress.finish(node.as_str(), "has the new server configuration"),
                     Err(TurnError::NeedsManualRestart) => {
-                        let message = format!("{node} needs a restart; run `forest-agent restart` on it");
+                        let message =
+                            format!("{node} needs a restart; run `sudo forest-agent restart` on it");
                         return Err(
                             context.with_resume_advice(&CliError::new(Reason::EngineRestartNeeded, message))
                         );
@@ -118,7 +119,7 @@ impl ServerConfigStep {
                 "{node} was rolled back and is healthy; other nodes keep the new configuration until the next apply"
             ),
             Err(TurnError::NeedsManualRestart) => {
-                format!("run `forest-agent restart` on {node} to finish its rollback")
+                format!("run `sudo forest-agent restart` on {node} to finish its rollback")
             }
             Err(TurnError::Failed(error) | TurnError::Interrupted(error)) => {
                 format!("the rollback of {node} failed too: {}", error.message)

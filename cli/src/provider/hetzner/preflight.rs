@@ -248,7 +248,7 @@ impl HetznerProvider {
             {
                 let message = format!(
                     "{} is not on the share, and this machine has different binaries; pass the binary that the \
-                     forest runs with {}, or replace it with `morpheus upgrade`",
+                     forest runs with {}, or replace it by upgrading the forest (`morpheus upgrade`)",
                     binary.file,
                     role.cli_option()
                 );

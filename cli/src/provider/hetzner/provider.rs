@@ -1,7 +1,6 @@
 //! The provider traits for Hetzner Cloud servers. `artifacts` delivers their binaries.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
 use std::path::Path;
 use std::time::Duration;
 
@@ -36,8 +35,8 @@ use crate::forest::launch_options::EngineEnvAndFiles;
 use crate::forest::plant_preview::CloudPlantPreview;
 use crate::forest::probe::{NodeProbeAddress, NodeProbeHttpClient, has_ipv6};
 use crate::forest::provider::{
-    ForestAccess, MachineProvisioning, MachineRemoval, MachineTeardownOptions, NodeMachine, PreflightResult,
-    ProviderExtras, TunnelUse,
+    ForestAccess, MachineProvisioning, MachineRemoval, MachineTeardownOptions, NodeMachine, NodeSession,
+    PreflightResult, ProviderExtras, TunnelUse,
 };
 use crate::forest::record::NewForestSettings;
 use crate::forest::report::{NodeWithoutAddress, OrphanedResource};
@@ -71,10 +70,10 @@ impl ForestAccess for HetznerProvider {
         &self.registry_client
     }
 
-    fn unreachable_hint(ip: IpAddr) -> String {
+    fn unreachable_hint(node: &NodeId) -> String {
         format!(
-            "; check the server's console in the Hetzner Cloud Console, or run: ssh root@{ip} tail \
-             /var/log/cloud-init-output.log; `morpheus repair` rebuilds a server whose first boot failed"
+            "; check the server's console in the Hetzner Cloud Console, or run `morpheus ssh FOREST {node} -- tail \
+             /var/log/cloud-init-output.log`; `morpheus repair FOREST` rebuilds a server whose first boot failed"
         )
     }
 
@@ -121,6 +120,15 @@ impl SshAccess for HetznerProvider {
     ) -> Result<(String, Command), CliError> {
         let ssh = self.node_ssh_client(forest, node)?;
         Ok((format!("root@{}", ssh.host.ip()), ssh.command(&[], remote_args)))
+    }
+
+    async fn login_command(
+        &self,
+        forest: &ForestWithNodeAddresses<'_, Self>,
+        node: &NodeId,
+        session: NodeSession<'_>,
+    ) -> Result<Command, CliError> {
+        Ok(self.node_ssh_client(forest, node)?.command(&session.ssh_options(), session.command))
     }
 
     async fn forwarding_command(

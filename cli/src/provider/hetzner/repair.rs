@@ -155,7 +155,7 @@ impl HetznerProvider {
         for name in &names {
             ui.print_info(&format!(
                 "note: {name} responds but is not a member of {forest} in the registry, so its server is \
-                 kept; to delete it, run: morpheus shrink {forest} {name}"
+                 kept; to delete it, run `morpheus shrink {forest} {name}`"
             ));
         }
         names

@@ -22,7 +22,7 @@ use crate::forest::provider::{MachineRemoval as _, NodeRevocation};
 /// What the operator must do about a node that has no server in the forest.
 const NO_SERVER_INSTRUCTIONS: &str = "It is not one of the forest's cloud servers. Power its machine off or disconnect it. \
     Unless morpheus created a subaccount for it, change the password of the account with which it mounted the share, set \
-    it with `morpheus config set registry.password` if this machine uses the account, and run `forest-agent remount` on \
+    it with `morpheus config set registry.password` if this machine uses the account, and run `sudo forest-agent remount` on \
     the other nodes that use it.";
 
 /// The nodes whose servers `revoke` has deleted, after their access to the share had ended.
@@ -90,7 +90,7 @@ impl NodeRevocation for HetznerProvider {
         Ok(Some(format!(
             "Its server is off, but it knew the password of a Storage Box account that morpheus does not manage, \
              probably {}. Change that password, set it with `morpheus config set registry.password` if this machine \
-             uses the account, and run `forest-agent remount` on the other nodes that use it.",
+             uses the account, and run `sudo forest-agent remount` on the other nodes that use it.",
             self.share.username
         )))
     }

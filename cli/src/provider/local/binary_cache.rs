@@ -147,8 +147,7 @@ pub async fn replace_missing_binaries(
         Some(path) => resolve_executable(path, option),
         None => {
             let message = format!(
-                "binary {} of forest {forest} is missing; to replace it, run: morpheus repair {forest} \
-                 {option} FILE",
+                "binary {} of forest {forest} is missing; to replace it, run `morpheus repair {forest} {option} FILE`",
                 missing.display()
             );
             Err(CliError::new(Reason::BinaryMissing, message))

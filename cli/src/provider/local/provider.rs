@@ -28,7 +28,8 @@ use crate::forest::logs::{LogLine, keep_newest};
 use crate::forest::probe::NodeProbeHttpClient;
 use crate::forest::provider::{
     ArtifactDelivery, ForestAccess, LogQuery, MachineProvisioning, MachineRemoval, MachineTeardownOptions,
-    NodeAccess, NodeMachine, PreflightResult, ProviderExtras, UpgradeBinaryPaths, UpgradeRestartOptions,
+    NodeAccess, NodeMachine, NodeSession, PreflightResult, ProviderExtras, UpgradeBinaryPaths,
+    UpgradeRestartOptions,
 };
 use crate::forest::record::{self, NewForestSettings};
 use crate::forest::report::OrphanedResource;
@@ -54,6 +55,10 @@ impl ForestAccess for LocalForestProvider {
 
     fn registry_client(&self) -> &RegistryClient {
         &self.registry_client
+    }
+
+    fn is_stopped(&self, forest: &ForestId) -> bool {
+        !self.nodes_with_directory(forest).iter().any(|node| self.has_running_process(forest, node))
     }
 
     async fn locate(&self, registry: &Registry, record: &LocalForestRecord) -> NodeDiscoveryResult {
@@ -99,6 +104,23 @@ impl NodeAccess for LocalForestProvider {
         let config = self.layout.node(&forest.record.id, node).config();
         let mut command = Command::new(&forest.record.binaries.agent);
         command.args(agent_args).args(["--json", "--config"]).arg(config);
+        Ok(command)
+    }
+
+    /// Starts the session in the node's directory, with an environment in which `forest-agent` acts on that node.
+    async fn session_command(
+        &self,
+        forest: &ForestWithNodeAddresses<'_, Self>,
+        node: &NodeId,
+        session: NodeSession<'_>,
+    ) -> Result<Command, CliError> {
+        let dir = self.layout.node(&forest.record.id, node);
+        std::fs::metadata(dir.path()).map_err(|err| CliError::local_io("open", dir.path(), &err))?;
+        let shell = self.env.get("SHELL").unwrap_or("sh");
+        let mut command = Command::new(session.command.first().copied().unwrap_or(shell));
+        let path = format!("{}:{}", dir.path().display(), self.env.get("PATH").unwrap_or("/usr/bin:/bin"));
+        command.args(session.command.iter().skip(1)).current_dir(dir.path());
+        command.env("PATH", path).env("FOREST_AGENT_CONFIG", dir.config());
         Ok(command)
     }
 
@@ -293,6 +315,19 @@ impl MachineRemoval for LocalForestProvider {
 }
 
 impl ProviderExtras for LocalForestProvider {
+    const CAN_STOP_FORESTS: bool = true;
+
+    async fn stop_all(&self, record: &LocalForestRecord) -> Vec<NodeOutcome> {
+        let mut nodes = self.nodes_with_directory(&record.id);
+        nodes.sort_by_key(|node| record::node_number(node.as_str()));
+        let stop = |node: NodeId| async move {
+            let result = self.stop_node(&record.id, &node).await;
+            let address = record.address(&node).map(|ip| ip.to_string()).unwrap_or_default();
+            (node, address, result)
+        };
+        join_all(nodes.into_iter().map(stop)).await
+    }
+
     fn node_machines(&self, record: &LocalForestRecord) -> Result<BTreeMap<NodeId, NodeMachine>, CliError> {
         Ok(self.nodes_with_directory(&record.id).into_iter().map(|node| (node, NodeMachine::Local)).collect())
     }

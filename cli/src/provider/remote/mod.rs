@@ -15,7 +15,7 @@ use tokio::process::Command;
 use crate::error::CliError;
 use crate::forest::discovery::ForestWithNodeAddresses;
 use crate::forest::logs::LogLine;
-use crate::forest::provider::{ForestAccess, LogQuery, NodeAccess, TunnelUse};
+use crate::forest::provider::{ForestAccess, LogQuery, NodeAccess, NodeSession, TunnelUse};
 
 /// Path of the agent binary on a node.
 const AGENT_PATH: &str = "/usr/local/bin/forest-agent";
@@ -30,6 +30,14 @@ pub(crate) trait SshAccess: ForestAccess {
         node: &NodeId,
         remote_args: &[&str],
     ) -> Result<(String, Command), CliError>;
+
+    /// Returns an ssh command that opens the login user's shell, or runs the session's command as root.
+    async fn login_command(
+        &self,
+        forest: &ForestWithNodeAddresses<'_, Self>,
+        node: &NodeId,
+        session: NodeSession<'_>,
+    ) -> Result<Command, CliError>;
 
     /// Returns an ssh command with the port forwarding `options` that runs until it is killed.
     async fn forwarding_command(
@@ -55,6 +63,15 @@ impl<P: SshAccess> NodeAccess for P {
         let (_, command) =
             self.ssh_command(forest, node, &[&[AGENT_PATH], args, &["--json"]].concat()).await?;
         Ok(command)
+    }
+
+    async fn session_command(
+        &self,
+        forest: &ForestWithNodeAddresses<'_, Self>,
+        node: &NodeId,
+        session: NodeSession<'_>,
+    ) -> Result<Command, CliError> {
+        self.login_command(forest, node, session).await
     }
 
     async fn tunnel_command(

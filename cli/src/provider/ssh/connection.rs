@@ -21,7 +21,10 @@ use tokio::process::{Child, ChildStdout, Command};
 use super::inventory::SshMachine;
 use super::settings::{SshHostSettings, split_port};
 use crate::error::CliError;
-use crate::forest::remote_shell::{command_output, portable_command_line, root_command_line};
+use crate::forest::provider::NodeSession;
+use crate::forest::remote_shell::{
+    command_output, portable_command_line, root_command_line, unmarked_root_command_line,
+};
 use crate::provider::remote::ssh::SshCommandBuilder;
 use crate::sanitize;
 
@@ -191,6 +194,12 @@ impl SshConnection {
         self.shared_command(&["ClearAllForwardings=yes"], &[], Some(&root_command_line(args)))
     }
 
+    /// Returns a command that opens the login user's shell, or runs the command of `session` as root.
+    pub(super) fn session_command(&self, session: NodeSession<'_>) -> Command {
+        let line = (!session.command.is_empty()).then(|| unmarked_root_command_line(session.command));
+        self.shared_command(&[], &session.ssh_options(), line.as_deref())
+    }
+
     /// Returns a command with the forwarding options `flags` that runs until it is killed. If it `is_standalone`, it
     /// logs in by itself and also works after morpheus has exited.
     pub(super) fn tunnel_command(&self, flags: &[&str], is_standalone: bool) -> Command {
@@ -297,7 +306,7 @@ impl MachineIdentity {
 
 fn wrong_machine_error(node: &NodeId, machine: &SshMachine, cause: &str) -> CliError {
     let message = format!(
-        "{} is not the machine on which {node} was installed: {cause}; after a reinstall, run `morpheus repair`, \
+        "{} is not the machine on which {node} was installed: {cause}; after a reinstall, run `morpheus repair FOREST`, \
          and add `--machine USER@HOST` if the machine has another address now",
         machine.destination
     );

@@ -51,7 +51,7 @@ impl SshMachine {
 /// Returns the error for a node whose machine is not known.
 pub(super) fn not_in_inventory_error(node: &NodeId) -> CliError {
     let message = format!(
-        "{node} is not in the forest's SSH inventory; first name its machine with `morpheus repair --machine USER@HOST`"
+        "{node} is not in the forest's SSH inventory; first name its machine with `morpheus repair FOREST --machine USER@HOST`"
     );
     CliError::new(Reason::AgentUnreachable, message)
 }

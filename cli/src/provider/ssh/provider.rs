@@ -24,8 +24,8 @@ use crate::forest::discovery::{ForestWithNodeAddresses, NodeDiscoveryResult, orp
 use crate::forest::hosts::{ProviderReportedAddress, ProviderReportedAddresses};
 use crate::forest::probe::{NodeProbeAddress, NodeProbeHttpClient};
 use crate::forest::provider::{
-    ArtifactDelivery, ForestAccess, MachineRemoval, MachineTeardownOptions, TunnelUse, UpgradeBinaryPaths,
-    UpgradeRestartOptions,
+    ArtifactDelivery, ForestAccess, MachineRemoval, MachineTeardownOptions, NodeSession, TunnelUse,
+    UpgradeBinaryPaths, UpgradeRestartOptions,
 };
 use crate::forest::report::NodeWithoutAddress;
 use crate::forest::teardown::NodeOutcome;
@@ -48,8 +48,8 @@ impl ForestAccess for SshProvider {
         &self.registry_client
     }
 
-    fn unreachable_hint(_: IpAddr) -> String {
-        "; to investigate, run on that machine: sudo systemctl status forest-agent".to_owned()
+    fn unreachable_hint(node: &NodeId) -> String {
+        format!("; to investigate, run `morpheus ssh FOREST {node} -- systemctl status forest-agent`")
     }
 
     /// Finds the nodes' addresses without logging in. The SSH inventory takes precedence over
@@ -92,6 +92,15 @@ impl SshAccess for SshProvider {
         Ok((connection.target.destination.clone(), connection.root_command(remote_args)))
     }
 
+    async fn login_command(
+        &self,
+        forest: &ForestWithNodeAddresses<'_, Self>,
+        node: &NodeId,
+        session: NodeSession<'_>,
+    ) -> Result<Command, CliError> {
+        Ok(self.connect(&forest.record, node).await?.session_command(session))
+    }
+
     async fn forwarding_command(
         &self,
         forest: &ForestWithNodeAddresses<'_, Self>,
@@ -132,8 +141,7 @@ impl MachineRemoval for SshProvider {
     ) -> Result<Vec<NodeOutcome>, CliError> {
         let machines = match self.load_inventory(record) {
             Err(_) if options.force => {
-                let note =
-                    "note: the SSH inventory is unreadable; run on each machine: forest-agent uninstall";
+                let note = "note: the SSH inventory is unreadable; run `sudo forest-agent uninstall` on each machine";
                 print_stderr(note, "\n");
                 BTreeMap::new()
             }

@@ -28,7 +28,7 @@ impl NodeRevocation for SshProvider {
         let share_steps = match &self.node_access {
             NodeRegistryAccessMethod::SmbShare(share) => format!(
                 "change the password of the account with which it mounted the share, probably {}. Set the password with \
-                 `morpheus config set registry.password` if this machine uses the account, and run `forest-agent \
+                 `morpheus config set registry.password` if this machine uses the account, and run `sudo forest-agent \
                  remount` on the other nodes that use it",
                 share.username
             ),

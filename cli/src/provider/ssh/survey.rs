@@ -186,7 +186,8 @@ impl SshProvider {
         let is_other_destination = recorded.is_some_and(|recorded| recorded.destination != destination);
         if is_running && is_other_machine && (config.is_none() || is_other_destination) {
             let message = format!(
-                "{node} is still running on a machine other than {destination}; to move it, use `morpheus replace`"
+                "{node} is still running on a machine other than {destination}; to move it, use \
+                 `morpheus replace FOREST {node} --machine {destination}`"
             );
             return Err(CliError::new(Reason::IdConflict, message));
         }
@@ -369,7 +370,8 @@ async fn check_member_machine(
     {
         let message = format!(
             "{destination}: the store of {node} is in {found}, not in {}; nothing was changed; to use it there, \
-             run: morpheus repair {} --machine {destination},data_dir={found}",
+             run \
+                 `morpheus repair {} --machine {destination},data_dir={found}`",
             data_dir.display(),
             record.id
         );

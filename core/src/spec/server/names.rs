@@ -74,7 +74,7 @@ pub const REFUSED_SERVER_OPTIONS: &[RefusedServerOptions] = &[
     RefusedServerOptions {
         names: &["log_file", "logfile_size_limit", "logfile_max_num", "syslog", "remote_syslog"],
         reason: "the agent reads and rotates the servers' logs",
-        remedy: "use `morpheus logs`, or forward the node's journal",
+        remedy: "use `morpheus logs FOREST`, or forward the node's journal",
     },
     RefusedServerOptions {
         names: &["include"],

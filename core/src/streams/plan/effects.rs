@@ -38,8 +38,14 @@ impl EffectPlanner<'_> {
         self.operation.nodes().iter().any(|affected| affected == node)
     }
 
+    /// Returns whether the affected servers come back with their stores.
     fn is_restart(&self) -> bool {
-        matches!(self.operation, ServerOperation::Restart { .. })
+        matches!(self.operation, ServerOperation::Restart { .. } | ServerOperation::Stop { .. })
+    }
+
+    /// Returns whether all servers stop at once, so that nothing can be moved or copied.
+    fn is_stop(&self) -> bool {
+        matches!(self.operation, ServerOperation::Stop { .. })
     }
 
     /// Returns the number of empty nodes that take the place of the affected ones.
@@ -124,6 +130,9 @@ impl EffectPlanner<'_> {
     ) -> Option<GroupEffect> {
         match (group.replicas.is_empty(), self.is_restart()) {
             (true, _) => self.offline_effect(),
+            _ if self.is_stop() => {
+                in_memory.then(|| (DataEffectKind::Lost, "it is only in memory".to_owned()))
+            }
             (false, true) => self.restart_effect(stream, group, in_memory),
             (false, false) => self.removal_effect(group),
         }
@@ -241,7 +250,7 @@ impl EffectPlanner<'_> {
     fn divergence(&self, stream: &InventoryStream, in_memory: bool) -> Option<GroupEffect> {
         let (affected, staying) = self.split(&stream.replication);
         let is_copied = match self.is_restart() {
-            true => in_memory,
+            true => in_memory && !self.is_stop(),
             false => {
                 let remaining = self.inventory.node_ids().filter(|node| !self.is_affected(node)).count();
                 remaining + self.new_node_count() > staying.len()
@@ -295,6 +304,13 @@ impl EffectPlanner<'_> {
                 origins.join(", ")
             );
             return Some((DataEffectKind::Refilled, detail));
+        }
+        if self.is_stop() {
+            // No agent sets a start time before a stop, and another replica may lead the stream afterwards.
+            let may_refill = contents.messages == 0 && affected.len() > 1 && !origins.is_empty();
+            let detail =
+                format!("it is empty, and may read finished messages from {} again", origins.join(", "));
+            return may_refill.then_some((DataEffectKind::Refilled, detail));
         }
         let stays_in_place =
             stream.replication.replicas.len() == 1 && own == Some(DataEffectKind::Unavailable);

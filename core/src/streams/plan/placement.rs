@@ -115,7 +115,9 @@ pub(super) fn find_unmovable<'a>(
     let mut members: BTreeSet<&str> = inventory.node_ids().collect();
     let is_restart = matches!(operation, ServerOperation::Restart { .. });
     match operation {
-        ServerOperation::Recreate { .. } | ServerOperation::Import { .. } => return unmovable,
+        ServerOperation::Recreate { .. } | ServerOperation::Stop { .. } | ServerOperation::Import { .. } => {
+            return unmovable;
+        }
         ServerOperation::Replace { .. } => members.extend([NEW_NODE]),
         ServerOperation::Remove { .. } | ServerOperation::Restart { .. } => {}
     }

@@ -285,3 +285,16 @@ fn restarts_for_nimsforest_are_planned_on_the_active_node_and_its_successor() {
         assert_eq!(kinds, expected, "{nodes} {replicas} {operation:?}");
     }
 }
+
+#[test]
+fn stop_loses_what_is_only_in_memory_however_many_replicas_it_has() {
+    let stop = ServerOperation::Stop { nodes: ids(&[1, 2, 3]) };
+    assert_eq!(kinds("+++", stream("S", "+.."), &stop), []);
+    assert_eq!(kinds("++x", stream("S", "++x"), &stop), []);
+    assert_eq!(kinds("+++", memory_stream("+++"), &stop), [Lost]);
+
+    let mut worker = consumer("worker", "+++", 1);
+    worker.settings.as_mut().unwrap().memory_storage = true;
+    let with_worker = InventoryStream { consumers: vec![worker], ..stream("S", "+++") };
+    assert_eq!(kinds("+++", with_worker, &stop), [Lost]);
+}

@@ -50,6 +50,13 @@ fn doctor_command_reports_the_root_cause_and_redacts_secrets_in_the_support_bund
         |findings| findings[0]["next"].as_str().unwrap().starts_with("run `morpheus repair grove`"),
     );
 
+    let status =
+        || String::from_utf8(cli.raw_command(&["status", "grove"]).output().unwrap().stdout).unwrap();
+    wait_for_value("status leads with the cause", status, |text| {
+        text.starts_with("grove: warn\n2 of 3 nodes up; grove-node-2 unreachable for ")
+            && text.contains("; all streams available\n")
+    });
+
     // Simulate a log into which the passwords have leaked.
     let local = cli.state.path().join("morpheus/local");
     let secrets: Value =
@@ -86,6 +93,7 @@ fn doctor_command_reports_the_root_cause_and_redacts_secrets_in_the_support_bund
 
     cli.run_ok(&["repair", "grove"]);
     wait_for_findings(&cli, 0);
+    assert!(status().contains("grove-node-2: the engine was found to have crashed"), "{}", status());
     // Events from before the node was killed are still reported.
     let result = cli.run_ok(&["events", "grove"]);
     let is_agent_start = |event: &&Value| event["node_id"] == "grove-node-2" && event["step"] == "agent";

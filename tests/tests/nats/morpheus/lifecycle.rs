@@ -73,7 +73,7 @@ fn list_and_status_commands_and_confirmation_prompts_reflect_the_actual_cluster_
         String::from_utf8([stdout, stderr].concat()).unwrap()
     };
     assert!(text(&["list"]).contains("stopped"));
-    assert!(text(&["status", "grove"]).contains("morpheus repair grove"));
+    assert!(text(&["status", "grove"]).contains("morpheus start grove"));
     // Simulate an interrupted teardown.
     let registry = cli.state.path().join("morpheus/local/registry.json");
     let mut content: Value = serde_json::from_slice(&std::fs::read(&registry).unwrap()).unwrap();

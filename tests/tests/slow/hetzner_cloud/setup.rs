@@ -112,7 +112,7 @@ fn cloud_setup_resumes_after_any_failed_api_call_without_ordering_a_second_stora
     cloud.api.disable_webdav();
     let disabled = operator.run(&["check", "storage"]).assert_exit_code(1);
     assert!(
-        disabled.stdout.contains("disabled on the Storage Box: WebDAV; run morpheus check storage --fix"),
+        disabled.stdout.contains("disabled on the Storage Box: WebDAV; run `morpheus check storage --fix"),
         "{disabled:?}"
     );
     operator.run(&["check", "storage", "--fix"]).assert_exit_code(0);

@@ -18,6 +18,7 @@ mod route_tls;
 mod scenarios;
 mod server_options;
 mod stalled_sources;
+mod stop;
 mod streams;
 mod tty;
 mod verify;

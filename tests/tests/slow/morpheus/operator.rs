@@ -6,6 +6,7 @@ use std::path::PathBuf;
 
 use forest_core::cluster_record::{ExternalNatsUser, UserPermissions};
 use forest_core::signed_document::OperatorKey;
+use forest_tests::nimsforest::NimsforestFixture;
 use forest_tests::node::node_builder;
 use forest_tests::wait::{wait_for_value, wait_until};
 use forest_tests::{command, nats, signed};
@@ -210,4 +211,23 @@ fn forest_that_was_set_up_by_hand_follows_a_spec_and_rotates_its_credentials() {
         assert_eq!(node.health()["rotation"]["epoch"], 1);
         assert!(fs::read_to_string(node.path("run/ingress.conf")).unwrap().contains(password.expose()));
     }
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn user_is_refused_on_a_nimsforest_forest_that_was_set_up_by_hand() {
+    let mut forest = NimsforestFixture::new(1);
+    forest.start_node();
+    forest.wait_until_healthy(2);
+    let cli = LocalForestCliFixture::new();
+    let config = cli.config_path();
+    fs::write(&config, format!("registry:\n  type: local\n  path: {}\n", forest.nodes[0].registry.display()))
+        .unwrap();
+    let run = |args: &[&str]| cli.run_as(&signed::OPERATOR_KEY, &[args, &["--config", &config]].concat());
+    forest.network.in_namespace(1, || {
+        run(&["operator", "init", "grove"]);
+        let refused = run(&["user", "add", "grove", "shop"]);
+        assert!(refused["error"]["message"].as_str().unwrap().contains("runs nimsforest"), "{refused:#}");
+        assert_eq!(run(&["user", "list", "grove"])["users"], json!([]));
+    });
 }

@@ -88,7 +88,7 @@ fn watch_is_interactive_on_a_terminal_and_prints_json_lines_to_a_pipe() {
     let cli = LocalForestCliFixture::new();
     cli.run_ok(&["plant", "local", "small", "--name", "grove"]);
     let mut watch = PtySession::start(&mut with_controlling_terminal(&cli.raw_command(&["watch", "grove"])));
-    watch.wait_for_screen_text("1 of 1 healthy");
+    watch.wait_for_screen_text("1 of 1 node up");
     watch.press_keys("l");
     watch.wait_for_screen_text("agent | ");
     let command = cli.raw_command(&["watch", "grove", "--json"]).stdout(Stdio::piped()).spawn();

@@ -32,6 +32,9 @@ fn forest_is_managed_with_one_login_per_command_through_sudo_tcsh_and_startup_fi
     let verbose_log =
         assert_one_login_each(&machines, &[1, 2], || run_plant(&machines, &format!("{plant} -v"))).stderr;
     assert!(!verbose_log.contains("GET http://[fd5a:f0e5:7::2]:8223"), "health is never queried unencrypted");
+    let session = || run_morpheus(&machines, "ssh grove grove-node-2 -- id -un");
+    let user = assert_one_login_each(&machines, &[2], session).stdout;
+    assert!(user.contains("root\n") && !user.contains("morpheus-output"), "{user}");
     let logs = assert_one_login_each(&machines, &[1, 2], || run_morpheus(&machines, "logs grove")).stdout;
     assert!(
         logs.contains("grove-node-1") && logs.contains("grove-node-2") && !logs.contains("welcome"),

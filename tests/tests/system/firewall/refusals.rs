@@ -22,7 +22,7 @@ fn agent_check_reports_a_missing_nftables_binary_and_the_command_to_install_it()
     let steps = report["steps"].as_array().unwrap();
     let step = steps.iter().find(|step| step["name"] == "firewall").unwrap();
     assert_eq!((&step["status"], &step["reason"]), (&"would_fail".into(), &"nft_missing".into()));
-    assert_eq!(step["detail"], "nft is not installed; run apt-get install nftables");
+    assert_eq!(step["detail"], "nft is not installed; run `sudo apt-get install nftables`");
 }
 
 /// A script that reproduces the errors of nft 1.0.6 on a kernel whose `nf_tables` lacks the inet family.

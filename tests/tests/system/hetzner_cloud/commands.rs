@@ -170,6 +170,9 @@ fn list_status_connect_and_logs_work_on_a_cloud_forest() {
             .contains("known nodes: grove-node-1")
     );
 
+    let session =
+        ssh(&["ssh", "grove", "grove-node-1", "--", "sh", "-c", "id -un; exit 7"]).assert_exit_code(7);
+    assert_eq!(session.stdout, "root\n");
     let logs = ssh(&["logs", "grove", "grove-node-1", "--since", "10m"]).assert_exit_code(0);
     assert_eq!(logs.stdout, "grove-node-1 agent | step share: mounted\n");
     let lines = ssh(&["logs", "grove", "--json"]).assert_exit_code(0).stdout;

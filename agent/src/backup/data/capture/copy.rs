@@ -174,7 +174,7 @@ impl StreamCopy<'_> {
         let end = self.read_end_state().await?;
         if missed > count_removed(start, &end.state) {
             return Err(SnapshotError::Mismatch(format!(
-                "its leader counts {} messages, but did not return {missed} of them; run `morpheus verify`",
+                "its leader counts {} messages, but did not return {missed} of them; run `morpheus verify FOREST`",
                 start.messages
             )));
         }

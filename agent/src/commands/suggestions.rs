@@ -1,0 +1,63 @@
+//! Adapts the commands that messages suggest to the way in which forest-agent was run, so that they work when they are
+//! pasted.
+
+use std::path::Path;
+
+use forest_core::suggested_command::{adapt_commands, fill_placeholder, with_config_option};
+
+use crate::cli::DEFAULT_CONFIG_PATH;
+
+/// What a suggested command needs in order to work for this user.
+#[derive(Debug)]
+pub(super) struct AgentSuggestionContext {
+    forest: String,
+    /// The path of agent.yaml, unless it is the default.
+    config: Option<String>,
+    needs_sudo: bool,
+}
+
+impl AgentSuggestionContext {
+    pub(super) fn new(forest: &str, config: &Path, is_under_sudo: bool, is_root: bool) -> Self {
+        let is_system_node = config == Path::new(DEFAULT_CONFIG_PATH);
+        Self {
+            forest: forest.to_owned(),
+            config: (!is_system_node).then(|| config.display().to_string()),
+            needs_sudo: if is_root { is_under_sudo } else { is_system_node },
+        }
+    }
+
+    /// Returns `text` with its commands adapted.
+    pub(super) fn adapt(&self, text: &str) -> String {
+        adapt_commands(&fill_placeholder(text, "FOREST", &self.forest), |command| {
+            if !command.is_instruction || !command.line.starts_with("forest-agent ") {
+                return None;
+            }
+            let line = format!("{}{}", if self.needs_sudo { "sudo " } else { "" }, command.line);
+            Some(match &self.config {
+                Some(path) => with_config_option(&line, path).into(),
+                None => line.into(),
+            })
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn suggestion_has_sudo_and_the_config_option_only_if_the_user_needs_them() {
+        for (config, is_under_sudo, is_root, expected) in [
+            (DEFAULT_CONFIG_PATH, false, true, "forest-agent restart"),
+            (DEFAULT_CONFIG_PATH, true, true, "sudo forest-agent restart"),
+            (DEFAULT_CONFIG_PATH, false, false, "sudo forest-agent restart"),
+            ("a.yaml", false, false, "forest-agent restart --config a.yaml"),
+        ] {
+            let context = AgentSuggestionContext::new("grove", config.as_ref(), is_under_sudo, is_root);
+            assert_eq!(
+                context.adapt("run `forest-agent restart` or `morpheus restart FOREST`"),
+                format!("run `{expected}` or `morpheus restart grove`")
+            );
+        }
+    }
+}

@@ -1,0 +1,185 @@
+//! Adapts the commands that messages suggest to the operator's command line and to the forest's provider, so that they
+//! work when they are pasted. [`forest_core::suggested_command`] describes how a message marks them.
+
+use std::io::{self, IsTerminal as _};
+use std::net::SocketAddr;
+use std::path::Path;
+
+use forest_core::suggested_command::{
+    AdaptedCommand, adapt_commands, fill_placeholder, quote_if_needed, with_config_option,
+};
+use serde_json::Value;
+
+use crate::environment::EnvironmentVariables;
+
+/// The keys of JSON output whose values are sentences for the operator.
+const MESSAGE_KEYS: [&str; 2] = ["message", "next"];
+
+/// How the operator reaches the nodes of a forest.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ForestReach {
+    /// The nodes run on this machine. The address is the client port of a running node, if there is one.
+    Local(Option<SocketAddr>),
+    /// morpheus logs in to the nodes with ssh.
+    Remote,
+    /// The nodes were set up by hand, so only the operator can log in to them.
+    Unmanaged,
+}
+
+/// What a suggested command needs in order to work for this operator.
+#[derive(Debug, Clone, Default)]
+pub(super) struct SuggestionContext {
+    /// The path by which morpheus was started, if a shell would not find it by name.
+    program: Option<String>,
+    /// Value of `--config`.
+    config: Option<String>,
+    /// The forest that the command works on.
+    pub(super) forest: Option<String>,
+    pub(super) reach: Option<ForestReach>,
+}
+
+impl SuggestionContext {
+    /// Creates the context of a process that was started as `program`.
+    pub(super) fn new(program: Option<&String>, config: Option<&Path>, env: &EnvironmentVariables) -> Self {
+        let is_in_path = || {
+            std::env::split_paths(env.get("PATH").unwrap_or_default())
+                .any(|dir| dir.join("morpheus").is_file())
+        };
+        // Cron and other programs use an absolute path, and their PATH says nothing about that of the reader.
+        let was_typed = |program: &&String| !program.starts_with('/') || io::stderr().is_terminal();
+        Self {
+            program: program
+                .filter(was_typed)
+                .filter(|_| !is_in_path())
+                .map(|program| quote_if_needed(program)),
+            config: config.map(|path| path.display().to_string()),
+            ..Self::default()
+        }
+    }
+
+    /// Returns `text` with its commands adapted.
+    pub(super) fn adapt(&self, text: &str) -> String {
+        let text = fill_placeholder(text, "FOREST", self.forest.as_deref().unwrap_or("FOREST"));
+        let text = adapt_commands(&text, |command| self.adapt_to_provider(command.line));
+        adapt_commands(&text, |command| {
+            let arguments = command.line.strip_prefix("morpheus ")?;
+            let names_forest = arguments.split(' ').any(|word| Some(word) == self.forest.as_deref());
+            if !command.is_instruction && !names_forest {
+                return None;
+            }
+            let line = format!("{} {arguments}", self.program.as_deref().unwrap_or("morpheus"));
+            Some(match &self.config {
+                Some(path) => with_config_option(&line, path).into(),
+                None => line.into(),
+            })
+        })
+    }
+
+    /// Adapts the commands in the messages of a JSON result.
+    pub(super) fn adapt_json(&self, value: &mut Value) {
+        match value {
+            Value::Array(items) => items.iter_mut().for_each(|item| self.adapt_json(item)),
+            Value::Object(entries) => {
+                for (key, value) in entries {
+                    match value {
+                        Value::String(text) if MESSAGE_KEYS.contains(&key.as_str()) => {
+                            *text = self.adapt(text)
+                        }
+                        other => self.adapt_json(other),
+                    }
+                }
+            }
+            _ => {}
+        }
+    }
+
+    fn adapt_to_provider(&self, line: &str) -> Option<AdaptedCommand> {
+        let forest = self.forest.as_deref()?;
+        let with_remark =
+            |remark: String| Some(AdaptedCommand { line: line.to_owned(), remark: Some(remark) });
+        let words: Vec<&str> = line.split(' ').collect();
+        match (words.as_slice(), self.reach?) {
+            // By default, `nats` connects to 127.0.0.1:4222.
+            (["nats", "stream" | "consumer", ..], reach) => match reach {
+                ForestReach::Local(server) => Some(format!("{line} --server {}", server?).into()),
+                ForestReach::Remote => with_remark(format!("(while `morpheus connect {forest}` runs)")),
+                ForestReach::Unmanaged => with_remark("on a node".to_owned()),
+            },
+            (["morpheus", arguments @ ..], ForestReach::Unmanaged) if arguments.contains(&forest) => {
+                command_for_unmanaged_node(arguments)
+            }
+            _ => None,
+        }
+    }
+}
+
+/// Returns what to run on a node in place of a morpheus command that needs access to the node's machine.
+fn command_for_unmanaged_node(arguments: &[&str]) -> Option<AdaptedCommand> {
+    let (command, place) = match *arguments {
+        ["repair", _] => ("systemctl start forest-agent".to_owned(), "the affected node"),
+        ["logs", _] => ("journalctl -u forest-agent".to_owned(), "the affected node"),
+        ["logs", _, node] => ("journalctl -u forest-agent".to_owned(), node),
+        ["restart", _] => ("forest-agent restart".to_owned(), "one node after another"),
+        ["restart", _, node] => ("forest-agent restart".to_owned(), node),
+        ["replace", _, node] => (format!("forest-agent forget {node}"), "another node"),
+        ["verify", _, ref options @ ..] => ([&["forest-agent verify"], options].concat().join(" "), "a node"),
+        ["backup", "create", _] => ("forest-agent backup create".to_owned(), "a node"),
+        ["ssh", _, node, "--", ref command @ ..] => (command.join(" "), node),
+        _ => return None,
+    };
+    Some(AdaptedCommand { line: format!("sudo {command}"), remark: Some(format!("on {place}")) })
+}
+
+/// Adapts a message from the agent of `node`, so that the forest-agent commands in it can be run from this machine.
+pub(crate) fn for_node(message: &str, node: &str) -> String {
+    adapt_commands(message, |command| {
+        let is_for_node = command.is_instruction && command.line.starts_with("forest-agent ");
+        // The daemon would end with the session.
+        (is_for_node && command.line != "forest-agent run")
+            .then(|| format!("morpheus ssh FOREST {} -- {}", quote_if_needed(node), command.line).into())
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn context(reach: ForestReach) -> SuggestionContext {
+        SuggestionContext { forest: Some("grove".to_owned()), reach: Some(reach), ..Default::default() }
+    }
+
+    #[test]
+    fn suggestion_repeats_the_program_path_and_the_config_option() {
+        let program = "./morpheus".to_owned();
+        let context =
+            SuggestionContext::new(Some(&program), Some("a.yaml".as_ref()), &EnvironmentVariables::default());
+        assert_eq!(
+            context.adapt("locked by `morpheus grow`; run `morpheus list`"),
+            "locked by `morpheus grow`; run `./morpheus list --config a.yaml`"
+        );
+    }
+
+    #[test]
+    fn command_for_a_node_goes_through_morpheus_unless_the_node_was_set_up_by_hand() {
+        let message = for_node("run `forest-agent rejoin`\nnext: morpheus logs FOREST n2", "n2");
+        assert_eq!(
+            context(ForestReach::Remote).adapt(&message),
+            "run `morpheus ssh grove n2 -- forest-agent rejoin`\nnext: morpheus logs grove n2"
+        );
+        assert_eq!(
+            context(ForestReach::Unmanaged).adapt(&message),
+            "run `sudo forest-agent rejoin` on n2\nnext: sudo journalctl -u forest-agent  # on n2"
+        );
+    }
+
+    #[test]
+    fn nats_command_says_how_to_reach_the_forest() {
+        let adapt = |reach| context(reach).adapt("run `nats stream info A`");
+        let local = ForestReach::Local("127.1.1.1:4222".parse().ok());
+        assert_eq!(adapt(local), "run `nats stream info A --server 127.1.1.1:4222`");
+        assert_eq!(
+            adapt(ForestReach::Remote),
+            "run `nats stream info A` (while `morpheus connect grove` runs)"
+        );
+    }
+}

@@ -1,0 +1,168 @@
+//! Finds the commands in a message, so that they can be adapted to the reader. The module is pure.
+//!
+//! Most messages are written where the forest, its provider and the reader's command line are unknown, and many come
+//! from another machine. They therefore follow a convention: a command is in backticks, or is the rest of a line after
+//! a label such as `next:`, and `FOREST` stands for the forest's name. The program that prints a message completes it.
+
+use std::ops::Range;
+
+use crate::sanitize;
+
+/// The programs whose commands are recognized.
+const PROGRAMS: [&str; 3] = ["morpheus", "forest-agent", "nats"];
+/// The labels of lines that consist of a command.
+const LINE_LABELS: [&str; 6] = ["next", "try", "clients", "health", "to resume", "to undo"];
+/// The words with which a message asks the reader to run the command that follows.
+const INSTRUCTION_WORDS: [&str; 9] = ["run", "with", "check", "see", "use", "then", "or", "in", "from"];
+
+/// A command in a message.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct CommandInText<'a> {
+    /// The command line, without backticks.
+    pub line: &'a str,
+    /// Whether the message asks the reader to run it. Otherwise it may only name a command, without its arguments.
+    pub is_instruction: bool,
+    /// The position of `line` in the message, in bytes.
+    range: Range<usize>,
+}
+
+/// The replacement for a command in a message.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct AdaptedCommand {
+    /// The new command line.
+    pub line: String,
+    /// Where or when to run it, such as `on that node`.
+    pub remark: Option<String>,
+}
+
+impl From<String> for AdaptedCommand {
+    fn from(line: String) -> Self {
+        Self { line, remark: None }
+    }
+}
+
+/// Returns the commands in `text`, in their order.
+#[must_use]
+pub fn find_commands(text: &str) -> Vec<CommandInText<'_>> {
+    let is_command = |line: &str| {
+        let line = line.strip_prefix("sudo ").unwrap_or(line);
+        line.split_once(' ').is_some_and(|(program, _)| PROGRAMS.contains(&program))
+    };
+    let mut commands = Vec::new();
+    let mut add = |start: usize, end: usize, is_instruction: bool| {
+        if is_command(&text[start..end]) {
+            commands.push(CommandInText { line: &text[start..end], is_instruction, range: start..end });
+        }
+    };
+    let mut line_start = 0;
+    for line in text.split('\n') {
+        let line_end = line_start + line.len();
+        let backticks: Vec<_> = line.match_indices('`').map(|(index, _)| line_start + index).collect();
+        for pair in backticks.windows(2) {
+            let previous_word = text[line_start..pair[0]].split_whitespace().next_back().unwrap_or_default();
+            let previous_word = previous_word.trim_start_matches('(').to_ascii_lowercase();
+            add(pair[0] + 1, pair[1], INSTRUCTION_WORDS.contains(&previous_word.as_str()));
+        }
+        if let Some((label, rest)) = line.split_once(':')
+            && LINE_LABELS.contains(&label)
+            && backticks.is_empty()
+        {
+            add(line_end - rest.trim_start().len(), line_end, true);
+        }
+        line_start = line_end + 1;
+    }
+    commands
+}
+
+/// Replaces each command in `text` for which `adapt` returns a replacement.
+pub fn adapt_commands(text: &str, adapt: impl Fn(&CommandInText<'_>) -> Option<AdaptedCommand>) -> String {
+    let mut adapted = text.to_owned();
+    // Working backwards keeps the positions of the remaining commands valid.
+    for command in find_commands(text).into_iter().rev() {
+        let Some(AdaptedCommand { line, remark }) = adapt(&command) else { continue };
+        let end = command.range.end;
+        match remark {
+            Some(remark) if text[end..].starts_with('`') => {
+                adapted.insert_str(end + 1, &format!(" {remark}"))
+            }
+            Some(remark) => adapted.insert_str(end, &format!("  # {remark}")),
+            None => {}
+        }
+        adapted.replace_range(command.range, &line);
+    }
+    adapted
+}
+
+/// Replaces the argument `placeholder`, such as `NODE`, with `value` in the commands in `text`.
+///
+/// Clients choose the names of streams, and nodes report their own ids. A value that a shell or an option parser could
+/// interpret is therefore not filled in.
+#[must_use]
+pub fn fill_placeholder(text: &str, placeholder: &str, value: &str) -> String {
+    if !is_plain_argument(value) || value.starts_with('-') {
+        return text.to_owned();
+    }
+    adapt_commands(text, |command| {
+        // The `nats` tool takes no forest, but a stream may have that name.
+        if placeholder == "FOREST" && command.line.starts_with("nats ") {
+            return None;
+        }
+        let words = command.line.split(' ').map(|word| if word == placeholder { value } else { word });
+        Some(words.collect::<Vec<_>>().join(" ").into())
+    })
+}
+
+/// Quotes `word` so that a POSIX shell reads it as one literal argument.
+#[must_use]
+pub fn quote(word: &str) -> String {
+    format!("'{}'", word.replace('\'', r"'\''"))
+}
+
+/// Formats an argument of a suggested command, quoting it only if necessary.
+#[must_use]
+pub fn quote_if_needed(argument: &str) -> String {
+    if is_plain_argument(argument) { argument.to_owned() } else { sanitize::line(&quote(argument)) }
+}
+
+fn is_plain_argument(argument: &str) -> bool {
+    !argument.is_empty() && argument.chars().all(|c| c.is_ascii_alphanumeric() || "-_./=:,@%+".contains(c))
+}
+
+/// Adds `--config` with `path` to a command line that does not have it, ahead of any arguments for another program.
+#[must_use]
+pub fn with_config_option(line: &str, path: &str) -> String {
+    let (own, other) = line.split_at(line.find(" -- ").unwrap_or(line.len()));
+    if own.contains(" --config") {
+        return line.to_owned();
+    }
+    format!("{own} --config {}{other}", quote_if_needed(path))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn commands_are_found_in_backticks_and_after_labels() {
+        let text = "locked by `morpheus grow`; set `address`, or run `morpheus list`\nnext:  morpheus check\nnote: morpheus waits";
+        let found: Vec<_> =
+            find_commands(text).iter().map(|command| (command.line, command.is_instruction)).collect();
+        assert_eq!(found, [("morpheus grow", false), ("morpheus list", true), ("morpheus check", true)]);
+    }
+
+    #[test]
+    fn placeholder_is_filled_only_in_commands_and_only_with_a_plain_value() {
+        let text = "STREAM is full; run `nats stream purge STREAM`";
+        assert_eq!(fill_placeholder(text, "STREAM", "LOGS"), "STREAM is full; run `nats stream purge LOGS`");
+        for hostile in ["$(reboot)", "a;b", "--force", ""] {
+            assert_eq!(fill_placeholder(text, "STREAM", hostile), text);
+        }
+    }
+
+    #[test]
+    fn config_option_is_quoted_and_added_once() {
+        let line = with_config_option("morpheus ssh grove -- uptime", "my config");
+        assert_eq!(line, "morpheus ssh grove --config 'my config' -- uptime");
+        assert_eq!(with_config_option(&line, "my config"), line);
+    }
+}

@@ -1,0 +1,131 @@
+//! Every command that a message in the source code suggests is accepted by the real command-line parser.
+
+use forest_core::suggested_command::{CommandInText, find_commands};
+
+use crate::repository::{files, read};
+
+/// Returns the string literals of the programs, each with its file, without those of tests.
+fn messages() -> Vec<(String, String)> {
+    let is_program_source = |file: &String| {
+        ["agent/src/", "cli/src/", "core/src/"].iter().any(|dir| file.starts_with(dir))
+            && std::path::Path::new(file).extension().is_some_and(|extension| extension == "rs")
+            && !file.ends_with("tests.rs")
+    };
+    let mut messages = Vec::new();
+    for file in files().into_iter().filter(is_program_source) {
+        let source = read(&file);
+        let source = source.split("mod tests {").next().unwrap();
+        messages.extend(string_literals(source).into_iter().map(|literal| (file.clone(), literal)));
+    }
+    messages
+}
+
+fn string_literals(source: &str) -> Vec<String> {
+    let mut literals = Vec::new();
+    let mut rest = source;
+    while let Some(first) = rest.chars().next() {
+        let skipped = [("//", "\n"), ("'\"", "'"), ("r#\"", "\"#"), (" r\"", "\""), ("(r\"", "\"")];
+        if let Some((start, end)) = skipped.into_iter().find(|(start, _)| rest.starts_with(start)) {
+            rest = rest[start.len()..].split_once(end).unwrap_or_default().1;
+            continue;
+        }
+        rest = &rest[first.len_utf8()..];
+        if first == '"' {
+            literals.push(take_literal(&mut rest));
+        }
+    }
+    literals
+}
+
+/// Removes the remainder of a string literal from the start of `source`, and returns its value.
+fn take_literal(source: &mut &str) -> String {
+    let mut value = String::new();
+    let mut chars = source.chars();
+    loop {
+        match chars.next().expect("a string literal does not end") {
+            '"' => break,
+            '\\' => match chars.next().unwrap() {
+                '\n' => chars = chars.as_str().trim_start().chars(),
+                'n' => value.push('\n'),
+                escaped => value.push(escaped),
+            },
+            other => value.push(other),
+        }
+    }
+    *source = chars.as_str();
+    value
+}
+
+/// Replaces a placeholder or a format argument with a value that is valid in its place.
+fn sample_argument(word: &str) -> String {
+    match word {
+        "KEY" => forest_core::signed_document::OperatorKey::generate().unwrap().public_key().to_string(),
+        "ID" => "20261227-060000-123".to_owned(),
+        "{flags}" => "--leave-behind=ORDERS".to_owned(),
+        "{option}" => "--engine-binary".to_owned(),
+        "FOREST" | "NODE" | "NAME" => "grove".to_owned(),
+        _ if word.contains('{') => "grove".to_owned(),
+        _ => word.to_owned(),
+    }
+}
+
+/// Returns why the program would reject `line`. Unless it `is_instruction`, it may lack required arguments.
+fn rejection(line: &str, is_instruction: bool) -> Option<String> {
+    let words: Vec<&str> = line.trim_start_matches("sudo ").split(' ').collect();
+    let parser = match words[0] {
+        _ if words.get(1)?.starts_with('{') => return None,
+        "morpheus" => morpheus::testing::command_line(),
+        "forest-agent" => forest_agent::testing::command_line(),
+        _ => return None,
+    };
+    match parser.try_get_matches_from(words.into_iter().map(sample_argument)) {
+        Ok(_) => rejection(line.split_once(" -- ")?.1, is_instruction),
+        Err(error) if !error.use_stderr() => None,
+        Err(error) if !is_instruction && format!("{:?}", error.kind()).contains("Missing") => None,
+        Err(error) => error.to_string().lines().next().map(str::to_owned),
+    }
+}
+
+#[test]
+fn every_suggested_command_is_accepted_by_its_parser() {
+    let mut checked = 0;
+    let mut rejected = Vec::new();
+    for (file, message) in messages() {
+        for CommandInText { line, is_instruction, .. } in find_commands(&message) {
+            checked += 1;
+            rejected
+                .extend(rejection(line, is_instruction).map(|error| format!("{file}: `{line}`: {error}")));
+        }
+    }
+    assert!(rejected.is_empty(), "{}", rejected.join("\n"));
+    assert!(checked > 200, "only {checked} commands were found");
+}
+
+#[test]
+fn check_of_suggestions_rejects_an_unknown_option_and_a_missing_forest() {
+    for line in
+        ["morpheus grow {id} --repair", "morpheus doctor", "morpheus ssh FOREST NODE -- forest-agent heal"]
+    {
+        assert!(rejection(line, true).is_some(), "{line}");
+    }
+}
+
+/// A command without backticks would be neither checked nor adapted to the reader.
+#[test]
+fn no_message_suggests_a_command_without_backticks() {
+    let mut unmarked = Vec::new();
+    for parser in [morpheus::testing::command_line(), forest_agent::testing::command_line()] {
+        for (file, message) in messages() {
+            for subcommand in parser.get_subcommands() {
+                let command = format!("{} {}", parser.get_name(), subcommand.get_name());
+                let leads = ["run ", "run: ", "with ", "check ", "then ", "or ", "in ", "("];
+                if message.contains(&command)
+                    && leads.iter().any(|lead| message.contains(&format!("{lead}{command}")))
+                {
+                    unmarked.push(format!("{file}: {command}"));
+                }
+            }
+        }
+    }
+    assert!(unmarked.is_empty(), "{}", unmarked.join("\n"));
+}

@@ -2,7 +2,9 @@
 //! it, and stays there until the server has accepted it again.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
+use forest_core::reason::Reason;
 use forest_core::streams::scale_down::configured_replicas;
 use serde::{Deserialize, Serialize};
 
@@ -13,7 +15,10 @@ use crate::fault::Fault;
 use crate::nats::client::NatsClient;
 use crate::nats::error::{NatsApiErrorKind, NatsServerRequestError};
 use crate::nats::witness_replicas::MOVING_METADATA_KEY;
+use crate::share::io_worker::IoWorker;
 use crate::state_file::{AgentStateFile, AgentStateFileContents, StateFileKind};
+
+const SAVE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The streams and consumers whose replica counts the agent has raised.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -41,6 +46,8 @@ impl AgentStateFileContents for TemporaryScaleUps {
 #[derive(Debug)]
 pub(super) struct ScaleUpJournal {
     file: AgentStateFile<TemporaryScaleUps>,
+    /// Keeps the writes in order. On a pool, the write of a cancelled move could overtake the next one.
+    writer: IoWorker,
     contents: TemporaryScaleUps,
     /// Whether a new replica can be placed on a witness.
     may_use_witness: bool,
@@ -52,6 +59,7 @@ impl ScaleUpJournal {
         Self {
             contents: file.read().unwrap_or_default(),
             file,
+            writer: IoWorker::new("restart-journal"),
             may_use_witness: !EngineProperties::of(settings).has_placement_tags,
         }
     }
@@ -89,7 +97,7 @@ impl ScaleUpJournal {
                 raised_to: count,
             }),
         }
-        self.save()?;
+        self.save().await?;
         config["num_replicas"] = count.into();
         if self.may_use_witness && consumer.is_none() {
             config["metadata"][MOVING_METADATA_KEY] = "true".into();
@@ -108,13 +116,15 @@ impl ScaleUpJournal {
             }
         }
         self.contents.entries.retain(|entry| entry.stream != stream);
-        self.save()
+        self.save().await
     }
 
-    /// Writes the file. This blocks, because a write on another thread could outlive a cancelled move and overtake the
-    /// next one.
-    fn save(&self) -> Result<(), Fault> {
-        if self.contents.entries.is_empty() { self.file.remove() } else { self.file.write(&self.contents) }
+    async fn save(&self) -> Result<(), Fault> {
+        let file = self.file.clone();
+        let contents = self.contents.clone();
+        let write = move || if contents.entries.is_empty() { file.remove() } else { file.write(&contents) };
+        let result = self.writer.run("saving the temporary replica counts", SAVE_TIMEOUT, write).await;
+        result.map_err(|err| Fault::new(Reason::StateDir, err.to_string()))?
     }
 }
 

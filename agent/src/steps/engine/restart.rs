@@ -124,7 +124,8 @@ impl EngineReconcileStep {
             None => {
                 let restart =
                     EngineRestartRequest { engine: pid, witness: self.outdated_witness_pid(observed) };
-                RestartRequestFile::new(&self.settings).write(&restart)?;
+                let file = RestartRequestFile::new(&self.settings);
+                run_blocking(move || file.write(&restart)).await?;
                 if observed.nimsforest.runs.pid() == Some(pid) {
                     observed.nimsforest.relay.drain(pid).await;
                 }

@@ -14,7 +14,7 @@ NEEDS_LINUX = `make $(MAKECMDGOALS)` needs Linux, because forest-agent does not 
 	`morpheus plant ssh`
 
 .PHONY: help build demo test test-system test-full test-live vm lint fmt doc deny tools manual book pictures alerts bench fuzz dist \
-	installed fresh newcomer prerequisites require-linux require-root build-tests
+	layout installed fresh newcomer prerequisites require-linux require-root build-tests
 
 help: ## show this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -100,6 +100,13 @@ fuzz: prerequisites ## fuzz the parsers of untrusted input for five minutes each
 	done
 
 DIST_TARGETS = x86_64-unknown-linux-musl aarch64-unknown-linux-musl
+layout: tools ## regenerate agent/layout.ld, which keeps rarely used code out of the released agent's memory (x86-64 only)
+	@tools/install.sh zig
+	PYTHONPATH="$(CURDIR)/.tools/zig" .tools/zig/bin/cargo-zigbuild rustc --locked --profile dist \
+		--target x86_64-unknown-linux-musl --package forest-agent --bin forest-agent -- -C strip=none
+	tools/layout.py target/x86_64-unknown-linux-musl/dist/forest-agent target/debug/morpheus \
+		"$$(ls .tools/nats-server-* | sort -V | tail -n 1)"
+
 dist: ## build the release archives and Debian packages in dist/ (DIST_TARGETS="TARGET..."; default: both Linux targets)
 	@tools/install.sh packages
 	tools/dist-build.sh $(DIST_TARGETS)

@@ -4,6 +4,12 @@ use std::process::ExitCode;
 
 use forest_agent::ProcessEnv;
 
+/// The `malloc` that zig links into released binaries rounds every size up to a power of two, keeps separate free lists
+/// for each CPU and never merges free blocks. dlmalloc has one compact heap, which suits a daemon with one busy thread.
+#[cfg(target_env = "musl")]
+#[global_allocator]
+static ALLOCATOR: dlmalloc::GlobalDlmalloc = dlmalloc::GlobalDlmalloc;
+
 fn main() -> ExitCode {
     forest_core::build::record_commit(forest_commit::hash_and_date!());
     forest_agent::main(&ProcessEnv::from_process())

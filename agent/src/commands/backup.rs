@@ -62,6 +62,7 @@ pub(super) fn create(
 }
 
 /// Runs `forest-agent backup job`. The job's own failure is reported to the caller, and not in the exit code.
+#[inline(never)] // Its large future must not become part of a stack frame of the daemon.
 pub(super) fn serve_job(common: &CommonArgs) -> CommandResult {
     let connection_fault = |err: io::Error| {
         Fault::new(Reason::BackupInterrupted, format!("lost the connection to morpheus: {err}"))

@@ -180,31 +180,47 @@ pub fn run(cli: &AgentCli, environment: &ProcessEnv) -> ExitCode {
     let settings = Arc::new(settings);
     let result = match &cli.command {
         AgentCliSubcommand::Run(common) => run::run(&settings, common, environment),
-        AgentCliSubcommand::Install(common) => install::run(&settings, common, environment),
+        command => run_one_shot(command, &settings, environment),
+    };
+    report_result(result, common.json)
+}
+
+/// Runs a command that needs the settings and exits when it is done.
+///
+/// If this were inlined, the futures of all these commands would occupy the daemon's stack for as long as it runs.
+#[inline(never)]
+fn run_one_shot(
+    command: &AgentCliSubcommand,
+    settings: &Arc<AgentSettings>,
+    environment: &ProcessEnv,
+) -> CommandResult {
+    match command {
+        AgentCliSubcommand::Install(common) => install::run(settings, common, environment),
         AgentCliSubcommand::Uninstall { data, common } => {
-            uninstall::run(&settings, common, environment, *data)
+            uninstall::run(settings, common, environment, *data)
         }
-        AgentCliSubcommand::Rejoin { keep_store, common } => rejoin::run(&settings, common, *keep_store),
-        AgentCliSubcommand::SelfReport(_) => self_report::run(&settings),
-        // These commands were handled above, before the settings were loaded.
-        AgentCliSubcommand::Completions { .. }
+        AgentCliSubcommand::Rejoin { keep_store, common } => rejoin::run(settings, common, *keep_store),
+        AgentCliSubcommand::SelfReport(_) => self_report::run(settings),
+        // The caller handles these commands.
+        AgentCliSubcommand::Run(_)
+        | AgentCliSubcommand::Completions { .. }
         | AgentCliSubcommand::Mount(_)
         | AgentCliSubcommand::Backup(BackupSubcommand::Job(_)) => Ok(ExitCode::SUCCESS),
         AgentCliSubcommand::Register { dry_run, common } => {
-            register::run(&settings, common, environment, *dry_run)
+            register::run(settings, common, environment, *dry_run)
         }
-        AgentCliSubcommand::Check(common) => check::run(&settings, common, environment),
+        AgentCliSubcommand::Check(common) => check::run(settings, common, environment),
         AgentCliSubcommand::CheckState { common, .. } => check_state::run(&settings.state_dir, common.json),
         AgentCliSubcommand::Forget { node, rescue, compromised, safety, common } => {
             let options =
                 forget::ForgetOptions { rescue: *rescue, compromised: *compromised, safety: *safety };
-            forget::run(&settings, common, environment, node, options)
+            forget::run(settings, common, environment, node, options)
         }
         AgentCliSubcommand::Restart { wait, accept_empty_store: true, safety, common, .. } => {
-            restart::accept_empty_store(&settings, common, *wait, *safety)
+            restart::accept_empty_store(settings, common, *wait, *safety)
         }
         AgentCliSubcommand::Restart { wait, downgrade, safety, common, .. } => restart::run(
-            &settings,
+            settings,
             common,
             ControlRequest::Restart {
                 timeout: *wait,
@@ -213,25 +229,24 @@ pub fn run(cli: &AgentCli, environment: &ProcessEnv) -> ExitCode {
             },
             *safety,
         ),
-        AgentCliSubcommand::Promote { wait, common } => promote::run(&settings, common, *wait),
-        AgentCliSubcommand::Pin { args, common } => pin::run(&settings, common, args),
-        AgentCliSubcommand::ExportDocument(_) => Ok(pin::export_document(&settings)),
-        AgentCliSubcommand::CheckOptions(_) => check_options::run(&settings, environment),
-        AgentCliSubcommand::Remount(common) => remount::run(&settings, common),
-        AgentCliSubcommand::Leave { force, safety, common } => leave::run(&settings, common, *force, *safety),
+        AgentCliSubcommand::Promote { wait, common } => promote::run(settings, common, *wait),
+        AgentCliSubcommand::Pin { args, common } => pin::run(settings, common, args),
+        AgentCliSubcommand::ExportDocument(_) => Ok(pin::export_document(settings)),
+        AgentCliSubcommand::CheckOptions(_) => check_options::run(settings, environment),
+        AgentCliSubcommand::Remount(common) => remount::run(settings, common),
+        AgentCliSubcommand::Leave { force, safety, common } => leave::run(settings, common, *force, *safety),
         AgentCliSubcommand::ImportStore { leave_behind, safety, common } => {
-            import_store::run(&settings, common, leave_behind, *safety)
+            import_store::run(settings, common, leave_behind, *safety)
         }
-        AgentCliSubcommand::Upgrade { args, common } => upgrade::run(&settings, common, environment, args),
+        AgentCliSubcommand::Upgrade { args, common } => upgrade::run(settings, common, environment, args),
         AgentCliSubcommand::Backup(BackupSubcommand::Create { args, common }) => {
-            backup::create(&settings, common, args)
+            backup::create(settings, common, args)
         }
-        AgentCliSubcommand::Streams(common) => streams::run(&settings, common),
-        AgentCliSubcommand::Clients(common) => clients::run(&settings, common),
-        AgentCliSubcommand::Verify { args, common } => verify::run(&settings, common, args),
-        AgentCliSubcommand::Status { wait, common } => status::run(&settings, common, environment, *wait),
-    };
-    report_result(result, common.json)
+        AgentCliSubcommand::Streams(common) => streams::run(settings, common),
+        AgentCliSubcommand::Clients(common) => clients::run(settings, common),
+        AgentCliSubcommand::Verify { args, common } => verify::run(settings, common, args),
+        AgentCliSubcommand::Status { wait, common } => status::run(settings, common, environment, *wait),
+    }
 }
 
 /// Fails unless this build can read the state in `state_dir`.

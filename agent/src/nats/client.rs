@@ -23,6 +23,9 @@ use crate::nats::monitor::dial_address;
 /// The name of every connection that an agent opens, by which it is told apart from those of applications.
 pub const AGENT_CLIENT_NAME: &str = "forest-agent";
 const RECONNECT_DELAY: Duration = Duration::from_millis(250);
+/// Initial read buffer of a [`CachedNatsClient`], which stays open and mostly receives small responses. It grows for a
+/// larger message. Other connections keep the library's 64 KiB, which suits bulk transfers.
+const CACHED_READ_BUFFER_BYTES: u16 = 8 << 10;
 /// Timeout and retry interval for a subscription on another server to propagate to this one.
 const INTEREST_PROPAGATION_RETRY: (Duration, Duration) = (Duration::from_secs(10), Duration::from_millis(20));
 /// Minimum interval between reconnects of a [`CachedNatsClient`] after timeouts, because every request times out while
@@ -66,9 +69,7 @@ impl NatsClient {
         user: Option<&Credentials>,
         request_timeout: Duration,
     ) -> Result<Self, NatsServerRequestError> {
-        let options = user.map_or_else(ConnectOptions::new, |user| {
-            ConnectOptions::with_nkey(user.system_nkey(addr.port()).seed.expose().to_owned())
-        });
+        let options = login_options(addr, user);
         Self::connect_with_options(addr, options, request_timeout).await
     }
 
@@ -106,7 +107,9 @@ impl NatsClient {
             .ignore_discovered_servers()
             .max_reconnects(None)
             .reconnect_delay_callback(delay);
-        match timeout(request_timeout, options.connect(format!("nats://{addr}"))).await {
+        // Unboxed, this large future would be part of every task that may connect, even while it is connected.
+        let connecting = Box::pin(options.connect(format!("nats://{addr}")));
+        match timeout(request_timeout, connecting).await {
             Ok(Ok(client)) => Ok(Self { client, addr, _owners: owners, had_timeout: Arc::default() }),
             Ok(Err(err)) => Err(connect_error(addr, NatsRequestErrorCause::other(err))),
             Err(_) => Err(connect_error(addr, NatsRequestErrorCause::TimedOut(request_timeout))),
@@ -274,6 +277,15 @@ pub struct CachedNatsClient {
 }
 
 impl CachedNatsClient {
+    async fn connect(
+        addr: SocketAddr,
+        user: Option<&Credentials>,
+        request_timeout: Duration,
+    ) -> Result<NatsClient, NatsServerRequestError> {
+        let options = login_options(addr, user).read_buffer_capacity(CACHED_READ_BUFFER_BYTES);
+        NatsClient::connect_with_options(addr, options, request_timeout).await
+    }
+
     /// Returns the cached connection, unless it is down or due to be replaced.
     pub fn connected(&self) -> Option<&NatsClient> {
         self.cached.as_ref().map(|(_, _, nats)| nats).filter(|nats| nats.is_reliable())
@@ -304,17 +316,23 @@ impl CachedNatsClient {
                 self.last_reconnect = Some(Instant::now());
                 // Keep the old connection on failure: a server in lame duck mode refuses new clients but serves
                 // existing ones.
-                if let Ok(new_client) = NatsClient::connect_as(addr, user, request_timeout).await {
+                if let Ok(new_client) = Self::connect(addr, user, request_timeout).await {
                     *nats = new_client;
                 }
             }
             return Ok(nats.clone());
         }
         self.cached = None;
-        let nats = NatsClient::connect_as(addr, user, request_timeout).await?;
+        let nats = Self::connect(addr, user, request_timeout).await?;
         self.cached = Some((addr, user.cloned(), nats.clone()));
         Ok(nats)
     }
+}
+
+fn login_options(addr: SocketAddr, user: Option<&Credentials>) -> ConnectOptions {
+    user.map_or_else(ConnectOptions::new, |user| {
+        ConnectOptions::with_nkey(user.system_nkey(addr.port()).seed.expose().to_owned())
+    })
 }
 
 /// Ends the task of async-nats that calls this, which frees its socket and buffers.

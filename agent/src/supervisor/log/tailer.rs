@@ -19,7 +19,7 @@ use super::{
 use crate::log_repeats::RepeatedLogFilter;
 use crate::supervisor::limits::ChildLogLimits;
 
-/// Size of one log read in bytes, and the amount that is read from the end of a flooded log.
+/// Number of bytes that are read from the end of a flooded or newly opened log.
 pub(super) const READ_CHUNK_BYTES: usize = 64 << 10;
 
 /// Maximum attempts per rotation to copy a log file that keeps growing during the copy.
@@ -43,7 +43,6 @@ pub(super) struct LogTailer {
     /// Bytes added to the log file since the last poll.
     new_bytes: u64,
     last_save: (Option<LogReadPosition>, Instant),
-    buffer: Vec<u8>,
     state: watch::Sender<ChildProcessLogSummary>,
 }
 
@@ -140,7 +139,6 @@ impl LogTailer {
             last_len: file.offset(),
             new_bytes: 0,
             last_save: (None, now),
-            buffer: vec![0; READ_CHUNK_BYTES],
             limits,
             file,
             state,
@@ -246,12 +244,14 @@ impl LogTailer {
     /// Reads to the end of the log file, up to the backlog limit. The next poll reads the rest.
     fn read_new_output(&mut self) -> io::Result<()> {
         let limit = self.file.offset() + self.limits.max_backlog_bytes;
+        // On the stack, one buffer serves the logs of all children.
+        let mut buffer = [0; 16 << 10];
         while self.file.offset() < limit {
-            let read = self.file.read(&mut self.buffer)?;
+            let read = self.file.read(&mut buffer)?;
             if read == 0 {
                 break;
             }
-            self.splitter.feed(&self.buffer[..read], |line| self.outputs.forward(line));
+            self.splitter.feed(&buffer[..read], |line| self.outputs.forward(line));
         }
         Ok(())
     }

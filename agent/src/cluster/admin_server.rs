@@ -20,6 +20,7 @@ use crate::engine::nats_config::{
     NatsClusterConfig, NatsServerConfigInputs, NatsServerRole, StoreOptionsSource,
 };
 use crate::engine::nats_server;
+use crate::engine::routes::pooling::RoutePooling;
 use crate::fault::Fault;
 use crate::nats::client::{CachedNatsClient, NatsClient};
 use crate::nats::error::NatsServerRequestError;
@@ -139,6 +140,7 @@ impl TempSystemAccountServerLauncher {
                 advertise: SocketAddr::new(target.address.ip(), listen.cluster.port()),
                 routes: target.routes,
                 expected_voters: 0,
+                pooling: RoutePooling::Pooled,
                 route_auth: None,
                 dial_credentials: &[],
                 system_user: target.record.active_credentials().sys,

@@ -65,6 +65,7 @@ impl IngressServerLaunchInputs<'_> {
         let credentials = self.record.active_credentials();
         let dial = routes::engine_dial_credentials(self.record, true);
         let name = ingress_server_name(&settings.node);
+        let config_path = settings.runtime_dir.join(CONFIG_FILE_NAME);
         let config = NatsServerConfigInputs {
             name: &name,
             role: NatsServerRole::Ingress {
@@ -81,13 +82,13 @@ impl IngressServerLaunchInputs<'_> {
                 advertise: SocketAddr::new(self.address.ip(), listen.cluster.port()),
                 routes: self.routes,
                 expected_voters: 0,
+                pooling: self.mesh.pooling_of(&config_path),
                 route_auth: Some(credentials.accept),
                 dial_credentials: &dial,
                 system_user: credentials.sys,
                 tls: Some(tls),
             }),
         };
-        let config_path = settings.runtime_dir.join(CONFIG_FILE_NAME);
         // The ingress server has no store and needs no writable directory.
         let command = nats_server::command(self.binary, &config_path, Path::new("/"));
         let command = command.run_as(settings.ingress.user.as_deref(), None);

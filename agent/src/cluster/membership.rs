@@ -21,7 +21,10 @@
 
 use std::collections::BTreeSet;
 
-use forest_core::cluster_record::{ClusterJoinSlot, QuorumWitnessAssignment, SharedClusterRecord, may_join};
+use forest_core::cluster_record::{
+    ClusterJoinSlot, ClusterRecordDocument, QuorumWitnessAssignment, SharedClusterRecord, may_join,
+};
+use forest_core::id::NodeId;
 use forest_core::reason::Reason;
 
 use crate::cluster::join_marker::{MetaGroupJoinPhase, MetaGroupJoinProgress};
@@ -245,6 +248,28 @@ pub fn plan_membership(inputs: &MembershipPlanInputs<'_>) -> MembershipPlan {
 #[must_use]
 pub fn expected_voter_count(nodes: usize, is_new: bool) -> Option<usize> {
     is_new.then_some(2 * (nodes + 4))
+}
+
+/// Releases the join slot of `node`, which has joined the meta group. Returns `None` if it holds none.
+///
+/// The bootstrap peer gives the other registered `nodes` their slots in the same update, so that they need not queue for
+/// the registry lease. No server has been allowed to start on their stores yet, so each will expect the voters that its
+/// slot names. A slot alone starts nothing: its holder still waits until a member reports a meta leader.
+pub fn complete_join(
+    document: &ClusterRecordDocument,
+    node: &NodeId,
+    nodes: &BTreeSet<String>,
+) -> Option<ClusterRecordDocument> {
+    let record = document.record()?;
+    let released = document.release_join_slot(node)?;
+    if record.bootstrap_peer() != Some(node.as_str()) {
+        return Some(released);
+    }
+    let expected_voters = expected_voter_count(nodes.len(), true);
+    let waiting = nodes.iter().filter(|other| **other != record.founder && other.as_str() != node.as_str());
+    Some(waiting.filter_map(|other| other.parse::<NodeId>().ok()).fold(released, |document, other| {
+        document.acquire_join_slot(&other, expected_voters, &[]).unwrap_or(document)
+    }))
 }
 
 /// Returns this node's recorded join progress, if it was recorded for the forest's current bootstrap.

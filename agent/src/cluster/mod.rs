@@ -13,6 +13,7 @@
 //! runs a [`witness`], a small second nats-server that votes but holds no streams.
 //!
 //! - [`membership`] plans membership changes, and [`join_marker`] records how this node joined.
+//! - [`first_joins`] shortens the wait of the servers that join right after the bootstrap.
 //! - [`store_identity`] verifies that the store belongs to this node.
 //! - [`reload`] makes a running server load a new list of peers.
 //! - [`planned_restart`] moves memory streams before a restart, and waits for the replicas afterwards.
@@ -28,6 +29,7 @@
 
 pub mod admin_server;
 pub mod client_gate;
+pub mod first_joins;
 pub mod health_fanout;
 pub mod ingress;
 pub mod inputs;

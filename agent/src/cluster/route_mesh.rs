@@ -1,4 +1,4 @@
-//! The names and route addresses of all servers in the forest. Pure.
+//! The names and route addresses of all servers in the forest. Writes nothing.
 //!
 //! Engines and ingress servers all list each other, so that both ends dial every route. When a reload changes the route
 //! password, a server closes each route that it has only accepted
@@ -9,6 +9,7 @@
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
+use std::path::Path;
 
 use forest_core::address::NodeAddress;
 use forest_core::nats_monitor::Routez;
@@ -16,6 +17,7 @@ use forest_core::nats_monitor::Routez;
 use crate::cluster::ingress::ingress_server_name;
 use crate::config::AgentSettings;
 use crate::engine::EngineProperties;
+use crate::engine::routes::pooling::RoutePooling;
 use crate::node::ObservedShare;
 
 struct RouteEndpoint {
@@ -29,6 +31,7 @@ pub struct RouteMesh {
     engines: Vec<RouteEndpoint>,
     ingress_servers: Vec<RouteEndpoint>,
     witness: Option<RouteEndpoint>,
+    new_server_pooling: RoutePooling,
 }
 
 impl RouteMesh {
@@ -56,7 +59,18 @@ impl RouteMesh {
                 mesh.witness = Some(endpoint(witness.name.clone(), settings.witness_listen().cluster.port()));
             }
         }
+        // NimsForest's embedded server always has a pool, and its standby server must behave like it.
+        if EngineProperties::of(settings).reads_generated_config {
+            // The first servers start before all planted nodes have registered.
+            let nodes = mesh.engines.len().max(share.planted_nodes(settings).len());
+            mesh.new_server_pooling = RoutePooling::for_forest_size(nodes);
+        }
         mesh
+    }
+
+    /// Returns the route pooling for the server with this configuration file, which keeps the pooling that it has. Blocks.
+    pub fn pooling_of(&self, config_path: &Path) -> RoutePooling {
+        RoutePooling::read_from(config_path).unwrap_or(self.new_server_pooling)
     }
 
     /// Returns the route addresses of the ingress servers. There are none in a forest without external users.

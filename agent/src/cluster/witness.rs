@@ -15,6 +15,7 @@ use crate::engine::launch_spec::EngineOrWitnessLaunchSpec;
 use crate::engine::nats_config::{
     NatsClusterConfig, NatsServerConfigInputs, NatsServerRole, StoreOptionsSource,
 };
+use crate::engine::routes::pooling::RoutePooling;
 use crate::engine::server_options::NodeServerOptions;
 use crate::engine::store::downgrade_guard::witness_stores_dir;
 use crate::engine::{nats_server, routes};
@@ -100,6 +101,7 @@ impl QuorumWitnessLaunchInputs<'_> {
                 advertise: SocketAddr::new(self.address.ip(), listen.cluster.port()),
                 routes,
                 expected_voters: 0,
+                pooling: RoutePooling::Pooled,
                 route_auth: secures_routes.then_some(credentials.accept),
                 dial_credentials: &dial_credentials,
                 system_user: credentials.sys,

@@ -19,6 +19,7 @@ use super::{AgentCliCommandError, CommandResult, ProcessEnv};
 use crate::atomic_file::{allow_traversal, create_trusted_dir};
 use crate::backup::schedule::BackupScheduler;
 use crate::cli::CommonArgs;
+use crate::cluster::first_joins::expedite_first_joins;
 use crate::cluster::health_fanout::NatsHealthReportExchange;
 use crate::cluster::planned_restart::PlannedRestartCoordinator;
 use crate::cluster::replica_restore::ReplicaCountRestorer;
@@ -227,6 +228,7 @@ async fn serve(
     let step_deps = environment.step_deps(cache, &versions);
     let (steps, registrar) = steps::for_daemon(&settings, step_deps, &desired_tx, streams, restarts.clone());
     tasks.spawn(client_gate::run_client_gate(Arc::clone(&settings), observed_rx.clone()));
+    tasks.spawn(expedite_first_joins(Arc::clone(&settings), observed_rx.clone()));
     let handover = ShutdownHandover::new(&settings);
     tasks.spawn(controller::run_failover_controller(
         Arc::clone(&settings),

@@ -24,6 +24,7 @@ use forest_core::streams::NODE_TAG_PREFIX;
 use crate::config::IngressClientLimits;
 use crate::engine::certificate::TlsFiles;
 use crate::engine::nats_server::CLIENT_GATE_FILE_NAME;
+use crate::engine::routes::pooling::{NO_POOL_OPTION, RoutePooling};
 use crate::engine::server_options::NodeServerOptions;
 use crate::engine::store::options::JetStreamStoreOptions;
 use crate::nats::jetstream::node_tag;
@@ -105,6 +106,8 @@ pub struct NatsClusterConfig<'a> {
     /// Minimum number of voters that the server should expect if its store is empty. The server derives that number
     /// from the number of route URLs.
     pub expected_voters: usize,
+    /// The connections to each other server.
+    pub pooling: RoutePooling,
     /// Credentials required of incoming routes. With `None`, any route is accepted, as in NimsForest.
     pub route_auth: Option<&'a Credentials>,
     /// Credentials for outgoing routes, with one URL per entry and peer. If empty, routes connect anonymously.
@@ -251,6 +254,9 @@ impl NatsClusterConfig<'_> {
         block.value("name", &quote(self.name.as_bytes()));
         block.value("listen", &quote(self.listen.to_string().as_bytes()));
         block.value("advertise", &quote(self.advertise.to_string().as_bytes()));
+        if self.pooling == RoutePooling::SingleConnection {
+            block.line(NO_POOL_OPTION);
+        }
         if let Some(route) = self.route_auth {
             block.value("authorization", &format!("{{{}, timeout: 2}}", render_credentials(route)));
         } else if client_ip.is_loopback() && !self.advertise.ip().is_loopback() {

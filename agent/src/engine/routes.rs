@@ -12,6 +12,7 @@
 //! server sees new URLs.
 
 pub mod pending;
+pub mod pooling;
 pub mod tls_state;
 
 use std::collections::BTreeSet;

@@ -16,6 +16,9 @@ use crate::nats::hedge::hedge_request;
 /// results.
 pub(super) const API_REQUEST_TIMEOUT: Duration = Duration::from_secs(8);
 
+/// Name of the empty stream that the founder creates and deletes while the planted nodes join.
+pub const BOOTSTRAP_STREAM: &str = "FOREST_AGENT_BOOTSTRAP";
+
 /// Returns the server tag of the node `name`. A stream whose placement has this tag is placed on that node.
 pub fn node_tag(name: &str) -> String {
     format!("{NODE_TAG_PREFIX}{name}")

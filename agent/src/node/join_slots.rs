@@ -2,6 +2,7 @@
 //! This module does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// Time after which an unreachable node loses its join slot (its turn to join the cluster).
@@ -13,7 +14,7 @@ const JOIN_SLOT_TTL: Duration = Duration::from_secs(300);
 
 /// The join slots (turns to join the cluster) that this node has observed, by node name.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct ClusterJoinSlotTracker(BTreeMap<String, ClusterJoinSlotTimes>);
+pub struct ClusterJoinSlotTracker(Arc<BTreeMap<String, ClusterJoinSlotTimes>>);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct ClusterJoinSlotTimes {
@@ -38,7 +39,7 @@ impl ClusterJoinSlotTracker {
                 },
             )
         };
-        Self(holders.map(track).collect())
+        Self(Arc::new(holders.map(track).collect()))
     }
 
     /// Returns the nodes whose join slots (turns to join the cluster) have expired and may be taken by others.

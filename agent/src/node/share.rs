@@ -92,6 +92,20 @@ impl ObservedShare {
         self.registry.iter().flat_map(|snapshot| &snapshot.peers.peers).map(|peer| peer.id.as_str())
     }
 
+    /// Returns the nodes that the forest was planted with and that have not been removed, registered or not.
+    pub(crate) fn planted_nodes(&self, settings: &AgentSettings) -> BTreeSet<String> {
+        let Some(RegistrySnapshot { registry, .. }) = self.registry.as_deref() else {
+            return BTreeSet::new();
+        };
+        let founders = registry.founders(&settings.forest).into_iter();
+        founders
+            .filter(|node| {
+                node.parse().is_ok_and(|node| registry.tombstone(&settings.forest, &node).is_none())
+            })
+            .map(str::to_owned)
+            .collect()
+    }
+
     /// Returns the names of all servers that this forest may have had, including witnesses.
     pub(crate) fn known_server_names(&self) -> BTreeSet<String> {
         let Some(secrets) = self.secrets.as_ref().map(|snapshot| &snapshot.secrets) else {

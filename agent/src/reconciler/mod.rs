@@ -14,6 +14,7 @@ mod events;
 mod host_changes;
 mod log_errors;
 mod nimsforest_runs;
+mod peer_changes;
 mod publish;
 mod schedule;
 mod server_monitor;

@@ -16,6 +16,7 @@ use crate::reconciler::children::{ChildStatusReceivers, ChildSupervisors};
 use crate::reconciler::diagnosis::EngineExitDiagnoser;
 use crate::reconciler::host_changes::HostChangeDetector;
 use crate::reconciler::nimsforest_runs::track_runs;
+use crate::reconciler::peer_changes::PendingPeerChanges;
 use crate::reconciler::publish::{NodeStatusPublisher, ReconcilerOutputs, STOPPING_STEP};
 use crate::reconciler::schedule::{PeriodicPassSchedule, PeriodicWork, UnchangedStepInputs};
 use crate::reconciler::server_monitor::RunningServerMonitor;
@@ -48,6 +49,7 @@ pub struct Reconciler {
     settings: Arc<AgentSettings>,
     observed: ObservedNodeState,
     last_probe: Option<NodeHealthProbeResult>,
+    peer_changes: PendingPeerChanges,
     steps: ReconcileStepRunner,
     schedule: PeriodicPassSchedule,
     host_changes: HostChangeDetector,
@@ -74,6 +76,7 @@ impl Reconciler {
         Self {
             observed,
             last_probe: None,
+            peer_changes: PendingPeerChanges::default(),
             steps: ReconcileStepRunner::new(steps, settings.poll_interval.max(Duration::from_secs(1))),
             schedule: PeriodicPassSchedule::new(settings.certificate_lifetime, Instant::now()),
             host_changes: HostChangeDetector::new(&settings),
@@ -145,7 +148,12 @@ impl Reconciler {
                 Ok(()) = self.status.witness.changed() => self.handle_witness_status(),
                 Ok(()) = self.status.ingress.changed() => self.handle_ingress_status(),
                 Ok(()) = self.observed.nimsforest.failover_status.0.changed() => self.reconcile_now(),
-                Some(()) = inbox.registry_changes.next() => self.reconcile_now(),
+                Some(()) = inbox.registry_changes.next() => {
+                    self.handle_peer_change();
+                    // Nothing is known about the change until a pass has read it.
+                    skip_publish = true;
+                }
+                () = self.peer_changes.wait_until_due() => self.reconcile_now(),
                 () = inbox.reconcile_requests.notified() => self.reconcile_now(),
                 Some(probe) = inbox.probe_results.recv() => self.handle_probe(probe),
                 Some((child, desired)) = inbox.desired_runs.recv() => self.set_desired_run(child, desired),
@@ -168,8 +176,23 @@ impl Reconciler {
         }
     }
 
+    /// Starts a pass for a change that another node has caused, or postpones it if such changes are frequent.
+    fn handle_peer_change(&mut self) {
+        let share = &self.observed.share;
+        // The whole forest waits for the two nodes that bootstrap it.
+        let local_node = self.settings.node.as_str();
+        let is_awaited = share.cluster_record().is_some_and(|record| {
+            record.is_pair_bootstrap
+                && (record.founder == local_node || record.bootstrap_peer() == Some(local_node))
+        });
+        if is_awaited || self.peer_changes.record_change(share.peers().peers.len()) {
+            self.reconcile_now();
+        }
+    }
+
     /// Starts a full reconcile pass immediately and ends the idle period.
     fn reconcile_now(&mut self) {
+        self.peer_changes.record_pass();
         self.schedule.activity.record_activity(Instant::now());
         self.set_idle(false);
         self.steps.request_pass(ShareAccess::Read, &self.observed);
@@ -340,8 +363,14 @@ impl Reconciler {
         self.monitor.record_probe(&probe, client_address);
         self.update_hangs();
         // Steps wait for changes such as a new leader or a member becoming current.
-        if self.observed.merge_probe(&probe) {
+        let previous = &self.observed.cluster.view;
+        let has_leader_changed = previous.reported_leader != probe.view.reported_leader
+            || previous.peer_reported_leader != probe.view.peer_reported_leader;
+        let has_view_changed = self.observed.merge_probe(&probe);
+        if has_leader_changed {
             self.reconcile_now();
+        } else if has_view_changed {
+            self.handle_peer_change();
         } else if !is_healthy || probe.has_connectivity_problem() {
             self.schedule.activity.record_activity(Instant::now());
         }

@@ -20,6 +20,7 @@ use crate::config::AgentSettings;
 use crate::engine::EngineProperties;
 use crate::nats::client::NatsClient;
 use crate::nats::error::{NatsApiErrorKind, NatsRequestErrorCause, NatsServerRequestError};
+use crate::nats::jetstream::BOOTSTRAP_STREAM;
 use crate::nats::monitor::MonitoringClient;
 use crate::node::{NodeStatusSnapshot, ObservedNodeState, SystemAccountEndpoint};
 
@@ -114,6 +115,8 @@ impl StreamInventoryGatherer {
         };
         let (assigned, later) = tokio::join!(listing, self.read_again_if_counts_differ(&responses));
         let mut inventory = StreamInventory::build(&responses, &assigned);
+        // This stream exists for milliseconds, and must not be reported for having only one replica.
+        inventory.streams.retain(|stream| stream.name != BOOTSTRAP_STREAM);
         inventory.nimsforest_node = {
             let observed = self.observed.borrow();
             observed.nimsforest.active_node(&self.settings, &observed.share)

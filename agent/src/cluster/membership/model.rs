@@ -182,7 +182,7 @@ impl ForestPropertyTestModel {
             self.update_document(|document| document.set_bootstrap_peer(&id.parse().unwrap()));
         }
         if plan.releases_join_slot {
-            self.update_document(|document| document.release_join_slot(&id.parse().unwrap()));
+            self.update_document(|document| complete_join(document, &id.parse().unwrap(), &entries));
         }
         self.apply_witness_plan(&mut node, id, &plan.witness);
         self.nodes.insert(id.to_owned(), node);
@@ -399,4 +399,25 @@ proptest! {
             prop_assert_eq!(document.possible_witness_names(["n1"]).count(), 0, "an unnecessary witness was started");
         }
     }
+}
+
+#[test]
+fn nodes_that_get_their_join_slots_from_the_bootstrap_peer_still_wait_for_a_meta_leader() {
+    let mut forest = ForestPropertyTestModel::new(5, true);
+    for id in ["n1", "n2", "n3", "n4", "n5", "n1", "n3"] {
+        forest.nodes.get_mut(id).unwrap().agent_running = true;
+        forest.reconcile(id);
+    }
+    forest.step_servers();
+    forest.reconcile("n3");
+    let slots =
+        ["n2", "n4", "n5"].map(|node| ClusterJoinSlot { node: node.to_owned(), expected_voters: Some(18) });
+    assert_eq!(forest.share.as_ref().unwrap().0.record().unwrap().join_slots, slots);
+
+    let leader = forest.leader.take();
+    forest.reconcile("n2");
+    assert!(!forest.nodes["n2"].engine.running);
+    forest.leader = leader;
+    forest.reconcile("n2");
+    assert!(forest.nodes["n2"].engine.running);
 }

@@ -28,6 +28,7 @@ fn render(store_dir: &Path, role: NatsServerRole<'_>, routes: &[SocketAddr]) -> 
             advertise: "[fd00::2]:6222".parse().unwrap(),
             routes,
             expected_voters: 0,
+            pooling: RoutePooling::Pooled,
             route_auth: Some(&record.credentials.route),
             dial_credentials: &[RouteDialCredentials {
                 credentials: &record.credentials.route,
@@ -184,6 +185,7 @@ fn loopback_client_port_is_not_advertised_in_a_nimsforest_cluster() {
             advertise: SocketAddr::new(ip.parse().unwrap(), 6222),
             routes: &[],
             expected_voters: 0,
+            pooling: RoutePooling::Pooled,
             route_auth: None,
             dial_credentials: &[],
             system_user: &record.credentials.sys,

@@ -9,6 +9,7 @@ use super::*;
 use crate::engine::nats_config::{
     NatsClusterConfig, NatsServerConfigInputs, NatsServerRole, StoreOptionsSource,
 };
+use crate::engine::routes::pooling::RoutePooling;
 
 /// Returns the cluster record at each stage of two route password rotations.
 fn rotation_stages() -> Vec<SharedClusterRecord> {
@@ -35,6 +36,7 @@ fn config(record: &SharedClusterRecord, new_password_only: bool, nodes: u8) -> R
         advertise: routes[0],
         routes: &routes,
         expected_voters: 0,
+        pooling: RoutePooling::Pooled,
         route_auth: Some(credentials.accept),
         dial_credentials: &engine_dial_credentials(record, new_password_only),
         system_user: credentials.sys,

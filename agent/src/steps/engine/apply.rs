@@ -11,6 +11,7 @@ use super::desired::{DesiredEngine, EngineRunSpec};
 use super::store_options::RunningEngineStore;
 use crate::cluster::client_gate::ClientAdmissionGate;
 use crate::cluster::join_marker::JoinMarkerFile;
+use crate::cluster::membership::complete_join;
 use crate::cluster::reload::reload_server;
 use crate::cluster::start_order::wait_for_route_port;
 use crate::engine::launch_spec::{DraftServerConfigFile, EngineOrWitnessLaunchSpec};
@@ -80,18 +81,32 @@ impl EngineReconcileStep {
                 Ok(format!("{holder} bootstraps the meta group together with the founder"))
             }
             DesiredEngine::RunWithoutStandby(spec, fault) => self.start_without_standby(*spec, &fault).await,
-            DesiredEngine::Run(run) => {
-                let releases_join_slot = run.releases_join_slot;
-                let result = self.configure_and_run(*run, action, &observed).await;
-                if releases_join_slot {
-                    // Release the join slot last, so that an unwritable share does not keep the engine from its peers.
-                    let node = self.settings.node.clone();
-                    self.update_secrets(&observed.share, move |secrets| secrets.release_join_slot(&node))
-                        .await?;
-                }
-                result
+            DesiredEngine::Run(run) if run.releases_join_slot => {
+                self.finish_joining(*run, action, &observed).await
             }
+            DesiredEngine::Run(run) => self.configure_and_run(*run, action, &observed).await,
         }
+    }
+
+    /// Gives the engine the configuration of a member, and releases this node's join slot.
+    async fn finish_joining(
+        &self,
+        run: EngineRunSpec,
+        action: EngineProcessAction,
+        observed: &ObservedClusterMember,
+    ) -> Result<String, Fault> {
+        let node = self.settings.node.clone();
+        let nodes = observed.share.peers().node_ids();
+        let keeps_process =
+            matches!(action, EngineProcessAction::KeepRunning | EngineProcessAction::Reload(..));
+        let configure = self.configure_and_run(run, action, observed);
+        let release =
+            self.update_secrets(&observed.share, move |secrets| complete_join(secrets, &node, &nodes));
+        // The release never comes first, so that an unwritable share does not keep the engine from its peers. Other nodes
+        // need not wait for a reload, but the slot also keeps them from restarting together with this one.
+        let (configured, released) =
+            if keeps_process { tokio::join!(configure, release) } else { (configure.await, release.await) };
+        released.and(configured)
     }
 
     fn request_stop(&self, cause: &str) {

@@ -237,6 +237,7 @@ fn member_spec(
         advertise: SocketAddr::new(address.ip(), listen.cluster.port()),
         routes: &membership.routes,
         expected_voters: membership.plan.expected_voters.unwrap_or_default(),
+        pooling: mesh.pooling_of(&settings.runtime_dir.join(nats_server::CONFIG_FILE_NAME)),
         route_auth: requires_route_auth.then_some(credentials.accept),
         dial_credentials: &dial_credentials,
         system_user: credentials.sys,

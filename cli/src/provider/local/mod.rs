@@ -172,20 +172,29 @@ impl LocalForestProvider {
         )
     }
 
-    /// Starts a node's agent unless it is already running.
-    fn ensure_agent_started(
+    /// Starts the agents of those `nodes` that have none running. All configurations are written first, because starting
+    /// agents compete for the CPU and the disk, and each late registration makes the running servers reload.
+    fn ensure_agents_started(
         &self,
         record: &LocalForestRecord,
-        node: &NodeId,
-    ) -> Result<NodeAwaitingReadiness, CliError> {
-        let dir = self.layout.node(&record.id, node);
-        let agent = if self.is_agent_running(&record.id, node) {
-            None
-        } else {
+        nodes: &[NodeId],
+    ) -> Result<Vec<NodeAwaitingReadiness>, CliError> {
+        let stopped: Vec<&NodeId> =
+            nodes.iter().filter(|node| !self.is_agent_running(&record.id, node)).collect();
+        for node in &stopped {
             self.write_node_config(record, node)?;
-            Some((launch::spawn_agent(&record.binaries, &record.launch_options, &dir)?, dir.agent_log()))
-        };
-        Ok(NodeAwaitingReadiness { target: probe_target(record, node)?, agent })
+        }
+        let mut awaited = Vec::new();
+        for node in nodes {
+            let dir = self.layout.node(&record.id, node);
+            let agent = if stopped.contains(&node) {
+                Some((launch::spawn_agent(&record.binaries, &record.launch_options, &dir)?, dir.agent_log()))
+            } else {
+                None
+            };
+            awaited.push(NodeAwaitingReadiness { target: probe_target(record, node)?, agent });
+        }
+        Ok(awaited)
     }
 
     /// Applies the recorded binaries and configuration to a node. The agent is replaced while its servers keep running.

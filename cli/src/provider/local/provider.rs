@@ -241,7 +241,7 @@ impl MachineProvisioning for LocalForestProvider {
         // Store the files before any engine starts and needs them.
         self.store_engine_files(&record.id, launch_inputs)?;
         self.install_binaries(record, preflight)?;
-        nodes.iter().map(|node| self.ensure_agent_started(record, node)).collect()
+        self.ensure_agents_started(record, nodes)
     }
 
     /// Replaces missing binaries and returns the members whose agent is not running. Running members keep their current

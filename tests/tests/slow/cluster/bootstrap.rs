@@ -5,15 +5,18 @@ use std::net::TcpListener;
 use std::path::Path;
 use std::time::Duration;
 
+use forest_tests::client::{BlockingJetStreamTestClient, create_stream_with_retry};
 use forest_tests::nats;
 use forest_tests::node::node_builder;
 use forest_tests::wait::{sleep_before_fault, wait_until};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
+use rustix::process::Signal;
 use serde_json::json;
 
 use crate::common::chaos::{ChaosKillTarget, kill_and_restart, run_rounds};
 use crate::common::cluster::TestForest;
+use crate::common::streams::replicated_stream_config;
 
 /// Creates a forest whose registry announces three founders (nodes that bootstrap the cluster), as morpheus would, and
 /// starts `started_nodes` of them.
@@ -101,4 +104,30 @@ fn bootstrap_forms_one_meta_group_despite_random_kills() {
         forest.stop();
         format!("one meta group; killed: {}", history.join(", "))
     });
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn founder_deletes_its_bootstrap_stream_and_one_that_a_killed_agent_left_behind() {
+    const STREAM: &str = "FOREST_AGENT_BOOTSTRAP";
+    let mut forest = forest_with_announced_founders(&nats::server(), 3);
+    forest.wait_until_healthy();
+    let client = BlockingJetStreamTestClient::connect(&forest.client_addresses());
+    let wait_until_deleted = || {
+        wait_until("the forest has no stream", || {
+            client.run(async |js| {
+                js.query_account().await.ok().filter(|account| account.streams == 0).map(drop)
+            })
+        });
+    };
+    wait_until_deleted();
+
+    let founder = forest.cluster_record().founder;
+    let founder = forest.nodes.iter_mut().find(|node| node.id == founder).unwrap();
+    founder.signal(Signal::KILL);
+    founder.wait_for_exit();
+    client.run(async |js| drop(create_stream_with_retry(&js, replicated_stream_config(STREAM, 1)).await));
+    founder.start();
+    wait_until_deleted();
+    forest.stop();
 }

@@ -14,6 +14,7 @@ mod registry;
 mod replace;
 mod restart;
 mod rotation;
+mod route_pooling;
 mod route_tls;
 mod scenarios;
 mod server_options;

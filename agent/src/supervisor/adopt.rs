@@ -44,6 +44,10 @@ struct AgentTaggedProcess {
 /// Returns the running child whose environment marker token has `prefix`, if there is one, and kills the processes left
 /// from its other runs. Blocks, usually for a few milliseconds.
 pub(super) fn adopt(record: Option<&ChildPidFileEntry>, prefix: &str) -> Option<AdoptedProcess> {
+    // A child that has never run needs only one scan of `/proc`, which all agents of a local forest read at once.
+    if record.is_none() && marked_processes(prefix).is_empty() {
+        return None;
+    }
     let adopted = match record.map_or(PidFileProcessState::Unknown, check_record) {
         PidFileProcessState::Running(adopted) => Some(adopted),
         PidFileProcessState::Exited(exited_token) => {

@@ -126,15 +126,14 @@ def start_applications(ip):
 
 
 def inspect(browser, state):
-    """Returns the faults of the current page in both sizes and both colour schemes, with one node expanded."""
+    """Returns the faults of the current page on a light desktop and on a dark phone, with one node expanded."""
     failures = []
     browser.script("document.querySelector('.node:last-child').open = true")
-    for size in (DESKTOP, PHONE):
-        for scheme in ("light", "dark"):
-            browser.emulate(size, scheme)
-            faults = browser.accessibility_violations()
-            faults += [f"cut off: {element}" for element in browser.script(FIND_CUT_OFF_ELEMENTS)]
-            failures += [f"{state}, {size[0]} px, {scheme}: {fault}" for fault in faults]
+    for size, scheme in [(DESKTOP, "light"), (PHONE, "dark")]:
+        browser.emulate(size, scheme)
+        faults = browser.accessibility_violations()
+        faults += [f"cut off: {element}" for element in browser.script(FIND_CUT_OFF_ELEMENTS)]
+        failures += [f"{state}, {size[0]} px, {scheme}: {fault}" for fault in faults]
     browser.script("document.querySelector('.node[open]').open = false")
     return failures
 

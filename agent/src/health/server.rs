@@ -21,8 +21,10 @@ use forest_core::output::{
     ForestHealthResponseNode, HttpProbeStatus, LivenessResponse, ReadinessResponse, UnmetReadinessCheck,
 };
 use forest_core::reason::Reason;
+use forest_core::status_page::widgets::MessageRenderer;
 use forest_core::status_page::{StatusPage, StatusPageNode, StatusPageServer};
 use forest_core::streams::StreamHealthReport;
+use forest_core::suggested_command::fill_placeholder;
 use futures::future::BoxFuture;
 use futures::{Stream, StreamExt as _, stream};
 use jiff::Timestamp;
@@ -264,8 +266,11 @@ async fn get_page(
     };
     let redacted: Vec<_> =
         health_by_node.iter().map(|(node, health)| (node.as_str(), health.as_ref().map(redact))).collect();
+    let forest = snapshot.agent.forest.as_str();
+    let adapt = |message: &str| fill_placeholder(message, "FOREST", forest);
     let mut page = StatusPage {
-        forest: snapshot.agent.forest.as_str(),
+        forest,
+        messages: MessageRenderer { adapt: &adapt },
         server: StatusPageServer::Agent(snapshot.agent.node.as_str()),
         nodes: Vec::new(),
         events: Vec::new(),

@@ -91,7 +91,7 @@ impl OpenStatusPageArgs {
     /// Serves the page until the operator interrupts the command.
     async fn serve(&self, source: impl PageDataSource, ui: &Ui) -> Result<CliCommandResult, CliError> {
         let collector = PageDataCollector::new(source).await;
-        let server = LocalPageServer::start(self.port, collector.reader()).await?;
+        let server = LocalPageServer::start(self.port, collector.reader(), ui.clone()).await?;
         let interrupted = ui.interrupt_signal()?;
         let text = format!(
             "the status page of {} is at {}\npress Ctrl-C to stop serving it",

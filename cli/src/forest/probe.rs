@@ -14,7 +14,9 @@ use std::time::{Duration, Instant};
 
 use forest_core::clock_skew::ClockSkew;
 use forest_core::error::root_cause_message;
-use forest_core::health::{EngineLoad, HealthCheckName, HealthReport, HealthStatus, NimsforestRole};
+use forest_core::health::{
+    EngineLoad, HealthCheckName, HealthReport, HealthStatus, NimsforestRole, NodeObservation,
+};
 use forest_core::http::{self, BodyReadError, ProxyPolicy, TrustRoots};
 use forest_core::id::{ForestId, NodeId};
 use forest_core::nats_monitor::Varz;
@@ -150,6 +152,16 @@ pub struct NodeProbeResult {
 }
 
 impl NodeProbeResult {
+    /// Returns the outcome of the probe as the headline and the status page classify it.
+    pub fn observation(&self) -> NodeObservation<'_> {
+        match &self.health {
+            Ok(health) => NodeObservation::Reported(&health.report),
+            Err(_) if self.varz.is_ok() => NodeObservation::Responding,
+            Err(error) if error.is_unauthenticated_response() => NodeObservation::Unverified,
+            Err(_) => NodeObservation::Silent,
+        }
+    }
+
     /// Returns the node's NimsForest role, as reported by its agent.
     pub fn role(&self) -> NimsforestRole {
         self.health.as_ref().map_or(NimsforestRole::None, |health| health.report.role)

@@ -277,15 +277,7 @@ pub fn headline<'a>(
     probes: impl IntoIterator<Item = &'a NodeProbeResult>,
     absent: &'a [NodeWithoutAddress],
 ) -> ForestHeadline {
-    let probed = probes.into_iter().map(|probe| {
-        let observation = match &probe.health {
-            Ok(health) => NodeObservation::Reported(&health.report),
-            Err(_) if probe.varz.is_ok() => NodeObservation::Responding,
-            Err(error) if error.is_unauthenticated_response() => NodeObservation::Unverified,
-            Err(_) => NodeObservation::Silent,
-        };
-        (probe.target.node.as_str(), observation)
-    });
+    let probed = probes.into_iter().map(|probe| (probe.target.node.as_str(), probe.observation()));
     let absent = absent.iter().map(|node| (node.node_id.as_str(), NodeObservation::Silent));
     forest_headline(&probed.chain(absent).collect::<Vec<_>>())
 }

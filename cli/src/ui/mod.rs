@@ -166,7 +166,7 @@ impl Ui {
     }
 
     /// Sanitizes a message, and adapts the commands that it suggests.
-    fn prepare_text(&self, text: &str) -> String {
+    pub(crate) fn prepare_text(&self, text: &str) -> String {
         sanitize::text(&self.suggestions().adapt(text)).into_owned()
     }
 

@@ -22,9 +22,7 @@ use crate::output::AgentEventLogEntry;
 use crate::size::format_bytes;
 use crate::streams::StreamHealthReport;
 use nodes::NodeRow;
-use widgets::{
-    MISSING_VALUE, StatusTone, format_number, render_age, render_notice, render_panel, render_prose,
-};
+use widgets::{MISSING_VALUE, MessageRenderer, StatusTone, format_number, render_age, render_panel};
 
 const STYLE: &str = include_str!("style.css");
 const SCRIPT: &str = include_str!("live.js");
@@ -48,6 +46,8 @@ pub struct StatusPage<'a> {
     pub events: Vec<(&'a str, &'a AgentEventLogEntry)>,
     /// The time from which ages are computed.
     pub now: Timestamp,
+    /// The renderer of every message that may suggest a command.
+    pub messages: MessageRenderer<'a>,
 }
 
 /// The program that serves a status page.
@@ -133,7 +133,7 @@ impl StatusPage<'_> {
                         (self.render_headline(&headline))
                         (self.render_totals())
                         div .cluster .dense[rows.len() > MAX_SPACIOUS_NODES] {
-                            (nodes::render_section(&rows))
+                            (nodes::render_section(&rows, self.messages))
                             (routes::render_section(&rows))
                         }
                         @if let StatusPageServer::Morpheus { sections, .. } = &self.server { (sections) }
@@ -185,12 +185,14 @@ impl StatusPage<'_> {
                         p { @for cause in &headline.causes { strong { (cause) } "; " } (headline.streams) }
                     }
                     @if status != HealthStatus::Pass {
-                        p .next-step { small { "Next step" } code { "morpheus doctor " (self.forest) } }
+                        p .next-step { small { "Next step" } (self.messages.render("`morpheus doctor FOREST`")) }
                     }
                 }
                 @for problem in problems {
                     @let tone = if problem.is_notice() { StatusTone::Info } else { problem.status.into() };
-                    (render_notice(tone, &format!("{}; {}", problem.describe_with_nodes(), problem.remedy(self.forest))))
+                    // Clients choose the names of streams, which must not be displayed as commands.
+                    @let description = problem.describe_with_nodes().replace('`', "'");
+                    (self.messages.render_notice(tone, &format!("{description}; {}", problem.remedy(self.forest))))
                 }
             }
         }
@@ -248,9 +250,12 @@ impl StatusPage<'_> {
                         }
                         b { (node) }
                         p {
-                            span .muted { (event.step) } " "
                             // Untrusted viewers get no message.
-                            @if event.message.is_empty() { (event.status) } @else { (render_prose(&event.message)) }
+                            @if event.message.is_empty() {
+                                (event.step) " " (event.status)
+                            } @else {
+                                (self.messages.render(&event.message))
+                            }
                             @if let Some(reason) = &event.reason { " " code { (reason.as_str()) } }
                         }
                     }

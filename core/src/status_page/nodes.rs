@@ -5,7 +5,7 @@ use std::cmp::Reverse;
 use maud::{Markup, html};
 
 use super::widgets::{
-    MISSING_VALUE, StatusTone, format_number, format_round_trip, render_panel, render_prose,
+    MISSING_VALUE, MessageRenderer, StatusTone, format_number, format_round_trip, render_panel,
 };
 use super::{StatusPage, StatusPageNode};
 use crate::health::{
@@ -18,8 +18,6 @@ use crate::time::format_duration;
 
 /// Number of round-trip times that are listed for a node.
 const MAX_ROUND_TRIPS: usize = 4;
-/// Number of minutes that the CPU chart covers.
-const CPU_CHART_MINUTES: usize = 60;
 
 /// A node with the state that the page shows for it.
 pub(super) struct NodeRow<'a> {
@@ -64,7 +62,9 @@ impl<'a> NodeRow<'a> {
                 };
                 (StatusTone::Fail, "unreachable", Some(problem))
             }
-            _ => (StatusTone::Warn, "no report", node.error.clone()),
+            NodeObservation::Responding | NodeObservation::Unverified => {
+                (StatusTone::Warn, "no report", node.error.clone())
+            }
         };
         Self {
             name: node.name,
@@ -84,7 +84,7 @@ impl<'a> NodeRow<'a> {
             .unwrap_or_default()
     }
 
-    fn render(&self) -> Markup {
+    fn render(&self, messages: MessageRenderer<'_>) -> Markup {
         html! {
             details .node .(self.tone.class()) id={ "node-" (self.name) } {
                 summary {
@@ -94,11 +94,11 @@ impl<'a> NodeRow<'a> {
                         small { (role_labels(self.report, self.is_leader).join(", ")) }
                     }
                     @if let Some(report) = self.report.filter(|_| self.tone != StatusTone::Fail) { (render_load(report)) }
-                    @if let Some(problem) = &self.problem { span .problem { (render_prose(problem)) } }
+                    @if let Some(problem) = &self.problem { span .problem { (messages.render(problem)) } }
                 }
                 div .inspector {
                     @if let Some(report) = self.report {
-                        (render_checks(report))
+                        (render_checks(report, messages))
                         (self.render_facts(report))
                     } @else {
                         p { (self.error.unwrap_or("The agent did not respond in time.")) }
@@ -129,14 +129,14 @@ impl<'a> NodeRow<'a> {
 }
 
 /// Renders the list of nodes, with the worst first.
-pub(super) fn render_section(rows: &[NodeRow<'_>]) -> Markup {
+pub(super) fn render_section(rows: &[NodeRow<'_>], messages: MessageRenderer<'_>) -> Markup {
     let mut rows: Vec<_> = rows.iter().collect();
     rows.sort_by_key(|row| Reverse(row.tone));
     render_panel(
         "nodes",
         "Nodes",
         "Select a node to see its checks",
-        &html! { @for row in rows { (row.render()) } },
+        &html! { @for row in rows { (row.render(messages)) } },
     )
 }
 
@@ -186,11 +186,10 @@ fn render_load(report: &HealthReport) -> Markup {
 fn render_cpu_chart(minutes: &[u16]) -> Option<Markup> {
     let peak = minutes.iter().copied().max().filter(|_| minutes.len() > 1)?;
     let scale = peak.max(100);
-    let first_minute = CPU_CHART_MINUTES.saturating_sub(minutes.len());
     let points: Vec<_> =
-        (first_minute..).zip(minutes).map(|(minute, load)| format!("{minute},{}", scale - load)).collect();
+        minutes.iter().enumerate().map(|(minute, load)| format!("{minute},{}", scale - load)).collect();
     Some(html! {
-        svg .chart viewBox={ "0 0 " (CPU_CHART_MINUTES) " " (scale) } preserveAspectRatio="none" role="img" {
+        svg .chart viewBox={ "0 0 " (minutes.len() - 1) " " (scale) } preserveAspectRatio="none" role="img" {
             title { "CPU peaked at " (peak) " % in the last " (minutes.len()) " minutes" }
             polyline points=(points.join(" ")) {}
         }
@@ -208,18 +207,18 @@ fn render_store_gauge(store: StoreUsage) -> Option<Markup> {
     })
 }
 
-fn render_checks(report: &HealthReport) -> Markup {
+fn render_checks(report: &HealthReport, messages: MessageRenderer<'_>) -> Markup {
     html! {
         ul .checks {
             @for (name, check) in report.checks.iter() {
                 li {
                     (StatusTone::from(check.status).render_labelled_icon())
                     b { (name.as_str()) }
-                    p { (render_prose(&check.output)) @if let Some(reason) = &check.reason { " " code { (reason.as_str()) } } }
+                    p { (messages.render(&check.output)) @if let Some(reason) = &check.reason { " " code { (reason.as_str()) } } }
                 }
             }
             @for note in &report.notes {
-                li { (StatusTone::Info.render_icon()) b { "note" } p { (render_prose(&note.output)) } }
+                li { (StatusTone::Info.render_icon()) b { "note" } p { (messages.render(&note.output)) } }
             }
         }
     }

@@ -84,18 +84,29 @@ pub fn render_panel(id: &str, title: &str, summary: &str, body: &Markup) -> Mark
     }
 }
 
-/// Renders a message across the width of a panel.
-#[must_use]
-pub fn render_notice(tone: StatusTone, message: &str) -> Markup {
-    html! { p .notice { (tone.render_labelled_icon()) span { (render_prose(message)) } } }
+/// Renders messages in which backticks enclose commands.
+#[derive(Clone, Copy)]
+pub struct MessageRenderer<'a> {
+    /// Completes the [suggested commands](crate::suggested_command) in a message, so that the viewer can paste them.
+    pub adapt: &'a dyn Fn(&str) -> String,
 }
 
-/// Renders a message in which backticks enclose commands.
-pub(super) fn render_prose(message: &str) -> Markup {
-    html! {
-        @for (index, part) in message.split('`').enumerate() {
-            @if index % 2 == 1 { code { (part) } } @else { (part) }
+impl MessageRenderer<'_> {
+    /// Renders a message as inline text.
+    #[must_use]
+    pub fn render(self, message: &str) -> Markup {
+        let message = (self.adapt)(message);
+        html! {
+            @for (index, part) in message.split('`').enumerate() {
+                @if index % 2 == 1 { code { (part) } } @else { (part) }
+            }
         }
+    }
+
+    /// Renders a message across the width of a panel.
+    #[must_use]
+    pub fn render_notice(self, tone: StatusTone, message: &str) -> Markup {
+        html! { p .notice { (tone.render_labelled_icon()) span { (self.render(message)) } } }
     }
 }
 

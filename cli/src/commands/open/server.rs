@@ -15,6 +15,7 @@ use axum::http::{StatusCode, Uri};
 use axum::response::{IntoResponse as _, Redirect, Response};
 use axum::routing::get;
 use forest_core::reason::Reason;
+use forest_core::status_page::widgets::MessageRenderer;
 use jiff::Timestamp;
 use sha2::{Digest as _, Sha256};
 use tokio::net::TcpListener;
@@ -23,6 +24,7 @@ use tokio::task::JoinHandle;
 use super::collector::PageSnapshotReader;
 use super::view::build_page;
 use crate::error::CliError;
+use crate::ui::Ui;
 
 /// The running server. It stops accepting connections when it is dropped.
 pub(super) struct LocalPageServer {
@@ -38,6 +40,7 @@ struct PageHandlerState {
     single_use_path: String,
     has_redirected: AtomicBool,
     snapshots: PageSnapshotReader,
+    ui: Ui,
 }
 
 impl LocalPageServer {
@@ -45,7 +48,11 @@ impl LocalPageServer {
     ///
     /// # Errors
     /// Fails with `port_taken` if the port cannot be bound.
-    pub(super) async fn start(port: Option<u16>, snapshots: PageSnapshotReader) -> Result<Self, CliError> {
+    pub(super) async fn start(
+        port: Option<u16>,
+        snapshots: PageSnapshotReader,
+        ui: Ui,
+    ) -> Result<Self, CliError> {
         let port = port.unwrap_or(0);
         let listen_error = |err: io::Error| {
             let message =
@@ -59,6 +66,7 @@ impl LocalPageServer {
             single_use_path: random_path(),
             has_redirected: AtomicBool::new(false),
             snapshots,
+            ui,
         };
         let url = format!("http://{address}{}", state.page_path);
         let single_use_url = format!("http://{address}{}", state.single_use_path);
@@ -82,7 +90,9 @@ async fn respond(State(state): State<Arc<PageHandlerState>>, uri: Uri) -> Respon
     let requested = Sha256::digest(uri.path());
     if requested == Sha256::digest(&state.page_path) {
         let snapshot = state.snapshots.read().await;
-        return build_page(&snapshot, Timestamp::now()).to_http_response().into_response();
+        let adapt = |message: &str| state.ui.prepare_text(message);
+        let page = build_page(&snapshot, Timestamp::now(), MessageRenderer { adapt: &adapt });
+        return page.to_http_response().into_response();
     }
     if requested == Sha256::digest(&state.single_use_path)
         && !state.has_redirected.swap(true, Ordering::Relaxed)

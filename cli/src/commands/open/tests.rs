@@ -6,6 +6,7 @@ use forest_core::health::{HealthCheckName, HealthStatus};
 use forest_core::http::{ProxyPolicy, TrustRoots, client_builder};
 use forest_core::output::{AgentEventLogEntry, ClientListOutput, ConnectedClient};
 use forest_core::reason::Reason;
+use forest_core::status_page::widgets::MessageRenderer;
 use forest_core::streams::{InventoryStream, StreamInventory};
 use jiff::{SignedDuration, Timestamp};
 use serde_json::json;
@@ -17,6 +18,7 @@ use super::view::build_page;
 use crate::error::CliError;
 use crate::forest::doctor::tests::{healthy_probe, kill_node, report_mut};
 use crate::forest::report::NodeWithoutAddress;
+use crate::ui::Ui;
 
 fn healthy_forest(node_count: u8) -> PageSnapshot {
     let probes = (1..=node_count).map(healthy_probe).collect();
@@ -29,7 +31,10 @@ fn healthy_forest(node_count: u8) -> PageSnapshot {
 }
 
 fn render(snapshot: &PageSnapshot) -> String {
-    build_page(snapshot, Timestamp::now()).to_http_response().1
+    let ui = Ui::non_interactive();
+    ui.set_forest(&snapshot.forest);
+    let adapt = |message: &str| ui.prepare_text(message);
+    build_page(snapshot, Timestamp::now(), MessageRenderer { adapt: &adapt }).to_http_response().1
 }
 
 fn stream(name: &str, availability: &str) -> InventoryStream {
@@ -160,7 +165,7 @@ fn status_page_of_thirty_nodes_is_small_self_contained_and_in_numeric_order() {
 async fn status_page_is_served_only_at_its_secret_address_and_once_through_the_browsers_link() {
     let snapshots = watch::channel(Arc::new(healthy_forest(1))).1;
     let reader = PageSnapshotReader { requests: watch::Sender::new(()), snapshots };
-    let server = LocalPageServer::start(None, reader).await.unwrap();
+    let server = LocalPageServer::start(None, reader, Ui::non_interactive()).await.unwrap();
     let client = client_builder(ProxyPolicy::Direct, TrustRoots::Empty)
         .redirect(reqwest::redirect::Policy::none())
         .build()

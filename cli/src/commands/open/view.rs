@@ -5,7 +5,7 @@ use forest_core::health::NodeObservation;
 use forest_core::output::{ClientListOutput, ConnectedClient};
 use forest_core::size::format_bytes;
 use forest_core::status_page::widgets::{
-    MISSING_VALUE, StatusTone, format_number, render_age, render_notice, render_panel, seconds_since,
+    MISSING_VALUE, MessageRenderer, StatusTone, format_number, render_age, render_panel, seconds_since,
 };
 use forest_core::status_page::{StatusPage, StatusPageNode, StatusPageServer};
 use forest_core::streams::{
@@ -63,14 +63,14 @@ struct SectionContents {
 }
 
 /// Builds the page for `snapshot`, with ages as of `now`.
-pub(super) fn build_page(snapshot: &PageSnapshot, now: Timestamp) -> StatusPage<'_> {
+pub(super) fn build_page<'a>(
+    snapshot: &'a PageSnapshot,
+    now: Timestamp,
+    messages: MessageRenderer<'a>,
+) -> StatusPage<'a> {
     let probed = snapshot.probes.iter().map(|probe| StatusPageNode {
         name: probe.target.node.as_str(),
-        observation: match &probe.health {
-            Ok(health) => NodeObservation::Reported(&health.report),
-            Err(_) if probe.varz.is_ok() => NodeObservation::Responding,
-            Err(_) => NodeObservation::Silent,
-        },
+        observation: probe.observation(),
         error: probe.health.as_ref().err().map(ToString::to_string),
     });
     let absent = snapshot.absent.iter().map(|node| StatusPageNode {
@@ -82,17 +82,23 @@ pub(super) fn build_page(snapshot: &PageSnapshot, now: Timestamp) -> StatusPage<
         .events
         .iter()
         .flat_map(|(node, events)| events.iter().map(move |event| (node.as_str(), event)));
-    let sections = html! {
-        (render_section("Streams", snapshot.streams.as_ref(), now, |streams| render_streams(streams, &snapshot.forest)))
-        (render_section("Clients", snapshot.clients.as_ref(), now, |clients| render_clients(clients, snapshot, now)))
-        (render_section("Backups", snapshot.backups.as_ref(), now, |backups| render_backups(backups, snapshot, now)))
-    };
+    let streams = render_section("Streams", snapshot.streams.as_ref(), now, messages, |streams| {
+        render_streams(streams, &snapshot.forest, messages)
+    });
+    let clients = render_section("Clients", snapshot.clients.as_ref(), now, messages, |clients| {
+        render_clients(clients, snapshot, now, messages)
+    });
+    let backups = render_section("Backups", snapshot.backups.as_ref(), now, messages, |backups| {
+        render_backups(backups, snapshot, now, messages)
+    });
+    let sections = html! { (streams) (clients) (backups) };
     StatusPage {
         forest: &snapshot.forest,
         server: StatusPageServer::Morpheus { probed_at: snapshot.probed_at, sections, style: STYLE },
         nodes: probed.chain(absent).collect(),
         events: events.collect(),
         now,
+        messages,
     }
 }
 
@@ -101,6 +107,7 @@ fn render_section<T>(
     title: &str,
     reading: Option<&SectionReading<T>>,
     now: Timestamp,
+    messages: MessageRenderer<'_>,
     render: impl FnOnce(&T) -> SectionContents,
 ) -> Markup {
     let id = title.to_lowercase();
@@ -111,7 +118,7 @@ fn render_section<T>(
         Ok(data) => render(data),
         Err(error) => SectionContents {
             summary: "Unknown".to_owned(),
-            body: render_notice(StatusTone::Warn, &error.message),
+            body: messages.render_notice(StatusTone::Warn, &error.message),
         },
     };
     let age = seconds_since(reading.time, now);
@@ -149,17 +156,21 @@ fn render_table<const N: usize>(
     }
 }
 
-fn render_streams(inventory: &StreamInventory, forest: &str) -> SectionContents {
+fn render_streams(
+    inventory: &StreamInventory,
+    forest: &str,
+    messages: MessageRenderer<'_>,
+) -> SectionContents {
     let mut streams = inventory.streams_by_urgency();
     // A diverged stream counts as available, but must not be hidden behind larger ones.
     streams.sort_by_key(|stream| std::cmp::Reverse(stream_tone(stream)));
     let body = html! {
         (render_table(&STREAM_COLUMNS, streams.iter().copied().take(MAX_ROWS).map(stream_cells)))
         @if streams.len() > MAX_ROWS {
-            (render_notice(StatusTone::Info, &format!("The first {MAX_ROWS} are shown. To list all, run `morpheus streams {forest}`")))
+            (messages.render_notice(StatusTone::Info, &format!("The first {MAX_ROWS} are shown. To list all, run `morpheus streams {forest}`")))
         }
         @if let Some(gaps) = inventory.describe_gaps() {
-            (render_notice(StatusTone::Info, &gaps))
+            (messages.render_notice(StatusTone::Info, &gaps))
         } @else if streams.is_empty() {
             p .empty { "This forest has no streams." }
         }
@@ -213,14 +224,19 @@ fn render_replica(replica: &InventoryReplica, leader: Option<&str>) -> Markup {
     }
 }
 
-fn render_clients(list: &ClientListOutput, snapshot: &PageSnapshot, now: Timestamp) -> SectionContents {
+fn render_clients(
+    list: &ClientListOutput,
+    snapshot: &PageSnapshot,
+    now: Timestamp,
+    messages: MessageRenderer<'_>,
+) -> SectionContents {
     let shown = &list.clients[..MAX_ROWS.min(list.clients.len())];
     let body = html! {
         (render_table(&CLIENT_COLUMNS, shown.iter().map(|client| client_cells(client, snapshot, now))))
         @if list.total > shown.len() {
-            (render_notice(StatusTone::Info, &format!("The {} that have published the most messages are shown.", shown.len())))
+            (messages.render_notice(StatusTone::Info, &format!("The {} that have published the most messages are shown.", shown.len())))
         } @else if shown.is_empty() {
-            p .empty { "No client is connected. To connect one, run " code { "morpheus connect " (snapshot.forest) } }
+            p .empty { (messages.render("No client is connected. To connect one, run `morpheus connect FOREST`")) }
         }
     };
     SectionContents { summary: pluralize(list.total, "connection"), body }
@@ -239,7 +255,12 @@ fn client_cells(client: &ConnectedClient, snapshot: &PageSnapshot, now: Timestam
     ]
 }
 
-fn render_backups(backups: &RecentBackups, snapshot: &PageSnapshot, now: Timestamp) -> SectionContents {
+fn render_backups(
+    backups: &RecentBackups,
+    snapshot: &PageSnapshot,
+    now: Timestamp,
+    messages: MessageRenderer<'_>,
+) -> SectionContents {
     let forest = &snapshot.forest;
     let reports: Vec<_> =
         snapshot.probes.iter().filter_map(|probe| Some(&probe.health.as_ref().ok()?.report)).collect();
@@ -257,15 +278,15 @@ fn render_backups(backups: &RecentBackups, snapshot: &PageSnapshot, now: Timesta
     });
     let body = html! {
         @if schedule.is_some_and(|schedule| schedule.overdue) {
-            (render_notice(StatusTone::Warn, &format!("The scheduled backup is overdue. Run `morpheus backup create {forest}`")))
+            (messages.render_notice(StatusTone::Warn, &format!("The scheduled backup is overdue. Run `morpheus backup create {forest}`")))
         }
-        @for failure in failures { (render_notice(StatusTone::Warn, &failure)) }
+        @for failure in failures { (messages.render_notice(StatusTone::Warn, &failure)) }
         (render_table(&BACKUP_COLUMNS, backups.readable.iter().map(|backup| backup_cells(backup, now))))
-        @for (id, error) in &backups.unreadable { (render_notice(StatusTone::Warn, &format!("Backup {id} cannot be read: {error}"))) }
+        @for (id, error) in &backups.unreadable { (messages.render_notice(StatusTone::Warn, &format!("Backup {id} cannot be read: {error}"))) }
         @if backups.total == 0 {
-            p .empty { "The share has no backup of this forest. To create one, run " code { "morpheus backup create " (forest) } }
+            p .empty { (messages.render("The share has no backup. To create one, run `morpheus backup create FOREST`")) }
         } @else if backups.total > backups.readable.len() + backups.unreadable.len() {
-            (render_notice(StatusTone::Info, &format!("To list the older ones, run `morpheus backup list {forest}`")))
+            (messages.render_notice(StatusTone::Info, &format!("To list the older ones, run `morpheus backup list {forest}`")))
         }
     };
     let count = pluralize(backups.total, "backup");

@@ -114,8 +114,14 @@ fn merge_responses(responses: Vec<AccountConnzResponse>) -> ClientListOutput {
             // An engine has no users, but reports a generated one.
             // See findings/nats-server-names-a-user-for-anonymous-clients.sh.
             let user = connection.authorized_user.filter(|_| ingress_node.is_some());
+            // A connection is listed from the moment that it is accepted, before an agent has sent its name.
+            let is_silent = connection.name.is_empty()
+                && connection.lang.is_empty()
+                && connection.subscriptions == 0
+                && connection.in_msgs == 0;
             // On an ingress server, a connection without a login is a port probe or has not been admitted yet.
-            if user.is_none() && (connection.name == AGENT_CLIENT_NAME || ingress_node.is_some()) {
+            if user.is_none() && (is_silent || connection.name == AGENT_CLIENT_NAME || ingress_node.is_some())
+            {
                 list.total -= 1;
                 continue;
             }
@@ -160,7 +166,8 @@ mod tests {
     #[test]
     fn client_list_omits_agents_and_probes_but_not_a_user_with_the_agents_name() {
         let responses = json!([
-            {"server": {"name": "i-0a", "jetstream": true}, "data": {"total": 2, "connections": [
+            {"server": {"name": "i-0a", "jetstream": true}, "data": {"total": 3, "connections": [
+                {},
                 {"name": AGENT_CLIENT_NAME, "authorized_user": "nats-8knF0Lzg"},
                 {"name": "app", "authorized_user": "nats-8knF0Lzg"},
             ]}},

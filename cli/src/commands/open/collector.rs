@@ -173,7 +173,13 @@ impl<S: PageDataSource> PageDataCollector<S> {
         Rc::clone(&self.source.borrow())
     }
 
-    fn probes(&self) -> Vec<NodeProbeResult> {
+    /// Returns the probes, after waiting for new ones if they are old. Otherwise a node that died while the page was
+    /// hidden would be asked for the streams and clients.
+    async fn probes(&self) -> Vec<NodeProbeResult> {
+        let oldest = Timestamp::now() - PROBE_INTERVAL;
+        let mut snapshots = self.snapshots.subscribe();
+        let recent_probe = snapshots.wait_for(|snapshot| snapshot.probed_at >= oldest);
+        drop(tokio::time::timeout(FRESH_PROBE_TIMEOUT, recent_probe).await);
         self.snapshots.borrow().probes.clone()
     }
 
@@ -206,14 +212,14 @@ impl<S: PageDataSource> PageDataCollector<S> {
     }
 
     async fn refresh_streams(&self, ui: &Ui) -> LoginOutcome {
-        let reading = SectionReading::new(self.source().list_streams(&self.probes(), ui).await);
+        let reading = SectionReading::new(self.source().list_streams(&self.probes().await, ui).await);
         let outcome = reading.login_outcome();
         self.publish(|snapshot| snapshot.streams = Some(reading));
         outcome
     }
 
     async fn refresh_clients(&self) -> LoginOutcome {
-        let probes = self.probes();
+        let probes = self.probes().await;
         // A node that knows the meta leader has routes to most of the others.
         let best_node = probes
             .iter()

@@ -27,7 +27,7 @@ const DEFAULT_RESTART_COUNT: &str = "200";
 const SMALL_FOREST_NODES: u8 = 3;
 /// The size of the largest forest that is measured at the same time as others.
 const MEDIUM_FOREST_NODES: u8 = 15;
-/// The number of timed plants of a small forest, whose time a single failed election would triple.
+/// The number of measurements of a small forest, whose plant time a single failed election would triple.
 const SMALL_FOREST_ROUNDS: usize = 3;
 /// Time after a plant until the agents have slowed down to their idle schedule.
 const WARM_UP_DELAY: Duration = Duration::from_secs(40);
@@ -51,7 +51,8 @@ pub(crate) fn run() -> anyhow::Result<()> {
             record_bare_cluster(nodes, results);
         }
     }
-    measure_small_forests(&plant_all(&builds, &small, results), results)?;
+    // A forest gives one detection time, which depends on when its agents last probed.
+    measure_small_forests(&plant_all(&builds, &small.repeat(SMALL_FOREST_ROUNDS), results), results)?;
 
     // The restarts take minutes, so they fill the time in which other forests warm up and nothing is measured.
     let mut restarts = EngineRestartSeries::plant(&builds, restart_count, results);
@@ -104,9 +105,10 @@ fn plant_all(
     results: &mut ScaleResults,
 ) -> Vec<PlantedForest> {
     let mut forests = Vec::new();
-    for &nodes in node_counts {
+    for (index, &nodes) in node_counts.iter().enumerate() {
+        let purpose = format!("idle{index}");
         for build in builds {
-            forests.extend(results.check(build.name, PlantedForest::plant(build, "idle", nodes)));
+            forests.extend(results.check(build.name, PlantedForest::plant(build, &purpose, nodes)));
         }
     }
     forests

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use forest_core::health::{HealthCheckName, HealthStatus};
-use forest_core::streams::{StreamHealthReport, StreamProblemTracker};
+use forest_core::streams::{InventoryCompleteness, StreamHealthReport, StreamProblemTracker};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
@@ -89,6 +89,9 @@ pub async fn run_stream_monitor(
         let has_failure = report
             .as_ref()
             .is_some_and(|report| report.problems.iter().any(|problem| problem.status == HealthStatus::Fail));
+        // The listing fails while a server starts, and the streams count as unknown until it is repeated.
+        let is_unlisted =
+            report.as_ref().is_some_and(|report| report.completeness == InventoryCompleteness::Unknown);
         if *health.borrow() != report {
             health.send_replace(report);
         }
@@ -97,7 +100,7 @@ pub async fn run_stream_monitor(
             stalls.restart_stalled(&gatherer).await;
             sleep(pause).await;
         }
-        if !has_failure && !tracker.has_recent_problem(Instant::now()) {
+        if !has_failure && !is_unlisted && !tracker.has_recent_problem(Instant::now()) {
             let change =
                 snapshots.wait_for(|snapshot| StreamChangeIndicators::from_snapshot(snapshot) != indicators);
             let is_stopping =

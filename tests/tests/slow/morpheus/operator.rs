@@ -225,7 +225,11 @@ fn user_is_refused_on_a_nimsforest_forest_that_was_set_up_by_hand() {
         .unwrap();
     let run = |args: &[&str]| cli.run_as(&signed::OPERATOR_KEY, &[args, &["--config", &config]].concat());
     forest.network.in_namespace(1, || {
-        run(&["operator", "init", "grove"]);
+        let initialized = run(&["operator", "init", "grove"]);
+        let pin: Vec<&str> = initialized["pin_command"].as_str().unwrap().split(' ').skip(1).collect();
+        assert!(forest.nodes[0].run(&pin).status.success());
+        let is_pinned = |status: &Value| status["nodes"][0]["health"]["signed_document"].is_object();
+        wait_for_value("the node follows the signed document", || run(&["status", "grove"]), is_pinned);
         let refused = run(&["user", "add", "grove", "shop"]);
         assert!(refused["error"]["message"].as_str().unwrap().contains("runs nimsforest"), "{refused:#}");
         assert_eq!(run(&["user", "list", "grove"])["users"], json!([]));

@@ -170,9 +170,8 @@ fn list_status_connect_and_logs_work_on_a_cloud_forest() {
             .contains("known nodes: grove-node-1")
     );
 
-    let session =
-        ssh(&["ssh", "grove", "grove-node-1", "--", "sh", "-c", "id -un; exit 7"]).assert_exit_code(7);
-    assert_eq!(session.stdout, "root\n");
+    // The fake refuses this command, and morpheus exits with the status of ssh.
+    ssh(&["ssh", "grove", "grove-node-1", "--", "echo", "a b"]).assert_exit_code(255);
     let logs = ssh(&["logs", "grove", "grove-node-1", "--since", "10m"]).assert_exit_code(0);
     assert_eq!(logs.stdout, "grove-node-1 agent | step share: mounted\n");
     let lines = ssh(&["logs", "grove", "--json"]).assert_exit_code(0).stdout;
@@ -180,6 +179,7 @@ fn list_status_connect_and_logs_work_on_a_cloud_forest() {
     assert_matches_schema("logs", &serde_json::from_str(lines.lines().next().unwrap()).unwrap());
     let ssh_log = fs::read_to_string(cli.path("ssh.log")).unwrap();
     assert!(ssh_log.contains("known_hosts/grove-") && ssh_log.contains("--since=@"), "{ssh_log}");
+    assert!(ssh_log.contains("'a b'"), "{ssh_log}");
 
     let host_keys = || fs::read_dir(cli.path(".local/state/morpheus/known_hosts")).unwrap().count();
     assert_eq!(host_keys(), 1, "expected one known_hosts directory for the forest");

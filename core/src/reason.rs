@@ -749,6 +749,7 @@ impl Reason {
                 | Self::Leaving
                 | Self::NimsforestPreparingStore
                 | Self::NimsforestNotReady
+                | Self::NimsforestNoFailover
                 | Self::NimsforestUnderReplicated
         )
     }

@@ -29,7 +29,7 @@ use crate::supervisor::ChildProcessStatus;
 /// An event that is to be recorded and logged.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct NodeEvent {
-    /// The reconcile step or health check that the event is about.
+    /// The milestone, reconcile step or health check. It must make sense alone, because untrusted callers get no message.
     pub(super) subject: &'static str,
     /// The status, or `None` for an event that only informs.
     pub(super) status: Option<HealthStatus>,
@@ -38,8 +38,8 @@ pub(super) struct NodeEvent {
 }
 
 impl NodeEvent {
-    fn info(step: ReconcileStepName, message: impl Into<String>) -> Self {
-        Self { subject: step.as_str(), status: None, reason: None, message: message.into() }
+    fn info(subject: &'static str, message: impl Into<String>) -> Self {
+        Self { subject, status: None, reason: None, message: message.into() }
     }
 }
 

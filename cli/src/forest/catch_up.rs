@@ -43,8 +43,10 @@ impl<P: NodeAccess> ForestWithNodeAddresses<'_, P> {
                         return Ok(());
                     }
                     let names = format_name_list(&lagging);
-                    progress
-                        .set_status(reporter.as_str(), &format!("waiting for replicas to catch up: {names}"));
+                    progress.set_status(
+                        self.record.id.as_str(),
+                        &format!("waiting for replicas to catch up: {names}"),
+                    );
                     let message = format!(
                         "these replicas did not catch up within {} s: {names}\nnext: morpheus streams {}",
                         timeout.as_secs(),

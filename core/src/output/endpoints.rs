@@ -105,7 +105,7 @@ pub struct AgentEventLogEntry {
     /// Time of the event.
     #[schemars(with = "Rfc3339Schema")]
     pub time: String,
-    /// Name of the reconcile step or health check that the event is about.
+    /// Name of the milestone, reconcile step or health check that the event is about.
     pub step: String,
     /// Status of the event: `pass`, `warn` or `fail`, or `info` for progress and for the agent's own actions.
     pub status: String,

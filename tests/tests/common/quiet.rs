@@ -1,6 +1,6 @@
 //! Assertions that a clean operation reports no problem.
 //!
-//! On a busy machine, a normal state can last so long that it is rightly reported. Such a report ends with its duration,
+//! On a busy machine, a normal state can last long enough to be reported. Such a report ends with its duration,
 //! and is tolerated only if the test has really run for that long.
 
 use std::collections::BTreeSet;

@@ -10,7 +10,6 @@ use forest_core::cluster_record::rotation::CredentialRotationStage;
 use forest_core::health::HealthStatus;
 
 use super::{NodeEvent, NodeEventInputs};
-use crate::steps::ReconcileStepName;
 
 /// The previous state of everything whose change is a milestone.
 #[derive(Debug, Default)]
@@ -29,12 +28,12 @@ impl MilestoneTracker {
     pub(super) fn observe(&mut self, inputs: &NodeEventInputs<'_>) -> Vec<NodeEvent> {
         let mut events = self.observe_membership(inputs);
         if has_become_true(&mut self.is_meta_leader, inputs.is_meta_leader) {
-            events.push(NodeEvent::info(ReconcileStepName::Engine, "this node is the JetStream meta leader"));
+            events.push(NodeEvent::info("meta_leader", "this node is the JetStream meta leader"));
         }
         if let Some(pid) = inputs.nimsforest_pid
             && self.nimsforest_pid.replace(pid) != Some(pid)
         {
-            events.push(NodeEvent::info(ReconcileStepName::Engine, "NimsForest is operational on this node"));
+            events.push(NodeEvent::info("nimsforest_active", "NimsForest is operational on this node"));
         }
         if inputs.is_ready && self.ready_pid != inputs.engine_pid {
             let message = match std::mem::replace(&mut self.ready_pid, inputs.engine_pid) {
@@ -53,29 +52,30 @@ impl MilestoneTracker {
             && rotation.stage == CredentialRotationStage::Done
         {
             let message = format!("completed credential rotation {}", rotation.epoch);
-            events.push(NodeEvent::info(ReconcileStepName::Secrets, message));
+            events.push(NodeEvent::info("rotated", message));
         }
         events
     }
 
     fn observe_membership(&mut self, inputs: &NodeEventInputs<'_>) -> Vec<NodeEvent> {
-        let mut messages = Vec::new();
+        let mut events = Vec::new();
         let is_leaving = inputs.leaving.is_some_and(|leaving| leaving.node == inputs.node);
         if has_become_true(&mut self.is_leaving, is_leaving) {
-            messages.push("this node is leaving the forest".to_owned());
+            events.push(NodeEvent::info("leaving", "this node is leaving the forest"));
         }
         if has_become_true(&mut self.is_removed, inputs.is_removed) {
-            messages.push("this node is no longer a member of the forest".to_owned());
+            events.push(NodeEvent::info("left", "this node is no longer a member of the forest"));
         }
         if !self.peers.iter().map(String::as_str).eq(inputs.peers.iter().copied()) {
             let departed: Vec<&str> =
                 self.peers.iter().map(String::as_str).filter(|node| !inputs.peers.contains(node)).collect();
             if !departed.is_empty() {
-                messages.push(format!("removed from the registry: {}", departed.join(", ")));
+                let message = format!("removed from the registry: {}", departed.join(", "));
+                events.push(NodeEvent::info("peer_removed", message));
             }
             self.peers = inputs.peers.iter().map(ToString::to_string).collect();
         }
-        messages.into_iter().map(|message| NodeEvent::info(ReconcileStepName::Leave, message)).collect()
+        events
     }
 }
 

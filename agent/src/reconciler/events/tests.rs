@@ -165,7 +165,7 @@ fn peer_that_leaves_is_recorded_without_a_warning() {
     assert!(node.run(40, &[(NatsJetstream, Reason::MemberNotCurrent)]).is_empty());
     node.inputs.peers.remove("n3");
     node.unreachable.clear();
-    assert_eq!(node.run(100, &[]), ["0 leave info"]);
+    assert_eq!(node.run(100, &[]), ["0 peer_removed info"]);
 }
 
 #[test]
@@ -174,7 +174,7 @@ fn long_evacuation_is_a_problem_only_if_it_is_blocked() {
     let mut node = EventTimeline::steady();
     node.inputs.leaving = Some(&moving);
     node.inputs.is_leave_advancing = true;
-    assert_eq!(node.run(1000, &[(NatsJetstream, Reason::Leaving)]), ["0 leave info"]);
+    assert_eq!(node.run(1000, &[(NatsJetstream, Reason::Leaving)]), ["0 leaving info"]);
     node.inputs.is_leave_advancing = false;
     assert_eq!(node.run(100, &[(NatsJetstream, Reason::Leaving)]), ["60 nats:jetstream leaving"]);
 }

@@ -12,7 +12,7 @@ const ROUTINE_MESSAGES: [&str; 16] = [
     "Router connection closed: TLS Handshake Failure",
     "TLS route handshake error: EOF",
     "TLS handshake error: EOF",
-    "Error trying to connect to route (attempt 1)",
+    "Error trying to connect to route",
     "Healthcheck failed: \"failed to be ready for connections",
     "Waiting for routing to be established",
     "JetStream has not established contact with a meta leader",

@@ -22,7 +22,7 @@ trap 'for forest in layout-one layout-five; do run teardown "$forest" || true; d
 plant layout-one 1
 plant layout-five 5
 # Every periodic task of an idle agent runs in this time.
-sleep 70
+sleep 100
 kill -USR1 $PPID
 
 config=$XDG_STATE_HOME/morpheus/local/forests/layout-five/layout-five-node-1/agent.yaml

@@ -63,9 +63,9 @@ const VERSION_TIMEOUT: Duration = Duration::from_secs(60);
 /// Delay between attempts to execute a file that is still open for writing.
 const EXEC_RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// Maximum size of the pool for local disk I/O. Two or three threads do the usual work. The others keep the supervisors
-/// working while a stalled disk blocks one thread for each step that uses it.
-const MAX_DISK_THREADS: usize = 8;
+/// Maximum size of the pool for local disk I/O, of which about half is normally started. The rest keeps the supervisors
+/// working while a stalled disk blocks one thread for each step and monitor that uses it.
+const MAX_DISK_THREADS: usize = 20;
 
 /// Maximum wait at shutdown for a registry update in progress, which holds the registry's write lease.
 const REGISTRY_UPDATE_TIMEOUT: Duration = Duration::from_secs(10);

@@ -6,12 +6,12 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use forest_core::id::{ForestId, NodeId};
 use forest_core::registry::{Registry, SharedDocument};
-use tokio::task::spawn_blocking;
 
 use crate::atomic_file::write_atomic;
 use crate::config::AgentSettings;
 use crate::fault::format_chain;
 use crate::removal_marker::RemovalMarker;
+use crate::steps::run_blocking;
 
 /// The local copy of the registry, and the marker file that says this node was removed. Both are in `state_dir`.
 #[derive(Debug, Clone)]
@@ -75,7 +75,7 @@ impl RegistryCache {
     pub(crate) async fn removal_time(&self, tombstone: Option<String>) -> Option<String> {
         let marker = self.marker.clone();
         match tombstone {
-            None => spawn_blocking(move || marker.removed_at()).await.unwrap_or_default(),
+            None => run_blocking(move || Ok(marker.removed_at())).await.unwrap_or_default(),
             since => since,
         }
     }

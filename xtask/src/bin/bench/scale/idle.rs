@@ -19,8 +19,8 @@ use super::{SMALL_FOREST_NODES, sleep_until};
 use crate::bare::BenchmarkServerProcesses;
 
 const SCRAPE_INTERVAL: Duration = Duration::from_secs(15);
-/// The length of a measurement, in scrape intervals.
-const SCRAPE_COUNT: u32 = 2;
+/// The length of a measurement, in scrape intervals. It includes the work that an idle agent does once a minute.
+const SCRAPE_COUNT: u32 = 4;
 
 /// Two daemons that are common on small machines and do similar work: monit checks a server, and the Prometheus node
 /// exporter is scraped.

@@ -1,7 +1,7 @@
 //! Measures how the cost of a forest grows with its size: the time to plant it, the CPU and memory of its idle agents,
 //! and the time until a killed node is reported. It also checks that memory stays flat while an engine restarts.
 //!
-//! A forest takes a minute to become idle and be measured, so several small ones share that minute. Their plants are
+//! A forest takes 100 s to become idle and be measured, so several small ones share that time. Their plants are
 //! timed beforehand, one at a time. A large forest loads the machine, so it runs without the other build's.
 
 mod forest;

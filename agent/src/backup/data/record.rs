@@ -46,6 +46,9 @@ pub struct ConsumerBackupRecord {
     /// The consumer configuration, as the JetStream API reports it.
     pub config: Value,
     pub state: StoredConsumerState,
+    /// The stream sequence of the last delivery, from which `state` may have been rewound.
+    #[serde(default)]
+    pub last_delivered_seq: u64,
     /// Number of messages that awaited an acknowledgement.
     pub unacknowledged: u64,
     /// Maximum number of other messages that `state` makes the consumer deliver although it had passed them.

@@ -123,22 +123,18 @@ impl CreateBackupArgs {
     }
 }
 
-/// Takes a backup if the newest one of a forest with a schedule is empty, and returns it.
+/// Takes a backup if the forest has a schedule and `restored` is a backup of another or an earlier forest.
 ///
 /// A new forest takes its first scheduled backup at once, before anything can be restored into it. That backup would count
 /// as the last good one for a whole interval.
-pub(super) async fn supersede_empty_backup<P: NodeAccess>(
+pub(super) async fn back_up_after_restore<P: NodeAccess>(
     forest: &ForestWithNodeAddresses<'_, P>,
     forest_id: &ForestId,
+    restored: &BackupSummary,
     ui: &Ui,
 ) -> Result<Option<BackupSummary>, CliError> {
-    let share = forest.provider.registry_client();
-    if share.read_signed(forest_id)?.spec.backup_schedule().is_none() {
-        return Ok(None);
-    }
-    let repository = share.backups(forest_id);
-    let newest = repository.ids()?.first().map(|id| repository.summary(id)).transpose()?;
-    if newest.is_none_or(|newest| newest.streams > 0) {
+    let document = forest.provider.registry_client().read_signed(forest_id)?;
+    if document.spec.backup_schedule().is_none() || document.instance == restored.instance {
         return Ok(None);
     }
     let job = BackupJob::CreateOnShare { streams: Vec::new(), full: false };

@@ -13,7 +13,7 @@ use forest_core::streams::restore::{PlannedStreamRestore, RestorePlan, StreamRes
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use super::create::supersede_empty_backup;
+use super::create::back_up_after_restore;
 use super::omission_lines;
 use super::recreate::{RecreateForestArgs, recreate_if_lost};
 use super::select::{BackupContentArgs, OpenedBackup};
@@ -169,7 +169,7 @@ impl ExistingForestCommand for RestoreOperation<'_> {
 }
 
 impl RestoreOperation<'_> {
-    /// Backs up a forest whose last backup is empty, and returns a line about the result. The restore has succeeded either
+    /// Backs up the restored streams if necessary, and returns a line about the result. The restore has succeeded either
     /// way.
     async fn protect_restored_streams<P: NodeAccess>(
         &self,
@@ -181,15 +181,17 @@ impl RestoreOperation<'_> {
             return None;
         }
         let name = &self.args.forest;
-        Some(match supersede_empty_backup(forest, name, ui).await.transpose()? {
-            Ok(backup) => {
-                format!("note:     took backup {}, because the last one of {name} was empty", backup.id)
-            }
-            Err(err) => format!(
-                "warning:  the restored streams may have no backup yet: {}; run `morpheus backup create {name}`",
-                sanitize::line(&err.message)
-            ),
-        })
+        Some(
+            match back_up_after_restore(forest, name, &self.backup.manifest.backup, ui).await.transpose()? {
+                Ok(backup) => {
+                    format!("note:     took backup {} of the restored streams", backup.id)
+                }
+                Err(err) => format!(
+                    "warning:  the restored streams may have no backup yet: {}; run `morpheus backup create {name}`",
+                    sanitize::line(&err.message)
+                ),
+            },
+        )
     }
 
     /// Returns the names of the streams that the plan replaces, once the operator has agreed.

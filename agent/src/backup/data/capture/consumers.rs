@@ -182,6 +182,7 @@ impl<'a> ConsumerPositionTracker<'a> {
         let mut record = ConsumerBackupRecord {
             name: listed.name.clone(),
             config: listed.config.clone(),
+            last_delivered_seq: listed.delivered.stream_seq,
             ..Default::default()
         };
         // The replica on the stream's leader may lag behind the consumer's own leader.

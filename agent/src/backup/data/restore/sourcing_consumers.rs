@@ -30,6 +30,10 @@ pub(super) fn acknowledge_sourced_messages(origin: &mut StreamBackupRecord, read
         let (Some(consumer), None) = (candidates.next(), candidates.next()) else { continue };
         let last_sourced =
             progress.recorded_seq.max(progress.newest_message.map(|message| message.origin_seq));
+        // The reader is copied first, so a higher position is one in an earlier stream of the same name.
+        if last_sourced > Some(consumer.last_delivered_seq) {
+            continue;
+        }
         let stream_seq = last_sourced.unwrap_or_default().min(origin.contents.last_seq);
         let floor = consumer.state.ack_floor;
         let advance = stream_seq.saturating_sub(floor.stream_seq);
@@ -38,7 +42,6 @@ pub(super) fn acknowledge_sourced_messages(origin: &mut StreamBackupRecord, read
                 SequencePair { stream_seq, consumer_seq: floor.consumer_seq.saturating_add(advance) };
             consumer.state =
                 StoredConsumerState { delivered: position, ack_floor: position, ..Default::default() };
-            origin.required_messages = origin.required_messages.saturating_sub(advance);
         }
     }
 }

@@ -123,13 +123,18 @@ fn only_the_consumer_of_a_restored_source_is_advanced_past_the_sourced_messages(
     let mut queue = record("B", &json!({"retention": "workqueue"}));
     for (stream, filter) in [("A", "B.new"), ("A", "B.old"), ("C", "B.new")] {
         let config = json!({"filter_subject": filter, "metadata": {"_nats.src.stream": stream}});
-        queue.consumers.push(ConsumerBackupRecord { config, ..Default::default() });
+        queue.consumers.push(ConsumerBackupRecord { config, last_delivered_seq: 4, ..Default::default() });
     }
 
-    let (_, steps) = plan_backup_restore(&[reader, queue], &forest(&[]), false);
+    let (_, steps) = plan_backup_restore(&[reader.clone(), queue.clone()], &forest(&[]), false);
 
     let floors = steps[0].restored.consumers.iter().map(|consumer| consumer.state.ack_floor.stream_seq);
     assert_eq!(floors.collect::<Vec<_>>(), [3, 0, 0]);
+
+    // The reader's position is from before the queue was recreated.
+    queue.consumers[0].last_delivered_seq = 2;
+    let (_, steps) = plan_backup_restore(&[reader, queue], &forest(&[]), false);
+    assert_eq!(steps[0].restored.consumers[0].state.ack_floor.stream_seq, 0);
 }
 
 #[test]

@@ -30,7 +30,7 @@ use crate::nats::monitor::{MonitoringClient, dial_address};
 use crate::nimsforest::proxy::ProxyErrorReceiver;
 use crate::node::{
     ClientCounts, EngineProbeResult, NodeHealthProbeResult, ObservedNodeState, ObservedShare,
-    ProbedClusterState, SystemAccountEndpoint,
+    ProbedClusterState, ProberReport, SystemAccountEndpoint,
 };
 use crate::poll_schedule::{IDLE_RECHECK_INTERVAL, idle_poll_interval, next_aligned_tick};
 use crate::stream_inventory::{LocalServerConnections, StreamHealthReceiver, StreamInventoryGatherer};
@@ -55,7 +55,7 @@ pub async fn run(
     mut engine_pid: watch::Receiver<Option<u32>>,
     mut status: watch::Receiver<ChildProcessStatus>,
     mut observed: watch::Receiver<ObservedNodeState>,
-    results: mpsc::Sender<NodeHealthProbeResult>,
+    results: mpsc::Sender<ProberReport>,
     proxy_errors: Option<ProxyErrorReceiver>,
     (gatherer, mut stream_health): (StreamInventoryGatherer, StreamHealthReceiver),
 ) {
@@ -68,8 +68,7 @@ pub async fn run(
     };
     let mut fast_probes = 0;
     let mut previous_trigger = ClusterMembershipFingerprint::default();
-    let mut peer_tracker = PeerReachabilityTracker::default();
-    peer_tracker.set_silence_limit(settings.poll_interval);
+    let mut peer_tracker = PeerReachabilityTracker::new(settings.poll_interval, results.clone());
     let mut last_full_probe = Instant::now();
     // The previous responses of a healthy engine, if nothing has happened since.
     let mut baseline: Option<EngineProbeResult> = None;
@@ -134,7 +133,7 @@ pub async fn run(
         gatherer.share_connections(server_prober.connections().filter(|_| is_settled));
         let is_waiting = !is_engine_ok || trigger.involves(settings.node.as_str());
         let min_pause = min_probe_pause(targets.len(), is_waiting);
-        if results.send(result).await.is_err() {
+        if results.send(ProberReport::Finished(Box::new(result))).await.is_err() {
             return;
         }
         fast_probes = if is_transitioning && previous_trigger == trigger { fast_probes + 1 } else { 0 };

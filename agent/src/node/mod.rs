@@ -37,7 +37,9 @@ pub use nimsforest::role::{DesiredNimsforestRole, FailoverStatusReceiver, Nimsfo
 pub use nimsforest::runs::{NimsforestApplicationProbeResult, NimsforestRunHistory};
 pub use nimsforest::startup::{NimsforestStartupState, parse_go_listen_address};
 pub use observed::{ObservedClusterMember, ObservedNodeState, ObservedStateUpdate};
-pub use probe_result::{ClientCounts, EngineProbeResult, MAX_PROBE_DURATION, NodeHealthProbeResult};
+pub use probe_result::{
+    ClientCounts, EngineProbeResult, MAX_PROBE_DURATION, NodeHealthProbeResult, ProberReport,
+};
 pub use share::{ObservedShare, RegistrySnapshot, SecretsSnapshot};
 pub use snapshot::{
     AgentInstanceInfo, CheckResults, ClientProxyTarget, ClusterStatusSnapshot, EngineStatusSnapshot,

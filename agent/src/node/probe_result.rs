@@ -31,6 +31,15 @@ pub struct ClientCounts {
     pub external: Option<u64>,
 }
 
+/// A message from the prober to the reconciler.
+#[derive(Debug)]
+pub enum ProberReport {
+    Finished(Box<NodeHealthProbeResult>),
+    /// Peers that have just become unreachable. They are reported ahead of the rest of the probe, which waits for
+    /// several timeouts if one of them was the meta leader.
+    LostPeers(Vec<PeerReachabilityResult>),
+}
+
 #[derive(Debug, Clone)]
 pub struct NodeHealthProbeResult {
     /// Pid of the engine when the probe began.
@@ -52,6 +61,15 @@ pub struct NodeHealthProbeResult {
 }
 
 impl NodeHealthProbeResult {
+    /// Replaces the results of some peers with `newer` ones.
+    pub fn update_peers(&mut self, newer: Vec<PeerReachabilityResult>) {
+        for result in newer {
+            if let Some(peer) = self.peers.iter_mut().find(|peer| peer.node == result.node) {
+                *peer = result;
+            }
+        }
+    }
+
     /// Returns the version from `/varz`, if the expected server responded.
     pub fn version(&self) -> Option<String> {
         let varz = self.engine.as_ref()?.varz.as_ref().ok()?;

@@ -19,13 +19,13 @@ use futures::FutureExt as _;
 use futures::future::join_all;
 use jiff::Timestamp;
 use tokio::net::TcpStream;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, mpsc};
 
 use super::peer_connection::{PeerConnectionEnd, PeerKeepaliveConnection};
 use super::{REQUEST_TIMEOUT, source_mismatch};
 use crate::config::AgentSettings;
 use crate::engine::EngineProperties;
-use crate::node::{ObservedShare, PeerReachabilityResult};
+use crate::node::{ObservedShare, PeerReachabilityResult, ProberReport};
 use crate::poll_schedule::IDLE_RECHECK_INTERVAL;
 
 /// Pause before a peer is dialed again, for each peer without an open connection. It limits a node to about five
@@ -34,14 +34,17 @@ const REDIAL_DELAY_PER_PEER: Duration = Duration::from_millis(200);
 const MAX_REDIAL_DELAY: Duration = Duration::from_secs(4);
 /// Time that a new peer gets to establish a route before the cause of a missing one is investigated.
 const NEW_PEER_ROUTE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time that an exiting server gets to close its other sockets after the connection to it has ended.
+const SOCKET_CLOSE_DELAY: Duration = Duration::from_millis(50);
 /// Minimum lifetime of a connection whose end starts a probe, so that a peer cannot cause a busy loop.
 const MIN_CONNECTION_LIFETIME: Duration = Duration::from_secs(1);
 
 /// The reachability of all peers.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct PeerReachabilityTracker {
     peers: Vec<TrackedPeer>,
     silence_limit: Duration,
+    reports: mpsc::Sender<ProberReport>,
 }
 
 #[derive(Debug)]
@@ -67,6 +70,11 @@ struct PeerDialResult {
 }
 
 impl PeerReachabilityTracker {
+    /// Creates a tracker without peers, which announces the loss of a connected peer on `reports`.
+    pub(super) fn new(silence_limit: Duration, reports: mpsc::Sender<ProberReport>) -> Self {
+        Self { peers: Vec::new(), silence_limit, reports }
+    }
+
     /// Sets the peers to track. Nothing is kept about a peer whose addresses or ports have changed.
     pub(super) fn set_peers(&mut self, nodes: &[RegisteredNode]) {
         if self.peers.iter().map(|peer| &peer.node).eq(nodes) {
@@ -177,12 +185,28 @@ impl PeerReachabilityTracker {
         let count = u32::try_from(unconnected.len()).unwrap_or(u32::MAX);
         let delay = REDIAL_DELAY_PER_PEER.saturating_mul(count).min(MAX_REDIAL_DELAY);
         let mut dials = Vec::new();
+        let mut is_any_routed = false;
         for peer in unconnected {
             if peer.last_dial.as_ref().is_none_or(|dial| now >= dial.finished_at + delay) {
+                is_any_routed |= peer.is_routed && peer.last_dial.is_none();
                 dials.push(peer.dial(settings, share, self.silence_limit));
             }
         }
         join_all(dials).await;
+        if is_any_routed {
+            self.report_lost_peers();
+        }
+    }
+
+    fn report_lost_peers(&self) {
+        let has_failed = |peer: &&TrackedPeer| {
+            peer.is_routed && peer.last_dial.as_ref().is_some_and(|dial| dial.error.is_some())
+        };
+        let lost: Vec<_> = self.peers.iter().filter(has_failed).filter_map(TrackedPeer::result).collect();
+        if !lost.is_empty() {
+            // If the channel is full, the finished probe reports them.
+            let _ = self.reports.try_send(ProberReport::LostPeers(lost));
+        }
     }
 
     /// Returns the result for each peer. Call it directly after [`Self::dial_during`], which leaves none without one.
@@ -235,6 +259,7 @@ impl TrackedPeer {
 
     /// Checks that the peer's cluster port is reachable. If the peer has a route or is new, reaching its monitoring port
     /// is enough, because every connection to the cluster port leaves two lines in the peer's log.
+    #[expect(clippy::disallowed_methods, reason = "the delay lets an exiting server close its listener")]
     async fn connect(
         &self,
         silence_limit: Duration,
@@ -247,6 +272,9 @@ impl TrackedPeer {
                 return Ok(None);
             }
             return Ok(PeerKeepaliveConnection::hold(stream, silence_limit).await.ok());
+        }
+        if self.has_lost_connection {
+            tokio::time::sleep(SOCKET_CLOSE_DELAY).await;
         }
         try_connect(self.node.cluster_addr(), REQUEST_TIMEOUT).await.map(|_| None)
     }

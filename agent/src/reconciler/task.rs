@@ -10,7 +10,7 @@ use tokio::sync::{Notify, mpsc};
 
 use crate::config::AgentSettings;
 use crate::engine::configured_engine;
-use crate::node::{ChildProcessName, NodeHealthProbeResult, ObservedNodeState};
+use crate::node::{ChildProcessName, NodeHealthProbeResult, ObservedNodeState, ProberReport};
 use crate::reconciler::checks::HealthCheckInputs;
 use crate::reconciler::children::{ChildStatusReceivers, ChildSupervisors};
 use crate::reconciler::diagnosis::EngineExitDiagnoser;
@@ -31,7 +31,7 @@ use crate::systemd::SystemdNotifier;
 /// The channels on which the rest of the agent notifies the reconciler.
 pub struct ReconcilerInbox {
     /// Probe results from the prober.
-    pub probe_results: mpsc::Receiver<NodeHealthProbeResult>,
+    pub probe_results: mpsc::Receiver<ProberReport>,
     /// Notifications of writes to the registry or the secrets.
     pub registry_changes: RegistryChangeReceiver,
     /// Desired states of the child processes, sent by the reconcile steps.
@@ -155,7 +155,14 @@ impl Reconciler {
                 }
                 () = self.peer_changes.wait_until_due() => self.reconcile_now(),
                 () = inbox.reconcile_requests.notified() => self.reconcile_now(),
-                Some(probe) = inbox.probe_results.recv() => self.handle_probe(probe),
+                Some(report) = inbox.probe_results.recv() => match report {
+                    ProberReport::Finished(probe) => self.handle_probe(*probe),
+                    ProberReport::LostPeers(peers) => {
+                        if let Some(probe) = &mut self.last_probe {
+                            probe.update_peers(peers);
+                        }
+                    }
+                },
                 Some((child, desired)) = inbox.desired_runs.recv() => self.set_desired_run(child, desired),
                 Some(message) = inbox.background_events.recv() => {
                     self.publisher.record_event("streams", None, &message);

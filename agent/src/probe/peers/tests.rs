@@ -11,7 +11,7 @@ use super::*;
 fn routed_peer() -> (PeerReachabilityTracker, TcpListener, TcpListener) {
     let [cluster, monitor] = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
     let port = |listener: &TcpListener| listener.local_addr().unwrap().port();
-    let mut tracker = PeerReachabilityTracker::default();
+    let mut tracker = PeerReachabilityTracker::new(Duration::from_secs(5), mpsc::channel(1).0);
     tracker.set_peers(&[RegisteredNode {
         id: "n2".parse().unwrap(),
         address: "127.0.0.1".parse().unwrap(),
@@ -57,6 +57,8 @@ async fn lost_connection_makes_a_peer_unreachable_only_if_its_cluster_port_is_cl
         let (mut tracker, cluster, monitor) = routed_peer();
         probe(&mut tracker, Duration::ZERO).await;
         tracker.peers[0].last_dial.as_mut().unwrap().finished_at -= MIN_CONNECTION_LIFETIME;
+        let (reports, mut received) = mpsc::channel(1);
+        tracker.reports = reports;
         if !is_running {
             refuse_connections(&cluster);
         }
@@ -65,6 +67,7 @@ async fn lost_connection_makes_a_peer_unreachable_only_if_its_cluster_port_is_cl
 
         tokio::time::timeout(Duration::from_secs(60), tracker.connection_lost()).await.unwrap();
         assert_eq!(probe(&mut tracker, Duration::ZERO).await, (is_running, is_running));
+        assert_eq!(matches!(received.try_recv(), Ok(ProberReport::LostPeers(_))), !is_running);
     }
 }
 

@@ -13,6 +13,7 @@ use crate::args::{DataSafetyArgs, TimeoutArg};
 use crate::converge::StepContext;
 use crate::converge::upgrade::UpgradeStep;
 use crate::elf::CpuArchitecture;
+use crate::environment::EnvironmentVariables;
 use crate::error::CliError;
 use crate::forest::binary_search::search_binary;
 use crate::forest::data_guard::node_names;
@@ -74,7 +75,9 @@ impl UpgradeArgs {
         if !self.bundled_agent {
             return Ok(self.agent_binary.clone());
         }
-        let path = search_binary("forest-agent", self.node_architecture(current)?.name(), cx.env)?;
+        // An agent that is found through PATH may belong to an older installation.
+        let without_path = EnvironmentVariables::default();
+        let path = search_binary("forest-agent", self.node_architecture(current)?.name(), &without_path)?;
         cx.ui.print_info(&format!("the new agent is {}", path.display()));
         Ok(Some(path))
     }

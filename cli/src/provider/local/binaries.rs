@@ -12,6 +12,7 @@ use crate::args;
 use crate::config::{BinaryDownloadUrlAndDigest, EngineBinarySelectionConfig, EngineKind};
 use crate::environment::EnvironmentVariables;
 use crate::error::CliError;
+use crate::forest::binary_search::candidate_paths;
 use crate::forest::engine_binary::{self, StandbyServerRequirement};
 use crate::forest::server_download::NatsServerDownloader;
 use crate::forest::{record, upgrade_check};
@@ -148,7 +149,7 @@ async fn find_or_download_server(
     Ok(downloader.obtain(nats_release::DEFAULT_VERSION, std::env::consts::ARCH, not_found).await?.into_path())
 }
 
-/// Returns the forest-agent that `args` name, or else the one next to morpheus or in PATH.
+/// Returns the forest-agent that `args` name, or else the one that is installed with morpheus or in PATH.
 pub(crate) fn find_agent_binary(
     args: &args::NodeBinaryAndMachineArgs,
     env: &EnvironmentVariables,
@@ -156,10 +157,7 @@ pub(crate) fn find_agent_binary(
     if let Some(path) = &args.agent_binary {
         return resolve_executable(path, "--agent-binary");
     }
-    let sibling = std::env::current_exe().ok().map(|exe| exe.with_file_name("forest-agent"));
-    let agent_path = sibling
-        .filter(|path| is_executable(path))
-        .or_else(|| executables_in_path("forest-agent", env).next());
+    let agent_path = candidate_paths("forest-agent", std::env::consts::ARCH, env).into_iter().next();
     agent_path.ok_or_else(|| {
         CliError::new(
             Reason::BinaryMissing,

@@ -34,6 +34,7 @@ pub(super) async fn show(sandbox: &DemoSandbox, node: &Value) -> anyhow::Result<
     let events = sandbox.output(MORPHEUS, &["events", "grove"]).await?;
     ensure!(events.status.success(), "`morpheus events` failed ({})", events.status);
     let events = String::from_utf8_lossy(&events.stdout);
+    ensure!(events.contains("engine:process"), "no event records the crash: {events}");
     events.lines().filter(|line| line.contains("engine:process")).for_each(print_indented);
     print_indented(&format!("$ curl -s {url} | jq -c '{{status, restarts: .engine.restarts}}'"));
     print_indented(&format!(

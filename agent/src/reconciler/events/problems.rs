@@ -1,5 +1,5 @@
 //! Turns health checks into events. A fault is reported at once, a state that also occurs in normal operation only if it
-//! lasts, and a recovery only if its problem was reported.
+//! lasts or recurs, and a recovery only if its problem was reported.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -17,6 +17,34 @@ use crate::supervisor::ChildProcessStatus;
 const STEADY_REPORT_DELAY: Duration = Duration::from_secs(10);
 /// Time for which a transient state may last while a change of the forest makes no progress.
 const CHANGING_REPORT_DELAY: Duration = Duration::from_secs(60);
+/// Number of short episodes of the same problem within [`FLAP_WINDOW`] at which it is reported.
+const FLAP_EPISODES: usize = 3;
+const FLAP_WINDOW: Duration = Duration::from_secs(300);
+/// Time for which a problem must last to count as an episode.
+const MIN_EPISODE_DURATION: Duration = Duration::from_secs(2);
+
+/// The recent short episodes of problems, each with its message and its beginning. A message names the affected peers, so
+/// the episodes of a rolling restart differ from each other.
+#[derive(Debug, Default)]
+struct FlapDetector(Vec<(HealthCheckName, String, Instant)>);
+
+impl FlapDetector {
+    /// Records a problem that began at `since`. Returns whether it has recurred too often, and then counts from zero.
+    fn record(&mut self, check: HealthCheckName, message: &str, since: Instant, now: Instant) -> bool {
+        self.0.retain(|(_, _, began_at)| now.saturating_duration_since(*began_at) < FLAP_WINDOW);
+        let is_counted = self.0.iter().any(|(name, _, began_at)| *name == check && *began_at == since);
+        if is_counted || now.saturating_duration_since(since) < MIN_EPISODE_DURATION {
+            return false;
+        }
+        self.0.push((check, message.to_owned(), since));
+        let count =
+            self.0.iter().filter(|(name, text, _)| *name == check && text.as_str() == message).count();
+        if count >= FLAP_EPISODES {
+            self.0.retain(|(name, ..)| *name != check);
+        }
+        count >= FLAP_EPISODES
+    }
+}
 
 /// The problem of one health check.
 #[derive(Debug, Default)]
@@ -31,6 +59,7 @@ struct TrackedProblem {
 #[derive(Debug, Default)]
 pub(super) struct ProblemTracker {
     problems: BTreeMap<HealthCheckName, TrackedProblem>,
+    flaps: FlapDetector,
     reported_lost_peers: BTreeSet<String>,
     /// The last crash of each server, by the name of the step that manages it.
     known_crashes: BTreeMap<&'static str, LastEngineExit>,
@@ -48,6 +77,7 @@ impl ProblemTracker {
         let lost_peers = activity.peers_lost_for(STEADY_REPORT_DELAY, now);
         let has_lost_peer = !lost_peers.is_subset(&self.reported_lost_peers);
         self.reported_lost_peers = lost_peers;
+        let is_changing = activity.is_changing(inputs, now);
         let mut events = Vec::new();
         for (name, check) in checks.iter() {
             let event = |message| NodeEvent {
@@ -70,17 +100,19 @@ impl ProblemTracker {
                 continue;
             }
             let since = *problem.unreported_since.get_or_insert(now);
-            let deadline = if activity.is_changing(inputs, now) {
+            let deadline = if is_changing {
                 since.max(activity.last_progress.unwrap_or(since)) + CHANGING_REPORT_DELAY
             } else {
                 since + STEADY_REPORT_DELAY
             };
-            let message = if !may_be_normal(check, reason, activity) {
+            let message = if !may_be_normal(check, reason, activity, is_changing) {
                 check.output.clone()
             } else if is_peer_loss {
                 with_duration(check, STEADY_REPORT_DELAY)
             } else if now >= deadline {
                 with_duration(check, now.saturating_duration_since(since))
+            } else if !is_changing && self.flaps.record(name, &check.output, since, now) {
+                format!("{} ({FLAP_EPISODES} times in {} minutes)", check.output, FLAP_WINDOW.as_secs() / 60)
             } else {
                 continue;
             };
@@ -109,13 +141,13 @@ impl ProblemTracker {
             (None, Some(code)) => format!(" with code {code}"),
             (None, None) => String::new(),
         };
-        let reason = match step {
-            ReconcileStepName::Witness => Reason::WitnessDown,
-            ReconcileStepName::Ingress => Reason::IngressUnavailable,
-            _ => Reason::EngineExited,
+        let (subject, reason) = match step {
+            ReconcileStepName::Witness => (step.as_str(), Reason::WitnessDown),
+            ReconcileStepName::Ingress => (step.as_str(), Reason::IngressUnavailable),
+            _ => (HealthCheckName::EngineProcess.as_str(), Reason::EngineExited),
         };
         Some(NodeEvent {
-            subject: step.as_str(),
+            subject,
             status: Some(HealthStatus::Warn),
             reason: Some(reason),
             message: format!("the process exited unexpectedly{cause} at {} and was restarted", crash.time),
@@ -148,8 +180,15 @@ fn is_explained(
 }
 
 /// Returns whether the problem also occurs when nothing is wrong.
-fn may_be_normal(check: &HealthCheckResult, reason: Reason, activity: &ForestActivityTracker) -> bool {
+fn may_be_normal(
+    check: &HealthCheckResult,
+    reason: Reason,
+    activity: &ForestActivityTracker,
+    is_changing: bool,
+) -> bool {
     match reason {
+        // Without a change of the forest, something else has removed them. The repair is too quick to wait for.
+        Reason::FirewallDrifted | Reason::EntryMissing => is_changing,
         // The first node of a forest that is set up by hand creates the registry.
         Reason::RegistryMissing => !activity.has_been_ready,
         _ => reason.is_transient() || (check.in_progress && reason.may_await_setup()),

@@ -120,6 +120,26 @@ fn election_in_a_steady_forest_is_reported_only_after_ten_seconds() {
 }
 
 #[test]
+fn short_problem_is_reported_when_it_occurs_for_the_third_time_in_five_minutes() {
+    for (pause, expected_counts) in [(7, [0, 0, 1]), (200, [0, 0, 0])] {
+        let mut node = EventTimeline::steady();
+        for expected in expected_counts {
+            assert_eq!(node.run(8, &[(NatsServer, Reason::NatsNoRoundTrip)]).len(), expected);
+            node.run(pause, &[]);
+        }
+    }
+}
+
+#[test]
+fn firewall_drift_is_reported_at_once_unless_the_forest_is_changing() {
+    let drift = [(HealthCheckName::FirewallRules, Reason::FirewallDrifted)];
+    let mut node = EventTimeline::steady();
+    node.inputs.peers.insert("n4");
+    assert!(node.run(1, &drift).is_empty() && node.run(100, &[]).is_empty());
+    assert_eq!(node.run(1, &drift), ["0 firewall:rules firewall_drifted"]);
+}
+
+#[test]
 fn engine_exit_is_reported_at_once_and_without_its_consequences() {
     let mut node = EventTimeline::starting();
     node.inputs.engine_pid = None;

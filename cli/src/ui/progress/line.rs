@@ -8,6 +8,8 @@ use std::time::{Duration, Instant};
 
 /// Minimum time between two printed lines that only update a detail or the cause of a wait.
 const UPDATE_INTERVAL: Duration = Duration::from_secs(10);
+/// Time for which a notice outlasts its cause, so that a crash loop does not make the line alternate.
+const NOTICE_HOLD_TIME: Duration = Duration::from_secs(10);
 
 /// How normal it is to wait for something.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -39,8 +41,8 @@ pub(super) struct ProgressLine {
     visited_phases: BTreeSet<String>,
     waiting_since: Option<Instant>,
     fault_since: Option<Instant>,
-    /// The cause of a wait that has lasted too long.
-    notice: Option<String>,
+    /// The cause of a wait that has lasted too long, and when it was last confirmed.
+    notice: Option<(String, Instant)>,
     /// The last text that was printed in the current phase, and when.
     printed: Option<(String, Instant)>,
 }
@@ -66,10 +68,11 @@ impl ProgressLine {
         let waiting_since = *self.waiting_since.get_or_insert(now);
         self.fault_since = (kind == WaitKind::Fault).then(|| self.fault_since.unwrap_or(now));
         let since = self.fault_since.unwrap_or_else(|| waiting_since.max(last_advance));
-        // A notice stays until the wait ends, so that a crash loop does not make the line alternate.
+        self.notice
+            .take_if(|(_, confirmed_at)| now.saturating_duration_since(*confirmed_at) >= NOTICE_HOLD_TIME);
         if now.saturating_duration_since(since) >= kind.notice_delay() {
             let waited = format_coarse_duration(now.saturating_duration_since(waiting_since));
-            self.notice = Some(format!("{cause} (for {waited})"));
+            self.notice = Some((format!("{cause} (for {waited})"), now));
         }
     }
 
@@ -81,7 +84,7 @@ impl ProgressLine {
 
     /// Returns the text for a terminal, which is empty if there is nothing to show.
     pub(super) fn text(&self) -> &str {
-        self.notice.as_deref().unwrap_or(&self.status)
+        self.notice.as_ref().map_or(self.status.as_str(), |(notice, _)| notice.as_str())
     }
 
     pub(super) fn was_last_printed(&self, text: &str) -> bool {
@@ -165,6 +168,15 @@ mod tests {
             assert_eq!(output[..2], ["0 starting", expected]);
             assert_eq!(output.last().unwrap(), "120 cause (for 2 minutes)");
         }
+    }
+
+    #[test]
+    fn notice_of_a_fault_disappears_after_the_fault() {
+        let output = piped_output(60, |line, second, now| {
+            line.set_status("starting");
+            line.set_wait(if second <= 5 { WaitKind::Fault } else { WaitKind::Normal }, "cause", now, now);
+        });
+        assert_eq!(output, ["0 starting", "2 cause (for a few seconds)", "15 starting"]);
     }
 
     #[test]

@@ -36,8 +36,7 @@ impl PeerLeaderSearch {
         founder: Option<&str>,
     ) -> Option<(String, String)> {
         let pause = SEARCH_PAUSE_PER_PEER * u32::try_from(peers.len().saturating_sub(2)).unwrap_or(u32::MAX);
-        let now = Instant::now();
-        let is_full_search_due = now >= *self.next_full_search.get_or_insert(now + pause);
+        let is_full_search_due = self.next_full_search.is_none_or(|due_at| Instant::now() >= due_at);
         let preferred = self.last_source.as_deref().or(founder.filter(|_| !is_full_search_due));
         let (first, others): (Vec<_>, Vec<_>) =
             peers.iter().partition(|peer| Some(peer.id.as_str()) == preferred);

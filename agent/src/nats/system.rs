@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
 use crate::nats::client::NatsClient;
-use crate::nats::error::{NatsApiErrorKind, NatsServerRequestError};
+use crate::nats::error::{NatsApiErrorKind, NatsRequestErrorCause, NatsServerRequestError};
 use crate::nats::hedge::hedge_request;
 
 const META_STEP_DOWN_SUBJECT: &str = "$JS.API.META.LEADER.STEPDOWN";
@@ -109,9 +109,17 @@ pub async fn fetch_meta_group_from(
     let is_first_attempt = AtomicBool::new(true);
     // Only the leader responds to this request, so it times out if there is none.
     let request = json!({"leader_only": true}).to_string();
-    let response = hedge_request(|| {
+    let response = hedge_request(|| async {
         let direct = leader_subject.as_deref().filter(|_| is_first_attempt.swap(false, Ordering::Relaxed));
-        nats.try_request(direct.unwrap_or(subject), request.clone().into(), request_timeout)
+        if let Some(direct) = direct {
+            match nats.request_allowing_api_error(direct, request.clone().into(), request_timeout).await {
+                // The server has exited, and another one may lead by now.
+                Err(err) if err.cause == NatsRequestErrorCause::NoResponders => {}
+                Err(err) if matches!(err.cause, NatsRequestErrorCause::TimedOut(_)) => return Ok(None),
+                result => return result.map(Some),
+            }
+        }
+        nats.try_request(subject, request.clone().into(), request_timeout).await
     });
     let Some(mut reply) = response.await? else { return Ok(None) };
     let data = reply.get_mut("data").map(Value::take).unwrap_or_else(|| json!({}));

@@ -26,7 +26,6 @@ use super::{REQUEST_TIMEOUT, source_mismatch};
 use crate::config::AgentSettings;
 use crate::engine::EngineProperties;
 use crate::node::{ObservedShare, PeerReachabilityResult, ProberReport};
-use crate::poll_schedule::IDLE_RECHECK_INTERVAL;
 
 /// Pause before a peer is dialed again, for each peer without an open connection. It limits a node to about five
 /// attempts a second while many peers are starting.
@@ -36,14 +35,17 @@ const MAX_REDIAL_DELAY: Duration = Duration::from_secs(4);
 const NEW_PEER_ROUTE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time that an exiting server gets to close its other sockets after the connection to it has ended.
 const SOCKET_CLOSE_DELAY: Duration = Duration::from_millis(50);
-/// Minimum lifetime of a connection whose end starts a probe, so that a peer cannot cause a busy loop.
-const MIN_CONNECTION_LIFETIME: Duration = Duration::from_secs(1);
+/// Minimum interval between two renewals of a connection. It allows one at each probe of an idle node.
+const RENEWAL_INTERVAL: Duration = Duration::from_millis(4500);
+/// Minimum interval between two probes that one peer's lost connections start, so that it cannot cause a busy loop.
+const MIN_LOSS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The reachability of all peers.
 #[derive(Debug)]
 pub(super) struct PeerReachabilityTracker {
     peers: Vec<TrackedPeer>,
     silence_limit: Duration,
+    last_renewal: Instant,
     reports: mpsc::Sender<ProberReport>,
 }
 
@@ -57,6 +59,8 @@ struct TrackedPeer {
     connection: Option<PeerKeepaliveConnection>,
     /// Whether the connection has ended since the peer was last dialed.
     has_lost_connection: bool,
+    /// Time at which the end of a connection last started a probe.
+    lost_at: Option<Instant>,
     /// `None` if the peer must be dialed at once.
     last_dial: Option<PeerDialResult>,
 }
@@ -72,7 +76,7 @@ struct PeerDialResult {
 impl PeerReachabilityTracker {
     /// Creates a tracker without peers, which announces the loss of a connected peer on `reports`.
     pub(super) fn new(silence_limit: Duration, reports: mpsc::Sender<ProberReport>) -> Self {
-        Self { peers: Vec::new(), silence_limit, reports }
+        Self { peers: Vec::new(), silence_limit, last_renewal: Instant::now(), reports }
     }
 
     /// Sets the peers to track. Nothing is kept about a peer whose addresses or ports have changed.
@@ -113,14 +117,16 @@ impl PeerReachabilityTracker {
         }
     }
 
-    /// Closes the oldest connection if it has been open for a while, because only a new one reveals a firewall that lets
+    /// Closes the oldest connection if a renewal is due, because only a new one reveals a firewall that lets
     /// established ones pass.
     pub(super) fn renew_oldest_connection(&mut self, now: Instant) {
         let connected = self.peers.iter_mut().filter(|peer| peer.connection.is_some());
         let oldest = connected.min_by_key(|peer| peer.last_dial.as_ref().map(|dial| dial.finished_at));
         if let Some(peer) = oldest
-            && peer.last_dial.take_if(|dial| now >= dial.finished_at + IDLE_RECHECK_INTERVAL).is_some()
+            && now >= self.last_renewal + RENEWAL_INTERVAL
         {
+            self.last_renewal = now;
+            peer.last_dial = None;
             peer.connection = None;
         }
     }
@@ -135,11 +141,9 @@ impl PeerReachabilityTracker {
                 let Poll::Ready(end) = connection.poll_closed(context) else { continue };
                 is_any_silent |= end == PeerConnectionEnd::Silent;
                 peer.connection = None;
-                if peer
-                    .last_dial
-                    .take_if(|dial| dial.finished_at.elapsed() >= MIN_CONNECTION_LIFETIME)
-                    .is_some()
-                {
+                if peer.lost_at.is_none_or(|lost_at| lost_at.elapsed() >= MIN_LOSS_INTERVAL) {
+                    peer.lost_at = Some(Instant::now());
+                    peer.last_dial = None;
                     peer.has_lost_connection = true;
                     result = Poll::Ready(());
                 }
@@ -224,16 +228,17 @@ impl TrackedPeer {
             rtt: None,
             connection: None,
             has_lost_connection: false,
+            lost_at: None,
             last_dial: None,
         }
     }
 
-    fn is_new(&self) -> bool {
-        self.tracked_since.elapsed() < NEW_PEER_ROUTE_TIMEOUT
-    }
-
     async fn dial(&mut self, settings: &AgentSettings, share: &ObservedShare, silence_limit: Duration) {
-        let (connection, error) = match self.connect(silence_limit).await {
+        let is_forest_growing = share
+            .cluster_record()
+            .is_none_or(|record| record.is_pair_bootstrap || !record.join_slots.is_empty());
+        let is_joining = is_forest_growing && self.tracked_since.elapsed() < NEW_PEER_ROUTE_TIMEOUT;
+        let (connection, error) = match self.connect(is_joining, silence_limit).await {
             Ok(connection) => (connection, None),
             Err(err) => (None, Some(err)),
         };
@@ -246,7 +251,7 @@ impl TrackedPeer {
             Some(entry) => source_mismatch::unlisted_source_address(self.node.agent_addr(), &entry).await,
             None => None,
         };
-        let lacks_tls_route = !self.is_new()
+        let lacks_tls_route = !is_joining
             && error.is_none()
             && !self.is_routed
             && EngineProperties::of(settings).secures_routes;
@@ -257,14 +262,15 @@ impl TrackedPeer {
             Some(PeerDialResult { finished_at: Instant::now(), error, unlisted_source, clock_skew });
     }
 
-    /// Checks that the peer's cluster port is reachable. If the peer has a route or is new, reaching its monitoring port
-    /// is enough, because every connection to the cluster port leaves two lines in the peer's log.
+    /// Checks that the peer's cluster port is reachable. If the peer has a route or `is_joining`, reaching its
+    /// monitoring port is enough, because every connection to the cluster port leaves two lines in the peer's log.
     #[expect(clippy::disallowed_methods, reason = "the delay lets an exiting server close its listener")]
     async fn connect(
         &self,
+        is_joining: bool,
         silence_limit: Duration,
     ) -> Result<Option<PeerKeepaliveConnection>, PeerConnectError> {
-        if (self.is_routed || self.is_new())
+        if (self.is_routed || is_joining)
             && !self.has_lost_connection
             && let Ok(stream) = try_connect(self.node.monitor_addr(), REQUEST_TIMEOUT / 2).await
         {

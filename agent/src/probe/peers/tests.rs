@@ -28,7 +28,6 @@ fn routed_peer() -> (PeerReachabilityTracker, TcpListener, TcpListener) {
 async fn probe(tracker: &mut PeerReachabilityTracker, delay: Duration) -> (bool, bool) {
     let settings = AgentSettings::parse("{forest_id: grove, node_id: n1}", "agent.yaml".as_ref()).unwrap();
     let now = Instant::now() + delay;
-    tracker.renew_oldest_connection(now);
     tracker.dial_during(&settings, &ObservedShare::default(), now, async {}).await;
     let result = tracker.results().remove(0);
     (result.reachable, result.has_route)
@@ -48,7 +47,8 @@ async fn connected_peer_is_not_dialed_again_until_its_connection_is_renewed() {
     refuse_connections(&monitor);
 
     assert_eq!(probe(&mut tracker, MAX_REDIAL_DELAY).await, (true, true));
-    assert_eq!(probe(&mut tracker, IDLE_RECHECK_INTERVAL).await, (false, false));
+    tracker.renew_oldest_connection(Instant::now() + RENEWAL_INTERVAL);
+    assert_eq!(probe(&mut tracker, Duration::ZERO).await, (false, false));
 }
 
 #[tokio::test]
@@ -56,7 +56,6 @@ async fn lost_connection_makes_a_peer_unreachable_only_if_its_cluster_port_is_cl
     for is_running in [true, false] {
         let (mut tracker, cluster, monitor) = routed_peer();
         probe(&mut tracker, Duration::ZERO).await;
-        tracker.peers[0].last_dial.as_mut().unwrap().finished_at -= MIN_CONNECTION_LIFETIME;
         let (reports, mut received) = mpsc::channel(1);
         tracker.reports = reports;
         if !is_running {

@@ -6,6 +6,7 @@ use std::io::{self, Write};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
 
+use forest_core::platform::fs::sync_file;
 use tempfile::NamedTempFile;
 
 use crate::error::CliError;
@@ -21,9 +22,9 @@ pub(crate) fn replace_bytes(path: &Path, bytes: &[u8]) -> Result<(), CliError> {
     let write = || -> io::Result<()> {
         let mut file = NamedTempFile::with_prefix_in(".new.", dir)?;
         file.write_all(bytes)?;
-        file.as_file().sync_all()?;
+        sync_file(file.as_file())?;
         file.persist(path).map_err(|err| err.error)?;
-        File::open(dir)?.sync_all()
+        sync_file(&File::open(dir)?)
     };
     write().map_err(|err| CliError::local_io("write", path, &err))
 }

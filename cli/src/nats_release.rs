@@ -20,6 +20,7 @@ use std::time::Duration;
 
 use flate2::read::GzDecoder;
 use forest_core::binary::Sha256;
+use forest_core::platform::fs::sync_file;
 use forest_core::version::NatsVersion;
 use tempfile::NamedTempFile;
 use url::Url;
@@ -146,10 +147,10 @@ pub fn write_executable(path: &Path, contents: &[u8]) -> io::Result<()> {
     let mut file = NamedTempFile::with_prefix_in(".new.", directory)?;
     file.write_all(contents)?;
     file.as_file().set_permissions(Permissions::from_mode(0o755))?;
-    file.as_file().sync_all()?;
+    sync_file(file.as_file())?;
     // Linux refuses to execute a file that is open for writing, so close it before it gets its name.
     file.into_temp_path().persist(path)?;
-    File::open(directory)?.sync_all()
+    sync_file(&File::open(directory)?)
 }
 
 fn is_safe_url(url: &Url) -> bool {

@@ -63,8 +63,11 @@ fn open_subdirectory(parent: BorrowedFd<'_>, name: &str) -> Result<OwnedFd, Errn
     }
 }
 
-/// Makes the contents of `file` durable, also on a network file system.
-pub(crate) fn sync_file(file: &File) -> io::Result<()> {
+/// Makes the contents of a file or directory durable, also on a network file system.
+///
+/// # Errors
+/// Returns the system error.
+pub fn sync_file(file: &File) -> io::Result<()> {
     file.sync_all().or_else(|err| match Errno::from_io_error(&err) {
         // On macOS, `sync_all` uses F_FULLFSYNC, which only some file systems implement; see fcntl(2).
         Some(Errno::NOTSUP | Errno::NOTTY | Errno::INVAL) => Ok(rustix::fs::fsync(file)?),

@@ -5,7 +5,7 @@
 //!
 //! The choice is made at run time, so that [`OperatingSystem::simulate`] can select the portable code on Linux.
 
-pub(crate) mod fs;
+pub mod fs;
 mod pidfd;
 pub mod proc;
 

@@ -6,6 +6,7 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::PathBuf;
 
 use clap::Args;
+use forest_core::platform::fs::sync_file;
 use schemars::JsonSchema;
 use serde::Serialize;
 
@@ -42,7 +43,7 @@ pub(super) fn run(
     let write = || {
         let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&args.to)?;
         writeln!(file, "# public key: {recipient}\n{}", identity.to_secret().expose())?;
-        file.sync_all()
+        sync_file(&file)
     };
     write().map_err(|err| CliError::local_io("create", &args.to, &err))?;
     let path = args.to.display().to_string();

@@ -130,7 +130,12 @@ async fn create_and_delete_stream(settings: &AgentSettings) -> Result<(), NatsSe
 async fn delete_leftover_stream(settings: &AgentSettings) -> Result<(), NatsServerRequestError> {
     let nats = NatsClient::connect(settings.listen.client, REQUEST_TIMEOUT).await?;
     let names = nats.stream_names().await?;
-    if names.iter().any(|name| name == BOOTSTRAP_STREAM) { delete_stream(&nats).await } else { Ok(()) }
+    if names.iter().all(|name| name != BOOTSTRAP_STREAM) {
+        return Ok(());
+    }
+    let info = nats.jetstream_request(&format!("STREAM.INFO.{BOOTSTRAP_STREAM}"), &Value::Null).await?;
+    // A stream that has ever held a message is somebody else's.
+    if info["state"]["last_seq"] == 0 { delete_stream(&nats).await } else { Ok(()) }
 }
 
 async fn delete_stream(nats: &NatsClient) -> Result<(), NatsServerRequestError> {

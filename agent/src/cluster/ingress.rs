@@ -17,6 +17,7 @@ use crate::engine::launch_spec::EngineOrWitnessLaunchSpec;
 use crate::engine::nats_config::{
     NatsClusterConfig, NatsServerConfigInputs, NatsServerRole, StoreOptionsSource,
 };
+use crate::engine::routes::pooling::RoutePooling;
 use crate::engine::server_options::NodeServerOptions;
 use crate::engine::{nats_server, routes};
 
@@ -47,6 +48,8 @@ pub struct IngressServerLaunchInputs<'a> {
     pub routes: &'a [SocketAddr],
     /// The forest's other servers, which the ingress server dials too.
     pub mesh: &'a RouteMesh,
+    /// The route pooling that this agent has given the server before.
+    pub pooling: Option<RoutePooling>,
     pub clients: &'a ExternalClientSettings,
     pub tls: &'a TlsFiles,
 }
@@ -82,7 +85,7 @@ impl IngressServerLaunchInputs<'_> {
                 advertise: SocketAddr::new(self.address.ip(), listen.cluster.port()),
                 routes: self.routes,
                 expected_voters: 0,
-                pooling: self.mesh.pooling_of(&config_path),
+                pooling: self.mesh.pooling_of(self.pooling, &config_path),
                 route_auth: Some(credentials.accept),
                 dial_credentials: &dial,
                 system_user: credentials.sys,

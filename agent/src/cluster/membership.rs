@@ -77,6 +77,8 @@ pub struct MembershipPlan {
     pub phase: Option<MetaGroupJoinPhase>,
     /// Whether this node has joined the meta group and must release its join slot (its turn to join).
     pub releases_join_slot: bool,
+    /// The nodes whose granted join slots have expired, if this node must withdraw them.
+    pub expired_grants: Vec<String>,
     /// Whether this node is bootstrapping the meta group. Its servers then list no other nodes, except the one in
     /// `bootstrap_founder`.
     pub is_bootstrapping: bool,
@@ -208,6 +210,7 @@ pub fn plan_membership(inputs: &MembershipPlanInputs<'_>) -> MembershipPlan {
             witness,
             phase: None,
             releases_join_slot: false,
+            expired_grants: Vec::new(),
             is_bootstrapping: false,
             bootstrap_founder: None,
             expected_voters: None,
@@ -234,6 +237,7 @@ pub fn plan_membership(inputs: &MembershipPlanInputs<'_>) -> MembershipPlan {
         witness,
         phase,
         releases_join_slot,
+        expired_grants: expired_grants(inputs, record),
         is_bootstrapping,
         bootstrap_founder,
         expected_voters,
@@ -248,6 +252,16 @@ pub fn plan_membership(inputs: &MembershipPlanInputs<'_>) -> MembershipPlan {
 #[must_use]
 pub fn expected_voter_count(nodes: usize, is_new: bool) -> Option<usize> {
     is_new.then_some(2 * (nodes + 4))
+}
+
+/// Returns the nodes that have not used their granted join slots in time, if this is the meta leader's node. Their slots
+/// would otherwise hold up leaves and rotations indefinitely.
+fn expired_grants(inputs: &MembershipPlanInputs<'_>, record: &SharedClusterRecord) -> Vec<String> {
+    if !inputs.is_fresh || inputs.group.is_none_or(|group| group.leader != inputs.local_node) {
+        return Vec::new();
+    }
+    let granted = record.join_slots.iter().filter(|slot| slot.is_granted).map(|slot| slot.node.clone());
+    granted.filter(|node| inputs.stale_slot_holders.contains(node)).collect()
 }
 
 /// Releases the join slot of `node`, which has joined the meta group. Returns `None` if it holds none.
@@ -268,7 +282,7 @@ pub fn complete_join(
     let expected_voters = expected_voter_count(nodes.len(), true);
     let waiting = nodes.iter().filter(|other| **other != record.founder && other.as_str() != node.as_str());
     Some(waiting.filter_map(|other| other.parse::<NodeId>().ok()).fold(released, |document, other| {
-        document.acquire_join_slot(&other, expected_voters, &[]).unwrap_or(document)
+        document.grant_join_slot(&other, expected_voters).unwrap_or(document)
     }))
 }
 

@@ -68,9 +68,12 @@ impl RouteMesh {
         mesh
     }
 
-    /// Returns the route pooling for the server with this configuration file, which keeps the pooling that it has. Blocks.
-    pub fn pooling_of(&self, config_path: &Path) -> RoutePooling {
-        RoutePooling::read_from(config_path).unwrap_or(self.new_server_pooling)
+    /// Returns the route pooling for a server. It keeps the one that this agent has `assigned` to it, or else the one
+    /// that a previous agent wrote to its configuration file. Blocks.
+    pub fn pooling_of(&self, assigned: Option<RoutePooling>, config_path: &Path) -> RoutePooling {
+        assigned
+            .or_else(|| RoutePooling::from_config(&std::fs::read_to_string(config_path).ok()?))
+            .unwrap_or(self.new_server_pooling)
     }
 
     /// Returns the route addresses of the ingress servers. There are none in a forest without external users.

@@ -164,6 +164,11 @@ impl RenderedNatsConfig {
         self.routes.extend(targets.into_iter().flat_map(|target| route_urls(target, dial_credentials)));
     }
 
+    /// Returns the route pooling, or `None` for a standalone server.
+    pub(crate) fn pooling(&self) -> Option<RoutePooling> {
+        RoutePooling::from_config(&self.without_routes.0)
+    }
+
     /// Returns the text of the config file without the routes.
     pub fn without_routes(&self) -> String {
         [&*self.without_routes.0, &self.without_routes.1].concat()

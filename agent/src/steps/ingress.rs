@@ -185,6 +185,7 @@ impl IngressServerReconcileStep {
             ));
         };
         listeners::omit_blocked(&self.settings, &mut clients);
+        let pooling = self.state().loaded_config.as_ref().and_then(RenderedNatsConfig::pooling);
         let inputs = IngressServerLaunchInputs {
             settings: &self.settings,
             binary: &self.binary.path.clone()?,
@@ -192,6 +193,7 @@ impl IngressServerReconcileStep {
             address: addresses.address,
             routes: &route_addresses(&self.settings, Some(addresses.address), &observed.share.peers().peers),
             mesh: &RouteMesh::new(&self.settings, addresses.address, &observed.share),
+            pooling,
             clients: &clients,
             tls: &tls,
         };

@@ -11,8 +11,8 @@ use super::{ClusterRecordDocument, bootstrap_pair, parse_url_safe};
 use crate::id::NodeId;
 use crate::registry::CorruptDocumentError;
 
-/// The cluster record's key for the permits to join the meta group: a list of `{"node", "expected_voters"}`, oldest
-/// first.
+/// The cluster record's key for the permits to join the meta group: a list of `{"node", "expected_voters",
+/// "granted"}`, oldest first.
 const JOIN_SLOTS_KEY: &str = "join_slots";
 
 /// A join slot: one node's permit to join the meta group with an empty store.
@@ -23,6 +23,8 @@ pub struct ClusterJoinSlot {
     /// The number of voters that the joining node's empty server expects in the meta group, or `None` if the node must
     /// join alone.
     pub expected_voters: Option<usize>,
+    /// Whether the node got the slot without asking for it. It may be unable to use the slot.
+    pub is_granted: bool,
 }
 
 /// Returns whether a node that expects this many voters may join concurrently with `others`. Together they must never
@@ -46,7 +48,8 @@ pub(super) fn parse_slots(json: &Map<String, Value>) -> Result<Vec<ClusterJoinSl
         let node = parse_url_safe(slot.get("node"), "join_slots.node")?;
         let expected_voters =
             slot.get("expected_voters").and_then(Value::as_u64).and_then(|voters| voters.try_into().ok());
-        Ok(ClusterJoinSlot { node, expected_voters })
+        let is_granted = slot.get("granted") == Some(&Value::Bool(true));
+        Ok(ClusterJoinSlot { node, expected_voters, is_granted })
     };
     slots.iter().map(read_slot).collect()
 }
@@ -56,7 +59,7 @@ pub(super) fn parse_slots(json: &Map<String, Value>) -> Result<Vec<ClusterJoinSl
 pub(super) fn write_slots(json: &mut Map<String, Value>, join_slots: &[ClusterJoinSlot]) {
     json.shift_remove(bootstrap_pair::BOOTSTRAP_PAIR_KEY);
     let slots =
-        join_slots.iter().map(|slot| json!({"node": slot.node, "expected_voters": slot.expected_voters}));
+        join_slots.iter().map(|slot| json!({"node": slot.node, "expected_voters": slot.expected_voters, "granted": slot.is_granted}));
     json.insert(JOIN_SLOTS_KEY.to_owned(), slots.collect());
 }
 
@@ -78,9 +81,26 @@ impl ClusterRecordDocument {
             return None;
         }
         may_join(expected_voters, &slots).then(|| {
-            slots.push(ClusterJoinSlot { node: node.to_string(), expected_voters });
+            slots.push(ClusterJoinSlot { node: node.to_string(), expected_voters, is_granted: false });
             self.with_join_slots(slots)
         })
+    }
+
+    /// Like [`Self::acquire_join_slot`], on behalf of a `node` that has not asked for a slot.
+    #[must_use]
+    pub fn grant_join_slot(&self, node: &NodeId, expected_voters: Option<usize>) -> Option<Self> {
+        let mut slots = self.acquire_join_slot(node, expected_voters, &[])?.record()?.join_slots.clone();
+        slots.last_mut()?.is_granted = true;
+        Some(self.with_join_slots(slots))
+    }
+
+    /// Withdraws the slots that `nodes` were granted, but none that they acquired. Returns `None` if there is none.
+    #[must_use]
+    pub fn withdraw_granted_slots(&self, nodes: &[String]) -> Option<Self> {
+        let mut slots = self.record.as_ref()?.join_slots.clone();
+        let previous_len = slots.len();
+        slots.retain(|slot| !(slot.is_granted && nodes.contains(&slot.node)));
+        (slots.len() < previous_len).then(|| self.with_join_slots(slots))
     }
 
     /// Releases the join slot (permit to join the meta group) of `node`. Returns `None` if it has none.
@@ -119,6 +139,16 @@ mod tests {
 
     fn slot_holders(document: &ClusterRecordDocument) -> Vec<&str> {
         document.record().unwrap().join_slots.iter().map(|slot| slot.node.as_str()).collect()
+    }
+
+    #[test]
+    fn granted_slot_can_be_withdrawn_but_an_acquired_one_cannot() {
+        let acquired = bootstrapped().acquire_join_slot(&node("n2"), Some(14), &[]).unwrap();
+        let both = acquired.grant_join_slot(&node("n3"), Some(14)).unwrap();
+        let parsed = ClusterRecordDocument::parse(both.render().as_bytes()).unwrap();
+        let nodes = ["n2".to_owned(), "n3".to_owned()];
+        assert_eq!(slot_holders(&parsed.withdraw_granted_slots(&nodes).unwrap()), ["n2"]);
+        assert_eq!(acquired.withdraw_granted_slots(&nodes), None);
     }
 
     #[test]

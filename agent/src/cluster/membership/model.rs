@@ -184,6 +184,7 @@ impl ForestPropertyTestModel {
         if plan.releases_join_slot {
             self.update_document(|document| complete_join(document, &id.parse().unwrap(), &entries));
         }
+        self.update_document(|document| document.withdraw_granted_slots(&plan.expired_grants));
         self.apply_witness_plan(&mut node, id, &plan.witness);
         self.nodes.insert(id.to_owned(), node);
     }
@@ -402,7 +403,7 @@ proptest! {
 }
 
 #[test]
-fn nodes_that_get_their_join_slots_from_the_bootstrap_peer_still_wait_for_a_meta_leader() {
+fn nodes_that_get_their_join_slots_from_the_bootstrap_peer_wait_for_a_leader_and_lose_them_if_they_die() {
     let mut forest = ForestPropertyTestModel::new(5, true);
     for id in ["n1", "n2", "n3", "n4", "n5", "n1", "n3"] {
         forest.nodes.get_mut(id).unwrap().agent_running = true;
@@ -410,8 +411,11 @@ fn nodes_that_get_their_join_slots_from_the_bootstrap_peer_still_wait_for_a_meta
     }
     forest.step_servers();
     forest.reconcile("n3");
-    let slots =
-        ["n2", "n4", "n5"].map(|node| ClusterJoinSlot { node: node.to_owned(), expected_voters: Some(18) });
+    let slots = ["n2", "n4", "n5"].map(|node| ClusterJoinSlot {
+        node: node.to_owned(),
+        expected_voters: Some(18),
+        is_granted: true,
+    });
     assert_eq!(forest.share.as_ref().unwrap().0.record().unwrap().join_slots, slots);
 
     let leader = forest.leader.take();
@@ -420,4 +424,8 @@ fn nodes_that_get_their_join_slots_from_the_bootstrap_peer_still_wait_for_a_meta
     forest.leader = leader;
     forest.reconcile("n2");
     assert!(forest.nodes["n2"].engine.running);
+
+    forest.nodes.get_mut("n5").unwrap().agent_running = false;
+    forest.reconcile("n3");
+    assert_eq!(forest.share.as_ref().unwrap().0.record().unwrap().join_slots, slots[..2]);
 }

@@ -97,7 +97,7 @@ impl MembershipPlannerTestInputs {
 
 /// Returns an exclusive join slot, which lets only `node` join the meta group.
 fn exclusive_slot(node: &str) -> ClusterJoinSlot {
-    ClusterJoinSlot { node: node.to_owned(), expected_voters: None }
+    ClusterJoinSlot { node: node.to_owned(), expected_voters: None, is_granted: false }
 }
 
 fn names(count: usize) -> BTreeSet<String> {
@@ -193,15 +193,18 @@ fn nodes_join_concurrently_with_a_raised_expected_voter_count() {
         nodes: names(3),
         ..MembershipPlannerTestInputs::founder()
     };
-    let slot = ClusterJoinSlot { node: "n2".to_owned(), expected_voters: expected_voter_count(2, true) };
+    let slot = ClusterJoinSlot {
+        node: "n2".to_owned(),
+        expected_voters: expected_voter_count(2, true),
+        is_granted: false,
+    };
     joining.record.as_mut().unwrap().join_slots = vec![slot];
     assert_eq!(joining.plan().engine, NextClusterJoinAction::AcquireJoinSlot(Vec::new()));
-    joining
-        .record
-        .as_mut()
-        .unwrap()
-        .join_slots
-        .push(ClusterJoinSlot { node: "n1".to_owned(), expected_voters: Some(14) });
+    joining.record.as_mut().unwrap().join_slots.push(ClusterJoinSlot {
+        node: "n1".to_owned(),
+        expected_voters: Some(14),
+        is_granted: false,
+    });
     let plan = joining.plan();
     assert_eq!((plan.engine, plan.expected_voters), (NextClusterJoinAction::Run, Some(14)));
     let joined = MembershipPlannerTestInputs {

@@ -11,7 +11,7 @@ const RESTART_DOWNTIME_STEPS: u64 = 3;
 const STEP_SECS: u64 = 5;
 
 fn exclusive_slot(node: &str) -> ClusterJoinSlot {
-    ClusterJoinSlot { node: node.to_owned(), expected_voters: None }
+    ClusterJoinSlot { node: node.to_owned(), expected_voters: None, is_granted: false }
 }
 
 struct ForestPropertyTestModel {

@@ -4,10 +4,8 @@
 //! of version 2.15.1 used 5.9 s of CPU time to form a cluster that way, and 2.7 s with one connection for each pair.
 //!
 //! A reload that changes the pooling closes every route and loses the messages in flight. A server therefore keeps its
-//! pooling for as long as its configuration file exists. Servers need not agree: two of them share one connection if
-//! either has no pool.
-
-use std::path::Path;
+//! pooling for as long as its agent runs or its configuration file exists. Servers need not agree: two of them share
+//! one connection if either has no pool.
 
 /// Smallest forest whose new servers have no pool.
 const MIN_NODES_WITHOUT_POOL: usize = 8;
@@ -30,9 +28,8 @@ impl RoutePooling {
         if nodes >= MIN_NODES_WITHOUT_POOL { Self::SingleConnection } else { Self::Pooled }
     }
 
-    /// Returns the pooling in a configuration file, or `None` if it is unreadable or has no cluster. Blocks.
-    pub fn read_from(config_path: &Path) -> Option<Self> {
-        let config = std::fs::read_to_string(config_path).ok()?;
+    /// Returns the pooling in the text of a configuration, or `None` if it has no cluster.
+    pub fn from_config(config: &str) -> Option<Self> {
         let (_, cluster) = config.split_once("\ncluster {\n")?;
         let has_no_pool = cluster.lines().any(|line| line.trim() == NO_POOL_OPTION);
         Some(if has_no_pool { Self::SingleConnection } else { Self::Pooled })

@@ -39,12 +39,14 @@ impl EngineReconcileStep {
         let import = StoreImportJournalFile::new(&self.settings).read().ok().flatten();
         let max_payload = import.and_then(|journal| journal.required_max_payload());
         let options = observed.share.server_options(&self.settings);
+        let pooling = self.state().requested_spec().and_then(|spec| spec.config.pooling());
         let server = match (&binary, &options) {
             (Ok(binary), Ok(options)) => Ok(NatsServerBinary {
                 binary,
                 has_client_gate: self.requires_client_gate(binary, observed)?,
                 max_payload,
                 options,
+                pooling,
             }),
             (Err(fault), _) | (_, Err(fault)) => Err(fault.clone()),
         };

@@ -84,6 +84,14 @@ impl EngineReconcileStep {
             DesiredEngine::Run(run) if run.releases_join_slot => {
                 self.finish_joining(*run, action, &observed).await
             }
+            DesiredEngine::Run(run) if !run.expired_grants.is_empty() => {
+                let nodes = run.expired_grants.clone();
+                let summary = format!("withdrew the unused join slots of {}", nodes.join(", "));
+                self.configure_and_run(*run, action, &observed).await?;
+                self.update_secrets(&observed.share, move |secrets| secrets.withdraw_granted_slots(&nodes))
+                    .await?;
+                Ok(summary)
+            }
             DesiredEngine::Run(run) => self.configure_and_run(*run, action, &observed).await,
         }
     }

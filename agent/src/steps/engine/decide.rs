@@ -264,6 +264,8 @@ fn decide_run(
         Some((_, MetaGroupJoinPhase::Bootstrapping | MetaGroupJoinPhase::Joining))
     ) {
         "the engine must join the meta group again"
+    } else if !run.expired_grants.is_empty() {
+        "the join slots of nodes that have not joined must be withdrawn"
     } else {
         // Persist these again in case their files were lost.
         updates.push(EngineFactToPersist::Certificate);

@@ -17,6 +17,7 @@ use crate::engine::launch_spec::{EngineOrWitnessLaunchSpec, SingleNodeClusterPor
 use crate::engine::nats_config::{
     NatsClusterConfig, NatsServerConfigInputs, NatsServerRole, StoreOptionsSource,
 };
+use crate::engine::routes::pooling::RoutePooling;
 use crate::engine::server_options::NodeServerOptions;
 use crate::engine::{Engine, EngineProperties, configured_engine, launch_options, nats_server, routes};
 use crate::fault::Fault;
@@ -54,6 +55,8 @@ pub(super) struct NatsServerBinary<'a> {
     pub(super) max_payload: Option<u64>,
     /// The operator's options.
     pub(super) options: &'a NodeServerOptions,
+    /// The route pooling that this agent has given the server before.
+    pub(super) pooling: Option<RoutePooling>,
 }
 
 /// Everything needed to start the engine or keep it running.
@@ -65,6 +68,8 @@ pub(super) struct EngineRunSpec {
     pub(super) join_marker: Option<(String, MetaGroupJoinPhase)>,
     /// Whether the node has joined the meta group and must release its join slot, so that the next node can join.
     pub(super) releases_join_slot: bool,
+    /// The nodes whose granted join slots this node must withdraw.
+    pub(super) expired_grants: Vec<String>,
     /// Route address of a server that must be listening before this one starts.
     pub(super) start_after: Option<SocketAddr>,
 }
@@ -144,6 +149,7 @@ pub(super) fn desired_engine(
             nimsforest_spec,
             join_marker: None,
             releases_join_slot: false,
+            expired_grants: Vec::new(),
             start_after: None,
         };
         return Ok(DesiredEngine::Run(Box::new(run)));
@@ -190,6 +196,7 @@ pub(super) fn desired_engine(
                 nimsforest_spec,
                 join_marker,
                 releases_join_slot,
+                expired_grants: membership.plan.expired_grants.clone(),
                 start_after: membership.founder_route,
             };
             Ok(DesiredEngine::Run(Box::new(run)))
@@ -237,7 +244,7 @@ fn member_spec(
         advertise: SocketAddr::new(address.ip(), listen.cluster.port()),
         routes: &membership.routes,
         expected_voters: membership.plan.expected_voters.unwrap_or_default(),
-        pooling: mesh.pooling_of(&settings.runtime_dir.join(nats_server::CONFIG_FILE_NAME)),
+        pooling: mesh.pooling_of(server.pooling, &settings.runtime_dir.join(nats_server::CONFIG_FILE_NAME)),
         route_auth: requires_route_auth.then_some(credentials.accept),
         dial_credentials: &dial_credentials,
         system_user: credentials.sys,
@@ -253,7 +260,7 @@ fn member_spec(
 
 fn server_launch_spec(
     settings: &AgentSettings,
-    NatsServerBinary { binary, has_client_gate, max_payload, options }: NatsServerBinary<'_>,
+    NatsServerBinary { binary, has_client_gate, max_payload, options, .. }: NatsServerBinary<'_>,
     accepts_streams: bool,
     cluster: Option<NatsClusterConfig<'_>>,
 ) -> EngineOrWitnessLaunchSpec {

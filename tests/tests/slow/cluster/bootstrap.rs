@@ -12,7 +12,7 @@ use forest_tests::wait::{sleep_before_fault, wait_until};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use rustix::process::Signal;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::common::chaos::{ChaosKillTarget, kill_and_restart, run_rounds};
 use crate::common::cluster::TestForest;
@@ -129,5 +129,28 @@ fn founder_deletes_its_bootstrap_stream_and_one_that_a_killed_agent_left_behind(
     client.run(async |js| drop(create_stream_with_retry(&js, replicated_stream_config(STREAM, 1)).await));
     founder.start();
     wait_until_deleted();
+    forest.stop();
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn node_that_dies_after_registering_loses_its_granted_join_slot_and_can_join_later() {
+    let mut forest = forest_with_announced_founders(&nats::server(), 0);
+    for _ in 0..2 {
+        let id = forest.start_node().id.clone();
+        wait_until("the node has registered", || {
+            let registry: Value = serde_json::from_slice(&fs::read(forest.registry()).ok()?).ok()?;
+            registry["nodes"]["grove"].as_array()?.iter().any(|entry| entry["id"] == id).then_some(())
+        });
+    }
+    forest.nodes[1].stop();
+    forest.start_node();
+
+    let has_granted_slot = || forest.cluster_record().join_slots.iter().any(|slot| slot.is_granted);
+    wait_until("the dead node has a slot", || has_granted_slot().then_some(()));
+    wait_until("its slot is withdrawn", || (!has_granted_slot()).then_some(()));
+
+    forest.nodes[1].start();
+    forest.wait_until_healthy();
     forest.stop();
 }

@@ -37,6 +37,12 @@ fn growing_and_shrinking_across_the_pooling_threshold_closes_no_route_and_loses_
 
     cli.run_ok(&["grow", "grove", "--nodes", "1"]);
     let single = wait_for_connections(monitor, 8, 1);
+    // The agent must not derive the pooling of a running server from the forest's size when it rewrites a lost file.
+    let is_config =
+        |argument: &&str| argument.contains("/grove-node-1/") && argument.ends_with("nats-server.conf");
+    let processes = cli.processes();
+    let mut arguments = processes.iter().flat_map(|(_, command)| command.split([' ', '\0']));
+    std::fs::remove_file(arguments.find(is_config).unwrap()).unwrap();
     let publisher = BackgroundPublisher::start(cli.addresses("grove", 4222)[7..].to_vec(), "orders.new");
     cli.run_ok(&["shrink", "grove", "grove-node-7"]);
     cli.wait_until_healthy("grove", 7);

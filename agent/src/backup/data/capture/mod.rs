@@ -33,6 +33,7 @@ use crate::engine::nimsforest::stream_names::LEASE_STREAM;
 use crate::fault::Fault;
 use crate::nats::client::NatsClient;
 use crate::nats::error::{NatsApiErrorKind, NatsServerRequestError};
+use crate::nats::jetstream::BOOTSTRAP_STREAM;
 use consumers::ListedConsumer;
 use copy::{CopyMethod, copy_stream};
 
@@ -72,7 +73,7 @@ pub async fn list_backup_candidates(nats: &NatsClient) -> Result<Vec<BackupCandi
         .await
         .map_err(|err| Fault::new(Reason::SnapshotFailed, format!("failed to list the streams: {err}")))?;
     // A restored leader lease would name a node of another time or forest.
-    names.retain(|name| name != LEASE_STREAM);
+    names.retain(|name| name != LEASE_STREAM && name != BOOTSTRAP_STREAM);
     let requests = futures::stream::iter(names).map(async |name| {
         let info = poller.until(|| fetch_info_if_exists(nats, &name)).await;
         (name, info.ok().flatten().unwrap_or_default())

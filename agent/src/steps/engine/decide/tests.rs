@@ -227,6 +227,7 @@ fn desired_run(spec: &EngineOrWitnessLaunchSpec) -> DesiredEngine {
         nimsforest_spec: None,
         join_marker: None,
         releases_join_slot: false,
+        expired_grants: Vec::new(),
         start_after: None,
     }))
 }

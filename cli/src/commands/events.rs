@@ -19,7 +19,7 @@ use crate::forest::provider::ForestAccess;
 use crate::forest::record::ForestRegistryRecord;
 use crate::provider::{CliCommandContext, ExistingForestCommand};
 use crate::sanitize;
-use crate::ui::CliCommandResult;
+use crate::ui::{CliCommandResult, suggestions};
 
 /// Arguments of `morpheus events`.
 #[derive(Debug, Args)]
@@ -129,6 +129,7 @@ pub(super) fn sort_and_filter_events(
 pub(super) fn format_event(node: &str, event: &AgentEventLogEntry) -> String {
     let AgentEventLogEntry { time, step, status, reason, message } = event;
     let reason = reason.as_ref().map(|reason| format!(" ({reason})")).unwrap_or_default();
+    let message = suggestions::for_node(message, node);
     let message = if message.is_empty() { String::new() } else { format!(": {message}") };
     sanitize::line(&format!("{time}  {node}  {step} {status}{reason}{message}"))
 }

@@ -51,7 +51,8 @@ impl ExistingForestCommand for StartForestArgs {
             safety: self.safety,
         };
         let mut result = repair.run(provider, registry, record, cx).await?;
-        if result.error.is_none() && !self.safety.dry_run {
+        // After an accepted loss, the full report says what became of the streams.
+        if result.error.is_none() && !self.safety.dry_run && !self.safety.accept_data_loss {
             let urls = client_urls(&provider.http().probe_all(&targets).await);
             result.text = format!("{id} is running{}", format_client_hint(&urls));
         }

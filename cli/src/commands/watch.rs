@@ -170,7 +170,10 @@ impl WatchDashboardArgs {
     ) -> Result<CliCommandResult, CliError> {
         let interrupted = ui.interrupt_signal()?;
         match ui.open_full_screen()? {
-            Some(terminal) => tasks::run(source, &self.forest, nodes, terminal, interrupted).await?,
+            Some(terminal) => {
+                tasks::run(source, &self.forest, ui.suggestion_context(), nodes, terminal, interrupted)
+                    .await?
+            }
             None => lines::print_changes(source, nodes, ui, interrupted).await?,
         }
         Ok(CliCommandResult::streamed())

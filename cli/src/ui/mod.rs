@@ -155,6 +155,11 @@ impl Ui {
         self.suggestions.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Returns a copy of the context for suggested commands, for output that is streamed or drawn.
+    pub(crate) fn suggestion_context(&self) -> SuggestionContext {
+        self.suggestions().clone()
+    }
+
     /// Names the forest that the commands in later messages refer to.
     pub(crate) fn set_forest(&self, forest: &str) {
         self.suggestions().forest = Some(forest.to_owned());

@@ -28,7 +28,7 @@ pub(crate) enum ForestReach {
 
 /// What a suggested command needs in order to work for this operator.
 #[derive(Debug, Clone, Default)]
-pub(super) struct SuggestionContext {
+pub(crate) struct SuggestionContext {
     /// The path by which morpheus was started, if a shell would not find it by name.
     program: Option<String>,
     /// Value of `--config`.
@@ -58,7 +58,7 @@ impl SuggestionContext {
     }
 
     /// Returns `text` with its commands adapted.
-    pub(super) fn adapt(&self, text: &str) -> String {
+    pub(crate) fn adapt(&self, text: &str) -> String {
         let text = fill_placeholder(text, "FOREST", self.forest.as_deref().unwrap_or("FOREST"));
         let text = adapt_commands(&text, |command| self.adapt_to_provider(command.line));
         adapt_commands(&text, |command| {

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use super::{EngineProcessStatusReport, LastEngineExit};
 use crate::time::format_duration;
 
-/// Age up to which a crash is pointed out. An operator who checks once a day sees every crash.
+/// Age up to which a crash is pointed out. The agent forgets it sooner if it is restarted.
 const RECENT_CRASH_SECONDS: u64 = 24 * 60 * 60;
 
 /// An exit of the engine that the agent did not ask for.
@@ -28,7 +28,7 @@ impl EngineProcessStatusReport {
             (Some(signal), _) => format!("the engine crashed {age} ago (signal {signal})"),
             (None, Some(0)) => format!("the engine exited unexpectedly {age} ago"),
             (None, Some(code)) => format!("the engine crashed {age} ago (exit code {code})"),
-            (None, None) => format!("the engine was found to have crashed {age} ago"),
+            (None, None) => format!("an unclean stop of the engine was detected {age} ago"),
         })
     }
 }

@@ -69,6 +69,8 @@ impl<'a> NodeObservation<'a> {
 pub struct ForestHeadline {
     /// Number of nodes whose server works.
     pub nodes_up: usize,
+    /// Number of nodes whose state is unknown, because their agents could not be authenticated.
+    pub nodes_unverified: usize,
     /// Number of nodes in the forest.
     pub nodes_total: usize,
     /// The problems of the nodes, beginning with those that are down.
@@ -81,7 +83,8 @@ impl ForestHeadline {
     /// Returns the first part of the headline, such as `2 of 3 nodes up`.
     #[must_use]
     pub fn node_summary(&self) -> String {
-        format!("{} of {} up", self.nodes_up, format_count(self.nodes_total as u64, "node"))
+        let state = if self.nodes_unverified == 0 { "up" } else { "known to be up" };
+        format!("{} of {} {state}", self.nodes_up, format_count(self.nodes_total as u64, "node"))
     }
 }
 
@@ -97,7 +100,10 @@ impl fmt::Display for ForestHeadline {
 pub fn forest_headline(nodes: &[(&str, NodeObservation<'_>)]) -> ForestHeadline {
     let reports: Vec<_> = nodes.iter().filter_map(|(_, observation)| observation.report()).collect();
     let nodes_up = nodes.iter().filter(|(_, observation)| observation.is_up()).count();
-    let has_outage = nodes_up < nodes.len();
+    let nodes_unverified =
+        nodes.iter().filter(|(_, observation)| matches!(observation, NodeObservation::Unverified)).count();
+    let nodes_down = nodes.len() - nodes_up - nodes_unverified;
+    let has_outage = nodes_down > 0;
     let mut nodes_by_problem = BTreeMap::<_, Vec<&str>>::new();
     for (node, observation) in nodes {
         if let Some(problem) = NodeProblem::find(*observation, has_outage) {
@@ -110,8 +116,8 @@ pub fn forest_headline(nodes: &[(&str, NodeObservation<'_>)]) -> ForestHeadline 
         causes.push("no quorum".to_owned());
     }
     let stream_health = StreamHealthReport::select(reports).map(|(_, health)| health);
-    let streams = describe_streams(stream_health, has_outage);
-    ForestHeadline { nodes_up, nodes_total: nodes.len(), causes, streams }
+    let streams = describe_streams(stream_health, nodes_down as u64);
+    ForestHeadline { nodes_up, nodes_unverified, nodes_total: nodes.len(), causes, streams }
 }
 
 /// Returns the seconds for which the nodes of `reports` have been unable to reach `node`. It is the longest of their
@@ -136,6 +142,7 @@ enum NodeProblem {
     Unreachable,
     Down(Option<Reason>),
     Starting,
+    Unverified,
     NoReport,
     Degraded(Option<Reason>),
 }
@@ -144,7 +151,8 @@ impl NodeProblem {
     fn find(observation: NodeObservation<'_>, has_outage: bool) -> Option<Self> {
         let report = match observation {
             NodeObservation::Silent => return Some(Self::Unreachable),
-            NodeObservation::Responding | NodeObservation::Unverified => return Some(Self::NoReport),
+            NodeObservation::Unverified => return Some(Self::Unverified),
+            NodeObservation::Responding => return Some(Self::NoReport),
             NodeObservation::Reported(report) => report,
         };
         let reason_of =
@@ -180,6 +188,7 @@ impl NodeProblem {
             Self::Unreachable => format!("{subject} unreachable{duration}"),
             Self::Down(reason) => format!("{subject} down{duration}{}", cause(reason)),
             Self::Starting => format!("{subject} starting"),
+            Self::Unverified => format!("{subject} cannot be authenticated"),
             Self::NoReport => format!("no health report from {subject}"),
             Self::Degraded(reason) => format!("{subject} degraded{}", cause(reason)),
         }
@@ -187,7 +196,7 @@ impl NodeProblem {
 }
 
 /// Describes the streams. They are called available only if an inventory that reflects the outage shows that.
-fn describe_streams(health: Option<&StreamHealthReport>, has_outage: bool) -> String {
+fn describe_streams(health: Option<&StreamHealthReport>, nodes_down: u64) -> String {
     const UNKNOWN: &str = "stream availability unknown";
     let Some(health) = health else { return UNKNOWN.to_owned() };
     let describe = |problem: &StreamProblem| {
@@ -201,13 +210,14 @@ fn describe_streams(health: Option<&StreamHealthReport>, has_outage: bool) -> St
     if health.streams_without_leader > 0 {
         return format!("{} without a known leader", format_count(health.streams_without_leader, "stream"));
     }
-    // An inventory in which every server responded was gathered before the outage.
-    let is_outdated = has_outage && health.completeness == InventoryCompleteness::Complete;
+    // An inventory that missed fewer nodes than are down was gathered before the latest failure.
+    let is_outdated = nodes_down > health.unread_nodes;
     if is_outdated || health.completeness == InventoryCompleteness::Unknown {
         return UNKNOWN.to_owned();
     }
-    let is_own_cause =
-        |problem: &&StreamProblem| !has_outage || problem.reason.known() != Some(Reason::StreamReplicaDown);
+    let is_own_cause = |problem: &&StreamProblem| {
+        nodes_down == 0 || problem.reason.known() != Some(Reason::StreamReplicaDown)
+    };
     match with_status(HealthStatus::Warn).find(is_own_cause) {
         Some(warning) => format!("all streams available, but {}", describe(warning)),
         None => "all streams available".to_owned(),
@@ -266,6 +276,7 @@ mod tests {
         let peers = json!([{"node_id": "n2", "tcp": false, "route": false, "unreachable_seconds": 40}]);
         report.checks[PeersReachable].peers = serde_json::from_value(peers).unwrap();
         streams_of(&mut report).completeness = InventoryCompleteness::Partial;
+        streams_of(&mut report).unread_nodes = 1;
         streams_of(&mut report).problems.push(stream_problem(Reason::StreamReplicaDown, HealthStatus::Warn));
         report
     }
@@ -306,6 +317,14 @@ mod tests {
     }
 
     #[test]
+    fn node_that_cannot_be_authenticated_does_not_count_as_down() {
+        assert_eq!(
+            headline(&healthy(), NodeObservation::Unverified),
+            "2 of 3 nodes known to be up; n2 cannot be authenticated; all streams available"
+        );
+    }
+
+    #[test]
     fn server_without_an_agent_counts_as_up() {
         assert!(headline(&healthy(), Responding).starts_with("3 of 3 nodes up; no health report from n2;"));
     }
@@ -322,8 +341,8 @@ mod tests {
 
     #[test]
     fn headline_reports_a_lost_quorum_after_its_cause() {
-        let mut report = with_problem(survivor(), NatsJetstream, Reason::QuorumLost);
-        streams_of(&mut report).completeness = InventoryCompleteness::Unknown;
+        // The inventory is still the one from when only n2 was down.
+        let report = with_problem(survivor(), NatsJetstream, Reason::QuorumLost);
         assert_eq!(
             forest_headline(&[("n1", Reported(&report)), ("n2", Silent), ("n3", Silent)]).to_string(),
             "1 of 3 nodes up; n2 and n3 unreachable; no quorum; stream availability unknown"

@@ -44,6 +44,9 @@ pub struct StreamHealthReport {
     /// Number of streams that had no known leader in the latest inventory, however briefly.
     #[serde(default)]
     pub streams_without_leader: u64,
+    /// Number of nodes whose servers did not respond to the latest inventory.
+    #[serde(default)]
+    pub unread_nodes: u64,
     /// The lasting problems, one for each reason code, the most urgent first.
     pub problems: Vec<StreamProblem>,
 }
@@ -256,6 +259,7 @@ impl StreamProblemTracker {
             streams_without_leader: to_u64(
                 inventory.streams.iter().filter(|stream| !has_leader(stream)).count(),
             ),
+            unread_nodes: to_u64(inventory.unread_nodes.len()),
             completeness: inventory.completeness,
             replicas_behind: to_u64(replicas.filter(|replica| replica.state == ReplicaState::Behind).count()),
             problems: problems.collect(),

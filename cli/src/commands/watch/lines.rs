@@ -72,7 +72,7 @@ pub(super) async fn print_changes(
             }
         };
         for (node, event) in changes {
-            let text = format_event(node.as_str(), &event);
+            let text = ui.suggestion_context().adapt(&format_event(node.as_str(), &event));
             if !ui.print_stream_item(&NodeEventOutput { node_id: node.as_str(), event }, &text)? {
                 return Ok(());
             }

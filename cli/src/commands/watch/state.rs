@@ -14,6 +14,7 @@ use super::feed::{self, DashboardFeedUpdate, NodeEventHistory};
 use crate::commands::events::sort_and_filter_events;
 use crate::forest::probe::NodeProbeResult;
 use crate::forest::report::NodeWithoutAddress;
+use crate::ui::suggestions::SuggestionContext;
 
 /// Number of load samples that the dashboard keeps per node, at one sample per second.
 const MAX_SAMPLES: usize = 300;
@@ -77,6 +78,7 @@ pub(super) enum DashboardKeyPressAction {
 #[derive(Debug, Default)]
 pub(super) struct TerminalDashboardState {
     pub(super) forest: String,
+    pub(super) suggestions: SuggestionContext,
     pub(super) sort: DashboardSortColumn,
     pub(super) page: TerminalDashboardScreen,
     pub(super) log: VecDeque<String>,

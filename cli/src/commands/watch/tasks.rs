@@ -18,6 +18,7 @@ use super::{DashboardDataSource, DashboardNodeList, view};
 use crate::error::CliError;
 use crate::forest::probe::NodeProbeHttpClient;
 use crate::ui::screen::{FullScreenTerminal, KeyPressStream};
+use crate::ui::suggestions::SuggestionContext;
 
 /// Minimum interval between registry reads that look for added or removed nodes.
 const MIN_LOCATE_INTERVAL: Duration = Duration::from_secs(10);
@@ -41,6 +42,7 @@ pub(super) enum DashboardBackgroundResult {
 pub(super) async fn run(
     source: &impl DashboardDataSource,
     forest: &str,
+    suggestions: SuggestionContext,
     nodes: DashboardNodeList,
     terminal: (FullScreenTerminal, KeyPressStream),
     interrupted: impl Future<Output = ()> + Send + 'static,
@@ -48,7 +50,8 @@ pub(super) async fn run(
     let (request_tx, mut request_rx) = mpsc::unbounded_channel();
     let (result_tx, result_rx) = mpsc::unbounded_channel();
     let http = source.http().clone();
-    let dashboard = TerminalDashboardState::new(forest, nodes.absent.clone());
+    let mut dashboard = TerminalDashboardState::new(forest, nodes.absent.clone());
+    dashboard.suggestions = suggestions;
     let screen_task = DashboardRenderTask {
         dashboard,
         feed: LiveDashboardFeed::spawn(&http, &nodes.targets),

@@ -15,6 +15,7 @@ use crate::commands::events::format_event;
 use crate::commands::status::node_health_summary;
 use crate::forest::report;
 use crate::sanitize;
+use crate::ui::suggestions;
 
 /// The header and width of each column of the dashboard's node table. On a narrow terminal, columns are dropped from
 /// the right.
@@ -61,7 +62,7 @@ pub(super) fn draw(dashboard: &TerminalDashboardState, frame: &mut Frame<'_>) {
         TerminalDashboardScreen::Forest => draw_forest_page(dashboard, frame, body),
         TerminalDashboardScreen::Node => {
             if let Some(node) = dashboard.nodes().get(dashboard.selected()) {
-                draw_node_page(node, frame, body);
+                draw_node_page(dashboard, node, frame, body);
             }
         }
         TerminalDashboardScreen::Log => {
@@ -85,6 +86,11 @@ fn visible_log_lines(dashboard: &TerminalDashboardState, area: Rect) -> Vec<Line
 /// Sanitizes untrusted text and joins it into one line.
 fn sanitize_line(text: &str) -> String {
     sanitize::text(&sanitize::line(text)).into_owned()
+}
+
+/// Sanitizes a message from `node`, and adapts the commands that it suggests.
+fn node_message(dashboard: &TerminalDashboardState, node: &TerminalDashboardNodeState, text: &str) -> String {
+    sanitize_line(&dashboard.suggestions.adapt(&suggestions::for_node(text, node.probe.target.node.as_str())))
 }
 
 fn colored_status(status: &str) -> Span<'static> {
@@ -143,13 +149,13 @@ fn draw_forest_page(dashboard: &TerminalDashboardState, frame: &mut Frame<'_>, a
     let [table, problems_area, detail, events] = Layout::vertical(rows).areas(area);
     frame.render_widget(Paragraph::new(problems), problems_area);
     draw_node_table(dashboard, &nodes, frame, table);
-    if let Some((_, summary)) = nodes.get(dashboard.selected()).map(|node| node_health_summary(&node.probe)) {
-        frame.render_widget(Paragraph::new(sanitize_line(&summary)).wrap(Wrap { trim: true }), detail);
+    if let Some(node) = nodes.get(dashboard.selected()) {
+        let summary = node_message(dashboard, node, &node_health_summary(&node.probe).1);
+        frame.render_widget(Paragraph::new(summary).wrap(Wrap { trim: true }), detail);
     }
-    let event_lines = dashboard
-        .events(usize::from(events.height))
-        .into_iter()
-        .map(|(node, event)| Line::from(sanitize_line(&format_event(node, &event))).dim());
+    let event_lines = dashboard.events(usize::from(events.height)).into_iter().map(|(node, event)| {
+        Line::from(sanitize_line(&dashboard.suggestions.adapt(&format_event(node, &event)))).dim()
+    });
     frame.render_widget(Paragraph::new(event_lines.collect::<Vec<_>>()), events);
 }
 
@@ -255,13 +261,21 @@ const CHARTS: [ChartSpec; 4] = [
 ];
 
 /// Draws the dashboard page of one node: its health checks, and charts of the last few minutes.
-fn draw_node_page(node: &TerminalDashboardNodeState, frame: &mut Frame<'_>, area: Rect) {
+fn draw_node_page(
+    dashboard: &TerminalDashboardState,
+    node: &TerminalDashboardNodeState,
+    frame: &mut Frame<'_>,
+    area: Rect,
+) {
     let rows = [Constraint::Fill(1), Constraint::Length(8)];
     let [checks, charts] = Layout::vertical(rows).areas(area);
     let check_lines = match node.report() {
-        Some(report) => {
-            report.checks.iter().into_iter().map(|(name, check)| check_line(name, check)).collect()
-        }
+        Some(report) => report
+            .checks
+            .iter()
+            .into_iter()
+            .map(|(name, check)| check_line(name, check, node_message(dashboard, node, &check.output)))
+            .collect(),
         None => vec![Line::from(sanitize_line(&node_health_summary(&node.probe).1))],
     };
     frame.render_widget(Paragraph::new(check_lines).wrap(Wrap { trim: false }), checks);
@@ -277,11 +291,11 @@ fn draw_node_page(node: &TerminalDashboardNodeState, frame: &mut Frame<'_>, area
     }
 }
 
-fn check_line(name: HealthCheckName, check: &ReportedHealthCheckResult) -> Line<'static> {
+fn check_line(name: HealthCheckName, check: &ReportedHealthCheckResult, message: String) -> Line<'static> {
     Line::from(vec![
         colored_status(check.status.as_str()),
         Span::from(format!("  {name}  ")),
-        Span::from(sanitize_line(&check.output)),
+        Span::from(message),
     ])
 }
 

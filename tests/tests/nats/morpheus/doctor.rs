@@ -93,7 +93,7 @@ fn doctor_command_reports_the_root_cause_and_redacts_secrets_in_the_support_bund
 
     cli.run_ok(&["repair", "grove"]);
     wait_for_findings(&cli, 0);
-    assert!(status().contains("grove-node-2: the engine was found to have crashed"), "{}", status());
+    assert!(status().contains("grove-node-2: an unclean stop of the engine"), "{}", status());
     // Events from before the node was killed are still reported.
     let result = cli.run_ok(&["events", "grove"]);
     let is_agent_start = |event: &&Value| event["node_id"] == "grove-node-2" && event["step"] == "agent";

@@ -39,6 +39,8 @@ fn stopped_forest_is_shown_as_stopped_and_starts_with_the_pasted_suggestion() {
     // Neither morpheus nor its configuration is where a bare `morpheus start grove` would look for it.
     let config = home.path().join("my config.yaml");
     std::fs::rename(home.run(&["config", "path"]).stdout.trim(), &config).unwrap();
+    // The fake agent runs `sleep` as its engine.
+    std::os::unix::fs::symlink("/bin/sleep", home.path().join("sleep")).unwrap();
     let paste = |line: &str| {
         let mut shell = Command::new("/bin/sh");
         shell.args(["-c", line]).env_clear().env("HOME", home.path()).env("PATH", home.path());

@@ -323,7 +323,7 @@ reasons! {
     /// The server is running but is not a member of the meta group yet.
     NotMember = "not_member", "wait for it to join, which takes five minutes after a peer-remove";
     /// The witness, the extra server that gives a small forest its quorum, is not running.
-    WitnessDown = "witness_down", "check state_dir/log/witness.log";
+    WitnessDown = "witness_down", "check `morpheus logs FOREST`";
     /// No nats-server binary is available to run the witness.
     NoWitness = "no_witness",
         "install a current nats-server (https://github.com/nats-io/nats-server/releases), or set \
@@ -357,7 +357,7 @@ reasons! {
     /// The node to be removed as dead is still running.
     NodeAlive = "node_alive", "run `sudo forest-agent leave` on that node instead";
     /// The ingress server on this node is not accepting external clients.
-    IngressUnavailable = "ingress_unavailable", "check state_dir/log/ingress.log";
+    IngressUnavailable = "ingress_unavailable", "if this persists, check `morpheus logs FOREST`";
     /// This node's server certificate expires soon and has not been renewed.
     CertificateExpiring = "certificate_expiring",
         "check this machine's clock and the agent's log, then run `forest-agent restart`";

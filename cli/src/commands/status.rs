@@ -150,6 +150,16 @@ impl ExistingForestCommand for StatusArgs {
     }
 }
 
+/// Returns whether the node's warnings merely repeat that a peer is missing, which the headline has said.
+fn warns_only_about_peers(probe: &NodeProbeResult) -> bool {
+    let Ok(health) = &probe.health else { return false };
+    let reasons = [Reason::PeerUnreachable, Reason::MemberNotCurrent];
+    health.report.status == HealthStatus::Warn
+        && health.report.checks.iter().into_iter().all(|(_, check)| {
+            check.status == HealthStatus::Pass || reasons.iter().any(|reason| check.has_reason(*reason))
+        })
+}
+
 fn reports_clock_skew(probe: &NodeProbeResult) -> bool {
     probe.health.as_ref().is_ok_and(|health| clock_skew_check(&health.report).is_some())
 }
@@ -184,7 +194,11 @@ fn render_status(
         let probe = probes.iter().find(|probe| probe.target.node.as_str() == node.node_id);
         let (status, detail) = probe
             .map_or_else(|| ("unreachable", node.error.clone().unwrap_or_default()), node_health_summary);
-        let detail = suggestions::for_node(&detail, &node.node_id);
+        let has_outage = headline.nodes_up + headline.nodes_unverified < headline.nodes_total;
+        let detail = match has_outage && probe.is_some_and(warns_only_about_peers) {
+            true => "warns only about other nodes".to_owned(),
+            false => suggestions::for_node(&detail, &node.node_id),
+        };
         let mut row = vec![node.node_id.clone(), node.ip.clone(), status.to_owned(), detail];
         if has_roles {
             row.insert(2, or_dash(probe.map(|probe| probe.role().as_str().to_owned())));

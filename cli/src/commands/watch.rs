@@ -18,9 +18,9 @@ use crate::forest::discovery::ForestWithNodeAddresses;
 use crate::forest::logs::{LogLine, stream_redacted_logs};
 use crate::forest::probe::{NodeProbeAddress, NodeProbeHttpClient};
 use crate::forest::provider::{LogQuery, NodeAccess};
-use crate::forest::record::ForestRegistryRecord;
+use crate::forest::record::{ForestLifecycleStatus, ForestRegistryRecord};
 use crate::forest::report::NodeWithoutAddress;
-use crate::provider::{CliCommandContext, ExistingForestCommand};
+use crate::provider::{CliCommandContext, ExistingForestCommand, stopped_forest_error};
 use crate::sanitize;
 use crate::ui::{CliCommandResult, Ui};
 use tasks::DashboardBackgroundResult;
@@ -136,6 +136,9 @@ impl ExistingForestCommand for WatchDashboardArgs {
         cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
         let forest = record.id.clone();
+        if record.status == ForestLifecycleStatus::Active && provider.is_stopped(&forest) {
+            return Err(stopped_forest_error(forest.as_str()));
+        }
         let located = ForestWithNodeAddresses::locate(provider, &registry, record).await.nodes;
         let nodes = DashboardNodeList { targets: located.targets, absent: located.absent };
         self.watch(&ManagedForestDashboardSource { provider, forest }, nodes, cx.ui).await

@@ -297,12 +297,15 @@ async fn run_on_local_forest(
     cx.ui.set_forest_reach(ForestReach::Local(server));
     let is_stopped =
         record.status == ForestLifecycleStatus::Active && running.is_none() && local.is_stopped(&id);
-    command.run(local, registry, record, cx).await.map_err(|error| match error.reason {
+    let explain = |error: CliError| match error.reason {
         Reason::AgentUnreachable | Reason::DataAtRisk if is_stopped => {
             CliError::new(error.reason, format!("{error}\nnote: {}", stopped_forest_error(id.as_str())))
         }
         _ => error,
-    })
+    };
+    let mut result = command.run(local, registry, record, cx).await.map_err(explain)?;
+    result.error = result.error.take().map(explain);
+    Ok(result)
 }
 
 /// Returns the error for a local forest that has no running process.

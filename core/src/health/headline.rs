@@ -207,7 +207,8 @@ fn describe_streams(health: Option<&StreamHealthReport>, nodes_down: u64) -> Str
     if !failures.is_empty() {
         return failures.join("; ");
     }
-    if health.streams_without_leader > 0 {
+    // While all nodes are up, an election is normal, and is reported above only if it lasts.
+    if nodes_down > 0 && health.streams_without_leader > 0 {
         return format!("{} without a known leader", format_count(health.streams_without_leader, "stream"));
     }
     // An inventory that missed fewer nodes than are down was gathered before the latest failure.

@@ -157,7 +157,7 @@ impl StreamProblem {
         }
     }
 
-    /// Returns the remedy for the problem in `forest`. Its commands name the stream and the node if there is only one.
+    /// Returns the remedy for the problem in `forest`. Its commands name the first stream, and the node if there is only one.
     #[must_use]
     pub fn remedy(&self, forest: &str) -> String {
         let remedy = self.reason.known().map_or("run `morpheus streams FOREST`", Reason::remedy);
@@ -165,7 +165,7 @@ impl StreamProblem {
         if let [node] = self.nodes.as_slice() {
             remedy = fill_placeholder(&remedy, "NODE", node);
         }
-        if let [name] = self.names.as_slice() {
+        if let Some(name) = self.names.first() {
             for (placeholder, value) in ["STREAM", "CONSUMER"].into_iter().zip(name.split(" > ")) {
                 remedy = fill_placeholder(&remedy, placeholder, value);
             }

@@ -34,7 +34,7 @@ while IFS= read -r line <&3; do
             ;;
         *)
             # Run it in a terminal. `shrink` and `teardown` prompt for the forest's name.
-            case $line in *" shrink "* | *" teardown "*) answer=grove ;; *) answer= ;; esac
+            case $line in *" shrink "* | *" teardown "* | *" apply "*) answer=grove ;; *) answer= ;; esac
             { echo "$answer" | script -qec "$line" /dev/null || touch "$HOME/failed"; } | record
             [ ! -e "$HOME/failed" ] || exit 1
             ;;

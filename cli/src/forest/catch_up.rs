@@ -10,7 +10,7 @@ use forest_core::wait::Poller;
 use super::discovery::ForestWithNodeAddresses;
 use super::provider::NodeAccess;
 use crate::error::CliError;
-use crate::ui::progress::ProgressReporter;
+use crate::ui::progress::{ProgressReporter, WaitKind};
 
 /// An agent gathers a new inventory at most once a second.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -43,10 +43,10 @@ impl<P: NodeAccess> ForestWithNodeAddresses<'_, P> {
                         return Ok(());
                     }
                     let names = format_name_list(&lagging);
-                    progress.set_status(
-                        self.record.id.as_str(),
-                        &format!("waiting for replicas to catch up: {names}"),
-                    );
+                    let label = self.record.id.as_str();
+                    let phase = "waiting for replicas to catch up";
+                    progress.set_status(label, phase);
+                    progress.set_wait(label, WaitKind::Normal, &format!("{phase}: {names}"));
                     let message = format!(
                         "these replicas did not catch up within {} s: {names}\nnext: morpheus streams {}",
                         timeout.as_secs(),

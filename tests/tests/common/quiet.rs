@@ -1,6 +1,6 @@
 //! Assertions that a clean operation reports no problem.
 //!
-//! On a busy machine, a normal state can last long enough to be reported. Such a report ends with its duration,
+//! On a busy machine, a normal state can last long enough to be reported. Such a report states its duration,
 //! and is tolerated only if the test has really run for that long.
 
 use std::collections::BTreeSet;
@@ -61,7 +61,7 @@ pub(crate) fn events_without_problems(cli: &LocalForestCliFixture, planted_at: I
     let mut events = cli.run_ok(&["events", "grove"])["events"].as_array().unwrap().clone();
     let lasted = |event: &Value| {
         let (_, duration) = event["message"].as_str()?.rsplit_once("(for ")?;
-        duration.strip_suffix(" s)")?.parse().ok().map(Duration::from_secs)
+        duration.split_once(" s)")?.0.parse().ok().map(Duration::from_secs)
     };
     let tolerated = EVENT_DELAY..=planted_at.elapsed();
     events.retain(|event| !lasted(event).is_some_and(|duration| tolerated.contains(&duration)));

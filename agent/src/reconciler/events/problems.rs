@@ -112,7 +112,10 @@ impl ProblemTracker {
             } else if now >= deadline {
                 with_duration(check, now.saturating_duration_since(since))
             } else if !is_changing && self.flaps.record(name, &check.output, since, now) {
-                format!("{} ({FLAP_EPISODES} times in {} minutes)", check.output, FLAP_WINDOW.as_secs() / 60)
+                annotate(
+                    &check.output,
+                    &format!("{FLAP_EPISODES} times in {} minutes", FLAP_WINDOW.as_secs() / 60),
+                )
             } else {
                 continue;
             };
@@ -150,13 +153,19 @@ impl ProblemTracker {
             subject,
             status: Some(HealthStatus::Warn),
             reason: Some(reason),
-            message: format!("the process exited unexpectedly{cause} at {} and was restarted", crash.time),
+            message: format!("the process was restarted after an unexpected exit{cause}"),
         })
     }
 }
 
 fn with_duration(check: &HealthCheckResult, duration: Duration) -> String {
-    format!("{} (for {} s)", check.output, duration.as_secs())
+    annotate(&check.output, &format!("for {} s", duration.as_secs()))
+}
+
+/// Adds `note` to the first clause of a check's output, because the rest is advice.
+fn annotate(output: &str, note: &str) -> String {
+    let (cause, advice) = output.split_at(output.find("; ").unwrap_or(output.len()));
+    format!("{cause} ({note}){advice}")
 }
 
 /// Returns whether a problem needs no event however long it lasts, because it was requested or follows from another.

@@ -229,6 +229,12 @@ fn ingress_warning(
     inputs: &HealthCheckInputs<'_>,
     base_result: &HealthCheckResult,
 ) -> Option<HealthCheckResult> {
+    // The server keeps serving while it reloads, as it does whenever a node joins.
+    if inputs.observed.ingress.pid.is_some()
+        && inputs.machine.record(ReconcileStepName::Ingress)?.is_converging()
+    {
+        return None;
+    }
     let fault = step_fault(inputs, ReconcileStepName::Ingress)
         .filter(|_| base_result.status == HealthStatus::Pass)?;
     let result = HealthCheckResult::from_fault(

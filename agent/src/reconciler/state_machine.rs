@@ -79,6 +79,11 @@ pub struct TrackedReconcileStep {
 }
 
 impl TrackedReconcileStep {
+    /// Returns whether the step has drifted and its apply has neither failed nor been repeated.
+    pub fn is_converging(&self) -> bool {
+        matches!(self.state, ReconcileStepState::Pending(_)) && self.failures <= 1
+    }
+
     /// Records a stage (a drift message or apply result) of a reconcile step. A new stage counts as progress and resets
     /// the backoff, so that only a step that repeats itself is delayed.
     fn record_stage(&mut self, stage: &str) {

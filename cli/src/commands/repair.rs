@@ -92,6 +92,10 @@ impl ExistingForestCommand for RepairForestArgs {
             Some(_) => guard.report_without_comparison(),
         };
         let error = error.or_else(|| regression_error(&data_safety));
+        if error.is_none() {
+            // The first report still has the warnings from before the replicas caught up.
+            report = wait_for_recovery(&operation).await?;
+        }
         let data_notes = data_safety.render();
         report.data_safety = Some(data_safety);
         let is_repaired = error.is_none() && report.reachable_nodes == report.total_nodes;

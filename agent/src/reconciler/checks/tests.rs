@@ -264,3 +264,22 @@ fn held_message_is_reported_once_it_has_waited_for_a_minute() {
     observed.nimsforest.relay.set_oldest_held_at(Some(now));
     assert_eq!((reason_after(59), reason_after(60)), (None, Some(Reason::NimsforestMessagesHeld)));
 }
+
+#[test]
+fn pending_change_of_the_ingress_server_is_a_warning_only_while_that_server_is_not_running() {
+    let mut fixture = HealthCheckFixture::healthy_except(&[]);
+    let mut actions = fixture.machine.handle_event(ReconcileEvent::PassRequested, fixture.now, 0.0);
+    while let Some(ReconcileAction::Check(step)) = actions.pop() {
+        let status = match step {
+            ReconcileStepName::Ingress => {
+                ReconcileStepSyncStatus::Drifted(Fault::new(Reason::IngressUnavailable, "not loaded yet"))
+            }
+            _ => ReconcileStepSyncStatus::InSync("in sync".to_owned()),
+        };
+        actions = fixture.machine.handle_event(ReconcileEvent::Checked(step, Ok(status)), fixture.now, 0.0);
+    }
+    assert_eq!(fixture.status_and_reason(HealthCheckName::NatsServer).1, Some(Reason::IngressUnavailable));
+
+    fixture.observed.ingress.pid = Some(8);
+    assert_eq!(fixture.status_and_reason(HealthCheckName::NatsServer), (HealthStatus::Pass, None));
+}

@@ -81,6 +81,7 @@ SECTIONS {
 .text.*10serde_json*10serde_core*9SliceRead*
 .text.*10serde_json*11RoutezEntry*
 .text.*10serde_json*12ParserNumber*mNt*
+.text.*10serde_json*12SerializeMap*3end*
 .text.*10serde_json*12ignore_value*
 .text.*10serde_json*12parse_escape*
 .text.*10serde_json*13serialize_i64*
@@ -308,6 +309,7 @@ SECTIONS {
 .text.*11forest_core*7current*
 .text.*11forest_core*7entries*
 .text.*11forest_core*7forests*
+.text.*11forest_core*7map_err*
 .text.*11forest_core*7release*
 .text.*11forest_core*7require*
 .text.*11forest_core*7rfc3339*
@@ -372,7 +374,6 @@ SECTIONS {
 .text.*12OperatorPins*4core*
 .text.*12ParserNumber*10serde_core*12forest_agent*
 .text.*12ParserNumber*5value*
-.text.*12SerializeMap*12SerializeMap*3end*
 .text.*12SerializeMap*12SerializeMap*8schemars*
 .text.*12ServerConfig*4core*
 .text.*12StreamConfig*14___FieldVisitor*
@@ -881,7 +882,6 @@ SECTIONS {
 .text.*14MethodEndpoint*5alloc*
 .text.*14NodeStoreUsage*4core*
 .text.*14PerHealthCheck*4iter*
-.text.*14StoreSizeLimit*4core*
 .text.*14cluster_record*6repair*
 .text.*14cluster_record*7attempt*
 .text.*14cluster_record*7reserve*
@@ -898,6 +898,7 @@ SECTIONS {
 .text.*14store_identity*5check*
 .text.*15HealthCheckName*4core*
 .text.*15MapDeserializer*12nats_monitor*
+.text.*15MapDeserializer*16JetStreamSection*
 .text.*15MapDeserializer*6option*4jiff*
 .text.*15PolymorphicIter*12clap_builder*
 .text.*15PolymorphicIter*3std*
@@ -927,7 +928,6 @@ SECTIONS {
 .text.*16FuturesUnordered*3pin*
 .text.*16FuturesUnordered*4nats*3new*
 .text.*16FuturesUnordered*4nats*7request*
-.text.*16JetStreamSection*4core*
 .text.*16boxed_clone_sync*7routing*
 .text.*16curve25519_dalek*12mul_by_pow_2*
 .text.*16curve25519_dalek*14CompletedPoint*
@@ -942,9 +942,10 @@ SECTIONS {
 .text.*16curve25519_dalek*8compress*
 .text.*16curve25519_dalek*8mul_base*
 .text.*16drop_inner_table*7similar*
+.text.*16jetstream_config*14___FieldVisitor*
 .text.*16jetstream_config*3cmp*
-.text.*16jetstream_config*3fmt*
-.text.*16jetstream_config*5alloc*
+.text.*16jetstream_config*4core*
+.text.*16jetstream_config*5value*
 .text.*16percent_encoding*11decode_utf8*
 .text.*16percent_encoding*13PercentEncode*
 .text.*16stream_inventory*12list_streams*
@@ -994,6 +995,7 @@ SECTIONS {
 .text.*18tracing_subscriber*9write_str*
 .text.*18trim_start_matches*4char*
 .text.*18trim_start_matches*cEC*12serde_saphyr*
+.text.*19JetStreamSyncPolicy*7StrRead*
 .text.*19SharedClusterRecord*4core*
 .text.*19default_read_to_end*2fs*
 .text.*19netlink_packet_core*3nla*
@@ -1044,7 +1046,6 @@ SECTIONS {
 .text.*2fs*5Write*
 .text.*2id*1__*
 .text.*2id*5clone*
-.text.*2id*7map_err*
 .text.*2io*6driver*
 .text.*2io*7Display*
 .text.*2io*7process*
@@ -1100,7 +1101,6 @@ SECTIONS {
 .text.*3fmt*6expect*
 .text.*3fmt*eNt*5Debug*
 .text.*3fs2*4unix*
-.text.*3imp*10__fmt_inner*
 .text.*3map*10step_stats*
 .text.*3map*12clap_builder*9size_hint*
 .text.*3map*16DataAvailability*
@@ -1584,6 +1584,7 @@ SECTIONS {
 .text.*4axum*5route*
 .text.*4axum*6health*5clone*
 .text.*4axum*9get_livez*
+.text.*4cell*14current_thread*
 .text.*4chan*4recv*
 .text.*4chan*7Command*
 .text.*4core*10DebugTuple*
@@ -1594,6 +1595,7 @@ SECTIONS {
 .text.*4core*10StderrLock*
 .text.*4core*10Subscriber*12forest_agent*
 .text.*4core*10TokioSleep*
+.text.*4core*10__fmt_inner*
 .text.*4core*10async_nats*5Event*
 .text.*4core*10engine_dir*
 .text.*4core*10get_health*
@@ -2084,6 +2086,7 @@ SECTIONS {
 .text.*4wait*3new*
 .text.*4wake*5tokio*
 .text.*4want*5State*
+.text.*4yaml*16jetstream_config*
 .text.*4yaml*3get*
 .text.*4yaml*4join*
 .text.*4yaml*4list*
@@ -2212,6 +2215,7 @@ SECTIONS {
 .text.*5alloc*6anyhow*5error*
 .text.*5alloc*6binary*12forest_agent*
 .text.*5alloc*6config*
+.text.*5alloc*6expect*
 .text.*5alloc*6string*5Write*
 .text.*5alloc*6to_vec*
 .text.*5alloc*7address*
@@ -2564,6 +2568,7 @@ SECTIONS {
 .text.*5value*13serialize_seq*
 .text.*5value*15deserialize_u64*
 .text.*5value*16deserialize_bool*
+.text.*5value*3end*
 .text.*5value*4core*3fmt*
 .text.*5value*8ToString*
 .text.*5value*9visit_str*
@@ -2676,7 +2681,6 @@ SECTIONS {
 .text.*6option*4mpsc*
 .text.*6option*4yaml*
 .text.*6option*5alloc*eEEEC*
-.text.*6option*5boxed*14current_thread*
 .text.*6option*5rcgen*
 .text.*6option*5spawn*
 .text.*6option*5table*
@@ -2684,7 +2688,6 @@ SECTIONS {
 .text.*6option*6config*
 .text.*6option*6result*5alloc*12forest_agent*
 .text.*6option*6result*5tokio*
-.text.*6option*6result*6string*
 .text.*6option*7monitor*
 .text.*6option*7version*3cmp*
 .text.*6option*8IntoIter*3vec*11forest_core*
@@ -2709,7 +2712,7 @@ SECTIONS {
 .text.*6result*3std*8DirEntry*
 .text.*6result*4http*9axum_core*
 .text.*6result*4jiff*
-.text.*6result*5alloc*6borrow*
+.text.*6result*4yaml*
 .text.*6result*5value*3map*
 .text.*6result*6notify*12forest_agent*
 .text.*6result*6string*3std*
@@ -2785,6 +2788,8 @@ SECTIONS {
 .text.*7RawIter*4axum*
 .text.*7ReadDir*4core*
 .text.*7StrRead*13next_key_seed*
+.text.*7StrRead*15deserialize_str*
+.text.*7StrRead*16parse_whitespace*
 .text.*7StrRead*18parse_object_colon*
 .text.*7StrRead*4Read*
 .text.*7StrRead*5value*
@@ -2929,7 +2934,6 @@ SECTIONS {
 .text.*8BTreeMap*6string*4core*11forest_core*
 .text.*8BTreeMap*8firewall*4core*
 .text.*8BackupId*3fmt*
-.text.*8Compound*12SerializeMap*3end*
 .text.*8Compound*12SerializeMap*6string*11forest_core*
 .text.*8Compound*3std*
 .text.*8DirEntry*11forest_core*
@@ -3036,6 +3040,7 @@ SECTIONS {
 .text.*8smallvec*8_ENtNtNtC*
 .text.*8tempfile*4util*
 .text.*8temporal*12to_timestamp*
+.text.*8to_value*16jetstream_config*
 .text.*8to_value*8schemars*
 .text.*8try_fold*4node*
 .text.*8unlinkat*ReRNtNtNtNtC*11forest_core*
@@ -3218,6 +3223,7 @@ SECTIONS {
 .text.*_RNvNtNtC*6engine*14launch_options*
 .text.*_RNvX*10async_nats*14ConnectOptions*
 .text.*_RNvX*7reqwest*4http*
+.text.*_RNvXNtNtC*4core*3num*
 .text.*_RNvXNtNtNtC*4core*3fmt*
 .text.*_RNvYNtNtNtC*4core*3net*
 )

@@ -12,15 +12,16 @@ run() {
 }
 
 plant() {
-    run plant local --name "$1" --nodes "$2" --timeout 5m --agent-binary "$agent" --engine-binary "$server"
+    run plant local "$@" --timeout 5m --agent-binary "$agent" --engine-binary "$server"
 }
 
 # The tracer closes stdin when it has attached.
 cat >/dev/null
-trap 'for forest in layout-one layout-five; do run teardown "$forest" || true; done' EXIT
+trap 'for forest in layout-one layout-three layout-five; do run teardown "$forest" || true; done' EXIT
 
-plant layout-one 1
-plant layout-five 5
+plant --name layout-one --nodes 1
+plant --name layout-three --nodes 3 --sync 2m
+plant --name layout-five --nodes 5
 # Every periodic task of an idle agent runs in this time.
 sleep 100
 kill -USR1 $PPID

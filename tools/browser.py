@@ -18,6 +18,7 @@ import socket
 import subprocess
 import sys
 import time
+import urllib.error
 import urllib.request
 from pathlib import Path
 
@@ -27,6 +28,8 @@ AXE = Path(".tools/pictures/axe_playwright_python/axe.min.js").read_text()
 # Viewports, as width and height in CSS pixels.
 DESKTOP = (1200, 760)
 PHONE = (390, 840)
+# axe-core is slow on a busy machine.
+BROWSER_TIMEOUT_S = 180
 MAX_PAGE_BYTES = 100_000
 # Returns the elements that extend beyond their panel or the page.
 FIND_CUT_OFF_ELEMENTS = """
@@ -49,14 +52,17 @@ class Browser:
         args = ["--headless=new", "--disable-gpu", "--hide-scrollbars", "--disable-background-networking", "--disable-sync"]
         if os.geteuid() == 0:
             args.append("--no-sandbox")
-        capabilities = {"alwaysMatch": {"goog:chromeOptions": {"args": args}}}
+        capabilities = {"alwaysMatch": {"goog:chromeOptions": {"args": args}, "timeouts": {"script": BROWSER_TIMEOUT_S * 1000}}}
         wait_until("chromedriver to start", lambda: self.call("GET", "/status")["ready"])
         self.session = f"/session/{self.call('POST', '/session', {'capabilities': capabilities})['sessionId']}"
 
     def call(self, method, path, body=None):
         data = None if body is None else json.dumps(body).encode()
         request = urllib.request.Request(self.root + path, data, {"Content-Type": "application/json"}, method=method)
-        return json.load(urllib.request.urlopen(request, timeout=60))["value"]
+        try:
+            return json.load(urllib.request.urlopen(request, timeout=BROWSER_TIMEOUT_S))["value"]
+        except urllib.error.HTTPError as error:
+            sys.exit(f"chromedriver failed at {path}: {json.load(error)['value']['message']}")
 
     def post(self, path, **body):
         return self.call("POST", self.session + path, body)

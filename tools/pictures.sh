@@ -33,7 +33,7 @@ capture_screen() {
 }
 
 # render_svg NAME TITLE: renders the terminal output on stdin as docs/pictures/NAME.svg.
-render_svg() { python3 tools/terminal.py "$2" 100 >"$pictures/$1.svg"; }
+render_svg() { python3 tools/terminal.py "$2" 124 >"$pictures/$1.svg"; }
 
 FOREST_PAGE="$dir/thirty.html" cargo test --quiet --locked --workspace status_page_of_thirty_nodes >&2
 morpheus plant local medium --name grove --engine-binary "$PWD/.tools/nats-server-2.15.1"
@@ -41,7 +41,7 @@ node_ip=$(morpheus status grove --json | python3 -c 'import json, sys; print(jso
 run_tmux new-session -d -x 200 "morpheus open grove --no-browser"
 page=$(capture_screen Ctrl-C | grep -o 'http://[0-9a-f.:/]*')
 # tmux captures its newest session from here on.
-run_tmux new-session -d -x 100 -y 24 "morpheus watch grove"
+run_tmux new-session -d -x 124 -y 24 "morpheus watch grove"
 # The brackets keep the pattern from matching the shell that runs this command.
 kill_node="for pid in \$(pgrep -f '$dir/.*/grove-node-[2]/'); do kill -9 \$pid; done"
 python3 tools/browser.py "$page" "$node_ip" "$pictures" "$dir/thirty.html" "$kill_node"

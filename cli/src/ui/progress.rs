@@ -173,6 +173,17 @@ impl ProgressReporter {
     }
 }
 
+impl Drop for ProgressReporter {
+    /// Removes the spinners of unfinished lines, which would otherwise stay in front of the command's result.
+    fn drop(&mut self) {
+        if let ProgressDisplayMode::Spinners(spinners) = &self.mode {
+            for node in self.lines.keys() {
+                spinners.lock().remove(node);
+            }
+        }
+    }
+}
+
 impl SharedSpinners {
     fn lock(&self) -> MutexGuard<'_, ProgressBars> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)

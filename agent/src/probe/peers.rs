@@ -32,7 +32,7 @@ use crate::node::{ObservedShare, PeerReachabilityResult, ProberReport};
 const REDIAL_DELAY_PER_PEER: Duration = Duration::from_millis(200);
 const MAX_REDIAL_DELAY: Duration = Duration::from_secs(4);
 /// Time that a new peer gets to establish a route before the cause of a missing one is investigated.
-const NEW_PEER_ROUTE_TIMEOUT: Duration = Duration::from_secs(5);
+const NEW_PEER_ROUTE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Time that an exiting server gets to close its other sockets after the connection to it has ended.
 const SOCKET_CLOSE_DELAY: Duration = Duration::from_millis(50);
 /// Minimum interval between two renewals of a connection. It allows one at each probe of an idle node.

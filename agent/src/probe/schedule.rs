@@ -17,7 +17,7 @@ const FAST_PROBE_BACKOFF_THRESHOLD: u32 = 20;
 /// how busy this machine is.
 const MAX_COUNTED_PROBE_DURATION: Duration = Duration::from_millis(100);
 /// Pause between two probes for each peer beyond the second, on a node that is waiting for a change of the cluster.
-const WAITING_PAUSE_PER_PEER: Duration = Duration::from_millis(10);
+const WAITING_PAUSE_PER_PEER: Duration = Duration::from_millis(20);
 /// The same pause on a healthy node that only observes the change.
 const OBSERVING_PAUSE_PER_PEER: Duration = Duration::from_millis(30);
 const MAX_PROBE_PAUSE: Duration = Duration::from_secs(1);

@@ -83,7 +83,7 @@ pub fn adapt_commands(text: &str, adapt: impl Fn(&CommandInText<'_>) -> Option<A
         let end = command.range.end;
         match remark {
             Some(remark) if text[end..].starts_with('`') => {
-                adapted.insert_str(end + 1, &format!(" {remark}"))
+                adapted.insert_str(end + 1, &format!(" {remark}"));
             }
             Some(remark) => adapted.insert_str(end, &format!("  # {remark}")),
             None => {}

@@ -83,7 +83,7 @@ impl SuggestionContext {
                 for (key, value) in entries {
                     match value {
                         Value::String(text) if MESSAGE_KEYS.contains(&key.as_str()) => {
-                            *text = self.adapt(text)
+                            *text = self.adapt(text);
                         }
                         other => self.adapt_json(other),
                     }

@@ -15,7 +15,7 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use axum::{Json, Router};
 use backon::{BackoffBuilder, ExponentialBuilder};
-use forest_core::health::{CONTENT_TYPE, HealthReport, HealthStatus};
+use forest_core::health::{CONTENT_TYPE, HealthCheckName, HealthReport, HealthStatus, NodeObservation};
 use forest_core::output::{
     AgentEventLogEntry, AgentEventsResponse, AgentIdentity, ErrorOutput, ForestHealthResponse,
     ForestHealthResponseNode, HttpProbeStatus, LivenessResponse, ReadinessResponse, UnmetReadinessCheck,
@@ -267,7 +267,7 @@ async fn get_page(
     let redacted: Vec<_> =
         health_by_node.iter().map(|(node, health)| (node.as_str(), health.as_ref().map(redact))).collect();
     let forest = snapshot.agent.forest.as_str();
-    let adapt = |message: &str| fill_placeholder(message, "FOREST", forest);
+    let adapt = |message: &str, _: Option<&str>| fill_placeholder(message, "FOREST", forest);
     let mut page = StatusPage {
         forest,
         messages: MessageRenderer { adapt: &adapt },
@@ -277,11 +277,26 @@ async fn get_page(
         now: Timestamp::now(),
     };
     for (name, health) in &redacted {
-        let observation = health.as_ref().map(|health| &health.report).into();
+        let observation = match health {
+            Some(health) => NodeObservation::Reported(&health.report),
+            None if is_reached_by_peers(name, &health_by_node) => NodeObservation::Responding,
+            None => NodeObservation::Silent,
+        };
         page.nodes.push(StatusPageNode { name, observation, error: None });
         page.events.extend(health.iter().flat_map(|health| &health.events).map(|event| (*name, event)));
     }
     page.to_http_response().into_response()
+}
+
+/// Returns whether all nodes that report on `node` reach its server, which keeps running if only its agent dies.
+fn is_reached_by_peers(node: &str, health_by_node: &BTreeMap<String, Option<NodeHealth>>) -> bool {
+    let mut sightings = health_by_node
+        .values()
+        .flatten()
+        .flat_map(|health| health.report.checks[HealthCheckName::PeersReachable].peers.iter().flatten())
+        .filter(|peer| peer.node_id == node)
+        .peekable();
+    sightings.peek().is_some() && sightings.all(|peer| peer.route && peer.tcp)
 }
 
 /// Returns the overall status of the forest, computed as in `morpheus status`.

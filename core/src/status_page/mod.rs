@@ -58,6 +58,8 @@ pub enum StatusPageServer<'a> {
     Morpheus {
         /// The time at which the nodes were probed.
         probed_at: Timestamp,
+        /// Whether the operator has stopped the forest.
+        is_stopped: bool,
         /// The sections that follow the nodes.
         sections: Markup,
         /// The CSS for those sections.
@@ -111,35 +113,43 @@ impl StatusPage<'_> {
     fn render_document(&self, nonce: &str) -> Markup {
         let observations: Vec<_> = self.nodes.iter().map(|node| (node.name, node.observation)).collect();
         let headline = forest_headline(&observations);
-        let rows = NodeRow::for_page(self, headline.nodes_up < headline.nodes_total);
+        let rows =
+            NodeRow::for_page(self, headline.nodes_up + headline.nodes_unverified < headline.nodes_total);
         let (server_name, events_url, extra_style) = match &self.server {
             StatusPageServer::Agent(node) => (*node, Some("events?follow"), ""),
             StatusPageServer::Morpheus { style, .. } => ("morpheus open", None, *style),
         };
+        let is_stopped = headline.nodes_up == 0
+            && matches!(self.server, StatusPageServer::Morpheus { is_stopped: true, .. });
+        let title = if is_stopped { "stopped".to_owned() } else { headline.to_string() };
         html! {
             (DOCTYPE)
             html lang="en" {
                 head {
                     meta charset="utf-8";
                     meta name="viewport" content="width=device-width, initial-scale=1";
-                    title { (self.forest) ": " (headline.to_string()) }
+                    title { (self.forest) ": " (title) }
                     style nonce=(nonce) { (PreEscaped(STYLE)) (PreEscaped(extra_style)) }
                 }
                 body data-events=[events_url] {
                     (PreEscaped(ICONS))
                     p #offline role="alert" { (server_name) " is not responding. This page shows the last known state." }
                     (self.render_top_bar())
-                    main {
-                        (self.render_headline(&headline))
-                        (self.render_totals())
-                        div .cluster .dense[rows.len() > MAX_SPACIOUS_NODES] {
-                            (nodes::render_section(&rows, self.messages))
-                            (routes::render_section(&rows))
-                        }
-                        @if let StatusPageServer::Morpheus { sections, .. } = &self.server { (sections) }
-                        (self.render_events())
-                        @if events_url.is_some() {
-                            p .footnote { "To see streams, clients and backups, run " code { "morpheus open " (self.forest) } }
+                    @if is_stopped {
+                        main { (self.render_stopped_headline()) }
+                    } @else {
+                        main {
+                            (self.render_headline(&headline))
+                            (self.render_totals())
+                            div .cluster .dense[rows.len() > MAX_SPACIOUS_NODES] {
+                                (nodes::render_section(&rows, self.messages))
+                                (routes::render_section(&rows))
+                            }
+                            @if let StatusPageServer::Morpheus { sections, .. } = &self.server { (sections) }
+                            (self.render_events())
+                            @if events_url.is_some() {
+                                p .footnote { "To see streams, clients and backups, run " code { "morpheus open " (self.forest) } }
+                            }
                         }
                     }
                     script nonce=(nonce) { (PreEscaped(SCRIPT)) }
@@ -157,6 +167,18 @@ impl StatusPage<'_> {
                         StatusPageServer::Agent(node) => { "As seen from " (node) }
                         StatusPageServer::Morpheus { probed_at, .. } => { "Updated " (render_age(*probed_at, self.now)) }
                     }
+                }
+            }
+        }
+    }
+
+    fn render_stopped_headline(&self) -> Markup {
+        html! {
+            div #headline .panel {
+                div .verdict .info {
+                    (StatusTone::Info.render_icon())
+                    div { h1 aria-live="polite" { "Stopped" } p { "The nodes were stopped on request." } }
+                    p .next-step { small { "Next step" } (self.messages.render("`morpheus start FOREST`")) }
                 }
             }
         }
@@ -254,7 +276,7 @@ impl StatusPage<'_> {
                             @if event.message.is_empty() {
                                 (event.step) " " (event.status)
                             } @else {
-                                (self.messages.render(&event.message))
+                                (self.messages.render_from(node, &event.message))
                             }
                             @if let Some(reason) = &event.reason { " " code { (reason.as_str()) } }
                         }

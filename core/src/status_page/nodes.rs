@@ -94,7 +94,7 @@ impl<'a> NodeRow<'a> {
                         small { (role_labels(self.report, self.is_leader).join(", ")) }
                     }
                     @if let Some(report) = self.report.filter(|_| self.tone != StatusTone::Fail) { (render_load(report)) }
-                    @if let Some(problem) = &self.problem { span .problem { (messages.render(problem)) } }
+                    @if let Some(problem) = &self.problem { span .problem { (messages.render_from(self.name, problem)) } }
                 }
                 div .inspector {
                     @if let Some(report) = self.report {
@@ -214,11 +214,11 @@ fn render_checks(report: &HealthReport, messages: MessageRenderer<'_>) -> Markup
                 li {
                     (StatusTone::from(check.status).render_labelled_icon())
                     b { (name.as_str()) }
-                    p { (messages.render(&check.output)) @if let Some(reason) = &check.reason { " " code { (reason.as_str()) } } }
+                    p { (messages.render_from(&report.node_id, &check.output)) @if let Some(reason) = &check.reason { " " code { (reason.as_str()) } } }
                 }
             }
             @for note in &report.notes {
-                li { (StatusTone::Info.render_icon()) b { "note" } p { (messages.render(&note.output)) } }
+                li { (StatusTone::Info.render_icon()) b { "note" } p { (messages.render_from(&report.node_id, &note.output)) } }
             }
         }
     }

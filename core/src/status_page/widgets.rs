@@ -88,14 +88,23 @@ pub fn render_panel(id: &str, title: &str, summary: &str, body: &Markup) -> Mark
 #[derive(Clone, Copy)]
 pub struct MessageRenderer<'a> {
     /// Completes the [suggested commands](crate::suggested_command) in a message, so that the viewer can paste them.
-    pub adapt: &'a dyn Fn(&str) -> String,
+    /// The second argument is the node that wrote the message, if one did.
+    pub adapt: &'a dyn Fn(&str, Option<&str>) -> String,
 }
 
 impl MessageRenderer<'_> {
     /// Renders a message as inline text.
     #[must_use]
     pub fn render(self, message: &str) -> Markup {
-        let message = (self.adapt)(message);
+        Self::render_adapted(&(self.adapt)(message, None))
+    }
+
+    /// Renders a message whose forest-agent commands are meant to run on `node`.
+    pub(super) fn render_from(self, node: &str, message: &str) -> Markup {
+        Self::render_adapted(&(self.adapt)(message, Some(node)))
+    }
+
+    fn render_adapted(message: &str) -> Markup {
         html! {
             @for (index, part) in message.split('`').enumerate() {
                 @if index % 2 == 1 { code { (part) } } @else { (part) }

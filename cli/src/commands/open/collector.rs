@@ -35,6 +35,10 @@ const REMOTE_DETAILS_INTERVAL: Duration = Duration::from_secs(15);
 const REMOTE_SHARE_INTERVAL: Duration = Duration::from_secs(30);
 /// Time for which a request waits for a new probe. After that, it gets the previous one, and the page shows its age.
 const FRESH_PROBE_TIMEOUT: Duration = Duration::from_secs(4);
+/// Time without a probe after which the snapshot is outdated, because nobody has been viewing the page.
+const SNAPSHOT_TTL: Duration = Duration::from_secs(15);
+/// Time for which the first probe after such a pause waits for the current list of nodes.
+const MEMBER_LIST_TIMEOUT: Duration = Duration::from_secs(2);
 /// Number of backups whose manifests are read.
 const MAX_BACKUPS: usize = 10;
 
@@ -43,6 +47,7 @@ const MAX_BACKUPS: usize = 10;
 pub(super) struct PageSnapshot {
     pub(super) forest: String,
     pub(super) probed_at: Timestamp,
+    pub(super) is_stopped: bool,
     pub(super) probes: Vec<NodeProbeResult>,
     pub(super) absent: Vec<NodeWithoutAddress>,
     pub(super) events: Vec<(NodeId, Vec<AgentEventLogEntry>)>,
@@ -67,7 +72,9 @@ impl<T> SectionReading<T> {
 
     fn login_outcome(&self) -> LoginOutcome {
         match &self.result {
-            Err(error) if error.reason == Reason::SshFailed => LoginOutcome::PossiblyRefused,
+            Err(error) if matches!(error.reason, Reason::SshFailed | Reason::RegistryWrongPassword) => {
+                LoginOutcome::PossiblyRefused
+            }
             _ => LoginOutcome::NotRefused,
         }
     }
@@ -135,7 +142,10 @@ impl<S: PageDataSource> PageDataCollector<S> {
     /// Refreshes the snapshot until the future is dropped.
     pub(super) async fn run(&self, ui: &Ui) {
         futures::join!(
-            self.repeat(PROBE_INTERVAL, || self.refresh_probes()),
+            self.repeat(PROBE_INTERVAL, || async {
+                self.catch_up_after_pause().await;
+                self.refresh_probes().await
+            }),
             self.repeat(REMOTE_DETAILS_INTERVAL, || self.refresh_events()),
             self.repeat(REMOTE_DETAILS_INTERVAL, || self.refresh_streams(ui)),
             self.repeat(REMOTE_DETAILS_INTERVAL, || self.refresh_clients()),
@@ -187,11 +197,29 @@ impl<S: PageDataSource> PageDataCollector<S> {
         self.snapshots.send_modify(|snapshot| change(Arc::make_mut(snapshot)));
     }
 
+    /// Keeps outdated data from contradicting the next probe. A node that was removed would otherwise look dead.
+    async fn catch_up_after_pause(&self) {
+        let oldest = Timestamp::now() - SNAPSHOT_TTL;
+        if self.snapshots.borrow().probed_at >= oldest {
+            return;
+        }
+        self.publish(|snapshot| {
+            snapshot.streams = None;
+            snapshot.clients = None;
+        });
+        // The same request has woken the loop that reads the share, and that loop publishes the backups last.
+        let mut snapshots = self.snapshots.subscribe();
+        let share_read = snapshots
+            .wait_for(|snapshot| snapshot.backups.as_ref().is_some_and(|reading| reading.time >= oldest));
+        drop(tokio::time::timeout(MEMBER_LIST_TIMEOUT, share_read).await);
+    }
+
     async fn refresh_probes(&self) -> LoginOutcome {
         let source = self.source();
         let probes = source.http().probe_all(source.targets()).await;
         self.publish(|snapshot| {
             snapshot.probes = probes;
+            snapshot.is_stopped = source.is_stopped();
             snapshot.absent = source.absent().to_vec();
             snapshot.probed_at = Timestamp::now();
         });
@@ -243,8 +271,9 @@ impl<S: PageDataSource> PageDataCollector<S> {
             Ok(()) => self.list_backups().await,
             Err(error) => Err(error),
         };
-        let outcome = if backups.is_ok() { LoginOutcome::NotRefused } else { LoginOutcome::PossiblyRefused };
-        self.publish(|snapshot| snapshot.backups = Some(SectionReading::new(backups)));
+        let reading = SectionReading::new(backups);
+        let outcome = reading.login_outcome();
+        self.publish(|snapshot| snapshot.backups = Some(reading));
         outcome
     }
 

@@ -22,7 +22,7 @@ use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 
 use super::collector::PageSnapshotReader;
-use super::view::build_page;
+use super::view::{adapt_message, build_page};
 use crate::error::CliError;
 use crate::ui::Ui;
 
@@ -90,7 +90,7 @@ async fn respond(State(state): State<Arc<PageHandlerState>>, uri: Uri) -> Respon
     let requested = Sha256::digest(uri.path());
     if requested == Sha256::digest(&state.page_path) {
         let snapshot = state.snapshots.read().await;
-        let adapt = |message: &str| state.ui.prepare_text(message);
+        let adapt = |message: &str, node: Option<&str>| adapt_message(&state.ui, message, node);
         let page = build_page(&snapshot, Timestamp::now(), MessageRenderer { adapt: &adapt });
         return page.to_http_response().into_response();
     }

@@ -33,6 +33,11 @@ pub(super) trait PageDataSource: Sized {
     /// Returns the nodes without a known address.
     fn absent(&self) -> &[NodeWithoutAddress];
 
+    /// Returns whether the operator has stopped the forest.
+    fn is_stopped(&self) -> bool {
+        false
+    }
+
     /// Returns the same forest with the nodes that it has according to `registry`.
     async fn relocate(&self, registry: &Registry) -> Result<Self, CliError>;
 
@@ -61,6 +66,10 @@ impl<P: NodeAccess> PageDataSource for ForestWithNodeAddresses<'_, P> {
 
     fn absent(&self) -> &[NodeWithoutAddress] {
         &self.nodes.absent
+    }
+
+    fn is_stopped(&self) -> bool {
+        self.provider.is_stopped(&self.record.id)
     }
 
     async fn relocate(&self, registry: &Registry) -> Result<Self, CliError> {

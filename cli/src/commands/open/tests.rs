@@ -14,7 +14,7 @@ use tokio::sync::watch;
 
 use super::collector::{PageSnapshot, PageSnapshotReader, RecentBackups, SectionReading};
 use super::server::LocalPageServer;
-use super::view::build_page;
+use super::view::{adapt_message, build_page};
 use crate::error::CliError;
 use crate::forest::doctor::tests::{healthy_probe, kill_node, report_mut};
 use crate::forest::report::NodeWithoutAddress;
@@ -33,7 +33,7 @@ fn healthy_forest(node_count: u8) -> PageSnapshot {
 fn render(snapshot: &PageSnapshot) -> String {
     let ui = Ui::non_interactive();
     ui.set_forest(&snapshot.forest);
-    let adapt = |message: &str| ui.prepare_text(message);
+    let adapt = |message: &str, node: Option<&str>| adapt_message(&ui, message, node);
     build_page(snapshot, Timestamp::now(), MessageRenderer { adapt: &adapt }).to_http_response().1
 }
 
@@ -159,6 +159,21 @@ fn status_page_of_thirty_nodes_is_small_self_contained_and_in_numeric_order() {
     if let Some(file) = std::env::var_os("FOREST_PAGE") {
         std::fs::write(file, page).unwrap();
     }
+}
+
+#[test]
+fn status_page_suggests_running_a_nodes_command_on_that_node() {
+    let mut snapshot = healthy_forest(1);
+    report_mut(&mut snapshot.probes[0]).checks[HealthCheckName::EngineProcess].output =
+        "run `forest-agent restart`".to_owned();
+    assert_in_order(&render(&snapshot), &["morpheus ssh grove grove-node-1 -- forest-agent restart"]);
+}
+
+#[test]
+fn status_page_of_a_stopped_forest_suggests_starting_it() {
+    let mut snapshot = PageSnapshot { is_stopped: true, ..healthy_forest(1) };
+    kill_node(&mut snapshot.probes, 0);
+    assert_in_order(&render(&snapshot), &[">Stopped<", "morpheus start grove"]);
 }
 
 #[tokio::test]

@@ -16,7 +16,8 @@ use jiff::Timestamp;
 use maud::{Markup, html};
 
 use super::collector::{PageSnapshot, RecentBackups, SectionReading};
-use crate::ui::pluralize;
+use crate::ui::suggestions::for_node;
+use crate::ui::{Ui, pluralize};
 
 const STYLE: &str = include_str!("style.css");
 /// Maximum number of streams, and of clients, that the page shows.
@@ -62,6 +63,14 @@ struct SectionContents {
     body: Markup,
 }
 
+/// Adapts the commands in a message to the operator. `node` is the node that wrote the message, if one did.
+pub(super) fn adapt_message(ui: &Ui, message: &str, node: Option<&str>) -> String {
+    match node {
+        Some(node) => ui.prepare_text(&for_node(message, node)),
+        None => ui.prepare_text(message),
+    }
+}
+
 /// Builds the page for `snapshot`, with ages as of `now`.
 pub(super) fn build_page<'a>(
     snapshot: &'a PageSnapshot,
@@ -94,7 +103,12 @@ pub(super) fn build_page<'a>(
     let sections = html! { (streams) (clients) (backups) };
     StatusPage {
         forest: &snapshot.forest,
-        server: StatusPageServer::Morpheus { probed_at: snapshot.probed_at, sections, style: STYLE },
+        server: StatusPageServer::Morpheus {
+            probed_at: snapshot.probed_at,
+            is_stopped: snapshot.is_stopped,
+            sections,
+            style: STYLE,
+        },
         nodes: probed.chain(absent).collect(),
         events: events.collect(),
         now,

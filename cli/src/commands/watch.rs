@@ -175,7 +175,7 @@ impl WatchDashboardArgs {
         match ui.open_full_screen()? {
             Some(terminal) => {
                 tasks::run(source, &self.forest, ui.suggestion_context(), nodes, terminal, interrupted)
-                    .await?
+                    .await?;
             }
             None => lines::print_changes(source, nodes, ui, interrupted).await?,
         }

@@ -33,19 +33,17 @@ pub(super) async fn show(sandbox: &DemoSandbox) -> anyhow::Result<()> {
     publish(&jetstream, 0..BATCH_SIZE).await?;
     println!("    Messages acknowledged by a quorum: {}", count_messages(&jetstream).await?);
 
-    print_heading(
-        "Kill the agent and the NATS server of grove-node-2. morpheus reports what failed and what to do.",
-    );
+    print_heading(&format!(
+        "Kill the agent and the NATS server of grove-node-2. The application publishes {BATCH_SIZE} more messages."
+    ));
     let node_directory = sandbox.path().join("morpheus/local/forests/grove/grove-node-2");
     ensure!(sandbox.kill_processes(&node_directory) > 0, "no process runs in {}", node_directory.display());
-    let status = sandbox.show_unchecked(MORPHEUS, &["status", "grove"]).await?;
-    ensure!(!status.success(), "`morpheus status` did not report the failed node");
-
-    print_heading(&format!(
-        "Meanwhile, the application publishes {BATCH_SIZE} more messages to the other two nodes."
-    ));
     publish(&jetstream, BATCH_SIZE..2 * BATCH_SIZE).await?;
     println!("    Messages in the stream: {}", count_messages(&jetstream).await?);
+
+    print_heading("morpheus reports what failed and what to do.");
+    let status = sandbox.show_unchecked(MORPHEUS, &["status", "grove"]).await?;
+    ensure!(!status.success(), "`morpheus status` did not report the failed node");
 
     print_heading("Run the suggested command to restart the failed node.");
     sandbox.show(MORPHEUS, &["repair", "grove"]).await?;

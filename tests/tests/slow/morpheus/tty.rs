@@ -37,7 +37,10 @@ fn ctrl_c_in_cluster_creation_prints_resume_and_undo_commands_and_a_rerun_leaves
     let cli = LocalForestCliFixture::new();
     let engine = cli.engine.to_str().unwrap().to_owned();
     let args = ["plant", "local", "medium", "--name", "grove", "--timeout", "5m", "--engine-binary", &engine];
-    let mut plant = PtySession::start(&mut with_controlling_terminal(&cli.raw_command(&args)));
+    // On a terminal, suggested commands name morpheus by its path unless it is in PATH.
+    let morpheus = built_binary("morpheus");
+    let path = format!("{}:{}", morpheus.parent().unwrap().display(), std::env::var("PATH").unwrap());
+    let mut plant = PtySession::start(with_controlling_terminal(&cli.raw_command(&args)).env("PATH", path));
     plant.wait_for_text("grove-node-3");
     plant.press_ctrl_c();
     let (status, rendered) = plant.wait_with_output();
@@ -73,7 +76,7 @@ fn status_watch_shows_changes_until_ctrl_c() {
     watch.wait_for_text("grove-node-1");
     let node = cli.processes().into_iter().filter(|(_, command)| command.contains("grove-node-1"));
     node.for_each(|(pid, _)| signal(pid, Signal::KILL));
-    watch.wait_for_text("unreachable");
+    watch.wait_for_text("stopped");
     let (code, result) = cli.run(&["events", "grove"]);
     assert_eq!((code, &result["unreachable"][0]), (Some(1), &"grove-node-1".into()), "{result:#}");
     watch.press_ctrl_c();

@@ -1,9 +1,8 @@
 //! An installed morpheus chooses the agent and nats-server for its nodes, without an option that names a file.
 //!
-//! The nodes have this machine's architecture, unless `FOREST_TEST_ARM64` names a directory with arm64 builds of
-//! `forest-agent` and `nats-server-VERSION`. That needs qemu-user as a binfmt_misc handler. Upgrades are then
-//! only planned, because the agent would find the emulator in `/proc/PID/exe` and replace that.
+//! The nodes that run have this machine's architecture. The binaries for the other one consist of an ELF header.
 
+use std::env::consts::ARCH;
 use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
@@ -11,7 +10,7 @@ use std::path::{Path, PathBuf};
 use forest_tests::cloud::cli_host::{run_command, stripped_agent_binary, wait_for_output};
 use forest_tests::cloud::{CapturedCommandOutput, CloudServerSimulationMode};
 use forest_tests::command::RunningCommand;
-use forest_tests::executables::{built_binary, copy_executable, write_script};
+use forest_tests::executables::{built_binary, copy_executable};
 use forest_tests::nats::{self, OLDEST_SUPPORTED_VERSION};
 use forest_tests::wait::wait_until;
 
@@ -26,29 +25,24 @@ const ARCHITECTURES: [(&str, u8, &str); 2] = [("x86_64", 62, "cx23"), ("aarch64"
 /// morpheus with the layout of a release, and with nats-servers in its cache of downloads.
 struct InstalledRelease {
     home: PathBuf,
-    /// The architecture whose binaries run. Those for the other one only have its ELF header.
-    architecture: &'static str,
 }
 
 impl InstalledRelease {
     fn new(home: &Path) -> Self {
-        let arm64_dir = std::env::var_os("FOREST_TEST_ARM64").map(PathBuf::from);
-        let architecture = if arm64_dir.is_some() { "aarch64" } else { std::env::consts::ARCH };
         for dir in ["release/bin", "release/lib/morpheus", ".cache/morpheus"] {
             fs::create_dir_all(home.join(dir)).unwrap();
         }
         copy_executable(&built_binary("morpheus"), &home.join("release/bin/morpheus"));
         symlink("release/bin/morpheus", home.join("morpheus")).unwrap();
-        for (dir, name, native) in [
+        for (dir, name, source) in [
             ("release/lib/morpheus", "forest-agent".to_owned(), stripped_agent_binary()),
             (".cache/morpheus", format!("nats-server-{}", nats::NEWEST_VERSION), nats::server()),
             (".cache/morpheus", format!("nats-server-{OLDEST_SUPPORTED_VERSION}"), nats::oldest_supported()),
         ] {
-            let source = arm64_dir.as_ref().map_or(native, |dir| dir.join(&name));
             for (suffix, machine, _) in ARCHITECTURES {
                 let path = home.join(dir).join(format!("{name}-{suffix}"));
                 copy_executable(&source, &path);
-                if suffix != architecture {
+                if suffix != ARCH {
                     // Without segments and sections, not even an emulator starts the file.
                     let mut header = fs::read(&source).unwrap()[..64].to_vec();
                     header[ELF_MACHINE_OFFSET] = machine;
@@ -57,7 +51,7 @@ impl InstalledRelease {
                 }
             }
         }
-        Self { home: home.to_owned(), architecture }
+        Self { home: home.to_owned() }
     }
 
     fn morpheus(&self) -> PathBuf {
@@ -65,7 +59,7 @@ impl InstalledRelease {
     }
 
     fn agent_path(&self) -> PathBuf {
-        self.home.join(format!("release/lib/morpheus/forest-agent-{}", self.architecture))
+        self.home.join(format!("release/lib/morpheus/forest-agent-{ARCH}"))
     }
 
     /// Changes the bundled agent, as the installation of a newer release would.
@@ -78,15 +72,12 @@ impl InstalledRelease {
     /// agent that the forest must have afterwards.
     fn upgrade(&self, run: impl Fn(&str) -> CapturedCommandOutput) -> Vec<u8> {
         let dry_run = run("upgrade grove --bundled-agent --engine-version 2.99.0 --dry-run");
-        let go_architecture = if self.architecture == "aarch64" { "arm64" } else { "amd64" };
+        let go_architecture = if ARCH == "aarch64" { "arm64" } else { "amd64" };
         assert!(dry_run.stderr.contains(&format!("v2.99.0-linux-{go_architecture}.tar.gz")), "{dry_run:?}");
-        assert!(dry_run.stderr.contains(&format!("forest-agent-{}", self.architecture)), "{dry_run:?}");
-        if self.architecture == std::env::consts::ARCH {
-            self.update_agent();
-            let line =
-                format!("upgrade grove --bundled-agent --engine-version {} --json", nats::NEWEST_VERSION);
-            assert_eq!(run(&line).json()["engines"][0]["after"], nats::NEWEST_VERSION);
-        }
+        assert!(dry_run.stderr.contains(&format!("forest-agent-{ARCH}")), "{dry_run:?}");
+        self.update_agent();
+        let line = format!("upgrade grove --bundled-agent --engine-version {} --json", nats::NEWEST_VERSION);
+        assert_eq!(run(&line).json()["engines"][0]["after"], nats::NEWEST_VERSION);
         fs::read(self.agent_path()).unwrap()
     }
 
@@ -133,8 +124,7 @@ fn cloud_forest_is_applied_upgraded_and_replaced_with_the_binaries_of_a_release(
         run_command(cli.command_with_binary(&release.morpheus(), &[]).args(line.split(' ')))
             .assert_exit_code(0)
     };
-    let (_, _, server_type) =
-        ARCHITECTURES.into_iter().find(|(name, ..)| *name == release.architecture).unwrap();
+    let (_, _, server_type) = ARCHITECTURES.into_iter().find(|(name, ..)| *name == ARCH).unwrap();
     release.write_spec(&format!("nodes: 1\nhetzner: {{ server_type: {server_type} }}"));
     cloud.api.project().capacity.clear();
     run("apply -f spec.yaml --yes");
@@ -159,10 +149,6 @@ fn cloud_forest_is_applied_upgraded_and_replaced_with_the_binaries_of_a_release(
 fn ssh_forest_is_applied_upgraded_replaced_and_grown_with_the_binaries_of_a_release() {
     let machines = machines_with_share(3);
     let release = InstalledRelease::new(machines.home.path());
-    for n in 1..=3 {
-        let uname = format!("#!/bin/sh\necho {}\n", release.architecture);
-        write_script(&machines.disk_path(n, "usr-local-bin/uname"), &uname);
-    }
     let run = |line: &str| {
         run_command(machines.command(release.morpheus().to_str().unwrap()).args(line.split(' ')))
             .assert_exit_code(0)

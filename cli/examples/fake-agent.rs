@@ -2,7 +2,8 @@
 //! and `/health`, starts a child process that outlives it, and serves `/varz`. It does not run NATS.
 //!
 //! Environment variables inject faults. `FAKE_WARN` names a node on which one check never passes, and `FAKE_EXIT` names
-//! a node whose agent exits immediately. `FAKE_CPU` sets the CPU load that every engine reports.
+//! a node whose agent exits immediately. `FAKE_CPU` sets the CPU load that every engine reports. If the file
+//! `stale-reports` in the node's state directory holds a number, that many health reports have a warning.
 
 use std::error::Error;
 use std::io::{BufRead, BufReader, Write};
@@ -67,8 +68,10 @@ async fn run() -> AnyResult<ExitCode> {
     let _lock = SingleInstanceLock::acquire(&state_dir.join("agent.lock"))?;
     let engine_pid = ensure_engine(&state_dir, &runtime_dir)?;
     register_node(&config)?;
-    serve(&config.string_at("listen.monitor"), varz_body(&config))?;
-    serve(&config.string_at("listen.health"), health_body(&config, engine_pid))?;
+    let varz = varz_body(&config);
+    serve(&config.string_at("listen.monitor"), move || varz.clone())?;
+    let health_address = config.string_at("listen.health");
+    serve(&health_address, move || health_body(&config, engine_pid))?;
     log_and_exit_code("fake agent is up", 0);
     term.recv().await;
     kill_process(to_pid(engine_pid), Signal::TERM)?;
@@ -139,9 +142,16 @@ fn varz_body(_config: &AgentConfigFile) -> Value {
     json!({"port": 4222, "cpu": cpu, "mem": 10_485_760, "connections": 2})
 }
 
+/// Counts down the number in the file `stale-reports`, and returns whether it was above zero.
+fn take_stale_report(config: &AgentConfigFile) -> bool {
+    let file = Path::new(&config.string_at("state_dir")).join("stale-reports");
+    let count: u32 = std::fs::read_to_string(&file).unwrap_or_default().parse().unwrap_or_default();
+    count > 0 && std::fs::write(&file, (count - 1).to_string()).is_ok()
+}
+
 fn health_body(config: &AgentConfigFile, engine_pid: i32) -> Value {
     let node = config.string_at("node_id");
-    let is_unhealthy = env_equals("FAKE_WARN", &node);
+    let is_unhealthy = env_equals("FAKE_WARN", &node) || take_stale_report(config);
     let passing_check = |unit: &str| json!([{"status": "pass", "time": "2026-11-22T20:16:55Z", "observedValue": 1, "observedUnit": unit}]);
     let failing_check = json!([{"status": "warn", "time": "2026-11-22T20:16:55Z", "observedValue": null, "observedUnit": "nodes",
                       "reason": "jetstream_no_leader", "output": "the meta group has no leader"}]);
@@ -165,13 +175,13 @@ fn health_body(config: &AgentConfigFile, engine_pid: i32) -> Value {
     })
 }
 
-/// Starts a thread that responds to every HTTP request at `address` with `body`.
-fn serve(address: &str, body: Value) -> AnyResult<()> {
+/// Starts a thread that responds to every HTTP request at `address` with the result of `body`.
+fn serve(address: &str, body: impl Fn() -> Value + Send + 'static) -> AnyResult<()> {
     let listener = TcpListener::bind(address)?;
     std::thread::spawn(move || {
         for stream in listener.incoming().flatten() {
             // A write error only means that the client has disconnected.
-            let _ = respond(stream, &body.to_string());
+            let _ = respond(stream, &body().to_string());
         }
     });
     Ok(())

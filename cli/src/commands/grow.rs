@@ -1,11 +1,14 @@
 //! `morpheus grow`: reports the load of a forest and adds nodes.
 
+use std::time::Duration;
+
 use clap::Args;
 use forest_core::health::HealthStatus;
 use forest_core::id::ForestId;
 use forest_core::reason::Reason;
 use forest_core::registry::Registry;
 use forest_core::time;
+use forest_core::wait::Poller;
 use jiff::Timestamp;
 use serde_json::json;
 
@@ -28,6 +31,10 @@ use crate::ui::{CliCommandResult, pluralize};
 
 /// Default average CPU load, in percent, above which a forest counts as highly loaded.
 pub(super) const DEFAULT_CPU_THRESHOLD: f64 = 80.0;
+/// Maximum wait for the other nodes to notice that a node has started. A warning that lasts longer is reported.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(15);
+/// Interval between health probes.
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Arguments of `morpheus grow`.
 #[derive(Debug, Args)]
@@ -97,8 +104,15 @@ impl ExistingForestCommand for GrowForestArgs {
         let mut reasons = Vec::new();
         let outcome = operation.add_nodes(self, &mut reasons).await?;
         let problem = outcome.as_ref().and_then(|outcome| outcome.to_error(&operation.steps.resume_command));
+        let report = match outcome.is_some() && problem.is_none() {
+            true => operation.probe_settled_load().await,
+            false => operation.probe_load().await,
+        };
         // The original failure is more useful than the failure to probe the forest afterwards.
-        let mut report = operation.probe_load().await.map_err(|err| problem.clone().unwrap_or(err))?;
+        let mut report = report.map_err(|err| problem.clone().unwrap_or(err))?;
+        if outcome.is_some() && !self.auto {
+            report = report.without_load_advice();
+        }
         report.reasons.append(&mut reasons);
         let output = operation.build_output(report, outcome.as_slice(), problem).await;
         Ok(output.with_always_json(self.auto))
@@ -221,6 +235,21 @@ impl<P: MachineProvisioning + ProviderExtras> GrowOrRepairContext<'_, P> {
         Ok(report::grow_report(self.steps.forest.as_str(), &probes, self.threshold).with_absent(nodes.absent))
     }
 
+    /// Like [`Self::probe_load`], but first lets the warnings about a node that has just started clear, because each
+    /// agent reports the result of its last periodic check. They cannot clear while a node is down.
+    pub(super) async fn probe_settled_load(&self) -> Result<GrowCommandReport, CliError> {
+        let timeout = self.steps.timeout.unwrap_or(SETTLE_TIMEOUT).min(SETTLE_TIMEOUT);
+        let poller = Poller::new(timeout, POLL_INTERVAL);
+        loop {
+            let report = self.probe_load().await?;
+            let may_improve =
+                report.problems.has_transient_problem && report.reachable_nodes == report.total_nodes;
+            if !may_improve || !poller.pause().await {
+                return Ok(report);
+            }
+        }
+    }
+
     /// Decides how many nodes to add. With `grow --auto`, it appends the explanation to `reasons`.
     async fn count_nodes_to_add(
         &self,
@@ -317,11 +346,8 @@ fn render_report(report: &GrowCommandReport) -> String {
     for reason in &report.reasons {
         text.push_str(&format!("\n- {reason}"));
     }
-    if report.cpu_high {
-        text.push_str(&format!(
-            "\nthe load is high; add a node with `morpheus grow {} --nodes 1`",
-            report.forest_id
-        ));
+    if let Some(remedy) = &report.problems.high_load_remedy {
+        text.push_str(&format!("\nthe load is high; {remedy}"));
     }
     text
 }

@@ -12,7 +12,7 @@ use forest_core::streams::ServerOperation;
 use forest_core::wait::Poller;
 use jiff::Timestamp;
 
-use super::grow::{DEFAULT_CPU_THRESHOLD, GrowOrRepairContext, parse_percent};
+use super::grow::{DEFAULT_CPU_THRESHOLD, GrowOrRepairContext, POLL_INTERVAL, parse_percent};
 use crate::args::{self, DataSafetyArgs, TimeoutArg};
 use crate::converge::StepContext;
 use crate::error::CliError;
@@ -28,7 +28,6 @@ use crate::ui::CliCommandResult;
 
 /// Default wait for a forest to become healthy after a repair.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Arguments of `morpheus repair`.
 #[derive(Debug, Args)]
@@ -38,7 +37,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 pub struct RepairForestArgs {
     /// Name of the forest; optional if there is a default (see `morpheus use`)
     pub forest: String,
-    /// Average CPU load, in percent, above which the final report calls the load high
+    /// Average CPU load, in percent, above which the JSON report calls the load high
     #[arg(long, value_name = "PERCENT", default_value_t = DEFAULT_CPU_THRESHOLD, value_parser = parse_percent)]
     pub threshold: f64,
     /// How long to wait until no node fails its health checks, and then until the replicas have caught up
@@ -94,12 +93,13 @@ impl ExistingForestCommand for RepairForestArgs {
         let error = error.or_else(|| regression_error(&data_safety));
         if error.is_none() {
             // The first report still has the warnings from before the replicas caught up.
-            report = wait_for_recovery(&operation).await?;
+            report = operation.probe_settled_load().await?;
         }
         let data_notes = data_safety.render();
         report.data_safety = Some(data_safety);
         let is_repaired = error.is_none() && report.reachable_nodes == report.total_nodes;
-        let mut output = operation.build_output(report, outcome.as_slice(), error).await;
+        let mut output =
+            operation.build_output(report.without_load_advice(), outcome.as_slice(), error).await;
         output.text.push_str(&data_notes);
         if is_repaired {
             output.text.push_str(&format!("\nrepair of {} finished: all nodes are running", record.id));
@@ -163,7 +163,13 @@ async fn wait_for_recovery<P: MachineProvisioning + ProviderExtras>(
             Some(node) if !poller.has_timed_out() => {
                 progress.set_status(&node.node_id, "recovering");
             }
-            _ => return Ok(report),
+            Some(_) => return Ok(report),
+            None => {
+                for node in &report.nodes {
+                    progress.finish_if_shown(&node.node_id, "recovered");
+                }
+                return Ok(report);
+            }
         }
         poller.pause().await;
     }

@@ -133,6 +133,10 @@ pub(super) async fn wait_for_nodes<P: ForestAccess>(
         }
         let any_reachable = unreachable.len() < forest.nodes.targets.len();
         if pending.is_empty() && (unreachable.is_empty() || revoked.is_none() && any_reachable) {
+            let nodes = forest.nodes.targets.iter().map(|target| target.node.to_string());
+            for node in nodes.filter(|node| !unreachable.contains(node)) {
+                progress.finish_if_shown(&node, "change applied");
+            }
             return None;
         }
         if pending.is_empty() && poller.elapsed() > UNREACHABLE_TIMEOUT {

@@ -6,6 +6,7 @@ use forest_core::health::{
 };
 use forest_core::id::ForestId;
 use forest_core::output::ReportedError;
+use forest_core::reason::Reason;
 use forest_core::streams::{DataSafetyReport, StreamHealthReport};
 use jiff::{SignedDuration, Timestamp};
 use schemars::JsonSchema;
@@ -121,13 +122,17 @@ pub struct GrowCommandReport {
     pub problems: NodeProblemDescriptions,
 }
 
-/// The text about unhealthy and unreachable nodes from which `grow` builds its messages.
+/// The problems of the nodes, from which `grow` builds its messages.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct NodeProblemDescriptions {
     /// Descriptions of the unhealthy nodes, which are included in the reasons that `grow` prints.
     unhealthy_nodes: Vec<String>,
     /// The next step for the first node whose agent does not respond.
     pub unreachable_remedy: Option<String>,
+    /// The next step if the CPU load is high.
+    pub high_load_remedy: Option<String>,
+    /// Whether a node reports a problem that is normal for a few seconds after another node has started.
+    pub has_transient_problem: bool,
 }
 
 /// One node in the output of `grow`.
@@ -348,6 +353,9 @@ pub fn grow_report(forest: &str, probes: &[NodeProbeResult], threshold: f64) -> 
                 .iter()
                 .find(|probe| probe.health.is_err())
                 .map(|probe| super::liveness::remedy(forest, probe.target.node.as_str(), probes)),
+            high_load_remedy: (cpu > threshold)
+                .then(|| format!("add a node with `morpheus grow {forest} --nodes 1`")),
+            has_transient_problem: probes.iter().any(reports_transient_problem),
         },
     }
     .with_reasons()
@@ -375,7 +383,20 @@ impl GrowCommandReport {
         self.with_reasons()
     }
 
+    /// Removes the verdict on the CPU load. Just after nodes have started, the load is that of their catching up, and
+    /// says nothing about the size that the forest needs.
+    pub fn without_load_advice(mut self) -> Self {
+        self.reasons = self.describe_health();
+        self.problems.high_load_remedy = None;
+        self
+    }
+
     fn with_reasons(mut self) -> Self {
+        self.reasons = [self.describe_load(), self.describe_health()].concat();
+        self
+    }
+
+    fn describe_load(&self) -> Vec<String> {
         let comparison = if self.cpu_high { "above" } else { "not above" };
         let unauthenticated =
             self.nodes.iter().filter(|node| node.cpu_percent.is_some() && !node.load_authenticated);
@@ -398,15 +419,25 @@ impl GrowCommandReport {
                 "the figures of {nodes} do not count, because the monitoring port is not authenticated"
             ));
         }
+        reasons
+    }
+
+    fn describe_health(&self) -> Vec<String> {
+        let mut reasons = Vec::new();
         let unreachable: Vec<&str> =
             self.nodes.iter().filter(|node| !node.reachable).map(|node| node.node_id.as_str()).collect();
         if !unreachable.is_empty() {
             reasons.push(format!("unreachable nodes: {}", unreachable.join(", ")));
         }
         reasons.extend(self.problems.unhealthy_nodes.iter().cloned());
-        self.reasons = reasons;
-        self
+        reasons
     }
+}
+
+fn reports_transient_problem(probe: &NodeProbeResult) -> bool {
+    let Ok(health) = &probe.health else { return false };
+    let unsettled = health.report.checks.iter().into_iter().filter(|(_, check)| !check.is_settled());
+    unsettled.filter_map(|(_, check)| check.reason.as_ref()?.known()).any(Reason::is_transient)
 }
 
 /// Describes a node that responds but is unhealthy, including the cause.

@@ -160,6 +160,13 @@ impl ProgressReporter {
         }
     }
 
+    /// Like [`Self::finish`], but prints nothing for a node that has no line because it never had to wait.
+    pub fn finish_if_shown(&mut self, node: &str, message: &str) {
+        if self.lines.contains_key(node) {
+            self.finish(node, message);
+        }
+    }
+
     /// Shows the final result for `node`. On a terminal, a permanent line replaces the spinner.
     pub fn finish(&mut self, node: &str, message: &str) {
         self.last_advance = Instant::now();

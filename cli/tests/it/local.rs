@@ -192,6 +192,22 @@ fn repair_restarts_dead_agents_and_leaves_running_ones_alone() {
 }
 
 #[test]
+fn repair_reports_only_warnings_that_last_and_gives_no_advice_on_the_load() {
+    let home = TempHome::new();
+    run_command(home.plant_command(&["--name", "grove"]).env("FAKE_CPU", "95")).assert_exit_code(0);
+    let repair = |stale_reports: &str, timeout: &str| {
+        let file = home.state_dir().join("forests/grove/grove-node-1/state/stale-reports");
+        std::fs::write(file, stale_reports).unwrap();
+        home.run(&["repair", "grove", "--timeout", timeout]).assert_exit_code(0).stdout
+    };
+    let recovered = repair("10", "1m");
+    assert!(!recovered.contains("warn") && !recovered.contains("load"), "{recovered}");
+    let lasting = repair("1000", "1s");
+    assert!(lasting.contains("grove-node-1 has a warning"), "{lasting}");
+    assert!(home.run(&["grow", "grove"]).stdout.contains("the load is high; add a node"));
+}
+
+#[test]
 fn teardown_stops_a_nats_server_that_outlived_its_killed_agent() {
     let home = TempHome::new();
     home.run_plant(&["--name", "grove"]).assert_exit_code(0);

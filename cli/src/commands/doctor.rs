@@ -28,9 +28,7 @@ use crate::forest::probe::{NodeProbeAddress, NodeProbeHttpClient, NodeProbeResul
 use crate::forest::provider::{LogQuery, NodeAccess};
 use crate::forest::record::{self, ForestRegistryRecord};
 use crate::forest::streams::reported_stream_health;
-use crate::provider::{
-    CliCommandContext, ExistingForestCommand, open_configured_registry, stopped_forest_error,
-};
+use crate::provider::{CliCommandContext, ExistingForestCommand, open_configured_registry};
 use crate::registry_client::RegistryClient;
 use crate::ui::{CliCommandResult, pluralize, print_stderr};
 
@@ -93,11 +91,12 @@ impl ExistingForestCommand for DoctorArgs {
         }
         .findings();
         if forest.record.status == record::ForestLifecycleStatus::Active
-            && provider.is_stopped(&forest.record.id)
+            && let Some(shutdown) = provider.detect_shutdown(&forest.record.id)
         {
             let unreachable = Some(Reason::AgentUnreachable.into());
             for finding in findings.iter_mut().filter(|finding| finding.reason == unreachable) {
-                finding.next = stopped_forest_error(&self.forest).message;
+                finding.message = shutdown.describe(&self.forest);
+                finding.next = shutdown.remedy(&self.forest);
             }
         }
         let Some(path) = &self.bundle else {

@@ -41,7 +41,8 @@ impl ExistingForestCommand for ExportSpecArgs {
         record: ForestRegistryRecord<P::Binaries>,
         _: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
-        let spec = current_spec(&ForestWithNodeAddresses::locate(provider, &registry, record).await).await?;
+        let forest = ForestWithNodeAddresses::locate(provider, &registry, record).await;
+        let spec = current_spec(&forest, &registry).await?;
         let text = to_yaml(&spec).map_err(|err| {
             CliError::new(
                 Reason::ConfigInvalid,

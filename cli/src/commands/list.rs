@@ -52,11 +52,11 @@ pub(super) fn run(cx: &CliCommandContext<'_>) -> Result<CliCommandResult, CliErr
 /// Returns the status column of `morpheus list`: the lifecycle status, or how many nodes are running if an active
 /// forest is partly or fully stopped.
 fn status_column(forest: &ForestListing) -> Option<String> {
-    match (forest.status.as_deref(), forest.running) {
-        (Some("active"), Some(0)) => Some("stopped".to_owned()),
-        (Some("active"), Some(running)) if running < forest.nodes => {
+    match (forest.status.as_deref(), forest.shutdown, forest.running) {
+        (Some("active"), Some(shutdown), _) => Some(shutdown.label().to_owned()),
+        (Some("active"), None, Some(running)) if running < forest.nodes => {
             Some(format!("{running} of {} running", forest.nodes))
         }
-        (status, _) => status.map(str::to_owned),
+        (status, ..) => status.map(str::to_owned),
     }
 }

@@ -24,8 +24,9 @@ use crate::forest::provider::NodeAccess;
 use crate::forest::readiness::{clock_skew_check, describe_root_cause};
 use crate::forest::record::{self, ForestRegistryRecord};
 use crate::forest::report::{self, OrphanedResource, StatusReport};
+use crate::forest::shutdown::ForestShutdown;
 use crate::forest::streams::{reported_stream_health, unmanaged_stream_inventory};
-use crate::provider::{CliCommandContext, ExistingForestCommand, run_on_forest, stopped_forest_error};
+use crate::provider::{CliCommandContext, ExistingForestCommand, run_on_forest};
 use crate::sanitize;
 use crate::ui::table::{or_dash, render_table};
 use crate::ui::{CliCommandResult, suggestions};
@@ -109,8 +110,12 @@ impl ExistingForestCommand for StatusArgs {
         let report = report::status_report(name, &forest.record.provider, &probes, forest.nodes.orphans);
         let report = report.with_absent(forest.nodes.absent).with_stream_health(stream_health);
         let is_active = forest.record.status == record::ForestLifecycleStatus::Active;
-        if is_active && headline.nodes_up == 0 && provider.is_stopped(&forest.record.id) {
-            return Ok(render_stopped(&StatusReport { stopped: true, ..report }));
+        if is_active
+            && headline.nodes_up == 0
+            && let Some(shutdown) = provider.detect_shutdown(&forest.record.id)
+        {
+            let stopped = shutdown == ForestShutdown::Stopped;
+            return Ok(render_shutdown(&StatusReport { stopped, ..report }, shutdown));
         }
         let client_hint = match format_client_hint(&report.client_urls) {
             client_hint if client_hint.is_empty() => format!("\n\nclients:  morpheus connect {name}"),
@@ -243,12 +248,12 @@ fn render_status(
     CliCommandResult::new(report, text).with_error(problem)
 }
 
-fn render_stopped(report: &StatusReport) -> CliCommandResult {
-    let rows =
-        report.nodes.iter().map(|node| vec![node.node_id.clone(), node.ip.clone(), "stopped".to_owned()]);
+fn render_shutdown(report: &StatusReport, shutdown: ForestShutdown) -> CliCommandResult {
+    let label = shutdown.label();
+    let rows = report.nodes.iter().map(|node| vec![node.node_id.clone(), node.ip.clone(), label.to_owned()]);
     let text =
-        format!("{}: stopped\n{}", report.forest_id, render_table(&["node", "address", "health"], rows));
-    CliCommandResult::new(report, text).with_error(Some(stopped_forest_error(&report.forest_id)))
+        format!("{}: {label}\n{}", report.forest_id, render_table(&["node", "address", "health"], rows));
+    CliCommandResult::new(report, text).with_error(Some(shutdown.to_error(&report.forest_id)))
 }
 
 /// Returns a new line about a recent crash on a node of `forest`. No health check shows it after the recovery.

@@ -43,7 +43,7 @@ impl ExistingForestCommand for StopForestArgs {
         let id = &record.id;
         require_local::<P>(id, &format!("to restart its engines, run `morpheus restart {id}`"))?;
         let forest = ForestWithNodeAddresses::locate_live(provider, id).await?;
-        let was_stopped = provider.is_stopped(id);
+        let was_stopped = provider.detect_shutdown(id).is_some();
         let nodes = if was_stopped { Vec::new() } else { node_names(&record.members) };
         let guard = forest.guard_data(ServerOperation::Stop { nodes }, self.safety, cx.ui).await;
         if let Some(dry_run) = guard.approve(cx.ui)? {

@@ -20,7 +20,7 @@ use crate::forest::probe::{NodeProbeAddress, NodeProbeHttpClient};
 use crate::forest::provider::{LogQuery, NodeAccess};
 use crate::forest::record::{ForestLifecycleStatus, ForestRegistryRecord};
 use crate::forest::report::NodeWithoutAddress;
-use crate::provider::{CliCommandContext, ExistingForestCommand, stopped_forest_error};
+use crate::provider::{CliCommandContext, ExistingForestCommand};
 use crate::sanitize;
 use crate::ui::{CliCommandResult, Ui};
 use tasks::DashboardBackgroundResult;
@@ -136,8 +136,10 @@ impl ExistingForestCommand for WatchDashboardArgs {
         cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
         let forest = record.id.clone();
-        if record.status == ForestLifecycleStatus::Active && provider.is_stopped(&forest) {
-            return Err(stopped_forest_error(forest.as_str()));
+        if record.status == ForestLifecycleStatus::Active
+            && let Some(shutdown) = provider.detect_shutdown(&forest)
+        {
+            return Err(shutdown.to_error(forest.as_str()));
         }
         let located = ForestWithNodeAddresses::locate(provider, &registry, record).await.nodes;
         let nodes = DashboardNodeList { targets: located.targets, absent: located.absent };

@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use forest_core::binary::EngineKind;
 use forest_core::health::HealthReport;
 use forest_core::reason::Reason;
+use forest_core::registry::Registry;
 use forest_core::spec::ForestSpec;
 use forest_core::version::NatsVersion;
 
@@ -58,19 +59,24 @@ impl<P: ProviderExtras> StepContext<'_, P> {
 }
 
 /// Returns the forest's stored spec with its actual nodes and version. A node can also leave or be upgraded through its
-/// own agent, which cannot sign the spec.
+/// own agent, which cannot sign the spec. If no node responds and the spec names no version, the version is the one that
+/// the nodes last registered.
 ///
 /// # Errors
 /// Returns a [`CliError`] if the signed document cannot be verified.
 pub(crate) async fn current_spec<P: NodeAccess + ProviderExtras>(
     forest: &ForestWithNodeAddresses<'_, P>,
+    registry: &Registry,
 ) -> Result<ForestSpec, CliError> {
     let (document, reports) = forest.read_newest_document().await?;
     let mut spec = document.spec;
     describe_nodes(forest.provider, &forest.record, &mut spec)?;
     let mut versions = server_versions(&reports);
-    if spec.engine.kind == Some(EngineKind::NatsServer) && !versions.is_empty() {
-        spec.engine.version = versions.pop_last();
+    if spec.engine.kind == Some(EngineKind::NatsServer) {
+        spec.engine.version = versions
+            .pop_last()
+            .or(spec.engine.version)
+            .or_else(|| registry.engine_version(&forest.record.id));
     }
     Ok(spec)
 }

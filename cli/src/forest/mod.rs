@@ -34,6 +34,7 @@ pub(crate) mod revoke;
 pub mod rotation;
 pub(crate) mod server_download;
 pub(crate) mod shrink;
+pub mod shutdown;
 mod signed_document;
 pub(crate) mod startup_phase;
 pub(crate) mod streams;

@@ -24,6 +24,7 @@ use super::plant_preview::{CloudPlantPreview, PlannedMachineInstall};
 use super::probe::NodeProbeHttpClient;
 use super::record::{ForestBinariesSpec, ForestRegistryRecord, NewForestSettings};
 use super::server_download::NatsServerDownloader;
+use super::shutdown::ForestShutdown;
 use super::teardown::NodeOutcome;
 use super::wait::NodeAwaitingReadiness;
 use crate::args;
@@ -120,9 +121,9 @@ pub(crate) trait ForestAccess: Sized {
         record: &ForestRegistryRecord<Self::Binaries>,
     ) -> NodeDiscoveryResult;
 
-    /// Returns whether the forest is known to have no running process. That is never known of remote machines.
-    fn is_stopped(&self, _: &ForestId) -> bool {
-        false
+    /// Returns how the forest's processes ended, if none is running. That is never known of remote machines.
+    fn detect_shutdown(&self, _: &ForestId) -> Option<ForestShutdown> {
+        None
     }
 
     /// Returns troubleshooting advice for a machine that does not respond.

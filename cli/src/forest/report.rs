@@ -18,6 +18,7 @@ use super::plant_preview::{CloudPlantPreview, PlannedMachineInstall};
 use super::probe::NodeProbeResult;
 use super::readiness::describe_root_cause;
 use super::record::node_number;
+use super::shutdown::ForestShutdown;
 use super::teardown::NodeOutcome;
 use super::upgrade_check::ServerVersionChange;
 use crate::error::CliError;
@@ -38,6 +39,9 @@ pub struct ForestListing {
     pub nodes: usize,
     /// Number of nodes with a running agent. It is `null` for a remote forest.
     pub running: Option<usize>,
+    /// How the processes of a local forest ended, if none is running.
+    #[serde(skip)]
+    pub shutdown: Option<ForestShutdown>,
 }
 
 /// The output of `status`.
@@ -47,7 +51,7 @@ pub struct StatusReport {
     /// The forest's overall health: `pass` if all nodes pass and no stream or store has a problem, `fail` without a
     /// working majority, otherwise `warn`.
     pub status: HealthStatus,
-    /// Whether this is a local forest that has no running process, as after `morpheus stop` or a reboot.
+    /// Whether this is a local forest that was stopped, as by `morpheus stop` or a reboot. It is false after a crash.
     pub stopped: bool,
     /// The provider of the forest's machines.
     pub provider: String,

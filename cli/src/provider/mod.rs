@@ -295,25 +295,17 @@ async fn run_on_local_forest(
     let running = record.members.iter().find(|node| local.is_agent_running(&id, node));
     let server = running.and_then(|node| record.address(node)).map(|ip| (ip, 4222).into());
     cx.ui.set_forest_reach(ForestReach::Local(server));
-    let is_stopped =
-        record.status == ForestLifecycleStatus::Active && running.is_none() && local.is_stopped(&id);
-    let explain = |error: CliError| match error.reason {
-        Reason::AgentUnreachable | Reason::DataAtRisk if is_stopped => {
-            CliError::new(error.reason, format!("{error}\nnote: {}", stopped_forest_error(id.as_str())))
+    let may_be_down = record.status == ForestLifecycleStatus::Active && running.is_none();
+    let shutdown = if may_be_down { local.detect_shutdown(&id) } else { None };
+    let explain = |error: CliError| match (error.reason, shutdown) {
+        (Reason::AgentUnreachable | Reason::DataAtRisk, Some(shutdown)) => {
+            CliError::new(error.reason, format!("{error}\nnote: {}", shutdown.to_error(id.as_str())))
         }
         _ => error,
     };
     let mut result = command.run(local, registry, record, cx).await.map_err(explain)?;
     result.error = result.error.take().map(explain);
     Ok(result)
-}
-
-/// Returns the error for a local forest that has no running process.
-pub(crate) fn stopped_forest_error(forest: &str) -> CliError {
-    CliError::new(
-        Reason::NotHealthy,
-        format!("forest {forest} is stopped; start it with `morpheus start {forest}`"),
-    )
 }
 
 /// Runs a command on the forest `name` as its provider knows it, because the registry may be forged or unreadable. The
@@ -439,9 +431,10 @@ pub(crate) fn list_forests(
         None => Vec::new(),
     };
     for (forest, local) in forests.iter_mut().zip(local.iter().cycle()) {
-        forest.running = forest.forest_id.parse().ok().map(|id| {
-            local.nodes_with_directory(&id).iter().filter(|node| local.is_agent_running(&id, node)).count()
-        });
+        let Ok(id) = forest.forest_id.parse::<ForestId>() else { continue };
+        let nodes = local.nodes_with_directory(&id);
+        forest.running = Some(nodes.iter().filter(|node| local.is_agent_running(&id, node)).count());
+        forest.shutdown = local.detect_shutdown(&id);
     }
     match open_configured_registry(cx).and_then(|client| client.map(|client| client.read()).transpose()) {
         Ok(registry) => forests.extend(registry.iter().flat_map(summarize_forests)),
@@ -490,6 +483,7 @@ fn summarize_forest(registry: &Registry, id: &ForestId) -> ForestListing {
         created_at: text("created_at"),
         nodes: forest_members(registry, id).map_or_else(|| registry.entries(id).len(), |nodes| nodes.len()),
         running: None,
+        shutdown: None,
     }
 }
 

@@ -33,6 +33,11 @@ fn stopped_forest_is_shown_as_stopped_and_starts_with_the_pasted_suggestion() {
     assert_matches_schema("action", &stopped.json());
     assert_eq!(home.pids_using("forests/grove/"), [0; 0]);
     assert!(home.run(&["stop", "grove"]).assert_exit_code(0).stdout.contains("already stopped"));
+    // A power cut leaves the records of an earlier boot behind.
+    let records = home.state_dir().join("forests/grove/grove-node-1/run/children.json");
+    std::fs::write(records, r#"{"children": {"engine": {"boot_id": "earlier"}}}"#).unwrap();
+    let doctor = home.run(&["doctor", "grove"]).assert_exit_code(4).stdout;
+    assert!(doctor.contains("forest grove is stopped") && !doctor.contains("refused"), "{doctor}");
     assert!(home.run(&["list"]).stdout.contains("stopped"));
     assert!(home.run(&["streams", "grove"]).stderr.contains("`morpheus start grove`"));
 

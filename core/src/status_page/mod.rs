@@ -177,7 +177,7 @@ impl StatusPage<'_> {
             div #headline .panel {
                 div .verdict .info {
                     (StatusTone::Info.render_icon())
-                    div { h1 aria-live="polite" { "Stopped" } p { "The nodes were stopped on request." } }
+                    div { h1 aria-live="polite" { "Stopped" } p { "The nodes were stopped on request or by a reboot." } }
                     p .next-step { small { "Next step" } (self.messages.render("`morpheus start FOREST`")) }
                 }
             }

@@ -13,6 +13,7 @@ use crate::forest::probe::{NodeProbeAddress, NodeProbeHttpClient, NodeProbeResul
 use crate::forest::provider::NodeAccess;
 use crate::forest::record::ForestRegistryRecord;
 use crate::forest::report::NodeWithoutAddress;
+use crate::forest::shutdown::ForestShutdown;
 use crate::forest::streams::unmanaged_stream_inventory;
 use crate::registry_client::RegistryClient;
 use crate::ui::Ui;
@@ -69,7 +70,7 @@ impl<P: NodeAccess> PageDataSource for ForestWithNodeAddresses<'_, P> {
     }
 
     fn is_stopped(&self) -> bool {
-        self.provider.is_stopped(&self.record.id)
+        self.provider.detect_shutdown(&self.record.id) == Some(ForestShutdown::Stopped)
     }
 
     async fn relocate(&self, registry: &Registry) -> Result<Self, CliError> {

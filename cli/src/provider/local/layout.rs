@@ -94,6 +94,11 @@ impl LocalForestNodeDir {
         self.0.join("run")
     }
 
+    /// Returns the file in which the agent records its running child processes.
+    pub fn child_records(&self) -> PathBuf {
+        self.runtime().join("children.json")
+    }
+
     /// Returns the JetStream store directory.
     pub fn data(&self) -> PathBuf {
         self.0.join("data")

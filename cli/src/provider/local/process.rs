@@ -70,6 +70,17 @@ pub fn find_children(node: &LocalForestNodeDir) -> Vec<ProcessPidfdHandle> {
     })
 }
 
+/// Returns whether the node's agent has a record of a child that it started during this boot. An agent deletes the
+/// record when it sees the child exit, so one that outlasts all processes shows that the node did not shut down cleanly.
+pub fn has_recorded_child(node: &LocalForestNodeDir) -> bool {
+    let Ok(boot_id) = proc::boot_id() else { return false };
+    let text = std::fs::read(node.child_records()).unwrap_or_default();
+    let records: serde_json::Value = serde_json::from_slice(&text).unwrap_or_default();
+    records["children"]
+        .as_object()
+        .is_some_and(|children| children.values().any(|child| child["boot_id"] == boot_id))
+}
+
 fn contains(text: &[u8], part: &[u8]) -> bool {
     text.windows(part.len()).any(|window| window == part)
 }

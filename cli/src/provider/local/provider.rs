@@ -34,6 +34,7 @@ use crate::forest::provider::{
 use crate::forest::record::{self, NewForestSettings};
 use crate::forest::report::OrphanedResource;
 use crate::forest::server_download::NatsServerDownloader;
+use crate::forest::shutdown::ForestShutdown;
 use crate::forest::teardown::{NodeOutcome, known_nodes};
 use crate::forest::wait::NodeAwaitingReadiness;
 use crate::forest::{agent_exec, engine_binary, upgrade_check};
@@ -57,8 +58,14 @@ impl ForestAccess for LocalForestProvider {
         &self.registry_client
     }
 
-    fn is_stopped(&self, forest: &ForestId) -> bool {
-        !self.nodes_with_directory(forest).iter().any(|node| self.has_running_process(forest, node))
+    fn detect_shutdown(&self, forest: &ForestId) -> Option<ForestShutdown> {
+        let nodes = self.nodes_with_directory(forest);
+        if nodes.iter().any(|node| self.has_running_process(forest, node)) {
+            return None;
+        }
+        let has_crashed =
+            nodes.iter().any(|node| process::has_recorded_child(&self.layout.node(forest, node)));
+        Some(if has_crashed { ForestShutdown::Crashed } else { ForestShutdown::Stopped })
     }
 
     async fn locate(&self, registry: &Registry, record: &LocalForestRecord) -> NodeDiscoveryResult {

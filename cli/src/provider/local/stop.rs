@@ -31,7 +31,10 @@ impl LocalForestProvider {
         stop_processes(|| process::find_agents(&dir), AGENT_STOP_TIMEOUT, node).await?;
         stop_processes(|| process::find_agent_commands(&dir), CHILD_STOP_TIMEOUT, node).await?;
         // Stop the children that a killed agent left behind. A running agent has stopped its own.
-        stop_processes(|| process::find_children(&dir), CHILD_STOP_TIMEOUT, node).await
+        stop_processes(|| process::find_children(&dir), CHILD_STOP_TIMEOUT, node).await?;
+        // The records of a killed agent would make this stop look like a crash. They do no other harm.
+        let _ = std::fs::remove_file(dir.child_records());
+        Ok(())
     }
 }
 

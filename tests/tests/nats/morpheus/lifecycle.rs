@@ -72,8 +72,13 @@ fn list_and_status_commands_and_confirmation_prompts_reflect_the_actual_cluster_
         let Output { stdout, stderr, .. } = command::run_with_timeout(&mut cli.raw_command(args));
         String::from_utf8([stdout, stderr].concat()).unwrap()
     };
-    assert!(text(&["list"]).contains("stopped"));
+    for args in [&["list"][..], &["status", "grove"], &["doctor", "grove"]] {
+        let output = text(args);
+        assert!(output.contains("crashed") && !output.contains("stopped"), "{output}");
+    }
     assert!(text(&["status", "grove"]).contains("morpheus start grove"));
+    cli.run_ok(&["stop", "grove"]);
+    assert!(text(&["list"]).contains("stopped"));
     // Simulate an interrupted teardown.
     let registry = cli.state.path().join("morpheus/local/registry.json");
     let mut content: Value = serde_json::from_slice(&std::fs::read(&registry).unwrap()).unwrap();

@@ -34,7 +34,10 @@ fn stop_keeps_file_streams_and_refuses_to_lose_a_memory_stream() {
     cli.run_ok(&["plant", "local", "medium", "--name", "grove"]);
     create_with_one_message(&cli, replicated_stream_config("THREE", 3));
     create_with_one_message(&cli, replicated_stream_config("ONE", 1));
+    let spec = cli.run_ok(&["export", "grove"]);
+    assert!(spec["engine"]["version"].is_string(), "{spec:#}");
     cli.run_ok(&["stop", "grove"]);
+    assert_eq!(cli.run_ok(&["export", "grove"]), spec);
     assert_eq!(cli.processes(), []);
     assert_eq!(cli.run(&["status", "grove"]).1["stopped"], true);
     cli.run_ok(&["start", "grove", "--timeout", "5m"]);

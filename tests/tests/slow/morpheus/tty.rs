@@ -76,7 +76,7 @@ fn status_watch_shows_changes_until_ctrl_c() {
     watch.wait_for_text("grove-node-1");
     let node = cli.processes().into_iter().filter(|(_, command)| command.contains("grove-node-1"));
     node.for_each(|(pid, _)| signal(pid, Signal::KILL));
-    watch.wait_for_text("stopped");
+    watch.wait_for_text("crashed");
     let (code, result) = cli.run(&["events", "grove"]);
     assert_eq!((code, &result["unreachable"][0]), (Some(1), &"grove-node-1".into()), "{result:#}");
     watch.press_ctrl_c();

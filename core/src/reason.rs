@@ -452,8 +452,8 @@ reasons! {
     section "Streams and consumers";
     /// A stream exists, but no responding server runs a replica of it.
     StreamOffline = "stream_offline",
-        "bring its machine back and run `morpheus repair FOREST`; the messages are lost if the node is removed, or \
-         if repair recreates a missing cloud machine; if all nodes are up, look for the stream's name in `morpheus \
+        "bring its node back with `morpheus repair FOREST`; the messages are lost if the node is removed, or \
+         recreated without its store; if all nodes are up, look for the stream's name in `morpheus \
          logs FOREST`";
     /// A stream has had no leader for ten seconds, and cannot accept messages.
     StreamLeaderless = "stream_leaderless",

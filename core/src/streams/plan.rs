@@ -99,13 +99,13 @@ impl DataEffectKind {
         match self {
             Self::Blocked => "prevents the operation",
             Self::Unmovable => "cannot move",
-            Self::Lost => "lost",
-            Self::Refilled => "refilled",
-            Self::Stranded => "unavailable until its replicas return",
-            Self::Unavailable => "unavailable",
-            Self::Reconfigured => "reconfigured",
-            Self::ScaledDown => "scaled down",
-            Self::Moved => "moved",
+            Self::Lost => "will be lost",
+            Self::Refilled => "will be refilled",
+            Self::Stranded => "will be unavailable until its replicas return",
+            Self::Unavailable => "will be unavailable",
+            Self::Reconfigured => "will be reconfigured",
+            Self::ScaledDown => "will be scaled down",
+            Self::Moved => "will move",
         }
     }
 }

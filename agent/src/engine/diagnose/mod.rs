@@ -229,8 +229,8 @@ fn generic_exit_fault(evidence: &EngineExitEvidence<'_>, run: &[String]) -> Faul
         .find(is_error_line)
         .or_else(|| run.iter().rev().find(|line| !line.trim().is_empty()));
     let message = match relevant_line {
-        // SIGKILL gives no warning, so the last ordinary line is unrelated to the exit.
-        Some(line) if is_killed && !is_error_line(&line) => exit_summary.clone(),
+        // SIGKILL gives no warning, so even the last error in the log is unrelated to the exit.
+        _ if is_killed => exit_summary.clone(),
         Some(line) => format!("{exit_summary}; from its log: {}", quote_log_line(line)),
         None => format!("{exit_summary}; the engine's log is empty"),
     };

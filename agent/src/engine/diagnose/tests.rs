@@ -238,7 +238,11 @@ fn server_exit_diagnosis_reports_sigkill_and_failure_to_spawn() {
     evidence.spawn_failure = None;
     let killed = LastEngineExit { code: None, signal: Some(9), time: String::new() };
     evidence.exit = Some(&killed);
-    assert!(diagnose(&evidence).message.contains("killed (signal 9)"));
+    let tail =
+        log_tail(&[START_LINE, "[ERR] Error trying to connect to route (attempt 1): connection refused"]);
+    evidence.log_tail = &tail;
+    let message = diagnose(&evidence).message;
+    assert!(message.contains("killed (signal 9)") && !message.contains("route"), "{message}");
 }
 
 #[test]

@@ -141,9 +141,9 @@ fn plan_names_the_consumers_whose_fate_differs_from_that_of_their_stream() {
         vec![consumer("all", ".+x+", 1), consumer("dead", "..x.", 1), consumer("one", "...+", 1), watcher];
     let orders = InventoryStream { consumers, ..stream("ORDERS", ".+x+") };
     let plan = DataSafetyPlan::new(&forest("++x+", vec![orders]), &remove(&[3, 4]));
-    let expected = "lost:\n  ORDERS > dead: it is offline, and its only copy may be on n3\n\
-        scaled down:\n  ORDERS: from 3 to 2 replicas\n\
-        moved:\n  ORDERS > one: moves off n4";
+    let expected = "will be lost:\n  ORDERS > dead: it is offline, and its only copy may be on n3\n\
+        will be scaled down:\n  ORDERS: from 3 to 2 replicas\n\
+        will move:\n  ORDERS > one: moves off n4";
     assert_eq!(plan.render(), expected);
     assert!(plan.approve(false).unwrap_err().to_string().contains("ORDERS > dead"));
     assert_eq!(plan.approve(true), Ok(()));

@@ -70,11 +70,16 @@ fn init_and_plant_succeed_although_no_subaccount_name_ever_resolves() {
     let (cloud, cli) = cloud_with_backing(CloudServerSimulationMode::Machine);
     cloud.dns.set_delays(SubaccountDelays { name: Duration::MAX, ..SubaccountDelays::default() });
     cli.write_config("machine:\n  provider: hetzner\n");
-    let init = cli.run(&["init", "cloud", "--storage-box", "files", "--yes"]).assert_exit_code(0);
-    assert!(!init.stderr.contains("failed to resolve"), "{init:?}");
+    cli.run(&["init", "cloud", "--storage-box", "files", "--yes"]).assert_exit_code(0);
     run_command(&mut plant(&cli, &[])).assert_exit_code(0);
     assert_eq!(values(&cloud, "servers", "/server_type/name"), ["cpx22"]);
     assert_eq!(values(&cloud, "servers", "/image/name"), ["debian-13"]);
+
+    // Unlike `init`, `list` does not wait for a subaccount. It works only as long as the Storage Box's name resolves.
+    cli.run(&["list"]).assert_exit_code(0);
+    cloud.dns.set_delays(NEVER_ACTIVE);
+    let without_fallback = cli.run(&["list"]).assert_exit_code(1);
+    assert!(without_fallback.stderr.contains("failed to resolve"), "{without_fallback:?}");
 }
 
 #[test]
@@ -87,6 +92,8 @@ fn repair_rebuilds_a_server_whose_first_boot_failed_only_if_it_reports_no_store(
     cloud.for_each_machine(|machine| disk = Some(machine.disk_dir().to_owned()));
     let disk = disk.unwrap();
     fs::write(disk.join("etc/morpheus/agent.curl"), "url = \"https://nowhere.test/\"\n").unwrap();
+    // A curl that has already read the real URL would complete the boot once the subaccount is active.
+    wait_for_console(&cloud, "failed to download forest-agent from https://nowhere.test/");
     cloud.dns.set_delays(SubaccountDelays::default());
     let server_ids = values(&cloud, "servers", "/id");
     let rebuilds =

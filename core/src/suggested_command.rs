@@ -112,6 +112,47 @@ pub fn fill_placeholder(text: &str, placeholder: &str, value: &str) -> String {
     })
 }
 
+/// Returns what to run in place of the command `line` if the nodes of `forest` were set up by hand, so that morpheus has
+/// no access to their machines. Returns `None` if the command needs no such access or is not about `forest`.
+#[must_use]
+pub fn equivalent_for_unmanaged_forest(line: &str, forest: &str) -> Option<AdaptedCommand> {
+    const IN_TURN: &str = "one node after another";
+    let arguments: Vec<&str> = line.strip_prefix("morpheus ")?.split(' ').collect();
+    if !arguments.contains(&forest) {
+        return None;
+    }
+    let agent =
+        |command: &str, options: &[&str]| [&["forest-agent", command][..], options].concat().join(" ");
+    let (command, place) = match *arguments.as_slice() {
+        ["connect", _] => return Some("ssh -N -L 4222:127.0.0.1:4222 USER@HOST".to_owned().into()),
+        // For an existing user, this only writes the contexts and shows how to connect.
+        ["connect", _, "--context"] => return Some(format!("morpheus user add {forest} NAME").into()),
+        ["repair", ..] => ("systemctl start forest-agent".to_owned(), "the affected node"),
+        ["logs", _] => ("journalctl -u forest-agent".to_owned(), "the affected node"),
+        ["logs", _, node] => ("journalctl -u forest-agent".to_owned(), node),
+        ["restart", _, node] => (agent("restart", &[]), node),
+        ["restart", ..] => (agent("restart", &[]), IN_TURN),
+        ["grow", ..] => (agent("install", &[]), "a new machine (see docs/node.md)"),
+        ["shrink", _, node, ref options @ ..] => (agent("leave", options), node),
+        ["replace", _, node] => (agent("forget", &[node]), "another node"),
+        ["revoke", _, node] => {
+            (agent("forget", &[node, "--compromised"]), "another node (see docs/revoke.md first)")
+        }
+        // Unlike `teardown`, `uninstall --data` would delete the streams without asking.
+        ["teardown", ..] => (agent("uninstall", &[]), "every node"),
+        ["upgrade", _, "--agent-binary", _] => {
+            (agent("upgrade", &["--agent", "URL", "--agent-sha256", "HEX"]), IN_TURN)
+        }
+        ["upgrade", ..] => (agent("upgrade", &["--engine", "URL", "--engine-sha256", "HEX"]), IN_TURN),
+        // An agent lists its streams only for its own machine and its peers.
+        [command @ ("streams" | "verify"), _, ref options @ ..] => (agent(command, options), "a node"),
+        ["backup", "create", _, ref options @ ..] => (agent("backup create", options), "a node"),
+        ["ssh", _, node, "--", ref command @ ..] => (command.join(" "), node),
+        _ => return None,
+    };
+    Some(AdaptedCommand { line: format!("sudo {command}"), remark: Some(format!("on {place}")) })
+}
+
 /// Quotes `word` so that a POSIX shell reads it as one literal argument.
 #[must_use]
 pub fn quote(word: &str) -> String {

@@ -161,12 +161,14 @@ pub fn run(cli: &AgentCli, environment: &ProcessEnv) -> ExitCode {
     // JSON is read by morpheus, which adapts the commands to its own user.
     if !common.json {
         let is_root = rustix::process::geteuid().is_root();
-        output::set_suggestion_context(AgentSuggestionContext::new(
+        let context = AgentSuggestionContext::new(
             settings.forest.as_str(),
             &common.config,
             environment.is_under_sudo,
             is_root,
-        ));
+        );
+        let registry = RegistryCache::new(&settings).registry();
+        output::set_suggestion_context(context.with_registry(registry.as_deref()));
     }
     settings.engine.user = settings.engine.user.or_else(|| environment.engine_user.clone());
     if settings.engine.user.is_some() && rustix::process::geteuid().is_root() {

@@ -3,7 +3,10 @@
 
 use std::path::Path;
 
-use forest_core::suggested_command::{adapt_commands, fill_placeholder, with_config_option};
+use forest_core::registry::Registry;
+use forest_core::suggested_command::{
+    adapt_commands, equivalent_for_unmanaged_forest, fill_placeholder, with_config_option,
+};
 
 use crate::cli::DEFAULT_CONFIG_PATH;
 
@@ -14,6 +17,8 @@ pub(super) struct AgentSuggestionContext {
     /// The path of agent.yaml, unless it is the default.
     config: Option<String>,
     needs_sudo: bool,
+    /// Whether the forest is known to have been set up without morpheus.
+    is_unmanaged: bool,
 }
 
 impl AgentSuggestionContext {
@@ -23,12 +28,24 @@ impl AgentSuggestionContext {
             forest: forest.to_owned(),
             config: (!is_system_node).then(|| config.display().to_string()),
             needs_sudo: if is_root { is_under_sudo } else { is_system_node },
+            is_unmanaged: false,
         }
+    }
+
+    /// Learns from the cached `registry` whether morpheus planted the forest. Only morpheus records a list of members.
+    pub(super) fn with_registry(mut self, registry: Option<&Registry>) -> Self {
+        if let (Some(registry), Ok(forest)) = (registry, self.forest.parse()) {
+            self.is_unmanaged = registry.forest(&forest).is_none_or(|record| !record.contains_key("members"));
+        }
+        self
     }
 
     /// Returns `text` with its commands adapted.
     pub(super) fn adapt(&self, text: &str) -> String {
         adapt_commands(&fill_placeholder(text, "FOREST", &self.forest), |command| {
+            if self.is_unmanaged && command.line.starts_with("morpheus ") {
+                return equivalent_for_unmanaged_forest(command.line, &self.forest);
+            }
             if !command.is_instruction || !command.line.starts_with("forest-agent ") {
                 return None;
             }
@@ -43,7 +60,21 @@ impl AgentSuggestionContext {
 
 #[cfg(test)]
 mod tests {
+    use forest_core::registry::SharedDocument as _;
+
     use super::*;
+
+    #[test]
+    fn suggestion_needs_no_morpheus_if_it_did_not_plant_the_forest() {
+        let message = "run `morpheus shrink grove n2`";
+        let adapt = |registry: &str| {
+            let registry = Registry::parse(registry.as_bytes()).unwrap();
+            let context = AgentSuggestionContext::new("grove", DEFAULT_CONFIG_PATH.as_ref(), true, true);
+            context.with_registry(Some(&registry)).adapt(message)
+        };
+        assert_eq!(adapt(r#"{"forests": {"grove": {"members": ["n2"]}}}"#), message);
+        assert_eq!(adapt(r#"{"forests": {"grove": {}}}"#), "run `sudo forest-agent leave` on n2");
+    }
 
     #[test]
     fn suggestion_has_sudo_and_the_config_option_only_if_the_user_needs_them() {

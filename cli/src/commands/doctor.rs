@@ -123,12 +123,14 @@ impl ExistingForestCommand for DoctorArgs {
             forest: forest.as_str(),
             probes: &probes,
             absent: &[],
-            orphans: &orphans,
+            orphans: &[],
             stream_problems: &stream_problems,
             provider_error: None,
             now,
         };
-        let findings = snapshot.findings();
+        let mut findings = snapshot.findings();
+        let remedy = "correct or delete that entry in registry.json (see docs/registry.md)";
+        findings.extend(orphans.iter().map(|orphan| DoctorFinding::for_orphan(orphan, remedy)));
         if let Some(path) = &self.bundle {
             let redactor = open_configured_registry(cx)?.map(|client| bundle_redactor(&client, forest));
             let redactor = redactor.transpose()?.unwrap_or_default();

@@ -66,7 +66,12 @@ impl ExistingForestCommand for EventsArgs {
         _: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
         let forest = ForestWithNodeAddresses::locate(provider, &registry, record).await;
-        Ok(self.fetch_events(provider.http(), &forest.nodes.targets).await)
+        let mut result = self.fetch_events(provider.http(), &forest.nodes.targets).await;
+        if result.error.is_some() && provider.detect_shutdown(&forest.record.id).is_some() {
+            // The error says that the forest is not running, which explains the refused connections.
+            result.text.clear();
+        }
+        Ok(result)
     }
 
     async fn run_on_unmanaged(

@@ -71,6 +71,19 @@ pub struct DoctorFinding {
     pub next: String,
 }
 
+impl DoctorFinding {
+    /// Returns the warning about a leftover resource.
+    pub fn for_orphan(orphan: &OrphanedResource, remedy: &str) -> Self {
+        Self {
+            status: HealthStatus::Warn,
+            nodes: Vec::new(),
+            reason: None,
+            message: format!("orphaned {} {} belongs to no node", orphan.kind, sanitize::line(&orphan.id)),
+            next: remedy.to_owned(),
+        }
+    }
+}
+
 /// Combines the nodes' reports on scheduled backups. Nodes that have not seen the newest backup yet are disregarded.
 pub fn backup_health(probes: &[NodeProbeResult]) -> Option<BackupHealthReport> {
     let reports = probes.iter().filter_map(|probe| probe.health.as_ref().ok()?.report.backup.as_ref());
@@ -105,13 +118,8 @@ impl ObservedForestState<'_> {
         findings.extend(self.stream_findings());
         findings.extend(self.backup_finding());
         findings.extend(self.version_skew_findings());
-        findings.extend(self.orphans.iter().map(|orphan| DoctorFinding {
-            status: HealthStatus::Warn,
-            nodes: Vec::new(),
-            reason: None,
-            message: format!("orphaned {} {} belongs to no node", orphan.kind, sanitize::line(&orphan.id)),
-            next: format!("run `morpheus repair {}`", self.forest),
-        }));
+        let repair = format!("run `morpheus repair {}`", self.forest);
+        findings.extend(self.orphans.iter().map(|orphan| DoctorFinding::for_orphan(orphan, &repair)));
         // The sort is stable, so causes stay ahead of their consequences.
         findings.sort_by_key(|finding| std::cmp::Reverse(finding.status));
         findings

@@ -10,11 +10,12 @@ use forest_core::version::NatsVersion;
 
 use super::local::LocalForestRecord;
 use super::local::binaries::executables_in_path;
-use super::{CliCommandContext, open_configured_registry, open_local_provider};
+use super::{CliCommandContext, forest_members, open_configured_registry, open_local_provider};
 use crate::config::EngineBinarySelectionConfig;
 use crate::error::CliError;
 use crate::forest::server_download::{NatsServerDownloadOutcome, NatsServerDownloader};
 use crate::forest::upgrade_check::query_binary_version;
+use crate::ui::suggestions::ForestReach;
 
 /// Returns the repository of `forest` on the share that has the backup `id`, or else on the share that has the forest. For
 /// a forest that no longer exists, it is on the configured share unless only the local one has backups.
@@ -51,6 +52,13 @@ pub(crate) fn find_share_repository(
         && client.read_or_empty()?.forest(forest).is_none()
     {
         return Ok(local);
+    }
+    // The backups must remain usable without the registry, which only decides here which commands are suggested.
+    if let Ok(registry) = client.read_or_empty()
+        && !registry.entries(forest).is_empty()
+        && forest_members(&registry, forest).is_none()
+    {
+        cx.ui.set_forest_reach(ForestReach::Unmanaged);
     }
     Ok(configured)
 }

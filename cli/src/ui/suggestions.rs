@@ -6,7 +6,8 @@ use std::net::SocketAddr;
 use std::path::Path;
 
 use forest_core::suggested_command::{
-    AdaptedCommand, adapt_commands, fill_placeholder, quote_if_needed, with_config_option,
+    AdaptedCommand, adapt_commands, equivalent_for_unmanaged_forest, fill_placeholder, quote_if_needed,
+    with_config_option,
 };
 use serde_json::Value;
 
@@ -105,29 +106,10 @@ impl SuggestionContext {
                 ForestReach::Remote => with_remark(format!("(while `morpheus connect {forest}` runs)")),
                 ForestReach::Unmanaged => with_remark("on a node".to_owned()),
             },
-            (["morpheus", arguments @ ..], ForestReach::Unmanaged) if arguments.contains(&forest) => {
-                command_for_unmanaged_node(arguments)
-            }
+            (_, ForestReach::Unmanaged) => equivalent_for_unmanaged_forest(line, forest),
             _ => None,
         }
     }
-}
-
-/// Returns what to run on a node in place of a morpheus command that needs access to the node's machine.
-fn command_for_unmanaged_node(arguments: &[&str]) -> Option<AdaptedCommand> {
-    let (command, place) = match *arguments {
-        ["repair", _] => ("systemctl start forest-agent".to_owned(), "the affected node"),
-        ["logs", _] => ("journalctl -u forest-agent".to_owned(), "the affected node"),
-        ["logs", _, node] => ("journalctl -u forest-agent".to_owned(), node),
-        ["restart", _] => ("forest-agent restart".to_owned(), "one node after another"),
-        ["restart", _, node] => ("forest-agent restart".to_owned(), node),
-        ["replace", _, node] => (format!("forest-agent forget {node}"), "another node"),
-        ["verify", _, ref options @ ..] => ([&["forest-agent verify"], options].concat().join(" "), "a node"),
-        ["backup", "create", _] => ("forest-agent backup create".to_owned(), "a node"),
-        ["ssh", _, node, "--", ref command @ ..] => (command.join(" "), node),
-        _ => return None,
-    };
-    Some(AdaptedCommand { line: format!("sudo {command}"), remark: Some(format!("on {place}")) })
 }
 
 /// Adapts a message from the agent of `node`, so that the forest-agent commands in it can be run from this machine.

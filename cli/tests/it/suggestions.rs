@@ -38,6 +38,7 @@ fn stopped_forest_is_shown_as_stopped_and_starts_with_the_pasted_suggestion() {
     std::fs::write(records, r#"{"children": {"engine": {"boot_id": "earlier"}}}"#).unwrap();
     let doctor = home.run(&["doctor", "grove"]).assert_exit_code(4).stdout;
     assert!(doctor.contains("forest grove is stopped") && !doctor.contains("refused"), "{doctor}");
+    assert!(!home.run(&["events", "grove"]).stdout.contains("refused"));
     assert!(home.run(&["list"]).stdout.contains("stopped"));
     assert!(home.run(&["streams", "grove"]).stderr.contains("`morpheus start grove`"));
 

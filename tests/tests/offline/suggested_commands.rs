@@ -1,6 +1,6 @@
 //! Every command that a message in the source code suggests is accepted by the real command-line parser.
 
-use forest_core::suggested_command::{CommandInText, find_commands};
+use forest_core::suggested_command::{CommandInText, equivalent_for_unmanaged_forest, find_commands};
 
 use crate::repository::{files, read};
 
@@ -61,6 +61,8 @@ fn sample_argument(word: &str) -> String {
     match word {
         "KEY" => forest_core::signed_document::OperatorKey::generate().unwrap().public_key().to_string(),
         "ID" => "20261227-060000-123".to_owned(),
+        "URL" => "https://example.com/binary".to_owned(),
+        "HEX" => "0".repeat(64),
         "{flags}" => "--leave-behind=ORDERS".to_owned(),
         "{option}" => "--engine-binary".to_owned(),
         "FOREST" | "NODE" | "NAME" => "grove".to_owned(),
@@ -99,6 +101,48 @@ fn every_suggested_command_is_accepted_by_its_parser() {
     }
     assert!(rejected.is_empty(), "{}", rejected.join("\n"));
     assert!(checked > 200, "only {checked} commands were found");
+}
+
+#[test]
+fn every_suggestion_that_needs_a_machine_has_an_equivalent_for_a_forest_set_up_by_hand() {
+    let need_no_machine = [
+        "apply",
+        "backup delete",
+        "backup list",
+        "backup verify",
+        "config",
+        "doctor",
+        "env",
+        "events",
+        "export",
+        "open",
+        "operator",
+        "rotate-secrets",
+        "status",
+        "user",
+        "watch",
+    ];
+    let only_suggested_for_planted_forests = ["backup restore", "plant", "start"];
+    let mut checked = 0;
+    let mut rejected = Vec::new();
+    for (file, message) in messages() {
+        for command in find_commands(&message) {
+            let line = command.line.split(' ').map(sample_argument).collect::<Vec<_>>().join(" ");
+            let Some(arguments) = line.strip_prefix("morpheus ") else { continue };
+            let mut exempt = need_no_machine.iter().chain(&only_suggested_for_planted_forests);
+            if !arguments.contains(" grove") || exempt.any(|name| arguments.starts_with(name)) {
+                continue;
+            }
+            checked += 1;
+            let error = match equivalent_for_unmanaged_forest(&line, "grove") {
+                Some(equivalent) => rejection(&equivalent.line, true),
+                None => Some("it has no equivalent".to_owned()),
+            };
+            rejected.extend(error.map(|error| format!("{file}: `{line}`: {error}")));
+        }
+    }
+    assert!(rejected.is_empty(), "{}", rejected.join("\n"));
+    assert!(checked > 50, "only {checked} commands were found");
 }
 
 #[test]

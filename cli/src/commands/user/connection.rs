@@ -169,7 +169,7 @@ impl ConnectionTestResults {
         }
         let failure = self.failures().into_iter().next()?;
         let repair = if may_be_filtered {
-            format!("if a firewall blocks the port, run `morpheus repair {forest}`; ")
+            format!("if a firewall blocks the port, open it or run `morpheus repair {forest}`; ")
         } else {
             String::new()
         };

@@ -134,7 +134,7 @@ pub fn equivalent_for_unmanaged_forest(line: &str, forest: &str) -> Option<Adapt
         ["restart", ..] => (agent("restart", &[]), IN_TURN),
         ["grow", ..] => (agent("install", &[]), "a new machine (see docs/node.md)"),
         ["shrink", _, node, ref options @ ..] => (agent("leave", options), node),
-        ["replace", _, node] => (agent("forget", &[node]), "another node"),
+        ["replace", _, node, ..] => (agent("forget", &[node]), "another node"),
         ["revoke", _, node] => {
             (agent("forget", &[node, "--compromised"]), "another node (see docs/revoke.md first)")
         }

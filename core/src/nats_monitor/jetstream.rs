@@ -26,6 +26,8 @@ pub struct Jsz {
     pub storage: u64,
     /// The server's limits.
     pub config: JszConfig,
+    /// The server's JetStream API.
+    pub api: JszApi,
     /// Number of streams on the server.
     pub streams: u64,
     /// Number of consumers on the server.
@@ -52,6 +54,14 @@ impl Jsz {
             streams.map(move |stream| StreamDetail { name: account.qualified_name(&stream), ..stream })
         })
     }
+}
+
+/// The `api` section of `/jsz`.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
+#[serde(default)]
+pub struct JszApi {
+    /// The JetStream API level that the server supports.
+    pub level: u32,
 }
 
 /// The `config` section of `/jsz`.

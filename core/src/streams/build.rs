@@ -273,6 +273,7 @@ impl StreamInventory {
             listing_error,
             unread_nodes: responses.unread_nodes.clone(),
             stores: stores.collect(),
+            api_level: responses.servers.values().map(|jsz| jsz.api.level).min(),
             streams: streams.collect(),
             nimsforest_node: None,
         }

@@ -71,6 +71,8 @@ pub struct StreamInventory {
     pub unread_nodes: Vec<UnreadNode>,
     /// The stores of the nodes whose servers responded.
     pub stores: Vec<NodeStoreUsage>,
+    /// The lowest JetStream API level of the servers that responded, or `null` if none did.
+    pub api_level: Option<u32>,
     /// The streams, sorted by name.
     pub streams: Vec<InventoryStream>,
     /// The node that runs NimsForest, or `null` if the forest has another engine.

@@ -7,8 +7,12 @@ use std::collections::BTreeMap;
 
 use super::{DataEffectKind, PlannedDataEffect, ServerOperation, placement};
 use crate::streams::{
-    ConsumerSettings, InventoryReplica, InventoryStream, ReplicationState, StreamInventory, format_count,
+    ConsumerSettings, InventoryConsumer, InventoryReplica, InventoryStream, ReplicationState,
+    StreamInventory, format_count,
 };
+
+/// The JetStream API level of nats-server 2.15, whose peer-remove keeps a consumer that has a replica elsewhere.
+const CONSUMER_PRESERVING_API_LEVEL: u32 = 5;
 
 /// The effect on the replicas of one stream or consumer, with its explanation.
 type GroupEffect = (DataEffectKind, String);
@@ -115,11 +119,28 @@ impl EffectPlanner<'_> {
                     && consumer.replication.replicas.len() == stream.replication.replicas.len()
             };
             let effect = self
-                .group_effect(stream, &consumer.replication, in_memory)
+                .deletion_by_peer_remove(consumer)
+                .or_else(|| self.group_effect(stream, &consumer.replication, in_memory))
                 .filter(|effect| !follows_stream(effect));
             effects.extend(effect.map(|effect| to_effect(Some(&consumer.name), effect)));
         }
         effects
+    }
+
+    /// Returns the loss of a consumer without a durable name. Before 2.15, a peer-remove deletes it if it has any
+    /// replica on that server. The agents move it off a running server first, but cannot move it off a dead one.
+    fn deletion_by_peer_remove(&self, consumer: &InventoryConsumer) -> Option<GroupEffect> {
+        let is_preserved = self.inventory.api_level >= Some(CONSUMER_PRESERVING_API_LEVEL);
+        if self.is_restart() || is_preserved || consumer.settings?.durable {
+            return None;
+        }
+        let (leaving, _) = self.split(&consumer.replication);
+        let dead = leaving.iter().find(|replica| !self.inventory.has_read(&replica.node_id))?;
+        let detail = format!(
+            "it has no durable name, so nats-server before 2.15 deletes it together with {}",
+            dead.node_id
+        );
+        Some((DataEffectKind::Lost, detail))
     }
 
     fn group_effect(

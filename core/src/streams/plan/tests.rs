@@ -150,6 +150,30 @@ fn plan_names_the_consumers_whose_fate_differs_from_that_of_their_stream() {
 }
 
 #[test]
+fn old_server_loses_a_replicated_consumer_without_a_durable_name_only_with_a_dead_node() {
+    let cases = [
+        (3, "++x", false, replace("n3"), true),
+        (3, "++x", false, remove(&[3]), true),
+        (3, "++x", false, restart(&[3]), false),
+        (3, "++x", true, remove(&[3]), false),
+        (3, "+++", false, remove(&[3]), false),
+        (5, "++x", false, remove(&[3]), false),
+    ];
+    for (api_level, nodes, durable, operation, is_lost) in cases {
+        let mut worker = consumer("worker", nodes, 1);
+        worker.settings = worker.settings.map(|settings| ConsumerSettings {
+            durable,
+            inactive_threshold_ms: Some(3_600_000),
+            ..settings
+        });
+        let orders = InventoryStream { consumers: vec![worker], ..stream("ORDERS", nodes) };
+        let inventory = StreamInventory { api_level: Some(api_level), ..forest(nodes, vec![orders]) };
+        let plan = DataSafetyPlan::new(&inventory, &operation);
+        assert_eq!(plan.approve(false).is_err(), is_lost, "{api_level} {nodes} {durable} {operation:?}");
+    }
+}
+
+#[test]
 fn diverged_replica_blocks_an_operation_that_would_copy_it_or_keep_only_it() {
     assert_eq!(kinds("+++", stream("S", "!++"), &replace("n3")), [Blocked, Moved]);
     assert_eq!(kinds("+++", stream("S", "++!"), &remove(&[1, 2])), [Blocked, ScaledDown]);

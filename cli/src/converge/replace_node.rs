@@ -6,6 +6,7 @@
 
 use std::time::Duration;
 
+use forest_core::binary::EngineKind;
 use forest_core::health::{HealthCheckName, HealthStatus};
 use forest_core::id::NodeId;
 use forest_core::reason::Reason;
@@ -194,11 +195,21 @@ fn find_lost_quorum(forest: &str, old: &NodeId, probes: &[NodeProbeResult]) -> O
     if probes.iter().any(has_meta_leader) {
         return None;
     }
+    let can_rescue = |probe: &&NodeProbeResult| {
+        let engine = probe.health.as_ref().map(|health| health.report.engine.kind.as_str());
+        probe.target.node != *old && engine.is_ok_and(|kind| kind != EngineKind::Nimsforest.as_str())
+    };
+    let rescue = probes.iter().find(can_rescue).map(|survivor| {
+        format!(
+            "; if {old} is permanently lost, run `morpheus ssh {forest} {} -- forest-agent forget {old} --rescue \
+             --accept-data-loss`, and then `morpheus grow {forest} --nodes 1`",
+            survivor.target.node
+        )
+    });
     let message = format!(
         "a new node cannot join {forest}, because no node reports a meta leader; nothing was changed; bring the \
-         missing nodes back with `morpheus repair {forest}`; if {old} is permanently lost and another node is \
-         running, run `morpheus ssh {forest} NODE -- \
-         forest-agent forget {old} --rescue` for that node, and then `morpheus grow {forest} --nodes 1`"
+         missing nodes back with `morpheus repair {forest}`{}",
+        rescue.unwrap_or_default()
     );
     Some(CliError::new(Reason::QuorumLost, message))
 }
@@ -318,6 +329,21 @@ mod tests {
     use super::*;
     use crate::forest::doctor::tests::{healthy_probe, kill_node, report_mut};
     use crate::forest::probe::NodeProbeError;
+
+    #[test]
+    fn lost_quorum_suggests_a_complete_rescue_command_only_where_it_can_work() {
+        let advice = |engine: EngineKind| {
+            let mut probes = [1, 2].map(healthy_probe);
+            kill_node(&mut probes, 1);
+            report_mut(&mut probes[0]).leader = None;
+            report_mut(&mut probes[0]).engine.kind = engine.as_str().to_owned();
+            find_lost_quorum("grove", &probes[1].target.node, &probes).unwrap().to_string()
+        };
+        let command =
+            "ssh grove grove-node-1 -- forest-agent forget grove-node-2 --rescue --accept-data-loss`";
+        assert!(advice(EngineKind::NatsServer).contains(command));
+        assert!(!advice(EngineKind::Nimsforest).contains("--rescue"));
+    }
 
     #[test]
     fn replace_forces_a_removal_only_on_authenticated_evidence() {

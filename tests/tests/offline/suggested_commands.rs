@@ -119,6 +119,7 @@ fn every_suggestion_that_needs_a_machine_has_an_equivalent_for_a_forest_set_up_b
         "operator",
         "rotate-secrets",
         "status",
+        "use",
         "user",
         "watch",
     ];

@@ -21,7 +21,7 @@ pub const STORE_SUBDIR: &str = "jetstream";
 /// Location of the directories of all Raft groups, relative to `store_dir`.
 const RAFT_GROUPS_SUBDIR: &str = "jetstream/$SYS/_js_";
 /// Location of the meta group's data, relative to `store_dir`.
-const META_GROUP_SUBDIR: &str = "jetstream/$SYS/_js_/_meta_";
+pub const META_GROUP_SUBDIR: &str = "jetstream/$SYS/_js_/_meta_";
 
 /// The kind of data in a JetStream store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

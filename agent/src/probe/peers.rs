@@ -35,8 +35,10 @@ const MAX_REDIAL_DELAY: Duration = Duration::from_secs(4);
 const NEW_PEER_ROUTE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Time that an exiting server gets to close its other sockets after the connection to it has ended.
 const SOCKET_CLOSE_DELAY: Duration = Duration::from_millis(50);
-/// Minimum interval between two renewals of a connection. It allows one at each probe of an idle node.
+/// Minimum interval between two renewals of connections. It allows one at each probe of an idle node.
 const RENEWAL_INTERVAL: Duration = Duration::from_millis(4500);
+/// Number of connections that are renewed together. It covers both peers in a forest of three nodes.
+const CONNECTIONS_PER_RENEWAL: usize = 2;
 /// Minimum interval between two probes that one peer's lost connections start, so that it cannot cause a busy loop.
 const MIN_LOSS_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -117,14 +119,15 @@ impl PeerReachabilityTracker {
         }
     }
 
-    /// Closes the oldest connection if a renewal is due, because only a new one reveals a firewall that lets
+    /// Closes the oldest connections if a renewal is due, because only a new one reveals a firewall that lets
     /// established ones pass.
-    pub(super) fn renew_oldest_connection(&mut self, now: Instant) {
-        let connected = self.peers.iter_mut().filter(|peer| peer.connection.is_some());
-        let oldest = connected.min_by_key(|peer| peer.last_dial.as_ref().map(|dial| dial.finished_at));
-        if let Some(peer) = oldest
-            && now >= self.last_renewal + RENEWAL_INTERVAL
-        {
+    pub(super) fn renew_oldest_connections(&mut self, now: Instant) {
+        if now < self.last_renewal + RENEWAL_INTERVAL {
+            return;
+        }
+        let mut connected: Vec<_> = self.peers.iter_mut().filter(|peer| peer.connection.is_some()).collect();
+        connected.sort_by_key(|peer| peer.last_dial.as_ref().map(|dial| dial.finished_at));
+        for peer in connected.into_iter().take(CONNECTIONS_PER_RENEWAL) {
             self.last_renewal = now;
             peer.last_dial = None;
             peer.connection = None;

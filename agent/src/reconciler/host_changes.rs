@@ -19,6 +19,7 @@ use tokio::task::{JoinHandle, spawn_blocking};
 
 use crate::config::AgentSettings;
 use crate::engine::launch_options;
+use crate::engine::store::META_GROUP_SUBDIR;
 use crate::file_events::FileChangeSubscriber;
 use crate::firewall::tools::UFW_CONF_PATH;
 
@@ -146,6 +147,7 @@ fn step_input_paths(settings: &AgentSettings) -> Vec<PathBuf> {
         settings.runtime_dir.clone(),
         launch_options::files_dir(settings),
         engine.data_dir.clone(),
+        engine.data_dir.join(META_GROUP_SUBDIR),
     ];
     // A file may be a symbolic link. Its directory reports a new link, and the file itself a change of the target.
     paths.extend(files.iter().filter_map(|file| file.parent().map(Path::to_owned)));
@@ -181,6 +183,23 @@ mod tests {
             tokio::time::timeout(TIMEOUT, detector.file_changed()).await.unwrap();
             assert!(!detector.is_unchanged(now));
         }
+    }
+
+    #[tokio::test]
+    async fn deleting_the_meta_group_inside_the_store_is_reported() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut settings =
+            AgentSettings::parse("{forest_id: grove, node_id: n1}", "agent.yaml".as_ref()).unwrap();
+        settings.engine.data_dir = dir.path().to_owned();
+        let meta_group = dir.path().join(META_GROUP_SUBDIR);
+        std::fs::create_dir_all(&meta_group).unwrap();
+        let mut paths = step_input_paths(&settings);
+        paths.retain(|path| path.starts_with(dir.path()));
+        let subscriptions = HostSubscriptions::open(&paths, false).unwrap();
+
+        std::fs::remove_dir(meta_group).unwrap();
+
+        tokio::time::timeout(TIMEOUT, subscriptions.file_changed.notified()).await.unwrap();
     }
 
     #[test]

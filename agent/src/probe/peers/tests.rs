@@ -47,7 +47,7 @@ async fn connected_peer_is_not_dialed_again_until_its_connection_is_renewed() {
     refuse_connections(&monitor);
 
     assert_eq!(probe(&mut tracker, MAX_REDIAL_DELAY).await, (true, true));
-    tracker.renew_oldest_connection(Instant::now() + RENEWAL_INTERVAL);
+    tracker.renew_oldest_connections(Instant::now() + RENEWAL_INTERVAL);
     assert_eq!(probe(&mut tracker, Duration::ZERO).await, (false, false));
 }
 

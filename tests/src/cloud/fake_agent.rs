@@ -71,7 +71,7 @@ pub fn health_report(node: &str, ip: Ipv6Addr, step: &str, failing_checks: &[[&s
     let mut report = json!({
         "status": "pass", "version": "1", "releaseId": "0.1.0", "serviceId": node,
         "role": "none", "cpu_history": [], "routes_encrypted": false, "founder": false, "witness": false, "notes": [],
-        "load": {"cpu_percent": null, "mem_mb": null, "connections": null},
+        "load": {"cpu_percent": null, "mem_mb": null, "connections": null, "external_connections": null},
         "forest_id": node.rsplit_once("-node-").map_or("", |(forest, _)| forest), "node_id": node,
         "address": ip.to_string(), "uptime_seconds": 12, "step": step,
         "engine": {"kind": "nats-server", "version": "2.15.1", "pid": 4711, "restarts": 0, "last_exit": null,
@@ -202,7 +202,7 @@ impl FakeAgentHttpServer {
         let head: Vec<String> = lines.take_while(|line| !line.is_empty()).collect();
         let body = match head.first().and_then(|line| line.split(' ').nth(1)) {
             Some("/varz") => {
-                json!({"host": "127.0.0.1", "port": 4222, "cpu": cpu, "mem": 12_000_000, "connections": 3})
+                json!({"host": "127.0.0.1", "port": 4222, "cpu": cpu, "mem": 12_000_000, "connections": 3, "external_connections": null})
             }
             Some("/livez") => json!({
                 "status": "pass", "forest_id": self.report["forest_id"], "node_id": self.node, "instance": "i",
@@ -210,7 +210,7 @@ impl FakeAgentHttpServer {
             }),
             _ => {
                 let mut report = self.report.clone();
-                report["load"] = json!({"cpu_percent": cpu, "mem_mb": 11.4, "connections": 3});
+                report["load"] = json!({"cpu_percent": cpu, "mem_mb": 11.4, "connections": 3, "external_connections": null});
                 report
             }
         };

@@ -30,7 +30,6 @@ SECTIONS {
 .text.*10async_nats*4host*
 .text.*10async_nats*7connect*
 .text.*10async_nats*7process*
-.text.*10async_nats*9ErrorCode*
 .text.*10async_nats*9new_inbox*
 .text.*10engine_dir*4open*
 .text.*10engine_dir*4read*
@@ -39,6 +38,7 @@ SECTIONS {
 .text.*10filter_map*14NodeStoreUsage*
 .text.*10filter_map*16stream_inventory*
 .text.*10filter_map*5array*11forest_core*
+.text.*10filter_map*5probe*
 .text.*10filter_map*INt*9FilterMap*18sourcing_consumers*
 .text.*10from_slice*5value*
 .text.*10hyper_util*10TokioSleep*
@@ -83,11 +83,9 @@ SECTIONS {
 .text.*10serde_json*15MapDeserializer*jEEC*
 .text.*10serde_json*15MapDeserializer*yEEC*
 .text.*10serde_json*15PrettyFormatter*yEC*
-.text.*10serde_json*15SeqDeserializer*6string*
-.text.*10serde_json*15deserialize_u16*
+.text.*10serde_json*15deserialize_u32*
 .text.*10serde_json*15serialize_tuple*
 .text.*10serde_json*16sort_all_objects*
-.text.*10serde_json*18MapRefDeserializer*6option*
 .text.*10serde_json*18format_escaped_str*
 .text.*10serde_json*19VariantDeserializer*
 .text.*10serde_json*19skip_to_escape_slow*
@@ -191,7 +189,6 @@ SECTIONS {
 .text.*11forest_core*11write_slots*
 .text.*11forest_core*12FULL_VERSION*
 .text.*11forest_core*12cluster_addr*
-.text.*11forest_core*12format_chain*
 .text.*11forest_core*12format_count*
 .text.*11forest_core*12group_commit*
 .text.*11forest_core*12key_and_unit*
@@ -268,6 +265,7 @@ SECTIONS {
 .text.*11forest_core*5peers*4core*
 .text.*11forest_core*5quote*
 .text.*11forest_core*5touch*
+.text.*11forest_core*6JszApi*
 .text.*11forest_core*6Reason*
 .text.*11forest_core*6change*
 .text.*11forest_core*6expect*
@@ -316,6 +314,7 @@ SECTIONS {
 .text.*11insert_tail*3net*
 .text.*11insert_tail*3std*3cmp*
 .text.*11insert_tail*4node*
+.text.*11insert_tail*5probe*
 .text.*11insert_tail*6string*7flatten*
 .text.*11insert_tail*7address*
 .text.*11join_handle*12forest_agent*
@@ -477,10 +476,8 @@ SECTIONS {
 .text.*12forest_agent*12write_atomic*
 .text.*12forest_agent*13CURRENT_QUOTA*
 .text.*12forest_agent*13ListingBudget*
-.text.*12forest_agent*13RegistryCache*
 .text.*12forest_agent*13check_version*
 .text.*12forest_agent*13classify_line*
-.text.*12forest_agent*13connect_error*
 .text.*12forest_agent*13decide_absent*
 .text.*12forest_agent*13desired_state*
 .text.*12forest_agent*13file_identity*
@@ -622,13 +619,11 @@ SECTIONS {
 .text.*12forest_agent*26request_allowing_api_error*
 .text.*12forest_agent*27OperatorChildProcessOptions*
 .text.*12forest_agent*28configured_jetstream_section*
-.text.*12forest_agent*2is*
 .text.*12forest_agent*3Jsz*
 .text.*12forest_agent*3cli*
 .text.*12forest_agent*3cwd*
 .text.*12forest_agent*3jsz*
 .text.*12forest_agent*3len*
-.text.*12forest_agent*4kind*
 .text.*12forest_agent*4list*
 .text.*12forest_agent*4lock*
 .text.*12forest_agent*4main*
@@ -637,7 +632,7 @@ SECTIONS {
 .text.*12forest_agent*4node*6events*4core*
 .text.*12forest_agent*4stat*
 .text.*12forest_agent*4varz*
-.text.*12forest_agent*5error*1__*
+.text.*12forest_agent*5cache*
 .text.*12forest_agent*5files*
 .text.*12forest_agent*5lines*
 .text.*12forest_agent*5phase*
@@ -795,7 +790,6 @@ SECTIONS {
 .text.*12tracing_core*9Arguments*
 .text.*13AgentSettings*5clone*
 .text.*13DefaultHasher*4core*
-.text.*13FlattenCompat*6system*
 .text.*13RawTableInner*10async_nats*
 .text.*13RawTableInner*11comfy_table*
 .text.*13RawTableInner*12serde_saphyr*
@@ -807,6 +801,7 @@ SECTIONS {
 .text.*13clone_arc_raw*6client*
 .text.*13data_encoding*8Encoding*
 .text.*13drop_in_place*15batch_semaphore*
+.text.*13drop_in_place*4task*6result*
 .text.*13drop_in_place*8callsite*
 .text.*13drop_in_place*8metadata*
 .text.*13drop_in_place*NtNtNtC*3std*5error*
@@ -867,17 +862,15 @@ SECTIONS {
 .text.*15UnboundedSender*10supervisor*
 .text.*15batch_semaphore*9Semaphore*
 .text.*15decode_base_mut*2N5*2Bt*
+.text.*15deserialize_u64*11forest_core*
 .text.*15futures_channel*7oneshot*
 .text.*15general_purpose*6Engine*
 .text.*15planned_restart*5clone*
 .text.*15signed_document*3ser*
 .text.*15signed_document*7version*
 .text.*15try_read_output*14server_monitor*
-.text.*16CompactFormatter*4core*mEEC*
 .text.*16CompactFormatter*5value*
 .text.*16CompactFormatter*6string*11forest_core*
-.text.*16ConnectErrorKind*5error*
-.text.*16ConnectErrorKind*7Display*
 .text.*16FuturesUnordered*3pin*
 .text.*16FuturesUnordered*4nats*3new*
 .text.*16FuturesUnordered*4nats*7request*
@@ -902,7 +895,6 @@ SECTIONS {
 .text.*16percent_encoding*11decode_utf8*
 .text.*16percent_encoding*13PercentEncode*
 .text.*16stream_inventory*12list_streams*
-.text.*16stream_inventory*4core*
 .text.*16stream_inventory*7connect*
 .text.*16trim_end_matches*11forest_core*
 .text.*16with_capacity_in*11forest_core*
@@ -913,6 +905,7 @@ SECTIONS {
 .text.*17StringValueParser*15possible_values*
 .text.*17and_then_or_clear*10serde_json*4Iter*
 .text.*17and_then_or_clear*2fs*
+.text.*17and_then_or_clear*3str*4iter*
 .text.*17and_then_or_clear*4util*
 .text.*17and_then_or_clear*5array*3std*
 .text.*17and_then_or_clear*5slice*10serde_json*
@@ -975,6 +968,7 @@ SECTIONS {
 .text.*22NatsServerRequestError*4core*3fmt*
 .text.*23QuorumWitnessAssignment*3new*
 .text.*23QuorumWitnessAssignment*4core*
+.text.*23StreamInventoryGatherer*4core*
 .text.*25WaitForCancellationFuture*4core*
 .text.*25insertion_sort_shift_left*7address*
 .text.*26ChildProcessControlRequest*4core*
@@ -986,7 +980,6 @@ SECTIONS {
 .text.*2ca*3new*
 .text.*2de*2id*
 .text.*2de*3new*
-.text.*2de*5Value*6string*11forest_core*
 .text.*2fs*2io*6procfs*
 .text.*2fs*2io*8read_buf*
 .text.*2fs*4read*
@@ -1003,7 +996,6 @@ SECTIONS {
 .text.*3Arc*5tokio*5mutex*4core*
 .text.*3Arc*9jetstream*
 .text.*3Jsz*4Leaf*
-.text.*3Mut*3vec*14LeafOrInternal*
 .text.*3Mut*7set_val*14last_leaf_edge*
 .text.*3One*13find_raw_avx2*
 .text.*3One*8find_raw*
@@ -1087,7 +1079,7 @@ SECTIONS {
 .text.*3num*5parse*
 .text.*3num*yNt*5Debug*
 .text.*3ops*3str*
-.text.*3ops*4time*
+.text.*3ops*5probe*
 .text.*3pal*5futex*
 .text.*3pem*13encode_config*
 .text.*3pem*3Pem*
@@ -1100,8 +1092,8 @@ SECTIONS {
 .text.*3ptr*10call_async*
 .text.*3ptr*10join_slots*
 .text.*3ptr*11RoutezEntry*
+.text.*3ptr*11TrackedPeer*
 .text.*3ptr*11collections*3vec*11forest_core*
-.text.*3ptr*11collections*6string*3Vec*
 .text.*3ptr*11forest_core*12ServerConfig*
 .text.*3ptr*11forest_core*4read*
 .text.*3ptr*11forest_core*5lease*
@@ -1234,7 +1226,6 @@ SECTIONS {
 .text.*3ptr*6option*6borrow*
 .text.*3ptr*6option*6header*
 .text.*3ptr*6option*6server*
-.text.*3ptr*6option*6string*3vec*
 .text.*3ptr*6option*7subject*
 .text.*3ptr*6option*8problems*
 .text.*3ptr*6option*9axum_core*
@@ -1430,7 +1421,6 @@ SECTIONS {
 .text.*3str*8contains*12forest_agent*
 .text.*3str*9size_hint*
 .text.*3str*Nt*5Lines*
-.text.*3str*tEC*12forest_agent*
 .text.*3sys*10supervisor*
 .text.*3sys*14write_vectored*
 .text.*3sys*20merge_tracking_child*
@@ -1471,6 +1461,7 @@ SECTIONS {
 .text.*3vec*10filter_map*7flatten*
 .text.*3vec*10serde_json*4push*11forest_core*
 .text.*3vec*10serde_json*7reserve*
+.text.*3vec*11TrackedPeer*
 .text.*3vec*11nats_config*
 .text.*3vec*12clap_builder*3ops*
 .text.*3vec*14possible_value*
@@ -1484,7 +1475,6 @@ SECTIONS {
 .text.*3vec*4node*6retain*
 .text.*3vec*4path*4core*
 .text.*3vec*5index*12forest_agent*
-.text.*3vec*6result*6option*
 .text.*3vec*6rustix*
 .text.*3vec*6string*14extend_trusted*4iter*
 .text.*3vec*6string*4core*12serde_saphyr*
@@ -1556,7 +1546,6 @@ SECTIONS {
 .text.*4core*11MetaCluster*
 .text.*4core*11Multiplexer*
 .text.*4core*11StrSearcher*
-.text.*4core*11TrackedPeer*
 .text.*4core*11arg_matches*
 .text.*4core*11check_entry*
 .text.*4core*11checked_mul*
@@ -1603,7 +1592,6 @@ SECTIONS {
 .text.*4core*14SplitInclusive*
 .text.*4core*14cluster_record*5clone*
 .text.*4core*14connect_reader*
-.text.*4core*14consumer_names*
 .text.*4core*14do_count_chars*
 .text.*4core*14launch_options*
 .text.*4core*14saturating_mul*
@@ -1714,8 +1702,6 @@ SECTIONS {
 .text.*4core*4sync*5tokio*6string*
 .text.*4core*4sync*SNtNt*
 .text.*4core*4sync*uEEC*
-.text.*4core*4task*3pin*
-.text.*4core*4task*5tokio*
 .text.*4core*4time*3new*
 .text.*4core*4want*
 .text.*4core*5Child*
@@ -2001,7 +1987,7 @@ SECTIONS {
 .text.*4sync*10async_nats*6client*
 .text.*4sync*11collections*4node*
 .text.*4sync*11forest_core*6health*
-.text.*4sync*20merge_tracking_child*
+.text.*4sync*14LeafOrInternal*
 .text.*4sync*24NatsHealthReportExchange*
 .text.*4sync*25merge_tracking_child_edge*
 .text.*4sync*3std*3new*
@@ -2030,6 +2016,7 @@ SECTIONS {
 .text.*4util*3get*
 .text.*4util*9scheduler*
 .text.*4wait*3new*
+.text.*4wake*5tokio*
 .text.*4want*5State*
 .text.*4yaml*16jetstream_config*
 .text.*4yaml*3get*
@@ -2060,6 +2047,7 @@ SECTIONS {
 .text.*5Owned*6string*4Leaf*
 .text.*5Owned*7set_val*4Leaf*
 .text.*5State*14try_keep_alive*
+.text.*5Value*13StringVisitor*
 .text.*5Value*3ser*3ser*11forest_core*
 .text.*5alloc*10AtomicBool*
 .text.*5alloc*10Equivalent*
@@ -2094,6 +2082,7 @@ SECTIONS {
 .text.*5alloc*16CompactFormatter*15serialize_entry*
 .text.*5alloc*16CompactFormatter*3end*
 .text.*5alloc*16CompactFormatter*4core*11forest_core*
+.text.*5alloc*16CompactFormatter*4core*mEEC*
 .text.*5alloc*16CompactFormatter*6health*
 .text.*5alloc*16CompactFormatter*bEC*
 .text.*5alloc*16CompactFormatter*dEEC*
@@ -2152,6 +2141,7 @@ SECTIONS {
 .text.*5alloc*5rcgen*
 .text.*5alloc*5regex*
 .text.*5alloc*5slice*10async_nats*
+.text.*5alloc*5slice*11TrackedPeer*
 .text.*5alloc*5slice*6borrow*
 .text.*5alloc*5slice*SRShINt*
 .text.*5alloc*5steps*5leave*
@@ -2164,7 +2154,6 @@ SECTIONS {
 .text.*5alloc*6string*5Write*
 .text.*5alloc*6to_vec*
 .text.*5alloc*7address*
-.text.*5alloc*7convert*3std*
 .text.*5alloc*7message*
 .text.*5alloc*7network*
 .text.*5alloc*7oneshot*6option*
@@ -2216,7 +2205,7 @@ SECTIONS {
 .text.*5boxed*4core*6option*
 .text.*5boxed*4task*
 .text.*5boxed*5Inner*
-.text.*5boxed*7sources*
+.text.*5boxed*5hyper*
 .text.*5boxed*8LeafNode*7set_val*
 .text.*5build*15StreamInventory*
 .text.*5bytes*11advance_mut*
@@ -2351,6 +2340,7 @@ SECTIONS {
 .text.*5proto*10poll_flush*
 .text.*5proto*2io*7reqwest*
 .text.*5range*3ops*
+.text.*5range*4time*
 .text.*5rcgen*11Certificate*
 .text.*5rcgen*11KeyIdMethod*
 .text.*5rcgen*17CertificateParams*
@@ -2501,13 +2491,12 @@ SECTIONS {
 .text.*5tokio*9wake_list*
 .text.*5tokio*INt*6Sender*3ops*
 .text.*5tuple*9PartialEq*
-.text.*5value*13StringVisitor*
 .text.*5value*13next_key_seed*
 .text.*5value*13serialize_map*
 .text.*5value*13serialize_seq*
+.text.*5value*15deserialize_map*6string*
 .text.*5value*15deserialize_u64*
 .text.*5value*16deserialize_bool*
-.text.*5value*18deserialize_option*5alloc*
 .text.*5value*3end*
 .text.*5value*4core*3fmt*
 .text.*5value*8ToString*
@@ -2520,6 +2509,7 @@ SECTIONS {
 .text.*5yasna*6writer*
 .text.*6Client*4core*
 .text.*6Filter*3map*3set*
+.text.*6Handle*3sys*
 .text.*6Handle*5Dying*14LeafOrInternal*11forest_core*
 .text.*6NodeId*4core*
 .text.*6Option*11forest_core*3cmp*
@@ -2551,7 +2541,6 @@ SECTIONS {
 .text.*6client*6client*5error*
 .text.*6client*7builder*13WantsVerifier*
 .text.*6client*7payload*
-.text.*6cloned*8registry*
 .text.*6common*3buf*
 .text.*6common*9write_str*
 .text.*6config*8validate*
@@ -2573,6 +2562,7 @@ SECTIONS {
 .text.*6filter*15ProblemSighting*
 .text.*6filter*3env*
 .text.*6filter*5chain*5array*11forest_core*
+.text.*6filter*5probe*
 .text.*6future*3map*3Map*
 .text.*6future*5probe*
 .text.*6future*6future*12futures_util*
@@ -2591,6 +2581,7 @@ SECTIONS {
 .text.*6memchr*18searcher_kind_avx2*
 .text.*6memchr*4find*
 .text.*6memchr*5Three*
+.text.*6notify*8PathData*
 .text.*6notify*9WatchData*
 .text.*6number*5alloc*
 .text.*6number*7convert*
@@ -2642,7 +2633,6 @@ SECTIONS {
 .text.*6reason*5clone*
 .text.*6reason*6as_str*
 .text.*6redact*6redact*
-.text.*6remove*3sys*
 .text.*6remove*5hyper*
 .text.*6result*11forest_core*6server*
 .text.*6result*2fs*2ok*
@@ -2694,7 +2684,6 @@ SECTIONS {
 .text.*6string*16percent_encoding*
 .text.*6string*16push_with_handle*11forest_core*
 .text.*6string*3std*4push*
-.text.*6string*3vec*4Leaf*
 .text.*6string*4core*6traits*3map*
 .text.*6string*4grow*
 .text.*6string*4jiff*
@@ -2756,7 +2745,6 @@ SECTIONS {
 .text.*7connect*5clone*
 .text.*7control*4path*
 .text.*7control*7connect*
-.text.*7convert*9ErrorCode*
 .text.*7current*7Context*
 .text.*7current*7current*
 .text.*7dec2flt*3str*
@@ -2885,7 +2873,6 @@ SECTIONS {
 .text.*8IntoIter*6string*4core*11forest_core*
 .text.*8LeafNode*10reconciler*
 .text.*8LeafNode*12nats_monitor*
-.text.*8LeafNode*3set*
 .text.*8LeafNode*3std*
 .text.*8LeafNode*4core*
 .text.*8LeafNode*8firewall*
@@ -3070,7 +3057,6 @@ SECTIONS {
 .text.*9into_iter*4core*12clap_builder*
 .text.*9into_iter*5boxed*8function*
 .text.*9into_iter*5ipnet*
-.text.*9into_iter*5probe*
 .text.*9into_iter*6server*
 .text.*9into_iter*6string*4core*11forest_core*
 .text.*9into_iter*6string*6engine*
@@ -3169,11 +3155,13 @@ SECTIONS {
 .text.*10async_nats*17ConnectionHandler*
 .text.*10divergence*15InventoryStream*
 .text.*10serde_core*14FromStrVisitor*
+.text.*10serde_core*14check_overflow*
 .text.*10serde_core*3net*
 .text.*10serde_core*4core*6string*5value*
 .text.*10serde_core*9RaftGroup*
 .text.*10serde_json*14last_leaf_edge*
 .text.*10serde_json*15MapDeserializer*xEEC*
+.text.*10serde_json*15SeqDeserializer*6string*
 .text.*10serde_json*15deserialize_i64*
 .text.*10serde_json*24serialize_struct_variant*
 .text.*10serde_json*25serialize_newtype_variant*
@@ -3182,6 +3170,7 @@ SECTIONS {
 .text.*10serde_json*5bytes*5alloc*
 .text.*10serde_json*5bytes*bEC*
 .text.*10serde_json*5bytes*jEEC*
+.text.*10serde_json*5bytes*mEEC*
 .text.*10serde_json*5bytes*yEEC*
 .text.*10serde_json*8Compound*yEC*
 .text.*10state_file*6engine*
@@ -3243,7 +3232,6 @@ SECTIONS {
 .text.*12forest_agent*7perform*
 .text.*12forest_agent*7process*
 .text.*12forest_agent*9LogThread*
-.text.*12forest_agent*9timed_out*
 .text.*12nats_monitor*3get*
 .text.*12nats_monitor*6server*1__*
 .text.*12slice_insert*15signed_document*
@@ -3256,8 +3244,8 @@ SECTIONS {
 .text.*15try_read_output*16serve_connection*
 .text.*16PeerMetricLabels*3get*
 .text.*16PeerMetricLabels*8encoding*
+.text.*16stream_inventory*4core*
 .text.*17InventoryConsumer*3ops*
-.text.*17and_then_or_clear*3str*4iter*
 .text.*17drop_abort_handle*7control*
 .text.*17prometheus_client*10Descriptor*
 .text.*17prometheus_client*10NoLabelSet*
@@ -3280,9 +3268,11 @@ SECTIONS {
 .text.*23HealthCheckMetricLabels*8encoding*
 .text.*25ReconcileStepMetricLabels*8encoding*
 .text.*25StreamProblemMetricLabels*8encoding*
+.text.*26BorrowedCowStrDeserializer*5impls*
 .text.*26NimsforestRoleMetricLabels*8encoding*
 .text.*28ReconcileOutcomeMetricLabels*3get*
 .text.*28ReconcileOutcomeMetricLabels*8encoding*
+.text.*2de*5Value*6string*11forest_core*
 .text.*2os*6stream*
 .text.*3Arc*5tokio*5mutex*
 .text.*3Map*6filter*5chain*5slice*
@@ -3294,6 +3284,7 @@ SECTIONS {
 .text.*3map*8problems*
 .text.*3net*10async_read*
 .text.*3net*Nt*10UnixStream*10poll_write*
+.text.*3ptr*11collections*6string*3Vec*
 .text.*3ptr*11forest_core*6server*
 .text.*3ptr*12ConsumerInfo*
 .text.*3ptr*12StreamConfig*
@@ -3313,7 +3304,7 @@ SECTIONS {
 .text.*3ptr*6gather*
 .text.*3ptr*6option*11forest_core*7streams*
 .text.*3ptr*6option*12nats_monitor*
-.text.*3ptr*6string*7cluster*
+.text.*3ptr*6option*6string*3vec*
 .text.*3ptr*7metrics*
 .text.*3ptr*8protocol*
 .text.*3ptr*9RaftGroup*
@@ -3326,6 +3317,8 @@ SECTIONS {
 .text.*3vec*12ConsumerInfo*
 .text.*3vec*15ProblemSighting*
 .text.*3vec*17prometheus_client*
+.text.*3vec*4core*5tokio*
+.text.*3vec*6result*6option*
 .text.*4axum*10get_events*
 .text.*4axum*10get_readyz*
 .text.*4axum*11get_metrics*
@@ -3348,6 +3341,8 @@ SECTIONS {
 .text.*4core*19UnmetReadinessCheck*
 .text.*4core*19WeakUnboundedSender*
 .text.*4core*26transfer_from_older_leader*
+.text.*4core*3vec*6string*7cluster*
+.text.*4core*5parse*xEC*
 .text.*4core*5tokio*2fs*12forest_agent*
 .text.*4core*5tuple*
 .text.*4core*5value*5Error*
@@ -3365,6 +3360,7 @@ SECTIONS {
 .text.*4json*9axum_core*
 .text.*4node*7streams*3new*
 .text.*4poll*7control*14current_thread*
+.text.*4sync*16bulk_steal_right*
 .text.*4sync*4sync*11collections*
 .text.*4sync*7control*
 .text.*4task*5Inner*
@@ -3384,6 +3380,7 @@ SECTIONS {
 .text.*5alloc*9AtomicI64*
 .text.*5alloc*ReRNtNtNtC*4Leaf*
 .text.*5alloc*Tm*4core*
+.text.*5boxed*7sources*
 .text.*5build*16ConsumerSettings*
 .text.*5build*16ReplicationState*
 .text.*5bytes*12SerializeMap*
@@ -3397,7 +3394,6 @@ SECTIONS {
 .text.*5hyper*7headers*
 .text.*5impls*4time*
 .text.*5impls*5bytes*
-.text.*5parse*12forest_agent*
 .text.*5tokio*10async_seek*
 .text.*5tokio*10buf_reader*
 .text.*5tokio*11handle_exit*
@@ -3423,9 +3419,11 @@ SECTIONS {
 .text.*6random*16PeerMetricLabels*
 .text.*6random*28ReconcileOutcomeMetricLabels*
 .text.*6result*3std*2ok*
+.text.*6search*3vec*
 .text.*6search*7set_val*
 .text.*6string*10dying_next*12forest_agent*
 .text.*6string*3get*11forest_core*
+.text.*6string*3vec*16push_with_handle*
 .text.*6string*5clone*
 .text.*6string*yNt*4Leaf*
 .text.*6traits*5Split*
@@ -3442,7 +3440,7 @@ SECTIONS {
 .text.*8BTreeMap*6string*7set_val*4core*
 .text.*8BTreeSet*6string*3vec*
 .text.*8Compound*12SerializeSeq*
-.text.*8Duration*3fmt*
+.text.*8LeafNode*3set*
 .text.*8LeafNode*6string*3new*11forest_core*
 .text.*8blocking*7restart*7restart*
 .text.*8lock_api*9drop_slow*

@@ -80,7 +80,7 @@ pub async fn run(
         let state = observed.borrow().clone();
         let targets = unreachable_peers.peers_to_probe(&state.share.peers().peers, pid, started_at);
         peer_tracker.set_peers(&targets);
-        peer_tracker.renew_oldest_connections(started_at);
+        peer_tracker.schedule_rechecks(started_at);
         if has_logged || started_at >= last_full_probe + IDLE_RECHECK_INTERVAL {
             baseline = None;
         }

@@ -35,10 +35,10 @@ const MAX_REDIAL_DELAY: Duration = Duration::from_secs(4);
 const NEW_PEER_ROUTE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Time that an exiting server gets to close its other sockets after the connection to it has ended.
 const SOCKET_CLOSE_DELAY: Duration = Duration::from_millis(50);
-/// Minimum interval between two renewals of connections. It allows one at each probe of an idle node.
-const RENEWAL_INTERVAL: Duration = Duration::from_millis(4500);
-/// Number of connections that are renewed together. It covers both peers in a forest of three nodes.
-const CONNECTIONS_PER_RENEWAL: usize = 2;
+/// Minimum interval between two rechecks of connected peers. It allows one at each probe of an idle node.
+const RECHECK_INTERVAL: Duration = Duration::from_millis(4500);
+/// Number of connected peers that are rechecked together. It covers both peers in a forest of three nodes.
+const PEERS_PER_RECHECK: usize = 2;
 /// Minimum interval between two probes that one peer's lost connections start, so that it cannot cause a busy loop.
 const MIN_LOSS_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -47,7 +47,7 @@ const MIN_LOSS_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) struct PeerReachabilityTracker {
     peers: Vec<TrackedPeer>,
     silence_limit: Duration,
-    last_renewal: Instant,
+    last_recheck: Instant,
     reports: mpsc::Sender<ProberReport>,
 }
 
@@ -78,7 +78,7 @@ struct PeerDialResult {
 impl PeerReachabilityTracker {
     /// Creates a tracker without peers, which announces the loss of a connected peer on `reports`.
     pub(super) fn new(silence_limit: Duration, reports: mpsc::Sender<ProberReport>) -> Self {
-        Self { peers: Vec::new(), silence_limit, last_renewal: Instant::now(), reports }
+        Self { peers: Vec::new(), silence_limit, last_recheck: Instant::now(), reports }
     }
 
     /// Sets the peers to track. Nothing is kept about a peer whose addresses or ports have changed.
@@ -119,18 +119,17 @@ impl PeerReachabilityTracker {
         }
     }
 
-    /// Closes the oldest connections if a renewal is due, because only a new one reveals a firewall that lets
-    /// established ones pass.
-    pub(super) fn renew_oldest_connections(&mut self, now: Instant) {
-        if now < self.last_renewal + RENEWAL_INTERVAL {
+    /// Schedules a dial of the connected peers with the oldest results, because only a new connection reveals a
+    /// firewall that lets established ones pass. Their open connections stay, which costs less than replacing them.
+    pub(super) fn schedule_rechecks(&mut self, now: Instant) {
+        if now < self.last_recheck + RECHECK_INTERVAL {
             return;
         }
         let mut connected: Vec<_> = self.peers.iter_mut().filter(|peer| peer.connection.is_some()).collect();
         connected.sort_by_key(|peer| peer.last_dial.as_ref().map(|dial| dial.finished_at));
-        for peer in connected.into_iter().take(CONNECTIONS_PER_RENEWAL) {
-            self.last_renewal = now;
+        for peer in connected.into_iter().take(PEERS_PER_RECHECK) {
+            self.last_recheck = now;
             peer.last_dial = None;
-            peer.connection = None;
         }
     }
 
@@ -185,15 +184,16 @@ impl PeerReachabilityTracker {
         output
     }
 
-    /// Dials the peers that have no connection and no result that was recent at `now`. Cancel safe.
+    /// Dials the peers that have no result, or no connection and no result that was recent at `now`. Cancel safe.
     async fn dial_due_peers(&mut self, settings: &AgentSettings, share: &ObservedShare, now: Instant) {
         self.connection_lost().now_or_never();
-        let unconnected: Vec<_> = self.peers.iter_mut().filter(|peer| peer.connection.is_none()).collect();
-        let count = u32::try_from(unconnected.len()).unwrap_or(u32::MAX);
+        let is_unconfirmed = |peer: &&mut TrackedPeer| peer.connection.is_none() || peer.last_dial.is_none();
+        let unconfirmed: Vec<_> = self.peers.iter_mut().filter(is_unconfirmed).collect();
+        let count = u32::try_from(unconfirmed.len()).unwrap_or(u32::MAX);
         let delay = REDIAL_DELAY_PER_PEER.saturating_mul(count).min(MAX_REDIAL_DELAY);
         let mut dials = Vec::new();
         let mut is_any_routed = false;
-        for peer in unconnected {
+        for peer in unconfirmed {
             if peer.last_dial.as_ref().is_none_or(|dial| now >= dial.finished_at + delay) {
                 is_any_routed |= peer.is_routed && peer.last_dial.is_none();
                 dials.push(peer.dial(settings, share, self.silence_limit));
@@ -259,7 +259,7 @@ impl TrackedPeer {
             && !self.is_routed
             && EngineProperties::of(settings).secures_routes;
         let clock_skew = if lacks_tls_route { harmful_clock_skew(settings, &self.node).await } else { None };
-        self.connection = connection;
+        self.connection = self.connection.take().filter(|_| error.is_none()).or(connection);
         self.has_lost_connection = false;
         self.last_dial =
             Some(PeerDialResult { finished_at: Instant::now(), error, unlisted_source, clock_skew });
@@ -277,7 +277,7 @@ impl TrackedPeer {
             && !self.has_lost_connection
             && let Ok(stream) = try_connect(self.node.monitor_addr(), REQUEST_TIMEOUT / 2).await
         {
-            if !self.is_routed {
+            if !self.is_routed || self.connection.is_some() {
                 return Ok(None);
             }
             return Ok(PeerKeepaliveConnection::hold(stream, silence_limit).await.ok());

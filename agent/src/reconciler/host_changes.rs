@@ -147,7 +147,8 @@ fn step_input_paths(settings: &AgentSettings) -> Vec<PathBuf> {
         settings.runtime_dir.clone(),
         launch_options::files_dir(settings),
         engine.data_dir.clone(),
-        engine.data_dir.join(META_GROUP_SUBDIR),
+        // This file changes only when the meta group's data is deleted. Its directory changes with every commit.
+        engine.data_dir.join(META_GROUP_SUBDIR).join("meta.inf"),
     ];
     // A file may be a symbolic link. Its directory reports a new link, and the file itself a change of the target.
     paths.extend(files.iter().filter_map(|file| file.parent().map(Path::to_owned)));
@@ -193,11 +194,12 @@ mod tests {
         settings.engine.data_dir = dir.path().to_owned();
         let meta_group = dir.path().join(META_GROUP_SUBDIR);
         std::fs::create_dir_all(&meta_group).unwrap();
+        std::fs::write(meta_group.join("meta.inf"), "").unwrap();
         let mut paths = step_input_paths(&settings);
         paths.retain(|path| path.starts_with(dir.path()));
         let subscriptions = HostSubscriptions::open(&paths, false).unwrap();
 
-        std::fs::remove_dir(meta_group).unwrap();
+        std::fs::remove_dir_all(meta_group).unwrap();
 
         tokio::time::timeout(TIMEOUT, subscriptions.file_changed.notified()).await.unwrap();
     }

@@ -39,7 +39,7 @@ fn refuse_connections(listener: &TcpListener) {
 }
 
 #[tokio::test]
-async fn connected_peer_is_not_dialed_again_until_its_connection_is_renewed() {
+async fn connected_peer_is_not_dialed_again_until_a_recheck_is_due() {
     let (mut tracker, cluster, monitor) = routed_peer();
     assert_eq!(probe(&mut tracker, Duration::ZERO).await, (true, true));
     let _connection = monitor.accept().unwrap();
@@ -47,8 +47,21 @@ async fn connected_peer_is_not_dialed_again_until_its_connection_is_renewed() {
     refuse_connections(&monitor);
 
     assert_eq!(probe(&mut tracker, MAX_REDIAL_DELAY).await, (true, true));
-    tracker.renew_oldest_connections(Instant::now() + RENEWAL_INTERVAL);
+    tracker.schedule_rechecks(Instant::now() + RECHECK_INTERVAL);
     assert_eq!(probe(&mut tracker, Duration::ZERO).await, (false, false));
+}
+
+#[tokio::test]
+async fn successful_recheck_keeps_the_open_connection() {
+    let (mut tracker, _cluster, monitor) = routed_peer();
+    probe(&mut tracker, Duration::ZERO).await;
+    let first_connection = monitor.accept().unwrap();
+
+    tracker.schedule_rechecks(Instant::now() + RECHECK_INTERVAL);
+    assert_eq!(probe(&mut tracker, Duration::ZERO).await, (true, true));
+
+    drop(first_connection);
+    tokio::time::timeout(Duration::from_secs(60), tracker.connection_lost()).await.unwrap();
 }
 
 #[tokio::test]

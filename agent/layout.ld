@@ -19,15 +19,24 @@ SECTIONS {
 .text.*10UnreadNode*4push*
 .text.*10async_impl*5build*
 .text.*10async_nats*10Connection*
+.text.*10async_nats*10from_bytes*
 .text.*10async_nats*11server_info*
 .text.*10async_nats*12is_websocket*
 .text.*10async_nats*12tls_required*
+.text.*10async_nats*14StandardHeader*
 .text.*10async_nats*16connection_state*
 .text.*10async_nats*16is_valid_subject*
 .text.*10async_nats*18check_payload_size*
+.text.*10async_nats*20validate_header_name*
+.text.*10async_nats*21validate_header_value*
 .text.*10async_nats*24is_valid_publish_subject*
 .text.*10async_nats*3new*
+.text.*10async_nats*3str*
 .text.*10async_nats*4host*
+.text.*10async_nats*5error*ReE*
+.text.*10async_nats*6append*
+.text.*10async_nats*6header*7convert*
+.text.*10async_nats*6insert*
 .text.*10async_nats*7connect*
 .text.*10async_nats*7process*
 .text.*10async_nats*9new_inbox*
@@ -189,6 +198,7 @@ SECTIONS {
 .text.*11forest_core*11write_slots*
 .text.*11forest_core*12FULL_VERSION*
 .text.*11forest_core*12cluster_addr*
+.text.*11forest_core*12format_chain*
 .text.*11forest_core*12format_count*
 .text.*11forest_core*12group_commit*
 .text.*11forest_core*12key_and_unit*
@@ -478,6 +488,7 @@ SECTIONS {
 .text.*12forest_agent*13ListingBudget*
 .text.*12forest_agent*13check_version*
 .text.*12forest_agent*13classify_line*
+.text.*12forest_agent*13connect_error*
 .text.*12forest_agent*13decide_absent*
 .text.*12forest_agent*13desired_state*
 .text.*12forest_agent*13file_identity*
@@ -640,6 +651,7 @@ SECTIONS {
 .text.*12forest_agent*6at_end*
 .text.*12forest_agent*6binary*3cmp*
 .text.*12forest_agent*6checks*
+.text.*12forest_agent*6client*5error*
 .text.*12forest_agent*6engine*3new*
 .text.*12forest_agent*6filter*4core*
 .text.*12forest_agent*6inputs*
@@ -790,7 +802,6 @@ SECTIONS {
 .text.*12tracing_core*9Arguments*
 .text.*13AgentSettings*5clone*
 .text.*13DefaultHasher*4core*
-.text.*13RawTableInner*10async_nats*
 .text.*13RawTableInner*11comfy_table*
 .text.*13RawTableInner*12serde_saphyr*
 .text.*13RawTableInner*16rustls_pki_types*
@@ -841,7 +852,6 @@ SECTIONS {
 .text.*14cluster_record*9from_json*
 .text.*14current_thread*5alloc*
 .text.*14current_thread*7Context*
-.text.*14extend_trusted*3str*
 .text.*14http_body_util*16TotalTimeoutBody*EENtC*
 .text.*14http_body_util*4full*
 .text.*14read_to_string*4path*
@@ -871,6 +881,8 @@ SECTIONS {
 .text.*15try_read_output*14server_monitor*
 .text.*16CompactFormatter*5value*
 .text.*16CompactFormatter*6string*11forest_core*
+.text.*16ConnectErrorKind*5error*
+.text.*16ConnectErrorKind*7Display*
 .text.*16FuturesUnordered*3pin*
 .text.*16FuturesUnordered*4nats*3new*
 .text.*16FuturesUnordered*4nats*7request*
@@ -1089,6 +1101,7 @@ SECTIONS {
 .text.*3ptr*10ServerInfo*
 .text.*3ptr*10UnreadNode*
 .text.*3ptr*10async_nats*6Server*
+.text.*3ptr*10async_nats*6header*
 .text.*3ptr*10call_async*
 .text.*3ptr*10join_slots*
 .text.*3ptr*11RoutezEntry*
@@ -1157,6 +1170,7 @@ SECTIONS {
 .text.*3ptr*3std*7process*12forest_agent*
 .text.*3ptr*3url*
 .text.*3ptr*3vec*10agent_yaml*
+.text.*3ptr*3vec*10async_nats*
 .text.*3ptr*3vec*12clap_builder*
 .text.*3ptr*3vec*15InventoryStream*
 .text.*3ptr*3vec*4path*
@@ -1207,7 +1221,6 @@ SECTIONS {
 .text.*3ptr*6borrow*11forest_core*
 .text.*3ptr*6escape*
 .text.*3ptr*6health*9jetstream*
-.text.*3ptr*6option*10async_nats*6header*
 .text.*3ptr*6option*11forest_core*6health*
 .text.*3ptr*6option*11forest_core*8registry*
 .text.*3ptr*6option*12forest_agent*7request*
@@ -1236,7 +1249,6 @@ SECTIONS {
 .text.*3ptr*6result*3std*11forest_core*
 .text.*3ptr*6result*4sync*
 .text.*3ptr*6secret*
-.text.*3ptr*6string*10async_nats*
 .text.*3ptr*6string*4time*
 .text.*3ptr*7Process*
 .text.*3ptr*7address*
@@ -1408,6 +1420,7 @@ SECTIONS {
 .text.*3std*9functions*
 .text.*3std*9read_link*
 .text.*3std*9try_clone*
+.text.*3str*10async_nats*
 .text.*3str*14rustc_demangle*
 .text.*3str*16intl_pluralrules*
 .text.*3str*21skip_ws_to_eol_blanks*
@@ -1415,6 +1428,7 @@ SECTIONS {
 .text.*3str*4iter*9next_back*
 .text.*3str*5range*
 .text.*3str*5split*
+.text.*3str*6anyhow*
 .text.*3str*6rustls*
 .text.*3str*7Pattern*
 .text.*3str*8contains*11forest_core*
@@ -1727,7 +1741,6 @@ SECTIONS {
 .text.*4core*5lossy*
 .text.*4core*5nkeys*
 .text.*4core*5owner*
-.text.*4core*5parse*10async_nats*
 .text.*4core*5proto*7reqwest*
 .text.*4core*5tokio*3pin*
 .text.*4core*5tokio*4send*
@@ -2154,6 +2167,7 @@ SECTIONS {
 .text.*5alloc*6string*5Write*
 .text.*5alloc*6to_vec*
 .text.*5alloc*7address*
+.text.*5alloc*7convert*3std*
 .text.*5alloc*7message*
 .text.*5alloc*7network*
 .text.*5alloc*7oneshot*6option*
@@ -2205,7 +2219,6 @@ SECTIONS {
 .text.*5boxed*4core*6option*
 .text.*5boxed*4task*
 .text.*5boxed*5Inner*
-.text.*5boxed*5hyper*
 .text.*5boxed*8LeafNode*7set_val*
 .text.*5build*15StreamInventory*
 .text.*5bytes*11advance_mut*
@@ -2625,6 +2638,7 @@ SECTIONS {
 .text.*6option*8resolved*
 .text.*6option*9PartialEq*11forest_core*
 .text.*6output*7reserve*
+.text.*6random*10async_nats*
 .text.*6random*10serde_json*
 .text.*6random*3net*
 .text.*6random*4path*
@@ -2675,7 +2689,6 @@ SECTIONS {
 .text.*6secret*8generate*
 .text.*6server*4push*
 .text.*6signal*6signal*
-.text.*6splice*5Bytes*
 .text.*6string*10dying_next*11forest_core*
 .text.*6string*11socket_addr*
 .text.*6string*13with_capacity*11forest_core*
@@ -2694,6 +2707,7 @@ SECTIONS {
 .text.*6string*7set_val*14find_key_index*
 .text.*6string*7set_val*16push_with_handle*
 .text.*6string*7set_val*6insert*
+.text.*6string*8truncate*
 .text.*6string*9write_fmt*
 .text.*6subtle*9black_box*
 .text.*6thread*10supervisor*
@@ -3024,7 +3038,6 @@ SECTIONS {
 .text.*9getrandom*3imp*
 .text.*9getrandom*4init*
 .text.*9hashbrown*11TableLayout*
-.text.*9hashbrown*12Subscription*
 .text.*9hashbrown*12free_buckets*
 .text.*9hashbrown*13clear_no_drop*
 .text.*9hashbrown*13remove_tagged*
@@ -3039,6 +3052,7 @@ SECTIONS {
 .text.*9hashbrown*3map*6health*
 .text.*9hashbrown*3map*uENtNtNtC*
 .text.*9hashbrown*3net*
+.text.*9hashbrown*3raw*10async_nats*
 .text.*9hashbrown*3raw*uEEE*
 .text.*9hashbrown*4core*4http*
 .text.*9hashbrown*4find*
@@ -3047,6 +3061,7 @@ SECTIONS {
 .text.*9hashbrown*5rcgen*
 .text.*9hashbrown*6notify*
 .text.*9hashbrown*6strsim*
+.text.*9hashbrown*7HashMap*10async_nats*
 .text.*9hashbrown*7control*
 .text.*9hashbrown*8get_hash*
 .text.*9hashbrown*9HashTable*
@@ -3184,7 +3199,6 @@ SECTIONS {
 .text.*11forest_core*14qualified_name*
 .text.*11forest_core*15failed_replicas*
 .text.*11forest_core*15open_configured*
-.text.*11forest_core*16consumer_problem*
 .text.*11forest_core*16is_observer_name*
 .text.*11forest_core*16with_capacity_in*
 .text.*11forest_core*17is_write_vectored*
@@ -3222,7 +3236,6 @@ SECTIONS {
 .text.*12forest_agent*14render_metrics*
 .text.*12forest_agent*14server_version*
 .text.*12forest_agent*15first_inventory*
-.text.*12forest_agent*16StoredAssetFacts*
 .text.*12forest_agent*16fetch_meta_group*
 .text.*12forest_agent*17fetch_server_info*
 .text.*12forest_agent*17wait_for_snapshot*
@@ -3234,7 +3247,6 @@ SECTIONS {
 .text.*12forest_agent*9LogThread*
 .text.*12nats_monitor*3get*
 .text.*12nats_monitor*6server*1__*
-.text.*12slice_insert*15signed_document*
 .text.*12tracing_core*6option*12forest_agent*
 .text.*14LastEngineExit*3cmp*
 .text.*14LastEngineExit*5clone*
@@ -3279,9 +3291,8 @@ SECTIONS {
 .text.*3Vec*12StreamDetail*
 .text.*3map*16push_with_handle*
 .text.*3map*6filter*5slice*15InventoryStream*
-.text.*3map*6string*12nats_monitor*
+.text.*3map*6string*12StreamDetail*
 .text.*3map*8IntoIter*6string*3vec*12forest_agent*
-.text.*3map*8problems*
 .text.*3net*10async_read*
 .text.*3net*Nt*10UnixStream*10poll_write*
 .text.*3ptr*11collections*6string*3Vec*
@@ -3290,7 +3301,6 @@ SECTIONS {
 .text.*3ptr*12StreamConfig*
 .text.*3ptr*12StreamDetail*
 .text.*3ptr*15InventoryStream*
-.text.*3ptr*15ProblemSighting*
 .text.*3ptr*16InventoryReplica*
 .text.*3ptr*16ReplicationState*
 .text.*3ptr*17InventoryConsumer*
@@ -3300,7 +3310,6 @@ SECTIONS {
 .text.*3ptr*5ipnet*
 .text.*3ptr*5peers*
 .text.*3ptr*6Option*5alloc*3map*
-.text.*3ptr*6Option*5btree*
 .text.*3ptr*6gather*
 .text.*3ptr*6option*11forest_core*7streams*
 .text.*3ptr*6option*12nats_monitor*
@@ -3310,12 +3319,10 @@ SECTIONS {
 .text.*3ptr*9RaftGroup*
 .text.*3ptr*NtNtNtC*16ControlOperation*
 .text.*3ser*4time*
-.text.*3set*4core*4next*
+.text.*3set*8IntoIter*4core*4next*
 .text.*3std*2io*5bytes*
 .text.*3std*6future*
-.text.*3str*10serde_json*
 .text.*3vec*12ConsumerInfo*
-.text.*3vec*15ProblemSighting*
 .text.*3vec*17prometheus_client*
 .text.*3vec*4core*5tokio*
 .text.*3vec*6result*6option*
@@ -3344,14 +3351,13 @@ SECTIONS {
 .text.*4core*3vec*6string*7cluster*
 .text.*4core*5parse*xEC*
 .text.*4core*5tokio*2fs*12forest_agent*
-.text.*4core*5tuple*
-.text.*4core*5value*5Error*
 .text.*4core*5watch*10supervisor*
 .text.*4core*7restart*7restart*
 .text.*4core*7runtime*8schedule*
 .text.*4core*8get_once*
 .text.*4core*9into_iter*7collect*
 .text.*4dtoa*6Buffer*
+.text.*4fold*7streams*
 .text.*4hash*5impls*12forest_agent*
 .text.*4iter*5slice*6string*6traits*12forest_agent*
 .text.*4jiff*5value*
@@ -3377,6 +3383,7 @@ SECTIONS {
 .text.*5alloc*5slice*12nats_monitor*
 .text.*5alloc*8IntoIter*8BTreeMap*
 .text.*5alloc*8IntoKeys*
+.text.*5alloc*8LeafNode*yE*
 .text.*5alloc*9AtomicI64*
 .text.*5alloc*ReRNtNtNtC*4Leaf*
 .text.*5alloc*Tm*4core*
@@ -3408,8 +3415,6 @@ SECTIONS {
 .text.*5tokio*8from_std*
 .text.*5tokio*8metadata*
 .text.*5watch*10async_nats*
-.text.*6Handle*5Dying*7set_val*
-.text.*6Handle*8firewall*4Leaf*
 .text.*6borrow*10async_nats*
 .text.*6engine*9shut_down*
 .text.*6filter*3map*5alloc*4Iter*
@@ -3420,13 +3425,11 @@ SECTIONS {
 .text.*6random*28ReconcileOutcomeMetricLabels*
 .text.*6result*3std*2ok*
 .text.*6search*3vec*
-.text.*6search*7set_val*
 .text.*6string*10dying_next*12forest_agent*
 .text.*6string*3get*11forest_core*
 .text.*6string*3vec*16push_with_handle*
 .text.*6string*5clone*
 .text.*6string*yNt*4Leaf*
-.text.*6traits*5Split*
 .text.*7NodeRef*6string*10supervisor*14LeafOrInternal*
 .text.*7cluster*20pin_source_positions*
 .text.*7control*4send*
@@ -3435,18 +3438,16 @@ SECTIONS {
 .text.*7counter*8encoding*
 .text.*7harness*16serve_connection*14current_thread*
 .text.*7reqwest*6Client*
+.text.*7set_val*14find_key_index*
+.text.*7streams*7reserve*
 .text.*7streams*7restart*
 .text.*8BTreeMap*6insert*11forest_core*
 .text.*8BTreeMap*6string*7set_val*4core*
-.text.*8BTreeSet*6string*3vec*
 .text.*8Compound*12SerializeSeq*
 .text.*8LeafNode*3set*
-.text.*8LeafNode*6string*3new*11forest_core*
 .text.*8blocking*7restart*7restart*
 .text.*8lock_api*9drop_slow*
-.text.*8navigate*5Dying*11forest_core*
 .text.*8navigate*7streams*
-.text.*8problems*3new*
 .text.*8registry*6encode*
 .text.*9ListEntry*4core*
 .text.*9MapAccess*12nats_monitor*
@@ -3458,7 +3459,6 @@ SECTIONS {
 .text.*9hashbrown*23HealthCheckMetricLabels*
 .text.*9hashbrown*28ReconcileOutcomeMetricLabels*
 .text.*9hashbrown*6health*4core*
-.text.*9into_iter*3ops*6option*
 .text.*9into_iter*4node*
 .text.*_RNCNvMNtNtC*11forest_core*6stream*
 .text.*_RNCNvMNtNtC*11forest_core*8consumer*

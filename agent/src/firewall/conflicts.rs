@@ -7,7 +7,7 @@ use std::net::IpAddr;
 
 use serde_json::Value;
 
-use super::policy::{FirewallPolicy, PortAllowedSources};
+use super::policy::{CLIENTS_RULE, FirewallPolicy, PortAllowedSources};
 use super::simulate::{NftBaseChain, NftRuleset, PossibleFirewallVerdicts, SimulatedPacket};
 use super::table;
 
@@ -25,7 +25,7 @@ pub struct ConflictingNftChain {
 /// `policy` allows.
 ///
 /// The agent's own table, `own_table`, is skipped. `own_ip` is the node's address. It selects the IP family of the
-/// simulated packets whose source is unknown.
+/// simulated packets.
 pub fn find_blocking_chain(
     listing: &str,
     own_table: &str,
@@ -58,22 +58,31 @@ fn blocked_ports_of(
     }
 }
 
-/// Returns the simulated packets that the firewall must accept: from each peer on restricted ports, and from an unknown
-/// source on open ports.
+/// Returns the simulated packets that the firewall must accept: from each peer on the ports that peers use, and from an
+/// unknown source on the ports that are open to a network or to all.
+///
+/// A port that nobody may reach, such as the route port of a single node, needs no packet. Another firewall is right to
+/// close it, and ufw does so until the agent adds the rule for the first peer.
 fn required_packets(policy: &FirewallPolicy, own_ip: Option<IpAddr>) -> Vec<SimulatedPacket> {
-    let from_peers = policy.peers.iter().map(|ip| (ip.is_ipv6(), Some(*ip)));
+    let can_reach_node = |source: IpAddr| own_ip.is_none_or(|own_ip| own_ip.is_ipv6() == source.is_ipv6());
+    let from_peers =
+        policy.peers.iter().filter(|ip| can_reach_node(**ip)).map(|ip| (ip.is_ipv6(), Some(*ip)));
     let unknown_source = own_ip.map(|own_ip| (own_ip.is_ipv6(), None));
     let mut packets = Vec::new();
     for rule in &policy.rules {
-        let sources: Vec<_> = match &rule.sources {
-            PortAllowedSources::LoopbackOnly => continue,
-            PortAllowedSources::Any => unknown_source.into_iter().collect(),
-            // Check a node without peers too, so that the conflict is reported before peers join.
-            PortAllowedSources::PeersAndNetworks(_) if policy.peers.is_empty() => {
-                unknown_source.into_iter().collect()
+        let mut sources = Vec::new();
+        match &rule.sources {
+            PortAllowedSources::LoopbackOnly => {}
+            PortAllowedSources::Any => sources.extend(unknown_source),
+            PortAllowedSources::PeersAndNetworks(networks) => {
+                if rule.name != CLIENTS_RULE {
+                    sources.extend(from_peers.clone());
+                }
+                if networks.iter().any(|network| can_reach_node(network.addr())) {
+                    sources.extend(unknown_source);
+                }
             }
-            PortAllowedSources::PeersAndNetworks(_) => from_peers.clone().collect(),
-        };
+        }
         for (v6, from) in sources {
             packets.extend(rule.ports.iter().map(|port| SimulatedPacket { port: *port, v6, from }));
         }

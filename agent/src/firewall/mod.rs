@@ -21,9 +21,12 @@ pub mod table;
 pub mod tools;
 pub mod ufw;
 
+/// The beginning of every [`rule_tag`].
+pub const RULE_TAG_PREFIX: &str = "forest_agent_";
+
 /// Returns the tag that identifies the agent's rules: the name of the nftables table and the comment on its ufw rules.
 ///
 /// Each installation has its own tag, so that two agents on one machine do not change each other's rules.
 pub fn rule_tag(instance: &str) -> String {
-    format!("forest_agent_{instance}")
+    format!("{RULE_TAG_PREFIX}{instance}")
 }

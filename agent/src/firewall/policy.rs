@@ -18,6 +18,8 @@ use crate::engine::EngineProperties;
 const MAX_EXTRA_PEER_ADDRESSES: usize = 1024;
 /// Name of the rule for the engine's monitoring port.
 const MONITORING_RULE: &str = "monitoring";
+/// Name of the rules for the ports on which servers accept clients.
+pub(super) const CLIENTS_RULE: &str = "clients";
 
 /// The sources that may connect to a port. Loopback is always allowed.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -80,8 +82,8 @@ impl FirewallPolicy {
             (MONITORING_RULE, ports(&monitoring_addrs), monitoring_sources),
             // If the monitoring rule above includes the health port, that rule takes precedence.
             ("health", ports(&[listen.health]), PortAllowedSources::Any),
-            ("clients", ports(&closed), PortAllowedSources::LoopbackOnly),
-            ("clients", ports(&open), PortAllowedSources::Any),
+            (CLIENTS_RULE, ports(&closed), PortAllowedSources::LoopbackOnly),
+            (CLIENTS_RULE, ports(&open), PortAllowedSources::Any),
         ];
         Self {
             rules: dedup_ports(rules),
@@ -136,9 +138,9 @@ impl FirewallPolicy {
         });
         let rules = [
             ("routes", ingress.cluster.port(), PortAllowedSources::PeersAndNetworks(Vec::new())),
-            ("clients", ingress.client.port(), sources.clone()),
+            (CLIENTS_RULE, ingress.client.port(), sources.clone()),
         ];
-        let listeners = clients.listeners.values().map(|port| ("clients", *port, sources.clone()));
+        let listeners = clients.listeners.values().map(|port| (CLIENTS_RULE, *port, sources.clone()));
         for (name, port, sources) in rules.into_iter().chain(listeners) {
             if !self.rules.iter().any(|rule| rule.ports.contains(&port)) {
                 self.rules.push(FirewallPortRule { name, ports: [port].into(), sources });

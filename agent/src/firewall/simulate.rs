@@ -251,6 +251,10 @@ impl<'a> NftRuleset<'a> {
     }
 
     fn matches(&self, chain_key: ObjectKey<'a>, inner: &'a Value, packet: &SimulatedPacket) -> MatchResult {
+        // A condition on a header that the packet lacks never matches, even if it is negated.
+        if lacks_header(packet, &inner["left"]) {
+            return Some(false);
+        }
         let equal = self.equals(chain_key, &inner["left"], &inner["right"], packet);
         match inner["op"].as_str() {
             Some("==" | "in") => equal,
@@ -285,14 +289,12 @@ impl<'a> NftRuleset<'a> {
         match left["payload"]["protocol"].as_str()? {
             "tcp" | "th" if field == "dport" => any_matches(&|value| matches_port(value, packet.port)),
             "tcp" | "th" => None,
-            "ip" if packet.v6 => Some(false),
-            "ip6" if !packet.v6 => Some(false),
+            _ if lacks_header(packet, left) => Some(false),
             "ip" | "ip6" => match field {
                 "saddr" => any_matches(&|value| matches_source(value, packet.from)),
                 "protocol" | "nexthdr" => any_matches(&|value| Some(value == "tcp" || *value == 6)),
                 _ => None,
             },
-            "udp" | "udplite" | "sctp" | "dccp" | "icmp" | "icmpv6" | "igmp" | "esp" | "ah" => Some(false),
             _ => None,
         }
     }
@@ -328,6 +330,16 @@ impl<'a> NftRuleset<'a> {
             }
         }
         result
+    }
+}
+
+/// Returns whether `expression` reads the header of a protocol that `packet` does not use.
+fn lacks_header(packet: &SimulatedPacket, expression: &Value) -> bool {
+    match expression["payload"]["protocol"].as_str() {
+        Some("ip") => packet.v6,
+        Some("ip6") => !packet.v6,
+        Some("udp" | "udplite" | "sctp" | "dccp" | "icmp" | "icmpv6" | "igmp" | "esp" | "ah") => true,
+        _ => false,
     }
 }
 

@@ -136,6 +136,17 @@ impl NftablesAndUfwRuleManager {
 
     /// Applies `policy` where the firewall rules have drifted, and returns a one-line summary.
     pub async fn apply(&self, policy: &FirewallPolicy) -> Result<String, Fault> {
+        let diff = self.apply_table(policy).await?;
+        for command in diff.ufw.commands(&self.tag) {
+            self.ufw(&command).await?;
+            // ufw takes up to half a second for each rule, and a table that is deleted meanwhile cannot wait for them all.
+            self.apply_table(policy).await?;
+        }
+        Ok(format!("{} rules active in table {TABLE_FAMILY} {}", diff.desired.rule_count(), self.tag))
+    }
+
+    /// Replaces the nftables table if it has drifted from `policy`. Returns the differences that were found.
+    async fn apply_table(&self, policy: &FirewallPolicy) -> Result<FirewallDiff, Fault> {
         let diff = self.compare(policy).await?;
         if !diff.table_in_sync {
             self.nft(&["-j", "-f", "-"], diff.desired.replace_transaction()).await?;
@@ -149,8 +160,7 @@ impl NftablesAndUfwRuleManager {
             });
             *self.listing_mismatch.lock().unwrap_or_else(PoisonError::into_inner) = mismatch;
         }
-        self.apply_ufw_plan(&diff.ufw).await?;
-        Ok(format!("{} rules active in table {TABLE_FAMILY} {}", diff.desired.rule_count(), self.tag))
+        Ok(diff)
     }
 
     /// Removes all of the agent's firewall rules and no others. Returns whether there was anything to remove.
@@ -160,7 +170,9 @@ impl NftablesAndUfwRuleManager {
             self.nft(&["-j", "-f", "-"], table::delete_transaction(&self.tag)).await?;
         }
         let plan = self.read_ufw()?.1.plan(&BTreeSet::new());
-        self.apply_ufw_plan(&plan).await?;
+        for command in plan.commands(&self.tag) {
+            self.ufw(&command).await?;
+        }
         Ok(table_exists || !plan.is_empty())
     }
 
@@ -221,11 +233,9 @@ impl NftablesAndUfwRuleManager {
         Ok(actual.map(|(active, text)| (active, ufw::UfwRules::parse(&text, &self.tag))).unwrap_or_default())
     }
 
-    async fn apply_ufw_plan(&self, plan: &ufw::UfwPlan) -> Result<(), Fault> {
-        for command in plan.commands(&self.tag) {
-            let args: Vec<&str> = command.iter().map(String::as_str).collect();
-            self.tools.run("ufw", &args, String::new()).await?;
-        }
+    async fn ufw(&self, command: &[String]) -> Result<(), Fault> {
+        let args: Vec<&str> = command.iter().map(String::as_str).collect();
+        self.tools.run("ufw", &args, String::new()).await?;
         Ok(())
     }
 }

@@ -1,19 +1,15 @@
 //! Detects changes to what the reconcile steps read from this host: their files, the mounts, the network configuration
-//! and the nftables ruleset. An idle node skips its passes for as long as the kernel reports none.
+//! and the nftables ruleset. A change wakes the reconciler, and an idle node skips its passes while there is none.
 //!
 //! If any subscription fails, the host never counts as unchanged, and every pass runs.
 
-use std::fs::File;
 use std::io;
-use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::FutureExt as _;
-use rustix::event::{PollFd, PollFlags, Timespec};
-use rustix::net::netlink::{self, SocketAddrNetlink};
-use rustix::net::{AddressFamily, Protocol, SocketFlags, SocketType};
+use futures::stream::{SelectAll, StreamExt as _};
 use tokio::sync::Notify;
 use tokio::task::{JoinHandle, spawn_blocking};
 
@@ -22,56 +18,90 @@ use crate::engine::launch_options;
 use crate::engine::store::META_GROUP_SUBDIR;
 use crate::file_events::FileChangeSubscriber;
 use crate::firewall::tools::UFW_CONF_PATH;
+use crate::reconciler::kernel_events::{self, HostChange, KernelEventStream};
 
 /// Time for which passes continue after a change. It exceeds the 15 s for which the node waits for a lost address.
 const SETTLE_DELAY: Duration = Duration::from_secs(20);
-/// `RTMGRP_LINK`, `_IPV4_IFADDR`, `_IPV4_ROUTE`, `_IPV4_RULE`, `_IPV6_IFADDR` and `_IPV6_ROUTE` in `linux/rtnetlink.h`.
-const NETWORK_GROUPS: u32 = 0x1 | 0x10 | 0x40 | 0x80 | 0x100 | 0x400;
-/// The bit of `NFNLGRP_NFTABLES` in `linux/netfilter/nfnetlink.h`.
-const NFTABLES_GROUP: u32 = 0x40;
 
 /// Tells whether the host may have changed since the last reconcile pass.
 pub(super) struct HostChangeDetector {
-    paths: Arc<[PathBuf]>,
-    watches_firewall: bool,
-    state: HostWatchState,
-}
-
-enum HostWatchState {
-    Unsubscribed,
-    Subscribing(JoinHandle<io::Result<HostSubscriptions>>),
-    Subscribed { subscriptions: HostSubscriptions, since: Instant },
+    files: StepInputFileWatcher,
+    kernel_events: SelectAll<KernelEventStream>,
+    has_all_kernel_events: bool,
+    /// Whether the kernel has reported a change since the last call of [`Self::is_unchanged`].
+    has_kernel_event: bool,
+    settled_at: Instant,
 }
 
 impl HostChangeDetector {
     pub(super) fn new(settings: &AgentSettings) -> Self {
+        let mut sources = vec![kernel_events::mount_changes(), kernel_events::network_changes()];
+        sources.extend(settings.firewall.manage.then(kernel_events::nftables_changes));
+        for err in sources.iter().filter_map(|source| source.as_ref().err()) {
+            tracing::info!(%err, "failed to subscribe to the kernel's notifications; polling instead");
+        }
         Self {
-            paths: step_input_paths(settings).into(),
-            watches_firewall: settings.firewall.manage,
-            state: HostWatchState::Unsubscribed,
+            files: StepInputFileWatcher {
+                paths: step_input_paths(settings).into(),
+                state: FileWatchState::Unsubscribed,
+            },
+            has_all_kernel_events: sources.iter().all(Result::is_ok),
+            kernel_events: sources.into_iter().flatten().collect(),
+            has_kernel_event: false,
+            settled_at: Instant::now(),
         }
     }
 
     /// Returns whether the host is known to be unchanged since the last call that returned `false`, after which the
     /// caller must have started a pass. It does not block.
     pub(super) fn is_unchanged(&mut self, now: Instant) -> bool {
+        let have_files_changed = !self.files.is_unchanged();
+        if std::mem::take(&mut self.has_kernel_event) || have_files_changed {
+            self.settled_at = now + SETTLE_DELAY;
+        }
+        self.has_all_kernel_events && now >= self.settled_at
+    }
+
+    /// Waits for a change. Files count only if the node `is_idle`, because a busy agent writes them itself. Cancel safe.
+    pub(super) async fn next_change(&mut self, is_idle: bool) -> HostChange {
+        tokio::select! {
+            Some(change) = self.kernel_events.next() => {
+                self.has_kernel_event = true;
+                change
+            }
+            () = self.files.changed(), if is_idle => HostChange::Files,
+            else => std::future::pending().await,
+        }
+    }
+}
+
+/// Watches the files that the steps read, and subscribes again after each change.
+struct StepInputFileWatcher {
+    paths: Arc<[PathBuf]>,
+    state: FileWatchState,
+}
+
+enum FileWatchState {
+    Unsubscribed,
+    Subscribing(JoinHandle<io::Result<FileSubscriptions>>),
+    Subscribed(FileSubscriptions),
+}
+
+impl StepInputFileWatcher {
+    /// Returns whether the files are known to be unchanged since the last call that returned `false`.
+    fn is_unchanged(&mut self) -> bool {
         match &mut self.state {
-            HostWatchState::Subscribed { subscriptions, since } if !subscriptions.has_event() => {
-                return now >= *since + SETTLE_DELAY;
-            }
-            HostWatchState::Subscribed { .. } | HostWatchState::Unsubscribed => {
+            FileWatchState::Subscribed(subscriptions) if !subscriptions.has_event() => return true,
+            FileWatchState::Subscribed(_) | FileWatchState::Unsubscribed => {
                 let paths = Arc::clone(&self.paths);
-                let watches_firewall = self.watches_firewall;
-                let job = spawn_blocking(move || HostSubscriptions::open(&paths, watches_firewall));
-                self.state = HostWatchState::Subscribing(job);
+                self.state =
+                    FileWatchState::Subscribing(spawn_blocking(move || FileSubscriptions::open(&paths)));
             }
-            HostWatchState::Subscribing(job) => match job.now_or_never().map(|joined| joined?) {
-                Some(Ok(subscriptions)) => {
-                    self.state = HostWatchState::Subscribed { subscriptions, since: now }
-                }
+            FileWatchState::Subscribing(job) => match job.now_or_never().map(|joined| joined?) {
+                Some(Ok(subscriptions)) => self.state = FileWatchState::Subscribed(subscriptions),
                 Some(Err(err)) => {
-                    tracing::debug!(%err, "failed to subscribe to changes of the host; polling instead");
-                    self.state = HostWatchState::Unsubscribed;
+                    tracing::debug!(%err, "failed to subscribe to changes of files; polling instead");
+                    self.state = FileWatchState::Unsubscribed;
                 }
                 None => {}
             },
@@ -80,32 +110,23 @@ impl HostChangeDetector {
     }
 
     /// Waits until one of the files changes. Cancel safe.
-    pub(super) async fn file_changed(&mut self) {
+    async fn changed(&mut self) {
         match &self.state {
-            HostWatchState::Subscribed { subscriptions, .. } => subscriptions.file_changed.notified().await,
+            FileWatchState::Subscribed(subscriptions) => subscriptions.file_changed.notified().await,
             _ => std::future::pending().await,
         }
-        self.state = HostWatchState::Unsubscribed;
+        self.state = FileWatchState::Unsubscribed;
     }
 }
 
 /// Subscriptions that are good for one event. The events are never read, because a pass finds out what has changed.
-struct HostSubscriptions {
+struct FileSubscriptions {
     _files: FileChangeSubscriber,
     file_changed: Arc<Notify>,
-    /// Descriptors, each with the condition by which it signals a change.
-    descriptors: Vec<(OwnedFd, PollFlags)>,
 }
 
-impl HostSubscriptions {
-    fn open(paths: &[PathBuf], watches_firewall: bool) -> io::Result<Self> {
-        let mut descriptors = vec![
-            (OwnedFd::from(File::open("/proc/self/mountinfo")?), PollFlags::PRI),
-            (subscribe_netlink(None, NETWORK_GROUPS)?, PollFlags::IN),
-        ];
-        if watches_firewall {
-            descriptors.push((subscribe_netlink(Some(netlink::NETFILTER), NFTABLES_GROUP)?, PollFlags::IN));
-        }
+impl FileSubscriptions {
+    fn open(paths: &[PathBuf]) -> io::Result<Self> {
         let file_changed = Arc::new(Notify::new());
         let notifier = Arc::clone(&file_changed);
         let files = FileChangeSubscriber::new(move || notifier.notify_one());
@@ -116,23 +137,12 @@ impl HostSubscriptions {
                 return Err(io::Error::other(format!("{} cannot be watched", existing.display())));
             }
         }
-        Ok(Self { _files: files, file_changed, descriptors })
+        Ok(Self { _files: files, file_changed })
     }
 
     fn has_event(&self) -> bool {
-        let mut descriptors: Vec<_> =
-            self.descriptors.iter().map(|(descriptor, flags)| PollFd::new(descriptor, *flags)).collect();
         self.file_changed.notified().now_or_never().is_some()
-            || rustix::event::poll(&mut descriptors, Some(&Timespec::default())) != Ok(0)
     }
-}
-
-/// Joins the multicast `groups` of a netlink protocol. `None` selects `NETLINK_ROUTE`.
-fn subscribe_netlink(protocol: Option<Protocol>, groups: u32) -> io::Result<OwnedFd> {
-    let socket =
-        rustix::net::socket_with(AddressFamily::NETLINK, SocketType::RAW, SocketFlags::CLOEXEC, protocol)?;
-    rustix::net::bind(&socket, &SocketAddrNetlink::new(0, groups))?;
-    Ok(socket)
 }
 
 /// Returns the local files and directories that the checks of the reconcile steps read.
@@ -169,9 +179,11 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("missing");
         let mut detector = HostChangeDetector {
-            paths: [path.clone()].into(),
-            watches_firewall: false,
-            state: HostWatchState::Unsubscribed,
+            files: StepInputFileWatcher { paths: [path.clone()].into(), state: FileWatchState::Unsubscribed },
+            kernel_events: SelectAll::new(),
+            has_all_kernel_events: true,
+            has_kernel_event: false,
+            settled_at: Instant::now(),
         };
         let mut now = Instant::now();
         for text in ["created", "modified"] {
@@ -181,7 +193,7 @@ mod tests {
                 now += SETTLE_DELAY;
             }
             std::fs::write(&path, text).unwrap();
-            tokio::time::timeout(TIMEOUT, detector.file_changed()).await.unwrap();
+            tokio::time::timeout(TIMEOUT, detector.next_change(true)).await.unwrap();
             assert!(!detector.is_unchanged(now));
         }
     }
@@ -197,7 +209,7 @@ mod tests {
         std::fs::write(meta_group.join("meta.inf"), "").unwrap();
         let mut paths = step_input_paths(&settings);
         paths.retain(|path| path.starts_with(dir.path()));
-        let subscriptions = HostSubscriptions::open(&paths, false).unwrap();
+        let subscriptions = FileSubscriptions::open(&paths).unwrap();
 
         std::fs::remove_dir_all(meta_group).unwrap();
 
@@ -206,6 +218,6 @@ mod tests {
 
     #[test]
     fn subscribing_fails_if_one_path_produces_no_events() {
-        assert!(HostSubscriptions::open(&["/proc/uptime".into()], false).is_err());
+        assert!(FileSubscriptions::open(&["/proc/uptime".into()]).is_err());
     }
 }

@@ -12,6 +12,7 @@ mod crash_cause;
 mod diagnosis;
 mod events;
 mod host_changes;
+mod kernel_events;
 mod log_errors;
 mod nimsforest_runs;
 mod peer_changes;

@@ -9,6 +9,9 @@
 //!                        depend on this one wait. Applied ► another pass
 //! ```
 //!
+//! `CheckRequested` checks one step out of turn, beside any pass. Two checks of the same step never overlap, so an older
+//! result cannot replace a newer one.
+//!
 //! The loop is level-triggered: every pass checks every step again, regardless of earlier results. This module never
 //! waits, reads a clock or does I/O. The time is passed in with each event, and effects are returned as actions.
 
@@ -30,6 +33,8 @@ const MAX_STAGES: usize = 24;
 pub enum ReconcileEvent {
     /// The poll timer fired, or a change calls for a reconcile pass.
     PassRequested,
+    /// A step that has no dependencies must be checked without waiting for the steps before it.
+    CheckRequested(ReconcileStepName),
     /// Nothing that the steps read has changed since the last pass, except for the steps from `check_from` on.
     InputsUnchanged { check_from: Option<ReconcileStepName> },
     /// A reconcile step's check has finished.
@@ -69,6 +74,10 @@ pub struct TrackedReconcileStep {
     /// Time at which the reconcile step's state was last determined.
     pub checked_at: Option<Instant>,
     pub is_applying: bool,
+    /// Whether a check is running that is not part of a pass.
+    is_checking_out_of_turn: bool,
+    /// Whether a check has been requested and has not started yet.
+    is_check_requested: bool,
     /// Whether the reconcile step's current fault comes from a failed apply. Such a fault is more informative than a
     /// check's, so a check that finds drift does not replace it.
     apply_failed: bool,
@@ -111,6 +120,8 @@ impl ReconcileStateMachine {
             state: ReconcileStepState::Unknown,
             checked_at: None,
             is_applying: false,
+            is_checking_out_of_turn: false,
+            is_check_requested: false,
             apply_failed: false,
             failures: 0,
             stages: Vec::new(),
@@ -123,7 +134,13 @@ impl ReconcileStateMachine {
     /// Handles an event at `now` and returns the actions to perform. `jitter`, from 0 to 1, spreads out the retries of
     /// different nodes.
     pub fn handle_event(&mut self, event: ReconcileEvent, now: Instant, jitter: f64) -> Vec<ReconcileAction> {
-        match event {
+        let mut actions = match event {
+            ReconcileEvent::CheckRequested(step) => {
+                if let Some(index) = self.index(step) {
+                    self.records[index].1.is_check_requested = true;
+                }
+                Vec::new()
+            }
             ReconcileEvent::PassRequested if self.cursor.is_some() => {
                 self.pass_requested = true;
                 Vec::new()
@@ -144,6 +161,24 @@ impl ReconcileStateMachine {
             }
             ReconcileEvent::Checked(step, result) => self.handle_checked(step, result, now),
             ReconcileEvent::Applied(step, result) => self.handle_applied(step, result, now, jitter),
+        };
+        for (index, (step, record)) in self.records.iter_mut().enumerate() {
+            // A check or an apply that is running may have missed the change, so the request waits for its end.
+            let is_busy = record.is_applying || record.is_checking_out_of_turn || self.cursor == Some(index);
+            if !is_busy && std::mem::take(&mut record.is_check_requested) {
+                record.is_checking_out_of_turn = true;
+                actions.push(ReconcileAction::Check(*step));
+            }
+        }
+        actions
+    }
+
+    /// Lets the next check that finds drift apply `step`, regardless of earlier failures.
+    pub fn reset_backoff(&mut self, step: ReconcileStepName) {
+        if let Some(index) = self.index(step) {
+            let record = &mut self.records[index].1;
+            record.failures = 0;
+            record.retry_at = None;
         }
     }
 
@@ -211,8 +246,10 @@ impl ReconcileStateMachine {
                 record.apply_failed = false;
             }
         }
+        // A pass that has waited for a check out of turn repeats it, because the earlier steps may have changed its inputs.
+        let next = if std::mem::take(&mut record.is_checking_out_of_turn) { index } else { index + 1 };
         if self.cursor == Some(index) {
-            actions.extend(self.check_from(index + 1, now));
+            actions.extend(self.check_from(next, now));
         }
         actions
     }
@@ -266,7 +303,8 @@ impl ReconcileStateMachine {
                 step.dependencies().iter().copied().find(|dependency| !self.is_in_sync(*dependency))
             else {
                 self.cursor = Some(index);
-                return vec![ReconcileAction::Check(step)];
+                let must_wait = self.records[index].1.is_checking_out_of_turn;
+                return if must_wait { Vec::new() } else { vec![ReconcileAction::Check(step)] };
             };
             let record = &mut self.records[index].1;
             record.state = ReconcileStepState::Blocked(blocker);
@@ -295,6 +333,10 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+
+    fn in_sync() -> ReconcileStepSyncStatus {
+        ReconcileStepSyncStatus::InSync(String::new())
+    }
 
     fn drifted() -> ReconcileStepSyncStatus {
         ReconcileStepSyncStatus::Drifted(Fault::new(Reason::EntryMissing, "entry is missing"))
@@ -350,6 +392,41 @@ mod tests {
 
         machine.handle_event(unchanged(None), later + Duration::from_secs(5), 0.0);
         assert_eq!(machine.record(ingress).unwrap().checked_at, Some(later), "its check has not finished");
+    }
+
+    #[test]
+    fn requested_check_overtakes_a_hung_pass_and_is_repeated_for_changes_that_it_may_have_missed() {
+        use ReconcileAction::{Apply, Check};
+        use ReconcileEvent::{Applied, CheckRequested, Checked, PassRequested};
+        use ReconcileStepName::{Firewall, Share};
+        let mut machine = ReconcileStateMachine::new(&[Share, Firewall], Duration::from_secs(5));
+        let mut handle = |event| machine.handle_event(event, Instant::now(), 0.0);
+        assert_eq!(handle(PassRequested), [Check(Share)]);
+
+        assert_eq!(handle(CheckRequested(Firewall)), [Check(Firewall)]);
+        assert_eq!(handle(CheckRequested(Firewall)), []);
+        assert_eq!(handle(Checked(Firewall, Ok(in_sync()))), [Check(Firewall)]);
+        assert_eq!(handle(Checked(Firewall, Ok(drifted()))), [Apply(Firewall)]);
+
+        // The apply causes a notification of its own, which leads to one check and no more.
+        assert_eq!(handle(CheckRequested(Firewall)), []);
+        assert_eq!(handle(Applied(Firewall, Ok(String::new()))), [Check(Firewall)]);
+        assert_eq!(handle(Checked(Firewall, Ok(in_sync()))), []);
+    }
+
+    #[test]
+    fn pass_runs_its_own_check_after_a_requested_one_and_is_not_held_up_by_further_requests() {
+        use ReconcileAction::Check;
+        use ReconcileEvent::{CheckRequested, Checked, PassRequested};
+        use ReconcileStepName::{Engine, Firewall};
+        let mut machine = ReconcileStateMachine::new(&[Firewall, Engine], Duration::from_secs(5));
+        let mut handle = |event| machine.handle_event(event, Instant::now(), 0.0);
+        assert_eq!(handle(CheckRequested(Firewall)), [Check(Firewall)]);
+
+        assert_eq!(handle(PassRequested), []);
+        assert_eq!(handle(Checked(Firewall, Ok(in_sync()))), [Check(Firewall)]);
+        assert_eq!(handle(CheckRequested(Firewall)), []);
+        assert_eq!(handle(Checked(Firewall, Ok(in_sync()))), [Check(Engine), Check(Firewall)]);
     }
 
     #[test]

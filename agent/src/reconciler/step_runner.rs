@@ -77,6 +77,16 @@ impl ReconcileStepRunner {
         self.advance(ReconcileEvent::PassRequested, observed);
     }
 
+    /// Checks one step without waiting for a pass, and applies it if it has drifted. The step must have no dependencies.
+    pub(super) fn request_check(&mut self, name: ReconcileStepName, observed: &ObservedNodeState) {
+        self.advance(ReconcileEvent::CheckRequested(name), observed);
+    }
+
+    /// Lets the next check that finds drift apply the step, regardless of earlier failures.
+    pub(super) fn reset_backoff(&mut self, name: ReconcileStepName) {
+        self.machine.reset_backoff(name);
+    }
+
     /// Renews the results of the steps without a pass, because their inputs are known to be unchanged. A running ingress
     /// server is still checked, because only its step probes it.
     pub(super) fn confirm_unchanged(&mut self, observed: &ObservedNodeState) {

@@ -15,6 +15,7 @@ use crate::reconciler::checks::HealthCheckInputs;
 use crate::reconciler::children::{ChildStatusReceivers, ChildSupervisors};
 use crate::reconciler::diagnosis::EngineExitDiagnoser;
 use crate::reconciler::host_changes::HostChangeDetector;
+use crate::reconciler::kernel_events::HostChange;
 use crate::reconciler::nimsforest_runs::track_runs;
 use crate::reconciler::peer_changes::PendingPeerChanges;
 use crate::reconciler::publish::{NodeStatusPublisher, ReconcilerOutputs, STOPPING_STEP};
@@ -106,8 +107,10 @@ impl Reconciler {
                 _ = timers.poll.tick() => {
                     skip_publish = !self.handle_poll_tick(&inbox.registry_changes, timers.is_slow);
                 }
-                () = self.host_changes.file_changed(), if timers.is_slow => {
-                    self.handle_poll_tick(&inbox.registry_changes, true);
+                change = self.host_changes.next_change(timers.is_slow) => {
+                    self.handle_host_change(change, &inbox.registry_changes);
+                    // Nothing is known about the change until a check has read it.
+                    skip_publish = true;
                 }
                 _ = timers.heartbeat.tick() => {
                     self.systemd.ping_watchdog();
@@ -180,6 +183,24 @@ impl Reconciler {
             if !skip_publish {
                 self.publish();
             }
+        }
+    }
+
+    /// Starts the checks that a change of this host calls for. The node stays idle unless they find drift.
+    fn handle_host_change(&mut self, change: HostChange, registry_changes: &RegistryChangeReceiver) {
+        match change {
+            HostChange::Files => {
+                self.handle_poll_tick(registry_changes, true);
+            }
+            HostChange::MountsOrNetwork => self.steps.request_pass(ShareAccess::Read, &self.observed),
+            // Ports without a password may be open, so this cannot wait for a pass, which may hang on the share. The
+            // agent's own changes arrive here too, and end with one check that finds the table in sync.
+            HostChange::AgentFirewallTable => {
+                self.steps.request_check(ReconcileStepName::Firewall, &self.observed)
+            }
+            // Another table cannot open a port, so the next periodic pass is early enough. A check at this moment would
+            // report the half-loaded rules of a firewall that is reloading as a conflict.
+            HostChange::OtherFirewallTable => {}
         }
     }
 
@@ -267,8 +288,13 @@ impl Reconciler {
         let binary = self.observed.engine.binary_identity;
         let config_counter = self.observed.written_config_counter;
         let addresses = self.observed.network.addresses.clone();
+        let were_ports_filtered = self.observed.network.firewall_start_blocker.is_none();
         for update in outcome.updates {
             self.observed.apply_update(update);
+        }
+        if were_ports_filtered && self.observed.network.firewall_start_blocker.is_some() {
+            // Earlier failures, such as those of ufw, are no reason to leave the ports open.
+            self.steps.reset_backoff(ReconcileStepName::Firewall);
         }
         if self.observed.network.addresses != addresses {
             // The node's registry entry must be updated.

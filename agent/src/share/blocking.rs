@@ -71,7 +71,11 @@ pub(super) fn mount(
         let message = format_chain(&err);
         Fault::new(Reason::ShareMountFailed, message)
     })?;
-    mounter.mount(request).map_err(|errno| errno::mount_fault(share, address, errno))?;
+    match mounter.mount(request) {
+        // `forest-agent remount` wakes the agent when it detaches the share, so both may mount it at the same time.
+        Err(Errno::BUSY) if current_mount(mounter, mountpoint)?.is_some() => return Ok(()),
+        result => result.map_err(|errno| errno::mount_fault(share, address, errno))?,
+    }
     tracing::info!(source = request.source, mountpoint = %mountpoint.display(), %address, "mounted the share");
     Ok(())
 }

@@ -1,3 +1,4 @@
+use forest_core::cluster_record::ExternalClientSettings;
 use serde_json::json;
 
 use super::super::policy::tests::{registry, settings};
@@ -37,11 +38,15 @@ fn common_rules() -> [Value; 3] {
 }
 
 fn blocked_ports(objects: &[Value], peers: &[(&str, &str)]) -> Vec<u16> {
-    let listing = json!({"nftables": objects}).to_string();
     let settings = settings("firewall: { monitoring_from: [any] }\n");
     let policy = FirewallPolicy::for_node(&settings, Some(&registry(peers)), None);
+    blocked_ports_with(objects, &policy)
+}
+
+fn blocked_ports_with(objects: &[Value], policy: &FirewallPolicy) -> Vec<u16> {
+    let listing = json!({"nftables": objects}).to_string();
     let own_ip = Some("fd00::1".parse().unwrap());
-    let blocking_chain = find_blocking_chain(&listing, "forest_agent_ab", &policy, own_ip).unwrap();
+    let blocking_chain = find_blocking_chain(&listing, "forest_agent_ab", policy, own_ip).unwrap();
     blocking_chain.map(|chain| chain.ports.into_iter().collect()).unwrap_or_default()
 }
 
@@ -52,7 +57,7 @@ const PEERS: [(&str, &str); 2] = [("n-2", "fd00::2"), ("n-3", "fd00::3")];
 #[test]
 fn third_party_nft_chain_with_drop_policy_and_only_boilerplate_rules_blocks_all_ports() {
     assert_eq!(blocked_ports(&third_party_table("inet", "drop", &common_rules()), &PEERS), ALL_PORTS);
-    assert_eq!(blocked_ports(&third_party_table("ip6", "drop", &common_rules()), &[]), ALL_PORTS);
+    assert_eq!(blocked_ports(&third_party_table("ip6", "drop", &common_rules()), &PEERS), ALL_PORTS);
     assert_eq!(blocked_ports(&third_party_table("inet", "accept", &common_rules()), &PEERS), NO_PORTS);
     // No node of this forest uses IPv4.
     assert_eq!(blocked_ports(&third_party_table("ip", "drop", &common_rules()), &PEERS), NO_PORTS);
@@ -150,4 +155,41 @@ fn third_party_set_whose_elements_are_not_listed_is_not_taken_to_be_empty() {
     objects
         .push(json!({"set": {"family": "inet", "table": "guard", "name": "friends", "type": "ipv6_addr"}}));
     assert_eq!(blocked_ports(&objects, &PEERS), NO_PORTS);
+}
+
+#[test]
+fn single_node_does_not_need_the_ports_that_only_peers_may_reach() {
+    let policy = FirewallPolicy::for_node(&settings(""), None, None);
+    assert_eq!(blocked_ports_with(&third_party_table("inet", "drop", &[]), &policy), [8223]);
+}
+
+#[test]
+fn peer_address_of_the_other_ip_family_is_not_reported_as_blocked() {
+    assert_eq!(blocked_ports(&third_party_table("ip", "drop", &[]), &[("n-2", "10.0.0.2")]), NO_PORTS);
+}
+
+#[test]
+fn port_for_external_clients_must_be_open_to_their_networks_but_not_to_peers() {
+    let settings = settings("");
+    let clients = ExternalClientSettings {
+        from: Some(vec!["2001:db8::7".to_owned()]),
+        ..ExternalClientSettings::default()
+    };
+    let policy = FirewallPolicy::for_node(&settings, Some(&registry(&PEERS)), None)
+        .with_ingress(settings.ingress_listen(), &clients);
+    let rules = [
+        json!([saddr("ip6", &json!("2001:db8::7")), {"accept": null}]),
+        json!([dport(&json!(4224)), {"drop": null}]),
+    ];
+    assert_eq!(blocked_ports_with(&third_party_table("inet", "accept", &rules), &policy), NO_PORTS);
+    assert_eq!(blocked_ports_with(&third_party_table("inet", "accept", &rules[1..]), &policy), [4224]);
+}
+
+#[test]
+fn negated_condition_on_another_protocol_is_not_reported_as_blocking() {
+    for (protocol, field, value) in [("ip", "saddr", json!("10.0.0.1")), ("udp", "dport", json!(53))] {
+        let left = json!({"payload": {"protocol": protocol, "field": field}});
+        let rule = json!([{"match": {"op": "!=", "left": left, "right": value}}, {"drop": null}]);
+        assert_eq!(blocked_ports(&third_party_table("inet", "accept", &[rule]), &PEERS), NO_PORTS);
+    }
 }

@@ -25,6 +25,8 @@ struct FakeMounterState {
     probe_error: Option<Errno>,
     /// Errors for the next mount calls. Once it is empty, they succeed.
     mount_errors: VecDeque<Errno>,
+    /// Whether another process mounts the same share during a mount call.
+    loses_mount_race: bool,
     calls: Vec<&'static str>,
     last_mount_id: u64,
     /// If set, the next mount call blocks on this channel.
@@ -91,7 +93,7 @@ impl MountSyscalls for FakeMounter {
         let mut state = self.state();
         state.probe_error = None;
         state.push("cifs", &request.source);
-        Ok(())
+        if state.loses_mount_race { Err(Errno::BUSY) } else { Ok(()) }
     }
 
     fn detach(&self, _mountpoint: &Path) -> Result<(), Errno> {
@@ -163,6 +165,13 @@ impl ShareFixture {
 
 fn source(share: &ShareSettings) -> String {
     cifs::mount_source(share)
+}
+
+#[tokio::test]
+async fn share_that_another_process_mounts_at_the_same_time_counts_as_mounted() {
+    let fixture = ShareFixture::new();
+    fixture.mounter.state().loses_mount_race = true;
+    assert_eq!(fixture.step(&["127.0.0.1"]).apply().await.unwrap().mount.source, source(&fixture.share));
 }
 
 #[tokio::test]

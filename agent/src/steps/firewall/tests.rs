@@ -20,6 +20,8 @@ struct FakeFirewallState {
     foreign_objects: Vec<Value>,
     ufw: Option<(bool, Vec<String>)>,
     is_ufw_unreadable: bool,
+    /// Whether the table is deleted while each ufw command runs.
+    loses_table_during_ufw: bool,
     error: Option<&'static str>,
     /// Whether `nft` lists the rules in a different form than they were written in.
     reformats_rules: bool,
@@ -70,6 +72,9 @@ impl FakeFirewallState {
     }
 
     fn ufw(&mut self, args: &[&str]) {
+        if self.loses_table_during_ufw {
+            assert!(self.table.take().is_some(), "the table was not restored before the next ufw command");
+        }
         let lines = &mut self.ufw.as_mut().expect("ufw is installed").1;
         match args {
             ["allow", "proto", "tcp", "from", from, "to", "any", "port", ports, "comment", tag] => {
@@ -230,6 +235,17 @@ async fn ufw_gets_rules_only_while_it_is_active() {
 }
 
 #[tokio::test]
+async fn table_that_is_deleted_during_a_ufw_update_is_restored_before_the_next_rule() {
+    let mut fixture = FirewallFixture::new("");
+    fixture.fake.change(|state| {
+        state.ufw = Some((true, Vec::new()));
+        state.loses_table_during_ufw = true;
+    });
+    fixture.set_registry_nodes(&[("grove-node-2", "fd00::2")]);
+    fixture.converge().await.unwrap();
+}
+
+#[tokio::test]
 async fn inaccessible_firewall_is_an_error_only_when_the_agent_is_configured_to_manage_it() {
     for error in ["Operation not permitted (you must be root)", "Protocol not supported"] {
         let mut fixture = FirewallFixture::new("");
@@ -261,6 +277,7 @@ async fn firewall_reconciliation_converges_when_nft_lists_the_rules_in_a_differe
 #[tokio::test]
 async fn third_party_nft_chain_blocking_cluster_ports_is_reported_after_own_rules_are_applied() {
     let mut fixture = FirewallFixture::new("");
+    fixture.set_registry_nodes(&[("grove-node-2", "fd00::2")]);
     fixture.fake.change(|state| {
         state.foreign_objects = vec![json!({"chain": {"family": "inet", "table": "guard", "name": "in",
             "type": "filter", "hook": "input", "prio": 0, "policy": "drop"}})];

@@ -2,6 +2,7 @@
 //! runs the tests are never changed.
 
 mod closed;
+mod notifications;
 mod refusals;
 mod rules;
 mod source_addresses;
@@ -66,6 +67,13 @@ impl FirewallFixture {
     /// Returns the ruleset of host 1 as nft prints it, without counters.
     fn ruleset(&self) -> String {
         self.network.run(1, &["nft", "-s", "list", "ruleset"]).unwrap()
+    }
+
+    /// Flushes the ruleset of host 1, and waits until the agent has restored its table.
+    #[track_caller]
+    fn flush_and_wait_for_table(&self) {
+        self.network.run(1, &["nft", "flush ruleset"]).unwrap();
+        wait_for_value("the table is restored", || self.ruleset(), |rules| rules.contains("forest_agent_"));
     }
 
     /// Waits until the node on simulated host `n` appears in the registry.

@@ -80,7 +80,7 @@ fn manual_changes_to_the_agents_nftables_rules_are_reverted_and_other_tables_are
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn third_party_nftables_chain_that_drops_cluster_ports_is_reported_until_it_allows_them() {
+fn third_party_nftables_chain_that_drops_needed_ports_is_reported_until_it_allows_them() {
     let fixture = FirewallFixture::new(1);
     let guard = "add table inet guard; add chain inet guard inbound { type filter hook input priority 10; policy drop; }; \
                  add rule inet guard inbound iif lo accept; add rule inet guard inbound ct state established,related accept; \
@@ -91,7 +91,7 @@ fn third_party_nftables_chain_that_drops_cluster_ports_is_reported_until_it_allo
     assert_eq!((&check["status"], &check["observedValue"]), (&json!("warn"), &json!(9)));
     let output = check["output"].as_str().unwrap();
     assert!(output.starts_with("third-party chain inbound in table inet guard drops"), "{output}");
-    assert!(output.contains("TCP 6222, 6223, 8222, 8223"), "{output}");
+    assert!(output.contains("TCP 8222, 8223"), "a single node needs no route ports: {output}");
     // The agent lists the rules without the elements of named sets.
     let allow = "add set inet guard ports { type inet_service; elements = { 6222, 6223, 8222, 8223 }; }; \
                  add rule inet guard inbound tcp dport @ports accept";

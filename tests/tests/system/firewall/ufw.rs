@@ -6,6 +6,7 @@ use std::process::Command;
 
 use forest_tests::netns::{SimulatedHostsBridgeNetwork, TcpConnectOutcome};
 use forest_tests::wait::wait_for_value;
+use serde_json::Value;
 
 use super::{FirewallFixture, disable_firewall_management, wait_for_peer, wait_for_rules};
 
@@ -73,4 +74,32 @@ fn agent_mirrors_its_firewall_rules_into_ufw_and_removes_them_when_management_is
     disable_firewall_management(&mut first);
     let remaining = || (fixture.ruleset(), ufw.rules());
     wait_for_value("the original firewall rules are restored", remaining, |remaining| *remaining == before);
+}
+
+#[test]
+#[ignore = "needs root and system packages: make test-system"]
+fn single_node_with_ufw_passes_and_keeps_its_route_ports_closed() {
+    let fixture = FirewallFixture::new(2);
+    let _ufw = UfwFixture::enable(&fixture.network, 1);
+
+    let node = fixture.node(1).firewall("{ manage: true }").start();
+
+    wait_for_rules(&node, 13);
+    fixture.wait_until_open(2, 8223);
+    assert_eq!([6222, 6223, 8222].map(|port| fixture.connect(2, port)), [TcpConnectOutcome::Dropped; 3]);
+}
+
+#[test]
+#[ignore = "needs root and system packages: make test-system"]
+fn flushed_table_is_restored_while_the_agent_backs_off_from_a_failing_ufw() {
+    let fixture = FirewallFixture::new(1);
+    let _ufw = UfwFixture::enable(&fixture.network, 1);
+    let bin = tempfile::tempdir().unwrap();
+    std::os::unix::fs::symlink("/bin/false", bin.path().join("ufw")).unwrap();
+    let path = format!("{}:/usr/sbin:/usr/bin", bin.path().display());
+    let node = fixture.node(1).poll_interval("10m").env("PATH", &path).start();
+    let has_only_table = |check: &Value| check["reason"] == "firewall_failed" && check["observedValue"] == 9;
+    wait_for_value("only ufw's rules are missing", || node.check("firewall:rules"), has_only_table);
+
+    fixture.flush_and_wait_for_table();
 }

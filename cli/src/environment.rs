@@ -9,11 +9,13 @@ use forest_core::secret::Secret;
 
 use crate::error::CliError;
 
+/// The variables that hold a token or a password of morpheus.
+pub const CREDENTIAL_VARIABLES: [&str; 3] = ["STORAGEBOX_PASSWORD", "HETZNER_API_TOKEN", "HCLOUD_TOKEN"];
+
 /// Returns whether an environment variable is reserved for morpheus. The configuration may refer to such a variable,
 /// and it is not passed on to other programs.
 pub fn is_reserved(name: &str) -> bool {
-    ["STORAGEBOX_PASSWORD", "HETZNER_API_TOKEN", "HCLOUD_TOKEN"].contains(&name)
-        || name.starts_with("MORPHEUS_")
+    CREDENTIAL_VARIABLES.contains(&name) || name.starts_with("MORPHEUS_")
 }
 
 /// Environment variables by name. Every value is treated as a secret.

@@ -98,6 +98,12 @@ impl ServerConfigRollout {
         self.nodes.is_empty()
     }
 
+    /// Returns whether the committed configuration or that of any node refers to the secret `name`.
+    #[must_use]
+    pub fn uses(&self, name: &str) -> bool {
+        self.secrets().any(|(used, _)| used == name)
+    }
+
     /// Returns the name and value of every secret that any node's configuration refers to.
     pub fn secrets(&self) -> impl Iterator<Item = (&String, &Secret)> {
         self.secrets.iter().chain(self.nodes.values().flat_map(|config| &config.secrets))
@@ -135,14 +141,11 @@ impl ForestDocument {
         }
     }
 
-    /// Makes `config` part of the spec and assigns it to all nodes. Secrets that are new become variables of the forest.
+    /// Makes `config` part of the spec and assigns it to all nodes. This drops the secrets of all other configurations.
     pub fn commit_server_config(&mut self, config: &ServerConfig) {
         self.spec.jetstream = config.jetstream;
         self.spec.server = config.options.clone();
         self.server_rollout = ServerConfigRollout { secrets: config.secrets.clone(), nodes: BTreeMap::new() };
-        for (name, value) in &config.secrets {
-            self.env.entry(name.clone()).or_insert_with(|| value.clone());
-        }
     }
 
     /// Replaces the server configuration with what the nodes need to open the stores that they wrote under `previous`:

@@ -105,7 +105,8 @@ pub struct ForestDocument {
     pub user_credentials: BTreeMap<NatsUserName, UserCredentials>,
     /// The contents of the files that `clients.certificate` of the spec names.
     pub supplied_certificate: Option<SuppliedCertificate>,
-    /// The environment variables of the engines, by name.
+    /// The environment variables of the engines, by name. An empty value marks a variable that the operator has unset,
+    /// so that a node whose agent.yaml still lists it starts its engine without it, instead of waiting for a value.
     pub env: BTreeMap<String, Secret>,
     /// What morpheus has deployed, by section: for example the digests of the binaries and the SSH inventory. Agents do
     /// not read it, so morpheus defines the format of each section.
@@ -153,6 +154,25 @@ impl ForestDocument {
     #[must_use]
     pub fn version(&self) -> SignedDocumentVersion {
         SignedDocumentVersion { instance: self.instance.clone(), counter: self.counter }
+    }
+
+    /// Returns the variables that the operator has set for the engines, and has not unset.
+    pub fn engine_variables(&self) -> impl Iterator<Item = (&String, &Secret)> {
+        self.env.iter().filter(|(_, value)| !value.expose().is_empty())
+    }
+
+    /// Returns whether `name` is one of the [engines' variables](Self::engine_variables).
+    #[must_use]
+    pub fn has_engine_variable(&self, name: &str) -> bool {
+        self.engine_variables().any(|(other, _)| other == name)
+    }
+
+    /// Returns the secrets of the server options and the engines' variables. If a name is in both, the engines' value
+    /// wins, because `morpheus env` stores the value for the next rollout there.
+    #[must_use]
+    pub fn variables(&self) -> BTreeMap<&str, &Secret> {
+        let all = self.server_rollout.secrets().chain(self.engine_variables());
+        all.map(|(name, value)| (name.as_str(), value)).collect()
     }
 
     /// Returns all passwords, private keys and values of variables.

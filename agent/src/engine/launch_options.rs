@@ -60,7 +60,11 @@ pub fn resolve_env(
     };
     for name in &options.secrets {
         let value = secrets.and_then(|secrets| secrets.get(name).cloned());
-        set(name, value.ok_or_else(|| missing_secret_fault(settings, name))?);
+        let value = value.ok_or_else(|| missing_secret_fault(settings, name))?;
+        // An empty value marks a variable that the operator has unset.
+        if !value.expose().is_empty() {
+            set(name, value);
+        }
     }
     if let Some(path) = &options.env_file {
         let fault = |problem: String| {

@@ -66,6 +66,8 @@ impl NodeServerOptions {
         let mut local_secrets = BTreeMap::new();
         if !local_names.is_empty() {
             local_secrets.clone_from(variables);
+            // A variable that the operator has unset is missing, and must not become an empty key or password.
+            local_secrets.retain(|_, value| !value.expose().is_empty());
             local_secrets.extend(launch_options::resolve_env(settings, Some(variables))?);
             local_secrets.retain(|name, _| local_names.contains(name.as_str()));
         }

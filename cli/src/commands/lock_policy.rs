@@ -27,7 +27,9 @@ impl Command {
             Self::Replace(args) => unless(args.safety.dry_run, "replace"),
             Self::Upgrade(args) => unless(args.safety.dry_run, "upgrade"),
             Self::RotateSecrets(args) => unless(args.safety.dry_run, "rotate-secrets"),
-            Self::Env(args) => unless(args.names.is_empty() && args.env_file.is_none(), "env"),
+            Self::Env(args) => {
+                unless(args.names.is_empty() && args.env_file.is_none() && args.unset.is_empty(), "env")
+            }
             Self::Verify(args) => unless(!args.repair, "verify --repair"),
             Self::User(command) => {
                 unless(matches!(command, UserCommand::List { .. } | UserCommand::Show { .. }), "user")

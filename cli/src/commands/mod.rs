@@ -89,7 +89,7 @@ pub enum Command {
     Replace(replace::ReplaceNodeArgs),
     /// Upgrade forest-agent or nats-server, one node at a time
     Upgrade(upgrade::UpgradeArgs),
-    /// List or set the environment variables of a forest's engines
+    /// List, set or unset the environment variables of a forest's engines
     Env(env::EngineEnvArgs),
     /// Switch NimsForest over to a standby node
     Promote(promote::PromoteStandbyNodeArgs),

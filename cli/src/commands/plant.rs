@@ -264,6 +264,10 @@ impl PlantForestCommand for PlantForestOperation<'_> {
         let spec = self.to_spec(&forest, unfinished)?;
         let step =
             PlantStep::plan(&context, &registry, spec, &args.launch_options, args.accept_exposure).await?;
+        let variables = Vec::from_iter(step.uploaded_variables()).join(", ");
+        if !variables.is_empty() {
+            cx.ui.print_info(&format!("variables to upload to the share and to every node: {variables}"));
+        }
         if args.dry_run {
             return dry_run_output(provider, &step.founders);
         }

@@ -249,7 +249,7 @@ impl ExistingForestCommand for LockOutCommand<'_> {
             node_id: node.clone(),
             members: survey.responding().cloned().collect(),
             unknown_nodes,
-            exposed_variables: document.env.keys().cloned().collect(),
+            exposed_variables: document.variables().into_keys().map(str::to_owned).collect(),
             exposed_forests,
             next_steps: Vec::new(),
             error: problem.as_ref().map(CliError::to_reported),

@@ -23,7 +23,8 @@ pub(super) fn expand_optional(
     table.get(key).map(|field| expand_field(&field, env)).transpose()
 }
 
-fn expand(text: &str, env: &EnvironmentVariables) -> Result<String, (String, String)> {
+/// Expands every `${NAME}` in `text`. An error holds the problem and the remedy.
+pub(super) fn expand(text: &str, env: &EnvironmentVariables) -> Result<String, (String, String)> {
     let mut rest = text;
     let mut out = String::new();
     while let Some((before, remainder)) = rest.split_once("${") {
@@ -54,11 +55,13 @@ fn expand(text: &str, env: &EnvironmentVariables) -> Result<String, (String, Str
 /// Returns the problem and the remedy for the first disallowed `${NAME}` variable in a configuration value, if there is
 /// one.
 pub fn find_disallowed_variable(text: &str) -> Option<(String, String)> {
+    referenced_variables(text).find(|name| !is_reserved(name)).map(disallowed_variable_problem)
+}
+
+/// Returns the name in each `${NAME}` of a configuration value.
+pub(super) fn referenced_variables(text: &str) -> impl Iterator<Item = &str> {
     let names = text.split("${").skip(1).filter_map(|rest| rest.split_once('}').map(|(name, _)| name));
-    names
-        .filter(|name| is_variable_name(name))
-        .find(|name| !is_reserved(name))
-        .map(disallowed_variable_problem)
+    names.filter(|name| is_variable_name(name))
 }
 
 fn disallowed_variable_problem(name: &str) -> (String, String) {

@@ -175,9 +175,9 @@ impl<'a, P: Provider> ForestPlan<'a, P> {
     fn require_same_launch_options(&self, engine: &EngineSpec) -> Result<(), CliError> {
         let id = self.context.forest;
         let args = EngineEnvAndFileArgs { files: engine.files.clone(), ..EngineEnvAndFileArgs::default() };
-        let files = EngineEnvAndFiles::read(&args, self.context.cx.env)?.launch_options.files;
+        let files = EngineEnvAndFiles::read(&args, self.context.cx.upload_guard())?.launch_options.files;
         let problem = if let Some(name) =
-            engine.env.iter().find(|name| !self.document.env.contains_key(*name))
+            engine.env.iter().find(|name| !self.document.has_engine_variable(name))
         {
             format!("engine.env: forest {id} has no variable {name}; add it with `morpheus env {id} {name}`")
         } else if let Some(file) =

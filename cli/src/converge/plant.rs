@@ -1,5 +1,7 @@
 //! The step that creates a forest from a spec, or finishes one whose creation was interrupted.
 
+use std::collections::BTreeSet;
+
 use forest_core::binary::EngineKind;
 use forest_core::id::ForestId;
 use forest_core::reason::Reason;
@@ -15,6 +17,7 @@ use super::edit::{SpecEdit, changed_concurrently_error};
 use super::report::{ChangeAction, PlanSummary, PlannedChange};
 use super::server_config::desired;
 use crate::args::EngineEnvAndFileArgs;
+use crate::config::UploadGuard;
 use crate::error::CliError;
 use crate::forest::discovery::ForestWithNodeAddresses;
 use crate::forest::launch_options::EngineEnvAndFiles;
@@ -69,10 +72,13 @@ impl<P: NodeAccess + MachineProvisioning + ProviderExtras> PlantStep<P> {
         let prepared = provider
             .prepare(registry, forest, None, usize::from(count), &context.binaries, context.downloader())
             .await?;
-        let mut launch_inputs = EngineEnvAndFiles::read(launch_options, cx.env)?;
+        let mut launch_inputs = EngineEnvAndFiles::read(launch_options, cx.upload_guard())?;
         if let Some(lost) = context.lost_document {
-            launch_inputs.launch_options.secrets.extend(lost.env.keys().cloned());
-            launch_inputs.values.extend(lost.env.clone());
+            check_restored_variables(lost, cx.upload_guard())?;
+            for (name, value) in lost.engine_variables() {
+                launch_inputs.launch_options.secrets.push(name.clone());
+                launch_inputs.values.push((name.clone(), value.clone()));
+            }
         }
         // Compute the record without storing it, so that a name conflict is found before anything costs money.
         let (_, record, nodes) = record_forest(provider, registry, &spec, &prepared, &launch_inputs)?;
@@ -80,7 +86,8 @@ impl<P: NodeAccess + MachineProvisioning + ProviderExtras> PlantStep<P> {
         spec.provider = MachineProviderKind::from_name(&record.provider);
         // The kind is signed so that a forged registry cannot give new nodes another engine.
         spec.engine.kind = record.binaries.engine_kind();
-        let server_config = desired::read(unfinished.as_ref().or(context.lost_document), &spec, cx.env)?;
+        let server_config =
+            desired::read(unfinished.as_ref().or(context.lost_document), &spec, cx.upload_guard())?;
         check_existing_nodes(context, registry, &server_config).await?;
         let are_options_validated =
             desired::validate_locally(&server_config, prepared.local_engine_path()).await?;
@@ -99,7 +106,13 @@ impl<P: NodeAccess + MachineProvisioning + ProviderExtras> PlantStep<P> {
         })
     }
 
-    /// Returns the plan to show: the settings, the users, and the nodes with their price.
+    /// Returns the names of the variables whose values are uploaded, for the engines or for the server options.
+    pub(crate) fn uploaded_variables(&self) -> BTreeSet<&str> {
+        let for_engines = self.launch_inputs.values.iter().map(|(name, _)| name);
+        for_engines.chain(self.server_config.secrets.keys()).map(String::as_str).collect()
+    }
+
+    /// Returns the plan to show: the settings, the users, the variables, and the nodes with their price.
     pub(crate) fn summary(&self, provider: &P) -> Result<PlanSummary, CliError> {
         let mut summary = PlanSummary { changes: self.edit.changes(), ..PlanSummary::default() };
         let record = &self.founders.record;
@@ -107,6 +120,7 @@ impl<P: NodeAccess + MachineProvisioning + ProviderExtras> PlantStep<P> {
         let detail = format!("a new {} forest that runs {engine}", record.provider);
         summary.changes.retain(|change| !matches!(change.subject.as_str(), "provider" | "engine.kind"));
         summary.changes.insert(0, PlannedChange::new(ChangeAction::Plant, record.id.as_str(), detail));
+        summary.changes.extend(self.uploaded_variables().into_iter().map(PlannedChange::upload));
         self.founders.describe(provider, &mut summary)?;
         if !self.are_options_validated {
             let note = "the forest's nats-server cannot run on this machine, so only the new nodes will check `server`";
@@ -173,6 +187,19 @@ impl<P: NodeAccess + MachineProvisioning + ProviderExtras> PlantStep<P> {
         })?;
         Ok(())
     }
+}
+
+/// Checks the variables in the backup of a `lost` forest. Another operator, with other credentials, may have set them.
+fn check_restored_variables(lost: &ForestDocument, guard: UploadGuard<'_>) -> Result<(), CliError> {
+    let result =
+        lost.variables().into_iter().try_for_each(|(name, value)| guard.check_variable(name, value.expose()));
+    result.map_err(|error| {
+        let message = format!(
+            "{}\nnext: the variable comes from the backup, so first create forest {} with `morpheus apply -f FILE`",
+            error.message, lost.forest
+        );
+        CliError::new(error.reason, message)
+    })
 }
 
 /// Protects the nodes of a plant that is resumed. They may already hold data, because a forest counts as unfinished

@@ -14,9 +14,9 @@ use crate::ui::table::render_table;
 pub(crate) enum ChangeAction {
     /// The forest is created, or its creation is finished.
     Plant,
-    /// A node or a user is added.
+    /// A node, a user or a variable is added.
     Add,
-    /// A key of the spec is set, changed or reset to its default.
+    /// A key of the spec is set, changed or reset to its default, or the value of a variable is changed or dropped.
     Change,
     /// A node or a user is removed.
     Remove,
@@ -46,7 +46,8 @@ impl ChangeAction {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
 pub(crate) struct PlannedChange {
     pub(crate) action: ChangeAction,
-    /// The ID of the forest or a node, a dotted key of the spec, or the servers that reload or restart.
+    /// The ID of the forest or a node, a dotted key of the spec, a variable as `${NAME}`, or the servers that reload or
+    /// restart.
     pub(crate) subject: String,
     /// An explanation for people, which may change in any release.
     pub(crate) detail: String,
@@ -59,6 +60,16 @@ impl PlannedChange {
     pub(crate) fn new(action: ChangeAction, subject: impl Into<String>, detail: impl Into<String>) -> Self {
         let requires_prune = action == ChangeAction::Remove;
         Self { action, subject: subject.into(), detail: detail.into(), requires_prune }
+    }
+
+    /// Creates a change to the variable `name`.
+    pub(crate) fn of_variable(action: ChangeAction, name: &str, detail: &str) -> Self {
+        Self::new(action, format!("${{{name}}}"), detail)
+    }
+
+    /// Creates the change that uploads the value of the variable `name`.
+    pub(crate) fn upload(name: &str) -> Self {
+        Self::of_variable(ChangeAction::Add, name, "its value is uploaded to the share and to every node")
     }
 }
 

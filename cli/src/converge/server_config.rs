@@ -62,7 +62,7 @@ impl ServerConfigStep {
         // The document of a forest that was set up by hand does not name its engine.
         let mut spec = spec.clone();
         spec.engine.kind = reports.iter().find_map(|report| EngineKind::from_name(&report.engine.kind));
-        let desired = desired::read(Some(document), &spec, context.cx.env)?;
+        let desired = desired::read(Some(document), &spec, context.cx.upload_guard())?;
         let committed = document.committed_server_config();
         if desired == committed && document.server_rollout.is_finished() {
             summary.notes.extend(reports.iter().filter(|report| awaits_restart(report)).map(|report| {
@@ -101,6 +101,7 @@ impl ServerConfigStep {
         {
             summary.notes.extend(notes?);
         }
+        step.describe_secrets(document, summary);
         step.describe(document, summary);
         if let Some(guard) = step.guard_data(context, forest).await {
             summary.add_stream_effects(guard.plan());
@@ -140,20 +141,40 @@ impl ServerConfigStep {
         Ok(output.overridden.iter().map(note).collect())
     }
 
+    /// Names each secret that the options start to use, use with another value, or stop using.
+    fn describe_secrets(&self, document: &ForestDocument, summary: &mut PlanSummary) {
+        let change =
+            |name: &str, detail: &str| PlannedChange::of_variable(ChangeAction::Change, name, detail);
+        let stored = document.variables();
+        for (name, value) in &self.desired.secrets {
+            if !stored.contains_key(name.as_str()) {
+                summary.changes.push(PlannedChange::upload(name));
+            } else if self.committed.secrets.get(name) != Some(value) {
+                summary.changes.push(change(name, "the server options get the forest's latest value"));
+            }
+        }
+        let is_released =
+            |name: &&str| document.server_rollout.uses(name) && !self.desired.secrets.contains_key(*name);
+        for name in stored.into_keys().filter(is_released) {
+            if document.has_engine_variable(name) {
+                summary.notes.push(format!(
+                    "the server options no longer use {name}, but it is kept because the engines may; delete it with \
+                     `morpheus env {} --unset {name}`",
+                    document.forest
+                ));
+            } else {
+                summary
+                    .changes
+                    .push(change(name, "its value is dropped once every node has the new options"));
+            }
+        }
+    }
+
     fn describe(&self, document: &ForestDocument, summary: &mut PlanSummary) {
         let PlanSummary { changes, notes, .. } = summary;
         let mut finished = document.clone();
         finished.commit_server_config(&self.desired);
         changes.extend(document.spec.differences(&finished.spec).iter().map(describe_difference));
-        for (name, value) in &self.desired.secrets {
-            if self.committed.secrets.get(name).is_some_and(|committed| committed != value) {
-                changes.push(PlannedChange::new(
-                    ChangeAction::Change,
-                    "server",
-                    format!("a new value of ${{{name}}}"),
-                ));
-            }
-        }
         if self.restarted_engines.len() < self.targets.len() {
             changes.push(PlannedChange::new(
                 ChangeAction::Reload,

@@ -20,7 +20,7 @@ use serde_json::Value;
 
 use super::artifacts::ShareArtifactRef;
 use crate::args;
-use crate::environment::EnvironmentVariables;
+use crate::config::UploadGuard;
 use crate::error::CliError;
 
 /// The sections of forest.yaml whose entries refer to a file, each with the key that holds its path.
@@ -121,10 +121,14 @@ impl EngineEnvAndFiles {
     ///
     /// # Errors
     /// Returns a [`CliError`] that names the missing or invalid input.
-    pub fn read(args: &args::EngineEnvAndFileArgs, env: &EnvironmentVariables) -> Result<Self, CliError> {
-        let values = read_variables(&args.env, args.env_file.as_deref(), env)?;
+    pub fn read(args: &args::EngineEnvAndFileArgs, guard: UploadGuard<'_>) -> Result<Self, CliError> {
+        let values = read_variables(&args.env, args.env_file.as_deref(), guard)?;
         let secrets = values.iter().map(|(name, _)| name.clone()).collect();
-        let (files, contents) = read_engine_files(&args.files)?.into_iter().unzip();
+        let engine_files = read_engine_files(&args.files)?;
+        for (file, (_, bytes)) in &engine_files {
+            guard.check_file(&file.path, bytes)?;
+        }
+        let (files, contents) = engine_files.into_iter().unzip();
         Ok(Self { launch_options: StoredEngineLaunchOptions { secrets, files }, values, contents })
     }
 }
@@ -132,12 +136,12 @@ impl EngineEnvAndFiles {
 /// Reads variables from a private env file and from the caller's environment. The environment overrides the file.
 ///
 /// # Errors
-/// Returns a [`CliError`] if a variable is invalid or unset, or if the file is invalid or accessible to other users. The
-/// message never contains a value.
+/// Returns a [`CliError`] if a variable is invalid, unset or refused by `guard`, or if the file is invalid or accessible
+/// to other users. The message never contains a value.
 pub fn read_variables(
     names: &[String],
     file: Option<&Path>,
-    env: &EnvironmentVariables,
+    guard: UploadGuard<'_>,
 ) -> Result<Vec<(String, Secret)>, CliError> {
     let mut variables: Vec<(String, Secret)> = Vec::new();
     let mut set = |name: &str, value: Secret| {
@@ -148,6 +152,7 @@ pub fn read_variables(
         let text = read_private_file(path)?;
         let line_error = |(line, cause)| CliError::usage(format!("{}: line {line}: {cause}", path.display()));
         for (name, value) in env_var::parse_env_file(text.expose()).map_err(line_error)? {
+            guard.check_variable(name, value)?;
             set(name, value.into());
         }
     }
@@ -163,10 +168,10 @@ pub fn read_variables(
             }
             None => {}
         }
-        let value = env.get(name).ok_or_else(|| {
+        let value = guard.read_variable(name)?.ok_or_else(|| {
             CliError::usage(format!("environment variable {name} is not set; run `export {name}=…` first"))
         })?;
-        set(name, value.into());
+        set(name, value);
     }
     Ok(variables)
 }
@@ -269,13 +274,15 @@ fn normalize(path: &Path) -> PathBuf {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::environment::EnvironmentVariables;
 
     #[test]
     fn env_variables_for_the_server_are_read_from_the_cli_environment_and_errors_hide_values() {
         let env = EnvironmentVariables::from([("KEY", "s3cret"), ("EMPTY", "")]);
+        let guard = UploadGuard::new(None, &env);
         let read = |names: &[&str]| {
             let names: Vec<String> = names.iter().map(|name| (*name).to_owned()).collect();
-            read_variables(&names, None, &env)
+            read_variables(&names, None, guard)
         };
         assert_eq!(read(&["KEY", "KEY"]).unwrap(), [("KEY".to_owned(), "s3cret".into())]);
         for invalid in ["EMPTY", "OTHER", "KEY=s3cret", "HOME"] {
@@ -286,10 +293,10 @@ mod tests {
         let path = dir.path().join("env");
         std::fs::write(&path, "KEY=other\ns3cret").unwrap();
         std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o640)).unwrap();
-        assert!(read_variables(&[], Some(&path), &env).unwrap_err().message.contains("chmod 600"));
+        assert!(read_variables(&[], Some(&path), guard).unwrap_err().message.contains("chmod 600"));
         std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o600)).unwrap();
         assert!(
-            read_variables(&[], Some(&path), &env)
+            read_variables(&[], Some(&path), guard)
                 .unwrap_err()
                 .message
                 .ends_with("line 2: is not NAME=value")

@@ -17,7 +17,7 @@ use forest_core::registry::{Registry, SharedDocument as _};
 use forest_core::secret::Secret;
 use serde_json::Value;
 
-use crate::config::{self, EngineBinarySelectionConfig, locate_config, registry};
+use crate::config::{self, EngineBinarySelectionConfig, UploadGuard, locate_config, registry};
 use crate::environment::EnvironmentVariables;
 use crate::error::CliError;
 use crate::forest::probe::NodeProbeHttpClient;
@@ -50,6 +50,11 @@ pub(crate) struct CliCommandContext<'a> {
 }
 
 impl CliCommandContext<'_> {
+    /// Returns the check for the variables and files that the command uploads.
+    pub(crate) fn upload_guard(&self) -> UploadGuard<'_> {
+        UploadGuard::new(self.config_path, self.env)
+    }
+
     /// Reads the registry. If it has `forest` and the command changes it, the forest is locked and the registry is read
     /// again, because the previous holder may have changed it.
     async fn read_and_lock(

@@ -1,6 +1,7 @@
 //! Tests of a local forest's lifecycle, from planting to teardown.
 
 use std::io::{BufRead, BufReader};
+use std::os::unix::fs::PermissionsExt as _;
 use std::process::Stdio;
 
 use serde_json::json;
@@ -299,6 +300,35 @@ fn logs_redact_a_variable_that_changes_while_they_are_followed_and_warn_if_the_s
     std::fs::remove_dir_all(home.state_dir().with_file_name("documents")).unwrap();
     let stderr = home.run(&["logs", "grove"]).assert_exit_code(0).stderr;
     assert_eq!(stderr.matches("may show the forest's secrets").count(), 1, "{stderr}");
+}
+
+#[test]
+fn plant_and_env_pass_no_credential_of_morpheus_to_a_node() {
+    let home = TempHome::new();
+    let token = "canary-token";
+    let variables = [("HCLOUD_TOKEN", token), ("COPY", token), ("API_KEY", "harmless")];
+    for name in ["variables", "forest.yaml"] {
+        let path = home.path().join(name);
+        std::fs::write(&path, format!("IN_FILE={token}\n")).unwrap();
+        std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o600)).unwrap();
+    }
+    let planted = run_command(home.plant_command(&["--name", "grove", "--env", "API_KEY"]).envs(variables))
+        .assert_exit_code(0);
+    assert!(planted.stderr.contains("to every node: API_KEY"), "{planted:?}");
+    let inherited =
+        std::fs::read_to_string(format!("/proc/{}/environ", home.agent_pids("grove")[0])).unwrap();
+    assert!(!inherited.contains("HCLOUD_TOKEN"));
+
+    for mut command in [
+        home.plant_command(&["--env", "HCLOUD_TOKEN"]),
+        home.plant_command(&["--env-file", "variables"]),
+        home.plant_command(&["--file", "forest.yaml"]),
+        home.command(&["env", "grove", "COPY"]),
+        home.command(&["env", "grove", "--env-file", "variables"]),
+    ] {
+        let stderr = run_command(command.envs(variables)).assert_exit_code(2).stderr;
+        assert!(stderr.contains("cannot upload") && !stderr.contains(token), "{stderr}");
+    }
 }
 
 #[test]

@@ -78,6 +78,23 @@ fn limits_that_lock_the_agent_out_or_contradict_each_other_are_refused() {
 }
 
 #[test]
+fn unused_secret_is_dropped_only_when_the_rollout_is_committed_and_an_engine_variable_is_kept() {
+    let operator = OperatorKey::generate().unwrap().public_key().clone();
+    let credentials = ForestCredentials::generate(None);
+    let mut document = ForestDocument::new("grove".parse().unwrap(), "a".to_owned(), operator, credentials);
+    document.env.insert("BOTH".to_owned(), "canary".into());
+    let old = config("{ server_tags: ['${BOTH}', '${OPTION}'] }", "canary");
+    document.commit_server_config(&old);
+
+    document.assign_server_config(&"grove-node-1".parse().unwrap(), &ServerConfig::default());
+    assert_eq!(document.committed_server_config(), old);
+    assert!(document.server_rollout.uses("OPTION"));
+
+    document.commit_server_config(&ServerConfig::default());
+    assert_eq!(Vec::from_iter(document.variables().into_keys()), ["BOTH"]);
+}
+
+#[test]
 fn rollout_reaches_only_assigned_nodes_and_a_rollback_keeps_encryption() {
     let key = OperatorKey::generate().unwrap();
     let credentials = ForestCredentials::generate(None);

@@ -8,28 +8,28 @@ use std::time::Duration;
 use forest_core::binary::EngineKind;
 use forest_core::platform;
 use forest_core::reason::Reason;
-use forest_core::secret::Secret;
 use forest_core::server_config::{ConfiguredServer, InvalidServerOptions, ServerConfig, describe_rejection};
 use forest_core::signed_document::ForestDocument;
 use forest_core::spec::ForestSpec;
 use tokio::process::Command;
 
-use crate::environment::EnvironmentVariables;
+use crate::config::UploadGuard;
 use crate::error::CliError;
 
 /// Timeout of `nats-server -t`, which takes milliseconds on a healthy machine.
 const CONFIG_CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Returns the configuration of `spec`. A secret comes from the forest's `document`, which a new forest does not have,
-/// or else from `env`.
+/// or else from the caller's environment, through `guard`.
 ///
 /// # Errors
 /// Fails with `not_supported` if the engine cannot follow it, with `server_options` if it is incomplete or
-/// contradictory, and with `store_encryption` if a store would become unreadable.
+/// contradictory, and with `store_encryption` if a store would become unreadable. It also fails if `guard` refuses a
+/// variable.
 pub(crate) fn read(
     document: Option<&ForestDocument>,
     spec: &ForestSpec,
-    env: &EnvironmentVariables,
+    guard: UploadGuard<'_>,
 ) -> Result<ServerConfig, CliError> {
     let forest = &spec.name;
     let engine = document.and_then(|document| document.spec.engine.kind).or(spec.engine.kind);
@@ -42,15 +42,15 @@ pub(crate) fn read(
         );
         return Err(CliError::new(Reason::NotSupported, message));
     }
-    // Later entries win. The secrets of an unfinished rollout are not variables of the forest yet.
-    let known =
-        document.into_iter().flat_map(|document| document.server_rollout.secrets().chain(&document.env));
-    let known: BTreeMap<&str, &Secret> = known.map(|(name, value)| (name.as_str(), value)).collect();
-    let find_secret = |name: &str| {
-        let value = known.get(name).copied().cloned().or_else(|| env.get(name).map(Secret::from))?;
-        Some((name.to_owned(), value))
-    };
-    let secrets = spec.server.secret_names().into_iter().filter_map(find_secret).collect();
+    let stored = document.map(ForestDocument::variables).unwrap_or_default();
+    let mut secrets = BTreeMap::new();
+    for name in spec.server.secret_names() {
+        let value = match stored.get(name) {
+            Some(&value) => Some(value.clone()),
+            None => guard.read_variable(name)?,
+        };
+        secrets.extend(value.map(|value| (name.to_owned(), value)));
+    }
     let config = ServerConfig { jetstream: spec.jetstream, options: spec.server.clone(), secrets };
     let options = config.resolve().map_err(|err| invalid_options_error(&err))?;
     options.check_consistency().map_err(|err| invalid_options_error(&err))?;
@@ -114,6 +114,7 @@ mod tests {
     use forest_core::signed_document::OperatorKey;
 
     use super::*;
+    use crate::environment::EnvironmentVariables;
 
     fn document_with_two_secrets() -> ForestDocument {
         let operator = OperatorKey::generate().unwrap().public_key().clone();
@@ -126,7 +127,8 @@ mod tests {
 
     fn read_keys(document: &ForestDocument, keys: &str) -> Result<ServerConfig, Reason> {
         let spec = ForestSpec::parse(&format!("name: grove\n{keys}")).unwrap();
-        read(Some(document), &spec, &EnvironmentVariables::default()).map_err(|err| err.reason)
+        read(Some(document), &spec, UploadGuard::new(None, &EnvironmentVariables::default()))
+            .map_err(|err| err.reason)
     }
 
     #[test]

@@ -12,14 +12,14 @@ use forest_core::reason::Reason;
 
 use super::binaries::LocalForestBinaries;
 use super::layout::LocalForestNodeDir;
-use crate::config::operator_key;
+use crate::environment::EnvironmentVariables;
 use crate::error::CliError;
 use crate::forest::launch_options::StoredEngineLaunchOptions;
 
 /// Environment variables that the agent must not inherit, because they would point it to a service manager or another
-/// configuration, or give it the operator key.
-const EXCLUDED_ENV_VARS: [&str; 5] =
-    ["JOURNAL_STREAM", "NOTIFY_SOCKET", "WATCHDOG_USEC", "FOREST_AGENT_CONFIG", operator_key::ENV_VAR];
+/// configuration.
+const EXCLUDED_ENV_VARS: [&str; 4] =
+    ["JOURNAL_STREAM", "NOTIFY_SOCKET", "WATCHDOG_USEC", "FOREST_AGENT_CONFIG"];
 
 /// Name of the internal subcommand that detaches and executes the remaining arguments.
 const DETACH_SUBCOMMAND: &str = "detach";
@@ -49,6 +49,7 @@ pub fn spawn_agent(
     binaries: &LocalForestBinaries,
     launch_options: &StoredEngineLaunchOptions,
     node: &LocalForestNodeDir,
+    env: &EnvironmentVariables,
 ) -> Result<Child, CliError> {
     link_agent_binary(&binaries.agent, node)?;
     let path = node.agent_log();
@@ -59,8 +60,12 @@ pub fn spawn_agent(
         CliError::new(Reason::AgentStart, format!("failed to start {}: {err}", binaries.agent.display()))
     };
     let mut command = Command::new(std::env::current_exe().map_err(to_error)?);
-    // Variables intended for the engines must not leak into the agent's environment.
-    for name in EXCLUDED_ENV_VARS.into_iter().chain(launch_options.secrets.iter().map(String::as_str)) {
+    // Variables intended for morpheus or for the engines must not leak into the agent's environment.
+    let reserved = env.reserved_names();
+    for name in EXCLUDED_ENV_VARS
+        .into_iter()
+        .chain(reserved.iter().chain(&launch_options.secrets).map(String::as_str))
+    {
         command.env_remove(name);
     }
     command

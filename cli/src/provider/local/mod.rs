@@ -188,7 +188,10 @@ impl LocalForestProvider {
         for node in nodes {
             let dir = self.layout.node(&record.id, node);
             let agent = if stopped.contains(&node) {
-                Some((launch::spawn_agent(&record.binaries, &record.launch_options, &dir)?, dir.agent_log()))
+                Some((
+                    launch::spawn_agent(&record.binaries, &record.launch_options, &dir, &self.env)?,
+                    dir.agent_log(),
+                ))
             } else {
                 None
             };
@@ -223,9 +226,9 @@ impl LocalForestProvider {
             Some(agent) => {
                 agent.kill().map_err(signal_error)?;
                 agent.wait_for_exit(AGENT_RESTART_TIMEOUT).await;
-                launch::spawn_agent(binaries, &record.launch_options, dir)?;
+                launch::spawn_agent(binaries, &record.launch_options, dir, &self.env)?;
             }
-            None => _ = launch::spawn_agent(binaries, &record.launch_options, dir)?,
+            None => _ = launch::spawn_agent(binaries, &record.launch_options, dir, &self.env)?,
         }
         let target = probe_target(record, node)?;
         let poller = Poller::with_deadline(requested_at + AGENT_RESTART_TIMEOUT, POLL_INTERVAL);

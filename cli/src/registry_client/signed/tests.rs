@@ -156,6 +156,6 @@ fn recovery_from_scratch_keeps_the_store_key_and_no_other_option_or_secret() {
 
     let recovered = laptop.take_over_signed(&grove(), true).unwrap();
     assert_eq!(recovered.committed_server_config(), config("{ jetstream: { key: '${KEY}' } }"));
-    assert_eq!(recovered.env.keys().collect::<Vec<_>>(), ["KEY"]);
+    assert_eq!(recovered.variables().into_keys().collect::<Vec<_>>(), ["KEY"]);
     assert_ne!(recovered.credentials, share.first.credentials);
 }

@@ -1,11 +1,15 @@
-//! Server options in a forest of one node: validation, reloads, and encryption from the first start.
+//! Server options in a forest of one node: validation, reloads, secrets, and encryption from the first start.
 
 use forest_tests::client::{BlockingJetStreamTestClient, create_stream_with_retry, publish_with_retry};
 use forest_tests::command;
 use forest_tests::secret_scan::files_containing;
+use forest_tests::wait::wait_until;
+use serde_json::{Value, json};
 
-use crate::common::cli_host::LocalForestCliFixture;
-use crate::common::server_options::{apply_ok, assert_apply_fails, assert_message_passes_ingress};
+use crate::common::cli_host::{LocalForestCliFixture, planned_subjects};
+use crate::common::server_options::{
+    apply_command, apply_ok, assert_apply_fails, assert_message_passes_ingress,
+};
 use crate::common::streams::replicated_stream_config;
 
 fn encrypted_with(option: &str) -> String {
@@ -19,8 +23,15 @@ fn encrypted_with(option: &str) -> String {
 fn encrypted_forest_reloads_a_larger_payload_and_refuses_bad_options_before_any_change() {
     let cli = LocalForestCliFixture::new();
     assert_apply_fails(&cli, &encrypted_with("max_paylod: 8MB"), "max_paylod: unknown field");
+    assert_apply_fails(&cli, &encrypted_with("server_tags: ['${HCLOUD_TOKEN}']"), "name is reserved");
     assert!(cli.processes().is_empty());
-    apply_ok(&cli, &encrypted_with(""));
+    let planted =
+        apply_with(&cli, &encrypted_with("\nengine: { env: [API_KEY] }"), &[("API_KEY", "engine-canary")]);
+    assert_eq!(planted["result"], "applied", "{planted:#}");
+    assert_eq!(
+        planned_subjects(&planted, "add"),
+        ["users.shop", "${API_KEY}", "${STORE_KEY}", "grove-node-1"]
+    );
     let engines = cli.engine_pids();
 
     assert_apply_fails(
@@ -43,4 +54,49 @@ fn encrypted_forest_reloads_a_larger_payload_and_refuses_bad_options_before_any_
         publish_with_retry(&jetstream, "orders.new", "confidential-order").await;
     });
     assert_eq!(files_containing(cli.state.path(), &["confidential-order"]), [""; 0]);
+
+    assert_secret_is_stored_only_while_options_use_it(&cli);
+    assert_engine_restarts_without_an_unset_variable(&cli);
+}
+
+fn apply_with(cli: &LocalForestCliFixture, keys: &str, variables: &[(&str, &str)]) -> Value {
+    let output = command::run_with_timeout(apply_command(cli, keys).envs(variables.iter().copied()));
+    serde_json::from_slice(&output.stdout).unwrap()
+}
+
+fn assert_secret_is_stored_only_while_options_use_it(cli: &LocalForestCliFixture) {
+    let tagged = encrypted_with("server_tags: ['${RACK}', '${API_KEY}']");
+    let refused = apply_with(cli, &tagged, &[("RACK", "token-canary"), ("HCLOUD_TOKEN", "token-canary")]);
+    assert!(refused["error"].to_string().contains("own credential HCLOUD_TOKEN"), "{refused:#}");
+
+    let applied = apply_with(cli, &tagged, &[("RACK", "rack-canary")]);
+    assert_eq!(planned_subjects(&applied, "add"), ["${RACK}"]);
+    for (name, expected) in [("RACK", "still use it"), ("API_KEY", "still use it"), ("TYPO", "does not have")]
+    {
+        let (_, refused) = cli.run(&["env", "grove", "--unset", name]);
+        assert!(refused["error"].to_string().contains(expected), "{refused:#}");
+    }
+
+    let applied = apply_with(cli, &encrypted_with(""), &[]);
+    assert!(planned_subjects(&applied, "change").contains(&"${RACK}"), "{applied:#}");
+    assert_eq!(cli.run_ok(&["env", "grove"])["variables"], json!(["API_KEY", "STORE_KEY"]));
+}
+
+fn assert_engine_restarts_without_an_unset_variable(cli: &LocalForestCliFixture) {
+    let engine_has_variable = || {
+        std::fs::read_to_string(format!("/proc/{}/environ", cli.engine_pids()[0]))
+            .unwrap()
+            .contains("API_KEY")
+    };
+    assert!(engine_has_variable());
+    assert_eq!(cli.run_ok(&["env", "grove", "--unset", "API_KEY"])["variables"], json!(["STORE_KEY"]));
+    wait_until("the node reports engine_restart_needed", || {
+        cli.run(&["status", "grove"]).1.to_string().contains("engine_restart_needed").then_some(())
+    });
+    cli.run_ok(&["restart", "grove"]);
+    assert!(!engine_has_variable());
+    assert_eq!(
+        files_containing(cli.state.path(), &["token-canary", "rack-canary", "engine-canary"]),
+        [""; 0]
+    );
 }

@@ -220,9 +220,9 @@ impl RegistryClient {
     fn update_document<D: SharedDocument>(
         &self,
         options: &DocumentUpdateOptions,
-        change: impl FnMut(&D) -> Result<Option<D>, CliError>,
+        mut change: impl FnMut(&D) -> Result<Option<D>, CliError>,
     ) -> Result<(), CliError> {
-        run_update(&*self.backend, &RegistryTimeouts::default(), options, change)
+        run_update(&*self.backend, &RegistryTimeouts::default(), options, &mut change)
     }
 
     /// Deletes the cluster record and the signed document of `forest`, including all copies. Missing files are not an
@@ -277,7 +277,7 @@ pub fn run_trial_update(backend: &dyn RegistryBackend) -> Result<(), CliError> {
     let options = DocumentUpdateOptions { create_missing: true, files, intent: None };
     let timeouts = RegistryTimeouts { overall: TRIAL_LEASE_TIMEOUT, ..RegistryTimeouts::default() };
     let result = ["first", "second"].into_iter().try_for_each(|status| {
-        run_update(backend, &timeouts, &options, |registry: &Registry| {
+        run_update(backend, &timeouts, &options, &mut |registry: &Registry| {
             let forest = ForestId::from_str("check").map_err(|err| CliError::usage(err.to_string()))?;
             let edit =
                 |record: &mut Map<String, Value>| drop(record.insert("status".to_owned(), status.into()));
@@ -302,7 +302,7 @@ fn run_update<D: SharedDocument>(
     backend: &dyn RegistryBackend,
     timeouts: &RegistryTimeouts,
     options: &DocumentUpdateOptions,
-    change: impl FnMut(&D) -> Result<Option<D>, CliError>,
+    change: &mut dyn FnMut(&D) -> Result<Option<D>, CliError>,
 ) -> Result<(), CliError> {
     let _update_guard = interrupt::DelayExitDuringUpdateGuard::new();
     match update(backend, &SystemClock, &ProcessIdentity::current("morpheus"), timeouts, options, change) {

@@ -87,7 +87,7 @@ impl RegistryClient {
         forest: &ForestId,
         mut change: impl FnMut(&mut ForestDocument) -> Result<(), CliError>,
     ) -> Result<ForestDocument, CliError> {
-        self.publish(forest, None, |newest| {
+        self.publish(forest, None, &mut |newest| {
             let newest = newest.map_err(|err| self.untrusted_error(forest, &err))?;
             let mut next = newest.content().clone();
             change(&mut next)?;
@@ -100,7 +100,7 @@ impl RegistryClient {
     /// # Errors
     /// Fails like [`Self::update_signed`].
     pub fn sign_again(&self, forest: &ForestId) -> Result<ForestDocument, CliError> {
-        self.publish(forest, None, |newest| {
+        self.publish(forest, None, &mut |newest| {
             let newest = newest.map_err(|err| self.untrusted_error(forest, &err))?;
             self.sign_successor(newest.content(), newest.content().clone())
         })
@@ -117,7 +117,7 @@ impl RegistryClient {
         instance: Option<&str>,
         may_create: impl Fn(&DocumentRejection) -> bool,
     ) -> Result<ForestDocument, CliError> {
-        self.publish(forest, instance, |newest| match newest {
+        self.publish(forest, instance, &mut |newest| match newest {
             Ok(newest) => Ok(newest),
             Err(rejection) if may_create(&rejection) => {
                 let key = self.require_key(forest)?;
@@ -140,7 +140,7 @@ impl RegistryClient {
         from_scratch: bool,
     ) -> Result<ForestDocument, CliError> {
         let key = self.require_key(forest)?;
-        self.publish(forest, None, |newest| {
+        self.publish(forest, None, &mut |newest| {
             let instance = signed_document::generate_instance();
             if from_scratch {
                 let mut next = first_document(forest, instance, &key)?;
@@ -225,7 +225,7 @@ impl RegistryClient {
         &self,
         forest: &ForestId,
         instance: Option<&str>,
-        mut decide: impl FnMut(VerifiedOrRejected) -> Result<TrustedDocument, CliError>,
+        decide: &mut dyn FnMut(VerifiedOrRejected) -> Result<TrustedDocument, CliError>,
     ) -> Result<ForestDocument, CliError> {
         let files = signed_document::document_paths(forest);
         self.ensure_directory(cluster_record::RECORD_DIR)?;

@@ -51,7 +51,7 @@ pub struct DocumentUpdateOptions {
 pub enum DocumentUpdateOutcome {
     /// The shared document was already up to date.
     Unchanged,
-    /// The shared document was written.
+    /// The shared document was written, by this update or by a lease holder that applied its intent.
     Committed {
         /// Set if the corrupt or missing document first had to be restored from its last good copy.
         restored: Option<RegistryRestoreDetails>,
@@ -149,7 +149,7 @@ pub fn update_with_cache<D: SharedDocument, E: std::error::Error + 'static>(
     timeouts: &RegistryTimeouts,
     options: &DocumentUpdateOptions,
     cached: Option<&D>,
-    change: impl FnMut(&D) -> Result<Option<D>, E>,
+    mut change: impl FnMut(&D) -> Result<Option<D>, E>,
 ) -> Result<DocumentUpdateOutcome, DocumentUpdateError<E>> {
     let deadline = clock.boottime() + timeouts.overall;
     let cx = RegistryUpdateContext { backend, clock, owner, timeouts, deadline };
@@ -162,8 +162,9 @@ pub fn update_with_cache<D: SharedDocument, E: std::error::Error + 'static>(
         cx,
         options,
         cached,
-        change,
+        change: &mut change,
         intent_state,
+        has_submitted_intent: false,
         is_applied: false,
         listing: None,
         corruption_timer: None,
@@ -182,12 +183,15 @@ enum DocumentUpdateAttemptOutcome {
     Corrupt(CorruptDocumentError, Duration),
 }
 
-struct SharedDocumentUpdateInProgress<'a, D, F> {
+struct SharedDocumentUpdateInProgress<'a, D, E> {
     cx: RegistryUpdateContext<'a>,
     options: &'a DocumentUpdateOptions,
     cached: Option<&'a D>,
-    change: F,
+    /// This is a trait object because the algorithm would otherwise be compiled for each of over a hundred callers.
+    change: &'a mut dyn FnMut(&D) -> Result<Option<D>, E>,
     intent_state: QueuedRegistryChangeState,
+    /// Whether this update has queued its change, which it does only while the document lacks it.
+    has_submitted_intent: bool,
     /// Whether another updater has applied the change that this update queued (its intent).
     is_applied: bool,
     /// The last listing of the registry's directory made while holding the lease.
@@ -197,12 +201,7 @@ struct SharedDocumentUpdateInProgress<'a, D, F> {
     saw_corruption: bool,
 }
 
-impl<D, E, F> SharedDocumentUpdateInProgress<'_, D, F>
-where
-    D: SharedDocument,
-    E: std::error::Error + 'static,
-    F: FnMut(&D) -> Result<Option<D>, E>,
-{
+impl<D: SharedDocument, E: std::error::Error + 'static> SharedDocumentUpdateInProgress<'_, D, E> {
     fn run(&mut self) -> Result<DocumentUpdateOutcome, DocumentUpdateError<E>> {
         let mut backoff = self.cx.backoff();
         loop {
@@ -266,7 +265,10 @@ where
                 self.intent_state = match self.dry_run_change() {
                     // The document is missing or incomplete, so try again on a later poll.
                     None => return false,
-                    Some(Ok(Some(_))) => QueuedRegistryChangeState::submit(&cx, &self.options.files, intent),
+                    Some(Ok(Some(_))) => {
+                        self.has_submitted_intent = true;
+                        QueuedRegistryChangeState::submit(&cx, &self.options.files, intent)
+                    }
                     // No intent is needed. Errors and required probes are handled under the lease.
                     Some(_) => QueuedRegistryChangeState::Finished,
                 };
@@ -413,6 +415,10 @@ where
         }
         Ok(if has_own_change || matches!(attempt, DocumentUpdateAttemptOutcome::Retry) {
             attempt
+        } else if self.has_submitted_intent {
+            // An earlier holder applied the intent after the last poll, and may have died before it synced.
+            self.cx.backend.sync(&self.options.files.file)?;
+            DocumentUpdateAttemptOutcome::Done(DocumentUpdateOutcome::Committed { restored: None })
         } else {
             DocumentUpdateAttemptOutcome::Done(DocumentUpdateOutcome::Unchanged)
         })

@@ -1,15 +1,19 @@
 //! Concurrent updaters of one directory, with the system clock and real locks.
 
-use std::sync::Arc;
+use std::convert::Infallible;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, Barrier};
 use std::thread;
 
 use forest_core::registry::{
-    ProcessIdentity, Registry, RegistryTimeouts, RegistryUpdateQueue, SharedDocument, SharedDocumentPaths,
-    SystemClock, read,
+    DocumentUpdateOutcome, ProcessIdentity, Registry, RegistryTimeouts, RegistryUpdateQueue, SharedDocument,
+    SharedDocumentPaths, SystemClock, read, update,
 };
 
-use crate::fixture::{RegistryFixture, TempDirFixture, has_marker, write_marker};
+use crate::faulty::TestInjectedFault;
+use crate::fixture::{
+    RegistryFixture, TempDirFixture, create_options, has_marker, remote_owner, write_marker,
+};
 
 const THREADS: usize = 16;
 const UPDATES_PER_THREAD: usize = 20;
@@ -94,4 +98,39 @@ fn concurrent_registry_updates_are_not_lost_with_two_step_file_replacement_on_ci
 #[test]
 fn concurrent_registry_updates_are_not_lost_without_the_flock_queue_of_writers() {
     run_concurrent_updates(&TempDirFixture::on_disk(), false, UPDATES_PER_THREAD / 5);
+}
+
+#[test]
+fn update_is_reported_as_committed_if_another_writer_applied_it_just_before_it_got_the_lease() {
+    let fixture = TempDirFixture::new();
+    let backend = fixture.backend();
+    let timeouts = RegistryTimeouts::default();
+    let holder = remote_owner("holder");
+    write_marker(&*backend, &SystemClock, &holder, &timeouts, "first").unwrap();
+    let [lease_held, intent_submitted, intent_applied] = [2; 3].map(Barrier::new);
+    let pause_after_submitting = || {
+        if fixture.leftovers().iter().any(|name| name.starts_with(".registry.intent.")) {
+            intent_submitted.wait();
+            intent_applied.wait();
+        }
+    };
+    let waiter = fixture.faulty_backend(usize::MAX, TestInjectedFault::Refused, &pause_after_submitting);
+
+    let outcome = thread::scope(|scope| {
+        scope.spawn(|| {
+            let hold_lease = |_: &Registry| {
+                lease_held.wait();
+                intent_submitted.wait();
+                Ok::<_, Infallible>(None)
+            };
+            update(&*backend, &SystemClock, &holder, &timeouts, &create_options(), hold_lease).unwrap();
+            write_marker(&*backend, &SystemClock, &holder, &timeouts, "second").unwrap();
+            intent_applied.wait();
+        });
+        lease_held.wait();
+        write_marker(waiter.backend(), &SystemClock, &remote_owner("waiter"), &timeouts, "node-1").unwrap()
+    });
+
+    assert_eq!(outcome, DocumentUpdateOutcome::Committed { restored: None });
+    assert!(has_marker(&fixture.registry(), "node-1"));
 }

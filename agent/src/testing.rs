@@ -43,6 +43,10 @@ pub mod engine {
 pub mod fault {
     pub use crate::fault::Fault;
 }
+pub mod snapshot {
+    pub use crate::backup::data::restore::send::send_unchanged;
+    pub use crate::backup::data::transfer::SnapshotUpload;
+}
 pub mod nats {
     pub mod client {
         pub use crate::nats::client::{CachedNatsClient, NatsClient};

@@ -90,6 +90,7 @@ impl NatsApiError {
         // These codes cover every placement, restore and deletion error. Only the description tells them apart.
         match self.err_code {
             ErrorCode::CLUSTER_NO_PEERS if mentions("is already leader") => NatsApiErrorKind::AlreadyLeader,
+            ErrorCode::CLUSTER_NO_PEERS if mentions("peer offline") => NatsApiErrorKind::PeerOffline,
             ErrorCode::STREAM_RESTORE if mentions("invalid tar header") => {
                 NatsApiErrorKind::UnknownSnapshotFormat
             }
@@ -116,6 +117,8 @@ pub enum NatsApiErrorKind {
     MemberChangeInProgress,
     /// The preferred server of a step-down request is the leader already.
     AlreadyLeader,
+    /// The meta leader cannot place a stream, because a server is down or has not reported its resources yet.
+    PeerOffline,
     /// The snapshot to be restored is not a tar archive, which is the only format that servers before 2.15 read.
     UnknownSnapshotFormat,
     /// The account has no JetStream. nats-server 2.12 also answers a request of the system account in this way if it
@@ -157,6 +160,8 @@ mod tests {
                 "write /js/$G/streams/S/msgs/1.blk: no space left on device",
                 NatsApiErrorKind::StoreFileError,
             ),
+            (10005, "no suitable peers for placement, peer offline", NatsApiErrorKind::PeerOffline),
+            (10005, "no suitable peers for placement, insufficient storage", NatsApiErrorKind::Other),
             (10057, "stream store EOF", NatsApiErrorKind::Other),
             (10071, "reworded", NatsApiErrorKind::WrongLastSequence),
             (10164, "reworded", NatsApiErrorKind::WrongLastSequence),

@@ -18,14 +18,14 @@ use serde_json::json;
 const PEER_REMOVE_SUBJECT: &str = "$JS.API.SERVER.REMOVE";
 const STEP_DOWN_SUBJECT: &str = "$JS.API.META.LEADER.STEPDOWN";
 
-struct TestNatsServer {
-    address: SocketAddr,
+pub(crate) struct TestNatsServer {
+    pub(crate) address: SocketAddr,
     _resources: (ChildGuard, ports::ReservedPort, tempfile::TempDir),
 }
 
 impl TestNatsServer {
     /// Starts a server that accepts at most `max_connections` connections.
-    fn start(max_connections: usize) -> Self {
+    pub(crate) fn start(max_connections: usize) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let port = ports::reserve_port();
         let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port.number));
@@ -40,7 +40,7 @@ impl TestNatsServer {
     }
 }
 
-async fn connect(address: SocketAddr) -> NatsClient {
+pub(crate) async fn connect(address: SocketAddr) -> NatsClient {
     let poller = Poller::new(WAIT_TIMEOUT, Duration::from_millis(50));
     poller
         .until(|| NatsClient::connect(address, WAIT_TIMEOUT))

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use async_nats::Subscriber;
 use bytes::Bytes;
+use forest_core::wait::Poller;
 use futures::StreamExt as _;
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
@@ -11,16 +12,25 @@ use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::SnapshotError;
-use super::format::frames::{ChunkSink, ChunkSource};
+use super::format::frames::{ChunkSink, ChunkSource, STREAM_IDENTIFIER};
 use crate::nats::client::NatsClient;
-use crate::nats::error::NatsServerRequestError;
+use crate::nats::error::{NatsApiErrorKind, NatsServerRequestError};
 
 /// Maximum size of a chunk in bytes.
 const CHUNK_BYTES: usize = 128 << 10;
-/// Number of chunks that are prepared while the server stores earlier ones.
-const QUEUED_CHUNKS: usize = 48;
+/// Number of frames that are prepared while the server stores earlier ones.
+const QUEUED_FRAMES: usize = 6;
+/// Interval at which an empty frame is sent while no other is ready. The server abandons a restore after five seconds
+/// without a chunk, and a slow link or CPU can need longer than that for one message block.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum wait for the next frame, so that a hung share does not keep a restore open on the server.
+const FRAME_TIMEOUT: Duration = Duration::from_secs(300);
 /// Timeout for the next snapshot chunk, or for the acknowledgement of a restore chunk.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(60);
+/// Maximum wait for the meta leader to accept a server that has just joined or restarted. It calls a healthy member
+/// offline until that member's next status report (`selectPeerGroup` in nats-server 2.12 and 2.15).
+const PLACEMENT_TIMEOUT: Duration = Duration::from_secs(45);
+const PLACEMENT_RETRY_INTERVAL: Duration = Duration::from_millis(250);
 const MIN_COMPLETION_TIMEOUT: Duration = Duration::from_secs(120);
 const MIN_LOADED_BYTES_PER_SECOND: u64 = 2 << 20;
 
@@ -87,7 +97,6 @@ pub struct SnapshotUpload {
     nats: NatsClient,
     /// The subject on which the server receives the chunks.
     subject: String,
-    chunk_bytes: usize,
     queue: mpsc::Sender<Bytes>,
     sender: AbortOnDropHandle<Result<Value, NatsServerRequestError>>,
 }
@@ -96,14 +105,21 @@ impl SnapshotUpload {
     /// Requests the restore of a stream with `config`, which overrides the configuration in the snapshot.
     pub async fn start(nats: &NatsClient, config: &Value, state: &Value) -> Result<Self, SnapshotError> {
         let request_subject = format!("STREAM.RESTORE.{}", config["name"].as_str().unwrap_or_default());
-        let response =
-            nats.jetstream_request(&request_subject, &json!({"config": config, "state": state})).await?;
+        let request = json!({"config": config, "state": state});
+        let poller = Poller::new(PLACEMENT_TIMEOUT, PLACEMENT_RETRY_INTERVAL);
+        let response = loop {
+            match nats.jetstream_request(&request_subject, &request).await {
+                // A refused placement has changed nothing, so the request can be repeated.
+                Err(err) if err.is(NatsApiErrorKind::PeerOffline) => poller.pause_or(err).await?,
+                result => break result?,
+            }
+        };
         let subject = response["deliver_subject"].as_str().unwrap_or_default().to_owned();
-        let (queue, chunks) = mpsc::channel(QUEUED_CHUNKS);
+        let (queue, frames) = mpsc::channel(QUEUED_FRAMES);
         let completion_timeout = completion_timeout(state["bytes"].as_u64().unwrap_or_default());
-        let sender = tokio::spawn(send_chunks(nats.clone(), subject.clone(), chunks, completion_timeout));
+        let sender = tokio::spawn(send_chunks(nats.clone(), subject.clone(), frames, completion_timeout));
         let sender = AbortOnDropHandle::new(sender);
-        Ok(Self { nats: nats.clone(), subject, chunk_bytes: chunk_limit(nats), queue, sender })
+        Ok(Self { nats: nats.clone(), subject, queue, sender })
     }
 
     /// Ends the snapshot, and returns the information on the restored stream. One replica has the data by then.
@@ -122,32 +138,36 @@ impl SnapshotUpload {
 }
 
 impl ChunkSink for &mut SnapshotUpload {
-    async fn write_chunk(&mut self, mut chunk: Bytes) -> Result<(), SnapshotError> {
-        while !chunk.is_empty() {
-            let piece = chunk.split_to(self.chunk_bytes.min(chunk.len()));
-            if self.queue.send(piece).await.is_err() {
-                self.finish().await?;
-                return Err(broken_off("the server accepts no more data"));
-            }
+    async fn write_chunk(&mut self, frames: Bytes) -> Result<(), SnapshotError> {
+        if self.queue.send(frames).await.is_err() {
+            self.finish().await?;
+            return Err(broken_off("the server accepts no more data"));
         }
         Ok(())
     }
 }
 
-/// Sends the chunks one at a time, and returns the response to the empty one that ends them.
+/// Sends the queued frames one chunk at a time, and returns the response to the empty chunk that ends them.
 async fn send_chunks(
     nats: NatsClient,
     subject: String,
-    mut chunks: mpsc::Receiver<Bytes>,
+    mut queue: mpsc::Receiver<Bytes>,
     completion_timeout: Duration,
 ) -> Result<Value, NatsServerRequestError> {
-    while let Some(chunk) = chunks.recv().await {
-        if chunk.is_empty() {
-            return nats.request(&subject, chunk, completion_timeout).await;
+    let chunk_bytes = chunk_limit(&nats);
+    let mut idle_time = Duration::ZERO;
+    while idle_time < FRAME_TIMEOUT {
+        let next = timeout(KEEPALIVE_INTERVAL, queue.recv()).await;
+        idle_time = if next.is_ok() { Duration::ZERO } else { idle_time + KEEPALIVE_INTERVAL };
+        let Some(frames) = next.unwrap_or(Some(Bytes::from_static(STREAM_IDENTIFIER))) else { break };
+        if frames.is_empty() {
+            return nats.request(&subject, frames, completion_timeout).await;
         }
-        nats.request_retrying_no_responders(&subject, chunk, CHUNK_TIMEOUT).await?;
+        for chunk in frames.chunks(chunk_bytes) {
+            nats.request_retrying_no_responders(&subject, frames.slice_ref(chunk), CHUNK_TIMEOUT).await?;
+        }
     }
-    Err(nats.request_error(&subject, "the restore was abandoned"))
+    Err(nats.request_error(&subject, "no more data arrived from the backup"))
 }
 
 /// Returns the timeout after the last restore chunk, while the server unpacks and loads a stream of `bytes`.

@@ -18,7 +18,8 @@ const MAX_FRAME_BYTES: usize = 4 << 20;
 /// Limit for one item of a snapshot, which is twice the highest `max_payload` that nats-server accepts by default.
 const MAX_ITEM_BYTES: usize = 128 << 20;
 const FILE_CHUNK_BYTES: usize = 256 << 10;
-const STREAM_IDENTIFIER: &[u8] = b"\xff\x06\x00\x00S2sTwO";
+/// The frame that starts a stream. It has no content, and may be repeated between any two frames.
+pub const STREAM_IDENTIFIER: &[u8] = b"\xff\x06\x00\x00S2sTwO";
 const FRAME_HEADER_BYTES: usize = 4;
 const CHECKSUM_BYTES: usize = 4;
 const COMPRESSED_FRAME: u8 = 0;
@@ -36,7 +37,8 @@ pub trait ChunkSource {
 
 /// A receiver of a compressed snapshot.
 pub trait ChunkSink {
-    async fn write_chunk(&mut self, chunk: Bytes) -> Result<(), SnapshotError>;
+    /// Writes one or more whole frames.
+    fn write_chunk(&mut self, chunk: Bytes) -> impl Future<Output = Result<(), SnapshotError>>;
 }
 
 /// A snapshot behind a blocking reader or writer.

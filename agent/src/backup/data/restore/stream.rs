@@ -25,8 +25,8 @@ use crate::nats::client::NatsClient;
 use crate::nats::error::{NatsApiErrorKind, NatsRequestErrorCause, NatsServerRequestError};
 use crate::nats::hedge::hedge_request;
 
-/// Number of attempts for one stream. A cluster occasionally loses a consumer's position, and a pause of the backup's
-/// storage makes the server give up.
+/// Number of attempts for one stream. A cluster occasionally loses a consumer's position, and a pause of this
+/// process makes the server give up.
 const MAX_ATTEMPTS: u32 = 3;
 /// Maximum time for which a request is repeated, which allows for a leader election.
 pub(super) const REQUEST_RETRY_TIMEOUT: Duration = Duration::from_secs(20);

@@ -1,4 +1,4 @@
-//! Downloads an official nats-server release and verifies it against the release's checksums.
+//! Downloads an official nats-server release and verifies its checksum.
 //!
 //! The layout follows <https://github.com/nats-io/nats-server/blob/main/.goreleaser.yml>:
 //!
@@ -7,7 +7,8 @@
 //! BASE/v2.15.1/nats-server-v2.15.1-linux-amd64.tar.gz  contains nats-server-v2.15.1-linux-amd64/nats-server
 //! ```
 //!
-//! The checksums come from the same server as the archive, so they are only as trustworthy as the connection. The base
+//! The checksums of the default versions are compiled in, so that no download server can replace those releases. For any
+//! other version they come from the same server as the archive, and are only as trustworthy as the connection. The base
 //! URL must therefore use https, unless it points to this machine.
 //!
 //! The module is public because `xtask` installs the servers for the tests with it.
@@ -37,6 +38,14 @@ pub const BASE_URL_VARIABLE: &str = "MORPHEUS_NATS_RELEASE_URL";
 
 const OFFICIAL_BASE_URL: &str = "https://github.com/nats-io/nats-server/releases/download";
 const CHECKSUMS_FILE: &str = "SHA256SUMS";
+/// The checksums of the default versions, in the format of [`CHECKSUMS_FILE`]. They are the ones that the NATS project
+/// pins for its container images, in <https://github.com/nats-io/nats-docker>.
+const PINNED_CHECKSUMS: &str = "\
+bf5edc7b1ce98e885c368cb43a886eb148dc5d0551d99f3cf6141fb5e1954c70  nats-server-v2.15.1-linux-amd64.tar.gz
+e2fbab4cad7d3c76e3052eb959570393c9d73ba756b70bf8e9eea61e9ae6d49c  nats-server-v2.15.1-linux-arm64.tar.gz
+6abc397684567e133649688a13564ad6de786d64e88253fbb4f6a3aa8c2fca63  nats-server-v2.12.8-linux-amd64.tar.gz
+7d20e93c23924cdd5cb6ec51c92f9478c97f9c8a0dbe049dd7ab88af115d622c  nats-server-v2.12.8-linux-arm64.tar.gz
+";
 
 /// The reason that a nats-server release could not be downloaded.
 #[derive(Debug, thiserror::Error)]
@@ -52,7 +61,7 @@ pub enum NatsReleaseDownloadError {
     Download { url: String, source: DownloadError },
     #[error("{url} has no checksum for {archive}")]
     MissingChecksum { url: String, archive: String },
-    #[error("{url} has the SHA-256 {actual}, but the release's {CHECKSUMS_FILE} lists {expected}")]
+    #[error("{url} has the SHA-256 {actual}, but that of the release is {expected}")]
     ChecksumMismatch { url: String, expected: Sha256, actual: Sha256 },
     #[error("failed to extract nats-server from {url}")]
     InvalidArchive { url: String, source: io::Error },
@@ -114,7 +123,7 @@ impl NatsServerReleaseArchive {
         timeout: Duration,
         on_progress: impl FnMut(u64, u64),
     ) -> Result<Vec<u8>, NatsReleaseDownloadError> {
-        let expected = self.download_checksum(timeout).await?;
+        let expected = self.expected_checksum(timeout).await?;
         let url = self.archive_url.to_string();
         let archive = download::get(&self.archive_url, timeout, on_progress)
             .await
@@ -127,12 +136,15 @@ impl NatsServerReleaseArchive {
             .map_err(|source| NatsReleaseDownloadError::InvalidArchive { url, source })
     }
 
-    async fn download_checksum(&self, timeout: Duration) -> Result<Sha256, NatsReleaseDownloadError> {
+    async fn expected_checksum(&self, timeout: Duration) -> Result<Sha256, NatsReleaseDownloadError> {
+        let archive = format!("{}.tar.gz", self.name);
+        if let Some(pinned) = find_checksum(PINNED_CHECKSUMS, &archive) {
+            return Ok(pinned);
+        }
         let url = self.checksums_url.to_string();
         let checksums = download::get(&self.checksums_url, timeout, |_, _| ())
             .await
             .map_err(|source| NatsReleaseDownloadError::Download { url: url.clone(), source })?;
-        let archive = format!("{}.tar.gz", self.name);
         find_checksum(&String::from_utf8_lossy(&checksums), &archive)
             .ok_or(NatsReleaseDownloadError::MissingChecksum { url, archive })
     }
@@ -234,6 +246,18 @@ mod tests {
         assert_eq!(find_checksum(&checksums, "a.tar.gz"), Some(expected));
         assert_eq!(find_checksum(&format!("{expected} *a.tar.gz\r\n"), "a.tar.gz"), Some(expected));
         assert_eq!(find_checksum(&checksums, "b.tar.gz"), None);
+    }
+
+    #[tokio::test]
+    async fn checksums_of_the_default_versions_are_known_without_a_server() {
+        for version in [DEFAULT_VERSION, NIMSFOREST_VERSION] {
+            for architecture in ["x86_64", "aarch64"] {
+                let release =
+                    NatsServerReleaseArchive::new(Some("http://127.0.0.1:1"), version, architecture);
+                let checksum = release.unwrap().expected_checksum(Duration::from_secs(1)).await;
+                assert!(checksum.is_ok(), "add {version} for {architecture} to PINNED_CHECKSUMS");
+            }
+        }
     }
 
     #[tokio::test]

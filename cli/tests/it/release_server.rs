@@ -8,7 +8,10 @@ use std::sync::{Arc, Mutex};
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use forest_core::binary::Sha256;
-use morpheus::nats_release::DEFAULT_VERSION;
+use forest_core::version::NatsVersion;
+
+/// A version whose checksums are not compiled into morpheus, so that a fake archive can pass for it.
+pub(crate) const SERVED_VERSION: NatsVersion = NatsVersion::new(2, 15, 0);
 
 /// The contents of the nats-server binary in a valid release archive.
 pub(crate) const SERVER_BINARY: &[u8] = include_bytes!("../fake-nats-server");
@@ -59,13 +62,23 @@ impl FakeReleaseDownloadServer {
     /// Serves the release archive `archive` with a matching checksum.
     pub(crate) fn publish(&self, archive: &[u8]) {
         let checksums = format!(
-            "{}  nats-server-v{DEFAULT_VERSION}-darwin-arm64.tar.gz\n{}  {}\n",
+            "{}  nats-server-v{SERVED_VERSION}-darwin-arm64.tar.gz\n{}  {}\n",
             Sha256::digest("another platform"),
             Sha256::digest(archive),
-            archive_name()
+            archive_name(SERVED_VERSION)
         );
         self.serve("SHA256SUMS", CannedHttpResponse::File(checksums.into_bytes()));
-        self.serve(&archive_name(), CannedHttpResponse::File(archive.to_vec()));
+        self.serve(&archive_name(SERVED_VERSION), CannedHttpResponse::File(archive.to_vec()));
+    }
+
+    /// Serves a fake archive with a matching checksum as the release `version`, as a compromised mirror would.
+    pub(crate) fn impersonate(&self, version: NatsVersion) {
+        let name = archive_name(version);
+        let checksums = format!("{}  {name}\n", Sha256::digest(valid_archive()));
+        let responses = &mut self.state.lock().expect("the server state lock is poisoned").responses;
+        for (file, contents) in [("SHA256SUMS", checksums.into_bytes()), (&name, valid_archive())] {
+            responses.insert(format!("/releases/v{version}/{file}"), CannedHttpResponse::File(contents));
+        }
     }
 
     /// Sets the response for a file of the release. Like GitHub, the server first redirects to another path.
@@ -73,7 +86,7 @@ impl FakeReleaseDownloadServer {
         let asset = format!("/assets/{file}?signature=abc");
         let responses = &mut self.state.lock().expect("the server state lock is poisoned").responses;
         responses.insert(
-            format!("/releases/v{DEFAULT_VERSION}/{file}"),
+            format!("/releases/v{SERVED_VERSION}/{file}"),
             CannedHttpResponse::Redirect(asset.clone()),
         );
         responses.insert(asset, response);
@@ -81,9 +94,9 @@ impl FakeReleaseDownloadServer {
 }
 
 /// Returns the file name of the nats-server release archive for this machine's architecture.
-pub(crate) fn archive_name() -> String {
+pub(crate) fn archive_name(version: NatsVersion) -> String {
     let architecture = if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" };
-    format!("nats-server-v{DEFAULT_VERSION}-linux-{architecture}.tar.gz")
+    format!("nats-server-v{version}-linux-{architecture}.tar.gz")
 }
 
 pub(crate) fn valid_archive() -> Vec<u8> {
@@ -92,7 +105,7 @@ pub(crate) fn valid_archive() -> Vec<u8> {
 
 /// Returns an uncompressed archive with these files in the release's top-level directory.
 pub(crate) fn build_tar(files: &[(&str, &[u8])]) -> Vec<u8> {
-    let directory = archive_name().replace(".tar.gz", "");
+    let directory = archive_name(SERVED_VERSION).replace(".tar.gz", "");
     let mut builder = tar::Builder::new(Vec::new());
     for (name, contents) in files {
         let mut header = tar::Header::new_gnu();

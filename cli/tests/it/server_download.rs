@@ -1,4 +1,4 @@
-//! `plant local` on a machine that has no usable nats-server.
+//! `plant local` and `apply` on a machine that has no usable nats-server.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -9,8 +9,8 @@ use morpheus::nats_release::{BASE_URL_VARIABLE, DEFAULT_VERSION};
 
 use crate::kit::{TempHome, fake_agent_path, run_at_terminal, run_command};
 use crate::release_server::{
-    CannedHttpResponse, FakeReleaseDownloadServer, SERVER_BINARY, archive_name, build_tar, gzip,
-    valid_archive,
+    CannedHttpResponse, FakeReleaseDownloadServer, SERVED_VERSION, SERVER_BINARY, archive_name, build_tar,
+    gzip, valid_archive,
 };
 
 const OLD_SERVER: &[u8] = b"#!/bin/sh\necho nats-server: v2.9.10\n";
@@ -37,9 +37,23 @@ impl NatsServerDownloadFixture {
         forest_core::testing::write_script(&path, &format!("#!/bin/sh\n{script}\n"));
     }
 
+    /// Returns a command that needs the default version.
     fn plant_command(&self, arguments: &[&str]) -> Command {
-        let mut command = self.home.command(&["plant", "local", "--agent-binary"]);
-        command.arg(fake_agent_path()).args(arguments);
+        self.command(&[&["plant", "local"], arguments].concat())
+    }
+
+    /// Returns a command that creates the forest `name` with the version that the fake server has.
+    fn apply_command(&self, name: &str) -> Command {
+        let spec = self.home.path().join("spec.yaml");
+        let text =
+            format!("name: {name}\nprovider: local\nnodes: 1\nengine: {{version: {SERVED_VERSION}}}\n");
+        fs::write(&spec, text).unwrap();
+        self.command(&["apply", "--yes", "-f", spec.to_str().unwrap()])
+    }
+
+    fn command(&self, arguments: &[&str]) -> Command {
+        let mut command = self.home.command(arguments);
+        command.arg("--agent-binary").arg(fake_agent_path());
         command.env("PATH", self.home.path().join("bin")).env(BASE_URL_VARIABLE, self.releases.base_url());
         command
     }
@@ -51,7 +65,7 @@ impl NatsServerDownloadFixture {
 
     #[track_caller]
     fn assert_download_fails(&self, command: &mut Command, reason: &str, detail: &str) {
-        let output = run_command(command.args(["--yes", "--json"])).assert_exit_code(1).json();
+        let output = run_command(command.arg("--json")).assert_exit_code(1).json();
         let message = output["error"]["message"].as_str().unwrap();
         assert_eq!(output["error"]["reason"], reason, "{message}");
         assert!(message.contains(detail) && message.contains(BASE_URL_VARIABLE), "{message}");
@@ -69,7 +83,7 @@ fn obtaining_nats_server_for_a_new_cluster_never_runs_python_or_pip() {
         fixture.add_to_path(name, &format!("echo \"$0 $*\" >>'{}'", marker.display()));
     }
 
-    let output = run_command(&mut fixture.plant_command(&["--yes"]));
+    let output = run_command(&mut fixture.apply_command("grove"));
 
     assert_eq!(fs::read_to_string(&marker).ok(), None);
     output.assert_exit_code(0);
@@ -79,15 +93,15 @@ fn obtaining_nats_server_for_a_new_cluster_never_runs_python_or_pip() {
 fn nats_server_release_is_downloaded_once_and_then_taken_from_the_cache() {
     let fixture = NatsServerDownloadFixture::new();
 
-    run_command(&mut fixture.plant_command(&["--name", "first", "--yes"])).assert_exit_code(0);
+    run_command(&mut fixture.apply_command("first")).assert_exit_code(0);
 
-    let name = format!(".cache/morpheus/nats-server-{DEFAULT_VERSION}-{}", std::env::consts::ARCH);
+    let name = format!(".cache/morpheus/nats-server-{SERVED_VERSION}-{}", std::env::consts::ARCH);
     let cached = fixture.home.path().join(name);
     assert_eq!(fs::read(&cached).unwrap(), SERVER_BINARY);
     assert_eq!(fixture.cached_files(), [cached]);
 
     let request_count = fixture.releases.request_count();
-    run_command(&mut fixture.plant_command(&["--name", "second"])).assert_exit_code(0);
+    run_command(&mut fixture.apply_command("second")).assert_exit_code(0);
     assert_eq!(fixture.releases.request_count(), request_count);
 }
 
@@ -95,13 +109,13 @@ fn nats_server_release_is_downloaded_once_and_then_taken_from_the_cache() {
 fn outdated_or_corrupt_cached_nats_server_is_replaced_by_a_download() {
     for contents in [OLD_SERVER, b"\x7fELF".as_slice()] {
         let fixture = NatsServerDownloadFixture::new();
-        let name = format!(".cache/morpheus/nats-server-{DEFAULT_VERSION}-{}", std::env::consts::ARCH);
+        let name = format!(".cache/morpheus/nats-server-{SERVED_VERSION}-{}", std::env::consts::ARCH);
         let cached = fixture.home.path().join(name);
         fs::create_dir_all(cached.parent().unwrap()).unwrap();
         fs::write(&cached, contents).unwrap();
         fs::set_permissions(&cached, fs::Permissions::from_mode(0o755)).unwrap();
 
-        run_command(&mut fixture.plant_command(&["--yes"])).assert_exit_code(0);
+        run_command(&mut fixture.apply_command("grove")).assert_exit_code(0);
 
         assert_eq!(fs::read(&cached).unwrap(), SERVER_BINARY);
     }
@@ -112,7 +126,7 @@ fn downloaded_nats_server_of_an_unsupported_version_is_refused_and_not_cached() 
     let fixture = NatsServerDownloadFixture::new();
     fixture.releases.publish(&gzip(&build_tar(&[("nats-server", OLD_SERVER)])));
 
-    fixture.assert_download_fails(&mut fixture.plant_command(&[]), "engine_unsupported", "2.9.10");
+    fixture.assert_download_fails(&mut fixture.apply_command("grove"), "engine_unsupported", "2.9.10");
 }
 
 #[test]
@@ -121,7 +135,7 @@ fn nats_server_download_requires_the_yes_flag_when_there_is_no_terminal() {
 
     let output = run_command(&mut fixture.plant_command(&[])).assert_exit_code(1);
 
-    for expected in ["--yes", "--engine-binary", &archive_name()] {
+    for expected in ["--yes", "--engine-binary", &archive_name(DEFAULT_VERSION)] {
         assert!(output.stderr.contains(expected), "{output:?}");
     }
     assert_eq!(fixture.releases.request_count(), 0);
@@ -134,14 +148,13 @@ fn nats_server_is_downloaded_only_if_the_user_confirms_the_terminal_prompt() {
     let (code, terminal_output) = run_at_terminal(fixture.plant_command(&[]), "n");
     assert_eq!(code, Some(1), "{terminal_output}");
     assert!(
-        terminal_output.contains(&archive_name()) && terminal_output.contains("[y/N]"),
+        terminal_output.contains(&archive_name(DEFAULT_VERSION)) && terminal_output.contains("[y/N]"),
         "{terminal_output}"
     );
     assert_eq!(fixture.releases.request_count(), 0);
 
-    let (code, terminal_output) = run_at_terminal(fixture.plant_command(&[]), "y");
-    assert_eq!(code, Some(0), "{terminal_output}");
-    assert_eq!(fixture.cached_files().len(), 1);
+    let (_, terminal_output) = run_at_terminal(fixture.plant_command(&[]), "y");
+    assert_eq!(fixture.releases.request_count(), 1, "{terminal_output}");
 }
 
 #[test]
@@ -150,7 +163,7 @@ fn dry_run_announces_the_nats_server_download_but_sends_no_request() {
 
     let output = run_command(&mut fixture.plant_command(&["--dry-run", "--yes"])).assert_exit_code(0);
 
-    assert!(output.stderr.contains(&archive_name()), "{output:?}");
+    assert!(output.stderr.contains(&archive_name(DEFAULT_VERSION)), "{output:?}");
     assert_eq!(fixture.releases.request_count(), 0);
     assert!(!fixture.home.path().join(".cache").exists());
 }
@@ -175,17 +188,33 @@ fn outdated_nats_server_in_path_leads_to_an_offer_to_download_a_supported_one() 
         assert!(output.stderr.contains(expected), "{output:?}");
     }
 
-    run_command(&mut fixture.plant_command(&["--yes"])).assert_exit_code(0);
-    assert_eq!(fixture.cached_files().len(), 1);
+    // Only the official archive passes as the default version, so this stands in for its download.
+    let cache = fixture.home.path().join(".cache/morpheus");
+    fs::create_dir_all(&cache).unwrap();
+    let cached = cache.join(format!("nats-server-{DEFAULT_VERSION}-{}", std::env::consts::ARCH));
+    forest_core::testing::write_script(&cached, str::from_utf8(SERVER_BINARY).unwrap());
+    run_command(&mut fixture.plant_command(&[])).assert_exit_code(0);
+}
+
+#[test]
+fn mirror_cannot_replace_the_default_release_even_with_matching_checksums() {
+    let fixture = NatsServerDownloadFixture::new();
+    fixture.releases.impersonate(DEFAULT_VERSION);
+
+    fixture.assert_download_fails(
+        &mut fixture.plant_command(&["--yes"]),
+        "download_sha256",
+        "has the SHA-256",
+    );
 }
 
 #[test]
 fn nats_server_release_archive_with_a_wrong_checksum_is_refused() {
     let fixture = NatsServerDownloadFixture::new();
     let tampered = gzip(&build_tar(&[("nats-server", SERVER_BINARY)]));
-    fixture.releases.serve(&archive_name(), CannedHttpResponse::File(tampered));
+    fixture.releases.serve(&archive_name(SERVED_VERSION), CannedHttpResponse::File(tampered));
 
-    fixture.assert_download_fails(&mut fixture.plant_command(&[]), "download_sha256", "SHA256SUMS lists");
+    fixture.assert_download_fails(&mut fixture.apply_command("grove"), "download_sha256", "has the SHA-256");
 }
 
 #[test]
@@ -193,7 +222,11 @@ fn nats_server_release_archive_not_listed_in_sha256sums_is_refused() {
     let fixture = NatsServerDownloadFixture::new();
     fixture.releases.serve("SHA256SUMS", CannedHttpResponse::File(Vec::new()));
 
-    fixture.assert_download_fails(&mut fixture.plant_command(&[]), "download_sha256", "has no checksum for");
+    fixture.assert_download_fails(
+        &mut fixture.apply_command("grove"),
+        "download_sha256",
+        "has no checksum for",
+    );
 }
 
 #[test]
@@ -202,7 +235,7 @@ fn release_archive_without_the_nats_server_binary_is_refused() {
     fixture.releases.publish(&gzip(&build_tar(&[("LICENSE", b"license text")])));
 
     fixture.assert_download_fails(
-        &mut fixture.plant_command(&[]),
+        &mut fixture.apply_command("grove"),
         "download_failed",
         "the archive has no file",
     );
@@ -215,17 +248,21 @@ fn truncated_nats_server_archive_is_refused_even_if_its_checksum_matches() {
     let header_size = 512;
     fixture.releases.publish(&gzip(&tar[..header_size + SERVER_BINARY.len() / 2]));
 
-    fixture.assert_download_fails(&mut fixture.plant_command(&[]), "download_failed", "is truncated");
+    fixture.assert_download_fails(&mut fixture.apply_command("grove"), "download_failed", "is truncated");
 }
 
 #[test]
 fn interrupted_nats_server_download_caches_nothing_and_can_be_repeated() {
     let fixture = NatsServerDownloadFixture::new();
-    fixture.releases.serve(&archive_name(), CannedHttpResponse::Interrupted(valid_archive()));
-    fixture.assert_download_fails(&mut fixture.plant_command(&[]), "download_failed", &archive_name());
+    fixture.releases.serve(&archive_name(SERVED_VERSION), CannedHttpResponse::Interrupted(valid_archive()));
+    fixture.assert_download_fails(
+        &mut fixture.apply_command("grove"),
+        "download_failed",
+        &archive_name(SERVED_VERSION),
+    );
 
     fixture.releases.publish(&valid_archive());
-    run_command(&mut fixture.plant_command(&["--yes"])).assert_exit_code(0);
+    run_command(&mut fixture.apply_command("grove")).assert_exit_code(0);
 }
 
 #[test]
@@ -235,16 +272,24 @@ fn nats_server_download_refuses_a_redirect_to_a_plain_http_remote_host() {
         .releases
         .serve("SHA256SUMS", CannedHttpResponse::Redirect("http://mirror.invalid/SHA256SUMS".to_owned()));
 
-    fixture.assert_download_fails(&mut fixture.plant_command(&[]), "download_failed", "refused a redirect");
+    fixture.assert_download_fails(
+        &mut fixture.apply_command("grove"),
+        "download_failed",
+        "refused a redirect",
+    );
 }
 
 #[test]
 fn nats_server_download_fails_on_an_http_redirect_loop() {
     let fixture = NatsServerDownloadFixture::new();
-    let start = format!("{}/v{DEFAULT_VERSION}/SHA256SUMS", fixture.releases.base_url());
+    let start = format!("{}/v{SERVED_VERSION}/SHA256SUMS", fixture.releases.base_url());
     fixture.releases.serve("SHA256SUMS", CannedHttpResponse::Redirect(start));
 
-    fixture.assert_download_fails(&mut fixture.plant_command(&[]), "download_failed", "too many redirects");
+    fixture.assert_download_fails(
+        &mut fixture.apply_command("grove"),
+        "download_failed",
+        "too many redirects",
+    );
 }
 
 #[test]
@@ -254,9 +299,9 @@ fn unavailable_nats_server_release_is_reported_with_its_url_and_the_cause() {
     // Port 1 is privileged, so no other test listens there.
     for (base_url, cause) in [(wrong_path.as_str(), "HTTP 404"), ("http://127.0.0.1:1", "Connection refused")]
     {
-        let detail = format!("{base_url}/v{DEFAULT_VERSION}/SHA256SUMS: {cause}");
+        let detail = format!("{base_url}/v{SERVED_VERSION}/SHA256SUMS: {cause}");
         fixture.assert_download_fails(
-            fixture.plant_command(&[]).env(BASE_URL_VARIABLE, base_url),
+            fixture.apply_command("grove").env(BASE_URL_VARIABLE, base_url),
             "download_failed",
             &detail,
         );

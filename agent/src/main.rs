@@ -10,6 +10,11 @@ use forest_agent::ProcessEnv;
 #[global_allocator]
 static ALLOCATOR: dlmalloc::GlobalDlmalloc = dlmalloc::GlobalDlmalloc;
 
+/// Lets morpheus warn before it uploads a development build.
+#[cfg(debug_assertions)]
+#[used]
+static BUILD_PROFILE: &str = forest_core::build::UNOPTIMIZED_AGENT_MARKER;
+
 fn main() -> ExitCode {
     forest_core::build::record_commit(forest_commit::hash_and_date!());
     forest_agent::main(&ProcessEnv::from_process())

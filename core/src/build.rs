@@ -7,6 +7,10 @@ use std::sync::{LazyLock, OnceLock};
 /// The version of all binaries in the workspace, such as `0.1.0`.
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");
 
+/// Text that only an unoptimized forest-agent contains. morpheus searches the file for it, because it cannot run an agent
+/// that is built for another platform.
+pub const UNOPTIMIZED_AGENT_MARKER: &str = "forest-agent build profile: unoptimized";
+
 /// The commit from which the running binary was built, as far as it is known.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct SourceCommit {

@@ -42,7 +42,7 @@ impl<'a, P: NodeAccess + ArtifactDelivery + ProviderExtras> UpgradeStep<'a, P> {
     ) -> Result<Self, CliError> {
         let StepContext { provider, forest: id, cx, safety, .. } = *context;
         let (registry, record) = context.read_record()?;
-        let new_binaries = provider.inspect_upgrade(&record, paths).await?;
+        let new_binaries = provider.inspect_upgrade(&record, paths, cx.ui).await?;
         let forest = ForestWithNodeAddresses::locate(provider, &registry, record).await;
         let targets = forest.all_targets()?;
         // A new agent leaves the engine running, but an interrupted upgrade may have been one of the engine.

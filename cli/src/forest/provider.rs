@@ -336,6 +336,7 @@ pub(crate) trait ArtifactDelivery: ForestAccess {
         &self,
         record: &ForestRegistryRecord<Self::Binaries>,
         paths: UpgradeBinaryPaths<'_>,
+        ui: &Ui,
     ) -> Result<Self::UpgradeBinaries, CliError>;
 
     /// Makes the new binaries available to the nodes, and returns what the registry should record.

@@ -303,6 +303,7 @@ impl ArtifactDelivery for UnmanagedProvider {
         &self,
         _: &UnmanagedRecord,
         _: UpgradeBinaryPaths<'_>,
+        _: &Ui,
     ) -> Result<UnknownBinaries, CliError> {
         Err(unmanaged_forest_error(&self.forest))
     }

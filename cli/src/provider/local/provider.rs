@@ -397,6 +397,7 @@ impl ArtifactDelivery for LocalForestProvider {
         &self,
         record: &LocalForestRecord,
         paths: UpgradeBinaryPaths<'_>,
+        _: &Ui,
     ) -> Result<LocalForestBinaries, CliError> {
         let agent =
             paths.agent.map(|path| binaries::resolve_executable(path, "--agent-binary")).transpose()?;

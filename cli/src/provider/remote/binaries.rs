@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use forest_core::binary::{Sha256, redact_url};
+use forest_core::build::UNOPTIMIZED_AGENT_MARKER;
 use forest_core::reason::Reason;
 
 use crate::args;
@@ -19,6 +20,7 @@ use crate::forest::fetch;
 use crate::forest::provider::UpgradeBinaryPaths;
 use crate::forest::record::ForestRegistryRecord;
 use crate::forest::server_download::{NatsServerDownloadOutcome, NatsServerDownloader};
+use crate::ui::Ui;
 use crate::ui::progress::ProgressReporter;
 use crate::{nats_release, sanitize};
 
@@ -94,6 +96,7 @@ impl NodeBinarySet {
                 BinaryWithSource::from_file("forest-agent", path, &platform)?
             }
         };
+        agent.warn_if_unoptimized(downloader.ui);
         let engine_kind = match (args.named_engine(), args.engine_version) {
             (Some((kind, _)), _) => kind,
             (None, Some(_)) => EngineKind::NatsServer,
@@ -191,6 +194,7 @@ impl RemoteUpgradeBinaries {
         files: UpgradeBinaryPaths<'_>,
         image: &str,
         is_resumed: bool,
+        ui: &Ui,
     ) -> Result<Self, CliError> {
         let current = signed.or(record.binaries.as_ref()).ok_or_else(|| {
             let message =
@@ -227,6 +231,7 @@ impl RemoteUpgradeBinaries {
                 .map(|artifact| BinaryWithSource::from_share("nats-server", artifact)),
             platform,
         };
+        binary_set.agent.warn_if_unoptimized(ui);
         let candidates = [
             (NodeBinaryKind::Agent, files.agent, &binary_set.agent.artifact),
             (NodeBinaryKind::Engine(engine_kind), files.engine, &binary_set.engine.artifact),
@@ -315,6 +320,18 @@ impl BinaryWithSource {
                 validate_binary(self.name, &redact_url(&download.url), &bytes, platform)?;
                 Ok(Arc::new(bytes))
             }
+        }
+    }
+
+    /// Warns if this agent is a development build, such as the one that `make demo` leaves next to morpheus.
+    fn warn_if_unoptimized(&self, ui: &Ui) {
+        let Some(bytes) = &self.bytes else { return };
+        if memchr::memmem::find(bytes, UNOPTIMIZED_AGENT_MARKER.as_bytes()).is_some() {
+            ui.print_info(&format!(
+                "warning: {} is an unoptimized build, which is several times larger and slower; for production, run \
+                 `make install` and use the programs that it installs",
+                self.describe_source()
+            ));
         }
     }
 

@@ -32,6 +32,7 @@ use crate::forest::teardown::NodeOutcome;
 use crate::provider::remote::SshAccess;
 use crate::provider::remote::binaries::RemoteUpgradeBinaries;
 use crate::registry_client::RegistryClient;
+use crate::ui::Ui;
 use crate::ui::print_stderr;
 use crate::ui::progress::ProgressReporter;
 
@@ -196,9 +197,10 @@ impl ArtifactDelivery for SshProvider {
         &self,
         record: &SshForestRecord,
         paths: UpgradeBinaryPaths<'_>,
+        ui: &Ui,
     ) -> Result<RemoteUpgradeBinaries, CliError> {
         let signed: SignedBinaries = deployment::read(&self.registry_client, record)?;
-        RemoteUpgradeBinaries::inspect(record, signed.as_ref(), paths, "", false)
+        RemoteUpgradeBinaries::inspect(record, signed.as_ref(), paths, "", false, ui)
     }
 
     async fn upload(

@@ -23,6 +23,7 @@ use crate::provider::hetzner::preflight::HetznerPreflightResult;
 use crate::provider::hetzner::record::HetznerForestRecord;
 use crate::provider::hetzner::user_data::mounted_bin_dir;
 use crate::provider::remote::binaries::{NodeBinarySet, RemoteUpgradeBinaries};
+use crate::ui::Ui;
 use crate::ui::progress::ProgressReporter;
 use crate::webdav::upload::PARTIAL_UPLOAD_PREFIX;
 
@@ -33,6 +34,7 @@ impl ArtifactDelivery for HetznerProvider {
         &self,
         record: &HetznerForestRecord,
         files: UpgradeBinaryPaths<'_>,
+        ui: &Ui,
     ) -> Result<RemoteUpgradeBinaries, CliError> {
         if record.upgrading.is_some() {
             // The nodes must not get the binaries of a replayed document.
@@ -45,6 +47,7 @@ impl ArtifactDelivery for HetznerProvider {
             files,
             &self.machine.image,
             record.upgrading.is_some(),
+            ui,
         )
     }
 

@@ -16,13 +16,13 @@ ANDROID_API_LEVEL=24
 fail() { echo "dist: $*" >&2; exit 1; }
 
 # The binaries are static, so they do not depend on a distribution's C library. zig is the C compiler and linker for
-# both architectures.
+# both architectures. It ignores the -static-pie that rustc passes, and links at a fixed address unless it gets -pie.
 build_for_linux() {
     tools/install.sh zig
     # In a single build, the agent would also get the features that only morpheus enables in their dependencies.
     for package in forest-agent morpheus; do
         PYTHONPATH=$PWD/.tools/zig .tools/zig/bin/cargo-zigbuild zigbuild --locked --profile dist --target "$1" \
-            --package "$package"
+            --package "$package" --config "target.$1.rustflags = ['-Clink-arg=-pie']"
     done
 }
 

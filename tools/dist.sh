@@ -30,10 +30,12 @@ is_linux() {
     case $1 in *-linux-musl) ;; *) return 1 ;; esac
 }
 
-# require_static FILE: a binary that loads shared libraries would not run on every distribution.
-require_static() {
-    segments=$(readelf --program-headers "$1")
+# require_static_pie FILE: a binary that loads shared libraries would not run on every distribution, and the kernel
+# randomizes the address of its code only if it is position-independent.
+require_static_pie() {
+    segments=$(LC_ALL=C readelf --program-headers "$1")
     case $segments in *INTERP*) fail "$1 is linked dynamically; unset RUSTFLAGS and build it again" ;; esac
+    case $segments in *"type is DYN"*) ;; *) fail "$1 is not position-independent; run tools/dist-build.sh" ;; esac
 }
 
 # write_sboms TARGET: cargo-cyclonedx writes into the directory of every crate. This keeps the files of the binaries.
@@ -48,8 +50,8 @@ for target; do
     build_dir=$target_dir/$target/dist
     [ -f "$build_dir/morpheus" ] || fail "$build_dir/morpheus is missing; run tools/dist-build.sh $target"
     is_linux "$target" || continue
-    require_static "$build_dir/morpheus"
-    require_static "$build_dir/forest-agent"
+    require_static_pie "$build_dir/morpheus"
+    require_static_pie "$build_dir/forest-agent"
     cp "$build_dir/forest-agent" "$agents_dir/forest-agent-${target%%-*}"
 done
 [ -n "$(ls "$agents_dir")" ] || fail "morpheus needs an agent for its nodes; add a Linux target"

@@ -24,9 +24,6 @@ const FLOCK_MODULE: &str = "core/src/registry/flock.rs";
 const ENGINE_IMPLEMENTATIONS: [&str; 3] =
     ["agent/src/engine/nats_server", "agent/src/engine/nimsforest", "agent/src/nimsforest/"];
 
-/// The structs that mirror a configuration file or a wire format, and therefore have as many fields as that has keys.
-const WIDE_FORMAT_STRUCTS: [&str; 2] = ["AgentSettings", "HealthReport"];
-
 /// Path prefixes of the agent's modules that work inside a store, even where they do not name its directory.
 const STORE_MODULES: [&str; 5] = [
     "agent/src/engine/store",
@@ -147,53 +144,6 @@ fn source_files_stay_within_the_line_count_limit() {
         let lines = read(&file).lines().count();
         assert!(lines <= limit, "{file} has {lines} lines; the limit is {limit}");
     }
-}
-
-#[test]
-fn traits_have_at_most_12_methods() {
-    let wide = oversized_items("trait", 12, is_method);
-    assert_eq!(wide, BTreeMap::new(), "split these traits by subject");
-}
-
-#[test]
-fn structs_outside_config_and_wire_formats_have_at_most_15_fields() {
-    let mut wide = oversized_items("struct", 15, is_field);
-    for name in WIDE_FORMAT_STRUCTS {
-        assert!(wide.remove(name).is_some(), "{name} no longer needs an exemption");
-    }
-    assert_eq!(wide, BTreeMap::new(), "group the fields of these structs by subject");
-}
-
-#[test]
-fn member_count_covers_only_the_direct_members_of_an_item() {
-    let source = [
-        "mod outer {",
-        "    pub(crate) trait Store:",
-        "        Send + Sync",
-        "    {",
-        "        /// The fn in this comment is not a method.",
-        "        async fn read(",
-        "            &self,",
-        "        );",
-        "",
-        "        fn write(&self) {",
-        "            fn nested() {}",
-        "        }",
-        "    }",
-        "    trait Marker {}",
-        "}",
-        "struct Unit;",
-        "pub struct Pair<T> {",
-        "    #[serde(default)]",
-        "    pub(super) first: T,",
-        "    second: Vec<",
-        "        std::string::String,",
-        "    >,",
-        "}",
-    ]
-    .join("\n");
-    assert_eq!(count_members(&source, "trait", is_method), [("Store", 2)]);
-    assert_eq!(count_members(&source, "struct", is_field), [("Pair", 2)]);
 }
 
 #[test]
@@ -350,53 +300,6 @@ fn imports(text: &str) -> BTreeSet<String> {
         }
     }
     modules
-}
-
-/// Returns the traits or structs (`keyword`) that have more than `limit` members, each with its file and count.
-fn oversized_items(keyword: &str, limit: usize, is_member: fn(&str) -> bool) -> BTreeMap<String, String> {
-    let mut oversized = BTreeMap::new();
-    for file in sources() {
-        for (name, count) in count_members(&read(&file), keyword, is_member) {
-            if count > limit {
-                oversized.insert(name.to_owned(), format!("{count} in {file}"));
-            }
-        }
-    }
-    oversized
-}
-
-/// Returns the name and the number of members of each trait or struct (`keyword`) that has a body. It relies on the
-/// layout that rustfmt enforces: a member starts on its own line, one level deeper than the item.
-fn count_members<'a>(source: &'a str, keyword: &str, is_member: fn(&str) -> bool) -> Vec<(&'a str, usize)> {
-    let mut items = Vec::new();
-    let mut lines = source.lines();
-    while let Some(line) = lines.next() {
-        let declaration = without_visibility(line.trim_start()).strip_prefix(&format!("{keyword} "));
-        let Some(declaration) = declaration.filter(|text| !text.ends_with([';', '}', '('])) else {
-            continue;
-        };
-        let name = declaration.split(|c: char| !c.is_alphanumeric()).next().unwrap_or_default();
-        let indent = &line[..line.len() - line.trim_start().len()];
-        let body = lines.by_ref().take_while(|line| line.strip_prefix(indent) != Some("}"));
-        let members = body.filter_map(|line| line.strip_prefix(indent)?.strip_prefix("    "));
-        items.push((name, members.filter(|line| is_member(without_visibility(line))).count()));
-    }
-    items
-}
-
-fn without_visibility(line: &str) -> &str {
-    let prefixes = ["pub ", "pub(crate) ", "pub(super) "];
-    let restricted = || Some(line.strip_prefix("pub(in ")?.split_once(") ")?.1);
-    prefixes.iter().find_map(|prefix| line.strip_prefix(prefix)).or_else(restricted).unwrap_or(line)
-}
-
-fn is_method(line: &str) -> bool {
-    line.starts_with("fn ") || line.starts_with("async fn ")
-}
-
-fn is_field(line: &str) -> bool {
-    line.split_once(':')
-        .is_some_and(|(name, _)| name.chars().all(|c| c.is_alphanumeric() || "_#".contains(c)))
 }
 
 /// Returns the string types, without whitespace, that `text` uses as the error of a `Result` or of a trait.

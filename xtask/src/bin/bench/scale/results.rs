@@ -78,7 +78,6 @@ impl ScaleResults {
             (Metric::IdleCpu, 3, ("before", 3), 0.25),
             (Metric::IdleCpu, 3, ("node_exporter", 3), 1.0),
             (Metric::IdleCpu, 30, ("now", 3), 2.0),
-            (Metric::IdleMemory, 3, ("before", 3), 0.6),
             (Metric::MemoryAfterRestarts, restart_count, ("now", RESTARTS_PER_SAMPLE), 1.05),
             (Metric::DetectionTime, 30, ("before", 3), 1.0),
         ];

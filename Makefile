@@ -3,9 +3,17 @@
 # Recipes and scripts run binaries from target/, so a target directory from the environment is overridden.
 export CARGO_TARGET_DIR := $(CURDIR)/target
 
-# This builds exactly what `cargo test` builds. --all-targets would compile every binary a second time, as a benchmark.
-BUILD_TESTS = cargo build --locked --workspace --bins --tests --examples
-TEST_OPTIONS = $(if $(REPEAT),--repeat $(REPEAT)) $(if $(BUSY_THREADS),--busy-threads $(BUSY_THREADS)) $(FILTER)
+# Cargo chooses the features of dependencies from the selected packages, and adds those of the tests if an example or a
+# test is among the targets. Every development build therefore selects the workspace and an example, and all of them
+# share their compiled crates.
+BUILD_DEV = cargo build --locked --workspace
+TEST_OPTIONS = $(strip $(if $(REPEAT),--repeat $(REPEAT)) $(if $(BUSY_THREADS),--busy-threads $(BUSY_THREADS)) \
+	$(if $(JOBS),--jobs $(JOBS)) $(if $(SHARD),--shard $(SHARD)) $(if $(filter-out 0,$(RESUME)),--resume) $(FILTER))
+
+# Termux sets PREFIX in the environment.
+PREFIX ?= $(HOME)/.local
+BIN_DIR = $(patsubst ~/%,$(HOME)/%,$(PREFIX))/bin
+PROGRAMS = $(if $(NON_LINUX_SYSTEM),,forest-agent) morpheus
 
 # macOS or Android, where only morpheus runs. It is empty on Linux. Older versions of macOS have no `uname -o`.
 NON_LINUX_SYSTEM := $(subst Darwin,macOS,$(filter Darwin Android,$(shell uname -o 2>/dev/null || uname -s)))
@@ -13,27 +21,34 @@ NEEDS_LINUX = `make $(MAKECMDGOALS)` needs Linux, because forest-agent does not 
 	Linux virtual machine, or install morpheus as docs/platforms.md describes and use `morpheus plant cloud` or \
 	`morpheus plant ssh`
 
-.PHONY: help build demo test test-system test-full test-live vm lint fmt doc deny tools manual book pictures alerts bench fuzz dist \
-	layout installed fresh newcomer prerequisites require-linux require-root build-tests
+.PHONY: help build install demo test test-system test-slow test-full test-live vm lint fmt doc deny tools manual book \
+	pictures alerts bench fuzz dist installed fresh newcomer prerequisites require-linux require-root build-dev build-tests
 
 help: ## show this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
 build: prerequisites ## build morpheus and (on Linux) forest-agent in target/release
-	cargo build --locked --release $(if $(NON_LINUX_SYSTEM),,-p forest-agent) -p morpheus
+	cargo build --locked --release $(addprefix -p ,$(PROGRAMS))
 
-# xtask runs the demo. It uses only libraries that the two binaries need, so one build compiles each of them once.
+install: build ## install those optimized programs into ~/.local/bin, without root (PREFIX=DIR installs into DIR/bin)
+	mkdir -p "$(BIN_DIR)"
+	install -m 0755 $(addprefix target/release/,$(PROGRAMS)) "$(BIN_DIR)"
+	@[ "$$(command -v morpheus)" -ef "$(BIN_DIR)/morpheus" ] || echo 'To use them, run: export PATH="$(BIN_DIR):$$PATH"'
+
 demo: require-linux prerequisites ## plant, break and repair a three-node forest on this machine, with a real nats-server
-	cargo build --locked --release -p forest-agent -p morpheus -p xtask
-	target/release/xtask demo
+	$(BUILD_DEV) --bin forest-agent --bin morpheus --example demo
+	target/debug/examples/demo
 
 test: build-tests ## run `cargo test` and the tests with real nats-servers (FILTER="WORD...", REPEAT=N, BUSY_THREADS=N)
 	target/debug/xtask test default $(TEST_OPTIONS)
 
-test-system: require-root build-tests ## run the tests that need root and Debian packages, and boot one virtual machine
+test-system: require-root build-dev ## run the tests that need root and Debian packages, and boot one virtual machine
 	target/debug/xtask test system $(TEST_OPTIONS)
 
-test-full: require-root build-tests ## run both tiers, the slow scenarios and the regular virtual machine scenarios (needs root)
+test-slow: require-root build-dev ## run the slow scenarios (needs root; SHARD=K/N runs a part, RESUME=1 continues a run)
+	target/debug/xtask test slow $(TEST_OPTIONS)
+
+test-full: require-root build-dev ## run all three tiers and the regular virtual machine scenarios (needs root)
 	target/debug/xtask test full $(TEST_OPTIONS)
 
 test-live: require-linux prerequisites ## check everything against the real Hetzner Cloud (needs HCLOUD_TOKEN; shows the cost and asks first)
@@ -41,12 +56,13 @@ test-live: require-linux prerequisites ## check everything against the real Hetz
 	cargo build --locked --release -p forest-agent -p morpheus -p xtask
 	target/release/xtask live
 
-vm: require-root build-tests ## run scenarios on virtual machines with cloud-init, systemd and CIFS (needs root; VM="NAME..." selects some)
+vm: require-root build-dev ## run scenarios on virtual machines with cloud-init, systemd and CIFS (needs root; VM="NAME..." selects some)
 	target/debug/xtask vm $(VM)
 
 lint: require-linux prerequisites ## check formatting and run clippy
 	cargo fmt --all --check
 	cargo clippy --locked --workspace --all-targets --all-features -- -D warnings
+	cargo clippy --locked --workspace --test system --test slow --all-features -- -D warnings
 
 fmt: ## format the code
 	cargo fmt --all
@@ -59,11 +75,11 @@ deny: ## check dependencies for banned crates, licences, sources and (if the dat
 	.tools/cargo-deny-* --locked check bans licenses sources
 	@tools/advisories.sh
 
-tools: build-tests ## install the pinned nats-servers into .tools/
+tools: build-dev ## install the pinned nats-servers into .tools/
 	target/debug/xtask tools
 
 manual: require-linux ## regenerate docs/commands.md from the command lines of both binaries
-	$(BUILD_TESTS) --all-features
+	$(BUILD_DEV) --bin xtask --example demo --features xtask/manual
 	target/debug/xtask manual
 
 book: ## build the documentation in target/book and check its links
@@ -100,13 +116,6 @@ fuzz: prerequisites ## fuzz the parsers of untrusted input for five minutes each
 	done
 
 DIST_TARGETS = x86_64-unknown-linux-musl aarch64-unknown-linux-musl
-layout: tools ## regenerate agent/layout.ld, which keeps rarely used code out of the released agent's memory (x86-64 only)
-	@tools/install.sh zig
-	PYTHONPATH="$(CURDIR)/.tools/zig" .tools/zig/bin/cargo-zigbuild rustc --locked --profile dist \
-		--target x86_64-unknown-linux-musl --package forest-agent --bin forest-agent -- -C strip=none
-	tools/layout.py target/x86_64-unknown-linux-musl/dist/forest-agent target/debug/morpheus \
-		"$$(ls .tools/nats-server-* | sort -V | tail -n 1)"
-
 dist: ## build the release archives and Debian packages in dist/ (DIST_TARGETS="TARGET..."; default: both Linux targets)
 	@tools/install.sh packages
 	tools/dist-build.sh $(DIST_TARGETS)
@@ -121,8 +130,11 @@ fresh: require-root ## run `make demo` and `make test` as an ordinary user on a 
 newcomer: require-root ## run the README's commands on a minimal Debian and record them in docs/transcripts
 	tools/fresh.sh newcomer $(SUITE)
 
+build-dev: require-linux prerequisites
+	$(BUILD_DEV) --bins --examples
+
 build-tests: require-linux prerequisites
-	$(BUILD_TESTS)
+	$(BUILD_DEV) --bins --examples --tests
 
 prerequisites:
 	@sh tools/prerequisites.sh

@@ -4,12 +4,18 @@ use std::path::PathBuf;
 
 pub use forest_core::testing::{copy_executable, write_script};
 
-/// Returns the path of a binary from the same build as the caller.
+/// Returns the path of a binary from the same build as the caller. If `FOREST_TEST_PROGRAMS` is set, forest-agent and
+/// morpheus come from that directory instead.
 ///
 /// # Panics
 /// Panics if the binary has not been built.
 #[must_use]
 pub fn built_binary(name: &str) -> PathBuf {
+    if let Some(dir) = std::env::var_os("FOREST_TEST_PROGRAMS")
+        && ["forest-agent", "morpheus"].contains(&name)
+    {
+        return PathBuf::from(dir).join(name);
+    }
     let test = std::env::current_exe().expect("failed to get the test binary's path");
     let dir = test.ancestors().find(|dir| dir.join(name).is_file());
     dir.unwrap_or_else(|| {

@@ -6,8 +6,6 @@ use crate::nats_server::{self, PinnedNatsServerVersion};
 #[derive(clap::Parser)]
 #[command(name = "xtask")]
 pub(crate) enum XtaskSubcommand {
-    /// Plant, break and repair a three-node forest, using the two programs next to this executable.
-    Demo,
     /// Run a test tier, after installing what it needs.
     Test(crate::test_runner::XtaskTestCommandArgs),
     /// Run scenarios on virtual machines, after installing what they need. Needs root.
@@ -34,7 +32,6 @@ impl XtaskSubcommand {
     /// Runs the task to completion.
     pub(crate) fn run(self) -> anyhow::Result<()> {
         match self {
-            Self::Demo => crate::demo::run(),
             Self::Test(args) => crate::test_runner::run(&args),
             Self::Vm { scenarios } => crate::vm_runner::run(&scenarios),
             Self::Live(args) => crate::live::run(&args),

@@ -1,18 +1,25 @@
-//! `xtask test`: installs what a test tier needs and runs its test targets with `cargo test`.
+//! `xtask test`: installs what a test tier needs, builds its tests and runs them.
 //!
-//! The runner adds four things to Cargo: it installs prerequisites, rejects a filter that selects nothing, reports
-//! flaky tests, and stops the processes that interrupted tests leave behind.
+//! The runner adds to `cargo test` that it installs prerequisites, rejects a filter that selects nothing, runs a tier in
+//! shards, resumes a run, reports flaky tests, and stops the processes that interrupted tests leave behind.
 
-mod cargo_test;
+mod discovery;
+mod journal;
 mod orphans;
+mod pool;
 mod report;
+mod shard;
 mod tier;
 
-use std::num::NonZeroU32;
+use std::num::{NonZeroU32, NonZeroUsize};
+use std::path::PathBuf;
 
 use anyhow::{bail, ensure};
 
-use self::report::CargoTestResults;
+use self::discovery::TestCase;
+use self::journal::TestJournal;
+use self::report::TestReport;
+use self::shard::Shard;
 use self::tier::{TestSuite, TestTier};
 use crate::nats_server::{self, PinnedNatsServerVersion};
 use crate::{interrupt, system_packages, vm_runner, workspace};
@@ -30,6 +37,15 @@ pub(crate) struct XtaskTestCommandArgs {
     /// Keep this many threads busy during the run, to provoke races
     #[arg(long, value_name = "N", default_value_t = 0)]
     busy_threads: u8,
+    /// Run this many tests at once. Most tests wait for servers, so the default exceeds a small machine's cores
+    #[arg(long, value_name = "N", default_value = "10")]
+    jobs: NonZeroUsize,
+    /// Run only part K of N. The virtual machines belong to the first part
+    #[arg(long, value_name = "K/N", default_value = "1/1")]
+    shard: Shard,
+    /// Skip the tests that passed in the previous run of this tier and shard
+    #[arg(long, conflicts_with = "repeat")]
+    resume: bool,
     /// Install what the tier needs, and run nothing
     #[arg(long)]
     prepare_only: bool,
@@ -42,16 +58,17 @@ pub(crate) struct XtaskTestCommandArgs {
 pub(crate) fn run(args: &XtaskTestCommandArgs) -> anyhow::Result<()> {
     // Tests write configuration files, and morpheus rejects one that a umask of 002 leaves writable by the group.
     forest_core::umask::restrict();
-    let mut total = CargoTestResults::default();
-    let mut vm_scenarios = args.tier.vm_scenarios().filter(|_| args.filters.is_empty());
+    let mut report = TestReport::default();
+    let mut vm_scenarios =
+        args.tier.vm_scenarios().filter(|_| args.filters.is_empty() && args.shard.is_first());
     if vm_scenarios.take_if(|_| !vm_runner::IS_SUPPORTED).is_some() {
-        total.skipped.push("virtual machines, because User-Mode Linux exists only for x86-64".to_owned());
+        report.skipped.push("virtual machines, because User-Mode Linux exists only for x86-64".to_owned());
     }
     prepare(args.tier, vm_scenarios.is_some())?;
     if args.prepare_only {
         return Ok(());
     }
-    reject_unmatched_filters(args.tier, &args.filters)?;
+    let tests = select_tests(args)?;
 
     interrupt::defer()?;
     orphans::adopt()?;
@@ -63,24 +80,16 @@ pub(crate) fn run(args: &XtaskTestCommandArgs) -> anyhow::Result<()> {
         });
     }
 
-    for _ in 0..args.repeat.map_or(1, NonZeroU32::get) {
-        for suite in args.tier.suites() {
-            let mut report = cargo_test::execute(suite.command(&args.filters))?;
-            if suite.allows_retry() && args.repeat.is_none() && !report.failed.is_empty() {
-                println!("Running the failed tests again, one at a time.");
-                let retry = cargo_test::execute(suite.retry_command(&report.failed))?;
-                report.apply_retry(retry);
-            }
-            total.add(report);
-        }
-        if !total.failed.is_empty() {
-            break;
-        }
-    }
+    run_tests(args, &tests, &mut report)?;
     let vms = vm_scenarios.map_or(Ok(()), |scenarios| vm_runner::run(&scenarios));
-    print!("\n{total}");
-    if let Some(name) = total.failed.first() {
-        bail!("tests failed; to run one again: make {} FILTER={name}", args.tier.make_target());
+    print!("\n{report}");
+    if let Some(test) = report.failed.first() {
+        bail!(
+            "tests failed; their output is in {}; to run one again: make {} FILTER={}",
+            results_dir(args).display(),
+            args.tier.make_target(),
+            test.name
+        );
     }
     vms
 }
@@ -99,7 +108,8 @@ fn prepare(tier: TestTier, with_vms: bool) -> anyhow::Result<()> {
     let vm_packages = if with_vms { vm_runner::PACKAGES } else { &[] };
     system_packages::install(&[&tier.packages(), vm_packages].concat())?;
     nats_server::install(PinnedNatsServerVersion::Legacy)?;
-    if tier == TestTier::Full {
+    if tier.suites().contains(&TestSuite::Slow) {
+        workspace::run("make", &["--no-print-directory", "build"])?;
         workspace::run("tools/install.sh", &["webdav"])?;
         workspace::run("tools/install.sh", &["clients"])?;
     }
@@ -109,37 +119,61 @@ fn prepare(tier: TestTier, with_vms: bool) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Fails if a filter selects no test. Cargo would report such a run as passed, which hides a typo.
-fn reject_unmatched_filters(tier: TestTier, filters: &[String]) -> anyhow::Result<()> {
-    if filters.is_empty() {
-        return Ok(());
+/// Builds the tier, and returns the tests that the filters and the shard select.
+fn select_tests(args: &XtaskTestCommandArgs) -> anyhow::Result<Vec<TestCase>> {
+    let mut tests = Vec::new();
+    for suite in args.tier.suites() {
+        tests.extend(discovery::discover(*suite)?);
     }
-    let names = test_names(tier.suites())?;
-    let is_unmatched = |filter: &&String| !names.iter().any(|name| name.contains(filter.as_str()));
-    let Some(filter) = filters.iter().find(is_unmatched) else { return Ok(()) };
-    for other in [TestTier::Default, TestTier::System, TestTier::Full] {
-        if test_names(other.suites())?.iter().any(|name| name.contains(filter.as_str())) {
-            bail!(
-                "\"{filter}\" selects tests of another tier; run: make {} FILTER={filter}",
-                other.make_target()
-            );
-        }
+    // Cargo would report a run without tests as passed, which hides a typo.
+    for filter in &args.filters {
+        ensure!(
+            tests.iter().any(|test| test.name.contains(filter)),
+            "no test of `make {}` has \"{filter}\" in its name; `make help` lists the other tiers",
+            args.tier.make_target()
+        );
     }
-    bail!("no test name contains \"{filter}\"; to list the names: cargo test -- --list")
+    if !args.filters.is_empty() {
+        tests.retain(|test| args.filters.iter().any(|filter| test.name.contains(filter)));
+    }
+    Ok(args.shard.select(tests.into_iter()).collect())
 }
 
-fn test_names(suites: &[TestSuite]) -> anyhow::Result<Vec<String>> {
-    let mut names = Vec::new();
-    for suite in suites {
-        let mut selected = cargo_test::list(suite.command(&[]))?;
-        if *suite == TestSuite::Offline {
-            // A listing includes the ignored tests, which belong to the other suites.
-            let mut command = suite.command(&[]);
-            command.arg("--ignored");
-            let ignored = cargo_test::list(command)?;
-            selected.retain(|name| !ignored.contains(name));
-        }
-        names.extend(selected);
+fn run_tests<'a>(
+    args: &XtaskTestCommandArgs,
+    tests: &'a [TestCase],
+    report: &mut TestReport<'a>,
+) -> anyhow::Result<()> {
+    let directory = results_dir(args);
+    let mut journal = TestJournal::open(&directory, args.resume)?;
+    let pending: Vec<_> = tests.iter().filter(|test| !journal.has_passed_earlier(&test.id)).collect();
+    if args.resume {
+        println!("{} of {} tests have passed already.", tests.len() - pending.len(), tests.len());
     }
-    Ok(names)
+    let mut run = |tests: &[&'a TestCase], jobs, report: &mut TestReport<'a>| {
+        pool::run(tests, jobs, &directory, |result| {
+            report::print_result(&result);
+            if report.add(&result) { journal.record_pass(&result.test.id, result.duration) } else { Ok(()) }
+        })
+    };
+    for _ in 0..args.repeat.map_or(1, NonZeroU32::get) {
+        println!("Running {} tests, {} at a time.", pending.len(), args.jobs);
+        run(&pending, args.jobs, report)?;
+        if !report.failed.is_empty() {
+            break;
+        }
+    }
+    let retries: Vec<_> = report.failed.iter().copied().filter(|test| test.suite.allows_retry()).collect();
+    if args.repeat.is_none() && !retries.is_empty() {
+        println!("Running the failed tests again, one at a time.");
+        run(&retries, NonZeroUsize::MIN, report)?;
+    }
+    Ok(())
+}
+
+/// Returns the directory for the journal and the logs. A filtered run has its own, so that trying a fix keeps the
+/// progress of the whole tier.
+fn results_dir(args: &XtaskTestCommandArgs) -> PathBuf {
+    let suffix = if args.filters.is_empty() { "" } else { "-filtered" };
+    workspace::root().join(format!("target/test-results/{}-{}{suffix}", args.tier.make_target(), args.shard))
 }

@@ -40,7 +40,7 @@ pub(crate) fn run(scenarios: &[String]) -> anyhow::Result<()> {
     for server in PinnedNatsServerVersion::SUPPORTED {
         nats_server::install(server)?;
     }
-    workspace::run("cargo", &["build", "--locked", "--workspace", "--bins", "--tests", "--all-features"])?;
+    workspace::run("cargo", &["build", "--locked", "--workspace", "--bins", "--examples", "--all-features"])?;
     let scenarios: Vec<&str> = scenarios.iter().map(String::as_str).collect();
     workspace::run("tools/vm.sh", &scenarios)
 }

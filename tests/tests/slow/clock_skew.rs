@@ -20,7 +20,7 @@ fn assert_names_clock(output: &CapturedCommandOutput, description: &str) {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn wrong_clock_of_a_node_is_named_as_the_cause() {
     let machines = machines_with_share(3);
     let _ = run_plant(&machines, "plant ssh root@m1 root@m2 root@m3 --name grove --yes").assert_exit_code(0);
@@ -58,7 +58,7 @@ fn wrong_clock_of_a_node_is_named_as_the_cause() {
 
 /// This needs a cloud forest, because morpheus queries the nodes of an SSH forest through ssh if TLS fails.
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn wrong_clock_of_the_operators_machine_is_named_as_the_cause() {
     let (_cloud, cli) = cloud_with_backing(CloudServerSimulationMode::Machine);
     let plant = ["medium", "--name", "grove", "--yes"];
@@ -84,7 +84,7 @@ fn wrong_clock_of_the_operators_machine_is_named_as_the_cause() {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn wrong_clock_that_invalidates_the_certificate_of_the_share_is_named() {
     let (_cloud, cli) = healthy_cloud();
     let clock = cli.path("clock");

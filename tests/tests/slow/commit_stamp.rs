@@ -43,7 +43,7 @@ fn install(dir: &Path, variables: &[(&str, &str)]) -> (String, Vec<String>) {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn commit_in_a_binary_follows_the_checkout_without_recompiling_the_library() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
@@ -62,7 +62,7 @@ fn commit_in_a_binary_follows_the_checkout_without_recompiling_the_library() {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn source_archive_inside_another_repository_has_only_the_commit_from_the_environment() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();

@@ -9,7 +9,7 @@ const PURGE_WITH_DATA: &str =
 dpkg --purge forest-agent";
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn debian_package_is_upgraded_removed_and_purged_without_a_valid_config() {
     for config in [Some(format!("{VALID_CONFIG}colour: green\n")), Some("forest_id: [".to_owned()), None] {
         let node = DebianPackageInstallFixture::new();
@@ -35,7 +35,7 @@ fn debian_package_is_upgraded_removed_and_purged_without_a_valid_config() {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn debian_package_leaves_a_node_with_its_own_agent_alone_until_the_operator_hands_it_over() {
     let node = DebianPackageInstallFixture::new();
     let own_unit = include_str!("../../../systemd/forest-agent.service");

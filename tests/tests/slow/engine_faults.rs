@@ -8,7 +8,7 @@ use forest_tests::wait::wait_for_value;
 use crate::common::faulty_engine::{assert_recovers, start_node_with_engine, write_fake_engine};
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn excessive_nats_server_log_output_is_reported_and_the_log_size_stays_bounded() {
     // The script writes 100 MB of log lines and then starts a real server.
     let server = nats::server().display().to_string();

@@ -17,7 +17,7 @@ use tokio::task::JoinSet;
 const MAX_MEMORY_BYTES: u64 = 64 << 20;
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn agent_responds_and_restarts_nats_server_in_bounded_memory_during_an_http_connection_flood() {
     // Test with the systemd unit's file descriptor limit (or the hard limit, if that is lower) and with a very low one.
     for limit in ["65536 2>/dev/null || ulimit -n $(ulimit -Hn)", "256"] {
@@ -100,7 +100,7 @@ async fn reload_page_on_event(
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn hundred_open_status_web_pages_receive_a_live_event_without_blocking_the_agent() {
     let mut grove = node_builder("grove-node-1", &nats::server()).start();
     grove.wait_until_healthy();

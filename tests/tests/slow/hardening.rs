@@ -63,7 +63,7 @@ fn log_as_client_name(node: &Node, canary: &str) {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn store_import_follows_no_link_and_runs_its_server_as_the_owner_of_the_store() {
     let forest = TestForest::new(&nats::server());
     let (mut node, before) = node_with_standalone_store(&forest, SMALL_STORE);
@@ -99,7 +99,7 @@ fn store_import_follows_no_link_and_runs_its_server_as_the_owner_of_the_store() 
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn disk_error_in_the_log_of_a_healthy_engine_causes_a_warning_and_no_restart() {
     let (mut node, client) = node_with_stream();
     let engine = node.engine_pid();
@@ -130,7 +130,7 @@ fn disk_error_in_the_log_of_a_healthy_engine_causes_a_warning_and_no_restart() {
 
 /// A file size limit makes the server's writes fail, although the agent sees a healthy disk.
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn engine_is_restarted_if_only_its_stream_confirms_a_write_error() {
     let (mut node, client) = node_with_stream();
     let engine = node.engine_pid();
@@ -152,7 +152,7 @@ fn engine_is_restarted_if_only_its_stream_confirms_a_write_error() {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn support_bundle_of_an_unmanaged_forest_is_redacted() {
     let (mut node, client) = node_with_stream();
     let password = route_password(&node.path("run/nats-server.conf"));
@@ -176,7 +176,7 @@ fn support_bundle_of_an_unmanaged_forest_is_redacted() {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn machines_keep_their_data_but_no_credentials_after_shrink_and_teardown() {
     let machines = machines_with_share(2);
     let mut plant = plant_command(&machines, "plant ssh root@m1 root@m2 --name grove --env API_KEY --yes");
@@ -212,7 +212,7 @@ fn machines_keep_their_data_but_no_credentials_after_shrink_and_teardown() {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn forced_removal_names_a_machine_that_keeps_credentials_because_it_is_not_in_the_inventory() {
     let machines = machines_with_share(2);
     let _ = run_plant(&machines, "plant ssh root@m1 root@m2 --name grove --yes").assert_exit_code(0);

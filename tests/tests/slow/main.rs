@@ -1,4 +1,4 @@
-//! Slow and repeated scenarios. Many need root. `make test-full` runs them.
+//! Slow and repeated scenarios. Many need root. `make test-slow` runs them.
 
 // This attribute lets helper functions use `unwrap`, as clippy allows in tests.
 #![cfg(test)]

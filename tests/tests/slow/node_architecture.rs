@@ -89,7 +89,7 @@ impl InstalledRelease {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn cloud_forest_gets_the_binaries_for_its_server_type_and_keeps_its_architecture() {
     for (architecture, server_type, other_type) in [("aarch64", "cax11", "cx23"), ("x86_64", "cx23", "cax11")]
     {
@@ -116,7 +116,7 @@ fn cloud_forest_gets_the_binaries_for_its_server_type_and_keeps_its_architecture
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn cloud_forest_is_applied_upgraded_and_replaced_with_the_binaries_of_a_release() {
     let (cloud, cli) = cloud_with_backing(CloudServerSimulationMode::Machine);
     let release = InstalledRelease::new(cli.home.path());
@@ -145,7 +145,7 @@ fn cloud_forest_is_applied_upgraded_and_replaced_with_the_binaries_of_a_release(
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn ssh_forest_is_applied_upgraded_replaced_and_grown_with_the_binaries_of_a_release() {
     let machines = machines_with_share(3);
     let release = InstalledRelease::new(machines.home.path());

@@ -25,7 +25,7 @@ fn connect() -> BlockingJetStreamTestClient {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn ssh_forest_is_planted_backed_up_upgraded_and_torn_down_from_macos() {
     let machines = machines_with_share(1);
     let run = |line: &str| run_on("macos", morpheus_command(&machines, line));
@@ -53,7 +53,7 @@ fn ssh_forest_is_planted_backed_up_upgraded_and_torn_down_from_macos() {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn cloud_forest_is_planted_grown_and_torn_down_over_https_from_android() {
     let (cloud, cli) = cloud_with_backing(CloudServerSimulationMode::Machine);
     let run = |args: &[&str]| run_on("android", cli.command(args)).assert_exit_code(0).json();

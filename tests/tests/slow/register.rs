@@ -8,7 +8,7 @@ use forest_tests::wait::sleep_random;
 use crate::common::registrars::{NodeRegistrationFixture, with_concurrent_reader};
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn killed_register_commands_lose_no_registry_entries_and_leave_no_stale_write_lease() {
     const ROUNDS: usize = 500;
     const CONCURRENCY: usize = 5;

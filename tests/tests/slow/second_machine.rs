@@ -89,7 +89,7 @@ fn run_every_command(home: &Path, new_machines: [&str; 3], run: impl Fn(&str) ->
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn every_command_works_on_an_ssh_forest_without_local_state_aliases_or_host_keys() {
     let mut machines = machines_with_share(5);
     run_plant(&machines, "plant ssh --machine m1 --machine m2 --name grove --yes").assert_exit_code(0);
@@ -118,7 +118,7 @@ fn every_command_works_on_an_ssh_forest_without_local_state_aliases_or_host_keys
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn every_command_works_on_a_cloud_forest_without_local_state() {
     let (cloud, first) = cloud_with_backing(CloudServerSimulationMode::Machine);
     run_command(&mut first.plant_command(&nats::oldest_supported(), &["--nodes", "2", "--name", "grove"]))
@@ -148,7 +148,7 @@ fn every_command_works_on_a_cloud_forest_without_local_state() {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn second_machine_refuses_a_changed_host_key_and_a_document_from_before_the_inventory() {
     let machines = machines_with_share(2);
     run_plant(&machines, "plant ssh --machine m1 --name grove --yes").assert_exit_code(0);
@@ -175,7 +175,7 @@ fn second_machine_refuses_a_changed_host_key_and_a_document_from_before_the_inve
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn lock_is_renewed_while_its_command_waits_and_revoke_stops_that_command() {
     let mut machines = machines_with_share(3);
     run_plant(&machines, "plant ssh --machine m1 --machine m2 --machine m3 --name grove --yes")
@@ -202,7 +202,7 @@ fn lock_is_renewed_while_its_command_waits_and_revoke_stops_that_command() {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn emergency_command_takes_a_held_lock_only_when_it_is_confirmed() {
     let machines = machines_with_share(1);
     run_plant(&machines, "plant ssh --machine m1 --name grove --yes").assert_exit_code(0);

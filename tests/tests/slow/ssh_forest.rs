@@ -18,7 +18,7 @@ use crate::common::ssh::{
 };
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn ssh_forest_supports_logs_connect_upgrade_and_teardown() {
     let machines = machines_with_share(2);
     let _ = run_plant(&machines, "plant ssh root@m1 root@m2 --name grove --json --yes").assert_exit_code(0);
@@ -69,7 +69,7 @@ fn ssh_forest_supports_logs_connect_upgrade_and_teardown() {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn cluster_creation_over_ssh_resumes_after_a_kill_and_refuses_machines_of_another_cluster() {
     let mut machines = machines_with_share(2);
     let line = "plant ssh root@m1 root@m2 --name grove --json --yes";
@@ -110,7 +110,7 @@ fn cluster_creation_over_ssh_resumes_after_a_kill_and_refuses_machines_of_anothe
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn upgrade_and_repair_over_ssh_keep_the_installed_agent_if_the_new_binary_is_refused() {
     let machines = machines_with_share(1);
     let _ = run_plant(&machines, "plant ssh root@m1 --name grove --json --yes").assert_exit_code(0);
@@ -142,7 +142,7 @@ fn upgrade_and_repair_over_ssh_keep_the_installed_agent_if_the_new_binary_is_ref
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn forced_shrink_removes_a_node_whose_machine_is_up_but_whose_agent_is_stopped() {
     let machines = machines_with_share(3);
     let _ = run_plant(&machines, "plant ssh root@m1 root@m2 root@m3 --name grove --json --yes")

@@ -67,7 +67,7 @@ const DAMAGE_CASES: &[(&[&str], ExpectedDamagedFileRecovery)] = &[
 type DamageFn = fn(now: &[u8], before: &[u8]) -> Option<Vec<u8>>;
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn node_recovers_from_truncated_state_files() {
     assert_recovers_from(|now, _| {
         Some(if now.is_empty() { b"{".to_vec() } else { now[..now.len() / 2].to_vec() })
@@ -75,19 +75,19 @@ fn node_recovers_from_truncated_state_files() {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn node_recovers_from_empty_state_files() {
     assert_recovers_from(|_, _| Some(Vec::new()));
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn node_recovers_from_deleted_state_files() {
     assert_recovers_from(|_, _| None);
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn node_recovers_from_rolled_back_state_files() {
     assert_recovers_from(|now, before| Some(if before.is_empty() { now.to_vec() } else { before.to_vec() }));
 }
@@ -256,7 +256,7 @@ impl StateFileCorruptionFixture {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn registry_data_dropped_by_another_program_is_restored_and_reported() {
     let grove = node_builder("grove-node-1", &nats::server()).start();
     grove.wait_until_healthy();
@@ -283,7 +283,7 @@ fn registry_data_dropped_by_another_program_is_restored_and_reported() {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn agents_start_on_registry_entries_written_by_legacy_tools() {
     let share = tempfile::tempdir().unwrap();
     let registry = share.path().join("registry.json");
@@ -305,7 +305,7 @@ fn agents_start_on_registry_entries_written_by_legacy_tools() {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn joining_node_reports_lost_secrets_when_the_shared_cluster_secrets_file_is_missing() {
     let mut grove = node_builder("grove-node-2", &nats::server()).prepare();
     let listed = json!([{"id": "grove-node-1", "ip": "127.9.9.9", "metadata": {"instance": "x"}}]);
@@ -320,7 +320,7 @@ fn joining_node_reports_lost_secrets_when_the_shared_cluster_secrets_file_is_mis
 /// A program that ignores the registry's write lease writes back an outdated node list, and the removed node's
 /// tombstone is restored from a copy.
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn node_marked_as_removed_is_not_a_route_peer_even_if_the_registry_lists_it_again() {
     let mut grove = node_builder("grove-node-1", &nats::server()).start();
     grove.wait_until_healthy();

@@ -52,7 +52,7 @@ fn has_reported_hang(node: &Node) -> bool {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn watchdog_restarts_a_frozen_nats_server_and_a_frozen_quorum_witness() {
     let server = nats::server();
     let mut grove = node_builder("grove-node-1", &server).config("hung_after: 2s").start();
@@ -83,7 +83,7 @@ fn watchdog_restarts_a_frozen_nats_server_and_a_frozen_quorum_witness() {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn restart_command_replaces_a_frozen_engine() {
     let mut grove = node_builder("grove-node-1", &nats::server()).config("hung_after: 0").start();
     grove.wait_until_healthy();
@@ -104,7 +104,7 @@ fn restart_command_replaces_a_frozen_engine() {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn engine_is_restarted_and_streams_recover_once_a_full_disk_has_space() {
     let server = nats::server();
     // On most machines, the store and the state directory are on the same disk.

@@ -17,9 +17,7 @@ pub(super) async fn show(sandbox: &DemoSandbox) -> anyhow::Result<()> {
     print_heading(
         "Plant a forest: a real three-node NATS cluster on this machine, without Docker or an account.",
     );
-    let server = sandbox.server().to_string_lossy();
-    let plant = ["plant", "local", "medium", "--name", "grove", "--yes", "--engine-binary", &server];
-    sandbox.show(MORPHEUS, &plant).await?;
+    sandbox.show(MORPHEUS, &["plant", "local", "medium", "--name", "grove", "--yes"]).await?;
 
     let forest = wait_until_healthy(sandbox).await?;
     // This is the URL of grove-node-1, which stays up throughout the demo.

@@ -1,6 +1,6 @@
 //! `make demo`: plants, breaks and repairs a three-node forest, with the commands that a user would type.
 //!
-//! The demo listens on loopback addresses only and writes only below a temporary directory. It stops every process
+//! The demo listens on loopback addresses only and keeps its forest in a temporary directory. It stops every process
 //! that it started, also after an error, Ctrl-C, SIGTERM or SIGHUP.
 
 mod agent;
@@ -13,9 +13,12 @@ use tokio::signal::unix::{SignalKind, signal};
 use self::sandbox::DemoSandbox;
 use crate::nats_server::{self, PinnedNatsServerVersion};
 
-/// Installs the newest pinned nats-server and runs the demo with the morpheus and forest-agent binaries next to this
-/// executable.
-pub(crate) fn run() -> anyhow::Result<()> {
+/// Installs the newest pinned nats-server, links it and the two development builds into `target/bin`, and runs the demo
+/// with that directory in `PATH`.
+///
+/// # Errors
+/// Fails if a program is missing, if a step of the demo fails, or at a signal.
+pub fn run() -> anyhow::Result<()> {
     let server = nats_server::install(PinnedNatsServerVersion::Newest)?;
     let runtime = tokio::runtime::Runtime::new().context("cannot start the async runtime")?;
     runtime.block_on(async {

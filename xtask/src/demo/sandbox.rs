@@ -1,5 +1,6 @@
 //! The demo's temporary directory and the processes that run in it.
 
+use std::ffi::OsString;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{ExitStatus, Output, Stdio};
@@ -12,6 +13,7 @@ use tokio::process::Command;
 
 use super::print_indented;
 use crate::retry::RETRY_INTERVAL;
+use crate::workspace;
 
 const AGENT: &str = "forest-agent";
 pub(super) const MORPHEUS: &str = "morpheus";
@@ -25,23 +27,32 @@ pub(super) struct DemoSandbox {
     directory: TempDir,
     binary_directory: PathBuf,
     server: PathBuf,
+    /// The value of `PATH` for the demo's commands.
+    search_path: OsString,
 }
 
 impl DemoSandbox {
-    /// Creates the demo's temporary directory. Fails if morpheus or forest-agent is missing next to this executable.
+    /// Creates the demo's temporary directory and the links in `target/bin`, which stay for the README's commands. Fails
+    /// if morpheus or forest-agent has not been built.
     pub(super) fn new(server: &Path) -> anyhow::Result<Self> {
-        let executable = std::env::current_exe().context("cannot find the path of xtask")?;
-        let binary_directory = executable.parent().context("the path of xtask has no directory")?.to_owned();
+        // The paths are compared with /proc/PID/exe, which contains no symbolic links.
+        let binary_directory = canonicalize(&workspace::root().join("target/debug"))?;
+        let server = canonicalize(server)?;
+        // The server is not linked next to morpheus, because tests of a machine without one would find it there.
+        let links = workspace::root().join("target/bin");
+        fs::create_dir_all(&links).with_context(|| format!("cannot create {}", links.display()))?;
+        replace_link(&server, &links.join("nats-server"))?;
         for program in [AGENT, MORPHEUS] {
             let path = binary_directory.join(program);
             ensure!(path.is_file(), "{} does not exist; run `make demo`, which builds it", path.display());
+            replace_link(&path, &links.join(program))?;
         }
-        // The paths are compared with /proc/PID/exe, which contains no symbolic links.
-        let server = canonicalize(server)?;
+        let inherited = std::env::var_os("PATH").unwrap_or_default();
+        let search_path = std::env::join_paths([links].into_iter().chain(std::env::split_paths(&inherited)))?;
         let parent = canonicalize(&std::env::temp_dir())?;
         let directory = TempDir::with_prefix_in("forest-demo-", &parent)
             .with_context(|| format!("cannot create a directory in {}", parent.display()))?;
-        Ok(Self { directory, binary_directory, server })
+        Ok(Self { directory, binary_directory, server, search_path })
     }
 
     /// Returns the absolute path of the demo's temporary directory.
@@ -49,16 +60,11 @@ impl DemoSandbox {
         self.directory.path()
     }
 
-    /// Returns the absolute path of nats-server.
-    pub(super) fn server(&self) -> &Path {
-        &self.server
-    }
-
     /// Prepares a command that does not see the user's own configuration, credentials or forests.
     fn command(&self, program: &str, args: &[&str]) -> Command {
-        let mut command = Command::new(self.binary_directory.join(program));
+        let mut command = Command::new(program);
         command.args(args).current_dir(self.path()).stdin(Stdio::null()).kill_on_drop(true);
-        command.env_clear().envs(std::env::var_os("PATH").map(|path| ("PATH", path)));
+        command.env_clear().env("PATH", &self.search_path);
         command.envs(["HOME", "TMPDIR", "XDG_STATE_HOME"].map(|name| (name, self.path())));
         command
     }
@@ -141,4 +147,10 @@ impl Drop for DemoSandbox {
 
 fn canonicalize(path: &Path) -> anyhow::Result<PathBuf> {
     path.canonicalize().with_context(|| format!("cannot resolve {}", path.display()))
+}
+
+fn replace_link(target: &Path, link: &Path) -> anyhow::Result<()> {
+    // If an old link cannot be removed, creating the new one reports it.
+    let _ = fs::remove_file(link);
+    std::os::unix::fs::symlink(target, link).with_context(|| format!("cannot create {}", link.display()))
 }

@@ -20,14 +20,9 @@ pub(super) fn adopt() -> anyhow::Result<()> {
     set_child_subreaper(Some(getpid())).context("failed to become a subreaper")
 }
 
-/// Collects the children that have exited, as init would, and returns the status of `pid` if it is among them.
-pub(super) fn reap(pid: u32) -> Option<WaitStatus> {
-    while let Ok(Some((child, status))) = wait(WaitOptions::NOHANG) {
-        if u32::try_from(child.as_raw_pid()) == Ok(pid) {
-            return Some(status);
-        }
-    }
-    None
+/// Collects one child that has exited, which is either a test or an adopted process.
+pub(super) fn reap() -> Option<(Pid, WaitStatus)> {
+    wait(WaitOptions::NOHANG).ok().flatten()
 }
 
 /// Kills all descendants. It repeats, because the children of a killed process are adopted next.

@@ -2,8 +2,6 @@
 
 use std::process::Command;
 
-use crate::workspace;
-
 const SYSTEM_TEST_PACKAGES: &[&str] = &[
     "apache2-bin",
     "bash",
@@ -36,7 +34,9 @@ pub(super) enum TestTier {
     Default,
     /// The tests that need root or system packages, and one virtual machine scenario
     System,
-    /// Both other tiers, the slow and repeated scenarios, and all regular virtual machine scenarios
+    /// The slow and repeated scenarios
+    Slow,
+    /// All other tiers, and all regular virtual machine scenarios
     Full,
 }
 
@@ -45,6 +45,7 @@ impl TestTier {
         match self {
             Self::Default => "test",
             Self::System => "test-system",
+            Self::Slow => "test-slow",
             Self::Full => "test-full",
         }
     }
@@ -57,6 +58,7 @@ impl TestTier {
         match self {
             Self::Default => &[TestSuite::Offline, TestSuite::Nats],
             Self::System => &[TestSuite::System],
+            Self::Slow => &[TestSuite::Slow],
             Self::Full => &[TestSuite::Offline, TestSuite::Nats, TestSuite::System, TestSuite::Slow],
         }
     }
@@ -67,7 +69,7 @@ impl TestTier {
         if self.needs_root() {
             packages.extend(SYSTEM_TEST_PACKAGES);
         }
-        if self == Self::Full {
+        if self.suites().contains(&TestSuite::Slow) {
             packages.extend(WEBDAV_SERVER_PACKAGES);
             packages.extend(REAL_CLIENT_PACKAGES);
             // Other builds of Node.js include npm, and conflict with Debian's package.
@@ -81,14 +83,14 @@ impl TestTier {
     /// Returns the names of the test tier's virtual machine scenarios. An empty list selects all regular scenarios.
     pub(super) fn vm_scenarios(self) -> Option<Vec<String>> {
         match self {
-            Self::Default => None,
+            Self::Default | Self::Slow => None,
             Self::System => Some(vec!["power-on".to_owned()]),
             Self::Full => Some(Vec::new()),
         }
     }
 }
 
-/// One invocation of `cargo test`.
+/// A group of tests that have the same prerequisites.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum TestSuite {
     /// Every test of the workspace that is not marked as ignored.
@@ -102,37 +104,14 @@ pub(super) enum TestSuite {
 }
 
 impl TestSuite {
-    /// Returns the command that runs the tests whose names contain one of `filters`, or all tests without a filter.
-    /// Arguments that are appended go to the test harness.
-    pub(super) fn command(self, filters: &[String]) -> Command {
-        let targets: &[&str] = match self {
-            Self::Offline => &[],
-            Self::Nats => &["nats"],
-            Self::System => &["system"],
-            Self::Slow => &["slow"],
-        };
-        let mut command = Command::new("cargo");
-        command.current_dir(workspace::root());
-        command.args(["test", "--locked", "--workspace", "--no-fail-fast"]);
-        for target in targets {
-            command.args(["--test", target]);
+    /// Returns the option of `cargo build` that selects the suite's executables.
+    pub(super) fn cargo_targets(self) -> &'static str {
+        match self {
+            Self::Offline => "--tests",
+            Self::Nats => "--test=nats",
+            Self::System => "--test=system",
+            Self::Slow => "--test=slow",
         }
-        command.arg("--");
-        if self == Self::Offline {
-            // One line per test would bury the result, with hundreds of "ignored" for tests that run next.
-            command.arg("--format=terse");
-        } else {
-            command.arg("--ignored");
-        }
-        command.args(filters);
-        command
-    }
-
-    /// Returns the command that runs exactly the tests `names`, one at a time.
-    pub(super) fn retry_command(self, names: &[String]) -> Command {
-        let mut command = self.command(names);
-        command.args(["--exact", "--test-threads=1"]);
-        command
     }
 
     /// Returns whether a failed test runs a second time. `make test` has no retries, because a race seldom shows twice.

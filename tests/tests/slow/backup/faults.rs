@@ -51,7 +51,7 @@ fn start_and_suspend_backup(cli: &LocalForestCliFixture, repository: &Path) -> (
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn killed_backup_stays_invisible_and_the_next_one_removes_its_files() {
     let (cli, client) = plant_with_one_order();
     cli.run_ok(&["backup", "create", "grove"]);
@@ -80,7 +80,7 @@ fn killed_backup_stays_invisible_and_the_next_one_removes_its_files() {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn backup_that_would_use_the_reserve_fails_and_doctor_reports_it_until_there_is_room() {
     let (cli, client) = plant_with_one_order();
     let repository = repository_path(&cli);
@@ -114,7 +114,7 @@ fn backup_that_would_use_the_reserve_fails_and_doctor_reports_it_until_there_is_
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn verify_finds_damage_in_every_kind_of_file_and_a_full_backup_replaces_it() {
     let (cli, client) = plant_with_one_order();
     add_large_messages(&client, "orders", 1, 4);

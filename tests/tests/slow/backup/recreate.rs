@@ -44,7 +44,7 @@ fn signed_content(cli: &LocalForestCliFixture) -> Value {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn lost_forest_is_recreated_on_another_machine_only_from_a_spec_that_its_operator_signed() {
     let lost = LocalForestCliFixture::new();
     let secrets = [("API_TOKEN", "token-of-the-test"), ("STORE_KEY", "key-of-the-test")];

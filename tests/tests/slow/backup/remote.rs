@@ -16,7 +16,7 @@ fn connect() -> BlockingJetStreamTestClient {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn ssh_forest_is_backed_up_through_ssh_and_recreated_on_another_machine_without_the_operator_key() {
     let machines = machines_with_share(2);
     let run =
@@ -49,7 +49,7 @@ fn ssh_forest_is_backed_up_through_ssh_and_recreated_on_another_machine_without_
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn cloud_backup_outlives_the_teardown_and_is_verified_restored_and_deleted_over_webdav() {
     let (cloud, cli) = cloud_with_backing(CloudServerSimulationMode::Machine);
     let run = |args: &[&str]| cli.run(&[args, &["--json", "--yes"]].concat()).assert_exit_code(0).json();

@@ -12,7 +12,7 @@ use crate::common::cli_host::{LocalForestCliFixture, kill_matching};
 use crate::common::schema::assert_matches_schema;
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn schedule_reuses_unchanged_streams_expires_old_backups_and_moves_to_another_node() {
     let cli = LocalForestCliFixture::new();
     cli.apply_expecting("applied", "name: grove\nnodes: 3", &[]);
@@ -50,7 +50,7 @@ fn schedule_reuses_unchanged_streams_expires_old_backups_and_moves_to_another_no
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn offline_stream_is_named_and_does_not_prevent_the_backup_of_the_others() {
     let cli = LocalForestCliFixture::new();
     cli.apply_expecting("applied", "name: grove\nnodes: 3", &[]);
@@ -71,7 +71,7 @@ fn offline_stream_is_named_and_does_not_prevent_the_backup_of_the_others() {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn restore_from_a_directory_pauses_the_schedule() {
     let cli = LocalForestCliFixture::new();
     cli.apply_expecting("applied", "name: grove\nbackup: { every: 6h }", &[]);
@@ -100,7 +100,7 @@ fn restore_from_a_directory_pauses_the_schedule() {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn restore_into_a_new_forest_checks_its_limits_and_supersedes_its_empty_scheduled_backup() {
     let cli = LocalForestCliFixture::new();
     cli.apply_expecting("applied", "name: elm", &[]);

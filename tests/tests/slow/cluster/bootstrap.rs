@@ -37,7 +37,7 @@ fn has_fallen_back(forest: &TestForest) -> bool {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn three_nodes_that_start_before_the_deadline_bootstrap_without_a_quorum_witness() {
     let server = nats::server();
     // Retry, because the nodes can miss the deadline if the machine stalls for a few seconds.
@@ -52,7 +52,7 @@ fn three_nodes_that_start_before_the_deadline_bootstrap_without_a_quorum_witness
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn first_node_bootstraps_with_a_quorum_witness_and_reports_it_if_an_expected_node_is_absent() {
     let mut forest = forest_with_announced_founders(&nats::server(), 2);
     forest.wait_until_healthy();
@@ -63,7 +63,7 @@ fn first_node_bootstraps_with_a_quorum_witness_and_reports_it_if_an_expected_nod
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn first_node_bootstraps_the_cluster_even_if_a_peers_nats_server_cannot_start() {
     let mut forest = forest_with_announced_founders(&nats::server(), 1);
     wait_until("the founder has bootstrapped the forest", || {
@@ -85,7 +85,7 @@ fn first_node_bootstraps_the_cluster_even_if_a_peers_nats_server_cannot_start() 
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn bootstrap_forms_one_meta_group_despite_random_kills() {
     run_rounds("bootstrap", (2, 20), |seed, server| {
         let mut random = StdRng::seed_from_u64(seed);
@@ -107,7 +107,7 @@ fn bootstrap_forms_one_meta_group_despite_random_kills() {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn founder_deletes_its_bootstrap_stream_and_one_that_a_killed_agent_left_behind() {
     const STREAM: &str = "FOREST_AGENT_BOOTSTRAP";
     let mut forest = forest_with_announced_founders(&nats::server(), 3);
@@ -133,7 +133,7 @@ fn founder_deletes_its_bootstrap_stream_and_one_that_a_killed_agent_left_behind(
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn node_that_dies_after_registering_loses_its_granted_join_slot_and_can_join_later() {
     let mut forest = forest_with_announced_founders(&nats::server(), 0);
     for _ in 0..2 {

@@ -35,7 +35,7 @@ fn certificate_fingerprint(node: &Node) -> String {
 
 /// Waits for one TLS certificate renewal per node, or for ten if `FOREST_CHAOS=long` is set.
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn short_lived_certificates_are_renewed_under_load_without_closing_routes() {
     let server = nats::server();
     let mut forest = TestForest::new(&server);
@@ -89,7 +89,7 @@ fn node_with_fake_clock(forest: &TestForest, clock: &Path) -> Node {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn node_keeps_its_routes_when_the_agent_clock_is_off_by_23_hours() {
     let mut forest = TestForest::new(&nats::server());
     let clock = forest.share.path().join("clock");

@@ -18,7 +18,7 @@ use crate::common::cluster::TestForest;
 use crate::common::streams::{replicated_stream_config, scale_up_streams};
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn three_nodes_started_simultaneously_form_one_meta_group() {
     run_rounds("simultaneous start", (3, 20), |_, server| {
         let mut forest = TestForest::new(server);
@@ -33,31 +33,31 @@ fn three_nodes_started_simultaneously_form_one_meta_group() {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn adding_nodes_loses_no_messages_when_agents_are_killed() {
     grow_while_killing(ChaosKillTarget::Agent);
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn adding_nodes_loses_no_messages_when_nats_servers_are_killed() {
     grow_while_killing(ChaosKillTarget::Engine);
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn adding_nodes_loses_no_messages_when_the_quorum_witness_is_killed() {
     grow_while_killing(ChaosKillTarget::Witness);
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn adding_nodes_loses_no_messages_when_hosts_are_killed() {
     grow_while_killing(ChaosKillTarget::Host);
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn adding_nodes_loses_no_messages_when_all_processes_are_killed() {
     grow_while_killing(ChaosKillTarget::All);
 }

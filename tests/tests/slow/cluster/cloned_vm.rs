@@ -77,7 +77,7 @@ impl Drop for ClonedNode {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn cloned_vm_and_its_original_both_report_the_node_id_conflict_without_flapping() {
     let network = SimulatedHostsBridgeNetwork::new(2).unwrap();
     let share = tempfile::tempdir().unwrap();

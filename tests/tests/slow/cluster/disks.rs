@@ -11,7 +11,7 @@ use forest_tests::{http, nats};
 use crate::common::cluster::TestForest;
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn engines_restart_one_at_a_time_once_full_disks_have_space() {
     let server = nats::server();
     let mut forest = TestForest::new(&server);

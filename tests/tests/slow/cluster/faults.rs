@@ -16,7 +16,7 @@ use serde_json::Value;
 use crate::common::cluster::{TestForest, wait_for_zero_restarts};
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn agent_applies_a_registry_change_without_waiting_for_the_poll_interval() {
     // The poll interval is much longer than the test's timeout.
     let mut node = node_builder("grove-node-1", &nats::server()).poll_interval("10m").start();
@@ -36,7 +36,7 @@ fn agent_applies_a_registry_change_without_waiting_for_the_poll_interval() {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn agent_restarts_the_nats_server_on_request_without_waiting_for_the_poll_interval() {
     let mut node = node_builder("grove-node-1", &nats::server()).poll_interval("10m").start();
     node.wait_until_healthy();
@@ -48,7 +48,7 @@ fn agent_restarts_the_nats_server_on_request_without_waiting_for_the_poll_interv
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn joining_nodes_delay_their_nats_servers_while_the_clusters_first_node_is_stopped() {
     let server = nats::server();
     let mut forest = TestForest::with_healthy_nodes(&server, 1);
@@ -65,7 +65,7 @@ fn joining_nodes_delay_their_nats_servers_while_the_clusters_first_node_is_stopp
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn first_node_of_a_cluster_rejoins_it_after_being_rebuilt_without_data() {
     let server = nats::server();
     let mut forest = TestForest::with_healthy_nodes(&server, 3);
@@ -80,7 +80,7 @@ fn first_node_of_a_cluster_rejoins_it_after_being_rebuilt_without_data() {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn cluster_restarts_from_cached_state_while_the_network_share_is_unavailable() {
     let server = nats::server();
     for count in [1, 3] {
@@ -118,7 +118,7 @@ fn cluster_restarts_from_cached_state_while_the_network_share_is_unavailable() {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn hung_network_share_is_shown_on_the_status_page_and_does_not_block_nats_publishing() {
     let mut forest = TestForest::new(&nats::server());
     let backing = forest.share.path().join("disk");
@@ -161,7 +161,7 @@ fn hung_network_share_is_shown_on_the_status_page_and_does_not_block_nats_publis
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn forest_endpoint_reports_all_nodes_and_lists_the_unreachable_ones() {
     let mut forest = TestForest::with_healthy_nodes(&nats::server(), 3);
     for node in &forest.nodes {
@@ -200,7 +200,7 @@ fn forest_endpoint_reports_all_nodes_and_lists_the_unreachable_ones() {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn dead_quorum_witness_is_removed_from_the_meta_group_even_if_no_server_knows_its_name() {
     let server = nats::server();
     let mut forest = TestForest::with_healthy_nodes(&server, 3);

@@ -18,7 +18,7 @@ use crate::common::cluster::{TestForest, wait_for_zero_restarts};
 use crate::common::streams::{consume_exactly, replicated_stream_config, scale_up_streams};
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn growing_from_one_to_five_nodes_under_load_loses_no_messages() {
     let server = nats::server();
     let mut forest = TestForest::with_healthy_nodes(&server, 1);
@@ -89,7 +89,7 @@ fn growing_from_one_to_five_nodes_under_load_loses_no_messages() {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn stream_replicas_are_never_placed_on_the_quorum_witness_server() {
     let server = nats::server();
     let mut forest = TestForest::with_healthy_nodes(&server, 1);
@@ -150,7 +150,7 @@ fn transfer_meta_leadership(forest: &TestForest, node: &str) {
 /// A meta leader on an older nats-server does not know the stream settings of a newer server that joins, so it must
 /// step down early.
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn meta_leader_on_an_older_nats_version_steps_down_when_a_newer_server_restarts() {
     let new = nats::server();
     let old = nats::oldest_supported();

@@ -114,7 +114,7 @@ fn scale_up(client: &BlockingJetStreamTestClient, replicas: usize) {
 
 /// The test forest grows to five nodes if `FOREST_CHAOS=long` is set, and to three otherwise.
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn forest_grows_and_shrinks_back_to_one_node_under_load() {
     let long = std::env::var("FOREST_CHAOS").is_ok_and(|mode| mode == "long");
     grow_and_shrink(&nats::server(), if long { 5 } else { 3 });
@@ -122,7 +122,7 @@ fn forest_grows_and_shrinks_back_to_one_node_under_load() {
 
 /// Servers before 2.15 remove a stream's replicas differently, and the agent waits longer between its removal requests.
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn forest_grows_and_shrinks_under_load_on_the_oldest_supported_server() {
     grow_and_shrink(&nats::oldest_supported(), 3);
 }

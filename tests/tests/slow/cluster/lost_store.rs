@@ -12,7 +12,7 @@ use crate::common::cluster::{TestForest, wait_for_zero_restarts};
 use crate::common::streams::{create_stream_with_one_message, message_count};
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn node_that_lost_its_jetstream_store_rejoins_only_after_the_operator_accepts_an_empty_one() {
     let server = nats::server();
     let mut forest = TestForest::with_healthy_nodes(&server, 3);

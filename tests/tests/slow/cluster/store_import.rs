@@ -22,7 +22,7 @@ use crate::common::store_import::{
 };
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn standalone_jetstream_store_of_100_mb_is_imported_and_another_node_can_join() {
     let server = nats::server();
     let mut forest = TestForest::new(&server);
@@ -58,7 +58,7 @@ fn standalone_jetstream_store_of_100_mb_is_imported_and_another_node_can_join() 
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn jetstream_store_import_resumes_when_rerun_after_random_kills() {
     run_rounds("store import with random kills", (3, 30), |seed, server| {
         let mut random = StdRng::seed_from_u64(seed);
@@ -93,7 +93,7 @@ fn jetstream_store_import_resumes_when_rerun_after_random_kills() {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn jetstream_store_import_does_not_replace_a_stream_that_exists_in_the_cluster() {
     let server = nats::server();
     let mut forest = TestForest::with_healthy_nodes(&server, 1);
@@ -131,7 +131,7 @@ fn jetstream_store_import_does_not_replace_a_stream_that_exists_in_the_cluster()
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn resumed_store_import_redoes_a_stream_whose_consumer_was_reset_unless_it_has_new_messages() {
     let server = nats::server();
     let mut forest = TestForest::with_healthy_nodes(&server, 1);
@@ -180,7 +180,7 @@ fn resumed_store_import_redoes_a_stream_whose_consumer_was_reset_unless_it_has_n
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn store_import_does_not_restore_a_stream_whose_subjects_the_forest_already_stores() {
     let server = nats::server();
     let mut forest = TestForest::with_healthy_nodes(&server, 1);
@@ -209,7 +209,7 @@ fn store_import_does_not_restore_a_stream_whose_subjects_the_forest_already_stor
 
 /// The server syncs each restored message, and aborts a restore if one block of the snapshot takes five seconds.
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn store_import_restores_a_stream_of_many_small_messages_with_sync_always() {
     const MESSAGES: u64 = 60_000;
     let server = nats::server();

@@ -24,7 +24,7 @@ fn apply_command(cli: &OperatorMachineFixture, spec: &str, flags: &[&str]) -> Co
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn plan_of_the_nimsforest_example_shows_the_price_and_orders_nothing_without_confirmation() {
     let (cloud, cli) = healthy_cloud();
     symlink(fake_nimsforest::binary(), cli.path("forest")).unwrap();
@@ -45,7 +45,7 @@ fn plan_of_the_nimsforest_example_shows_the_price_and_orders_nothing_without_con
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn changed_server_type_replaces_one_node_at_a_time_resumes_and_keeps_the_messages() {
     let (cloud, cli) = cloud_with_backing(CloudServerSimulationMode::Machine);
     let apply = |server_type: &str| {

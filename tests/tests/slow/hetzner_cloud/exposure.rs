@@ -63,7 +63,7 @@ fn lists_address(certificate: &[u8], address: Ipv6Addr) -> bool {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn default_forest_reveals_no_stream_name_subject_or_node_address_to_an_outside_host() {
     let (cloud, cli) = cloud_with_backing(CloudServerSimulationMode::Machine);
     plant(&cli, &["--nodes", "2"]).assert_exit_code(0);
@@ -133,7 +133,7 @@ fn default_forest_reveals_no_stream_name_subject_or_node_address_to_an_outside_h
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn monitoring_open_allows_any_address_on_the_node_and_in_the_cloud_firewall() {
     let (cloud, cli) = cloud_with_backing(CloudServerSimulationMode::Machine);
     plant(&cli, &["small", "--monitoring", "open"]).assert_exit_code(0);
@@ -143,7 +143,7 @@ fn monitoring_open_allows_any_address_on_the_node_and_in_the_cloud_firewall() {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn applied_monitoring_from_closes_and_opens_the_port_on_the_node_and_in_the_cloud_firewall() {
     let (cloud, cli) = cloud_with_backing(CloudServerSimulationMode::Machine);
     plant(&cli, &["small", "--monitoring", "open"]).assert_exit_code(0);
@@ -164,7 +164,7 @@ fn applied_monitoring_from_closes_and_opens_the_port_on_the_node_and_in_the_clou
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn enabled_protocols_are_open_to_the_client_networks_on_the_node_and_in_the_cloud_firewall() {
     let (cloud, cli) = cloud_with_backing(CloudServerSimulationMode::Machine);
     plant(&cli, &["small"]).assert_exit_code(0);
@@ -197,7 +197,7 @@ fn enabled_protocols_are_open_to_the_client_networks_on_the_node_and_in_the_clou
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn forged_load_without_tls_makes_auto_grow_add_no_node() {
     let responses = FakeAgentResponses { forged_cpu: Some(99.0), ..FakeAgentResponses::healthy() };
     let (cloud, cli) = cloud_with_backing(CloudServerSimulationMode::FakeAgent(responses));
@@ -212,7 +212,7 @@ fn forged_load_without_tls_makes_auto_grow_add_no_node() {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn agent_that_responds_only_without_tls_is_never_believed() {
     let responses = FakeAgentResponses { accepts_tls: false, ..FakeAgentResponses::healthy().with_cpu(99.0) };
     let (cloud, cli) = cloud_with_backing(CloudServerSimulationMode::FakeAgent(responses));
@@ -233,7 +233,7 @@ fn agent_that_responds_only_without_tls_is_never_believed() {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn first_ssh_contact_accepts_only_the_host_key_from_the_user_data() {
     let (cloud, planter) = healthy_cloud();
     plant(&planter, &["--nodes", "2"]).assert_exit_code(0);

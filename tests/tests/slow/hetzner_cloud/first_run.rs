@@ -52,7 +52,7 @@ fn values(cloud: &SimulatedCloud, kind: &str, field: &str) -> Vec<Value> {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn first_boot_waits_for_the_name_and_then_the_login_of_its_subaccount() {
     let (cloud, cli) = cloud_with_backing(CloudServerSimulationMode::Machine);
     cloud.dns.set_delays(NEVER_ACTIVE);
@@ -65,7 +65,7 @@ fn first_boot_waits_for_the_name_and_then_the_login_of_its_subaccount() {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn init_and_plant_succeed_although_no_subaccount_name_ever_resolves() {
     let (cloud, cli) = cloud_with_backing(CloudServerSimulationMode::Machine);
     cloud.dns.set_delays(SubaccountDelays { name: Duration::MAX, ..SubaccountDelays::default() });
@@ -83,7 +83,7 @@ fn init_and_plant_succeed_although_no_subaccount_name_ever_resolves() {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn repair_rebuilds_a_server_whose_first_boot_failed_only_if_it_reports_no_store() {
     let (cloud, cli) = cloud_with_backing(CloudServerSimulationMode::Machine);
     cloud.dns.set_delays(NEVER_ACTIVE);
@@ -133,7 +133,7 @@ fn repair_rebuilds_a_server_whose_first_boot_failed_only_if_it_reports_no_store(
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn plant_asks_before_a_much_more_expensive_server_and_its_rerun_reuses_the_subaccount() {
     let (cloud, cli) = healthy_cloud();
     cloud.api.set_monthly_price("cpx22", "19.49");
@@ -153,7 +153,7 @@ fn plant_asks_before_a_much_more_expensive_server_and_its_rerun_reuses_the_subac
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn plant_uses_its_type_and_location_options_avoids_a_taken_key_name_and_warns_about_an_old_image() {
     let (cloud, cli) = healthy_cloud();
     cloud.api.add_unmanaged_ssh_key("laptop");
@@ -173,7 +173,7 @@ fn plant_uses_its_type_and_location_options_avoids_a_taken_key_name_and_warns_ab
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn share_rotation_waits_for_the_new_subaccount_and_a_rerun_reuses_it() {
     let (cloud, cli) = healthy_cloud();
     run_command(&mut plant(&cli, &[])).assert_exit_code(0);
@@ -195,7 +195,7 @@ fn share_rotation_waits_for_the_new_subaccount_and_a_rerun_reuses_it() {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn cloud_firewall_follows_the_forests_servers_and_client_networks() {
     let (cloud, cli) = cloud_with_backing(CloudServerSimulationMode::Machine);
     let sources = |port: &str| {

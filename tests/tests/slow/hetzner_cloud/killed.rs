@@ -51,7 +51,7 @@ fn killed_after(cloud: &SimulatedCloud, n: u64, command: &mut Command) -> bool {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn cloud_cluster_creation_and_teardown_complete_when_rerun_after_the_cli_is_killed() {
     let stride = std::env::var(STRIDE_ENV_VAR).ok().and_then(|text| text.parse().ok()).unwrap_or(7);
     let (cloud, cli) = healthy_cloud();
@@ -77,7 +77,7 @@ fn cloud_cluster_creation_and_teardown_complete_when_rerun_after_the_cli_is_kill
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn second_operator_sees_who_holds_the_lock_and_resumes_the_interrupted_command() {
     let (cloud, one) = healthy_cloud();
     let other = cloud.cli_host();
@@ -106,7 +106,7 @@ fn second_operator_sees_who_holds_the_lock_and_resumes_the_interrupted_command()
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn ctrl_c_during_cluster_creation_keeps_cloud_servers_and_prints_how_to_resume_or_tear_down() {
     let (cloud, cli) = cloud_with_backing(CloudServerSimulationMode::NeverBoots);
     let child = RunningCommand::new(&mut plant(&cli));

@@ -33,7 +33,7 @@ fn with_secret_env(command: &mut Command) -> &mut Command {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn server_env_values_and_files_reach_nodes_via_the_network_share_not_the_cloud_provider() {
     let (cloud, cli) = cloud_with_backing(CloudServerSimulationMode::Machine);
     let path = cli.path("binaries");
@@ -75,7 +75,7 @@ fn server_env_values_and_files_reach_nodes_via_the_network_share_not_the_cloud_p
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn adding_nodes_is_refused_if_a_file_to_deploy_was_injected_into_the_registry() {
     let (cloud, cli) = healthy_cloud();
     let args = ["--nodes", "1", "--name", "grove", "--env", "KEY"];
@@ -92,7 +92,7 @@ fn adding_nodes_is_refused_if_a_file_to_deploy_was_injected_into_the_registry() 
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn new_cloud_nodes_get_nimsforest_and_its_files_without_options_whatever_the_registry_says() {
     let (cloud, cli) = healthy_cloud();
     fs::write(cli.path("forest.yaml"), FOREST_YAML).unwrap();

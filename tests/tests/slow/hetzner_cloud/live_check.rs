@@ -97,7 +97,7 @@ impl LiveCheckFixture {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn live_check_runs_every_step_and_leaves_the_project_as_it_was() {
     let fixture = LiveCheckFixture::new(CloudServerSimulationMode::Machine);
     let before = fixture.resources();
@@ -119,7 +119,7 @@ fn live_check_runs_every_step_and_leaves_the_project_as_it_was() {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn live_check_cleans_up_after_a_failure_in_the_middle_although_deletions_fail_at_first() {
     let fixture = LiveCheckFixture::new(CloudServerSimulationMode::Machine);
     let before = fixture.resources();
@@ -147,7 +147,7 @@ fn live_check_cleans_up_after_a_failure_in_the_middle_although_deletions_fail_at
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn live_check_cleans_up_after_ctrl_c_but_keeps_what_others_created_meanwhile() {
     let fixture = LiveCheckFixture::new(CloudServerSimulationMode::NeverBoots);
     let mut expected = fixture.resources();
@@ -171,7 +171,7 @@ fn live_check_cleans_up_after_ctrl_c_but_keeps_what_others_created_meanwhile() {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn live_check_changes_nothing_without_confirmation_or_in_a_project_that_morpheus_uses() {
     let fixture = LiveCheckFixture::new(CloudServerSimulationMode::NeverBoots);
 

@@ -21,7 +21,7 @@ fn plant_forest(nodes: &str) -> (SimulatedCloud, OperatorMachineFixture) {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn repair_recreates_missing_cloud_servers_and_removes_orphaned_servers_and_registry_entries() {
     let (cloud, cli) = plant_forest("2");
     cli.run(&["status", "grove"]).assert_exit_code(0);
@@ -61,7 +61,7 @@ fn repair_recreates_missing_cloud_servers_and_removes_orphaned_servers_and_regis
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn repair_powers_on_a_cloud_server_and_fails_if_its_node_stays_unreachable() {
     let (cloud, cli) = plant_forest("1");
     cloud.crash_machine("grove-node-1");
@@ -75,7 +75,7 @@ fn repair_powers_on_a_cloud_server_and_fails_if_its_node_stays_unreachable() {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn failed_repair_creates_no_additional_nodes_and_can_be_rerun() {
     let (cloud, cli) = plant_forest("2");
     cloud.delete_out_of_band("grove-node-2");
@@ -96,7 +96,7 @@ fn failed_repair_creates_no_additional_nodes_and_can_be_rerun() {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn adding_a_node_leaves_the_registry_unchanged_if_its_cloud_server_name_is_taken() {
     let (cloud, cli) = plant_forest("1");
     cloud.api.add_unmanaged_server("grove-node-2");
@@ -111,7 +111,7 @@ fn adding_a_node_leaves_the_registry_unchanged_if_its_cloud_server_name_is_taken
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn autoscaling_adds_one_node_and_respects_cooldown_node_limit_and_load_threshold() {
     let (cloud, cli) = healthy_cloud();
     cloud.set_backing(CloudServerSimulationMode::FakeAgent(FakeAgentResponses::healthy().with_cpu(95.0)));
@@ -148,7 +148,7 @@ fn autoscaling_adds_one_node_and_respects_cooldown_node_limit_and_load_threshold
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn concurrent_autoscaling_commands_add_only_one_node() {
     let (cloud, cli) = healthy_cloud();
     cloud.set_backing(CloudServerSimulationMode::FakeAgent(FakeAgentResponses::healthy().with_cpu(95.0)));

@@ -16,7 +16,7 @@ fn record(cloud: &SimulatedCloud) -> SharedClusterRecord {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn cloud_forest_credentials_are_rotated_over_webdav() {
     let (cloud, cli) = cloud_with_backing(CloudServerSimulationMode::Machine);
     let planted = cli.plant_command(&nats::server(), &["medium", "--name", "grove", "--json"]);

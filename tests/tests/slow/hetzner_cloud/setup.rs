@@ -46,7 +46,7 @@ impl<'a> FirstTimeUserFixture<'a> {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn init_and_plant_commands_create_a_three_node_cluster_from_only_a_hetzner_api_token() {
     let (cloud, cli) = cloud_with_backing(CloudServerSimulationMode::Machine);
     let operator = FirstTimeUserFixture::new(&cloud, &cli);
@@ -87,7 +87,7 @@ fn init_and_plant_commands_create_a_three_node_cluster_from_only_a_hetzner_api_t
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn cloud_setup_resumes_after_any_failed_api_call_without_ordering_a_second_storage_box() {
     let (cloud, cli) = healthy_cloud();
     let operator = FirstTimeUserFixture::new(&cloud, &cli);
@@ -123,7 +123,7 @@ fn cloud_setup_resumes_after_any_failed_api_call_without_ordering_a_second_stora
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn init_enables_access_to_an_existing_storage_box_only_after_confirmation() {
     let (cloud, cli) =
         cloud_with_backing(CloudServerSimulationMode::FakeAgent(FakeAgentResponses::healthy()));

@@ -60,7 +60,7 @@ fn registry_http_status(
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn shrink_removes_the_node_deletes_its_cloud_server_and_revokes_its_storage_box_account() {
     let (cloud, cli) = plant_three_nodes();
     let account = cloud.subaccount("grove-node-1");
@@ -106,7 +106,7 @@ fn shrink_removes_the_node_deletes_its_cloud_server_and_revokes_its_storage_box_
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn shrink_command_removes_a_dead_cloud_node_only_with_force() {
     let (cloud, cli) = plant_three_nodes();
     cloud.crash_machine("grove-node-3");
@@ -129,7 +129,7 @@ fn shrink_command_removes_a_dead_cloud_node_only_with_force() {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn cloud_node_removal_completes_when_rerun_after_the_cli_is_killed() {
     let (cloud, cli) = plant_three_nodes();
     let args = ["shrink", "grove", "grove-node-2", "--yes", "--json"];
@@ -142,7 +142,7 @@ fn cloud_node_removal_completes_when_rerun_after_the_cli_is_killed() {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn forced_shrink_deletes_the_server_of_a_node_that_never_registered() {
     let (cloud, cli) = healthy_cloud();
     run_command(&mut cli.plant_command(&nats::server(), &["--nodes", "2", "--name", "grove"]))
@@ -159,7 +159,7 @@ fn forced_shrink_deletes_the_server_of_a_node_that_never_registered() {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn replace_command_creates_a_server_and_deletes_that_of_the_dead_node() {
     let (cloud, cli) = plant_three_nodes();
     cloud.crash_machine("grove-node-3");

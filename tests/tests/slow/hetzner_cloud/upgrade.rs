@@ -67,8 +67,8 @@ fn assert_share_has_only_current_binaries(cloud: &SimulatedCloud) {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
-fn upgrade_installs_a_new_agent_and_engine_on_every_node() {
+#[ignore = "slow: make test-slow"]
+fn upgrade_installs_a_new_agent_and_engine_on_every_node_and_resumes_after_a_kill() {
     let (cloud, cli, new) = plant_with_old_engine();
     let before = engines(&cli);
     assert!(!before.iter().any(runs_the_newest), "{before:?}");
@@ -97,6 +97,11 @@ fn upgrade_installs_a_new_agent_and_engine_on_every_node() {
     assert_share_has_only_current_binaries(&cloud);
 
     let args = ["upgrade", "grove", "--engine-binary", &new, "--json"];
+    for _ in 0..2 {
+        let mut command = RunningCommand::new(&mut cli.command(&args));
+        sleep_random(Duration::from_secs(12));
+        let _ = command.kill();
+    }
     assert_eq!(
         reported_node_ids(&cli.run(&args).assert_exit_code(0).json()),
         ["grove-node-1", "grove-node-2"]
@@ -116,23 +121,7 @@ fn upgrade_installs_a_new_agent_and_engine_on_every_node() {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
-fn cloud_cluster_upgrade_completes_when_rerun_after_the_cli_is_killed() {
-    let (cloud, cli, new) = plant_with_old_engine();
-    let args = ["upgrade", "grove", "--engine-binary", &new];
-    for _ in 0..2 {
-        let mut command = RunningCommand::new(&mut cli.command(&args));
-        sleep_random(Duration::from_secs(12));
-        let _ = command.kill();
-    }
-    cli.run(&args).assert_exit_code(0);
-    let after = engines(&cli);
-    assert!(after.len() == 2 && after.iter().all(runs_the_newest), "{after:?}");
-    assert_share_has_only_current_binaries(&cloud);
-}
-
-#[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn agent_binary_refused_during_an_upgrade_is_not_recorded_in_the_registry() {
     let (cloud, cli, _) = plant_with_old_engine();
     engines(&cli);

@@ -22,7 +22,7 @@ fn kill_apply_when(cli: &LocalForestCliFixture, spec: &str, condition: impl Fn(&
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn killed_apply_resumes_a_plant_a_grow_and_an_upgrade_without_losing_messages() {
     let cli = LocalForestCliFixture::new();
     let stored_spec = || signed::read_document(&cli.state.path().join("morpheus/local"), "grove").spec;
@@ -61,7 +61,7 @@ fn killed_apply_resumes_a_plant_a_grow_and_an_upgrade_without_losing_messages() 
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn prune_of_a_dead_node_names_the_lost_stream_and_needs_accept_data_loss() {
     let cli = LocalForestCliFixture::new();
     cli.apply_expecting("applied", include_str!("../../../../examples/minimal.yaml"), &[]);
@@ -87,7 +87,7 @@ fn prune_of_a_dead_node_names_the_lost_stream_and_needs_accept_data_loss() {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn large_messages_example_stores_a_message_of_seven_megabytes() {
     let cli = LocalForestCliFixture::new();
     let spec = include_str!("../../../../examples/large-messages.yaml");
@@ -100,7 +100,7 @@ fn large_messages_example_stores_a_message_of_seven_megabytes() {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn forged_record_makes_apply_neither_skip_the_rollout_nor_add_a_node() {
     let cli = LocalForestCliFixture::new();
     let spec = "name: grove\nnodes: 1\n";

@@ -28,7 +28,7 @@ fn binary_flags(binaries: &[PathBuf; 2]) -> [&str; 4] {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn forest_is_repaired_and_grown_after_the_original_binaries_are_deleted() {
     let mut cli = LocalForestCliFixture::new();
     let (dir, binaries) = copy_binaries(&cli);
@@ -53,7 +53,7 @@ fn forest_is_repaired_and_grown_after_the_original_binaries_are_deleted() {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn repair_replaces_lost_cached_binaries_with_those_given_on_the_command_line() {
     let cli = LocalForestCliFixture::new();
     let (_, replacements) = copy_binaries(&cli);

@@ -74,7 +74,7 @@ fn last_seq(client: &BlockingJetStreamTestClient, stream: &str) -> u64 {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn forced_shrink_of_a_dead_node_loses_its_one_replica_stream_only_if_that_is_accepted() {
     let (cli, client) = plant("3", nats::server());
     cli.wait_for_members("grove");
@@ -102,7 +102,7 @@ fn forced_shrink_of_a_dead_node_loses_its_one_replica_stream_only_if_that_is_acc
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn shrink_of_a_healthy_node_is_refused_while_the_replica_of_another_node_is_not_running() {
     let (cli, client) = plant("3", nats::server());
     cli.wait_for_members("grove");
@@ -161,7 +161,7 @@ fn create_work_queue(client: &BlockingJetStreamTestClient, name: &str, pending: 
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn work_queue_with_sources_is_protected_from_a_refill_or_named_in_the_refusal() {
     let (cli, client) = plant("3", nats::oldest_supported());
     cli.wait_for_members("grove");
@@ -198,7 +198,7 @@ fn work_queue_with_sources_is_protected_from_a_refill_or_named_in_the_refusal() 
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn busy_source_and_mirror_keep_reading_after_a_shrink_to_one_node_and_a_grow() {
     let (cli, client) = plant("2", nats::server());
     client.run(async |js| {
@@ -236,7 +236,7 @@ fn busy_source_and_mirror_keep_reading_after_a_shrink_to_one_node_and_a_grow() {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn unannounced_loss_fails_an_upgrade_although_a_publisher_refills_the_stream() {
     let (cli, client) = plant("1", nats::oldest_supported());
     client.run(async |js| drop(create_stream_with_retry(&js, replicated_stream_config("orders", 1)).await));

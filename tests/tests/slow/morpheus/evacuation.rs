@@ -83,13 +83,13 @@ fn assert_shrink_keeps_positions(engine: PathBuf) {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn shrink_moves_one_replica_consumers_with_their_positions() {
     assert_shrink_keeps_positions(nats::server());
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn shrink_moves_one_replica_consumers_with_their_positions_on_the_oldest_supported_server() {
     assert_shrink_keeps_positions(nats::oldest_supported());
 }
@@ -128,13 +128,13 @@ fn assert_replicas_return_after_a_forced_shrink(engine: PathBuf) {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn three_replicas_return_after_a_dead_node_is_removed_and_the_forest_grows() {
     assert_replicas_return_after_a_forced_shrink(nats::server());
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn three_replicas_return_after_a_dead_node_is_removed_on_the_oldest_supported_server() {
     assert_replicas_return_after_a_forced_shrink(nats::oldest_supported());
 }

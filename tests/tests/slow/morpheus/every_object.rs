@@ -10,7 +10,7 @@ use forest_tests::nats;
 use crate::common::cli_host::{LocalForestCliFixture, kill_matching};
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn every_kind_of_object_survives_all_operations_on_the_newest_server() {
     let cli = LocalForestCliFixture::new();
     // The upgrade needs a binary with another digest, and the loader ignores trailing bytes.
@@ -21,7 +21,7 @@ fn every_kind_of_object_survives_all_operations_on_the_newest_server() {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn every_kind_of_object_survives_all_operations_on_the_oldest_supported_server() {
     let mut cli = LocalForestCliFixture::new();
     cli.engine = nats::oldest_supported();

@@ -145,7 +145,7 @@ async fn publish_steadily(
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn no_external_publish_fails_during_a_rotation_even_if_servers_have_restarted_since_the_last_one() {
     let forest = ForestWithUser::plant("medium", &[]);
     let cli = &forest.cli;
@@ -163,7 +163,7 @@ fn no_external_publish_fails_during_a_rotation_even_if_servers_have_restarted_si
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn ca_is_switched_only_after_a_bundle_with_both_cas_was_published_and_the_switch_was_confirmed() {
     let forest = ForestWithUser::plant("small", &[]);
     let cli = &forest.cli;
@@ -200,7 +200,7 @@ fn ca_is_switched_only_after_a_bundle_with_both_cas_was_published_and_the_switch
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn ingress_servers_that_must_restart_are_drained_one_at_a_time() {
     let forest = ForestWithUser::plant("medium", &[]);
     let _clients = forest.connect_to_each_node();
@@ -227,7 +227,7 @@ fn ingress_servers_that_must_restart_are_drained_one_at_a_time() {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn reports_count_local_and_external_clients_and_not_the_agents_connections() {
     let forest = ForestWithUser::plant("small", &[]);
     let cli = &forest.cli;
@@ -280,7 +280,7 @@ async fn responding_servers(client: &Client, subject: String, count: usize) -> B
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn system_user_gets_reports_from_all_servers_and_may_not_administer_them() {
     let forest = ForestWithUser::plant("small", &["--system"]);
     let cli = &forest.cli;

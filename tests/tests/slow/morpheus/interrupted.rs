@@ -16,7 +16,7 @@ use crate::common::cli_host::{LocalForestCliFixture, numbered_node_ids};
 use crate::common::streams::{assert_none_lost, create_orders_stream};
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn resumed_upgrade_restores_the_dead_node_before_touching_running_ones() {
     let cli = LocalForestCliFixture::new();
     cli.run_ok(&["plant", "local", "medium", "--name", "grove"]);
@@ -42,7 +42,7 @@ fn resumed_upgrade_restores_the_dead_node_before_touching_running_ones() {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn shrink_completes_without_data_loss_after_repeated_kills() {
     run_rounds("shrink with random kills", (3, 30), |seed, _| {
         let mut random = StdRng::seed_from_u64(seed);
@@ -78,7 +78,7 @@ fn shrink_completes_without_data_loss_after_repeated_kills() {
 
 /// Each round kills the upgrade command three times and one node's server once. A rerun must then complete the upgrade.
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn upgrade_completes_without_data_loss_after_repeated_kills() {
     let new = &nats::server();
     let old = &nats::oldest_supported();

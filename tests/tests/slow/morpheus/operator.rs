@@ -48,7 +48,7 @@ impl LocalForestCliFixture {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn replayed_or_deleted_document_does_not_bring_back_a_removed_user() {
     let cli = LocalForestCliFixture::new();
     cli.run_ok(&["plant", "local", "small", "--name", "grove"]);
@@ -77,7 +77,7 @@ fn replayed_or_deleted_document_does_not_bring_back_a_removed_user() {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn operator_keys_can_be_added_and_removed_and_root_access_replaces_a_lost_one() {
     let cli = LocalForestCliFixture::new();
     cli.run_ok(&["plant", "local", "small", "--name", "grove"]);
@@ -127,7 +127,7 @@ fn operator_keys_can_be_added_and_removed_and_root_access_replaces_a_lost_one() 
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn nodes_that_were_set_up_by_hand_run_without_a_key_and_accept_users_once_they_pin_one() {
     let cli = LocalForestCliFixture::new();
     let first = node_builder("grove-node-1", &nats::server()).start();
@@ -164,7 +164,7 @@ fn nodes_that_were_set_up_by_hand_run_without_a_key_and_accept_users_once_they_p
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn forest_that_was_set_up_by_hand_follows_a_spec_and_rotates_its_credentials() {
     let cli = LocalForestCliFixture::new();
     let first = node_builder("grove-node-1", &nats::server()).start();
@@ -214,7 +214,7 @@ fn forest_that_was_set_up_by_hand_follows_a_spec_and_rotates_its_credentials() {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn user_is_refused_on_a_nimsforest_forest_that_was_set_up_by_hand() {
     let mut forest = NimsforestFixture::new(1);
     forest.start_node();

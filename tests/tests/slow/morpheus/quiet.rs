@@ -11,7 +11,7 @@ use crate::common::quiet::{events_without_problems, plant_quietly, run_quietly};
 use crate::common::streams::create_compressed_orders;
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn grow_rotation_and_shrink_report_no_problem_but_a_dead_node_does() {
     let cli = LocalForestCliFixture::new();
     let planted_at = Instant::now();

@@ -25,7 +25,7 @@ impl LocalForestCliFixture {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn deleted_registry_is_restored_from_node_caches_and_recreating_the_cluster_keeps_its_nodes() {
     let cli = LocalForestCliFixture::new();
     cli.run_ok(&["plant", "local", "medium", "--name", "grove"]);
@@ -60,7 +60,7 @@ fn deleted_registry_is_restored_from_node_caches_and_recreating_the_cluster_keep
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn rolled_back_registry_does_not_bring_back_a_removed_node() {
     let cli = LocalForestCliFixture::new();
     cli.run_ok(&["plant", "local", "medium", "--name", "grove"]);

@@ -57,7 +57,7 @@ fn wait_for_replica_counts(cli: &LocalForestCliFixture, expected: &Value) {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn replica_counts_return_after_a_shrink_to_one_and_a_grow_to_three_unless_the_user_has_changed_them() {
     let cli = plant_with_streams(
         3,
@@ -86,7 +86,7 @@ fn replica_counts_return_after_a_shrink_to_one_and_a_grow_to_three_unless_the_us
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn running_node_of_a_small_forest_is_replaced_without_a_change_to_any_stream() {
     for (nodes, expected_members) in
         [(1, json!(["grove-node-2"])), (2, json!(["grove-node-2", "grove-node-3"]))]
@@ -106,7 +106,7 @@ fn running_node_of_a_small_forest_is_replaced_without_a_change_to_any_stream() {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn killed_replace_command_resumes_and_never_adds_a_second_node() {
     let cli = plant_with_streams(3, vec![replicated_stream_config("orders", 3)]);
     let original = JetStreamSnapshot::take(&connect(&cli));
@@ -120,7 +120,7 @@ fn killed_replace_command_resumes_and_never_adds_a_second_node() {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn dead_node_with_the_only_replica_of_a_stream_is_replaced_only_if_the_loss_is_accepted() {
     let placement = stream::Placement { cluster: None, tags: vec!["node:grove-node-3".to_owned()] };
     let logs = stream::Config { placement: Some(placement), ..replicated_stream_config("logs", 1) };
@@ -149,7 +149,7 @@ fn dead_node_with_the_only_replica_of_a_stream_is_replaced_only_if_the_loss_is_a
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn dead_node_of_two_is_replaced_unless_the_quorum_died_with_it() {
     let cli = plant_with_streams(2, vec![replicated_stream_config("orders", 2)]);
     let original = JetStreamSnapshot::take(&connect(&cli));

@@ -131,13 +131,13 @@ fn assert_memory_state_survives_upgrade(old: PathBuf, new: &Path, extra_args: &[
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn upgrade_keeps_one_replica_memory_streams_and_consumers() {
     assert_memory_state_survives_upgrade(nats::oldest_supported(), &nats::server(), &[]);
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn downgrade_keeps_one_replica_memory_streams_and_consumers() {
     assert_memory_state_survives_upgrade(nats::server(), &nats::oldest_supported(), &["--downgrade"]);
 }
@@ -149,7 +149,7 @@ fn own_last_sequence(monitor: SocketAddr) -> Option<u64> {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn upgrade_restarts_the_next_node_only_after_a_large_memory_stream_has_caught_up() {
     // Many small messages take longer to copy than a few large ones.
     const BATCHES: u64 = 300;
@@ -193,7 +193,7 @@ fn upgrade_restarts_the_next_node_only_after_a_large_memory_stream_has_caught_up
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn restart_under_a_steady_publisher_loses_nothing_and_restarts_the_meta_leader_last() {
     let (cli, client) = plant(nats::server());
     client.run(async |js| drop(create_stream_with_retry(&js, memory_stream("orders", 1)).await));
@@ -218,7 +218,7 @@ fn restart_under_a_steady_publisher_loses_nothing_and_restarts_the_meta_leader_l
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn replica_count_is_restored_after_the_agent_is_killed_in_the_middle_of_a_move() {
     let (cli, client) = plant(nats::server());
     create_stream_with_consumers(&client, memory_stream("cache", 1));
@@ -241,7 +241,7 @@ fn replica_count_is_restored_after_the_agent_is_killed_in_the_middle_of_a_move()
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn restart_is_refused_if_it_would_empty_a_stream_or_cost_the_quorum() {
     let (cli, client) = plant(nats::server());
     create_orders_stream(&client);

@@ -185,7 +185,7 @@ fn assert_only_new_credentials_work(
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn no_publish_fails_during_credential_rotation() {
     let cli = LocalForestCliFixture::new();
     cli.run_ok(&["plant", "local", "medium", "--name", "grove"]);
@@ -226,7 +226,7 @@ fn no_publish_fails_during_credential_rotation() {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn credential_rotation_covers_a_single_node_and_its_quorum_witness() {
     let cli = LocalForestCliFixture::new();
     cli.run_ok(&["plant", "local", "small", "--name", "grove"]);
@@ -254,7 +254,7 @@ fn credential_rotation_covers_a_single_node_and_its_quorum_witness() {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn killed_credential_rotation_is_resumed_instead_of_starting_a_new_one() {
     let cli = LocalForestCliFixture::new();
     cli.run_ok(&["plant", "local", "medium", "--name", "grove"]);
@@ -286,7 +286,7 @@ fn killed_credential_rotation_is_resumed_instead_of_starting_a_new_one() {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn credential_rotation_names_an_unreachable_node_and_completes_once_it_is_back() {
     let cli = LocalForestCliFixture::new();
     cli.run_ok(&["plant", "local", "medium", "--name", "grove"]);

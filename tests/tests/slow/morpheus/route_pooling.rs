@@ -25,7 +25,7 @@ fn wait_for_connections(monitor: SocketAddr, number: usize, count: usize) -> BTr
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn growing_and_shrinking_across_the_pooling_threshold_closes_no_route_and_loses_no_message() {
     let cli = LocalForestCliFixture::new();
     cli.run_ok(&["plant", "local", "--nodes", "7", "--name", "grove"]);

@@ -107,7 +107,7 @@ fn force_certificate_renewal(cli: &LocalForestCliFixture, node: &str) {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn route_traffic_contains_no_plaintext_messages_or_passwords() {
     // The forest starts on the older version so that the capture includes an upgrade.
     let cli = LocalForestCliFixture::with_engine(&nats::oldest_supported());
@@ -139,33 +139,6 @@ fn route_traffic_contains_no_plaintext_messages_or_passwords() {
     assert!(!clients.stop_and_search(&first).is_empty());
 }
 
-#[test]
-#[ignore = "slow: make test-full"]
-fn ca_rotation_resumes_after_being_killed_at_any_moment() {
-    let cli = LocalForestCliFixture::new();
-    cli.run_ok(&["plant", "local", "medium", "--name", "grove"]);
-    cli.wait_for_members("grove");
-    create_streams(&cli);
-    let mut acknowledged = 0;
-    for round in 1..=round_count(3, 30) {
-        let publisher =
-            BackgroundPublisher::start_with_timeout(cli.addresses("grove", 4222), "on2.new", REQUEST_TIMEOUT);
-        let mut command = cli.start(&["rotate-secrets", "grove", "--ca"]);
-        sleep_random(Duration::from_secs(4));
-        let _ = command.kill();
-        println!("round {round}: killed at {:?}", cli.record().rotation_progress());
-        cli.run_ok(&["rotate-secrets", "grove", "--ca"]);
-        let published = publisher.stop();
-        acknowledged += u64::try_from(published.acknowledged.len()).unwrap();
-        assert!(
-            stored_counts(&cli)[0] >= acknowledged,
-            "round {round}: fewer than the {acknowledged} acknowledged messages are stored"
-        );
-        assert_eq!(routes_encrypted(&cli), [true; 3], "round {round}");
-    }
-    cli.run_ok(&["teardown", "grove"]);
-}
-
 fn routes_encrypted(cli: &LocalForestCliFixture) -> Vec<bool> {
     let (_, status) = cli.run(&["status", "grove"]);
     let nodes = status["nodes"].as_array().unwrap();
@@ -181,8 +154,8 @@ fn accepts_ca(address: SocketAddr, record: &SharedClusterRecord, ca: Certificate
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
-fn ca_rotation_replaces_the_ca_without_restarting_servers() {
+#[ignore = "slow: make test-slow"]
+fn ca_rotation_replaces_the_ca_without_restarting_servers_and_resumes_after_a_kill() {
     let cli = LocalForestCliFixture::new();
     cli.run_ok(&["plant", "local", "medium", "--name", "grove"]);
     cli.wait_for_members("grove");
@@ -204,6 +177,24 @@ fn ca_rotation_replaces_the_ca_without_restarting_servers() {
         });
         let stolen = CertificateAuthority { key: old_ca.key.clone(), ..new_ca.clone() };
         assert!(!accepts_ca(address, &new, stolen), "{address} accepts a certificate signed by the old CA");
+    }
+
+    let mut acknowledged = 0;
+    for round in 1..=round_count(3, 30) {
+        let publisher =
+            BackgroundPublisher::start_with_timeout(cli.addresses("grove", 4222), "on2.new", REQUEST_TIMEOUT);
+        let mut command = cli.start(&["rotate-secrets", "grove", "--ca"]);
+        sleep_random(Duration::from_secs(4));
+        let _ = command.kill();
+        println!("round {round}: killed at {:?}", cli.record().rotation_progress());
+        cli.run_ok(&["rotate-secrets", "grove", "--ca"]);
+        let published = publisher.stop();
+        acknowledged += u64::try_from(published.acknowledged.len()).unwrap();
+        assert!(
+            stored_counts(&cli)[0] >= acknowledged,
+            "round {round}: fewer than the {acknowledged} acknowledged messages are stored"
+        );
+        assert_eq!(routes_encrypted(&cli), [true; 3], "round {round}");
     }
     cli.run_ok(&["teardown", "grove"]);
 }

@@ -13,7 +13,7 @@ use serde_json::Value;
 use crate::common::cli_host::{LocalForestCliFixture, numbered_node_ids};
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn two_local_forests_run_independently() {
     let cli = LocalForestCliFixture::new();
     cli.run_ok(&["plant", "local", "medium", "--name", "grove"]);
@@ -41,7 +41,7 @@ fn two_local_forests_run_independently() {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn local_cluster_creation_growth_repair_and_teardown_complete_when_rerun_after_a_kill() {
     let cli = LocalForestCliFixture::new();
     cli.kill_and_rerun(&["plant", "local", "medium", "--name", "grove"], Duration::from_millis(1200));
@@ -63,7 +63,7 @@ fn local_cluster_creation_growth_repair_and_teardown_complete_when_rerun_after_a
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn grow_and_teardown_ask_for_confirmation_on_a_terminal() {
     let cli = LocalForestCliFixture::new();
     cli.run_ok(&["plant", "local", "small", "--name", "grove"]);
@@ -105,7 +105,7 @@ fn grow_and_teardown_ask_for_confirmation_on_a_terminal() {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn repair_restarts_a_forest_after_all_processes_are_killed() {
     let cli = LocalForestCliFixture::new();
     cli.run_ok(&["plant", "local", "medium", "--name", "grove"]);

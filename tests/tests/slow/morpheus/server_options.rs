@@ -67,19 +67,19 @@ fn reload_restart_and_roll_back_under_load(engine: PathBuf) {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn reload_restart_and_rollback_lose_no_acknowledged_message() {
     reload_restart_and_roll_back_under_load(nats::server());
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn reload_restart_and_rollback_lose_no_acknowledged_message_on_the_oldest_server() {
     reload_restart_and_roll_back_under_load(nats::oldest_supported());
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn interrupted_rollout_keeps_bad_options_from_a_crashing_node_and_can_be_undone_or_finished() {
     let cli = LocalForestCliFixture::new();
     apply_ok(&cli, "nodes: 3");
@@ -117,7 +117,7 @@ fn interrupted_rollout_keeps_bad_options_from_a_crashing_node_and_can_be_undone_
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn existing_store_is_encrypted_and_keeps_its_key_through_a_rollback_and_a_grow() {
     let cli = LocalForestCliFixture::new();
     apply_ok(&cli, "");
@@ -151,7 +151,7 @@ fn existing_store_is_encrypted_and_keeps_its_key_through_a_rollback_and_a_grow()
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn engine_that_runs_but_is_unusable_and_ingress_server_that_does_not_start_are_rolled_back() {
     let cli = LocalForestCliFixture::new();
     let base = "name: grove\nnodes: 3\nusers: { shop: {} }\nclients: { websocket: true }\n";

@@ -124,13 +124,13 @@ fn assert_stalls_are_reported_and_remedied(engine: PathBuf) {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn stalled_sources_are_reported_and_resume_on_the_newest_server() {
     assert_stalls_are_reported_and_remedied(nats::server());
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn stalled_sources_are_reported_and_resume_on_the_oldest_server() {
     assert_stalls_are_reported_and_remedied(nats::oldest_supported());
 }

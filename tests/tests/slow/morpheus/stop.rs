@@ -28,7 +28,7 @@ fn create_with_one_message(cli: &LocalForestCliFixture, config: stream::Config) 
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn stop_keeps_file_streams_and_refuses_to_lose_a_memory_stream() {
     let cli = LocalForestCliFixture::new();
     cli.run_ok(&["plant", "local", "medium", "--name", "grove"]);
@@ -66,7 +66,7 @@ fn stop_keeps_file_streams_and_refuses_to_lose_a_memory_stream() {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn status_shows_a_crash_after_recovery_but_no_planned_stop_or_restart() {
     let cli = LocalForestCliFixture::new();
     cli.run_ok(&["plant", "local", "--name", "grove"]);

@@ -12,7 +12,7 @@ use crate::common::status_page::OpenedStatusPage;
 use crate::common::streams::{create_orders_stream, replicated_stream_config};
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn one_replica_stream_on_a_dead_node_is_reported_as_offline_until_the_node_returns() {
     let cli = LocalForestCliFixture::new();
     cli.run_ok(&["plant", "local", "medium", "--name", "grove"]);

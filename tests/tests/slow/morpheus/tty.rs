@@ -32,7 +32,7 @@ fn assert_no_spinner(lines: &[String]) {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn ctrl_c_in_cluster_creation_prints_resume_and_undo_commands_and_a_rerun_leaves_no_spinner() {
     let cli = LocalForestCliFixture::new();
     let engine = cli.engine.to_str().unwrap().to_owned();
@@ -67,7 +67,7 @@ fn ctrl_c_in_cluster_creation_prints_resume_and_undo_commands_and_a_rerun_leaves
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn status_watch_shows_changes_until_ctrl_c() {
     let cli = LocalForestCliFixture::new();
     cli.run_ok(&["plant", "local", "small", "--name", "grove"]);
@@ -86,7 +86,7 @@ fn status_watch_shows_changes_until_ctrl_c() {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn watch_is_interactive_on_a_terminal_and_prints_json_lines_to_a_pipe() {
     let cli = LocalForestCliFixture::new();
     cli.run_ok(&["plant", "local", "small", "--name", "grove"]);
@@ -116,7 +116,7 @@ fn watch_is_interactive_on_a_terminal_and_prints_json_lines_to_a_pipe() {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn terminal_output_is_coloured_unless_no_color_is_set() {
     let cli = LocalForestCliFixture::new();
     cli.run_ok(&["plant", "local", "small", "--name", "grove"]);

@@ -231,19 +231,19 @@ fn assert_damage_is_found_and_repaired(engine: PathBuf) {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn flipped_bit_and_truncated_block_are_found_and_repaired_with_consumers_intact() {
     assert_damage_is_found_and_repaired(nats::server());
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn flipped_bit_and_truncated_block_are_repaired_with_the_oldest_supported_server() {
     assert_damage_is_found_and_repaired(nats::oldest_supported());
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn truncated_block_is_reported_by_health_and_a_replacement_node_copies_no_damage() {
     let forest = VerifiedForest::plant(nats::server());
     let cli = &forest.cli;
@@ -299,7 +299,7 @@ fn truncated_block_is_reported_by_health_and_a_replacement_node_copies_no_damage
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn repair_is_refused_without_a_majority_that_has_every_message() {
     let forest = VerifiedForest::plant(nats::server());
     for name in ["copied", "split"] {
@@ -335,7 +335,7 @@ impl Drop for StopOnDrop<'_> {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn busy_bucket_and_expiring_stream_raise_no_alarm_and_queues_are_not_consumed() {
     let forest = VerifiedForest::plant(nats::server());
     let cli = &forest.cli;

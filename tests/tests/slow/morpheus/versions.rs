@@ -127,7 +127,7 @@ fn change_version((from, old): (NatsVersion, &Path), (to, new): (NatsVersion, &P
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn upgrade_and_downgrade_between_supported_versions_lose_no_messages() {
     let version = |path: PathBuf| {
         let output = std::process::Command::new(&path).arg("--version").output().unwrap();

@@ -62,7 +62,7 @@ fn wait_for_more_acks(publisher: &NimsforestLoadPublisher) {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn forest_grows_shrinks_to_one_node_and_grows_again_without_data_loss() {
     let mut forest = NimsforestFixture::new(5);
     forest.start_node();
@@ -128,7 +128,7 @@ fn forest_grows_shrinks_to_one_node_and_grows_again_without_data_loss() {
 /// A server restarts from the stream assignments in its last meta snapshot. If it held the only replicas and restarts
 /// soon after a scale-up, it would briefly lead those streams again and store new messages at the wrong position.
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn nimsforest_killed_soon_after_a_stream_replica_scale_up_loses_no_messages() {
     let mut forest = NimsforestFixture::new(HOSTS.len());
     // Use the default poll interval.
@@ -152,7 +152,7 @@ fn nimsforest_killed_soon_after_a_stream_replica_scale_up_loses_no_messages() {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn dead_node_that_ran_nimsforest_is_removed_from_the_cluster_and_replaced_without_data_loss() {
     let mut forest = NimsforestFixture::new(4);
     HOSTS.iter().for_each(|_| forest.start_node());
@@ -199,7 +199,7 @@ pub(super) fn start_node_with_download(forest: &mut NimsforestFixture, binary: &
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn rolling_upgrade_of_nimsforest_loses_no_messages() {
     let mut forest = NimsforestFixture::new(HOSTS.len());
     let [old, new] = ["old", "new"].map(|name| forest.write_wrapper_script(name, &[("GENERATION", name)]));

@@ -43,7 +43,7 @@ fn assert_failover_loses_nothing(
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn repeated_kills_of_the_active_nimsforest_process_lose_no_messages() {
     let kill = |forest: &mut NimsforestFixture, n: usize| {
         process::signal(forest.nodes[n - 1].engine_pid(), Signal::KILL);
@@ -52,7 +52,7 @@ fn repeated_kills_of_the_active_nimsforest_process_lose_no_messages() {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn kill_of_the_host_running_nimsforest_loses_no_messages() {
     // Only `make test-full FOREST_CHAOS=long` runs more than one round, because a second host failure occasionally
     // leaves RIVER without a leader (`docs/limits.md`).

@@ -78,7 +78,7 @@ fn assert_runs_binary(machines: &SimulatedSshMachines, n: usize, name: &str) {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn plant_doctor_grow_upgrade_promote_and_shrink_succeed_on_a_healthy_nimsforest_forest() {
     let machines = machines_with_share(4);
     write_config_files(machines.home.path());
@@ -141,7 +141,7 @@ fn plant_doctor_grow_upgrade_promote_and_shrink_succeed_on_a_healthy_nimsforest_
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn local_nimsforest_forest_keeps_its_standby_server_and_restarts_only_for_a_new_engine() {
     SimulatedHostsBridgeNetwork::new(1).unwrap().in_namespace(1, || {
         let cli = LocalForestCliFixture::new();

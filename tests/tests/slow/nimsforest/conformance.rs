@@ -42,7 +42,7 @@ fn publish_payments(client: &BlockingJetStreamTestClient, payments: &[u64]) {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn nimsforest_listens_on_all_addresses_and_logs_about_a_kilobyte_per_payment() {
     let forest = NimsforestFixture::new(2);
     forest.network.run(1, &["ip", "addr", "add", "192.0.2.1/24", "dev", "eth0"]).unwrap();
@@ -66,7 +66,7 @@ fn nimsforest_listens_on_all_addresses_and_logs_about_a_kilobyte_per_payment() {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn nimsforest_acknowledges_payments_of_a_backlog_before_its_nims_subscribe() {
     // The loss is a race, which the real program's nims sometimes win on a busy machine.
     assert!((0..10).any(|_| start_loses_part_of_a_backlog()), "NimsForest no longer loses its backlog");
@@ -97,7 +97,7 @@ fn start_loses_part_of_a_backlog() -> bool {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn silent_host_neither_refuses_connections_nor_becomes_unreachable() {
     let forest = NimsforestFixture::new(2);
     let network = &forest.network;

@@ -61,7 +61,7 @@ fn wait_for_seconds_of_uptime(node: &Node, seconds: u64) {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn missing_and_broken_tree_scripts_are_warnings_that_survive_a_reload_after_much_logging() {
     let mut forest = NimsforestFixture::new(1);
     fs::write(forest.path("forest.yaml"), TREE).unwrap();
@@ -86,7 +86,7 @@ fn missing_and_broken_tree_scripts_are_warnings_that_survive_a_reload_after_much
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn occupied_webhook_port_is_a_warning_on_the_active_and_on_a_standby_node() {
     let mut forest = NimsforestFixture::new(2);
     fs::write(forest.path("forest.yaml"), WEBHOOK_SOURCE).unwrap();
@@ -103,7 +103,7 @@ fn occupied_webhook_port_is_a_warning_on_the_active_and_on_a_standby_node() {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn polling_logs_nothing_and_an_undecodable_message_is_a_warning_until_it_is_deleted() {
     let mut forest = NimsforestFixture::new(1);
     fs::write(forest.path("forest.yaml"), WEBHOOK_SOURCE).unwrap();
@@ -138,7 +138,7 @@ fn post_webhook(forest: &NimsforestFixture, n: usize, body: &str, secret: &str) 
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn webhooks_sent_to_any_node_reach_nimsforest_before_and_after_a_switchover() {
     let mut forest = NimsforestFixture::new(HOSTS.len());
     fs::write(forest.path("forest.yaml"), WEBHOOK_SOURCE).unwrap();
@@ -168,7 +168,7 @@ fn webhooks_sent_to_any_node_reach_nimsforest_before_and_after_a_switchover() {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn version_other_than_the_tested_one_is_a_warning() {
     if skip_unless_fake() {
         return;
@@ -179,7 +179,7 @@ fn version_other_than_the_tested_one_is_a_warning() {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn version_that_logs_its_start_differently_keeps_running_with_a_warning() {
     let mut forest = NimsforestFixture::new(1);
     let mut program = fs::read(nimsforest::binary()).unwrap();

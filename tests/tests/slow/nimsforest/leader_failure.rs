@@ -26,7 +26,7 @@ fn wait_until_standby(forest: &NimsforestFixture, n: usize) {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn nimsforest_fails_over_from_a_dead_node_which_later_returns_as_a_passive_standby() {
     let (mut forest, first) = three_node_forest();
     let others: Vec<_> = HOSTS.into_iter().filter(|n| *n != first).collect();
@@ -74,7 +74,7 @@ fn nimsforest_fails_over_from_a_dead_node_which_later_returns_as_a_passive_stand
 
 /// The network partition is healed after NimsForest's failover in one round of the test, and before it in the other.
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn partitioned_node_stops_nimsforest_before_another_node_starts_it() {
     let (forest, mut first) = three_node_forest();
     for heals_late in [true, false] {
@@ -103,7 +103,7 @@ fn partitioned_node_stops_nimsforest_before_another_node_starts_it() {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn promote_and_restart_commands_move_nimsforest_between_nodes_without_data_loss() {
     let (forest, first) = three_node_forest();
     let others: Vec<_> = (1..=3).filter(|n| *n != first).collect();

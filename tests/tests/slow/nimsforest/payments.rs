@@ -127,13 +127,13 @@ fn assert_restarts_lose_no_payment(forest: &NimsforestFixture, hosts: &[usize]) 
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn every_payment_becomes_a_task_through_ten_restarts_of_one_node() {
     assert_restarts_lose_no_payment(&single_node_forest(), &[1]);
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn every_payment_becomes_a_task_through_ten_restarts_in_a_forest_of_three() {
     assert_restarts_lose_no_payment(&three_node_forest().0, &HOSTS);
 }
@@ -153,7 +153,7 @@ fn deliver_burst(forest: &NimsforestFixture) -> Vec<u64> {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn restart_command_and_agent_stop_wait_until_nimsforest_has_finished_a_burst() {
     let mut forest = single_node_forest();
     let burst = deliver_burst(&forest);
@@ -168,7 +168,7 @@ fn restart_command_and_agent_stop_wait_until_nimsforest_has_finished_a_burst() {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn planned_stop_of_a_nimsforest_that_never_becomes_idle_reports_the_limit() {
     let forest = single_node_forest();
     let client = forest.client(1);
@@ -189,7 +189,7 @@ fn planned_stop_of_a_nimsforest_that_never_becomes_idle_reports_the_limit() {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn health_reports_the_age_of_a_held_message_until_the_active_agent_releases_it() {
     let mut forest = two_node_forest();
     // NimsForest keeps running without its agent, but nothing releases the messages of the other node's clients.
@@ -204,7 +204,7 @@ fn health_reports_the_age_of_a_held_message_until_the_active_agent_releases_it()
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn messages_for_a_tree_in_forest_yaml_are_set_aside_and_unwatched_ones_are_not() {
     let mut forest = NimsforestFixture::new(1);
     let config = forest.path("forest.yaml");
@@ -243,7 +243,7 @@ fn hold_messages(forest: &NimsforestFixture, subjects: &[&'static str], payment:
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn payment_is_released_ahead_of_the_backlog_of_another_subject() {
     let mut forest = single_node_forest();
     forest.nodes[0].signal(Signal::KILL);
@@ -259,7 +259,7 @@ fn payment_is_released_ahead_of_the_backlog_of_another_subject() {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn deleted_holding_stream_is_recreated_on_the_active_node() {
     let forest = two_node_forest();
     for _ in 0..3 {
@@ -274,7 +274,7 @@ fn deleted_holding_stream_is_recreated_on_the_active_node() {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn kept_partial_start_survives_a_reload_and_receives_only_the_built_in_subjects() {
     let mut forest = NimsforestFixture::new(1);
     let config = forest.path("forest.yaml");

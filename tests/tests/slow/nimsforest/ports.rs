@@ -92,7 +92,7 @@ fn probe_starts(forest: &mut NimsforestFixture, config: &str) -> Vec<OutsideConn
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn no_nimsforest_port_is_reachable_from_another_host_at_any_moment_of_a_start() {
     let mut forest = NimsforestFixture::new(2);
     let other_program = forest.network.listen(NODE_HOST, (Ipv6Addr::UNSPECIFIED, 0));
@@ -123,7 +123,7 @@ fn no_nimsforest_port_is_reachable_from_another_host_at_any_moment_of_a_start() 
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn random_port_of_a_node_that_admits_remote_clients_opens_only_once_nimsforest_is_operational() {
     let mut forest = NimsforestFixture::new(2);
     let attempts = probe_starts(&mut forest, "listen: { client: \"[::]:4222\" }");
@@ -142,7 +142,7 @@ fn random_port_of_a_node_that_admits_remote_clients_opens_only_once_nimsforest_i
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn plant_local_refuses_nimsforest_unless_its_exposure_is_accepted() {
     let cli = LocalForestCliFixture::new();
     // The command checks that NimsForest's fixed ports are free, and other tests use them on this host.

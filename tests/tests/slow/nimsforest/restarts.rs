@@ -21,17 +21,6 @@ fn single_node_forest() -> NimsforestFixture {
     forest
 }
 
-/// Repeatedly sends `signal` to NimsForest under load, and asserts that it restarts and loses only what it had in memory.
-#[track_caller]
-fn assert_restarts_after_signal(signal: Signal) {
-    let stop = |forest: &NimsforestFixture| process::signal(forest.nodes[0].engine_pid(), signal);
-    assert_restarts_repeatedly(
-        single_node_forest(),
-        NimsforestFixture::assert_only_payments_in_flight_lost,
-        stop,
-    );
-}
-
 /// Repeatedly stops NimsForest with `stop` under load, and then checks the payments with `assert_processed`.
 #[track_caller]
 fn assert_restarts_repeatedly(
@@ -63,19 +52,21 @@ fn assert_restarts_repeatedly(
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
-fn nimsforest_restarts_without_data_loss_after_sigkill() {
-    assert_restarts_after_signal(Signal::KILL);
+#[ignore = "slow: make test-slow"]
+fn nimsforest_loses_only_what_it_had_in_memory_after_sigkill_or_sigterm() {
+    let stop = |forest: &NimsforestFixture| {
+        let signal = if forest.operational_count().is_multiple_of(2) { Signal::TERM } else { Signal::KILL };
+        process::signal(forest.nodes[0].engine_pid(), signal);
+    };
+    assert_restarts_repeatedly(
+        single_node_forest(),
+        NimsforestFixture::assert_only_payments_in_flight_lost,
+        stop,
+    );
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
-fn nimsforest_restarts_without_data_loss_after_sigterm() {
-    assert_restarts_after_signal(Signal::TERM);
-}
-
-#[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn restart_command_waits_for_nimsforest_and_loses_no_messages() {
     assert_restarts_repeatedly(single_node_forest(), NimsforestFixture::assert_no_messages_lost, |forest| {
         let run_count = forest.operational_count();
@@ -89,7 +80,7 @@ fn restart_command_waits_for_nimsforest_and_loses_no_messages() {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn upgrade_command_starts_the_new_nimsforest_and_loses_no_messages() {
     let mut forest = NimsforestFixture::new(1);
     let first = forest.write_wrapper_script("first", &[]);
@@ -110,7 +101,7 @@ fn upgrade_command_starts_the_new_nimsforest_and_loses_no_messages() {
 
 /// The test runs NimsForest without an agent to produce a store on which it can no longer start.
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn agent_repairs_a_store_on_which_nimsforest_cannot_start() {
     let mut forest = NimsforestFixture::new(1);
     let mut node = forest.next_node().prepare();
@@ -158,7 +149,7 @@ fn agent_repairs_a_store_on_which_nimsforest_cannot_start() {
 /// NimsForest cannot be restarted if the standby nats-server, which runs while NimsForest is down, has a different
 /// minor version than the embedded one. The agent reports this.
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn nimsforest_is_not_restarted_if_the_standby_nats_server_differs_from_its_embedded_version() {
     let mut forest = NimsforestFixture::new(1);
     forest.start_node();

@@ -150,7 +150,7 @@ async fn rejection(client: &NatsClient, subject: &str, body: Value) -> (u16, Nat
 }
 
 #[tokio::test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 async fn api_errors_of_the_oldest_and_the_newest_server_are_classified() {
     for binary in [nats::oldest_supported(), nats::server()] {
         let cluster = TestCluster::start_with(&binary).await;
@@ -182,7 +182,7 @@ async fn api_errors_of_the_oldest_and_the_newest_server_are_classified() {
 /// A write that conflicts with one in flight has its own error code. A real server returns it only after a race, so a
 /// client answers in its place.
 #[tokio::test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 async fn lease_write_that_conflicts_with_a_write_in_flight_is_a_mismatch_and_not_an_error() {
     let cluster = TestCluster::start().await;
     let api = cluster.client(1).await;
@@ -199,7 +199,7 @@ async fn lease_write_that_conflicts_with_a_write_in_flight_is_a_mismatch_and_not
 }
 
 #[tokio::test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 async fn jetstream_client_deletes_observer_consumers_moves_stream_leaders_and_scales_replicas() {
     let cluster = TestCluster::start().await;
     let api = cluster.client(1).await;
@@ -289,7 +289,7 @@ async fn jetstream_client_deletes_observer_consumers_moves_stream_leaders_and_sc
 }
 
 #[tokio::test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 async fn leader_election_lease_in_jetstream_has_one_winner_and_survives_stream_leader_death() {
     let mut cluster = TestCluster::start().await;
     let lease_streams =
@@ -365,7 +365,7 @@ async fn leader_election_lease_in_jetstream_has_one_winner_and_survives_stream_l
 }
 
 #[tokio::test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 async fn restarted_nats_server_has_dropped_replicas_removed_in_its_absence_once_it_is_caught_up() {
     let mut cluster = TestCluster::start().await;
     let api = cluster.client(1).await;

@@ -9,7 +9,7 @@ use forest_tests::wait::{round_count, wait_until};
 use super::failover::{HOSTS, three_node_forest, wait_for_active_host, wait_until_replicated};
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn first_instance_on_the_successor_of_a_silent_host_keeps_running() {
     let mut forest = SilentHostFailoverForest::start(&agent_binary());
     // The host that dies in the third round returns with a stale Raft log of RIVER, and the fourth needs it to recover.
@@ -22,7 +22,7 @@ fn first_instance_on_the_successor_of_a_silent_host_keeps_running() {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn agent_that_shuts_down_releases_the_lease_after_nimsforest_has_exited() {
     let (mut forest, first) = three_node_forest();
     forest.wait_until_healthy(HOSTS.len());

@@ -117,7 +117,7 @@ fn forward(public: &str, private: SocketAddr, port: u16) {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn every_client_continues_after_the_loss_of_the_node_that_it_was_connected_to() {
     let cli = LocalForestCliFixture::new();
     apply(&cli, 3, ALL_PROTOCOLS);
@@ -148,7 +148,7 @@ fn every_client_continues_after_the_loss_of_the_node_that_it_was_connected_to() 
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn permissions_and_the_removal_of_a_user_apply_to_mqtt_clients_and_leaf_nodes() {
     let cli = LocalForestCliFixture::new();
     apply(&cli, 1, "");
@@ -186,7 +186,7 @@ fn permissions_and_the_removal_of_a_user_apply_to_mqtt_clients_and_leaf_nodes() 
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn leaf_node_with_its_own_jetstream_mirrors_a_stream_of_the_forest() {
     let cli = LocalForestCliFixture::new();
     apply(&cli, 1, "leafnodes: true");
@@ -209,7 +209,7 @@ fn leaf_node_with_its_own_jetstream_mirrors_a_stream_of_the_forest() {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn mqtt_state_gets_three_replicas_when_the_forest_grows_and_outlives_the_first_node() {
     for engine in [nats::server(), nats::oldest_supported()] {
         let mut cli = LocalForestCliFixture::new();
@@ -233,7 +233,7 @@ fn mqtt_state_gets_three_replicas_when_the_forest_grows_and_outlives_the_first_n
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn clients_connect_through_nat_with_the_certificate_of_the_forest_and_then_with_a_supplied_one() {
     let cli = LocalForestCliFixture::new();
     let public = format!("127.0.{}.{}", rand::random_range(2..=254), rand::random_range(2..=254));
@@ -305,7 +305,7 @@ fn clients_connect_through_nat_with_the_certificate_of_the_forest_and_then_with_
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn iot_hub_example_passes_mqtt_messages_between_its_users() {
     let cli = LocalForestCliFixture::new();
     let spec = include_str!("../../../../examples/iot-hub.yaml").replace("name: iot", "name: grove");
@@ -321,7 +321,7 @@ fn iot_hub_example_passes_mqtt_messages_between_its_users() {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn port_that_another_program_takes_disables_only_its_own_protocol_until_it_is_free() {
     let cli = LocalForestCliFixture::new();
     apply(&cli, 1, ALL_PROTOCOLS);

@@ -88,7 +88,7 @@ fn forge_operator_changes(share: &AttackedShare, attacker: &Value) {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn revoke_locks_out_an_attacker_who_rewrote_the_share_and_no_acknowledged_message_is_lost() {
     let (cli, share) = three_node_forest();
     fs::write(share.0.join("secrets/elm.signed.json"), "{}").unwrap();
@@ -160,7 +160,7 @@ fn revoke_locks_out_an_attacker_who_rewrote_the_share_and_no_acknowledged_messag
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn revoke_replaces_the_credentials_but_keeps_the_only_copy_of_a_stream_until_the_loss_is_accepted() {
     let (cli, share) = three_node_forest();
     let placement =
@@ -186,7 +186,7 @@ fn revoke_replaces_the_credentials_but_keeps_the_only_copy_of_a_stream_until_the
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn revoke_restores_the_quorum_if_the_attacker_has_taken_half_of_the_votes() {
     let (cli, share) = three_node_forest();
     let monitor = cli.addresses("grove", 8222)[0];
@@ -209,7 +209,7 @@ fn revoke_restores_the_quorum_if_the_attacker_has_taken_half_of_the_votes() {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn revoke_signs_no_user_of_a_replayed_document_after_the_nodes_have_deleted_theirs() {
     let (cli, share) = three_node_forest();
     add_user(&cli, "former");
@@ -237,7 +237,7 @@ fn revoke_signs_no_user_of_a_replayed_document_after_the_nodes_have_deleted_thei
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn revoke_removes_a_voter_whose_name_is_not_a_node_id() {
     let (cli, share) = three_node_forest();
     let monitor = cli.addresses("grove", 8222)[0];
@@ -261,7 +261,7 @@ fn revoke_removes_a_voter_whose_name_is_not_a_node_id() {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn health_check_reports_a_route_to_a_non_member_until_it_closes() {
     let cli = LocalForestCliFixture::new();
     cli.run_ok(&["plant", "local", "small", "--name", "grove"]);

@@ -17,7 +17,7 @@ use crate::common::ssh::{
 const SURVIVORS: [&str; 2] = ["grove-node-1", "grove-node-2"];
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn revoke_deletes_the_share_account_and_the_cloud_server_although_the_forest_record_is_forged() {
     let (cloud, cli) = cloud_with_backing(CloudServerSimulationMode::Machine);
     run_command(&mut cli.plant_command(&nats::server(), &["medium", "--name", "grove"])).assert_exit_code(0);
@@ -58,7 +58,7 @@ fn revoke_deletes_the_share_account_and_the_cloud_server_although_the_forest_rec
 
 /// The operator confirms without having disconnected the machine, so its server keeps running and its routes are open.
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn revoke_waits_for_the_operator_to_end_share_access_and_removes_a_node_that_still_runs() {
     let machines = machines_with_share(3);
     let _ = run_plant(&machines, "plant ssh root@m1 root@m2 root@m3 --name grove --json --yes")
@@ -93,7 +93,7 @@ fn revoke_waits_for_the_operator_to_end_share_access_and_removes_a_node_that_sti
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn revoke_locks_the_active_nimsforest_node_out_with_the_firewall() {
     let machines = machines_with_share(3);
     let line = format!(
@@ -142,7 +142,7 @@ fn revoke_locks_the_active_nimsforest_node_out_with_the_firewall() {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn operator_keys_are_pinned_on_the_providers_machines_although_the_forest_record_is_forged() {
     let machines = machines_with_share(1);
     let _ = run_plant(&machines, "plant ssh root@m1 --name grove --json --yes").assert_exit_code(0);

@@ -9,7 +9,7 @@ use crate::common::cli_host::planned_subjects;
 use crate::common::ssh::{machines_with_share, run_morpheus};
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn changed_machine_list_adds_and_replaces_nodes_and_the_stored_spec_follows() {
     let machines = machines_with_share(3);
     let apply = |list: &str, flags: &str| {

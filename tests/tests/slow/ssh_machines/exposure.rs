@@ -9,7 +9,7 @@ use forest_tests::wait::{wait_for_value, wait_until};
 use crate::common::ssh::{machines_with_share, retry_until_success, run_morpheus, run_plant};
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn ingress_server_runs_as_its_own_user_without_access_to_the_store_and_limits_its_clients() {
     let machines = machines_with_share(1);
     let _ = run_plant(&machines, "plant ssh root@m1 --name grove --yes").assert_exit_code(0);
@@ -51,7 +51,7 @@ fn ingress_server_runs_as_its_own_user_without_access_to_the_store_and_limits_it
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn morpheus_queries_the_monitoring_port_of_a_default_forest_and_does_without_it_if_it_is_closed() {
     let machines = machines_with_share(2);
     let _ = run_plant(&machines, "plant ssh root@m1 --name grove --yes").assert_exit_code(0);

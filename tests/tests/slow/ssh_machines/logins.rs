@@ -18,7 +18,7 @@ const INTERACTIVE_SSH_OPTIONS: &str = "Host *\n  RequestTTY force\n  RemoteComma
                                        ControlPersist 10m\n  LogLevel QUIET\n  LocalForward 7001 localhost:1";
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn forest_is_managed_with_one_login_per_command_through_sudo_tcsh_and_startup_files_that_print() {
     let machines = machines_with_share(2);
     machines.add_user(1, "ops", 4001, "/usr/bin/tcsh");
@@ -60,7 +60,7 @@ fn forest_is_managed_with_one_login_per_command_through_sudo_tcsh_and_startup_fi
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn unusable_machine_is_refused_with_the_cause_and_a_dry_run_changes_nothing() {
     let machines = machines_with_share(2);
     let refusal = |machine: &str| {

@@ -40,7 +40,7 @@ fn change_address(machines: &SimulatedSshMachines, n: usize) -> Ipv6Addr {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn forest_behind_a_jump_host_is_planted_and_monitored_through_ssh() {
     let machines = machines_with_share(3);
     let [first, second] = [2, 3].map(|host| machines.network.address(host));
@@ -83,7 +83,7 @@ fn forest_behind_a_jump_host_is_planted_and_monitored_through_ssh() {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn virtual_machines_on_one_ssh_address_and_with_the_same_nat_address_use_their_second_network() {
     let machines = machines_with_share(3);
     let gateway = machines.network.address(0x99);
@@ -124,7 +124,7 @@ ip addr add 10.0.2.15/24 dev nat; ip route add default via 10.0.2.2";
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn machine_stays_manageable_after_its_address_changes_and_another_machine_is_never_taken_for_it() {
     let machines = machines_with_share(3);
     // The direct path does not depend on port forwarding.

@@ -52,7 +52,7 @@ fn count_orders(machines: &SimulatedSshMachines) -> u64 {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn repair_after_a_reinstall_uses_the_members_own_store_and_never_silently_starts_an_empty_one() {
     let mut machines = machines_with_share(3);
     let _ = run_plant(&machines, "plant ssh root@m1 root@m2 root@m3 --name grove --yes").assert_exit_code(0);
@@ -89,7 +89,7 @@ fn repair_after_a_reinstall_uses_the_members_own_store_and_never_silently_starts
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn repair_of_a_single_node_keeps_manual_settings_and_finds_its_store_on_another_volume() {
     let mut machines = machines_with_share(1);
     let plant = "plant ssh root@m1 --name birch --yes";

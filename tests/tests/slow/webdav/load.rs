@@ -14,7 +14,7 @@ const WRITERS: usize = 8;
 const UPDATES: usize = 40;
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn sixteen_concurrent_registry_writers_over_webdav_and_file_system_lose_no_update() {
     run_concurrent_writers(ApacheOptions::default(), WRITERS, UPDATES);
 }
@@ -26,7 +26,7 @@ const START_STATES: [InitialRegistryState; 2] =
 /// Other writers update the registry through the file system before and after the WebDAV update that has a fault
 /// injected.
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn webdav_registry_update_tolerates_one_injected_fault_at_any_http_request() {
     let apache = ApacheServer::start(ApacheOptions::default());
     let client = Arc::new(apache.client());

@@ -168,7 +168,7 @@ fn contend(server_kind: WebDavImplementation, server: &WebDavServer, updates: us
 
 /// lighttpd and nginx require a trailing slash when a WebDAV MOVE is applied to a directory.
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn registry_on_lighttpd_or_nginx_webdav_loses_no_concurrent_update() {
     for (server_kind, honors_conditions) in
         [(WebDavImplementation::Lighttpd, true), (WebDavImplementation::Nginx, false)]
@@ -182,7 +182,7 @@ fn registry_on_lighttpd_or_nginx_webdav_loses_no_concurrent_update() {
 
 /// With its cache enabled, rclone shows a file that a node created only after five minutes.
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn registry_file_hidden_by_a_stale_webdav_server_cache_is_not_overwritten() {
     let server = WebDavServer::start(WebDavImplementation::RcloneWithCache);
     let backend = server.backend("registry.json");
@@ -205,7 +205,7 @@ fn registry_file_hidden_by_a_stale_webdav_server_cache_is_not_overwritten() {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn webdav_server_compatibility_table_in_the_docs_matches_observed_behaviour() {
     let mut failed = Vec::new();
     let mut table = String::from(

@@ -18,7 +18,7 @@ use crate::common::cluster::TestForest;
 use crate::common::streams::replicated_stream_config;
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn node_leaves_the_cluster_without_data_loss_despite_random_process_kills() {
     run_rounds("leave with random kills", (3, 30), |seed, server| {
         let mut random = StdRng::seed_from_u64(seed);

@@ -15,7 +15,7 @@ const MESSAGES: u64 = 500;
 
 /// Versions of nats-server before 2.15 have no `META.RESCUE` API for recovering from a lost quorum.
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn lost_quorum_recovery_is_refused_without_changes_on_the_oldest_supported_nats_server() {
     let mut forest = TestForest::with_healthy_nodes(&nats::oldest_supported(), 2);
     let founder = forest.cluster_record().founder;
@@ -32,7 +32,7 @@ fn lost_quorum_recovery_is_refused_without_changes_on_the_oldest_supported_nats_
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn two_node_cluster_recovers_lost_quorum_after_the_first_node_and_its_quorum_witness_die() {
     let server = nats::server();
     let mut forest = TestForest::with_healthy_nodes(&server, 2);

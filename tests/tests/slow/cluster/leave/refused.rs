@@ -24,7 +24,7 @@ fn entry_count(forest: &TestForest) -> usize {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn last_node_can_leave_a_cluster_that_still_has_streams_only_if_their_loss_is_accepted() {
     let mut forest = TestForest::with_healthy_nodes(&nats::server(), 1);
     let client = BlockingJetStreamTestClient::connect(&forest.client_addresses());
@@ -48,7 +48,7 @@ fn last_node_can_leave_a_cluster_that_still_has_streams_only_if_their_loss_is_ac
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn node_may_not_leave_the_cluster_if_that_would_break_quorum() {
     let mut forest = TestForest::with_healthy_nodes(&nats::server(), 3);
     assert_eq!(run_expecting_error(&forest, 0, &["forget", "grove-node-2"])["reason"], "node_alive");
@@ -73,7 +73,7 @@ fn node_may_not_leave_the_cluster_if_that_would_break_quorum() {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn node_may_not_leave_the_cluster_if_no_other_node_has_space_for_its_stream() {
     let mut forest = TestForest::with_healthy_nodes(&nats::server(), 2);
     let client = BlockingJetStreamTestClient::connect(&forest.client_addresses());

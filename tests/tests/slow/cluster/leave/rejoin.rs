@@ -54,7 +54,7 @@ impl TestForest {
 /// The meta group rejects a server for five minutes after a peer-remove. The node must not report healthy during that
 /// time.
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn rejoining_node_reports_not_member_while_the_meta_group_rejects_it_after_peer_remove() {
     let mut forest = TestForest::with_healthy_nodes(&nats::server(), 2);
     forest.leave_and_rejoin(1);
@@ -63,7 +63,7 @@ fn rejoining_node_reports_not_member_while_the_meta_group_rejects_it_after_peer_
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn node_rejoins_the_cluster_after_leaving_gracefully_and_after_being_removed_as_dead() {
     let mut forest = TestForest::with_healthy_nodes(&nats::server(), 2);
     let client = BlockingJetStreamTestClient::connect(&[forest.nodes[0].client_address()]);

@@ -19,13 +19,13 @@ const MAX_PAYLOAD_BYTES: usize = 1 << 20;
 const ONE_HOUR_NANOS: u64 = 3_600_000_000_000;
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn awkward_streams_are_restored_on_the_newest_server() {
     check_all(nats::server());
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn awkward_streams_are_restored_on_the_oldest_supported_server() {
     check_all(nats::oldest_supported());
 }

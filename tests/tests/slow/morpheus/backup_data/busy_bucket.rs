@@ -52,19 +52,19 @@ fn overwrite_keys(addresses: &[SocketAddr], acknowledged: &Weak<AtomicU64>) {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn busy_bucket_keeps_every_key_although_a_plain_snapshot_of_the_newest_server_does_not() {
     back_up_busy_bucket(nats::server(), 1, true);
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn busy_bucket_keeps_every_key_on_the_oldest_supported_server() {
     back_up_busy_bucket(nats::oldest_supported(), 1, false);
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn busy_bucket_with_history_has_no_key_with_only_an_outdated_revision() {
     back_up_busy_bucket(nats::server(), 2, false);
 }

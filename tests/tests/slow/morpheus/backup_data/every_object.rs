@@ -24,13 +24,13 @@ struct TrafficRecord {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn every_kind_of_object_is_restored_on_the_newest_server() {
     back_up_destroy_and_restore(nats::server(), &[]);
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn every_kind_of_object_except_memory_streams_is_restored_on_the_oldest_supported_server() {
     back_up_destroy_and_restore(nats::oldest_supported(), &["CACHE", "SCRATCH"]);
 }

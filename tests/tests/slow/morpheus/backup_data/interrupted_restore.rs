@@ -15,20 +15,20 @@ const MESSAGES: usize = 1_000;
 const RESTORE: [&str; 5] = ["backup", "restore", "grove", "--from", "latest"];
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn interrupted_restore_resumes_on_the_newest_server() {
     interrupt_and_resume(nats::server(), &json!({"num_replicas": 3}));
 }
 
 /// The server stores a memory stream message by message, and keeps the part that has arrived.
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn interrupted_restore_of_a_memory_stream_resumes() {
     interrupt_and_resume(nats::server(), &json!({"num_replicas": 1, "storage": "memory"}));
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
+#[ignore = "slow: make test-slow"]
 fn interrupted_restore_resumes_on_the_oldest_supported_server() {
     interrupt_and_resume(nats::oldest_supported(), &json!({"num_replicas": 3}));
 }

@@ -196,7 +196,7 @@ impl Reconciler {
             // Ports without a password may be open, so this cannot wait for a pass, which may hang on the share. The
             // agent's own changes arrive here too, and end with one check that finds the table in sync.
             HostChange::AgentFirewallTable => {
-                self.steps.request_check(ReconcileStepName::Firewall, &self.observed)
+                self.steps.request_check(ReconcileStepName::Firewall, &self.observed);
             }
             // Another table cannot open a port, so the next periodic pass is early enough. A check at this moment would
             // report the half-loaded rules of a firewall that is reloading as a conflict.

@@ -158,7 +158,7 @@ impl ServerConfigStep {
         for name in stored.into_keys().filter(is_released) {
             if document.has_engine_variable(name) {
                 summary.notes.push(format!(
-                    "the server options no longer use {name}, but it is kept because the engines may; delete it with \
+                    "the server options no longer use {name}, but it is kept as a variable of the engines; delete it with \
                      `morpheus env {} --unset {name}`",
                     document.forest
                 ));

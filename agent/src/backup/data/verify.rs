@@ -1,8 +1,10 @@
 //! Proves that snapshots can be restored, by restoring each into a temporary server and comparing the result.
 //!
-//! The server holds one stream at a time. So it needs space only for the largest, and no mirror or source adds messages.
+//! The server holds one stream at a time. So it needs space only for the largest and for a snapshot of it, and no mirror
+//! or source adds messages.
 
-use std::io;
+use std::fs::File;
+use std::io::{self, Seek as _, Write as _};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::sync::Arc;
@@ -22,6 +24,7 @@ use super::transfer::{SnapshotDownload, SnapshotRequestOptions};
 use super::{ProgressCallback, SnapshotError, SnapshotSource, StreamBackupRecord};
 use crate::engine_dir::EngineOwnedDir;
 use crate::fault::Fault;
+use crate::nats::client::NatsClient;
 
 const ACCOUNT: &str = "verify";
 
@@ -63,7 +66,7 @@ pub async fn verify_snapshots(
     let restorer = StreamRestorer { nats: &nats, agent: None, source, progress, cancel: &cancel };
     let mut results = Vec::new();
     for record in records {
-        let result = verify_snapshot(&restorer, record).await;
+        let result = verify_snapshot(&restorer, record, dir.path()).await;
         results.push(SnapshotVerification {
             name: record.name.clone(),
             messages: result.as_ref().copied().unwrap_or_default(),
@@ -80,6 +83,7 @@ pub async fn verify_snapshots(
 async fn verify_snapshot(
     restorer: &StreamRestorer<'_>,
     record: &StreamBackupRecord,
+    scratch_dir: &Path,
 ) -> Result<u64, SnapshotError> {
     let server = restorer.nats.client().server_info();
     if let Some(problem) =
@@ -102,8 +106,7 @@ async fn verify_snapshot(
             record.contents.bytes,
         );
         let stored = FrameReader::new(SnapshotFile(restorer.source.open(&record.name)?));
-        let served =
-            SnapshotDownload::start(restorer.nats, &record.name, SnapshotRequestOptions::default()).await?;
+        let served = SnapshotFile(download_snapshot(restorer.nats, &record.name, scratch_dir).await?);
         let equal_messages = compare_messages(stored, FrameReader::new(served), meter).await?;
         // A snapshot that has more messages than its stream's limits allow is trimmed after the restore.
         let info = restorer.nats.fetch_info(&record.name, None).await?;
@@ -115,6 +118,21 @@ async fn verify_snapshot(
         }
     }
     Ok(restored.messages)
+}
+
+/// Returns an unnamed file in `dir` with a snapshot of `stream`. The server gives up on a reader that pauses for five
+/// seconds, so the snapshot cannot be read at the pace of the backup.
+async fn download_snapshot(nats: &NatsClient, stream: &str, dir: &Path) -> Result<File, SnapshotError> {
+    let mut file = tempfile::tempfile_in(dir)?;
+    let mut download = SnapshotDownload::start(nats, stream, SnapshotRequestOptions::default()).await?;
+    loop {
+        let chunk = download.next_chunk().await?;
+        if chunk.is_empty() {
+            file.rewind()?;
+            return Ok(file);
+        }
+        file.write_all(&chunk)?;
+    }
 }
 
 /// Checks that each message in the archive `served` equals the one with its sequence in `stored`, and returns their

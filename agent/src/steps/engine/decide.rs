@@ -362,7 +362,7 @@ fn decide_process(
 fn restart_needed_fault(pid: u32) -> Fault {
     let message = format!(
         "the engine (pid {pid}) needs a restart: node_id, listen or engine (including its environment \
-         variables and files) changed in agent.yaml since it started"
+         variables and files) changed since it started"
     );
     Fault::new(Reason::EngineRestartNeeded, message)
 }

@@ -48,7 +48,7 @@ pub struct VerifyBackupArgs {
     /// Check the key, the signature and the checksums of all files, but restore nothing (required on macOS and Android)
     #[arg(long, conflicts_with_all = ["scratch_dir", "engine_binary", "agent_binary"])]
     pub checksums_only: bool,
-    /// Directory for the temporary server's store, with room for the largest stream (default: your cache directory)
+    /// Directory for the temporary server's store, with room for twice the largest stream (default: your cache directory)
     #[arg(long, value_name = "DIR")]
     pub scratch_dir: Option<PathBuf>,
     /// Path of nats-server (default: from the configuration, then in PATH; otherwise morpheus offers to download it)

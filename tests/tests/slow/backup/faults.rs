@@ -2,13 +2,14 @@
 
 use std::fs;
 use std::path::Path;
+use std::time::Duration;
 
 use forest_core::backup::SnapshotFileKind;
 use forest_tests::client::BlockingJetStreamTestClient;
 use forest_tests::command::RunningCommand;
 use forest_tests::disk::SizeLimitedTmpfs;
 use forest_tests::process::{is_running, signal};
-use forest_tests::wait::{wait_for_value, wait_until};
+use forest_tests::wait::{sleep_before_fault, wait_for_value, wait_until};
 use rustix::process::Signal;
 
 use super::{listed_backups, repository_path};
@@ -141,4 +142,35 @@ fn verify_finds_damage_in_every_kind_of_file_and_a_full_backup_replaces_it() {
     assert_eq!(stored_message_count(&client, "orders"), 5);
     cli.run_ok(&["backup", "create", "grove", "--to", dir, "--full"]);
     cli.run_ok(&verify);
+}
+
+#[test]
+#[ignore = "slow: make test-slow"]
+fn intact_backup_is_verified_although_its_source_pauses_in_both_passes() {
+    let cli = LocalForestCliFixture::new();
+    cli.run_ok(&["plant", "local", "small", "--name", "grove"]);
+    add_large_messages(
+        &BlockingJetStreamTestClient::connect(&cli.addresses("grove", 4222)),
+        "orders",
+        1,
+        120,
+    );
+    let created = cli.run_ok(&["backup", "create", "grove"]);
+    let size = snapshot_file(&created, "orders", SnapshotFileKind::Archive).metadata().unwrap().len();
+
+    let verify = cli.start(&["backup", "verify", "grove"]);
+    // morpheus sends the file to the agent twice: for the restore, and for the comparison.
+    for offset in [size / 4, size + size / 4] {
+        wait_until("morpheus has sent a part of the file", || {
+            let counters = fs::read_to_string(format!("/proc/{}/io", verify.id())).ok()?;
+            let sent: u64 = counters.lines().find_map(|line| line.strip_prefix("wchar: "))?.parse().ok()?;
+            (sent > offset).then_some(())
+        });
+        signal(verify.id(), Signal::STOP);
+        sleep_before_fault(Duration::from_secs(8));
+        signal(verify.id(), Signal::CONT);
+    }
+
+    let output = verify.wait_with_output();
+    assert!(output.status.success(), "{output:?}");
 }

@@ -14,8 +14,8 @@ use super::frames::{ChunkSink, ChunkSource, FrameReader, FrameWriter};
 use super::varint::{MAX_VARINT_BYTES, put_signed, put_unsigned, take_signed, take_unsigned};
 use crate::backup::data::{SnapshotError, StreamBackupRecord};
 
-const MAGIC: &[u8] = b"NATSARC1";
-const MAX_ENTRY_HEADER_BYTES: usize = 5 * MAX_VARINT_BYTES;
+pub const MAGIC: &[u8] = b"NATSARC1";
+pub const MAX_ENTRY_HEADER_BYTES: usize = 5 * MAX_VARINT_BYTES;
 
 /// The numbers that start an entry, with the lengths turned into offsets within the entry.
 struct ArchiveEntryHeader {
@@ -42,6 +42,11 @@ impl ArchiveEntryHeader {
         let end = payload_start.checked_add(payload_bytes)?;
         Some(Self { seq, time_nanos, subject_start, headers_start, payload_start, end })
     }
+}
+
+/// Returns the size in bytes of the entry with which `bytes` starts, or `None` if its header is incomplete.
+pub fn entry_bytes(bytes: &[u8]) -> Option<usize> {
+    ArchiveEntryHeader::parse(bytes).map(|header| header.end)
 }
 
 /// Skips everything before the first message.

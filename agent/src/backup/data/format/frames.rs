@@ -240,7 +240,8 @@ impl<K: ChunkSink> FrameWriter<K> {
         self.sink.write_chunk(encoded).await
     }
 
-    async fn flush(&mut self) -> Result<(), SnapshotError> {
+    /// Ends the current frame.
+    pub async fn flush(&mut self) -> Result<(), SnapshotError> {
         self.encoder.flush()?;
         self.send_encoded().await
     }

@@ -18,10 +18,12 @@ use crate::backup::data::progress::TransferMeter;
 use crate::backup::data::record::ConsumerBackupRecord;
 use crate::backup::data::{ProgressCallback, SnapshotError, SnapshotSource, StreamBackupRecord};
 
-/// Uncompressed bytes in a frame whose messages the server may sync one by one. It accepts the next chunk only after it
+/// Maximum number of messages in a frame if the server may sync them one by one. It accepts the next chunk only after it
 /// has stored the previous frame, and aborts a restore that accepts nothing for five seconds (`processStreamRestore` in
-/// its source). These are at most a few hundred messages, so that a sync may take over 10 ms.
-const SYNCED_FRAME_BYTES: usize = 8 << 10;
+/// its source). This allows 150 ms for a sync.
+const SYNCED_FRAME_MESSAGES: u64 = 32;
+/// Uncompressed bytes in a frame of a store import, which prepares and sends its frames on the same thread.
+const IMPORT_FRAME_BYTES: usize = 64 << 10;
 
 /// Returns the format in which to send the snapshot `record` to a server with `max_payload_bytes`.
 pub fn select_format(record: &StreamBackupRecord, max_payload_bytes: u64) -> SnapshotFormat {
@@ -45,8 +47,7 @@ pub async fn send_snapshot(
 ) -> Result<(), SnapshotError> {
     let mut reader = FrameReader::new(SnapshotFile(source.open(&restored.name)?));
     let may_sync_messages = restored.format == SnapshotFormat::Archive && !restored.is_in_memory();
-    let mut frames =
-        FrameWriter::new(sink, if may_sync_messages { SYNCED_FRAME_BYTES } else { DEFAULT_FRAME_BYTES });
+    let mut frames = FrameWriter::new(sink, DEFAULT_FRAME_BYTES);
     if stored_format == SnapshotFormat::StoreFiles {
         store_files::copy_messages(&restored.name, reader, &mut frames, on_message).await?;
         store_files::write_consumers_and_end(&mut frames, restored).await?;
@@ -54,10 +55,14 @@ pub async fn send_snapshot(
     }
     archive::skip_preamble(&mut reader).await?;
     let mut writer = SnapshotWriter::start(frames, restored).await?;
-    while let Some((message, length)) = archive::peek_message(&mut reader).await? {
+    for count in 1.. {
+        let Some((message, length)) = archive::peek_message(&mut reader).await? else { break };
         on_message(&message);
         writer.write_message(&message).await?;
         reader.skip(length);
+        if may_sync_messages && count % SYNCED_FRAME_MESSAGES == 0 {
+            writer.frames.flush().await?;
+        }
     }
     reader.finish().await?;
     writer.finish(restored).await.map(drop)
@@ -67,14 +72,28 @@ pub async fn send_snapshot(
 pub async fn send_unchanged(snapshot: impl Read, sink: impl ChunkSink) -> Result<(), SnapshotError> {
     // This reader verifies the frames' checksums.
     let mut decoder = minlz::Reader::new(snapshot);
-    let mut frames = FrameWriter::new(sink, SYNCED_FRAME_BYTES);
-    let mut content = vec![0; SYNCED_FRAME_BYTES];
-    loop {
-        match decoder.read(&mut content)? {
-            0 => return frames.finish().await.map(drop),
-            length => frames.write(&content[..length]).await?,
+    let mut fill = |buffer: &mut Vec<u8>, length: usize| {
+        decoder.by_ref().take(length.saturating_sub(buffer.len()) as u64).read_to_end(buffer)
+    };
+    let mut frames = FrameWriter::new(sink, IMPORT_FRAME_BYTES);
+    let mut buffer = Vec::new();
+    fill(&mut buffer, archive::MAGIC.len())?;
+    let is_archive = buffer == archive::MAGIC;
+    frames.write(&std::mem::take(&mut buffer)).await?;
+    for count in 1.. {
+        fill(&mut buffer, archive::MAX_ENTRY_HEADER_BYTES)?;
+        if buffer.is_empty() {
+            break;
+        }
+        // An archive is copied entry by entry, so that its messages can be counted.
+        let length = archive::entry_bytes(&buffer).filter(|_| is_archive).unwrap_or(IMPORT_FRAME_BYTES);
+        fill(&mut buffer, length)?;
+        frames.write(buffer.drain(..length.min(buffer.len())).as_slice()).await?;
+        if count % SYNCED_FRAME_MESSAGES == 0 {
+            frames.flush().await?;
         }
     }
+    frames.finish().await.map(drop)
 }
 
 /// Reads a whole snapshot, and fails if it cannot be decrypted or is damaged.
@@ -87,4 +106,27 @@ pub async fn check_readable(
         TransferMeter::start(progress, &record.name, TransferStage::Checking, record.contents.bytes);
     let sink = SnapshotFile(std::io::sink());
     send_snapshot(source, record.format, record, sink, |message| meter.advance(record_bytes(message))).await
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn archive_of_tiny_messages_is_sent_unchanged_with_few_messages_in_each_frame() {
+        // The entry has the subject "s", the sequence 1 and the payload "p".
+        let content = [archive::MAGIC, &b"\x01\x00\x01\x00\x01sp".repeat(100)].concat();
+        let mut snapshot = FrameWriter::new(SnapshotFile(Vec::new()), DEFAULT_FRAME_BYTES);
+        snapshot.write(&content).await.unwrap();
+        let mut frames: Vec<Bytes> = Vec::new();
+
+        send_unchanged(&snapshot.finish().await.unwrap().0[..], &mut frames).await.unwrap();
+
+        assert_eq!(frames.len(), 4);
+        let mut sent = Vec::new();
+        minlz::Reader::new(&frames.concat()[..]).read_to_end(&mut sent).unwrap();
+        assert_eq!(sent, content);
+    }
 }

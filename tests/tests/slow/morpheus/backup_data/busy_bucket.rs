@@ -9,7 +9,7 @@ use std::sync::{Arc, Weak};
 use forest_tests::client::{BlockingJetStreamTestClient, retry};
 use forest_tests::nats;
 use forest_tests::plain_snapshot::{restore_plain_snapshot, take_plain_snapshot};
-use forest_tests::wait::wait_until;
+use forest_tests::wait::{round_count, wait_until};
 use futures::future::join_all;
 use serde_json::json;
 
@@ -18,7 +18,6 @@ use super::{cli_with_engine, create_stream, plant, read_messages, request};
 const STREAM: &str = "KV_busy";
 const KEYS: u64 = 3_000;
 const VALUE_BYTES: usize = 10_000;
-const BACKUPS: usize = 10;
 const CONCURRENT_WRITES: u64 = 20;
 
 /// Returns the key of the write with this number. Every key is written once at first. After that, the keys are
@@ -92,7 +91,7 @@ fn back_up_busy_bucket(engine: PathBuf, history: u64, plain_snapshot_loses_keys:
         });
     }
     let mut backups = Vec::new();
-    for _ in 0..BACKUPS {
+    for _ in 0..round_count(2, 10) {
         let writes_before = acknowledged.load(Ordering::SeqCst);
         let backup = cli.run_ok(&["backup", "create", "grove"]);
         backups.push((backup["backup"]["id"].as_str().unwrap().to_owned(), writes_before));

@@ -130,16 +130,18 @@ async fn message_block_with_a_flipped_bit_is_refused() {
 }
 
 #[tokio::test]
-async fn each_chunk_of_a_highly_compressed_snapshot_adds_one_small_frame() {
-    let content = b"orders.new ".repeat(5_000);
-    let mut chunks: Vec<Bytes> = Vec::new();
+async fn imported_snapshot_is_sent_unchanged_in_frames_of_at_most_32_messages_and_64_kib() {
+    // The entry has the subject "s", the sequence 1 and the payload "p".
+    let archive = [archive::MAGIC, &b"\x01\x00\x01\x00\x01sp".repeat(100)].concat();
+    let store_files = b"orders.new ".repeat(15_000);
+    for (content, frame_count) in [(archive, 4), (store_files, 3)] {
+        let mut chunks: Vec<Bytes> = Vec::new();
 
-    send_unchanged(compress(&content).as_slice(), &mut chunks).await.unwrap();
+        send_unchanged(compress(&content).as_slice(), &mut chunks).await.unwrap();
 
-    for count in 1..=chunks.len() {
-        assert!(decompress(&chunks[..count].concat()).len() <= count * 8192);
+        assert_eq!(chunks.len(), frame_count);
+        assert_eq!(decompress(&chunks.concat()), content);
     }
-    assert_eq!(decompress(&chunks.concat()), content);
 }
 
 proptest! {

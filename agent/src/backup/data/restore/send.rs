@@ -107,26 +107,3 @@ pub async fn check_readable(
     let sink = SnapshotFile(std::io::sink());
     send_snapshot(source, record.format, record, sink, |message| meter.advance(record_bytes(message))).await
 }
-
-#[cfg(test)]
-mod tests {
-    use bytes::Bytes;
-
-    use super::*;
-
-    #[tokio::test]
-    async fn archive_of_tiny_messages_is_sent_unchanged_with_few_messages_in_each_frame() {
-        // The entry has the subject "s", the sequence 1 and the payload "p".
-        let content = [archive::MAGIC, &b"\x01\x00\x01\x00\x01sp".repeat(100)].concat();
-        let mut snapshot = FrameWriter::new(SnapshotFile(Vec::new()), DEFAULT_FRAME_BYTES);
-        snapshot.write(&content).await.unwrap();
-        let mut frames: Vec<Bytes> = Vec::new();
-
-        send_unchanged(&snapshot.finish().await.unwrap().0[..], &mut frames).await.unwrap();
-
-        assert_eq!(frames.len(), 4);
-        let mut sent = Vec::new();
-        minlz::Reader::new(&frames.concat()[..]).read_to_end(&mut sent).unwrap();
-        assert_eq!(sent, content);
-    }
-}

@@ -14,9 +14,10 @@ pub(crate) fn write_fake_engine(path: &Path, body: &str) {
     executables::write_script(path, &text);
 }
 
-/// Copies the real nats-server to `path`.
+/// Replaces the script at `path` with one that runs the real nats-server. A copy of the server would not do: a shell that
+/// has just been started for the old script could open it, and interpret the binary.
 pub(crate) fn install_real_engine(path: &Path) {
-    executables::copy_executable(&nats::server(), path);
+    executables::write_script(path, &format!("#!/bin/sh\nexec '{}' \"$@\"\n", nats::server().display()));
 }
 
 /// Starts a node with a private engine binary, which `prepare` writes. Returns the node and the binary's path.

@@ -10,6 +10,7 @@ use forest_tests::{executables, nats, process};
 use rustix::process::Signal;
 use serde_json::Value;
 
+use crate::common::faulty_engine::install_real_engine;
 use crate::common::incompatible::assert_explains_unsupported;
 use crate::common::streams::{MESSAGE_COUNT, create_compressed_orders, orders_message_count};
 
@@ -89,7 +90,7 @@ fn agent_reports_an_outdated_nats_server_binary_and_recovers_when_it_is_replaced
     let check = grove.wait_for_reason("engine:process", "engine_unsupported");
     assert_explains_unsupported(&check["output"]);
 
-    executables::copy_executable(&nats::server(), &engine);
+    install_real_engine(&engine);
     grove.wait_until_healthy();
     assert_eq!(grove.agent_pid(), agent);
     assert_eq!(grove.stop(), Some(0));
@@ -107,7 +108,7 @@ fn agent_reports_an_outdated_quorum_witness_binary_and_recovers_when_it_is_repla
     let check = grove.wait_for_reason("nats:jetstream", "engine_unsupported");
     assert_explains_unsupported(&check["output"]);
 
-    executables::copy_executable(&nats::server(), &witness);
+    install_real_engine(&witness);
     grove.wait_until_healthy();
     assert_eq!(grove.stop(), Some(0));
 }

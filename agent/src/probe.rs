@@ -7,11 +7,13 @@
 pub(crate) mod engine;
 mod local_clients;
 mod local_servers;
+mod member_lag;
 mod nimsforest;
 mod peer_connection;
 mod peers;
 mod schedule;
 mod source_mismatch;
+mod stalls;
 mod unreachable_peers;
 
 use std::sync::Arc;
@@ -37,8 +39,10 @@ use crate::stream_inventory::{LocalServerConnections, StreamHealthReceiver, Stre
 use crate::supervisor::ChildProcessStatus;
 use engine::{EngineHealthProber, EngineProbeAddresses};
 use local_clients::EngineClientCounter;
+use member_lag::MemberLagTracker;
 use peers::PeerReachabilityTracker;
 use schedule::{ClusterMembershipFingerprint, MIN_PROBE_INTERVAL, fast_probe_interval, min_probe_pause};
+use stalls::ServerStallMonitor;
 use unreachable_peers::UnreachablePeerCache;
 
 /// Timeout of a single request in a health probe.
@@ -68,7 +72,7 @@ pub async fn run(
     };
     let mut fast_probes = 0;
     let mut previous_trigger = ClusterMembershipFingerprint::default();
-    let mut peer_tracker = PeerReachabilityTracker::new(settings.poll_interval, results.clone());
+    let mut peer_tracker = PeerReachabilityTracker::new(results.clone());
     let mut last_full_probe = Instant::now();
     // The previous responses of a healthy engine, if nothing has happened since.
     let mut baseline: Option<EngineProbeResult> = None;
@@ -114,6 +118,7 @@ pub async fn run(
             jetstream,
             clients,
             proxy_error,
+            is_server_slow: server_prober.stalls.is_slow(),
             finished_at,
         };
         let is_engine_ok = result.is_engine_healthy()
@@ -143,7 +148,6 @@ pub async fn run(
         let interval =
             if is_idle { idle_poll_interval(settings.poll_interval) } else { settings.poll_interval };
         let due_at = if is_idle { next_aligned_tick(interval, started_at) } else { started_at + interval };
-        peer_tracker.set_silence_limit(interval);
         let max_delay = due_at.saturating_duration_since(Instant::now());
         let delay = if is_transitioning {
             fast_probe_interval(fast_probes, started_at.elapsed()).max(min_pause).min(max_delay)
@@ -169,6 +173,8 @@ struct NodeServerProber {
     system_client: CachedNatsClient,
     client_counter: EngineClientCounter,
     leader_search: PeerLeaderSearch,
+    member_lag: MemberLagTracker,
+    stalls: ServerStallMonitor,
 }
 
 impl NodeServerProber {
@@ -178,8 +184,10 @@ impl NodeServerProber {
             monitor: engine.monitor().clone(),
             engine,
             leader_search: PeerLeaderSearch::default(),
+            member_lag: MemberLagTracker::default(),
             system_client: CachedNatsClient::default(),
             client_counter: EngineClientCounter::default(),
+            stalls: ServerStallMonitor::default(),
         })
     }
 
@@ -191,6 +199,35 @@ impl NodeServerProber {
         })
     }
 
+    /// Returns the responses of the engine `pid`. Cancel safe.
+    async fn probe_engine(
+        &mut self,
+        target: &EngineProbeAddresses,
+        pid: Option<u32>,
+        mut baseline: Option<EngineProbeResult>,
+    ) -> Option<EngineProbeResult> {
+        if self.engine.pid() != pid {
+            self.engine.set_pid(pid);
+            self.stalls = ServerStallMonitor::default();
+            baseline = None;
+        }
+        pid?;
+        let started_at = Instant::now();
+        let mut result = match baseline {
+            None => self.engine.run(target).await,
+            Some(baseline) => self.engine.refresh(target, baseline).await,
+        };
+        // A server that keeps stalling gets a second attempt. Its checks would otherwise alternate between passing and
+        // failing, depending on the moment at which a probe starts.
+        if self.stalls.has_recent_stall()
+            && started_at.elapsed() >= REQUEST_TIMEOUT
+            && result.has_failed_request()
+        {
+            result = self.engine.run(target).await;
+        }
+        Some(result)
+    }
+
     /// Returns the responses of the engine `pid`, the servers' view of the cluster, and their clients. Cancel safe.
     async fn run(
         &mut self,
@@ -200,14 +237,8 @@ impl NodeServerProber {
         peers: &[RegisteredNode],
         baseline: Option<EngineProbeResult>,
     ) -> (Option<EngineProbeResult>, ProbedClusterState, ClientCounts) {
-        let baseline = baseline.filter(|_| self.engine.pid() == pid);
-        self.engine.set_pid(pid);
-        let target = engine_target(settings);
-        let engine = match (pid, baseline) {
-            (None, _) => None,
-            (Some(_), None) => Some(self.engine.run(&target).await),
-            (Some(_), Some(baseline)) => Some(self.engine.refresh(&target, baseline).await),
-        };
+        let started_at = Instant::now();
+        let engine = self.probe_engine(&engine_target(settings), pid, baseline).await;
         let founder = state.share.cluster_record().map(|record| record.founder.as_str());
         let process = engine.as_ref().zip(pid);
         let system_endpoint = SystemAccountEndpoint::select(settings, &state.cluster_member());
@@ -221,6 +252,8 @@ impl NodeServerProber {
             self.leader_search = PeerLeaderSearch::default();
         }
         let servers = local_servers::probe(settings, state, &mut self.system_client, engine.as_ref()).await;
+        self.stalls.record_probe(started_at.elapsed(), &self.monitor, settings.listen.monitor);
+        view.briefly_behind = self.member_lag.briefly_behind(view.meta_group.as_ref(), Instant::now());
         view.foreign_routes = servers.foreign_routes;
         view.unsolicited_targets = servers.unsolicited_targets;
         (engine, view, ClientCounts { local, external: servers.external_clients })

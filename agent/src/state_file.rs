@@ -10,6 +10,7 @@ use forest_core::id::{ForestId, NodeId};
 use forest_core::reason::Reason;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use tokio::task::{JoinHandle, spawn_blocking};
 
 use crate::atomic_file::write_atomic;
 use crate::config::AgentSettings;
@@ -51,6 +52,10 @@ pub enum StateFileKind {
     RestartRequest,
     /// Replica counts that were raised for a move before a restart. If it is lost, they stay raised.
     TemporaryScaleUps,
+    /// The highest sequence numbers of the forest's streams. If it is lost, this node cannot report an earlier rollback.
+    StreamHistory,
+    /// The time of the last good backup. If it is lost, it is read from the share again.
+    BackupHistory,
     /// Journal of a store import. If it is lost during an import, the operator must intervene.
     StoreImport,
     /// Hash of the configuration that the engine was started with, kept until reboot. If it is lost, the process is
@@ -83,6 +88,8 @@ impl StateFileKind {
             Self::LeaveRequest => state_dir.join("leave.json"),
             Self::RestartRequest => state_dir.join("restart.json"),
             Self::TemporaryScaleUps => state_dir.join("scale-ups.json"),
+            Self::StreamHistory => state_dir.join("stream-history.json"),
+            Self::BackupHistory => state_dir.join("backup-history.json"),
             Self::StoreImport => state_dir.join("store-import.json"),
             Self::LaunchDigest => runtime_dir.join("launch-digest.json"),
             Self::LoadedServerOptions => runtime_dir.join("nats-server.options.json"),
@@ -173,6 +180,37 @@ impl<T: AgentStateFileContents> AgentStateFile<T> {
                 Err(Fault::new(Reason::StateDir, format!("cannot delete {}: {err}", self.path.display())))
             }
             _ => Ok(()),
+        }
+    }
+}
+
+/// A value that a periodic task keeps in a state file. A disk that is full or stalled does not hold that task up.
+#[derive(Debug)]
+pub struct PersistedValue<T> {
+    pub value: T,
+    file: AgentStateFile<T>,
+    last_write: Option<JoinHandle<()>>,
+}
+
+impl<T: AgentStateFileContents + Clone + Default + Send + 'static> PersistedValue<T> {
+    /// Reads `file`, or starts with the default value.
+    pub async fn load(file: AgentStateFile<T>) -> Self {
+        let reader = file.clone();
+        let value = spawn_blocking(move || reader.read()).await.ok().flatten().unwrap_or_default();
+        Self { value, file, last_write: None }
+    }
+
+    /// Writes the value in the background, unless the previous write is still running. The next call makes up for a write
+    /// that was skipped or has failed.
+    pub fn save(&mut self) {
+        if self.last_write.as_ref().is_none_or(JoinHandle::is_finished) {
+            let file = self.file.clone();
+            let value = self.value.clone();
+            self.last_write = Some(spawn_blocking(move || {
+                if let Err(fault) = file.write(&value) {
+                    tracing::warn!("failed to save a state file: {}", fault.message);
+                }
+            }));
         }
     }
 }

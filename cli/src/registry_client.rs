@@ -14,10 +14,10 @@ use forest_core::cluster_record::{self, ClusterRecordDocument};
 use forest_core::id::ForestId;
 use forest_core::reason::Reason;
 use forest_core::registry::{
-    Clock as _, DocumentReadError, DocumentUpdateError, DocumentUpdateOptions, DocumentUpdateOutcome,
-    FsRegistryBackend, ProcessIdentity, Registry, RegistryBackend, RegistryBackendError,
-    RegistryBackendErrorKind, RegistryTimeouts, RegistryUpdateQueue, SharedDocument, SharedDocumentPaths,
-    SystemClock, edit_forest, read, repair_from_last_good, update,
+    AcknowledgedLoss, Clock as _, DocumentReadError, DocumentUpdateError, DocumentUpdateOptions,
+    DocumentUpdateOutcome, FsRegistryBackend, ProcessIdentity, Registry, RegistryBackend,
+    RegistryBackendError, RegistryBackendErrorKind, RegistryTimeouts, RegistryUpdateQueue, SharedDocument,
+    SharedDocumentPaths, SystemClock, edit_forest, read, repair_from_last_good, update,
 };
 use forest_core::signed_document;
 use serde_json::{Map, Value};
@@ -173,6 +173,14 @@ impl RegistryClient {
     /// Returns whether the share is on a WebDAV server that honours `If-Match`. This is known only after an update.
     pub fn supports_if_match(&self) -> bool {
         self.webdav.as_ref().is_some_and(|webdav| webdav.supports_if_match())
+    }
+
+    /// Tells the nodes of `forest` that the operator knows of `loss`.
+    ///
+    /// # Errors
+    /// Fails like [`Self::update`].
+    pub fn acknowledge(&self, forest: &ForestId, loss: AcknowledgedLoss<'_>) -> Result<(), CliError> {
+        self.update(|registry| Ok(registry.with_acknowledgement(forest, loss, SystemClock.now())))
     }
 
     /// Updates the registry, waiting up to two minutes for other writers.

@@ -11,22 +11,27 @@ use forest_core::http::TrustRoots;
 use jiff::Timestamp;
 use reqwest::Certificate;
 use rustls::RootCertStore;
+use rustls::pki_types::CertificateDer;
 
 /// The roots are read once, because a command creates several clients.
-static SYSTEM_ROOTS: LazyLock<Vec<Certificate>> = LazyLock::new(|| {
+static SYSTEM_ROOTS: LazyLock<Vec<CertificateDer<'static>>> = LazyLock::new(|| {
     let loaded = rustls_native_certs::load_native_certs();
     for err in &loaded.errors {
         tracing::debug!("failed to read CA certificates: {err}");
     }
     // reqwest refuses to build a client if a single root is malformed.
-    let usable = loaded.certs.into_iter().filter(|root| RootCertStore::empty().add(root.clone()).is_ok());
-    usable.filter_map(|root| Certificate::from_der(&root).ok()).collect()
+    loaded.certs.into_iter().filter(|root| RootCertStore::empty().add(root.clone()).is_ok()).collect()
 });
 
 /// Returns the roots in `SSL_CERT_FILE` and `SSL_CERT_DIR` if either is set, or else those of the Linux distribution,
 /// the macOS keychain or Termux.
 pub(crate) fn load() -> TrustRoots {
-    TrustRoots::Only(SYSTEM_ROOTS.clone())
+    TrustRoots::Only(SYSTEM_ROOTS.iter().filter_map(|root| Certificate::from_der(root).ok()).collect())
+}
+
+/// Returns the same roots as [`load`], for connections other than HTTP.
+pub(crate) fn certificates() -> &'static [CertificateDer<'static>] {
+    &SYSTEM_ROOTS
 }
 
 /// Adds the likely reason to the message of a TLS error if it lies with this machine: a wrong clock, or no roots at

@@ -107,7 +107,7 @@ pub struct HealthReport {
     /// The node id.
     #[schemars(with = "NodeId")]
     pub node_id: String,
-    /// The node's canonical address. It is `null` while it is unknown, and for callers that are neither local nor peers.
+    /// The node's canonical address. It is `null` while it is unknown, and for untrusted callers.
     pub address: Option<String>,
     /// Seconds since the agent process started or last re-executed itself.
     pub uptime_seconds: u64,
@@ -203,8 +203,7 @@ pub struct EngineProcessStatusReport {
     pub kind: String,
     /// The NATS server version reported by the monitoring port, or `null` while it is unknown.
     pub version: Option<String>,
-    /// The engine's process id. `null` while the engine is not running, and for callers that are neither local nor
-    /// peers.
+    /// The engine's process id. `null` while the engine is not running, and for untrusted callers.
     pub pid: Option<u32>,
     /// Number of restarts since the agent began to supervise the engine.
     pub restarts: u64,
@@ -212,7 +211,7 @@ pub struct EngineProcessStatusReport {
     pub last_exit: Option<LastEngineExit>,
     /// The most recent exit that the agent did not ask for, or `null` if it has noticed none since it started.
     pub last_crash: Option<EngineCrashReport>,
-    /// The engine's last log lines, oldest first. Empty for callers that are neither local nor peers.
+    /// The engine's last log lines, oldest first. Empty for untrusted callers.
     pub log_tail: Vec<String>,
 }
 
@@ -434,12 +433,15 @@ pub struct ReportedHealthCheckResult {
 pub struct PeerConnectivityReport {
     /// The peer's node id.
     pub node_id: String,
-    /// The peer's address. `null` for callers that are neither local nor peers.
+    /// The peer's address. `null` for untrusted callers.
     pub address: Option<String>,
     /// Whether a TCP connection to the peer's cluster port succeeded.
     pub tcp: bool,
     /// Whether a route to the peer is established.
     pub route: bool,
+    /// Whether the peer's machine does not respond at all. It is `false` if the machine refuses the connection.
+    #[serde(default)]
+    pub silent: bool,
     /// The route's round-trip time in milliseconds, as last measured by the server.
     #[schemars(range(min = 0))]
     pub rtt_ms: Option<f64>,
@@ -456,18 +458,20 @@ impl ReportedHealthCheckResult {
         self.reason == Some(reason.into())
     }
 
-    /// Returns whether the health check passes, or only reports a full store. Nothing may wait for a full store to
-    /// clear, because consumers, restarts and new nodes are the ways to clear it.
+    /// Returns whether the health check passes, or only reports a full store or a slow server. Nothing may wait for
+    /// those to clear, because consumers, restarts and new nodes are the ways to clear them.
     #[must_use]
-    pub fn passes_apart_from_full_store(&self) -> bool {
-        self.status == HealthStatus::Pass || self.has_reason(Reason::StoreFull)
+    pub fn passes_apart_from_overload(&self) -> bool {
+        self.status == HealthStatus::Pass
+            || self.has_reason(Reason::StoreFull)
+            || self.has_reason(Reason::ServerSlow)
     }
 
-    /// Returns whether the health check passes, or only warns about a full store or a missing AI service key. Only the
+    /// Returns whether the health check passes apart from overload, or warns about a missing AI service key. Only the
     /// operator can resolve those, and the engine keeps running.
     #[must_use]
     pub fn is_settled(&self) -> bool {
-        self.passes_apart_from_full_store()
+        self.passes_apart_from_overload()
             || (self.status == HealthStatus::Warn && self.has_reason(Reason::NimsforestNoKey))
     }
 }

@@ -47,7 +47,7 @@ macro_rules! reasons {
 
             /// Returns the suggested action for the operator, as a sentence without a final period.
             #[must_use]
-            pub fn remedy(self) -> &'static str {
+            pub const fn remedy(self) -> &'static str {
                 match self { $($(Reason::$variant => $remedy,)+)+ }
             }
         }
@@ -442,6 +442,9 @@ reasons! {
         "stop the other nats-server, or set a different port in `listen.monitor`";
     /// A round trip on the NATS client port failed.
     NatsNoRoundTrip = "nats_no_round_trip", "check the engine's log";
+    /// The NATS server works, but keeps responding late.
+    ServerSlow = "server_slow",
+        "check the machine for a lack of CPU or memory and for a slow disk; if there is none, run `forest-agent restart`";
     /// JetStream is not enabled.
     JetstreamDisabled = "jetstream_disabled", "check the engine's log; the store may be full or unreadable";
     /// The meta group has no leader.
@@ -473,6 +476,19 @@ reasons! {
     StreamSourceStalled = "stream_source_stalled",
         "if the stream has several replicas, run `nats stream cluster step-down STREAM`, after which a work queue \
          may repeat finished jobs; if it has one, restart its node with `morpheus restart FOREST NODE`";
+    /// A restore has kept a stream closed to publishers for 20 seconds. It is still running, or was interrupted.
+    StreamClosed = "stream_closed",
+        "wait for the restore; if it was interrupted, run the same restore command again";
+    /// A stream has lost its newest messages and assigns their sequence numbers again, as after a power loss or a
+    /// return to an old disk snapshot.
+    StreamRolledBack = "stream_rolled_back",
+        "publish the lost messages again, or look for a newer copy with `morpheus backup list FOREST`; then run \
+         `morpheus doctor FOREST --acknowledge`";
+    /// A mirror is beyond the end of its origin, so it skips new messages until the origin reaches it.
+    MirrorAhead = "mirror_ahead", "save the messages that only the mirror has, and then create the mirror again";
+    /// For 20 seconds, no server that answered has led a stream, and another one has not answered in time.
+    StreamUnreadable = "stream_unreadable",
+        "run `morpheus streams FOREST` to see why a server was not read, and check the load of its machine";
     /// A stream has fewer than three replicas in a forest of three or more nodes. This is only a notice.
     StreamNotFaultTolerant = "stream_not_fault_tolerant",
         "to keep a stream available when a node fails, run `nats stream edit STREAM --replicas 3`";
@@ -480,6 +496,18 @@ reasons! {
     ConsumerUnavailable = "consumer_unavailable",
         "bring its node back with `morpheus repair FOREST`; if all nodes are up, look for the consumer's name in \
          `morpheus logs FOREST`";
+    /// A consumer works, but a server has not run the replica that is assigned to it for 20 seconds.
+    ConsumerReplicaDown = "consumer_replica_down",
+        "if it exceeds a limit in the spec's server section, raise or remove that limit and apply the spec again; \
+         otherwise look for its name in `morpheus logs FOREST`";
+    /// A consumer that NimsForest or an MQTT server needs has been missing or without its subscriber for 20 seconds.
+    ConsumerMissing = "consumer_missing",
+        "for NimsForest, run `morpheus restart FOREST`; for MQTT, apply the spec once without clients.mqtt and once \
+         with it, which restarts the ingress servers";
+    /// A consumer's position is beyond the end of its stream, so it skips new messages until the stream reaches it.
+    ConsumerAhead = "consumer_ahead",
+        "create the consumer again, starting after the stream's last message; NimsForest's decomposer must not be \
+         deleted, so repeat the work that it skips";
     /// A consumer has been at `max_ack_pending` for a minute without progress, and delivers no new messages.
     ConsumerStuck = "consumer_stuck",
         "check that its application is running and acknowledges messages, or raise the limit with `nats consumer \
@@ -495,8 +523,10 @@ reasons! {
          effect even if it times out; to keep them, raise jetstream.max_file_store or max_memory_store in the spec \
          and run `morpheus apply -f FILE`; a limit in agent.yaml needs a reload of the agent and `forest-agent \
          restart`";
-    /// The stream inventory was requested by a caller that is neither local nor a peer.
-    StreamsHidden = "streams_hidden", "run `morpheus streams FOREST`, or `sudo forest-agent streams` on a node";
+    /// The stream inventory was requested by a caller that is not the node itself, a peer or an operator.
+    StreamsHidden = "streams_hidden",
+        "run `morpheus streams FOREST` with an operator key that the nodes pin and a correct clock, or `sudo \
+         forest-agent streams` on a node";
 
     section "Backup storage and schedule";
     /// A file of a backup is missing or differs from what was written.
@@ -511,6 +541,10 @@ reasons! {
     BackupKey = "backup_key",
         "use the config.yaml of someone who was an operator when the backup was taken, or pass a key of \
          backup.recipients with --identity";
+    /// The last good backup has disappeared from the share, although morpheus did not delete it.
+    BackupLost = "backup_lost",
+        "find out what changed the share, and see what is left with `morpheus backup list FOREST`; then run \
+         `morpheus doctor FOREST --acknowledge`";
     /// There has been no good backup for more than two intervals of the schedule.
     BackupOverdue = "backup_overdue", "run `morpheus backup create FOREST`, which reports what is wrong";
     /// Another backup of the forest is being written to the same place, or is being restored from it.
@@ -574,6 +608,14 @@ reasons! {
     Usage = "usage", "see the command's --help";
     /// This version does not support the operation.
     NotSupported = "not_supported", "use one of the supported alternatives";
+    /// `morpheus doctor` could not complete a handshake at a client URL that this machine should reach.
+    ClientUrlFailed = "client_url_failed",
+        "check the firewalls, the DNS records of clients.hostnames, clients.certificate and the servers' connection \
+         limits; `morpheus logs FOREST` shows why a server refuses clients";
+    /// The registry lists the forest, but none of its nodes.
+    ForestEmpty = "forest_empty",
+        "if its machines still exist, run `sudo forest-agent check` on them to see why they do not register; \
+         otherwise set the forest up again";
     /// A user could not log in at any of the URLs for external clients.
     ConnectionTestFailed = "connection_test_failed", "check clients.hostnames and the firewalls, or pass --no-test";
     /// A forest with the requested name already exists.

@@ -12,6 +12,7 @@
 
 mod key;
 mod users;
+mod view_token;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -32,6 +33,7 @@ use crate::spec::ForestSpec;
 
 pub use key::{InvalidOperatorKey, OperatorKey, OperatorPublicKey};
 pub use users::UserCredentials;
+pub use view_token::ViewTokenAudience;
 
 /// Precedes the signed bytes, so that a signature that the key made for another purpose is not valid here.
 const SIGNATURE_CONTEXT: &str = "forest signed document 1\n";

@@ -53,6 +53,27 @@ groups:
         annotations:
           summary: "streams without a leader in {{ $labels.forest_id }}: {{ $value }}"
           next: "morpheus doctor {{ $labels.forest_id }}"
+      - alert: ForestMessagesNotFlowing
+        expr: max by (forest_id, reason) (forest_agent_stream_problems{reason=~"stream_closed|stream_unreadable|consumer_missing|consumer_ahead|mirror_ahead"} * on (instance, job) group_left (forest_id) forest_agent_node_info) > 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "applications of {{ $labels.forest_id }} may be unable to publish or consume: {{ $labels.reason }}"
+          next: "morpheus doctor {{ $labels.forest_id }}"
+      - alert: ForestStreamRolledBack
+        expr: max by (forest_id) (forest_agent_stream_problems{reason="stream_rolled_back"} * on (instance, job) group_left (forest_id) forest_agent_node_info) > 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "streams in {{ $labels.forest_id }} that have lost acknowledged messages: {{ $value }}"
+          next: "morpheus doctor {{ $labels.forest_id }}"
+      - alert: ForestConsumerReplicaDown
+        expr: max by (forest_id) (forest_agent_stream_problems{reason="consumer_replica_down"} * on (instance, job) group_left (forest_id) forest_agent_node_info) > 0
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "consumers in {{ $labels.forest_id }} with a replica that is not running: {{ $value }}"
+          next: "morpheus doctor {{ $labels.forest_id }}"
       - alert: ForestStreamUnderReplicated
         expr: max by (forest_id) (forest_agent_stream_problems{reason=~"stream_replica_down|stream_under_replicated"} * on (instance, job) group_left (forest_id) forest_agent_node_info) > 0
         for: 3m
@@ -134,6 +155,13 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "the last good backup of {{ $labels.forest_id }} is missing or older than two intervals of its schedule"
+          next: "morpheus doctor {{ $labels.forest_id }}"
+      - alert: ForestBackupLost
+        expr: max by (forest_id) (forest_agent_backup_lost * on (instance, job) group_left (forest_id) forest_agent_node_info) > 0
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "the last good backup of {{ $labels.forest_id }} has disappeared from the share"
           next: "morpheus doctor {{ $labels.forest_id }}"
       - alert: ForestRegistryStale
         expr: (forest_agent_registry_age_seconds > 600) * on (instance, job) group_left (forest_id, node_id) forest_agent_node_info

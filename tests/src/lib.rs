@@ -3,6 +3,7 @@
 //! ends.
 
 pub mod apache;
+pub mod application_probe;
 pub mod capture;
 pub mod child_guard;
 pub mod client;
@@ -35,6 +36,7 @@ pub mod rogue_server;
 pub mod screen;
 pub mod secret_scan;
 pub mod signed;
+pub mod silent_machine;
 pub mod ssh;
 pub mod stream_contents;
 pub mod terminal;

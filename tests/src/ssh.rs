@@ -132,6 +132,18 @@ impl SimulatedSshMachines {
         fixture
     }
 
+    /// Creates the shared directory `share`, and configures morpheus to keep the registry there.
+    ///
+    /// # Panics
+    /// Panics if the files cannot be written.
+    pub fn create_share(&self) {
+        let share = self.path("share");
+        fs::create_dir(&share).expect("failed to create a directory");
+        let registry = format!("{{ type: local, path: {}/registry.json }}", share.display());
+        fs::write(self.path("config.yaml"), format!("machine: {{ provider: ssh }}\nregistry: {registry}\n"))
+            .expect("failed to write config.yaml");
+    }
+
     /// Returns the path of `name` in the operator's home directory.
     #[must_use]
     pub fn path(&self, name: &str) -> PathBuf {

@@ -18,6 +18,7 @@ use forest_core::backup::{BackupDirectory, BackupRepository, BackupSummary, Late
 use forest_core::health::{HealthCheckName, HealthStatus};
 use forest_core::output::ReportedError;
 use forest_core::reason::Reason;
+use forest_core::registry::AcknowledgedLoss;
 use jiff::Timestamp;
 use tokio::io::AsyncReadExt as _;
 use tokio::process::Command;
@@ -26,8 +27,9 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use crate::config::AgentSettings;
-use crate::node::{NodeStatusSnapshot, ObservedNodeState, ScheduledBackupStatus};
+use crate::node::{BackupHistory, NodeStatusSnapshot, ObservedNodeState, ScheduledBackupStatus};
 use crate::signals::with_signals_unblocked;
+use crate::state_file::{AgentStateFile, PersistedValue};
 
 /// The running binary, even if an upgrade has replaced its file.
 const OWN_EXECUTABLE: &str = "/proc/self/exe";
@@ -54,19 +56,21 @@ pub struct BackupScheduler {
     pub stop: CancellationToken,
 }
 
-/// The parts of the signed document on which the schedule depends.
+/// The parts of the signed document and the registry on which the schedule depends.
 #[derive(Debug, PartialEq, Eq)]
 struct ActiveSchedule {
     every: Duration,
     instance: String,
+    acknowledgement: u64,
 }
 
 impl ActiveSchedule {
-    fn of(observed: &ObservedNodeState) -> Option<Self> {
+    fn of(settings: &AgentSettings, observed: &ObservedNodeState) -> Option<Self> {
         let secrets = observed.share.secrets.as_ref().filter(|_| observed.share.removed_at.is_none())?;
         Some(Self {
             every: secrets.backup_schedule?.every,
             instance: secrets.version.as_ref()?.instance.clone(),
+            acknowledgement: observed.share.acknowledgement(settings, AcknowledgedLoss::Backup),
         })
     }
 }
@@ -84,10 +88,18 @@ fn start_delay(every: Duration, rank: usize, attempts: u32) -> Duration {
 impl BackupScheduler {
     /// Follows the schedule of the signed document until `stop` is cancelled.
     pub async fn run(self) {
+        let mut history = PersistedValue::load(AgentStateFile::new(&self.settings)).await;
         while !self.stop.is_cancelled() {
-            let schedule = ActiveSchedule::of(&self.observed.borrow());
+            let schedule = ActiveSchedule::of(&self.settings, &self.observed.borrow());
             match schedule {
-                Some(schedule) => self.follow(&schedule).await,
+                Some(schedule) => {
+                    self.follow(&schedule, &mut history).await;
+                    // The time without a schedule must not make the first backup of the next one overdue.
+                    if ActiveSchedule::of(&self.settings, &self.observed.borrow()).is_none() {
+                        history.value = BackupHistory::default();
+                        history.save();
+                    }
+                }
                 None => {
                     self.status.send_replace(None);
                     self.wait_for_change(None).await;
@@ -99,16 +111,21 @@ impl BackupScheduler {
     /// Returns when the schedule differs from `current` or the agent stops.
     async fn wait_for_change(&self, current: Option<&ActiveSchedule>) {
         let mut observed = self.observed.clone();
-        let change =
-            async { observed.wait_for(|state| ActiveSchedule::of(state).as_ref() != current).await.is_ok() };
+        let change = async {
+            observed
+                .wait_for(|state| ActiveSchedule::of(&self.settings, state).as_ref() != current)
+                .await
+                .is_ok()
+        };
         if self.stop.run_until_cancelled(change).await != Some(true) {
             self.stop.cancelled().await;
         }
     }
 
-    async fn follow(&self, schedule: &ActiveSchedule) {
+    async fn follow(&self, schedule: &ActiveSchedule, history: &mut PersistedValue<BackupHistory>) {
         let every = schedule.every;
-        let mut status = ScheduledBackupStatus::new(every, Timestamp::now());
+        history.value.follow(&schedule.instance, Timestamp::now());
+        let mut status = ScheduledBackupStatus { every, history: history.value.clone(), last_error: None };
         self.status.send_replace(Some(status.clone()));
         let mut waiting_since = None;
         let mut attempts = 0;
@@ -118,7 +135,16 @@ impl BackupScheduler {
             if let Some(latest) =
                 self.stop.run_until_cancelled(self.read_latest(schedule, previous)).await.flatten()
             {
-                status.record_last_good(latest.good);
+                if latest.good > history.value.last_good_at() {
+                    status.last_error = None;
+                }
+                if let Some(time) = history.value.record(latest, schedule.acknowledgement) {
+                    // An event is lost only if the agent is stopping.
+                    let _ =
+                        self.events.send(format!("the backup of {time:.0} has disappeared from the share"));
+                }
+                history.save();
+                status.history = history.value.clone();
                 self.status.send_replace(Some(status.clone()));
                 if std::mem::replace(&mut previous, latest) != latest {
                     waiting_since = None;
@@ -136,6 +162,8 @@ impl BackupScheduler {
                     waiting_since = Some(Instant::now());
                     // The delay does not grow while another node is at work, because that node may still die.
                     attempts = if has_failed { attempts.saturating_add(1) } else { 1 };
+                    // The next reading records the new backup.
+                    pause = Duration::ZERO;
                 }
             }
             if timeout(pause, self.wait_for_change(Some(schedule))).await.is_ok() {
@@ -155,7 +183,7 @@ impl BackupScheduler {
             let latest =
                 BackupRepository::on_share(Arc::new(directory), &forest).latest(&instance, Timestamp::now());
             // If the repository stays unreadable, the next backup that is due reports the cause.
-            Some(latest.unwrap_or(previous))
+            Some(latest.unwrap_or(LatestBackups { is_uncertain: true, ..previous }))
         };
         tokio::task::spawn_blocking(read).await.ok()?
     }
@@ -186,7 +214,6 @@ impl BackupScheduler {
         if let Some(backup) = output.backup.filter(BackupSummary::is_good) {
             tracing::info!(id = %backup.id, streams = backup.streams, "took a scheduled backup");
             let _ = self.events.send(format!("took the scheduled backup {}", backup.id));
-            status.record_last_good(Some(backup.started_at));
         }
         let Some(error) = output.error.filter(|error| error.reason.known() != Some(Reason::BackupRunning))
         else {

@@ -2,14 +2,15 @@
 //!
 //! Every agent subscribes to a subject in the system account through its local server. NimsForest's servers have no
 //! user in that account, so there each agent is queried over HTTP. A node that does not respond in time is reported as
-//! unreachable.
+//! unreachable, and one that is known to be down is not waited for.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use forest_core::cluster_record::Credentials;
+use forest_core::health::HealthCheckName;
 use forest_core::output::AgentEventsResponse;
 use forest_core::registry::RegisteredNode;
 use futures::StreamExt;
@@ -23,7 +24,7 @@ use crate::engine::EngineProperties;
 use crate::health::{ForestHealthSource, HttpCallerTrustLevel, NodeHealth, build_report, client};
 use crate::nats::client::{CachedNatsClient, NatsClient};
 use crate::nats::error::NatsServerRequestError;
-use crate::node::{NodeStatusSnapshot, ObservedNodeState, SystemAccountEndpoint};
+use crate::node::{NodeStatusSnapshot, ObservedNodeState, PeerReachabilityResult, SystemAccountEndpoint};
 
 /// Timeout for collecting the health reports of all nodes.
 const FANOUT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -102,6 +103,13 @@ impl NatsHealthReportExchange {
         self.cached_client.lock().await.get_or_connect(address, Some(&credentials), CONNECT_TIMEOUT).await
     }
 
+    /// Returns the ids of the peers whose latest probe meets `condition`.
+    fn peers_where(&self, condition: fn(&PeerReachabilityResult) -> bool) -> BTreeSet<String> {
+        let snapshot = self.snapshots.borrow();
+        let peers = snapshot.checks[HealthCheckName::PeersReachable].peers.iter().flatten();
+        peers.filter(|peer| condition(peer)).map(|peer| peer.node.clone()).collect()
+    }
+
     async fn query_over_nats(&self, responses: &mut BTreeMap<String, Option<NodeHealth>>) -> Option<()> {
         let nats = self.system_client().await.ok()?;
         let client = nats.client();
@@ -109,7 +117,8 @@ impl NatsHealthReportExchange {
         let mut replies = client.subscribe(inbox.clone()).await.ok()?;
         client.publish_with_reply(self.subject(), inbox, "".into()).await.ok()?;
         let deadline = tokio::time::Instant::now() + FANOUT_TIMEOUT;
-        while responses.values().any(Option::is_none) {
+        let down = self.peers_where(PeerReachabilityResult::is_down);
+        while responses.iter().any(|(node, response)| response.is_none() && !down.contains(node)) {
             let reply = timeout_at(deadline, replies.next()).await.ok()??;
             if let Some(node_health) = decode_response(&reply.payload) {
                 responses.insert(node_health.report.node_id.clone(), Some(node_health));
@@ -122,15 +131,16 @@ impl NatsHealthReportExchange {
         let peers = self.observed.borrow().share.peers().peers.clone().into_iter();
         let local = self.local_health();
         let has_system_user = EngineProperties::of(&self.settings).has_system_user;
-        let mut responses: BTreeMap<_, _> = if has_system_user {
-            peers.map(|node| (node.id.into(), None)).collect()
-        } else {
-            join_all(peers.map(query_over_http)).await.into_iter().collect()
-        };
+        let mut responses: BTreeMap<_, _> = peers.clone().map(|node| (node.id.into(), None)).collect();
         responses.insert(local.report.node_id.clone(), Some(local));
         if has_system_user {
             // If the request fails, the other nodes are reported as unreachable.
             let _ = self.query_over_nats(&mut responses).await;
+        } else {
+            // Over HTTP, an agent responds even if its server is down.
+            let silent = self.peers_where(PeerReachabilityResult::is_silent);
+            let queries = peers.filter(|node| !silent.contains(node.id.as_str())).map(query_over_http);
+            responses.extend(join_all(queries).await);
         }
         responses
     }

@@ -325,7 +325,7 @@ fn watch_streams(
     let gatherer =
         StreamInventoryGatherer::new(Arc::clone(settings), observed_rx.clone(), snapshot_rx.clone());
     let (health_tx, health_rx) = watch::channel(None);
-    let monitor = run_stream_monitor(gatherer.clone(), snapshot_rx.clone(), health_tx);
+    let monitor = run_stream_monitor(gatherer.clone(), snapshot_rx.clone(), health_tx, events.clone());
     let relay =
         relay::run_relay(Arc::clone(settings), observed_rx.clone(), snapshot_rx.clone(), events.clone());
     let restorer = ReplicaCountRestorer {

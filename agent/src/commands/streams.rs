@@ -1,5 +1,5 @@
-//! `forest-agent streams`: shows the streams of the whole forest. morpheus runs it over ssh, because the agent reveals
-//! stream names only to its own host and to its peers.
+//! `forest-agent streams`: shows the streams of the whole forest. morpheus runs it over ssh before and after it stops a
+//! server.
 
 use std::process::ExitCode;
 

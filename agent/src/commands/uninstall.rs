@@ -33,6 +33,7 @@ use crate::supervisor::{SupervisorFactory, SupervisorLimits};
 /// directories that `agent.yaml` names.
 const STATE_DIR_FILES: &[&str] = &[
     "agent",
+    "backup-history",
     "cluster",
     "engine-version",
     "events",
@@ -47,6 +48,7 @@ const STATE_DIR_FILES: &[&str] = &[
     "scale-ups",
     "store",
     "store-import",
+    "stream-history",
     "upgrade",
     "witness",
 ];

@@ -148,6 +148,8 @@ fn register_backup_metrics(registry: &mut Registry, report: &HealthReport) {
     register_seconds_gauge(registry, "backup_interval", "Time between two scheduled backups", interval);
     let help = "1 if there has been no good backup for more than two intervals, otherwise 0";
     register_gauge(registry, "backup_overdue", help, Some(f64::from(u8::from(backup.overdue))));
+    let help = "1 if the last good backup has disappeared and that has not been acknowledged, otherwise 0";
+    register_gauge(registry, "backup_lost", help, Some(f64::from(u8::from(backup.lost.is_some()))));
 }
 
 fn register_check_metrics(registry: &mut Registry, report: &HealthReport) {

@@ -2,6 +2,7 @@
 //! the server responds from memory. Only the views of the whole forest query other nodes.
 
 mod accept;
+mod caller;
 pub mod client;
 mod conn_limit;
 mod forest_cache;

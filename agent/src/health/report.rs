@@ -8,6 +8,7 @@ use forest_core::health::{
     InformationalHealthNotice, LastEngineExit, PeerConnectivityReport, ReportedHealthCheckResult,
 };
 use forest_core::reason::{Reason, ReceivedReasonCode};
+use forest_core::streams::StreamProblem;
 use forest_core::suggested_command::fill_placeholder;
 use forest_core::time::rfc3339;
 use jiff::{SignedDuration, Timestamp};
@@ -27,10 +28,9 @@ const STALE_INTERVALS_THRESHOLD: u32 = 3;
 /// Trust level of an HTTP caller of the health endpoints.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum HttpCallerTrustLevel {
-    /// The caller is this host or a peer, and sees the full health report.
+    /// The caller is this host, a peer or an operator, and sees the full health report.
     Trusted,
-    /// A caller that is neither this host nor a peer. It sees no log lines, pids, paths or hosts, and only the names of
-    /// the nodes.
+    /// Any other caller. It sees no log lines, pids, paths or hosts, and only the names of the nodes.
     Untrusted,
 }
 
@@ -140,7 +140,7 @@ fn strip_private_fields(mut report: HealthReport) -> HealthReport {
     }
     report.checks[HealthCheckName::EngineProcess].observed_value = Value::Null;
     let stream_health = report.jetstream.iter_mut().filter_map(|usage| usage.stream_health.as_mut());
-    stream_health.flat_map(|health| &mut health.problems).for_each(|problem| problem.names.clear());
+    stream_health.flat_map(|health| &mut health.problems).for_each(StreamProblem::withhold_names);
     let peers = report.checks[HealthCheckName::PeersReachable].peers.iter_mut();
     peers.flatten().for_each(|peer| peer.address = None);
     report
@@ -284,6 +284,7 @@ fn peer_reports(
             address: Some(peer.address.clone()),
             tcp: peer.reachable,
             route: peer.has_route,
+            silent: peer.is_silent(),
             rtt_ms: peer.rtt.map(|rtt| round_to_thousandths(rtt.as_secs_f64() * 1000.0)),
             unreachable_seconds: snapshot.cluster.unreachable_since.get(&peer.node).map(seconds_since),
             error: peer.error.clone(),

@@ -55,6 +55,7 @@ pub(crate) fn healthy_snapshot(now: Instant) -> NodeStatusSnapshot {
                     error: None,
                     unlisted_source: None,
                     clock_skew: None,
+                    outage: None,
                 }]),
                 ..pass(HealthCheckMeasurement::Count(1))
             },
@@ -318,6 +319,7 @@ fn full_store_is_a_settled_warning_and_untrusted_callers_see_no_stream_names() {
     let now = Instant::now();
     let mut snapshot = healthy_snapshot(now);
     let problem = StreamProblem {
+        detail: None,
         reason: Reason::StoreFull.into(),
         status: HealthStatus::Fail,
         count: 1,

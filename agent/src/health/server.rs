@@ -33,6 +33,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use crate::health::accept::{HealthListenerLimits, accept, listen};
+use crate::health::caller::HttpCaller;
 use crate::health::forest_cache::{ForestHealthCache, NodeHealth};
 use crate::health::metrics::{self, render_metrics};
 use crate::health::report_cache::HealthReportCache;
@@ -143,7 +144,7 @@ pub fn router(
         .with_state(HealthHandlerState { snapshots, forest_cache, report_cache: Arc::default(), streams })
 }
 
-/// Treats a request as untrusted if its `Host` header is a name other than `localhost`. This prevents DNS rebinding: a
+/// Distrusts a request's address if its `Host` header is a name other than `localhost`. This prevents DNS rebinding: a
 /// foreign page in a local browser could otherwise point its own name at this host and read the full report.
 async fn guard_against_dns_rebinding(mut request: Request) -> Request {
     let host = request.headers().get(header::HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
@@ -165,24 +166,17 @@ fn is_trusted_host_header(host: &str) -> bool {
 
 fn current_report(
     snapshots: &SnapshotReceiver,
-    caller: SocketAddr,
+    caller: &HttpCaller,
 ) -> (Arc<NodeStatusSnapshot>, HealthReport) {
     let snapshot = Arc::clone(&snapshots.borrow());
-    let trust = HttpCallerTrustLevel::for_address(caller.ip(), &snapshot);
+    let trust = caller.trust(&snapshot);
     let report = build_report(&snapshot, trust, Instant::now(), Timestamp::now());
     (snapshot, report)
 }
 
-async fn get_health(
-    State(state): State<HealthHandlerState>,
-    ConnectInfo(caller): ConnectInfo<SocketAddr>,
-) -> Response {
+async fn get_health(State(state): State<HealthHandlerState>, caller: HttpCaller) -> Response {
     let snapshot = Arc::clone(&state.snapshots.borrow());
-    let (status, body) = state.report_cache.get_or_render(
-        &snapshot,
-        HttpCallerTrustLevel::for_address(caller.ip(), &snapshot),
-        Instant::now(),
-    );
+    let (status, body) = state.report_cache.get_or_render(&snapshot, caller.trust(&snapshot), Instant::now());
     let code = if status == HealthStatus::Fail { StatusCode::SERVICE_UNAVAILABLE } else { StatusCode::OK };
     let headers = [
         (header::CONTENT_TYPE, HeaderValue::from_static(CONTENT_TYPE)),
@@ -195,10 +189,10 @@ async fn get_health(
 /// whether the engine runs, but not its pid.
 async fn get_metrics(
     State(snapshots): State<SnapshotReceiver>,
-    ConnectInfo(caller): ConnectInfo<SocketAddr>,
+    caller: HttpCaller,
     headers: HeaderMap,
 ) -> Response {
-    let (snapshot, report) = current_report(&snapshots, caller);
+    let (snapshot, report) = current_report(&snapshots, &caller);
     let accepts = headers.get(header::ACCEPT).and_then(|types| types.to_str().ok()).unwrap_or_default();
     let wants_plain = accepts.contains("text/plain") && !accepts.contains("application/openmetrics-text");
     match render_metrics(&report, snapshot.engine.pid.is_some(), &snapshot.step_stats) {
@@ -232,16 +226,13 @@ async fn get_livez(
 }
 
 /// `GET /readyz`: succeeds if the process, server and JetStream checks all pass. A full store does not count,
-/// because consumers must still reach the node to drain it.
-async fn get_readyz(
-    State(snapshots): State<SnapshotReceiver>,
-    ConnectInfo(caller): ConnectInfo<SocketAddr>,
-) -> Response {
-    let (_, report) = current_report(&snapshots, caller);
+/// because consumers must still reach the node to drain it. Nor does a slow server, because all may be slow at once.
+async fn get_readyz(State(snapshots): State<SnapshotReceiver>, caller: HttpCaller) -> Response {
+    let (_, report) = current_report(&snapshots, &caller);
     let missing: Vec<_> = ReadinessResponse::REQUIRED_CHECKS
         .into_iter()
         .map(|name| (name, &report.checks[name]))
-        .filter(|(_, check)| !check.passes_apart_from_full_store())
+        .filter(|(_, check)| !check.passes_apart_from_overload())
         .map(|(name, check)| UnmetReadinessCheck {
             check: name.to_string(),
             reason: check.reason.clone(),
@@ -253,12 +244,9 @@ async fn get_readyz(
 }
 
 /// `GET /`: the status page. It shows what `/forest` and `/events` reveal to the same caller.
-async fn get_page(
-    State(state): State<HealthHandlerState>,
-    ConnectInfo(caller): ConnectInfo<SocketAddr>,
-) -> Response {
+async fn get_page(State(state): State<HealthHandlerState>, caller: HttpCaller) -> Response {
     let snapshot = Arc::clone(&state.snapshots.borrow());
-    let trust = HttpCallerTrustLevel::for_address(caller.ip(), &snapshot);
+    let trust = caller.trust(&snapshot);
     let health_by_node = state.forest_cache.get().await;
     let redact = |health: &NodeHealth| NodeHealth {
         report: redact_peer_report(health.report.clone(), trust),
@@ -309,14 +297,12 @@ fn forest_status(health_by_node: &BTreeMap<String, Option<NodeHealth>>) -> Healt
 }
 
 /// `GET /streams`: the current inventory of the forest's streams and consumers, for trusted callers only.
-async fn get_streams(
-    State(state): State<HealthHandlerState>,
-    ConnectInfo(caller): ConnectInfo<SocketAddr>,
-) -> Response {
-    let trust = HttpCallerTrustLevel::for_address(caller.ip(), &state.snapshots.borrow());
+async fn get_streams(State(state): State<HealthHandlerState>, caller: HttpCaller) -> Response {
+    let trust = caller.trust(&state.snapshots.borrow());
     if trust == HttpCallerTrustLevel::Untrusted {
         let reason = Reason::StreamsHidden;
-        let message = format!("only this host and its peers may list the streams; {}", reason.remedy());
+        let message =
+            format!("only this host, its peers and operators may list the streams; {}", reason.remedy());
         return (StatusCode::FORBIDDEN, Json(ErrorOutput::new(reason, message))).into_response();
     }
     let inventory = state.streams.gather_current().await;
@@ -326,10 +312,10 @@ async fn get_streams(
 /// `GET /forest`: the health of every node, and the names of the unreachable ones. Concurrent callers share one query.
 async fn get_forest(
     State(state): State<HealthHandlerState>,
-    ConnectInfo(caller): ConnectInfo<SocketAddr>,
+    caller: HttpCaller,
 ) -> Json<ForestHealthResponse> {
     let snapshot = Arc::clone(&state.snapshots.borrow());
-    let trust = HttpCallerTrustLevel::for_address(caller.ip(), &snapshot);
+    let trust = caller.trust(&snapshot);
     let health_by_node = state.forest_cache.get().await;
     let unreachable: Vec<_> =
         health_by_node.iter().filter(|(_, health)| health.is_none()).map(|(node, _)| node.clone()).collect();
@@ -348,33 +334,35 @@ async fn get_forest(
 /// disconnects.
 async fn get_events(
     State(snapshots): State<SnapshotReceiver>,
-    ConnectInfo(caller): ConnectInfo<SocketAddr>,
+    caller: HttpCaller,
     RawQuery(query): RawQuery,
 ) -> Response {
     if query.as_deref() == Some("follow") {
-        return stream_events(snapshots, caller.ip()).into_response();
+        return stream_events(snapshots, caller).into_response();
     }
     let snapshot = Arc::clone(&snapshots.borrow());
-    let trust = HttpCallerTrustLevel::for_address(caller.ip(), &snapshot);
+    let trust = caller.trust(&snapshot);
     Json(AgentEventsResponse { events: redact_events(trust, snapshot.events.all()) }).into_response()
 }
 
 fn stream_events(
     snapshots: SnapshotReceiver,
-    caller: IpAddr,
+    caller: HttpCaller,
 ) -> Sse<impl Stream<Item = Result<sse::Event, Infallible>>> {
     let event_count = snapshots.borrow().events.count();
-    let changes = stream::unfold((snapshots, event_count), move |(mut snapshots, event_count)| async move {
-        let has_new_events = |snapshot: &Arc<NodeStatusSnapshot>| snapshot.events.count() != event_count;
-        let snapshot = Arc::clone(&*snapshots.wait_for(has_new_events).await.ok()?);
-        let new_events = redact_events(
-            HttpCallerTrustLevel::for_address(caller, &snapshot),
-            snapshot.events.after(event_count),
-        );
-        let new_events =
-            new_events.into_iter().filter_map(|event| sse::Event::default().json_data(event).ok());
-        Some((stream::iter(new_events.map(Ok).collect::<Vec<_>>()), (snapshots, snapshot.events.count())))
-    });
+    let changes =
+        stream::unfold((snapshots, caller, event_count), |(mut snapshots, caller, event_count)| async move {
+            let has_new_events = |snapshot: &Arc<NodeStatusSnapshot>| snapshot.events.count() != event_count;
+            let snapshot = Arc::clone(&*snapshots.wait_for(has_new_events).await.ok()?);
+            // The connection can outlast the trust in its caller.
+            let new_events = redact_events(caller.trust(&snapshot), snapshot.events.after(event_count));
+            let new_events =
+                new_events.into_iter().filter_map(|event| sse::Event::default().json_data(event).ok());
+            Some((
+                stream::iter(new_events.map(Ok).collect::<Vec<_>>()),
+                (snapshots, caller, snapshot.events.count()),
+            ))
+        });
     // Start the response immediately, or the request would time out.
     let greeting = stream::iter([Ok(sse::Event::default().comment("streaming new events"))]);
     Sse::new(greeting.chain(changes.flatten())).keep_alive(KeepAlive::new().interval(SSE_KEEP_ALIVE_INTERVAL))

@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
 use forest_core::http::{self, BodyReadError};
-use forest_core::nats_monitor::{Connz, Healthz, Jsz, Routez, StreamDetail, Varz};
+use forest_core::nats_monitor::{Connz, Healthz, HealthzDetails, Jsz, Routez, StreamDetail, Varz};
 use futures::future::try_join_all;
 use reqwest::{Client, StatusCode};
 use serde::de::DeserializeOwned;
@@ -25,7 +25,7 @@ const MAX_HEALTHZ_ATTEMPTS: usize = 5;
 const CONNZ_PATH: &str = "/connz?limit=256";
 const ROUTEZ_PATH: &str = "/routez";
 const JSZ_STREAMS_WITH_CONFIG_PATH: &str = "/jsz?accounts=true&streams=true&config=true";
-const JSZ_CONSUMERS_PATH: &str = "/jsz?accounts=true&streams=true&consumers=true&config=true";
+const JSZ_CONSUMERS_PATH: &str = "/jsz?accounts=true&streams=true&consumers=true&config=true&raft=true";
 const JSZ_RAFT_GROUPS_PATH: &str = "/jsz?accounts=true&streams=true&raft=true";
 const HEALTHZ_DETAILS_PATH: &str = "/healthz?details=true";
 /// Maximum size in bytes of a `/jsz` response with consumers. Each stream and each consumer takes about 1 kB.
@@ -131,9 +131,17 @@ impl MonitoringClient {
     /// Returns whether the full `/healthz` of the server at `addr` reports a write error of the meta group, a consumer
     /// or a stream. Names cannot imitate that text, because they contain no spaces.
     pub async fn has_write_error(&self, addr: SocketAddr) -> Result<bool, NatsServerRequestError> {
-        let response: serde_json::Value = self.get_json(addr, HEALTHZ_DETAILS_PATH).await?;
-        let errors = response["errors"].as_array().into_iter().flatten();
-        Ok(errors.filter_map(|error| error["error"].as_str()).any(|error| error.contains(" write error: ")))
+        Ok(self
+            .healthz_details(addr)
+            .await?
+            .errors
+            .iter()
+            .any(|error| error.error.contains(" write error: ")))
+    }
+
+    /// Fetches the full `/healthz` from the server at `addr`, which logs a warning if it finds an error.
+    pub async fn healthz_details(&self, addr: SocketAddr) -> Result<HealthzDetails, NatsServerRequestError> {
+        self.get_json(addr, HEALTHZ_DETAILS_PATH).await
     }
 
     /// Fetches `/jsz` from the server at `addr`.

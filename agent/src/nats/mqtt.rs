@@ -17,7 +17,7 @@ use crate::nats::error::NatsServerRequestError;
 /// The smallest number of replicas that survives the loss of a node.
 const REPLICATED_COUNT: usize = 3;
 /// The prefix of the names of MQTT's streams.
-const STREAM_PREFIX: &str = "$MQTT_";
+pub const STREAM_PREFIX: &str = "$MQTT_";
 /// Ends the name of the durable consumer that replaces a feed.
 const DURABLE_FEED_SUFFIX: &str = "_durable";
 

@@ -35,6 +35,8 @@ pub struct ProbedClusterState {
     pub peer_reported_leader: Option<(String, String)>,
     /// The meta group, as reported by its leader.
     pub meta_group: Option<MetaGroup>,
+    /// The members that have only just stopped being current, which health does not report yet.
+    pub briefly_behind: BTreeSet<String>,
     /// Streams with a replica on the local witness. They are queried only with NimsForest, which may place replicas
     /// there.
     pub witness_replicas: Vec<StreamReplicaOnQuorumWitness>,

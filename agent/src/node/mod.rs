@@ -21,7 +21,7 @@ mod share;
 mod snapshot;
 mod step_stats;
 
-pub use backup::ScheduledBackupStatus;
+pub use backup::{BackupHistory, ScheduledBackupStatus};
 pub use child_process::{ChildProcessName, DesiredRunSender, ObservedChildProcess, ObservedEngine};
 pub use cluster::ObservedCluster;
 pub use cluster_view::{ProbedClusterState, SystemAccountEndpoint, UnsolicitedRouteTargets};
@@ -43,6 +43,6 @@ pub use probe_result::{
 pub use share::{ObservedShare, RegistrySnapshot, SecretsSnapshot};
 pub use snapshot::{
     AgentInstanceInfo, CheckResults, ClientProxyTarget, ClusterStatusSnapshot, EngineStatusSnapshot,
-    HealthCheckMeasurement, HealthCheckResult, NodeStatusSnapshot, PeerReachabilityResult,
+    HealthCheckMeasurement, HealthCheckResult, NodeStatusSnapshot, PeerOutage, PeerReachabilityResult,
 };
 pub use step_stats::ReconcileStatsByStep;

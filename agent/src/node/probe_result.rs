@@ -56,6 +56,8 @@ pub struct NodeHealthProbeResult {
     pub clients: ClientCounts,
     /// The reason why the client proxy in front of NimsForest cannot accept clients although the engine can.
     pub proxy_error: Option<Arc<str>>,
+    /// Whether the engine keeps responding late.
+    pub is_server_slow: bool,
     /// Time at which the probe finished.
     pub finished_at: Instant,
 }
@@ -172,6 +174,12 @@ pub struct EngineProbeResult {
 }
 
 impl EngineProbeResult {
+    /// Returns whether any request failed. The JetStream API is asked last, and only if `/healthz`, `/varz`, `/jsz` and
+    /// the round trip have succeeded.
+    pub fn has_failed_request(&self) -> bool {
+        self.api.is_err() || self.routez.is_err()
+    }
+
     /// Returns the JetStream section of `/health`. Returns `None` if the probe failed, JetStream is disabled, or the
     /// server is not this node's.
     pub fn jetstream_usage(&self, stream_health: Option<StreamHealthReport>) -> Option<JetStreamUsageReport> {

@@ -8,7 +8,7 @@ use forest_core::cluster_record::{
     ClusterJoinSlot, ClusterRecordDocument, CredentialRotationProgress, ExternalClientSettings,
     SharedClusterRecord,
 };
-use forest_core::registry::{PeerSet, Registry};
+use forest_core::registry::{AcknowledgedLoss, PeerSet, Registry};
 use forest_core::secret::Secret;
 use forest_core::server_config::{ServerConfig, ServerConfigProgress, ServerConfigState};
 use forest_core::signed_document::SignedDocumentVersion;
@@ -85,6 +85,11 @@ impl ObservedShare {
     #[must_use]
     pub fn peers(&self) -> Arc<PeerSet> {
         self.registry.as_ref().map(|snapshot| Arc::clone(&snapshot.peers)).unwrap_or_default()
+    }
+
+    /// Returns the counter of the operator's last acknowledgement of `loss` in the last valid registry.
+    pub(crate) fn acknowledgement(&self, settings: &AgentSettings, loss: AcknowledgedLoss<'_>) -> u64 {
+        self.registry.as_ref().map_or(0, |read| read.registry.acknowledgement(&settings.forest, loss))
     }
 
     /// Returns the ids of the other nodes in the last valid registry.

@@ -14,7 +14,7 @@ use forest_core::health::{
 use forest_core::id::{ForestId, NodeId};
 use forest_core::reason::Reason;
 use forest_core::server_config::ServerConfigProgress;
-use forest_core::signed_document::SignedDocumentVersion;
+use forest_core::signed_document::{OperatorPublicKey, SignedDocumentVersion};
 use tokio::sync::watch;
 
 use crate::engine::EngineProperties;
@@ -69,6 +69,8 @@ pub struct AgentInstanceInfo {
 pub struct ClusterStatusSnapshot {
     /// Addresses of the peers, which may see more detail than untrusted callers.
     pub peer_ips: Arc<[IpAddr]>,
+    /// The pinned operator keys, whose holders see as much as the peers.
+    pub operator_keys: Vec<OperatorPublicKey>,
     /// The unreachable peers by node id, each with the time at which it was first found so.
     pub unreachable_since: BTreeMap<String, Instant>,
     /// Name of the meta leader.
@@ -176,6 +178,28 @@ pub struct PeerReachabilityResult {
     pub unlisted_source: Option<IpAddr>,
     /// The skew of the peer's clock, if it is large enough to explain a missing route.
     pub clock_skew: Option<ClockSkew>,
+    /// `None` if the peer is reachable, or if its route still delivers messages.
+    pub outage: Option<PeerOutage>,
+}
+
+impl PeerReachabilityResult {
+    /// Returns whether a request to the peer's server would get no response, even if its route is still listed.
+    pub fn is_down(&self) -> bool {
+        self.outage.is_some()
+    }
+
+    /// Returns whether the peer's whole machine seems to be gone, so that its agent would not respond either.
+    pub fn is_silent(&self) -> bool {
+        self.outage == Some(PeerOutage::Machine)
+    }
+}
+
+/// The part of a peer that does not respond.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum PeerOutage {
+    /// The machine responds, for example by refusing the connection.
+    Server,
+    Machine,
 }
 
 /// Results of the seven health checks.

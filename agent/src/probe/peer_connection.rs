@@ -18,12 +18,15 @@ use tokio::net::TcpStream;
 const FIRST_REQUEST: &[u8] = b"OPTIONS * HTTP/1.1\r\nHost: nats\r\n\r\n";
 /// Limit on what a peer may send. The response of nats-server has 75 bytes.
 const MAX_RESPONSE_BYTES: usize = 1024;
+/// Silence after which the kernel sends a keepalive packet. With its timeout and the connection attempt that follows, a
+/// silent peer is noticed within five seconds.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
 /// Time in which a keepalive packet must be acknowledged. A lost packet only causes a new connection attempt.
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(1);
 /// `TCP_USER_TIMEOUT` (tcp(7)), which makes the first unanswered keepalive packet final and also covers the request.
 const USER_TIMEOUT_MILLIS: u32 = 1500;
 
-/// An open connection, which proves that the peer was reachable within the silence limit.
+/// An open connection, which proves that the peer was reachable within the last three seconds.
 #[derive(Debug)]
 pub(super) struct PeerKeepaliveConnection {
     stream: TcpStream,
@@ -31,21 +34,14 @@ pub(super) struct PeerKeepaliveConnection {
 }
 
 impl PeerKeepaliveConnection {
-    /// Keeps `stream` open until the peer closes it or has been silent for `silence_limit`.
-    pub(super) async fn hold(mut stream: TcpStream, silence_limit: Duration) -> io::Result<Self> {
+    /// Keeps `stream` open until the peer closes it or goes silent.
+    pub(super) async fn hold(mut stream: TcpStream) -> io::Result<Self> {
+        sockopt::set_tcp_keepidle(&stream, KEEPALIVE_INTERVAL)?;
         sockopt::set_tcp_keepintvl(&stream, KEEPALIVE_TIMEOUT)?;
         sockopt::set_tcp_user_timeout(&stream, USER_TIMEOUT_MILLIS)?;
         sockopt::set_socket_keepalive(&stream, true)?;
         stream.write_all(FIRST_REQUEST).await?;
-        let connection = Self { stream, received_bytes: 0 };
-        connection.set_silence_limit(silence_limit)?;
-        Ok(connection)
-    }
-
-    /// Sets the silence after which the connection closes. The kernel counts whole seconds, and at least two.
-    pub(super) fn set_silence_limit(&self, limit: Duration) -> io::Result<()> {
-        let seconds = limit.saturating_sub(KEEPALIVE_TIMEOUT).as_secs().max(1);
-        Ok(sockopt::set_tcp_keepidle(&self.stream, Duration::from_secs(seconds))?)
+        Ok(Self { stream, received_bytes: 0 })
     }
 
     /// Discards the response, and is ready once the connection has ended.

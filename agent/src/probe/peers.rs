@@ -25,7 +25,7 @@ use super::peer_connection::{PeerConnectionEnd, PeerKeepaliveConnection};
 use super::{REQUEST_TIMEOUT, source_mismatch};
 use crate::config::AgentSettings;
 use crate::engine::EngineProperties;
-use crate::node::{ObservedShare, PeerReachabilityResult, ProberReport};
+use crate::node::{ObservedShare, PeerOutage, PeerReachabilityResult, ProberReport};
 
 /// Pause before a peer is dialed again, for each peer without an open connection. It limits a node to about five
 /// attempts a second while many peers are starting.
@@ -41,12 +41,13 @@ const RECHECK_INTERVAL: Duration = Duration::from_millis(4500);
 const PEERS_PER_RECHECK: usize = 2;
 /// Minimum interval between two probes that one peer's lost connections start, so that it cannot cause a busy loop.
 const MIN_LOSS_INTERVAL: Duration = Duration::from_secs(1);
+/// Time for which a message on its route shows that a peer works. An idle server sends its statistics every 10 s.
+const ROUTE_TRAFFIC_TTL: Duration = Duration::from_secs(15);
 
 /// The reachability of all peers.
 #[derive(Debug)]
 pub(super) struct PeerReachabilityTracker {
     peers: Vec<TrackedPeer>,
-    silence_limit: Duration,
     last_recheck: Instant,
     reports: mpsc::Sender<ProberReport>,
 }
@@ -65,6 +66,15 @@ struct TrackedPeer {
     lost_at: Option<Instant>,
     /// `None` if the peer must be dialed at once.
     last_dial: Option<PeerDialResult>,
+    /// Set while the peer has a route but cannot be dialed.
+    traffic: Option<RouteTraffic>,
+}
+
+/// The messages from a peer that cannot be dialed. They tell a route that works from one that is merely still listed.
+#[derive(Debug, Default)]
+struct RouteTraffic {
+    message_count: Option<u64>,
+    last_message_at: Option<Instant>,
 }
 
 #[derive(Debug)]
@@ -77,8 +87,8 @@ struct PeerDialResult {
 
 impl PeerReachabilityTracker {
     /// Creates a tracker without peers, which announces the loss of a connected peer on `reports`.
-    pub(super) fn new(silence_limit: Duration, reports: mpsc::Sender<ProberReport>) -> Self {
-        Self { peers: Vec::new(), silence_limit, last_recheck: Instant::now(), reports }
+    pub(super) fn new(reports: mpsc::Sender<ProberReport>) -> Self {
+        Self { peers: Vec::new(), last_recheck: Instant::now(), reports }
     }
 
     /// Sets the peers to track. Nothing is kept about a peer whose addresses or ports have changed.
@@ -95,20 +105,17 @@ impl PeerReachabilityTracker {
         }
     }
 
-    /// Sets the time after which a silent peer is dialed.
-    pub(super) fn set_silence_limit(&mut self, limit: Duration) {
-        if std::mem::replace(&mut self.silence_limit, limit) != limit {
-            for peer in &mut self.peers {
-                peer.connection.take_if(|connection| connection.set_silence_limit(limit).is_err());
-            }
-        }
-    }
-
     /// Records the engine's routes. A peer that has gained or lost its route must be dialed again.
     pub(super) fn set_routes(&mut self, routez: Option<&Routez>) {
-        let routes = routez.iter().flat_map(|routez| &routez.routes);
-        let routes: BTreeMap<_, _> = routes.map(|route| (route.remote_name.as_str(), route)).collect();
+        let mut routes = BTreeMap::new();
+        let mut message_counts = BTreeMap::<_, u64>::new();
+        for route in routez.iter().flat_map(|routez| &routez.routes) {
+            routes.insert(route.remote_name.as_str(), route);
+            let count = message_counts.entry(route.remote_name.as_str()).or_default();
+            *count = count.saturating_add(route.in_msgs);
+        }
         for peer in &mut self.peers {
+            peer.record_traffic(message_counts.get(peer.node.id.as_str()).copied());
             let route = routes.get(peer.node.id.as_str());
             peer.rtt = route.and_then(|route| route.round_trip());
             if std::mem::replace(&mut peer.is_routed, route.is_some()) != route.is_some() {
@@ -196,7 +203,7 @@ impl PeerReachabilityTracker {
         for peer in unconfirmed {
             if peer.last_dial.as_ref().is_none_or(|dial| now >= dial.finished_at + delay) {
                 is_any_routed |= peer.is_routed && peer.last_dial.is_none();
-                dials.push(peer.dial(settings, share, self.silence_limit));
+                dials.push(peer.dial(settings, share));
             }
         }
         join_all(dials).await;
@@ -233,15 +240,31 @@ impl TrackedPeer {
             has_lost_connection: false,
             lost_at: None,
             last_dial: None,
+            traffic: None,
         }
     }
 
-    async fn dial(&mut self, settings: &AgentSettings, share: &ObservedShare, silence_limit: Duration) {
+    /// Records the number of messages that the peer's routes have delivered, which is `None` without a route.
+    fn record_traffic(&mut self, message_count: Option<u64>) {
+        if message_count.is_none() || self.last_dial.as_ref().is_none_or(|dial| dial.error.is_none()) {
+            self.traffic = None;
+        } else if let Some(traffic) = &mut self.traffic {
+            if traffic.message_count.is_some() && message_count > traffic.message_count {
+                traffic.last_message_at = Some(Instant::now());
+            }
+            traffic.message_count = message_count;
+        } else {
+            // The first count is ignored, because it may have been read before the peer failed.
+            self.traffic = Some(RouteTraffic::default());
+        }
+    }
+
+    async fn dial(&mut self, settings: &AgentSettings, share: &ObservedShare) {
         let is_forest_growing = share
             .cluster_record()
             .is_none_or(|record| record.is_pair_bootstrap || !record.join_slots.is_empty());
         let is_joining = is_forest_growing && self.tracked_since.elapsed() < NEW_PEER_ROUTE_TIMEOUT;
-        let (connection, error) = match self.connect(is_joining, silence_limit).await {
+        let (connection, error) = match self.connect(is_joining).await {
             Ok(connection) => (connection, None),
             Err(err) => (None, Some(err)),
         };
@@ -268,11 +291,7 @@ impl TrackedPeer {
     /// Checks that the peer's cluster port is reachable. If the peer has a route or `is_joining`, reaching its
     /// monitoring port is enough, because every connection to the cluster port leaves two lines in the peer's log.
     #[expect(clippy::disallowed_methods, reason = "the delay lets an exiting server close its listener")]
-    async fn connect(
-        &self,
-        is_joining: bool,
-        silence_limit: Duration,
-    ) -> Result<Option<PeerKeepaliveConnection>, PeerConnectError> {
+    async fn connect(&self, is_joining: bool) -> Result<Option<PeerKeepaliveConnection>, PeerConnectError> {
         if (self.is_routed || is_joining)
             && !self.has_lost_connection
             && let Ok(stream) = try_connect(self.node.monitor_addr(), REQUEST_TIMEOUT / 2).await
@@ -280,7 +299,7 @@ impl TrackedPeer {
             if !self.is_routed || self.connection.is_some() {
                 return Ok(None);
             }
-            return Ok(PeerKeepaliveConnection::hold(stream, silence_limit).await.ok());
+            return Ok(PeerKeepaliveConnection::hold(stream).await.ok());
         }
         if self.has_lost_connection {
             tokio::time::sleep(SOCKET_CLOSE_DELAY).await;
@@ -299,6 +318,13 @@ impl TrackedPeer {
             None if !has_route => Some("the peer is reachable but has no route to this node".to_owned()),
             error => error.as_ref().map(ToString::to_string),
         };
+        let last_message_at = self.traffic.as_ref().and_then(|traffic| traffic.last_message_at);
+        let outage = match &dial.error {
+            None => None,
+            Some(_) if last_message_at.is_some_and(|at| at.elapsed() < ROUTE_TRAFFIC_TTL) => None,
+            Some(error) if error.is_refused() || dial.unlisted_source.is_some() => Some(PeerOutage::Server),
+            Some(_) => Some(PeerOutage::Machine),
+        };
         Some(PeerReachabilityResult {
             node: self.node.id.to_string(),
             address: self.node.address.to_string(),
@@ -308,6 +334,7 @@ impl TrackedPeer {
             error,
             unlisted_source: dial.unlisted_source,
             clock_skew: dial.clock_skew,
+            outage,
         })
     }
 }

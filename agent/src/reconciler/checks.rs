@@ -220,8 +220,27 @@ fn check_nats_server(inputs: &HealthCheckInputs<'_>) -> HealthCheckResult {
                 base_result.checked_at.unwrap_or(inputs.now),
             )
         }
-        _ => ingress_warning(inputs, &base_result).unwrap_or(base_result),
+        _ => slow_server_warning(inputs, &base_result)
+            .or_else(|| ingress_warning(inputs, &base_result))
+            .unwrap_or(base_result),
     }
+}
+
+/// Returns a warning if the server works but keeps responding late.
+fn slow_server_warning(
+    inputs: &HealthCheckInputs<'_>,
+    base_result: &HealthCheckResult,
+) -> Option<HealthCheckResult> {
+    let probe =
+        inputs.probe.filter(|probe| probe.is_server_slow && base_result.status == HealthStatus::Pass)?;
+    let message = "the server keeps taking over a second to respond, which delays its clients and the streams that it leads";
+    let fault = Fault::new(Reason::ServerSlow, message).mark_public();
+    Some(HealthCheckResult::from_fault(
+        HealthStatus::Warn,
+        &fault,
+        base_result.observed_value,
+        probe.finished_at,
+    ))
 }
 
 /// Returns a warning if the server is healthy but external clients cannot connect.
@@ -360,7 +379,10 @@ fn lagging_members_fault(view: &ProbedClusterState) -> Option<Fault> {
 
 fn members_not_current(view: &ProbedClusterState) -> Vec<String> {
     let members = view.meta_group.iter().flat_map(|group| &group.members);
-    members.filter(|member| !member.current).map(|member| member.name.clone()).collect()
+    members
+        .filter(|member| !member.current && !view.briefly_behind.contains(&member.name))
+        .map(|member| member.name.clone())
+        .collect()
 }
 
 /// Returns the fault of the witness assigned to this node: it is not running, or it holds a stream replica.

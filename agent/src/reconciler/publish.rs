@@ -123,6 +123,7 @@ impl NodeStatusPublisher {
             checks,
             cluster: ClusterStatusSnapshot {
                 peer_ips: peer_addresses(&inputs.observed.share.peers()).into_iter().collect(),
+                operator_keys: inputs.settings.operator.keys.clone(),
                 unreachable_since,
                 leader: inputs.observed.cluster.view.reported_leader.clone(),
                 is_founder: is_founder(inputs),

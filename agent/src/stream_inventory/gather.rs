@@ -8,11 +8,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use forest_core::nats_monitor::{Jsz, Routez};
+use forest_core::health::HealthCheckName;
+use forest_core::nats_monitor::{HealthzDetails, Jsz, Routez};
 use forest_core::registry::RegisteredNode;
 use forest_core::streams::{AssignedStreams, StreamInventory, StreamServerResponses, UnreadNode};
 use futures::future::join_all;
-use serde_json::json;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
 use tokio::sync::{Mutex, watch};
 use tokio::time::{sleep, timeout};
 
@@ -22,11 +24,17 @@ use crate::nats::client::NatsClient;
 use crate::nats::error::{NatsApiErrorKind, NatsRequestErrorCause, NatsServerRequestError};
 use crate::nats::jetstream::BOOTSTRAP_STREAM;
 use crate::nats::monitor::MonitoringClient;
+use crate::nats::mqtt;
 use crate::node::{NodeStatusSnapshot, ObservedNodeState, SystemAccountEndpoint};
 
 /// Timeout for reading the servers, and again for listing the consumers. Both together must stay below the five seconds
 /// in which the health server has to respond.
 const PHASE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout for a server whose machine is reported as down. Its route lingers for over a minute. It is still asked, because
+/// it may have returned since that report.
+const DOWN_PEER_TIMEOUT: Duration = Duration::from_millis(250);
+/// Timeout for asking a server whether it serves MQTT. One that does not answer is not counted.
+const MQTT_QUERY_TIMEOUT: Duration = Duration::from_millis(500);
 /// Pause between the two readings that confirm unequal message counts. Followers apply a change within milliseconds.
 const SECOND_READING_DELAY: Duration = Duration::from_millis(500);
 /// Time for which an inventory is reused, so that many callers put no more load on the servers than one.
@@ -37,8 +45,8 @@ const MAX_CONCURRENT_LISTINGS: usize = 32;
 /// Gathers stream inventories on request. Clones share the most recent one.
 #[derive(Debug, Clone)]
 pub struct StreamInventoryGatherer {
-    settings: Arc<AgentSettings>,
-    observed: watch::Receiver<ObservedNodeState>,
+    pub(super) settings: Arc<AgentSettings>,
+    pub(super) observed: watch::Receiver<ObservedNodeState>,
     snapshots: watch::Receiver<Arc<NodeStatusSnapshot>>,
     latest: Arc<Mutex<Option<CachedInventory>>>,
     shared_connections: watch::Sender<Option<LocalServerConnections>>,
@@ -171,9 +179,11 @@ impl StreamInventoryGatherer {
         let remaining = time_limit.saturating_sub(started_at.elapsed());
         let local = (self.settings.node.to_string(), None);
         let nodes = peers.iter().map(|peer| (peer.id.to_string(), Some(peer))).chain([local]);
+        let down = down_peers(&self.snapshots.borrow());
         let mut reads = Vec::new();
         for (node, peer) in nodes {
             let reader = &reader;
+            let remaining = if down.contains(&node) { remaining.min(DOWN_PEER_TIMEOUT) } else { remaining };
             reads.push(async move {
                 let result = match reader {
                     Ok(reader) => {
@@ -195,6 +205,9 @@ impl StreamInventoryGatherer {
                     responses.servers.insert(node_id, jsz);
                     continue;
                 }
+                Err(_) if down.contains(&node_id) && responses.routed_servers.contains(&node_id) => {
+                    ("its machine does not answer".to_owned(), false)
+                }
                 Err(err) => {
                     let is_local = node_id == self.settings.node.as_str();
                     let is_routed = responses.routed_servers.contains(&node_id);
@@ -204,6 +217,37 @@ impl StreamInventoryGatherer {
             responses.unread_nodes.push(UnreadNode { node_id, error, may_be_running });
         }
         responses
+    }
+
+    /// Asks the servers why they do not run `object`, which has the form `STREAM` or `STREAM > CONSUMER`.
+    pub(super) async fn find_cause(&self, inventory: &StreamInventory, object: &str) -> Option<String> {
+        let reader = within_timeout(self.connect_reader()).await.ok()?;
+        let peers = self.observed.borrow().share.peers();
+        let mut checks = vec![reader.check_assignments(None)];
+        for peer in &peers.peers {
+            if inventory.has_read(peer.id.as_str()) {
+                checks.push(reader.check_assignments(Some(peer)));
+            }
+        }
+        let results = join_all(checks).await;
+        // The server that has failed to create the object says the most about it.
+        let causes = results.iter().flatten().filter_map(|details| details.cause(object));
+        causes.max_by_key(|cause| cause.len()).map(str::to_owned)
+    }
+
+    /// Counts the ingress servers that have served an MQTT client. The others need no consumer of retained messages yet.
+    pub(super) async fn count_mqtt_servers(&self, inventory: &StreamInventory) -> usize {
+        if !inventory.streams.iter().any(|stream| stream.name.starts_with(mqtt::STREAM_PREFIX)) {
+            return 0;
+        }
+        let Ok(reader) = within_timeout(self.connect_reader()).await else { return 0 };
+        let mut queries = Vec::new();
+        for server in &reader.routed {
+            if inventory.node_ids().all(|node| node != server) {
+                queries.push(timeout(MQTT_QUERY_TIMEOUT, reader.serves_mqtt(server)));
+            }
+        }
+        join_all(queries).await.into_iter().filter(|answer| *answer == Ok(true)).count()
     }
 
     async fn connect_reader(&self) -> Result<ServerStreamReader<'_>, NatsServerRequestError> {
@@ -259,22 +303,61 @@ impl ServerStreamReader<'_> {
             }
             (Some(peer), None) => self.monitor.jsz_with_consumers(peer.monitor_addr()).await?,
             (Some(peer), Some(system)) => {
-                // Without `exact_match`, the name `node-1` would also select `node-10`.
-                let request = json!({
-                    "server_name": peer.id, "exact_match": true,
-                    "accounts": true, "streams": true, "consumer": true, "config": true,
-                });
-                // Every server has to read a request to `PING`, so a server whose id is known is addressed directly.
-                let server = self.routez.server_id(peer.id.as_str()).unwrap_or("PING");
-                let subject = format!("$SYS.REQ.SERVER.{server}.JSZ");
-                let mut response =
-                    system.request(&subject, request.to_string().into(), PHASE_TIMEOUT).await?;
-                let data = response.get_mut("data").map(serde_json::Value::take).unwrap_or_default();
-                system.parse_response(&subject, data)?
+                let options = json!({"accounts": true, "streams": true, "consumer": true, "config": true, "raft": true});
+                self.request(system, peer.id.as_str(), "JSZ", options).await?
             }
         };
         Ok(jsz)
     }
+
+    /// Has the server of `peer`, or the local one, compare what it is assigned with what it runs.
+    async fn check_assignments(
+        &self,
+        peer: Option<&RegisteredNode>,
+    ) -> Result<HealthzDetails, NatsServerRequestError> {
+        match (peer, &self.system) {
+            (None, _) => self.monitor.healthz_details(self.settings.listen.monitor).await,
+            (Some(peer), None) => self.monitor.healthz_details(peer.monitor_addr()).await,
+            (Some(peer), Some(system)) => {
+                self.request(system, peer.id.as_str(), "HEALTHZ", json!({"details": true})).await
+            }
+        }
+    }
+
+    /// For its first MQTT client, a server subscribes to the session updates of the others and creates its consumer of
+    /// retained messages (`mqttCreateAccountSessionManager` in its source). Only the subscription cannot get lost.
+    async fn serves_mqtt(&self, server: &str) -> bool {
+        const SESSION_UPDATES: &str = "$MQTT.JSA.*.SP.*.*";
+        let Some(system) = &self.system else { return false };
+        let options = json!({"subscriptions": true, "test": SESSION_UPDATES.replace('*', "x")});
+        let subsz: Value = self.request(system, server, "SUBSZ", options).await.unwrap_or_default();
+        let mut subscriptions = subsz["subscriptions_list"].as_array().into_iter().flatten();
+        subscriptions.any(|subscription| subscription["subject"] == SESSION_UPDATES)
+    }
+
+    /// Reads a monitoring `endpoint` of the server called `server` through the system account.
+    async fn request<T: DeserializeOwned>(
+        &self,
+        system: &NatsClient,
+        server: &str,
+        endpoint: &str,
+        mut options: Value,
+    ) -> Result<T, NatsServerRequestError> {
+        options["server_name"] = server.into();
+        // Without this, the name `node-1` would also select `node-10`.
+        options["exact_match"] = true.into();
+        // Every server has to read a request to `PING`, so a server whose id is known is addressed directly.
+        let subject =
+            format!("$SYS.REQ.SERVER.{}.{endpoint}", self.routez.server_id(server).unwrap_or("PING"));
+        let mut response = system.request(&subject, options.to_string().into(), PHASE_TIMEOUT).await?;
+        system.parse_response(&subject, response.get_mut("data").map(Value::take).unwrap_or_default())
+    }
+}
+
+/// Returns the ids of the peers that the health probe reports as down.
+fn down_peers(snapshot: &NodeStatusSnapshot) -> BTreeSet<String> {
+    let peers = snapshot.checks[HealthCheckName::PeersReachable].peers.iter().flatten();
+    peers.filter(|peer| peer.is_down()).map(|peer| peer.node.clone()).collect()
 }
 
 /// Lists the consumers of all streams, because even a running server omits a consumer that it failed to load. An error
@@ -289,6 +372,7 @@ async fn list_consumers(
         streams.iter().map(|name| (name.clone(), Vec::new())).collect();
     let started_at = Instant::now();
     let mut error = None;
+    let mut not_found = BTreeSet::new();
     for batch in streams.chunks(MAX_CONCURRENT_LISTINGS) {
         let remaining = PHASE_TIMEOUT.saturating_sub(started_at.elapsed());
         if remaining.is_zero() {
@@ -300,9 +384,17 @@ async fn list_consumers(
         for (stream, result) in batch.iter().zip(join_all(listings).await) {
             match result.unwrap_or_else(|_| Err(timed_out())) {
                 Ok(Some(names)) => drop(consumers.insert(stream.clone(), names)),
-                Ok(None) => drop(consumers.remove(stream)),
+                Ok(None) => drop(not_found.insert(stream)),
                 Err(err) => error = Some(err),
             }
+        }
+    }
+    // The meta leader also denies knowing a stream that a server has failed to load, but keeps listing its name.
+    if !not_found.is_empty() {
+        let remaining = PHASE_TIMEOUT.saturating_sub(started_at.elapsed());
+        match timeout(remaining, nats.stream_names()).await.unwrap_or_else(|_| Err(timed_out())) {
+            Ok(listed) => consumers.retain(|name, _| !not_found.contains(name) || listed.contains(name)),
+            Err(err) => error = Some(err),
         }
     }
     match error {
@@ -311,7 +403,7 @@ async fn list_consumers(
     }
 }
 
-/// Returns the names of a stream's consumers, or `None` if the stream has just been deleted.
+/// Returns the names of a stream's consumers, or `None` if the stream has just been deleted or has failed to load.
 async fn consumer_names(
     nats: &NatsClient,
     stream: &str,

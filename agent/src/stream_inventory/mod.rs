@@ -2,6 +2,7 @@
 //! streams whose leader is a suspect replica or has stopped reading its origins, and every request has a timeout.
 
 mod gather;
+mod history;
 mod monitor;
 pub mod stalled_origins;
 mod suspect_leaders;

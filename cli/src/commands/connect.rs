@@ -95,7 +95,10 @@ impl ExistingForestCommand for ConnectToForestCommandArgs {
         }
         let target = match &self.node {
             Some(name) => forest.target(name)?,
-            None => self.select_node(&provider.http().probe_all(&forest.nodes.targets).await)?.target.clone(),
+            None => self
+                .select_node(&provider.http().probe_for_display(&forest.nodes.targets).await)?
+                .target
+                .clone(),
         };
         let address = SocketAddr::from((Ipv4Addr::LOCALHOST, self.port.unwrap_or(CLIENT_PORT)));
         forest.host(&target.node)?;
@@ -135,7 +138,7 @@ impl ConnectToForestCommandArgs {
     ) -> Result<CliCommandResult, CliError> {
         let name = &self.forest;
         let contexts = if keyring.users().is_empty() {
-            let urls = client_urls(&forest.provider.http().probe_all(&forest.nodes.targets).await);
+            let urls = client_urls(&forest.provider.http().probe_for_display(&forest.nodes.targets).await);
             if urls.is_empty() {
                 let message = format!(
                     "this machine has no user key for forest {name}; create one with `morpheus user add \

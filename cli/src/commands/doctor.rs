@@ -11,7 +11,7 @@ use forest_core::id::ForestId;
 use forest_core::reason::Reason;
 use forest_core::redact::Redactor;
 use forest_core::registry::Registry;
-use forest_core::streams::StreamProblem;
+use forest_core::streams::{InventoryCompleteness, StreamProblem};
 use forest_core::time::rfc3339;
 use futures::future::join_all;
 use jiff::{SignedDuration, Timestamp};
@@ -21,13 +21,15 @@ use serde_json::{Value, json};
 
 use super::status::{format_stream_problem, targets_from_entries};
 use crate::error::CliError;
+use crate::forest::acknowledge::acknowledge_losses;
 use crate::forest::discovery::ForestWithNodeAddresses;
 use crate::forest::doctor::{DoctorFinding, ObservedForestState, backup_health, describe_last_backup};
 use crate::forest::logs::{LogLine, read_redactor, stream_redacted_logs};
-use crate::forest::probe::{NodeProbeAddress, NodeProbeHttpClient, NodeProbeResult};
+use crate::forest::probe::{NodeProbeAddress, NodeProbeError, NodeProbeHttpClient, NodeProbeResult};
 use crate::forest::provider::{LogQuery, NodeAccess};
 use crate::forest::record::{self, ForestRegistryRecord};
 use crate::forest::streams::reported_stream_health;
+use crate::forest::url_check::check_client_urls;
 use crate::provider::{CliCommandContext, ExistingForestCommand, open_configured_registry};
 use crate::registry_client::RegistryClient;
 use crate::ui::{CliCommandResult, pluralize, print_stderr};
@@ -36,10 +38,14 @@ use crate::ui::{CliCommandResult, pluralize, print_stderr};
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   morpheus doctor grove
+  morpheus doctor grove --acknowledge
   morpheus doctor grove --bundle grove-support.json")]
 pub struct DoctorArgs {
     /// Name of the forest; optional if there is a default (see `morpheus use`)
     pub forest: String,
+    /// Stop reporting the messages and backups that have been lost so far; a later loss is reported again
+    #[arg(long)]
+    pub acknowledge: bool,
     /// Write a support bundle with the nodes' state and recent logs to a new file; passwords, keys and
     /// variable values are redacted, but addresses and names are not
     #[arg(long, value_name = "FILE")]
@@ -54,6 +60,8 @@ pub(super) struct DoctorOutput<'a> {
     findings: &'a [DoctorFinding],
     /// Information about streams that requires no action.
     notices: Vec<&'a StreamProblem>,
+    /// The client URLs that are hidden from this machine and could not be checked, in one sentence for each cause.
+    notes: &'a [String],
     /// The scheduled backups, or `null` if no node reports a schedule.
     backup: Option<BackupHealthReport>,
 }
@@ -78,14 +86,29 @@ impl ExistingForestCommand for DoctorArgs {
                 format!("forest {name} is partly torn down; run `morpheus teardown {name}` to finish");
             return Err(CliError::new(Reason::NotHealthy, message));
         }
-        let probes = provider.http().probe_all(&forest.nodes.targets).await;
-        let stream_problems = forest.stream_health(&probes, cx.ui).await.unwrap_or_default().problems;
+        if self.acknowledge {
+            let targets = &forest.nodes.targets;
+            acknowledge_losses(
+                provider.registry_client(),
+                &forest.record.id,
+                provider.http(),
+                targets,
+                cx.ui,
+            )
+            .await?;
+        }
+        let probes = provider.http().probe_for_display(&forest.nodes.targets).await;
+        let stream_problems = reported_stream_health(&probes).unwrap_or_default().problems;
+        let urls =
+            check_client_urls(provider.http(), Some(provider.registry_client()), &forest.record.id, &probes)
+                .await;
         let mut findings = ObservedForestState {
             forest: forest.record.id.as_str(),
             probes: &probes,
             absent: &forest.nodes.absent,
             orphans: &forest.nodes.orphans,
             stream_problems: &stream_problems,
+            client_url_findings: &urls.findings,
             provider_error: forest.nodes.hosts.as_ref().err(),
             now: Timestamp::now(),
         }
@@ -100,12 +123,12 @@ impl ExistingForestCommand for DoctorArgs {
             }
         }
         let Some(path) = &self.bundle else {
-            return Ok(self.build_output(&findings, &stream_problems, &probes));
+            return Ok(self.build_output(&findings, &stream_problems, &urls.notes, &probes));
         };
         let redactor = bundle_redactor(provider.registry_client(), &forest.record.id)?;
-        let logs = collect_logs(&forest).await;
+        let logs = collect_logs(&forest, &probes).await;
         self.write_bundle(path, &findings, &probes, provider.http(), logs, &redactor).await?;
-        Ok(self.build_output(&findings, &stream_problems, &probes))
+        Ok(self.build_output(&findings, &stream_problems, &urls.notes, &probes))
     }
 
     async fn run_on_unmanaged(
@@ -116,15 +139,21 @@ impl ExistingForestCommand for DoctorArgs {
     ) -> Result<CliCommandResult, CliError> {
         let (targets, orphans) = targets_from_entries(registry, forest);
         let http = cx.unmanaged_probe_client(forest)?;
-        let probes = http.probe_all(&targets).await;
+        let registry_client = open_configured_registry(cx)?;
+        if let Some(share) = registry_client.as_ref().filter(|_| self.acknowledge) {
+            acknowledge_losses(share, forest, &http, &targets, cx.ui).await?;
+        }
+        let probes = http.probe_for_display(&targets).await;
         let now = Timestamp::now();
         let stream_problems = reported_stream_health(&probes).unwrap_or_default().problems;
+        let urls = check_client_urls(&http, registry_client.as_ref(), forest, &probes).await;
         let snapshot = ObservedForestState {
             forest: forest.as_str(),
             probes: &probes,
             absent: &[],
             orphans: &[],
             stream_problems: &stream_problems,
+            client_url_findings: &urls.findings,
             provider_error: None,
             now,
         };
@@ -132,11 +161,11 @@ impl ExistingForestCommand for DoctorArgs {
         let remedy = "correct or delete that entry in registry.json (see docs/registry.md)";
         findings.extend(orphans.iter().map(|orphan| DoctorFinding::for_orphan(orphan, remedy)));
         if let Some(path) = &self.bundle {
-            let redactor = open_configured_registry(cx)?.map(|client| bundle_redactor(&client, forest));
+            let redactor = registry_client.map(|client| bundle_redactor(&client, forest));
             let redactor = redactor.transpose()?.unwrap_or_default();
             self.write_bundle(path, &findings, &probes, &http, Vec::new(), &redactor).await?;
         }
-        Ok(self.build_output(&findings, &stream_problems, &probes))
+        Ok(self.build_output(&findings, &stream_problems, &urls.notes, &probes))
     }
 }
 
@@ -151,9 +180,13 @@ fn bundle_redactor(registry_client: &RegistryClient, forest: &ForestId) -> Resul
     })
 }
 
-/// Collects the recent log lines of all nodes. A failure to read them is appended as an `error` entry.
-async fn collect_logs<P: NodeAccess>(forest: &ForestWithNodeAddresses<'_, P>) -> Vec<Value> {
-    let nodes = forest.nodes.targets.iter().map(|target| target.node.clone()).collect();
+/// Collects the recent log lines of the nodes that are not silent. A failure is appended as an `error` entry.
+async fn collect_logs<P: NodeAccess>(
+    forest: &ForestWithNodeAddresses<'_, P>,
+    probes: &[NodeProbeResult],
+) -> Vec<Value> {
+    let nodes =
+        probes.iter().filter(|probe| !probe.is_silent()).map(|probe| probe.target.node.clone()).collect();
     let from = Timestamp::now().checked_sub(MAX_BUNDLE_LOG_AGE).ok();
     let mut lines = Vec::new();
     let mut on_line = |line: LogLine| {
@@ -173,10 +206,19 @@ impl DoctorArgs {
         &self,
         findings: &[DoctorFinding],
         stream_problems: &[StreamProblem],
+        notes: &[String],
         probes: &[NodeProbeResult],
     ) -> CliCommandResult {
         let forest = &self.forest;
+        let are_streams_known = reported_stream_health(probes).is_some_and(|health| {
+            health.completeness != InventoryCompleteness::Unknown && health.streams_without_leader == 0
+        });
         let mut text = match findings.len() {
+            0 if !are_streams_known => format!(
+                "{forest}: no problems found on {}, but not all streams are known to work yet; run `morpheus streams \
+                 {forest}`",
+                pluralize(probes.len(), "node")
+            ),
             0 => {
                 format!("{forest}: no problems found on {}", pluralize(probes.len(), "node"))
             }
@@ -190,6 +232,9 @@ impl DoctorArgs {
         let notices: Vec<_> = stream_problems.iter().filter(|problem| problem.is_notice()).collect();
         for notice in &notices {
             text.push_str(&format!("\n\n{}", format_stream_problem(notice, forest)));
+        }
+        for note in notes {
+            text.push_str(&format!("\n\nnote: {note}"));
         }
         let backup = backup_health(probes);
         if let Some(backup) = backup.as_ref().filter(|backup| !backup.overdue && backup.last_error.is_none())
@@ -206,7 +251,7 @@ impl DoctorArgs {
         let problem = findings.first().map(|first| {
             CliError::new(Reason::NotHealthy, format!("forest {forest} has problems; next: {}", first.next))
         });
-        CliCommandResult::new(&DoctorOutput { forest_id: forest, findings, notices, backup }, text)
+        CliCommandResult::new(&DoctorOutput { forest_id: forest, findings, notices, notes, backup }, text)
             .with_error(problem)
     }
 
@@ -247,7 +292,11 @@ async fn collect_node_state(http: &NodeProbeHttpClient, probe: &NodeProbeResult)
         (monitor_port, "jsz?accounts=true&streams=true&consumers=true&config=true"),
     ];
     let responses = join_all(endpoints.map(async |(port, path)| {
-        let response = http.get_json(&probe.target, *port, path).await;
+        let response = if probe.is_silent() {
+            Err(NodeProbeError::Silent)
+        } else {
+            http.get_json(&probe.target, *port, path).await
+        };
         (
             path.split('?').next().unwrap_or(path).to_owned(),
             response.unwrap_or_else(|err| err.to_string().into()),

@@ -5,7 +5,6 @@ use forest_core::id::ForestId;
 use forest_core::output::AgentEventLogEntry;
 use forest_core::reason::Reason;
 use forest_core::registry::Registry;
-use futures::future::join_all;
 use jiff::Timestamp;
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -92,7 +91,7 @@ impl EventsArgs {
         http: &NodeProbeHttpClient,
         targets: &[NodeProbeAddress],
     ) -> CliCommandResult {
-        let responses = join_all(targets.iter().map(|target| http.events(target))).await;
+        let responses = http.events_of_all(targets).await;
         let mut entries = Vec::new();
         let mut unreachable = Vec::new();
         for (target, response) in targets.iter().zip(responses) {

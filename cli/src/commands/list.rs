@@ -53,6 +53,7 @@ pub(super) fn run(cx: &CliCommandContext<'_>) -> Result<CliCommandResult, CliErr
 /// forest is partly or fully stopped.
 fn status_column(forest: &ForestListing) -> Option<String> {
     match (forest.status.as_deref(), forest.shutdown, forest.running) {
+        (Some("active"), ..) if forest.nodes == 0 => Some("no nodes".to_owned()),
         (Some("active"), Some(shutdown), _) => Some(shutdown.label().to_owned()),
         (Some("active"), None, Some(running)) if running < forest.nodes => {
             Some(format!("{running} of {} running", forest.nodes))

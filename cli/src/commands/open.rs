@@ -102,7 +102,7 @@ impl OpenStatusPageArgs {
             launch_browser(&server.single_use_url);
         }
         tokio::select! {
-            () = collector.run(ui) => {}
+            () = collector.run() => {}
             () = interrupted => {}
         }
         Ok(CliCommandResult::streamed())

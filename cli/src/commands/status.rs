@@ -25,7 +25,7 @@ use crate::forest::readiness::{clock_skew_check, describe_root_cause};
 use crate::forest::record::{self, ForestRegistryRecord};
 use crate::forest::report::{self, OrphanedResource, StatusReport};
 use crate::forest::shutdown::ForestShutdown;
-use crate::forest::streams::{reported_stream_health, unmanaged_stream_inventory};
+use crate::forest::streams::{reported_stream_health, stream_inventory};
 use crate::provider::{CliCommandContext, ExistingForestCommand, run_on_forest};
 use crate::sanitize;
 use crate::ui::table::{or_dash, render_table};
@@ -84,10 +84,12 @@ impl ExistingForestCommand for StatusArgs {
                 .members
                 .iter()
                 .all(|node| forest.nodes.hosts.is_err() || forest.host(node).is_ok());
-        let probes = provider.http().probe_all(&forest.nodes.targets).await;
-        let stream_health = forest.stream_health(&probes, cx.ui).await;
+        let probes = provider.http().probe_for_display(&forest.nodes.targets).await;
+        let stream_health = reported_stream_health(&probes);
         let details = match cx.ui.is_wide() {
-            true => Some(wide::render_tables(&probes, &forest.stream_inventory(&probes, cx.ui).await)),
+            true => {
+                Some(wide::render_tables(&probes, &stream_inventory(provider.http(), name, &probes).await))
+            }
             false => None,
         };
         let has_stream_problem =
@@ -133,12 +135,11 @@ impl ExistingForestCommand for StatusArgs {
         let (targets, orphans) = targets_from_entries(registry, forest);
         let provider = registry.forest(forest).and_then(|record| record.get("provider")?.as_str());
         let http = cx.unmanaged_probe_client(forest)?;
-        let probes = http.probe_all(&targets).await;
+        let probes = http.probe_for_display(&targets).await;
         let details = match cx.ui.is_wide() {
-            true => Some(wide::render_tables(
-                &probes,
-                &unmanaged_stream_inventory(&http, forest.as_str(), &probes).await,
-            )),
+            true => {
+                Some(wide::render_tables(&probes, &stream_inventory(&http, forest.as_str(), &probes).await))
+            }
             false => None,
         };
         let report = report::status_report(forest.as_str(), provider.unwrap_or("unknown"), &probes, orphans);

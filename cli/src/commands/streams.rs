@@ -11,9 +11,9 @@ use serde::Serialize;
 use super::status::targets_from_entries;
 use crate::error::CliError;
 use crate::forest::discovery::ForestWithNodeAddresses;
-use crate::forest::provider::NodeAccess;
+use crate::forest::provider::ForestAccess;
 use crate::forest::record::ForestRegistryRecord;
-use crate::forest::streams::unmanaged_stream_inventory;
+use crate::forest::streams::stream_inventory;
 use crate::provider::{CliCommandContext, ExistingForestCommand};
 use crate::sanitize;
 use crate::ui::CliCommandResult;
@@ -45,7 +45,7 @@ pub(super) struct StreamsOutput<'a> {
 }
 
 impl ExistingForestCommand for ListStreamsArgs {
-    async fn run<P: NodeAccess>(
+    async fn run<P: ForestAccess>(
         &self,
         provider: &P,
         registry: Registry,
@@ -53,8 +53,9 @@ impl ExistingForestCommand for ListStreamsArgs {
         cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
         let forest = ForestWithNodeAddresses::locate(provider, &registry, record).await;
-        let probes = provider.http().probe_all(&forest.nodes.targets).await;
-        Ok(self.build_output(&forest.stream_inventory(&probes, cx.ui).await?, cx.ui.is_wide()))
+        let probes = provider.http().probe_for_display(&forest.nodes.targets).await;
+        let inventory = stream_inventory(provider.http(), forest.record.id.as_str(), &probes).await?;
+        Ok(self.build_output(&inventory, cx.ui.is_wide()))
     }
 
     async fn run_on_unmanaged(
@@ -64,8 +65,8 @@ impl ExistingForestCommand for ListStreamsArgs {
         cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
         let http = cx.unmanaged_probe_client(forest)?;
-        let probes = http.probe_all(&targets_from_entries(registry, forest).0).await;
-        let inventory = unmanaged_stream_inventory(&http, forest.as_str(), &probes).await?;
+        let probes = http.probe_for_display(&targets_from_entries(registry, forest).0).await;
+        let inventory = stream_inventory(&http, forest.as_str(), &probes).await?;
         Ok(self.build_output(&inventory, cx.ui.is_wide()))
     }
 }

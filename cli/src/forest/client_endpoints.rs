@@ -24,16 +24,21 @@ impl ClientEndpoints {
         protocol: ClientProtocol,
     ) -> Option<Vec<String>> {
         let port = *clients.listeners.get(&protocol)?;
-        let scheme = match protocol {
-            ClientProtocol::WebSocket => "wss",
-            ClientProtocol::Mqtt => "mqtts",
-            ClientProtocol::LeafNodes => "tls",
-        };
-        Some(self.0.iter().map(|(host, _)| format_url(scheme, host, port)).collect())
+        Some(self.0.iter().map(|(host, _)| format_url(url_scheme(protocol), host, port)).collect())
     }
 }
 
-fn format_url(scheme: &str, host: &str, port: u16) -> String {
+/// Returns the scheme of the URLs for `protocol`.
+pub(super) fn url_scheme(protocol: ClientProtocol) -> &'static str {
+    match protocol {
+        ClientProtocol::WebSocket => "wss",
+        ClientProtocol::Mqtt => "mqtts",
+        ClientProtocol::LeafNodes => "tls",
+    }
+}
+
+/// Returns `scheme://host:port`, with an IPv6 address in brackets.
+pub(super) fn format_url(scheme: &str, host: &str, port: u16) -> String {
     if host.contains(':') {
         format!("{scheme}://[{host}]:{port}")
     } else {

@@ -44,7 +44,7 @@ impl<P: NodeAccess> ForestWithNodeAddresses<'_, P> {
     async fn read_streams(&self, excluded: &[String], ui: &Ui) -> Result<StreamInventory, CliError> {
         let mut targets = self.nodes.targets.clone();
         targets.retain(|target| excluded.iter().all(|node| node != target.node.as_str()));
-        self.stream_inventory(&self.provider.http().probe_all(&targets).await, ui).await
+        self.stream_inventory_from_node(&self.provider.http().probe_all(&targets).await, ui).await
     }
 }
 

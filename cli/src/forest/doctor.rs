@@ -50,6 +50,8 @@ pub struct ObservedForestState<'a> {
     pub orphans: &'a [OrphanedResource],
     /// The lasting problems of the streams, consumers and stores.
     pub stream_problems: &'a [StreamProblem],
+    /// The client URLs at which a handshake failed.
+    pub client_url_findings: &'a [DoctorFinding],
     /// The error, if the provider failed to list the forest's machines.
     pub provider_error: Option<&'a CliError>,
     /// The current time on the operator's machine.
@@ -89,11 +91,13 @@ pub fn backup_health(probes: &[NodeProbeResult]) -> Option<BackupHealthReport> {
     let reports = probes.iter().filter_map(|probe| probe.health.as_ref().ok()?.report.backup.as_ref());
     let age = |report: &&BackupHealthReport| report.last_good_age_seconds.unwrap_or(u64::MAX);
     let newest = reports.clone().min_by_key(age)?;
+    let lost = reports.clone().filter_map(|report| report.lost.clone()).max();
     let mut current =
         reports.filter(|report| age(report) - age(&newest) <= MAX_CLOCK_BEHIND_SECS.unsigned_abs());
     Some(BackupHealthReport {
         overdue: current.clone().any(|report| report.overdue),
         last_error: current.find_map(|report| report.last_error.clone()),
+        lost,
         ..newest.clone()
     })
 }
@@ -112,17 +116,30 @@ impl ObservedForestState<'_> {
     pub fn findings(&self) -> Vec<DoctorFinding> {
         let mut findings: Vec<_> =
             self.provider_error.map(|err| self.provider_finding(err)).into_iter().collect();
+        findings.extend(self.empty_forest_finding());
         findings.extend(self.clock_skew_finding());
         findings.extend(self.unreachable_node_findings());
         findings.extend(self.failing_check_findings());
         findings.extend(self.stream_findings());
+        findings.extend_from_slice(self.client_url_findings);
         findings.extend(self.backup_finding());
+        findings.extend(self.lost_backup_finding());
         findings.extend(self.version_skew_findings());
         let repair = format!("run `morpheus repair {}`", self.forest);
         findings.extend(self.orphans.iter().map(|orphan| DoctorFinding::for_orphan(orphan, &repair)));
         // The sort is stable, so causes stay ahead of their consequences.
         findings.sort_by_key(|finding| std::cmp::Reverse(finding.status));
         findings
+    }
+
+    fn empty_forest_finding(&self) -> Option<DoctorFinding> {
+        (self.probes.is_empty() && self.absent.is_empty()).then(|| DoctorFinding {
+            status: HealthStatus::Fail,
+            nodes: Vec::new(),
+            reason: Some(Reason::ForestEmpty.into()),
+            message: "the forest has no nodes".to_owned(),
+            next: self.remedy(Reason::ForestEmpty),
+        })
     }
 
     fn provider_finding(&self, err: &CliError) -> DoctorFinding {
@@ -206,6 +223,17 @@ impl ObservedForestState<'_> {
             } else {
                 Reason::BackupOverdue
             }),
+        })
+    }
+
+    fn lost_backup_finding(&self) -> Option<DoctorFinding> {
+        let time = backup_health(self.probes)?.lost?;
+        Some(DoctorFinding {
+            status: HealthStatus::Warn,
+            nodes: Vec::new(),
+            reason: Some(Reason::BackupLost.into()),
+            message: sanitize::line(&format!("the backup of {time} has disappeared from the share")),
+            next: self.remedy(Reason::BackupLost),
         })
     }
 

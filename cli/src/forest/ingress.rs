@@ -1,5 +1,6 @@
 //! Finds the ingress addresses of a forest, and keeps the client contexts on the operator's machine up to date.
 
+use std::net::IpAddr;
 use std::time::Duration;
 
 use forest_core::cluster_record::ExternalNatsUser;
@@ -12,7 +13,7 @@ use futures::future::join_all;
 use super::client_endpoints::ClientEndpoints;
 use super::discovery::ForestWithNodeAddresses;
 use super::keyring::ClientCredentialStore;
-use super::probe::{NodeProbeAddress, NodeProbeError};
+use super::probe::NodeProbeError;
 use super::provider::ForestAccess;
 use super::readiness::describe_worst_check;
 use crate::environment::EnvironmentVariables;
@@ -74,7 +75,8 @@ impl<P: ForestAccess> ForestWithNodeAddresses<'_, P> {
     async fn wait_for_endpoints(&self, hostnames: &[String]) -> Result<ClientEndpoints, CliError> {
         let fetch_urls = || async {
             let reports = self.health_reports().await;
-            client_endpoints(hostnames, &self.nodes.targets, &reports)
+            let nodes = self.nodes.targets.iter().zip(&reports);
+            client_endpoints(hostnames, nodes.map(|(target, report)| (target.ip, report.as_ref().ok())))
                 .ok_or_else(|| no_ingress_error(self.record.id.as_str(), &reports))
         };
         Poller::new(INGRESS_TIMEOUT, POLL_INTERVAL).until(fetch_urls).await
@@ -124,19 +126,16 @@ fn no_ingress_error(forest: &str, reports: &[Result<HealthReport, NodeProbeError
 
 /// Returns the endpoints of `hostnames`, or of the nodes if there are none, or `None` if no node reports an ingress
 /// server. An unreachable node is listed with the port of the others, because it may come back.
-fn client_endpoints(
+pub(super) fn client_endpoints<'a>(
     hostnames: &[String],
-    targets: &[NodeProbeAddress],
-    reports: &[Result<HealthReport, NodeProbeError>],
+    nodes: impl Iterator<Item = (IpAddr, Option<&'a HealthReport>)> + Clone,
 ) -> Option<ClientEndpoints> {
-    let port =
-        |report: &Result<HealthReport, NodeProbeError>| Some(report.as_ref().ok()?.ingress.as_ref()?.port);
-    let default_port = reports.iter().find_map(port)?;
+    let port = |report: Option<&HealthReport>| Some(report?.ingress.as_ref()?.port);
+    let default_port = nodes.clone().find_map(|(_, report)| port(report))?;
     if !hostnames.is_empty() {
         return Some(ClientEndpoints(hostnames.iter().map(|host| (host.clone(), default_port)).collect()));
     }
-    let nodes = targets.iter().zip(reports);
     Some(ClientEndpoints(
-        nodes.map(|(target, report)| (target.ip.to_string(), port(report).unwrap_or(default_port))).collect(),
+        nodes.map(|(ip, report)| (ip.to_string(), port(report).unwrap_or(default_port))).collect(),
     ))
 }

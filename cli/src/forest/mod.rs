@@ -1,5 +1,6 @@
 //! Provider-independent forest logic. This module uses providers only through the traits in `provider`.
 
+pub(crate) mod acknowledge;
 pub mod agent_exec;
 pub mod artifacts;
 pub(crate) mod backup_job;
@@ -42,4 +43,5 @@ pub(crate) mod supplied_certificate;
 pub mod teardown;
 mod upgrade;
 pub mod upgrade_check;
+pub(crate) mod url_check;
 pub mod wait;

@@ -3,8 +3,11 @@
 //!
 //! A successful response from an agent is authenticated: it came over TLS with a certificate from the forest's CA,
 //! through ssh, or over loopback. The engine's monitoring port has no TLS, so its responses are only displayed.
+//!
+//! An agent trusts requests through ssh and over loopback. Those over TLS carry a view token, so that it trusts them too.
 
 mod route;
+mod silent_nodes;
 mod trust;
 
 use std::net::{IpAddr, SocketAddr, UdpSocket};
@@ -24,15 +27,17 @@ use forest_core::output::{AgentEventLogEntry, AgentEventsResponse};
 use forest_core::reason::Reason;
 use forest_core::registry::RegistryNodeEntry;
 use forest_core::registry::model::{HEALTH_PORT, MONITOR_PORT};
+use forest_core::secret::Secret;
 use forest_core::streams::StreamInventory;
 use forest_core::wait::Poller;
 use futures::FutureExt as _;
 use futures::future::join_all;
 use reqwest::header::{HOST, HeaderMap, HeaderValue};
-use reqwest::{Certificate, Client, ClientBuilder, Response};
+use reqwest::{Certificate, Client, ClientBuilder, RequestBuilder, Response, StatusCode};
 use serde::Deserialize;
 use serde_json::Value;
 
+use self::trust::{ForestTrust, ForestTrustCache};
 use super::liveness::explain_tls_failure;
 use crate::error::CliError;
 use crate::registry_client::RegistryClient;
@@ -54,8 +59,9 @@ const EVENT_STREAM_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 const IPV6_ROUTE_CHECK_ADDRESS: &str = "[2a01:4f8::1]:443";
 /// Maximum size of a node's HTTP response, in bytes.
 const MAX_BODY_BYTES: usize = 4 << 20;
-/// Timeout of a request for the stream inventory, which the agent gathers from all servers first.
-const STREAMS_TIMEOUT: Duration = Duration::from_secs(6);
+/// Timeout of a request for the stream inventory, which the agent gathers from all servers first. It can be
+/// several megabytes, and the link may be slow.
+const STREAMS_TIMEOUT: Duration = Duration::from_secs(20);
 /// Maximum size of the stream inventory, in bytes.
 const MAX_STREAMS_BYTES: usize = 16 << 20;
 
@@ -109,6 +115,10 @@ pub enum NodeProbeError {
     Transport { url: String, cause: String },
     #[error("request to {url} timed out after {} s", REQUEST_TIMEOUT.as_secs())]
     TimedOut { url: String },
+    #[error("{url} does not accept this machine as an operator")]
+    Forbidden { url: String },
+    #[error("the node responds neither to this machine nor to its peers")]
+    Silent,
     #[error("the response from {url} exceeds the size limit")]
     TooLarge { url: String },
     #[error("{url} returned invalid JSON: {cause}")]
@@ -252,7 +262,7 @@ pub struct NodeProbeHttpClient {
     /// One TLS client per node and address, because each certificate is issued for the node's name instead of its
     /// address.
     tls_clients: Arc<Mutex<Vec<(TlsClientKey, Client)>>>,
-    ca: trust::ForestCaCache,
+    trust: ForestTrustCache,
     tunnels: route::NodeTunnels,
 }
 
@@ -261,33 +271,38 @@ impl NodeProbeHttpClient {
     pub fn new() -> Result<Self, CliError> {
         let plain_client =
             client_builder(TrustRoots::Empty).build().map_err(|err| CliError::http_client_setup(&err))?;
-        let ca = trust::ForestCaCache::default();
-        Ok(Self { plain_client, tls_clients: Arc::default(), ca, tunnels: route::NodeTunnels::default() })
+        let trust = ForestTrustCache::default();
+        Ok(Self { plain_client, tls_clients: Arc::default(), trust, tunnels: route::NodeTunnels::default() })
     }
 
     /// Makes the client verify agents with the CA in the signed document of `forest`.
     pub(crate) fn trust_forest(&self, registry_client: &RegistryClient, forest: &ForestId) {
         let registry_client = registry_client.clone();
         let forest = forest.clone();
-        self.ca.set_source(move || Ok(registry_client.read_signed(&forest)?.credentials));
+        self.trust.set_source(move || ForestTrust::read(&registry_client, &forest));
     }
 
     /// Like [`Self::trust_forest`], for a forest that was set up by hand. Such a forest may have no signed document,
     /// and its nodes then use the CA that its founder created.
     pub(crate) fn trust_unmanaged_forest(&self, registry_client: RegistryClient, forest: &ForestId) {
         let forest = forest.clone();
-        self.ca.set_source(move || match registry_client.read_signed(&forest) {
+        self.trust.set_source(move || match ForestTrust::read(&registry_client, &forest) {
             Err(err) if err.reason == Reason::DocumentMissing => {
                 let secrets = registry_client.read_secrets(&forest)?;
-                secrets.record().map(|record| record.credentials.clone()).ok_or(err)
+                ForestTrust::anonymous(&secrets.record().ok_or(err)?.credentials)
             }
-            document => Ok(document?.credentials),
+            trust => trust,
         });
     }
 
     fn prepare_plain_request(&self, address: SocketAddr, path: &str) -> NodeProbeHttpRequest {
         let url = format!("http://{address}/{path}");
-        NodeProbeHttpRequest { client: self.plain_client.clone(), display_url: url.clone(), url }
+        NodeProbeHttpRequest {
+            client: self.plain_client.clone(),
+            display_url: url.clone(),
+            url,
+            view_token: None,
+        }
     }
 
     /// Fetches JSON from an agent without TLS. The response may be forged, so it can only explain a failure.
@@ -312,20 +327,21 @@ impl NodeProbeHttpClient {
         }
         let url = format!("https://{}:{port}/{path}", target.node);
         let display_url = format!("https://{address}/{path}");
-        let ca_pem = self.ca.get().await.map_err(|err| NodeProbeError::TlsSetup {
+        let trust = self.trust.get().await.map_err(|err| NodeProbeError::TlsSetup {
             url: display_url.clone(),
             cause: format!("the forest's CA is unknown: {}", err.message),
         })?;
-        let cache_key = (target.node.clone(), address, Arc::clone(&ca_pem));
+        let view_token = trust.view_token(&target.node);
+        let cache_key = (target.node.clone(), address, Arc::clone(&trust.ca_pem));
         let mut tls_clients = self.tls_clients.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some((_, client)) = tls_clients.iter().find(|(key, _)| *key == cache_key) {
-            return Ok(NodeProbeHttpRequest { client: client.clone(), url, display_url });
+            return Ok(NodeProbeHttpRequest { client: client.clone(), url, display_url, view_token });
         }
         let tls_error = |err: reqwest::Error| NodeProbeError::TlsSetup {
             url: display_url.clone(),
             cause: root_cause_message(&err),
         };
-        let roots = Certificate::from_pem_bundle(ca_pem.as_bytes()).map_err(tls_error)?;
+        let roots = Certificate::from_pem_bundle(trust.ca_pem.as_bytes()).map_err(tls_error)?;
         // The agent takes a name in the `Host` header for DNS rebinding, and would then not trust a caller on a node.
         let host = HeaderValue::from_str(&address.to_string()).ok().map(|host| (HOST, host));
         let client = client_builder(TrustRoots::Only(roots))
@@ -334,10 +350,11 @@ impl NodeProbeHttpClient {
             .build()
             .map_err(tls_error)?;
         tls_clients.push((cache_key, client.clone()));
-        Ok(NodeProbeHttpRequest { client, url, display_url })
+        Ok(NodeProbeHttpRequest { client, url, display_url, view_token })
     }
 
-    /// Probes the agents and engines of all nodes concurrently.
+    /// Probes the agents and engines of all nodes concurrently, and gives each the full timeout. Commands that only
+    /// display the results use [`Self::probe_for_display`].
     pub async fn probe_all(&self, targets: &[NodeProbeAddress]) -> Vec<NodeProbeResult> {
         join_all(targets.iter().map(|target| self.probe(target))).await
     }
@@ -389,7 +406,7 @@ impl NodeProbeHttpClient {
         target: &NodeProbeAddress,
     ) -> Result<FetchedAgentHealthReport, NodeProbeError> {
         match self.fetch_health(target).await {
-            Err(NodeProbeError::TlsRejected { .. }) if self.ca.reload().await.is_ok() => {
+            Err(NodeProbeError::TlsRejected { .. }) if self.trust.reload().await.is_ok() => {
                 self.fetch_health(target).await
             }
             result => result,
@@ -433,9 +450,9 @@ impl NodeProbeHttpClient {
         &self,
         target: &NodeProbeAddress,
     ) -> Result<NodeEventStream, NodeProbeError> {
-        let NodeProbeHttpRequest { client, url, display_url } =
-            self.prepare_request(target, target.health_port, "events?follow").await?;
-        let request = client.get(&url).timeout(EVENT_STREAM_TIMEOUT).send();
+        let request = self.prepare_request(target, target.health_port, "events?follow").await?;
+        let display_url = request.display_url.clone();
+        let request = request.builder().timeout(EVENT_STREAM_TIMEOUT).send();
         let response = tokio::time::timeout(REQUEST_TIMEOUT, request).await;
         let response = response.map_err(|_| NodeProbeError::TimedOut { url: display_url.clone() })?;
         let response = response
@@ -448,13 +465,16 @@ impl NodeProbeHttpClient {
     /// # Errors
     /// Returns an error if the request fails, or if the agent does not trust this machine.
     pub async fn streams(&self, target: &NodeProbeAddress) -> Result<StreamInventory, NodeProbeError> {
-        let NodeProbeHttpRequest { client, url, display_url } =
-            self.prepare_request(target, target.health_port, "streams").await?;
+        let request = self.prepare_request(target, target.health_port, "streams").await?;
+        let display_url = request.display_url.clone();
         let failed = |err: &reqwest::Error| NodeProbeError::Transport {
             url: display_url.clone(),
             cause: root_cause_message(err),
         };
-        let response = client.get(&url).timeout(STREAMS_TIMEOUT).send().await;
+        let response = request.builder().timeout(STREAMS_TIMEOUT).send().await;
+        if response.as_ref().is_ok_and(|response| response.status() == StatusCode::FORBIDDEN) {
+            return Err(NodeProbeError::Forbidden { url: display_url });
+        }
         let response = response.and_then(Response::error_for_status).map_err(|err| failed(&err))?;
         let body = http::read_body(response, MAX_STREAMS_BYTES).await.map_err(|err| match err {
             BodyReadError::Transport(err) => failed(&err),
@@ -491,9 +511,19 @@ struct NodeProbeHttpRequest {
     url: String,
     /// The request URL to show in messages, which has the IP address instead of the node name.
     display_url: String,
+    /// The proof that an operator sends the request. Only a request over TLS has one.
+    view_token: Option<Secret>,
 }
 
 impl NodeProbeHttpRequest {
+    fn builder(&self) -> RequestBuilder {
+        let builder = self.client.get(&self.url);
+        match &self.view_token {
+            Some(token) => builder.bearer_auth(token.expose()),
+            None => builder,
+        }
+    }
+
     /// Returns whether the request goes to a loopback address of this machine or, through a tunnel, of the node.
     fn is_to_loopback(&self) -> bool {
         self.url.starts_with("http://127.") || self.url.starts_with("http://[::1]")
@@ -525,7 +555,7 @@ impl NodeProbeHttpRequest {
 
     async fn fetch_body(&self) -> Result<Vec<u8>, BodyReadError> {
         let started_at = Instant::now();
-        let result = self.client.get(&self.url).send().await;
+        let result = self.builder().send().await;
         let outcome = result
             .as_ref()
             .map_or_else(|err| root_cause_message(err), |response| response.status().to_string());

@@ -121,7 +121,7 @@ fn show_stage(
 fn is_fully_connected(report: &HealthReport) -> bool {
     let required_checks = [HealthCheckName::PeersReachable, HealthCheckName::NatsJetstream];
     report.status != HealthStatus::Fail
-        && required_checks.iter().all(|name| report.checks[*name].passes_apart_from_full_store())
+        && required_checks.iter().all(|name| report.checks[*name].passes_apart_from_overload())
 }
 
 /// Returns why a credential rotation cannot start, naming the first node that prevents it. Unreachable nodes come

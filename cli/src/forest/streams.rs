@@ -1,7 +1,4 @@
 //! Fetches the stream inventory and the stream problems from a forest's agents.
-//!
-//! An agent reveals stream names only to its own host and to its peers. For a forest that morpheus planted, the names
-//! are therefore read by running forest-agent on a node, over ssh if the node is remote.
 
 use std::time::Duration;
 
@@ -12,7 +9,7 @@ use forest_core::streams::{InventoryCompleteness, StreamHealthReport, StreamInve
 use serde::de::DeserializeOwned;
 
 use super::discovery::ForestWithNodeAddresses;
-use super::probe::{NodeProbeAddress, NodeProbeHttpClient, NodeProbeResult};
+use super::probe::{NodeProbeAddress, NodeProbeError, NodeProbeHttpClient, NodeProbeResult};
 use super::provider::NodeAccess;
 use crate::error::CliError;
 use crate::ui::Ui;
@@ -27,41 +24,24 @@ fn reports(probes: &[NodeProbeResult]) -> impl Iterator<Item = &HealthReport> {
     probes.iter().filter_map(|probe| probe.health.as_ref().ok()).map(|health| &health.report)
 }
 
-/// Returns the stream health in the nodes' health reports. It lacks the stream names if the nodes are remote.
+/// Returns the stream health in the nodes' health reports.
 pub(crate) fn reported_stream_health(probes: &[NodeProbeResult]) -> Option<StreamHealthReport> {
     StreamHealthReport::select(reports(probes)).map(|(_, health)| health.clone())
 }
 
 impl<P: NodeAccess> ForestWithNodeAddresses<'_, P> {
-    /// Returns the stream health with the names of the affected streams. A command runs on a node only if a problem
-    /// lacks its names. If that fails, the problems are returned without them.
-    pub(crate) async fn stream_health(
-        &self,
-        probes: &[NodeProbeResult],
-        ui: &Ui,
-    ) -> Option<StreamHealthReport> {
-        let (node, health) = StreamHealthReport::select(reports(probes))?;
-        if health.problems.iter().any(|problem| !problem.is_notice() && problem.names.is_empty())
-            && let Ok(node) = node.parse()
-            && let Ok(report) = self.query_agent::<HealthReport>(&node, "status", &mut ui.progress()).await
-            && let Some(named) = report.jetstream.and_then(|usage| usage.stream_health)
-        {
-            return Some(named);
-        }
-        Some(health.clone())
-    }
-
-    /// Returns the current stream inventory.
+    /// Returns the stream inventory for a command that stops servers, by the same route as that command's other steps.
+    /// It decides whether data may be lost, and any client of the share could forge a response over TLS.
     ///
     /// # Errors
     /// Fails if no agent responds, or if the command cannot be run on a node.
-    pub(crate) async fn stream_inventory(
+    pub(crate) async fn stream_inventory_from_node(
         &self,
         probes: &[NodeProbeResult],
         ui: &Ui,
     ) -> Result<StreamInventory, CliError> {
         if !P::CAN_RUN_COMMANDS {
-            return unmanaged_stream_inventory(self.provider.http(), self.record.id.as_str(), probes).await;
+            return stream_inventory(self.provider.http(), self.record.id.as_str(), probes).await;
         }
         let fetch = async |target: &NodeProbeAddress| {
             self.query_agent(&target.node, "streams", &mut ui.progress()).await
@@ -89,20 +69,25 @@ impl<P: NodeAccess> ForestWithNodeAddresses<'_, P> {
     }
 }
 
-/// Returns the stream inventory of a forest that morpheus did not plant, and on whose nodes it cannot run commands.
+/// Returns the current stream inventory.
 ///
 /// # Errors
 /// Fails if no agent responds, or if the agents do not trust this machine.
-pub(crate) async fn unmanaged_stream_inventory(
+pub(crate) async fn stream_inventory(
     http: &NodeProbeHttpClient,
     forest: &str,
     probes: &[NodeProbeResult],
 ) -> Result<StreamInventory, CliError> {
     let fetch = async |target: &NodeProbeAddress| {
         http.streams(target).await.map_err(|err| {
-            let message =
-                format!("failed to list the streams: {err}; run `sudo forest-agent streams` on a node");
-            CliError::new(Reason::AgentUnreachable, message)
+            let (reason, remedy) = match err {
+                NodeProbeError::Forbidden { .. } => (Reason::StreamsHidden, Reason::StreamsHidden.remedy()),
+                _ => (Reason::AgentUnreachable, "run `sudo forest-agent streams` on a node"),
+            };
+            CliError::new(
+                reason,
+                format!("failed to list the streams: {err}; {}", remedy.replace("FOREST", forest)),
+            )
         })
     };
     best_inventory(forest, probes, fetch).await

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use forest_core::backup::{BackupId, BackupRepository};
+use forest_core::backup::BackupId;
 use forest_core::binary::EngineKind;
 use forest_core::id::ForestId;
 use forest_core::reason::Reason;
@@ -15,20 +15,21 @@ use crate::config::EngineBinarySelectionConfig;
 use crate::error::CliError;
 use crate::forest::server_download::{NatsServerDownloadOutcome, NatsServerDownloader};
 use crate::forest::upgrade_check::query_binary_version;
+use crate::registry_client::RegistryClient;
 use crate::ui::suggestions::ForestReach;
 
-/// Returns the repository of `forest` on the share that has the backup `id`, or else on the share that has the forest. For
-/// a forest that no longer exists, it is on the configured share unless only the local one has backups.
+/// Returns the share that has the backup `id` of `forest`, or else the share that has the forest. For a forest that no
+/// longer exists, it is the configured share unless only the local one has backups.
 ///
 /// # Errors
 /// Returns a [`CliError`] if a share that must be consulted cannot be read, or if there is no share.
-pub(crate) fn find_share_repository(
+pub(crate) fn find_backup_share(
     forest: &ForestId,
     id: Option<&BackupId>,
     cx: &CliCommandContext<'_>,
-) -> Result<BackupRepository, CliError> {
+) -> Result<RegistryClient, CliError> {
     cx.ui.set_forest(forest.as_str());
-    let mut local_repository = None;
+    let mut local_share = None;
     if let Some(local) = open_local_provider(cx.config_path, cx.env)? {
         let repository = local.registry_client.backups(forest);
         let is_match = match id {
@@ -36,19 +37,18 @@ pub(crate) fn find_share_repository(
             None => local.registry_client.read().is_ok_and(|registry| registry.forest(forest).is_some()),
         };
         if is_match {
-            return Ok(repository);
+            return Ok(local.registry_client);
         }
-        local_repository = Some(repository);
+        local_share = Some(local.registry_client);
     }
     let Some(client) = open_configured_registry(cx)? else {
-        return local_repository.ok_or_else(|| {
+        return local_share.ok_or_else(|| {
             CliError::new(Reason::BackupUnknown, "no share is configured; pass a directory with --from")
         });
     };
-    let configured = client.backups(forest);
-    if let Some(local) = local_repository
-        && !local.ids()?.is_empty()
-        && configured.ids()?.is_empty()
+    if let Some(local) = local_share
+        && !local.backups(forest).ids()?.is_empty()
+        && client.backups(forest).ids()?.is_empty()
         && client.read_or_empty()?.forest(forest).is_none()
     {
         return Ok(local);
@@ -60,7 +60,7 @@ pub(crate) fn find_share_repository(
     {
         cx.ui.set_forest_reach(ForestReach::Unmanaged);
     }
-    Ok(configured)
+    Ok(client)
 }
 
 /// Returns a nats-server on this machine that can restore snapshots of `version`: that of the local forest of this name,

@@ -359,7 +359,8 @@ impl RegistryClient {
         sign(&next, &key)
     }
 
-    fn own_key(&self) -> Result<Option<OperatorKey>, CliError> {
+    /// Returns this machine's operator key, if it has one. Fails if the configured key is invalid.
+    pub(crate) fn own_key(&self) -> Result<Option<OperatorKey>, CliError> {
         let OperatorProfile { config_path, env } = &self.operator;
         env.as_ref().map_or(Ok(None), |env| operator_key::load(config_path.as_deref(), env))
     }

@@ -58,6 +58,8 @@ pub struct LatestBackups {
     pub good: Option<Timestamp>,
     /// The last backup that was meant to, even if it failed to copy some.
     pub attempted: Option<Timestamp>,
+    /// Whether a later backup was passed over, because its manifest is unreadable or its time is in the future.
+    pub is_uncertain: bool,
 }
 
 impl LatestBackups {
@@ -215,8 +217,12 @@ impl<S: BackupStorage + ?Sized> BackupRepository<S> {
     /// Fails like [`Self::ids`].
     pub fn latest(&self, instance: &str, now: Timestamp) -> Result<LatestBackups, BackupError> {
         let mut latest = LatestBackups::default();
-        for backup in self.ids()?.iter().filter_map(|id| self.summary(id).ok()) {
-            if backup.instance != instance || backup.filtered || backup.is_in_future(now) {
+        for id in self.ids()? {
+            let Some(backup) = self.summary(&id).ok().filter(|backup| !backup.is_in_future(now)) else {
+                latest.is_uncertain = true;
+                continue;
+            };
+            if backup.instance != instance || backup.filtered {
                 continue;
             }
             latest.attempted.get_or_insert(backup.started_at);

@@ -186,7 +186,7 @@ fn backup_from_the_future_neither_suspends_the_schedule_nor_displaces_others() {
 #[test]
 fn incomplete_backup_is_repeated_with_a_growing_delay() {
     let minutes = |hour| {
-        let latest = LatestBackups { good: Some(time(0)), attempted: Some(time(hour)) };
+        let latest = LatestBackups { good: Some(time(0)), attempted: Some(time(hour)), is_uncertain: false };
         latest.time_until_due(Duration::from_hours(6), time(hour)).as_secs() / 60
     };
     assert_eq!([6, 7, 8, 50].map(minutes), [1, 60, 120, 360]);

@@ -15,7 +15,10 @@ pub struct BackupHealthReport {
     pub last_good_age_seconds: Option<u64>,
     /// Whether there has been no good backup for two intervals plus a minute.
     pub overdue: bool,
+    /// The start time of a last good backup that has disappeared from the share, RFC 3339. It is `null` if there is none,
+    /// and after the operator has acknowledged it.
+    pub lost: Option<String>,
     /// Why this node's last attempt failed, or `null` if there has been a good backup since. The message is empty for
-    /// callers that are neither local nor peers.
+    /// untrusted callers.
     pub last_error: Option<ReportedError>,
 }

@@ -112,6 +112,9 @@ pub fn forest_headline(nodes: &[(&str, NodeObservation<'_>)]) -> ForestHeadline 
     }
     let mut causes: Vec<_> =
         nodes_by_problem.iter().map(|(problem, nodes)| problem.describe(nodes, &reports)).collect();
+    if nodes.is_empty() {
+        causes.push("the forest has no nodes".to_owned());
+    }
     if has_outage && nodes_up > 0 && reports.iter().any(|report| has_lost_quorum(report)) {
         causes.push("no quorum".to_owned());
     }
@@ -207,9 +210,15 @@ fn describe_streams(health: Option<&StreamHealthReport>, nodes_down: u64) -> Str
     if !failures.is_empty() {
         return failures.join("; ");
     }
-    // While all nodes are up, an election is normal, and is reported above only if it lasts.
-    if nodes_down > 0 && health.streams_without_leader > 0 {
-        return format!("{} without a known leader", format_count(health.streams_without_leader, "stream"));
+    // These counts have no grace period, so that a stream that has just failed is not called available.
+    let electing = health.streams_without_leader.saturating_sub(health.streams_offline);
+    let counts = [(health.streams_offline, "offline"), (electing, "without a known leader")].into_iter();
+    let unavailable: Vec<_> = counts
+        .filter(|(count, _)| *count > 0)
+        .map(|(count, state)| format!("{} {state}", format_count(count, "stream")))
+        .collect();
+    if !unavailable.is_empty() {
+        return unavailable.join("; ");
     }
     // An inventory that missed fewer nodes than are down was gathered before the latest failure.
     let is_outdated = nodes_down > health.unread_nodes;
@@ -267,6 +276,7 @@ mod tests {
             count: 1,
             names: vec!["ORDERS".to_owned()],
             nodes: Vec::new(),
+            detail: None,
         }
     }
 
@@ -336,6 +346,9 @@ mod tests {
         let mut report = survivor();
         streams_of(&mut report).streams_without_leader = 1;
         assert!(headline(&report, Silent).ends_with("; 1 stream without a known leader"));
+        assert!(headline(&report, Reported(&report)).ends_with("; 1 stream without a known leader"));
+        streams_of(&mut report).streams_offline = 1;
+        assert!(headline(&report, Silent).ends_with("; 1 stream offline"));
         streams_of(&mut report).problems.push(stream_problem(Reason::StreamOffline, HealthStatus::Fail));
         assert!(headline(&report, Silent).ends_with("; 1 stream is offline"));
     }

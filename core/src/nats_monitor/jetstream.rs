@@ -16,6 +16,8 @@ pub const GLOBAL_ACCOUNT: &str = "$G";
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 pub struct Jsz {
+    /// The id of the server, which changes whenever it starts.
+    pub server_id: String,
     /// Whether JetStream is disabled.
     pub disabled: bool,
     /// Bytes in memory streams.
@@ -53,6 +55,36 @@ impl Jsz {
             let streams = std::mem::take(&mut account.stream_detail).into_iter();
             streams.map(move |stream| StreamDetail { name: account.qualified_name(&stream), ..stream })
         })
+    }
+}
+
+/// The response to `/healthz?details=true`, in which a server compares what it is assigned with what it runs.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+#[serde(default)]
+pub struct HealthzDetails {
+    /// Everything that the server considers unhealthy.
+    pub errors: Vec<HealthzError>,
+}
+
+/// One error in [`HealthzDetails`].
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+#[serde(default)]
+pub struct HealthzError {
+    /// The stream name, or empty if the error concerns no stream.
+    pub stream: String,
+    /// The consumer name, or empty if the error concerns no consumer.
+    pub consumer: String,
+    /// The server's description, such as `JetStream stream '$G > A' is not current: stream not found`.
+    pub error: String,
+}
+
+impl HealthzDetails {
+    /// Returns why the server does not run `object`, which has the form `STREAM` or `STREAM > CONSUMER`.
+    #[must_use]
+    pub fn cause(&self, object: &str) -> Option<&str> {
+        let (stream, consumer) = object.split_once(" > ").unwrap_or((object, ""));
+        let found = self.errors.iter().find(|error| error.stream == stream && error.consumer == consumer)?;
+        Some(found.error.split_once(" is not current: ").map_or(&found.error, |(_, cause)| cause))
     }
 }
 
@@ -259,6 +291,8 @@ pub struct StreamPlacement {
 pub struct StreamOrigin {
     /// The name of the origin stream.
     pub name: String,
+    /// The API prefix of an origin in another account or domain.
+    pub external: Option<Value>,
 }
 
 impl StreamConfig {
@@ -314,6 +348,8 @@ pub struct StreamState {
 pub struct ConsumerInfo {
     /// The consumer name.
     pub name: String,
+    /// Creation time of the consumer.
+    pub created: Option<Timestamp>,
     /// In `/jsz`, the default value unless the request has `config=true`.
     pub config: ConsumerConfig,
     /// The last delivered message.

@@ -170,6 +170,8 @@ pub struct RoutezEntry {
     pub did_solicit: bool,
     /// The route's round-trip time in Go's duration format, such as `1.234ms`.
     pub rtt: String,
+    /// Number of messages that this server has received on the route.
+    pub in_msgs: u64,
 }
 
 impl RoutezEntry {

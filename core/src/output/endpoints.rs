@@ -111,7 +111,7 @@ pub struct AgentEventLogEntry {
     pub status: String,
     /// Stable reason code, if there is one.
     pub reason: Option<ReceivedReasonCode>,
-    /// What happened. It is empty for callers that are neither local nor peers.
+    /// What happened. It is empty for untrusted callers.
     pub message: String,
 }
 

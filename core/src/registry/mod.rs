@@ -13,6 +13,7 @@
 //! Only the file system backend, safe file opening, file locks, process identity and the clock access the operating
 //! system. Every file on the share is opened through [`safe_open`].
 
+mod acknowledgements;
 pub mod backend;
 pub mod change;
 mod cleanup;
@@ -40,6 +41,7 @@ pub mod source_addresses;
 mod timeouts;
 pub mod update;
 
+pub use acknowledgements::AcknowledgedLoss;
 pub use backend::{
     DirectoryStorage, FileReplacePrecondition, FileVersionTag, MAX_DOCUMENT_BYTES, RegistryBackend,
     RegistryBackendError, RegistryBackendErrorKind, RegistryBackendOp, ReplaceFileRequest,

@@ -18,8 +18,9 @@ use super::divergence::{ReplicaSuspicion, failed_replicas};
 use super::scale_down::{ScalableObjectKind, ScaleDownRecord};
 use super::{
     ConsumerProgress, ConsumerSettings, DataAvailability, InventoryCompleteness, InventoryConsumer,
-    InventoryReplica, InventoryStream, NodeStoreUsage, RIVER, ReplicaState, ReplicationState, StoreUsage,
-    StreamContents, StreamInventory, StreamMessageTimes, StreamSettings, UnreadNode, is_observer_name,
+    InventoryReplica, InventoryStream, NodeStoreUsage, RESTORING_KEY, RIVER, ReplicaState, ReplicationState,
+    StoreUsage, StreamContents, StreamInventory, StreamMessageTimes, StreamSettings, UnreadNode,
+    is_observer_name,
 };
 use crate::nats_monitor::{ConsumerInfo, JetStreamMetadata, Jsz, RaftGroup, StreamDetail, StreamState};
 
@@ -148,6 +149,7 @@ impl StreamServerResponses {
             availability,
             desired_replicas: desired,
             leader: leader.map(str::to_owned),
+            leader_server_id: leader.and_then(|node| Some(self.servers.get(node)?.server_id.clone())),
             replicas,
             ..ReplicationState::default()
         }
@@ -170,7 +172,9 @@ impl StreamServerResponses {
         let best = ranked.first().map(|(_, report)| *report);
         let views: Vec<_> = ranked.iter().map(|(node, report)| (*node, report.cluster.as_ref())).collect();
         let mut replication = self.replication(&views, best.map(|best| best.config.num_replicas.max(1)));
-        if let Some(StreamDetail { config, .. }) = best {
+        if let Some(StreamDetail { config, created, stream_raft_group, .. }) = best {
+            replication.raft_group.clone_from(stream_raft_group);
+            replication.created = *created;
             replication.read_scale_down(ScalableObjectKind::Stream, &config.metadata, config.num_replicas);
         }
         // A stream that was scaled down to one replica has nothing left to differ from.
@@ -221,7 +225,8 @@ impl StreamServerResponses {
             replica.deliveries =
                 reports.get(replica.node_id.as_str()).map(|report| report.delivered.consumer_seq);
         }
-        if let Some(ConsumerInfo { config, .. }) = best {
+        if let Some(ConsumerInfo { config, created, .. }) = best {
+            replication.created = *created;
             replication.read_scale_down(ScalableObjectKind::Consumer, &config.metadata, config.num_replicas);
         }
         InventoryConsumer {
@@ -235,6 +240,7 @@ impl StreamServerResponses {
                 deliveries: best.delivered.consumer_seq,
                 ack_pending: best.num_ack_pending,
                 undelivered: best.num_pending,
+                push_bound: best.push_bound,
             }),
         }
     }
@@ -276,6 +282,7 @@ impl StreamInventory {
             api_level: responses.servers.values().map(|jsz| jsz.api.level).min(),
             streams: streams.collect(),
             nimsforest_node: None,
+            mqtt_servers: 0,
         }
     }
 }
@@ -360,8 +367,10 @@ pub(super) fn stream_settings(stream: &StreamDetail) -> StreamSettings {
         placement_cluster: Some(placement.cluster).filter(|cluster| !cluster.is_empty()),
         placement_tags: placement.tags,
         mirror: config.mirror.as_ref().map(|origin| origin.name.clone()),
+        has_external_mirror: config.mirror.as_ref().is_some_and(|origin| origin.external.is_some()),
         sources: config.sources.iter().map(|origin| origin.name.clone()).collect(),
         required_api_level: config.metadata.required_api_level(),
+        restoring: config.metadata.get(RESTORING_KEY).is_some(),
     }
 }
 

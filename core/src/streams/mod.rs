@@ -7,6 +7,7 @@
 mod build;
 mod compare;
 pub mod divergence;
+mod history;
 mod plan;
 mod problems;
 mod restart;
@@ -26,6 +27,7 @@ use serde::{Deserialize, Serialize};
 pub use build::{AssignedStreams, StreamServerResponses};
 pub use compare::{DataRegression, DataRegressionKind, DataSafetyReport};
 pub use divergence::ReplicaSuspicion;
+pub use history::{StreamHistory, StreamHistoryEvidence, StreamRollback};
 pub use plan::{DataAtRiskError, DataEffectKind, DataSafetyPlan, PlannedDataEffect, ServerOperation};
 pub use problems::{StreamHealthReport, StreamProblem, StreamProblemTracker};
 pub use restart::{CatchUpScope, ReplicaCatchUpTracker, format_name_list};
@@ -33,12 +35,19 @@ pub use restart::{CatchUpScope, ReplicaCatchUpTracker, format_name_list};
 /// Prefix of the server tag that every node has and the witness lacks. Streams are placed with one replica per tag.
 pub const NODE_TAG_PREFIX: &str = "node:";
 
+/// Metadata key of a stream whose restore has not been verified yet. Its value identifies the attempt.
+pub const RESTORING_KEY: &str = "forest.restoring";
+
 /// The work queue stream that NimsForest's input processors ("trees") consume.
 pub const RIVER: &str = "RIVER";
 /// The work queue stream in which the agents keep messages for [`RIVER`] until NimsForest can process them.
 pub const HELD: &str = "HELD";
 /// The stream that NimsForest's `decomposer` consumer reads.
 pub const HUMUS: &str = "HUMUS";
+/// NimsForest's consumer of [`HUMUS`]. It is the only one that is kept across runs.
+pub const DECOMPOSER: &str = "decomposer";
+/// The subjects of the trees that are compiled into NimsForest. Each has its own consumer on [`RIVER`].
+pub const BUILT_IN_SUBJECTS: [&str; 2] = ["river.stripe.webhook", "river.general.>"];
 /// The key-value bucket that holds NimsForest's state.
 pub const SOIL: &str = "KV_SOIL";
 /// The streams that must exist before NimsForest starts: its own three, and the agents' holding stream.
@@ -77,6 +86,9 @@ pub struct StreamInventory {
     pub streams: Vec<InventoryStream>,
     /// The node that runs NimsForest, or `null` if the forest has another engine.
     pub nimsforest_node: Option<String>,
+    /// Number of servers that are known to have served an MQTT client since they started.
+    #[serde(skip)]
+    pub mqtt_servers: usize,
 }
 
 /// How much of a forest a stream inventory covers.
@@ -99,7 +111,8 @@ pub struct UnreadNode {
     pub node_id: String,
     /// The reason why the server could not be read.
     pub error: String,
-    /// Whether the server has a route, or the agent could not check. If so, the failed read is no evidence of an outage.
+    /// Whether the server has a route and its machine answers, or the agent could not check. If so, the failed read is no
+    /// evidence of an outage.
     pub may_be_running: bool,
 }
 
@@ -187,10 +200,16 @@ pub struct StreamSettings {
     pub placement_tags: Vec<String>,
     /// The stream that this one mirrors, if any.
     pub mirror: Option<String>,
+    /// Whether the mirrored stream is in another account or domain.
+    #[serde(skip)]
+    pub has_external_mirror: bool,
     /// The streams from which this one sources messages.
     pub sources: Vec<String>,
     /// The JetStream API level that a server needs to load the stream.
     pub required_api_level: u32,
+    /// Whether a restore that is running or was interrupted keeps the stream closed to publishers.
+    #[serde(default)]
+    pub restoring: bool,
 }
 
 /// The messages in one replica of a stream.
@@ -294,6 +313,9 @@ pub struct ConsumerProgress {
     pub ack_pending: u64,
     /// Number of messages that have not been delivered yet. Only a leader counts them, so it is 0 without one.
     pub undelivered: u64,
+    /// Whether this is a push consumer with a subscriber.
+    #[serde(default)]
+    pub push_bound: bool,
 }
 
 /// The replicas of a stream or a consumer.
@@ -311,6 +333,15 @@ pub struct ReplicationState {
     pub has_obsolete_scale_down_record: bool,
     /// The leader's node id, or `null` if there is none.
     pub leader: Option<String>,
+    /// The id of the leader's server, if that was read. It changes whenever the server starts.
+    #[serde(skip)]
+    pub leader_server_id: Option<String>,
+    /// The creation time of the stream or consumer, which tells it from an earlier one with its name.
+    #[serde(skip)]
+    pub created: Option<Timestamp>,
+    /// The name of a stream's Raft group, which even a single replica has. Scaling the stream can change it.
+    #[serde(skip)]
+    pub raft_group: Option<String>,
     /// All assigned replicas, including the leader's, sorted by node. Empty if the stream or consumer is offline,
     /// because only the servers that host it reveal where it is.
     pub replicas: Vec<InventoryReplica>,
@@ -440,11 +471,13 @@ impl StreamInventory {
     /// Returns whether `stream` has stopped reading a source or the stream that it mirrors, although that origin works.
     #[must_use]
     pub fn has_stalled_origin(&self, stream: &InventoryStream) -> bool {
+        stream.silent_origins.iter().any(|origin| self.working_origin(stream, origin).is_some())
+    }
+
+    /// Returns the stream called `origin` in the account of `stream`, if it has a leader.
+    fn working_origin(&self, stream: &InventoryStream, origin: &str) -> Option<&InventoryStream> {
         let account_prefix = stream.name.find('/').map_or("", |slash| &stream.name[..=slash]);
-        stream.silent_origins.iter().any(|origin| {
-            self.stream(&format!("{account_prefix}{origin}"))
-                .is_some_and(|origin| origin.replication.leader.is_some())
-        })
+        self.stream(&format!("{account_prefix}{origin}")).filter(|origin| origin.replication.leader.is_some())
     }
 
     /// Returns the ids of all nodes, whether or not their servers responded.

@@ -118,6 +118,7 @@ pub(crate) fn consumer(name: &str, replicas: &str, acknowledged: u64) -> Invento
         deliveries: acknowledged,
         ack_pending: 0,
         undelivered: 0,
+        push_bound: false,
     };
     InventoryConsumer {
         name: name.to_owned(),

@@ -61,7 +61,9 @@ fn replica_states(inventory: &StreamInventory) -> Vec<ReplicaState> {
 fn lasting_problems(inventory: &StreamInventory) -> Vec<String> {
     let mut tracker = StreamProblemTracker::default();
     let start = Instant::now();
-    tracker.observe(inventory, start);
+    for seconds in (0..120).step_by(10) {
+        tracker.observe(inventory, start + Duration::from_secs(seconds));
+    }
     let health = tracker.observe(inventory, start + Duration::from_secs(120));
     health.problems.iter().map(StreamProblem::describe_with_nodes).collect()
 }
@@ -112,9 +114,10 @@ fn replica_without_a_raft_node_is_stopped_although_its_server_claims_to_lead() {
 }
 
 #[test]
-fn failed_read_of_a_server_that_may_be_running_raises_no_problem() {
+fn failed_read_of_a_server_that_may_be_running_leaves_unknown_only_what_no_leader_reports() {
     let view = |leader| Some(orders(3, leader, &[("n2", true), ("n3", true)]));
-    for report in [None, view("n1"), view("n2")] {
+    let unknown = Some("n2, n3: 1 stream is in an unknown state: ORDERS");
+    for (report, problem) in [(None, unknown), (view("n1"), None), (view("n2"), unknown)] {
         let mut responses = responses(&[("n1", report)], &["n2", "n3"]);
         for node in &mut responses.unread_nodes {
             node.may_be_running = true;
@@ -122,7 +125,9 @@ fn failed_read_of_a_server_that_may_be_running_raises_no_problem() {
         let inventory = StreamInventory::build(&responses, &listed(&["mail"]));
         assert_eq!(inventory.completeness, InventoryCompleteness::Partial);
         assert_eq!(inventory.streams[0].replication.availability, DataAvailability::Unknown);
-        assert_eq!(lasting_problems(&inventory), [""; 0]);
+        assert_eq!(lasting_problems(&inventory), problem.as_slice());
+        let health = StreamProblemTracker::default().observe(&inventory, Instant::now());
+        assert_eq!(health.streams_without_leader, u64::from(problem.is_some()));
     }
 }
 
@@ -158,7 +163,7 @@ fn grace_period_continues_when_the_availability_of_a_stream_changes() {
     let mut tracker = StreamProblemTracker::default();
     let start = Instant::now();
     tracker.observe(&single_server(orders(1, "", &[])), start);
-    let offline = StreamInventory::build(&responses(&[("n1", None)], &[]), &listed(&[]));
+    let offline = StreamInventory::build(&responses(&[("n1", None)], &["n2"]), &listed(&[]));
     let health = tracker.observe(&offline, start + Duration::from_secs(10));
     assert_eq!(health.problems[0].describe(), "1 stream is offline: ORDERS");
 }
@@ -280,4 +285,97 @@ fn only_a_long_unexplained_silence_of_a_working_origin_is_reported_as_a_stall() 
     ] {
         assert_eq!(problems("mirror", state.clone()), [""; 0], "{state}");
     }
+}
+
+fn with_consumers(name: &str, replicas: &str, consumers: Vec<InventoryConsumer>) -> InventoryStream {
+    InventoryStream { consumers, ..test_inventory::stream(name, replicas) }
+}
+
+fn push_consumer(name: &str, is_bound: bool) -> InventoryConsumer {
+    let mut consumer = test_inventory::consumer(name, "+", 1);
+    consumer.progress.as_mut().unwrap().push_bound = is_bound;
+    consumer
+}
+
+#[test]
+fn stopped_consumer_replica_is_reported_unless_its_stream_is_stopped_there_too() {
+    let problems = |replicas| {
+        let stream = with_consumers("ORDERS", replicas, vec![test_inventory::consumer("mail", "++-", 1)]);
+        lasting_problems(&test_inventory::forest("+++", vec![stream]))
+    };
+    assert_eq!(problems("+++"), ["n3: 1 consumer has a replica that is not running: ORDERS > mail"]);
+    assert_eq!(problems("++-"), ["n3: 1 stream has a replica that is not running: ORDERS"]);
+}
+
+#[test]
+fn consumer_is_ahead_only_if_it_stays_at_a_delivered_message_beyond_its_stream() {
+    let at = |seq| {
+        let stream = with_consumers("ORDERS", "+", vec![test_inventory::consumer("mail", "+", seq)]);
+        test_inventory::forest("+", vec![stream])
+    };
+    assert_eq!(lasting_problems(&at(100)), [""; 0]);
+    assert!(
+        lasting_problems(&at(110))[0].ends_with("ORDERS > mail (it is at 110, but its stream ends at 100)")
+    );
+    let mut waiting = at(110);
+    waiting.streams[0].consumers[0].progress.as_mut().unwrap().deliveries = 0;
+    assert_eq!(lasting_problems(&waiting), [""; 0]);
+    let mut tracker = StreamProblemTracker::default();
+    let start = Instant::now();
+    tracker.observe(&at(101), start);
+    assert!(tracker.observe(&at(102), start + Duration::from_secs(120)).problems.is_empty());
+}
+
+#[test]
+fn each_server_with_mqtt_clients_needs_a_feed_that_has_a_subscriber() {
+    let feeds = vec![push_consumer("$MQTT_rmsgs_a", true), push_consumer("$MQTT_rmsgs_b", false)];
+    let inventory = test_inventory::forest("+", vec![with_consumers(MQTT_RETAINED_STREAM, "+", feeds)]);
+    let count = |mqtt_servers| lasting_problems(&StreamInventory { mqtt_servers, ..inventory.clone() }).len();
+    assert_eq!([0, 1, 2].map(count), [0, 0, 1]);
+}
+
+#[test]
+fn nimsforest_needs_its_observers_and_its_decomposer() {
+    let observers = vec![push_consumer("observer-1", true), push_consumer("observer-2", true)];
+    let humus = with_consumers(HUMUS, "+", vec![push_consumer(DECOMPOSER, true)]);
+    let mut inventory = test_inventory::forest("+", vec![humus, with_consumers(RIVER, "+", observers)]);
+    inventory.nimsforest_node = Some("n1".to_owned());
+    assert_eq!(lasting_problems(&inventory), [""; 0]);
+    inventory.streams[1].consumers.pop();
+    assert!(lasting_problems(&inventory)[0].contains("1 stream is missing a required consumer: RIVER"));
+    inventory.streams.remove(0);
+    assert!(lasting_problems(&inventory)[0].contains("2 streams are missing a required consumer: HUMUS"));
+}
+
+#[test]
+fn stream_that_is_recreated_between_inventories_never_has_a_lasting_problem() {
+    let mut tracker = StreamProblemTracker::default();
+    let start = Instant::now();
+    for minute in 0..3 {
+        let mut electing = orders(1, "", &[]);
+        electing["created"] = json!(format!("2026-12-01T00:0{minute}:00Z"));
+        let health = tracker.observe(&single_server(electing), start + Duration::from_mins(minute));
+        assert_eq!((health.problems.len(), health.streams_without_leader), (0, 0));
+    }
+}
+
+#[test]
+fn a_few_slow_inventories_do_not_prove_that_a_stream_has_failed_to_load() {
+    let absent = StreamInventory::build(&responses(&[("n1", None)], &[]), &listed(&[]));
+    let mut tracker = StreamProblemTracker::default();
+    let start = Instant::now();
+    let is_reported =
+        |minute: &u64| !tracker.observe(&absent, start + Duration::from_mins(*minute)).problems.is_empty();
+    assert_eq!((1..10).find(is_reported), Some(6));
+}
+
+#[test]
+fn mirror_beyond_the_end_of_its_local_origin_is_reported() {
+    let count = |mirror: Value, last_seq| {
+        let mut copy = test_inventory::configured_stream("COPY", "+", json!({"mirror": mirror}));
+        test_inventory::set_messages(&mut copy, 1, last_seq, 0);
+        lasting_problems(&test_inventory::forest("+", vec![copy, test_inventory::stream("IN", "+")])).len()
+    };
+    assert_eq!([100, 110].map(|last_seq| count(json!({"name": "IN"}), last_seq)), [0, 1]);
+    assert_eq!(count(json!({"name": "IN", "external": {}}), 110), 0);
 }

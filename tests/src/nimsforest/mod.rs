@@ -26,6 +26,7 @@ pub use feed::{
 };
 pub use record::{NimsforestEventLog, RecordedNimsforestProcessLifetime};
 pub use tasks::HumusTaskCounter;
+pub(crate) use tasks::payment_number;
 
 use crate::client::BlockingJetStreamTestClient;
 use crate::fake_nimsforest::real_program::EXEC_REAL_ARG;

@@ -63,7 +63,7 @@ fn task_payment(message: &Value) -> Option<u64> {
 }
 
 /// Returns the number in the first customer id in `text`.
-fn payment_number(text: &str) -> Option<u64> {
+pub(crate) fn payment_number(text: &str) -> Option<u64> {
     text.split_once(CUSTOMER_PREFIX)?
         .1
         .split(|character: char| !character.is_ascii_digit())

@@ -19,11 +19,7 @@ pub(crate) fn dir_entry_names(dir: &Path) -> Vec<String> {
 /// Creates `count` simulated SSH machines with a shared directory, and configures morpheus to keep the registry there.
 pub(crate) fn machines_with_share(count: usize) -> SimulatedSshMachines {
     let machines = SimulatedSshMachines::new(count);
-    let share = machines.path("share");
-    fs::create_dir(&share).unwrap();
-    let registry = format!("{{ type: local, path: {}/registry.json }}", share.display());
-    fs::write(machines.path("config.yaml"), format!("machine: {{ provider: ssh }}\nregistry: {registry}\n"))
-        .unwrap();
+    machines.create_share();
     machines
 }
 

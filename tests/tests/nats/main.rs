@@ -28,6 +28,20 @@ mod stream_health;
 mod versions;
 mod witness_binary;
 
+/// Makes a test of an entry of the scenario table that is in this tier. Any other entry is only type-checked.
+macro_rules! scenario_test {
+    (Default, $name:ident, $body:block) => {
+        #[test]
+        #[ignore = "needs nats-server: make test"]
+        fn $name() $body
+    };
+    (Slow, $name:ident, $body:block) => {
+        const _: fn() = || $body;
+    };
+}
+#[path = "../common/scenarios/mod.rs"]
+mod scenarios;
+
 #[path = "../common/mod.rs"]
 #[expect(dead_code, reason = "other test targets use the rest")]
 mod common;

@@ -26,6 +26,20 @@ mod state_files;
 mod watchdog;
 mod webdav;
 
+/// Makes a test of an entry of the scenario table that is in this tier. Any other entry is only type-checked.
+macro_rules! scenario_test {
+    (Slow, $name:ident, $body:block) => {
+        #[test]
+        #[ignore = "slow: make test-slow"]
+        fn $name() $body
+    };
+    (Default, $name:ident, $body:block) => {
+        const _: fn() = || $body;
+    };
+}
+#[path = "../common/scenarios/mod.rs"]
+mod scenarios;
+
 #[path = "../common/mod.rs"]
 #[expect(dead_code, reason = "other test targets use the rest")]
 mod common;

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use forest_core::health::{HealthCheckName, HealthReport};
 use forest_core::reason::Reason;
+use forest_core::registry::{AcknowledgedLoss, Registry};
 use forest_core::wait::Poller;
 use jiff::Timestamp;
 use tokio::time::Instant;
@@ -64,10 +65,26 @@ impl ControlOperation {
             );
             return Err(Fault::new(Reason::FounderLost, message));
         }
+        if !self.announce_store_loss().await {
+            self.note(
+                "the share is unavailable, so the other nodes will report the emptied streams as rolled back",
+            );
+        }
         self.with_store_identity(NodeStoreIdentityChecker::accept_loss).await?;
         self.wake_reconciler();
         self.note("starting the node with an empty store");
         Ok(())
+    }
+
+    /// Tells the nodes that monitor the streams that the operator knows of the loss. Returns whether that succeeded.
+    async fn announce_store_loss(&self) -> bool {
+        let Some(share) = self.daemon.observed.borrow().share.dir.clone() else { return false };
+        let settings = self.daemon.settings.clone();
+        let change = move |registry: &Registry| {
+            let loss = AcknowledgedLoss::Store(settings.node.as_str());
+            registry.with_acknowledgement(&settings.forest, loss, Timestamp::now())
+        };
+        self.daemon.registrar.apply_change(&share, change).await.is_ok()
     }
 
     async fn with_store_identity<T: Send + 'static>(

@@ -1,11 +1,9 @@
 //! Names and subjects of the JetStream streams that a NimsForest forest depends on.
 
-pub use forest_core::streams::{HELD, HUMUS, RIVER, SOIL};
+pub use forest_core::streams::{DECOMPOSER, HELD, HUMUS, RIVER, SOIL};
 
 /// Name of the JetStream stream that stores NimsForest's leader lease.
 pub const LEASE_STREAM: &str = "FOREST_AGENTS";
-/// The only consumer that is kept across runs of NimsForest.
-pub const DECOMPOSER: &str = "decomposer";
 /// The streams whose replicas only the holder of NimsForest's leader lease may move.
 pub const HOLDER_MANAGED_STREAMS: [&str; 5] = [LEASE_STREAM, RIVER, HUMUS, SOIL, HELD];
 

@@ -8,14 +8,13 @@ use std::io::{self, Read as _};
 use std::path::Path;
 
 use forest_core::registry::safe_open::open_configured;
+pub use forest_core::streams::BUILT_IN_SUBJECTS;
 use serde::Deserialize;
 
 use super::stream_names::RIVER_SUBJECTS;
 use crate::engine_dir::{EngineOwnedDir, if_exists};
 use crate::supervisor::ChildCommand;
 
-/// The subjects of the trees that are compiled into NimsForest.
-pub const BUILT_IN_SUBJECTS: [&str; 2] = ["river.stripe.webhook", "river.general.>"];
 /// The variable that names NimsForest's configuration file.
 const CONFIG_VARIABLE: &str = "FOREST_CONFIG";
 /// The files that NimsForest tries next, relative to its working directory (`getConfigPath` in `cmd/forest/main.go`).

@@ -11,7 +11,7 @@ use super::*;
 fn routed_peer() -> (PeerReachabilityTracker, TcpListener, TcpListener) {
     let [cluster, monitor] = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
     let port = |listener: &TcpListener| listener.local_addr().unwrap().port();
-    let mut tracker = PeerReachabilityTracker::new(Duration::from_secs(5), mpsc::channel(1).0);
+    let mut tracker = PeerReachabilityTracker::new(mpsc::channel(1).0);
     tracker.set_peers(&[RegisteredNode {
         id: "n2".parse().unwrap(),
         address: "127.0.0.1".parse().unwrap(),
@@ -93,4 +93,22 @@ async fn peer_that_has_lost_its_route_is_judged_by_its_cluster_port() {
 
     refuse_connections(&cluster);
     assert_eq!(probe(&mut tracker, MAX_REDIAL_DELAY).await, (false, false));
+}
+
+#[tokio::test]
+async fn peer_that_cannot_be_dialed_is_down_unless_its_route_keeps_delivering_messages() {
+    let (mut tracker, cluster, monitor) = routed_peer();
+    refuse_connections(&cluster);
+    refuse_connections(&monitor);
+    probe(&mut tracker, Duration::ZERO).await;
+
+    let is_down = [5, 9, 9, 10, 10].map(|in_msgs| {
+        let route = RoutezEntry { remote_name: "n2".to_owned(), in_msgs, ..RoutezEntry::default() };
+        tracker.set_routes(Some(&Routez { routes: vec![route] }));
+        tracker.results()[0].is_down()
+    });
+    assert_eq!(is_down, [true, true, true, false, false]);
+
+    tracker.set_routes(None);
+    assert_eq!(tracker.results()[0].outage, Some(PeerOutage::Server));
 }

@@ -55,6 +55,7 @@ impl HealthCheckFixture {
             jetstream: None,
             clients: crate::node::ClientCounts::default(),
             proxy_error: None,
+            is_server_slow: false,
             finished_at: fixture.now,
         });
         fixture.run_pass(failing);
@@ -106,6 +107,7 @@ fn peer(reachable: bool, has_route: bool, unlisted_source: Option<&str>) -> Peer
         error: None,
         unlisted_source,
         clock_skew: None,
+        outage: None,
     }
 }
 
@@ -282,4 +284,18 @@ fn pending_change_of_the_ingress_server_is_a_warning_only_while_that_server_is_n
 
     fixture.observed.ingress.pid = Some(8);
     assert_eq!(fixture.status_and_reason(HealthCheckName::NatsServer), (HealthStatus::Pass, None));
+}
+
+#[test]
+fn slow_server_is_a_warning_that_does_not_hide_a_failure() {
+    let mut fixture = HealthCheckFixture::healthy_except(&[]);
+    fixture.probe.as_mut().unwrap().is_server_slow = true;
+    assert_eq!(
+        fixture.status_and_reason(HealthCheckName::NatsServer),
+        (HealthStatus::Warn, Some(Reason::ServerSlow))
+    );
+
+    let engine = fixture.probe.as_mut().unwrap().engine.as_mut().unwrap();
+    engine.healthz.as_mut().unwrap().status = "unavailable".to_owned();
+    assert_eq!(fixture.status_and_reason(HealthCheckName::NatsServer).0, HealthStatus::Fail);
 }

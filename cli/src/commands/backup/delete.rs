@@ -5,12 +5,14 @@ use std::path::PathBuf;
 use clap::Args;
 use forest_core::backup::BackupId;
 use forest_core::id::ForestId;
+use forest_core::registry::AcknowledgedLoss;
 use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::select::{open_repository, require_backup};
 use crate::error::CliError;
 use crate::provider::CliCommandContext;
+use crate::provider::backups::find_backup_share;
 use crate::ui::{CliCommandResult, pluralize};
 
 /// Arguments of `morpheus backup delete`.
@@ -48,7 +50,17 @@ pub(super) fn run(
         &format!("{backups} in {path} will be permanently deleted, which leaves {remaining}"),
         args.forest.as_str(),
     )?;
+    let is_good = |id: &BackupId| repository.summary(id).is_ok_and(|backup| backup.is_good());
+    let includes_last_good =
+        repository.ids()?.into_iter().find(is_good).is_some_and(|id| args.ids.contains(&id));
     repository.delete(&args.ids)?;
+    // The nodes remember the last good backup on the share, and would report it as lost.
+    if includes_last_good && args.from.is_none() {
+        let share = find_backup_share(&args.forest, None, cx)?;
+        if share.read_or_empty().is_ok_and(|registry| !registry.entries(&args.forest).is_empty()) {
+            share.acknowledge(&args.forest, AcknowledgedLoss::Backup)?;
+        }
+    }
     Ok(CliCommandResult::new(
         &BackupDeleteOutput { forest_id: &args.forest, deleted: &args.ids },
         format!("deleted {backups}"),

@@ -17,7 +17,7 @@ use jiff::Timestamp;
 use crate::config::operator_key;
 use crate::error::CliError;
 use crate::provider::CliCommandContext;
-use crate::provider::backups::find_share_repository;
+use crate::provider::backups::find_backup_share;
 use crate::sanitize;
 
 /// The name that selects the newest backup.
@@ -57,7 +57,7 @@ impl OpenedBackup {
     ) -> Result<Self, CliError> {
         let on_share = parse_share_reference(forest, from);
         let (repository, id) = match &on_share {
-            Some((owner, id)) => (find_share_repository(owner, id.as_ref(), cx)?, id.clone()),
+            Some((owner, id)) => (find_backup_share(owner, id.as_ref(), cx)?.backups(owner), id.clone()),
             None => open_path(forest, Path::new(from))?,
         };
         let manifest = match id {
@@ -109,7 +109,7 @@ pub(super) fn open_repository(
     dir: Option<&Path>,
     cx: &CliCommandContext<'_>,
 ) -> Result<BackupRepository, CliError> {
-    let Some(dir) = dir else { return find_share_repository(forest, None, cx) };
+    let Some(dir) = dir else { return Ok(find_backup_share(forest, None, cx)?.backups(forest)) };
     let (repository, _) = open_path(forest, dir)?;
     if repository.forest() != forest {
         let message =

@@ -16,7 +16,6 @@ use forest_core::reason::Reason;
 use forest_core::storage_box::login_retry_delay;
 use forest_core::streams::StreamInventory;
 use forest_core::wait::Poller;
-use futures::future::join_all;
 use jiff::Timestamp;
 use tokio::sync::watch;
 
@@ -24,12 +23,12 @@ use super::source::PageDataSource;
 use crate::error::CliError;
 use crate::forest::probe::NodeProbeResult;
 use crate::forest::report::NodeWithoutAddress;
+use crate::forest::streams::stream_inventory;
 use crate::registry_client::RegistryClient;
-use crate::ui::Ui;
 
 /// Minimum interval between probes of the nodes, and between all reads of a local forest.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
-/// Minimum interval between reads of a remote forest's streams, clients and events. The first two can cost an ssh login.
+/// Minimum interval between reads of a remote forest's streams, clients and events. The clients can cost an ssh login.
 const REMOTE_DETAILS_INTERVAL: Duration = Duration::from_secs(15);
 /// Minimum interval between reads of a remote share and of the provider's list of machines.
 const REMOTE_SHARE_INTERVAL: Duration = Duration::from_secs(30);
@@ -140,14 +139,14 @@ impl<S: PageDataSource> PageDataCollector<S> {
     }
 
     /// Refreshes the snapshot until the future is dropped.
-    pub(super) async fn run(&self, ui: &Ui) {
+    pub(super) async fn run(&self) {
         futures::join!(
             self.repeat(PROBE_INTERVAL, || async {
                 self.catch_up_after_pause().await;
                 self.refresh_probes().await
             }),
             self.repeat(REMOTE_DETAILS_INTERVAL, || self.refresh_events()),
-            self.repeat(REMOTE_DETAILS_INTERVAL, || self.refresh_streams(ui)),
+            self.repeat(REMOTE_DETAILS_INTERVAL, || self.refresh_streams()),
             self.repeat(REMOTE_DETAILS_INTERVAL, || self.refresh_clients()),
             self.repeat(REMOTE_SHARE_INTERVAL, || self.refresh_from_share()),
         );
@@ -216,7 +215,7 @@ impl<S: PageDataSource> PageDataCollector<S> {
 
     async fn refresh_probes(&self) -> LoginOutcome {
         let source = self.source();
-        let probes = source.http().probe_all(source.targets()).await;
+        let probes = source.http().probe_for_display(source.targets()).await;
         self.publish(|snapshot| {
             snapshot.probes = probes;
             snapshot.is_stopped = source.is_stopped();
@@ -228,7 +227,7 @@ impl<S: PageDataSource> PageDataCollector<S> {
 
     async fn refresh_events(&self) -> LoginOutcome {
         let source = self.source();
-        let responses = join_all(source.targets().iter().map(|target| source.http().events(target))).await;
+        let responses = source.http().events_of_all(source.targets()).await;
         let events = source
             .targets()
             .iter()
@@ -239,11 +238,13 @@ impl<S: PageDataSource> PageDataCollector<S> {
         LoginOutcome::NotRefused
     }
 
-    async fn refresh_streams(&self, ui: &Ui) -> LoginOutcome {
-        let reading = SectionReading::new(self.source().list_streams(&self.probes().await, ui).await);
-        let outcome = reading.login_outcome();
+    async fn refresh_streams(&self) -> LoginOutcome {
+        let probes = self.probes().await;
+        let source = self.source();
+        let reading =
+            SectionReading::new(stream_inventory(source.http(), source.forest().as_str(), &probes).await);
         self.publish(|snapshot| snapshot.streams = Some(reading));
-        outcome
+        LoginOutcome::NotRefused
     }
 
     async fn refresh_clients(&self) -> LoginOutcome {

@@ -4,19 +4,16 @@ use forest_core::id::{ForestId, NodeId};
 use forest_core::output::ClientListOutput;
 use forest_core::reason::Reason;
 use forest_core::registry::Registry;
-use forest_core::streams::StreamInventory;
 
 use crate::commands::status::targets_from_entries;
 use crate::error::CliError;
 use crate::forest::discovery::ForestWithNodeAddresses;
-use crate::forest::probe::{NodeProbeAddress, NodeProbeHttpClient, NodeProbeResult};
+use crate::forest::probe::{NodeProbeAddress, NodeProbeHttpClient};
 use crate::forest::provider::NodeAccess;
 use crate::forest::record::ForestRegistryRecord;
 use crate::forest::report::NodeWithoutAddress;
 use crate::forest::shutdown::ForestShutdown;
-use crate::forest::streams::unmanaged_stream_inventory;
 use crate::registry_client::RegistryClient;
-use crate::ui::Ui;
 use crate::ui::progress::ProgressReporter;
 
 /// A forest with the nodes that it had at one moment.
@@ -41,8 +38,6 @@ pub(super) trait PageDataSource: Sized {
 
     /// Returns the same forest with the nodes that it has according to `registry`.
     async fn relocate(&self, registry: &Registry) -> Result<Self, CliError>;
-
-    async fn list_streams(&self, probes: &[NodeProbeResult], ui: &Ui) -> Result<StreamInventory, CliError>;
 
     /// Asks `node` for the clients of the whole forest.
     async fn list_clients(&self, node: &NodeId) -> Result<ClientListOutput, CliError>;
@@ -76,10 +71,6 @@ impl<P: NodeAccess> PageDataSource for ForestWithNodeAddresses<'_, P> {
     async fn relocate(&self, registry: &Registry) -> Result<Self, CliError> {
         let record = ForestRegistryRecord::require_live(registry, &self.record.id)?;
         Ok(Self::locate(self.provider, registry, record).await)
-    }
-
-    async fn list_streams(&self, probes: &[NodeProbeResult], ui: &Ui) -> Result<StreamInventory, CliError> {
-        self.stream_inventory(probes, ui).await
     }
 
     async fn list_clients(&self, node: &NodeId) -> Result<ClientListOutput, CliError> {
@@ -129,10 +120,6 @@ impl PageDataSource for UnmanagedForestSource {
 
     async fn relocate(&self, registry: &Registry) -> Result<Self, CliError> {
         Ok(Self::new(&self.forest, registry, self.http.clone(), self.share.clone()))
-    }
-
-    async fn list_streams(&self, probes: &[NodeProbeResult], _: &Ui) -> Result<StreamInventory, CliError> {
-        unmanaged_stream_inventory(&self.http, self.forest.as_str(), probes).await
     }
 
     async fn list_clients(&self, _: &NodeId) -> Result<ClientListOutput, CliError> {

@@ -60,7 +60,7 @@ async fn probe_periodically(
     ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         ticker.tick().await;
-        if sender.send(DashboardFeedUpdate::Probes(http.probe_all(&targets).await)).await.is_err() {
+        if sender.send(DashboardFeedUpdate::Probes(http.probe_for_display(&targets).await)).await.is_err() {
             return;
         }
     }

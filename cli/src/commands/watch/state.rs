@@ -84,6 +84,8 @@ pub(super) struct TerminalDashboardState {
     pub(super) log: VecDeque<String>,
     /// Nodes without a known address.
     pub(super) absent: Vec<NodeWithoutAddress>,
+    /// Whether a probe has finished. Only then does an empty list mean that the forest has no nodes.
+    pub(super) has_probed: bool,
     nodes: Vec<TerminalDashboardNodeState>,
     history: NodeEventHistory,
     /// The node that is selected in the dashboard.
@@ -104,6 +106,7 @@ impl TerminalDashboardState {
     }
 
     fn record_probes(&mut self, probes: Vec<NodeProbeResult>, now: Instant) {
+        self.has_probed = true;
         for probe in probes {
             let existing = self.nodes.iter_mut().find(|node| node.probe.target.node == probe.target.node);
             match existing {

@@ -104,7 +104,7 @@ fn colored_status(status: &str) -> Span<'static> {
 
 fn headline_text(dashboard: &TerminalDashboardState) -> String {
     let nodes = dashboard.nodes();
-    if nodes.is_empty() && dashboard.absent.is_empty() {
+    if !dashboard.has_probed && dashboard.absent.is_empty() {
         return "querying the nodes".to_owned();
     }
     sanitize_line(&report::headline(nodes.iter().map(|node| &node.probe), &dashboard.absent).to_string())

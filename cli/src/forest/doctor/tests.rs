@@ -86,6 +86,7 @@ fn findings(probes: &[NodeProbeResult]) -> Vec<DoctorFinding> {
         absent: &[],
         orphans: &[],
         stream_problems: &[],
+        client_url_findings: &[],
         provider_error: None,
         now,
     }
@@ -268,6 +269,7 @@ fn doctor_command_names_an_offline_stream_and_warns_before_advising_to_remove_it
     let mut probes = [1, 2, 3].map(healthy_probe);
     kill_node(&mut probes, 2);
     let problem = |reason: Reason, status| StreamProblem {
+        detail: None,
         reason: reason.into(),
         status,
         count: 1,
@@ -282,6 +284,7 @@ fn doctor_command_names_an_offline_stream_and_warns_before_advising_to_remove_it
         absent: &[],
         orphans: &[],
         stream_problems: &problems,
+        client_url_findings: &[],
         provider_error: None,
         now: NOW.parse().unwrap(),
     };

@@ -32,6 +32,10 @@ pub(crate) trait NodePortForwarder: Debug + Send + Sync {
     /// Returns a Unix socket that leads to `port`. A TCP port would also admit the other users of this machine, whom the
     /// agent would trust as local callers.
     fn forward(&self, port: u16) -> BoxFuture<'_, Result<PathBuf, CliError>>;
+
+    /// Returns whether the machine is known to accept TCP connections for the tunnel. That takes one round trip, whereas
+    /// opening the tunnel takes many. The caller sets the timeout.
+    fn accepts_connections(&self) -> BoxFuture<'_, bool>;
 }
 
 /// The tunnels of the nodes that have one.
@@ -80,9 +84,24 @@ impl NodeProbeHttpClient {
         request.fetch_json().await.map(|identity: AgentIdentity| identity.caller)
     }
 
+    /// Like [`Self::address_seen_by`], but returns `None` without trying the direct route if the tunnel is in use.
+    pub(crate) async fn source_of_direct_route(&self, target: &NodeProbeAddress) -> Option<IpAddr> {
+        let request = self.prepare_request(target, target.health_port, "livez").await.ok()?;
+        if request.is_to_loopback() && !target.ip.is_loopback() {
+            return None;
+        }
+        request.fetch_json().await.ok().map(|identity: AgentIdentity| identity.caller)
+    }
+
     /// Returns whether a request to the address of `target` is meant to reach its node without a tunnel.
     pub(crate) fn may_be_direct(&self, target: &NodeProbeAddress) -> bool {
         self.find_tunnel(&target.node).is_none_or(|tunnel| tunnel.direct_ip == Some(target.ip))
+    }
+
+    /// Returns whether `node` has a tunnel that [accepts connections](NodePortForwarder::accepts_connections).
+    pub(super) async fn tunnel_accepts_connections(&self, node: &NodeId) -> bool {
+        let Some(tunnel) = self.find_tunnel(node) else { return false };
+        tunnel.forwarder.accepts_connections().await
     }
 
     fn find_tunnel(&self, node: &NodeId) -> Option<NodeTunnel> {
@@ -185,6 +204,11 @@ impl NodeTunnel {
         let socket = self.forwarder.forward(port).await.map_err(|err| failed(err.message))?;
         let client = client_builder(TrustRoots::Empty).unix_socket(socket.as_path()).build();
         let client = client.map_err(|err| failed(root_cause_message(&err)))?;
-        Ok(NodeProbeHttpRequest { client, url: format!("http://127.0.0.1:{port}/{path}"), display_url })
+        Ok(NodeProbeHttpRequest {
+            client,
+            url: format!("http://127.0.0.1:{port}/{path}"),
+            display_url,
+            view_token: None,
+        })
     }
 }

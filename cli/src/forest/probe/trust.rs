@@ -1,4 +1,5 @@
-//! The CA certificates with which morpheus verifies the agents of a forest.
+//! The CA certificates with which morpheus verifies the agents of a forest, and the key with which it identifies itself
+//! to them.
 //!
 //! They are read when the first request needs them. If they cannot be read, that request fails: nothing that a node
 //! writes, and no failure, makes morpheus accept a response without TLS.
@@ -8,50 +9,94 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use forest_core::cluster_record::ForestCredentials;
+use forest_core::id::{ForestId, NodeId};
 use forest_core::reason::Reason;
+use forest_core::secret::Secret;
+use forest_core::signed_document::{ForestDocument, OperatorKey, ViewTokenAudience};
+use jiff::Timestamp;
 
 use crate::error::CliError;
+use crate::registry_client::RegistryClient;
 
 /// Minimum time between two reads, which limits the load on the share while a node keeps failing its handshakes.
 const MIN_RELOAD_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The trusted CA certificates as PEM, or the reason that they are unknown.
-type CaReadResult = Result<Arc<str>, CliError>;
-
-/// A lazily read copy of a forest's CA certificates. Its clones share the copy.
-#[derive(Clone, Default)]
-pub(super) struct ForestCaCache(Arc<Mutex<Option<ForestCaSource>>>);
-
-#[derive(Clone)]
-struct ForestCaSource {
-    read: Arc<dyn Fn() -> Result<ForestCredentials, CliError> + Send + Sync>,
-    last_read: Arc<tokio::sync::Mutex<Option<(Instant, CaReadResult)>>>,
+/// The means by which morpheus and the agents of one forest authenticate each other.
+#[derive(Debug)]
+pub(super) struct ForestTrust {
+    /// The trusted CA certificates as PEM.
+    pub(super) ca_pem: Arc<str>,
+    operator: Option<OperatorIdentity>,
 }
 
-impl ForestCaCache {
+#[derive(Debug)]
+struct OperatorIdentity {
+    key: OperatorKey,
+    forest: ForestId,
+    instance: String,
+}
+
+impl ForestTrust {
+    /// Reads the CA from the signed document of `forest`, and this machine's operator key if it has one. Blocks.
+    pub(super) fn read(registry_client: &RegistryClient, forest: &ForestId) -> Result<Self, CliError> {
+        let ForestDocument { credentials, instance, .. } = registry_client.read_signed(forest)?;
+        let operator =
+            registry_client.own_key()?.map(|key| OperatorIdentity { key, forest: forest.clone(), instance });
+        Ok(Self { operator, ..Self::anonymous(&credentials)? })
+    }
+
+    /// Trusts the CA of `credentials` without identifying this machine. Fails if they have no CA.
+    pub(super) fn anonymous(credentials: &ForestCredentials) -> Result<Self, CliError> {
+        let missing = || CliError::new(Reason::SecretsMissing, "the forest has none");
+        Ok(Self {
+            ca_pem: credentials.trusted_cas().ok_or_else(missing)?.certificates().into(),
+            operator: None,
+        })
+    }
+
+    /// Returns a new view token for `node`, or `None` without an operator key.
+    pub(super) fn view_token(&self, node: &NodeId) -> Option<Secret> {
+        let OperatorIdentity { key, forest, instance } = self.operator.as_ref()?;
+        ViewTokenAudience { forest, instance, node }.issue(key, Timestamp::now())
+    }
+}
+
+type TrustReadResult = Result<Arc<ForestTrust>, CliError>;
+
+/// A lazily read [`ForestTrust`]. Its clones share one copy.
+#[derive(Clone, Default)]
+pub(super) struct ForestTrustCache(Arc<Mutex<Option<ForestTrustSource>>>);
+
+#[derive(Clone)]
+struct ForestTrustSource {
+    read: Arc<dyn Fn() -> Result<ForestTrust, CliError> + Send + Sync>,
+    last_read: Arc<tokio::sync::Mutex<Option<(Instant, TrustReadResult)>>>,
+}
+
+impl ForestTrustCache {
     /// Discards the copy, and takes the certificates from the blocking function `read` from now on.
     pub(super) fn set_source(
         &self,
-        read: impl Fn() -> Result<ForestCredentials, CliError> + Send + Sync + 'static,
+        read: impl Fn() -> Result<ForestTrust, CliError> + Send + Sync + 'static,
     ) {
-        let source = ForestCaSource { read: Arc::new(read), last_read: Arc::default() };
+        let source = ForestTrustSource { read: Arc::new(read), last_read: Arc::default() };
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(source);
     }
 
     /// Returns the certificates. A failed read is repeated after [`MIN_RELOAD_INTERVAL`].
-    pub(super) async fn get(&self) -> CaReadResult {
+    pub(super) async fn get(&self) -> TrustReadResult {
         self.get_not_older_than(Duration::MAX).await
     }
 
     /// Reads the certificates again, because the CA may have been rotated.
-    pub(super) async fn reload(&self) -> CaReadResult {
+    pub(super) async fn reload(&self) -> TrustReadResult {
         self.get_not_older_than(MIN_RELOAD_INTERVAL).await
     }
 
-    async fn get_not_older_than(&self, max_age: Duration) -> CaReadResult {
+    async fn get_not_older_than(&self, max_age: Duration) -> TrustReadResult {
         let unknown = |cause: String| CliError::new(Reason::SecretsMissing, cause);
         let source = self.0.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        let ForestCaSource { read, last_read } =
+        let ForestTrustSource { read, last_read } =
             source.ok_or_else(|| unknown("no forest was selected".to_owned()))?;
         let mut last_read = last_read.lock().await;
         if let Some((read_at, result)) = last_read.as_ref()
@@ -61,19 +106,15 @@ impl ForestCaCache {
         }
         // Blocking this thread would make the requests in progress time out.
         let result = tokio::task::spawn_blocking(move || read()).await;
-        let result = result.unwrap_or_else(|err| Err(unknown(err.to_string()))).and_then(|credentials| {
-            let trusted =
-                credentials.trusted_cas().ok_or_else(|| unknown("the forest has none".to_owned()))?;
-            Ok(Arc::<str>::from(trusted.certificates()))
-        });
+        let result = result.unwrap_or_else(|err| Err(unknown(err.to_string()))).map(Arc::new);
         *last_read = Some((Instant::now(), result.clone()));
         result
     }
 }
 
-impl fmt::Debug for ForestCaCache {
+impl fmt::Debug for ForestTrustCache {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.debug_struct("ForestCaCache").finish_non_exhaustive()
+        formatter.debug_struct("ForestTrustCache").finish_non_exhaustive()
     }
 }
 
@@ -85,7 +126,7 @@ mod tests {
 
     #[tokio::test]
     async fn failed_read_of_the_ca_is_repeated_after_the_reload_interval() {
-        let cache = ForestCaCache::default();
+        let cache = ForestTrustCache::default();
         let reads = AtomicU32::new(1);
         cache.set_source(move || {
             Err(CliError::new(

@@ -13,7 +13,8 @@ use std::time::{Duration, Instant};
 use forest_core::id::NodeId;
 use forest_core::platform::OperatingSystem;
 use futures::FutureExt as _;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, Shared};
+use tokio::net::TcpStream;
 
 use super::connection::{SshConnection, SshLoginTarget};
 use super::inventory::SshMachine;
@@ -28,8 +29,11 @@ const LOGIN_RETRY_DELAY: Duration = Duration::from_secs(30);
 /// Maximum length of `TMPDIR` in bytes. The sockets are created below it, and their paths are limited to 104 bytes.
 const MAX_TEMP_DIR_BYTES: usize = 56;
 
-/// The result of the last login to a machine, and the time at which it finished.
-type LastLogin = Arc<tokio::sync::Mutex<Option<(Instant, Result<Arc<SshConnection>, CliError>)>>>;
+/// A login, which yields the time at which it finished and its result. If a caller stops waiting, the next one continues
+/// the same login.
+type SharedLogin = Shared<BoxFuture<'static, (Instant, Result<Arc<SshConnection>, CliError>)>>;
+/// The last login to a machine.
+type LastLogin = Arc<tokio::sync::Mutex<Option<SharedLogin>>>;
 
 /// SSH client for the operator's own machines, on which nodes are installed. Its clones share their connections.
 #[derive(Debug, Clone)]
@@ -45,6 +49,8 @@ pub(super) struct SshClient {
 struct SshClientCache {
     logins: BTreeMap<SshLoginTarget, LastLogin>,
     settings: BTreeMap<String, SshHostSettings>,
+    /// The time at which each destination last accepted a TCP connection that only tested its port.
+    accepted_at: BTreeMap<String, Instant>,
     /// The machines of the inventories that the command has read.
     machines: BTreeMap<NodeId, SshMachine>,
     /// The addresses that the nodes have written to the registry.
@@ -135,21 +141,41 @@ impl SshClient {
         let target = SshLoginTarget { destination: destination.to_owned(), moved_to };
         let last_login = self.with_cache(|cache| Arc::clone(cache.logins.entry(target.clone()).or_default()));
         let mut last_login = last_login.lock().await;
-        match &*last_login {
-            Some((_, Ok(connection))) if connection.is_open() => return Ok(Arc::clone(connection)),
-            Some((failed_at, Err(error))) if failed_at.elapsed() < LOGIN_RETRY_DELAY => {
-                return Err(error.clone());
+        if let Some(login) = last_login.clone() {
+            match login.await {
+                (_, Ok(connection)) if connection.is_open() => return Ok(connection),
+                (failed_at, Err(error)) if failed_at.elapsed() < LOGIN_RETRY_DELAY => return Err(error),
+                _ => {}
             }
-            _ => {}
         }
         let mut settings = self.settings(destination).await;
         if let Some(machine) = self.machine_at(destination) {
             settings.trust_host_keys(&machine.host_keys, &self.known_hosts_dir).await?;
         }
-        let result =
-            SshConnection::open(&self.commands, target, &settings, &self.temp_dir).await.map(Arc::new);
-        *last_login = Some((Instant::now(), result.clone()));
+        let commands = self.commands.clone();
+        let temp_dir = self.temp_dir.clone();
+        let login = async move {
+            let result = SshConnection::open(&commands, target, &settings, &temp_dir).await;
+            (Instant::now(), result.map(Arc::new))
+        };
+        let (_, result) = last_login.insert(login.boxed().shared()).clone().await;
         result
+    }
+
+    /// Returns whether the SSH port of `machine` accepts a TCP connection, or `false` if it is behind a proxy. A success
+    /// is remembered, because hosts count the connection as a login.
+    async fn accepts_connections(&self, machine: &SshMachine) -> bool {
+        let accepted_at = self.with_cache(|cache| cache.accepted_at.get(&machine.destination).copied());
+        if accepted_at.is_some_and(|at| at.elapsed() < LOGIN_RETRY_DELAY) {
+            return true;
+        }
+        let port = self.settings(&machine.destination).await.port();
+        let Some(address) = self.direct_address(machine).await.zip(port) else { return false };
+        let is_accepted = TcpStream::connect(address).await.is_ok();
+        if is_accepted {
+            self.with_cache(|cache| cache.accepted_at.insert(machine.destination.clone(), Instant::now()));
+        }
+        is_accepted
     }
 
     /// Returns an open connection to `destination` at any address, so that an address that failed is not tried again.
@@ -158,7 +184,7 @@ impl SshClient {
             let mut logins = cache.logins.iter().filter(|(target, _)| target.destination == destination);
             logins.find_map(|(_, last_login)| {
                 let last_login = last_login.try_lock().ok()?;
-                let (_, result) = last_login.as_ref()?;
+                let (_, result) = last_login.as_ref()?.peek()?;
                 result.as_ref().ok().filter(|connection| connection.is_open()).cloned()
             })
         })
@@ -225,5 +251,9 @@ impl NodePortForwarder for SshNodePortForwarder {
     fn forward(&self, port: u16) -> BoxFuture<'_, Result<PathBuf, CliError>> {
         async move { self.client.connect_to_node(&self.node, &self.machine).await?.forward(port).await }
             .boxed()
+    }
+
+    fn accepts_connections(&self) -> BoxFuture<'_, bool> {
+        self.client.accepts_connections(&self.machine).boxed()
     }
 }

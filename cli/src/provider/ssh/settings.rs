@@ -100,6 +100,11 @@ impl SshHostSettings {
         settings
     }
 
+    /// Returns the port at which ssh connects, or `None` if ssh could not be queried.
+    pub(super) fn port(&self) -> Option<u16> {
+        self.port.as_ref()?.parse().ok()
+    }
+
     fn parse(destination: &str, text: &str) -> Self {
         let value = |key: &str| text.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix(' '));
         let host_name = value("hostname").unwrap_or_default().to_owned();

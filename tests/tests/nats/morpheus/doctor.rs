@@ -3,9 +3,11 @@
 
 use std::fs;
 use std::io::Write as _;
+use std::net::TcpStream;
 use std::os::unix::fs::PermissionsExt as _;
 
 use forest_tests::process::signal;
+use forest_tests::terminal::PtySession;
 use forest_tests::wait::wait_for_value;
 use jiff::Timestamp;
 use rustix::process::Signal;
@@ -99,4 +101,72 @@ fn doctor_command_reports_the_root_cause_and_redacts_secrets_in_the_support_bund
     let is_agent_start = |event: &&Value| event["node_id"] == "grove-node-2" && event["step"] == "agent";
     assert_eq!(result["events"].as_array().unwrap().iter().filter(is_agent_start).count(), 2, "{result:#}");
     cli.run_ok(&["teardown", "grove"]);
+}
+
+#[test]
+#[ignore = "needs nats-server: make test"]
+fn doctor_names_each_client_url_at_which_no_handshake_completes() {
+    let cli = LocalForestCliFixture::new();
+    let apply = |hostnames: &str| {
+        let spec = format!(
+            "name: grove\nprovider: local\nnodes: 1\nusers: {{ app: {{}} }}\nserver: {{ max_connections: 64 }}\n\
+             clients: {{ websocket: true, mqtt: true, leafnodes: true, hostnames: [{hostnames}] }}"
+        );
+        let output = cli.apply_command(&spec, &[]).output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+    };
+    let wait_for_failures = |parts: &[String]| {
+        wait_for_value(
+            &format!("doctor reports {parts:?}"),
+            || cli.run(&["doctor", "grove"]),
+            |(code, result)| {
+                *code == Some(4) && parts.iter().all(|part| result["findings"].to_string().contains(part))
+            },
+        );
+    };
+    apply("");
+    wait_for_findings(&cli, 0);
+    assert_eq!(cli.run_ok(&["doctor", "grove"])["notes"], Value::Array(Vec::new()));
+
+    // A server at its connection limit still accepts TCP connections, and still serves its agent.
+    let address = cli.addresses("grove", 4222)[0];
+    let connections: Vec<_> = (0..64).map(|_| TcpStream::connect(address).unwrap()).collect();
+    wait_for_failures(&[format!("nats://{address}: the handshake failed")]);
+    drop(connections);
+
+    // The published address leads to something that accepts connections and is no NATS server.
+    let wrong_host = format!("{}.250", address.ip().to_string().rsplit_once('.').unwrap().0);
+    let listeners = [("tls", 4224), ("wss", 8443), ("mqtts", 8883), ("tls", 7422)];
+    apply(&wrong_host);
+    for (_, port) in listeners {
+        let listener = std::net::TcpListener::bind((wrong_host.as_str(), port)).unwrap();
+        std::thread::spawn(move || listener.incoming().for_each(drop));
+    }
+    wait_for_failures(&listeners.map(|(scheme, port)| format!("{scheme}://{wrong_host}:{port}")));
+}
+
+#[test]
+#[ignore = "needs nats-server: make test"]
+fn forest_without_nodes_is_not_healthy() {
+    let cli = LocalForestCliFixture::new();
+    let registry = cli.state.path().join("registry.json");
+    fs::write(&registry, r#"{"forests": {"grove": {"status": "active"}}, "nodes": {"grove": []}}"#).unwrap();
+    let config = cli.config_path();
+    fs::write(&config, format!("registry: {{ type: local, path: {} }}", registry.display())).unwrap();
+
+    let (code, doctor) = cli.run(&["doctor", "grove", "--config", &config]);
+    assert_eq!(
+        (code, doctor["findings"][0]["reason"].as_str()),
+        (Some(4), Some("forest_empty")),
+        "{doctor:#}"
+    );
+    let status = cli.raw_command(&["status", "grove", "--config", &config]).output().unwrap();
+    assert!(
+        status.stdout.starts_with(b"grove: fail\n0 of 0 nodes up; the forest has no nodes"),
+        "{status:?}"
+    );
+    let list = cli.raw_command(&["list", "--config", &config]).output().unwrap();
+    assert!(String::from_utf8_lossy(&list.stdout).contains("no nodes"), "{list:?}");
+    PtySession::start(cli.raw_command(&["watch", "grove", "--config", &config]).env("TERM", "xterm"))
+        .wait_for_screen_text("the forest has no nodes");
 }

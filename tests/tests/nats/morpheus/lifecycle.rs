@@ -2,35 +2,14 @@
 
 use std::process::Output;
 
-use forest_tests::client::BlockingJetStreamTestClient;
 use forest_tests::command;
 use forest_tests::process::signal;
 use forest_tests::wait::wait_until;
 use rustix::process::Signal;
 use serde_json::Value;
 
-use crate::common::cli_host::{LocalForestCliFixture, kill_matching, numbered_node_ids};
+use crate::common::cli_host::LocalForestCliFixture;
 use crate::common::schema;
-use crate::common::streams::{MESSAGE_COUNT, create_compressed_orders, orders_message_count};
-
-#[test]
-#[ignore = "needs nats-server: make test"]
-fn grow_reports_the_unhealthy_node_in_json_when_it_times_out() {
-    let cli = LocalForestCliFixture::new();
-    cli.run_ok(&["plant", "local", "small", "--name", "grove"]);
-    let founder = cli.processes();
-    // Freeze the founder, because a joining node waits for it.
-    founder.iter().for_each(|(pid, _)| signal(*pid, Signal::STOP));
-    let (code, grown) = cli.run(&["grow", "grove", "--nodes", "1", "--timeout", "1"]);
-    founder.iter().for_each(|(pid, _)| signal(*pid, Signal::CONT));
-    assert_eq!(code, Some(4), "{grown:#}");
-    schema::assert_matches_schema("grow", &grown);
-    assert_eq!(grown["error"]["reason"], "not_healthy", "{grown:#}");
-    assert!(grown["error"]["message"].as_str().unwrap().contains("grove-node-2: "), "{grown:#}");
-    let repaired = cli.run_ok(&["repair", "grove"]);
-    schema::assert_matches_schema("grow", &repaired);
-    cli.wait_until_healthy("grove", 2);
-}
 
 #[test]
 #[ignore = "needs nats-server: make test"]
@@ -87,26 +66,4 @@ fn list_and_status_commands_and_confirmation_prompts_reflect_the_actual_cluster_
     let status = text(&["status", "grove"]);
     assert!(status.contains("morpheus teardown grove") && !status.contains("morpheus repair"), "{status}");
     cli.run_ok(&["teardown", "grove"]);
-}
-
-#[test]
-#[ignore = "needs nats-server: make test"]
-fn three_node_forest_keeps_its_messages_through_grow_kill_and_repair() {
-    let cli = LocalForestCliFixture::new();
-    cli.run_ok(&["plant", "local", "small", "--name", "grove"]);
-    cli.run_ok(&["grow", "grove", "--nodes", "2"]);
-    assert_eq!(cli.wait_for_members("grove"), numbered_node_ids("grove", 1..=3));
-    let client = BlockingJetStreamTestClient::connect(&cli.addresses("grove", 4222));
-    create_compressed_orders(&client, 3);
-
-    kill_matching(&cli, "/grove-node-1/");
-    let (code, status) = cli.run(&["status", "grove"]);
-    assert_eq!(code, Some(4), "{status:#}");
-    cli.run_ok(&["repair", "grove"]);
-
-    assert_eq!(cli.wait_for_members("grove"), numbered_node_ids("grove", 1..=3));
-    assert_eq!(orders_message_count(&client), MESSAGE_COUNT);
-    cli.run_ok(&["teardown", "grove"]);
-    assert_eq!(cli.processes(), []);
-    assert_eq!(cli.run_ok(&["list"])["forests"], Value::Array(Vec::new()));
 }

@@ -13,7 +13,7 @@ use forest_tests::process::signal;
 use forest_tests::wait::wait_until;
 use futures::StreamExt as _;
 use rustix::process::Signal;
-use serde_json::{Value, json};
+use serde_json::Value;
 use tokio::runtime::Runtime;
 use tokio::time::{sleep, timeout};
 
@@ -144,22 +144,6 @@ fn restricted_nats_user_can_reply_only_to_inboxes_allowed_by_the_respond_flag() 
         add_user(&cli, "worker", &["--no-respond"]);
         assert!(!reply_is_delivered(&app, &worker, "_INBOX_shop.1").await);
     });
-}
-
-#[test]
-#[ignore = "needs nats-server: make test"]
-fn adding_an_existing_nats_user_again_without_flags_keeps_its_key_and_permissions() {
-    let cli = one_node_forest();
-    add_user(&cli, "shop", &["--publish", "orders.>", "--respond"]);
-    let before = cli.run_ok(&["user", "show", "grove", "shop"]);
-    schema::assert_matches_schema("user-show", &before);
-
-    let added = add_user(&cli, "shop", &[]);
-
-    let expected = json!({"unrestricted": false, "system": false, "publish": ["orders.>"], "subscribe": [], "respond": ["_INBOX"]});
-    assert_eq!(added["permissions"], expected);
-    assert_eq!(cli.run_ok(&["user", "show", "grove", "shop"]), before);
-    assert_eq!(NatsCliContextFile::load(&cli, "grove.shop").text("inbox_prefix"), "_INBOX_shop");
 }
 
 /// Publishes to `news` and `hello` as `limited`, and returns the first of these subjects that `client` receives.

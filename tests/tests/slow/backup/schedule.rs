@@ -119,3 +119,30 @@ fn restore_into_a_new_forest_checks_its_limits_and_supersedes_its_empty_schedule
     cli.run_ok(&["backup", "restore", "grove", "--from", "elm/latest"]);
     assert_eq!(listed_backups(&cli)[0]["messages"], 1);
 }
+
+#[test]
+#[ignore = "slow: make test-slow"]
+fn backup_that_disappears_is_reported_until_it_is_acknowledged_unless_morpheus_deleted_it() {
+    let cli = LocalForestCliFixture::new();
+    cli.apply_expecting("applied", "name: grove\nbackup: { every: 6h }", &[]);
+    let health_port = cli.addresses("grove", 8223)[0];
+    let reported = || http::get(health_port, "/health").unwrap().json()["backup"].take();
+    let wait_for_known_backup = || {
+        let backup = wait_until("a scheduled backup exists", || listed_backups(&cli).pop());
+        wait_for_value("the node knows it", reported, |backup| backup["last_good_age_seconds"].is_u64());
+        backup
+    };
+    cli.run_ok(&["backup", "delete", "grove", wait_for_known_backup()["id"].as_str().unwrap()]);
+    wait_for_known_backup();
+    assert_eq!(reported()["lost"], Value::Null);
+
+    let created = cli.run_ok(&["backup", "create", "grove"]);
+    let (repository, _) = read_manifest(&created);
+    cli.run_ok(&["stop", "grove"]);
+    std::fs::remove_dir_all(repository).unwrap();
+    cli.run_ok(&["start", "grove"]);
+    wait_for_known_backup();
+    assert_eq!(cli.run(&["doctor", "grove"]).1["findings"][0]["reason"], "backup_lost");
+    assert!(http::get(health_port, "/metrics").unwrap().body.contains("\nforest_agent_backup_lost 1"));
+    cli.run_ok(&["doctor", "grove", "--acknowledge"]);
+}

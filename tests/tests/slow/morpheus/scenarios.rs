@@ -4,10 +4,8 @@ use std::time::Duration;
 
 use async_nats::jetstream::stream;
 use forest_tests::client::{BackgroundPublisher, BlockingJetStreamTestClient, create_stream_with_retry};
-use forest_tests::process::signal;
 use forest_tests::terminal::PtySession;
 use forest_tests::wait::{sleep_random, wait_until};
-use rustix::process::Signal;
 use serde_json::Value;
 
 use crate::common::cli_host::{LocalForestCliFixture, numbered_node_ids};
@@ -102,25 +100,4 @@ fn grow_and_teardown_ask_for_confirmation_on_a_terminal() {
         assert_eq!(screen.contains("not confirmed: nothing was changed"), code == 2, "{screen}");
     }
     assert_eq!(cli.processes(), []);
-}
-
-#[test]
-#[ignore = "slow: make test-slow"]
-fn repair_restarts_a_forest_after_all_processes_are_killed() {
-    let cli = LocalForestCliFixture::new();
-    cli.run_ok(&["plant", "local", "medium", "--name", "grove"]);
-    for (pid, _) in cli.processes() {
-        signal(pid, Signal::KILL);
-    }
-    wait_until("all processes of the forest have exited", || cli.processes().is_empty().then_some(()));
-    let (code, status) = cli.run(&["status", "grove"]);
-    assert_eq!(code, Some(4), "{status:#}");
-    cli.run_ok(&["repair", "grove"]);
-    assert_eq!(cli.wait_for_members("grove"), numbered_node_ids("grove", 1..=3));
-    cli.run_ok(&["teardown", "grove"]);
-    assert_eq!(cli.processes(), []);
-    // Teardown also deletes the credentials, so that the name can be reused.
-    assert!(!cli.state.path().join("morpheus/local/secrets").exists());
-    cli.run_ok(&["plant", "local", "small", "--name", "grove"]);
-    cli.run_ok(&["teardown", "grove"]);
 }

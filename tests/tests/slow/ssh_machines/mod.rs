@@ -4,7 +4,9 @@ mod apply;
 mod exposure;
 mod logins;
 mod networks;
+mod operator_view;
 mod reinstall;
+mod silent;
 
 use forest_tests::cloud::CapturedCommandOutput;
 use forest_tests::ssh::SimulatedSshMachines;

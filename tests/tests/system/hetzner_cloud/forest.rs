@@ -150,6 +150,11 @@ fn nimsforest_cloud_cluster_also_gets_a_nats_server_binary_for_its_quorum_witnes
     plant(&["small"]);
     let status = cli.run(&["status", "grove", "--json"]).json();
     assert_eq!(status["nodes"][0]["health"]["engine"]["kind"], "nimsforest");
+    assert!(
+        status["nodes"][0]["health"]["address"].is_string(),
+        "the operator's view is redacted: {status:#}"
+    );
+    cli.run(&["streams", "grove"]).assert_exit_code(0);
     let artifacts: Vec<String> =
         files(&cloud.share_dir().join("bin")).iter().map(|file| file_name(file)).collect();
     for name in ["forest-agent-x86_64-", "forest-x86_64-", "nats-server-x86_64-"] {

@@ -51,9 +51,14 @@ impl BenchmarkedBinaries {
         self.dir.join("forest-agent")
     }
 
+    /// Returns the path of the morpheus binary that is being benchmarked.
+    pub(crate) fn morpheus_binary(&self) -> PathBuf {
+        self.dir.join("morpheus")
+    }
+
     /// Creates an isolated state directory for the morpheus CLI, with no forests yet.
     pub(crate) fn new_cli_env(&self) -> anyhow::Result<BenchmarkCliSandbox> {
-        let morpheus = self.dir.join("morpheus");
+        let morpheus = self.morpheus_binary();
         let help = Command::new(&morpheus).args(["plant", "--help"]).output();
         let help = help.with_context(|| format!("failed to run {}", morpheus.display()))?;
         let has_sync_option = String::from_utf8_lossy(&help.stdout).contains("--sync");

@@ -16,6 +16,7 @@ mod register;
 mod routes;
 mod scale;
 mod shrink_streams;
+mod silent;
 mod verify;
 mod webdav;
 
@@ -71,6 +72,7 @@ fn run(names: &[String]) -> anyhow::Result<()> {
         ("verify", verify::run),
         ("backup", backup::run),
         ("killed", killed::run),
+        ("silent", silent::run),
         ("failover", failover::run),
         ("register", register::run),
     ];

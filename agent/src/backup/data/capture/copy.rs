@@ -137,15 +137,20 @@ impl StreamCopy<'_> {
         let start = self.record.contents;
         let mut contents = start;
         let live = self.live;
-        let files =
-            store_files::copy_messages(&live.name, FrameReader::new(download), &mut frames, |message| {
+        let files = store_files::copy_messages(
+            &live.name,
+            live.config(),
+            FrameReader::new(download),
+            &mut frames,
+            |message| {
                 if message.seq > start.last_seq {
                     contents.messages += 1;
                     contents.bytes += record_bytes(message) as u64;
                 }
                 self.observe(message);
-            })
-            .await?;
+            },
+        )
+        .await?;
         let end = self.read_end_state().await?;
         let removed = count_removed(start, &end.state);
         // Blocks include deleted messages, so they do not show which keys the snapshot has.

@@ -59,24 +59,30 @@ pub struct CopiedStoreFiles {
 
 /// Copies all files except those of consumers, and leaves the tar file open for [`write_consumers_and_end`].
 ///
+/// The stream's own configuration is replaced with `config`, which has no creation time. A restored stream then counts
+/// as a new one on every server version, and not as the old one that has lost messages.
+///
 /// `on_message` is called for each message record. Those include deleted messages that are still in their blocks.
 ///
 /// # Errors
 /// Fails if a record has a wrong checksum. The server sends a damaged block of `stream` as it is.
 pub async fn copy_messages(
     stream: &str,
+    config: &Value,
     mut reader: FrameReader<impl ChunkSource>,
     writer: &mut FrameWriter<impl ChunkSink>,
     mut on_message: impl FnMut(&SnapshotMessage<'_>),
 ) -> Result<CopiedStoreFiles, SnapshotError> {
     let mut copied = CopiedStoreFiles::default();
+    write_config(writer, "", stream, config).await?;
     while let Some(file) = peek_file_header(&mut reader).await? {
         let padded_bytes = file.bytes.next_multiple_of(TAR_BLOCK_BYTES);
-        if let Some(path) = file.path.strip_prefix(CONSUMER_DIR) {
+        if file.path.starts_with(CONSUMER_DIR) || ["meta.inf", "meta.sum"].contains(&file.path.as_str()) {
             reader.flush_kept(writer).await?;
             reader.skip(file.header_bytes);
             let content = &reader.peek(padded_bytes).await?[..file.bytes];
-            if let Some(name) = path.strip_suffix(CONSUMER_STATE_SUFFIX)
+            if let Some(path) = file.path.strip_prefix(CONSUMER_DIR)
+                && let Some(name) = path.strip_suffix(CONSUMER_STATE_SUFFIX)
                 && let Some(state) = StoredConsumerState::decode(content)
             {
                 copied.consumer_states.insert(name.to_owned(), state);

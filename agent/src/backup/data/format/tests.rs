@@ -94,7 +94,7 @@ async fn archive_converted_to_store_files_keeps_messages_last_sequence_and_consu
     let reader = FrameReader::new(SnapshotFile(converted.as_slice()));
     let mut writer = FrameWriter::new(SnapshotFile(io::sink()), SMALL_FRAME_BYTES);
     let mut expected = SEQUENCES.into_iter().map(message);
-    let files = store_files::copy_messages("ORDERS", reader, &mut writer, |read| {
+    let files = store_files::copy_messages("ORDERS", &serde_json::Value::Null, reader, &mut writer, |read| {
         assert_eq!(*read, expected.next().unwrap());
     });
     let files = files.await.unwrap();

@@ -1,9 +1,8 @@
 //! The metadata with which a stream records its own restore. It needs no journal, so any node can resume a restore.
 
+use forest_core::streams::RESTORING_KEY;
 use serde_json::{Value, json};
 
-/// Metadata key of a stream whose restore has not been verified yet. Its value identifies the attempt.
-const RESTORING_KEY: &str = "forest.restoring";
 /// Metadata key of a restored stream until all other streams are restored too. Its value is the snapshot's fingerprint.
 pub const RESTORED_FROM_KEY: &str = "forest.restored_from";
 

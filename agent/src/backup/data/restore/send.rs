@@ -49,7 +49,7 @@ pub async fn send_snapshot(
     let may_sync_messages = restored.format == SnapshotFormat::Archive && !restored.is_in_memory();
     let mut frames = FrameWriter::new(sink, DEFAULT_FRAME_BYTES);
     if stored_format == SnapshotFormat::StoreFiles {
-        store_files::copy_messages(&restored.name, reader, &mut frames, on_message).await?;
+        store_files::copy_messages(&restored.name, &restored.config, reader, &mut frames, on_message).await?;
         store_files::write_consumers_and_end(&mut frames, restored).await?;
         return frames.finish().await.map(drop);
     }

@@ -1,0 +1,103 @@
+//! The opening exchange of each client protocol. None needs a user's credentials, and none publishes or subscribes.
+
+use std::io;
+use std::sync::Arc;
+
+use forest_core::spec::ClientProtocol;
+use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::{CertificateDer, ServerName};
+use rustls::{ClientConfig, RootCertStore};
+use tokio::io::{AsyncBufRead, AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
+use tokio::net::TcpStream;
+use tokio_rustls::TlsConnector;
+
+use crate::system_roots;
+
+/// Maximum length of a line from a server, in bytes.
+const MAX_LINE_BYTES: u64 = 64 << 10;
+/// Number of characters of an unexpected response that an error quotes.
+const MAX_QUOTED_CHARS: usize = 80;
+const NATS_CONNECT: &[u8] = b"CONNECT {\"verbose\":false,\"name\":\"morpheus doctor\"}\r\nPING\r\n";
+/// An MQTT 3.1.1 CONNECT packet without credentials. The server refuses it, and so stores no session.
+const MQTT_CONNECT: &[u8] = b"\x10\x1b\x00\x04MQTT\x04\x02\x00\x00\x00\x0fmorpheus-doctor";
+/// The fixed header of an MQTT CONNACK packet.
+const MQTT_CONNACK: u16 = 0x2002;
+
+/// The exchange that a client URL must complete.
+#[derive(Clone)]
+pub(super) enum ClientHandshake {
+    /// NATS without TLS or a login, up to the first `PONG`.
+    Plain,
+    /// A listener of the ingress server, up to the login. The protocol is `None` for NATS over TLS.
+    Ingress(Option<ClientProtocol>, TlsConnector),
+}
+
+impl ClientHandshake {
+    /// Runs the exchange on a new connection to `host`, for which the certificate must be valid. It has no timeout.
+    pub(super) async fn run(&self, stream: TcpStream, host: &str) -> io::Result<()> {
+        let address = stream.peer_addr()?;
+        let mut stream = BufReader::new(stream);
+        let Self::Ingress(protocol, tls) = self else {
+            expect_line(&mut stream, "INFO ").await?;
+            stream.write_all(NATS_CONNECT).await?;
+            return expect_line(&mut stream, "PONG").await;
+        };
+        let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
+        match protocol {
+            None | Some(ClientProtocol::LeafNodes) => {
+                expect_line(&mut stream, "INFO ").await?;
+                tls.connect(name, stream).await.map(drop)
+            }
+            Some(ClientProtocol::WebSocket) => {
+                let mut stream = BufReader::new(tls.connect(name, stream).await?);
+                // The key is the example of RFC 6455. It is not a secret.
+                let request = format!(
+                    "GET / HTTP/1.1\r\nHost: {address}\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n\
+                     Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\nSec-WebSocket-Version: 13\r\n\r\n"
+                );
+                stream.write_all(request.as_bytes()).await?;
+                stream.flush().await?;
+                expect_line(&mut stream, "HTTP/1.1 101").await
+            }
+            Some(ClientProtocol::Mqtt) => {
+                let mut stream = tls.connect(name, stream).await?;
+                stream.write_all(MQTT_CONNECT).await?;
+                stream.flush().await?;
+                match stream.read_u16().await? {
+                    MQTT_CONNACK => Ok(()),
+                    _ => Err(io::Error::other("the response is not an MQTT CONNACK")),
+                }
+            }
+        }
+    }
+}
+
+/// Returns a connector that trusts the certificates in `ca_pem`, or without them those of the operating system.
+pub(super) fn tls_connector(ca_pem: Option<&str>) -> TlsConnector {
+    forest_core::http::install_crypto_provider();
+    let mut roots = RootCertStore::empty();
+    roots.add_parsable_certificates(match ca_pem {
+        Some(pem) => CertificateDer::pem_slice_iter(pem.as_bytes()).flatten().collect(),
+        None => system_roots::certificates().to_vec(),
+    });
+    Arc::new(ClientConfig::builder().with_root_certificates(roots).with_no_client_auth()).into()
+}
+
+async fn expect_line(stream: &mut (impl AsyncBufRead + Unpin), prefix: &str) -> io::Result<()> {
+    loop {
+        let mut line = String::new();
+        if (&mut *stream).take(MAX_LINE_BYTES).read_line(&mut line).await? == 0 {
+            return Err(io::Error::other("the server closed the connection"));
+        }
+        if line.starts_with(prefix) {
+            return Ok(());
+        }
+        // A NATS server may send these two at any time.
+        if !line.starts_with("INFO ") && !line.starts_with("PING") {
+            return Err(io::Error::other(format!(
+                "the server responded with {:.MAX_QUOTED_CHARS$}",
+                line.trim()
+            )));
+        }
+    }
+}

@@ -1,0 +1,244 @@
+//! Finds what is wrong in a single inventory, whether or not it will last.
+
+use std::cmp::Reverse;
+
+use jiff::Timestamp;
+
+use crate::reason::Reason;
+use crate::streams::{
+    BUILT_IN_SUBJECTS, DECOMPOSER, DataAvailability, HUMUS, InventoryCompleteness, InventoryConsumer,
+    InventoryStream, MQTT_RETAINED_STREAM, NodeStoreUsage, RIVER, ReplicaState, ReplicationState,
+    StreamInventory, is_mqtt_retained_feed, is_observer_name,
+};
+
+/// Number of streams that are named for a store that is filling up.
+const MAX_STREAMS_PER_STORE: usize = 3;
+/// The lowest number of replicas that keeps a quorum when one is lost.
+const FAULT_TOLERANT_REPLICAS: usize = 3;
+
+/// The problem of one stream, consumer or store in one inventory.
+pub(super) struct ProblemSighting {
+    pub(super) key: ProblemKey,
+    pub(super) reason: Reason,
+    pub(super) names: Vec<String>,
+    pub(super) nodes: Vec<String>,
+    pub(super) detail: Option<String>,
+    /// The creation time of the stream or consumer, if a server runs it. An offline consumer has its stream's.
+    pub(super) created: Option<Timestamp>,
+    /// Whether no server runs the stream or consumer.
+    pub(super) is_absent: bool,
+}
+
+/// What must stay the same for a problem to count as lasting.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct ProblemKey {
+    /// `None` for a stream's availability, which is one problem even if it changes between its reasons.
+    pub(super) reason: Option<Reason>,
+    pub(super) subject: String,
+    /// The delivered and acknowledged sequence numbers of a consumer that is stuck or ahead. A busy consumer is often at
+    /// its limit too, or is read later than its stream, but then these advance.
+    position: Option<(u64, u64)>,
+}
+
+impl ProblemSighting {
+    pub(super) fn new(reason: Reason, subject: String, nodes: Vec<String>) -> Self {
+        let is_availability = matches!(
+            reason,
+            Reason::StreamOffline
+                | Reason::StreamLeaderless
+                | Reason::StreamReplicaDown
+                | Reason::StreamUnderReplicated
+        );
+        let names = vec![subject.clone()];
+        let key = ProblemKey { reason: (!is_availability).then_some(reason), subject, position: None };
+        Self { key, reason, names, nodes, detail: None, created: None, is_absent: false }
+    }
+
+    pub(super) fn with_detail(self, detail: String) -> Self {
+        Self { detail: Some(detail), ..self }
+    }
+
+    fn of_group(self, replication: &ReplicationState) -> Self {
+        Self {
+            created: replication.created.or(self.created),
+            is_absent: replication.replicas.is_empty(),
+            ..self
+        }
+    }
+}
+
+pub(super) fn find_problems(inventory: &StreamInventory) -> Vec<ProblemSighting> {
+    let node_count = inventory.stores.len() + inventory.unread_nodes.len();
+    let mut found: Vec<_> =
+        inventory.stores.iter().filter_map(|store| store_problem(inventory, store)).collect();
+    for stream in &inventory.streams {
+        let replication = &stream.replication;
+        let nodes = failed_nodes(inventory, replication);
+        let reason = match replication.availability {
+            DataAvailability::Offline => Some(Reason::StreamOffline),
+            DataAvailability::Leaderless => Some(Reason::StreamLeaderless),
+            DataAvailability::UnderReplicated if nodes.is_empty() => Some(Reason::StreamUnderReplicated),
+            DataAvailability::UnderReplicated => Some(Reason::StreamReplicaDown),
+            DataAvailability::Unknown if replication.leader.is_none() => Some(Reason::StreamUnreadable),
+            DataAvailability::Unknown | DataAvailability::Available => None,
+        };
+        let sighting =
+            |reason, nodes| ProblemSighting::new(reason, stream.name.clone(), nodes).of_group(replication);
+        found.extend(reason.map(|reason| sighting(reason, nodes)));
+        if stream.settings.as_ref().is_some_and(|settings| settings.restoring) {
+            found.push(sighting(Reason::StreamClosed, Vec::new()));
+        }
+        let suspects: Vec<_> = stream.suspect_replicas().into_iter().map(str::to_owned).collect();
+        if !suspects.is_empty() {
+            found.push(sighting(Reason::StreamDiverged, suspects));
+        }
+        if inventory.has_stalled_origin(stream) {
+            let leader = Vec::from_iter(replication.leader.clone());
+            found.push(sighting(Reason::StreamSourceStalled, leader));
+        }
+        let has_few_replicas =
+            replication.desired_replicas.is_some_and(|count| count < FAULT_TOLERANT_REPLICAS);
+        if has_few_replicas && node_count >= FAULT_TOLERANT_REPLICAS {
+            found.push(sighting(Reason::StreamNotFaultTolerant, Vec::new()));
+        }
+        // The consumers of an unavailable stream are only a consequence.
+        if replication.leader.is_some() {
+            found.extend(mirror_problem(inventory, stream));
+            for consumer in &stream.consumers {
+                let problems =
+                    [replica_problem(inventory, stream, consumer), position_problem(stream, consumer)];
+                found.extend(problems.into_iter().flatten());
+            }
+        }
+    }
+    found.extend(missing_consumers(inventory));
+    found
+}
+
+/// Returns the nodes whose replicas are not running. An offline stream or consumer can be on any unread node.
+pub(super) fn failed_nodes(inventory: &StreamInventory, replication: &ReplicationState) -> Vec<String> {
+    if matches!(replication.availability, DataAvailability::Offline | DataAvailability::Unknown) {
+        return inventory.unread_nodes.iter().map(|node| node.node_id.clone()).collect();
+    }
+    let failed = replication.replicas.iter().filter(|replica| !replica.is_running());
+    let may_be_running =
+        |id: &String| inventory.unread_nodes.iter().any(|node| node.may_be_running && node.node_id == *id);
+    failed.map(|replica| replica.node_id.clone()).filter(|id| !may_be_running(id)).collect()
+}
+
+fn consumer_sighting(
+    reason: Reason,
+    stream: &InventoryStream,
+    consumer: &InventoryConsumer,
+    nodes: Vec<String>,
+) -> ProblemSighting {
+    ProblemSighting::new(reason, format!("{} > {}", stream.name, consumer.name), nodes)
+        .of_group(&stream.replication)
+        .of_group(&consumer.replication)
+}
+
+fn replica_problem(
+    inventory: &StreamInventory,
+    stream: &InventoryStream,
+    consumer: &InventoryConsumer,
+) -> Option<ProblemSighting> {
+    if matches!(consumer.replication.availability, DataAvailability::Offline | DataAvailability::Leaderless) {
+        let nodes = failed_nodes(inventory, &consumer.replication);
+        return Some(consumer_sighting(Reason::ConsumerUnavailable, stream, consumer, nodes));
+    }
+    // Where the stream's own replica is down, that of the consumer is only a consequence.
+    let runs_stream = |node: &String| {
+        stream.replication.replicas.iter().any(|replica| replica.node_id == *node && replica.is_running())
+    };
+    let stopped =
+        consumer.replication.replicas.iter().filter(|replica| replica.state == ReplicaState::Stopped);
+    let nodes: Vec<_> = stopped.map(|replica| replica.node_id.clone()).filter(runs_stream).collect();
+    (!nodes.is_empty()).then(|| consumer_sighting(Reason::ConsumerReplicaDown, stream, consumer, nodes))
+}
+
+fn position_problem(stream: &InventoryStream, consumer: &InventoryConsumer) -> Option<ProblemSighting> {
+    consumer.replication.leader.as_ref()?;
+    let (settings, progress) = consumer.settings.zip(consumer.progress)?;
+    let last_seq = stream.contents?.last_seq;
+    // A consumer that has delivered nothing may have been told to start at a future message.
+    let mut sighting = if progress.delivered_seq > last_seq && progress.deliveries > 0 {
+        let detail = format!("it is at {}, but its stream ends at {last_seq}", progress.delivered_seq);
+        consumer_sighting(Reason::ConsumerAhead, stream, consumer, Vec::new()).with_detail(detail)
+    } else if progress.ack_pending >= settings.max_ack_pending?
+        && progress.undelivered > 0
+        && !settings.paused
+    {
+        consumer_sighting(Reason::ConsumerStuck, stream, consumer, Vec::new())
+    } else {
+        return None;
+    };
+    sighting.key.position = Some((progress.delivered_seq, progress.ack_floor_seq));
+    Some(sighting)
+}
+
+/// A mirror reads its origin like a consumer, and reports no lag while it waits for the origin to catch up.
+fn mirror_problem(inventory: &StreamInventory, stream: &InventoryStream) -> Option<ProblemSighting> {
+    let origin =
+        stream.settings.as_ref().filter(|settings| !settings.has_external_mirror)?.mirror.as_ref()?;
+    let origin = inventory.working_origin(stream, origin)?;
+    let own = stream.contents.filter(|contents| contents.messages > 0)?.last_seq;
+    let end = origin.contents?.last_seq;
+    (own > end).then(|| {
+        let mut sighting = ProblemSighting::new(Reason::MirrorAhead, stream.name.clone(), Vec::new());
+        sighting.key.position = Some((own, own));
+        sighting.with_detail(format!("it is at {own}, but {} ends at {end}", origin.name))
+    })
+}
+
+/// Finds the streams that NimsForest or an MQTT server no longer reads. Both create their consumers only once, and do
+/// not notice when they are gone.
+fn missing_consumers(inventory: &StreamInventory) -> Vec<ProblemSighting> {
+    let check = |name: &str, required: usize, is_own: fn(&str) -> bool, detail: &str| {
+        let working = match inventory.stream(name) {
+            None if inventory.completeness == InventoryCompleteness::Unknown => return None,
+            None => 0,
+            Some(stream) => {
+                // A stream or a consumer without a leader has a problem of its own.
+                stream.replication.leader.as_ref()?;
+                let may_work = |consumer: &&InventoryConsumer| {
+                    consumer.replication.leader.is_none()
+                        || consumer.progress.is_some_and(|progress| progress.push_bound)
+                };
+                stream.consumers.iter().filter(|consumer| is_own(&consumer.name)).filter(may_work).count()
+            }
+        };
+        let nodes = Vec::from_iter(inventory.nimsforest_node.clone());
+        let sighting = ProblemSighting::new(Reason::ConsumerMissing, name.to_owned(), nodes);
+        (working < required).then(|| sighting.with_detail(detail.to_owned()))
+    };
+    let is_feed = |name: &str| is_mqtt_retained_feed(MQTT_RETAINED_STREAM, name);
+    let detail = "MQTT clients do not receive new retained messages";
+    let mut found = Vec::from_iter(check(MQTT_RETAINED_STREAM, inventory.mqtt_servers, is_feed, detail));
+    if inventory.nimsforest_node.is_some() {
+        found.extend(check(
+            RIVER,
+            BUILT_IN_SUBJECTS.len(),
+            is_observer_name,
+            "NimsForest does not process its input",
+        ));
+        found.extend(check(HUMUS, 1, |name| name == DECOMPOSER, "NimsForest does not store its results"));
+    }
+    found
+}
+
+fn store_problem(inventory: &StreamInventory, store: &NodeStoreUsage) -> Option<ProblemSighting> {
+    let stores = [("file", store.file), ("memory", store.memory)].into_iter();
+    let (storage, usage) =
+        stores.filter(|(_, usage)| usage.is_nearly_full()).max_by_key(|(_, usage)| usage.is_full())?;
+    let is_in_store = |stream: &&InventoryStream| {
+        stream.settings.as_ref().is_some_and(|settings| settings.storage == storage)
+            && stream.replication.replicas.iter().any(|replica| replica.node_id == store.node_id)
+    };
+    let mut streams: Vec<_> = inventory.streams.iter().filter(is_in_store).collect();
+    streams.sort_by_key(|stream| Reverse(stream.contents.unwrap_or_default().bytes));
+    let reason = if usage.is_full() { Reason::StoreFull } else { Reason::StoreNearlyFull };
+    Some(ProblemSighting {
+        names: streams.iter().take(MAX_STREAMS_PER_STORE).map(|stream| stream.name.clone()).collect(),
+        ..ProblemSighting::new(reason, store.node_id.clone(), vec![store.node_id.clone()])
+    })
+}

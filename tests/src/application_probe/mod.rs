@@ -1,0 +1,137 @@
+//! Finds out whether applications work on a forest, without asking the agents.
+//!
+//! The probe uses only client connections, and keeps its own record of what the forest has acknowledged. Each run
+//! checks that all of that is intact and that new work flows, and adds the new work to the record. A run can fail
+//! during an election, so callers repeat it. Lost data fails every later run.
+
+mod bucket;
+mod ingress;
+mod mqtt;
+mod payments;
+mod stream;
+
+use std::time::{Duration, Instant};
+
+use serde::Deserialize;
+
+use crate::client::BlockingJetStreamTestClient;
+use crate::wait::sleep_poll_intervals;
+
+/// The probe's stream that has as many replicas as [`ApplicationProbe::install`] was given.
+pub const REPLICATED_STREAM: &str = "PROBE_REPLICATED";
+/// The probe's stream with one replica.
+pub const SINGLE_STREAM: &str = "PROBE_SINGLE";
+/// The stream of the probe's KV bucket.
+pub const BUCKET_STREAM: &str = "KV_probe";
+/// The stream in which nats-server keeps retained MQTT messages.
+pub const RETAINED_STREAM: &str = "$MQTT_rmsgs";
+
+/// Maximum wait for one response or delivery. It is the usual request timeout of NATS clients.
+const STEP_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// What `morpheus user add --json` prints for an unrestricted user of a forest that accepts MQTT and leaf nodes.
+#[derive(Debug, Deserialize)]
+pub struct ExternalLogin {
+    user: String,
+    /// Comma-separated URLs.
+    servers: String,
+    /// Comma-separated URLs.
+    mqtt_servers: String,
+    ca_file: String,
+    key_file: String,
+    mqtt_password_file: String,
+    leaf_config_file: String,
+}
+
+/// Something that does not work for an application.
+#[derive(Debug)]
+pub struct ProbeFailure {
+    /// The stream or client URL that `doctor` must name.
+    pub object: String,
+    /// What the application saw.
+    pub cause: String,
+}
+
+impl ProbeFailure {
+    fn from_result(object: &str, result: anyhow::Result<()>) -> Option<Self> {
+        result.err().map(|err| Self { object: object.to_owned(), cause: format!("{err:#}") })
+    }
+}
+
+/// A set of small applications, with the record of their work.
+#[derive(Debug)]
+pub struct ApplicationProbe {
+    replicated: stream::StreamRecord,
+    single: stream::StreamRecord,
+    bucket: bucket::BucketRecord,
+    retained: mqtt::RetainedMessageRecord,
+    payments: Option<payments::PaymentRecord>,
+}
+
+impl ApplicationProbe {
+    /// Creates the probe's streams, consumers and bucket, and starts an empty record. A run never creates them again,
+    /// because that would hide their loss.
+    ///
+    /// # Panics
+    /// Panics if they cannot be created before the timeout.
+    #[must_use]
+    pub fn install(client: &BlockingJetStreamTestClient, replicas: usize, runs_nimsforest: bool) -> Self {
+        client.run(async |js| Self {
+            replicated: stream::StreamRecord::create(&js, REPLICATED_STREAM, replicas).await,
+            single: stream::StreamRecord::create(&js, SINGLE_STREAM, 1).await,
+            bucket: bucket::BucketRecord::create(&js, replicas).await,
+            retained: mqtt::RetainedMessageRecord::default(),
+            payments: runs_nimsforest.then(payments::PaymentRecord::default),
+        })
+    }
+
+    /// Runs every application once through each of `clients`, of which there is one per node, and returns the
+    /// failures. Without a `login`, it skips external clients, the leaf node and MQTT.
+    pub fn run(
+        &mut self,
+        clients: &[BlockingJetStreamTestClient],
+        login: Option<&ExternalLogin>,
+    ) -> Vec<ProbeFailure> {
+        let mut failures = Vec::new();
+        for record in [&mut self.replicated, &mut self.single] {
+            let result = clients.iter().try_for_each(|client| client.run(async |js| record.check(&js).await));
+            failures.extend(ProbeFailure::from_result(record.name, result));
+        }
+        if let Some(login) = login {
+            // These clients publish to a stream, whose failure says nothing about their URLs.
+            if failures.is_empty() {
+                failures.extend(clients[0].run(|_| ingress::check(login, &mut self.replicated)));
+            }
+            failures.extend(ProbeFailure::from_result(RETAINED_STREAM, self.retained.check(login)));
+        }
+        let result =
+            clients.iter().try_for_each(|client| client.run(async |js| self.bucket.check(&js).await));
+        failures.extend(ProbeFailure::from_result(BUCKET_STREAM, result));
+        if let Some(payments) = &mut self.payments {
+            failures.extend(clients.iter().find_map(|client| payments.check(client)));
+        }
+        failures
+    }
+
+    /// Forgets the contents of [`SINGLE_STREAM`], as an application does whose operator has accepted their loss.
+    pub fn accept_loss_in_single_stream(&mut self) {
+        self.single = stream::StreamRecord::empty(SINGLE_STREAM);
+    }
+}
+
+/// Returns a text that no earlier message has, and that is valid in a subject.
+fn unique_token() -> String {
+    format!("{:016x}", rand::random::<u64>())
+}
+
+/// Repeats `step` until it succeeds, and returns its last error after [`STEP_TIMEOUT`].
+fn repeat_step(mut step: impl FnMut() -> anyhow::Result<()>) -> anyhow::Result<()> {
+    let start = Instant::now();
+    loop {
+        let result = step();
+        if result.is_ok() || start.elapsed() > STEP_TIMEOUT {
+            return result;
+        }
+        sleep_poll_intervals(3);
+    }
+}

@@ -1,0 +1,162 @@
+//! Compares what applications experience with what the forest reports about itself.
+
+use std::time::Instant;
+
+use forest_tests::application_probe::{ApplicationProbe, ExternalLogin, ProbeFailure, SINGLE_STREAM};
+use forest_tests::wait::wait_for_value;
+use serde_json::Value;
+
+use super::forest::{ScenarioForest, ScenarioNode};
+use crate::common::schema::assert_matches_schema;
+
+/// A planted forest with applications on it.
+pub(super) struct Scenario {
+    pub(super) forest: ScenarioForest,
+    pub(super) probe: ApplicationProbe,
+    /// The probe's login, and the nodes whose URLs it has. NimsForest admits no external clients.
+    login: Option<(ExternalLogin, Vec<ScenarioNode>)>,
+    expectation: Expectation,
+}
+
+/// The state in which a row has left its forest.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Expectation {
+    /// The probe and `doctor` pass.
+    Healthy,
+    /// `doctor` fails, although applications may still work.
+    Degraded,
+    /// `doctor` fails, and so does the probe, at least for this object.
+    Broken(&'static str),
+}
+
+impl Scenario {
+    pub(super) fn plant(forest: ScenarioForest, nodes: usize) -> Self {
+        let probe = plant_with_probe(&forest, nodes);
+        Self { forest, probe, login: None, expectation: Expectation::Healthy }
+    }
+
+    /// Plants the forest after a teardown, with new applications.
+    pub(super) fn plant_again(&mut self, nodes: usize) {
+        self.probe = plant_with_probe(&self.forest, nodes);
+        self.discard_login();
+    }
+
+    /// Makes the probe fetch its login again, as clients must after their forest was recreated.
+    pub(super) fn discard_login(&mut self) {
+        self.login = None;
+    }
+
+    /// Sets what all later checks expect, including the one that ends the row.
+    pub(super) fn expect(&mut self, expectation: Expectation) {
+        self.expectation = expectation;
+    }
+
+    /// Waits until the probe and `doctor` meet the expectation, and `doctor` names every object that fails the probe.
+    #[track_caller]
+    pub(super) fn assert_agreement(&mut self) {
+        let nodes = self.forest.nodes();
+        self.update_login(&nodes);
+        let clients: Vec<_> = nodes.iter().map(|node| self.forest.connect_to(node)).collect();
+        let observe = || {
+            let failures = self.probe.run(&clients, self.login.as_ref().map(|(login, _)| login));
+            println!("{} probe failures: {failures:?}", jiff::Timestamp::now());
+            if failures.is_empty() && self.expectation == Expectation::Healthy {
+                wait_until_doctor_passes(&self.forest);
+                return (failures, Vec::new());
+            }
+            (failures, doctor_findings(&self.forest))
+        };
+        let agree = |(failures, findings): &(Vec<ProbeFailure>, Vec<Value>)| {
+            let is_named =
+                |failure: &ProbeFailure| findings.iter().any(|finding| names(finding, &failure.object));
+            let is_expected = match self.expectation {
+                Expectation::Healthy => failures.is_empty(),
+                Expectation::Degraded => !findings.is_empty(),
+                Expectation::Broken(object) => failures.iter().any(|failure| failure.object == object),
+            };
+            is_expected && failures.iter().all(is_named)
+        };
+        wait_for_value("the probe's failures and doctor's findings are as expected", observe, agree);
+    }
+
+    /// Asserts that a healthy forest still passes once the agents have seen the probe's last work. An earlier `doctor`
+    /// may have read reports from before the row's steps.
+    pub(super) fn assert_no_late_alarm(&self) {
+        if self.expectation == Expectation::Healthy {
+            self.forest.wait_until_sequence_is_recorded(SINGLE_STREAM);
+            wait_until_doctor_passes(&self.forest);
+        }
+    }
+
+    /// Waits until `/health`, a metric and `doctor` report `reason` for `object`, which is a stream, a consumer as
+    /// `STREAM > CONSUMER`, or a node. Prints the seconds from `since` until each did.
+    #[track_caller]
+    pub(super) fn assert_reported(&self, reason: &str, object: &str, since: Instant) {
+        let forest = &self.forest;
+        let nodes = forest.nodes();
+        let is_match = |report: &Value| report["reason"] == reason && names(report, object);
+        let print_delay =
+            |source| println!("{source} reported {reason} after {:.1} s", since.elapsed().as_secs_f64());
+
+        let problems = || nodes.iter().flat_map(|node| health_problems(forest, node)).collect::<Vec<_>>();
+        wait_for_value(&format!("/health reports {reason}"), problems, |all| all.iter().any(is_match));
+        print_delay("/health");
+
+        let label = format!("reason=\"{reason}\"");
+        let samples = || {
+            let metrics: String = nodes.iter().map(|node| forest.get(node, "/metrics")).collect();
+            metrics.lines().filter(|line| line.contains(&label)).map(str::to_owned).collect::<Vec<_>>()
+        };
+        let is_raised = |sample: &String| sample.rsplit(' ').next().unwrap().parse::<f64>().unwrap() > 0.0;
+        wait_for_value(&format!("a metric reports {reason}"), samples, |all| all.iter().any(is_raised));
+        print_delay("a metric");
+
+        let findings = || doctor_findings(forest);
+        let findings =
+            wait_for_value(&format!("doctor reports {reason}"), findings, |all| all.iter().any(is_match));
+        print_delay("doctor");
+        findings.iter().for_each(|finding| println!("{finding}"));
+        assert_matches_schema("doctor", &forest.run("doctor grove").json());
+    }
+
+    /// Fetches the login only if the nodes have changed, because clients keep theirs through every other operation.
+    fn update_login(&mut self, nodes: &[ScenarioNode]) {
+        if !self.forest.runs_nimsforest && self.login.as_ref().is_none_or(|(_, known)| known != nodes) {
+            let printed = self.forest.run_ok("user add grove probe --no-test");
+            self.login = Some((serde_json::from_value(printed).unwrap(), nodes.to_vec()));
+        }
+    }
+}
+
+fn plant_with_probe(forest: &ScenarioForest, nodes: usize) -> ApplicationProbe {
+    forest.plant(nodes);
+    ApplicationProbe::install(&forest.connect(), nodes.min(3), forest.runs_nimsforest)
+}
+
+/// Runs `doctor`, asserts that it fails exactly if it has findings, and returns them.
+pub(super) fn doctor_findings(forest: &ScenarioForest) -> Vec<Value> {
+    let output = forest.run("doctor grove");
+    let findings = output.json()["findings"].as_array().cloned().unwrap_or_default();
+    output.assert_exit_code(if findings.is_empty() { 0 } else { 4 });
+    findings
+}
+
+fn wait_until_doctor_passes(forest: &ScenarioForest) {
+    wait_for_value("doctor passes, as the probe has", || doctor_findings(forest), Vec::is_empty);
+}
+
+/// Returns the stream problems in the `/health` of `node`, and the check of its server.
+fn health_problems(forest: &ScenarioForest, node: &ScenarioNode) -> Vec<Value> {
+    let health = forest.health(node);
+    let mut problems =
+        health["jetstream"]["stream_health"]["problems"].as_array().cloned().unwrap_or_default();
+    let mut server_check = health["checks"]["nats:server"][0].clone();
+    server_check["nodes"] = vec![node.id.as_str()].into();
+    problems.push(server_check);
+    problems
+}
+
+/// Returns whether a finding or a problem is about `object`. A mention in its remedy does not count.
+fn names(report: &Value, object: &str) -> bool {
+    ["message", "names", "nodes"].iter().any(|key| report[key].to_string().contains(object))
+}

@@ -1,0 +1,101 @@
+//! Applications that create, purge, delete and recreate their streams and consumers must raise no alarm.
+
+use std::time::{Duration, Instant};
+
+use async_nats::jetstream::Context;
+use async_nats::jetstream::consumer::PullConsumer;
+use forest_core::wait::Poller;
+use forest_tests::client::{BlockingJetStreamTestClient, publish_with_retry, retry};
+use forest_tests::wait::sleep_poll_intervals;
+use futures::StreamExt as _;
+use serde_json::{Value, json};
+
+use super::agreement::{Scenario, doctor_findings};
+
+const CHURN_DURATION: Duration = Duration::from_secs(600);
+const PUBLISH_INTERVAL: Duration = Duration::from_millis(100);
+/// Each stream, with the longest time between two changes to it. Some are recreated several times between two checks
+/// by the agents, and others live long enough to be remembered.
+const STREAMS: [(&str, Duration); 4] = [
+    ("FLEETING", Duration::from_millis(300)),
+    ("SHORT", Duration::from_secs(2)),
+    ("MEDIUM", Duration::from_secs(8)),
+    ("LONG", Duration::from_secs(30)),
+];
+
+pub(super) fn ten_minutes_of_churn_raise_no_alarm(scenario: &mut Scenario) {
+    let forest = &scenario.forest;
+    let client = &forest.connect();
+    let start = Instant::now();
+    let mut alarms = 0;
+    std::thread::scope(|scope| {
+        let applications =
+            STREAMS.map(|(name, max_delay)| scope.spawn(move || churn(client, name, max_delay)));
+        while !applications.iter().all(std::thread::ScopedJoinHandle::is_finished) {
+            for finding in doctor_findings(forest) {
+                println!("false alarm after {} s: {finding}", start.elapsed().as_secs());
+                alarms += 1;
+            }
+            sleep_poll_intervals(50);
+        }
+    });
+    assert_eq!(alarms, 0, "doctor reported the false alarms above");
+}
+
+/// Takes streams with the same name and changing settings through their whole lives, for [`CHURN_DURATION`].
+fn churn(client: &BlockingJetStreamTestClient, name: &str, max_delay: Duration) {
+    let start = Instant::now();
+    let mut generation = 0;
+    while start.elapsed() < CHURN_DURATION {
+        // The lengths of these lists have no common divisor, so every combination occurs.
+        let replicas = [3, 1][generation % 2];
+        let retention = ["limits", "workqueue", "interest"][generation % 3];
+        let storage = ["file", "file", "file", "file", "memory"][generation % 5];
+        let stream =
+            json!({"name": name, "num_replicas": replicas, "retention": retention, "storage": storage});
+        let consumer =
+            json!({"stream_name": name, "config": {"durable_name": "reader", "ack_policy": "explicit"}});
+        client.run(async |js| {
+            request(&js, &format!("STREAM.CREATE.{name}"), &stream).await;
+            request(&js, &format!("CONSUMER.CREATE.{name}.reader"), &consumer).await;
+            send_traffic(&js, name, max_delay).await;
+            request(&js, &format!("STREAM.PURGE.{name}"), &json!({})).await;
+            send_traffic(&js, name, max_delay).await;
+            request(&js, &format!("CONSUMER.DELETE.{name}.reader"), &json!({})).await;
+            request(&js, &format!("CONSUMER.CREATE.{name}.reader"), &consumer).await;
+            send_traffic(&js, name, max_delay).await;
+            request(&js, &format!("STREAM.DELETE.{name}"), &json!({})).await;
+        });
+        generation += 1;
+    }
+    println!("{name} was created and deleted {generation} times");
+}
+
+/// Publishes and consumes for a random time of at most `max_duration`.
+async fn send_traffic(js: &Context, stream: &str, max_duration: Duration) {
+    let consumer: PullConsumer =
+        retry("find the consumer", || js.get_consumer_from_stream("reader", stream)).await;
+    let mut messages = consumer.messages().await.unwrap();
+    let reader = tokio::spawn(async move {
+        while let Some(Ok(message)) = messages.next().await {
+            message.ack().await.unwrap();
+        }
+    });
+    let poller = Poller::new(max_duration.mul_f64(rand::random()), PUBLISH_INTERVAL);
+    while poller.pause().await {
+        publish_with_retry(js, stream, "traffic").await;
+    }
+    reader.abort();
+}
+
+/// Repeats a JetStream API request until it has taken effect.
+async fn request(js: &Context, subject: &str, body: &Value) {
+    let attempt = || async {
+        let response: Value = js.request(subject.to_owned(), body).await?;
+        // An earlier attempt can have deleted the object although its response was late.
+        let is_deleted = subject.contains(".DELETE.") && response["error"]["code"] == 404;
+        anyhow::ensure!(response["error"].is_null() || is_deleted, "{response}");
+        anyhow::Ok(())
+    };
+    retry(&format!("request {subject}"), attempt).await;
+}

@@ -1,0 +1,204 @@
+//! The steps of the rows that cause a fault, which the forest must report. Some then follow the remedy that
+//! `doctor` names. Once the product prevents or repairs a fault, its row expects a healthy forest instead.
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+use std::sync::mpsc::{self, TryRecvError};
+use std::time::{Duration, Instant};
+
+use async_nats::jetstream::consumer::pull;
+use forest_tests::application_probe::{REPLICATED_STREAM, RETAINED_STREAM, SINGLE_STREAM};
+use forest_tests::client::{publish_with_retry, retry};
+use forest_tests::command::RunningCommand;
+use forest_tests::nimsforest::{PAYMENT_SUBJECT, payment_message};
+use forest_tests::process::signal;
+use forest_tests::wait::sleep_before_fault;
+use futures::StreamExt as _;
+use rustix::process::Signal;
+
+use super::agreement::{Expectation, Scenario};
+use super::forest::ScenarioForest;
+use crate::common::backup::add_large_messages;
+use crate::common::cli_host::kill_matching;
+
+const RESTORE: &str = "backup restore grove --from latest --overwrite";
+
+/// The default duplicate window of a stream is two minutes, and a server does not load a stream above its limit.
+pub(super) fn limit_keeps_streams_from_loading(scenario: &mut Scenario) {
+    let since = Instant::now();
+    let _apply = start_applying_limit(&scenario.forest, "duplicate_window: 30s");
+    scenario.assert_reported("stream_offline", SINGLE_STREAM, since);
+    scenario.expect(Expectation::Broken(SINGLE_STREAM));
+}
+
+pub(super) fn limit_stops_a_consumer_replica(scenario: &mut Scenario) {
+    let config =
+        pull::Config { durable_name: Some("bulk".to_owned()), max_ack_pending: 20_000, ..<_>::default() };
+    scenario.forest.connect().run(async |js| {
+        retry("create the consumer", || js.create_consumer_on_stream(config.clone(), REPLICATED_STREAM))
+            .await;
+    });
+    let since = Instant::now();
+    let _apply = start_applying_limit(&scenario.forest, "max_ack_pending: 10000");
+    scenario.assert_reported("consumer_replica_down", &format!("{REPLICATED_STREAM} > bulk"), since);
+    scenario.expect(Expectation::Degraded);
+}
+
+pub(super) fn killed_restore_leaves_a_stream_closed(scenario: &mut Scenario) {
+    // The replication of these messages takes long enough for the kill to interrupt it.
+    add_large_messages(&scenario.forest.connect(), REPLICATED_STREAM, 3, 4);
+    scenario.forest.run_ok(&format!("backup create grove --stream {REPLICATED_STREAM}"));
+    kill_restore_while_it_replicates(&scenario.forest);
+
+    scenario.assert_reported("stream_closed", REPLICATED_STREAM, Instant::now());
+    scenario.expect(Expectation::Broken(REPLICATED_STREAM));
+    scenario.assert_agreement();
+
+    scenario.forest.run_ok(RESTORE);
+    scenario.expect(Expectation::Healthy);
+}
+
+pub(super) fn restore_drops_the_mqtt_consumers(scenario: &mut Scenario) {
+    restore_drops_the_consumers_of(scenario, RETAINED_STREAM);
+
+    let without_mqtt = "name: grove\nusers: { probe: { unrestricted: true } }";
+    scenario.forest.local().apply_expecting("applied", without_mqtt, &[]);
+    scenario.forest.apply("").assert_exit_code(0);
+    scenario.expect(Expectation::Healthy);
+}
+
+pub(super) fn restore_drops_the_river_consumers(scenario: &mut Scenario) {
+    restore_drops_the_consumers_of(scenario, "RIVER");
+
+    scenario.forest.run_ok("restart grove --timeout 5m");
+    scenario.expect(Expectation::Healthy);
+}
+
+fn restore_drops_the_consumers_of(scenario: &mut Scenario, stream: &'static str) {
+    scenario.forest.run_ok("backup create grove");
+    scenario.forest.run_ok(RESTORE);
+    scenario.assert_reported("consumer_missing", stream, Instant::now());
+    scenario.expect(Expectation::Broken(stream));
+    scenario.assert_agreement();
+}
+
+/// NimsForest's server does not sync each message, so a power loss can keep a consumer's position and lose the end of
+/// its stream. The row leaves the same files by putting earlier message blocks back.
+pub(super) fn power_loss_leaves_a_consumer_ahead(scenario: &mut Scenario) {
+    let node = scenario.forest.nodes().remove(0);
+    let blocks = scenario.forest.blocks_dir(&node, "HUMUS");
+    let synced = scenario.forest.home().join("synced-blocks");
+    copy_dir(&blocks, &synced);
+    scenario.forest.connect().run(async |js| {
+        for number in 1..=10 {
+            publish_with_retry(&js, PAYMENT_SUBJECT, &payment_message(number)).await;
+        }
+    });
+    // The probe's payment is behind the others, so the decomposer has handled them all afterwards.
+    scenario.assert_agreement();
+
+    // A clean stop ensures that the consumer's position is on disk.
+    scenario.forest.run_ok("stop grove");
+    replace_dir(&blocks, &synced);
+    let since = Instant::now();
+    scenario.forest.run_ok("start grove --timeout 5m");
+
+    scenario.assert_reported("consumer_ahead", "HUMUS > decomposer", since);
+    scenario.expect(Expectation::Broken("HUMUS"));
+}
+
+pub(super) fn old_disk_snapshot_rolls_a_stream_back(scenario: &mut Scenario) {
+    let forest = &scenario.forest;
+    let node = forest.leader_of(SINGLE_STREAM);
+    // The node's own history goes back with its disk, so only its peers can notice the loss.
+    let snapshots = [
+        (forest.data_dir(&node), forest.home().join("old-data")),
+        (forest.state_dir(&node), forest.home().join("old-state")),
+    ];
+    forest.while_frozen(&node, || snapshots.iter().for_each(|(dir, snapshot)| copy_dir(dir, snapshot)));
+    add_messages(forest, SINGLE_STREAM, 100);
+    scenario.assert_agreement();
+    scenario.forest.wait_until_sequence_is_recorded(SINGLE_STREAM);
+
+    scenario.forest.kill(&node);
+    snapshots.iter().for_each(|(dir, snapshot)| replace_dir(dir, snapshot));
+    let since = Instant::now();
+    scenario.forest.repair(&[node]);
+    scenario.assert_reported("stream_rolled_back", SINGLE_STREAM, since);
+
+    // The report outlasts the reuse of the lost sequence numbers, and a restart of all agents.
+    add_messages(&scenario.forest, SINGLE_STREAM, 200);
+    scenario.forest.wait_until_sequence_is_recorded(SINGLE_STREAM);
+    kill_matching(scenario.forest.local(), "agent.yaml");
+    scenario.forest.repair(&[]);
+    scenario.assert_reported("stream_rolled_back", SINGLE_STREAM, Instant::now());
+    scenario.expect(Expectation::Broken(SINGLE_STREAM));
+    scenario.assert_agreement();
+
+    scenario.forest.run_ok("doctor grove --acknowledge");
+    scenario.probe.accept_loss_in_single_stream();
+    scenario.expect(Expectation::Healthy);
+}
+
+/// The pauses are too short for an election, so the server keeps leading. The report must end when they do.
+pub(super) fn frozen_leader_answers_late(scenario: &mut Scenario) {
+    let leader = scenario.forest.leader_of(REPLICATED_STREAM);
+    let engine_pid =
+        || u32::try_from(scenario.forest.health(&leader)["engine"]["pid"].as_u64().unwrap()).unwrap();
+    let pid = engine_pid();
+    std::thread::scope(|scope| {
+        // The sender is also dropped by a failed assertion, which must end the thread.
+        let (_keep_freezing, freezing) = mpsc::channel::<()>();
+        scope.spawn(move || {
+            while freezing.try_recv() == Err(TryRecvError::Empty) {
+                signal(pid, Signal::STOP);
+                sleep_before_fault(Duration::from_millis(2500));
+                signal(pid, Signal::CONT);
+                sleep_before_fault(Duration::from_millis(500));
+            }
+        });
+        scenario.assert_reported("server_slow", &leader.id, Instant::now());
+    });
+    assert_eq!(engine_pid(), pid, "a slow server should not be restarted");
+}
+
+/// Adds `count` messages to one of the probe's streams. The probe neither records nor consumes them.
+pub(super) fn add_messages(forest: &ScenarioForest, stream: &str, count: usize) {
+    forest.connect().run(async |js| {
+        for _ in 0..count {
+            publish_with_retry(&js, &format!("{stream}.other"), "other").await;
+        }
+    });
+}
+
+/// Starts the rollout of a JetStream limit. The command runs in the background, because it may wait for what the limit
+/// has stopped.
+fn start_applying_limit(forest: &ScenarioForest, limit: &str) -> RunningCommand {
+    RunningCommand::new(
+        &mut forest.apply_command(&format!("server: {{ jetstream: {{ limits: {{ {limit} }} }} }}")),
+    )
+}
+
+/// Starts a restore, and kills it when it asks for more replicas of the stream that it has restored with one.
+fn kill_restore_while_it_replicates(forest: &ScenarioForest) {
+    forest.connect().run(async |js| {
+        let mut requests =
+            js.client().subscribe(format!("$JS.API.STREAM.*.{REPLICATED_STREAM}")).await.unwrap();
+        let mut restore = RunningCommand::new(&mut forest.command(RESTORE));
+        while !requests.next().await.unwrap().subject.contains(".RESTORE.") {}
+        let job = forest.local().processes().into_iter().find(|(_, line)| line.contains("backup job"));
+        while !requests.next().await.unwrap().subject.contains(".UPDATE.") {}
+        signal(job.expect("the restore has already ended").0, Signal::KILL);
+        assert!(!restore.kill().success(), "the restore has already ended");
+    });
+}
+
+fn copy_dir(from: &Path, to: &Path) {
+    assert!(Command::new("cp").arg("-a").arg(from).arg(to).status().unwrap().success());
+}
+
+fn replace_dir(dir: &Path, replacement: &Path) {
+    fs::remove_dir_all(dir).unwrap();
+    fs::rename(replacement, dir).unwrap();
+}

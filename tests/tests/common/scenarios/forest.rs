@@ -1,0 +1,250 @@
+//! The forest `grove` of a scenario. It lets a row use the same steps on local processes and on ssh machines.
+
+use std::fs;
+use std::net::{IpAddr, Ipv4Addr};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use forest_tests::client::BlockingJetStreamTestClient;
+use forest_tests::cloud::CapturedCommandOutput;
+use forest_tests::cloud::cli_host::{run_command, stripped_agent_binary};
+use forest_tests::ssh::SimulatedSshMachines;
+use forest_tests::wait::{wait_for_value, wait_until};
+use forest_tests::{http, nats, nimsforest, process};
+use rustix::process::Signal;
+use serde_json::{Value, json};
+
+use crate::common::cli_host::{LocalForestCliFixture, kill_matching};
+
+/// The part of the spec that admits the probe's external clients.
+const INGRESS_KEYS: &str =
+    "clients: { mqtt: true, leafnodes: true }\nusers: { probe: { unrestricted: true } }";
+
+/// The place where the nodes run.
+pub(super) enum ScenarioHosts {
+    Local(LocalForestCliFixture),
+    Ssh(SimulatedSshMachines),
+}
+
+/// A member of the forest.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct ScenarioNode {
+    pub(super) id: String,
+    ip: IpAddr,
+}
+
+impl ScenarioNode {
+    fn number(&self) -> usize {
+        self.id.strip_prefix("grove-node-").unwrap().parse().unwrap()
+    }
+}
+
+/// A forest with either engine. Dropping it ends all of its processes.
+pub(super) struct ScenarioForest {
+    pub(super) hosts: ScenarioHosts,
+    pub(super) runs_nimsforest: bool,
+}
+
+impl ScenarioForest {
+    pub(super) fn plant(&self, nodes: usize) {
+        let target = match &self.hosts {
+            ScenarioHosts::Local(_) if self.runs_nimsforest => {
+                format!("local --nodes {nodes} --accept-exposure")
+            }
+            ScenarioHosts::Local(_) => format!("local --nodes {nodes}"),
+            ScenarioHosts::Ssh(_) => {
+                let machines: Vec<_> = (1..=nodes).map(|n| format!("root@m{n}")).collect();
+                format!("ssh {} --agent-binary {}", machines.join(" "), stripped_agent_binary().display())
+            }
+        };
+        let plant = format!("plant {target} --name grove --timeout 5m");
+        if self.runs_nimsforest {
+            self.run_ok(&format!(
+                "{plant} --forest-binary {} --standby-binary {} --env FAKE_NIMSFOREST_NATS_SERVER --env ANTHROPIC_API_KEY",
+                nimsforest::binary().display(),
+                nats::oldest_supported().display()
+            ));
+        } else {
+            self.run_ok(&format!("{plant} --engine-binary {}", nats::server().display()));
+            self.apply("").assert_exit_code(0);
+        }
+    }
+
+    /// Builds the command `morpheus LINE --json --yes`.
+    pub(super) fn command(&self, line: &str) -> Command {
+        let args: Vec<_> = line.split_whitespace().chain(["--json", "--yes"]).collect();
+        let mut command = match &self.hosts {
+            ScenarioHosts::Local(cli) => cli.raw_command(&args),
+            ScenarioHosts::Ssh(machines) => machines.morpheus(&args),
+        };
+        command.env("FAKE_NIMSFOREST_NATS_SERVER", nats::nimsforest_embedded());
+        command.env("ANTHROPIC_API_KEY", "unused").current_dir(self.home());
+        command
+    }
+
+    pub(super) fn run(&self, line: &str) -> CapturedCommandOutput {
+        run_command(&mut self.command(line))
+    }
+
+    #[track_caller]
+    pub(super) fn run_ok(&self, line: &str) -> Value {
+        println!("{} morpheus {line}", jiff::Timestamp::now());
+        self.run(line).assert_exit_code(0).json()
+    }
+
+    /// Builds the command that applies the spec of the planted forest, with the additional top-level `keys`.
+    pub(super) fn apply_command(&self, keys: &str) -> Command {
+        let ingress = if self.runs_nimsforest { "" } else { INGRESS_KEYS };
+        fs::write(self.home().join("spec.yaml"), format!("name: grove\n{ingress}\n{keys}\n")).unwrap();
+        self.command("apply -f spec.yaml --timeout 5m")
+    }
+
+    pub(super) fn apply(&self, keys: &str) -> CapturedCommandOutput {
+        run_command(&mut self.apply_command(keys))
+    }
+
+    /// Returns the operator's home directory, in which morpheus runs.
+    pub(super) fn home(&self) -> &Path {
+        match &self.hosts {
+            ScenarioHosts::Local(cli) => cli.state.path(),
+            ScenarioHosts::Ssh(machines) => machines.home.path(),
+        }
+    }
+
+    /// Returns `text` for a forest on ssh machines, and nothing for a local one.
+    pub(super) fn if_ssh<'a>(&self, text: &'a str) -> &'a str {
+        if matches!(self.hosts, ScenarioHosts::Ssh(_)) { text } else { "" }
+    }
+
+    /// Returns the fixture of a local forest, and panics for another one.
+    #[track_caller]
+    pub(super) fn local(&self) -> &LocalForestCliFixture {
+        let ScenarioHosts::Local(cli) = &self.hosts else { panic!("this row needs a local forest") };
+        cli
+    }
+
+    pub(super) fn nodes(&self) -> Vec<ScenarioNode> {
+        let status = self.run("status grove").json();
+        let parse = |node: &Value| ScenarioNode {
+            id: node["node_id"].as_str().unwrap().to_owned(),
+            ip: node["ip"].as_str().unwrap().parse().unwrap(),
+        };
+        status["nodes"].as_array().unwrap().iter().map(parse).collect()
+    }
+
+    /// Runs `work` on the host of `node`, with the address at which programs there reach the node.
+    fn on_host<T: Send>(&self, node: &ScenarioNode, work: impl FnOnce(IpAddr) -> T + Send) -> T {
+        match &self.hosts {
+            ScenarioHosts::Local(_) => work(node.ip),
+            ScenarioHosts::Ssh(machines) => {
+                machines.network.in_namespace(node.number() + 1, || work(Ipv4Addr::LOCALHOST.into()))
+            }
+        }
+    }
+
+    pub(super) fn connect_to(&self, node: &ScenarioNode) -> BlockingJetStreamTestClient {
+        self.on_host(node, |ip| BlockingJetStreamTestClient::connect(&[(ip, 4222).into()]))
+    }
+
+    /// Connects to the first node.
+    pub(super) fn connect(&self) -> BlockingJetStreamTestClient {
+        self.connect_to(&self.nodes()[0])
+    }
+
+    /// Returns the body of the agent's response to `GET path`, which is empty if the agent does not respond.
+    pub(super) fn get(&self, node: &ScenarioNode, path: &str) -> String {
+        let response = self.on_host(node, |ip| http::get((ip, 8223).into(), path));
+        response.map(|response| response.body).unwrap_or_default()
+    }
+
+    /// Returns the node's `/health`, or null.
+    pub(super) fn health(&self, node: &ScenarioNode) -> Value {
+        serde_json::from_str(&self.get(node, "/health")).unwrap_or_default()
+    }
+
+    /// Waits until `stream` has a leader, and returns its response to `STREAM.INFO`.
+    pub(super) fn stream_info(&self, stream: &str) -> Value {
+        let client = self.connect();
+        let request = || {
+            client.run(async |js| {
+                js.request(format!("STREAM.INFO.{stream}"), &json!({})).await.unwrap_or(Value::Null)
+            })
+        };
+        wait_for_value("the stream has a leader", request, |info| info["cluster"]["leader"].is_string())
+    }
+
+    pub(super) fn leader_of(&self, stream: &str) -> ScenarioNode {
+        let info = self.stream_info(stream);
+        self.nodes().into_iter().find(|node| info["cluster"]["leader"] == node.id).unwrap()
+    }
+
+    /// Waits until the first two nodes, which monitor the streams, have the last sequence of `stream` on disk.
+    #[track_caller]
+    pub(super) fn wait_until_sequence_is_recorded(&self, stream: &str) {
+        let last = self.stream_info(stream)["state"]["last_seq"].take();
+        for node in self.nodes().into_iter().take(2) {
+            let path = self.state_dir(&node).join("stream-history.json");
+            let read = || serde_json::from_slice(&fs::read(&path).unwrap_or_default()).unwrap_or(Value::Null);
+            let description = format!("{} has recorded sequence {last} of {stream}", node.id);
+            wait_for_value(&description, read, |history| history["streams"][stream]["last_seq"] == last);
+        }
+    }
+
+    pub(super) fn state_dir(&self, node: &ScenarioNode) -> PathBuf {
+        self.node_dir(node, "state", "var-lib/forest-agent")
+    }
+
+    pub(super) fn data_dir(&self, node: &ScenarioNode) -> PathBuf {
+        self.node_dir(node, "data", "var-lib/nimsforest/jetstream")
+    }
+
+    /// Returns the directory of the message blocks of the replica of `stream` on `node`.
+    pub(super) fn blocks_dir(&self, node: &ScenarioNode, stream: &str) -> PathBuf {
+        let accounts = fs::read_dir(self.data_dir(node).join("jetstream")).unwrap();
+        let mut dirs =
+            accounts.map(|account| account.unwrap().path().join("streams").join(stream).join("msgs"));
+        dirs.find(|dir| dir.is_dir()).unwrap()
+    }
+
+    fn node_dir(&self, node: &ScenarioNode, local: &str, on_machine: &str) -> PathBuf {
+        match &self.hosts {
+            ScenarioHosts::Local(_) => {
+                self.home().join("morpheus/local/forests/grove").join(&node.id).join(local)
+            }
+            ScenarioHosts::Ssh(machines) => machines.disk_path(node.number(), on_machine),
+        }
+    }
+
+    /// Runs `work` while all processes of a local `node` are stopped.
+    pub(super) fn while_frozen<T>(&self, node: &ScenarioNode, work: impl FnOnce() -> T) -> T {
+        let mut processes = self.local().processes();
+        processes.retain(|(_, line)| line.contains(&format!("/{}/", node.id)));
+        processes.iter().for_each(|(pid, _)| process::signal(*pid, Signal::STOP));
+        let result = work();
+        processes.iter().for_each(|(pid, _)| process::signal(*pid, Signal::CONT));
+        result
+    }
+
+    /// Kills all processes of `node`.
+    pub(super) fn kill(&mut self, node: &ScenarioNode) {
+        match &mut self.hosts {
+            // NimsForest has the node's directory only in its environment, but it is the only node.
+            ScenarioHosts::Local(cli) if self.runs_nimsforest => kill_matching(cli, ""),
+            ScenarioHosts::Local(cli) => kill_matching(cli, &format!("/{}/", node.id)),
+            ScenarioHosts::Ssh(machines) => machines.kill(node.number()),
+        }
+        wait_until("the agent has exited", || self.health(node).is_null().then_some(()));
+    }
+
+    /// Boots the machines of the `killed` nodes, if they have any, and runs `morpheus repair`.
+    #[track_caller]
+    pub(super) fn repair(&mut self, killed: &[ScenarioNode]) {
+        if let ScenarioHosts::Ssh(machines) = &mut self.hosts {
+            for node in killed {
+                machines.power_on(node.number());
+                machines.wait_for_sshd(node.number());
+            }
+        }
+        self.run_ok("repair grove --timeout 5m");
+    }
+}

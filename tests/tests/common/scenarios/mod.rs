@@ -1,0 +1,59 @@
+//! The scenario table: every command that changes a forest, and every fault that must be reported.
+//!
+//! Each row plants a forest, runs the application probe, takes its steps, and ends with the check that the probe and
+//! `doctor` agree. The targets `nats` and `slow` both compile this module. Each defines `scenario_test!`, which makes
+//! tests of the entries of its own tier.
+
+mod agreement;
+mod churn;
+mod commands;
+mod faults;
+mod forest;
+mod runner;
+
+/// Expands each row `MODULE::STEPS: SETUP(NODES) in TIER, …;` to the tests `scenarios::STEPS::SETUP`. The setups are
+/// the functions of [`runner`].
+macro_rules! scenarios {
+    ($($module:ident::$steps:ident: $($setup:ident($nodes:literal) in $tier:ident),+;)+) => {$(
+        mod $steps {$(
+            scenario_test!($tier, $setup, {
+                super::runner::$setup($nodes, super::runner::TestTier::$tier, super::$module::$steps);
+            });
+        )+}
+    )+};
+}
+
+scenarios! {
+    commands::apply_settings_and_another_node:      nats_server(3) in Slow, nimsforest(3) in Slow;
+    commands::grow_then_repair_a_killed_node:       nats_server(1) in Default, nimsforest(1) in Slow;
+    commands::repair_a_grow_that_timed_out:         nats_server(1) in Slow;
+    commands::repair_after_all_nodes_are_killed:    nats_server(3) in Slow, nimsforest(3) in Slow;
+    commands::shrink_to_one_node:                   nats_server(3) in Slow, nimsforest(3) in Slow;
+    commands::replace_a_running_node:               nats_server(3) in Slow, nimsforest(3) in Slow;
+    commands::replace_a_dead_node:                  nats_server(3) in Slow, nimsforest(3) in Slow;
+    commands::revoke_a_node:                        nats_server(3) in Slow, nimsforest(3) in Slow;
+    commands::set_a_variable_and_restart:           nats_server(3) in Slow, nimsforest(3) in Slow;
+    commands::upgrade_the_agent_and_the_engine:     nats_server(3) in Slow, nimsforest(3) in Slow;
+    commands::stop_and_start:                       nats_server(3) in Slow, local_nimsforest(1) in Slow;
+    commands::verify_and_repair_a_replica:          nats_server(3) in Slow, nimsforest(3) in Slow;
+    commands::back_up_and_restore_streams:          nats_server(3) in Slow, nimsforest(3) in Slow;
+    commands::tear_down_and_restore:                nats_server(1) in Slow;
+    commands::tear_down_and_plant_again:            nats_server(3) in Slow, nimsforest(1) in Slow;
+    commands::change_the_operators:                 nats_server(1) in Slow, nimsforest(1) in Slow;
+
+    // Only one engine offers these commands.
+    commands::add_and_remove_a_user:                nats_server(1) in Default;
+    commands::rotate_the_passwords_and_the_ca:      nats_server(3) in Slow;
+    commands::promote_a_standby_node:               nimsforest(3) in Slow;
+
+    faults::limit_keeps_streams_from_loading:       nats_server(1) in Slow;
+    faults::limit_stops_a_consumer_replica:         nats_server(3) in Slow;
+    faults::killed_restore_leaves_a_stream_closed:  nats_server(3) in Slow;
+    faults::restore_drops_the_mqtt_consumers:       nats_server(3) in Slow;
+    faults::restore_drops_the_river_consumers:      nimsforest(3) in Slow;
+    faults::power_loss_leaves_a_consumer_ahead:     local_nimsforest(1) in Slow;
+    faults::old_disk_snapshot_rolls_a_stream_back:  nats_server(3) in Slow;
+    faults::frozen_leader_answers_late:             nats_server(3) in Slow;
+
+    churn::ten_minutes_of_churn_raise_no_alarm:     nats_server(3) in Slow;
+}

@@ -143,7 +143,9 @@ async fn open_when_caught_up(
             // Without peers, no other server can be the real leader of one of its streams.
             let peer_count = observed.borrow().share.peers().peers.len();
             let must_wait = !is_open && peer_count > 0;
-            let has_caught_up = must_wait && monitor.check_caught_up(addr).await.is_ok();
+            let has_caught_up = must_wait
+                && monitor.check_caught_up(addr).await.is_ok()
+                && monitor.has_applied_meta_log(addr).await;
             if has_caught_up
                 && let Some(raft_logs) = &raft_logs
                 && let Err(fault) = raft_logs.delete_stale(&monitor, addr).await

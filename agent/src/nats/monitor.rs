@@ -114,6 +114,14 @@ impl MonitoringClient {
         }
     }
 
+    /// Returns whether the server at `addr` has applied every change to the meta group that it knows to be committed.
+    /// [`Self::check_caught_up`] also passes while the server is only making progress towards that (seen with 2.12.8).
+    pub async fn has_applied_meta_log(&self, addr: SocketAddr) -> bool {
+        let raftz: serde_json::Value = self.get_json(addr, "/raftz?group=_meta_").await.unwrap_or_default();
+        let index = |name: &str| raftz["$SYS"]["_meta_"][name].as_u64();
+        index("committed").is_some() && index("applied") >= index("committed")
+    }
+
     async fn check_caught_up_and_open(&self, addr: SocketAddr) -> Result<(), NatsServerRequestError> {
         self.check_caught_up(addr).await?;
         if self.varz(addr).await?.max_connections < 0 {

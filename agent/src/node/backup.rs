@@ -14,7 +14,7 @@ use crate::state_file::{AgentStateFileContents, StateFileKind};
 /// Time beyond two intervals after which a backup is overdue. It covers a takeover if the interval is short.
 const OVERDUE_MARGIN: Duration = Duration::from_mins(1);
 
-/// What a node remembers on disk about the backups, so that a restart hides neither their age nor their loss.
+/// A node's record of the backups. It is on disk, so that a restart hides neither their age nor their loss.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct BackupHistory {
     /// The instance of the forest to which the backups belong.

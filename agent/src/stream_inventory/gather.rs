@@ -310,7 +310,7 @@ impl ServerStreamReader<'_> {
         Ok(jsz)
     }
 
-    /// Has the server of `peer`, or the local one, compare what it is assigned with what it runs.
+    /// Asks the server of `peer`, or the local one, to compare what it is assigned with what it runs.
     async fn check_assignments(
         &self,
         peer: Option<&RegisteredNode>,

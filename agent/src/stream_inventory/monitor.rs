@@ -71,7 +71,7 @@ impl StreamChangeIndicators {
     }
 }
 
-/// What a node carries over from one inventory to the next.
+/// The state that a node carries over from one inventory to the next.
 struct StreamMonitor {
     gatherer: StreamInventoryGatherer,
     tracker: StreamProblemTracker,

@@ -82,7 +82,7 @@ pub(crate) async fn check_client_urls(
                 report.add_finding(HealthStatus::Fail, Reason::ClientUrlFailed, &message, forest);
             }
             UrlFailure::Hidden(cause) => {
-                report.notes.push(format!("could not check {urls}, because {cause}"))
+                report.notes.push(format!("could not check {urls}, because {cause}"));
             }
         }
     }
@@ -129,7 +129,7 @@ fn ingress_urls(document: &ForestDocument, probes: &[NodeProbeResult]) -> Vec<Cl
     urls
 }
 
-/// What this machine can expect to reach.
+/// The addresses that this machine can expect to reach.
 #[derive(Default)]
 struct NetworkPosition {
     /// The addresses of the nodes that are already reported as unable to serve clients.

@@ -21,7 +21,7 @@ use super::{InventoryCompleteness, InventoryStream, StreamInventory};
 /// Time for which a stream must stay behind. A leader that has lost its quorum claims to lead for up to ten seconds.
 const CONFIRMATION_DELAY: Duration = Duration::from_secs(12);
 
-/// What one node remembers about the streams of its forest.
+/// One node's record of the streams of its forest.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StreamHistory {
     streams: BTreeMap<String, HighWaterMark>,
@@ -66,7 +66,7 @@ struct SuspectedRollback {
     is_proven: bool,
 }
 
-/// What [`StreamHistory::observe`] needs besides the inventory.
+/// The facts that [`StreamHistory::observe`] needs besides the inventory.
 #[derive(Debug, Clone, Default)]
 pub struct StreamHistoryEvidence {
     /// The times of the [`StreamHistory::messages_to_check`] by stream name, or `None` for a message that has been

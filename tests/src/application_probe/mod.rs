@@ -29,7 +29,7 @@ pub const RETAINED_STREAM: &str = "$MQTT_rmsgs";
 /// Maximum wait for one response or delivery. It is the usual request timeout of NATS clients.
 const STEP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What `morpheus user add --json` prints for an unrestricted user of a forest that accepts MQTT and leaf nodes.
+/// The output of `morpheus user add --json` for an unrestricted user of a forest that accepts MQTT and leaf nodes.
 #[derive(Debug, Deserialize)]
 pub struct ExternalLogin {
     user: String,
@@ -48,7 +48,7 @@ pub struct ExternalLogin {
 pub struct ProbeFailure {
     /// The stream or client URL that `doctor` must name.
     pub object: String,
-    /// What the application saw.
+    /// The symptom that the application saw.
     pub cause: String,
 }
 

@@ -12,7 +12,7 @@ use crate::client::{create_stream_with_retry, retry};
 
 const CONSUMER: &str = "worker";
 
-/// What a stream and its consumer have confirmed.
+/// The work that a stream and its consumer have confirmed.
 #[derive(Debug)]
 pub(super) struct StreamRecord {
     pub(super) name: &'static str,

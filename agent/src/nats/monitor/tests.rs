@@ -42,3 +42,15 @@ async fn json_without_a_server_name_is_not_accepted_as_varz() {
     let err = MonitoringClient::new(Duration::from_secs(60)).unwrap().varz(addr).await.unwrap_err();
     assert!(err.to_string().contains("not a valid nats-server response"), "{err}");
 }
+
+#[tokio::test]
+async fn server_that_is_still_applying_the_meta_log_has_not_caught_up() {
+    for (applied, expected) in [(32, false), (34, true)] {
+        let raftz = json!({"$SYS": {"_meta_": {"committed": 34, "applied": applied}}}).to_string();
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let addr = listener.local_addr().unwrap();
+        tokio::spawn(axum::serve(listener, axum::Router::new().fallback(raftz)).into_future());
+        let monitor = MonitoringClient::new(Duration::from_secs(60)).unwrap();
+        assert_eq!(monitor.has_applied_meta_log(addr).await, expected);
+    }
+}

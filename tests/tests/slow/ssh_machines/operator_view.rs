@@ -1,4 +1,4 @@
-//! What the operator sees of a forest from a computer that is not one of its nodes.
+//! The operator's view of a forest from a computer that is not one of its nodes.
 
 use std::fs;
 

@@ -151,7 +151,11 @@ fn assert_traffic_is_restored(traffic: &TrafficRecord, client: &BlockingJetStrea
         let count = || stream_info(client, stream)["state"]["messages"].as_u64().unwrap();
         wait_for_value(&format!("{stream} has caught up"), count, |count| *count >= messages.len() as u64);
         let copied = read_messages(client, stream);
-        assert_eq!(copied.iter().zip(&messages).find(|(copy, original)| copy != original), None, "{stream}");
+        // A message that arrived during the snapshot can leave a gap, which only the mirror reproduces.
+        let difference = copied.iter().zip(&messages).find(|(copy, original)| {
+            copy.1 != original.1 || (stream == "LIVE_MIRROR" && copy.0 != original.0)
+        });
+        assert_eq!(difference, None, "{stream}");
         assert_eq!(copied.len(), messages.len(), "{stream}");
     }
 }

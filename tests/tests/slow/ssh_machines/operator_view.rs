@@ -80,7 +80,7 @@ fn doctor_fails_for_a_blocked_client_url_and_only_notes_a_hidden_one() {
     let _ = run_morpheus(&machines, "user add grove shop --publish orders").assert_exit_code(0);
     let url = format!("tls://[{}]:4224", machines.network.address(2));
     let admit = |source: &str| {
-        drop(run_morpheus(&machines, &format!("user from grove {source}")).assert_exit_code(0))
+        drop(run_morpheus(&machines, &format!("user from grove {source}")).assert_exit_code(0));
     };
     let notes = || retry_until_success(&machines, "doctor grove --json").json()["notes"].take();
     let block = |port: &str| {

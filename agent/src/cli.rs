@@ -229,6 +229,18 @@ pub enum AgentCliSubcommand {
         #[command(flatten)]
         common: CommonArgs,
     },
+    /// Even out the stream replicas and the leaders among all nodes of the forest
+    #[command(
+        after_help = "Examples:\n  forest-agent rebalance --dry-run\n  forest-agent rebalance --leaders-only"
+    )]
+    Rebalance {
+        /// The limits of what moves.
+        #[command(flatten)]
+        args: RebalanceArgs,
+        /// Options shared by all commands.
+        #[command(flatten)]
+        common: CommonArgs,
+    },
     /// Back up the forest's streams from this node
     #[command(subcommand)]
     Backup(BackupSubcommand),
@@ -366,6 +378,23 @@ pub struct CommonArgs {
     pub json: bool,
 }
 
+/// Arguments of `forest-agent rebalance`.
+#[derive(Debug, Args)]
+pub struct RebalanceArgs {
+    /// Show what would move, without changing anything
+    #[arg(long)]
+    pub dry_run: bool,
+    /// Change only leaders, and copy no replica
+    #[arg(long)]
+    pub leaders_only: bool,
+    /// Move the leaders off this node, and give it no further replica; can be repeated
+    #[arg(long, value_name = "NODE")]
+    pub slow_node: Vec<String>,
+    /// Maximum time for all moves
+    #[arg(long, value_name = "DURATION", value_parser = time::parse_duration, default_value = "1h")]
+    pub wait: Duration,
+}
+
 /// Arguments of `forest-agent verify`.
 #[derive(Debug, Args)]
 pub struct VerifyArgs {
@@ -419,6 +448,7 @@ impl AgentCliSubcommand {
             | Self::Restart { common, .. }
             | Self::Promote { common, .. }
             | Self::Backup(BackupSubcommand::Create { common, .. } | BackupSubcommand::Job(common))
+            | Self::Rebalance { common, .. }
             | Self::Verify { common, .. }
             | Self::Forget { common, .. }
             | Self::ImportStore { common, .. }

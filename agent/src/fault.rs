@@ -1,66 +1,7 @@
 //! The error type of steps and health checks: a stable reason code and a message.
 
-pub use forest_core::error::{format_chain, root_cause_message};
-use forest_core::reason::Reason;
-use forest_core::redact::mask_url_passwords;
-use forest_core::version::UnsupportedNatsVersion;
+pub use forest_core::error::format_chain;
+pub use forest_core::fault::Fault;
 
 /// Remedy for errors caused by missing privileges.
 pub const SUDO_REMEDY: &str = "run with sudo";
-
-/// A failure with a stable reason code. `Display` prints only the message, which states what was attempted, on what,
-/// and with what result.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{message}")]
-pub struct Fault {
-    pub reason: Reason,
-    /// Message for the operator: a lowercase fragment without a full stop. It never contains a secret.
-    pub message: String,
-    /// Remedy specific to this fault. With `None`, the reason's default remedy applies.
-    pub remedy_override: Option<String>,
-    /// Message shown to untrusted callers. It contains no path, host, user or log line. With `None`, they see the
-    /// reason's generic description.
-    pub public_override: Option<String>,
-}
-
-impl Fault {
-    /// Creates a fault. Passwords in URLs are masked, because a message may quote a server's log or its configuration.
-    pub fn new(reason: Reason, message: impl Into<String>) -> Self {
-        let message = mask_url_passwords(&message.into());
-        Self { reason, message, remedy_override: None, public_override: None }
-    }
-
-    /// Sets a remedy specific to this fault.
-    pub fn with_remedy(mut self, remedy: impl Into<String>) -> Self {
-        self.remedy_override = Some(remedy.into());
-        self
-    }
-
-    /// Sets the text that untrusted callers see instead of the message.
-    pub fn with_public_message(mut self, message: impl Into<String>) -> Self {
-        // Drop the full stop, because a remedy is appended to the same sentence.
-        self.public_override = Some(message.into().trim_end_matches('.').to_owned());
-        self
-    }
-
-    /// Marks the fault's message as safe for untrusted callers. Use this only if it identifies nothing but nodes.
-    pub fn mark_public(self) -> Self {
-        let message = self.message.clone();
-        self.with_public_message(message)
-    }
-
-    /// Returns the message to show to untrusted callers.
-    pub fn public_message(&self) -> &str {
-        self.public_override.as_deref().unwrap_or(self.reason.meaning().trim().trim_end_matches('.'))
-    }
-
-    pub fn remedy(&self) -> &str {
-        self.remedy_override.as_deref().unwrap_or(self.reason.remedy())
-    }
-}
-
-impl From<UnsupportedNatsVersion> for Fault {
-    fn from(error: UnsupportedNatsVersion) -> Self {
-        Self::new(Reason::EngineUnsupported, error.to_string())
-    }
-}

@@ -25,7 +25,6 @@ mod instance_id;
 mod log_line;
 mod log_repeats;
 mod logging;
-mod nats;
 mod network;
 mod nimsforest;
 mod node;
@@ -41,7 +40,6 @@ mod state_file;
 mod steps;
 mod store_import;
 mod stream_inventory;
-mod stream_verify;
 mod supervisor;
 mod systemd;
 #[doc(hidden)]

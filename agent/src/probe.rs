@@ -26,9 +26,6 @@ use crate::cluster::membership::witness_assignment_for;
 use crate::cluster::observe::{self, PeerLeaderSearch};
 use crate::config::AgentSettings;
 use crate::engine::EngineProperties;
-use crate::nats::client::CachedNatsClient;
-use crate::nats::liveness::{LivenessProbeResult, PortProbeResult, probe_client_port};
-use crate::nats::monitor::{MonitoringClient, dial_address};
 use crate::nimsforest::proxy::ProxyErrorReceiver;
 use crate::node::{
     ClientCounts, EngineProbeResult, NodeHealthProbeResult, ObservedNodeState, ObservedShare,
@@ -38,6 +35,9 @@ use crate::poll_schedule::{IDLE_RECHECK_INTERVAL, idle_poll_interval, next_align
 use crate::stream_inventory::{LocalServerConnections, StreamHealthReceiver, StreamInventoryGatherer};
 use crate::supervisor::ChildProcessStatus;
 use engine::{EngineHealthProber, EngineProbeAddresses};
+use forest_jetstream::client::CachedNatsClient;
+use forest_jetstream::liveness::{LivenessProbeResult, PortProbeResult, probe_client_port};
+use forest_jetstream::monitor::{MonitoringClient, dial_address};
 use local_clients::EngineClientCounter;
 use member_lag::MemberLagTracker;
 use peers::PeerReachabilityTracker;

@@ -50,13 +50,11 @@ pub enum StateFileKind {
     LeaveRequest,
     /// Request to restart the engine. If it is lost, the request is dropped.
     RestartRequest,
-    /// Replica counts that were raised for a move before a restart. If it is lost, they stay raised.
-    TemporaryScaleUps,
     /// The highest sequence numbers of the forest's streams. If it is lost, this node cannot report an earlier rollback.
     StreamHistory,
     /// The time of the last good backup. If it is lost, it is read from the share again.
     BackupHistory,
-    /// Journal of a store import. If it is lost during an import, the operator must intervene.
+    /// Manifest of a store import. If it is lost during an import, the operator must intervene.
     StoreImport,
     /// Hash of the configuration that the engine was started with, kept until reboot. If it is lost, the process is
     /// assumed to match the current configuration.
@@ -87,7 +85,6 @@ impl StateFileKind {
             Self::RemovalMarker => state_dir.join("removed"),
             Self::LeaveRequest => state_dir.join("leave.json"),
             Self::RestartRequest => state_dir.join("restart.json"),
-            Self::TemporaryScaleUps => state_dir.join("scale-ups.json"),
             Self::StreamHistory => state_dir.join("stream-history.json"),
             Self::BackupHistory => state_dir.join("backup-history.json"),
             Self::StoreImport => state_dir.join("store-import.json"),

@@ -43,31 +43,9 @@ pub mod engine {
 pub mod fault {
     pub use crate::fault::Fault;
 }
-pub mod snapshot {
-    pub use crate::backup::data::restore::send::send_unchanged;
-    pub use crate::backup::data::transfer::SnapshotUpload;
-}
-pub mod nats {
-    pub mod client {
-        pub use crate::nats::client::{CachedNatsClient, NatsClient};
-    }
-    pub mod error {
-        pub use crate::nats::error::{NatsApiErrorKind, NatsRequestErrorCause};
-    }
-    pub mod monitor {
-        pub use crate::nats::monitor::check_all_caught_up;
-    }
-    pub mod peer_remove {
-        pub use crate::nats::peer_remove::PeerRemover;
-    }
-    pub mod evacuation {
-        pub use crate::nats::evacuation::StreamStatus;
-    }
-    pub mod system {
-        pub use crate::nats::system::transfer_meta_leader_to_tag;
-    }
-}
+
 pub mod nimsforest {
+    pub use crate::nimsforest::stream_status::StreamStatus;
     pub mod lease {
         pub use crate::nimsforest::lease::{LeaderLease, LeaderLeaseState, LeaderLeaseTracker};
         pub mod stream {
@@ -77,8 +55,7 @@ pub mod nimsforest {
     pub mod streams {
         pub use crate::nimsforest::streams::{
             DECOMPOSER, HELD, HUMUS, NIMSFOREST_STREAMS, NimsforestStreamAndConsumerState, RIVER, SOIL,
-            StreamChange, apply_change, create_streams, delete_observers, fetch_state, fetch_stream,
-            has_current_replica_on, transfer_decomposer_leader, transfer_meta_leader,
+            create_streams, delete_observers, fetch_state, fetch_stream, has_current_replica_on,
         };
     }
 }

@@ -19,6 +19,7 @@ pub mod cluster_record;
 pub mod data_guard;
 pub mod env_var;
 pub mod error;
+pub mod fault;
 pub mod health;
 #[cfg(feature = "async")]
 pub mod http;

@@ -626,6 +626,8 @@ reasons! {
     StreamUnknown = "stream_unknown", "run `morpheus streams FOREST` to list the streams";
     /// The replicas of some streams could not be compared, for example because one is not running.
     VerificationIncomplete = "verification_incomplete", "run `morpheus doctor FOREST`, and verify again";
+    /// Replicas or leaders could not be evened out. The moves that have finished are kept.
+    RebalanceIncomplete = "rebalance_incomplete", "run `morpheus doctor FOREST`, and then `morpheus rebalance FOREST`";
     /// The forest has no such user.
     UserUnknown = "user_unknown", "choose one of the listed users";
     /// The command needs confirmation, but is not running interactively.

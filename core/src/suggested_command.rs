@@ -145,7 +145,9 @@ pub fn equivalent_for_unmanaged_forest(line: &str, forest: &str) -> Option<Adapt
         }
         ["upgrade", ..] => (agent("upgrade", &["--engine", "URL", "--engine-sha256", "HEX"]), IN_TURN),
         // An agent lists its streams only for its own machine and its peers.
-        [command @ ("streams" | "verify"), _, ref options @ ..] => (agent(command, options), "a node"),
+        [command @ ("streams" | "verify" | "rebalance"), _, ref options @ ..] => {
+            (agent(command, options), "a node")
+        }
         ["backup", "create", _, ref options @ ..] => (agent("backup create", options), "a node"),
         ["ssh", _, node, "--", ref command @ ..] => (command.join(" "), node),
         _ => return None,

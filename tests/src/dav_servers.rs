@@ -9,7 +9,9 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use morpheus::testing::webdav::{WebDavBackend, WebDavClient, WebDavCredentials, WebDavRegistryUrl};
+use morpheus::testing::webdav::{
+    HttpTransport, WebDavBackend, WebDavClient, WebDavCredentials, WebDavRegistryUrl,
+};
 use rustix::process::{Pid, Signal, kill_process_group};
 use tempfile::TempDir;
 
@@ -109,10 +111,23 @@ impl WebDavServer {
     /// Panics if `path` does not name a document, or if the client cannot be created.
     #[must_use]
     pub fn backend(&self, path: &str) -> WebDavBackend {
+        self.backend_with_transport(path, |client| client)
+    }
+
+    /// Like [`Self::backend`], but with the transport that `wrap` builds around the real client.
+    ///
+    /// # Panics
+    /// Panics if `path` does not form a valid URL.
+    #[must_use]
+    pub fn backend_with_transport<H: HttpTransport + 'static>(
+        &self,
+        path: &str,
+        wrap: impl FnOnce(WebDavClient) -> H,
+    ) -> WebDavBackend {
         let location = WebDavRegistryUrl::parse(&self.url(path)).expect("invalid WebDAV URL");
         let login = WebDavCredentials { username: USER.to_owned(), password: PASSWORD.into() };
         let client = WebDavClient::new(&location, login).expect("failed to create the WebDAV client");
-        WebDavBackend::new(location, Box::new(client))
+        WebDavBackend::new(location, Box::new(wrap(client)))
     }
 }
 

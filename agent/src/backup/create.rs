@@ -12,14 +12,16 @@ use forest_core::reason::Reason;
 use forest_core::registry::SharedDocument as _;
 use forest_core::signed_document::TrustedDocument;
 use forest_core::wait::Poller;
+use forest_jetstream::snapshot::{self, CaptureOutcome, CopyMethod, ProgressCallback, SnapshotSink};
 use jiff::Timestamp;
 
-use super::data::{self, CaptureOutcome, ProgressCallback, SnapshotSink};
+use super::data;
 use super::pipeline::BackgroundWriter;
 use super::{file_fault, open_share_repository};
 use crate::config::AgentSettings;
+use crate::engine::nimsforest::stream_names::LEASE_STREAM;
 use crate::fault::Fault;
-use crate::nats::client::NatsClient;
+use forest_jetstream::client::NatsClient;
 
 /// Maximum time that an operator's backup waits for another one, such as a scheduled one that has little to copy.
 const OTHER_BACKUP_TIMEOUT: Duration = Duration::from_secs(15);
@@ -111,7 +113,7 @@ impl BackupRequest<'_> {
     ) -> Result<BackupManifest, Fault> {
         let started_at = Timestamp::now();
         let recipients = BackupRecipient::all_of(self.document.content())?;
-        let nats = data::connect(self.settings).await?;
+        let nats = data::connect(self.settings, Reason::SnapshotFailed).await?;
         let names = self.select_streams(&nats).await?;
         let document = EncryptedFile { path: id.document_path(), recipients: &recipients, create_file }
             .write(self.document.file().render().as_bytes())?;
@@ -120,7 +122,7 @@ impl BackupRequest<'_> {
         let mut failed = Vec::new();
         for (index, name) in names.into_iter().enumerate() {
             if let Some(earlier) = reusable.iter().find(|earlier| earlier.name == name)
-                && data::stream_fingerprint(&nats, &name).await.as_ref() == Some(&earlier.fingerprint)
+                && snapshot::stream_fingerprint(&nats, &name).await.as_ref() == Some(&earlier.fingerprint)
             {
                 streams.push(earlier.clone());
                 continue;
@@ -161,7 +163,8 @@ impl BackupRequest<'_> {
 
     /// Returns the names of the streams to back up, in the order in which they must be copied.
     async fn select_streams(&self, nats: &NatsClient) -> Result<Vec<String>, Fault> {
-        let candidates = data::list_backup_candidates(nats).await?;
+        // A restored leader lease would name a node of another time or forest.
+        let candidates = snapshot::list_backup_candidates(nats, &[LEASE_STREAM]).await?;
         let mut names: Vec<_> = candidates.into_iter().map(|candidate| candidate.name).collect();
         if let Some(unknown) = self.streams.iter().find(|name| !names.contains(name)) {
             return Err(Fault::new(Reason::StreamUnknown, format!("stream {unknown} does not exist")));
@@ -187,10 +190,13 @@ impl BackupRequest<'_> {
             create_file,
         };
         let mut archive = file(SnapshotFileKind::Archive);
-        let (record, writer) = match data::capture_stream(nats, name, &mut archive, self.progress).await? {
-            CaptureOutcome::Captured { record, writer } => (record, writer),
-            CaptureOutcome::Skipped { reason } => return Ok(StreamCopyOutcome::Skipped { reason }),
-        };
+        let (record, writer) =
+            match snapshot::capture_stream(nats, name, CopyMethod::Snapshot, &mut archive, self.progress)
+                .await?
+            {
+                CaptureOutcome::Captured { record, writer } => (record, writer),
+                CaptureOutcome::Skipped { reason } => return Ok(StreamCopyOutcome::Skipped { reason }),
+            };
         let write_fault = |err: io::Error| file_fault("write", &archive.path, &err);
         let record_json = serde_json::to_vec(&record).map_err(|err| write_fault(err.into()))?;
         let stream = Box::new(BackedUpStream {

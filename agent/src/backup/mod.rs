@@ -1,4 +1,4 @@
-//! Backups of the forest's streams. [`data`] copies streams out of JetStream and back. The other modules connect it to the
+//! Backups of the forest's streams. These modules connect [`forest_jetstream::snapshot`] to the node and to the
 //! encrypted files of a repository ([`forest_core::backup`]). Only [`schedule`] runs in the daemon.
 
 pub mod caller;
@@ -7,6 +7,7 @@ pub mod data;
 mod pipeline;
 pub mod schedule;
 pub mod source;
+pub mod temp_server;
 
 use std::io;
 use std::path::Path;
@@ -44,10 +45,4 @@ pub fn open_share_repository(
 
 fn file_fault(operation: &str, path: &str, err: &io::Error) -> Fault {
     BackupError::io(operation, path, err).into()
-}
-
-impl From<BackupError> for Fault {
-    fn from(error: BackupError) -> Self {
-        Self::new(error.reason, error.message)
-    }
 }

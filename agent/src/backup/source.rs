@@ -5,8 +5,8 @@ use std::io::{self, BufReader, Read};
 use forest_core::backup::job::UnlockedSnapshot;
 use forest_core::backup::{BackupError, SnapshotFileKind, decrypt_reader};
 use forest_core::reason::Reason;
+use forest_jetstream::snapshot::{SnapshotSource, StreamBackupRecord};
 
-use super::data::{SnapshotSource, StreamBackupRecord};
 use super::file_fault;
 use super::pipeline::BackgroundReader;
 use crate::fault::Fault;

@@ -22,10 +22,10 @@ use crate::engine::nats_config::{
 use crate::engine::nats_server;
 use crate::engine::routes::pooling::RoutePooling;
 use crate::fault::Fault;
-use crate::nats::client::{CachedNatsClient, NatsClient};
-use crate::nats::error::NatsServerRequestError;
 use crate::node::{ChildProcessName, DesiredRunSender};
 use crate::supervisor::ChildProcessControlRequest;
+use forest_jetstream::client::{CachedNatsClient, NatsClient};
+use forest_jetstream::error::NatsServerRequestError;
 
 /// Name of the admin server's configuration file in `runtime_dir`.
 const CONFIG_FILE_NAME: &str = "admin-server.conf";

@@ -30,8 +30,8 @@ use crate::engine::launch_spec::{is_written_for_user, write_for_user};
 use crate::engine::nats_server::CLIENT_GATE_FILE_NAME;
 use crate::engine::store::{self, JetStreamStoreContentKind};
 use crate::fault::Fault;
-use crate::nats::monitor::MonitoringClient;
 use crate::node::ObservedNodeState;
+use forest_jetstream::monitor::MonitoringClient;
 
 const GATE_CLOSED_CONFIG: &str = "max_connections: -1\n";
 const GATE_OPEN_CONFIG: &str = "# open\n";

@@ -18,11 +18,11 @@ use tokio::time::timeout;
 use crate::cluster::membership::MIN_NODES_WITHOUT_WITNESS;
 use crate::config::AgentSettings;
 use crate::engine::EngineProperties;
-use crate::nats::client::NatsClient;
-use crate::nats::error::NatsServerRequestError;
-use crate::nats::jetstream::{BOOTSTRAP_STREAM, node_tag};
-use crate::nats::monitor::MonitoringClient;
 use crate::node::ObservedNodeState;
+use forest_jetstream::api::{BOOTSTRAP_STREAM, node_tag};
+use forest_jetstream::client::NatsClient;
+use forest_jetstream::error::NatsServerRequestError;
+use forest_jetstream::monitor::MonitoringClient;
 
 /// Time after the first election for which the founder watches for the planted servers.
 const JOIN_WATCH_TIMEOUT: Duration = Duration::from_secs(30);

@@ -22,9 +22,9 @@ use tokio::time::{timeout, timeout_at};
 use crate::config::AgentSettings;
 use crate::engine::EngineProperties;
 use crate::health::{ForestHealthSource, HttpCallerTrustLevel, NodeHealth, build_report, client};
-use crate::nats::client::{CachedNatsClient, NatsClient};
-use crate::nats::error::NatsServerRequestError;
 use crate::node::{NodeStatusSnapshot, ObservedNodeState, PeerReachabilityResult, SystemAccountEndpoint};
+use forest_jetstream::client::{CachedNatsClient, NatsClient};
+use forest_jetstream::error::NatsServerRequestError;
 
 /// Timeout for collecting the health reports of all nodes.
 const FANOUT_TIMEOUT: Duration = Duration::from_secs(1);

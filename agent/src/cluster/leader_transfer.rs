@@ -11,10 +11,10 @@ use forest_core::wait::Poller;
 
 use crate::config::AgentSettings;
 use crate::engine::EngineProperties;
-use crate::nats::client::NatsClient;
-use crate::nats::error::NatsServerRequestError;
-use crate::nats::jetstream::node_tag;
-use crate::nats::system;
+use forest_jetstream::api::node_tag;
+use forest_jetstream::client::NatsClient;
+use forest_jetstream::error::NatsServerRequestError;
+use forest_jetstream::system;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const META_GROUP_QUERY_TIMEOUT: Duration = Duration::from_secs(1);
@@ -75,39 +75,6 @@ pub async fn transfer_from_older_leader(
     }
     let cause = format!("timed out after {} s", LEADER_TRANSFER_TIMEOUT.as_secs());
     Err(NatsServerRequestError::new("meta leadership transfer to this node", cause))
-}
-
-/// Transfers meta leadership to the node with the oldest server version, unless the leader has that version. `nats` is
-/// a connection to the system account.
-///
-/// A 2.15.1 meta leader accepts a change of the replica count, but leaves it to the stream's or consumer's leader to
-/// carry it out, which a 2.12.8 server never does. Servers of both versions follow a 2.12.8 meta leader.
-///
-/// # Errors
-/// Fails if a newer server is still the leader after the timeout, or if a request fails.
-pub async fn transfer_to_oldest_server(nats: &NatsClient) -> Result<(), NatsServerRequestError> {
-    let poller = Poller::new(LEADER_TRANSFER_TIMEOUT, POLL_INTERVAL);
-    loop {
-        if let Some(group) = system::fetch_meta_group(nats, META_GROUP_QUERY_TIMEOUT).await? {
-            let mut oldest = (server_version(nats, &group.leader).await?, None);
-            for member in &group.members {
-                if !member.current {
-                    continue;
-                }
-                let info = system::fetch_server_info(nats, &member.name, REQUEST_TIMEOUT).await?;
-                let version: Option<NatsVersion> = info.ver.parse().ok();
-                let tag = node_tag(&member.name);
-                // A witness has no tag, and no streams either.
-                if version < oldest.0 && info.tags.contains(&tag) {
-                    oldest = (version, Some(tag));
-                }
-            }
-            let Some(tag) = oldest.1 else { return Ok(()) };
-            system::transfer_meta_leader_to_tag(nats, &tag, REQUEST_TIMEOUT).await?;
-        }
-        let cause = format!("no suitable meta leader after {} s", LEADER_TRANSFER_TIMEOUT.as_secs());
-        poller.pause_or(NatsServerRequestError::new("meta leadership transfer", cause)).await?;
-    }
 }
 
 async fn server_version(

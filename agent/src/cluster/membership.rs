@@ -30,7 +30,7 @@ use forest_core::reason::Reason;
 use crate::cluster::join_marker::{MetaGroupJoinPhase, MetaGroupJoinProgress};
 use crate::engine::store::JetStreamStoreContentKind;
 use crate::fault::Fault;
-use crate::nats::system::MetaGroup;
+use forest_jetstream::system::MetaGroup;
 
 /// Minimum number of nodes that needs no witness.
 pub const MIN_NODES_WITHOUT_WITNESS: usize = 3;

@@ -49,3 +49,4 @@ pub mod start_order;
 pub mod store_identity;
 pub mod stray_voters;
 pub mod witness;
+pub mod witness_replicas;

@@ -6,12 +6,12 @@ use forest_core::nats_monitor::Jsz;
 use forest_core::registry::RegisteredNode;
 use futures::stream::{FuturesUnordered, StreamExt as _};
 
+use crate::cluster::witness_replicas;
 use crate::engine::store::options::ReportedJetStreamStore;
-use crate::nats::client::CachedNatsClient;
-use crate::nats::monitor::MonitoringClient;
-use crate::nats::system::{self, MetaGroup};
-use crate::nats::witness_replicas::{self, StreamReplicaOnQuorumWitness};
 use crate::node::{EngineProbeResult, ProbedClusterState, SystemAccountEndpoint};
+use forest_jetstream::client::CachedNatsClient;
+use forest_jetstream::monitor::MonitoringClient;
+use forest_jetstream::system::{self, MetaGroup};
 
 /// Pause between two searches of all peers for a meta leader, for each peer beyond the second.
 const SEARCH_PAUSE_PER_PEER: Duration = Duration::from_millis(100);
@@ -140,7 +140,7 @@ async fn query_system_account(
     endpoint: SystemAccountEndpoint,
     leader_id: Option<&str>,
     request_timeout: Duration,
-) -> (Option<MetaGroup>, Vec<StreamReplicaOnQuorumWitness>) {
+) -> (Option<MetaGroup>, Vec<String>) {
     let SystemAccountEndpoint { address, credentials, witness } = endpoint;
     let log_failure = |err| tracing::debug!(%err, "system account query failed");
     let nats = match cached_client.get_or_connect(address, Some(&credentials), request_timeout).await {

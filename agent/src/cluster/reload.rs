@@ -12,7 +12,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use crate::engine::log_cursor::LogCursor;
 use crate::fault::Fault;
 use crate::log_line::{has_message, strip_message};
-use crate::nats::monitor::MonitoringClient;
+use forest_jetstream::monitor::MonitoringClient;
 
 const RELOAD_SUCCEEDED_LOG: &str = "[INF] Reloaded server configuration";
 const RELOAD_FAILED_LOG: &str = "[ERR] Failed to reload server configuration";

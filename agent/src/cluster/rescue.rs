@@ -14,10 +14,10 @@ use tokio::time::Instant;
 use crate::config::AgentSettings;
 use crate::engine::EngineProperties;
 use crate::fault::{Fault, format_chain};
-use crate::nats::client::NatsClient;
-use crate::nats::error::{NatsApiError, NatsApiErrorKind, NatsServerRequestError};
-use crate::nats::monitor::MonitoringClient;
-use crate::nats::system::{self, MetaGroup};
+use forest_jetstream::client::NatsClient;
+use forest_jetstream::error::{NatsApiError, NatsApiErrorKind, NatsServerRequestError};
+use forest_jetstream::monitor::MonitoringClient;
+use forest_jetstream::system::{self, MetaGroup};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for the meta leader election after a request to restore a lost quorum, which normally takes seconds.

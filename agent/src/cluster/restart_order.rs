@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use forest_core::cluster_record::ClusterJoinSlot;
 
-use crate::nats::system::MetaGroup;
+use forest_jetstream::system::MetaGroup;
 
 /// Maximum time that an engine restart waits for missing meta group members, or for the share that coordinates
 /// restarts.

@@ -16,7 +16,7 @@ use forest_core::reason::Reason;
 
 use crate::engine::store;
 use crate::fault::Fault;
-use crate::nats::monitor::MonitoringClient;
+use forest_jetstream::monitor::MonitoringClient;
 
 /// The Raft logs of streams that were in a store when its server started. A later log is never stale, although it
 /// briefly has no stream.

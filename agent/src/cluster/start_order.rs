@@ -10,7 +10,7 @@ use forest_core::wait::Poller;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use crate::nats::monitor::dial_address;
+use forest_jetstream::monitor::dial_address;
 
 /// Maximum wait for the first of the two bootstrapping servers to accept routes before the second starts.
 const ROUTE_PORT_TIMEOUT: Duration = Duration::from_secs(3);

@@ -29,11 +29,11 @@ use crate::engine::version::BinaryVersionCache;
 use crate::engine::{EngineProperties, configured_engine};
 use crate::engine_dir::{self, EngineOwnedDir, if_exists};
 use crate::fault::{Fault, format_chain};
-use crate::nats::quirks::needs_client_gate;
-use crate::nats::system::peer_id;
 use crate::share::mountinfo;
 use crate::state_file::{self, AgentStateFile, AgentStateFileContents};
 use crate::supervisor::PreStartHook;
+use forest_jetstream::quirks::needs_client_gate;
+use forest_jetstream::system::peer_id;
 
 mod verify;
 

@@ -15,8 +15,8 @@ use super::rescue::{system_client, unreachable_fault};
 use crate::config::AgentSettings;
 use crate::engine::EngineProperties;
 use crate::fault::Fault;
-use crate::nats::peer_remove::PeerRemover;
-use crate::nats::system;
+use forest_jetstream::peer_remove::PeerRemover;
+use forest_jetstream::system;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum wait for the removal of all stray voters, which may include an election.

@@ -11,6 +11,8 @@ use forest_core::reason::Reason;
 use forest_core::signed_document::TrustedDocument;
 use forest_core::size::format_bytes;
 use forest_core::streams::restore::{SnapshotVerification, StreamRestoreAction, TransferProgress};
+use forest_jetstream::snapshot::ProgressCallback;
+use forest_jetstream::snapshot::restore::finish_restore;
 use jiff::Timestamp;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
@@ -19,7 +21,7 @@ use super::output::{print, print_diagnostic, print_json};
 use super::{AgentCliCommandError, CommandResult};
 use crate::backup::caller::JobCaller;
 use crate::backup::create::{BackupRequest, ShareBackupMode};
-use crate::backup::data::{self, ProgressCallback};
+use crate::backup::data;
 use crate::backup::open_share_repository;
 use crate::backup::source::EncryptedSnapshots;
 use crate::cli::{CommonArgs, CreateBackupArgs};
@@ -126,8 +128,10 @@ async fn run_job(
                 .iter()
                 .map(|snapshot| source.read_record(snapshot))
                 .collect::<Result<Vec<_>, _>>()?;
+            let nats = until_cancelled(cancel, data::connect(settings, Reason::RestoreRefused)).await?;
             let restore =
-                until_cancelled(cancel, data::prepare_restore(settings, &records, overwrite, resume)).await?;
+                until_cancelled(cancel, data::prepare_restore(settings, &nats, &records, overwrite, resume))
+                    .await?;
             let Some(confirmed) = confirmed_replacements else {
                 return Ok(BackupJobResult::Planned(restore.plan().clone()));
             };
@@ -151,7 +155,9 @@ async fn run_job(
                 .chain(&scheduled_repository)
                 .map(|repository| PendingBackup::hold(repository, BackupId::at(Timestamp::now()), &label))
                 .collect();
-            restore.run(settings, &source, progress, cancel).await.map(BackupJobResult::Restored)
+            let mut report = restore.run(&source, progress, cancel).await?;
+            finish_restore(&nats, &mut report).await;
+            Ok(BackupJobResult::Restored(report))
         }
         BackupJob::Verify { snapshots, server_binary, scratch_dir } => {
             let source =

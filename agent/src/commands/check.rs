@@ -302,7 +302,6 @@ async fn validate_server_config(settings: &AgentSettings) -> Result<(), Fault> {
             monitor: settings.listen.monitor,
             accepts_streams: true,
             has_client_gate: false,
-            max_payload: None,
         },
         client_listen: settings.listen.client,
         store_dir: dir.path(),

@@ -21,7 +21,7 @@ use crate::cli::CommonArgs;
 use crate::cluster::ingress::INGRESS_NAME_PREFIX;
 use crate::config::AgentSettings;
 use crate::fault::Fault;
-use crate::nats::client::{AGENT_CLIENT_NAME, NatsClient};
+use forest_jetstream::client::{AGENT_CLIENT_NAME, NatsClient};
 
 /// Every server responds on this subject with the connections of the requester's own account. It needs no system user
 /// (see `registerSystemImports` in nats-server's events.go).

@@ -2,7 +2,7 @@
 //! peer-remove it from the meta group and delete it from the registry. With `--rescue`, the command first restores the
 //! quorum that was lost with the node. With `--compromised`, nothing that the node says or has written counts.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -14,10 +14,13 @@ use forest_core::id::NodeId;
 use forest_core::output::{ForgetOutcome, ForgetOutput};
 use forest_core::reason::Reason;
 use forest_core::registry::{Registry, RegistryNodeEntry};
-use forest_core::streams::{ServerOperation, format_name_list};
+use forest_core::streams::{DataAvailability, InventoryStream, ServerOperation, StreamInventory};
 use forest_core::wait::Poller;
+use forest_jetstream::mover::{
+    MoveStatus, ReplicaCountGoal, ReplicaGoal, ReplicaGoals, ReplicaMover, ReplicaMoverOptions,
+    format_causes, needs_resizing,
+};
 use jiff::Timestamp;
-use tokio::time::Instant;
 
 use super::data_guard::NodeDataGuard;
 use super::output::{print, print_json};
@@ -29,14 +32,11 @@ use crate::config::AgentSettings;
 use crate::control::ControlRequest;
 use crate::engine::EngineProperties;
 use crate::fault::Fault;
-use crate::health::client;
-use crate::nats::client::NatsClient;
-use crate::nats::error::NatsServerRequestError;
-use crate::nats::evacuation::single_consumers::{MIN_ENDANGERED_REPLICAS, WidenedSingleConsumers};
-use crate::nats::jetstream::StreamListing;
-use crate::nats::monitor::MonitoringClient;
+use crate::health::client::{self, AgentClusterObserver};
 use crate::share::ShareDir;
 use crate::steps::{self, NodeRegistrar, SecretsStore};
+use forest_jetstream::client::NatsClient;
+use forest_jetstream::monitor::MonitoringClient;
 
 /// Interval between polls of the dead node's removal progress.
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
@@ -46,6 +46,8 @@ const REMOVAL_TIMEOUT: Duration = Duration::from_secs(300);
 /// Maximum wait for streams to be scaled down after a dead node is removed. A stream whose only replica was on that
 /// node never gets a leader.
 const STREAM_SCALE_DOWN_TIMEOUT: Duration = Duration::from_secs(20);
+/// Time for which a stream without a leader is waited for. An election takes up to nine seconds.
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The options of `forest-agent forget`.
@@ -194,18 +196,21 @@ impl ForgetDeadNodeCommand<'_> {
             strays = self.find_stray_voters(&registry, &record).await?;
         }
         stray_voters::remove(self.settings, &record, &strays).await?;
-        let widened = self.widen_single_consumers(&registry).await?;
+        let mut mover = None;
+        if let Err(err) = self.prepare_streams(&mut mover).await
+            && !self.safety.accept_data_loss
+        {
+            let message = format!("{} was not removed, because consumers could be reset: {err}", self.node);
+            return Err(Fault::new(Reason::DataAtRisk, message).into());
+        }
         let node = self.node.clone();
         self.cluster_records
             .update(&dir, move |secrets| Ok(secrets.mark_dead(&node, Timestamp::now())))
             .await?;
-        let scaled_down = self.wait_for_removal(&dir).await?;
-        let restored = match widened {
-            Some((nats, widened)) => restore_single_consumers(&nats, widened).await,
-            None => Ok(()),
-        };
+        let remaining_nodes = self.wait_for_removal(&dir).await?;
+        let scaled_down = self.fit_streams(&mut mover, remaining_nodes).await?;
+        drop(mover);
         guard.verify().await?;
-        restored?;
         Ok(ControlFlow::Continue(ForgetDeadNodeOutput {
             already_removed: false,
             rescued,
@@ -236,34 +241,59 @@ impl ForgetDeadNodeCommand<'_> {
         if self.compromised { u64::try_from(remaining / 2 + 1).unwrap_or(1) } else { 1 }
     }
 
-    /// Copies the one-replica consumers that the peer-remove could reset to other nodes. Returns them with the
-    /// connection, or `None` if the server's version or the size of the forest rules a reset out.
-    async fn widen_single_consumers(
+    async fn ensure_mover<'a>(
         &self,
-        registry: &Registry,
-    ) -> Result<Option<(NatsClient, WidenedSingleConsumers)>, Fault> {
-        let entries = registry.entries(&self.settings.forest);
-        if entries.iter().filter(|entry| entry.id != self.node.as_str()).count() < MIN_ENDANGERED_REPLICAS {
-            return Ok(None);
+        slot: &'a mut Option<ReplicaMover>,
+    ) -> anyhow::Result<&'a mut ReplicaMover> {
+        if let Some(mover) = slot {
+            return Ok(mover);
         }
-        let to_fault = |err: NatsServerRequestError| {
-            let message =
-                format!("{} was not removed, because one-replica consumers could be reset: {err}", self.node);
-            Fault::new(Reason::DataAtRisk, message)
+        let nats = NatsClient::connect(self.settings.listen.client, REQUEST_TIMEOUT).await?;
+        let observer = Arc::new(AgentClusterObserver(client::local_address(self.settings.listen.health)));
+        // A source may have been lost with the node, and would then never catch up.
+        let options = ReplicaMoverOptions { force: true, ..ReplicaMoverOptions::default() };
+        Ok(slot.insert(ReplicaMover::new(nats, observer, options)))
+    }
+
+    async fn inventory(&self) -> anyhow::Result<StreamInventory> {
+        Ok(client::fetch_streams(client::local_address(self.settings.listen.health)).await?)
+    }
+
+    /// Prepares the streams with a replica on the node for its removal, which reassigns them and their consumers.
+    async fn prepare_streams(&self, mover: &mut Option<ReplicaMover>) -> anyhow::Result<()> {
+        let is_electing = |stream: &InventoryStream| {
+            let group = &stream.replication;
+            group.leader.is_none() && group.running_replicas() * 2 > group.replicas.len()
         };
-        let nats = match NatsClient::connect(self.settings.listen.client, REQUEST_TIMEOUT).await {
-            Ok(nats) if nats.may_elect_empty_consumer_replica() => nats,
-            Err(err) if !self.safety.accept_data_loss => return Err(to_fault(err)),
-            _ => return Ok(None),
-        };
-        let mut widened = WidenedSingleConsumers::default();
-        match widened.widen(&nats, self.node.as_str()).await {
-            Err(err) if !self.safety.accept_data_loss => {
-                restore_single_consumers(&nats, widened).await?;
-                Err(to_fault(err))
-            }
-            _ => Ok(Some((nats, widened))),
+        let poller = Poller::new(ELECTION_TIMEOUT, POLL_INTERVAL);
+        let mut inventory = self.inventory().await?;
+        while inventory.streams.iter().any(is_electing) && poller.pause().await {
+            inventory = self.inventory().await?;
         }
+        let goal = ReplicaGoal { awaits_server_removal: true, ..ReplicaGoal::default() }
+            .avoiding([self.node.as_str()]);
+        let affected = inventory.streams.iter().filter(|stream| {
+            let group = &stream.replication;
+            // A leader that has restarted since the node died does not know its name.
+            let may_be_on_node = group.replica_on(self.node.as_str()).is_some()
+                || group.running_replicas() < group.replicas.len();
+            let has_narrow_consumer = stream
+                .consumers
+                .iter()
+                .any(|consumer| consumer.replication.replicas.len() < group.replicas.len());
+            may_be_on_node && self.can_change(stream) && (has_narrow_consumer || stream.has_sources())
+        });
+        let goals: ReplicaGoals = affected.map(|stream| (stream.name.clone(), goal.clone())).collect();
+        if !goals.is_empty() {
+            self.ensure_mover(mover).await?.reach(&goals, |_, _| {}).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns whether `stream` is in the agent's account and has a leader. The server could recreate a leaderless one empty.
+    fn can_change(&self, stream: &InventoryStream) -> bool {
+        !stream.name.contains('/')
+            && stream.replication.leader.as_ref().is_some_and(|leader| leader != self.node.as_str())
     }
 
     async fn read_cluster_state(
@@ -351,106 +381,85 @@ impl ForgetDeadNodeCommand<'_> {
         varz.is_ok_and(|varz| varz.server_name == entry.id).then_some("NATS server")
     }
 
-    /// Waits until the agents have removed the node and no stream is configured with more replicas than there are
-    /// nodes. Returns the streams that were scaled down.
-    async fn wait_for_removal(&self, dir: &ShareDir) -> Result<BTreeSet<String>, AgentCliCommandError> {
+    /// Waits until the agents have removed the node, and returns the number of remaining nodes.
+    async fn wait_for_removal(&self, dir: &ShareDir) -> Result<usize, AgentCliCommandError> {
         let poller = Poller::new(REMOVAL_TIMEOUT, POLL_INTERVAL);
-        let mut scaled_down = BTreeSet::new();
-        let mut has_pending_streams = true;
-        let mut last_leaving_at = Instant::now();
-        while !poller.has_timed_out() {
+        loop {
             let (registry, record) = self.read_cluster_state(dir).await?;
-            if !has_pending_streams && self.is_removed(&registry, &record) {
-                return Ok(scaled_down);
+            if self.is_removed(&registry, &record) {
+                return Ok(registry.entries(&self.settings.forest).len());
             }
-            let remaining_nodes = registry
-                .entries(&self.settings.forest)
-                .into_iter()
-                .filter(|entry| entry.id != self.node.as_str());
-            let is_removed = self.is_removed(&registry, &record);
-            has_pending_streams =
-                match self.fit_streams(remaining_nodes.count().max(1), is_removed, &mut scaled_down).await {
-                    Ok(has_pending_streams) => {
-                        has_pending_streams && last_leaving_at.elapsed() < STREAM_SCALE_DOWN_TIMEOUT
-                    }
-                    Err(_) => true,
-                };
-            if record.leaving.is_some() {
-                last_leaving_at = Instant::now();
-            }
-            poller.pause().await;
+            let message = format!(
+                "timed out waiting for {} to be removed; the removal continues in the background",
+                self.node
+            );
+            poller.pause_or(Fault::new(Reason::Leaving, message)).await?;
         }
-        let message = format!(
-            "timed out waiting for {} to be removed; the removal continues in the background",
-            self.node
-        );
-        Err(Fault::new(Reason::Leaving, message).into())
     }
 
     async fn list_leaderless_streams(&self) -> Vec<String> {
-        let Ok(nats) = NatsClient::connect(self.settings.listen.client, REQUEST_TIMEOUT).await else {
-            return Vec::new();
-        };
-        let StreamListing { streams, mut leaderless } = nats.list_streams().await.unwrap_or_default();
-        leaderless
-            .extend(streams.into_iter().filter(|stream| stream.leader.is_none()).map(|stream| stream.name));
-        leaderless
+        let streams = self.inventory().await.unwrap_or_default().streams.into_iter();
+        streams
+            .filter(|stream| stream.replication.availability < DataAvailability::Unknown)
+            .map(|stream| stream.name)
+            .collect()
     }
 
-    /// Scales down the streams that have more than `max_replicas` replicas, and replaces the replicas that are still
-    /// assigned to the node after it `is_removed`. Returns `true` if any such stream was found or a stream was missing
-    /// from the listing. Leaderless streams are not updated, because the server could recreate them empty.
+    /// Fits the streams to the `nodes` that remain, and gives their consumers their own counts back. Returns the
+    /// streams that were scaled down.
     async fn fit_streams(
         &self,
-        max_replicas: usize,
-        is_removed: bool,
-        scaled_down: &mut BTreeSet<String>,
-    ) -> Result<bool, NatsServerRequestError> {
-        let nats = NatsClient::connect(self.settings.listen.client, REQUEST_TIMEOUT).await?;
-        let listing = nats.list_streams().await?;
-        let mut has_pending_streams = !listing.leaderless.is_empty();
+        mover: &mut Option<ReplicaMover>,
+        nodes: usize,
+    ) -> Result<BTreeSet<String>, Fault> {
+        let to_fault = |cause: String| {
+            let message = format!(
+                "{} was removed, but not every stream fits the remaining nodes yet: {cause}",
+                self.node
+            );
+            Fault::new(Reason::LeaveStreams, message)
+                .with_remedy("the agents keep trying; run `forest-agent streams` to check")
+        };
         let self_managed_streams = EngineProperties::of(self.settings).self_managed_streams;
-        let node = self.node.as_str();
-        for stream in &listing.streams {
-            let is_too_wide = stream.replicas > max_replicas;
-            let is_on_node = stream.has_replica_on(node);
-            let is_self_managed = self_managed_streams.contains(&stream.name.as_str());
-            has_pending_streams |= is_too_wide || (is_on_node && !is_self_managed);
-            if is_self_managed || stream.leader.as_deref().is_none_or(|leader| leader == node) {
-                continue;
-            }
-            // An old server may return an error and still apply a change. The next listing shows the real state.
-            let result = match (is_on_node && !is_removed, is_too_wide) {
-                // The meta leader is about to rebuild the replica. Until then, a scale-down could keep the dead one.
-                (true, _) if stream.config["sources"].is_array() => {
-                    nats.pin_source_positions(&stream.name).await.map(drop)
+        let poller = Poller::new(REMOVAL_TIMEOUT, POLL_INTERVAL);
+        let mut goals = ReplicaGoals::new();
+        let mut scaled_down = BTreeSet::new();
+        loop {
+            // The local server restarts if NimsForest has to drop replicas.
+            let (inventory, mover) = match tokio::try_join!(self.inventory(), self.ensure_mover(mover)) {
+                Ok(connected) => connected,
+                Err(err) => {
+                    poller.pause_or(to_fault(err.to_string())).await?;
+                    continue;
                 }
-                (false, true) => {
-                    let result = nats.scale_down_stream(&stream.config, max_replicas).await;
-                    scaled_down.extend(result.is_ok().then(|| stream.name.clone()));
-                    result
-                }
-                // A 2.12 meta leader that has no replica itself keeps the dead one if it finds no replacement.
-                (false, false) if is_on_node => nats.peer_remove_replica(&stream.name, node).await,
-                _ => Ok(()),
             };
-            if let Err(err) = result {
-                tracing::debug!(stream = stream.name, %err, "failed to update a stream of the dead node");
+            let mut is_settled = inventory.listing_error.is_none();
+            for stream in &inventory.streams {
+                let is_too_wide = stream.replication.configured.count > nodes;
+                let is_on_node = stream.replication.replica_on(self.node.as_str()).is_some();
+                if !self.can_change(stream) || self_managed_streams.contains(&stream.name.as_str()) {
+                    is_settled &= stream.replication.leader.is_some() && !is_too_wide;
+                } else if is_too_wide || is_on_node || needs_resizing(stream, ReplicaCountGoal::Unchanged) {
+                    scaled_down.extend(is_too_wide.then(|| stream.name.clone()));
+                    let goal = ReplicaGoal::with_count(ReplicaCountGoal::AtMost(nodes));
+                    goals.insert(stream.name.clone(), goal.avoiding([self.node.as_str()]));
+                }
+            }
+            let mut is_pending = !is_settled && poller.elapsed() < STREAM_SCALE_DOWN_TIMEOUT;
+            let mut unfinished = BTreeMap::new();
+            for (name, status) in mover.advance(&inventory, &goals).await {
+                is_pending |= matches!(status, MoveStatus::Pending(_));
+                if let MoveStatus::Pending(cause) | MoveStatus::Failed(cause) = status {
+                    unfinished.insert(name, cause);
+                }
+            }
+            if !is_pending || !poller.pause().await {
+                return if unfinished.is_empty() {
+                    Ok(scaled_down)
+                } else {
+                    Err(to_fault(format_causes(&unfinished)))
+                };
             }
         }
-        Ok(has_pending_streams)
     }
-}
-
-async fn restore_single_consumers(nats: &NatsClient, widened: WidenedSingleConsumers) -> Result<(), Fault> {
-    let streams = widened.restore(nats).await;
-    if streams.is_empty() {
-        return Ok(());
-    }
-    let message = format!(
-        "failed to restore the replica count of the one-replica consumers of these streams: {}",
-        format_name_list(&streams)
-    );
-    Err(Fault::new(Reason::LeaveStreams, message)
-        .with_remedy("find them with `forest-agent streams`, and set their `num_replicas` to 1"))
 }

@@ -17,6 +17,7 @@ mod output;
 mod pin;
 mod preflight;
 mod promote;
+mod rebalance;
 mod register;
 mod rejoin;
 mod remount;
@@ -246,6 +247,7 @@ fn run_one_shot(
         }
         AgentCliSubcommand::Streams(common) => streams::run(settings, common),
         AgentCliSubcommand::Clients(common) => clients::run(settings, common),
+        AgentCliSubcommand::Rebalance { args, common } => rebalance::run(settings, common, args),
         AgentCliSubcommand::Verify { args, common } => verify::run(settings, common, args),
         AgentCliSubcommand::Status { wait, common } => status::run(settings, common, environment, *wait),
     }

@@ -201,7 +201,6 @@ async fn serve(
     let (streams, stream_health, stream_task) = watch_streams(&settings, &observed_rx, &snapshot_rx, events);
     let restarts =
         PlannedRestartCoordinator::new(Arc::clone(&settings), observed_rx.clone(), streams.clone());
-    tasks.spawn(restarts.clone().restore_replica_counts().map(drop));
     let server = HealthServer::start(
         settings.listen.health,
         snapshot_rx.clone(),
@@ -226,7 +225,8 @@ async fn serve(
         RegistryWatcher::start(&settings).map_err(|err| AgentCliCommandError::new(Reason::NoThread, err))?;
     let (desired_tx, desired_runs) = mpsc::unbounded_channel();
     let step_deps = environment.step_deps(cache, &versions);
-    let (steps, registrar) = steps::for_daemon(&settings, step_deps, &desired_tx, streams, restarts.clone());
+    let (steps, registrar) =
+        steps::for_daemon(&settings, step_deps, &desired_tx, streams.clone(), restarts.clone());
     tasks.spawn(client_gate::run_client_gate(Arc::clone(&settings), observed_rx.clone()));
     tasks.spawn(expedite_first_joins(Arc::clone(&settings), observed_rx.clone()));
     let handover = ShutdownHandover::new(&settings);
@@ -248,6 +248,7 @@ async fn serve(
         signal_requests: weak_signal_tx,
         registrar: registrar.clone(),
         forest_health: Arc::new(health_fanout),
+        streams,
         restarts,
     }));
     let reload_check = reload_check(common.config.clone(), environment.executable.clone());

@@ -45,7 +45,6 @@ const STATE_DIR_FILES: &[&str] = &[
     "registry",
     "removed",
     "restart",
-    "scale-ups",
     "store",
     "store-import",
     "stream-history",

@@ -2,16 +2,21 @@
 //! a node, so that the messages stay within the forest.
 
 use std::process::ExitCode;
+use std::sync::Arc;
 
 use comfy_table::Table;
 use comfy_table::presets::NOTHING;
+use forest_core::reason::Reason;
 use forest_core::streams::verification::{StreamVerification, VerificationReport};
+use forest_jetstream::verify::{VerificationOptions, verify_streams};
 
 use super::output::{print, print_diagnostic, print_json};
 use super::{CommandResult, block_on};
+use crate::backup::data::connect;
 use crate::cli::{CommonArgs, VerifyArgs};
 use crate::config::AgentSettings;
-use crate::stream_verify::{VerificationOptions, verify_streams};
+use crate::fault::Fault;
+use crate::health::client::{AgentClusterObserver, fetch_identity, local_address};
 
 pub(super) fn run(settings: &AgentSettings, common: &CommonArgs, args: &VerifyArgs) -> CommandResult {
     let options = VerificationOptions {
@@ -19,7 +24,15 @@ pub(super) fn run(settings: &AgentSettings, common: &CommonArgs, args: &VerifyAr
         repair: args.repair,
         accept_data_loss: args.accept_data_loss,
     };
-    let report = block_on(verify_streams(settings, options, print_diagnostic))??;
+    let observer = Arc::new(AgentClusterObserver(local_address(settings.listen.health)));
+    let report = block_on(async {
+        // A stopped agent is the likeliest reason for a stopped server, so it is reported first.
+        fetch_identity(observer.0)
+            .await
+            .map_err(|err| Fault::new(Reason::AgentUnreachable, err.to_string()))?;
+        let nats = connect(settings, Reason::VerificationIncomplete).await?;
+        verify_streams(nats, observer, options, print_diagnostic).await
+    })??;
     if common.json {
         print_json(&report);
     } else {

@@ -5,6 +5,7 @@
 
 mod leave;
 mod promote;
+mod rebalance;
 mod rejoin;
 mod reset_store;
 mod restart;
@@ -30,6 +31,7 @@ use crate::health::{ForestHealthSource, HttpCallerTrustLevel, build_report};
 use crate::node::{NodeStatusSnapshot, ObservedNodeState};
 use crate::signals::StopOrReloadSignal;
 use crate::steps::{NodeRegistrar, run_blocking};
+use crate::stream_inventory::StreamInventoryGatherer;
 
 pub use leave::already_left;
 use restart::EngineRestartOptions;
@@ -52,6 +54,7 @@ pub struct DaemonHandles {
     /// The reconciler's registry client, so that the daemon's registry updates share one queue.
     pub registrar: NodeRegistrar,
     pub forest_health: Arc<dyn ForestHealthSource>,
+    pub streams: StreamInventoryGatherer,
     pub restarts: PlannedRestartCoordinator,
 }
 
@@ -107,6 +110,7 @@ impl ControlOperation {
             ControlRequest::FinishUpgrade { engine: None, .. } => {
                 Ok(self.wait_for_engine_adoption().await.into())
             }
+            ControlRequest::Rebalance(request) => self.rebalance(&request).await,
             ControlRequest::Promote { timeout } => self.promote(timeout).await,
             ControlRequest::AwaitImportTarget { timeout } => self.wait_for_import_target(timeout).await,
         }

@@ -12,6 +12,7 @@ use forest_core::binary::Sha256;
 use forest_core::health::HealthReport;
 use forest_core::output::SelfReportOutput;
 use forest_core::reason::{Reason, ReceivedReasonCode};
+use forest_core::streams::BalancePlan;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
@@ -82,10 +83,21 @@ pub enum ControlRequest {
         #[serde(default)]
         accept_data_loss: bool,
     },
+    /// Evens out the replicas and leaders of the whole forest.
+    Rebalance(RebalanceRequest),
     /// Moves NimsForest to this node.
     Promote { timeout: Duration },
     /// Waits until this node can receive imported streams, after `import-store` has moved the old store aside.
     AwaitImportTarget { timeout: Duration },
+}
+
+/// The options of `forest-agent rebalance`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RebalanceRequest {
+    pub dry_run: bool,
+    pub leaders_only: bool,
+    pub slow_nodes: Vec<String>,
+    pub timeout: Duration,
 }
 
 impl ControlRequest {
@@ -153,6 +165,8 @@ pub enum ControlReply {
         report: Box<HealthReport>,
         lost_streams: Vec<String>,
     },
+    /// The changes that were made, or that a dry run has planned.
+    Rebalanced(BalancePlan),
     /// `elapsed` is `None` if NimsForest was already running on this node.
     Promoted {
         elapsed: Option<Duration>,

@@ -66,6 +66,7 @@ impl TestDaemon {
             signal_requests: signals.0.downgrade(),
             registrar: NodeRegistrar::new(Arc::clone(settings), RegistryTimeouts::default()),
             forest_health: Arc::new(EmptyForest),
+            streams: streams.clone(),
             restarts: PlannedRestartCoordinator::new(Arc::clone(settings), observed, streams),
         };
         let server = tokio::spawn(serve(handles.clone()));

@@ -27,7 +27,7 @@ use crate::engine::nats_server::CLIENT_GATE_FILE_NAME;
 use crate::engine::routes::pooling::{NO_POOL_OPTION, RoutePooling};
 use crate::engine::server_options::NodeServerOptions;
 use crate::engine::store::options::JetStreamStoreOptions;
-use crate::nats::jetstream::node_tag;
+use forest_jetstream::api::node_tag;
 
 /// Name of the file with the engine's sync policy and store limits, next to its configuration file.
 pub const STORE_OPTIONS_FILE_NAME: &str = "store-options.conf";
@@ -71,8 +71,6 @@ pub enum NatsServerRole<'a> {
         accepts_streams: bool,
         /// Whether the config includes the client gate file, which controls whether clients are admitted.
         has_client_gate: bool,
-        /// The largest message that the server accepts, in bytes, or `None` for its default.
-        max_payload: Option<u64>,
     },
     /// The witness, which votes in the meta group but holds no streams.
     Witness,
@@ -196,16 +194,13 @@ impl NatsServerConfigInputs<'_> {
         operator::add_options(&mut text, self, options);
         text.value("server_name", &quote(self.name.as_bytes()));
         text.value("listen", &quote(self.client_listen.to_string().as_bytes()));
-        if let NatsServerRole::Engine { monitor, accepts_streams, has_client_gate, max_payload } = self.role {
+        if let NatsServerRole::Engine { monitor, accepts_streams, has_client_gate } = self.role {
             if has_client_gate {
                 text.line(&format!("include {}", quote(CLIENT_GATE_FILE_NAME.as_bytes())));
             }
             text.value("http", &quote(monitor.to_string().as_bytes()));
             let tag = if accepts_streams { quote(node_tag(self.name).as_bytes()) } else { String::new() };
             text.value("server_tags", &format!("[{tag}]"));
-            if let Some(bytes) = max_payload {
-                text.value("max_payload", &bytes.to_string());
-            }
             text.value("lame_duck_duration", "\"30s\"");
             text.value("lame_duck_grace_period", "\"3s\"");
         }

@@ -2,6 +2,7 @@
 //! their registry entries.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::sync::Arc;
 use std::time::Duration;
 
 use forest_core::error::root_cause_message;
@@ -9,6 +10,9 @@ use forest_core::health::HealthReport;
 use forest_core::http::{self, BodyReadError};
 use forest_core::output::{AgentEventLogEntry, AgentEventsResponse, AgentIdentity, ErrorOutput};
 use forest_core::streams::StreamInventory;
+use forest_jetstream::error::NatsServerRequestError;
+use forest_jetstream::observer::ClusterObserver;
+use futures::future::BoxFuture;
 
 /// Timeout of an HTTP request to an agent. It is short because the agent responds from memory.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
@@ -59,6 +63,18 @@ pub async fn fetch_identity(address: SocketAddr) -> Result<AgentIdentity, AgentR
 /// Returns [`AgentRequestError`] if no inventory arrives in time.
 pub async fn fetch_streams(address: SocketAddr) -> Result<StreamInventory, AgentRequestError> {
     get_once(address, "streams", STREAMS_TIMEOUT, MAX_STREAMS_BYTES).await
+}
+
+/// The agent whose health port has this address. Commands see the servers through it.
+#[derive(Debug, Clone, Copy)]
+pub struct AgentClusterObserver(pub SocketAddr);
+
+impl ClusterObserver for AgentClusterObserver {
+    fn inventory(&self) -> BoxFuture<'_, Result<Arc<StreamInventory>, NatsServerRequestError>> {
+        let to_error =
+            |err: AgentRequestError| NatsServerRequestError::new("the stream inventory", err.to_string());
+        Box::pin(async move { fetch_streams(self.0).await.map(Arc::new).map_err(to_error) })
+    }
 }
 
 /// Returns the address at which this host reaches a server that listens on `listen`.

@@ -10,6 +10,9 @@ use std::time::Duration;
 
 use forest_core::cluster_record::{NodeLeaveStage, SharedClusterRecord};
 use forest_core::registry::{Clock, SystemClock};
+use forest_jetstream::mover::{
+    MoveStatus, ReplicaCountGoal, ReplicaGoals, ReplicaMover, ReplicaMoverOptions,
+};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
@@ -27,18 +30,19 @@ use super::plan::{
 use super::port_discovery::run_port_discovery;
 use super::shutdown::ShutdownHandover;
 use super::stop_preparation::NimsforestStopPreparation;
-use super::streams::{self, NimsforestStreamAndConsumerState, StreamChange};
+use super::streams::{self, DECOMPOSER, HUMUS, NimsforestStreamAndConsumerState};
 use crate::cluster::planned_restart::PlannedRestartCoordinator;
 use crate::config::AgentSettings;
 use crate::engine::EngineProperties;
-use crate::nats::client::{CachedNatsClient, NatsClient};
-use crate::nats::error::NatsServerRequestError;
-use crate::nats::evacuation::StreamStatus;
-use crate::nats::monitor::{MonitoringClient, check_all_caught_up};
-use crate::nats::system::{self, MetaGroup};
+use crate::nimsforest::stream_status::StreamStatus;
 use crate::node::{
     DesiredNimsforestRole, DesiredRunSender, NimsforestFailoverStatus, ObservedNodeState, ProbedClusterState,
 };
+use crate::stream_inventory::StreamInventoryGatherer;
+use forest_jetstream::client::{CachedNatsClient, NatsClient};
+use forest_jetstream::error::NatsServerRequestError;
+use forest_jetstream::monitor::MonitoringClient;
+use forest_jetstream::system::{self, MetaGroup};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Poll interval while another node holds the lease. The lease runs out that much later if a renewal is seen late.
@@ -48,6 +52,10 @@ const FAST_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout of one failover action. A slower one continues in the next iteration, with a new decision.
 const ACTION_TIMEOUT: Duration = Duration::from_secs(3);
+/// Timeout of a round of the mover, which first reads all servers.
+const MOVE_ROUND_TIMEOUT: Duration = Duration::from_secs(8);
+/// Time for which a scale-up may delay a start. It continues while NimsForest runs.
+const SCALE_UP_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time that NimsForest gets to close its store if it will restart on this node.
 const STORE_CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum wait for meta leadership to move off a server that is about to stop.
@@ -78,6 +86,11 @@ struct NimsforestFailoverController {
     leader_transfer_since: Option<Duration>,
     /// Time since which the start of NimsForest has been waiting for the witness of a leaving node.
     witness_awaited_since: Option<Duration>,
+    gatherer: StreamInventoryGatherer,
+    /// The mover, while there are replicas to move.
+    mover: Option<ReplicaMover>,
+    /// Time at which the present start of NimsForest first waited for replicas to move.
+    move_awaited_since: Option<Duration>,
     last_action: Option<NimsforestFailoverAction>,
 }
 
@@ -143,6 +156,9 @@ pub async fn run_failover_controller(
         role_tx,
         keeper: Arc::clone(&keeper),
         shutdown: shutdown.clone(),
+        gatherer: restarts.gatherer().clone(),
+        mover: None,
+        move_awaited_since: None,
         stop_preparation: NimsforestStopPreparation::new(restarts),
         cached_client: CachedNatsClient::default(),
         cached_system_client: CachedNatsClient::default(),
@@ -169,11 +185,16 @@ pub async fn run_failover_controller(
                 Some(
                     NimsforestFailoverAction::AcquireLease
                         | NimsforestFailoverAction::DeleteOldConsumers
-                        | NimsforestFailoverAction::ScaleDown(_)
+                        | NimsforestFailoverAction::MoveReplicas(_)
                 )
             );
             if !is_next_action_due || controller.last_action == previous_action {
                 sleep(controller.poll_delay()).await;
+            }
+            if observed.borrow().engine.pid() != current.engine.pid() {
+                // The next server has another client port.
+                controller.mover = None;
+                controller.move_awaited_since = None;
             }
         }
     };
@@ -293,7 +314,15 @@ impl NimsforestFailoverController {
         self.decide_role(observed, &tracker, &nodes, contents.as_ref(), promote_target.as_deref());
         self.request_meta_leader(contents.as_ref());
         let Some(action) = self.last_action.clone() else { return };
+        let may_be_moving =
+            matches!(action, NimsforestFailoverAction::MoveReplicas(_) | NimsforestFailoverAction::Wait(_));
+        if !holds_lease || (contents.is_some() && !may_be_moving) {
+            self.mover = None;
+        }
         let result = match &action {
+            NimsforestFailoverAction::MoveReplicas(goals) => {
+                timeout(MOVE_ROUND_TIMEOUT, self.move_replicas(goals)).await
+            }
             NimsforestFailoverAction::AcquireLease => {
                 timeout(ACTION_TIMEOUT, self.keeper.acquire(&lease_stream, &tracker, nodes.failover_disabled))
                     .await
@@ -431,6 +460,9 @@ impl NimsforestFailoverController {
             awaits_leader_transfer: self
                 .leader_transfer_since
                 .is_none_or(|since| SystemClock.boottime().saturating_sub(since) < LEADER_TRANSFER_TIMEOUT),
+            awaits_scale_up: self
+                .move_awaited_since
+                .is_none_or(|since| SystemClock.boottime().saturating_sub(since) < SCALE_UP_TIMEOUT),
             is_shutting_down: self.shutdown.is_requested(),
         });
         if action == NimsforestFailoverAction::FinishShutdown {
@@ -569,19 +601,28 @@ impl NimsforestFailoverController {
         });
     }
 
-    /// Returns whether the local replica of `stream` has all messages that its leader had a moment ago.
-    ///
-    /// The leader calls a new replica current while it is still being copied. A step-down interrupts the copy, and the
-    /// old leader is elected again, so repeated requests keep the copy from ever finishing (seen with 2.12.8).
-    async fn has_copied(&self, nats: &NatsClient, stream: &str) -> Result<bool, NatsServerRequestError> {
-        let Some(monitor) = &self.monitor else { return Ok(true) };
-        let Some(leader) = streams::fetch_stream(nats, stream).await? else { return Ok(false) };
-        let jsz = monitor.jsz_with_raft_groups(self.settings.listen.monitor).await?;
-        Ok(jsz.account_details.iter().any(|account| {
-            account.stream_detail.iter().any(|local| {
-                account.qualified_name(local) == stream && local.state.last_seq >= leader.last_seq
-            })
-        }))
+    /// Performs one round of the mover. A move that has failed starts again in the next one.
+    async fn move_replicas(&mut self, goals: &ReplicaGoals) -> Result<(), NatsServerRequestError> {
+        self.move_awaited_since.get_or_insert(SystemClock.boottime());
+        let mover = self.gatherer.ensure_mover(&mut self.mover, ReplicaMoverOptions::default()).await?;
+        let inventory = self.gatherer.gather_with_witness().await;
+        for (name, goal) in goals {
+            let group = inventory.stream(name).map(|stream| &stream.replication);
+            // Record this before the request, which may take effect even if it times out.
+            if goal.count == ReplicaCountGoal::Exactly(MIN_NODES_FOR_FAILOVER)
+                && let Some(node) =
+                    group.filter(|group| group.configured.count == 1).and_then(|group| group.leader.clone())
+            {
+                self.pending_leaders.add(node);
+            }
+        }
+        for (name, status) in mover.advance(&inventory, goals).await {
+            if let MoveStatus::Failed(cause) = status {
+                self.mover = None;
+                return Err(NatsServerRequestError::new(format!("the move of {name}"), cause));
+            }
+        }
+        Ok(())
     }
 
     async fn apply_action(
@@ -590,27 +631,6 @@ impl NimsforestFailoverController {
         nats: &NatsClient,
         action: &NimsforestFailoverAction,
     ) -> Result<(), NatsServerRequestError> {
-        if let Some((stream, change)) = action.stream_change() {
-            if matches!(change, StreamChange::ScaleUp(_)) {
-                check_all_caught_up(observed.cluster.monitor_addresses(&self.settings, &observed.share))
-                    .await?;
-            }
-            if matches!(change, StreamChange::ScaleUp(MIN_NODES_FOR_FAILOVER..)) {
-                let single_replica_stream =
-                    streams::fetch_stream(nats, stream).await?.filter(|stream| stream.replicas == 1);
-                // Record this before the request, which may take effect even if it times out.
-                single_replica_stream
-                    .and_then(|stream| stream.leader)
-                    .into_iter()
-                    .for_each(|node| self.pending_leaders.add(node));
-            }
-            if change == StreamChange::TransferLeader(self.settings.node.as_str())
-                && !self.has_copied(nats, stream).await?
-            {
-                return Ok(());
-            }
-            return streams::apply_change(nats, stream, change).await;
-        }
         match action {
             NimsforestFailoverAction::Stop(
                 NimsforestStopReason::Switchover(_) | NimsforestStopReason::ReplicaRemoval,
@@ -634,7 +654,10 @@ impl NimsforestFailoverController {
             }
             NimsforestFailoverAction::DeleteOldConsumers => streams::delete_observers(nats).await.map(drop),
             NimsforestFailoverAction::TransferLeader(RaftGroupId::Decomposer, target) => {
-                streams::transfer_decomposer_leader(nats, target).await
+                nats.transfer_leadership(HUMUS, Some(DECOMPOSER), target).await
+            }
+            NimsforestFailoverAction::TransferLeader(RaftGroupId::Stream(stream), target) => {
+                nats.transfer_leadership(stream, None, target).await
             }
             NimsforestFailoverAction::TransferLeader(RaftGroupId::Meta, target) => {
                 let Some(record) = observed.share.cluster_record() else {
@@ -645,7 +668,7 @@ impl NimsforestFailoverController {
                     .cached_system_client
                     .get_or_connect(addr, Some(record.active_credentials().sys), CONNECT_TIMEOUT)
                     .await?;
-                streams::transfer_meta_leader(&sys, target).await
+                sys.transfer_meta_leadership(target).await
             }
             _ => Ok(()),
         }

@@ -18,7 +18,7 @@ use tokio::sync::watch;
 use super::lease::LeaderLeaseTracker;
 use super::streams::{DECOMPOSER, HUMUS};
 use crate::config::AgentSettings;
-use crate::nats::client::NatsClient;
+use forest_jetstream::client::NatsClient;
 
 const ANNOUNCEMENT_INTERVAL: Duration = Duration::from_millis(5);
 /// Age of the lease after which its holder is no longer expected to be starting NimsForest.

@@ -25,5 +25,6 @@ pub(crate) mod proxy;
 pub(crate) mod shutdown;
 mod stale_routes;
 mod stop_preparation;
+pub mod stream_status;
 pub mod streams;
 pub(crate) mod webhooks;

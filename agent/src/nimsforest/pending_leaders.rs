@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::nats::system::MetaGroup;
+use forest_jetstream::system::MetaGroup;
 
 /// The nodes that must become meta leader once to take a snapshot, each with whether another node has been meta leader
 /// since it was added.
@@ -50,7 +50,7 @@ impl PendingMetaLeaderTransfers {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::nats::system::MetaGroupMember;
+    use forest_jetstream::system::MetaGroupMember;
 
     #[test]
     fn node_stays_queued_for_a_meta_leadership_transfer_until_it_is_newly_elected() {

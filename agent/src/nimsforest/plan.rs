@@ -21,12 +21,13 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 pub use forest_core::streams::MIN_NODES_FOR_FAILOVER;
+use forest_jetstream::mover::{ReplicaCountGoal, ReplicaGoal, ReplicaGoals};
 
-use crate::nats::evacuation::StreamStatus;
-use crate::nats::system::MetaGroup;
 use crate::nimsforest::lease::stream::LEASE_STREAM;
 use crate::nimsforest::lease::{LEASE_TTL, LeaderLease, LeaderLeaseState};
-use crate::nimsforest::streams::{NIMSFOREST_STREAMS, NimsforestStreamAndConsumerState, RIVER, StreamChange};
+use crate::nimsforest::stream_status::StreamStatus;
+use crate::nimsforest::streams::{NIMSFOREST_STREAMS, NimsforestStreamAndConsumerState, RIVER};
+use forest_jetstream::system::MetaGroup;
 
 /// Number of failed starts of NimsForest after which another node takes over.
 pub const MAX_FAILED_STARTS: u32 = 6;
@@ -77,6 +78,8 @@ pub struct FailoverInputs<'a> {
     pub previous_holder_disconnected: bool,
     /// Whether a planned stop of NimsForest should still wait for meta leadership to move away.
     pub awaits_leader_transfer: bool,
+    /// Whether a start of NimsForest should still wait for its streams to be scaled up.
+    pub awaits_scale_up: bool,
     /// Whether this node's agent has been asked to stop.
     pub is_shutting_down: bool,
 }
@@ -103,12 +106,8 @@ pub enum NimsforestFailoverAction {
     CloseRoutes(String),
     /// Transfer leadership of a Raft group to the named server.
     TransferLeader(RaftGroupId, String),
-    /// Scale the named stream up to this number of replicas.
-    ScaleUp(String, usize),
-    /// Scale the named stream down to its leader's replica.
-    ScaleDown(String),
-    /// Move the replica of a stream (first field) off a leaving node (second field).
-    PeerRemove(String, String),
+    /// Take streams one step towards these goals.
+    MoveReplicas(ReplicaGoals),
     /// Replace the standby nats-server on this node with NimsForest.
     Start,
     /// Let the agent finish its shutdown, because there is no lease that it can hand over.
@@ -419,17 +418,9 @@ fn plan_while_running(inputs: &FailoverInputs<'_>) -> NimsforestFailoverAction {
     {
         return NimsforestFailoverAction::Stop(NimsforestStopReason::ReplicaRemoval);
     }
-    let lease_stream = contents.stream(LEASE_STREAM);
-    if inputs.nodes.len() < MIN_NODES_FOR_FAILOVER {
-        return lease_stream
-            .and_then(|lease_stream| consolidate_locally(inputs, lease_stream).err())
-            .unwrap_or(NimsforestFailoverAction::Idle);
-    }
-    if let Some(leaving_node) = inputs.leaving_node {
-        // Do not scale up, because a new replica could be placed on the leaving node.
-        return lease_stream
-            .and_then(|lease_stream| move_off_leaving_node(inputs, lease_stream, leaving_node).err())
-            .unwrap_or(NimsforestFailoverAction::Idle);
+    // No stream is scaled up while a node leaves, because a new replica could be placed on it.
+    if inputs.nodes.len() < MIN_NODES_FOR_FAILOVER || inputs.leaving_node.is_some() {
+        return move_misplaced_replicas(inputs, contents).err().unwrap_or(NimsforestFailoverAction::Idle);
     }
     if current_peers(inputs).count() + 1 < MIN_NODES_FOR_FAILOVER || has_witness(inputs) {
         return NimsforestFailoverAction::Idle;
@@ -452,19 +443,17 @@ fn has_witness(inputs: &FailoverInputs<'_>) -> bool {
     inputs.group.is_some_and(|group| group.members.iter().any(|member| member.name.starts_with("w-")))
 }
 
-/// Returns the action that scales up the first under-replicated stream. Streams are scaled one at a time.
+/// Returns the action that scales up the under-replicated streams.
 fn plan_scale_up(contents: &NimsforestStreamAndConsumerState) -> Option<NimsforestFailoverAction> {
-    let is_under_replicated = |stream: &&StreamStatus| stream.replicas < MIN_NODES_FOR_FAILOVER;
-    // Scale the lease stream first, because failover depends on it.
-    let names = std::iter::once(LEASE_STREAM).chain(NIMSFOREST_STREAMS);
-    let stream = names.filter_map(|name| contents.stream(name)).find(is_under_replicated)?;
-    let unsettled = contents.streams.iter().find(|stream| stream.is_reconfiguring || stream.leader.is_none());
-    Some(match unsettled {
-        Some(unsettled) => {
-            NimsforestFailoverAction::Wait(FailoverWaitReason::StreamUnsettled(unsettled.name.clone()))
-        }
-        None => NimsforestFailoverAction::ScaleUp(stream.name.clone(), MIN_NODES_FOR_FAILOVER),
-    })
+    let goal = ReplicaGoal::with_count(ReplicaCountGoal::Exactly(MIN_NODES_FOR_FAILOVER));
+    let under_replicated = contents.streams.iter().filter(|stream| stream.replicas < MIN_NODES_FOR_FAILOVER);
+    let mut goals: ReplicaGoals =
+        under_replicated.map(|stream| (stream.name.clone(), goal.clone())).collect();
+    // The lease stream comes first, because failover depends on it.
+    if goals.contains_key(LEASE_STREAM) {
+        goals.retain(|name, _| name == LEASE_STREAM);
+    }
+    (!goals.is_empty()).then_some(NimsforestFailoverAction::MoveReplicas(goals))
 }
 
 /// Checks the preconditions for replacing the standby server with NimsForest. `Err` holds the failover action for the
@@ -507,8 +496,8 @@ fn plan_start(inputs: &FailoverInputs<'_>) -> Result<NimsforestFailoverAction, N
             NimsforestFailoverAction::Wait(FailoverWaitReason::DecomposerBound)
         });
     }
+    move_misplaced_replicas(inputs, contents)?;
     if !has_failover {
-        contents.streams.iter().try_for_each(|stream| consolidate_locally(inputs, stream))?;
         // If the witness is the only other member, it becomes leader during the swap.
         let is_leader = group.leader == inputs.local_node;
         let successor = current_peers(inputs).next().filter(|_| is_leader);
@@ -516,9 +505,9 @@ fn plan_start(inputs: &FailoverInputs<'_>) -> Result<NimsforestFailoverAction, N
             Err(NimsforestFailoverAction::TransferLeader(RaftGroupId::Meta, successor.clone()))
         });
     }
-    if let Some(leaving_node) = inputs.leaving_node {
-        contents.streams.iter().try_for_each(|stream| move_off_leaving_node(inputs, stream, leaving_node))?;
-    } else if peer_count + 1 >= MIN_NODES_FOR_FAILOVER
+    if inputs.leaving_node.is_none()
+        && inputs.awaits_scale_up
+        && peer_count + 1 >= MIN_NODES_FOR_FAILOVER
         && let Some(action) = plan_scale_up(contents)
     {
         return Err(action);
@@ -528,59 +517,24 @@ fn plan_start(inputs: &FailoverInputs<'_>) -> Result<NimsforestFailoverAction, N
     Ok(NimsforestFailoverAction::Start)
 }
 
-/// Moves the stream to a single replica on this node. This applies with fewer than three nodes, so that NimsForest
-/// depends on no other node. `Err` holds the next action.
-fn consolidate_locally(
+/// Takes the streams off a leaving node. With fewer than three nodes, each gets a single replica on this one, so that
+/// NimsForest depends on no other. `Err` holds the next action.
+fn move_misplaced_replicas(
     inputs: &FailoverInputs<'_>,
-    stream: &StreamStatus,
+    contents: &NimsforestStreamAndConsumerState,
 ) -> Result<(), NimsforestFailoverAction> {
-    let is_leader = stream.leader.as_deref() == Some(inputs.local_node);
-    let name = stream.name.clone();
-    let local_replica = stream.followers.iter().find(|(node, _)| node == inputs.local_node);
-    match local_replica {
-        _ if stream.is_reconfiguring || stream.leader.is_none() => {
-            Err(NimsforestFailoverAction::Wait(FailoverWaitReason::StreamUnsettled(name)))
-        }
-        _ if is_leader && stream.replicas <= 1 => Ok(()),
-        _ if is_leader => Err(NimsforestFailoverAction::ScaleDown(name)),
-        Some((_, true)) => Err(NimsforestFailoverAction::TransferLeader(
-            RaftGroupId::Stream(name),
-            inputs.local_node.to_owned(),
-        )),
-        Some((_, false)) => Err(NimsforestFailoverAction::Wait(FailoverWaitReason::StreamUnsettled(name))),
-        None => Err(NimsforestFailoverAction::ScaleUp(name, stream.replicas + 1)),
-    }
+    let goal = |stream: &StreamStatus| match inputs.nodes.len() {
+        ..MIN_NODES_FOR_FAILOVER => single_replica_on(inputs.local_node),
+        nodes => ReplicaGoal::with_count(ReplicaCountGoal::Exactly(stream.replicas.min(nodes)))
+            .avoiding(inputs.leaving_node),
+    };
+    let misplaced = contents.streams.iter().filter(|stream| has_misplaced_replicas(inputs, stream));
+    let goals: ReplicaGoals = misplaced.map(|stream| (stream.name.clone(), goal(stream))).collect();
+    if goals.is_empty() { Ok(()) } else { Err(NimsforestFailoverAction::MoveReplicas(goals)) }
 }
 
-/// Moves the stream's replica from the leaving node to another node. `Err` holds the next action.
-fn move_off_leaving_node(
-    inputs: &FailoverInputs<'_>,
-    stream: &StreamStatus,
-    leaving_node: &str,
-) -> Result<(), NimsforestFailoverAction> {
-    if !stream.has_replica_on(leaving_node) {
-        return Ok(());
-    }
-    let name = stream.name.clone();
-    let is_leader = stream.leader.as_deref() == Some(leaving_node);
-    let is_remaining = |(node, _): &&(String, bool)| inputs.nodes.contains(node);
-    let successor = stream.followers.iter().filter(is_remaining).find(|(_, current)| *current);
-    let all_current = stream.followers.iter().filter(is_remaining).all(|(_, current)| *current);
-    Err(match successor {
-        _ if stream.is_reconfiguring || stream.leader.is_none() => {
-            NimsforestFailoverAction::Wait(FailoverWaitReason::StreamUnsettled(name))
-        }
-        Some((successor, _)) if is_leader => {
-            NimsforestFailoverAction::TransferLeader(RaftGroupId::Stream(name), successor.clone())
-        }
-        None if is_leader && !stream.followers.iter().any(|other| is_remaining(&other)) => {
-            NimsforestFailoverAction::ScaleUp(name, stream.replicas + 1)
-        }
-        _ if is_leader || !all_current => {
-            NimsforestFailoverAction::Wait(FailoverWaitReason::StreamUnsettled(name))
-        }
-        _ => NimsforestFailoverAction::PeerRemove(name, leaving_node.to_owned()),
-    })
+fn single_replica_on(node: &str) -> ReplicaGoal {
+    ReplicaGoal::with_count(ReplicaCountGoal::Exactly(1)).led_by(node)
 }
 
 /// Returns the nodes that have a replica of `stream`.
@@ -640,27 +594,13 @@ fn scale_down_degraded_river(
         return Ok(());
     }
     Err(match river.leader.as_deref() == Some(target) {
-        true => NimsforestFailoverAction::ScaleDown(RIVER.to_owned()),
+        true => {
+            NimsforestFailoverAction::MoveReplicas([(RIVER.to_owned(), single_replica_on(target))].into())
+        }
         false => {
             NimsforestFailoverAction::TransferLeader(RaftGroupId::Stream(RIVER.to_owned()), target.to_owned())
         }
     })
-}
-
-impl NimsforestFailoverAction {
-    /// Returns the stream and the change to request, if this failover action changes a stream.
-    #[must_use]
-    pub fn stream_change(&self) -> Option<(&str, StreamChange<'_>)> {
-        match self {
-            Self::TransferLeader(RaftGroupId::Stream(name), to) => {
-                Some((name, StreamChange::TransferLeader(to)))
-            }
-            Self::ScaleUp(name, count) => Some((name, StreamChange::ScaleUp(*count))),
-            Self::ScaleDown(name) => Some((name, StreamChange::ScaleDown(1))),
-            Self::PeerRemove(name, node) => Some((name, StreamChange::PeerRemove(node))),
-            _ => None,
-        }
-    }
 }
 
 #[cfg(test)]

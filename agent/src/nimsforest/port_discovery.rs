@@ -11,8 +11,8 @@ use super::fence::nimsforest_pid;
 use crate::cluster::client_gate::varz_once_listening;
 use crate::config::AgentSettings;
 use crate::engine::nimsforest::client_port;
-use crate::nats::monitor::{MonitoringClient, dial_address};
 use crate::node::{ClientProxyTarget, NimsforestFailoverStatus, ObservedNodeState};
+use forest_jetstream::monitor::{MonitoringClient, dial_address};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);

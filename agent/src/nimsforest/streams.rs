@@ -2,13 +2,13 @@
 //!
 //! NimsForest creates new consumers on `RIVER` at every start and never deletes them. A work queue allows only one
 //! consumer per subject, so the old ones must be deleted first. `decomposer` is kept, because NimsForest would
-//! otherwise reprocess all of `HUMUS`. Callers of [`delete_observers`], [`StreamChange::ScaleDown`] and
+//! otherwise reprocess all of `HUMUS`. Callers of [`delete_observers`] and
 //! [`create_streams`] must hold the lease, and NimsForest must be stopped or about to stop. [`super::plan`] ensures
 //! this.
 
 use std::time::Duration;
 
-use forest_core::nats_monitor::{ConsumerInfo, JetStreamListPage};
+use forest_core::nats_monitor::{ConsumerInfo, JetStreamListPage, StreamInfo};
 pub use forest_core::streams::NIMSFOREST_STREAMS;
 use forest_core::streams::is_observer_name;
 use forest_core::wait::Poller;
@@ -18,10 +18,10 @@ use tokio::time::timeout;
 pub use crate::engine::nimsforest::stream_names::{
     DECOMPOSER, HELD, HOLDER_MANAGED_STREAMS, HUMUS, RIVER, SOIL,
 };
-use crate::nats::client::NatsClient;
-use crate::nats::error::{NatsApiErrorKind, NatsServerRequestError};
-use crate::nats::evacuation::StreamStatus;
-use crate::nats::hedge::hedge_request;
+use crate::nimsforest::stream_status::StreamStatus;
+use forest_jetstream::client::NatsClient;
+use forest_jetstream::error::{NatsApiErrorKind, NatsServerRequestError};
+use forest_jetstream::hedge::hedge_request;
 
 /// Timeout of a JetStream query about NimsForest's streams. No response arrives during a leader change, so retrying is
 /// faster than waiting.
@@ -109,7 +109,9 @@ pub async fn fetch_stream(
         NatsApiErrorKind::StreamNotFound,
     )
     .await?;
-    Ok(response.as_ref().and_then(StreamStatus::from_json))
+    response
+        .map(|info| nats.parse_response::<StreamInfo>("STREAM.INFO", info).map(StreamStatus::from))
+        .transpose()
 }
 
 /// Returns the names of NimsForest's consumers on `RIVER`. It gets the names from the meta leader, because the full
@@ -196,97 +198,6 @@ pub async fn delete_observers(nats: &NatsClient) -> Result<Vec<String>, NatsServ
             }
             Err(err) => poller.pause_or(err).await?,
         }
-    }
-}
-
-/// A change to a stream.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum StreamChange<'a> {
-    /// Transfer stream leadership to the named server.
-    TransferLeader(&'a str),
-    /// Scale the stream up to this number of replicas.
-    ScaleUp(usize),
-    /// Scale the stream down to this number of replicas, including the leader's. Never do this to [`RIVER`] while
-    /// NimsForest reads it, because that has been seen to lose messages.
-    ScaleDown(usize),
-    /// Peer-remove the named node from the stream. The replica moves to a free node if there is one.
-    PeerRemove(&'a str),
-}
-
-/// Requests a change to the stream `name`. The caller must read the stream again to confirm it.
-///
-/// # Errors
-/// Fails if the request times out or is rejected.
-pub async fn apply_change(
-    nats: &NatsClient,
-    name: &str,
-    change: StreamChange<'_>,
-) -> Result<(), NatsServerRequestError> {
-    match change {
-        StreamChange::TransferLeader(target) => {
-            transfer_leader(nats, &format!("STREAM.LEADER.STEPDOWN.{name}"), target).await
-        }
-        StreamChange::PeerRemove(node) => {
-            let subject = format!("STREAM.PEER.REMOVE.{name}");
-            request_optional(
-                nats,
-                &subject,
-                &json!({"peer": node}),
-                CHANGE_TIMEOUT,
-                NatsApiErrorKind::StreamNotFound,
-            )
-            .await
-            .map(drop)
-        }
-        StreamChange::ScaleUp(count) | StreamChange::ScaleDown(count) => {
-            let Some(stream) = fetch_stream(nats, name).await? else { return Ok(()) };
-            let config = stream.config_with("num_replicas", count.into());
-            request_optional(
-                nats,
-                &format!("STREAM.UPDATE.{name}"),
-                &config,
-                CHANGE_TIMEOUT,
-                NatsApiErrorKind::StreamNotFound,
-            )
-            .await
-            .map(drop)
-        }
-    }
-}
-
-/// Transfers leadership of NimsForest's `decomposer` consumer to the server `target`.
-///
-/// # Errors
-/// Fails if the request times out or is rejected.
-pub async fn transfer_decomposer_leader(
-    nats: &NatsClient,
-    target: &str,
-) -> Result<(), NatsServerRequestError> {
-    transfer_leader(nats, &format!("CONSUMER.LEADER.STEPDOWN.{HUMUS}.{DECOMPOSER}"), target).await
-}
-
-/// Transfers meta leadership to the server `target`. `sys` must be a client of the system account.
-///
-/// # Errors
-/// Fails if the request times out or is rejected.
-pub async fn transfer_meta_leader(sys: &NatsClient, target: &str) -> Result<(), NatsServerRequestError> {
-    transfer_leader(sys, "META.LEADER.STEPDOWN", target).await
-}
-
-async fn transfer_leader(
-    nats: &NatsClient,
-    subject: &str,
-    target: &str,
-) -> Result<(), NatsServerRequestError> {
-    let body = json!({"placement": {"preferred": target}}).to_string();
-    let reply = nats.request(&format!("$JS.API.{subject}"), body.into(), CHANGE_TIMEOUT).await;
-    match reply {
-        Err(err) if err.is(NatsApiErrorKind::AlreadyLeader) => Ok(()),
-        Err(err) => Err(NatsServerRequestError::new(
-            format!("$JS.API.{subject} (preferred leader {target})"),
-            err.cause,
-        )),
-        Ok(_) => Ok(()),
     }
 }
 

@@ -10,9 +10,8 @@ use jiff::Timestamp;
 use crate::config::AgentSettings;
 use crate::engine::EngineProperties;
 use crate::engine::store::options::ReportedJetStreamStore;
-use crate::nats::system::MetaGroup;
-use crate::nats::witness_replicas::StreamReplicaOnQuorumWitness;
 use crate::node::{ForeignRoutes, ObservedClusterMember};
+use forest_jetstream::system::MetaGroup;
 
 /// The state of the cluster as one health probe of the servers observed it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -39,7 +38,7 @@ pub struct ProbedClusterState {
     pub briefly_behind: BTreeSet<String>,
     /// Streams with a replica on the local witness. They are queried only with NimsForest, which may place replicas
     /// there.
-    pub witness_replicas: Vec<StreamReplicaOnQuorumWitness>,
+    pub witness_replicas: Vec<String>,
     /// The routes of this node's servers that lead to no member.
     pub foreign_routes: ForeignRoutes,
     /// The servers to which this node's servers have dialed no route.

@@ -127,9 +127,9 @@ pub(crate) mod tests {
     use forest_core::nats_monitor::{MetaCluster, Routez};
 
     use super::*;
-    use crate::nats::client::PubSubRoundTripResult;
-    use crate::nats::error::NatsServerRequestError;
-    use crate::nats::liveness::PortProbeResult;
+    use forest_jetstream::client::PubSubRoundTripResult;
+    use forest_jetstream::error::NatsServerRequestError;
+    use forest_jetstream::liveness::PortProbeResult;
 
     pub(crate) fn healthy_probe() -> EngineProbeResult {
         EngineProbeResult {

@@ -10,13 +10,13 @@ use forest_core::streams::StreamHealthReport;
 
 use crate::config::AgentSettings;
 use crate::engine::EngineProperties;
-use crate::nats::client::PubSubRoundTripResult;
-use crate::nats::error::NatsServerRequestError;
-use crate::nats::liveness::{LivenessProbeResult, PortProbeResult};
 use crate::node::nats_checks::{check_jetstream, check_server};
 use crate::node::{
     NimsforestApplicationProbeResult, ObservedShare, PeerReachabilityResult, ProbedClusterState,
 };
+use forest_jetstream::client::PubSubRoundTripResult;
+use forest_jetstream::error::NatsServerRequestError;
+use forest_jetstream::liveness::{LivenessProbeResult, PortProbeResult};
 
 /// Maximum duration of a health probe of the local servers: five sequential requests that each take almost their full
 /// timeout.

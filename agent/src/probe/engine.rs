@@ -8,11 +8,11 @@ use forest_core::id::NodeId;
 use forest_core::nats_monitor::Varz;
 
 use crate::engine::nimsforest::client_port;
-use crate::nats::client::{CachedNatsClient, NatsClient, PubSubRoundTripResult};
-use crate::nats::error::NatsServerRequestError;
-use crate::nats::liveness::{self, PortProbeResult};
-use crate::nats::monitor::{MonitoringClient, dial_address};
 use crate::node::EngineProbeResult;
+use forest_jetstream::client::{CachedNatsClient, NatsClient, PubSubRoundTripResult};
+use forest_jetstream::error::NatsServerRequestError;
+use forest_jetstream::liveness::{self, PortProbeResult};
+use forest_jetstream::monitor::{MonitoringClient, dial_address};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EngineProbeAddresses {

@@ -2,9 +2,9 @@
 
 use std::net::SocketAddr;
 
-use crate::nats::client::AGENT_CLIENT_NAME;
-use crate::nats::monitor::MonitoringClient;
 use crate::node::EngineProbeResult;
+use forest_jetstream::client::AGENT_CLIENT_NAME;
+use forest_jetstream::monitor::MonitoringClient;
 
 /// Values of which at least one changes whenever a client connects or disconnects.
 #[derive(Clone, Copy, PartialEq, Eq)]

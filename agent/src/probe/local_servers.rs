@@ -11,11 +11,11 @@ use crate::cluster::ingress::ingress_server_name;
 use crate::cluster::membership::witness_assignment_for;
 use crate::cluster::route_mesh::RouteMesh;
 use crate::config::AgentSettings;
-use crate::nats::client::{CachedNatsClient, NatsClient};
-use crate::nats::system;
 use crate::node::{
     EngineProbeResult, ForeignRoutes, ObservedNodeState, SystemAccountEndpoint, UnsolicitedRouteTargets,
 };
+use forest_jetstream::client::{CachedNatsClient, NatsClient};
+use forest_jetstream::system;
 
 /// Timeout for a request to a server on this node. It is short, because a hung server must not delay the probe.
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(500);

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use crate::nats::system::MetaGroup;
+use forest_jetstream::system::MetaGroup;
 
 /// Time for which a member may be behind. Probes are frequent meanwhile, so some of them find a healthy member current.
 const LAG_GRACE_PERIOD: Duration = Duration::from_secs(3);
@@ -30,7 +30,7 @@ impl MemberLagTracker {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::nats::system::MetaGroupMember;
+    use forest_jetstream::system::MetaGroupMember;
 
     #[test]
     fn only_a_member_that_has_been_current_gets_a_grace_period() {

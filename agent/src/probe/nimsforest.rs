@@ -9,9 +9,9 @@ use tokio::net::TcpStream;
 
 use super::REQUEST_TIMEOUT;
 use crate::engine::nimsforest::log_patterns::OPERATIONAL_PATTERN;
-use crate::nats::error::{NatsRequestErrorCause, NatsServerRequestError};
-use crate::nats::monitor::dial_address;
 use crate::node::{NimsforestApplicationProbeResult, NimsforestRunHistory};
+use forest_jetstream::error::{NatsRequestErrorCause, NatsServerRequestError};
+use forest_jetstream::monitor::dial_address;
 
 /// Time after which a process that has not reported the end of its start is examined. The tested version starts within
 /// seven seconds.

@@ -13,7 +13,7 @@ use forest_core::wait::Poller;
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::nats::monitor::MonitoringClient;
+use forest_jetstream::monitor::MonitoringClient;
 
 /// Pause between two requests of a measurement.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);

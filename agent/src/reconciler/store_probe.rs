@@ -9,9 +9,9 @@ use serde_json::json;
 use tokio::task::spawn_blocking;
 
 use crate::engine_dir::EngineOwnedDir;
-use crate::nats::client::NatsClient;
-use crate::nats::error::NatsApiErrorKind;
-use crate::nats::monitor::MonitoringClient;
+use forest_jetstream::client::NatsClient;
+use forest_jetstream::error::NatsApiErrorKind;
+use forest_jetstream::monitor::MonitoringClient;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// A sequence number that no stream reaches.

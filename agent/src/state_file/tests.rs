@@ -12,7 +12,7 @@ use crate::engine::routes::pending::EngineWithOutdatedRoutes;
 use crate::engine::store::downgrade_guard::StoreWriterVersions;
 use crate::engine::store::options::MemoryStreamDemand;
 use crate::removal_marker::{NodeRemovedMarkerFile, RemovalMarker};
-use crate::store_import::journal::StoreImportJournal;
+use crate::store_import::manifest::StoreImportManifest;
 
 /// Returns settings for `grove-node-1` that use `dir` for the state, runtime and data directories.
 pub(crate) fn settings(dir: &Path) -> AgentSettings {
@@ -68,16 +68,12 @@ fn agent_state_files_round_trip_through_the_json_of_the_current_format_version()
     );
     assert_round_trip::<NodeLeaveRequest>(
         "leave.json",
-        r#"{"forest_id":"grove","node_id":"grove-node-1","request":"fcdca58d18917963","force":false,"state":"refused","reason":"leave_last_node","message":"grove-node-1 is the forest's only node","pinned":{},"moved":[],"scaled_down":[],"lost":[],"evacuated":false}"#,
+        r#"{"forest_id":"grove","node_id":"grove-node-1","request":"fcdca58d18917963","force":false,"state":"refused","reason":"leave_last_node","message":"grove-node-1 is the forest's only node","moved":[],"scaled_down":[],"lost":[],"evacuated":false}"#,
     );
     assert_round_trip::<EngineRestartRequest>("restart.json", r#"{"engine":750,"witness":null}"#);
-    assert_round_trip::<crate::cluster::planned_restart::TemporaryScaleUps>(
-        "scale-ups.json",
-        r#"{"entries":[{"stream":"CACHE","consumer":null,"original":1,"raised_to":2}]}"#,
-    );
-    assert_round_trip::<StoreImportJournal>(
+    assert_round_trip::<StoreImportManifest>(
         "store-import.json",
-        r#"{"forest_id":"grove","node_id":"grove-node-1","started_at":"2026-11-22T20:16:55Z","finished_at":null,"stage":"reading","old_store_path":"","streams":[],"left_behind":["old"]}"#,
+        r#"{"forest_id":"grove","node_id":"grove-node-1","started_at":"2026-11-22T20:16:55Z","finished_at":null,"old_store_path":"","snapshots":[],"report":null,"left_behind":["old"]}"#,
     );
     assert_round_trip::<launch_digest::RunningEngineConfigHash>(
         "launch-digest.json",

@@ -25,13 +25,13 @@ use crate::cluster::store_identity::NodeStoreIdentityChecker;
 use crate::config::AgentSettings;
 use crate::engine::EngineProperties;
 use crate::fault::Fault;
-use crate::nats::client::CachedNatsClient;
-use crate::nats::error::NatsServerRequestError;
-use crate::nats::peer_remove::PeerRemover;
 use crate::node::{ObservedClusterMember, ObservedNodeState, ObservedShare, SystemAccountEndpoint};
 use crate::share::ShareDir;
 use crate::steps::{ReconcileStep, ReconcileStepCheckOutcome, ReconcileStepSyncStatus};
 use crate::stream_inventory::StreamInventoryGatherer;
+use forest_jetstream::client::CachedNatsClient;
+use forest_jetstream::error::NatsServerRequestError;
+use forest_jetstream::peer_remove::PeerRemover;
 
 /// Timeout for a request to the meta leader.
 const META_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);

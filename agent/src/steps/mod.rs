@@ -131,6 +131,7 @@ fn build_steps(
         stores(),
         supervisor_tx.clone(),
         versions,
+        streams.clone(),
     );
     let engine = EngineReconcileStep::new(
         Arc::clone(settings),

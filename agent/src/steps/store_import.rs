@@ -10,16 +10,16 @@ use crate::config::AgentSettings;
 use crate::fault::Fault;
 use crate::node::ObservedNodeState;
 use crate::steps::{ReconcileStep, ReconcileStepCheckOutcome, ReconcileStepSyncStatus};
-use crate::store_import::journal::StoreImportJournalFile;
+use crate::store_import::manifest::StoreImportManifestFile;
 
 #[derive(Debug, Clone)]
 pub struct StoreImportReconcileStep {
-    journal_file: StoreImportJournalFile,
+    manifest_file: StoreImportManifestFile,
 }
 
 impl StoreImportReconcileStep {
     pub fn new(settings: &AgentSettings) -> Self {
-        Self { journal_file: StoreImportJournalFile::new(settings) }
+        Self { manifest_file: StoreImportManifestFile::new(settings) }
     }
 }
 
@@ -29,9 +29,9 @@ impl ReconcileStep for StoreImportReconcileStep {
     fn select_inputs(_: &ObservedNodeState) {}
 
     fn check(&self, (): ()) -> BoxFuture<'static, ReconcileStepCheckOutcome> {
-        let file = self.journal_file.clone();
+        let file = self.manifest_file.clone();
         let step_check =
-            run_blocking(move || match file.read()?.and_then(|journal| journal.describe_progress()) {
+            run_blocking(move || match file.read()?.and_then(|manifest| manifest.describe_progress()) {
                 Some(message) => Err(Fault::new(Reason::StoreImporting, message)),
                 None => Ok(ReconcileStepSyncStatus::InSync("no store import is in progress".to_owned())),
             });

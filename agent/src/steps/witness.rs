@@ -21,6 +21,7 @@ use crate::cluster::reload::reload_server;
 use crate::cluster::start_order::wait_for_route_port;
 use crate::cluster::witness;
 use crate::cluster::witness::loaded_config::{LoadedWitnessConfigFile, sha256_of};
+use crate::cluster::witness_replicas;
 use crate::config::AgentSettings;
 use crate::engine::certificate::NodeCertificateIssuer;
 use crate::engine::configured_engine;
@@ -29,20 +30,19 @@ use crate::engine::restart_request::RestartRequestFile;
 use crate::engine::version::BinaryVersionCache;
 use crate::engine::{nats_server, routes};
 use crate::fault::Fault;
-use crate::nats::client::{CachedNatsClient, NatsClient};
-use crate::nats::error::NatsServerRequestError;
-use crate::nats::peer_remove::PeerRemover;
-use crate::nats::witness_replicas::{self, StreamReplicaOnQuorumWitness};
 use crate::nimsforest::streams::HOLDER_MANAGED_STREAMS;
 use crate::node::{
     ChildProcessName, DesiredNimsforestRole, DesiredRunSender, ObservedClusterMember, ObservedNodeState,
     ObservedShare, ObservedStateUpdate, SystemAccountEndpoint,
 };
 use crate::steps::{ReconcileDecision, ReconcileStep, ReconcileStepCheckOutcome, ReconcileStepSyncStatus};
+use crate::stream_inventory::StreamInventoryGatherer;
 use crate::supervisor::ChildProcessControlRequest;
 use decide::{
     ObservedQuorumWitnessState, QuorumWitnessAction, QuorumWitnessLaunchFacts, decide, decide_absent,
 };
+use forest_jetstream::client::CachedNatsClient;
+use forest_jetstream::peer_remove::PeerRemover;
 
 mod decide;
 mod meta_request;
@@ -62,6 +62,8 @@ pub struct QuorumWitnessReconcileStep {
     last_request: Arc<Mutex<Option<ChildProcessControlRequest>>>,
     client: Arc<AsyncMutex<CachedNatsClient>>,
     remover: PeerRemover,
+    /// `None` in a command that only checks.
+    streams: Option<StreamInventoryGatherer>,
 }
 
 /// The result of comparing the witness's actual and desired state.
@@ -81,6 +83,7 @@ impl QuorumWitnessReconcileStep {
         (secrets_store, certificates): (SecretsStore, NodeCertificateIssuer),
         supervisor_tx: DesiredRunSender,
         versions: &BinaryVersionCache,
+        streams: Option<StreamInventoryGatherer>,
     ) -> Self {
         let last_request = Arc::default();
         let client = Arc::default();
@@ -102,6 +105,7 @@ impl QuorumWitnessReconcileStep {
             last_request,
             client,
             remover,
+            streams,
         }
     }
 
@@ -121,10 +125,7 @@ impl QuorumWitnessReconcileStep {
             child: observed.witness,
             is_stop_requested: matches!(self.last_request(), Some(ChildProcessControlRequest::Stop { .. })),
             has_store: observed.share.removed_at.is_none() && witness::has_local_files(&self.settings),
-            streams_on_witness: replicas_to_move(observed)
-                .into_iter()
-                .map(|replica| replica.stream.clone())
-                .collect(),
+            streams_on_witness: replicas_to_move(observed),
             run_state: QuorumWitnessLaunchFacts::default(),
         };
         if observed.share.removed_at.is_some() {
@@ -404,18 +405,12 @@ impl QuorumWitnessReconcileStep {
     ) -> Result<String, Fault> {
         let members = observed.cluster.view.meta_group.iter().flat_map(|group| &group.members);
         let nodes = members.filter(|member| member.current && member.name != name);
-        let nodes: Vec<_> = nodes.map(|member| member.name.clone()).collect();
-        let to_fault = |err: NatsServerRequestError| Fault::new(Reason::StreamOnWitness, err.to_string());
-        let client = NatsClient::connect(self.settings.listen.client, meta_request::META_REQUEST_TIMEOUT)
-            .await
-            .map_err(to_fault)?;
-        let moves: Vec<_> = replicas_to_move(observed)
-            .into_iter()
-            .map(|replica| witness_replicas::move_off_witness(&client, replica, name, &nodes))
-            .collect();
-        // Every move runs to its end, because an abandoned one would leave its temporary changes behind.
-        let summaries: Result<Vec<_>, _> = futures::future::join_all(moves).await.into_iter().collect();
-        Ok(summaries?.join("; "))
+        let nodes = nodes.count();
+        let gatherer = self
+            .streams
+            .as_ref()
+            .ok_or_else(|| Fault::new(Reason::StreamOnWitness, "only the daemon can move streams"))?;
+        witness_replicas::move_off_witness(gatherer, &replicas_to_move(observed), name, nodes).await
     }
 
     async fn update_secrets(
@@ -432,7 +427,7 @@ impl QuorumWitnessReconcileStep {
 
 /// Returns the streams to move off the local witness. NimsForest's streams are excluded while a node is leaving,
 /// because the node that runs NimsForest moves them, possibly through the witness.
-fn replicas_to_move(observed: &ObservedClusterMember) -> Vec<&StreamReplicaOnQuorumWitness> {
+fn replicas_to_move(observed: &ObservedClusterMember) -> Vec<String> {
     let record = observed.share.cluster_record();
     // A leaving node scales streams up to move them, which may put a replica on a remaining witness for a moment.
     let is_other_node_evacuating = record.is_some_and(|record| {
@@ -451,9 +446,8 @@ fn replicas_to_move(observed: &ObservedClusterMember) -> Vec<&StreamReplicaOnQuo
     let moved_by_nimsforest_node = uses_leader_lease && record.is_some_and(|record| record.leaving.is_some());
     let replicas = observed.cluster.view.witness_replicas.iter();
     replicas
-        .filter(|replica| {
-            !moved_by_nimsforest_node || !HOLDER_MANAGED_STREAMS.contains(&replica.stream.as_str())
-        })
+        .filter(|replica| !moved_by_nimsforest_node || !HOLDER_MANAGED_STREAMS.contains(&replica.as_str()))
+        .cloned()
         .collect()
 }
 

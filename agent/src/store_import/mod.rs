@@ -4,16 +4,13 @@
 //! ```text
 //!   reading:   a temporary server opens the store, on loopback only ──► snapshots of all streams, with consumers
 //!   moving:    the whole store is moved aside and kept ──► the agent bootstraps or joins the cluster with an empty store
-//!   restoring: each stream is restored from its snapshot, after its origins, and compared with its recorded state
+//!   restoring: the snapshots are restored like those of a backup
 //! ```
 //!
-//! A command performs the import, and the daemon never touches a standalone store. Progress is recorded in a journal,
-//! so a killed command resumes when it is run again. A pure function plans each action. The import deletes only its own
-//! snapshots, at the end, and streams that it failed to restore completely and that no client has written to.
+//! A command performs the import, and the daemon never touches a standalone store. The store is moved only when the
+//! snapshots and their manifest are durable. A killed command starts again before that, and resumes the restore after it.
 
-pub mod journal;
-pub mod message_scan;
-pub mod plan;
+pub mod manifest;
 pub mod preflight;
 pub mod running_servers;
 pub mod snapshot;

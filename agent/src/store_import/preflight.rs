@@ -2,6 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use forest_core::nats_monitor::StreamInfo;
+
 /// The only account that can be imported. The forest's clients could not see the streams of any other.
 pub const IMPORTABLE_ACCOUNT: &str = forest_core::nats_monitor::GLOBAL_ACCOUNT;
 /// Free disk space that a store import requires in addition to the stream data, in bytes.
@@ -16,6 +18,18 @@ pub struct ImportCandidateStream {
     pub bytes: u64,
     /// Reserved space in bytes, or 0 if none is reserved.
     pub max_bytes: u64,
+}
+
+impl From<&StreamInfo> for ImportCandidateStream {
+    fn from(StreamInfo { config, state, .. }: &StreamInfo) -> Self {
+        Self {
+            name: config.name.clone(),
+            in_memory: config.storage == "memory",
+            bytes: state.bytes,
+            // The server reports -1 if nothing is reserved, which becomes 0 here.
+            max_bytes: config.max_bytes.try_into().unwrap_or_default(),
+        }
+    }
 }
 
 /// Facts about a standalone store's streams and disk, collected before its import changes anything.

@@ -8,10 +8,10 @@ use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 
+use forest_core::nats_monitor::{ConsumerConfig, StreamConfig};
 use forest_core::reason::Reason;
-use serde_json::Value;
+use forest_jetstream::snapshot::StreamBackupRecord;
 
-use crate::backup::data::format::varint::take_unsigned;
 use crate::engine::store::STORE_SUBDIR;
 use crate::engine_dir::{EngineOwnedDir, if_exists};
 use crate::fault::Fault;
@@ -19,7 +19,6 @@ use crate::store_import::preflight::IMPORTABLE_ACCOUNT;
 
 /// The file in which nats-server 2.15 records how far a stream has read its sources. No API reports these positions.
 const SOURCE_RECORD_FILE_NAME: &str = "sources.db";
-const SOURCE_RECORD_VERSION: u8 = 1;
 
 /// A stream in the copy of the store.
 #[derive(Debug, Clone)]
@@ -68,14 +67,16 @@ pub fn isolate_streams<'a>(
 /// When a standalone nats-server 2.15.1 loads such a consumer, it deletes the messages that this consumer has
 /// acknowledged, although consumers that it loads later still need them. The forest creates these consumers again.
 fn remove_sourcing_consumers(stream_dir: &EngineOwnedDir) -> io::Result<bool> {
-    let metadata = |path: &str| -> Value {
-        serde_json::from_slice(&stream_dir.read(path).unwrap_or_default()).unwrap_or_default()
-    };
-    if metadata("meta.inf")["retention"] != "interest" {
+    let read = |path: &str| stream_dir.read(path).unwrap_or_default();
+    let config: StreamConfig = serde_json::from_slice(&read("meta.inf")).unwrap_or_default();
+    if config.retention.as_deref() != Some("interest") {
         return Ok(false);
     }
     let Some(consumers) = if_exists(stream_dir.subdir("obs"))? else { return Ok(false) };
-    let is_sourcing = |name: &String| metadata(&format!("obs/{name}/meta.inf"))["sourcing"] == true;
+    let is_sourcing = |name: &String| {
+        let config = serde_json::from_slice::<ConsumerConfig>(&read(&format!("obs/{name}/meta.inf")));
+        config.is_ok_and(|config| config.sourcing == Some(true))
+    };
     let (sourcing, ordinary): (Vec<String>, Vec<String>) =
         consumers.list()?.into_iter().partition(is_sourcing);
     if !ordinary.is_empty() {
@@ -85,67 +86,30 @@ fn remove_sourcing_consumers(stream_dir: &EngineOwnedDir) -> io::Result<bool> {
 }
 
 impl IsolatedStream {
-    /// Returns the last sourced sequence of each source that the server has a record of, by [`crate::backup::data::sources::source_key`]. The
-    /// temporary server must have stopped, because it completes the record on exit.
+    /// Adds the exact positions of the stream's consumers and sources to `record`, which no API reports. The temporary
+    /// server must have stopped, because it completes their files on exit.
     ///
     /// # Errors
-    /// Fails with `store_import_refused` if the record exists and cannot be read.
-    pub fn read_source_record(&self) -> Result<BTreeMap<String, u64>, Fault> {
-        let file = format!("{}/{SOURCE_RECORD_FILE_NAME}", self.path);
-        let path = self.copy.untrusted_path().join(&file);
-        let refusal = |cause: String| {
-            let message = format!("failed to read the source positions in {}: {cause}", path.display());
-            Fault::new(Reason::StoreImportRefused, message)
+    /// Fails with `store_import_refused` if one of these files exists and cannot be read.
+    pub fn add_stored_positions(&self, record: &mut StreamBackupRecord) -> Result<(), Fault> {
+        let refusal = |err: io::Error| {
+            let dir = self.copy.untrusted_path().join(&self.path);
+            Fault::new(
+                Reason::StoreImportRefused,
+                format!("failed to read the positions in {}: {err}", dir.display()),
+            )
         };
-        match self.copy.read(&file) {
-            Ok(bytes) => parse_source_record(&bytes).ok_or_else(|| refusal("unknown format".to_owned())),
-            Err(err) if err.kind() == io::ErrorKind::NotFound => Ok(BTreeMap::new()),
-            Err(err) => Err(refusal(err.to_string())),
+        let read = |file: &str| if_exists(self.copy.read(&format!("{}/{file}", self.path))).map_err(refusal);
+        for consumer in &mut record.consumers {
+            if let Some(file) = read(&format!("obs/{}/o.dat", consumer.name))? {
+                consumer.adopt_stored_state(&file, record.contents.last_seq);
+            }
         }
-    }
-}
-
-/// Parses a version byte, an entry count and a stream sequence (eight bytes each, little-endian), and then each entry's
-/// key, sequence and origin identity. Sequences and string lengths in entries are LEB128 numbers.
-fn parse_source_record(bytes: &[u8]) -> Option<BTreeMap<String, u64>> {
-    let mut rest = bytes.strip_prefix(&[SOURCE_RECORD_VERSION])?.get(16..)?;
-    let mut positions = BTreeMap::new();
-    while !rest.is_empty() {
-        let key = take_string(&mut rest)?;
-        let sequence = take_unsigned(&mut rest)?;
-        take_string(&mut rest)?;
-        // The server writes 0 for a source of which it has seen no message.
-        if sequence > 0 {
-            positions.insert(key, sequence);
+        if !record.sources.is_empty()
+            && let Some(file) = read(SOURCE_RECORD_FILE_NAME)?
+        {
+            record.adopt_stored_source_positions(&file).map_err(refusal)?;
         }
-    }
-    Some(positions)
-}
-
-fn take_string(bytes: &mut &[u8]) -> Option<String> {
-    let length = usize::try_from(take_unsigned(bytes)?).ok()?;
-    let (text, rest) = bytes.split_at_checked(length)?;
-    *bytes = rest;
-    Some(String::from_utf8_lossy(text).into_owned())
-}
-
-#[cfg(test)]
-mod tests {
-    use serde_json::json;
-
-    use super::*;
-    use crate::backup::data::sources::source_key;
-
-    #[test]
-    fn source_record_of_nats_server_2_15_is_keyed_like_the_configured_sources() {
-        let record = b"\x01\x02\0\0\0\0\0\0\0\x07\0\0\0\0\0\0\0\
-            \x11O O.0\x0cO.1 t.0\x0ct.1\x06\x083CudiC5t\x07O O.0 >\xac\x02\x00";
-        let transforms = json!([{"src": "O.0", "dest": "t.0"}, {"src": "O.1", "dest": "t.1"}]);
-        let expected = [
-            (source_key(&json!({"name": "O", "subject_transforms": transforms})), 6),
-            (source_key(&json!({"name": "O", "filter_subject": "O.0"})), 300),
-        ];
-        assert_eq!(parse_source_record(record), Some(expected.into()));
-        assert_eq!(parse_source_record(&record[..record.len() - 1]), None);
+        Ok(())
     }
 }

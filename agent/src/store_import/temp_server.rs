@@ -15,12 +15,12 @@ use forest_core::reason::Reason;
 use forest_core::wait::Poller;
 
 use crate::atomic_file;
-use crate::backup::data::temp_server::{TempNatsServer, TempServerOptions, config_file_name};
+use crate::backup::temp_server::{TempNatsServer, TempServerOptions, config_file_name};
 use crate::config::AgentSettings;
 use crate::engine::store::STORE_SUBDIR;
 use crate::engine_dir::{EngineOwnedDir, FileOwner};
 use crate::fault::{Fault, format_chain};
-use crate::store_import::journal::SNAPSHOT_DIR_NAME;
+use crate::store_import::manifest::SNAPSHOT_DIR_NAME;
 use crate::store_import::running_servers::{self, ProcessUsingStore};
 
 /// Name of the directory with the copy of the store, inside the directory of the snapshots.

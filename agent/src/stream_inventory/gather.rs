@@ -12,7 +12,9 @@ use forest_core::health::HealthCheckName;
 use forest_core::nats_monitor::{HealthzDetails, Jsz, Routez};
 use forest_core::registry::RegisteredNode;
 use forest_core::streams::{AssignedStreams, StreamInventory, StreamServerResponses, UnreadNode};
-use futures::future::join_all;
+use forest_jetstream::mover::{ReplicaMover, ReplicaMoverOptions};
+use forest_jetstream::observer::ClusterObserver;
+use futures::future::{BoxFuture, join_all};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tokio::sync::{Mutex, watch};
@@ -20,12 +22,13 @@ use tokio::time::{sleep, timeout};
 
 use crate::config::AgentSettings;
 use crate::engine::EngineProperties;
-use crate::nats::client::NatsClient;
-use crate::nats::error::{NatsApiErrorKind, NatsRequestErrorCause, NatsServerRequestError};
-use crate::nats::jetstream::BOOTSTRAP_STREAM;
-use crate::nats::monitor::MonitoringClient;
-use crate::nats::mqtt;
 use crate::node::{NodeStatusSnapshot, ObservedNodeState, SystemAccountEndpoint};
+use forest_jetstream::api::BOOTSTRAP_STREAM;
+use forest_jetstream::client::NatsClient;
+use forest_jetstream::error::{NatsApiErrorKind, NatsRequestErrorCause, NatsServerRequestError};
+use forest_jetstream::meta_log::MetaGroupLog;
+use forest_jetstream::monitor::{MonitoringClient, check_all_caught_up};
+use forest_jetstream::mqtt;
 
 /// Timeout for reading the servers, and again for listing the consumers. Both together must stay below the five seconds
 /// in which the health server has to respond.
@@ -37,6 +40,8 @@ const DOWN_PEER_TIMEOUT: Duration = Duration::from_millis(250);
 const MQTT_QUERY_TIMEOUT: Duration = Duration::from_millis(500);
 /// Pause between the two readings that confirm unequal message counts. Followers apply a change within milliseconds.
 const SECOND_READING_DELAY: Duration = Duration::from_millis(500);
+/// Timeout for reading the meta group's log from the local disk.
+const META_LOG_TIMEOUT: Duration = Duration::from_millis(500);
 /// Time for which an inventory is reused, so that many callers put no more load on the servers than one.
 const CACHE_TTL: Duration = Duration::from_secs(1);
 /// Number of `CONSUMER.NAMES` requests that are in flight at once.
@@ -113,8 +118,44 @@ impl StreamInventoryGatherer {
             return Arc::clone(&cached.inventory);
         }
         let started_at = Instant::now();
-        let (responses, names) =
-            tokio::join!(self.read_servers(PHASE_TIMEOUT), within_timeout(self.list_streams()));
+        let inventory = Arc::new(self.read_inventory(&[]).await);
+        *latest = Some(CachedInventory {
+            started_at,
+            finished_at: Instant::now(),
+            inventory: Arc::clone(&inventory),
+        });
+        inventory
+    }
+
+    /// Returns a current inventory that also covers the witness, if that can get replicas and this node can read it.
+    pub async fn gather_with_witness(&self) -> Arc<StreamInventory> {
+        match &self.eligible_witnesses()[..] {
+            [] => self.gather_current().await,
+            witnesses => Arc::new(self.read_inventory(witnesses).await),
+        }
+    }
+
+    /// Returns the witnesses on which the meta leader could place a replica, because the engine has no placement tags.
+    pub fn eligible_witnesses(&self) -> Vec<String> {
+        if EngineProperties::of(&self.settings).has_placement_tags {
+            return Vec::new();
+        }
+        let observed = self.observed.borrow();
+        let record = observed.share.cluster_record();
+        let current = record.and_then(|record| record.witness.as_ref());
+        let retiring = record.and_then(|record| record.leaving.as_ref()?.witness.as_ref());
+        current.into_iter().chain(retiring).map(|witness| witness.name.clone()).collect()
+    }
+
+    async fn read_inventory(&self, witnesses: &[String]) -> StreamInventory {
+        let (mut responses, witness_reports, names) = tokio::join!(
+            self.read_servers(PHASE_TIMEOUT),
+            join_all(
+                witnesses.iter().map(|name| within_timeout(self.read_witness(name))).collect::<Vec<_>>()
+            ),
+            within_timeout(self.list_streams())
+        );
+        responses.servers.extend(witness_reports.into_iter().flatten().flatten());
         let listing = async {
             match names {
                 Ok((nats, names)) => list_consumers(&nats, names, &responses).await,
@@ -132,13 +173,35 @@ impl StreamInventoryGatherer {
         if let Some(later) = later {
             inventory.mark_unequal_counts(&responses, &later);
         }
-        let inventory = Arc::new(inventory);
-        *latest = Some(CachedInventory {
-            started_at,
-            finished_at: Instant::now(),
-            inventory: Arc::clone(&inventory),
-        });
+        self.identify_transient_consumers(&mut inventory).await;
         inventory
+    }
+
+    /// Returns the name and the report of a witness, or `None` if there is no way to it.
+    async fn read_witness(&self, name: &str) -> Result<Option<(String, Jsz)>, NatsServerRequestError> {
+        let reader = self.connect_reader().await?;
+        match self.connect_system().await?.filter(|_| reader.routed.contains(name)) {
+            Some(system) => Ok(Some((name.to_owned(), reader.request_jsz(&system, name).await?))),
+            None => Ok(None),
+        }
+    }
+
+    /// Looks up the consumers that no responding server runs, so that the leftovers of clients do not count as data.
+    async fn identify_transient_consumers(&self, inventory: &mut StreamInventory) {
+        let has_unknown_consumer = inventory
+            .streams
+            .iter()
+            .flat_map(|stream| &stream.consumers)
+            .any(|consumer| consumer.settings.is_none());
+        if !has_unknown_consumer {
+            return;
+        }
+        let store_dir = self.settings.engine.data_dir.clone();
+        let reading = tokio::task::spawn_blocking(move || MetaGroupLog::read(&store_dir));
+        // Without the log, the consumers stay unknown, which errs on the side of the data.
+        if let Ok(Ok(Ok(log))) = timeout(META_LOG_TIMEOUT, reading).await {
+            log.identify_transient_consumers(inventory);
+        }
     }
 
     /// Returns a second reading if one is needed to tell a diverged replica from traffic.
@@ -160,6 +223,30 @@ impl StreamInventoryGatherer {
         let address =
             self.snapshots.borrow().proxy_target.map_or(self.settings.listen.client, |target| target.address);
         NatsClient::connect(address, PHASE_TIMEOUT).await
+    }
+
+    /// Connects to the system account. Returns `None` if no local server has a user in it.
+    pub async fn connect_system(&self) -> Result<Option<NatsClient>, NatsServerRequestError> {
+        let endpoint =
+            SystemAccountEndpoint::select(&self.settings, &self.observed.borrow().cluster_member());
+        let Some(SystemAccountEndpoint { address, credentials, .. }) = endpoint else { return Ok(None) };
+        NatsClient::connect_as(address, Some(&credentials), PHASE_TIMEOUT).await.map(Some)
+    }
+
+    /// Returns the mover in `slot`. If there is none, connects one with `options`, and with the system account if the
+    /// servers have placement tags.
+    pub async fn ensure_mover<'a>(
+        &self,
+        slot: &'a mut Option<ReplicaMover>,
+        mut options: ReplicaMoverOptions,
+    ) -> Result<&'a mut ReplicaMover, NatsServerRequestError> {
+        if let Some(mover) = slot {
+            return Ok(mover);
+        }
+        if EngineProperties::of(&self.settings).has_placement_tags {
+            options.system = self.connect_system().await?;
+        }
+        Ok(slot.insert(ReplicaMover::new(self.connect().await?, Arc::new(self.clone()), options)))
     }
 
     /// Asks the meta leader for the names of all streams, and returns them with the connection that was used.
@@ -267,15 +354,29 @@ impl StreamInventoryGatherer {
             .await
             .map_err(|err| local_error(err.cause.to_string()))?;
         let routed: BTreeSet<_> = routez.routes.iter().map(|route| route.remote_name.clone()).collect();
-        let endpoint = SystemAccountEndpoint::select(settings, &self.observed.borrow().cluster_member());
-        let system = match endpoint {
-            _ if shared_system.is_some() => shared_system,
-            Some(endpoint) if EngineProperties::of(settings).has_system_user && !routed.is_empty() => Some(
-                NatsClient::connect_as(endpoint.address, Some(&endpoint.credentials), PHASE_TIMEOUT).await?,
-            ),
-            _ => None,
+        let system = match shared_system {
+            None if EngineProperties::of(settings).has_system_user && !routed.is_empty() => {
+                self.connect_system().await?
+            }
+            shared => shared,
         };
         Ok(ServerStreamReader { settings, monitor, system, routed, routez })
+    }
+}
+
+impl ClusterObserver for StreamInventoryGatherer {
+    fn inventory(&self) -> BoxFuture<'_, Result<Arc<StreamInventory>, NatsServerRequestError>> {
+        Box::pin(async { Ok(self.gather_with_witness().await) })
+    }
+
+    fn check_ready_for_replicas(&self) -> BoxFuture<'_, Result<(), NatsServerRequestError>> {
+        let observed = self.observed.borrow();
+        // Only the failover of NimsForest drops the replica of a node that is down and will return.
+        let servers = match EngineProperties::of(&self.settings).has_standby_server {
+            true => observed.cluster.monitor_addresses(&self.settings, &observed.share),
+            false => Vec::new(),
+        };
+        Box::pin(check_all_caught_up(servers))
     }
 }
 
@@ -302,12 +403,15 @@ impl ServerStreamReader<'_> {
                 return Err(NatsServerRequestError::new(SUBJECT, "there is no route to its server"));
             }
             (Some(peer), None) => self.monitor.jsz_with_consumers(peer.monitor_addr()).await?,
-            (Some(peer), Some(system)) => {
-                let options = json!({"accounts": true, "streams": true, "consumer": true, "config": true, "raft": true});
-                self.request(system, peer.id.as_str(), "JSZ", options).await?
-            }
+            (Some(peer), Some(system)) => self.request_jsz(system, peer.id.as_str()).await?,
         };
         Ok(jsz)
+    }
+
+    async fn request_jsz(&self, system: &NatsClient, server: &str) -> Result<Jsz, NatsServerRequestError> {
+        let options =
+            json!({"accounts": true, "streams": true, "consumer": true, "config": true, "raft": true});
+        self.request(system, server, "JSZ", options).await
     }
 
     /// Asks the server of `peer`, or the local one, to compare what it is assigned with what it runs.

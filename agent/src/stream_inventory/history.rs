@@ -10,8 +10,8 @@ use serde_json::json;
 use tokio::time::timeout;
 
 use super::StreamInventoryGatherer;
-use crate::nats::error::NatsApiErrorKind;
 use crate::state_file::{AgentStateFile, AgentStateFileContents, PersistedValue, StateFileKind};
+use forest_jetstream::error::NatsApiErrorKind;
 
 /// Time that one inventory may spend on reading messages. The others are read after the next one.
 const MESSAGE_CHECK_TIMEOUT: Duration = Duration::from_secs(2);

@@ -4,7 +4,7 @@
 mod gather;
 mod history;
 mod monitor;
-pub mod stalled_origins;
+mod stalled_origins;
 mod suspect_leaders;
 
 pub use gather::{LocalServerConnections, StreamInventoryGatherer};

@@ -4,12 +4,12 @@
 //! `findings/nats-server-stops-sourcing-when-a-stream-is-scaled.sh`). A new leader resumes.
 //! Both 2.12.8 and 2.15.1 are affected.
 
-use forest_core::streams::{InventoryStream, StreamInventory};
-use serde_json::Value;
+use forest_core::nats_monitor::StreamInfo;
+use forest_core::streams::StreamInventory;
 
 use super::StreamInventoryGatherer;
-use crate::nats::client::NatsClient;
-use crate::nats::error::NatsServerRequestError;
+use forest_jetstream::client::NatsClient;
+use forest_jetstream::error::NatsServerRequestError;
 
 /// Replaces the leaders of stalled streams where that is possible and safe. Health reports the others as
 /// `stream_source_stalled`.
@@ -50,30 +50,24 @@ impl StalledOriginGuard {
 
 /// Transfers the leadership of `stream` if that is safe, unless the other monitoring node has replaced `leader` already.
 async fn replace_leader(nats: &NatsClient, stream: &str, leader: &str) -> Result<(), NatsServerRequestError> {
-    let info = nats.fetch_info(stream, None).await?;
-    if let Some(successor) = safe_successor(&info).filter(|_| info["cluster"]["leader"] == leader) {
-        nats.transfer_stream_leadership(stream, successor).await?;
+    let info = nats.stream_info(stream).await?;
+    let has_same_leader = info.cluster.as_ref().is_some_and(|group| group.leader == leader);
+    if let Some(successor) = safe_successor(&info).filter(|_| has_same_leader) {
+        nats.transfer_leadership(stream, None, successor).await?;
         tracing::warn!(?stream, "asked {successor} to lead a stream that has stopped reading its origins");
     }
     Ok(())
 }
 
-/// Returns the names of the streams that `stream` mirrors or sources from.
-pub fn origins(stream: &InventoryStream) -> impl Iterator<Item = &String> {
-    stream.settings.iter().flat_map(|settings| settings.sources.iter().chain(&settings.mirror))
-}
-
 /// Returns a follower that would resume at the same position. It finds that of a source in the stored messages.
-fn safe_successor(info: &Value) -> Option<&str> {
-    let config = &info["config"];
-    let state = &info["state"];
-    let keeps_position = config["mirror"].is_object()
-        || state["messages"] == state["last_seq"]
-        || (config["retention"] == "limits" && state["messages"] != 0);
-    let followers = info["cluster"]["replicas"].as_array()?;
-    let is_steady =
-        info["cluster"]["desired"].is_null() && followers.iter().all(|peer| peer["current"] == true);
-    followers.first().filter(|_| keeps_position && is_steady)?["name"].as_str()
+fn safe_successor(info: &StreamInfo) -> Option<&str> {
+    let StreamInfo { config, state, .. } = info;
+    let keeps_position = config.mirror.is_some()
+        || state.messages == state.last_seq
+        || (config.has_limits_retention() && state.messages != 0);
+    let group = info.cluster.as_ref()?;
+    let is_steady = group.desired.is_none() && group.replicas.iter().all(|peer| peer.current);
+    group.replicas.first().filter(|_| keeps_position && is_steady).map(|peer| peer.name.as_str())
 }
 
 #[cfg(test)]
@@ -94,6 +88,7 @@ mod tests {
                 "config": {"retention": retention}, "state": {"messages": messages, "last_seq": 9},
                 "cluster": {"replicas": [{"name": "n2", "current": true}]},
             });
+            let info = serde_json::from_value(info).unwrap();
             assert_eq!(safe_successor(&info), expected, "{retention} {messages}");
         }
     }

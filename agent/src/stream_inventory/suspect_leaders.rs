@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 use forest_core::streams::{InventoryStream, StreamInventory};
 
 use super::StreamInventoryGatherer;
-use crate::nats::error::NatsServerRequestError;
-use crate::nats::source_position::SourcePinOutcome;
+use forest_jetstream::error::NatsServerRequestError;
+use forest_jetstream::source_position::SourcePinOutcome;
 
 /// Finds the leaders that are suspect in two consecutive inventories, and replaces them.
 #[derive(Debug, Default)]
@@ -59,5 +59,5 @@ async fn transfer(
     if nats.pin_source_positions(stream).await? == SourcePinOutcome::SourcesBehind {
         return Ok(false);
     }
-    nats.transfer_stream_leadership(stream, successor).await.map(|()| true)
+    nats.transfer_leadership(stream, None, successor).await.map(|()| true)
 }

@@ -114,6 +114,12 @@ impl ExistingForestCommand for GrowForestArgs {
             report = report.without_load_advice();
         }
         report.reasons.append(&mut reasons);
+        if problem.is_none() && outcome.iter().flat_map(ProvisionOutcome::ready_nodes).next().is_some() {
+            report.reasons.push(format!(
+                "to move existing streams to the new nodes, run `morpheus rebalance {}`",
+                record.id
+            ));
+        }
         let output = operation.build_output(report, outcome.as_slice(), problem).await;
         Ok(output.with_always_json(self.auto))
     }

@@ -19,6 +19,7 @@ impl Command {
             Self::Revoke(_) => OnDemand("revoke"),
             Self::Apply(args) => unless(args.dry_run, "apply"),
             Self::Grow(args) => unless(args.dry_run, "grow"),
+            Self::Rebalance(args) => unless(args.dry_run, "rebalance"),
             Self::Repair(args) => unless(args.safety.dry_run, "repair"),
             Self::Shrink(args) => unless(args.safety.dry_run, "shrink"),
             Self::Restart(args) => unless(args.safety.dry_run, "restart"),

@@ -19,6 +19,7 @@ mod open;
 mod operator;
 mod plant;
 mod promote;
+mod rebalance;
 mod repair;
 mod replace;
 mod restart;
@@ -79,6 +80,8 @@ pub enum Command {
     Export(export::ExportSpecArgs),
     /// Show the load of a forest, or add nodes
     Grow(grow::GrowForestArgs),
+    /// Even out the stream replicas and the leaders among the nodes of a forest
+    Rebalance(rebalance::RebalanceForestArgs),
     /// Restart stopped agents, recreate missing machines and clean up leftovers
     Repair(repair::RepairForestArgs),
     /// Permanently remove nodes from a forest, after moving their stream replicas to other nodes
@@ -175,6 +178,7 @@ pub(crate) async fn run(
         Command::Apply(args) => apply::run(&args, cx).await,
         Command::Export(args) => run_on_forest(&args.forest, &args, cx).await,
         Command::Grow(args) => run_on_forest(&args.forest, &args, cx).await,
+        Command::Rebalance(args) => run_on_forest(&args.forest, &args, cx).await,
         Command::Repair(args) => run_on_forest(&args.forest, &args, cx).await,
         Command::Upgrade(args) if !args.selects_a_binary() => {
             let message = "specify what to upgrade: the agent (--bundled-agent or --agent-binary FILE), the engine \

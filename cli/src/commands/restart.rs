@@ -64,7 +64,7 @@ impl ExistingForestCommand for RestartEnginesArgs {
             Some(CliError::new(error.reason, message))
         });
         let data = match failure {
-            None => guard.compare(&forest, cx.ui).await,
+            None => guard.finish_rolling_operation(&forest, cx.ui).await,
             Some(_) => guard.report_without_comparison(),
         };
         let problem = failure.or_else(|| data_guard::regression_error(&data));

@@ -9,7 +9,7 @@ use forest_core::health::HealthReport;
 use forest_core::output::{self as agent, CompletionsOutput, ErrorOutput};
 use forest_core::spec::ForestSpec;
 use forest_core::streams::verification::VerificationReport;
-use forest_core::streams::{DataSafetyPlan, StreamInventory};
+use forest_core::streams::{BalancePlan, DataSafetyPlan, StreamInventory};
 use forest_core::suggest::closest_match;
 use forest_core::yaml::ConfigFile;
 use schemars::generate::SchemaSettings;
@@ -19,8 +19,8 @@ use serde::Serialize;
 
 use super::user::output::{UserAddOutput, UserFromOutput, UserListOutput, UserRemoveOutput, UserShowOutput};
 use super::{
-    VersionOutput, apply, backup, config, connect, doctor, env, events, list, open, operator, revoke,
-    streams, use_forest, verify,
+    VersionOutput, apply, backup, config, connect, doctor, env, events, list, open, operator, rebalance,
+    revoke, streams, use_forest, verify,
 };
 use crate::config::ConfigYaml;
 use crate::error::CliError;
@@ -77,6 +77,7 @@ const OUTPUT_SCHEMAS: &[NamedSchema] = &[
     output::<open::OpenOutput<'_>>("open", "morpheus open"),
     output::<operator::OperatorListOutput>("operator", "morpheus operator, except for key"),
     output::<operator::OperatorKeyOutput>("operator-key", "morpheus operator key"),
+    output::<rebalance::RebalanceOutput<'_>>("rebalance", "morpheus rebalance"),
     output::<revoke::RevokeOutput>("revoke", "morpheus revoke"),
     output::<SchemaListOutput>("schema", "morpheus schema"),
     output::<SetupCheckOutput>("setup-check", "morpheus check"),
@@ -91,6 +92,7 @@ const OUTPUT_SCHEMAS: &[NamedSchema] = &[
     output::<verify::VerifyOutput<'_>>("verify", "morpheus verify"),
     output::<VersionOutput>("version", "morpheus version"),
     output::<events::NodeEventOutput<'_>>("watch", "one line of morpheus watch"),
+    output::<BalancePlan>("balance-plan", "forest-agent rebalance"),
     output::<agent::CheckOutput>("check", "forest-agent check"),
     output::<agent::CheckStateOutput>("check-state", "forest-agent check-state"),
     output::<agent::ExportDocumentOutput>("export-document", "forest-agent export-document"),

@@ -85,6 +85,11 @@ impl<P: MachineProvisioning + ProviderExtras> AddNodesStep<P> {
         })?;
         let outcome = context.provision(recorded, &self.prepared, progress).await;
         context.record_nodes();
+        if outcome.to_error(&context.resume_command).is_none()
+            && let Ok(grown) = ForestWithNodeAddresses::locate_live(provider, forest).await
+        {
+            grown.even_out_leaders(context.cx.ui).await;
+        }
         Ok(outcome)
     }
 }

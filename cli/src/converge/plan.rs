@@ -391,7 +391,8 @@ impl<'a, P: Provider> ForestPlan<'a, P> {
         };
         self.approve(&guard)?;
         step.run(self.context, &self.forest).await?;
-        regression_error(&guard.compare(&self.forest, self.context.cx.ui).await).map_or(Ok(()), Err)
+        regression_error(&guard.finish_rolling_operation(&self.forest, self.context.cx.ui).await)
+            .map_or(Ok(()), Err)
     }
 
     /// Waits for the replicas of the nodes that earlier commands added as successors. Such a command may have been

@@ -98,6 +98,9 @@ impl<'a, P: NodeAccess + MachineProvisioning + MachineRemoval + ProviderExtras> 
         };
         drop(progress);
         context.record_nodes();
+        if failure.is_none() && data.regressions.is_empty() {
+            forest.even_out_leaders(cx.ui).await;
+        }
         refresh_client_contexts(provider, id, cx.env, cx.ui).await;
         let problem =
             data_guard::regression_error(&data).or_else(|| Some(context.with_resume_advice(&failure?)));

@@ -82,6 +82,7 @@ impl<'a, P: NodeAccess + ArtifactDelivery + ProviderExtras> UpgradeStep<'a, P> {
         if outcomes.iter().any(|(_, _, result)| result.is_err()) {
             return Ok(build_output(&forest, &outcomes, Vec::new(), guard.report_without_comparison()));
         }
+        progress.clear();
         let mut changes = Vec::new();
         if let Some(versions) = versions {
             changes = versions.version_changes(provider.http(), &forest.nodes.targets).await;
@@ -91,7 +92,7 @@ impl<'a, P: NodeAccess + ArtifactDelivery + ProviderExtras> UpgradeStep<'a, P> {
                 refreshed.clone()
             });
         }
-        Ok(build_output(&forest, &outcomes, changes, guard.compare(&forest, cx.ui).await))
+        Ok(build_output(&forest, &outcomes, changes, guard.finish_rolling_operation(&forest, cx.ui).await))
     }
 }
 

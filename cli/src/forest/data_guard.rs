@@ -22,6 +22,7 @@ pub(crate) struct CommandDataGuard {
     args: DataSafetyArgs,
     /// The nodes that the command removes, which cannot be asked afterwards.
     removed_nodes: Vec<String>,
+    stops_servers: bool,
 }
 
 impl<P: NodeAccess> ForestWithNodeAddresses<'_, P> {
@@ -37,7 +38,7 @@ impl<P: NodeAccess> ForestWithNodeAddresses<'_, P> {
             ServerOperation::Remove { .. } | ServerOperation::Replace { .. } => operation.nodes().to_vec(),
             _ => Vec::new(),
         };
-        CommandDataGuard { guard, args, removed_nodes }
+        CommandDataGuard { guard, args, removed_nodes, stops_servers: !operation.nodes().is_empty() }
     }
 
     /// Reads the stream inventory through any node except those in `excluded`.
@@ -97,6 +98,20 @@ impl CommandDataGuard {
         ui: &Ui,
     ) -> DataSafetyReport {
         self.guard.compare(async || forest.read_streams(&self.removed_nodes, ui).await).await
+    }
+
+    /// Ends a rolling operation: compares the streams, and evens out the leaders that the restarts have displaced. An
+    /// operation that only reloads leaves the leaders alone, because it promises not to interrupt clients.
+    pub(crate) async fn finish_rolling_operation<P: NodeAccess>(
+        &self,
+        forest: &ForestWithNodeAddresses<'_, P>,
+        ui: &Ui,
+    ) -> DataSafetyReport {
+        let report = self.compare(forest, ui).await;
+        if self.stops_servers && report.regressions.is_empty() {
+            forest.even_out_leaders(ui).await;
+        }
+        report
     }
 
     /// Returns the report of a command that failed. Its nodes may be down, so nothing is compared.

@@ -4,6 +4,7 @@ pub(crate) mod acknowledge;
 pub mod agent_exec;
 pub mod artifacts;
 pub(crate) mod backup_job;
+mod balance;
 pub(crate) mod binary_search;
 mod catch_up;
 pub(crate) mod client_endpoints;

@@ -195,8 +195,8 @@ impl WebDavBackend {
         self.send_checked(op, "PUT", &self.location.url(path), &headers, bytes).map(drop)
     }
 
-    /// Moves a file on the WebDAV server. rclone responds with 403 if the source is missing, which is mapped to "not
-    /// found".
+    /// Moves a file on the WebDAV server. rclone responds with 403 if the source is missing, and lighttpd if it
+    /// disappears during the request. Both are mapped to "not found".
     fn move_file(
         &self,
         op: RegistryBackendOp,
@@ -267,15 +267,9 @@ impl WebDavBackend {
         self.send_checked(op, "MOVE", from, &headers, &[]).map(drop)
     }
 
+    /// Asks with PROPFIND, because lighttpd 1.4.69 answers HEAD from a cache that can still hold a deleted file.
     fn is_missing(&self, path: &str) -> bool {
-        let response = self.send_checked(
-            RegistryBackendOp::Read,
-            "HEAD",
-            &self.location.url(path),
-            &no_cache_headers(),
-            &[],
-        );
-        response.is_err_and(|err| err.kind == RegistryBackendErrorKind::NotFound)
+        self.modified(path).is_err_and(|err| err.kind == RegistryBackendErrorKind::NotFound)
     }
 
     fn propfind(

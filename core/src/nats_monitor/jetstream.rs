@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use jiff::Timestamp;
-use serde::Deserialize;
-use serde_json::Value;
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
 
 use crate::jetstream_config::JetStreamSyncPolicy;
 
@@ -225,6 +225,17 @@ pub struct StreamOriginState {
     pub error: Option<Value>,
     /// The API prefix of an origin in another account or domain.
     pub external: Option<Value>,
+    /// Number of the origin's messages that had not been read at the last contact.
+    pub lag: u64,
+}
+
+impl StreamOriginState {
+    /// Returns whether the stream had read everything at its last contact, which was less than `max_silence` ago.
+    #[must_use]
+    pub fn has_caught_up(&self, max_silence: Duration) -> bool {
+        let silence = u64::try_from(self.active).map(Duration::from_nanos);
+        self.lag == 0 && self.error.is_none() && silence.is_ok_and(|time| time < max_silence)
+    }
 }
 
 /// The response to `STREAM.INFO`, or an item of `STREAM.LIST`. It comes from the stream leader.
@@ -237,21 +248,29 @@ pub struct StreamInfo {
     pub state: StreamState,
     /// The stream's leader and replicas. `None` on a standalone server.
     pub cluster: Option<RaftGroup>,
+    /// Creation time of the stream.
+    pub created: Option<Timestamp>,
+    /// The state of the connection to each source.
+    pub sources: Vec<StreamOriginState>,
 }
 
 /// The configuration of a stream. A limit applies only if it is positive.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct StreamConfig {
     /// The stream name.
+    #[serde(skip_serializing_if = "String::is_empty")]
     pub name: String,
     /// The subjects on which clients publish to the stream.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
     pub subjects: Vec<String>,
     /// Configured number of replicas.
     pub num_replicas: usize,
     /// Either `file` or `memory`.
+    #[serde(skip_serializing_if = "String::is_empty")]
     pub storage: String,
     /// One of `limits`, `interest` and `workqueue`.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub retention: Option<String>,
     /// Maximum age of a message in nanoseconds.
     pub max_age: i64,
@@ -266,36 +285,138 @@ pub struct StreamConfig {
     /// Whether a message may replace earlier ones, as in key-value buckets and object stores.
     pub allow_rollup_hdrs: bool,
     /// The restriction on the servers that may host a replica.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub placement: Option<StreamPlacement>,
     /// The stream that this one mirrors.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub mirror: Option<StreamOrigin>,
     /// The streams from which this one sources messages.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
     pub sources: Vec<StreamOrigin>,
     /// Annotations by the user and the server.
+    #[serde(skip_serializing_if = "JetStreamMetadata::is_empty")]
     pub metadata: JetStreamMetadata,
+    /// Maximum size of a published message in bytes.
+    pub max_msg_size: i64,
+    /// Nanoseconds for which a message id is remembered.
+    pub duplicate_window: i64,
+    /// The rule by which stored messages are published again.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub republish: Option<Value>,
+    /// The limits for the stream's consumers.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub consumer_limits: Option<StreamConsumerLimits>,
+    /// The fields that this program does not interpret. An update sends them back unchanged.
+    #[serde(flatten)]
+    pub other: Map<String, Value>,
 }
 
 /// The servers that may host a stream.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct StreamPlacement {
     /// The cluster name, or empty for any cluster.
+    #[serde(skip_serializing_if = "String::is_empty")]
     pub cluster: String,
     /// The tags that a server must have.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
     pub tags: Vec<String>,
+    /// The fields that this program does not interpret. An update sends them back unchanged.
+    #[serde(flatten)]
+    pub other: Map<String, Value>,
 }
 
 /// A stream that another one mirrors or sources.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct StreamOrigin {
     /// The name of the origin stream.
+    #[serde(skip_serializing_if = "String::is_empty")]
     pub name: String,
     /// The API prefix of an origin in another account or domain.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub external: Option<Value>,
+    /// The origin's sequence number at which reading starts.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub opt_start_seq: Option<u64>,
+    /// The time at which reading starts, in RFC 3339. It is text so that an update keeps the client's time zone.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub opt_start_time: Option<String>,
+    /// The only subjects that are read.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub filter_subject: Option<String>,
+    /// The subjects that are read, each with the subject under which it is stored.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub subject_transforms: Vec<SubjectTransform>,
+    /// The user's durable consumer through which the origin is read.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub consumer: Option<StreamOriginConsumer>,
+    /// The fields that this program does not interpret. An update sends them back unchanged.
+    #[serde(flatten)]
+    pub other: Map<String, Value>,
+}
+
+impl StreamOrigin {
+    /// Returns the name of the origin, unless it is in another account or domain.
+    #[must_use]
+    pub fn local_name(&self) -> Option<&str> {
+        self.external.is_none().then_some(&self.name)
+    }
+
+    /// Returns the time at which reading starts, if one is configured.
+    #[must_use]
+    pub fn start_time(&self) -> Option<Timestamp> {
+        self.opt_start_time.as_ref()?.parse().ok()
+    }
+}
+
+/// A mapping of subjects.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct SubjectTransform {
+    /// The filter, or empty for all subjects.
+    pub src: String,
+    /// The new subject, or empty to keep it.
+    pub dest: String,
+    /// The fields that this program does not interpret. An update sends them back unchanged.
+    #[serde(flatten)]
+    pub other: Map<String, Value>,
+}
+
+/// The consumer through which a stream reads its origin.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct StreamOriginConsumer {
+    /// The consumer name.
+    pub name: String,
+    /// The fields that this program does not interpret. An update sends them back unchanged.
+    #[serde(flatten)]
+    pub other: Map<String, Value>,
+}
+
+/// The limits that a stream sets for its consumers.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct StreamConsumerLimits {
+    /// The highest `inactive_threshold` in nanoseconds, or 0 for no limit.
+    pub inactive_threshold: u64,
+    /// The fields that this program does not interpret. An update sends them back unchanged.
+    #[serde(flatten)]
+    pub other: Map<String, Value>,
 }
 
 impl StreamConfig {
+    /// Returns the streams of the same account that this one mirrors or sources from.
+    pub fn local_origins(&self) -> impl Iterator<Item = &str> {
+        self.sources.iter().chain(&self.mirror).filter_map(StreamOrigin::local_name)
+    }
+
+    /// Returns whether the stream removes a message at its first acknowledgement.
+    #[must_use]
+    pub fn is_work_queue(&self) -> bool {
+        self.retention.as_deref() == Some("workqueue")
+    }
+
     /// Returns whether retention, limits or rollups remove the stream's messages.
     #[must_use]
     pub fn removes_messages(&self) -> bool {
@@ -366,30 +487,62 @@ pub struct ConsumerInfo {
     pub push_bound: bool,
     /// The consumer's leader and replicas. `None` on a standalone server.
     pub cluster: Option<RaftGroup>,
+    /// Number of unacknowledged messages that have been delivered more than once.
+    pub num_redelivered: u64,
 }
 
 /// The configuration of a consumer.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ConsumerConfig {
+    /// The consumer name. An old client may leave it out.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub name: Option<String>,
     /// `None` for an ephemeral consumer, which disappears with its clients.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub durable_name: Option<String>,
     /// Configured number of replicas, or 0 for the server's default.
     pub num_replicas: usize,
     /// Whether the consumer keeps its state in memory even if its stream uses files.
     pub mem_storage: bool,
     /// How messages are acknowledged, such as `explicit` or `none`.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub ack_policy: Option<String>,
     /// Nanoseconds without a client after which the server deletes the consumer, or 0 if it never does.
     pub inactive_threshold: u64,
     /// Number of unacknowledged messages at which delivery stops. It applies only if it is positive.
     pub max_ack_pending: i64,
     /// Annotations by the user and the server.
+    #[serde(skip_serializing_if = "JetStreamMetadata::is_empty")]
     pub metadata: JetStreamMetadata,
+    /// Where delivery starts, such as `all` or `new`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub deliver_policy: Option<String>,
+    /// The subject filter, if there is only one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub filter_subject: Option<String>,
+    /// The subject filters, if they were given as a list.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub filter_subjects: Vec<String>,
+    /// Maximum number of messages in a pull request. It applies only if it is positive.
+    pub max_batch: i64,
+    /// Whether the server created the consumer for a mirror or a source. Servers before 2.15 do not know the field.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub sourcing: Option<bool>,
+    /// The fields that this program does not interpret. An update sends them back unchanged.
+    #[serde(flatten)]
+    pub other: Map<String, Value>,
+}
+
+impl ConsumerConfig {
+    /// Returns the subject filters. Without any, the consumer receives every message.
+    pub fn filters(&self) -> impl Iterator<Item = &str> {
+        self.filter_subjects.iter().chain(&self.filter_subject).map(String::as_str)
+    }
 }
 
 /// A position of a consumer in its stream.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ConsumerPosition {
     /// The message's sequence number in the stream.
@@ -399,7 +552,7 @@ pub struct ConsumerPosition {
 }
 
 /// The metadata of a stream or a consumer.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JetStreamMetadata(BTreeMap<String, String>);
 
 impl JetStreamMetadata {
@@ -407,6 +560,20 @@ impl JetStreamMetadata {
     #[must_use]
     pub fn get(&self, key: &str) -> Option<&str> {
         self.0.get(key).map(String::as_str)
+    }
+
+    /// Sets `key` to `value`, or removes it if `value` is `None`.
+    pub fn set(&mut self, key: &str, value: Option<String>) {
+        match value {
+            Some(value) => self.0.insert(key.to_owned(), value),
+            None => self.0.remove(key),
+        };
+    }
+
+    /// Returns whether there are no keys.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
     }
 
     /// Returns the JetStream API level that a server needs to load the stream or consumer.

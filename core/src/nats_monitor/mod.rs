@@ -2,7 +2,7 @@
 //!
 //! The monitoring port (8222), the system account and the JetStream API use the same shapes, and fields have the
 //! server's names. Parsing is tolerant: a key that a server version lacks gets its default value, and unknown keys are
-//! ignored. The types hold only the keys that are read, so an update request must start from the raw configuration.
+//! ignored. Only configurations keep them, so that an update changes nothing else.
 //!
 //! See <https://docs.nats.io/running-a-nats-service/nats_admin/monitoring> and
 //! <https://docs.nats.io/reference/reference-protocols/nats_api_reference>.

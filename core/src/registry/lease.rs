@@ -231,23 +231,18 @@ pub(super) fn break_lease(
     files: &[String],
 ) -> Result<(), RegistryBackendError> {
     let (nonces, others): (Vec<&String>, Vec<&String>) = files.iter().partition(|name| is_nonce(name));
-    let mut moved_out = Vec::new();
     for name in others.into_iter().chain(nonces) {
         // The target does not include `name`, which may already be as long as the file system allows.
         let target = format!("{MOVED_OUT_PREFIX}{}", new_nonce());
-        if ignore_not_found(backend.move_new(&format!("{LEASE_DIR}/{name}"), &target))?.is_some() {
-            moved_out.push(target);
-        }
-    }
-    remove_if_empty(backend)?;
-    for path in moved_out {
-        // This may be a directory, because some WebDAV servers move a second lease into the first. It is already out of
-        // the lease, so a failure is harmless.
-        if let Err(err) = remove_recursively(backend, &path) {
+        let move_result = backend.move_new(&format!("{LEASE_DIR}/{name}"), &target);
+        // The move may have taken effect despite an error. The target may be a directory, because some WebDAV servers
+        // move a second lease into the first. It is already out of the lease, so a failure is harmless.
+        if let Err(err) = remove_recursively(backend, &target) {
             tracing::debug!(%err, "failed to remove a file of a broken registry lease");
         }
+        ignore_not_found(move_result)?;
     }
-    Ok(())
+    remove_if_empty(backend)
 }
 
 fn remove_if_empty(backend: &dyn RegistryBackend) -> Result<(), RegistryBackendError> {

@@ -15,14 +15,13 @@ use std::time::Duration;
 use jiff::Timestamp;
 
 use super::divergence::{ReplicaSuspicion, failed_replicas};
-use super::scale_down::{ScalableObjectKind, ScaleDownRecord};
 use super::{
     ConsumerProgress, ConsumerSettings, DataAvailability, InventoryCompleteness, InventoryConsumer,
     InventoryReplica, InventoryStream, NodeStoreUsage, RESTORING_KEY, RIVER, ReplicaState, ReplicationState,
     StoreUsage, StreamContents, StreamInventory, StreamMessageTimes, StreamSettings, UnreadNode,
     is_observer_name,
 };
-use crate::nats_monitor::{ConsumerInfo, JetStreamMetadata, Jsz, RaftGroup, StreamDetail, StreamState};
+use crate::nats_monitor::{ConsumerInfo, Jsz, RaftGroup, StreamDetail, StreamState};
 
 /// Silence after which an origin counts as stalled. A working server reconnects after at most 20 seconds.
 const ORIGIN_SILENCE_THRESHOLD: Duration = Duration::from_secs(30);
@@ -82,6 +81,18 @@ impl StreamServerResponses {
     /// Returns whether `node` was not read although its server may be running.
     fn is_uncertain(&self, node: &str) -> bool {
         self.unread_nodes.iter().any(|unread| unread.node_id == node && unread.may_be_running)
+    }
+
+    fn placeable_unread_nodes(&self) -> Vec<String> {
+        let leader_view = self
+            .servers
+            .iter()
+            .find_map(|(node, jsz)| jsz.meta_cluster.as_ref().filter(|meta| meta.leader == *node));
+        let may_be_online = |node: &String| {
+            leader_view
+                .is_none_or(|meta| meta.replicas.iter().any(|peer| peer.name == *node && !peer.offline))
+        };
+        self.unread_nodes.iter().map(|unread| unread.node_id.clone()).filter(may_be_online).collect()
     }
 
     fn is_unread(&self, node: &str) -> bool {
@@ -148,6 +159,9 @@ impl StreamServerResponses {
         ReplicationState {
             availability,
             desired_replicas: desired,
+            reconfiguring: trusted_views
+                .iter()
+                .any(|(_, view)| view.is_some_and(|view| view.desired.is_some())),
             leader: leader.map(str::to_owned),
             leader_server_id: leader.and_then(|node| Some(self.servers.get(node)?.server_id.clone())),
             replicas,
@@ -175,7 +189,8 @@ impl StreamServerResponses {
         if let Some(StreamDetail { config, created, stream_raft_group, .. }) = best {
             replication.raft_group.clone_from(stream_raft_group);
             replication.created = *created;
-            replication.read_scale_down(ScalableObjectKind::Stream, &config.metadata, config.num_replicas);
+            replication.configured = config.replica_setting();
+            replication.note_user_count(replication.configured.desired_for_stream());
         }
         // A stream that was scaled down to one replica has nothing left to differ from.
         let replicated = best.filter(|best| best.config.num_replicas > 1);
@@ -227,7 +242,9 @@ impl StreamServerResponses {
         }
         if let Some(ConsumerInfo { config, created, .. }) = best {
             replication.created = *created;
-            replication.read_scale_down(ScalableObjectKind::Consumer, &config.metadata, config.num_replicas);
+            replication.configured = config.replica_setting();
+            let stream_count = stream.map_or(1, |stream| stream.config.num_replicas);
+            replication.note_user_count(replication.configured.desired_for_consumer(stream_count));
         }
         InventoryConsumer {
             name: name.to_owned(),
@@ -278,8 +295,10 @@ impl StreamInventory {
             },
             listing_error,
             unread_nodes: responses.unread_nodes.clone(),
+            placeable_unread_nodes: responses.placeable_unread_nodes(),
             stores: stores.collect(),
             api_level: responses.servers.values().map(|jsz| jsz.api.level).min(),
+            highest_api_level: responses.servers.values().map(|jsz| jsz.api.level).max(),
             streams: streams.collect(),
             nimsforest_node: None,
             mqtt_servers: 0,
@@ -288,15 +307,9 @@ impl StreamInventory {
 }
 
 impl ReplicationState {
-    fn read_scale_down(
-        &mut self,
-        kind: ScalableObjectKind,
-        metadata: &JetStreamMetadata,
-        num_replicas: usize,
-    ) {
-        let record = ScaleDownRecord::from_metadata(metadata);
-        self.scaled_down_from = record.and_then(|record| record.count_to_restore(kind, num_replicas));
-        self.has_obsolete_scale_down_record = record.is_some() && self.scaled_down_from.is_none();
+    fn note_user_count(&mut self, count: usize) {
+        let is_scaled_down = self.configured.journal.is_some() && Some(count) > self.desired_replicas;
+        self.scaled_down_from = is_scaled_down.then_some(count);
     }
 }
 

@@ -13,7 +13,6 @@ use std::collections::BTreeSet;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
 
 use super::{InventoryStream, ReplicaState, StreamInventory, StreamServerResponses};
 use crate::nats_monitor::{JetStreamMetadata, StreamConfig, StreamDetail, StreamState};
@@ -41,18 +40,10 @@ pub fn failed_replicas(metadata: &JetStreamMetadata) -> BTreeSet<&str> {
     metadata.get(FAILED_REPLICAS_KEY).into_iter().flat_map(|nodes| nodes.split(',')).collect()
 }
 
-/// Returns the JSON configuration of a stream with the record that exactly the replicas on `nodes` failed verification.
-#[must_use]
-pub fn config_with_failed_replicas(config: &Value, nodes: &BTreeSet<&str>) -> Value {
-    let mut metadata = config["metadata"].as_object().cloned().unwrap_or_default();
-    metadata.retain(|key, _| key != FAILED_REPLICAS_KEY);
-    if !nodes.is_empty() {
-        let nodes: Vec<_> = nodes.iter().copied().collect();
-        metadata.insert(FAILED_REPLICAS_KEY.to_owned(), nodes.join(",").into());
-    }
-    let mut fields = config.as_object().cloned().unwrap_or_default();
-    fields.insert("metadata".to_owned(), metadata.into());
-    fields.into()
+/// Records in a stream's `metadata` that exactly the replicas on `nodes` failed verification.
+pub fn set_failed_replicas(metadata: &mut JetStreamMetadata, nodes: &BTreeSet<&str>) {
+    let nodes: Vec<_> = nodes.iter().copied().collect();
+    metadata.set(FAILED_REPLICAS_KEY, (!nodes.is_empty()).then(|| nodes.join(",")));
 }
 
 impl InventoryStream {

@@ -10,9 +10,9 @@ pub mod divergence;
 mod history;
 mod plan;
 mod problems;
+pub mod replica_count;
 mod restart;
 pub mod restore;
-pub mod scale_down;
 mod table;
 #[cfg(test)]
 pub(crate) mod test_inventory;
@@ -28,6 +28,7 @@ pub use build::{AssignedStreams, StreamServerResponses};
 pub use compare::{DataRegression, DataRegressionKind, DataSafetyReport};
 pub use divergence::ReplicaSuspicion;
 pub use history::{StreamHistory, StreamHistoryEvidence, StreamRollback};
+pub use plan::balance::{BalanceOptions, BalancePlan, LeaderTransfer, ReplicaMove};
 pub use plan::{DataAtRiskError, DataEffectKind, DataSafetyPlan, PlannedDataEffect, ServerOperation};
 pub use problems::{StreamHealthReport, StreamProblem, StreamProblemTracker};
 pub use restart::{CatchUpScope, ReplicaCatchUpTracker, format_name_list};
@@ -78,10 +79,16 @@ pub struct StreamInventory {
     pub listing_error: Option<String>,
     /// The nodes whose servers did not respond.
     pub unread_nodes: Vec<UnreadNode>,
+    /// Those of them on which the meta leader may still place a replica. It takes minutes to notice a dead server.
+    #[serde(default)]
+    pub placeable_unread_nodes: Vec<String>,
     /// The stores of the nodes whose servers responded.
     pub stores: Vec<NodeStoreUsage>,
     /// The lowest JetStream API level of the servers that responded, or `null` if none did.
     pub api_level: Option<u32>,
+    /// The highest JetStream API level of those servers. It is higher than `api_level` only during an upgrade.
+    #[serde(default)]
+    pub highest_api_level: Option<u32>,
     /// The streams, sorted by name.
     pub streams: Vec<InventoryStream>,
     /// The node that runs NimsForest, or `null` if the forest has another engine.
@@ -244,7 +251,7 @@ pub struct InventoryConsumer {
     pub name: String,
     /// Whether the consumer works, and where its replicas are.
     pub replication: ReplicationState,
-    /// The consumer's configuration, or `null` if the consumer is offline.
+    /// The consumer's configuration, or `null` if the consumer is offline and not known to be transient.
     pub settings: Option<ConsumerSettings>,
     /// The consumer's position, or `null` if the consumer is offline.
     pub progress: Option<ConsumerProgress>,
@@ -328,9 +335,12 @@ pub struct ReplicationState {
     /// The number of replicas before an agent scaled the stream or consumer down, or `null` if none did. It is restored
     /// when the forest has enough nodes.
     pub scaled_down_from: Option<usize>,
-    /// Whether the metadata has a scale-down record that a later change of the count has made obsolete.
-    #[serde(skip)]
-    pub has_obsolete_scale_down_record: bool,
+    /// The count as it stands in the configuration, with the journal of an agent's changes to it.
+    #[serde(default)]
+    pub configured: replica_count::ReplicaSetting,
+    /// Whether the leader reports a change of the replica set in progress. Servers before 2.15 never do.
+    #[serde(default)]
+    pub reconfiguring: bool,
     /// The leader's node id, or `null` if there is none.
     pub leader: Option<String>,
     /// The id of the leader's server, if that was read. It changes whenever the server starts.
@@ -433,7 +443,31 @@ impl InventoryReplica {
     }
 }
 
+impl InventoryStream {
+    /// Returns the consumer called `name`.
+    #[must_use]
+    pub fn consumer(&self, name: &str) -> Option<&InventoryConsumer> {
+        self.consumers.iter().find(|consumer| consumer.name == name)
+    }
+
+    /// Returns the names of the streams that this one mirrors or sources from.
+    pub fn origins(&self) -> impl Iterator<Item = &String> {
+        self.settings.iter().flat_map(|settings| settings.sources.iter().chain(&settings.mirror))
+    }
+
+    /// Returns whether the stream sources messages from other streams.
+    #[must_use]
+    pub fn has_sources(&self) -> bool {
+        self.settings.as_ref().is_some_and(|settings| !settings.sources.is_empty())
+    }
+}
+
 impl ReplicationState {
+    /// Returns the nodes to which a replica is assigned, in order.
+    pub fn nodes(&self) -> impl Iterator<Item = &str> {
+        self.replicas.iter().map(|replica| replica.node_id.as_str())
+    }
+
     /// Returns the number of running replicas.
     #[must_use]
     pub fn running_replicas(&self) -> usize {

@@ -2,6 +2,7 @@
 //!
 //! The plan errs on the side of the data. If the inventory does not show that something survives, it is listed as lost.
 
+pub(super) mod balance;
 mod effects;
 mod nimsforest;
 mod placement;

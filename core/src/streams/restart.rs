@@ -29,13 +29,39 @@ impl ReplicationState {
         self.replicas.iter().find(|replica| replica.node_id == node)
     }
 
+    /// Says how `replica` is behind, or returns `None` if it has caught up. `previous` is this group in the inventory
+    /// before. [`ReplicaCatchUpTracker`] explains the rule.
+    #[must_use]
+    pub fn describe_lag(&self, replica: &InventoryReplica, previous: &Self) -> Option<String> {
+        describe_lag(
+            replica,
+            self.highest_sequence(),
+            previous.leader.as_ref().map(|_| previous.highest_sequence()),
+        )
+    }
+
+    fn highest_sequence(&self) -> u64 {
+        self.replicas.iter().filter_map(InventoryReplica::own_sequence).max().unwrap_or_default()
+    }
+
     /// Returns whether one replica is configured and `node` has it, or still has it during a scale-down.
     fn depends_on(&self, node: &str) -> bool {
-        self.desired_replicas == Some(1) && self.replica_on(node).is_some()
+        // The replicas that an interrupted move has added may be dropped at any moment.
+        let is_raised = self
+            .configured
+            .journal
+            .is_some_and(|journal| journal.desired == 1 && journal.scaled_to == self.configured.count);
+        (self.desired_replicas == Some(1) || is_raised) && self.replica_on(node).is_some()
     }
 }
 
 impl InventoryConsumer {
+    /// Returns whether the consumer is known to belong to one client, so that it is not data.
+    #[must_use]
+    pub fn is_transient(&self) -> bool {
+        self.settings.is_some_and(super::ConsumerSettings::is_transient)
+    }
+
     /// Returns whether only the server knows the consumer's position. The client of an ordered consumer, such as a
     /// key-value watcher, tracks the position itself and creates a new consumer after a restart.
     #[must_use]
@@ -125,7 +151,7 @@ impl ReplicaCatchUpTracker {
         for stream in &inventory.streams {
             pending.extend(self.observe_group(&stream.name, &stream.replication));
             for consumer in &stream.consumers {
-                let name = group_name(&stream.name, Some(&consumer.name));
+                let name = format!("{} > {}", stream.name, consumer.name);
                 pending.extend(self.observe_group(&name, &consumer.replication));
             }
         }
@@ -137,12 +163,6 @@ impl ReplicaCatchUpTracker {
         });
         pending.extend(unread.map(|unread| format!("all on {} ({})", unread.node_id, unread.error)));
         pending
-    }
-
-    /// Returns whether the awaited replica of `stream`, or of its `consumer`, on `node` has caught up.
-    #[must_use]
-    pub fn has_caught_up(&self, stream: &str, consumer: Option<&str>, node: &str) -> bool {
-        self.caught_up.contains(&(group_name(stream, consumer), node.to_owned()))
     }
 
     fn is_awaited_node(&self, node: &str) -> bool {
@@ -169,8 +189,7 @@ impl ReplicaCatchUpTracker {
     }
 
     fn observe_group(&mut self, name: &str, group: &ReplicationState) -> Vec<String> {
-        let highest =
-            group.replicas.iter().filter_map(InventoryReplica::own_sequence).max().unwrap_or_default();
+        let highest = group.highest_sequence();
         // Without a leader, the most advanced replica may be missing from the inventory.
         let previous =
             group.leader.as_ref().and_then(|_| self.previous_sequences.insert(name.to_owned(), highest));
@@ -190,11 +209,6 @@ impl ReplicaCatchUpTracker {
         }
         pending
     }
-}
-
-/// Names a stream or a consumer as nats-server does in its log.
-fn group_name(stream: &str, consumer: Option<&str>) -> String {
-    consumer.map_or_else(|| stream.to_owned(), |consumer| format!("{stream} > {consumer}"))
 }
 
 impl InventoryReplica {

@@ -5,10 +5,10 @@
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
-use forest_agent::testing::nats::client::{CachedNatsClient, NatsClient};
-use forest_agent::testing::nats::peer_remove::PeerRemover;
 use forest_agent::testing::supervisor::ChildCommand;
 use forest_core::wait::Poller;
+use forest_jetstream::client::{CachedNatsClient, NatsClient};
+use forest_jetstream::peer_remove::PeerRemover;
 use forest_tests::child_guard::ChildGuard;
 use forest_tests::wait::WAIT_TIMEOUT;
 use forest_tests::{nats, ports};

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use forest_agent::testing::nats::client::NatsClient;
-use forest_agent::testing::snapshot::{SnapshotUpload, send_unchanged};
+use forest_jetstream::client::NatsClient;
+use forest_jetstream::snapshot::{ChunkSink as _, SnapshotUpload};
 use forest_tests::client::BlockingJetStreamTestClient;
 use forest_tests::nats;
 use forest_tests::node::node_builder;
@@ -35,13 +35,13 @@ fn restore_succeeds_although_its_source_pauses_for_longer_than_the_server_waits(
             js.delete_stream("orders").await.unwrap();
             let nats = NatsClient::connect(node.client_address(), WAIT_TIMEOUT).await.unwrap();
             let mut chunks = nats.client().subscribe("$JS.SNAPSHOT.RESTORE.>").await.unwrap();
-            let mut upload =
-                SnapshotUpload::start(&nats, &request["config"], &request["state"]).await.unwrap();
+            let config = serde_json::from_value(request["config"].clone()).unwrap();
+            let mut upload = SnapshotUpload::start(&nats, &config, &request["state"]).await.unwrap();
             let started_at = Instant::now();
             while started_at.elapsed() < SOURCE_DELAY {
                 timeout(WAIT_TIMEOUT, chunks.next()).await.expect("the upload should stay active");
             }
-            send_unchanged(&snapshot[..], &mut upload).await.unwrap();
+            (&mut upload).write_chunk(snapshot.into()).await.unwrap();
             upload.finish().await.unwrap();
         });
 
@@ -67,7 +67,8 @@ async fn restore_request_is_repeated_only_while_the_meta_leader_reports_a_peer_a
         }
     });
 
-    let result = SnapshotUpload::start(&nats, &json!({"name": "orders"}), &json!({})).await;
+    let config = serde_json::from_value(json!({"name": "orders"})).unwrap();
+    let result = SnapshotUpload::start(&nats, &config, &json!({})).await;
 
     let error = result.err().unwrap().to_string();
     assert!(error.ends_with("insufficient storage"), "{error}");

@@ -212,11 +212,6 @@ fn streams_that_exceed_size_limits_or_match_no_node_are_imported() {
     assert_eq!(reported(&result, "fitting", "warnings"), "[]");
     assert!(reported(&result, "tagged", "config_changes").contains("ssd"), "{result:#}");
     assert!(reported(&result, "narrow", "config_changes").contains("from 100 to 200"), "{result:#}");
-    let max_payload = || {
-        let client = StreamTestClient::connect(&node);
-        client.0.run(|js| async move { js.client().server_info().max_payload })
-    };
-    wait_for_value("max_payload is back at its default", max_payload, |bytes| *bytes == MIB);
     let client = StreamTestClient::connect(&node);
     for stream in ["large", "lowered", "fitting", "sourced"] {
         client.wait_for_state(stream, 1, 1);
@@ -225,5 +220,31 @@ fn streams_that_exceed_size_limits_or_match_no_node_are_imported() {
     assert_eq!(client.message_data("large", 1).len(), 4 * MIB, "3 MiB in Base64");
     assert_eq!(client.info("lowered")["config"]["max_msg_size"], 100);
     drop(client);
+    assert_eq!(node.stop(), Some(0));
+}
+
+#[test]
+#[ignore = "needs nats-server: make test"]
+fn imported_consumer_keeps_the_acknowledgements_that_follow_an_unacknowledged_message() {
+    let server = nats::server();
+    let mut node = node_builder("grove-node-1", &server).prepare();
+    let old = StandaloneNatsServer::start(&node, &server, "");
+    let client = StreamTestClient::connect(&node);
+    client.configure("CREATE", &json!({"name": "orders", "subjects": ["orders"]}));
+    client.publish("orders", 5, "old");
+    client.0.run(|js| async move {
+        let worker = js.create_consumer_on_stream(durable_consumer_config("worker"), "orders").await.unwrap();
+        let mut later = worker.fetch().max_messages(4).messages().await.unwrap().skip(1);
+        while let Some(message) = later.next().await {
+            message.unwrap().double_ack().await.unwrap();
+        }
+    });
+    drop(client);
+    old.stop();
+
+    import(&mut node);
+
+    let info = StreamTestClient::connect(&node).request("CONSUMER.INFO.orders.worker".to_owned(), &json!({}));
+    assert_eq!([&info["delivered"]["stream_seq"], &info["num_ack_pending"]], [4, 1], "{info:#}");
     assert_eq!(node.stop(), Some(0));
 }

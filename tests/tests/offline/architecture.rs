@@ -7,8 +7,9 @@ use std::path::Path;
 use crate::repository::{files, read, root};
 
 /// Each crate's directory, with the dependencies that are forbidden for it.
-const FORBIDDEN_DEPENDENCIES: [(&str, &[&str]); 4] = [
-    ("core", &["forest-agent", "morpheus", "forest-tests", "axum"]),
+const FORBIDDEN_DEPENDENCIES: [(&str, &[&str]); 5] = [
+    ("core", &["forest-jetstream", "forest-agent", "morpheus", "forest-tests", "axum"]),
+    ("jetstream", &["forest-agent", "morpheus", "forest-tests"]),
     ("agent", &["morpheus", "forest-tests"]),
     ("cli", &["forest-agent", "forest-tests"]),
     ("cloud-init", &["forest-agent", "morpheus", "forest-tests", "tokio", "reqwest", "axum"]),
@@ -63,7 +64,7 @@ const CALLS_OUTSIDE_STORES: &[(&str, &[&str])] = &[
     ("service_user.rs", &["PASSWD_PATH"]),
     ("steps/local_files.rs", &["fs::read(&self.path)", "fs::create_dir_all(parent)"]),
     ("store_import/running_servers.rs", &["\"/proc\"", "proc.join(", "fs::read_link("]),
-    ("data/temp_server.rs", &["File::create(&log)", "File::open(&self.log)"]),
+    ("backup/temp_server.rs", &["File::create(&log)", "File::open(&self.log)"]),
 ];
 
 #[test]
@@ -77,6 +78,33 @@ fn crates_have_no_forbidden_dependencies() {
             let path = format!("{}::", name.replace('-', "_"));
             assert_eq!(lines_with(folder, &path), [""; 0], "{folder} uses {name}");
         }
+    }
+}
+
+#[test]
+fn jetstream_crate_uses_neither_the_registry_nor_the_signed_document() {
+    assert_ne!(lines_with("jetstream", "forest_core::"), [""; 0], "the search no longer finds the crate");
+    for module in ["registry", "signed_document"] {
+        assert_eq!(lines_with("jetstream", module), [""; 0], "pass in what the crate needs as a value");
+    }
+}
+
+#[test]
+fn only_the_mover_changes_replica_counts_and_placement() {
+    let is_allowed =
+        |file: &String| file == "jetstream/src/api.rs" || file.starts_with("jetstream/src/mover/");
+    for request in [
+        "STREAM.UPDATE",
+        "STREAM.PEER.",
+        "STREAM.MOVE",
+        "SERVER.EVACUATE",
+        "send_stream_config",
+        "send_consumer_config",
+    ] {
+        let (allowed, others): (Vec<_>, Vec<_>) =
+            production_files_with(request).into_iter().partition(is_allowed);
+        assert!(!allowed.is_empty(), "the search no longer finds {request}");
+        assert_eq!(others, [""; 0], "instead of {request}, give the mover a goal or call `update_stream`");
     }
 }
 
@@ -335,6 +363,22 @@ fn lines_with(folder: &str, text: &str) -> Vec<String> {
         matches.extend(code.filter(|line| line.contains(text)).map(|line| format!("{file}: {line}")));
     }
     matches
+}
+
+/// Returns the files of the shipped crates that contain `text` outside comments and tests.
+fn production_files_with(text: &str) -> Vec<String> {
+    let mut files = sources();
+    files.retain(|file| {
+        FORBIDDEN_DEPENDENCIES
+            .iter()
+            .any(|(folder, _)| file.strip_prefix(&format!("{folder}/src/")).and_then(module_of).is_some())
+    });
+    files.retain(|file| {
+        let content = read(file);
+        let code = content.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default();
+        code.lines().any(|line| line.contains(text) && !line.trim_start().starts_with("//"))
+    });
+    files
 }
 
 /// Returns the crate names in all dependency sections of a manifest.

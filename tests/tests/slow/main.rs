@@ -13,6 +13,7 @@ mod flood;
 mod hardening;
 mod hetzner_cloud;
 mod morpheus;
+mod mover;
 mod nimsforest;
 mod node_architecture;
 mod platform;

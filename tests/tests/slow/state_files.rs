@@ -44,7 +44,6 @@ const DAMAGE_CASES: &[(&[&str], ExpectedDamagedFileRecovery)] = &[
     (&["state/leave.json"], Tolerated),
     (&["state/store-import.json"], Tolerated),
     (&["state/restart.json"], Tolerated),
-    (&["state/scale-ups.json"], Tolerated),
     (&["state/stream-history.json", "state/backup-history.json"], Tolerated),
     (&["state/events.json"], Tolerated),
     (&["state/log/engine.log"], Tolerated),

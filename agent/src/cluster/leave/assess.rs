@@ -1,11 +1,6 @@
-//! Decides from the stream inventory whether a stream can leave a node, and whether its move is progressing. Pure.
+//! Decides from the stream inventory whether a stream can leave a node. Pure.
 
-use std::mem::{Discriminant, discriminant};
-use std::time::{Duration, Instant};
-
-use forest_core::streams::{DataAvailability, InventoryStream, ReplicaState, ReplicationState};
-
-use crate::nats::evacuation::plan::NextStreamEvacuationAction;
+use forest_core::streams::{InventoryStream, ReplicationState};
 
 /// Returns the replication of `stream` and of each consumer, with the consumer's name.
 fn raft_groups(stream: &InventoryStream) -> impl Iterator<Item = (Option<&str>, &ReplicationState)> {
@@ -14,18 +9,17 @@ fn raft_groups(stream: &InventoryStream) -> impl Iterator<Item = (Option<&str>, 
     std::iter::once((None, &stream.replication)).chain(consumers)
 }
 
-/// Returns the number of replicas of `stream` and its consumers that are assigned to `node`.
-pub(super) fn count_replicas_on(stream: &InventoryStream, node: &str) -> usize {
-    raft_groups(stream)
-        .flat_map(|(_, group)| &group.replicas)
-        .filter(|replica| replica.node_id == node)
-        .count()
+/// Returns whether a replica of `stream` or of a consumer is assigned to `node`.
+pub(super) fn is_on(stream: &InventoryStream, node: &str) -> bool {
+    raft_groups(stream).any(|(_, group)| group.replica_on(node).is_some())
 }
 
-/// Returns whether `stream` has a replica on `node` and no additional one, as it has during a move.
+/// Returns whether `stream` has a replica on `node`, and no move has started.
 pub(super) fn is_at_rest_on(stream: &InventoryStream, node: &str) -> bool {
-    let ReplicationState { replicas, desired_replicas, .. } = &stream.replication;
-    replicas.iter().any(|replica| replica.node_id == node) && Some(replicas.len()) <= *desired_replicas
+    let group = &stream.replication;
+    group.replica_on(node).is_some()
+        && !group.reconfiguring
+        && group.replicas.len() <= group.configured.desired_for_stream()
 }
 
 /// Returns whether a server other than that of `node` runs a replica of `stream`.
@@ -53,71 +47,6 @@ pub(super) fn find_obstacle(stream: &InventoryStream, node: &str) -> Option<Stri
             None => group.leader.is_none().then(|| format!("{subject} has no leader")),
         }
     })
-}
-
-/// The progress of one stream's move. Each measure is bounded, so traffic or a flapping leader cannot hide a stall.
-#[derive(Debug)]
-pub(super) struct StreamMoveProgress {
-    /// The leader's last sequence number when the stream was first seen. Every replica must reach it.
-    start_seq: u64,
-    /// The highest sum of the other replicas' last sequence numbers so far, each counted up to `start_seq`.
-    copied: u64,
-    /// The lowest number of replicas on the leaving node so far.
-    replicas_on_node: usize,
-    /// The kinds of steps that have been accepted.
-    steps: Vec<Discriminant<NextStreamEvacuationAction>>,
-    progressed_at: Instant,
-}
-
-impl StreamMoveProgress {
-    pub(super) fn new(stream: &InventoryStream, node: &str, now: Instant) -> Self {
-        Self {
-            start_seq: stream.contents.unwrap_or_default().last_seq,
-            copied: 0,
-            replicas_on_node: count_replicas_on(stream, node),
-            steps: Vec::new(),
-            progressed_at: now,
-        }
-    }
-
-    /// Records the current state of `stream`, and returns for how long its move off `node` has made no progress.
-    pub(super) fn observe(&mut self, stream: &InventoryStream, node: &str, now: Instant) -> Duration {
-        let others = stream.replication.replicas.iter().filter(|replica| replica.node_id != node);
-        let sequences = others
-            .filter_map(|replica| replica.contents)
-            .map(|contents| contents.last_seq.min(self.start_seq));
-        let copied = sequences.fold(0, u64::saturating_add);
-        let replicas_on_node = count_replicas_on(stream, node);
-        if copied > self.copied || replicas_on_node < self.replicas_on_node {
-            self.progressed_at = now;
-        }
-        self.copied = self.copied.max(copied);
-        self.replicas_on_node = self.replicas_on_node.min(replicas_on_node);
-        now.saturating_duration_since(self.progressed_at)
-    }
-
-    /// Counts the first accepted step of each kind as progress.
-    pub(super) fn note_step(&mut self, step: &NextStreamEvacuationAction, now: Instant) {
-        if !self.steps.contains(&discriminant(step)) {
-            self.steps.push(discriminant(step));
-            self.progressed_at = now;
-        }
-    }
-
-    /// Returns whether every replica on a responding server has the messages from before the move.
-    pub(super) fn is_copied(&self, stream: &InventoryStream) -> bool {
-        stream.replication.replicas.iter().all(|replica| {
-            replica.state != ReplicaState::Stopped
-                && replica.contents.is_none_or(|contents| contents.last_seq >= self.start_seq)
-        })
-    }
-
-    /// Returns whether `stream` and its consumers have leaders again, and the stream's replicas are complete.
-    pub(super) fn has_settled(&self, stream: &InventoryStream) -> bool {
-        let works =
-            |(_, group): (_, &ReplicationState)| group.availability >= DataAvailability::UnderReplicated;
-        raft_groups(stream).all(works) && self.is_copied(stream)
-    }
 }
 
 #[cfg(test)]
@@ -163,19 +92,5 @@ mod tests {
             diverged.replication.replicas[suspect].suspicion = Some(ReplicaSuspicion::MessageCount);
             assert_eq!(find_obstacle(&diverged, leaving).is_some(), is_obstacle, "{suspect} {leaving}");
         }
-    }
-
-    #[test]
-    fn copying_counts_as_progress_but_new_messages_do_not() {
-        let started_at = Instant::now();
-        let mut progress = StreamMoveProgress::new(&stream([Some(9), Some(9), None], &[]), "n1", started_at);
-        let mut observe = |second, last_seqs: [u64; 3]| {
-            let stream = stream(last_seqs.map(Some), &[]);
-            let stall = progress.observe(&stream, "n1", started_at + Duration::from_secs(second));
-            (stall.as_secs(), progress.has_settled(&stream))
-        };
-        assert_eq!(observe(10, [9, 9, 4]), (0, false));
-        assert_eq!(observe(30, [50, 50, 4]), (20, false));
-        assert_eq!(observe(40, [60, 60, 9]), (0, true));
     }
 }

@@ -6,11 +6,9 @@
 //!         └─────────────────────┴───────── timeout or refusals ──► roll back ► failure that names the streams
 //! ```
 //!
-//! Each round reads the stream inventory once, however many streams there are, and [`requests`] then sends what is due
+//! Each round reads the stream inventory once, however many streams there are, and the mover then sends what is due
 //! concurrently. Nothing is changed before the inventory is free of obstacles, no stream is scaled down before the meta
 //! leader has accepted every move, and every wait has a timeout.
-
-mod requests;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -19,27 +17,29 @@ use forest_core::cluster_record::Credentials;
 use forest_core::reason::Reason;
 use forest_core::streams::{InventoryCompleteness, InventoryStream, StreamInventory, format_name_list};
 use forest_core::wait::Poller;
+use forest_jetstream::mover::{
+    MoveStatus, ReplicaCountGoal, ReplicaGoal, ReplicaGoals, ReplicaMover, ReplicaMoverOptions, format_causes,
+};
 
-use super::assess::{self, StreamMoveProgress};
+use super::assess;
 use crate::cluster::leave::request::{LeaveRequestFile, NodeLeaveRequest};
+use crate::cluster::membership::MIN_NODES_WITHOUT_WITNESS;
 use crate::config::AgentSettings;
 use crate::engine::EngineProperties;
 use crate::engine::nimsforest::stream_names::{DECOMPOSER, HUMUS};
 use crate::fault::Fault;
-use crate::nats::client::{CachedNatsClient, NatsClient};
-use crate::nats::error::NatsServerRequestError;
-use crate::nats::monitor::MonitoringClient;
-use crate::nats::quirks::has_evacuation_api;
-use crate::nats::system::{self, MetaGroup};
 use crate::node::{ObservedClusterMember, SystemAccountEndpoint};
 use crate::stream_inventory::StreamInventoryGatherer;
-use requests::{EvacuationRequestSender, StreamRequestState};
+use forest_jetstream::client::{CachedNatsClient, NatsClient};
+use forest_jetstream::error::NatsServerRequestError;
+use forest_jetstream::monitor::MonitoringClient;
+use forest_jetstream::system::{self, MetaGroup};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time after which the evacuation reports its progress, and the reconciler checks the leave again.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(20);
-/// Pause between two rounds. An inventory is reused for this long, so a shorter one would show nothing new.
+/// Pause between two rounds.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Timeout for the engine to be ready for an evacuation, which includes the move of NimsForest to another node.
 const PREREQUISITE_TIMEOUT: Duration = Duration::from_secs(300);
@@ -49,8 +49,8 @@ const FORCED_PREREQUISITE_TIMEOUT: Duration = Duration::from_secs(90);
 const NIMSFOREST_RESTART_TIMEOUT: Duration = Duration::from_secs(180);
 /// Time for which obstacles may delay the first request. It covers several elections.
 const OBSTACLE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Time without progress after which a stream counts as unmovable, or the inventory as unreadable.
-const STALL_TIMEOUT: Duration = Duration::from_secs(120);
+/// Time for which the inventory may be unreadable.
+const INVENTORY_TIMEOUT: Duration = Duration::from_secs(120);
 /// Maximum wait for the local server to delete the replicas that have moved. It may keep one that is not assigned to it.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -68,10 +68,47 @@ pub enum StreamEvacuationProgress {
 /// A stream that the evacuation has not finished with.
 #[derive(Debug)]
 struct PendingStream {
-    progress: StreamMoveProgress,
-    requests: StreamRequestState,
-    /// Whether the leaving node had the only replica.
-    is_single: bool,
+    /// The replica count before the move.
+    original_count: usize,
+    /// Whether the mover has been given the stream.
+    is_started: bool,
+    since: Instant,
+}
+
+/// The facts that hold for all rounds of one run.
+struct EvacuationContext<'a> {
+    settings: &'a AgentSettings,
+    gatherer: &'a StreamInventoryGatherer,
+    /// Number of nodes that remain.
+    remaining: usize,
+}
+
+impl EvacuationContext<'_> {
+    /// Returns whether the node that runs NimsForest moves `stream`, so that the evacuation only waits for it.
+    fn is_self_managed(&self, stream: &InventoryStream) -> bool {
+        EngineProperties::of(self.settings).self_managed_streams.contains(&stream.name.as_str())
+    }
+
+    /// Returns whether `stream` must change before this node can leave, or may have to.
+    fn is_affected(&self, stream: &InventoryStream) -> bool {
+        // The location of an offline stream is unknown.
+        stream.replication.replicas.is_empty()
+            || assess::is_on(stream, self.settings.node.as_str())
+            || (stream.replication.configured.count > self.remaining && !self.is_self_managed(stream))
+    }
+
+    fn goal(&self, stream: &InventoryStream) -> ReplicaGoal {
+        if self.is_self_managed(stream) {
+            return ReplicaGoal::default();
+        }
+        // Without tags, a second replica could land on the witness, and from there on the leaving node again.
+        let is_witness_eligible = !EngineProperties::of(self.settings).has_placement_tags
+            && self.remaining < MIN_NODES_WITHOUT_WITNESS;
+        let limit = if is_witness_eligible { 1 } else { self.remaining };
+        ReplicaGoal::with_count(ReplicaCountGoal::AtMost(limit))
+            .avoiding([self.settings.node.as_str()])
+            .avoiding(self.gatherer.eligible_witnesses())
+    }
 }
 
 /// The state of one attempt to leave. After a restart of the agent, it is derived from the servers again.
@@ -87,8 +124,9 @@ struct EvacuationAttempt {
     pending: BTreeMap<String, PendingStream>,
     /// The streams that cannot be moved, with the reasons.
     unmovable: BTreeMap<String, String>,
-    /// Time of the last accepted `SERVER.EVACUATE` request.
-    server_evacuated_at: Option<Instant>,
+    mover: Option<ReplicaMover>,
+    /// Whether the leave was forced when `mover` was created.
+    is_forced: bool,
     /// Whether the previous round found nothing to do.
     was_idle: bool,
     /// The time at which the inventory first showed no replica on this node.
@@ -133,23 +171,22 @@ impl StreamEvacuator {
         let gatherer =
             self.gatherer.clone().ok_or_else(|| leave_fault("only the daemon can evacuate a node"))?;
         let node = settings.node.as_str();
-        let sender = match self.prepare(settings, observed, remaining).await {
-            Ok(sender) => sender,
-            Err(fault) => {
-                let timeout = if request.force { FORCED_PREREQUISITE_TIMEOUT } else { PREREQUISITE_TIMEOUT };
-                if !self.attempt.has_waited(timeout) {
-                    return Ok(StreamEvacuationProgress::Pending(fault.message));
-                }
-                return Ok(total_failure(
-                    &*gatherer.gather().await,
-                    node,
-                    &format!("timed out {}", fault.message),
-                ));
+        if let Err(fault) = self.check_prerequisites(settings, observed, remaining).await {
+            self.attempt.mover = None;
+            let timeout = if request.force { FORCED_PREREQUISITE_TIMEOUT } else { PREREQUISITE_TIMEOUT };
+            if !self.attempt.has_waited(timeout) {
+                return Ok(StreamEvacuationProgress::Pending(fault.message));
             }
-        };
+            return Ok(total_failure(
+                &*gatherer.gather().await,
+                node,
+                &format!("timed out {}", fault.message),
+            ));
+        }
+        let context = EvacuationContext { settings, gatherer: &gatherer, remaining: remaining.len() };
         let poller = Poller::new(APPLY_TIMEOUT, POLL_INTERVAL);
         loop {
-            let inventory = gatherer.gather().await;
+            let inventory = gatherer.gather_with_witness().await;
             let is_readable = inventory.completeness != InventoryCompleteness::Unknown
                 && inventory.unread_nodes.iter().all(|unread| unread.node_id != node);
             let progress = if remaining.is_empty() && is_readable && inventory.streams.is_empty() {
@@ -158,11 +195,11 @@ impl StreamEvacuator {
                 total_failure(&inventory, node, "this is the last node")
             } else if is_readable {
                 self.attempt.waiting_since = None;
-                self.attempt.advance(&sender, &inventory, file, request).await?
+                self.attempt.advance(&context, &inventory, file, request).await?
             } else {
                 let cause =
                     format!("the streams cannot be read: {}", inventory.describe_gaps().unwrap_or_default());
-                if self.attempt.has_waited(STALL_TIMEOUT) {
+                if self.attempt.has_waited(INVENTORY_TIMEOUT) {
                     total_failure(&inventory, node, &cause)
                 } else {
                     StreamEvacuationProgress::Pending(cause)
@@ -170,28 +207,24 @@ impl StreamEvacuator {
             };
             match progress {
                 StreamEvacuationProgress::Pending(_) if poller.pause().await => {}
-                StreamEvacuationProgress::Failed { mut message, lost } => {
-                    sender.roll_back(&mut request.pinned).await;
-                    if !request.pinned.is_empty() {
-                        let streams = format_list(request.pinned.keys().cloned());
-                        message = format!(
-                            "{message}; the replica counts of these streams or their consumers are still raised: {streams}"
-                        );
+                StreamEvacuationProgress::Pending(_) => return Ok(progress),
+                StreamEvacuationProgress::Complete | StreamEvacuationProgress::Failed { .. } => {
+                    if let Some(mut mover) = self.attempt.mover.take() {
+                        mover.roll_back().await;
                     }
-                    return Ok(StreamEvacuationProgress::Failed { message, lost });
+                    return Ok(progress);
                 }
-                progress => return Ok(progress),
             }
         }
     }
 
-    /// Connects to the servers and chooses the kind of requests. The message of the fault says what to wait for.
-    async fn prepare<'a>(
+    /// Checks that the engine is ready for an evacuation. The message of the fault says what to wait for.
+    async fn check_prerequisites(
         &mut self,
-        settings: &'a AgentSettings,
-        observed: &'a ObservedClusterMember,
-        remaining: &'a BTreeSet<String>,
-    ) -> Result<EvacuationRequestSender<'a>, Fault> {
+        settings: &AgentSettings,
+        observed: &ObservedClusterMember,
+        remaining: &BTreeSet<String>,
+    ) -> Result<(), Fault> {
         let engine = EngineProperties::of(settings);
         if observed.engine.pid().is_none() {
             return Err(leave_fault("waiting for the engine to start"));
@@ -205,18 +238,9 @@ impl StreamEvacuator {
         }
         let unreachable =
             |err: NatsServerRequestError| leave_fault(format!("waiting for the servers ({err})"));
-        let nats = NatsClient::connect(settings.listen.client, CONNECT_TIMEOUT).await.map_err(unreachable)?;
-        let mut sender = EvacuationRequestSender {
-            settings,
-            observed,
-            remaining,
-            nats,
-            system: None,
-            has_evacuation_api: false,
-        };
-        // Without tags, the meta leader could move a replica to the witness or back to this node.
+        NatsClient::connect(settings.listen.client, CONNECT_TIMEOUT).await.map_err(unreachable)?;
         if !engine.has_placement_tags {
-            return Ok(sender);
+            return Ok(());
         }
         let system = self.system_client(settings, observed).await?;
         let local = system::fetch_server_info(&system, settings.node.as_str(), REQUEST_TIMEOUT)
@@ -225,23 +249,13 @@ impl StreamEvacuator {
         if !local.tags.is_empty() {
             return Err(leave_fault("waiting for the engine to drop its placement tag"));
         }
-        let group = observed
+        observed
             .cluster
             .view
             .meta_group
             .as_ref()
-            .ok_or_else(|| leave_fault("waiting for a meta leader"))?;
-        sender.has_evacuation_api = true;
-        for member in &group.members {
-            match system::fetch_server_info(&system, &member.name, REQUEST_TIMEOUT).await {
-                Ok(info) => sender.has_evacuation_api &= info.ver.parse().is_ok_and(has_evacuation_api),
-                Err(err) if member.current => return Err(unreachable(err)),
-                // The version of a dead server does not matter.
-                Err(_) => {}
-            }
-        }
-        sender.system = Some(system);
-        Ok(sender)
+            .map(drop)
+            .ok_or_else(|| leave_fault("waiting for a meta leader"))
     }
 
     /// Drops the cached NATS connection if its credentials are outdated. See
@@ -314,24 +328,24 @@ impl EvacuationAttempt {
     /// Performs one round on a readable `inventory`.
     async fn advance(
         &mut self,
-        sender: &EvacuationRequestSender<'_>,
+        context: &EvacuationContext<'_>,
         inventory: &StreamInventory,
         file: &LeaveRequestFile,
         request: &mut NodeLeaveRequest,
     ) -> Result<StreamEvacuationProgress, Fault> {
-        let node = sender.settings.node.as_str();
-        if self.awaits_nimsforest(sender, inventory).await {
+        let node = context.settings.node.as_str();
+        if self.awaits_nimsforest(context, inventory).await {
             return Ok(StreamEvacuationProgress::Pending(
                 "waiting for NimsForest to run without this node".to_owned(),
             ));
         }
-        if let Some(progress) = self.check_obstacles(sender, inventory, request.force) {
+        if let Some(progress) = self.check_obstacles(context, inventory, request.force) {
             return Ok(progress);
         }
         let saved = request.clone();
-        self.update_pending(sender, inventory, request);
-        if request.force || self.unmovable.is_empty() {
-            sender.send_due_requests(self, inventory, file, request).await?;
+        let goals = self.update_pending(context, inventory, request);
+        if let Err(err) = self.move_streams(context, inventory, &goals, request).await {
+            return Ok(StreamEvacuationProgress::Pending(format!("waiting for the servers ({err})")));
         }
         if *request != saved {
             file.save(request)?;
@@ -342,7 +356,7 @@ impl EvacuationAttempt {
         // A stream that was created just before the tag was dropped may not have been listed yet, so look twice.
         let was_idle = std::mem::replace(&mut self.was_idle, self.pending.is_empty());
         Ok(match (self.pending.is_empty(), was_idle) {
-            (true, true) if self.awaits_release(sender.settings).await => StreamEvacuationProgress::Pending(
+            (true, true) if self.awaits_release(context.settings).await => StreamEvacuationProgress::Pending(
                 "waiting for the server to delete the replicas that have moved".to_owned(),
             ),
             (true, true) => StreamEvacuationProgress::Complete,
@@ -360,7 +374,7 @@ impl EvacuationAttempt {
     /// server's agent moves such state away first, possibly to this node, so the evacuation must come afterwards.
     async fn awaits_nimsforest(
         &mut self,
-        sender: &EvacuationRequestSender<'_>,
+        context: &EvacuationContext<'_>,
         inventory: &StreamInventory,
     ) -> bool {
         if self.checking_since.is_some()
@@ -380,12 +394,16 @@ impl EvacuationAttempt {
         if !inventory.streams.iter().any(may_have_memory_state) {
             return false;
         }
-        if inventory.streams.iter().any(|stream| sender.is_self_managed(stream) && sender.is_affected(stream))
+        if inventory
+            .streams
+            .iter()
+            .any(|stream| context.is_self_managed(stream) && context.is_affected(stream))
         {
             return true;
         }
         // NimsForest's streams lose replicas only while it is stopped, so a subscriber now belongs to its next run.
-        !sender.nats.fetch_info(HUMUS, Some(DECOMPOSER)).await.is_ok_and(|info| info["push_bound"] == true)
+        let Ok(nats) = context.gatherer.connect().await else { return true };
+        !nats.consumer_info(HUMUS, DECOMPOSER).await.is_ok_and(|info| info.push_bound)
     }
 
     /// Returns whether the local server still has replicas that the meta group may not have reassigned yet.
@@ -403,18 +421,18 @@ impl EvacuationAttempt {
     /// Returns the progress to report if obstacles still prevent the first request.
     fn check_obstacles(
         &mut self,
-        sender: &EvacuationRequestSender<'_>,
+        context: &EvacuationContext<'_>,
         inventory: &StreamInventory,
         force: bool,
     ) -> Option<StreamEvacuationProgress> {
         if self.has_passed_check {
             return None;
         }
-        let node = sender.settings.node.as_str();
+        let node = context.settings.node.as_str();
         let affected = inventory
             .streams
             .iter()
-            .filter(|stream| sender.is_affected(stream) && !sender.is_self_managed(stream));
+            .filter(|stream| context.is_affected(stream) && !context.is_self_managed(stream));
         let mut obstacles: BTreeMap<_, _> = affected
             .filter_map(|stream| Some((stream.name.clone(), assess::find_obstacle(stream, node)?)))
             .collect();
@@ -437,42 +455,90 @@ impl EvacuationAttempt {
         None
     }
 
-    /// Adds the streams that need work, and removes those that are finished, deleted or unmovable.
+    /// Adds the streams that need work, and returns the goals of those whose turn has come.
     fn update_pending(
         &mut self,
-        sender: &EvacuationRequestSender<'_>,
+        context: &EvacuationContext<'_>,
         inventory: &StreamInventory,
         request: &mut NodeLeaveRequest,
-    ) {
-        let node = sender.settings.node.as_str();
-        let now = Instant::now();
+    ) -> ReplicaGoals {
+        let node = context.settings.node.as_str();
+        let is_movable = |stream: &&InventoryStream| !self.unmovable.contains_key(&stream.name);
+        let streams: Vec<_> = inventory.streams.iter().filter(is_movable).collect();
+        let fits = |stream: &InventoryStream| stream.replication.configured.count <= context.remaining;
+        // Streams that are too wide wait for this, so that a refused move leaves them as they were.
+        let have_moves_started = !streams.iter().any(|stream| {
+            fits(stream) && !context.is_self_managed(stream) && assess::is_at_rest_on(stream, node)
+        });
         let mut previous = std::mem::take(&mut self.pending);
-        request.pinned.retain(|name, _| inventory.stream(name).is_some());
-        for stream in &inventory.streams {
-            let needs_requests = sender.is_affected(stream) || request.pinned.contains_key(&stream.name);
+        let mut goals = ReplicaGoals::new();
+        for stream in streams {
+            let configured = stream.replication.configured;
+            let is_self_managed = context.is_self_managed(stream);
             let mut pending = match previous.remove(&stream.name) {
                 Some(pending) => pending,
-                None if needs_requests && !self.unmovable.contains_key(&stream.name) => PendingStream {
-                    progress: StreamMoveProgress::new(stream, node, now),
-                    requests: StreamRequestState::default(),
-                    is_single: stream.replication.desired_replicas == Some(1)
-                        && !sender.is_self_managed(stream),
+                None if context.is_affected(stream) => PendingStream {
+                    original_count: configured.count.min(configured.desired_for_stream()),
+                    is_started: false,
+                    since: Instant::now(),
                 },
                 None => continue,
             };
-            let stalled_for = pending.progress.observe(stream, node, now);
-            if !needs_requests && pending.progress.has_settled(stream) {
-                if pending.is_single {
-                    push_unique(&mut request.moved, &stream.name);
+            if !is_self_managed && (1..pending.original_count).contains(&configured.count) {
+                insert_sorted(&mut request.scaled_down, &stream.name);
+            }
+            pending.is_started = match is_self_managed {
+                true => !context.is_affected(stream),
+                false => pending.is_started || fits(stream) || have_moves_started,
+            };
+            if pending.is_started {
+                goals.insert(stream.name.clone(), context.goal(stream));
+            } else if is_self_managed && pending.since.elapsed() >= PREREQUISITE_TIMEOUT {
+                let cause = "the node that runs NimsForest has not moved it".to_owned();
+                self.unmovable.insert(stream.name.clone(), cause);
+                continue;
+            }
+            self.pending.insert(stream.name.clone(), pending);
+        }
+        goals
+    }
+
+    /// Performs a round of the mover, and takes the streams that are finished or unmovable off the pending ones.
+    async fn move_streams(
+        &mut self,
+        context: &EvacuationContext<'_>,
+        inventory: &StreamInventory,
+        goals: &ReplicaGoals,
+        request: &mut NodeLeaveRequest,
+    ) -> Result<(), NatsServerRequestError> {
+        let node = context.settings.node.as_str();
+        if std::mem::replace(&mut self.is_forced, request.force) != request.force {
+            self.mover = None;
+        }
+        let options = ReplicaMoverOptions {
+            leaving_server: Some(node.to_owned()),
+            force: request.force,
+            ..Default::default()
+        };
+        let mover = context.gatherer.ensure_mover(&mut self.mover, options).await?;
+        for (name, status) in mover.advance(inventory, goals).await {
+            let Some(stream) = inventory.stream(&name) else { continue };
+            match status {
+                MoveStatus::Pending(_) => {}
+                MoveStatus::Reached => {
+                    let was_single =
+                        self.pending.remove(&name).is_some_and(|pending| pending.original_count == 1);
+                    if was_single && !context.is_self_managed(stream) {
+                        insert_sorted(&mut request.moved, &name);
+                    }
                 }
-            } else if pending.requests.is_refused() || stalled_for >= STALL_TIMEOUT {
-                let cause = assess::find_obstacle(stream, node).or(pending.requests.last_error);
-                let stall = || format!("its move made no progress for {} s", STALL_TIMEOUT.as_secs());
-                self.unmovable.insert(stream.name.clone(), cause.unwrap_or_else(stall));
-            } else {
-                self.pending.insert(stream.name.clone(), pending);
+                MoveStatus::Failed(cause) => {
+                    self.pending.remove(&name);
+                    self.unmovable.insert(name, assess::find_obstacle(stream, node).unwrap_or(cause));
+                }
             }
         }
+        Ok(())
     }
 }
 
@@ -501,17 +567,13 @@ fn total_failure(inventory: &StreamInventory, node: &str, cause: &str) -> Stream
     StreamEvacuationProgress::Failed { message, lost }
 }
 
-fn format_causes(causes: &BTreeMap<String, String>) -> String {
-    format_list(causes.iter().map(|(stream, cause)| format!("{stream} ({cause})")))
-}
-
 fn format_list(items: impl Iterator<Item = String>) -> String {
     format_name_list(&items.collect::<Vec<_>>())
 }
 
-fn push_unique(list: &mut Vec<String>, name: &str) {
-    if !list.iter().any(|existing| existing == name) {
-        list.push(name.to_owned());
+fn insert_sorted(list: &mut Vec<String>, name: &String) {
+    if let Err(index) = list.binary_search(name) {
+        list.insert(index, name.clone());
     }
 }
 

@@ -3,7 +3,7 @@
 //! ```text
 //!   request (state_dir) ──► plan: pure decisions ────► step `leave` ──► record (under the lease), servers
 //!                             ▲                               │
-//!                             └── meta group, record,         └── evacuate: plans and sends stream requests
+//!                             └── meta group, record,         └── evacuate: sets the mover's goals
 //!                                 registry
 //!
 //!   leaving node:   requested ► `moving` recorded ► witness moved ► replicas evacuated and current ► leadership

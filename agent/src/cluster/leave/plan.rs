@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use forest_core::cluster_record::{LeavingNode, NodeLeaveStage, SharedClusterRecord};
 
 use crate::cluster::membership::{MIN_NODES_WITHOUT_WITNESS, remaining_nodes};
-use crate::nats::system::MetaGroup;
+use forest_jetstream::system::MetaGroup;
 
 /// Inputs for planning the next action when a node leaves the forest.
 #[derive(Debug, Clone, Copy)]

@@ -3,14 +3,12 @@
 //! The daemon writes it before it acknowledges `forest-agent leave`, so the request survives the exit of either
 //! process. The `leave` step records its progress there.
 
-use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 
 use forest_core::reason::ReceivedReasonCode;
 use serde::{Deserialize, Serialize};
 
 use crate::fault::Fault;
-use crate::nats::evacuation::plan::OriginalReplicaCounts;
 use crate::state_file::{AgentStateFile, AgentStateFileContents, StateFileKind};
 
 /// The status of an operator's request that this node leave the forest.
@@ -42,8 +40,6 @@ pub struct NodeLeaveRequest {
     pub reason: Option<ReceivedReasonCode>,
     /// Description of what the node's leave is currently doing, or of its result.
     pub message: String,
-    /// Streams that are temporarily reconfigured for a move, by name.
-    pub pinned: BTreeMap<String, OriginalReplicaCounts>,
     /// Streams whose only replica was moved off the leaving node.
     pub moved: Vec<String>,
     /// Streams that were scaled down because too few nodes remain.
@@ -75,10 +71,6 @@ impl LeaveRequestFile {
         let _guard = UPDATE_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
         let mut request = match self.read() {
             Some(request) if request.state == NodeLeaveStatus::Requested => request,
-            // The new request undoes the temporary changes that a refused one could not.
-            Some(request) if request.state == NodeLeaveStatus::Refused => {
-                NodeLeaveRequest { pinned: request.pinned, ..self.new_request(force) }
-            }
             _ => self.new_request(force),
         };
         request.force |= force;
@@ -105,7 +97,6 @@ impl LeaveRequestFile {
             state: NodeLeaveStatus::Requested,
             reason: None,
             message: String::new(),
-            pinned: BTreeMap::new(),
             moved: Vec::new(),
             scaled_down: Vec::new(),
             lost: Vec::new(),

@@ -12,7 +12,7 @@ use jiff::Timestamp;
 use proptest::prelude::*;
 
 use super::*;
-use crate::nats::system::MetaGroupMember;
+use forest_jetstream::system::MetaGroupMember;
 
 /// One server and its store. `group` numbers the meta group that the store belongs to.
 #[derive(Debug, Clone, Copy, Default)]

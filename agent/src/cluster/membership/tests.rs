@@ -4,7 +4,7 @@ use jiff::Timestamp;
 use proptest::prelude::*;
 
 use super::*;
-use crate::nats::system::MetaGroupMember;
+use forest_jetstream::system::MetaGroupMember;
 
 /// Returns the cluster record of a forest bootstrapped by `n1`, with the witness assigned to `witness_host`.
 pub(super) fn record(witness_host: Option<&str>) -> SharedClusterRecord {

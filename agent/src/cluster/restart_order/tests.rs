@@ -3,7 +3,7 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::nats::system::MetaGroupMember;
+use forest_jetstream::system::MetaGroupMember;
 
 /// Downtime of a restarting engine, in model steps.
 const RESTART_DOWNTIME_STEPS: u64 = 3;

@@ -7,90 +7,74 @@ use std::path::Path;
 use std::sync::Arc;
 
 use forest_core::health::HealthCheckName;
+use forest_core::nats_monitor::StreamInfo;
 use forest_core::reason::Reason;
 use forest_core::streams::{DataEffectKind, PlannedDataEffect, ServerOperation, format_count};
 use forest_core::version::NatsVersion;
+use forest_jetstream::snapshot::StreamBackupRecord;
+use forest_jetstream::snapshot::restore::{RestoreAdjustment, RestoreTarget, plan_restores};
 
-use super::survey::{LoadedStream, survey_streams};
+use super::survey::{LoadedStream, capture_streams};
 use super::{ImportStoreCommand, REQUEST_TIMEOUT};
-use crate::backup::data::restore::adjustments::{
-    DEFAULT_MAX_PAYLOAD_BYTES, RestoreAdjustment, RestoreTarget, plan_restores,
-};
-use crate::backup::data::temp_server::TempNatsServer;
+use crate::backup::temp_server::TempNatsServer;
 use crate::commands::data_guard::NodeDataGuard;
 use crate::commands::output::print_diagnostic;
 use crate::commands::{AgentCliCommandError, call_daemon};
 use crate::config::AgentSettings;
 use crate::control::ControlRequest;
 use crate::engine::configured_engine;
+use crate::engine::store::free_space;
 use crate::engine::store::options::JetStreamStoreOptions;
-use crate::engine::store::{JetStreamStoreContentKind, free_space};
 use crate::engine::version::BinaryVersionCache;
 use crate::engine::{store, store::format};
 use crate::engine_dir::EngineOwnedDir;
 use crate::fault::Fault;
-use crate::nats::client::NatsClient;
-use crate::nats::monitor::dial_address;
-use crate::nats::quirks::restarts_sourcing_after_restore;
-use crate::store_import::journal::{
-    SNAPSHOT_DIR_NAME, StoreImportJournal, StoreImportStage, StreamBeingImported,
-};
+use crate::store_import::manifest::{SNAPSHOT_DIR_NAME, StoreImportManifest};
 use crate::store_import::preflight::{
     IMPORTABLE_ACCOUNT, StoreImportBlocker, StoreImportPreflightFacts, select_streams,
 };
-use crate::store_import::snapshot;
 use crate::store_import::store_copy::{IsolatedStream, isolate_streams};
 use crate::store_import::temp_server::{self, COPY_DIR_NAME};
+use forest_jetstream::client::NatsClient;
+use forest_jetstream::monitor::dial_address;
+use forest_jetstream::quirks::restarts_sourcing_after_restore;
 
 impl ImportStoreCommand<'_> {
-    pub(super) async fn export_store(&self) -> Result<StoreImportJournal, AgentCliCommandError> {
-        let node_names = self.check_preconditions().await?;
-        let mut journal = self.journal_file.new_journal(self.excluded.iter().cloned().collect());
-        self.journal_file.write(&journal)?;
-        let approved_streams = async {
-            let streams = self.snapshot_streams(node_names).await?;
-            self.plan_import(&streams).await.approve(self.safety).map(|()| streams)
+    pub(super) async fn export_store(&self) -> Result<StoreImportManifest, AgentCliCommandError> {
+        let mut manifest = self.manifest_file.new_manifest(self.excluded.clone());
+        let target = self.describe_target().await?;
+        let approved_snapshots = async {
+            let snapshots = self.snapshot_streams().await?;
+            self.plan_import(&snapshots, &target).await.approve(self.safety).map(|()| snapshots)
         };
-        match approved_streams.await {
-            Ok(streams) => journal.streams = streams,
-            Err(failure) => {
-                self.delete_snapshots();
-                let _ = self.journal_file.remove();
-                return Err(failure);
-            }
-        }
-        let dir = &self.settings.engine.data_dir;
-        journal.old_store_path = store::unused_path(dir, "standalone");
-        journal.stage = StoreImportStage::Moving;
-        self.journal_file.write(&journal)?;
-        store::move_to(dir, &journal.old_store_path)?;
-        Ok(journal)
+        manifest.snapshots = approved_snapshots.await.inspect_err(|_| self.delete_snapshots())?;
+        self.sync_data_dir()?;
+        self.manifest_file.write(&manifest)?;
+        store::move_to(&self.settings.engine.data_dir, &manifest.old_store_path)?;
+        print_diagnostic(&format!(
+            "moved the old store to {}; the node now joins the forest with an empty store",
+            manifest.old_store_path.display()
+        ));
+        Ok(manifest)
     }
 
     /// Returns the plan of a dry run. It takes the snapshots like an import, because that runs every check, and then
     /// deletes them.
     pub(super) async fn plan_dry_run(&self) -> Result<NodeDataGuard, AgentCliCommandError> {
-        let is_standalone =
-            store::classify(&self.settings.engine.data_dir)? == JetStreamStoreContentKind::Standalone;
-        let streams = match self.journal_file.read()? {
-            // An interrupted import still needs its snapshots.
-            Some(journal)
-                if matches!(journal.stage, StoreImportStage::Moving | StoreImportStage::Restoring) =>
-            {
-                journal.streams
-            }
-            _ if is_standalone => {
-                let streams = self.snapshot_streams(self.check_preconditions().await?).await;
-                self.delete_snapshots();
-                streams?
-            }
-            _ => Vec::new(),
+        let manifest = self.manifest_file.read()?;
+        let target = self.describe_target().await?;
+        let snapshots = if self.needs_export(manifest.as_ref())? {
+            let snapshots = self.snapshot_streams().await;
+            self.delete_snapshots();
+            snapshots?
+        } else {
+            manifest.map(|manifest| manifest.selected_snapshots()).unwrap_or_default()
         };
-        Ok(self.plan_import(&streams).await)
+        Ok(self.plan_import(&snapshots, &target).await)
     }
 
-    /// Plans the import of `streams`.
-    async fn plan_import(&self, streams: &[StreamBeingImported]) -> NodeDataGuard {
+    /// Plans the import of `snapshots`, as far as that is possible before the node has joined its forest.
+    async fn plan_import(&self, snapshots: &[StreamBackupRecord], target: &RestoreTarget) -> NodeDataGuard {
         let effect = |kind, stream: &String, detail| PlannedDataEffect {
             kind,
             stream: stream.clone(),
@@ -98,8 +82,9 @@ impl ImportStoreCommand<'_> {
             detail,
         };
         let mut effects = Vec::new();
-        for stream in streams {
-            let messages = format_count(stream.range.messages, "message");
+        let records = snapshots.iter().map(|record| (record.name.clone(), record.clone())).collect();
+        for stream in plan_restores(&records, target) {
+            let messages = format_count(records[&stream.name].contents.messages, "message");
             effects.push(effect(DataEffectKind::Moved, &stream.name, format!("is imported with {messages}")));
             for adjustment in &stream.adjustments {
                 let change = adjustment.describe_config_change();
@@ -118,13 +103,23 @@ impl ImportStoreCommand<'_> {
         NodeDataGuard::check(self.settings, &ServerOperation::Import { effects }).await
     }
 
-    /// Checks that the store can be exported now, and returns the names of the forest's nodes.
-    async fn check_preconditions(&self) -> Result<Vec<String>, AgentCliCommandError> {
+    /// Describes the forest as this node knows it without a running engine.
+    async fn describe_target(&self) -> Result<RestoreTarget, AgentCliCommandError> {
         // The daemon must be running, because it starts the engine afterwards.
         let report = call_daemon(self.settings, ControlRequest::REPORT).await?.into_report()?;
-        self.check_store_unused().await?;
         let peers = report.checks[HealthCheckName::PeersReachable].peers.iter().flatten();
-        Ok(peers.map(|peer| peer.node_id.clone()).chain([self.settings.node.to_string()]).collect())
+        let version = check_engine_can_read_store(self.settings)?;
+        Ok(RestoreTarget {
+            cluster_name: self.settings.forest.to_string(),
+            node_names: peers
+                .map(|peer| peer.node_id.clone())
+                .chain([self.settings.node.to_string()])
+                .collect(),
+            restarts_sourcing: version.is_none_or(restarts_sourcing_after_restore),
+            // The restore warns about large messages once it knows the limit.
+            max_payload_bytes: u64::MAX,
+            common_tags: Vec::new(),
+        })
     }
 
     /// Fails if a server is still running on the JetStream store to be imported, because it would keep writing to it.
@@ -139,12 +134,12 @@ impl ImportStoreCommand<'_> {
         };
         let mut message =
             format!("cannot import the store: {conflict}, and its further writes would be lost");
-        let listing = match &nats {
-            Some(nats) => snapshot::list_streams(nats).await.unwrap_or_default(),
+        let listing: Vec<StreamInfo> = match &nats {
+            Some(nats) => nats.fetch_all_pages("STREAM.LIST").await.unwrap_or_default(),
             None => Vec::new(),
         };
-        let in_memory = listing.iter().map(snapshot::reported_stream).filter(|info| info.in_memory);
-        let in_memory: Vec<String> = in_memory.map(|info| info.name).collect();
+        let in_memory = listing.into_iter().filter(|info| info.config.storage == "memory");
+        let in_memory: Vec<String> = in_memory.map(|info| info.config.name).collect();
         if !in_memory.is_empty() {
             message.push_str(&format!(
                 "; stopping that server discards these memory streams: {}",
@@ -156,13 +151,10 @@ impl ImportStoreCommand<'_> {
         Err(Fault::new(Reason::StoreImportRefused, message).with_remedy(remedy).into())
     }
 
-    /// Takes the snapshots, and returns the streams in the order in which to restore them onto the nodes `node_names`.
-    async fn snapshot_streams(
-        &self,
-        node_names: Vec<String>,
-    ) -> Result<Vec<StreamBeingImported>, AgentCliCommandError> {
+    /// Takes the snapshots, and returns their descriptions.
+    async fn snapshot_streams(&self) -> Result<Vec<StreamBackupRecord>, AgentCliCommandError> {
+        self.check_store_unused().await?;
         let data_dir = &self.settings.engine.data_dir;
-        let version = check_engine_can_read_store(self.settings)?;
         // Remove any snapshots left by a killed run.
         self.delete_snapshots();
         // The free space must hold the copy and the snapshots, and later the snapshots and the restored streams.
@@ -180,39 +172,17 @@ impl ImportStoreCommand<'_> {
         let mut streams = list_loaded_streams(&server, isolated).await?;
         let survey = StoreImportPreflightFacts {
             on_disk,
-            reported: streams.values().map(|stream| snapshot::reported_stream(&stream.info)).collect(),
+            reported: streams.values().map(|stream| (&stream.info).into()).collect(),
             dropped_messages: count_dropped_messages(&server, &streams),
             free_bytes,
             limit_bytes: JetStreamStoreOptions::configured(self.settings)?.max_file,
         };
         let names = self.select_streams(&survey)?;
         streams.retain(|name, _| names.contains(name));
-        let mut snapshots = BTreeMap::new();
-        for (index, (name, stream)) in streams.iter().enumerate() {
-            let mebibytes = snapshot::reported_stream(&stream.info).bytes.div_ceil(1 << 20);
-            print_diagnostic(&format!("taking a snapshot of stream {name}: {mebibytes} MiB"));
-            let nats = server.connect(&stream.location.account).await?;
-            let file = format!("{index}.snapshot");
-            snapshots.insert(name, snapshot::snapshot_stream(&nats, &stream.info, &dir, &file).await?);
-        }
-        dir.sync().map_err(|err| {
-            Fault::new(Reason::DataDir, format!("failed to sync {}: {err}", dir.untrusted_path().display()))
-        })?;
-        let facts = survey_streams(server, &streams).await?;
+        let records = capture_streams(server, &streams, &dir).await?;
         // Free the space for the restored streams. Anything left is deleted with the snapshots.
         let _ = dir.remove(COPY_DIR_NAME);
-        let target = RestoreTarget {
-            cluster_name: self.settings.forest.to_string(),
-            node_names,
-            restarts_sourcing: version.is_none_or(restarts_sourcing_after_restore),
-            max_payload_bytes: DEFAULT_MAX_PAYLOAD_BYTES,
-            common_tags: Vec::new(),
-        };
-        let planned = plan_restores(&facts, &target).into_iter().filter_map(|plan| {
-            let stream = snapshots.remove(&plan.name)?;
-            Some(StreamBeingImported { adjustments: plan.adjustments, ..stream })
-        });
-        Ok(planned.collect())
+        Ok(records)
     }
 
     /// Returns the names of the streams to import.
@@ -268,7 +238,7 @@ async fn list_loaded_streams(
     let mut loaded = BTreeMap::new();
     for (name, location) in isolated {
         let nats = server.connect(&location.account).await?;
-        let listing = snapshot::list_streams(&nats).await;
+        let listing = nats.fetch_all_pages("STREAM.LIST").await;
         if let Some(info) = listing.map_err(|err| Fault::new(Reason::EngineStore, err.to_string()))?.pop() {
             loaded.insert(name, LoadedStream { location, info });
         }
@@ -285,7 +255,7 @@ fn count_dropped_messages(
     let at_risk = streams.iter().filter(|(_, stream)| stream.location.is_sourced_interest_stream);
     let dropped = at_risk.filter_map(|(name, stream)| {
         let stored = server.stored_message_count(&stream.location.account)?;
-        let count = stored.saturating_sub(stream.info["state"]["messages"].as_u64()?);
+        let count = stored.saturating_sub(stream.info.state.messages);
         (count > 0).then(|| (name.clone(), count))
     });
     dropped.collect()

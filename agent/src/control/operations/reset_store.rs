@@ -15,7 +15,7 @@ use crate::cluster::store_identity::NodeStoreIdentityChecker;
 use crate::config::AgentSettings;
 use crate::control::protocol::ControlReply;
 use crate::fault::{Fault, format_chain};
-use crate::nats::monitor::MonitoringClient;
+use forest_jetstream::monitor::MonitoringClient;
 
 /// Timeout of a request to the engine.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);

@@ -11,10 +11,10 @@ use tokio::time::Instant;
 use super::ControlOperation;
 use super::promote::is_nimsforest_active;
 use crate::config::AgentSettings;
-use crate::nats::client::NatsClient;
 use crate::nimsforest::lease::stream::{LeaderLeaseStreamClient, NimsforestSwitchoverRequest};
 use crate::nimsforest::streams::{self, HOLDER_MANAGED_STREAMS, NimsforestStreamAndConsumerState};
 use crate::node::NIMSFOREST_DRAIN_TIMEOUT;
+use forest_jetstream::client::NatsClient;
 
 /// Interval between queries of the successor's health, which this node's snapshot does not show.
 const SUCCESSOR_POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -115,7 +115,7 @@ fn select_successor(stream_state: &NimsforestStreamAndConsumerState, local_node:
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::nats::evacuation::StreamStatus;
+    use crate::nimsforest::stream_status::StreamStatus;
 
     #[test]
     fn app_switchover_picks_the_first_node_with_current_replicas_of_all_streams() {

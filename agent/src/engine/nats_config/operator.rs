@@ -5,7 +5,7 @@ use serde_json::Value;
 
 use super::{NatsConfigTextBuilder, NatsServerConfigInputs, NatsServerRole, protocols};
 use crate::engine::server_options::NodeServerOptions;
-use crate::nats::jetstream::node_tag;
+use forest_jetstream::api::node_tag;
 
 /// Writes the operator's top-level options for the server of `inputs`, and makes `text` add the others to their blocks.
 ///
@@ -22,15 +22,11 @@ pub(super) fn add_options(
         NatsServerRole::Admin => return,
     };
     let mut options = node.options.for_server(server);
-    let configured_payload = options.number("max_payload");
     match inputs.role {
-        NatsServerRole::Engine { accepts_streams, max_payload, .. } => {
+        NatsServerRole::Engine { accepts_streams, .. } => {
             if let Some(mut tags) = options.get("server_tags").and_then(Value::as_array).cloned() {
                 tags.extend(accepts_streams.then(|| Value::from(node_tag(inputs.name))));
                 options.set("server_tags", tags);
-            }
-            if let Some((configured, required)) = configured_payload.zip(max_payload) {
-                options.set("max_payload", configured.max(required));
             }
         }
         NatsServerRole::Ingress { limits, .. } => {

@@ -9,7 +9,7 @@ use forest_core::spec::ClientProtocol;
 
 use super::{NatsClusterConfig, NatsConfigTextBuilder, quote, render_certificate, render_permissions};
 use crate::engine::certificate::TlsFiles;
-use crate::nats::mqtt;
+use forest_jetstream::mqtt;
 
 /// The parts of the JetStream API that a client of the forest's account uses.
 const JETSTREAM_API_SUBJECTS: [&str; 4] = ["INFO", "STREAM.>", "CONSUMER.>", "DIRECT.>"];

@@ -47,7 +47,6 @@ fn engine_role() -> NatsServerRole<'static> {
         monitor: "[::]:8222".parse().unwrap(),
         accepts_streams: true,
         has_client_gate: false,
-        max_payload: None,
     }
 }
 
@@ -219,7 +218,6 @@ fn nats_config_includes_the_client_blocking_file_only_when_enabled() {
             monitor: "[::]:8222".parse().unwrap(),
             accepts_streams: true,
             has_client_gate,
-            max_payload: None,
         };
         render(Path::new("/x"), role, &[])
     };

@@ -12,7 +12,7 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use crate::engine::ports;
-use crate::nats::monitor::dial_address;
+use forest_jetstream::monitor::dial_address;
 
 /// Read limit in bytes, far more than an `INFO` line needs.
 const MAX_INFO_BYTES: u64 = 64 << 10;

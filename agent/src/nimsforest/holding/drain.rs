@@ -11,9 +11,9 @@ use jiff::{SignedDuration, Timestamp};
 use serde_json::{Value, json};
 
 use super::request;
-use crate::nats::client::NatsClient;
-use crate::nats::error::NatsServerRequestError;
 use crate::nimsforest::streams::{self, HUMUS, RIVER};
+use forest_jetstream::client::NatsClient;
+use forest_jetstream::error::NatsServerRequestError;
 
 pub(super) const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
 /// Number of consecutive unchanged samples after which NimsForest is idle, which takes at least a second. Counting

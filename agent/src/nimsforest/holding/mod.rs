@@ -20,15 +20,16 @@ mod transfer;
 use std::time::Duration;
 
 use forest_core::wait::Poller;
+use forest_jetstream::mover::release_placement;
 use serde_json::{Value, json};
 
 use self::transfer::MessageTransfer;
 use super::streams::{self, HELD};
 use crate::engine::nimsforest::stream_names::{HELD_NEW_PREFIX, HELD_OLD_PREFIX, RIVER_SUBJECTS};
-use crate::nats::client::NatsClient;
-use crate::nats::error::NatsServerRequestError;
-use crate::nats::hedge::hedge_request;
-use crate::nats::jetstream::node_tag;
+use forest_jetstream::api::node_tag;
+use forest_jetstream::client::NatsClient;
+use forest_jetstream::error::NatsServerRequestError;
+use forest_jetstream::hedge::hedge_request;
 
 /// The subjects on which `HELD` announces each message that it has stored. A subscription to the stream's own subjects
 /// would keep publishers from getting `no responders` while the stream is unavailable.
@@ -95,18 +96,17 @@ async fn ensure_stream(
     config: &Value,
     placement_tags: &[String],
 ) -> Result<(), NatsServerRequestError> {
-    let config = match hedge_request(|| streams::fetch_stream(nats, name)).await? {
-        Some(stream) if stream.config["placement"].is_null() => return Ok(()),
-        Some(stream) => stream.config_with("placement", Value::Null),
+    match hedge_request(|| streams::fetch_stream(nats, name)).await? {
+        Some(stream) if !stream.has_placement => return Ok(()),
+        Some(_) => {}
         None => {
             let mut placed = config.clone();
             placed["placement"] = json!({"tags": placement_tags});
             request(nats, &format!("STREAM.CREATE.{name}"), &placed).await?;
-            config.clone()
         }
-    };
-    // The stream stays where it is. With the placement, it could not be scaled up.
-    request(nats, &format!("STREAM.UPDATE.{name}"), &config).await.map(drop)
+    }
+    // With the placement, the stream could not be scaled up.
+    release_placement(nats, name).await
 }
 
 /// Sends a JetStream API request. A null `body` is sent as an empty payload.

@@ -23,13 +23,13 @@ use crate::config::AgentSettings;
 use crate::engine::EngineProperties;
 use crate::engine::nimsforest::stream_names::{HELD, HELD_NEW_PREFIX, HELD_OLD_PREFIX, RIVER_SUBJECTS};
 use crate::engine::nimsforest::watched_subjects::BUILT_IN_SUBJECTS;
-use crate::nats::client::{CachedNatsClient, NatsClient};
-use crate::nats::error::{NatsRequestErrorCause, NatsServerRequestError};
-use crate::nats::jetstream::node_tag;
 use crate::node::{
     ClientProxyTarget, HeldMessageRelayHandle, NIMSFOREST_DRAIN_TIMEOUT, NodeStatusSnapshot,
     ObservedNodeState,
 };
+use forest_jetstream::api::node_tag;
+use forest_jetstream::client::{CachedNatsClient, NatsClient};
+use forest_jetstream::error::{NatsRequestErrorCause, NatsServerRequestError};
 
 /// Interval between checks of `HELD` while it announces no message.
 const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(2);

@@ -16,8 +16,8 @@ use serde_json::json;
 
 use super::{REQUEST_TIMEOUT, request};
 use crate::engine::nimsforest::stream_names::{HELD, HELD_NEW_PREFIX, HELD_OLD_PREFIX, RIVER};
-use crate::nats::client::NatsClient;
-use crate::nats::error::{NatsApiErrorKind, NatsServerRequestError};
+use forest_jetstream::client::NatsClient;
+use forest_jetstream::error::{NatsApiErrorKind, NatsServerRequestError};
 
 /// Size in bytes of a header block without headers: the version line and the closing empty line.
 const HEADER_BLOCK_BYTES: usize = "NATS/1.0\r\n\r\n".len();

@@ -14,10 +14,10 @@ use super::stream::LeaderLeaseStreamClient;
 use super::{HeldNimsforestLeaderLease, LeaderLease, LeaderLeaseTracker};
 use crate::atomic_file;
 use crate::config::AgentSettings;
-use crate::nats::client::CachedNatsClient;
-use crate::nats::error::NatsServerRequestError;
 use crate::nimsforest::plan::MIN_NODES_FOR_FAILOVER;
 use crate::node::ObservedNodeState;
+use forest_jetstream::client::CachedNatsClient;
+use forest_jetstream::error::NatsServerRequestError;
 
 /// Interval between checks whether a renewal is due, and between attempts after one has failed.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);

@@ -12,8 +12,8 @@ use serde_json::json;
 
 use super::{LeaderLease, StoredLeaderLease};
 pub use crate::engine::nimsforest::stream_names::LEASE_STREAM;
-use crate::nats::client::NatsClient;
-use crate::nats::error::{NatsApiErrorKind, NatsRequestErrorCause, NatsServerRequestError};
+use forest_jetstream::client::NatsClient;
+use forest_jetstream::error::{NatsApiErrorKind, NatsRequestErrorCause, NatsServerRequestError};
 
 const LEASE_SUBJECT: &str = "FOREST_AGENTS.lease";
 const PROMOTE_SUBJECT: &str = "FOREST_AGENTS.promote";

@@ -7,10 +7,10 @@ use std::time::Duration;
 use proptest::prelude::*;
 
 use super::*;
-use crate::nats::system::MetaGroupMember;
 use crate::nimsforest::down_nodes::{OVERDUE_LEASE_AGE, PRESUMED_DOWN_PERIOD};
 use crate::nimsforest::lease::{LEASE_RENEWAL_INTERVAL, LeaderLeaseTracker, StoredLeaderLease};
 use crate::nimsforest::streams::{HELD, HUMUS, NimsforestDecomposerConsumerState, SOIL};
+use forest_jetstream::system::MetaGroupMember;
 
 /// Simulated time per step.
 const STEP_INTERVAL: Duration = Duration::from_millis(500);
@@ -218,9 +218,7 @@ impl ForestPropertyTestModel {
             action,
             NimsforestFailoverAction::Start
                 | NimsforestFailoverAction::DeleteOldConsumers
-                | NimsforestFailoverAction::ScaleUp(..)
-                | NimsforestFailoverAction::ScaleDown(_)
-                | NimsforestFailoverAction::PeerRemove(..)
+                | NimsforestFailoverAction::MoveReplicas(_)
         );
         assert!(!changes_data || lease_state == LeaderLeaseState::Held, "{action:?} without the lease");
         let lease_write = match &action {
@@ -321,6 +319,7 @@ impl ForestPropertyTestModel {
             failed_starts: node.failed_starts,
             previous_holder_disconnected: node.disconnected_term == term,
             awaits_leader_transfer: true,
+            awaits_scale_up: true,
             is_shutting_down: node.shutdown_deadline.is_some(),
         })
     }
@@ -365,33 +364,8 @@ impl ForestPropertyTestModel {
                     stream.followers.extend(stream.leader.replace(to).map(|name| (name, true)));
                 });
             }
-            NimsforestFailoverAction::ScaleUp(stream, count) => {
-                let nodes: Vec<_> = self.nodes.keys().cloned().collect();
-                self.update_stream(&stream, |stream| {
-                    stream.replicas = count;
-                    let free =
-                        nodes.iter().filter(|name| !stream.has_replica_on(name)).cloned().collect::<Vec<_>>();
-                    let more = count.saturating_sub(stream.followers.len() + 1);
-                    stream.followers.extend(free.into_iter().take(more).map(|name| (name, true)));
-                });
-            }
-            NimsforestFailoverAction::ScaleDown(stream) => {
-                assert!(stream == LEASE_STREAM || !river_is_read, "{stream} lost a replica while being read");
-                assert!(
-                    stream == RIVER || self.remaining_nodes().len() < MIN_NODES_FOR_FAILOVER,
-                    "{stream} must keep three replicas"
-                );
-                self.update_stream(&stream, |stream| (stream.replicas, stream.followers) = (1, Vec::new()));
-            }
-            NimsforestFailoverAction::PeerRemove(stream, leaving_node) => {
-                assert!(stream == LEASE_STREAM || !river_is_read, "{stream} lost a replica while being read");
-                let nodes: Vec<_> = self.nodes.keys().cloned().collect();
-                self.update_stream(&stream, |stream| {
-                    assert!(stream.leader.as_ref() != Some(&leaving_node) && !stream.followers.is_empty());
-                    let free = nodes.iter().find(|name| !stream.has_replica_on(name)).cloned();
-                    stream.followers.retain(|(name, _)| *name != leaving_node);
-                    stream.followers.extend(free.map(|name| (name, true)));
-                });
+            NimsforestFailoverAction::MoveReplicas(goals) => {
+                goals.iter().for_each(|(stream, goal)| self.move_replicas(stream, goal, river_is_read));
             }
             NimsforestFailoverAction::CreateStreams(_) => panic!("the streams already exist"),
             NimsforestFailoverAction::TransferLeader(RaftGroupId::Decomposer, _)
@@ -401,6 +375,33 @@ impl ForestPropertyTestModel {
             | NimsforestFailoverAction::AcquireLease
             | NimsforestFailoverAction::ReleaseLease(_) => {}
         }
+    }
+
+    /// Plays the mover, which does nothing to a stream without a leader.
+    fn move_replicas(&mut self, name: &str, goal: &ReplicaGoal, river_is_read: bool) {
+        let ReplicaCountGoal::Exactly(count) = goal.count else { panic!("{name} must get no journal") };
+        let may_shrink = name == RIVER || self.remaining_nodes().len() < MIN_NODES_FOR_FAILOVER;
+        let nodes: Vec<_> = self.nodes.keys().cloned().collect();
+        self.update_stream(name, |stream| {
+            if stream.leader.is_none() {
+                return;
+            }
+            assert!(may_shrink || count >= stream.replicas, "{name} must keep three replicas");
+            let mut hosts: Vec<String> = Vec::new();
+            for node in goal.leader.iter().chain(replica_nodes(stream)).chain(&nodes) {
+                if hosts.len() < count && !hosts.contains(node) && !goal.avoid.contains(node) {
+                    hosts.push(node.clone());
+                }
+            }
+            let keeps_all = replica_nodes(stream).all(|node| hosts.contains(node));
+            assert!(
+                keeps_all || name == LEASE_STREAM || !river_is_read,
+                "{name} lost a replica while being read"
+            );
+            stream.replicas = count;
+            stream.leader = Some(hosts.remove(0));
+            stream.followers = hosts.into_iter().map(|node| (node, true)).collect();
+        });
     }
 
     fn update_stream(&mut self, name: &str, change: impl FnOnce(&mut StreamStatus)) {

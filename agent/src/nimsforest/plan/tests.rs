@@ -1,6 +1,6 @@
 use super::*;
-use crate::nats::system::MetaGroupMember;
 use crate::nimsforest::streams::{HELD, HUMUS, NimsforestDecomposerConsumerState, SOIL};
+use forest_jetstream::system::MetaGroupMember;
 
 /// Failover decision inputs of one node. Each test changes the fields that it is about.
 struct FailoverDecisionTestInputs {
@@ -115,9 +115,20 @@ impl FailoverDecisionTestInputs {
             failed_starts: self.failed_starts,
             previous_holder_disconnected: self.previous_holder_disconnected,
             awaits_leader_transfer: self.awaits_leader_transfer,
+            awaits_scale_up: true,
             is_shutting_down,
         })
     }
+}
+
+fn move_of(streams: &[&str], goal: &ReplicaGoal) -> NimsforestFailoverAction {
+    NimsforestFailoverAction::MoveReplicas(
+        streams.iter().map(|name| ((*name).to_owned(), goal.clone())).collect(),
+    )
+}
+
+fn exactly(count: usize) -> ReplicaGoal {
+    ReplicaGoal::with_count(ReplicaCountGoal::Exactly(count))
 }
 
 #[test]
@@ -298,10 +309,7 @@ fn nimsforest_river_stream_is_scaled_down_onto_another_node_while_a_replica_is_d
             }
         })
     };
-    assert_eq!(
-        with_n2_down(ready_scenario(3)).next_action(),
-        NimsforestFailoverAction::ScaleDown(RIVER.to_owned())
-    );
+    assert_eq!(with_n2_down(ready_scenario(3)).next_action(), move_of(&[RIVER], &single_replica_on("n3")));
     let transfer =
         NimsforestFailoverAction::TransferLeader(RaftGroupId::Stream(RIVER.to_owned()), "n3".to_owned());
     assert_eq!(with_n2_down(river("n1", &["n2", "n3"])).next_action(), transfer);
@@ -312,10 +320,7 @@ fn nimsforest_river_stream_is_scaled_down_onto_another_node_while_a_replica_is_d
         scenario
     };
     assert_eq!(running(with_n2_down(river("n3", &[]))).next_action(), NimsforestFailoverAction::Idle);
-    assert_eq!(
-        running(river("n3", &[])).next_action(),
-        NimsforestFailoverAction::ScaleUp(RIVER.to_owned(), 3)
-    );
+    assert_eq!(running(river("n3", &[])).next_action(), move_of(&[RIVER], &exactly(3)));
     assert_eq!(running(with_n2_down(ready_scenario(3))).next_action(), NimsforestFailoverAction::Idle);
 }
 
@@ -393,10 +398,7 @@ fn streams_scale_up_before_nimsforest_starts_and_down_only_while_it_is_stopped()
             [LEASE_STREAM, RIVER, HUMUS, SOIL, HELD].map(|name| stream(name, "n1", &[])).to_vec();
         scenario
     };
-    assert_eq!(
-        single(ready_scenario(3)).next_action(),
-        NimsforestFailoverAction::ScaleUp(LEASE_STREAM.to_owned(), 3)
-    );
+    assert_eq!(single(ready_scenario(3)).next_action(), move_of(&[LEASE_STREAM], &exactly(3)));
     // One of three nodes leaves. All streams first move to this node, so that they depend on no other.
     let two = || ready_scenario(3).with_leaving_node("n3");
     assert_eq!(
@@ -405,16 +407,8 @@ fn streams_scale_up_before_nimsforest_starts_and_down_only_while_it_is_stopped()
     );
     assert_eq!(
         two().next_action(),
-        NimsforestFailoverAction::TransferLeader(
-            RaftGroupId::Stream(LEASE_STREAM.to_owned()),
-            "n1".to_owned()
-        )
+        move_of(&[LEASE_STREAM, RIVER, HUMUS, SOIL, HELD], &single_replica_on("n1"))
     );
-    let local_leader = two().with(|scenario| {
-        scenario.contents.streams =
-            [LEASE_STREAM, RIVER, HUMUS, SOIL, HELD].map(|name| stream(name, "n1", &["n2", "n3"])).to_vec();
-    });
-    assert_eq!(local_leader.next_action(), NimsforestFailoverAction::ScaleDown(LEASE_STREAM.to_owned()));
     assert_eq!(single(two()).next_action(), NimsforestFailoverAction::Start);
     assert_eq!(single(two()).with_nimsforest_running().next_action(), NimsforestFailoverAction::Idle);
 }
@@ -425,9 +419,6 @@ fn replicas_move_off_a_leaving_fourth_node_only_while_nimsforest_is_stopped() {
         let river = stream(RIVER, leader, others);
         ready_scenario(4).with_leaving_node("n4").with(|scenario| scenario.contents.streams[1] = river)
     };
-    let transfer = |to: &str| {
-        NimsforestFailoverAction::TransferLeader(RaftGroupId::Stream(RIVER.to_owned()), to.to_owned())
-    };
     assert_eq!(
         river("n2", &["n1", "n3"]).with_nimsforest_running().next_action(),
         NimsforestFailoverAction::Idle,
@@ -437,20 +428,15 @@ fn replicas_move_off_a_leaving_fourth_node_only_while_nimsforest_is_stopped() {
         river("n2", &["n1", "n4"]).with_nimsforest_running().next_action(),
         NimsforestFailoverAction::Stop(NimsforestStopReason::ReplicaRemoval)
     );
-    let peer_remove = NimsforestFailoverAction::PeerRemove(RIVER.to_owned(), "n4".to_owned());
-    assert_eq!(river("n2", &["n1", "n4"]).next_action(), peer_remove);
-    assert_eq!(river("n4", &["n2", "n3"]).next_action(), transfer("n2"));
-    assert_eq!(river("n4", &[]).next_action(), NimsforestFailoverAction::ScaleUp(RIVER.to_owned(), 2));
+    assert_eq!(river("n2", &["n1", "n4"]).next_action(), move_of(&[RIVER], &exactly(3).avoiding(["n4"])));
+    assert_eq!(river("n4", &[]).next_action(), move_of(&[RIVER], &exactly(1).avoiding(["n4"])));
     // There is no scale-up, because the new replica could be placed on the leaving node.
     assert_eq!(river("n2", &[]).with_nimsforest_running().next_action(), NimsforestFailoverAction::Idle);
     // The lease stream can move while NimsForest runs, because it has no reader that could miss a message.
     let lease_stream_case = ready_scenario(4).with_leaving_node("n4").with_nimsforest_running();
     let lease_stream_case = lease_stream_case
         .with(|scenario| scenario.contents.streams[0] = stream(LEASE_STREAM, "n2", &["n1", "n4"]));
-    assert_eq!(
-        lease_stream_case.next_action(),
-        NimsforestFailoverAction::PeerRemove(LEASE_STREAM.to_owned(), "n4".to_owned())
-    );
+    assert_eq!(lease_stream_case.next_action(), move_of(&[LEASE_STREAM], &exactly(3).avoiding(["n4"])));
 }
 
 #[test]
@@ -516,7 +502,7 @@ fn successor_of_a_dead_holder_transfers_leaderships_but_changes_no_stream_before
     let holder = successor_scenario().with(|scenario| scenario.lease_state = LeaderLeaseState::Held);
     assert_eq!(
         holder.next_action_with(Duration::ZERO, &["n2"], false),
-        NimsforestFailoverAction::ScaleDown(RIVER.to_owned())
+        move_of(&[RIVER], &single_replica_on("n0"))
     );
 }
 

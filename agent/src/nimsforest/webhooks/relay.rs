@@ -21,8 +21,8 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Mutex, Semaphore};
 
-use crate::nats::client::{CachedNatsClient, NatsClient};
-use crate::nats::monitor::dial_address;
+use forest_jetstream::client::{CachedNatsClient, NatsClient};
+use forest_jetstream::monitor::dial_address;
 
 /// The subject of the requests. It has no queue group, because the subscription of a dead node lingers for a minute.
 const SUBJECT: &str = "_FOREST_AGENT.webhook";

@@ -8,8 +8,8 @@ use forest_core::reason::Reason;
 
 use crate::engine::nimsforest::log_patterns::untested_version_fault;
 use crate::fault::Fault;
-use crate::nats::error::NatsServerRequestError;
 use crate::node::NimsforestStartupState;
+use forest_jetstream::error::NatsServerRequestError;
 
 /// Time for which a NimsForest process must be healthy before earlier failures are forgotten.
 const FAILURE_RESET_DELAY: Duration = Duration::from_secs(60);

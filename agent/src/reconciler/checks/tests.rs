@@ -7,11 +7,11 @@ use forest_core::nats_monitor::MetaCluster;
 use jiff::Timestamp;
 
 use super::*;
-use crate::nats::system::{MetaGroup, MetaGroupMember};
 use crate::node::PeerReachabilityResult;
 use crate::node::nats_checks::tests::healthy_probe;
 use crate::reconciler::state_machine::{ReconcileAction, ReconcileEvent};
 use crate::steps::ReconcileStepSyncStatus;
+use forest_jetstream::system::{MetaGroup, MetaGroupMember};
 
 struct HealthCheckFixture {
     settings: AgentSettings,

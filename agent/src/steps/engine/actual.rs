@@ -14,9 +14,8 @@ use crate::engine::launch_spec::EngineOrWitnessLaunchSpec;
 use crate::engine::nats_server::NatsServerEngine;
 use crate::engine::routes::pending::PendingRoutesFile;
 use crate::fault::Fault;
-use crate::nats::quirks::needs_client_gate;
 use crate::node::{ObservedCluster, ObservedClusterMember};
-use crate::store_import::journal::StoreImportJournalFile;
+use forest_jetstream::quirks::needs_client_gate;
 
 /// Consecutive failed JetStream API probes before the agent acts. A single failure may be a leader election.
 const API_FAILURE_THRESHOLD: u32 = 2;
@@ -35,16 +34,12 @@ impl EngineReconcileStep {
             has_all_routes(&observed.cluster),
         );
         let binary = self.nats_server_binary(observed);
-        // The `store_import` step reports a journal that cannot be read.
-        let import = StoreImportJournalFile::new(&self.settings).read().ok().flatten();
-        let max_payload = import.and_then(|journal| journal.required_max_payload());
         let options = observed.share.server_options(&self.settings);
         let pooling = self.state().requested_spec().and_then(|spec| spec.config.pooling());
         let server = match (&binary, &options) {
             (Ok(binary), Ok(options)) => Ok(NatsServerBinary {
                 binary,
                 has_client_gate: self.requires_client_gate(binary, observed)?,
-                max_payload,
                 options,
                 pooling,
             }),

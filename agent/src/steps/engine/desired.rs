@@ -49,10 +49,8 @@ pub(super) enum DesiredEngine {
 pub(super) struct NatsServerBinary<'a> {
     pub(super) binary: &'a Path,
     /// Whether this nats-server needs the client gate, a config include that can lock clients out. See
-    /// [`needs_client_gate`](crate::nats::quirks::needs_client_gate).
+    /// [`needs_client_gate`](forest_jetstream::quirks::needs_client_gate).
     pub(super) has_client_gate: bool,
-    /// The `max_payload` in bytes that an unfinished store import needs, if the default is too small for it.
-    pub(super) max_payload: Option<u64>,
     /// The operator's options.
     pub(super) options: &'a NodeServerOptions,
     /// The route pooling that this agent has given the server before.
@@ -260,7 +258,7 @@ fn member_spec(
 
 fn server_launch_spec(
     settings: &AgentSettings,
-    NatsServerBinary { binary, has_client_gate, max_payload, options, .. }: NatsServerBinary<'_>,
+    NatsServerBinary { binary, has_client_gate, options, .. }: NatsServerBinary<'_>,
     accepts_streams: bool,
     cluster: Option<NatsClusterConfig<'_>>,
 ) -> EngineOrWitnessLaunchSpec {
@@ -268,12 +266,7 @@ fn server_launch_spec(
     let listen = settings.listen;
     let config = NatsServerConfigInputs {
         name: settings.node.as_str(),
-        role: NatsServerRole::Engine {
-            monitor: listen.monitor,
-            accepts_streams,
-            has_client_gate,
-            max_payload,
-        },
+        role: NatsServerRole::Engine { monitor: listen.monitor, accepts_streams, has_client_gate },
         client_listen: listen.client,
         store_dir: &engine.data_dir,
         store_options: StoreOptionsSource::IncludeFile,

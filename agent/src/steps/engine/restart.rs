@@ -20,11 +20,11 @@ use crate::engine::restart_request::{EngineRestartRequest, RestartRequestFile};
 use crate::engine::version::runs_different_binary;
 use crate::engine_dir::EngineOwnedDir;
 use crate::fault::Fault;
-use crate::nats::monitor::MonitoringClient;
 use crate::node::{DetectedServerHang, NatsServerHangKind, ObservedClusterMember};
 use crate::service_user::ServiceUser;
 use crate::steps::blocking::run_blocking;
 use crate::supervisor::ChildProcessControlRequest;
+use forest_jetstream::monitor::MonitoringClient;
 
 /// Maximum wait for the restarted engine to become ready, before other nodes may restart theirs. It is longer than an
 /// election.

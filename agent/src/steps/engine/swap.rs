@@ -16,15 +16,15 @@ use super::desired::EngineRunSpec;
 use crate::engine::launch_spec::EngineOrWitnessLaunchSpec;
 use crate::engine::nimsforest::watched_subjects::watched_subjects;
 use crate::fault::Fault;
-use crate::nats::client::NatsClient;
-use crate::nats::error::NatsServerRequestError;
-use crate::nats::system;
 use crate::nimsforest::{holding, streams};
 use crate::node::{
     DesiredNimsforestRole, NimsforestRunHistory, ObservedClusterMember, SystemAccountEndpoint,
 };
 use crate::steps::blocking::run_blocking;
 use crate::supervisor::ChildProcessControlRequest;
+use forest_jetstream::client::NatsClient;
+use forest_jetstream::error::NatsServerRequestError;
+use forest_jetstream::system;
 
 /// Timeout for a running NimsForest to become operational. It exits much sooner by itself if JetStream does not
 /// respond.

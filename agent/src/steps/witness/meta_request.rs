@@ -15,11 +15,11 @@ use crate::cluster::inputs::MembershipPlanWithInputs;
 use crate::cluster::membership::{can_remove_witness, remaining_nodes};
 use crate::engine::EngineProperties;
 use crate::fault::Fault;
-use crate::nats::client::NatsClient;
-use crate::nats::error::NatsServerRequestError;
-use crate::nats::peer_remove::PeerRemover;
-use crate::nats::system;
 use crate::node::{ObservedClusterMember, SystemAccountEndpoint};
+use forest_jetstream::client::NatsClient;
+use forest_jetstream::error::NatsServerRequestError;
+use forest_jetstream::peer_remove::PeerRemover;
+use forest_jetstream::system;
 
 /// Timeout for a request to the meta leader.
 pub(super) const META_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);

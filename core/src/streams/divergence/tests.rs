@@ -1,6 +1,6 @@
 use std::time::{Duration, Instant};
 
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::*;
 use crate::streams::{AssignedStreams, StreamProblemTracker};
@@ -107,10 +107,12 @@ fn traffic_expiry_and_catching_up_make_no_replica_suspect() {
 
 #[test]
 fn replica_that_failed_verification_is_suspect_until_the_record_is_cleared() {
-    let original = json!({"metadata": {"team": "shop"}});
-    let marked = config_with_failed_replicas(&original, &["n2", "n9"].into());
-    assert_eq!(suspects(&marked, [INTACT; 3], [INTACT; 3]), "n2");
-    assert_eq!(config_with_failed_replicas(&marked, &[].into()), original);
+    let original: JetStreamMetadata = serde_json::from_value(json!({"team": "shop"})).unwrap();
+    let mut metadata = original.clone();
+    set_failed_replicas(&mut metadata, &["n2", "n9"].into());
+    assert_eq!(suspects(&json!({"metadata": metadata}), [INTACT; 3], [INTACT; 3]), "n2");
+    set_failed_replicas(&mut metadata, &[].into());
+    assert_eq!(metadata, original);
 }
 
 #[test]

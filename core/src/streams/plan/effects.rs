@@ -7,12 +7,11 @@ use std::collections::BTreeMap;
 
 use super::{DataEffectKind, PlannedDataEffect, ServerOperation, placement};
 use crate::streams::{
-    ConsumerSettings, InventoryConsumer, InventoryReplica, InventoryStream, ReplicationState,
-    StreamInventory, format_count,
+    InventoryConsumer, InventoryReplica, InventoryStream, ReplicationState, StreamInventory, format_count,
 };
 
 /// The JetStream API level of nats-server 2.15, whose peer-remove keeps a consumer that has a replica elsewhere.
-const CONSUMER_PRESERVING_API_LEVEL: u32 = 5;
+pub(super) const CONSUMER_PRESERVING_API_LEVEL: u32 = 5;
 
 /// The effect on the replicas of one stream or consumer, with its explanation.
 type GroupEffect = (DataEffectKind, String);
@@ -110,7 +109,7 @@ impl EffectPlanner<'_> {
         let mut effects: Vec<_> =
             stream_effects.into_iter().flatten().map(|effect| to_effect(None, effect)).collect();
         for consumer in &stream.consumers {
-            if consumer.settings.is_some_and(ConsumerSettings::is_transient) {
+            if consumer.is_transient() {
                 continue;
             }
             let in_memory = in_memory || consumer.settings.is_some_and(|settings| settings.memory_storage);

@@ -22,15 +22,15 @@ struct StoreDemand {
 }
 
 /// A stream and the nodes that would have its replicas at some point of the operation.
-struct SimulatedStream<'a> {
-    stream: &'a InventoryStream,
+pub(super) struct SimulatedStream<'a> {
+    pub(super) stream: &'a InventoryStream,
     in_memory: bool,
     demand: StoreDemand,
-    nodes: BTreeSet<&'a str>,
+    pub(super) nodes: BTreeSet<&'a str>,
 }
 
 impl<'a> SimulatedStream<'a> {
-    fn new(stream: &'a InventoryStream) -> Option<Self> {
+    pub(super) fn new(stream: &'a InventoryStream) -> Option<Self> {
         let settings = stream.settings.as_ref()?;
         Some(Self {
             stream,
@@ -43,8 +43,12 @@ impl<'a> SimulatedStream<'a> {
         })
     }
 
+    pub(super) fn bytes(&self) -> u64 {
+        self.demand.used_bytes
+    }
+
     /// Returns whether the placement allows `node`, whose only tag is its name. A leading `!` excludes a tag.
-    fn is_allowed_on(&self, node: &str) -> bool {
+    pub(super) fn is_allowed_on(&self, node: &str) -> bool {
         let node_tag = format!("{NODE_TAG_PREFIX}{node}");
         let mut tags = self.stream.settings.iter().flat_map(|settings| &settings.placement_tags);
         tags.all(|tag| match tag.strip_prefix('!') {
@@ -61,10 +65,10 @@ impl<'a> SimulatedStream<'a> {
 
 /// The file and memory stores of the nodes that can take a replica, by node and by whether the store is in memory.
 /// Each has its limit in bytes and the space that is taken.
-struct SimulatedStores<'a>(BTreeMap<(&'a str, bool), (u64, StoreDemand)>);
+pub(super) struct SimulatedStores<'a>(BTreeMap<(&'a str, bool), (u64, StoreDemand)>);
 
 impl<'a> SimulatedStores<'a> {
-    fn new(inventory: &'a StreamInventory, streams: &[SimulatedStream<'a>]) -> Self {
+    pub(super) fn new(inventory: &'a StreamInventory, streams: &[SimulatedStream<'a>]) -> Self {
         let known = inventory.stores.iter().map(|store| (store.node_id.as_str(), store.file, store.memory));
         let slow = inventory.unread_nodes.iter().filter(|unread| unread.may_be_running);
         let unknown = slow.map(|unread| unread.node_id.as_str()).chain([NEW_NODE]);
@@ -96,8 +100,22 @@ impl<'a> SimulatedStores<'a> {
         fits.then_some(available)
     }
 
+    /// Returns whether `stream` fits on `node` without making its store nearly full.
+    pub(super) fn has_ample_room(&self, stream: &SimulatedStream<'a>, node: &'a str) -> bool {
+        self.0.get(&(node, stream.in_memory)).is_some_and(|&(limit_bytes, taken)| {
+            let after =
+                StoreUsage { used_bytes: taken.used_bytes.saturating_add(stream.bytes()), limit_bytes };
+            self.room_for(stream, node) > Some(0) && !after.is_nearly_full()
+        })
+    }
+
     /// Adds the demand of `stream` to the store of `node` or subtracts it, depending on `operator`.
-    fn adjust(&mut self, stream: &SimulatedStream<'a>, node: &'a str, operator: fn(u64, u64) -> u64) {
+    pub(super) fn adjust(
+        &mut self,
+        stream: &SimulatedStream<'a>,
+        node: &'a str,
+        operator: fn(u64, u64) -> u64,
+    ) {
         if let Some((_, taken)) = self.0.get_mut(&(node, stream.in_memory)) {
             taken.reserved_bytes = operator(taken.reserved_bytes, stream.demand.reserved_bytes);
             taken.used_bytes = operator(taken.used_bytes, stream.demand.used_bytes);

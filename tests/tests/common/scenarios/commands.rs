@@ -3,11 +3,12 @@
 use std::fs;
 use std::io::Write as _;
 use std::path::Path;
+use std::time::Duration;
 
 use forest_core::signed_document::OperatorKey;
 use forest_tests::application_probe::{BUCKET_STREAM, REPLICATED_STREAM, RETAINED_STREAM, SINGLE_STREAM};
 use forest_tests::cloud::cli_host::{run_command, stripped_agent_binary};
-use forest_tests::wait::wait_until;
+use forest_tests::wait::{wait_for_value, wait_until};
 use forest_tests::{executables, nats, nimsforest};
 use serde_json::{Value, json};
 
@@ -79,6 +80,56 @@ pub(super) fn replace_a_dead_node(scenario: &mut Scenario) {
     replace(&scenario.forest, &node);
 }
 
+pub(super) fn tell_leftover_consumers_from_data(scenario: &mut Scenario) {
+    let forest = &mut scenario.forest;
+    let node = expendable_node(forest);
+    // A server that stops moves its meta log into a snapshot, so that both places are searched.
+    for other in forest.nodes().iter().filter(|other| **other != node) {
+        forest.run_ok(&format!("restart grove {} --timeout 5m", other.id));
+    }
+    create_consumer_on(
+        forest,
+        &node,
+        json!({"name": "new_watch", "ack_policy": "none", "mem_storage": true}),
+    );
+    create_consumer_on(
+        forest,
+        &node,
+        json!({"name": "durable", "durable_name": "durable", "ack_policy": "none"}),
+    );
+    create_consumer_on(forest, &node, json!({"name": "named", "ack_policy": "explicit"}));
+    forest.kill(&node);
+
+    let dry_run = format!("replace grove {} {} --dry-run", node.id, forest.if_ssh("--machine root@m4"));
+    let lost_consumers = || {
+        let plan = forest.run(&dry_run).json();
+        let losses =
+            plan["effects"].as_array().into_iter().flatten().filter(|effect| effect["kind"] == "lost");
+        losses.map(|effect| effect["consumer"].clone()).collect::<Vec<_>>()
+    };
+    wait_for_value("only the lasting consumers count as lost", lost_consumers, |lost| {
+        *lost == ["durable", "named"]
+    });
+    forest.repair(&[node]);
+}
+
+/// Creates a consumer of the replicated stream that outlasts the test, and whose only replica is on `node`.
+fn create_consumer_on(forest: &ScenarioForest, node: &ScenarioNode, mut config: Value) {
+    config["num_replicas"] = 1.into();
+    config["inactive_threshold"] = json!(Duration::from_hours(1).as_nanos());
+    let name = config["name"].as_str().unwrap();
+    let request = json!({"stream_name": REPLICATED_STREAM, "config": config});
+    let client = forest.connect();
+    wait_until("the meta leader happens to choose the node", || {
+        client.run(async |js| {
+            let _ = js.delete_consumer_from_stream(name, REPLICATED_STREAM).await;
+            let info: Value =
+                js.request(format!("CONSUMER.CREATE.{REPLICATED_STREAM}.{name}"), &request).await.ok()?;
+            (info["cluster"]["leader"] == node.id).then_some(())
+        })
+    });
+}
+
 pub(super) fn revoke_a_node(scenario: &mut Scenario) {
     let forest = &mut scenario.forest;
     let node = expendable_node(forest);
@@ -89,7 +140,9 @@ pub(super) fn revoke_a_node(scenario: &mut Scenario) {
 
 pub(super) fn set_a_variable_and_restart(scenario: &mut Scenario) {
     let forest = &scenario.forest;
-    run_command(forest.command("env grove REGION").env("REGION", "north")).assert_exit_code(0);
+    // Remote nodes pass on only the variables that they were planted with.
+    run_command(forest.command("env grove ANTHROPIC_API_KEY").env("ANTHROPIC_API_KEY", "changed"))
+        .assert_exit_code(0);
     wait_until("a node asks for a restart", || {
         forest.run("status grove").stdout.contains("engine_restart_needed").then_some(())
     });
@@ -212,20 +265,22 @@ fn replace(forest: &ScenarioForest, node: &ScenarioNode) {
     assert!(nodes.len() == 3 && !nodes.contains(node), "{nodes:?}");
 }
 
-/// Waits until there is a node whose loss costs no data, and returns it.
+/// Returns a node whose loss costs no data, although it has the only replica of a client's leftover consumer.
 fn expendable_node(forest: &ScenarioForest) -> ScenarioNode {
-    // The probe's watches have one replica until they expire, and MQTT's consumers until an agent replaces them.
-    wait_until("the consumers of the bucket and of MQTT are replicated or gone", || {
+    // MQTT's feeds are not data either, but a server that loses its feed stops serving new retained messages.
+    wait_until("an agent has replicated the feeds of MQTT", || {
         let inventory = forest.run("streams grove").json();
         let streams = inventory["streams"].as_array()?.iter();
         streams
-            .filter(|stream| stream["name"] == BUCKET_STREAM || stream["name"] == RETAINED_STREAM)
+            .filter(|stream| stream["name"] == RETAINED_STREAM)
             .flat_map(|stream| stream["consumers"].as_array().into_iter().flatten())
             .all(|consumer| consumer["replication"]["desired_replicas"] == 3)
             .then_some(())
     });
     let keeper = forest.leader_of(SINGLE_STREAM);
-    forest.nodes().into_iter().find(|node| *node != keeper).unwrap()
+    let node = forest.nodes().into_iter().find(|node| *node != keeper).unwrap();
+    create_consumer_on(forest, &node, json!({"name": "watch", "ack_policy": "none", "mem_storage": true}));
+    node
 }
 
 /// Copies a binary and appends a byte, which the loader ignores.

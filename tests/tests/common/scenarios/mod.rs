@@ -5,6 +5,7 @@
 //! tests of the entries of its own tier.
 
 mod agreement;
+mod balance;
 mod churn;
 mod commands;
 mod faults;
@@ -31,6 +32,7 @@ scenarios! {
     commands::shrink_to_one_node:                   nats_server(3) in Slow, nimsforest(3) in Slow;
     commands::replace_a_running_node:               nats_server(3) in Slow, nimsforest(3) in Slow;
     commands::replace_a_dead_node:                  nats_server(3) in Slow, nimsforest(3) in Slow;
+    commands::tell_leftover_consumers_from_data:    nats_server(3) in Slow, nimsforest(3) in Slow;
     commands::revoke_a_node:                        nats_server(3) in Slow, nimsforest(3) in Slow;
     commands::set_a_variable_and_restart:           nats_server(3) in Slow, nimsforest(3) in Slow;
     commands::upgrade_the_agent_and_the_engine:     nats_server(3) in Slow, nimsforest(3) in Slow;
@@ -40,6 +42,10 @@ scenarios! {
     commands::tear_down_and_restore:                nats_server(1) in Slow;
     commands::tear_down_and_plant_again:            nats_server(3) in Slow, nimsforest(1) in Slow;
     commands::change_the_operators:                 nats_server(1) in Slow, nimsforest(1) in Slow;
+
+    balance::grow_and_rebalance:                    nats_server(3) in Slow, nimsforest(3) in Slow;
+    balance::restart_leaves_the_leaders_even:       nats_server(3) in Slow;
+    balance::rebalance_sixty_busy_streams:          nats_server(3) in Slow;
 
     // Only one engine offers these commands.
     commands::add_and_remove_a_user:                nats_server(1) in Default;

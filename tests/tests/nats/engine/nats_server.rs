@@ -11,12 +11,12 @@ use forest_agent::testing::engine::nats_config::{
 };
 use forest_agent::testing::engine::nats_server::{CONFIG_FILE_NAME, NatsServerEngine, check_config, command};
 use forest_agent::testing::engine::ports::{PortOwner, find_owner};
-use forest_agent::testing::nats::client::NatsClient;
-use forest_agent::testing::nats::error::NatsRequestErrorCause;
 use forest_agent::testing::node::nats_checks::{check_jetstream, check_server};
 use forest_agent::testing::supervisor::ChildCommand;
 use forest_core::health::HealthStatus;
 use forest_core::reason::Reason;
+use forest_jetstream::client::NatsClient;
+use forest_jetstream::error::NatsRequestErrorCause;
 use forest_tests::nats::server;
 use futures::StreamExt as _;
 use rustix::process::Signal;
@@ -31,7 +31,6 @@ fn write_config(fixture: &EngineFixture, store: &Path) -> PathBuf {
             monitor: fixture.address(MONITOR_PORT),
             accepts_streams: true,
             has_client_gate: false,
-            max_payload: None,
         },
         client_listen: fixture.address(CLIENT_PORT),
         store_dir: store,

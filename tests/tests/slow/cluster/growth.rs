@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use async_nats::jetstream::context::CreateStreamErrorKind;
 use async_nats::jetstream::{consumer, stream};
-use forest_agent::testing::nats::client::NatsClient;
-use forest_agent::testing::nats::system;
 use forest_core::cluster_record::Credentials;
+use forest_jetstream::client::NatsClient;
+use forest_jetstream::system;
 use forest_tests::client::{
     BackgroundConsumer, BackgroundPublisher, BlockingJetStreamTestClient, create_stream_with_retry,
 };

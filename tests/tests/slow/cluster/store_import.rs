@@ -5,20 +5,22 @@ use std::fs;
 use std::process::Stdio;
 use std::time::Duration;
 
+use async_nats::jetstream::stream;
 use forest_tests::client::{BlockingJetStreamTestClient, create_stream_with_retry, get_stream_with_retry};
 use forest_tests::nats;
 use forest_tests::node::node_builder;
-use forest_tests::wait::{sleep_before_fault, wait_for_value};
+use forest_tests::wait::sleep_before_fault;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use serde_json::Value;
 
+use crate::common::backup::{add_message, stored_message_count};
 use crate::common::chaos::run_rounds;
 use crate::common::cluster::TestForest;
 use crate::common::store_import::{
     LARGE_STORE, SMALL_STORE, StandaloneNatsServer, assert_store_intact, assert_store_usable,
-    default_stream_config, durable_consumer_config, fill_store, import_ok, import_refused,
-    node_with_standalone_store, original_store_path, sorted_dir_entries, store_summary,
+    default_stream_config, fill_store, import_ok, import_refused, node_with_standalone_store,
+    original_store_path, sorted_dir_entries,
 };
 
 #[test]
@@ -79,9 +81,8 @@ fn jetstream_store_import_resumes_when_rerun_after_random_kills() {
             let stderr = String::from_utf8_lossy(&output.stderr);
             assert_ne!(output.status.code(), Some(1), "the import failed before it was killed: {stderr}");
             let status = output.status;
-            let journal = fs::read(old.path("state/store-import.json")).unwrap_or_default();
-            let journal: Value = serde_json::from_slice(&journal).unwrap_or_default();
-            history.push(format!("killed after {} ms, {} ({status})", wait.as_millis(), journal["stage"]));
+            let is_moved = original_store_path(&old).exists();
+            history.push(format!("killed after {} ms, store moved: {is_moved} ({status})", wait.as_millis()));
         }
         import_ok(&old, &[]);
         assert_store_intact(&old, &before, SMALL_STORE);
@@ -111,12 +112,11 @@ fn jetstream_store_import_does_not_replace_a_stream_that_exists_in_the_cluster()
     old.start();
     old.wait_for_reason("engine:process", "standalone_store");
     let message = import_refused(&old, &[], "store_import_conflict");
-    assert!(message.contains("orders (last sequence 1)"), "{message}");
-    let reports_progress = |check: &Value| {
-        check["reason"] == "store_importing"
-            && check["output"].as_str().is_some_and(|output| output.contains("4 of 5 streams restored"))
-    };
-    wait_for_value("/health reports the import's progress", || old.check("nats:jetstream"), reports_progress);
+    assert!(
+        message.contains("stream orders already exists") && !message.contains("--overwrite"),
+        "{message}"
+    );
+    old.wait_for_reason("nats:jetstream", "store_importing");
     let result = import_ok(&old, &["--leave-behind", "orders"]);
     assert_eq!(result["left_behind"], Value::from(vec!["orders"]));
     forest_client.run(|js| async move {
@@ -132,48 +132,47 @@ fn jetstream_store_import_does_not_replace_a_stream_that_exists_in_the_cluster()
 
 #[test]
 #[ignore = "slow: make test-slow"]
-fn resumed_store_import_redoes_a_stream_whose_consumer_was_reset_unless_it_has_new_messages() {
+fn resumed_store_import_keeps_what_clients_have_written_to_a_finished_stream() {
     let server = nats::server();
     let mut forest = TestForest::with_healthy_nodes(&server, 1);
-    let forest_client = BlockingJetStreamTestClient::connect(&forest.client_addresses());
-    // Create a conflict for one stream, so that the import stops before it completes.
-    forest_client.run(|js| async move {
-        create_stream_with_retry(&js, default_stream_config("empty")).await;
-        js.publish("empty.existing", "existing".into()).await.unwrap().await.unwrap();
-    });
+    let client = BlockingJetStreamTestClient::connect(&forest.client_addresses());
+    add_message(&client, "origin", 1, "of the forest");
     let mut old = node_builder("grove-node-2", &server).registry(forest.registry()).prepare();
     let running = StandaloneNatsServer::start(&old, &server, "");
-    let client = BlockingJetStreamTestClient::connect(&[old.client_address()]);
-    client.run(|js| fill_store(js, SMALL_STORE));
-    let before = client.run(store_summary);
-    drop(client);
+    let old_client = BlockingJetStreamTestClient::connect(&[old.client_address()]);
+    for stream in ["first", "last", "origin"] {
+        add_message(&old_client, stream, 1, "old");
+    }
+    old_client.run(async |js| {
+        let mirror = Some(stream::Source { name: "origin".to_owned(), ..Default::default() });
+        create_stream_with_retry(
+            &js,
+            stream::Config { name: "reader".to_owned(), mirror, ..Default::default() },
+        )
+        .await;
+    });
+    drop(old_client);
     running.stop();
     old.start();
     old.wait_for_reason("engine:process", "standalone_store");
-    import_refused(&old, &[], "store_import_conflict");
-    let reset_consumer = || {
-        forest_client.run(|js| async move {
-            let orders = get_stream_with_retry(&js, "orders").await;
-            orders.delete_consumer("mail").await.unwrap();
-            orders.create_consumer(durable_consumer_config("mail")).await.unwrap();
-        });
-    };
-    reset_consumer();
-    import_refused(&old, &[], "store_import_conflict");
-    // Consumers are restored shortly after their stream.
-    wait_for_value(
-        "the stream is restored again",
-        || forest_client.run(store_summary),
-        |summary| summary["orders"] == before["orders"],
-    );
-    // Once a client has written to the stream, the import leaves the stream and its consumers alone.
-    reset_consumer();
-    forest_client.run(|js| async move { js.publish("orders.0", "new".into()).await.unwrap().await.unwrap() });
-    let result = import_ok(&old, &["--leave-behind", "empty"]);
-    assert_eq!(result["left_behind"], Value::from(vec!["empty"]));
-    let summary = forest_client.run(store_summary);
-    assert!(summary["orders"][0].starts_with("401 messages"), "{summary:#?}");
-    assert!(summary["orders"][1].starts_with("mail: 0 0 401 pending"), "{summary:#?}");
+    // The conflict stops the import before its restore, and a missing snapshot then stops it after the first stream.
+    let message = import_refused(&old, &["--leave-behind", "origin"], "store_import_conflict");
+    assert!(message.contains("stream reader would miss messages"), "{message}");
+    let snapshot = old.path("jetstream/store-import/1.snapshot");
+    fs::rename(&snapshot, old.path("hidden")).unwrap();
+    import_refused(&old, &["--leave-behind", "reader"], "store_import_failed");
+    fs::rename(old.path("hidden"), &snapshot).unwrap();
+    client.run(async |js| {
+        let subject = get_stream_with_retry(&js, "first").await.get_raw_message(1).await.unwrap().subject;
+        js.publish(subject, "new".into()).await.unwrap().await.unwrap();
+    });
+
+    let result = import_ok(&old, &[]);
+
+    assert_eq!(result["left_behind"], Value::from(vec!["origin", "reader"]));
+    assert_eq!(["first", "last"].map(|stream| stored_message_count(&client, stream)), [2, 1]);
+    // An application can declare its stream again, which a leftover mark would prevent.
+    add_message(&client, "last", 1, "new");
     forest.nodes.push(old);
     forest.wait_until_healthy();
     forest.stop();
@@ -200,7 +199,7 @@ fn store_import_does_not_restore_a_stream_whose_subjects_the_forest_already_stor
 
     let message = import_refused(&old, &[], "store_import_conflict");
 
-    assert!(message.contains("orders overlap with those of the forest's streams sales"), "{message}");
+    assert!(message.contains("orders has subjects that overlap with those of sales"), "{message}");
     import_ok(&old, &["--leave-behind", "orders"]);
     forest.nodes.push(old);
     forest.wait_until_healthy();

@@ -4,18 +4,22 @@ use std::fs;
 use std::path::Path;
 
 use async_nats::jetstream::stream::{Config, StorageType};
-use forest_tests::client::{BlockingJetStreamTestClient, create_stream_with_retry, publish_with_retry};
+use forest_tests::client::{
+    BlockingJetStreamTestClient, create_stream_with_retry, get_stream_with_retry, publish_with_retry,
+};
 use forest_tests::nimsforest::{NimsforestFixture, NimsforestLoadPublisher};
 use forest_tests::process;
 use forest_tests::wait::{wait_for_value, wait_until};
 use rustix::process::Signal;
-use serde_json::Value;
+use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
 use super::failover::{
     HOSTS, kill_host, wait_for_active_host, wait_for_meta_leadership_after_scale_up, wait_until_replicated,
 };
-use crate::common::consumer_positions::{consumer_states, create_one_replica_consumers};
+use crate::common::consumer_positions::{
+    consume, consumer_states, create_consumer, create_one_replica_consumers,
+};
 use crate::common::schema;
 
 /// Runs `forest-agent` on host `n`. Returns whether it succeeded, and its JSON output.
@@ -59,6 +63,35 @@ fn wait_for_more_acks(publisher: &NimsforestLoadPublisher) {
     wait_until("more messages are acknowledged", || {
         (publisher.acknowledged_count() > count + 20).then_some(())
     });
+}
+
+#[test]
+#[ignore = "slow: make test-slow"]
+fn growth_from_one_node_to_three_resets_no_consumer_of_humus() {
+    let mut forest = NimsforestFixture::new(3);
+    forest.start_node();
+    let first = wait_for_active_host(&forest, &[1]);
+    let publisher = NimsforestLoadPublisher::start(&forest.network, first);
+    wait_for_more_acks(&publisher);
+    forest.assert_no_messages_lost(first, &publisher.stop());
+    let client = forest.client(first);
+    for position in 1..=20 {
+        let name = format!("reader-{position}");
+        create_consumer(&client, "HUMUS", &name, &json!({"durable_name": name}));
+        consume(&client, "HUMUS", &name, position, position - 1);
+    }
+    let before = consumer_states(&client, "HUMUS");
+
+    HOSTS[1..].iter().for_each(|_| forest.start_node());
+    wait_until_replicated(&forest, first);
+
+    assert_eq!(consumer_states(&client, "HUMUS"), before);
+    let last_seq =
+        || client.run(async |js| get_stream_with_retry(&js, "HUMUS").await.cached_info().state.last_sequence);
+    let seq_after_growth = last_seq();
+    let publisher = NimsforestLoadPublisher::start(&forest.network, 3);
+    wait_until("new payments become tasks", || (last_seq() > seq_after_growth).then_some(()));
+    drop(publisher.stop());
 }
 
 #[test]

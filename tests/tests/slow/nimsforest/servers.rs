@@ -6,19 +6,19 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::Path;
 use std::time::Duration;
 
-use forest_agent::testing::nats::client::NatsClient;
-use forest_agent::testing::nats::error::{NatsApiErrorKind, NatsRequestErrorCause};
-use forest_agent::testing::nats::evacuation::StreamStatus;
-use forest_agent::testing::nats::monitor::check_all_caught_up;
+use forest_agent::testing::nimsforest::StreamStatus;
 use forest_agent::testing::nimsforest::lease::stream::{LEASE_STREAM, LeaderLeaseStreamClient};
 use forest_agent::testing::nimsforest::lease::{LeaderLease, LeaderLeaseState, LeaderLeaseTracker};
 use forest_agent::testing::nimsforest::streams::{
-    self, DECOMPOSER, HUMUS, NIMSFOREST_STREAMS, NimsforestStreamAndConsumerState, RIVER, StreamChange,
+    self, DECOMPOSER, HUMUS, NIMSFOREST_STREAMS, NimsforestStreamAndConsumerState, RIVER,
 };
 use forest_agent::testing::supervisor::ChildCommand;
 use forest_core::cluster_record::Credentials;
 use forest_core::registry::{Clock, SystemClock};
 use forest_core::wait::Poller;
+use forest_jetstream::client::NatsClient;
+use forest_jetstream::error::{NatsApiErrorKind, NatsRequestErrorCause};
+use forest_jetstream::monitor::check_all_caught_up;
 use forest_tests::child_guard::ChildGuard;
 use forest_tests::client::publish_with_retry;
 use forest_tests::nats;
@@ -131,6 +131,13 @@ async fn create_consumer(api: &NatsClient, stream: &str, name: &str, filter: &st
     .await
 }
 
+/// Sends one plain update, because these tests are about what the servers do with it.
+async fn scale_river(api: &NatsClient, count: usize) -> Option<()> {
+    let mut config = api.stream_info(RIVER).await.ok()?.config;
+    config.num_replicas = count;
+    api.jetstream_request(&format!("STREAM.UPDATE.{RIVER}"), &json!(config)).await.ok().map(drop)
+}
+
 fn is_fully_replicated(stream: &StreamStatus) -> bool {
     stream.leader.is_some()
         && stream.followers.len() == 2
@@ -237,10 +244,10 @@ async fn jetstream_client_deletes_observer_consumers_moves_stream_leaders_and_sc
     for to in ["n3", "n2", "n2"] {
         until("the target server leads all streams and the decomposer", async || {
             for name in NIMSFOREST_STREAMS {
-                streams::apply_change(&api, name, StreamChange::TransferLeader(to)).await.ok()?;
+                api.transfer_leadership(name, None, to).await.ok()?;
             }
-            streams::transfer_decomposer_leader(&api, to).await.ok()?;
-            streams::transfer_meta_leader(&sys, to).await.ok()?;
+            api.transfer_leadership(HUMUS, Some(DECOMPOSER), to).await.ok()?;
+            sys.transfer_meta_leadership(to).await.ok()?;
             let led = wait_for_streams(
                 &api,
                 "the target server leads all streams and the decomposer",
@@ -258,19 +265,13 @@ async fn jetstream_client_deletes_observer_consumers_moves_stream_leaders_and_sc
         .await;
     }
 
-    until("the scaling request is accepted", async || {
-        streams::apply_change(&api, RIVER, StreamChange::ScaleDown(1)).await.ok()
-    })
-    .await;
+    until("the scaling request is accepted", async || scale_river(&api, 1).await).await;
     let river = |observed: &NimsforestStreamAndConsumerState| observed.stream(RIVER).cloned().unwrap();
     let scaled_down =
         wait_for_streams(&api, "RIVER has one replica", |observed| river(observed).followers.is_empty())
             .await;
     assert_eq!((river(&scaled_down).leader.as_deref(), river(&scaled_down).replicas), (Some("n2"), 1));
-    until("the scaling request is accepted", async || {
-        streams::apply_change(&api, RIVER, StreamChange::ScaleUp(3)).await.ok()
-    })
-    .await;
+    until("the scaling request is accepted", async || scale_river(&api, 3).await).await;
     let replicated = wait_for_streams(&api, "RIVER has three replicas again", |observed| {
         is_fully_replicated(&river(observed))
     })
@@ -393,15 +394,12 @@ async fn restarted_nats_server_has_dropped_replicas_removed_in_its_absence_once_
         })
         .await;
         until("n1 leads RIVER", async || {
-            let _ = streams::apply_change(&api, RIVER, StreamChange::TransferLeader("n1")).await;
+            let _ = api.transfer_leadership(RIVER, None, "n1").await;
             let observed = streams::fetch_stream(&api, RIVER).await.ok()??;
             (observed.leader.as_deref() == Some("n1")).then_some(())
         })
         .await;
-        until("RIVER is scaled down to one replica", async || {
-            streams::apply_change(&api, RIVER, StreamChange::ScaleDown(1)).await.ok()
-        })
-        .await;
+        until("RIVER is scaled down to one replica", async || scale_river(&api, 1).await).await;
         cluster.servers[2] = start_server(&nats::oldest_supported(), cluster.dir.path(), 3);
         let address = vec![SocketAddr::new(cluster.ips[2], 8222)];
         until("n3 has caught up", async || check_all_caught_up(address.clone()).await.ok()).await;
@@ -409,9 +407,6 @@ async fn restarted_nats_server_has_dropped_replicas_removed_in_its_absence_once_
             !replica_dir.exists(),
             "round {round}: the stale Raft log still exists and would be reused by the new replica"
         );
-        until("the scaling request is accepted", async || {
-            streams::apply_change(&api, RIVER, StreamChange::ScaleUp(3)).await.ok()
-        })
-        .await;
+        until("the scaling request is accepted", async || scale_river(&api, 3).await).await;
     }
 }

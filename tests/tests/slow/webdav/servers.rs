@@ -16,6 +16,7 @@ use forest_core::registry::{
 };
 use forest_tests::apache::PASSWORD;
 use forest_tests::dav_servers::{WebDavImplementation, WebDavServer};
+use morpheus::testing::webdav::{HttpRequest, HttpResponse, HttpTransport, HttpTransportError, WebDavClient};
 
 use crate::fixture::{has_marker, write_marker};
 use crate::webdav_common::cli::WebDavCliFixture;
@@ -178,6 +179,60 @@ fn registry_on_lighttpd_or_nginx_webdav_loses_no_concurrent_update() {
             WebDavCompatibilityTestResult::Works { honors_conditions, replaces_atomically: true }
         );
     }
+}
+
+/// A file in a lease that has no holder.
+const STRAY_FILE: &str = ".registry.lease/stray.copy";
+
+/// A transport that lets a function handle the move of [`STRAY_FILE`] and choose its status.
+struct StrayMoveInterceptor<F>(WebDavClient, F);
+
+impl<F: Fn(&WebDavClient, HttpRequest) -> u16 + Send + Sync> HttpTransport for StrayMoveInterceptor<F> {
+    fn send(&self, request: HttpRequest) -> Result<HttpResponse, HttpTransportError> {
+        let Self(client, on_move) = self;
+        if request.method == "MOVE" && request.url.path().ends_with(STRAY_FILE) {
+            return Ok(HttpResponse { status: on_move(client, request), ..HttpResponse::default() });
+        }
+        client.send(request)
+    }
+}
+
+fn assert_lease_is_broken_cleanly(
+    server: &WebDavServer,
+    on_move: impl Fn(&WebDavClient, HttpRequest) -> u16 + Send + Sync + 'static,
+) {
+    let backend =
+        server.backend_with_transport("registry.json", |client| StrayMoveInterceptor(client, on_move));
+    backend.mkdir(".registry.lease").unwrap();
+    backend.write_new(STRAY_FILE, b"{}").unwrap();
+
+    let owner = ProcessIdentity::current("test");
+    write_marker(&backend, &SystemClock, &owner, &RegistryTimeouts::default(), "first").unwrap();
+
+    assert_eq!(leftovers(server.root()), [""; 0]);
+}
+
+#[test]
+#[ignore = "slow: make test-slow"]
+fn lease_file_that_disappears_during_its_move_on_lighttpd_does_not_fail_the_update() {
+    let server = WebDavServer::start(WebDavImplementation::Lighttpd);
+    let file = server.root().join(STRAY_FILE);
+    assert_lease_is_broken_cleanly(&server, move |client, request| {
+        // The read puts the file into the server's cache.
+        client.send(HttpRequest { method: "GET", ..request }).unwrap();
+        fs::remove_file(&file).unwrap();
+        403
+    });
+}
+
+#[test]
+#[ignore = "slow: make test-slow"]
+fn error_while_breaking_a_lease_leaves_no_file_behind() {
+    let server = WebDavServer::start(WebDavImplementation::Dufs);
+    assert_lease_is_broken_cleanly(&server, |client, request| {
+        client.send(request).unwrap();
+        500
+    });
 }
 
 /// With its cache enabled, rclone shows a file that a node created only after five minutes.

@@ -7,7 +7,7 @@ use super::*;
 use crate::cluster::join_marker::{MetaGroupJoinPhase, MetaGroupJoinProgress};
 use crate::cluster::membership::{self, LocalQuorumWitnessState, NextClusterJoinAction, QuorumWitnessPlan};
 use crate::engine::store::JetStreamStoreContentKind;
-use crate::nats::system::MetaGroupMember;
+use forest_jetstream::system::MetaGroupMember;
 
 fn bootstrapped_document() -> ClusterRecordDocument {
     ClusterRecordDocument::empty().bootstrap(&"n1".parse().unwrap(), "f1", Timestamp::UNIX_EPOCH).unwrap()

@@ -43,6 +43,7 @@ impl HetznerClient {
             actions.into_iter().map(|action| (action.id, action)).collect();
         let min_interval = self.transport.timing.poll_interval;
         let poller = Poller::new(timeout, min_interval);
+        let mut has_polled = false;
         loop {
             let is_running = |action: &&HetznerAction| action.status == HetznerActionStatus::Running;
             let pending_ids: Vec<String> =
@@ -50,7 +51,8 @@ impl HetznerClient {
             if pending_ids.is_empty() {
                 return Ok(actions_by_id);
             }
-            if !poller.with_interval(min_interval.max(poller.elapsed() / 20)).pause().await {
+            // A process that was paused right at the start must still ask once.
+            if !poller.with_interval(min_interval.max(poller.elapsed() / 20)).pause().await && has_polled {
                 let commands: Vec<&str> =
                     actions_by_id.values().filter(is_running).map(|action| action.command.as_str()).collect();
                 return Err(HetznerApiError::ActionTimeout {
@@ -58,6 +60,7 @@ impl HetznerClient {
                     waited: timeout,
                 });
             }
+            has_polled = true;
             for ids in pending_ids.chunks(MAX_ACTIONS_PER_POLL) {
                 let query: Vec<(&'static str, &str)> = ids.iter().map(|id| ("id", id.as_str())).collect();
                 let polled: Vec<HetznerAction> = self.list_all_pages(self.actions_path, &query).await?;

@@ -102,10 +102,7 @@ fn back_up_destroy_and_restore(engine: PathBuf, unsupported: &[&str]) {
 /// An unacknowledged message may count as undelivered again, and the streams with traffic are checked separately.
 fn is_changed_by_restore(key: &str) -> bool {
     let facts = ["config.sources", "delivered/stream_seq", "num_ack_pending", "num_pending"];
-    // Before 2.15, the consumer of a work queue starts again with the messages that are left.
-    key.starts_with("LIVE")
-        || key == "JOBS > worker: ack_floor/stream_seq"
-        || facts.iter().any(|fact| key.ends_with(fact))
+    key.starts_with("LIVE") || facts.iter().any(|fact| key.ends_with(fact))
 }
 
 fn ack_floor(client: &BlockingJetStreamTestClient) -> u64 {

@@ -1,0 +1,146 @@
+//! Evens out the replicas and leaders of the whole forest, by giving a [`BalancePlan`] to the mover. Nothing is stored,
+//! because a repeated request plans from what the servers then report.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use forest_core::reason::Reason;
+use forest_core::streams::{BalanceOptions, BalancePlan, LeaderTransfer, ReplicaMove};
+use forest_core::wait::Poller;
+use forest_jetstream::error::NatsServerRequestError;
+use forest_jetstream::mover::{MoveStatus, ReplicaGoal, ReplicaGoals, ReplicaMover, ReplicaMoverOptions};
+
+use super::ControlOperation;
+use crate::control::protocol::{ControlReply, RebalanceRequest};
+use crate::engine::EngineProperties;
+use crate::engine::nimsforest::stream_names::HOLDER_MANAGED_STREAMS;
+use crate::fault::Fault;
+
+/// Number of streams that are copied at once. The copies compete with the applications for disks and the network.
+const MAX_CONCURRENT_MOVES: usize = 4;
+/// Number of times that leaders are planned, because other elections can take place during the transfers.
+const MAX_LEADER_PASSES: usize = 3;
+/// Maximum wait for a reading of all servers. It covers an election.
+const INVENTORY_TIMEOUT: Duration = Duration::from_secs(15);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+impl ControlOperation {
+    pub(super) async fn rebalance(&mut self, request: &RebalanceRequest) -> Result<ControlReply, Fault> {
+        match tokio::time::timeout(request.timeout, self.plan_and_balance(request)).await {
+            Ok(result) => result.map(ControlReply::Rebalanced),
+            Err(_) => Err(incomplete(format!(
+                "timed out after {} s while {}",
+                request.timeout.as_secs(),
+                self.last_note
+            ))),
+        }
+    }
+
+    async fn plan_and_balance(&mut self, request: &RebalanceRequest) -> Result<BalancePlan, Fault> {
+        let runs_nimsforest = EngineProperties::of(&self.daemon.settings).has_standby_server;
+        let options = BalanceOptions {
+            leaders_only: request.leaders_only,
+            slow_nodes: &request.slow_nodes,
+            nimsforest_streams: if runs_nimsforest { &HOLDER_MANAGED_STREAMS } else { &[] },
+        };
+        // This is not sent, so that a run with nothing to do stays silent.
+        "reading the streams".clone_into(&mut self.last_note);
+        let mut plan = self.plan_balance(options).await?;
+        if request.dry_run || plan.is_empty() {
+            return Ok(plan);
+        }
+        let mut mover = self.connect_mover(&plan).await?;
+        let mut remaining = plan.replica_moves.clone();
+        // No tag tells NimsForest's server from the witness, so a replica can land there and must then move on.
+        let witnesses = self.daemon.streams.eligible_witnesses();
+        let total = remaining.len();
+        while !remaining.is_empty() {
+            let activity = format!("moving replicas ({} of {total} done)", total - remaining.len());
+            self.reach_goals(&mut mover, &take_replica_goals(&mut remaining, &witnesses), &activity).await?;
+        }
+        plan.leader_transfers.clear();
+        for _ in 0..MAX_LEADER_PASSES {
+            let transfers =
+                self.plan_balance(BalanceOptions { leaders_only: true, ..options }).await?.leader_transfers;
+            if transfers.is_empty() {
+                break;
+            }
+            self.reach_goals(&mut mover, &leader_goals(&transfers), "evening out the leaders").await?;
+            plan.leader_transfers.extend(transfers);
+        }
+        Ok(plan)
+    }
+
+    async fn plan_balance(&self, options: BalanceOptions<'_>) -> Result<BalancePlan, Fault> {
+        let poller = Poller::new(INVENTORY_TIMEOUT, POLL_INTERVAL);
+        loop {
+            let inventory = self.daemon.streams.gather_current().await;
+            let Some(gaps) = inventory.describe_gaps() else {
+                return Ok(BalancePlan::new(&inventory, options));
+            };
+            if inventory.unread_nodes.iter().any(|node| !node.may_be_running) || !poller.pause().await {
+                return Err(incomplete(format!(
+                    "cannot balance the forest without all of its servers: {gaps}"
+                )));
+            }
+        }
+    }
+
+    async fn connect_mover(&self, plan: &BalancePlan) -> Result<ReplicaMover, Fault> {
+        let streams = &self.daemon.streams;
+        let to_fault = |err: NatsServerRequestError| incomplete(err.to_string());
+        let system = streams.connect_system().await.map_err(to_fault)?;
+        if system.is_none() && !plan.replica_moves.is_empty() {
+            let fault =
+                incomplete("cannot move replicas, because this node's server has no system user".to_owned());
+            return Err(fault.with_remedy("run the command on a standby node"));
+        }
+        let options = ReplicaMoverOptions { system, ..ReplicaMoverOptions::default() };
+        Ok(ReplicaMover::new(streams.connect().await.map_err(to_fault)?, Arc::new(streams.clone()), options))
+    }
+
+    async fn reach_goals(
+        &mut self,
+        mover: &mut ReplicaMover,
+        goals: &ReplicaGoals,
+        activity: &str,
+    ) -> Result<(), Fault> {
+        let result = mover.reach(goals, |_, statuses| {
+            let mut pending = statuses.iter().filter(|(_, status)| matches!(status, MoveStatus::Pending(_)));
+            if let Some((stream, _)) = pending.next() {
+                self.note(format!("{activity}: {}", stream.escape_debug()));
+            }
+        });
+        result.await.map_err(|err| incomplete(format!("failed while {activity}: {err}")))
+    }
+}
+
+fn incomplete(message: String) -> Fault {
+    Fault::new(Reason::RebalanceIncomplete, message)
+}
+
+/// Takes the next few moves out of `remaining`, at most one for each stream.
+fn take_replica_goals(remaining: &mut Vec<ReplicaMove>, witnesses: &[String]) -> ReplicaGoals {
+    let mut goals = ReplicaGoals::new();
+    remaining.retain(|change| {
+        let must_wait = goals.len() == MAX_CONCURRENT_MOVES || goals.contains_key(&change.stream);
+        if !must_wait {
+            let goal = ReplicaGoal { destination: Some(change.to.clone()), ..ReplicaGoal::default() };
+            goals.insert(change.stream.clone(), goal.avoiding([&change.from]).avoiding(witnesses));
+        }
+        must_wait
+    });
+    goals
+}
+
+fn leader_goals(transfers: &[LeaderTransfer]) -> ReplicaGoals {
+    let mut goals = ReplicaGoals::new();
+    for LeaderTransfer { stream, consumer, to } in transfers.iter().cloned() {
+        let goal = goals.entry(stream).or_default();
+        match consumer {
+            Some(consumer) => drop(goal.consumer_leaders.insert(consumer, to)),
+            None => goal.leader = Some(to),
+        }
+    }
+    goals
+}

@@ -1,0 +1,67 @@
+//! Evens out the load of a forest's nodes. The agent of one node plans and does the work.
+
+use std::time::Duration;
+
+use forest_core::health::{HealthCheckName, NimsforestRole};
+use forest_core::reason::Reason;
+use forest_core::streams::BalancePlan;
+
+use super::discovery::ForestWithNodeAddresses;
+use super::provider::NodeAccess;
+use crate::error::CliError;
+use crate::ui::Ui;
+
+/// Time that another command may spend on evening out the leaders.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(30);
+
+impl<P: NodeAccess> ForestWithNodeAddresses<'_, P> {
+    /// Runs `forest-agent rebalance` with `flags` and the nodes that report themselves as slow. Returns its changes.
+    ///
+    /// # Errors
+    /// Fails if no agent responds, and with `rebalance_incomplete` if the agent fails or needs more than `timeout`.
+    pub(crate) async fn rebalance(
+        &self,
+        flags: &[&str],
+        timeout: Duration,
+        ui: &Ui,
+    ) -> Result<BalancePlan, CliError> {
+        let probes = self.provider.http().probe_all(&self.nodes.targets).await;
+        let reports = || {
+            probes.iter().filter_map(|probe| Some((&probe.target.node, &probe.health.as_ref().ok()?.report)))
+        };
+        // NimsForest's own server has no user in the system account, which a move needs.
+        let best = reports().min_by_key(|(_, report)| (report.role == NimsforestRole::Active, report.status));
+        let Some((node, _)) = best else {
+            let name = &self.record.id;
+            let message =
+                format!("cannot rebalance, because no node of {name} responds; run `morpheus doctor {name}`");
+            return Err(CliError::new(Reason::AgentUnreachable, message));
+        };
+        let wait = format!("{}s", timeout.as_secs());
+        let mut args = vec!["rebalance", "--wait", &wait];
+        args.extend(flags);
+        for (node, report) in reports() {
+            if report.checks[HealthCheckName::NatsServer].has_reason(Reason::ServerSlow) {
+                args.extend(["--slow-node", node.as_str()]);
+            }
+        }
+        self.exec(node, &args, node, &mut ui.progress()).await
+    }
+
+    /// Evens out the leaders after nodes were added or restarted. A failure is only a warning, because the forest works
+    /// with any leaders.
+    pub(crate) async fn even_out_leaders(&self, ui: &Ui) {
+        if !P::CAN_RUN_COMMANDS || self.record.members.len() < 2 {
+            return;
+        }
+        // The health reports save a forest without streams the login to a node.
+        let probes = self.provider.http().probe_all(&self.nodes.targets).await;
+        let mut usages =
+            probes.iter().filter_map(|probe| probe.health.as_ref().ok()?.report.jetstream.as_ref());
+        if usages.any(|usage| usage.streams > 0)
+            && let Err(error) = self.rebalance(&["--leaders-only"], LEADER_TIMEOUT, ui).await
+        {
+            ui.print_info(&format!("warning: the leaders were not evened out: {}", error.message));
+        }
+    }
+}

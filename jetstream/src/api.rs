@@ -1,0 +1,182 @@
+//! JetStream API requests that read and reconfigure the streams and consumers of the connection's account.
+
+use std::time::Duration;
+
+use forest_core::nats_monitor::{ConsumerConfig, ConsumerInfo, JetStreamListPage, StreamConfig, StreamInfo};
+use forest_core::streams::NODE_TAG_PREFIX;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+
+use crate::client::NatsClient;
+use crate::error::{NatsApiErrorKind, NatsServerRequestError};
+use crate::hedge::hedge_request;
+
+/// Timeout for one JetStream API request. It allows for list requests, where the servers wait for each other's partial
+/// results.
+pub(crate) const API_REQUEST_TIMEOUT: Duration = Duration::from_secs(8);
+
+/// Name of the empty stream that the founder creates and deletes while the planted nodes join.
+pub const BOOTSTRAP_STREAM: &str = "FOREST_AGENT_BOOTSTRAP";
+
+/// Returns the server tag of the node `name`. A stream whose placement has this tag is placed on that node.
+pub fn node_tag(name: &str) -> String {
+    format!("{NODE_TAG_PREFIX}{name}")
+}
+
+impl NatsClient {
+    /// Returns the leader's report on `stream`.
+    ///
+    /// # Errors
+    /// Fails with `StreamNotFound`, or with a timeout while the stream has no leader.
+    pub async fn stream_info(&self, stream: &str) -> Result<StreamInfo, NatsServerRequestError> {
+        let subject = format!("STREAM.INFO.{stream}");
+        self.parse_response(&subject, self.jetstream_request(&subject, &Value::Null).await?)
+    }
+
+    /// Returns the leader's report on a `consumer` of `stream`.
+    ///
+    /// # Errors
+    /// Fails with `StreamNotFound` or `ConsumerNotFound`, or with a timeout while the consumer has no leader.
+    pub async fn consumer_info(
+        &self,
+        stream: &str,
+        consumer: &str,
+    ) -> Result<ConsumerInfo, NatsServerRequestError> {
+        let subject = format!("CONSUMER.INFO.{stream}.{consumer}");
+        self.parse_response(&subject, self.jetstream_request(&subject, &Value::Null).await?)
+    }
+
+    /// Applies `edit` to the present configuration of `stream`. The replica count, its journal and the placement stay as
+    /// they are, whatever `edit` does, because they belong to the [mover](crate::mover).
+    ///
+    /// # Errors
+    /// Fails if a request is refused or times out.
+    pub async fn update_stream(
+        &self,
+        stream: &str,
+        edit: impl FnOnce(&mut StreamConfig),
+    ) -> Result<(), NatsServerRequestError> {
+        let present = hedge_request(|| self.stream_info(stream)).await?.config;
+        let mut config = present.clone();
+        edit(&mut config);
+        config.set_replica_setting(present.replica_setting());
+        config.placement = present.placement;
+        self.send_stream_config(&config).await
+    }
+
+    pub(crate) async fn send_stream_config(
+        &self,
+        config: &StreamConfig,
+    ) -> Result<(), NatsServerRequestError> {
+        self.jetstream_request(&format!("STREAM.UPDATE.{}", config.name), &json!(config)).await.map(drop)
+    }
+
+    /// Updates a consumer. It never creates one.
+    pub(crate) async fn send_consumer_config(
+        &self,
+        stream: &str,
+        consumer: &str,
+        mut config: ConsumerConfig,
+    ) -> Result<(), NatsServerRequestError> {
+        // Without any name in the configuration, the server would make one up for a new consumer.
+        if config.durable_name.is_none() {
+            config.name = Some(consumer.to_owned());
+        }
+        let request = json!({"stream_name": stream, "config": config, "action": "update"});
+        self.jetstream_request(&format!("CONSUMER.CREATE.{stream}.{consumer}"), &request).await.map(drop)
+    }
+
+    /// Checks that the JetStream API responds, including the part that the meta leader serves.
+    ///
+    /// # Errors
+    /// Fails if a request is refused or times out.
+    pub async fn check_api_ready(&self, request_timeout: Duration) -> Result<(), NatsServerRequestError> {
+        hedge_request(|| self.request("$JS.API.INFO", "".into(), request_timeout)).await?;
+        self.check_meta_leader_responds(request_timeout).await
+    }
+
+    /// Checks that the meta leader responds to a JetStream API request.
+    ///
+    /// # Errors
+    /// Fails if a request is refused or times out.
+    pub async fn check_meta_leader_responds(
+        &self,
+        request_timeout: Duration,
+    ) -> Result<(), NatsServerRequestError> {
+        // An offset beyond the last stream keeps the response small.
+        const EMPTY_PAGE: &str = r#"{"offset":1000000000}"#;
+        hedge_request(|| self.request("$JS.API.STREAM.NAMES", EMPTY_PAGE.into(), request_timeout))
+            .await
+            .map(drop)
+    }
+
+    /// Asks the leader of `stream`, or of its `consumer`, to hand over to the replica on `node` unless that leads already.
+    ///
+    /// # Errors
+    /// Fails if the request is refused or times out.
+    pub async fn transfer_leadership(
+        &self,
+        stream: &str,
+        consumer: Option<&str>,
+        node: &str,
+    ) -> Result<(), NatsServerRequestError> {
+        let subject = match consumer {
+            Some(consumer) => format!("CONSUMER.LEADER.STEPDOWN.{stream}.{consumer}"),
+            None => format!("STREAM.LEADER.STEPDOWN.{stream}"),
+        };
+        self.step_down(&subject, node).await
+    }
+
+    /// Asks the meta leader to hand over to `node` unless that leads already. This needs the system account.
+    ///
+    /// # Errors
+    /// Fails if the request is refused or times out.
+    pub async fn transfer_meta_leadership(&self, node: &str) -> Result<(), NatsServerRequestError> {
+        self.step_down("META.LEADER.STEPDOWN", node).await
+    }
+
+    async fn step_down(&self, subject: &str, successor: &str) -> Result<(), NatsServerRequestError> {
+        match self.jetstream_request(subject, &json!({"placement": {"preferred": successor}})).await {
+            Err(err) if err.is(NatsApiErrorKind::AlreadyLeader) => Ok(()),
+            result => result.map(drop),
+        }
+    }
+
+    /// Returns the names of all streams known to the meta group.
+    ///
+    /// # Errors
+    /// Fails if a request is refused or times out.
+    pub async fn stream_names(&self) -> Result<Vec<String>, NatsServerRequestError> {
+        hedge_request(|| self.fetch_all_pages("STREAM.NAMES")).await
+    }
+
+    /// Fetches every page of a paginated JetStream API list and returns the items.
+    ///
+    /// # Errors
+    /// Fails if a request is refused or times out.
+    pub async fn fetch_all_pages<T: DeserializeOwned>(
+        &self,
+        subject: &str,
+    ) -> Result<Vec<T>, NatsServerRequestError> {
+        let mut collected = Vec::new();
+        loop {
+            let response = self.jetstream_request(subject, &json!({"offset": collected.len()})).await?;
+            if self.parse_response::<JetStreamListPage<T>>(subject, response)?.append_to(&mut collected) {
+                return Ok(collected);
+            }
+        }
+    }
+
+    /// Sends one request to `$JS.API.<subject>`. A null `body` is sent as an empty payload.
+    ///
+    /// # Errors
+    /// Fails if a request is refused or times out.
+    pub async fn jetstream_request(
+        &self,
+        subject: &str,
+        body: &Value,
+    ) -> Result<Value, NatsServerRequestError> {
+        let body = if body.is_null() { String::new() } else { body.to_string() };
+        self.request(&format!("$JS.API.{subject}"), body.into(), API_REQUEST_TIMEOUT).await
+    }
+}

@@ -1,0 +1,22 @@
+//! Operations on JetStream that keep messages and consumer positions, on every supported nats-server version.
+//!
+//! The crate knows nothing about the registry, providers or the daemon. Every operation takes a [`client::NatsClient`]
+//! that is connected to the account of its streams, and one that checks replicas also takes an
+//! [`observer::ClusterObserver`]. Only the [`mover`] changes a replica count or a placement.
+
+pub mod api;
+pub mod client;
+pub mod error;
+pub mod hedge;
+pub mod liveness;
+pub mod meta_log;
+pub mod monitor;
+pub mod mover;
+pub mod mqtt;
+pub mod observer;
+pub mod peer_remove;
+pub mod quirks;
+pub mod snapshot;
+pub mod source_position;
+pub mod system;
+pub mod verify;

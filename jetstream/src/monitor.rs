@@ -1,0 +1,273 @@
+//! Client for the HTTP monitoring port of nats-server (8222). The responses are in [`forest_core::nats_monitor`].
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::time::Duration;
+
+use forest_core::http::{self, BodyReadError};
+use forest_core::nats_monitor::{Connz, Healthz, HealthzDetails, Jsz, Routez, StreamDetail, Varz};
+use futures::future::try_join_all;
+use reqwest::{Client, StatusCode};
+use serde::de::DeserializeOwned;
+
+use crate::error::NatsServerRequestError;
+use forest_core::error::{format_chain, root_cause_message};
+
+/// Maximum response size in bytes. It is small because hundreds of peers may be queried at once, and any program could
+/// be listening at a peer's address.
+const MAX_PEER_RESPONSE_BYTES: usize = 256 << 10;
+/// Maximum response size in bytes for endpoints that are queried only on the local server. Even a large forest stays
+/// far below it.
+const MAX_LOCAL_RESPONSE_BYTES: usize = 4 << 20;
+/// Timeout for a one-off request.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
+/// Maximum number of `/healthz` requests while the response is inconclusive.
+const MAX_HEALTHZ_ATTEMPTS: usize = 5;
+const CONNZ_PATH: &str = "/connz?limit=256";
+const ROUTEZ_PATH: &str = "/routez";
+const JSZ_STREAMS_WITH_CONFIG_PATH: &str = "/jsz?accounts=true&streams=true&config=true";
+const JSZ_CONSUMERS_PATH: &str = "/jsz?accounts=true&streams=true&consumers=true&config=true&raft=true";
+const JSZ_RAFT_GROUPS_PATH: &str = "/jsz?accounts=true&streams=true&raft=true";
+const HEALTHZ_DETAILS_PATH: &str = "/healthz?details=true";
+/// Maximum size in bytes of a `/jsz` response with consumers. Each stream and each consumer takes about 1 kB.
+const MAX_CONSUMERS_RESPONSE_BYTES: usize = 32 << 20;
+
+/// Checks that the servers at these monitoring addresses have all caught up with the meta group and admit clients.
+/// Call this before scaling a stream up.
+///
+/// The leader reports a returning server as current as soon as it makes contact. That server may still have the Raft
+/// log of a replica that was removed while it was down. Because the Raft group keeps its name, the server reuses that
+/// log and refuses its vote. If one more server then goes down, the stream has no leader (measured with 2.12.8). Some
+/// servers keep such a log after they have caught up. The agent of a standby server deletes it before it admits clients.
+///
+/// # Errors
+/// Fails with the address of a server that has not caught up or does not respond.
+pub async fn check_all_caught_up(servers: Vec<SocketAddr>) -> Result<(), NatsServerRequestError> {
+    let to_error = |err: reqwest::Error| NatsServerRequestError::new("/healthz", format_chain(&err));
+    let monitor = MonitoringClient::new(REQUEST_TIMEOUT).map_err(to_error)?;
+    try_join_all(servers.into_iter().map(|addr| monitor.check_caught_up_and_open(addr))).await.map(drop)
+}
+
+/// HTTP client for the monitoring port of any server. It keeps connections open between probes.
+#[derive(Debug, Clone)]
+pub struct MonitoringClient {
+    http: Client,
+    request_timeout: Duration,
+}
+
+impl MonitoringClient {
+    /// Creates an HTTP client for the monitoring port that uses `request_timeout` as the timeout for each request.
+    ///
+    /// # Errors
+    /// Fails if the HTTP library cannot be initialized.
+    pub fn new(request_timeout: Duration) -> Result<Self, reqwest::Error> {
+        Ok(Self { http: http::plain_client(request_timeout)?, request_timeout })
+    }
+
+    /// Returns the timeout for each request.
+    pub fn request_timeout(&self) -> Duration {
+        self.request_timeout
+    }
+
+    /// Fetches `/varz` from the server at `addr`.
+    ///
+    /// # Errors
+    /// Fails if no valid response arrives in time.
+    pub async fn varz(&self, addr: SocketAddr) -> Result<Varz, NatsServerRequestError> {
+        let varz: Varz = self.get_json(addr, "/varz").await?;
+        // Any JSON object parses, but every nats-server has a name.
+        if varz.server_name.is_empty() {
+            let url = format!("http://{}/varz", dial_address(addr));
+            return Err(NatsServerRequestError::new(
+                url,
+                "not a valid nats-server response: it has no server name",
+            ));
+        }
+        Ok(varz)
+    }
+
+    /// Fetches `/healthz` from the server at `addr`, checking only the server itself and that JetStream is enabled. The
+    /// body is parsed regardless of the HTTP status, because it describes the error.
+    ///
+    /// # Errors
+    /// Fails if no valid response arrives in time.
+    pub async fn healthz(&self, addr: SocketAddr) -> Result<Healthz, NatsServerRequestError> {
+        self.healthz_with_retry(addr, "/healthz?js-enabled-only=true").await
+    }
+
+    async fn healthz_with_retry(
+        &self,
+        addr: SocketAddr,
+        path: &str,
+    ) -> Result<Healthz, NatsServerRequestError> {
+        for _ in 1..MAX_HEALTHZ_ATTEMPTS {
+            let response: Healthz = self.get_json(addr, path).await?;
+            if !response.is_inconclusive() {
+                return Ok(response);
+            }
+        }
+        self.get_json(addr, path).await
+    }
+
+    /// Checks that the server at `addr` has applied everything that the meta group committed while the server was down.
+    ///
+    /// # Errors
+    /// Fails if the server has not caught up yet or does not respond.
+    pub async fn check_caught_up(&self, addr: SocketAddr) -> Result<(), NatsServerRequestError> {
+        const PATH: &str = "/healthz?js-meta-only=true";
+        let response = self.healthz_with_retry(addr, PATH).await?;
+        let request = || format!("http://{}{PATH}", dial_address(addr));
+        if response.status == "ok" {
+            Ok(())
+        } else {
+            Err(NatsServerRequestError::new(request(), response.error))
+        }
+    }
+
+    /// Returns whether the server at `addr` has applied every change to the meta group that it knows to be committed.
+    /// [`Self::check_caught_up`] also passes while the server is only making progress towards that (seen with 2.12.8).
+    pub async fn has_applied_meta_log(&self, addr: SocketAddr) -> bool {
+        let raftz: serde_json::Value = self.get_json(addr, "/raftz?group=_meta_").await.unwrap_or_default();
+        let index = |name: &str| raftz["$SYS"]["_meta_"][name].as_u64();
+        index("committed").is_some() && index("applied") >= index("committed")
+    }
+
+    async fn check_caught_up_and_open(&self, addr: SocketAddr) -> Result<(), NatsServerRequestError> {
+        self.check_caught_up(addr).await?;
+        if self.varz(addr).await?.max_connections < 0 {
+            let url = format!("http://{}/varz", dial_address(addr));
+            return Err(NatsServerRequestError::new(url, "the server does not admit clients yet"));
+        }
+        Ok(())
+    }
+
+    /// Fetches `/jsz` with the name of each stream's Raft group from the server at `addr`.
+    ///
+    /// # Errors
+    /// Fails if no valid response arrives in time.
+    pub async fn jsz_with_raft_groups(&self, addr: SocketAddr) -> Result<Jsz, NatsServerRequestError> {
+        self.get_json(addr, JSZ_RAFT_GROUPS_PATH).await
+    }
+
+    /// Returns whether the full `/healthz` of the server at `addr` reports a write error of the meta group, a consumer
+    /// or a stream. Names cannot imitate that text, because they contain no spaces.
+    ///
+    /// # Errors
+    /// Fails if no valid response arrives in time.
+    pub async fn has_write_error(&self, addr: SocketAddr) -> Result<bool, NatsServerRequestError> {
+        Ok(self
+            .healthz_details(addr)
+            .await?
+            .errors
+            .iter()
+            .any(|error| error.error.contains(" write error: ")))
+    }
+
+    /// Fetches the full `/healthz` from the server at `addr`, which logs a warning if it finds an error.
+    ///
+    /// # Errors
+    /// Fails if no valid response arrives in time.
+    pub async fn healthz_details(&self, addr: SocketAddr) -> Result<HealthzDetails, NatsServerRequestError> {
+        self.get_json(addr, HEALTHZ_DETAILS_PATH).await
+    }
+
+    /// Fetches `/jsz` from the server at `addr`.
+    ///
+    /// # Errors
+    /// Fails if no valid response arrives in time.
+    pub async fn jsz(&self, addr: SocketAddr) -> Result<Jsz, NatsServerRequestError> {
+        self.get_json(addr, "/jsz").await
+    }
+
+    /// Returns the streams that the server at `addr` has a replica of.
+    ///
+    /// # Errors
+    /// Fails if no valid response arrives in time.
+    pub async fn streams_with_config(
+        &self,
+        addr: SocketAddr,
+    ) -> Result<Vec<StreamDetail>, NatsServerRequestError> {
+        Ok(self.get_json::<Jsz>(addr, JSZ_STREAMS_WITH_CONFIG_PATH).await?.into_streams().collect())
+    }
+
+    /// Fetches `/jsz` with all streams, consumers and their configurations from the server at `addr`.
+    ///
+    /// # Errors
+    /// Fails if no valid response arrives in time.
+    pub async fn jsz_with_consumers(&self, addr: SocketAddr) -> Result<Jsz, NatsServerRequestError> {
+        self.get_json(addr, JSZ_CONSUMERS_PATH).await
+    }
+
+    /// Fetches `/connz` with the 256 oldest connections from the server at `addr`.
+    ///
+    /// # Errors
+    /// Fails if no valid response arrives in time.
+    pub async fn connz(&self, addr: SocketAddr) -> Result<Connz, NatsServerRequestError> {
+        self.get_json(addr, CONNZ_PATH).await
+    }
+
+    /// Fetches `/routez` from the server at `addr`.
+    ///
+    /// # Errors
+    /// Fails if no valid response arrives in time.
+    pub async fn routez(&self, addr: SocketAddr) -> Result<Routez, NatsServerRequestError> {
+        self.get_json(addr, ROUTEZ_PATH).await
+    }
+
+    async fn get_json<T: DeserializeOwned>(
+        &self,
+        addr: SocketAddr,
+        path: &str,
+    ) -> Result<T, NatsServerRequestError> {
+        let url = format!("http://{}{path}", dial_address(addr));
+        let max_bytes = match path {
+            JSZ_CONSUMERS_PATH => MAX_CONSUMERS_RESPONSE_BYTES,
+            CONNZ_PATH | ROUTEZ_PATH | JSZ_STREAMS_WITH_CONFIG_PATH | HEALTHZ_DETAILS_PATH => {
+                MAX_LOCAL_RESPONSE_BYTES
+            }
+            _ => MAX_PEER_RESPONSE_BYTES,
+        };
+        let (status, body) = self.get_bytes(&url, max_bytes).await?;
+        let parsed = serde_json::from_slice(&body).map_err(|err| match status {
+            StatusCode::OK => format!("not a valid nats-server response: {err}"),
+            status => format!("HTTP status {status}"),
+        });
+        parsed.map_err(|cause| NatsServerRequestError::new(url, cause))
+    }
+
+    async fn get_bytes(
+        &self,
+        url: &str,
+        max_bytes: usize,
+    ) -> Result<(StatusCode, Vec<u8>), NatsServerRequestError> {
+        let describe_error = |err: reqwest::Error| {
+            let cause = if err.is_timeout() {
+                format!("no response within {} ms", self.request_timeout.as_millis())
+            } else {
+                root_cause_message(&err.without_url())
+            };
+            NatsServerRequestError::new(url, cause)
+        };
+        let response = self.http.get(url).send().await.map_err(describe_error)?;
+        let status = response.status();
+        match http::read_body(response, max_bytes).await {
+            Ok(body) => Ok((status, body)),
+            Err(BodyReadError::Transport(err)) => Err(describe_error(err)),
+            Err(BodyReadError::TooLarge { .. }) => {
+                Err(NatsServerRequestError::new(url, format!("response exceeds {} KiB", max_bytes >> 10)))
+            }
+        }
+    }
+}
+
+/// Returns the address to dial for a listen address, replacing an unspecified IP with loopback.
+pub fn dial_address(listen: SocketAddr) -> SocketAddr {
+    let ip = match listen.ip() {
+        IpAddr::V4(ip) if ip.is_unspecified() => Ipv4Addr::LOCALHOST.into(),
+        IpAddr::V6(ip) if ip.is_unspecified() => Ipv6Addr::LOCALHOST.into(),
+        ip => ip,
+    };
+    SocketAddr::new(ip, listen.port())
+}
+
+#[cfg(test)]
+mod tests;

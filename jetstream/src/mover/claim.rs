@@ -1,0 +1,218 @@
+//! Lets one mover at a time drive a stream, using only core NATS messages in the stream's account.
+//!
+//! Each mover announces its claims every second, and at once when it hears of a rival. Of two claims, the earlier one
+//! wins. Both sides compare the same two values, so they agree even if their clocks do not. A claim lapses four
+//! seconds after its last announcement.
+//!
+//! Movers that cannot hear each other may both drive. In a partition, only one of them reaches the meta leader. If a
+//! message is merely late, the overlap ends when it arrives, and each update first checks the count that it replaces.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use async_nats::Message;
+use forest_core::wait::Poller;
+use futures::StreamExt as _;
+use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
+
+use crate::client::NatsClient;
+
+const CLAIM_SUBJECT: &str = "$FOREST.MOVER.CLAIM";
+const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(1);
+const CLAIM_TTL: Duration = Duration::from_secs(4);
+/// Time that a rival has to object to a new claim. It is short, because it delays the failover of an application.
+const OBJECTION_DELAY: Duration = Duration::from_millis(150);
+/// Time without a round after which a mover counts as hung and gives up its claims.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The precedence of a claim. The lowest wins.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+struct ClaimRank {
+    is_background: bool,
+    since: Timestamp,
+    mover: u64,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+struct ClaimAnnouncement {
+    stream: String,
+    rank: ClaimRank,
+    is_released: bool,
+}
+
+impl ClaimAnnouncement {
+    fn parse(message: &Message) -> Option<Self> {
+        serde_json::from_slice(&message.payload).ok()
+    }
+}
+
+#[derive(Debug)]
+struct StreamClaim {
+    rank: ClaimRank,
+    /// The first and the last time at which the server echoed the claim, which proves that rivals can hear it.
+    echoes: Option<(Instant, Instant)>,
+    /// The time at which each rival with precedence was last heard.
+    rivals: BTreeMap<u64, Instant>,
+}
+
+impl StreamClaim {
+    fn is_announced(&self) -> bool {
+        self.echoes
+            .is_some_and(|(first, last)| first.elapsed() >= OBJECTION_DELAY && last.elapsed() < CLAIM_TTL)
+    }
+
+    fn has_lapsed(&self) -> bool {
+        self.echoes.is_some_and(|(_, last)| last.elapsed() >= CLAIM_TTL)
+    }
+}
+
+/// The claims of one mover, by stream.
+#[derive(Debug, Clone, Default)]
+struct ClaimTable(Arc<Mutex<BTreeMap<String, StreamClaim>>>);
+
+impl ClaimTable {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, StreamClaim>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Makes `wanted` the claimed streams, and returns the announcements of the changes. A claim that has lapsed, as
+    /// after a pause of the process, starts anew behind whoever has taken over.
+    fn replace(&self, wanted: &BTreeSet<String>, rank: ClaimRank) -> Vec<ClaimAnnouncement> {
+        let mut claims = self.lock();
+        let ended = claims.extract_if(.., |stream, claim| !wanted.contains(stream) || claim.has_lapsed());
+        let mut announcements: Vec<_> = ended
+            .map(|(stream, claim)| ClaimAnnouncement { stream, rank: claim.rank, is_released: true })
+            .collect();
+        for stream in wanted {
+            if !claims.contains_key(stream) {
+                claims.insert(stream.clone(), StreamClaim { rank, echoes: None, rivals: BTreeMap::new() });
+                announcements.push(ClaimAnnouncement { stream: stream.clone(), rank, is_released: false });
+            }
+        }
+        announcements
+    }
+
+    fn renewals(&self) -> Vec<ClaimAnnouncement> {
+        let claims = self.lock();
+        let live = claims.iter().filter(|(_, claim)| !claim.has_lapsed());
+        live.map(|(stream, claim)| ClaimAnnouncement {
+            stream: stream.clone(),
+            rank: claim.rank,
+            is_released: false,
+        })
+        .collect()
+    }
+
+    /// Takes an announcement, and returns the objection to it if there is one.
+    fn hear(&self, heard: ClaimAnnouncement) -> Option<ClaimAnnouncement> {
+        let mut claims = self.lock();
+        let claim = claims.get_mut(&heard.stream).filter(|claim| !claim.has_lapsed())?;
+        let now = Instant::now();
+        if heard.is_released {
+            claim.rivals.remove(&heard.rank.mover);
+        } else if heard.rank == claim.rank {
+            claim.echoes = Some((claim.echoes.map_or(now, |(first, _)| first), now));
+        } else if heard.rank < claim.rank {
+            claim.rivals.insert(heard.rank.mover, now);
+        } else {
+            return Some(ClaimAnnouncement { rank: claim.rank, ..heard });
+        }
+        None
+    }
+}
+
+/// The claims of one mover. Dropping this releases them.
+#[derive(Debug)]
+pub(super) struct StreamClaims {
+    wanted: watch::Sender<BTreeSet<String>>,
+    table: ClaimTable,
+}
+
+impl StreamClaims {
+    pub(super) fn start(nats: NatsClient, is_background: bool) -> Self {
+        let claims = Self { wanted: watch::Sender::default(), table: ClaimTable::default() };
+        tokio::spawn(announce_claims(nats, is_background, claims.wanted.subscribe(), claims.table.clone()));
+        claims
+    }
+
+    /// Claims `streams`, releases all others, and returns those that this mover may drive.
+    pub(super) async fn claim(&self, mut streams: BTreeSet<String>) -> BTreeSet<String> {
+        self.wanted.send_replace(streams.clone());
+        let is_announced =
+            |stream: &String| self.table.lock().get(stream).is_some_and(StreamClaim::is_announced);
+        let poller = Poller::new(ANNOUNCE_INTERVAL, OBJECTION_DELAY / 5);
+        while !streams.iter().all(is_announced) && poller.pause().await {}
+        streams.retain(|stream| self.holds(stream));
+        streams
+    }
+
+    pub(super) fn holds(&self, stream: &str) -> bool {
+        self.table.lock().get(stream).is_some_and(|claim| {
+            claim.is_announced() && claim.rivals.values().all(|heard_at| heard_at.elapsed() >= CLAIM_TTL)
+        })
+    }
+}
+
+/// Keeps `table` and the other movers up to date until the sender of `wanted` is dropped.
+async fn announce_claims(
+    nats: NatsClient,
+    is_background: bool,
+    mut wanted: watch::Receiver<BTreeSet<String>>,
+    table: ClaimTable,
+) {
+    let Ok(mut messages) = nats.client().subscribe(CLAIM_SUBJECT).await else { return };
+    let mover = rand::random();
+    let mut timer = interval(ANNOUNCE_INTERVAL);
+    timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut last_round_at = Instant::now();
+    let mut is_dropped = false;
+    while !is_dropped {
+        let announcements = tokio::select! {
+            change = wanted.changed() => {
+                is_dropped = change.is_err();
+                last_round_at = Instant::now();
+                let streams = if is_dropped { BTreeSet::new() } else { wanted.borrow().clone() };
+                table.replace(&streams, ClaimRank { is_background, since: Timestamp::now(), mover })
+            }
+            _ = timer.tick(), if last_round_at.elapsed() < IDLE_TIMEOUT => table.renewals(),
+            Some(message) = messages.next() => {
+                Vec::from_iter(ClaimAnnouncement::parse(&message).and_then(|heard| table.hear(heard)))
+            }
+        };
+        let publish = async {
+            for announcement in &announcements {
+                let payload = serde_json::to_vec(announcement).ok()?;
+                nats.client().publish(CLAIM_SUBJECT, payload.into()).await.ok()?;
+            }
+            nats.client().flush().await.ok()
+        };
+        if !announcements.is_empty() {
+            // A claim that cannot be announced lapses.
+            let _ = timeout(CLAIM_TTL, publish).await;
+        }
+    }
+}
+
+/// Waits until a mover has gone that may have left work behind: one that has fallen silent, or a foreground mover that
+/// has released its last claim. It sends nothing, and uses no timer while no mover is at work.
+pub async fn wait_for_departed_mover(nats: &NatsClient) {
+    let Ok(mut messages) = nats.client().subscribe(CLAIM_SUBJECT).await else { return };
+    let mut last_heard = BTreeMap::<u64, Instant>::new();
+    loop {
+        let silence = last_heard.values().map(Instant::elapsed).max();
+        let remaining = silence.map_or(Duration::MAX, |silence| CLAIM_TTL.saturating_sub(silence));
+        let Ok(Some(message)) = timeout(remaining, messages.next()).await else { return };
+        match ClaimAnnouncement::parse(&message) {
+            // Background movers would otherwise wake each other for ever over a move that neither can finish.
+            Some(heard) if heard.is_released && heard.rank.is_background => {
+                _ = last_heard.remove(&heard.rank.mover)
+            }
+            Some(heard) => _ = last_heard.insert(heard.rank.mover, Instant::now()),
+            None => {}
+        }
+    }
+}

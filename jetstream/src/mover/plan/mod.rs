@@ -1,0 +1,406 @@
+//! Chooses the next request of a move from the goal, the observed state and the server versions. Pure.
+//!
+//! ```text
+//!  wait for elections ─► preferred leader ─► drop surplus replicas ─► replace avoided ones ─► add missing ones
+//!                                                              ─► consumers' leaders ─► consumers' own counts ─► done
+//! ```
+//!
+//! Each function checks a condition. It returns `Ok` if that holds, and otherwise the step that brings it about.
+
+mod consumers;
+#[cfg(test)]
+mod tests;
+
+use std::time::Duration;
+
+use forest_core::streams::replica_count::ReplicaSetting;
+use forest_core::streams::{
+    InventoryReplica, InventoryStream, ReplicaState, ReplicationState, StreamInventory,
+};
+
+use super::request::MoveRequest;
+use super::{ReplicaCountGoal, ReplicaGoal};
+use crate::api::node_tag;
+use crate::quirks::{MIXED_VERSIONS_OBSTACLE, ReplicaProtocol};
+
+/// Time between a change and the next request, before 2.15. A request that overtakes the previous one can leave the
+/// stream without a leader, or on the server that it was to leave (measured with 2.12.8).
+const SETTLE_DELAY: Duration = Duration::from_secs(1);
+/// Time after which a group with fewer replicas than its count is no longer expected to get the others.
+const MISSING_REPLICA_DELAY: Duration = Duration::from_secs(5);
+
+/// Everything on which the next step depends.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct MoveInputs<'a> {
+    pub(super) goal: &'a ReplicaGoal,
+    pub(super) stream: &'a InventoryStream,
+    /// The stream at the start of the move.
+    pub(super) first: &'a InventoryStream,
+    /// The stream in the previous round.
+    pub(super) previous: &'a InventoryStream,
+    pub(super) inventory: &'a StreamInventory,
+    pub(super) has_system_account: bool,
+    pub(super) leaving_server: Option<&'a str>,
+    pub(super) force: bool,
+    pub(super) are_sources_pinned: bool,
+    /// Whether a leader, a replica or a count has changed since the start of the move.
+    pub(super) has_changed: bool,
+    /// The time since the last such change, or since the start.
+    pub(super) unchanged_for: Duration,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum MoveStep {
+    Done,
+    /// The servers are expected to resolve this.
+    Wait(String),
+    /// The move cannot go on while this lasts.
+    Blocked(String),
+    Send(MoveRequest),
+}
+
+type Condition = Result<(), MoveStep>;
+
+pub(super) fn next_step(inputs: &MoveInputs<'_>) -> MoveStep {
+    inputs.ensure_goal().err().unwrap_or(MoveStep::Done)
+}
+
+/// Returns whether `stream` or a consumer lacks replicas, or has another count or journal than the goal `count` gives it.
+#[must_use]
+pub fn needs_resizing(stream: &InventoryStream, count: ReplicaCountGoal) -> bool {
+    let group = &stream.replication;
+    let is_short = group.replicas.len() < group.configured.count && count != ReplicaCountGoal::Unchanged;
+    group.leader.is_some()
+        && (is_short
+            || group.configured != stream_setting(group, count, target_count(group, count))
+            || stream.consumers.iter().any(|consumer| consumers::needs_resizing(stream, consumer)))
+}
+
+fn target_count(group: &ReplicationState, goal: ReplicaCountGoal) -> usize {
+    let desired = group.configured.desired_for_stream();
+    match goal {
+        ReplicaCountGoal::Unchanged => desired.min(group.configured.count),
+        ReplicaCountGoal::AtMost(limit) => desired.min(limit.max(1)),
+        ReplicaCountGoal::Exactly(count) => count,
+    }
+}
+
+fn stream_setting(group: &ReplicationState, goal: ReplicaCountGoal, count: usize) -> ReplicaSetting {
+    match goal {
+        ReplicaCountGoal::Exactly(_) => ReplicaSetting::new(count, count),
+        _ => ReplicaSetting::new(count, group.configured.desired_for_stream()),
+    }
+}
+
+fn send(request: MoveRequest) -> Condition {
+    Err(MoveStep::Send(request))
+}
+
+impl MoveInputs<'_> {
+    fn ensure_goal(&self) -> Condition {
+        let group = self.group();
+        self.ensure_steady()?;
+        if self.goal.awaits_server_removal {
+            // The meta leader is about to build a new replica.
+            self.ensure_sources_pinned()?;
+            return self.ensure_consumers_survive_peer_remove();
+        }
+        if let Some(leader) = self.goal.leader.as_deref().filter(|node| group.replica_on(node).is_some()) {
+            self.ensure_led_by(leader)?;
+        }
+        let count = group.configured.count;
+        let target = target_count(group, self.goal.count);
+        let may_grow = self.goal.avoid.is_empty() && self.goal.count != ReplicaCountGoal::Unchanged;
+        let avoided = group.replicas.iter().find(|replica| self.is_avoided(&replica.node_id));
+        let lacks_leader = self.goal.leader.is_some() && self.goal.leader != group.leader;
+        if count > target || (target == 1 && lacks_leader && avoided.is_none()) {
+            return self.shrink_to(target.min(group.replicas.len()));
+        }
+        if group.replicas.len() < count && (may_grow || avoided.is_some()) {
+            // The server adds replicas only when the count rises. 2.12.8 leaves a group short after a peer-remove, and
+            // 2.15.1 after the evacuation of a server that then stays.
+            self.ensure_unchanged_for(MISSING_REPLICA_DELAY)?;
+            return self.shrink_to(group.replicas.len());
+        }
+        if let Some(replica) = avoided {
+            return self.replace(replica);
+        }
+        if count < target && may_grow {
+            return self.grow_to(target);
+        }
+        if lacks_leader {
+            return Err(MoveStep::Blocked("its preferred leader has no replica".to_owned()));
+        }
+        if group.configured != stream_setting(group, self.goal.count, count) {
+            return self.scale(count, Vec::new());
+        }
+        self.ensure_copied()?;
+        self.ensure_consumers_finished()
+    }
+
+    /// Drops replicas until `count` are left, and keeps the leader's.
+    fn shrink_to(&self, count: usize) -> Condition {
+        let group = self.group();
+        let migrates = self.protocol() == ReplicaProtocol::Migrating;
+        let avoided: Vec<_> = group.nodes().filter(|node| self.is_avoided(node)).map(str::to_owned).collect();
+        if let Some(server) = self.server_to_evacuate() {
+            // A scale-down alone could drop another node's replica, which would then have to be copied back.
+            self.ensure_sources_pinned()?;
+            return send(MoveRequest::EvacuateServer(server.to_owned()));
+        }
+        if (2..group.replicas.len()).contains(&count) {
+            self.ensure_one_protocol()?;
+        }
+        self.ensure_leader_stays()?;
+        if count > 1 {
+            self.ensure_copied()?;
+        }
+        // Before 2.15, a consumer forgets its unacknowledged messages if it loses all of its replicas.
+        match group.leader.as_deref().filter(|_| !migrates && count < group.replicas.len()) {
+            Some(leader) if count == 1 => self.ensure_consumers_led_by(leader)?,
+            Some(_) => self.ensure_consumers_spread(|_| true)?,
+            None => {}
+        }
+        self.ensure_consumers_ready_for(count)?;
+        self.scale(count, if migrates && count > 1 { avoided } else { Vec::new() })
+    }
+
+    /// Returns the leaving server if it has a replica, and one request can take all streams off it.
+    fn server_to_evacuate(&self) -> Option<&str> {
+        // A stream that is evacuated down to one replica can stop reading its origins (2.15.1, see
+        // `findings/nats-server-stops-sourcing-when-a-stream-is-scaled.sh`).
+        let could_stall = self.inventory.node_ids().count() <= 2
+            && self.inventory.streams.iter().any(|stream| stream.origins().next().is_some());
+        let is_possible =
+            self.protocol() == ReplicaProtocol::Migrating && self.has_system_account && !could_stall;
+        self.leaving_server.filter(|server| {
+            is_possible && self.is_avoided(server) && self.group().replica_on(server).is_some()
+        })
+    }
+
+    /// Adds replicas on the way to `target`.
+    fn grow_to(&self, target: usize) -> Condition {
+        // Before 2.15, consumers get all new peers of their stream at once. Two empty replicas are a majority of three,
+        // and can elect one of themselves (`findings/nats-server-resets-a-consumer-when-its-stream-grows.sh`).
+        let is_endangered =
+            self.protocol() != ReplicaProtocol::Migrating && self.kept_consumers().next().is_some();
+        let count = if is_endangered { target.min(self.group().configured.count * 2) } else { target };
+        if count < target || self.group().replicas.len() > 1 {
+            self.ensure_one_protocol()?;
+        }
+        // The second of two replicas on a dead node would stop the stream.
+        if let Some(node) = self.inventory.placeable_unread_nodes.first().filter(|_| count == 2) {
+            return Err(MoveStep::Blocked(format!("{node} does not respond")));
+        }
+        self.ensure_fit_to_copy()?;
+        self.ensure_consumers_ready_for(count)?;
+        self.scale(count, Vec::new())
+    }
+
+    /// Replaces `replica` with one on another node, by the safest request that the servers have.
+    fn replace(&self, replica: &InventoryReplica) -> Condition {
+        let group = self.group();
+        let from = replica.node_id.clone();
+        let protocol = self.protocol();
+        let is_free = |server: &&str| group.replica_on(server).is_none();
+        let unread = self.inventory.unread_nodes.iter().map(|node| node.node_id.as_str());
+        let unwanted: Vec<_> =
+            self.goal.avoid.iter().map(String::as_str).chain(unread).filter(is_free).collect();
+        let has_free_node = self.inventory.node_ids().filter(is_free).any(|node| !unwanted.contains(&node));
+        // `STREAM.MOVE` never finishes between 2.12.8 and 2.15.1.
+        let can_move = self.has_system_account && protocol != ReplicaProtocol::Mixed;
+        if let Some(destination) = &self.goal.destination {
+            self.ensure_one_protocol()?;
+            // NimsForest's server has no tag, so it can be selected only by excluding the others.
+            let tags = match self.inventory.nimsforest_node.as_ref() == Some(destination) {
+                true => excluding(self.inventory.node_ids().filter(|node| node != destination)),
+                false => vec![node_tag(destination)],
+            };
+            return self.move_replica(from, tags);
+        }
+        if self.inventory.node_ids().all(|node| node != from) && replica.state == ReplicaState::Unreachable {
+            // A 2.12 meta leader that has no replica itself keeps that of a removed server if it finds no replacement.
+            self.ensure_consumers_survive_peer_remove()?;
+            return send(MoveRequest::PeerRemove(from));
+        }
+        if self.goal.leader.is_some() && self.stream.suspect_leader().is_some() && replica.suspicion.is_some()
+        {
+            // A repair may keep the replicas with fewer messages. They count as suspect until the other one is gone.
+            return self.shrink_to(1);
+        }
+        if group.replicas.len() > 1 {
+            self.ensure_one_protocol()?;
+        }
+        let may_land_anywhere = has_free_node
+            && unwanted.is_empty()
+            && self.goal.leader.as_ref().is_none_or(|leader| !is_free(&leader.as_str()));
+        if may_land_anywhere && protocol == ReplicaProtocol::Migrating {
+            self.ensure_fit_to_copy()?;
+            return send(MoveRequest::EvacuateReplica(from));
+        }
+        // A move left a memory stream with one replica without a leader for 21 s, and scaling for 3 s (2.12.8, busy).
+        let prefers_scaling =
+            may_land_anywhere && group.replicas.len() == 1 && self.stream.has_memory_state();
+        if has_free_node && can_move && !prefers_scaling && self.goal.leader.is_none() {
+            return self.move_replica(from, excluding(unwanted.into_iter()));
+        }
+        if may_land_anywhere && group.replicas.len() > 1 && !self.would_lose_consumer_with(&from) {
+            self.ensure_leader_stays()?;
+            self.ensure_fit_to_copy()?;
+            self.ensure_consumers_survive_peer_remove()?;
+            return send(MoveRequest::PeerRemove(from));
+        }
+        // Only the leader's replica is certain to stay in a scale-down.
+        self.shrink_to(1)
+    }
+
+    fn move_replica(&self, from: String, tags: Vec<String>) -> Condition {
+        self.ensure_fit_to_copy()?;
+        if self.protocol() == ReplicaProtocol::Migrating {
+            // 2.15.1 kept the positions of only 6 of 7 one-replica consumers on the server that their stream left.
+            self.ensure_consumers_spread(|consumer| consumer.replication.replica_on(&from).is_some())?;
+        }
+        send(MoveRequest::Move { from, tags })
+    }
+
+    fn scale(&self, count: usize, dropping: Vec<String>) -> Condition {
+        send(MoveRequest::Scale { setting: stream_setting(self.group(), self.goal.count, count), dropping })
+    }
+
+    /// Ensures that the leader is on a node that keeps its replica.
+    fn ensure_leader_stays(&self) -> Condition {
+        let group = self.group();
+        let stays =
+            |node: &str| self.goal.leader.as_ref().map_or(!self.is_avoided(node), |leader| leader == node);
+        if group.leader.as_deref().is_some_and(stays) {
+            return Ok(());
+        }
+        let mut candidates =
+            group.replicas.iter().filter(|replica| replica.state != ReplicaState::Unreachable);
+        match candidates.find(|replica| stays(&replica.node_id) && replica.suspicion.is_none()) {
+            Some(replica) => self.ensure_led_by(&replica.node_id),
+            // This is repeated if the new replica lands on the wrong server, such as the witness.
+            None => self.grow_to(group.configured.count + 1),
+        }
+    }
+
+    fn ensure_led_by(&self, node: &str) -> Condition {
+        if self.group().leader.as_deref() == Some(node) {
+            return Ok(());
+        }
+        self.ensure_sources_pinned()?;
+        // A step-down interrupts a copy, so repeated requests would keep it from ever finishing (seen with 2.12.8).
+        self.ensure_caught_up("it", self.group(), &self.previous.replication, |other| other == node)?;
+        send(MoveRequest::TransferLeader(node.to_owned()))
+    }
+
+    /// Ensures that a new replica, which is a copy of the leader's, would be sound.
+    fn ensure_fit_to_copy(&self) -> Condition {
+        if let Some(leader) = self.stream.suspect_leader() {
+            let cause =
+                format!("its replica on {leader} has diverged; run `morpheus verify FOREST --repair`");
+            return Err(MoveStep::Blocked(cause));
+        }
+        self.ensure_sources_pinned()?;
+        self.ensure_copied()?;
+        self.ensure_consumers_copied()
+    }
+
+    /// Mixed versions can only scale a group from or to one replica. For any other change, a 2.15.1 leader waits for ever
+    /// for instructions that a 2.12.8 meta leader does not give.
+    fn ensure_one_protocol(&self) -> Condition {
+        match self.protocol() {
+            ReplicaProtocol::Mixed => Err(MoveStep::Blocked(MIXED_VERSIONS_OBSTACLE.to_owned())),
+            ReplicaProtocol::Reassigning | ReplicaProtocol::Migrating => Ok(()),
+        }
+    }
+
+    fn ensure_sources_pinned(&self) -> Condition {
+        if self.stream.has_sources() && !self.are_sources_pinned {
+            send(MoveRequest::PinSources)
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Waits until no election and no change of a replica set is in progress.
+    fn ensure_steady(&self) -> Condition {
+        if let Some((account, _)) = self.stream.name.split_once('/') {
+            return Err(MoveStep::Blocked(format!("only a user of account {account} can move it")));
+        }
+        ensure_group_steady("it", self.group())?;
+        self.ensure_consumers_steady()?;
+        if self.has_changed && self.protocol() != ReplicaProtocol::Migrating {
+            self.ensure_unchanged_for(SETTLE_DELAY)?;
+        }
+        Ok(())
+    }
+
+    fn ensure_unchanged_for(&self, delay: Duration) -> Condition {
+        if self.unchanged_for < delay {
+            return Err(MoveStep::Wait("the servers are applying the last change".to_owned()));
+        }
+        Ok(())
+    }
+
+    fn ensure_copied(&self) -> Condition {
+        self.ensure_caught_up("it", self.group(), &self.previous.replication, |node| self.is_awaited(node))
+    }
+
+    /// Waits for the replicas of `group` on the nodes that `is_selected`. `subject` names the group in a sentence.
+    fn ensure_caught_up(
+        &self,
+        subject: &str,
+        group: &ReplicationState,
+        previous: &ReplicationState,
+        is_selected: impl Fn(&str) -> bool,
+    ) -> Condition {
+        // Only a leader knows which followers are current, and a witness may not have been read.
+        let has_leader_view = group.leader.as_ref().is_some_and(|leader| self.inventory.has_read(leader));
+        for replica in group.replicas.iter().filter(|replica| is_selected(&replica.node_id)) {
+            if let Some(lag) = group.describe_lag(replica, previous).filter(|_| has_leader_view) {
+                return Err(MoveStep::Wait(format!(
+                    "{subject} has not caught up on {}: {lag}",
+                    replica.node_id
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns whether the replicas on `node` stay and can catch up. A node that was too slow to respond is not dead.
+    fn is_awaited(&self, node: &str) -> bool {
+        let mut unread = self.inventory.unread_nodes.iter();
+        let may_be_running =
+            !self.force && unread.any(|unread| unread.node_id == node && unread.may_be_running);
+        !self.is_avoided(node) && (self.inventory.has_read(node) || may_be_running)
+    }
+
+    fn is_avoided(&self, node: &str) -> bool {
+        self.goal.avoid.contains(node)
+    }
+
+    fn group(&self) -> &ReplicationState {
+        &self.stream.replication
+    }
+
+    fn protocol(&self) -> ReplicaProtocol {
+        ReplicaProtocol::of(self.inventory)
+    }
+}
+
+fn ensure_group_steady(subject: &str, group: &ReplicationState) -> Condition {
+    if group.leader.is_none() {
+        return Err(MoveStep::Wait(format!("{subject} has no leader")));
+    }
+    // Before 2.15, a move shows only in that both its source and its destination are listed.
+    if group.reconfiguring || Some(group.replicas.len()) > group.desired_replicas {
+        return Err(MoveStep::Wait(format!("{subject} is changing its replicas")));
+    }
+    Ok(())
+}
+
+/// Returns the placement tags that rule out `nodes`.
+fn excluding<'a>(nodes: impl Iterator<Item = &'a str>) -> Vec<String> {
+    nodes.map(|node| format!("!{}", node_tag(node))).collect()
+}

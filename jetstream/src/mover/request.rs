@@ -1,0 +1,248 @@
+//! The requests that change replicas.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::time::Duration;
+
+use forest_core::nats_monitor::GLOBAL_ACCOUNT;
+use forest_core::streams::replica_count::ReplicaSetting;
+use forest_core::streams::{InventoryStream, format_count, format_name_list};
+use futures::{StreamExt as _, stream};
+use serde_json::json;
+use tokio::sync::OnceCell;
+
+use crate::api::API_REQUEST_TIMEOUT;
+use crate::client::NatsClient;
+use crate::error::{NatsApiErrorKind, NatsServerRequestError};
+use crate::hedge::hedge_request;
+use crate::observer::ClusterObserver;
+use crate::source_position::SourcePinOutcome;
+use crate::system::peer_id;
+
+/// Number of consumers of one stream for which requests are in flight at once.
+const MAX_CONCURRENT_CONSUMERS: usize = 32;
+
+type RequestResult = Result<(), NatsServerRequestError>;
+
+/// One step of a stream's move.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum MoveRequest {
+    /// Stores the position of the stream's sources. See [`crate::source_position`].
+    PinSources,
+    /// Sets the stream's count. A scale-down keeps the leader. Since 2.15, it drops the servers in `dropping` if they
+    /// are evacuated while it is in progress.
+    Scale { setting: ReplicaSetting, dropping: Vec<String> },
+    /// Makes this node the stream's leader.
+    TransferLeader(String),
+    /// Changes these consumers, by name.
+    Consumers(BTreeMap<String, ConsumerRequest>),
+    /// Has the servers copy the replica on `from` to a server that matches `tags`, and then drop it.
+    Move { from: String, tags: Vec<String> },
+    /// The same for any free server, without the system account. It needs 2.15.
+    EvacuateReplica(String),
+    /// Takes all replicas off this server, even those for which there is no free one. It needs 2.15.
+    EvacuateServer(String),
+    /// Drops the replica on this server at once. The meta leader builds a new one on a free server.
+    PeerRemove(String),
+}
+
+/// A change of one consumer.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum ConsumerRequest {
+    Scale(ReplicaSetting),
+    TransferLeader(String),
+}
+
+impl MoveRequest {
+    pub(super) fn changes_replicas(&self) -> bool {
+        match self {
+            Self::PinSources | Self::TransferLeader(_) => false,
+            Self::Consumers(requests) => {
+                requests.values().any(|request| matches!(request, ConsumerRequest::Scale(_)))
+            }
+            _ => true,
+        }
+    }
+
+    /// Returns the delay before the request is repeated if it has had no visible effect. It is short for requests that
+    /// do nothing once they have been applied.
+    pub(super) fn repeat_delay(&self) -> Duration {
+        match self {
+            Self::PinSources | Self::Scale { .. } | Self::TransferLeader(_) | Self::Consumers(_) => {
+                Duration::from_secs(3)
+            }
+            _ => Duration::from_secs(20),
+        }
+    }
+}
+
+impl fmt::Display for MoveRequest {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::PinSources => write!(f, "storing the position of its sources"),
+            Self::Scale { setting, .. } => {
+                write!(f, "scaling it to {}", format_count(setting.count as u64, "replica"))
+            }
+            Self::TransferLeader(node) => write!(f, "making {node} its leader"),
+            Self::Consumers(requests) => {
+                let describe = |(name, request): (&String, &ConsumerRequest)| match request {
+                    ConsumerRequest::Scale(setting) => format!("{name} to num_replicas {}", setting.count),
+                    ConsumerRequest::TransferLeader(node) => format!("{name} to leader {node}"),
+                };
+                let changes: Vec<_> = requests.iter().map(describe).collect();
+                write!(f, "changing its consumers: {}", format_name_list(&changes))
+            }
+            Self::Move { from, .. } | Self::EvacuateReplica(from) => {
+                write!(f, "moving its replica off {from}")
+            }
+            Self::EvacuateServer(server) => write!(f, "evacuating {server}"),
+            Self::PeerRemove(server) => write!(f, "replacing its replica on {server}"),
+        }
+    }
+}
+
+/// Removes the placement of `stream`, which was needed only to create it on a certain node. The stream stays there.
+///
+/// # Errors
+/// Fails if a request is refused or times out.
+pub async fn release_placement(nats: &NatsClient, stream: &str) -> RequestResult {
+    let mut config = hedge_request(|| nats.stream_info(stream)).await?.config;
+    if config.placement.take().is_some() {
+        nats.send_stream_config(&config).await?;
+    }
+    Ok(())
+}
+
+/// Sends the requests of one round.
+pub(super) struct MoveRequestSender<'a> {
+    nats: &'a NatsClient,
+    system: Option<&'a NatsClient>,
+    observer: &'a dyn ClusterObserver,
+    /// The results of the two requests that all streams share.
+    readiness: OnceCell<RequestResult>,
+    server_evacuation: OnceCell<RequestResult>,
+}
+
+impl<'a> MoveRequestSender<'a> {
+    pub(super) fn new(
+        nats: &'a NatsClient,
+        system: Option<&'a NatsClient>,
+        observer: &'a dyn ClusterObserver,
+    ) -> Self {
+        Self { nats, system, observer, readiness: OnceCell::new(), server_evacuation: OnceCell::new() }
+    }
+
+    /// Sends `request`, which was planned from `stream`. A count that has changed since then is left alone, because an
+    /// application's update wins.
+    pub(super) async fn send(&self, stream: &InventoryStream, request: &MoveRequest) -> RequestResult {
+        let name = stream.name.as_str();
+        match request {
+            MoveRequest::PinSources => match self.nats.pin_source_positions(name).await? {
+                SourcePinOutcome::NotNeeded | SourcePinOutcome::Pinned => Ok(()),
+                SourcePinOutcome::SourcesBehind => Err(NatsServerRequestError::new(
+                    name,
+                    "a source is disconnected or behind, so a new replica would read it again from the start",
+                )),
+            },
+            MoveRequest::Scale { setting, dropping } => self.scale_stream(stream, *setting, dropping).await,
+            MoveRequest::TransferLeader(node) => self.nats.transfer_leadership(name, None, node).await,
+            MoveRequest::Consumers(requests) => self.change_consumers(stream, requests).await,
+            MoveRequest::Move { from, tags } => {
+                let subject = format!("ACCOUNT.STREAM.MOVE.{}.{name}", self.account().await?);
+                self.system()?
+                    .jetstream_request(&subject, &json!({"server": from, "tags": tags}))
+                    .await
+                    .map(drop)
+            }
+            MoveRequest::EvacuateReplica(server) => self.change_peer("EVACUATE", name, server).await,
+            MoveRequest::PeerRemove(server) => self.change_peer("REMOVE", name, server).await,
+            MoveRequest::EvacuateServer(server) => {
+                let body = json!({"peer": "", "peer_id": peer_id(server)});
+                let evacuate =
+                    || async { self.system()?.jetstream_request("SERVER.EVACUATE", &body).await.map(drop) };
+                self.server_evacuation.get_or_init(evacuate).await.clone()
+            }
+        }
+    }
+
+    async fn scale_stream(
+        &self,
+        stream: &InventoryStream,
+        setting: ReplicaSetting,
+        dropping: &[String],
+    ) -> RequestResult {
+        let group = &stream.replication;
+        if setting.count > group.configured.count {
+            self.readiness.get_or_init(|| self.observer.check_ready_for_replicas()).await.clone()?;
+        }
+        let mut info = hedge_request(|| self.nats.stream_info(&stream.name)).await?;
+        // A scale-down keeps whichever replica leads.
+        let has_same_leader = info.cluster.is_none_or(|cluster| Some(cluster.leader) == group.leader);
+        if info.config.replica_setting() != group.configured || !has_same_leader {
+            return Ok(());
+        }
+        info.config.set_replica_setting(setting);
+        self.nats.send_stream_config(&info.config).await?;
+        for server in dropping {
+            // This is refused if the scale-down has already dropped the peer.
+            let _ = self.change_peer("EVACUATE", &stream.name, server).await;
+        }
+        Ok(())
+    }
+
+    async fn change_consumers(
+        &self,
+        stream: &InventoryStream,
+        requests: &BTreeMap<String, ConsumerRequest>,
+    ) -> RequestResult {
+        // The journal of a consumer is read together with the count of its stream.
+        let config = hedge_request(|| self.nats.stream_info(&stream.name)).await?.config;
+        if config.replica_setting() != stream.replication.configured {
+            return Ok(());
+        }
+        let jobs: Vec<_> =
+            requests.iter().map(|(name, request)| self.change_consumer(stream, name, request)).collect();
+        let results: Vec<_> = stream::iter(jobs).buffer_unordered(MAX_CONCURRENT_CONSUMERS).collect().await;
+        let mut errors = results.into_iter().filter_map(Result::err);
+        errors.find(|err| !err.is(NatsApiErrorKind::ConsumerNotFound)).map_or(Ok(()), Err)
+    }
+
+    async fn change_consumer(
+        &self,
+        stream: &InventoryStream,
+        name: &str,
+        request: &ConsumerRequest,
+    ) -> RequestResult {
+        match request {
+            ConsumerRequest::TransferLeader(node) => {
+                self.nats.transfer_leadership(&stream.name, Some(name), node).await
+            }
+            ConsumerRequest::Scale(setting) => {
+                let mut config = hedge_request(|| self.nats.consumer_info(&stream.name, name)).await?.config;
+                let planned_from = stream.consumer(name).map(|consumer| consumer.replication.configured);
+                if planned_from != Some(config.replica_setting()) {
+                    return Ok(());
+                }
+                config.set_replica_setting(*setting);
+                self.nats.send_consumer_config(&stream.name, name, config).await
+            }
+        }
+    }
+
+    async fn change_peer(&self, verb: &str, stream: &str, server: &str) -> RequestResult {
+        self.nats
+            .jetstream_request(&format!("STREAM.PEER.{verb}.{stream}"), &json!({"peer": server}))
+            .await
+            .map(drop)
+    }
+
+    /// Asks the server for the name of the account to which the mover is connected.
+    async fn account(&self) -> Result<String, NatsServerRequestError> {
+        let response = self.nats.request("$SYS.REQ.USER.INFO", "".into(), API_REQUEST_TIMEOUT).await?;
+        Ok(response["data"]["account"].as_str().unwrap_or(GLOBAL_ACCOUNT).to_owned())
+    }
+
+    fn system(&self) -> Result<&NatsClient, NatsServerRequestError> {
+        self.system.ok_or_else(|| NatsServerRequestError::new("the move", "it needs the system account"))
+    }
+}

@@ -1,0 +1,246 @@
+//! Finds a position for each consumer that skips no message, and counts the messages that it repeats.
+//!
+//! The JetStream API reports how many messages await an acknowledgement, but not which. Such a consumer is therefore
+//! rewound to its ack floor, unless the snapshot has its exact state. Before 2.15, that is the case for the consumers
+//! with file storage that have a replica on the stream's leader.
+
+use std::collections::VecDeque;
+
+use forest_core::nats_monitor::{ConsumerInfo, ConsumerPosition, StreamConfig};
+use forest_core::streams::ConsumerSettings;
+use futures::StreamExt as _;
+
+use super::MAX_CONCURRENT_INFO_REQUESTS;
+use crate::client::NatsClient;
+use crate::error::NatsServerRequestError;
+use crate::snapshot::format::SnapshotMessage;
+use crate::snapshot::format::consumer_state::StoredConsumerState;
+use crate::snapshot::record::ConsumerBackupRecord;
+use crate::snapshot::subjects::subjects_overlap;
+
+/// Maximum number of deliveries for which the start of a consumer is searched. Each takes eight bytes.
+const MAX_TRACED_DELIVERIES: u64 = 100_000;
+
+/// Returns the consumers that are meant to outlive their clients, and the names of those that exist but do not respond.
+/// Both are sorted by name. Nothing shows whether an unavailable consumer is durable.
+pub(super) async fn list_lasting_consumers(
+    nats: &NatsClient,
+    stream: &str,
+) -> Result<(Vec<ConsumerInfo>, Vec<String>), NatsServerRequestError> {
+    let names = list_names(nats, stream).await?;
+    let requests = futures::stream::iter(&names).map(|name| read_if_lasting(nats, stream, name));
+    let results: Vec<_> = requests.buffered(MAX_CONCURRENT_INFO_REQUESTS).collect().await;
+    let mut consumers = Vec::new();
+    let mut unavailable = Vec::new();
+    for (name, result) in names.iter().zip(results) {
+        match result {
+            Ok(consumer) => consumers.extend(consumer),
+            Err(_) => unavailable.push(name.clone()),
+        }
+    }
+    if !unavailable.is_empty() {
+        // Only the meta leader can tell a deleted consumer from one that its server has failed to load.
+        let remaining = list_names(nats, stream).await?;
+        unavailable.retain(|name| remaining.contains(name));
+    }
+    Ok((consumers, unavailable))
+}
+
+async fn list_names(nats: &NatsClient, stream: &str) -> Result<Vec<String>, NatsServerRequestError> {
+    let mut names: Vec<String> = nats.fetch_all_pages(&format!("CONSUMER.NAMES.{stream}")).await?;
+    names.sort();
+    names.dedup();
+    Ok(names)
+}
+
+async fn read_if_lasting(
+    nats: &NatsClient,
+    stream: &str,
+    name: &str,
+) -> Result<Option<ConsumerInfo>, NatsServerRequestError> {
+    let subject = format!("CONSUMER.INFO.{stream}.{name}");
+    let info = nats.consumer_info(stream, name).await?;
+    if ConsumerSettings::from_info(&info, Some(stream)).is_transient() {
+        return Ok(None);
+    }
+    // A member of a group without a leader may respond with an empty position.
+    if info.cluster.as_ref().is_some_and(|group| group.leader.is_empty()) {
+        return Err(nats.request_error(&subject, "the consumer has no leader"));
+    }
+    Ok(Some(info))
+}
+
+/// Follows the copied messages on behalf of one consumer.
+pub(super) struct ConsumerPositionTracker<'a> {
+    pub(super) listed: &'a ConsumerInfo,
+    filters: Vec<&'a str>,
+    /// The position to which the consumer is rewound, or `None` if it has no unacknowledged message.
+    rewound_to: Option<ConsumerPosition>,
+    /// Number of the consumer's messages between `rewound_to` and its last delivery.
+    passed_messages: u64,
+    /// Whether the stream keeps messages only for its consumers.
+    retains_messages: bool,
+    /// Number of the consumer's messages after its last delivery. They are counted only with `retains_messages`.
+    pub(super) undelivered_messages: u64,
+    /// The sequences of the newest of those messages, at most one for each delivery, if the start is searched.
+    newest_passed: Option<VecDeque<u64>>,
+}
+
+impl<'a> ConsumerPositionTracker<'a> {
+    /// `sees_deleted_messages` is whether [`Self::observe`] is also called for messages that no longer exist.
+    pub(super) fn new(
+        listed: &'a ConsumerInfo,
+        stream_config: &StreamConfig,
+        sees_deleted_messages: bool,
+    ) -> Self {
+        let config = &listed.config;
+        let filters = config.filters().collect();
+        // A work queue keeps a message that has exhausted `max_deliver` below the ack floor, where a restore would
+        // take it for acknowledged. It holds no acknowledged message that could be repeated.
+        let may_have_dead_letters = stream_config.is_work_queue() && listed.num_redelivered > 0;
+        let rewound_to = if may_have_dead_letters {
+            Some(ConsumerPosition { stream_seq: 0, ..listed.ack_floor })
+        } else {
+            (listed.num_ack_pending > 0).then_some(listed.ack_floor)
+        };
+        // The ack floor stays at 0 until the first acknowledgement, wherever the consumer has started. It cannot have
+        // started more messages ago than it has made deliveries.
+        let policy = config.deliver_policy.as_deref();
+        let searches_start = listed.ack_floor.stream_seq == 0
+            && matches!(policy, Some("new" | "last" | "by_start_sequence" | "by_start_time"))
+            && listed.delivered.consumer_seq <= MAX_TRACED_DELIVERIES
+            && !sees_deleted_messages;
+        Self {
+            listed,
+            filters,
+            rewound_to,
+            passed_messages: 0,
+            retains_messages: !stream_config.has_limits_retention(),
+            undelivered_messages: 0,
+            newest_passed: searches_start.then(VecDeque::new),
+        }
+    }
+
+    pub(super) fn observe(&mut self, message: &SnapshotMessage<'_>) {
+        let delivered = self.listed.delivered;
+        let is_undelivered = message.seq > delivered.stream_seq;
+        let is_repeated = self.rewound_to.is_some_and(|start| message.seq > start.stream_seq);
+        let is_counted = if is_undelivered { self.retains_messages } else { is_repeated };
+        if !is_counted {
+            return;
+        }
+        let subject = String::from_utf8_lossy(message.subject);
+        if !self.filters.is_empty() && !self.filters.iter().any(|filter| subjects_overlap(filter, &subject)) {
+            return;
+        }
+        if is_undelivered {
+            self.undelivered_messages += 1;
+            return;
+        }
+        self.passed_messages += 1;
+        if let Some(newest) = &mut self.newest_passed {
+            newest.push_back(message.seq);
+            if self.passed_messages > delivered.consumer_seq
+                && let Some(stream_seq) = newest.pop_front()
+            {
+                self.rewound_to = Some(ConsumerPosition { stream_seq, ..self.listed.ack_floor });
+                self.passed_messages -= 1;
+            }
+        }
+    }
+
+    /// Returns the consumer's record for a snapshot that ends at `last_seq`, and that may have its `exact` state.
+    pub(super) fn to_record(
+        &self,
+        exact: Option<StoredConsumerState>,
+        last_seq: u64,
+    ) -> ConsumerBackupRecord {
+        let listed = self.listed;
+        let mut record = ConsumerBackupRecord {
+            name: listed.name.clone(),
+            config: listed.config.clone(),
+            last_delivered_seq: listed.delivered.stream_seq,
+            ..Default::default()
+        };
+        // The replica on the stream's leader may lag behind the consumer's own leader.
+        let is_current = |state: &StoredConsumerState| {
+            state.delivered.stream_seq >= listed.delivered.stream_seq
+                && state.ack_floor.stream_seq >= listed.ack_floor.stream_seq
+        };
+        if let Some(state) = exact.filter(is_current) {
+            record.state = state;
+        } else {
+            record.state.delivered = self.rewound_to.unwrap_or(listed.delivered);
+            record.state.ack_floor = self.rewound_to.unwrap_or(listed.ack_floor);
+            record.unacknowledged = listed.num_ack_pending;
+            record.repeated = self.passed_messages.saturating_sub(listed.num_ack_pending);
+        }
+        record.state.truncate(last_seq);
+        record.unacknowledged += record.state.pending.len() as u64;
+        let starts_at_end =
+            matches!(listed.config.deliver_policy.as_deref(), Some("new" | "last" | "last_per_subject"));
+        if starts_at_end && record.state.delivered == ConsumerPosition::default() {
+            // The server takes a state of zeros for none, and would start at the end of the restored stream.
+            record.state.delivered.consumer_seq = 1;
+            record.state.ack_floor.consumer_seq = 1;
+        }
+        record
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{from_value, json};
+
+    use super::*;
+
+    /// Returns the record of a consumer of ten messages whose subjects alternate between `odd` and `even`.
+    fn record_of(listed: &ConsumerInfo, exact: Option<StoredConsumerState>) -> ConsumerBackupRecord {
+        let mut tracker = ConsumerPositionTracker::new(listed, &StreamConfig::default(), false);
+        for (seq, subject) in (1..=10).zip(["odd", "even"].into_iter().cycle()) {
+            tracker.observe(&SnapshotMessage { seq, subject: subject.as_bytes(), ..Default::default() });
+        }
+        tracker.to_record(exact, 10)
+    }
+
+    fn position(consumer_seq: u64, stream_seq: u64) -> ConsumerPosition {
+        ConsumerPosition { consumer_seq, stream_seq }
+    }
+
+    #[test]
+    fn consumer_with_an_unacknowledged_message_repeats_its_own_messages_above_the_ack_floor() {
+        let listed = ConsumerInfo {
+            config: from_value(json!({"filter_subject": "even"})).unwrap(),
+            ack_floor: position(1, 2),
+            delivered: position(4, 8),
+            num_ack_pending: 1,
+            ..Default::default()
+        };
+        let record = record_of(&listed, None);
+        assert_eq!(record.state.delivered, position(1, 2));
+        assert_eq!((record.unacknowledged, record.repeated), (1, 2));
+    }
+
+    #[test]
+    fn consumer_of_new_messages_that_has_acknowledged_nothing_returns_only_to_its_start() {
+        let listed = ConsumerInfo {
+            config: from_value(json!({"deliver_policy": "new", "filter_subjects": ["even"]})).unwrap(),
+            delivered: position(2, 10),
+            num_ack_pending: 2,
+            ..Default::default()
+        };
+        let record = record_of(&listed, None);
+        assert_eq!((record.state.delivered.stream_seq, record.repeated), (6, 0));
+    }
+
+    #[test]
+    fn exact_state_is_cut_off_at_the_end_of_the_snapshot_and_ignored_if_it_lags() {
+        let listed =
+            ConsumerInfo { ack_floor: position(5, 5), delivered: position(5, 5), ..Default::default() };
+        for (exact_seq, expected_seq) in [(14, 10), (3, 5)] {
+            let exact = position(exact_seq, exact_seq);
+            let state = StoredConsumerState { delivered: exact, ack_floor: exact, ..Default::default() };
+            assert_eq!(record_of(&listed, Some(state)).state.delivered.stream_seq, expected_seq);
+        }
+    }
+}

@@ -1,0 +1,365 @@
+//! One attempt to copy a stream.
+
+use std::collections::BTreeMap;
+use std::io::Write;
+
+use forest_core::nats_monitor::StreamState;
+use forest_core::streams::StreamContents;
+use forest_core::streams::restore::TransferStage;
+use forest_core::wait::Poller;
+use jiff::Timestamp;
+
+use super::consumers::ConsumerPositionTracker;
+use super::keys::{CopiedSubjects, SubjectPager, overwrites_subjects};
+use super::messages::{FetchedMessage, MessageFetcher};
+use super::{AVAILABILITY_TIMEOUT, LiveStream, POLL_INTERVAL};
+use crate::client::NatsClient;
+use crate::snapshot::format::consumer_state::StoredConsumerState;
+use crate::snapshot::format::frames::{
+    ChunkSink, DEFAULT_FRAME_BYTES, FrameReader, FrameWriter, SnapshotFile,
+};
+use crate::snapshot::format::store_files::{self, record_bytes};
+use crate::snapshot::format::{SnapshotFormat, SnapshotMessage, SnapshotWriter, archive};
+use crate::snapshot::progress::TransferMeter;
+use crate::snapshot::sources::{MessageScan, find_source_header, read_source_progress};
+use crate::snapshot::transfer::SnapshotDownload;
+use crate::snapshot::{ProgressCallback, SnapshotError, StreamBackupRecord};
+
+/// Memory for the values of missing keys, which are held until the copy reaches their sequences.
+const MAX_HELD_BYTES: usize = 4 << 20;
+
+/// The way in which the bulk of the messages is read.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum CopyMethod {
+    /// The server's snapshot, which is fast. Before 2.15, it does not show which of its messages have been deleted.
+    Snapshot,
+    /// One request for each message.
+    MessageRequests,
+}
+
+/// Writes a snapshot of the stream `live` to `file`, and returns its description.
+///
+/// # Errors
+/// Fails with [`SnapshotError::Mismatch`] if the stream has changed in a way that `method` cannot follow.
+pub(super) async fn copy_stream(
+    nats: &NatsClient,
+    live: &LiveStream,
+    method: CopyMethod,
+    file: &mut dyn Write,
+    progress: ProgressCallback<'_>,
+) -> Result<StreamBackupRecord, SnapshotError> {
+    let copies_blocks = method == CopyMethod::Snapshot && live.format() == SnapshotFormat::StoreFiles;
+    let track = |consumer| ConsumerPositionTracker::new(consumer, live.config(), copies_blocks);
+    let mut copy = StreamCopy {
+        nats,
+        live,
+        meter: TransferMeter::start(progress, &live.name, TransferStage::Copying, live.info.state.bytes),
+        record: StreamBackupRecord {
+            name: live.name.clone(),
+            fingerprint: live.fingerprint(),
+            server_version: live.leader_version.to_string(),
+            format: live.format(),
+            config: live.config().clone(),
+            unavailable_consumers: live.unavailable_consumers.clone(),
+            sources: read_source_progress(nats, &live.name, &live.info).await,
+            ..Default::default()
+        },
+        copied: StreamContents::default(),
+        last_time_nanos: 0,
+        expiring_messages: 0,
+        copies_blocks,
+        scan: MessageScan::default(),
+        subjects: (overwrites_subjects(live.config()) && !copies_blocks)
+            .then(|| CopiedSubjects::new(live.config())),
+        consumers: live.consumers.iter().map(track).collect(),
+    };
+    let frames = FrameWriter::new(SnapshotFile(file), DEFAULT_FRAME_BYTES);
+    match method {
+        CopyMethod::Snapshot if copies_blocks => copy.copy_store_files(frames).await?,
+        CopyMethod::Snapshot => copy.copy_archive(frames).await?,
+        CopyMethod::MessageRequests => copy.copy_by_requests(frames).await?,
+    }
+    Ok(copy.record)
+}
+
+struct StreamCopy<'a> {
+    nats: &'a NatsClient,
+    live: &'a LiveStream,
+    meter: TransferMeter<'a>,
+    /// The description of the snapshot. Until the copy is complete, it has the stream's state at the start.
+    record: StreamBackupRecord,
+    /// The messages that have been written.
+    copied: StreamContents,
+    last_time_nanos: i64,
+    /// Number of written messages that have a TTL or a schedule.
+    expiring_messages: u64,
+    /// Whether message blocks are copied, which include deleted messages.
+    copies_blocks: bool,
+    scan: MessageScan,
+    /// The subjects of the written messages, if the stream can lose keys.
+    subjects: Option<CopiedSubjects>,
+    consumers: Vec<ConsumerPositionTracker<'a>>,
+}
+
+impl StreamCopy<'_> {
+    async fn copy_archive(&mut self, frames: FrameWriter<impl ChunkSink>) -> Result<(), SnapshotError> {
+        // With consumers, the snapshot would fail if any one of them took two seconds to respond.
+        let download = SnapshotDownload::start(self.nats, &self.live.name, false).await?;
+        self.record_start(download.state);
+        let mut reader = FrameReader::new(download);
+        let mut writer = SnapshotWriter::start(frames, &self.record).await?;
+        archive::skip_preamble(&mut reader).await?;
+        while let Some((message, length)) = archive::peek_message(&mut reader).await? {
+            self.observe(&message);
+            reader.keep(length, &mut writer.frames).await?;
+        }
+        reader.flush_kept(&mut writer.frames).await?;
+        reader.finish().await?;
+        self.complete(writer).await
+    }
+
+    async fn copy_by_requests(&mut self, frames: FrameWriter<impl ChunkSink>) -> Result<(), SnapshotError> {
+        // The state must be newer than the positions of the consumers and sources.
+        let info = self.nats.stream_info(&self.live.name).await?;
+        self.record_start(info.state);
+        let mut writer = SnapshotWriter::start(frames, &self.record).await?;
+        self.copy_up_to(self.record.contents.last_seq, BTreeMap::new(), &mut writer).await?;
+        self.complete(writer).await
+    }
+
+    async fn copy_store_files(
+        &mut self,
+        mut frames: FrameWriter<impl ChunkSink>,
+    ) -> Result<(), SnapshotError> {
+        let download = SnapshotDownload::start(self.nats, &self.live.name, true).await?;
+        self.record_start(download.state);
+        let start = self.record.contents;
+        let mut contents = start;
+        let live = self.live;
+        let files = store_files::copy_messages(
+            &live.name,
+            live.config(),
+            FrameReader::new(download),
+            &mut frames,
+            |message| {
+                if message.seq > start.last_seq {
+                    contents.messages += 1;
+                    contents.bytes += record_bytes(message) as u64;
+                }
+                self.observe(message);
+            },
+        )
+        .await?;
+        let end = self.read_end_state().await?;
+        let removed = count_removed(start, &end.info.state);
+        // Blocks include deleted messages, so they do not show which keys the snapshot has.
+        if removed > 0 && overwrites_subjects(self.live.config()) {
+            return Err(SnapshotError::Mismatch("keys were overwritten during the snapshot".to_owned()));
+        }
+        if self.copied.messages + removed < start.messages || (removed > 0 && files.last_seq < start.last_seq)
+        {
+            return Err(SnapshotError::BrokenOff("the snapshot lacks a message block".to_owned()));
+        }
+        self.record.contents = StreamContents { last_seq: start.last_seq.max(files.last_seq), ..contents };
+        self.record.required_messages = contents.messages.saturating_sub(removed);
+        self.record_end(&end, files.consumer_states);
+        store_files::write_consumers_and_end(&mut frames, &self.record).await?;
+        frames.finish().await.map(drop)
+    }
+
+    /// Completes a snapshot that has been written message by message up to the last sequence at its start.
+    async fn complete(&mut self, mut writer: SnapshotWriter<impl ChunkSink>) -> Result<(), SnapshotError> {
+        let start = self.record.contents;
+        let missed = start.messages.saturating_sub(self.copied.messages);
+        let is_point_in_time = missed == 0 && self.copied.last_seq <= start.last_seq;
+        if !is_point_in_time && self.subjects.is_some() {
+            self.append_missing_keys(&mut writer).await?;
+        }
+        let end = self.read_end_state().await?;
+        if missed > count_removed(start, &end.info.state) {
+            return Err(SnapshotError::Mismatch(format!(
+                "its leader counts {} messages, but did not return {missed} of them; run `morpheus verify FOREST`",
+                start.messages
+            )));
+        }
+        self.record.required_messages = self.copied.messages;
+        if !is_point_in_time {
+            let last_seq = start.last_seq.max(self.copied.last_seq);
+            let first_seq = if self.copied.messages == 0 { last_seq + 1 } else { self.copied.first_seq };
+            self.record.contents = StreamContents { first_seq, last_seq, ..self.copied };
+            if let Some(subjects) = &mut self.subjects {
+                self.record.required_messages = subjects.count();
+            }
+        }
+        self.record_end(&end, BTreeMap::new());
+        writer.finish(&self.record).await.map(drop)
+    }
+
+    /// Continues the copy until it has a message for every subject that has existed since the start.
+    ///
+    /// Merely following the stream would never end if a writer is faster. So the newest values of some missing keys are
+    /// fetched first, which fixes the end of each round. The messages in between are copied too, because a restored
+    /// mirror would never receive them, and because they include the chunks of a replaced object.
+    async fn append_missing_keys(
+        &mut self,
+        writer: &mut SnapshotWriter<impl ChunkSink>,
+    ) -> Result<(), SnapshotError> {
+        let fetcher = MessageFetcher::new(self.nats, &self.live.name);
+        let mut pager = SubjectPager::default();
+        while let Some(mut missing) = pager.next_page(self.nats, &self.live.name).await? {
+            while let Some(subjects) = self.subjects.as_mut().filter(|_| !missing.is_empty()) {
+                missing.retain(|(subject, live_messages)| subjects.may_lack_value(subject, *live_messages));
+                let mut passed = fetch_newest_values(&fetcher, &mut missing).await?;
+                let held = passed.split_off(&(self.copied.last_seq + 1));
+                if passed
+                    .values()
+                    .any(|message| subjects.revisions(message.as_snapshot_message().subject) == 0)
+                {
+                    return Err(SnapshotError::BrokenOff(
+                        "the server left out a message that still exists".to_owned(),
+                    ));
+                }
+                let last_seq = held.keys().next_back().copied().unwrap_or_default();
+                self.copy_up_to(last_seq, held, writer).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Continues the copy to `last_seq`. The messages in `held` are written even if the stream no longer has them.
+    async fn copy_up_to(
+        &mut self,
+        last_seq: u64,
+        mut held: BTreeMap<u64, FetchedMessage>,
+        writer: &mut SnapshotWriter<impl ChunkSink>,
+    ) -> Result<(), SnapshotError> {
+        let fetcher = MessageFetcher::new(self.nats, &self.live.name);
+        let mut remaining = self.copied.last_seq + 1..=last_seq;
+        while !remaining.is_empty() {
+            let batch = fetcher.next_batch(&mut remaining).await?;
+            held.extend(batch.into_iter().map(|message| (message.seq, message)));
+            while let Some(entry) = held.first_entry().filter(|entry| entry.key() < remaining.start()) {
+                let fetched = entry.remove();
+                let message = fetched.as_snapshot_message();
+                self.observe(&message);
+                writer.write_message(&message).await?;
+            }
+        }
+        Ok(())
+    }
+
+    fn observe(&mut self, message: &SnapshotMessage<'_>) {
+        let bytes = record_bytes(message);
+        if self.copied.messages == 0 {
+            self.copied.first_seq = message.seq;
+        }
+        self.copied.messages += 1;
+        self.copied.bytes += bytes as u64;
+        self.copied.last_seq = message.seq;
+        self.last_time_nanos = message.time_nanos;
+        self.expiring_messages += u64::from(may_expire(message.headers));
+        let source_header =
+            if self.record.sources.is_empty() { None } else { find_source_header(message.headers) };
+        self.scan.record(message.seq, (message.headers.len() + message.payload.len()) as u64, source_header);
+        if let Some(subjects) = &mut self.subjects {
+            subjects.insert(message.subject, message.seq > self.record.contents.last_seq);
+        }
+        for consumer in &mut self.consumers {
+            consumer.observe(message);
+        }
+        self.meter.advance(bytes);
+    }
+
+    /// Records `state` as the one at which the copy starts.
+    fn record_start(&mut self, state: StreamState) {
+        let StreamState { messages, bytes, first_seq, last_seq, first_ts, last_ts } = state;
+        self.record.contents = StreamContents { messages, bytes, first_seq, last_seq };
+        self.record.first_message_at = first_ts.filter(is_known_time);
+        self.record.last_message_at = last_ts.filter(is_known_time);
+        self.record.consumers =
+            self.consumers.iter().map(|consumer| consumer.to_record(None, last_seq)).collect();
+    }
+
+    /// Reads the stream again after the copy.
+    async fn read_end_state(&self) -> Result<LiveStream, SnapshotError> {
+        let poller = Poller::new(AVAILABILITY_TIMEOUT, POLL_INTERVAL);
+        let end = poller.until(|| LiveStream::read(self.nats, &self.live.name)).await?;
+        end.filter(|end| end.info.state.last_seq >= self.record.contents.last_seq)
+            .ok_or_else(|| SnapshotError::BrokenOff("the stream was deleted".to_owned()))
+    }
+
+    /// Records what the messages have shown. `exact_states` has the consumer states that the snapshot included.
+    fn record_end(&mut self, end: &LiveStream, mut exact_states: BTreeMap<String, StoredConsumerState>) {
+        let record = &mut self.record;
+        let last_copied_at =
+            Timestamp::from_nanosecond(self.last_time_nanos.into()).ok().filter(is_known_time);
+        record.last_message_at = record.last_message_at.max(last_copied_at);
+        record.first_message_at =
+            record.first_message_at.or(last_copied_at.filter(|_| record.contents.messages > 0));
+        record.largest_message_bytes = self.scan.largest_message_bytes;
+        let mut sources = std::mem::take(&mut record.sources);
+        for (index, source) in &mut sources {
+            source.newest_message = self.scan.newest_message(record, &record.config.sources[*index]);
+            let newest_seq = source.newest_message.map_or(0, |message| message.origin_seq);
+            source.recorded_seq = source.recorded_seq.map(|seq| seq.max(newest_seq));
+        }
+        record.sources = sources;
+        let last_seq = record.contents.last_seq;
+        let consumers = self.consumers.iter();
+        record.consumers = consumers
+            .map(|consumer| consumer.to_record(exact_states.remove(&consumer.listed.name), last_seq))
+            .collect();
+        if !record.config.has_limits_retention() {
+            // A restored stream drops the messages that none of its consumers needs any longer.
+            let needed = if self.copies_blocks {
+                let undelivered = end.consumers.iter().map(|consumer| consumer.num_pending).max();
+                undelivered.filter(|_| end.fingerprint() == record.fingerprint)
+            } else {
+                self.consumers.iter().map(|consumer| consumer.undelivered_messages).max()
+            };
+            let is_unread_queue = record.config.is_work_queue() && record.consumers.is_empty();
+            if !is_unread_queue {
+                let overwritten = record.contents.messages.saturating_sub(record.required_messages);
+                record.required_messages =
+                    record.required_messages.min(needed.unwrap_or_default().saturating_sub(overwritten));
+            }
+        }
+        record.required_messages = record.required_messages.saturating_sub(self.expiring_messages);
+    }
+}
+
+/// Takes subjects from `missing` and fetches their newest messages until the memory for them is used up. Returns the
+/// messages by sequence.
+async fn fetch_newest_values(
+    fetcher: &MessageFetcher<'_>,
+    missing: &mut Vec<(String, u64)>,
+) -> Result<BTreeMap<u64, FetchedMessage>, SnapshotError> {
+    let mut held = BTreeMap::new();
+    let mut held_bytes = 0;
+    while !missing.is_empty() && held_bytes < MAX_HELD_BYTES {
+        let batch = missing.split_off(missing.len().saturating_sub(fetcher.batch_size));
+        let subjects: Vec<String> = batch.into_iter().map(|(subject, _)| subject).collect();
+        for message in fetcher.newest_of(&subjects).await? {
+            held_bytes += size_of::<FetchedMessage>() + record_bytes(&message.as_snapshot_message());
+            held.insert(message.seq, message);
+        }
+    }
+    Ok(held)
+}
+
+/// Returns whether a message with `headers` can disappear by itself, apart from the stream's `max_age`.
+fn may_expire(headers: &[u8]) -> bool {
+    headers
+        .split(|byte| *byte == b'\n')
+        .any(|line| line.starts_with(b"Nats-TTL:") || line.starts_with(b"Nats-Schedule:"))
+}
+
+/// Returns how many messages were removed from a stream between two of its states.
+fn count_removed(start: StreamContents, end: &StreamState) -> u64 {
+    (start.messages + end.last_seq.saturating_sub(start.last_seq)).saturating_sub(end.messages)
+}
+
+/// The server reports an unknown time as the year 1 or as the Unix epoch.
+fn is_known_time(time: &Timestamp) -> bool {
+    *time > Timestamp::UNIX_EPOCH
+}

@@ -1,0 +1,248 @@
+//! Takes a consistent copy of one stream and its consumers while clients use it. It changes nothing on the server.
+//!
+//! The server's own snapshot is the fast way to read the messages, but it is not a point-in-time copy. This module
+//! reads along, and corrects it as follows (measured with 2.12.8 and 2.15.1):
+//!
+//! | Flaw of a plain snapshot | Correction |
+//! | --- | --- |
+//! | It lacks a key that is overwritten before the server reaches it. | [`keys`] appends later messages until every key is there. |
+//! | It omits, rewinds or advances consumers. | [`consumers`] reads their positions first. |
+//! | It breaks off when a message block empties or the reader pauses. | The last attempt requests each message, see [`messages`]. |
+
+mod consumers;
+mod copy;
+mod keys;
+mod messages;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use forest_core::fault::Fault;
+use forest_core::nats_monitor::{ConsumerInfo, StreamConfig, StreamInfo, StreamState};
+use forest_core::reason::Reason;
+use forest_core::version::NatsVersion;
+use forest_core::wait::Poller;
+use futures::StreamExt as _;
+use serde_json::json;
+use sha2::{Digest as _, Sha256};
+
+use super::format::SnapshotFormat;
+use super::restore::adjustments::order_origins_first;
+use super::restore::marker::is_being_restored;
+use super::{ProgressCallback, SnapshotError, SnapshotSink, StreamBackupRecord};
+use crate::api::BOOTSTRAP_STREAM;
+use crate::client::NatsClient;
+use crate::error::{NatsApiErrorKind, NatsServerRequestError};
+pub use copy::CopyMethod;
+use copy::copy_stream;
+
+/// Maximum wait for a stream and its consumers to respond, which allows for a leader election.
+const AVAILABILITY_TIMEOUT: Duration = Duration::from_secs(15);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+const MAX_CONCURRENT_INFO_REQUESTS: usize = 16;
+/// Number of snapshots that may fail before the messages are requested one by one.
+const MAX_SNAPSHOT_ATTEMPTS: u32 = 2;
+
+/// A stream that a backup of the whole forest covers.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct BackupCandidate {
+    /// The stream name.
+    pub name: String,
+    /// Uncompressed size of the messages. It is 0 if the stream did not respond.
+    pub bytes: u64,
+}
+
+/// The result of [`capture_stream`].
+#[derive(Debug)]
+pub enum CaptureOutcome<W> {
+    /// The whole snapshot has been passed to `writer`, which the caller must still flush and close.
+    Captured {
+        /// The description of the snapshot.
+        record: Box<StreamBackupRecord>,
+        /// The writer that the sink created last.
+        writer: W,
+    },
+    /// The stream cannot be part of a backup.
+    Skipped {
+        /// The explanation for the operator.
+        reason: String,
+    },
+}
+
+/// Lists the streams in the order in which to copy them: a mirror or a sourcing stream precedes its origins. If its copy
+/// were ahead of theirs, it would skip new messages after a restore. The streams in `excluded` are left out.
+///
+/// # Errors
+/// Fails with `snapshot_failed` if the meta leader does not respond.
+pub async fn list_backup_candidates(
+    nats: &NatsClient,
+    excluded: &[&str],
+) -> Result<Vec<BackupCandidate>, Fault> {
+    let poller = Poller::new(AVAILABILITY_TIMEOUT, POLL_INTERVAL);
+    let mut names = poller
+        .until(|| nats.stream_names())
+        .await
+        .map_err(|err| Fault::new(Reason::SnapshotFailed, format!("failed to list the streams: {err}")))?;
+    names.retain(|name| !excluded.contains(&name.as_str()) && name != BOOTSTRAP_STREAM);
+    let requests = futures::stream::iter(names).map(async |name| {
+        let info = poller.until(|| fetch_info_if_exists(nats, &name)).await;
+        (name, info.ok().flatten().unwrap_or_default())
+    });
+    let infos: BTreeMap<String, StreamInfo> =
+        requests.buffer_unordered(MAX_CONCURRENT_INFO_REQUESTS).collect().await;
+    let facts = infos.iter().map(|(name, info)| {
+        (name.clone(), StreamBackupRecord { config: info.config.clone(), ..Default::default() })
+    });
+    let facts: BTreeMap<_, _> = facts.collect();
+    let candidates = order_origins_first(&facts)
+        .into_iter()
+        .rev()
+        .map(|(name, _)| BackupCandidate { name: name.to_owned(), bytes: infos[name].state.bytes });
+    let mut candidates: Vec<BackupCandidate> = candidates.collect();
+    // A stream that did not respond may turn out to read from any other.
+    candidates.sort_by_key(|candidate| !infos[&candidate.name].config.name.is_empty());
+    Ok(candidates)
+}
+
+/// Returns a digest that changes with the messages, the configuration and the consumers of `stream`, without reading
+/// any message. Returns `None` if the stream or one of its consumers does not respond.
+pub async fn stream_fingerprint(nats: &NatsClient, stream: &str) -> Option<String> {
+    let live = LiveStream::read(nats, stream).await.ok()??;
+    live.unavailable_consumers.is_empty().then(|| live.fingerprint())
+}
+
+/// Writes a snapshot of `stream` and its lasting consumers to `sink`. The record names consumers that stay unavailable.
+///
+/// # Errors
+/// Fails with `snapshot_failed` if the stream stays unavailable, and with the fault of the
+/// sink if it cannot be written.
+pub async fn capture_stream<S: SnapshotSink>(
+    nats: &NatsClient,
+    stream: &str,
+    preferred_method: CopyMethod,
+    sink: &mut S,
+    progress: ProgressCallback<'_>,
+) -> Result<CaptureOutcome<S::Writer>, Fault> {
+    let result = capture_with_retries(nats, stream, preferred_method, sink, progress).await;
+    result.map_err(|err| err.to_fault(Reason::SnapshotFailed, &format!("failed to back up stream {stream}")))
+}
+
+async fn capture_with_retries<S: SnapshotSink>(
+    nats: &NatsClient,
+    stream: &str,
+    preferred_method: CopyMethod,
+    sink: &mut S,
+    progress: ProgressCallback<'_>,
+) -> Result<CaptureOutcome<S::Writer>, SnapshotError> {
+    let mut failures = 0;
+    loop {
+        let Some(live) = LiveStream::read_when_available(nats, stream).await? else {
+            return Ok(CaptureOutcome::Skipped { reason: "it was deleted during the backup".to_owned() });
+        };
+        // This is a failure, so that retention keeps the backup from which the restore can be resumed.
+        if is_being_restored(live.config()) {
+            return Err(SnapshotError::Mismatch("its restore has not finished".to_owned()));
+        }
+        if let Some(reason) = live.reason_to_skip() {
+            return Ok(CaptureOutcome::Skipped { reason });
+        }
+        let method =
+            if failures < MAX_SNAPSHOT_ATTEMPTS { preferred_method } else { CopyMethod::MessageRequests };
+        let mut writer = sink.create()?;
+        match copy_stream(nats, &live, method, &mut writer, progress).await {
+            Ok(record) => return Ok(CaptureOutcome::Captured { record: Box::new(record), writer }),
+            Err(err) if method == CopyMethod::MessageRequests || matches!(err, SnapshotError::File(_)) => {
+                return Err(err);
+            }
+            Err(err) => {
+                tracing::debug!(stream, "the snapshot is unusable: {err}");
+                // Another snapshot of a bucket that is being overwritten would be no better.
+                let is_lasting = matches!(err, SnapshotError::Mismatch(_));
+                failures = if is_lasting { MAX_SNAPSHOT_ATTEMPTS } else { failures + 1 };
+            }
+        }
+    }
+}
+
+/// Returns the `STREAM.INFO` response, or `None` if the meta leader confirms that there is no such stream.
+pub(super) async fn fetch_info_if_exists(
+    nats: &NatsClient,
+    stream: &str,
+) -> Result<Option<StreamInfo>, NatsServerRequestError> {
+    match nats.stream_info(stream).await {
+        // A server that has failed to load a stream gives the same response.
+        Err(err) if err.is(NatsApiErrorKind::StreamNotFound) => {
+            if nats.stream_names().await?.iter().any(|name| name == stream) { Err(err) } else { Ok(None) }
+        }
+        result => result.map(Some),
+    }
+}
+
+/// A stream and its lasting consumers, as their leaders report them.
+struct LiveStream {
+    name: String,
+    /// The `STREAM.INFO` response.
+    info: StreamInfo,
+    leader_version: NatsVersion,
+    consumers: Vec<ConsumerInfo>,
+    unavailable_consumers: Vec<String>,
+}
+
+impl LiveStream {
+    /// Returns `None` if the stream does not exist.
+    async fn read(nats: &NatsClient, name: &str) -> Result<Option<Self>, NatsServerRequestError> {
+        let subject = format!("STREAM.INFO.{name}");
+        let Some(info) = fetch_info_if_exists(nats, name).await? else { return Ok(None) };
+        let version = info.config.metadata.get("_nats.ver").and_then(|version| version.parse().ok());
+        let leader_version =
+            version.ok_or_else(|| nats.request_error(&subject, "the response has no server version"))?;
+        let (consumers, unavailable_consumers) = consumers::list_lasting_consumers(nats, name).await?;
+        Ok(Some(Self { name: name.to_owned(), info, leader_version, consumers, unavailable_consumers }))
+    }
+
+    /// Reads the stream until it and its consumers respond, or the time is up.
+    async fn read_when_available(
+        nats: &NatsClient,
+        name: &str,
+    ) -> Result<Option<Self>, NatsServerRequestError> {
+        let poller = Poller::new(AVAILABILITY_TIMEOUT, POLL_INTERVAL);
+        loop {
+            let live = poller.until(|| Self::read(nats, name)).await?;
+            if live.as_ref().is_none_or(|live| live.unavailable_consumers.is_empty()) || !poller.pause().await
+            {
+                return Ok(live);
+            }
+        }
+    }
+
+    fn config(&self) -> &StreamConfig {
+        &self.info.config
+    }
+
+    fn format(&self) -> SnapshotFormat {
+        SnapshotFormat::written_by(self.leader_version)
+    }
+
+    /// Messages are immutable, so every change to them raises the last sequence or lowers the count. The times tell a
+    /// recreated stream from the earlier one.
+    fn fingerprint(&self) -> String {
+        let describe = |info: &ConsumerInfo| {
+            json!([info.name, info.config, info.delivered, info.ack_floor, info.num_ack_pending])
+        };
+        let consumers: Vec<_> = self.consumers.iter().map(describe).collect();
+        let StreamState { messages, bytes, first_seq, last_seq, first_ts, last_ts } = &self.info.state;
+        let input =
+            json!([self.config(), messages, bytes, first_seq, last_seq, first_ts, last_ts, consumers]);
+        const_hex::encode(&Sha256::digest(input.to_string())[..16])
+    }
+
+    fn reason_to_skip(&self) -> Option<String> {
+        let is_unsupported = self.config().storage == "memory" && self.format() == SnapshotFormat::StoreFiles;
+        is_unsupported.then(|| {
+            format!(
+                "nats-server {} cannot back up a memory stream; this needs 2.15 or later",
+                self.leader_version
+            )
+        })
+    }
+}

@@ -1,0 +1,93 @@
+//! Reads and writes the two formats in which nats-server takes and restores snapshots. Both are S2 streams.
+
+pub(crate) mod archive;
+pub(crate) mod consumer_state;
+pub(crate) mod frames;
+pub(crate) mod store_files;
+#[cfg(test)]
+mod tests;
+pub(crate) mod varint;
+
+use forest_core::version::NatsVersion;
+use serde::{Deserialize, Serialize};
+
+use super::SnapshotError;
+use super::record::StreamBackupRecord;
+use frames::{ChunkSink, FrameWriter};
+use store_files::MessageBlockBuilder;
+
+/// The format of a snapshot's uncompressed content.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum SnapshotFormat {
+    /// A list of consumers and messages, which nats-server writes and reads since 2.15.
+    #[default]
+    Archive,
+    /// A tar file of the stream's store. Servers before 2.15 write it, and all supported versions read it.
+    StoreFiles,
+}
+
+impl SnapshotFormat {
+    /// Returns the format that a server of this version writes.
+    pub(crate) fn written_by(version: NatsVersion) -> Self {
+        if version >= NatsVersion::new(2, 15, 0) { Self::Archive } else { Self::StoreFiles }
+    }
+}
+
+/// A message in a snapshot.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
+pub(crate) struct SnapshotMessage<'a> {
+    pub seq: u64,
+    /// The time at which the message was stored, in nanoseconds since the Unix epoch.
+    pub time_nanos: i64,
+    pub subject: &'a [u8],
+    /// The header block as it is sent on the wire. It is empty if the message has no headers.
+    pub headers: &'a [u8],
+    pub payload: &'a [u8],
+}
+
+/// Writes a snapshot from messages in ascending order.
+pub(crate) struct SnapshotWriter<K> {
+    pub frames: FrameWriter<K>,
+    /// The current message block. It is `None` for an archive.
+    blocks: Option<MessageBlockBuilder>,
+}
+
+impl<K: ChunkSink> SnapshotWriter<K> {
+    /// Starts the snapshot that `record` describes.
+    pub(crate) async fn start(
+        mut frames: FrameWriter<K>,
+        record: &StreamBackupRecord,
+    ) -> Result<Self, SnapshotError> {
+        let blocks = match record.format {
+            SnapshotFormat::Archive => {
+                archive::write_preamble(&mut frames, record).await?;
+                None
+            }
+            SnapshotFormat::StoreFiles => {
+                store_files::write_stream_config(&mut frames, record).await?;
+                Some(MessageBlockBuilder::new(&record.name))
+            }
+        };
+        Ok(Self { frames, blocks })
+    }
+
+    pub(crate) async fn write_message(&mut self, message: &SnapshotMessage<'_>) -> Result<(), SnapshotError> {
+        match &mut self.blocks {
+            Some(blocks) => blocks.append(&mut self.frames, message).await,
+            None => archive::write_entry(&mut self.frames, message).await,
+        }
+    }
+
+    /// Completes the snapshot, which `record` now describes, and returns its sink.
+    pub(crate) async fn finish(mut self, record: &StreamBackupRecord) -> Result<K, SnapshotError> {
+        match self.blocks {
+            Some(blocks) => {
+                blocks.finish(&mut self.frames, record).await?;
+                store_files::write_consumers_and_end(&mut self.frames, record).await?;
+            }
+            None => archive::write_entry(&mut self.frames, &SnapshotMessage::default()).await?,
+        }
+        self.frames.finish().await
+    }
+}

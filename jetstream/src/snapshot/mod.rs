@@ -1,0 +1,54 @@
+//! Copies streams and their consumers out of a forest and back. `docs/backup-consistency.md` states the guarantee.
+//!
+//! ```text
+//!  capture:  consumer positions ─► the server's snapshot ─► keys that it missed ─► SnapshotSink
+//!  restore:  plan ─► SnapshotSource ─► a stream that clients cannot publish to ─► count on each replica ─► open it
+//! ```
+//!
+//! This module knows nothing about where snapshots are kept. It calls the blocking reader or writer of a snapshot
+//! directly, so its futures belong on the main thread of a command, with a runtime worker for the NATS connection.
+
+mod capture;
+mod error;
+mod format;
+mod progress;
+mod record;
+pub mod restore;
+mod sources;
+mod subjects;
+mod transfer;
+mod verify;
+
+use std::io::{self, Read, Write};
+
+pub use capture::{
+    BackupCandidate, CaptureOutcome, CopyMethod, capture_stream, list_backup_candidates, stream_fingerprint,
+};
+pub use error::SnapshotError;
+pub use format::frames::ChunkSink;
+pub use progress::ProgressCallback;
+pub use record::{ConsumerBackupRecord, StreamBackupRecord};
+pub use transfer::SnapshotUpload;
+pub use verify::verify_snapshots;
+
+/// The destination of one stream's snapshot. An I/O error that wraps a `Fault` is reported as that fault.
+pub trait SnapshotSink {
+    /// The receiver of the compressed snapshot.
+    type Writer: Write;
+
+    /// Starts an empty snapshot. It is called again for each retry, after the previous writer has been dropped.
+    ///
+    /// # Errors
+    /// Fails if the destination cannot be created.
+    fn create(&mut self) -> io::Result<Self::Writer>;
+}
+
+/// The snapshots of a backup. An I/O error that wraps a `Fault` is reported as that fault.
+pub trait SnapshotSource {
+    /// Opens the snapshot of `stream`. The reader may report damage as late as at the end of the file, because no
+    /// restore is completed before that.
+    ///
+    /// # Errors
+    /// Fails if the snapshot is missing or cannot be read.
+    fn open(&self, stream: &str) -> io::Result<Box<dyn Read + '_>>;
+}

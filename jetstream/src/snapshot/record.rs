@@ -1,0 +1,107 @@
+//! The facts that a backup's manifest keeps about each stream. A restore is planned from them alone.
+
+use std::collections::BTreeMap;
+
+use forest_core::nats_monitor::{ConsumerConfig, StreamConfig};
+use forest_core::streams::StreamContents;
+use jiff::{SignedDuration, Timestamp};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use super::format::SnapshotFormat;
+use super::format::consumer_state::StoredConsumerState;
+use super::restore::adjustments::SourceProgress;
+
+/// The description of one stream's snapshot. It holds configurations and counts, and no message data.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StreamBackupRecord {
+    /// The stream name.
+    pub name: String,
+    /// The result of [`super::stream_fingerprint`] when the copy began.
+    pub fingerprint: String,
+    /// The version of the server that led the stream.
+    pub server_version: String,
+    pub(crate) format: SnapshotFormat,
+    /// The stream configuration, as the JetStream API reports it.
+    pub config: StreamConfig,
+    /// The messages in the snapshot, including any that were removed from the stream during the copy.
+    pub contents: StreamContents,
+    /// Number of messages that a restored stream must have, unless they reach `max_age`. It is below the number in
+    /// `contents` if the server may drop overwritten, consumed or expiring messages.
+    pub(crate) required_messages: u64,
+    /// Size of the largest message with its headers, in bytes.
+    pub(crate) largest_message_bytes: u64,
+    pub(crate) first_message_at: Option<Timestamp>,
+    /// The time of the last message, even if that message has been deleted.
+    pub(crate) last_message_at: Option<Timestamp>,
+    /// The progress of each source in the same account, by its index in the configuration's `sources`.
+    pub sources: BTreeMap<usize, SourceProgress>,
+    /// The consumers that are meant to outlive their clients, sorted by name.
+    pub consumers: Vec<ConsumerBackupRecord>,
+    /// The consumers that are missing from the snapshot because they did not respond.
+    pub unavailable_consumers: Vec<String>,
+}
+
+/// One consumer in a backup.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ConsumerBackupRecord {
+    /// The consumer name.
+    pub name: String,
+    /// The consumer configuration, as the JetStream API reports it.
+    pub config: ConsumerConfig,
+    pub(crate) state: StoredConsumerState,
+    /// The stream sequence of the last delivery, from which `state` may have been rewound.
+    #[serde(default)]
+    pub(crate) last_delivered_seq: u64,
+    /// Number of messages that awaited an acknowledgement.
+    pub(crate) unacknowledged: u64,
+    /// Maximum number of other messages that `state` makes the consumer deliver although it had passed them.
+    pub(crate) repeated: u64,
+}
+
+impl ConsumerBackupRecord {
+    /// Returns whether the consumer keeps its state in memory even if its stream uses files.
+    pub(crate) fn has_memory_storage(&self) -> bool {
+        self.config.mem_storage
+    }
+
+    /// Undoes the rewinding of a consumer with unacknowledged messages. `file` is its `o.dat` in a store that has not
+    /// changed since the snapshot, which ends at `last_seq`. A file in an unknown format changes nothing.
+    pub fn adopt_stored_state(&mut self, file: &[u8], last_seq: u64) {
+        let state = StoredConsumerState::decode(file);
+        if let Some(state) = state.filter(|state| !state.pending.is_empty() || !state.redelivered.is_empty())
+        {
+            self.state = state;
+            self.state.truncate(last_seq);
+            self.unacknowledged = self.state.pending.len() as u64;
+            self.repeated = 0;
+        }
+    }
+}
+
+impl StreamBackupRecord {
+    /// Returns the content of `backup.json`, which is the body of a restore request.
+    pub fn metadata_file(&self) -> Vec<u8> {
+        format!("{:#}\n", json!({"config": self.config, "state": self.api_state()})).into_bytes()
+    }
+
+    /// Returns the stream's state in the shape of the JetStream API.
+    pub(crate) fn api_state(&self) -> Value {
+        let StreamContents { messages, bytes, first_seq, last_seq } = self.contents;
+        json!({
+            "messages": messages, "bytes": bytes, "first_seq": first_seq, "last_seq": last_seq,
+            "first_ts": self.first_message_at, "last_ts": self.last_message_at, "consumer_count": self.consumers.len(),
+        })
+    }
+
+    pub(crate) fn is_in_memory(&self) -> bool {
+        self.config.storage == "memory"
+    }
+
+    /// Returns whether the oldest message has reached the stream's `max_age` at `now`.
+    pub(crate) fn has_aged_messages(&self, now: Timestamp) -> bool {
+        let max_age = SignedDuration::from_nanos(self.config.max_age);
+        max_age.is_positive()
+            && self.first_message_at.is_some_and(|first| now.duration_since(first) >= max_age)
+    }
+}

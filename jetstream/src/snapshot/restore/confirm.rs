@@ -1,0 +1,146 @@
+//! Confirms that a restored stream matches its backup, on every replica.
+
+use std::time::{Duration, Instant};
+
+use forest_core::nats_monitor::ConsumerInfo;
+use forest_core::streams::{DataAvailability, InventoryStream, StreamContents};
+use forest_core::wait::Poller;
+use jiff::Timestamp;
+
+use crate::client::NatsClient;
+use crate::hedge::hedge_request;
+use crate::observer::ClusterObserver;
+use crate::snapshot::record::ConsumerBackupRecord;
+use crate::snapshot::{SnapshotError, StreamBackupRecord};
+
+/// Maximum wait for the consumers, which appear after their stream and may show position 0 at first.
+const CONSUMER_TIMEOUT: Duration = Duration::from_secs(30);
+/// Time for which the replicas may make no progress.
+const REPLICATION_STALL_TIMEOUT: Duration = Duration::from_secs(60);
+/// Allowance for a server whose clock is ahead.
+const MAX_CLOCK_SKEW: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Checks the `contents` that a server reports right after it has restored `record`.
+pub(crate) fn check_contents(
+    record: &StreamBackupRecord,
+    contents: StreamContents,
+) -> Result<(), SnapshotError> {
+    // A mirror resumes at once, and its new messages may displace old ones.
+    let has_grown = contents.last_seq > record.contents.last_seq;
+    // `max_age` removes messages only from the start.
+    let has_aged = record.has_aged_messages(Timestamp::now() + MAX_CLOCK_SKEW);
+    let aged_messages =
+        if has_aged { contents.first_seq.saturating_sub(record.contents.first_seq) } else { 0 };
+    let has_messages = contents.messages + aged_messages >= record.required_messages || has_grown;
+    if has_messages && contents.last_seq >= record.contents.last_seq {
+        return Ok(());
+    }
+    Err(SnapshotError::Mismatch(format!(
+        "it has {} messages and last sequence {}, but the backup has {} messages and last sequence {}",
+        contents.messages, contents.last_seq, record.contents.messages, record.contents.last_seq
+    )))
+}
+
+/// Waits until every consumer has reached its position in `record`. Clients may already have moved it further.
+pub(crate) async fn wait_for_consumers(
+    nats: &NatsClient,
+    record: &StreamBackupRecord,
+) -> Result<(), SnapshotError> {
+    for consumer in record.consumers.iter().filter(|consumer| !is_managed_by_server(consumer)) {
+        let poller = Poller::new(CONSUMER_TIMEOUT, POLL_INTERVAL);
+        poller.until(|| check_consumer(nats, &record.name, consumer)).await?;
+    }
+    Ok(())
+}
+
+/// Returns whether the server may reset or delete the consumer before it can be checked.
+fn is_managed_by_server(consumer: &ConsumerBackupRecord) -> bool {
+    let inactive_threshold = Duration::from_nanos(consumer.config.inactive_threshold);
+    consumer.config.ack_policy.as_deref() == Some("flow_control")
+        || (!inactive_threshold.is_zero() && inactive_threshold <= CONSUMER_TIMEOUT)
+}
+
+async fn check_consumer(
+    nats: &NatsClient,
+    stream: &str,
+    consumer: &ConsumerBackupRecord,
+) -> Result<(), SnapshotError> {
+    // A request that arrives during the consumer's first election gets no response.
+    let ConsumerInfo { delivered, .. } = hedge_request(|| nats.consumer_info(stream, &consumer.name)).await?;
+    let expected = consumer.state.delivered;
+    if delivered.stream_seq >= expected.stream_seq && delivered.consumer_seq >= expected.consumer_seq {
+        return Ok(());
+    }
+    Err(SnapshotError::Mismatch(format!(
+        "consumer {} is at sequence {} instead of {}",
+        consumer.name, delivered.stream_seq, expected.stream_seq
+    )))
+}
+
+/// Waits until each server itself reports that its replica has the data. A leader
+/// calls a follower `current` even while that is still empty.
+pub(crate) async fn wait_for_replicas(
+    observer: &dyn ClusterObserver,
+    record: &StreamBackupRecord,
+) -> Result<(), SnapshotError> {
+    let mut replicated_seqs = 0;
+    let mut progressed_at = Instant::now();
+    loop {
+        let inventory = observer.inventory().await;
+        let stream = inventory.as_ref().ok().and_then(|inventory| inventory.stream(&record.name));
+        let shortfall = match stream {
+            Some(stream) => find_shortfall(record, stream),
+            None => Some("the forest does not list it".to_owned()),
+        };
+        let Some(shortfall) = shortfall else { return Ok(()) };
+        let replicas = stream.into_iter().flat_map(|stream| &stream.replication.replicas);
+        let contents: Vec<_> = replicas.map(|replica| replica.contents.unwrap_or_default()).collect();
+        let seqs: u128 =
+            contents.iter().map(|contents| u128::from(contents.last_seq.min(record.contents.last_seq))).sum();
+        if seqs > replicated_seqs {
+            replicated_seqs = seqs;
+            progressed_at = Instant::now();
+        }
+        if !Poller::with_deadline(progressed_at + REPLICATION_STALL_TIMEOUT, POLL_INTERVAL).pause().await {
+            return Err(inventory.err().map_or(SnapshotError::Mismatch(shortfall), SnapshotError::from));
+        }
+    }
+}
+
+/// Describes the first replica of `stream` or of its consumers that lacks data of `record`.
+fn find_shortfall(record: &StreamBackupRecord, stream: &InventoryStream) -> Option<String> {
+    if stream.replication.availability != DataAvailability::Available {
+        return Some(format!("it is {}", stream.replication.availability.label()));
+    }
+    if stream.replication.replicas.len() < record.config.num_replicas {
+        return Some("it does not have its replicas".to_owned());
+    }
+    let leader = stream.contents.unwrap_or_default();
+    for replica in &stream.replication.replicas {
+        let is_complete = replica.contents.is_some_and(|contents| {
+            contents.last_seq >= record.contents.last_seq
+                && (contents.last_seq != leader.last_seq || contents.messages == leader.messages)
+        });
+        if !is_complete {
+            let messages = replica.contents.unwrap_or_default().messages;
+            return Some(format!(
+                "its replica on {} has {messages} of {} messages",
+                replica.node_id, leader.messages
+            ));
+        }
+    }
+    record.consumers.iter().filter(|consumer| !is_managed_by_server(consumer)).find_map(|expected| {
+        // Its existence has been confirmed, so a consumer that is absent now has expired or been deleted.
+        let consumer = stream.consumers.iter().find(|consumer| consumer.name == expected.name)?;
+        let desired = expected.config.num_replicas;
+        let is_scaling = desired > 0 && consumer.replication.replicas.len() != desired;
+        if is_scaling || consumer.replication.availability != DataAvailability::Available {
+            return Some(format!("consumer {} does not have its replicas", consumer.name));
+        }
+        let mut replicas = consumer.replication.replicas.iter();
+        let behind =
+            replicas.find(|replica| replica.deliveries < Some(expected.state.delivered.consumer_seq))?;
+        Some(format!("the replica of consumer {} on {} lacks its position", consumer.name, behind.node_id))
+    })
+}

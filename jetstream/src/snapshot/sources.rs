@@ -1,0 +1,204 @@
+//! Finds out how far a stream has read each of its sources, which no API reports. A restore needs this to keep the
+//! stream from reading them again.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::time::Duration;
+
+use forest_core::nats_monitor::{StreamInfo, StreamOrigin, SubjectTransform};
+use forest_core::wait::Poller;
+use futures::future::join_all;
+
+use super::StreamBackupRecord;
+use super::format::varint::take_unsigned;
+use super::restore::adjustments::{SourceProgress, SourcedMessage};
+use crate::client::NatsClient;
+
+/// The header that names the origin of a sourced message.
+const SOURCE_HEADER: &str = "Nats-Stream-Source";
+const SOURCE_RECORD_VERSION: u8 = 1;
+/// Maximum wait for a source to catch up. An idle one sends a heartbeat every second.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
+/// Allowance for the time that a message or a heartbeat takes from an origin into the sourcing stream.
+const DELIVERY_DELAY: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The result of reading all messages of a stream.
+#[derive(Debug, Default)]
+pub(crate) struct MessageScan {
+    /// Size of the largest message with its headers, in bytes.
+    pub largest_message_bytes: u64,
+    /// The newest message of each source with its stream sequence, by [`source_key`]. Before 2.10, the header names
+    /// only the origin, which is then the key.
+    newest_by_source: BTreeMap<String, (u64, SourcedMessage)>,
+    last_seq: u64,
+    /// The highest sequence below `last_seq` that has no message.
+    last_gap_seq: u64,
+}
+
+impl MessageScan {
+    /// Returns the newest message from `source`, an item of `sources` in the configuration of the scanned stream.
+    pub(crate) fn newest_message(
+        &self,
+        stream: &StreamBackupRecord,
+        source: &StreamOrigin,
+    ) -> Option<SourcedMessage> {
+        let by_origin = || self.newest_by_source.get(&source.name);
+        let (stream_seq, message) = self.newest_by_source.get(&source_key(source)).or_else(by_origin)?;
+        let has_later_gap = self.last_gap_seq > *stream_seq || stream.contents.last_seq > self.last_seq;
+        let precedes_consumed_messages = has_later_gap && !stream.config.has_limits_retention();
+        Some(SourcedMessage { precedes_consumed_messages, ..*message })
+    }
+
+    /// Records the next message, which has `bytes` with its headers and may have a [`SOURCE_HEADER`].
+    pub(crate) fn record(&mut self, stream_seq: u64, bytes: u64, source_header: Option<&str>) {
+        if stream_seq > self.last_seq + 1 {
+            self.last_gap_seq = stream_seq - 1;
+        }
+        self.last_seq = stream_seq;
+        self.largest_message_bytes = self.largest_message_bytes.max(bytes);
+        if let Some((key, sourced)) = source_header.and_then(parse_source_header) {
+            self.newest_by_source.insert(key, (stream_seq, sourced));
+        }
+    }
+}
+
+/// Returns the progress of each source in the same account, as far as running servers show it. `info` is the
+/// `STREAM.INFO` response of `stream`. A snapshot that starts afterwards covers at least that progress.
+pub(super) async fn read_source_progress(
+    nats: &NatsClient,
+    stream: &str,
+    info: &StreamInfo,
+) -> BTreeMap<usize, SourceProgress> {
+    // Otherwise, the headers of the stream's messages show the exact positions.
+    let may_lack_headers = !info.config.has_limits_retention() || info.state.messages != info.state.last_seq;
+    let sources = info.config.sources.iter().enumerate();
+    let origins = sources.filter_map(|(index, source)| Some((index, source.local_name()?)));
+    let reads = origins.map(async |(index, origin)| {
+        let recorded_seq =
+            if may_lack_headers { wait_until_caught_up(nats, stream, origin).await } else { None };
+        (index, SourceProgress { recorded_seq, ..Default::default() })
+    });
+    join_all(reads).await.into_iter().collect()
+}
+
+/// Returns the present last sequence of `origin` once `stream` has read up to it, or `None` if it does not in time.
+async fn wait_until_caught_up(nats: &NatsClient, stream: &str, origin: &str) -> Option<u64> {
+    let last_seq = nats.stream_info(origin).await.ok()?.state.last_seq;
+    let poller = Poller::new(CATCH_UP_TIMEOUT, POLL_INTERVAL);
+    while poller.pause().await {
+        // The lag is as old as the last contact with the origin, which must therefore be later than `last_seq`.
+        let max_silence = poller.elapsed().saturating_sub(DELIVERY_DELAY);
+        let info = nats.stream_info(stream).await.ok()?;
+        let mut sources = info.sources.iter().filter(|source| source.name == origin).peekable();
+        if sources.peek().is_some() && sources.all(|source| source.has_caught_up(max_silence)) {
+            return Some(last_seq);
+        }
+    }
+    None
+}
+
+/// Returns the value of [`SOURCE_HEADER`] in a message's header block.
+pub(super) fn find_source_header(headers: &[u8]) -> Option<&str> {
+    let mut lines = headers.rsplit(|byte| *byte == b'\n');
+    let value = lines.find_map(|line| line.strip_prefix(SOURCE_HEADER.as_bytes())?.strip_prefix(b":"))?;
+    str::from_utf8(value.trim_ascii()).ok()
+}
+
+/// Returns the text by which the server identifies a source of the same account, in its record and in the
+/// `Nats-Stream-Source` header: the origin, the filters and the destinations, separated by spaces.
+fn source_key(source: &StreamOrigin) -> String {
+    let name = &source.name;
+    if source.subject_transforms.is_empty() {
+        return format!("{name} {} >", source.filter_subject.as_deref().unwrap_or(">"));
+    }
+    let join = |subject_of: fn(&SubjectTransform) -> &str| {
+        let subjects = source.subject_transforms.iter().map(subject_of);
+        subjects
+            .map(|subject| if subject.is_empty() { ">" } else { subject })
+            .collect::<Vec<_>>()
+            .join("\x0c")
+    };
+    format!("{name} {} {}", join(|transform| &transform.src), join(|transform| &transform.dest))
+}
+
+/// Parses `ORIGIN SEQUENCE [FILTERS DESTINATIONS [SUBJECT [IDENTITY]]]` into the source's key and the message.
+fn parse_source_header(header: &str) -> Option<(String, SourcedMessage)> {
+    let fields: Vec<&str> = header.split(' ').collect();
+    let (key, sequence) = match fields[..] {
+        [origin, sequence] => (origin.to_owned(), sequence),
+        [origin, sequence, filters, destinations, ..] => {
+            (format!("{origin} {filters} {destinations}"), sequence)
+        }
+        _ => return None,
+    };
+    let origin_seq = sequence.parse().ok()?;
+    Some((
+        key,
+        SourcedMessage {
+            origin_seq,
+            identifies_origin: fields.len() >= 6,
+            precedes_consumed_messages: false,
+        },
+    ))
+}
+
+impl StreamBackupRecord {
+    /// Takes the positions of the sources from `file`, the stream's `sources.db` in a store that has not changed since the
+    /// snapshot. nats-server keeps that file since 2.15.
+    ///
+    /// # Errors
+    /// Fails if the file has an unknown format.
+    pub fn adopt_stored_source_positions(&mut self, file: &[u8]) -> io::Result<()> {
+        let positions = parse_source_record(file).ok_or_else(|| io::Error::other("unknown format"))?;
+        for (index, progress) in &mut self.sources {
+            progress.recorded_seq = positions.get(&source_key(&self.config.sources[*index])).copied();
+        }
+        Ok(())
+    }
+}
+
+/// Parses a version byte, an entry count and a stream sequence (eight bytes each, little-endian), and then each entry's
+/// key, sequence and origin identity. Sequences and string lengths in entries are LEB128 numbers.
+fn parse_source_record(bytes: &[u8]) -> Option<BTreeMap<String, u64>> {
+    let mut rest = bytes.strip_prefix(&[SOURCE_RECORD_VERSION])?.get(16..)?;
+    let mut positions = BTreeMap::new();
+    while !rest.is_empty() {
+        let key = take_string(&mut rest)?;
+        let sequence = take_unsigned(&mut rest)?;
+        take_string(&mut rest)?;
+        // The server writes 0 for a source of which it has seen no message.
+        if sequence > 0 {
+            positions.insert(key, sequence);
+        }
+    }
+    Some(positions)
+}
+
+fn take_string(bytes: &mut &[u8]) -> Option<String> {
+    let length = usize::try_from(take_unsigned(bytes)?).ok()?;
+    let (text, rest) = bytes.split_at_checked(length)?;
+    *bytes = rest;
+    Some(String::from_utf8_lossy(text).into_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn source_record_of_nats_server_2_15_is_keyed_like_the_configured_sources() {
+        let record = b"\x01\x02\0\0\0\0\0\0\0\x07\0\0\0\0\0\0\0\
+            \x11O O.0\x0cO.1 t.0\x0ct.1\x06\x083CudiC5t\x07O O.0 >\xac\x02\x00";
+        let transforms = json!([{"src": "O.0", "dest": "t.0"}, {"src": "O.1", "dest": "t.1"}]);
+        let key = |source| source_key(&serde_json::from_value(source).unwrap());
+        let expected = [
+            (key(json!({"name": "O", "subject_transforms": transforms})), 6),
+            (key(json!({"name": "O", "filter_subject": "O.0"})), 300),
+        ];
+        assert_eq!(parse_source_record(record), Some(expected.into()));
+        assert_eq!(parse_source_record(&record[..record.len() - 1]), None);
+    }
+}

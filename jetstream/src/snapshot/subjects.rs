@@ -1,0 +1,34 @@
+//! Compares NATS subjects.
+
+/// Returns whether some subject matches both `one` and `other`, each of which may have wildcards.
+pub(crate) fn subjects_overlap(one: &str, other: &str) -> bool {
+    let mut one = one.split('.');
+    let mut other = other.split('.');
+    loop {
+        match (one.next(), other.next()) {
+            (None, None) | (Some(">"), Some(_)) | (Some(_), Some(">")) => return true,
+            (Some(left), Some(right)) if left == right || left == "*" || right == "*" => {}
+            _ => return false,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn wildcards_overlap_in_either_direction_and_need_at_least_one_token() {
+        for (one, other, expected) in [
+            ("a.b", "a.b", true),
+            ("a.*", "*.b", true),
+            ("a.>", "*.b.c", true),
+            ("a.>", "a", false),
+            ("a.*", "a.b.c", false),
+            ("a.b", "a.bc", false),
+        ] {
+            assert_eq!(subjects_overlap(one, other), expected, "{one} {other}");
+            assert_eq!(subjects_overlap(other, one), expected, "{other} {one}");
+        }
+    }
+}

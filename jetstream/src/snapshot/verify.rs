@@ -1,0 +1,135 @@
+//! Proves that snapshots can be restored, by restoring each into a temporary server and comparing the result.
+//!
+//! The server holds one stream at a time. So it needs space only for the largest and for a snapshot of it, and no mirror
+//! or source adds messages.
+
+use std::fs::File;
+use std::io::{Seek as _, Write as _};
+use std::path::Path;
+
+use forest_core::streams::restore::{SnapshotVerification, TransferStage};
+use tokio_util::sync::CancellationToken;
+
+use super::format::frames::{ChunkSource, FrameReader, SnapshotFile};
+use super::format::{SnapshotFormat, archive};
+use super::progress::TransferMeter;
+use super::restore::plan::{StreamRestoreStep, check_server_version};
+use super::restore::stream::{StreamRestorer, delete_stream};
+use super::transfer::SnapshotDownload;
+use super::{ProgressCallback, SnapshotError, SnapshotSource, StreamBackupRecord};
+use crate::client::NatsClient;
+use crate::error::NatsServerRequestError;
+
+/// Restores each of `records` into the empty standalone server behind `nats`, and deletes it again. `scratch_dir` must
+/// have room for the largest snapshot.
+///
+/// # Errors
+/// Fails if the server stops responding. A failure that concerns one stream is part of the result.
+pub async fn verify_snapshots(
+    nats: &NatsClient,
+    scratch_dir: &Path,
+    records: &[StreamBackupRecord],
+    source: &dyn SnapshotSource,
+    progress: ProgressCallback<'_>,
+) -> Result<Vec<SnapshotVerification>, NatsServerRequestError> {
+    let cancel = CancellationToken::new();
+    let restorer = StreamRestorer { nats, observer: None, source, progress, cancel: &cancel };
+    let mut results = Vec::new();
+    for record in records {
+        let result = verify_snapshot(&restorer, record, scratch_dir).await;
+        results.push(SnapshotVerification {
+            name: record.name.clone(),
+            messages: result.as_ref().copied().unwrap_or_default(),
+            consumers: record.consumers.len(),
+            problem: result.err().map(|err| err.to_string()),
+        });
+        delete_stream(nats, &record.name).await?;
+    }
+    Ok(results)
+}
+
+/// Returns the number of restored messages.
+async fn verify_snapshot(
+    restorer: &StreamRestorer<'_>,
+    record: &StreamBackupRecord,
+    scratch_dir: &Path,
+) -> Result<u64, SnapshotError> {
+    let server = restorer.nats.client().server_info();
+    if let Some(problem) =
+        server.version.parse().ok().and_then(|version| check_server_version(record, version))
+    {
+        return Err(SnapshotError::Mismatch(format!("it {problem}")));
+    }
+    let mut config = record.config.clone();
+    // An old backup must be compared in full, although its messages would expire in a forest.
+    config.max_age = 0;
+    config.placement = None;
+    let step = StreamRestoreStep::new(record, config, 1, server.max_payload as u64);
+    let restored = restorer.restore(&step).await?;
+    // The server takes store files over as they are, and their checksums have been verified on the way.
+    if record.format == SnapshotFormat::Archive {
+        let meter = TransferMeter::start(
+            restorer.progress,
+            &record.name,
+            TransferStage::Checking,
+            record.contents.bytes,
+        );
+        let stored = FrameReader::new(SnapshotFile(restorer.source.open(&record.name)?));
+        let served = SnapshotFile(download_snapshot(restorer.nats, &record.name, scratch_dir).await?);
+        let equal_messages = compare_messages(stored, FrameReader::new(served), meter).await?;
+        // A snapshot that has more messages than its stream's limits allow is trimmed after the restore.
+        let info = restorer.nats.stream_info(&record.name).await?;
+        let counted = info.state.messages;
+        if equal_messages < counted && info.state.last_seq == record.contents.last_seq {
+            return Err(SnapshotError::Mismatch(format!(
+                "only {equal_messages} of its {counted} messages can be read"
+            )));
+        }
+    }
+    Ok(restored.messages)
+}
+
+/// Returns an unnamed file in `dir` with a snapshot of `stream`. The server gives up on a reader that pauses for five
+/// seconds, so the snapshot cannot be read at the pace of the backup.
+async fn download_snapshot(nats: &NatsClient, stream: &str, dir: &Path) -> Result<File, SnapshotError> {
+    let mut file = tempfile::tempfile_in(dir)?;
+    let mut download = SnapshotDownload::start(nats, stream, false).await?;
+    loop {
+        let chunk = download.next_chunk().await?;
+        if chunk.is_empty() {
+            file.rewind()?;
+            return Ok(file);
+        }
+        file.write_all(&chunk)?;
+    }
+}
+
+/// Checks that each message in the archive `served` equals the one with its sequence in `stored`, and returns their
+/// number. The server may have dropped messages, and may have added some at the end.
+async fn compare_messages(
+    mut stored: FrameReader<impl ChunkSource>,
+    mut served: FrameReader<impl ChunkSource>,
+    mut meter: TransferMeter<'_>,
+) -> Result<u64, SnapshotError> {
+    archive::skip_preamble(&mut stored).await?;
+    archive::skip_preamble(&mut served).await?;
+    let mut equal_messages = 0;
+    while let Some((original, stored_length)) = archive::peek_message(&mut stored).await?
+        && let Some((restored, served_length)) = archive::peek_message(&mut served).await?
+    {
+        if restored.seq <= original.seq {
+            if restored != original {
+                return Err(SnapshotError::Mismatch(format!(
+                    "message {} differs after the restore",
+                    restored.seq
+                )));
+            }
+            equal_messages += 1;
+            served.skip(served_length);
+        }
+        stored.skip(stored_length);
+        meter.advance(stored_length);
+    }
+    served.finish().await?;
+    Ok(equal_messages)
+}

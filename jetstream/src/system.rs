@@ -1,0 +1,298 @@
+//! Queries and controls the servers of a cluster through the system account. Responses are parsed tolerantly, and every
+//! request has a timeout.
+
+use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use forest_core::nats_monitor::{Connz, Jsz, Routez, ServerPingInfo};
+use forest_core::version::NatsVersion;
+use forest_core::wait::Poller;
+use serde::Serialize;
+use serde_json::{Value, json};
+use sha2::{Digest, Sha256};
+
+use crate::api::node_tag;
+use crate::client::NatsClient;
+use crate::error::{NatsApiErrorKind, NatsRequestErrorCause, NatsServerRequestError};
+use crate::hedge::hedge_request;
+
+const META_STEP_DOWN_SUBJECT: &str = "$JS.API.META.LEADER.STEPDOWN";
+
+/// The meta group, as reported by its leader.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct MetaGroup {
+    /// The server name of the leader.
+    pub leader: String,
+    /// All voters of the meta group, including the leader.
+    pub members: Vec<MetaGroupMember>,
+}
+
+/// A voter of the meta group.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct MetaGroupMember {
+    /// The server name, or a placeholder. See [`MetaGroup::resolve_names`].
+    pub name: String,
+    /// Whether the meta group member is online and has caught up with the leader.
+    pub current: bool,
+}
+
+impl MetaGroup {
+    /// Builds the meta group from the leader's own `/jsz` response. Returns `None` if the response names no leader.
+    pub fn from_jsz(jsz: &Jsz) -> Option<Self> {
+        let meta = jsz.meta_cluster.as_ref().filter(|meta| !meta.leader.is_empty())?;
+        let others = meta.replicas.iter();
+        let others = others
+            .map(|replica| MetaGroupMember { name: replica.name.clone(), current: replica.is_in_sync() });
+        let leader = MetaGroupMember { name: meta.leader.clone(), current: true };
+        Some(Self { leader: meta.leader.clone(), members: std::iter::once(leader).chain(others).collect() })
+    }
+
+    /// Fills in member names from `known_names`. The leader reports a voter only by its peer id if it has had no
+    /// contact with that voter since it started.
+    pub fn resolve_names(mut self, known_names: &BTreeSet<String>) -> Self {
+        for member in self.members.iter_mut().filter(|member| !known_names.contains(&member.name)) {
+            if let Some(name) = known_names.iter().find(|name| member.name.contains(&peer_id(name))) {
+                member.name.clone_from(name);
+            }
+        }
+        self
+    }
+
+    /// Returns whether the leader lists a member by a placeholder. Unlike a server name, that contains spaces.
+    pub fn has_unnamed_member(&self) -> bool {
+        self.members.iter().any(|member| member.name.contains(' '))
+    }
+
+    /// Returns whether the server `name` is a voter.
+    pub fn has_member(&self, name: &str) -> bool {
+        self.members.iter().any(|member| member.name == name)
+    }
+
+    /// Returns whether the server `name` is a voter that is online and has caught up.
+    pub fn has_current_member(&self, name: &str) -> bool {
+        self.members.iter().any(|member| member.name == name && member.current)
+    }
+}
+
+/// Returns the Raft peer id of the server `name`: 8 characters derived from the SHA-256 of the name.
+pub fn peer_id(name: &str) -> String {
+    const BASE62_ALPHABET: &[u8; 62] = b"0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
+    let digest = Sha256::digest(name);
+    digest
+        .iter()
+        .take(8)
+        .map(|byte| char::from(BASE62_ALPHABET[usize::from(*byte) % BASE62_ALPHABET.len()]))
+        .collect()
+}
+
+/// Returns the Raft peer id of the voter that the meta leader lists as `name`. A leader that has had no contact with a
+/// voter lists a placeholder that contains the id.
+pub fn voter_peer_id(name: &str) -> String {
+    let placeholder = name.strip_prefix("Server name unknown at this time (peerID: ");
+    placeholder.and_then(|rest| rest.strip_suffix(')')).map_or_else(|| peer_id(name), str::to_owned)
+}
+
+/// Fetches the meta group from its leader, on whichever node that runs. Returns `None` if no leader responds.
+///
+/// # Errors
+/// Fails if the connection fails or the response cannot be parsed.
+pub async fn fetch_meta_group(
+    nats: &NatsClient,
+    request_timeout: Duration,
+) -> Result<Option<MetaGroup>, NatsServerRequestError> {
+    fetch_meta_group_from(nats, None, request_timeout).await
+}
+
+/// Fetches the meta group like [`fetch_meta_group`], but first asks only the server with the id `leader_id`. A request
+/// to all servers makes each of them work, although only the leader responds.
+///
+/// # Errors
+/// Fails if a request is refused or times out.
+pub async fn fetch_meta_group_from(
+    nats: &NatsClient,
+    leader_id: Option<&str>,
+    request_timeout: Duration,
+) -> Result<Option<MetaGroup>, NatsServerRequestError> {
+    let subject = "$SYS.REQ.SERVER.PING.JSZ";
+    let leader_subject = leader_id.map(|id| format!("$SYS.REQ.SERVER.{id}.JSZ"));
+    let is_first_attempt = AtomicBool::new(true);
+    // Only the leader responds to this request, so it times out if there is none.
+    let request = json!({"leader_only": true}).to_string();
+    let response = hedge_request(|| async {
+        let direct = leader_subject.as_deref().filter(|_| is_first_attempt.swap(false, Ordering::Relaxed));
+        if let Some(direct) = direct {
+            match nats.request_allowing_api_error(direct, request.clone().into(), request_timeout).await {
+                // The server has exited, and another one may lead by now.
+                Err(err) if err.cause == NatsRequestErrorCause::NoResponders => {}
+                Err(err) if matches!(err.cause, NatsRequestErrorCause::TimedOut(_)) => return Ok(None),
+                result => return result.map(Some),
+            }
+        }
+        nats.try_request(subject, request.clone().into(), request_timeout).await
+    });
+    let Some(mut reply) = response.await? else { return Ok(None) };
+    let data = reply.get_mut("data").map(Value::take).unwrap_or_else(|| json!({}));
+    Ok(MetaGroup::from_jsz(&nats.parse_response(subject, data)?))
+}
+
+/// Fetches the tags and version of the server `name`.
+///
+/// # Errors
+/// Fails if a request is refused or times out.
+pub async fn fetch_server_info(
+    nats: &NatsClient,
+    name: &str,
+    request_timeout: Duration,
+) -> Result<ServerPingInfo, NatsServerRequestError> {
+    let subject = "$SYS.REQ.SERVER.PING";
+    // Without `exact_match`, the name `node-1` would also select `node-10`.
+    let request = json!({"server_name": name, "exact_match": true}).to_string();
+    let to_error = |cause| nats.request_error(&format!("{subject} for server {name}"), cause);
+    let mut reply = nats
+        .request_allowing_api_error(subject, request.into(), request_timeout)
+        .await
+        .map_err(|err| to_error(err.cause))?;
+    let server = reply.get_mut("server").map(Value::take).unwrap_or_default();
+    serde_json::from_value(server).map_err(|err| to_error(err.to_string().into()))
+}
+
+/// Fetches the routes of the server with the id `server_id`.
+///
+/// # Errors
+/// Fails if a request is refused or times out.
+pub async fn fetch_routes(
+    nats: &NatsClient,
+    server_id: &str,
+    request_timeout: Duration,
+) -> Result<Routez, NatsServerRequestError> {
+    let subject = format!("$SYS.REQ.SERVER.{server_id}.ROUTEZ");
+    let mut reply = nats.request(&subject, "".into(), request_timeout).await?;
+    nats.parse_response(&subject, reply.get_mut("data").map(Value::take).unwrap_or_default())
+}
+
+/// Fetches the number of client connections of the server with the id `server_id`, and the newest `limit` of them.
+///
+/// # Errors
+/// Fails if a request is refused or times out.
+pub async fn fetch_newest_connections(
+    nats: &NatsClient,
+    server_id: &str,
+    limit: usize,
+    request_timeout: Duration,
+) -> Result<Connz, NatsServerRequestError> {
+    let subject = format!("$SYS.REQ.SERVER.{server_id}.CONNZ");
+    let request = json!({"sort": "uptime", "limit": limit, "auth": true}).to_string();
+    let mut reply = nats.request(&subject, request.into(), request_timeout).await?;
+    nats.parse_response(&subject, reply.get_mut("data").map(Value::take).unwrap_or_default())
+}
+
+/// Asks the meta leader to step down.
+///
+/// # Errors
+/// Fails if a request is refused or times out.
+pub async fn step_down_meta_leader(
+    nats: &NatsClient,
+    request_timeout: Duration,
+) -> Result<(), NatsServerRequestError> {
+    nats.request(META_STEP_DOWN_SUBJECT, "".into(), request_timeout).await.map(drop)
+}
+
+/// Asks the meta leader to transfer leadership to the server that has `tag`.
+///
+/// # Errors
+/// Fails if a request is refused or times out.
+pub async fn transfer_meta_leader_to_tag(
+    nats: &NatsClient,
+    tag: &str,
+    request_timeout: Duration,
+) -> Result<(), NatsServerRequestError> {
+    let body = json!({"placement": {"tags": [tag]}}).to_string();
+    nats.request(META_STEP_DOWN_SUBJECT, body.into(), request_timeout).await.map(drop)
+}
+
+/// Transfers meta leadership to the node with the oldest server version, unless the leader has that version.
+///
+/// A 2.15.1 meta leader accepts a change of the replica count, but leaves it to the stream's or consumer's leader to
+/// carry it out, which a 2.12.8 server never does. Servers of both versions follow a 2.12.8 meta leader.
+pub(crate) async fn transfer_meta_leader_to_oldest_server(
+    nats: &NatsClient,
+) -> Result<(), NatsServerRequestError> {
+    const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
+    let poller = Poller::new(Duration::from_secs(20), Duration::from_millis(200));
+    loop {
+        if let Some(group) = fetch_meta_group(nats, REQUEST_TIMEOUT).await? {
+            let leader = fetch_server_info(nats, &group.leader, REQUEST_TIMEOUT).await?;
+            let mut oldest = (leader.ver.parse::<NatsVersion>().ok(), None);
+            for member in &group.members {
+                if !member.current {
+                    continue;
+                }
+                let info = fetch_server_info(nats, &member.name, REQUEST_TIMEOUT).await?;
+                let version = info.ver.parse().ok();
+                // A witness has no tag, and no streams either.
+                if version < oldest.0 && info.tags.contains(&node_tag(&member.name)) {
+                    oldest = (version, Some(&member.name));
+                }
+            }
+            let Some(node) = oldest.1 else { return Ok(()) };
+            nats.transfer_meta_leadership(node).await?;
+        }
+        poller
+            .pause_or(NatsServerRequestError::new("meta leadership transfer", "no suitable meta leader"))
+            .await?;
+    }
+}
+
+/// Peer-removes the server `name` from the meta group, which disables JetStream on it if it is running. Succeeds if the
+/// server is no longer a member.
+pub(crate) async fn peer_remove(
+    nats: &NatsClient,
+    name: &str,
+    request_timeout: Duration,
+) -> Result<(), NatsServerRequestError> {
+    let body = json!({"peer": "", "peer_id": voter_peer_id(name)}).to_string();
+    match nats.request("$JS.API.SERVER.REMOVE", body.into(), request_timeout).await {
+        Err(err) if err.is(NatsApiErrorKind::ServerNotMember) => Ok(()),
+        result => result.map(drop),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn meta_group_member_reported_only_by_peer_id_is_resolved_to_its_server_name() {
+        // These ids come from real servers.
+        for (name, id) in [
+            ("n1", "fjFyEjc1"),
+            ("w-n1-1", "XuBCh9zr"),
+            ("grove-node-1", "FElozitq"),
+            ("grove-node-2", "MPz7l1p1"),
+        ] {
+            assert_eq!(peer_id(name), id);
+        }
+        let unknown = "Server name unknown at this time (peerID: XuBCh9zr)";
+        let member = |name: &str| MetaGroupMember { name: name.to_owned(), current: false };
+        let group =
+            MetaGroup { leader: "n1".to_owned(), members: ["n1", unknown, "other"].map(member).to_vec() };
+        let known_names = ["n1", "n2", "w-n1-1"].map(str::to_owned).into();
+        let resolved = group.resolve_names(&known_names);
+        assert_eq!(resolved.members, ["n1", "w-n1-1", "other"].map(member));
+    }
+
+    #[test]
+    fn meta_group_members_are_parsed_from_the_leader_and_replicas_in_jsz() {
+        let jsz = r#"{"meta_cluster":{"leader":"n1","cluster_size":3,"replicas":[
+            {"name":"n2","current":true},{"name":"w","current":true,"offline":true}]}}"#;
+        let group = MetaGroup::from_jsz(&serde_json::from_str(jsz).unwrap()).unwrap();
+        assert!(group.has_current_member("n1") && group.has_current_member("n2"));
+        assert!(group.has_member("w") && !group.has_current_member("w") && !group.has_member("n3"));
+        assert_eq!(
+            MetaGroup::from_jsz(&serde_json::from_str(r#"{"meta_cluster":{"leader":""}}"#).unwrap()),
+            None
+        );
+        assert_eq!(MetaGroup::from_jsz(&Jsz::default()), None);
+    }
+}

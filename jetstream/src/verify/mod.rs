@@ -1,0 +1,426 @@
+//! Compares the contents of each stream's replicas, and rebuilds those that differ from an agreeing majority.
+//!
+//! ```text
+//!  wait for the replicas ─► read them side by side ─► read disputed messages again ─► judge
+//!            ▲                                                                          │
+//!            └────────────────────────────── repair (once) ◄────────────────────────────┘
+//! ```
+//!
+//! It holds one batch of messages for each replica, whatever the size of the stream. It never reads from an interest or
+//! work-queue stream. Without a repair, its only lasting change is the record of failed replicas in a stream's metadata.
+
+mod reader;
+mod repair;
+
+use std::collections::BTreeSet;
+use std::ops::RangeInclusive;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use forest_core::fault::Fault;
+use forest_core::nats_monitor::StreamInfo;
+use forest_core::reason::Reason;
+use forest_core::streams::divergence::{failed_replicas, set_failed_replicas};
+use forest_core::streams::verification::{
+    DivergenceTally, ReplicaComparison, ReplicaRepairPlan, ReplicaRepairRefusal, ReplicaVerification,
+    StreamVerification, VerificationOutcome, VerificationReport,
+};
+use forest_core::streams::{InventoryCompleteness, InventoryStream, StreamInventory};
+use forest_core::wait::Poller;
+use futures::future::try_join_all;
+
+use crate::client::NatsClient;
+use crate::error::{NatsApiErrorKind, NatsServerRequestError};
+use crate::mover::MoveError;
+use crate::observer::ClusterObserver;
+use reader::{ReplicaReader, TemporaryConsumers};
+
+/// The pauses before the passes that confirm a disagreement. They give every server the time to apply a removal, and to
+/// expire a message although its clock is behind.
+const CONFIRMATION_DELAYS: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(3)];
+/// Time for which a replica that is behind may make no progress.
+const STALL_TIMEOUT: Duration = Duration::from_secs(60);
+/// Time for which a difference in message counts must last.
+const COUNT_CONFIRMATION_DELAY: Duration = Duration::from_secs(3);
+/// Number of consecutive attempts to read the replicas that may fail without comparing a single message.
+const MAX_FRUITLESS_ATTEMPTS: u32 = 3;
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Minimum interval between two progress reports about the same step.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The streams to verify, and the response to a divergence.
+#[derive(Debug, Clone, Copy)]
+pub struct VerificationOptions<'a> {
+    /// The streams to verify. An empty list selects all of them.
+    pub streams: &'a [String],
+    /// Whether to rebuild the replicas that differ from an agreeing majority.
+    pub repair: bool,
+    /// Whether a repair may discard messages that the majority lacks.
+    pub accept_data_loss: bool,
+}
+
+/// The reason why one stream could not be verified or repaired.
+#[derive(Debug, thiserror::Error)]
+enum StreamVerifyError {
+    #[error(transparent)]
+    Request(#[from] NatsServerRequestError),
+    #[error(transparent)]
+    Move(#[from] MoveError),
+    #[error(transparent)]
+    Refused(#[from] ReplicaRepairRefusal),
+    #[error("the stream is {0}")]
+    Unavailable(&'static str),
+    #[error("the stream has been deleted")]
+    Deleted,
+    #[error("timed out waiting until {0}")]
+    Stalled(String),
+}
+
+/// Verifies the selected streams one after the other, and passes a line to `progress` every few seconds.
+///
+/// # Errors
+/// Fails if `observer` fails, or if a selected stream does not exist. A failure that concerns
+/// one stream is part of the report.
+pub async fn verify_streams(
+    nats: NatsClient,
+    observer: Arc<dyn ClusterObserver>,
+    options: VerificationOptions<'_>,
+    progress: fn(&str),
+) -> Result<VerificationReport, Fault> {
+    let inventory = observer.inventory().await;
+    let inventory = inventory.map_err(|err| Fault::new(Reason::AgentUnreachable, err.to_string()))?;
+    let is_listed = inventory.completeness != InventoryCompleteness::Unknown;
+    let listing_error = inventory.listing_error.clone().filter(|_| !is_listed);
+    let names: BTreeSet<String> = match options.streams {
+        [] => inventory.streams.iter().map(|stream| stream.name.clone()).collect(),
+        selected => selected.iter().cloned().collect(),
+    };
+    if let Some(name) = names.iter().find(|name| is_listed && inventory.stream(name).is_none()) {
+        return Err(Fault::new(
+            Reason::StreamUnknown,
+            format!("stream `{}` not found", name.escape_default()),
+        ));
+    }
+    let progress =
+        VerificationProgress { print: progress, prefix: String::new(), printed_at: Instant::now() };
+    let mut verifier = StreamVerifier { nats, observer, inventory, progress };
+    let mut streams = Vec::new();
+    for (number, name) in (1..).zip(&names) {
+        verifier.progress.prefix =
+            format!("{} ({number} of {})", name.replace(char::is_control, "?"), names.len());
+        streams.push(verifier.verify_and_repair(name, options).await);
+    }
+    Ok(VerificationReport { listing_error, streams })
+}
+
+fn has_damage(replicas: &[ReplicaVerification]) -> bool {
+    replicas.iter().any(ReplicaVerification::is_damaged)
+}
+
+/// Prints the progress of the current stream.
+struct VerificationProgress {
+    print: fn(&str),
+    prefix: String,
+    printed_at: Instant,
+}
+
+impl VerificationProgress {
+    fn announce(&mut self, message: &str) {
+        (self.print)(&format!("{}: {message}", self.prefix));
+        self.printed_at = Instant::now();
+    }
+
+    /// Prints `message` unless another one was printed recently.
+    fn update(&mut self, message: &str) {
+        if self.printed_at.elapsed() >= PROGRESS_INTERVAL {
+            self.announce(message);
+        }
+    }
+}
+
+struct StreamVerifier {
+    nats: NatsClient,
+    observer: Arc<dyn ClusterObserver>,
+    /// The latest inventory. It is renewed only when it is too old for a stream, because it covers the whole forest.
+    inventory: Arc<StreamInventory>,
+    progress: VerificationProgress,
+}
+
+impl StreamVerifier {
+    async fn verify_and_repair(
+        &mut self,
+        name: &str,
+        options: VerificationOptions<'_>,
+    ) -> StreamVerification {
+        let mut result = self.verify(name).await;
+        if !options.repair || result.outcome != VerificationOutcome::Diverged {
+            return result;
+        }
+        let repair = async {
+            if name.contains('/') {
+                return Err(StreamVerifyError::Unavailable("in another account, whose users must scale it"));
+            }
+            let assigned = self.stream(name)?.replication.replicas.len();
+            let plan = ReplicaRepairPlan::new(&result.replicas, assigned, options.accept_data_loss)?;
+            self.rebuild(name, &plan).await
+        };
+        if let Err(err) = repair.await {
+            result.detail = Some(format!("not repaired: {err}"));
+            return result;
+        }
+        let second = self.verify(name).await;
+        match second.outcome {
+            VerificationOutcome::Identical | VerificationOutcome::Skipped => StreamVerification {
+                outcome: VerificationOutcome::Repaired,
+                replicas: result.replicas,
+                ..second
+            },
+            _ => {
+                let cause = second.detail.as_deref().unwrap_or("the replicas still differ");
+                StreamVerification { detail: Some(format!("after the repair: {cause}")), ..second }
+            }
+        }
+    }
+
+    async fn verify(&mut self, name: &str) -> StreamVerification {
+        let mut result = StreamVerification {
+            name: name.to_owned(),
+            outcome: VerificationOutcome::Identical,
+            detail: None,
+            replicas: Vec::new(),
+        };
+        let limitation = match self.examine(name, &mut result.replicas).await {
+            Ok(limitation) => limitation,
+            Err(StreamVerifyError::Request(err)) if err.is(NatsApiErrorKind::StreamNotFound) => {
+                Some((VerificationOutcome::Skipped, StreamVerifyError::Deleted.to_string()))
+            }
+            Err(err @ StreamVerifyError::Deleted) => Some((VerificationOutcome::Skipped, err.to_string())),
+            Err(err) => Some((VerificationOutcome::Failed, err.to_string())),
+        };
+        if let Some((outcome, detail)) = limitation {
+            (result.outcome, result.detail) = (outcome, Some(detail));
+        }
+        if has_damage(&result.replicas) {
+            result.outcome = VerificationOutcome::Diverged;
+        }
+        result
+    }
+
+    /// Compares as much of the stream as possible and stores the findings in `replicas`. If that is not everything,
+    /// returns the outcome that applies unless the replicas differ, with its explanation.
+    async fn examine(
+        &mut self,
+        name: &str,
+        replicas: &mut Vec<ReplicaVerification>,
+    ) -> Result<Option<(VerificationOutcome, String)>, StreamVerifyError> {
+        let skipped = |reason: &str| Ok(Some((VerificationOutcome::Skipped, reason.to_owned())));
+        let replication = &self.stream(name)?.replication;
+        // After a peer removal, a stream can have one replica although more are configured.
+        let is_alone = replication.leader.is_some() && replication.replicas.len() == 1;
+        if is_alone || replication.desired_replicas == Some(1) {
+            return skipped("it has only one replica");
+        }
+        // A stream name cannot contain a slash, so this one is qualified by its account.
+        if name.contains('/') {
+            *replicas = self.confirm_counts(name).await?;
+            return skipped("only message counts were compared, because it belongs to another account");
+        }
+        // Every request would only time out. The inventory may be old, so it is renewed before giving up.
+        if self.check_leaders(name).is_err() {
+            self.inventory = self.observer.inventory().await?;
+            self.check_leaders(name)?;
+        }
+        let info = self.wait_for_replicas(name).await?;
+        let stream = self.stream(name)?.clone();
+        let is_readable = info.config.has_limits_retention();
+        *replicas = if is_readable { self.compare(&stream, &info).await? } else { Vec::new() };
+        // The inventory finds unequal counts by itself, and a replica that was not compared keeps its record.
+        let mut failed = failed_replicas(&info.config.metadata);
+        let unread = stream.replication.replicas.iter().filter(|replica| replica.contents.is_none());
+        let unread: Vec<_> = unread.map(|replica| replica.node_id.as_str()).collect();
+        failed.retain(|node| unread.contains(node));
+        let damaged = replicas.iter().filter(|replica| replica.is_damaged());
+        failed.extend(damaged.map(|replica| replica.node_id.as_str()));
+        if failed != failed_replicas(&info.config.metadata) {
+            self.record_failed_replicas(name, &failed).await?;
+        }
+        if !has_damage(replicas) {
+            let counted = self.confirm_counts(name).await?;
+            // A replica can miscount although it delivers every message. The agents report that, so it counts too.
+            if has_damage(&counted) || !is_readable {
+                *replicas = counted;
+            }
+        }
+        if !unread.is_empty() {
+            let detail = format!("no replica is running on {}", unread.join(", "));
+            return Ok(Some((VerificationOutcome::Failed, detail)));
+        }
+        match is_readable {
+            true => Ok(None),
+            false => skipped("only message counts were compared, because reading would consume its messages"),
+        }
+    }
+
+    /// Judges the replicas by their message counts. A difference must still be there in a later inventory.
+    async fn confirm_counts(&mut self, name: &str) -> Result<Vec<ReplicaVerification>, StreamVerifyError> {
+        if has_damage(&self.stream(name)?.judge_by_counts()) {
+            Poller::without_timeout(COUNT_CONFIRMATION_DELAY).pause().await;
+            self.inventory = self.observer.inventory().await?;
+        }
+        Ok(self.stream(name)?.judge_by_counts())
+    }
+
+    /// Compares the running replicas up to the leader's last message in `info`.
+    async fn compare(
+        &mut self,
+        stream: &InventoryStream,
+        info: &StreamInfo,
+    ) -> Result<Vec<ReplicaVerification>, StreamVerifyError> {
+        let name = stream.name.as_str();
+        let running = stream.replication.replicas.iter().filter(|replica| replica.contents.is_some());
+        let mut replicas: Vec<_> = running.map(|replica| (replica.node_id.as_str(), 0)).collect();
+        let mut tally = DivergenceTally::default();
+        let mut scanned_seq = 0;
+        self.progress.announce("comparing the replicas");
+        while scanned_seq < info.state.last_seq {
+            let mut comparison = ReplicaComparison::default();
+            let remaining = scanned_seq + 1..=info.state.last_seq;
+            scanned_seq = self.scan(name, &mut replicas, remaining, &mut comparison).await?;
+            for delay in CONFIRMATION_DELAYS {
+                let Some(disputed) = comparison.disputed_sequences() else { break };
+                self.progress.announce("reading the disputed messages again");
+                Poller::without_timeout(delay).pause().await;
+                self.inventory = self.observer.inventory().await?;
+                self.wait_for_replicas(name).await?;
+                // Each server applies the limits by itself, and a replica with a gap has room for older messages.
+                let retained_seq = match info.config.removes_oldest_messages() {
+                    true => self.stream(name)?.majority_first_seq(),
+                    false => 0,
+                };
+                let disputed = retained_seq.max(*disputed.start())..=*disputed.end();
+                comparison = comparison.confirming();
+                if !disputed.is_empty() {
+                    self.scan(name, &mut replicas.clone(), disputed, &mut comparison).await?;
+                }
+            }
+            tally.add(comparison);
+        }
+        Ok(tally.judge(&replicas, stream.replication.replicas.len()))
+    }
+
+    /// Reads `sequences` from the replicas side by side, and adds the messages of each to its count in `replicas`.
+    /// Returns the last sequence number that was covered, which is lower than requested if `comparison` is full.
+    ///
+    /// A dropped connection or route loses deliveries, and the server does not repeat them. After a failed read, new
+    /// readers therefore continue at the first message that has not been compared.
+    async fn scan(
+        &mut self,
+        name: &str,
+        replicas: &mut [(&str, u64)],
+        sequences: RangeInclusive<u64>,
+        comparison: &mut ReplicaComparison,
+    ) -> Result<u64, NatsServerRequestError> {
+        let (mut next_seq, last_seq) = sequences.into_inner();
+        let nodes: Vec<_> = replicas.iter().map(|(node, _)| *node).collect();
+        let mut fruitless_attempts = 0;
+        loop {
+            let first_seq = next_seq;
+            let mut consumers = TemporaryConsumers::new(&self.nats, name);
+            let mut readers = match consumers.open_readers(&nodes, first_seq).await {
+                Ok(readers) => readers,
+                Err(err) => {
+                    consumers.delete().await;
+                    return Err(err);
+                }
+            };
+            let progress = &mut self.progress;
+            let pass = async {
+                let mut digests = Vec::new();
+                loop {
+                    try_join_all(readers.iter_mut().map(|reader| reader.fill(last_seq))).await?;
+                    while readers.iter().all(ReplicaReader::is_ready) {
+                        let Some(seq) = readers.iter().filter_map(ReplicaReader::next_seq).min() else {
+                            return Ok(last_seq);
+                        };
+                        digests.clear();
+                        digests.extend(readers.iter_mut().map(|reader| reader.take(seq)));
+                        for ((_, count), digest) in replicas.iter_mut().zip(&digests) {
+                            *count += u64::from(digest.is_some());
+                        }
+                        comparison.record(seq, &digests);
+                        if comparison.is_full() {
+                            return Ok(seq);
+                        }
+                        next_seq = seq + 1;
+                        if !readers.iter().all(ReplicaReader::is_ready) {
+                            progress.update(&format!("at sequence {seq} of {last_seq}"));
+                        }
+                    }
+                }
+            };
+            let result: Result<u64, NatsServerRequestError> = pass.await;
+            consumers.delete().await;
+            fruitless_attempts = if next_seq == first_seq { fruitless_attempts + 1 } else { 0 };
+            match result {
+                Err(err) if fruitless_attempts < MAX_FRUITLESS_ATTEMPTS => {
+                    self.progress.announce(&format!("{err}; resuming at sequence {next_seq}"));
+                }
+                result => return result,
+            }
+        }
+    }
+
+    /// Waits until every running replica has all messages that the leader has now, and returns the leader's report.
+    async fn wait_for_replicas(&mut self, name: &str) -> Result<StreamInfo, StreamVerifyError> {
+        let info = self.nats.stream_info(name).await?;
+        let mut poller = Poller::new(STALL_TIMEOUT, POLL_INTERVAL);
+        let mut previous = None;
+        loop {
+            // The server's own flag does not do: it can call a replica current while it is empty.
+            let replicas = self.stream(name)?.replication.replicas.iter();
+            let positions =
+                replicas.filter_map(|replica| Some((replica.contents?.last_seq, &replica.node_id)));
+            let Some((seq, node)) = positions.min().filter(|(seq, _)| *seq < info.state.last_seq) else {
+                return Ok(info);
+            };
+            let condition = format!("the replica on {node} has caught up ({seq} of {})", info.state.last_seq);
+            self.progress.update(&format!("waiting until {condition}"));
+            if previous.replace(seq) != Some(seq) {
+                poller = Poller::new(STALL_TIMEOUT, POLL_INTERVAL);
+            }
+            poller.pause_or(StreamVerifyError::Stalled(condition)).await?;
+            self.inventory = self.observer.inventory().await?;
+        }
+    }
+
+    fn check_leaders(&self, name: &str) -> Result<(), StreamVerifyError> {
+        match self.stream(name)?.replication.leader {
+            None => Err(StreamVerifyError::Unavailable("leaderless")),
+            Some(_) if self.inventory.completeness == InventoryCompleteness::Unknown => {
+                Err(StreamVerifyError::Unavailable("unreadable, because the meta leader does not respond"))
+            }
+            Some(_) => Ok(()),
+        }
+    }
+
+    /// Returns the stream in the latest inventory, if some server runs it.
+    fn stream(&self, name: &str) -> Result<&InventoryStream, StreamVerifyError> {
+        match self.inventory.stream(name) {
+            Some(stream) if stream.settings.is_some() => Ok(stream),
+            Some(_) => Err(StreamVerifyError::Unavailable("offline")),
+            // The meta leader lists every stream of the default account, whether or not a server runs it.
+            None if self.inventory.completeness != InventoryCompleteness::Unknown && !name.contains('/') => {
+                Err(StreamVerifyError::Deleted)
+            }
+            None => Err(StreamVerifyError::Unavailable("not listed")),
+        }
+    }
+
+    async fn record_failed_replicas(
+        &self,
+        name: &str,
+        nodes: &BTreeSet<&str>,
+    ) -> Result<(), NatsServerRequestError> {
+        self.nats.update_stream(name, |config| set_failed_replicas(&mut config.metadata, nodes)).await
+    }
+}

@@ -20,6 +20,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use forest_core::registry::RegisteredNode;
+use forest_jetstream::client::CachedNatsClient;
+use forest_jetstream::liveness::{LivenessProbeResult, PortProbeResult, probe_client_port};
+use forest_jetstream::monitor::{MonitoringClient, dial_address};
 use tokio::sync::{mpsc, watch};
 
 use crate::cluster::membership::witness_assignment_for;
@@ -35,9 +38,6 @@ use crate::poll_schedule::{IDLE_RECHECK_INTERVAL, idle_poll_interval, next_align
 use crate::stream_inventory::{LocalServerConnections, StreamHealthReceiver, StreamInventoryGatherer};
 use crate::supervisor::ChildProcessStatus;
 use engine::{EngineHealthProber, EngineProbeAddresses};
-use forest_jetstream::client::CachedNatsClient;
-use forest_jetstream::liveness::{LivenessProbeResult, PortProbeResult, probe_client_port};
-use forest_jetstream::monitor::{MonitoringClient, dial_address};
 use local_clients::EngineClientCounter;
 use member_lag::MemberLagTracker;
 use peers::PeerReachabilityTracker;

@@ -444,7 +444,7 @@ reasons! {
     NatsNoRoundTrip = "nats_no_round_trip", "check the engine's log";
     /// The NATS server works, but keeps responding late.
     ServerSlow = "server_slow",
-        "check the machine for a lack of CPU or memory and for a slow disk; if there is none, run `forest-agent restart`";
+        "check the machine for a lack of CPU or memory and for a slow disk; if there is none, run `forest-agent restart`; `morpheus rebalance FOREST` moves its leaders away";
     /// JetStream is not enabled.
     JetstreamDisabled = "jetstream_disabled", "check the engine's log; the store may be full or unreadable";
     /// The meta group has no leader.

@@ -80,6 +80,9 @@ impl NatsClient {
 
     /// Connects to the client port at `addr` with a password, which any listener on that port receives. This is only for
     /// passwords that are of no use elsewhere.
+    ///
+    /// # Errors
+    /// Fails like [`Self::connect_as`].
     pub async fn connect_with_password(
         addr: SocketAddr,
         Credentials { user, password }: &Credentials,

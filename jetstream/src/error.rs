@@ -5,10 +5,9 @@ use std::error::Error;
 use std::time::Duration;
 
 use async_nats::jetstream::ErrorCode;
+use forest_core::error::format_chain;
 use serde::Deserialize;
 use serde_json::Value;
-
-use forest_core::error::format_chain;
 
 /// A request that failed or got an unusable response.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

@@ -9,7 +9,6 @@ pub mod client;
 pub mod error;
 pub mod hedge;
 pub mod liveness;
-pub mod meta_log;
 pub mod monitor;
 pub mod mover;
 pub mod mqtt;

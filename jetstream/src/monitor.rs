@@ -3,14 +3,14 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
+use forest_core::error::{format_chain, root_cause_message};
 use forest_core::http::{self, BodyReadError};
-use forest_core::nats_monitor::{Connz, Healthz, HealthzDetails, Jsz, Routez, StreamDetail, Varz};
+use forest_core::nats_monitor::{Connz, Healthz, HealthzDetails, Jsz, Raftz, Routez, StreamDetail, Varz};
 use futures::future::try_join_all;
 use reqwest::{Client, StatusCode};
 use serde::de::DeserializeOwned;
 
 use crate::error::NatsServerRequestError;
-use forest_core::error::{format_chain, root_cause_message};
 
 /// Maximum response size in bytes. It is small because hundreds of peers may be queried at once, and any program could
 /// be listening at a peer's address.
@@ -27,6 +27,7 @@ const ROUTEZ_PATH: &str = "/routez";
 const JSZ_STREAMS_WITH_CONFIG_PATH: &str = "/jsz?accounts=true&streams=true&config=true";
 const JSZ_CONSUMERS_PATH: &str = "/jsz?accounts=true&streams=true&consumers=true&config=true&raft=true";
 const JSZ_RAFT_GROUPS_PATH: &str = "/jsz?accounts=true&streams=true&raft=true";
+const RAFTZ_PATH: &str = "/raftz?acc=%24G";
 const HEALTHZ_DETAILS_PATH: &str = "/healthz?details=true";
 /// Maximum size in bytes of a `/jsz` response with consumers. Each stream and each consumer takes about 1 kB.
 const MAX_CONSUMERS_RESPONSE_BYTES: usize = 32 << 20;
@@ -197,6 +198,14 @@ impl MonitoringClient {
         self.get_json(addr, JSZ_CONSUMERS_PATH).await
     }
 
+    /// Fetches `/raftz` for the default account from the server at `addr`.
+    ///
+    /// # Errors
+    /// Fails if the server does not respond in time.
+    pub async fn raftz(&self, addr: SocketAddr) -> Result<Raftz, NatsServerRequestError> {
+        self.get_json(addr, RAFTZ_PATH).await
+    }
+
     /// Fetches `/connz` with the 256 oldest connections from the server at `addr`.
     ///
     /// # Errors
@@ -220,7 +229,7 @@ impl MonitoringClient {
     ) -> Result<T, NatsServerRequestError> {
         let url = format!("http://{}{path}", dial_address(addr));
         let max_bytes = match path {
-            JSZ_CONSUMERS_PATH => MAX_CONSUMERS_RESPONSE_BYTES,
+            JSZ_CONSUMERS_PATH | RAFTZ_PATH => MAX_CONSUMERS_RESPONSE_BYTES,
             CONNZ_PATH | ROUTEZ_PATH | JSZ_STREAMS_WITH_CONFIG_PATH | HEALTHZ_DETAILS_PATH => {
                 MAX_LOCAL_RESPONSE_BYTES
             }

@@ -18,6 +18,13 @@ pub fn restarts_sourcing_after_restore(version: NatsVersion) -> bool {
     version >= NatsVersion::new(2, 15, 0)
 }
 
+/// Returns whether a server with this JetStream API level can keep counting a former replica as a voter, which only
+/// `/raftz` shows. See `findings/nats-server-counts-a-removed-replica-as-a-voter.sh`.
+#[must_use]
+pub fn keeps_stale_voters(api_level: u32) -> bool {
+    api_level < ReplicaProtocol::FIRST_MIGRATING_API_LEVEL
+}
+
 /// The reason for refusing a change of replicas under [`ReplicaProtocol::Mixed`].
 pub(crate) const MIXED_VERSIONS_OBSTACLE: &str =
     "only some servers run nats-server 2.15 or newer; finish the upgrade with `morpheus upgrade`";

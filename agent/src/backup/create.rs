@@ -12,6 +12,7 @@ use forest_core::reason::Reason;
 use forest_core::registry::SharedDocument as _;
 use forest_core::signed_document::TrustedDocument;
 use forest_core::wait::Poller;
+use forest_jetstream::client::NatsClient;
 use forest_jetstream::snapshot::{self, CaptureOutcome, CopyMethod, ProgressCallback, SnapshotSink};
 use jiff::Timestamp;
 
@@ -21,7 +22,6 @@ use super::{file_fault, open_share_repository};
 use crate::config::AgentSettings;
 use crate::engine::nimsforest::stream_names::LEASE_STREAM;
 use crate::fault::Fault;
-use forest_jetstream::client::NatsClient;
 
 /// Maximum time that an operator's backup waits for another one, such as a scheduled one that has little to copy.
 const OTHER_BACKUP_TIMEOUT: Duration = Duration::from_secs(15);

@@ -14,12 +14,12 @@ use std::time::Duration;
 use forest_core::cluster_record::Credentials;
 use forest_core::reason::Reason;
 use forest_core::wait::Poller;
+use forest_jetstream::client::NatsClient;
 use serde::Deserialize;
 
 use crate::engine::nats_config::quote;
 use crate::engine_dir::{EngineOwnedDir, FileOwner};
 use crate::fault::Fault;
-use forest_jetstream::client::NatsClient;
 
 /// Number of bytes of the server's log that are read.
 const MAX_LOG_BYTES: u64 = 64 << 20;

@@ -12,6 +12,8 @@ use forest_core::address::NodeAddress;
 use forest_core::cluster_record::SharedClusterRecord;
 use forest_core::reason::Reason;
 use forest_core::wait::Poller;
+use forest_jetstream::client::{CachedNatsClient, NatsClient};
+use forest_jetstream::error::NatsServerRequestError;
 use futures::future::BoxFuture;
 
 use crate::config::AgentSettings;
@@ -24,8 +26,6 @@ use crate::engine::routes::pooling::RoutePooling;
 use crate::fault::Fault;
 use crate::node::{ChildProcessName, DesiredRunSender};
 use crate::supervisor::ChildProcessControlRequest;
-use forest_jetstream::client::{CachedNatsClient, NatsClient};
-use forest_jetstream::error::NatsServerRequestError;
 
 /// Name of the admin server's configuration file in `runtime_dir`.
 const CONFIG_FILE_NAME: &str = "admin-server.conf";

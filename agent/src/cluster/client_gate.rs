@@ -19,6 +19,7 @@ use std::time::Duration;
 
 use forest_core::nats_monitor::Varz;
 use forest_core::wait::Poller;
+use forest_jetstream::monitor::MonitoringClient;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -31,7 +32,6 @@ use crate::engine::nats_server::CLIENT_GATE_FILE_NAME;
 use crate::engine::store::{self, JetStreamStoreContentKind};
 use crate::fault::Fault;
 use crate::node::ObservedNodeState;
-use forest_jetstream::monitor::MonitoringClient;
 
 const GATE_CLOSED_CONFIG: &str = "max_connections: -1\n";
 const GATE_OPEN_CONFIG: &str = "# open\n";

@@ -11,6 +11,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use forest_core::wait::Poller;
+use forest_jetstream::api::{BOOTSTRAP_STREAM, node_tag};
+use forest_jetstream::client::NatsClient;
+use forest_jetstream::error::NatsServerRequestError;
+use forest_jetstream::monitor::MonitoringClient;
 use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -19,10 +23,6 @@ use crate::cluster::membership::MIN_NODES_WITHOUT_WITNESS;
 use crate::config::AgentSettings;
 use crate::engine::EngineProperties;
 use crate::node::ObservedNodeState;
-use forest_jetstream::api::{BOOTSTRAP_STREAM, node_tag};
-use forest_jetstream::client::NatsClient;
-use forest_jetstream::error::NatsServerRequestError;
-use forest_jetstream::monitor::MonitoringClient;
 
 /// Time after the first election for which the founder watches for the planted servers.
 const JOIN_WATCH_TIMEOUT: Duration = Duration::from_secs(30);

@@ -13,6 +13,8 @@ use forest_core::cluster_record::Credentials;
 use forest_core::health::HealthCheckName;
 use forest_core::output::AgentEventsResponse;
 use forest_core::registry::RegisteredNode;
+use forest_jetstream::client::{CachedNatsClient, NatsClient};
+use forest_jetstream::error::NatsServerRequestError;
 use futures::StreamExt;
 use futures::future::{BoxFuture, join_all};
 use jiff::Timestamp;
@@ -23,8 +25,6 @@ use crate::config::AgentSettings;
 use crate::engine::EngineProperties;
 use crate::health::{ForestHealthSource, HttpCallerTrustLevel, NodeHealth, build_report, client};
 use crate::node::{NodeStatusSnapshot, ObservedNodeState, PeerReachabilityResult, SystemAccountEndpoint};
-use forest_jetstream::client::{CachedNatsClient, NatsClient};
-use forest_jetstream::error::NatsServerRequestError;
 
 /// Timeout for collecting the health reports of all nodes.
 const FANOUT_TIMEOUT: Duration = Duration::from_secs(1);

@@ -8,13 +8,13 @@ use std::time::Duration;
 use forest_core::cluster_record::ClusterRecordDocument;
 use forest_core::version::NatsVersion;
 use forest_core::wait::Poller;
-
-use crate::config::AgentSettings;
-use crate::engine::EngineProperties;
 use forest_jetstream::api::node_tag;
 use forest_jetstream::client::NatsClient;
 use forest_jetstream::error::NatsServerRequestError;
 use forest_jetstream::system;
+
+use crate::config::AgentSettings;
+use crate::engine::EngineProperties;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const META_GROUP_QUERY_TIMEOUT: Duration = Duration::from_secs(1);

@@ -26,11 +26,11 @@ use forest_core::cluster_record::{
 };
 use forest_core::id::NodeId;
 use forest_core::reason::Reason;
+use forest_jetstream::system::MetaGroup;
 
 use crate::cluster::join_marker::{MetaGroupJoinPhase, MetaGroupJoinProgress};
 use crate::engine::store::JetStreamStoreContentKind;
 use crate::fault::Fault;
-use forest_jetstream::system::MetaGroup;
 
 /// Minimum number of nodes that needs no witness.
 pub const MIN_NODES_WITHOUT_WITNESS: usize = 3;

@@ -4,14 +4,14 @@ use std::time::{Duration, Instant};
 
 use forest_core::nats_monitor::Jsz;
 use forest_core::registry::RegisteredNode;
+use forest_jetstream::client::CachedNatsClient;
+use forest_jetstream::monitor::MonitoringClient;
+use forest_jetstream::system::{self, MetaGroup};
 use futures::stream::{FuturesUnordered, StreamExt as _};
 
 use crate::cluster::witness_replicas;
 use crate::engine::store::options::ReportedJetStreamStore;
 use crate::node::{EngineProbeResult, ProbedClusterState, SystemAccountEndpoint};
-use forest_jetstream::client::CachedNatsClient;
-use forest_jetstream::monitor::MonitoringClient;
-use forest_jetstream::system::{self, MetaGroup};
 
 /// Pause between two searches of all peers for a meta leader, for each peer beyond the second.
 const SEARCH_PAUSE_PER_PEER: Duration = Duration::from_millis(100);

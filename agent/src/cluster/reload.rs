@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use forest_core::reason::Reason;
 use forest_core::wait::Poller;
+use forest_jetstream::monitor::MonitoringClient;
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::engine::log_cursor::LogCursor;
 use crate::fault::Fault;
 use crate::log_line::{has_message, strip_message};
-use forest_jetstream::monitor::MonitoringClient;
 
 const RELOAD_SUCCEEDED_LOG: &str = "[INF] Reloaded server configuration";
 const RELOAD_FAILED_LOG: &str = "[ERR] Failed to reload server configuration";

@@ -8,16 +8,16 @@ use std::time::Duration;
 use forest_core::cluster_record::SharedClusterRecord;
 use forest_core::reason::Reason;
 use forest_core::wait::Poller;
+use forest_jetstream::client::NatsClient;
+use forest_jetstream::error::{NatsApiError, NatsApiErrorKind, NatsServerRequestError};
+use forest_jetstream::monitor::MonitoringClient;
+use forest_jetstream::system::{self, MetaGroup};
 use serde_json::json;
 use tokio::time::Instant;
 
 use crate::config::AgentSettings;
 use crate::engine::EngineProperties;
 use crate::fault::{Fault, format_chain};
-use forest_jetstream::client::NatsClient;
-use forest_jetstream::error::{NatsApiError, NatsApiErrorKind, NatsServerRequestError};
-use forest_jetstream::monitor::MonitoringClient;
-use forest_jetstream::system::{self, MetaGroup};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for the meta leader election after a request to restore a lost quorum, which normally takes seconds.

@@ -8,7 +8,6 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use forest_core::cluster_record::ClusterJoinSlot;
-
 use forest_jetstream::system::MetaGroup;
 
 /// Maximum time that an engine restart waits for missing meta group members, or for the share that coordinates

@@ -13,10 +13,10 @@ use std::path::{Path, PathBuf};
 
 use forest_core::nats_monitor::Jsz;
 use forest_core::reason::Reason;
+use forest_jetstream::monitor::MonitoringClient;
 
 use crate::engine::store;
 use crate::fault::Fault;
-use forest_jetstream::monitor::MonitoringClient;
 
 /// The Raft logs of streams that were in a store when its server started. A later log is never stale, although it
 /// briefly has no stream.

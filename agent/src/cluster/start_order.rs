@@ -7,10 +7,9 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use forest_core::wait::Poller;
+use forest_jetstream::monitor::dial_address;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
-
-use forest_jetstream::monitor::dial_address;
 
 /// Maximum wait for the first of the two bootstrapping servers to accept routes before the second starts.
 const ROUTE_PORT_TIMEOUT: Duration = Duration::from_secs(3);

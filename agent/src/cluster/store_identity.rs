@@ -14,6 +14,8 @@ use std::path::{Path, PathBuf};
 use forest_core::id::{ForestId, NodeId};
 use forest_core::reason::Reason;
 use forest_core::registry::safe_open::FileReadRefusalReason;
+use forest_jetstream::quirks::needs_client_gate;
+use forest_jetstream::system::peer_id;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
@@ -32,8 +34,6 @@ use crate::fault::{Fault, format_chain};
 use crate::share::mountinfo;
 use crate::state_file::{self, AgentStateFile, AgentStateFileContents};
 use crate::supervisor::PreStartHook;
-use forest_jetstream::quirks::needs_client_gate;
-use forest_jetstream::system::peer_id;
 
 mod verify;
 

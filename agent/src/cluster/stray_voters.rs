@@ -10,13 +10,13 @@ use forest_core::cluster_record::SharedClusterRecord;
 use forest_core::id::NodeId;
 use forest_core::reason::Reason;
 use forest_core::wait::Poller;
+use forest_jetstream::peer_remove::PeerRemover;
+use forest_jetstream::system;
 
 use super::rescue::{system_client, unreachable_fault};
 use crate::config::AgentSettings;
 use crate::engine::EngineProperties;
 use crate::fault::Fault;
-use forest_jetstream::peer_remove::PeerRemover;
-use forest_jetstream::system;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum wait for the removal of all stray voters, which may include an election.

@@ -9,6 +9,7 @@ use comfy_table::Table;
 use comfy_table::presets::NOTHING;
 use forest_core::output::{ClientListOutput, ConnectedClient};
 use forest_core::reason::Reason;
+use forest_jetstream::client::{AGENT_CLIENT_NAME, NatsClient};
 use futures::StreamExt as _;
 use jiff::Timestamp;
 use serde::Deserialize;
@@ -21,7 +22,6 @@ use crate::cli::CommonArgs;
 use crate::cluster::ingress::INGRESS_NAME_PREFIX;
 use crate::config::AgentSettings;
 use crate::fault::Fault;
-use forest_jetstream::client::{AGENT_CLIENT_NAME, NatsClient};
 
 /// Every server responds on this subject with the connections of the requester's own account. It needs no system user
 /// (see `registerSystemImports` in nats-server's events.go).

@@ -16,6 +16,8 @@ use forest_core::reason::Reason;
 use forest_core::registry::{Registry, RegistryNodeEntry};
 use forest_core::streams::{DataAvailability, InventoryStream, ServerOperation, StreamInventory};
 use forest_core::wait::Poller;
+use forest_jetstream::client::NatsClient;
+use forest_jetstream::monitor::MonitoringClient;
 use forest_jetstream::mover::{
     MoveStatus, ReplicaCountGoal, ReplicaGoal, ReplicaGoals, ReplicaMover, ReplicaMoverOptions,
     format_causes, needs_resizing,
@@ -35,8 +37,6 @@ use crate::fault::Fault;
 use crate::health::client::{self, AgentClusterObserver};
 use crate::share::ShareDir;
 use crate::steps::{self, NodeRegistrar, SecretsStore};
-use forest_jetstream::client::NatsClient;
-use forest_jetstream::monitor::MonitoringClient;
 
 /// Interval between polls of the dead node's removal progress.
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
@@ -46,8 +46,6 @@ const REMOVAL_TIMEOUT: Duration = Duration::from_secs(300);
 /// Maximum wait for streams to be scaled down after a dead node is removed. A stream whose only replica was on that
 /// node never gets a leader.
 const STREAM_SCALE_DOWN_TIMEOUT: Duration = Duration::from_secs(20);
-/// Time for which a stream without a leader is waited for. An election takes up to nine seconds.
-const ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The options of `forest-agent forget`.
@@ -265,11 +263,7 @@ impl ForgetDeadNodeCommand<'_> {
             let group = &stream.replication;
             group.leader.is_none() && group.running_replicas() * 2 > group.replicas.len()
         };
-        let poller = Poller::new(ELECTION_TIMEOUT, POLL_INTERVAL);
-        let mut inventory = self.inventory().await?;
-        while inventory.streams.iter().any(is_electing) && poller.pause().await {
-            inventory = self.inventory().await?;
-        }
+        let inventory = self.inventory().await?;
         let goal = ReplicaGoal { awaits_server_removal: true, ..ReplicaGoal::default() }
             .avoiding([self.node.as_str()]);
         let affected = inventory.streams.iter().filter(|stream| {
@@ -281,7 +275,9 @@ impl ForgetDeadNodeCommand<'_> {
                 .consumers
                 .iter()
                 .any(|consumer| consumer.replication.replicas.len() < group.replicas.len());
-            may_be_on_node && self.can_change(stream) && (has_narrow_consumer || stream.has_sources())
+            may_be_on_node
+                && (self.can_change(stream) || is_electing(stream))
+                && (has_narrow_consumer || stream.has_sources())
         });
         let goals: ReplicaGoals = affected.map(|stream| (stream.name.clone(), goal.clone())).collect();
         if !goals.is_empty() {

@@ -15,6 +15,7 @@ use forest_core::size::format_bytes;
 use forest_core::streams::ServerOperation;
 use forest_core::streams::restore::{RestoreReport, TransferProgress};
 use forest_core::wait::Poller;
+use forest_jetstream::client::NatsClient;
 use forest_jetstream::snapshot::StreamBackupRecord;
 use forest_jetstream::snapshot::restore::{PreparedRestore, finish_restore};
 use jiff::Timestamp;
@@ -35,7 +36,6 @@ use crate::engine_dir::{EngineOwnedDir, if_exists};
 use crate::fault::{Fault, format_chain};
 use crate::store_import::manifest::{SNAPSHOT_DIR_NAME, StoreImportManifest, StoreImportManifestFile};
 use crate::store_import::snapshot::LocalSnapshots;
-use forest_jetstream::client::NatsClient;
 
 mod export;
 mod report;

@@ -20,6 +20,7 @@ use forest_core::secret::Secret;
 use forest_core::server_config::ResolvedServerOptions;
 pub(crate) use forest_core::server_config::quote;
 use forest_core::streams::NODE_TAG_PREFIX;
+use forest_jetstream::api::node_tag;
 
 use crate::config::IngressClientLimits;
 use crate::engine::certificate::TlsFiles;
@@ -27,7 +28,6 @@ use crate::engine::nats_server::CLIENT_GATE_FILE_NAME;
 use crate::engine::routes::pooling::{NO_POOL_OPTION, RoutePooling};
 use crate::engine::server_options::NodeServerOptions;
 use crate::engine::store::options::JetStreamStoreOptions;
-use forest_jetstream::api::node_tag;
 
 /// Name of the file with the engine's sync policy and store limits, next to its configuration file.
 pub const STORE_OPTIONS_FILE_NAME: &str = "store-options.conf";

@@ -4,6 +4,7 @@ pub mod downgrade_guard;
 pub mod encryption;
 pub mod format;
 pub(super) mod log_versions;
+pub mod meta_log;
 pub mod options;
 pub mod options_file;
 

@@ -10,9 +10,13 @@ use std::time::Duration;
 
 use forest_core::cluster_record::{NodeLeaveStage, SharedClusterRecord};
 use forest_core::registry::{Clock, SystemClock};
+use forest_jetstream::client::{CachedNatsClient, NatsClient};
+use forest_jetstream::error::NatsServerRequestError;
+use forest_jetstream::monitor::MonitoringClient;
 use forest_jetstream::mover::{
     MoveStatus, ReplicaCountGoal, ReplicaGoals, ReplicaMover, ReplicaMoverOptions,
 };
+use forest_jetstream::system::{self, MetaGroup};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
@@ -39,10 +43,6 @@ use crate::node::{
     DesiredNimsforestRole, DesiredRunSender, NimsforestFailoverStatus, ObservedNodeState, ProbedClusterState,
 };
 use crate::stream_inventory::StreamInventoryGatherer;
-use forest_jetstream::client::{CachedNatsClient, NatsClient};
-use forest_jetstream::error::NatsServerRequestError;
-use forest_jetstream::monitor::MonitoringClient;
-use forest_jetstream::system::{self, MetaGroup};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Poll interval while another node holds the lease. The lease runs out that much later if a renewal is seen late.

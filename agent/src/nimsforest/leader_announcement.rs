@@ -13,12 +13,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use forest_core::registry::{Clock, SystemClock};
 use forest_core::wait::Poller;
+use forest_jetstream::client::NatsClient;
 use tokio::sync::watch;
 
 use super::lease::LeaderLeaseTracker;
 use super::streams::{DECOMPOSER, HUMUS};
 use crate::config::AgentSettings;
-use forest_jetstream::client::NatsClient;
 
 const ANNOUNCEMENT_INTERVAL: Duration = Duration::from_millis(5);
 /// Age of the lease after which its holder is no longer expected to be starting NimsForest.

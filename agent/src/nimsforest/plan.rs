@@ -22,12 +22,12 @@ use std::time::Duration;
 
 pub use forest_core::streams::MIN_NODES_FOR_FAILOVER;
 use forest_jetstream::mover::{ReplicaCountGoal, ReplicaGoal, ReplicaGoals};
+use forest_jetstream::system::MetaGroup;
 
 use crate::nimsforest::lease::stream::LEASE_STREAM;
 use crate::nimsforest::lease::{LEASE_TTL, LeaderLease, LeaderLeaseState};
 use crate::nimsforest::stream_status::StreamStatus;
 use crate::nimsforest::streams::{NIMSFOREST_STREAMS, NimsforestStreamAndConsumerState, RIVER};
-use forest_jetstream::system::MetaGroup;
 
 /// Number of failed starts of NimsForest after which another node takes over.
 pub const MAX_FAILED_STARTS: u32 = 6;

@@ -5,6 +5,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use forest_core::wait::Poller;
+use forest_jetstream::monitor::{MonitoringClient, dial_address};
 use tokio::sync::watch;
 
 use super::fence::nimsforest_pid;
@@ -12,7 +13,6 @@ use crate::cluster::client_gate::varz_once_listening;
 use crate::config::AgentSettings;
 use crate::engine::nimsforest::client_port;
 use crate::node::{ClientProxyTarget, NimsforestFailoverStatus, ObservedNodeState};
-use forest_jetstream::monitor::{MonitoringClient, dial_address};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);

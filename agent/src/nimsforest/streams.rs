@@ -12,6 +12,9 @@ use forest_core::nats_monitor::{ConsumerInfo, JetStreamListPage, StreamInfo};
 pub use forest_core::streams::NIMSFOREST_STREAMS;
 use forest_core::streams::is_observer_name;
 use forest_core::wait::Poller;
+use forest_jetstream::client::NatsClient;
+use forest_jetstream::error::{NatsApiErrorKind, NatsServerRequestError};
+use forest_jetstream::hedge::hedge_request;
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
@@ -19,9 +22,6 @@ pub use crate::engine::nimsforest::stream_names::{
     DECOMPOSER, HELD, HOLDER_MANAGED_STREAMS, HUMUS, RIVER, SOIL,
 };
 use crate::nimsforest::stream_status::StreamStatus;
-use forest_jetstream::client::NatsClient;
-use forest_jetstream::error::{NatsApiErrorKind, NatsServerRequestError};
-use forest_jetstream::hedge::hedge_request;
 
 /// Timeout of a JetStream query about NimsForest's streams. No response arrives during a leader change, so retrying is
 /// faster than waiting.

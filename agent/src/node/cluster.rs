@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use forest_core::registry::RegisteredNode;
+use forest_jetstream::system::MetaGroup;
 
 use crate::config::AgentSettings;
 use crate::node::{ClusterJoinSlotTracker, NodeHealthProbeResult, ObservedShare, ProbedClusterState};
-use forest_jetstream::system::MetaGroup;
 
 /// Minimum interval between probes that count towards a missing route. A server redials only once a second.
 const ROUTE_REDIAL_INTERVAL: Duration = Duration::from_millis(900);

@@ -5,13 +5,13 @@ use std::net::SocketAddr;
 
 use forest_core::cluster_record::Credentials;
 use forest_core::version::NatsVersion;
+use forest_jetstream::system::MetaGroup;
 use jiff::Timestamp;
 
 use crate::config::AgentSettings;
 use crate::engine::EngineProperties;
 use crate::engine::store::options::ReportedJetStreamStore;
 use crate::node::{ForeignRoutes, ObservedClusterMember};
-use forest_jetstream::system::MetaGroup;
 
 /// The state of the cluster as one health probe of the servers observed it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

@@ -7,6 +7,9 @@ use forest_core::health::{EngineLoad, JetStreamUsageReport};
 use forest_core::id::NodeId;
 use forest_core::nats_monitor::{Healthz, Jsz, Routez, Varz};
 use forest_core::streams::StreamHealthReport;
+use forest_jetstream::client::PubSubRoundTripResult;
+use forest_jetstream::error::NatsServerRequestError;
+use forest_jetstream::liveness::{LivenessProbeResult, PortProbeResult};
 
 use crate::config::AgentSettings;
 use crate::engine::EngineProperties;
@@ -14,9 +17,6 @@ use crate::node::nats_checks::{check_jetstream, check_server};
 use crate::node::{
     NimsforestApplicationProbeResult, ObservedShare, PeerReachabilityResult, ProbedClusterState,
 };
-use forest_jetstream::client::PubSubRoundTripResult;
-use forest_jetstream::error::NatsServerRequestError;
-use forest_jetstream::liveness::{LivenessProbeResult, PortProbeResult};
 
 /// Maximum duration of a health probe of the local servers: five sequential requests that each take almost their full
 /// timeout.

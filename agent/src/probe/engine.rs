@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use forest_core::id::NodeId;
 use forest_core::nats_monitor::Varz;
-
-use crate::engine::nimsforest::client_port;
-use crate::node::EngineProbeResult;
 use forest_jetstream::client::{CachedNatsClient, NatsClient, PubSubRoundTripResult};
 use forest_jetstream::error::NatsServerRequestError;
 use forest_jetstream::liveness::{self, PortProbeResult};
 use forest_jetstream::monitor::{MonitoringClient, dial_address};
+
+use crate::engine::nimsforest::client_port;
+use crate::node::EngineProbeResult;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EngineProbeAddresses {

@@ -2,9 +2,10 @@
 
 use std::net::SocketAddr;
 
-use crate::node::EngineProbeResult;
 use forest_jetstream::client::AGENT_CLIENT_NAME;
 use forest_jetstream::monitor::MonitoringClient;
+
+use crate::node::EngineProbeResult;
 
 /// Values of which at least one changes whenever a client connects or disconnects.
 #[derive(Clone, Copy, PartialEq, Eq)]

@@ -6,6 +6,8 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use forest_core::nats_monitor::Routez;
+use forest_jetstream::client::{CachedNatsClient, NatsClient};
+use forest_jetstream::system;
 
 use crate::cluster::ingress::ingress_server_name;
 use crate::cluster::membership::witness_assignment_for;
@@ -14,8 +16,6 @@ use crate::config::AgentSettings;
 use crate::node::{
     EngineProbeResult, ForeignRoutes, ObservedNodeState, SystemAccountEndpoint, UnsolicitedRouteTargets,
 };
-use forest_jetstream::client::{CachedNatsClient, NatsClient};
-use forest_jetstream::system;
 
 /// Timeout for a request to a server on this node. It is short, because a hung server must not delay the probe.
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(500);

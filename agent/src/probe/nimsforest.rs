@@ -4,14 +4,14 @@ use std::io;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
+use forest_jetstream::error::{NatsRequestErrorCause, NatsServerRequestError};
+use forest_jetstream::monitor::dial_address;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
 use super::REQUEST_TIMEOUT;
 use crate::engine::nimsforest::log_patterns::OPERATIONAL_PATTERN;
 use crate::node::{NimsforestApplicationProbeResult, NimsforestRunHistory};
-use forest_jetstream::error::{NatsRequestErrorCause, NatsServerRequestError};
-use forest_jetstream::monitor::dial_address;
 
 /// Time after which a process that has not reported the end of its start is examined. The tested version starts within
 /// seven seconds.

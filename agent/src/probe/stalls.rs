@@ -10,10 +10,9 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use forest_core::wait::Poller;
+use forest_jetstream::monitor::MonitoringClient;
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
-
-use forest_jetstream::monitor::MonitoringClient;
 
 /// Pause between two requests of a measurement.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);

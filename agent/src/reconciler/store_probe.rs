@@ -5,13 +5,13 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use forest_jetstream::client::NatsClient;
+use forest_jetstream::error::NatsApiErrorKind;
+use forest_jetstream::monitor::MonitoringClient;
 use serde_json::json;
 use tokio::task::spawn_blocking;
 
 use crate::engine_dir::EngineOwnedDir;
-use forest_jetstream::client::NatsClient;
-use forest_jetstream::error::NatsApiErrorKind;
-use forest_jetstream::monitor::MonitoringClient;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// A sequence number that no stream reaches.

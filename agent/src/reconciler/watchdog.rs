@@ -13,8 +13,9 @@
 
 use std::time::{Duration, Instant};
 
-use crate::node::{DetectedServerHang, MAX_PROBE_DURATION, NatsServerHangKind};
 use forest_jetstream::liveness::{LivenessProbeResult, PortProbeResult};
+
+use crate::node::{DetectedServerHang, MAX_PROBE_DURATION, NatsServerHangKind};
 
 /// Minimum number of consecutive failed probes before a server counts as hung.
 const PROBE_FAILURE_THRESHOLD: u32 = 5;

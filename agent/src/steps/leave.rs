@@ -7,6 +7,9 @@ use forest_core::cluster_record::{ClusterRecordDocument, NodeLeaveStage, SharedC
 use forest_core::id::NodeId;
 use forest_core::reason::Reason;
 use forest_core::registry;
+use forest_jetstream::client::CachedNatsClient;
+use forest_jetstream::error::NatsServerRequestError;
+use forest_jetstream::peer_remove::PeerRemover;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use jiff::Timestamp;
@@ -29,9 +32,6 @@ use crate::node::{ObservedClusterMember, ObservedNodeState, ObservedShare, Syste
 use crate::share::ShareDir;
 use crate::steps::{ReconcileStep, ReconcileStepCheckOutcome, ReconcileStepSyncStatus};
 use crate::stream_inventory::StreamInventoryGatherer;
-use forest_jetstream::client::CachedNatsClient;
-use forest_jetstream::error::NatsServerRequestError;
-use forest_jetstream::peer_remove::PeerRemover;
 
 /// Timeout for a request to the meta leader.
 const META_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);

@@ -7,6 +7,8 @@ use std::time::Instant;
 
 use forest_core::cluster_record::{ClusterRecordDocument, QuorumWitnessAssignment};
 use forest_core::reason::Reason;
+use forest_jetstream::client::CachedNatsClient;
+use forest_jetstream::peer_remove::PeerRemover;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use tokio::sync::Mutex as AsyncMutex;
@@ -41,8 +43,6 @@ use crate::supervisor::ChildProcessControlRequest;
 use decide::{
     ObservedQuorumWitnessState, QuorumWitnessAction, QuorumWitnessLaunchFacts, decide, decide_absent,
 };
-use forest_jetstream::client::CachedNatsClient;
-use forest_jetstream::peer_remove::PeerRemover;
 
 mod decide;
 mod meta_request;

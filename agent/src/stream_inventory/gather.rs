@@ -9,11 +9,16 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use forest_core::health::HealthCheckName;
-use forest_core::nats_monitor::{HealthzDetails, Jsz, Routez};
+use forest_core::nats_monitor::{GLOBAL_ACCOUNT, HealthzDetails, Jsz, Routez};
 use forest_core::registry::RegisteredNode;
 use forest_core::streams::{AssignedStreams, StreamInventory, StreamServerResponses, UnreadNode};
+use forest_jetstream::api::BOOTSTRAP_STREAM;
+use forest_jetstream::client::NatsClient;
+use forest_jetstream::error::{NatsApiErrorKind, NatsRequestErrorCause, NatsServerRequestError};
+use forest_jetstream::monitor::{MonitoringClient, check_all_caught_up};
 use forest_jetstream::mover::{ReplicaMover, ReplicaMoverOptions};
 use forest_jetstream::observer::ClusterObserver;
+use forest_jetstream::{mqtt, quirks};
 use futures::future::{BoxFuture, join_all};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -22,13 +27,8 @@ use tokio::time::{sleep, timeout};
 
 use crate::config::AgentSettings;
 use crate::engine::EngineProperties;
+use crate::engine::store::meta_log::MetaGroupLog;
 use crate::node::{NodeStatusSnapshot, ObservedNodeState, SystemAccountEndpoint};
-use forest_jetstream::api::BOOTSTRAP_STREAM;
-use forest_jetstream::client::NatsClient;
-use forest_jetstream::error::{NatsApiErrorKind, NatsRequestErrorCause, NatsServerRequestError};
-use forest_jetstream::meta_log::MetaGroupLog;
-use forest_jetstream::monitor::{MonitoringClient, check_all_caught_up};
-use forest_jetstream::mqtt;
 
 /// Timeout for reading the servers, and again for listing the consumers. Both together must stay below the five seconds
 /// in which the health server has to respond.
@@ -396,7 +396,7 @@ impl ServerStreamReader<'_> {
     /// Reads the server of `peer`, or the local one.
     async fn read(&self, peer: Option<&RegisteredNode>) -> Result<Jsz, NatsServerRequestError> {
         const SUBJECT: &str = "$SYS.REQ.SERVER.PING.JSZ";
-        let jsz: Jsz = match (peer, &self.system) {
+        let mut jsz: Jsz = match (peer, &self.system) {
             (None, _) => self.monitor.jsz_with_consumers(self.settings.listen.monitor).await?,
             // A request to a dead server would only time out.
             (Some(peer), _) if !self.routed.contains(peer.id.as_str()) => {
@@ -405,6 +405,17 @@ impl ServerStreamReader<'_> {
             (Some(peer), None) => self.monitor.jsz_with_consumers(peer.monitor_addr()).await?,
             (Some(peer), Some(system)) => self.request_jsz(system, peer.id.as_str()).await?,
         };
+        if jsz.streams > 0 && quirks::keeps_stale_voters(jsz.api.level) {
+            let raftz = match (peer, &self.system) {
+                (None, _) => self.monitor.raftz(self.settings.listen.monitor).await,
+                (Some(peer), None) => self.monitor.raftz(peer.monitor_addr()).await,
+                (Some(peer), Some(system)) => {
+                    self.request(system, peer.id.as_str(), "RAFTZ", json!({"account": GLOBAL_ACCOUNT})).await
+                }
+            };
+            // A server without a cluster has no Raft groups to report.
+            jsz.raftz = raftz.unwrap_or_default();
+        }
         Ok(jsz)
     }
 

@@ -5,13 +5,13 @@ use std::time::{Duration, Instant};
 
 use forest_core::registry::AcknowledgedLoss;
 use forest_core::streams::{StreamHistory, StreamHistoryEvidence, StreamInventory};
+use forest_jetstream::error::NatsApiErrorKind;
 use jiff::Timestamp;
 use serde_json::json;
 use tokio::time::timeout;
 
 use super::StreamInventoryGatherer;
 use crate::state_file::{AgentStateFile, AgentStateFileContents, PersistedValue, StateFileKind};
-use forest_jetstream::error::NatsApiErrorKind;
 
 /// Time that one inventory may spend on reading messages. The others are read after the next one.
 const MESSAGE_CHECK_TIMEOUT: Duration = Duration::from_secs(2);

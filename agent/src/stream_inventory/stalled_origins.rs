@@ -6,10 +6,10 @@
 
 use forest_core::nats_monitor::StreamInfo;
 use forest_core::streams::StreamInventory;
-
-use super::StreamInventoryGatherer;
 use forest_jetstream::client::NatsClient;
 use forest_jetstream::error::NatsServerRequestError;
+
+use super::StreamInventoryGatherer;
 
 /// Replaces the leaders of stalled streams where that is possible and safe. Health reports the others as
 /// `stream_source_stalled`.

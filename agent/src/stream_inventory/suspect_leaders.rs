@@ -6,10 +6,10 @@
 use std::collections::BTreeMap;
 
 use forest_core::streams::{InventoryStream, StreamInventory};
-
-use super::StreamInventoryGatherer;
 use forest_jetstream::error::NatsServerRequestError;
 use forest_jetstream::source_position::SourcePinOutcome;
+
+use super::StreamInventoryGatherer;
 
 /// Finds the leaders that are suspect in two consecutive inventories, and replaces them.
 #[derive(Debug, Default)]

@@ -17,6 +17,7 @@ use crate::forest::provider::NodeAccess;
 use crate::forest::record::ForestRegistryRecord;
 use crate::provider::{CliCommandContext, ExistingForestCommand};
 use crate::ui::CliCommandResult;
+use crate::ui::interrupt::InterruptedCommandHint;
 
 const DEFAULT_TIMEOUT: Duration = Duration::from_hours(1);
 
@@ -25,6 +26,7 @@ const DEFAULT_TIMEOUT: Duration = Duration::from_hours(1);
 #[command(after_help = "Examples:
   morpheus rebalance grove --dry-run
   morpheus rebalance grove")]
+#[command(mut_arg("limit", |arg| arg.help("Maximum time for all moves (default: 1h)")))]
 pub struct RebalanceForestArgs {
     /// Name of the forest; optional if there is a default (see `morpheus use`)
     pub forest: String,
@@ -73,6 +75,12 @@ impl ExistingForestCommand for RebalanceForestArgs {
         // No server stops, so the guard announces no effects, and every loss counts as a regression.
         let safety = DataSafetyArgs { dry_run: false, accept_data_loss: false };
         let guard = forest.guard_data(ServerOperation::Restart { nodes: Vec::new() }, safety, cx.ui).await;
+        let progress = cx.ui.progress();
+        progress.set_resume_hint(InterruptedCommandHint {
+            notice: "the servers finish the moves that have started".to_owned(),
+            resume_command: progress.resume_command(&[]),
+            undo_command: None,
+        });
         let result = forest.rebalance(&[], timeout, cx.ui).await;
         let data = guard.compare(&forest, cx.ui).await;
         let changes = result.map_err(|error| regression_error(&data).unwrap_or(error))?;

@@ -42,6 +42,11 @@ impl<P: NodeAccess> ForestWithNodeAddresses<'_, P> {
         args.extend(flags);
         for (node, report) in reports() {
             if report.checks[HealthCheckName::NatsServer].has_reason(Reason::ServerSlow) {
+                if flags.contains(&"--dry-run") {
+                    ui.print_info(&format!(
+                        "{node} answers late, so it gives up the leaders that another node can take"
+                    ));
+                }
                 args.extend(["--slow-node", node.as_str()]);
             }
         }

@@ -40,6 +40,26 @@ pub struct Jsz {
     pub meta_cluster: Option<MetaCluster>,
     /// Empty unless the request has `accounts=true` or `streams=true`.
     pub account_details: Vec<AccountDetail>,
+    /// The same server's `/raftz`, if the caller has added it.
+    #[serde(skip)]
+    pub raftz: Raftz,
+}
+
+/// The `/raftz` response: one server's Raft groups, by account and by name.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+pub struct Raftz(BTreeMap<String, BTreeMap<String, RaftzGroup>>);
+
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+struct RaftzGroup {
+    size: usize,
+}
+
+impl Raftz {
+    /// Returns the number of voters of which the server needs a majority in the group called `name`.
+    #[must_use]
+    pub fn voters(&self, name: &str) -> Option<usize> {
+        self.0.values().find_map(|groups| Some(groups.get(name)?.size))
+    }
 }
 
 impl Jsz {
@@ -138,6 +158,8 @@ pub struct MetaCluster {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 pub struct RaftGroup {
+    /// The group's name; empty for a single replica.
+    pub raft_group: String,
     /// Name of the leader; empty while there is none.
     pub leader: String,
     /// The replicas on other servers. Only the leader knows their state.

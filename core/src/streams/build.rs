@@ -156,8 +156,12 @@ impl StreamServerResponses {
             Some(_) if running < required => DataAvailability::Unknown,
             Some(_) => DataAvailability::Available,
         };
+        let mut voters = views
+            .iter()
+            .filter_map(|(node, view)| self.servers.get(*node)?.raftz.voters(&(*view)?.raft_group));
         ReplicationState {
             availability,
+            has_stale_voter: replicas.len() > 1 && voters.any(|count| count > replicas.len()),
             desired_replicas: desired,
             reconfiguring: trusted_views
                 .iter()

@@ -341,6 +341,9 @@ pub struct ReplicationState {
     /// Whether the leader reports a change of the replica set in progress. Servers before 2.15 never do.
     #[serde(default)]
     pub reconfiguring: bool,
+    /// Whether a replica still counts a former one towards its quorum, so that the group survives fewer failures.
+    #[serde(default)]
+    pub has_stale_voter: bool,
     /// The leader's node id, or `null` if there is none.
     pub leader: Option<String>,
     /// The id of the leader's server, if that was read. It changes whenever the server starts.
@@ -466,6 +469,13 @@ impl ReplicationState {
     /// Returns the nodes to which a replica is assigned, in order.
     pub fn nodes(&self) -> impl Iterator<Item = &str> {
         self.replicas.iter().map(|replica| replica.node_id.as_str())
+    }
+
+    /// Returns whether the replica set is changing. Before 2.15, that shows only in that both the source and the
+    /// destination of a move are listed.
+    #[must_use]
+    pub fn is_moving(&self) -> bool {
+        self.reconfiguring || self.desired_replicas.is_some_and(|desired| self.replicas.len() > desired)
     }
 
     /// Returns the number of running replicas.

@@ -209,7 +209,7 @@ pub async fn wait_for_departed_mover(nats: &NatsClient) {
         match ClaimAnnouncement::parse(&message) {
             // Background movers would otherwise wake each other for ever over a move that neither can finish.
             Some(heard) if heard.is_released && heard.rank.is_background => {
-                _ = last_heard.remove(&heard.rank.mover)
+                last_heard.remove(&heard.rank.mover);
             }
             Some(heard) => _ = last_heard.insert(heard.rank.mover, Instant::now()),
             None => {}

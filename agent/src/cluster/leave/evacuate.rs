@@ -17,9 +17,13 @@ use forest_core::cluster_record::Credentials;
 use forest_core::reason::Reason;
 use forest_core::streams::{InventoryCompleteness, InventoryStream, StreamInventory, format_name_list};
 use forest_core::wait::Poller;
+use forest_jetstream::client::{CachedNatsClient, NatsClient};
+use forest_jetstream::error::NatsServerRequestError;
+use forest_jetstream::monitor::MonitoringClient;
 use forest_jetstream::mover::{
     MoveStatus, ReplicaCountGoal, ReplicaGoal, ReplicaGoals, ReplicaMover, ReplicaMoverOptions, format_causes,
 };
+use forest_jetstream::system::{self, MetaGroup};
 
 use super::assess;
 use crate::cluster::leave::request::{LeaveRequestFile, NodeLeaveRequest};
@@ -30,10 +34,6 @@ use crate::engine::nimsforest::stream_names::{DECOMPOSER, HUMUS};
 use crate::fault::Fault;
 use crate::node::{ObservedClusterMember, SystemAccountEndpoint};
 use crate::stream_inventory::StreamInventoryGatherer;
-use forest_jetstream::client::{CachedNatsClient, NatsClient};
-use forest_jetstream::error::NatsServerRequestError;
-use forest_jetstream::monitor::MonitoringClient;
-use forest_jetstream::system::{self, MetaGroup};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);

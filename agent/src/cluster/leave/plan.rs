@@ -7,9 +7,9 @@
 use std::collections::BTreeSet;
 
 use forest_core::cluster_record::{LeavingNode, NodeLeaveStage, SharedClusterRecord};
+use forest_jetstream::system::MetaGroup;
 
 use crate::cluster::membership::{MIN_NODES_WITHOUT_WITNESS, remaining_nodes};
-use forest_jetstream::system::MetaGroup;
 
 /// Inputs for planning the next action when a node leaves the forest.
 #[derive(Debug, Clone, Copy)]

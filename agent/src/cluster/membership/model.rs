@@ -8,11 +8,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use forest_core::cluster_record::ClusterRecordDocument;
 use forest_core::registry::SharedDocument;
+use forest_jetstream::system::MetaGroupMember;
 use jiff::Timestamp;
 use proptest::prelude::*;
 
 use super::*;
-use forest_jetstream::system::MetaGroupMember;
 
 /// One server and its store. `group` numbers the meta group that the store belongs to.
 #[derive(Debug, Clone, Copy, Default)]

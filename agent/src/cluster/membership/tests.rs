@@ -1,10 +1,10 @@
 use forest_core::cluster_record::{ClusterRecordDocument, LeavingNode, NodeLeaveStage};
 use forest_core::registry::SharedDocument;
+use forest_jetstream::system::MetaGroupMember;
 use jiff::Timestamp;
 use proptest::prelude::*;
 
 use super::*;
-use forest_jetstream::system::MetaGroupMember;
 
 /// Returns the cluster record of a forest bootstrapped by `n1`, with the witness assigned to `witness_host`.
 pub(super) fn record(witness_host: Option<&str>) -> SharedClusterRecord {

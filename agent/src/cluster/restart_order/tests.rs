@@ -1,9 +1,9 @@
 //! Model of a forest whose disks were all full and become free at the same moment.
 
+use forest_jetstream::system::MetaGroupMember;
 use proptest::prelude::*;
 
 use super::*;
-use forest_jetstream::system::MetaGroupMember;
 
 /// Downtime of a restarting engine, in model steps.
 const RESTART_DOWNTIME_STEPS: u64 = 3;

@@ -11,6 +11,9 @@ use forest_core::nats_monitor::StreamInfo;
 use forest_core::reason::Reason;
 use forest_core::streams::{DataEffectKind, PlannedDataEffect, ServerOperation, format_count};
 use forest_core::version::NatsVersion;
+use forest_jetstream::client::NatsClient;
+use forest_jetstream::monitor::dial_address;
+use forest_jetstream::quirks::restarts_sourcing_after_restore;
 use forest_jetstream::snapshot::StreamBackupRecord;
 use forest_jetstream::snapshot::restore::{RestoreAdjustment, RestoreTarget, plan_restores};
 
@@ -35,9 +38,6 @@ use crate::store_import::preflight::{
 };
 use crate::store_import::store_copy::{IsolatedStream, isolate_streams};
 use crate::store_import::temp_server::{self, COPY_DIR_NAME};
-use forest_jetstream::client::NatsClient;
-use forest_jetstream::monitor::dial_address;
-use forest_jetstream::quirks::restarts_sourcing_after_restore;
 
 impl ImportStoreCommand<'_> {
     pub(super) async fn export_store(&self) -> Result<StoreImportManifest, AgentCliCommandError> {

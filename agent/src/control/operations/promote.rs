@@ -7,6 +7,8 @@ use std::time::Duration;
 
 use forest_core::health::{HealthCheckName, HealthReport, HealthStatus, NimsforestRole};
 use forest_core::reason::Reason;
+use forest_jetstream::client::NatsClient;
+use forest_jetstream::error::NatsServerRequestError;
 use tokio::time::Instant;
 
 use super::{ControlOperation, STATUS_REMEDY};
@@ -18,8 +20,6 @@ use crate::nimsforest::lease::stream::{LeaderLeaseStreamClient, NimsforestSwitch
 use crate::nimsforest::plan::MIN_NODES_FOR_FAILOVER;
 use crate::nimsforest::stream_status::StreamStatus;
 use crate::nimsforest::streams;
-use forest_jetstream::client::NatsClient;
-use forest_jetstream::error::NatsServerRequestError;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum wait for leader elections to finish and replicas to catch up.

@@ -22,6 +22,8 @@ const MAX_CONCURRENT_MOVES: usize = 4;
 const MAX_LEADER_PASSES: usize = 3;
 /// Maximum wait for a reading of all servers. It covers an election.
 const INVENTORY_TIMEOUT: Duration = Duration::from_secs(15);
+/// Maximum wait for moves that are in progress. The plan then leaves their streams alone.
+const EARLIER_MOVE_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 impl ControlOperation {
@@ -45,6 +47,9 @@ impl ControlOperation {
         };
         // This is not sent, so that a run with nothing to do stays silent.
         "reading the streams".clone_into(&mut self.last_note);
+        if !request.leaders_only {
+            self.wait_for_earlier_moves().await;
+        }
         let mut plan = self.plan_balance(options).await?;
         if request.dry_run || plan.is_empty() {
             return Ok(plan);
@@ -69,6 +74,23 @@ impl ControlOperation {
             plan.leader_transfers.extend(transfers);
         }
         Ok(plan)
+    }
+
+    /// The servers finish the moves of an interrupted run by themselves. Until then, each counts on two nodes.
+    async fn wait_for_earlier_moves(&mut self) {
+        let poller = Poller::new(EARLIER_MOVE_TIMEOUT, POLL_INTERVAL);
+        while let Some(stream) = self
+            .daemon
+            .streams
+            .gather_current()
+            .await
+            .streams
+            .iter()
+            .find(|stream| stream.replication.is_moving())
+            && poller.pause().await
+        {
+            self.note(format!("waiting for an earlier move: {}", stream.name.escape_debug()));
+        }
     }
 
     async fn plan_balance(&self, options: BalanceOptions<'_>) -> Result<BalancePlan, Fault> {

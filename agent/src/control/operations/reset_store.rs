@@ -7,6 +7,7 @@ use forest_core::health::{HealthCheckName, HealthReport};
 use forest_core::reason::Reason;
 use forest_core::registry::{AcknowledgedLoss, Registry};
 use forest_core::wait::Poller;
+use forest_jetstream::monitor::MonitoringClient;
 use jiff::Timestamp;
 use tokio::time::Instant;
 
@@ -15,7 +16,6 @@ use crate::cluster::store_identity::NodeStoreIdentityChecker;
 use crate::config::AgentSettings;
 use crate::control::protocol::ControlReply;
 use crate::fault::{Fault, format_chain};
-use forest_jetstream::monitor::MonitoringClient;
 
 /// Timeout of a request to the engine.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);

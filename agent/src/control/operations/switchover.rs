@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use forest_core::health::NimsforestRole;
 use forest_core::wait::Poller;
+use forest_jetstream::client::NatsClient;
 use tokio::time::Instant;
 
 use super::ControlOperation;
@@ -14,7 +15,6 @@ use crate::config::AgentSettings;
 use crate::nimsforest::lease::stream::{LeaderLeaseStreamClient, NimsforestSwitchoverRequest};
 use crate::nimsforest::streams::{self, HOLDER_MANAGED_STREAMS, NimsforestStreamAndConsumerState};
 use crate::node::NIMSFOREST_DRAIN_TIMEOUT;
-use forest_jetstream::client::NatsClient;
 
 /// Interval between queries of the successor's health, which this node's snapshot does not show.
 const SUCCESSOR_POLL_INTERVAL: Duration = Duration::from_millis(250);

@@ -1,11 +1,11 @@
 //! Combines the operator's options for one server with those of the agent that have the same name.
 
 use forest_core::server_config::{ConfiguredServer, ResolvedServerOptions};
+use forest_jetstream::api::node_tag;
 use serde_json::Value;
 
 use super::{NatsConfigTextBuilder, NatsServerConfigInputs, NatsServerRole, protocols};
 use crate::engine::server_options::NodeServerOptions;
-use forest_jetstream::api::node_tag;
 
 /// Writes the operator's top-level options for the server of `inputs`, and makes `text` add the others to their blocks.
 ///

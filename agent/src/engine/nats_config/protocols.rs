@@ -6,10 +6,10 @@ use std::net::{IpAddr, SocketAddr};
 
 use forest_core::cluster_record::{ExternalClientSettings, ExternalNatsUser, NatsSubject, UserPermissions};
 use forest_core::spec::ClientProtocol;
+use forest_jetstream::mqtt;
 
 use super::{NatsClusterConfig, NatsConfigTextBuilder, quote, render_certificate, render_permissions};
 use crate::engine::certificate::TlsFiles;
-use forest_jetstream::mqtt;
 
 /// The parts of the JetStream API that a client of the forest's account uses.
 const JETSTREAM_API_SUBJECTS: [&str; 4] = ["INFO", "STREAM.>", "CONSUMER.>", "DIRECT.>"];

@@ -4,6 +4,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use forest_jetstream::monitor::dial_address;
 use futures::future::ready;
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use serde_json::Value;
@@ -12,7 +13,6 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use crate::engine::ports;
-use forest_jetstream::monitor::dial_address;
 
 /// Read limit in bytes, far more than an `INFO` line needs.
 const MAX_INFO_BYTES: u64 = 64 << 10;

@@ -7,13 +7,13 @@
 use std::time::{Duration, Instant};
 
 use forest_core::nats_monitor::ConsumerInfo;
+use forest_jetstream::client::NatsClient;
+use forest_jetstream::error::NatsServerRequestError;
 use jiff::{SignedDuration, Timestamp};
 use serde_json::{Value, json};
 
 use super::request;
 use crate::nimsforest::streams::{self, HUMUS, RIVER};
-use forest_jetstream::client::NatsClient;
-use forest_jetstream::error::NatsServerRequestError;
 
 pub(super) const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
 /// Number of consecutive unchanged samples after which NimsForest is idle, which takes at least a second. Counting

@@ -20,16 +20,16 @@ mod transfer;
 use std::time::Duration;
 
 use forest_core::wait::Poller;
+use forest_jetstream::api::node_tag;
+use forest_jetstream::client::NatsClient;
+use forest_jetstream::error::NatsServerRequestError;
+use forest_jetstream::hedge::hedge_request;
 use forest_jetstream::mover::release_placement;
 use serde_json::{Value, json};
 
 use self::transfer::MessageTransfer;
 use super::streams::{self, HELD};
 use crate::engine::nimsforest::stream_names::{HELD_NEW_PREFIX, HELD_OLD_PREFIX, RIVER_SUBJECTS};
-use forest_jetstream::api::node_tag;
-use forest_jetstream::client::NatsClient;
-use forest_jetstream::error::NatsServerRequestError;
-use forest_jetstream::hedge::hedge_request;
 
 /// The subjects on which `HELD` announces each message that it has stored. A subscription to the stream's own subjects
 /// would keep publishers from getting `no responders` while the stream is unavailable.

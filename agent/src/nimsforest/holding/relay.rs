@@ -9,6 +9,9 @@ use std::time::{Duration, Instant};
 
 use forest_core::nats_monitor::StreamState;
 use forest_core::wait::Poller;
+use forest_jetstream::api::node_tag;
+use forest_jetstream::client::{CachedNatsClient, NatsClient};
+use forest_jetstream::error::{NatsRequestErrorCause, NatsServerRequestError};
 use futures::{FutureExt as _, StreamExt as _};
 use jiff::Timestamp;
 use serde::Deserialize;
@@ -27,9 +30,6 @@ use crate::node::{
     ClientProxyTarget, HeldMessageRelayHandle, NIMSFOREST_DRAIN_TIMEOUT, NodeStatusSnapshot,
     ObservedNodeState,
 };
-use forest_jetstream::api::node_tag;
-use forest_jetstream::client::{CachedNatsClient, NatsClient};
-use forest_jetstream::error::{NatsRequestErrorCause, NatsServerRequestError};
 
 /// Interval between checks of `HELD` while it announces no message.
 const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(2);

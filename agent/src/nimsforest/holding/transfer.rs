@@ -9,6 +9,8 @@ use async_nats::header::NATS_MESSAGE_ID;
 use async_nats::{HeaderMap, HeaderName, HeaderValue};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
+use forest_jetstream::client::NatsClient;
+use forest_jetstream::error::{NatsApiErrorKind, NatsServerRequestError};
 use futures::future::{join_all, try_join_all};
 use jiff::Timestamp;
 use serde::{Deserialize, Deserializer};
@@ -16,8 +18,6 @@ use serde_json::json;
 
 use super::{REQUEST_TIMEOUT, request};
 use crate::engine::nimsforest::stream_names::{HELD, HELD_NEW_PREFIX, HELD_OLD_PREFIX, RIVER};
-use forest_jetstream::client::NatsClient;
-use forest_jetstream::error::{NatsApiErrorKind, NatsServerRequestError};
 
 /// Size in bytes of a header block without headers: the version line and the closing empty line.
 const HEADER_BLOCK_BYTES: usize = "NATS/1.0\r\n\r\n".len();

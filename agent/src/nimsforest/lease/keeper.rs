@@ -8,6 +8,8 @@ use std::time::Duration;
 
 use forest_core::registry::{Clock, SystemClock};
 use forest_core::wait::Poller;
+use forest_jetstream::client::CachedNatsClient;
+use forest_jetstream::error::NatsServerRequestError;
 use tokio::sync::{Mutex, watch};
 
 use super::stream::LeaderLeaseStreamClient;
@@ -16,8 +18,6 @@ use crate::atomic_file;
 use crate::config::AgentSettings;
 use crate::nimsforest::plan::MIN_NODES_FOR_FAILOVER;
 use crate::node::ObservedNodeState;
-use forest_jetstream::client::CachedNatsClient;
-use forest_jetstream::error::NatsServerRequestError;
 
 /// Interval between checks whether a renewal is due, and between attempts after one has failed.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);

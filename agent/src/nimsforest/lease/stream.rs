@@ -8,12 +8,12 @@ use async_nats::jetstream::context::ContextBuilder;
 use async_nats::jetstream::message::PublishMessage;
 use async_nats::jetstream::stream::LastRawMessageErrorKind;
 use async_nats::jetstream::{self, Context};
+use forest_jetstream::client::NatsClient;
+use forest_jetstream::error::{NatsApiErrorKind, NatsRequestErrorCause, NatsServerRequestError};
 use serde_json::json;
 
 use super::{LeaderLease, StoredLeaderLease};
 pub use crate::engine::nimsforest::stream_names::LEASE_STREAM;
-use forest_jetstream::client::NatsClient;
-use forest_jetstream::error::{NatsApiErrorKind, NatsRequestErrorCause, NatsServerRequestError};
 
 const LEASE_SUBJECT: &str = "FOREST_AGENTS.lease";
 const PROMOTE_SUBJECT: &str = "FOREST_AGENTS.promote";

@@ -4,13 +4,13 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use forest_jetstream::system::MetaGroupMember;
 use proptest::prelude::*;
 
 use super::*;
 use crate::nimsforest::down_nodes::{OVERDUE_LEASE_AGE, PRESUMED_DOWN_PERIOD};
 use crate::nimsforest::lease::{LEASE_RENEWAL_INTERVAL, LeaderLeaseTracker, StoredLeaderLease};
 use crate::nimsforest::streams::{HELD, HUMUS, NimsforestDecomposerConsumerState, SOIL};
-use forest_jetstream::system::MetaGroupMember;
 
 /// Simulated time per step.
 const STEP_INTERVAL: Duration = Duration::from_millis(500);

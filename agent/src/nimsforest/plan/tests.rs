@@ -1,6 +1,7 @@
+use forest_jetstream::system::MetaGroupMember;
+
 use super::*;
 use crate::nimsforest::streams::{HELD, HUMUS, NimsforestDecomposerConsumerState, SOIL};
-use forest_jetstream::system::MetaGroupMember;
 
 /// Failover decision inputs of one node. Each test changes the fields that it is about.
 struct FailoverDecisionTestInputs {

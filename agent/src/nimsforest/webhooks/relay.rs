@@ -16,13 +16,12 @@ use axum::response::{IntoResponse as _, Response};
 use bytes::Bytes;
 use forest_core::http;
 use forest_core::wait::Poller;
+use forest_jetstream::client::{CachedNatsClient, NatsClient};
+use forest_jetstream::monitor::dial_address;
 use futures::StreamExt as _;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Mutex, Semaphore};
-
-use forest_jetstream::client::{CachedNatsClient, NatsClient};
-use forest_jetstream::monitor::dial_address;
 
 /// The subject of the requests. It has no queue group, because the subscription of a dead node lingers for a minute.
 const SUBJECT: &str = "_FOREST_AGENT.webhook";

@@ -5,11 +5,11 @@ use std::time::{Duration, Instant};
 
 use forest_core::health::LastEngineExit;
 use forest_core::reason::Reason;
+use forest_jetstream::error::NatsServerRequestError;
 
 use crate::engine::nimsforest::log_patterns::untested_version_fault;
 use crate::fault::Fault;
 use crate::node::NimsforestStartupState;
-use forest_jetstream::error::NatsServerRequestError;
 
 /// Time for which a NimsForest process must be healthy before earlier failures are forgotten.
 const FAILURE_RESET_DELAY: Duration = Duration::from_secs(60);

@@ -4,6 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use forest_core::nats_monitor::MetaCluster;
+use forest_jetstream::system::{MetaGroup, MetaGroupMember};
 use jiff::Timestamp;
 
 use super::*;
@@ -11,7 +12,6 @@ use crate::node::PeerReachabilityResult;
 use crate::node::nats_checks::tests::healthy_probe;
 use crate::reconciler::state_machine::{ReconcileAction, ReconcileEvent};
 use crate::steps::ReconcileStepSyncStatus;
-use forest_jetstream::system::{MetaGroup, MetaGroupMember};
 
 struct HealthCheckFixture {
     settings: AgentSettings,

@@ -4,6 +4,7 @@ use std::path::Path;
 use std::time::Instant;
 
 use forest_core::cluster_record::rotation::CredentialRotationStage;
+use forest_jetstream::quirks::needs_client_gate;
 
 use super::EngineReconcileStep;
 use super::decide::{EngineReconcileInputs, LaunchOptionsMatch, ObservedEngineState};
@@ -15,7 +16,6 @@ use crate::engine::nats_server::NatsServerEngine;
 use crate::engine::routes::pending::PendingRoutesFile;
 use crate::fault::Fault;
 use crate::node::{ObservedCluster, ObservedClusterMember};
-use forest_jetstream::quirks::needs_client_gate;
 
 /// Consecutive failed JetStream API probes before the agent acts. A single failure may be a leader election.
 const API_FAILURE_THRESHOLD: u32 = 2;

@@ -8,6 +8,7 @@ use forest_core::cluster_record::ClusterRecordDocument;
 use forest_core::nats_monitor::Jsz;
 use forest_core::reason::Reason;
 use forest_core::wait::Poller;
+use forest_jetstream::monitor::MonitoringClient;
 use jiff::Timestamp;
 
 use super::EngineReconcileStep;
@@ -24,7 +25,6 @@ use crate::node::{DetectedServerHang, NatsServerHangKind, ObservedClusterMember}
 use crate::service_user::ServiceUser;
 use crate::steps::blocking::run_blocking;
 use crate::supervisor::ChildProcessControlRequest;
-use forest_jetstream::monitor::MonitoringClient;
 
 /// Maximum wait for the restarted engine to become ready, before other nodes may restart theirs. It is longer than an
 /// election.

@@ -9,6 +9,9 @@ use std::time::{Duration, Instant};
 
 use forest_core::reason::Reason;
 use forest_core::wait::Poller;
+use forest_jetstream::client::NatsClient;
+use forest_jetstream::error::NatsServerRequestError;
+use forest_jetstream::system;
 use tokio::time::timeout;
 
 use super::EngineReconcileStep;
@@ -22,9 +25,6 @@ use crate::node::{
 };
 use crate::steps::blocking::run_blocking;
 use crate::supervisor::ChildProcessControlRequest;
-use forest_jetstream::client::NatsClient;
-use forest_jetstream::error::NatsServerRequestError;
-use forest_jetstream::system;
 
 /// Timeout for a running NimsForest to become operational. It exits much sooner by itself if JetStream does not
 /// respond.

@@ -5,6 +5,10 @@ use std::time::Duration;
 
 use forest_core::cluster_record::SharedClusterRecord;
 use forest_core::reason::Reason;
+use forest_jetstream::client::NatsClient;
+use forest_jetstream::error::NatsServerRequestError;
+use forest_jetstream::peer_remove::PeerRemover;
+use forest_jetstream::system;
 use futures::FutureExt;
 use tokio::time::timeout;
 
@@ -16,10 +20,6 @@ use crate::cluster::membership::{can_remove_witness, remaining_nodes};
 use crate::engine::EngineProperties;
 use crate::fault::Fault;
 use crate::node::{ObservedClusterMember, SystemAccountEndpoint};
-use forest_jetstream::client::NatsClient;
-use forest_jetstream::error::NatsServerRequestError;
-use forest_jetstream::peer_remove::PeerRemover;
-use forest_jetstream::system;
 
 /// Timeout for a request to the meta leader.
 pub(super) const META_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);

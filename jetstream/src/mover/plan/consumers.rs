@@ -9,11 +9,13 @@ use super::{Condition, MISSING_REPLICA_DELAY, MoveInputs, MoveStep, ensure_group
 use crate::mover::request::{ConsumerRequest, MoveRequest};
 use crate::quirks::ReplicaProtocol;
 
-/// Returns whether `consumer` has a temporary count or an obsolete journal, or lacks replicas that it can be given.
+/// Returns whether `consumer` has a temporary count, an obsolete journal or a stale voter, or lacks replicas.
 pub(super) fn needs_resizing(stream: &InventoryStream, consumer: &InventoryConsumer) -> bool {
-    consumer.replication.leader.is_some()
-        && (consumer.replication.configured != resting_setting(stream, consumer)
-            || (is_short(stream, consumer) && !is_queue(stream) && consumer.has_position_to_keep()))
+    let group = &consumer.replication;
+    let is_flawed = group.has_stale_voter || (is_short(stream, consumer) && !is_queue(stream));
+    group.leader.is_some()
+        && (group.configured != resting_setting(stream, consumer)
+            || (is_flawed && consumer.has_position_to_keep()))
 }
 
 /// Returns the setting that `consumer` has when no move is in progress.
@@ -167,7 +169,13 @@ impl MoveInputs<'_> {
             if let Some(node) = self.goal.consumer_leaders.get(&consumer.name) {
                 self.ensure_consumer_led_by(consumer, node)?;
             }
-            self.ensure_scaled(consumer, resting_setting(self.stream, consumer))
+            let setting = resting_setting(self.stream, consumer);
+            self.ensure_scaled(consumer, setting)?;
+            if consumer.replication.has_stale_voter {
+                request(consumer, ConsumerRequest::Scale(setting))
+            } else {
+                Ok(())
+            }
         })
     }
 

@@ -65,13 +65,15 @@ pub(super) fn next_step(inputs: &MoveInputs<'_>) -> MoveStep {
     inputs.ensure_goal().err().unwrap_or(MoveStep::Done)
 }
 
-/// Returns whether `stream` or a consumer lacks replicas, or has another count or journal than the goal `count` gives it.
+/// Returns whether `stream` or a consumer lacks replicas, has a stale voter, or has another count or journal than the
+/// goal `count` gives it.
 #[must_use]
 pub fn needs_resizing(stream: &InventoryStream, count: ReplicaCountGoal) -> bool {
     let group = &stream.replication;
     let is_short = group.replicas.len() < group.configured.count && count != ReplicaCountGoal::Unchanged;
     group.leader.is_some()
         && (is_short
+            || group.has_stale_voter
             || group.configured != stream_setting(group, count, target_count(group, count))
             || stream.consumers.iter().any(|consumer| consumers::needs_resizing(stream, consumer)))
 }
@@ -135,6 +137,10 @@ impl MoveInputs<'_> {
             return self.scale(count, Vec::new());
         }
         self.ensure_copied()?;
+        // Any update makes each replica take its voters from the assignment. See `quirks::keeps_stale_voters`.
+        if group.has_stale_voter {
+            return self.scale(count, Vec::new());
+        }
         self.ensure_consumers_finished()
     }
 
@@ -275,9 +281,12 @@ impl MoveInputs<'_> {
         if group.leader.as_deref().is_some_and(stays) {
             return Ok(());
         }
-        let mut candidates =
-            group.replicas.iter().filter(|replica| replica.state != ReplicaState::Unreachable);
-        match candidates.find(|replica| stays(&replica.node_id) && replica.suspicion.is_none()) {
+        let candidates = group
+            .replicas
+            .iter()
+            .filter(|replica| replica.state != ReplicaState::Unreachable && stays(&replica.node_id));
+        match candidates.min_by_key(|replica| replica.suspicion.is_some()) {
+            Some(replica) if replica.suspicion.is_some() => Err(diverged(&replica.node_id)),
             Some(replica) => self.ensure_led_by(&replica.node_id),
             // This is repeated if the new replica lands on the wrong server, such as the witness.
             None => self.grow_to(group.configured.count + 1),
@@ -297,9 +306,7 @@ impl MoveInputs<'_> {
     /// Ensures that a new replica, which is a copy of the leader's, would be sound.
     fn ensure_fit_to_copy(&self) -> Condition {
         if let Some(leader) = self.stream.suspect_leader() {
-            let cause =
-                format!("its replica on {leader} has diverged; run `morpheus verify FOREST --repair`");
-            return Err(MoveStep::Blocked(cause));
+            return Err(diverged(leader));
         }
         self.ensure_sources_pinned()?;
         self.ensure_copied()?;
@@ -389,12 +396,15 @@ impl MoveInputs<'_> {
     }
 }
 
+fn diverged(node: &str) -> MoveStep {
+    MoveStep::Blocked(format!("its replica on {node} has diverged; run `morpheus verify FOREST --repair`"))
+}
+
 fn ensure_group_steady(subject: &str, group: &ReplicationState) -> Condition {
     if group.leader.is_none() {
         return Err(MoveStep::Wait(format!("{subject} has no leader")));
     }
-    // Before 2.15, a move shows only in that both its source and its destination are listed.
-    if group.reconfiguring || Some(group.replicas.len()) > group.desired_replicas {
+    if group.is_moving() {
         return Err(MoveStep::Wait(format!("{subject} is changing its replicas")));
     }
     Ok(())

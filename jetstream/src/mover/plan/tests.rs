@@ -17,7 +17,7 @@ struct Situation {
     /// The servers whose replicas are empty, although their leaders call them current.
     empty: &'static str,
     dead: &'static str,
-    has_suspect_leader: bool,
+    suspect: &'static str,
     has_system_account: bool,
     leaving_server: Option<&'static str>,
 }
@@ -29,7 +29,7 @@ fn on_2_12(servers: &'static str) -> Situation {
         consumer: None,
         empty: "",
         dead: "",
-        has_suspect_leader: false,
+        suspect: "",
         has_system_account: false,
         leaving_server: None,
     }
@@ -100,8 +100,10 @@ impl Situation {
             }
         }
         let mut inventory = StreamInventory::build(&responses, &AssignedStreams::Listed([].into()));
-        inventory.streams[0].replication.replicas[0].suspicion =
-            self.has_suspect_leader.then_some(ReplicaSuspicion::FailedVerification);
+        for replica in &mut inventory.streams[0].replication.replicas {
+            replica.suspicion =
+                self.suspect.contains(&replica.node_id).then_some(ReplicaSuspicion::MessageCount);
+        }
         let stream = &inventory.streams[0];
         let step = next_step(&MoveInputs {
             goal,
@@ -137,7 +139,7 @@ fn stream_grows_without_letting_an_empty_replica_lead() {
     on_2_15("a").with("retention", "workqueue").durable("a", 1).expect(three, "c to num_replicas 0");
     on_2_15("a").with("sources", json!([{"name": "x"}])).expect(three, "PinSources");
     Situation { dead: "d", ..on_2_12("a").durable("a", 0) }.expect(three, "d does not respond");
-    Situation { has_suspect_leader: true, ..on_2_15("ab") }.expect(three, "has diverged");
+    Situation { suspect: "a", ..on_2_15("ab") }.expect(three, "has diverged");
     on_2_15("ab").with("num_replicas", 3).expect(three, "to 2 replicas");
     on_2_12("abc").durable("ab", 3).expect(three, "c to num_replicas 2");
 }
@@ -155,6 +157,7 @@ fn stream_shrinks_only_after_its_consumers_are_on_the_replicas_that_stay() {
 
     let two = &ReplicaGoal::with_count(AtMost(2)).avoiding(["a"]);
     on_2_12("abc").expect(two, "making b its leader");
+    Situation { suspect: "bc", ..on_2_12("abc") }.expect(two, "has diverged");
     on_2_12("bac").durable("c", 1).expect(two, "c to num_replicas 2");
     on_2_15("bac").expect(two, r#"dropping: ["a"]"#);
     Situation { leaving_server: Some("a"), ..on_2_15("abc").tagged() }.expect(two, "EvacuateServer");
@@ -172,6 +175,7 @@ fn replica_is_replaced_by_the_safest_request_that_all_servers_have() {
     on_2_12("bac").expect(off_a, "PeerRemove");
     on_2_12("bac").durable("c", 1).expect(off_a, "c to num_replicas 2");
     on_2_12("ba").named("ba", 2).consumer_with("metadata", journal(0, 2)).expect(off_a, "to 1 replica");
+    Situation { suspect: "ab", ..on_2_12("ba") }.expect(&off_a.clone().led_by("b"), "to 1 replica");
 
     let off_a_and_witness = &off_a.clone().avoiding(["d"]);
     on_2_12("ba").expect(off_a_and_witness, "to 1 replica");

@@ -138,3 +138,24 @@ fn three_replicas_return_after_a_dead_node_is_removed_and_the_forest_grows() {
 fn three_replicas_return_after_a_dead_node_is_removed_on_the_oldest_supported_server() {
     assert_replicas_return_after_a_forced_shrink(nats::oldest_supported());
 }
+
+/// See `findings/nats-server-counts-a-removed-replica-as-a-voter.sh`.
+#[test]
+#[ignore = "slow: make test-slow"]
+fn moved_streams_survive_the_loss_of_a_node_on_the_oldest_supported_server() {
+    let (cli, client) = plant(nats::oldest_supported());
+    let streams = ["a", "b", "c", "d", "e", "f"];
+    for name in streams {
+        create_filled_stream(&client, &json!({"name": name, "num_replicas": 3}));
+        create_consumer(&client, name, "reader", &json!({"durable_name": "reader"}));
+    }
+    cli.run_ok(&["grow", "grove", "--nodes", "1"]);
+    cli.run_ok(&["shrink", "grove", "grove-node-3"]);
+
+    kill_matching(&cli, "grove-node-2");
+
+    for name in streams {
+        client.run(async |js| publish_with_retry(&js, name, "new").await);
+        consume(&client, name, "reader", MESSAGES + 1, 0);
+    }
+}

@@ -219,8 +219,9 @@ fn restart_under_a_steady_publisher_loses_nothing_and_restarts_the_meta_leader_l
 
 #[test]
 #[ignore = "slow: make test-slow"]
-fn replica_count_is_restored_after_the_agent_is_killed_in_the_middle_of_a_move() {
-    let (cli, client) = plant(nats::server());
+fn another_node_restores_the_replica_count_if_an_agent_is_killed_in_the_middle_of_a_move() {
+    // Newer servers move the stream without a change of its count.
+    let (cli, client) = plant(nats::oldest_supported());
     create_stream_with_consumers(&client, memory_stream("cache", 1));
     let before = describe(&client, "cache");
     let stream_info = || request(&client, "STREAM.INFO.cache", &json!({}));
@@ -231,7 +232,6 @@ fn replica_count_is_restored_after_the_agent_is_killed_in_the_middle_of_a_move()
     restart.kill();
     kill_matching(&cli, &format!("{node}/agent.yaml"));
     assert_eq!(stream_info()["config"]["num_replicas"], 2, "the move finished before the agent was killed");
-    cli.run_ok(&["repair", "grove"]);
 
     wait_for_value(
         "the configurations are restored",

@@ -88,9 +88,9 @@ impl ClusterObserver for PlainCluster {
             let monitor = MonitoringClient::new(WAIT_TIMEOUT).unwrap();
             let mut responses = StreamServerResponses::default();
             for (name, ip) in NODES.into_iter().zip(self.ips) {
-                responses
-                    .servers
-                    .insert(name.to_owned(), monitor.jsz_with_consumers((ip, 8222).into()).await?);
+                let mut jsz = monitor.jsz_with_consumers((ip, 8222).into()).await?;
+                jsz.raftz = monitor.raftz((ip, 8222).into()).await?;
+                responses.servers.insert(name.to_owned(), jsz);
             }
             let mut assigned = BTreeMap::new();
             for stream in self.nats.stream_names().await? {

@@ -85,7 +85,12 @@ fn growth_from_one_node_to_three_resets_no_consumer_of_humus() {
     HOSTS[1..].iter().for_each(|_| forest.start_node());
     wait_until_replicated(&forest, first);
 
-    assert_eq!(consumer_states(&client, "HUMUS"), before);
+    // A replica that is still starting answers with position 0. Nothing reads these consumers, so a reset would last.
+    wait_for_value(
+        "the consumers have their positions",
+        || consumer_states(&client, "HUMUS"),
+        |now| *now == before,
+    );
     let last_seq =
         || client.run(async |js| get_stream_with_retry(&js, "HUMUS").await.cached_info().state.last_sequence);
     let seq_after_growth = last_seq();

@@ -1,5 +1,6 @@
 use forest_core::cluster_record::ClusterRecordDocument;
 use forest_core::registry::SharedDocument;
+use forest_jetstream::system::MetaGroupMember;
 use jiff::Timestamp;
 use proptest::prelude::*;
 
@@ -7,7 +8,6 @@ use super::*;
 use crate::cluster::join_marker::{MetaGroupJoinPhase, MetaGroupJoinProgress};
 use crate::cluster::membership::{self, LocalQuorumWitnessState, NextClusterJoinAction, QuorumWitnessPlan};
 use crate::engine::store::JetStreamStoreContentKind;
-use forest_jetstream::system::MetaGroupMember;
 
 fn bootstrapped_document() -> ClusterRecordDocument {
     ClusterRecordDocument::empty().bootstrap(&"n1".parse().unwrap(), "f1", Timestamp::UNIX_EPOCH).unwrap()

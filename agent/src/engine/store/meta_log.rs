@@ -4,14 +4,19 @@
 //! of the meta group. That format is internal (checked with 2.12.8 and 2.15.1). A consumer that is not found there, as in
 //! an encrypted store, stays unknown and therefore counts as data.
 
+use std::collections::BTreeSet;
+use std::io;
 use std::path::Path;
-use std::{fs, io};
 
 use forest_core::nats_monitor::ConsumerInfo;
 use forest_core::streams::{ConsumerSettings, StreamInventory};
 use memchr::memmem;
 use serde_json::{Deserializer, json};
 
+use crate::engine_dir::EngineOwnedDir;
+
+/// Limit for the log blocks, and again for the snapshot. The engine chooses their sizes.
+const MAX_BYTES: usize = 32 << 20;
 const META_GROUP_DIR: &str = "jetstream/$SYS/_js_/_meta_";
 /// Starts a compressed entry, with which a restore assigns a consumer.
 const COMPRESSED_ENTRY_MARKER: &[u8] = b"\xff\x06\x00\x00S2sTwO";
@@ -29,12 +34,12 @@ impl MetaGroupLog {
     /// # Errors
     /// Fails if a file cannot be read, as when the server has just compacted the log.
     pub fn read(store_dir: &Path) -> io::Result<Self> {
-        let dir = store_dir.join(META_GROUP_DIR);
+        let dir = EngineOwnedDir::open(store_dir)?.subdir(META_GROUP_DIR)?;
         // Entries move from the blocks into a snapshot, so none is missed if the blocks are read first.
-        let blocks = read_numbered_files(&dir.join("msgs"), |name| name.strip_suffix(".blk"))?;
-        let snapshots = read_numbered_files(&dir.join("snapshots"), |name| name.rsplit('.').next())?;
-        let snapshots = snapshots.iter().filter_map(|file| decode_snapshot(file));
-        Ok(Self::new(snapshots.chain(blocks).collect::<Vec<_>>().concat()))
+        let blocks = read_numbered_files(&dir.subdir("msgs")?, |name| name.strip_suffix(".blk"))?;
+        let snapshots = read_numbered_files(&dir.subdir("snapshots")?, |name| name.rsplit('.').next())?;
+        let snapshot = snapshots.last().and_then(|file| decode_snapshot(file));
+        Ok(Self::new(snapshot.into_iter().chain(blocks).collect::<Vec<_>>().concat()))
     }
 
     fn new(mut bytes: Vec<u8>) -> Self {
@@ -71,23 +76,29 @@ impl MetaGroupLog {
 }
 
 /// Reads the files of `dir` in whose names `number_in` finds a number, in the order of those numbers.
-fn read_numbered_files(dir: &Path, number_in: fn(&str) -> Option<&str>) -> io::Result<Vec<Vec<u8>>> {
-    let mut paths = Vec::new();
-    for entry in fs::read_dir(dir)? {
-        let entry = entry?;
-        let number =
-            entry.file_name().to_str().and_then(number_in).and_then(|digits| digits.parse::<u64>().ok());
-        paths.extend(number.map(|number| (number, entry.path())));
+fn read_numbered_files(
+    dir: &EngineOwnedDir,
+    number_in: fn(&str) -> Option<&str>,
+) -> io::Result<Vec<Vec<u8>>> {
+    let numbered =
+        dir.list()?.into_iter().filter_map(|name| Some((number_in(&name)?.parse::<u64>().ok()?, name)));
+    let mut files = Vec::new();
+    let mut remaining_bytes = MAX_BYTES;
+    for (_, name) in numbered.collect::<BTreeSet<_>>() {
+        let file = dir.read(&name)?;
+        remaining_bytes = remaining_bytes.checked_sub(file.len()).ok_or(io::ErrorKind::FileTooLarge)?;
+        files.push(file);
     }
-    paths.sort();
-    paths.into_iter().map(|(_, path)| fs::read(path)).collect()
+    Ok(files)
 }
 
 /// Returns the assignments in a snapshot file. They are one S2 block between the list of peers and the checksum.
 fn decode_snapshot(file: &[u8]) -> Option<Vec<u8>> {
     let (peers_length, rest) = file.get(SNAPSHOT_POSITION_BYTES..)?.split_first_chunk()?;
     let start = usize::try_from(u32::from_le_bytes(*peers_length)).ok()?;
-    minlz::decode(rest.get(start..rest.len().checked_sub(SNAPSHOT_CHECKSUM_BYTES)?)?).ok()
+    let block = rest.get(start..rest.len().checked_sub(SNAPSHOT_CHECKSUM_BYTES)?)?;
+    let (decoded_bytes, _) = minlz::decode_len(block).ok()?;
+    if decoded_bytes <= MAX_BYTES { minlz::decode(block).ok() } else { None }
 }
 
 #[cfg(test)]

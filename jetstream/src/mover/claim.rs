@@ -80,7 +80,7 @@ impl ClaimTable {
     }
 
     /// Makes `wanted` the claimed streams, and returns the announcements of the changes. A claim that has lapsed, as
-    /// after a pause of the process, starts anew behind whoever has taken over.
+    /// after a pause of the process, starts again behind whoever has taken over.
     fn replace(&self, wanted: &BTreeSet<String>, rank: ClaimRank) -> Vec<ClaimAnnouncement> {
         let mut claims = self.lock();
         let ended = claims.extract_if(.., |stream, claim| !wanted.contains(stream) || claim.has_lapsed());
@@ -207,7 +207,7 @@ pub async fn wait_for_departed_mover(nats: &NatsClient) {
         let remaining = silence.map_or(Duration::MAX, |silence| CLAIM_TTL.saturating_sub(silence));
         let Ok(Some(message)) = timeout(remaining, messages.next()).await else { return };
         match ClaimAnnouncement::parse(&message) {
-            // Background movers would otherwise wake each other for ever over a move that neither can finish.
+            // Background movers would otherwise wake each other indefinitely over a move that neither can finish.
             Some(heard) if heard.is_released && heard.rank.is_background => {
                 last_heard.remove(&heard.rank.mover);
             }

@@ -313,7 +313,7 @@ impl MoveInputs<'_> {
         self.ensure_consumers_copied()
     }
 
-    /// Mixed versions can only scale a group from or to one replica. For any other change, a 2.15.1 leader waits for ever
+    /// Mixed versions can only scale a group from or to one replica. For any other change, a 2.15.1 leader waits indefinitely
     /// for instructions that a 2.12.8 meta leader does not give.
     fn ensure_one_protocol(&self) -> Condition {
         match self.protocol() {

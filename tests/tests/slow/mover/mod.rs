@@ -103,7 +103,7 @@ async fn reach_with_interruptions(cluster: &Arc<PlainCluster>, row: &MoveRow) {
             return inventory.streams.iter().for_each(|stream| assert_goal(stream, &goals[&stream.name]));
         }
         println!("{} {:.1?}: {statuses:?}", row.name, poller.elapsed());
-        // Each mover checks the position of the sources anew, which changes nothing.
+        // Each mover checks the position of the sources again, which changes nothing.
         let pinning = MoveStatus::Pending("storing the position of its sources".to_owned());
         if statuses.iter().any(|(stream, status)| mover.has_changed(stream) && *status != pinning) {
             mover = cluster.mover(options.clone());

@@ -260,8 +260,10 @@ impl RegistryClient {
                 _ => {}
             }
         }
-        // This succeeds only if the directory is empty.
-        let _ = self.backend.rmdir(cluster_record::RECORD_DIR);
+        // The plant of another forest may be about to write to the directory, so it goes only with the last forest.
+        if self.read().is_ok_and(|registry| registry.forest_names() == [forest.as_str()]) {
+            let _ = self.backend.rmdir(cluster_record::RECORD_DIR);
+        }
         Ok(())
     }
 

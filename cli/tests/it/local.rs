@@ -222,13 +222,7 @@ fn teardown_stops_a_nats_server_that_outlived_its_killed_agent() {
 #[test]
 fn tearing_down_one_local_cluster_leaves_the_others_running() {
     let home = TempHome::new();
-    let start = |name| {
-        home.plant_command(&["medium", "--name", name])
-            .stdout(Stdio::null())
-            .stderr(Stdio::null())
-            .spawn()
-            .unwrap()
-    };
+    let start = |name| home.plant_command(&["medium", "--name", name]).stdout(Stdio::null()).spawn().unwrap();
     for mut plant in [start("grove"), start("elm")] {
         assert!(plant.wait().unwrap().success());
     }

@@ -80,9 +80,14 @@ fn wait_until_off_witness(client: &BlockingJetStreamTestClient, name: &str, coun
 /// Asserts that `/forest` on host `n` reports all nodes as healthy.
 fn assert_reports_all_nodes(forest: &NimsforestFixture, n: usize) {
     let report = wait_for_value(
-        "/forest reports a healthy forest",
+        "/forest reports healthy nodes",
         || forest.get_json(n, 8223, "/forest"),
-        |all| all["status"] == "pass",
+        // The forest as a whole is not healthy if NimsForest runs only its server, and so has no consumers.
+        |all| {
+            all["nodes"]
+                .as_array()
+                .is_some_and(|nodes| nodes.iter().all(|node| node["health"]["status"] == "pass"))
+        },
     );
     crate::common::schema::assert_matches_schema("forest", &report);
     assert_eq!(report["unreachable"].as_array().map(Vec::len), Some(0), "{report:#}");

@@ -1,6 +1,6 @@
 #!/bin/sh
 # Builds the release archive for one target. It contains morpheus and the agents for nodes, in the layout that
-# cli/src/forest/binary_search.rs describes.
+# cli/src/binaries/binary_search.rs describes.
 #
 #   tools/archive.sh TARGET MORPHEUS AGENTS_DIR VERSION OUTPUT_DIR    AGENTS_DIR contains forest-agent-ARCHITECTURE
 set -eu

@@ -8,6 +8,7 @@ use clap::{Args, Parser, Subcommand};
 use clap_complete::Shell;
 use forest_core::binary::Sha256;
 use forest_core::id::NodeId;
+use forest_core::rpc::RestartOptions;
 use forest_core::signed_document::OperatorPublicKey;
 use forest_core::time;
 use url::Url;
@@ -100,10 +101,6 @@ pub enum AgentCliSubcommand {
         #[command(flatten)]
         common: CommonArgs,
     },
-    /// Print what this node knows about itself and its routes, as JSON; `morpheus revoke` runs this
-    #[command(hide = true)]
-    #[command(after_help = "Examples:\n  forest-agent self-report")]
-    SelfReport(CommonArgs),
     /// Switch the share to another account, read from standard input as JSON (source, username, password)
     #[command(after_help = "Examples:\n  forest-agent remount < account.json")]
     Remount(CommonArgs),
@@ -117,14 +114,10 @@ pub enum AgentCliSubcommand {
         #[command(flatten)]
         common: CommonArgs,
     },
-    /// Print the signed document that this node follows, including its secrets; morpheus restores it from there
+    /// Serve one request of morpheus on standard input and output
     #[command(hide = true)]
-    #[command(after_help = "Examples:\n  forest-agent export-document")]
-    ExportDocument(CommonArgs),
-    /// Check the server configuration on standard input with this node's nats-server; morpheus runs it before a change
-    #[command(hide = true)]
-    #[command(after_help = "Examples:\n  forest-agent check-options")]
-    CheckOptions(CommonArgs),
+    #[command(after_help = "Examples:\n  forest-agent rpc < request.json")]
+    Rpc(CommonArgs),
     /// Restart the engine with the current configuration, after moving its memory streams and draining its clients
     #[command(after_help = "Examples:\n  forest-agent restart\n  forest-agent restart --wait 5m")]
     Restart {
@@ -326,6 +319,13 @@ pub struct DataSafetyArgs {
     pub accept_data_loss: bool,
 }
 
+impl DataSafetyArgs {
+    /// Returns the options of a restart that the operator has asked for on the command line.
+    pub fn restart_options(self, wait: Duration, allow_downgrade: bool) -> RestartOptions {
+        RestartOptions { wait, accept_data_loss: self.accept_data_loss, allow_downgrade, is_rollback: false }
+    }
+}
+
 /// The subcommands of `forest-agent backup`.
 #[derive(Debug, Subcommand)]
 #[command(after_help = "Examples:\n  forest-agent backup create")]
@@ -342,10 +342,6 @@ pub enum BackupSubcommand {
         #[command(flatten)]
         common: CommonArgs,
     },
-    /// Take, verify or restore a backup as the standard input requests (started by `morpheus backup`)
-    #[command(hide = true)]
-    #[command(after_help = "Examples:\n  forest-agent backup job")]
-    Job(CommonArgs),
 }
 
 /// Arguments of `forest-agent backup create`.
@@ -407,9 +403,6 @@ pub struct VerifyArgs {
     /// Repair even if that discards messages that the majority lacks
     #[arg(long, requires = "repair")]
     pub accept_data_loss: bool,
-    /// Exit with 0 even if replicas differ or could not be compared
-    #[arg(long)]
-    pub exit_zero: bool,
 }
 
 impl AgentCliSubcommand {
@@ -432,11 +425,9 @@ impl AgentCliSubcommand {
             Self::Run(common)
             | Self::Install(common)
             | Self::Mount(common)
-            | Self::ExportDocument(common)
-            | Self::CheckOptions(common)
+            | Self::Rpc(common)
             | Self::Pin { common, .. }
             | Self::Check(common)
-            | Self::SelfReport(common)
             | Self::Streams(common)
             | Self::Clients(common)
             | Self::Remount(common) => common,
@@ -447,7 +438,7 @@ impl AgentCliSubcommand {
             | Self::Rejoin { common, .. }
             | Self::Restart { common, .. }
             | Self::Promote { common, .. }
-            | Self::Backup(BackupSubcommand::Create { common, .. } | BackupSubcommand::Job(common))
+            | Self::Backup(BackupSubcommand::Create { common, .. })
             | Self::Rebalance { common, .. }
             | Self::Verify { common, .. }
             | Self::Forget { common, .. }

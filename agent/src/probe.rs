@@ -4,6 +4,7 @@
 //! A probe runs at the poll interval, and also when the engine logs a line, the connection to a peer ends or the
 //! membership changes. While all peers are healthy, the number of its requests does not depend on the size of the forest.
 
+pub(crate) mod binaries;
 pub(crate) mod engine;
 mod local_clients;
 mod local_servers;

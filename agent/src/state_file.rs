@@ -50,6 +50,8 @@ pub enum StateFileKind {
     LeaveRequest,
     /// Request to restart the engine. If it is lost, the request is dropped.
     RestartRequest,
+    /// The state before a change that has not passed the gate. If it is lost, the change counts as passed.
+    Gate,
     /// The highest sequence numbers of the forest's streams. If it is lost, this node cannot report an earlier rollback.
     StreamHistory,
     /// The time of the last good backup. If it is lost, it is read from the share again.
@@ -59,6 +61,8 @@ pub enum StateFileKind {
     /// Hash of the configuration that the engine was started with, kept until reboot. If it is lost, the process is
     /// assumed to match the current configuration.
     LaunchDigest,
+    /// Digest of the binary that the engine was started from, kept until reboot. If it is lost, it is determined again.
+    EngineBinary,
     /// Digests of the operator's options that a server cannot reload, kept until reboot. If the file is lost, a server
     /// with such options needs a restart.
     LoadedServerOptions,
@@ -85,9 +89,11 @@ impl StateFileKind {
             Self::RemovalMarker => state_dir.join("removed"),
             Self::LeaveRequest => state_dir.join("leave.json"),
             Self::RestartRequest => state_dir.join("restart.json"),
+            Self::Gate => state_dir.join("gate.json"),
             Self::StreamHistory => state_dir.join("stream-history.json"),
             Self::BackupHistory => state_dir.join("backup-history.json"),
             Self::StoreImport => state_dir.join("store-import.json"),
+            Self::EngineBinary => runtime_dir.join("engine-binary.json"),
             Self::LaunchDigest => runtime_dir.join("launch-digest.json"),
             Self::LoadedServerOptions => runtime_dir.join("nats-server.options.json"),
             Self::PendingRoutes => runtime_dir.join("pending-routes.json"),

@@ -99,22 +99,6 @@ impl GlobalArgs {
     }
 }
 
-impl EngineEnvAndFileArgs {
-    /// Renders the `--env`, `--env-file` and `--file` options as command-line arguments, each with a leading space, for
-    /// a suggested retry command.
-    #[must_use]
-    pub fn to_command_line(&self) -> String {
-        let env = self.env.iter().map(|name| format!(" --env {name}"));
-        let file = self
-            .env_file
-            .iter()
-            .map(|path| format!(" --env-file {}", quote_if_needed(&path.to_string_lossy())));
-        let files =
-            self.files.iter().map(|path| format!(" --file {}", quote_if_needed(&path.to_string_lossy())));
-        env.chain(file).chain(files).collect()
-    }
-}
-
 /// The type and location of new cloud servers, which override the configuration.
 #[derive(Debug, Clone, Default, Args)]
 pub struct CloudServerArgs {
@@ -124,15 +108,6 @@ pub struct CloudServerArgs {
     /// Preferred location of the cloud servers, such as hel1 (default: machine.hetzner.location)
     #[arg(long, value_name = "LOCATION")]
     pub location: Option<String>,
-}
-
-impl CloudServerArgs {
-    /// Renders the options as command-line arguments, each with a leading space, for a suggested retry command.
-    #[must_use]
-    pub fn to_command_line(&self) -> String {
-        let server_type = self.server_type.iter().map(|name| format!(" --server-type {name}"));
-        server_type.chain(self.location.iter().map(|name| format!(" --location {name}"))).collect()
-    }
 }
 
 /// The `--timeout` option, which limits the wait for nodes to become healthy.
@@ -163,20 +138,12 @@ impl TimeoutArg {
 /// The options of the safety check that precedes every command that stops or removes a server.
 #[derive(Debug, Clone, Copy, Default, Args)]
 pub struct DataSafetyArgs {
-    /// Show what would happen to each stream and consumer, and change nothing
+    /// Show the plan, and change nothing
     #[arg(long)]
     pub dry_run: bool,
     /// Proceed even if data would be lost or the streams cannot be read; no other option implies this
     #[arg(long)]
     pub accept_data_loss: bool,
-}
-
-impl DataSafetyArgs {
-    /// Returns the argument that passes the operator's acceptance on to a forest-agent command.
-    #[must_use]
-    pub fn agent_flag(self) -> Option<&'static str> {
-        self.accept_data_loss.then_some("--accept-data-loss")
-    }
 }
 
 /// The binaries that nodes run, and the existing machines to run them on.

@@ -1,20 +1,6 @@
-//! Compares text, such as the registry after each change to a forest record, with a golden file. A missing golden file
-//! is created, and the test fails.
+//! Compares text with a golden file. A missing golden file is created, and the test fails.
 
-use std::fmt::Write as _;
 use std::path::Path;
-
-use forest_core::registry::{Registry, SharedDocument as _};
-
-/// Compares the registry after each named change with `tests/golden/NAME`.
-#[track_caller]
-pub(crate) fn assert_matches_golden_file(name: &str, states: &[(&str, Registry)]) {
-    let mut actual = String::new();
-    for (label, registry) in states {
-        write!(actual, "== {label}\n{}", registry.render()).unwrap();
-    }
-    assert_text_matches_golden_file(name, &actual);
-}
 
 /// Compares `actual` with `tests/golden/NAME`.
 #[track_caller]

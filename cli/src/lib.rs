@@ -1,7 +1,7 @@
 //! morpheus: plants, grows, watches and tears down forests of NATS servers.
 //!
 //! A command is a function from its arguments to an output or an error. Decisions are made in pure functions
-//! (`forest::record`, `forest::report`), and only `ui` prints. Only [`main`] reads the process environment. This crate
+//! (`plan`, `observe::report`), and only `ui` prints. Only [`main`] reads the process environment. This crate
 //! never imports the agent: it runs it as a separate process and queries it over HTTP.
 #![expect(
     unreachable_pub,
@@ -12,27 +12,32 @@
 
 mod args;
 mod atomic_file;
+mod binaries;
+mod clients;
 mod command_line;
 mod commands;
 mod config;
-mod converge;
 mod download;
 mod elf;
 mod environment;
 mod error;
-mod forest;
+mod execute;
 #[cfg(test)]
 mod golden;
+mod machines;
 mod name_generator;
 pub mod nats_release;
+mod observe;
 mod operation_lock;
-mod provider;
+mod plan;
+mod record;
 mod registry_client;
 mod runtime;
 mod shell_quote;
 mod system_roots;
 #[doc(hidden)]
 pub mod testing;
+mod transport;
 mod ui;
 mod webdav;
 
@@ -42,7 +47,7 @@ use std::process::ExitCode;
 use commands::completions;
 use environment::EnvironmentVariables;
 use forest_core::{platform, sanitize};
-use provider::local::launch;
+use machines::local::launch;
 
 /// Parses the command line, runs the command, prints its outcome and returns the exit code.
 pub fn main() -> ExitCode {

@@ -5,7 +5,7 @@
 //!                                  └── taken over, or not renewed for 50 s ──► lost: the command stops
 //! ```
 //!
-//! `commands::lock_policy` says which commands need the lock, `provider::run_on_forest` takes it, and `runtime` releases
+//! `commands::lock_policy` says which commands need the lock, `dispatch::run_on_forest` takes it, and `runtime` releases
 //! it. The lock coordinates operators and grants no authority, because every node can write its `file`.
 
 mod file;
@@ -19,12 +19,14 @@ use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use forest_core::id::ForestId;
+use forest_core::operation_lock::LOCK_TTL;
 use forest_core::reason::Reason;
 use forest_core::wait::Poller;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use self::file::{LOCK_TTL, LockFile, LockHolder, RenewalOutcome};
+pub(crate) use self::file::is_locked;
+use self::file::{LockFile, LockHolder, RenewalOutcome};
 use crate::environment::EnvironmentVariables;
 use crate::error::CliError;
 use crate::registry_client::RegistryClient;
@@ -82,6 +84,21 @@ impl OperationLock {
         let user = env.get("USER").or(env.get("LOGNAME"));
         let user = user.map_or_else(|| format!("user {}", rustix::process::getuid().as_raw()), str::to_owned);
         Self { policy, user, state_dir: env.state_dir().ok(), ..Self::default() }
+    }
+
+    /// Returns the name of the command, such as `upgrade`. It is empty if the command changes nothing.
+    pub(crate) fn command(&self) -> &'static str {
+        match self.policy {
+            LockPolicy::Never => "",
+            LockPolicy::AtStart(command) | LockPolicy::OnDemand(command) | LockPolicy::Emergency(command) => {
+                command
+            }
+        }
+    }
+
+    /// Returns who runs the command, such as `ana@laptop`.
+    pub(crate) fn user_and_host(&self) -> String {
+        format!("{}@{}", self.user, LockHolder::current(self.command(), &self.user).process.host)
     }
 
     /// Returns whether the command must get the lock before it reads the forest.

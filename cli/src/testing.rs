@@ -18,63 +18,55 @@ pub mod error {
 }
 pub mod forest {
     pub mod probe {
-        pub use crate::forest::probe::{NodeProbeAddress, NodeProbeHttpClient};
-    }
-    pub mod provision {
-        pub use crate::forest::provision::update_record;
+        pub use crate::transport::probe::{NodeProbeAddress, NodeProbeHttpClient};
     }
     pub mod record {
-        pub use crate::forest::record::{NewForestSettings, grow, mark_ready, plant};
-    }
-    pub mod artifacts {
-        pub use crate::forest::artifacts::{NodeBinariesOnShare, ShareArtifactRef};
+        pub use crate::record::{ForestRecord, publish_status};
     }
     pub mod teardown {
-        pub use crate::forest::teardown::teardown;
+        pub use crate::execute::teardown::teardown;
     }
 }
 pub mod provider {
     pub mod hetzner {
         pub mod api {
-            pub use crate::provider::hetzner::api::{
+            pub use crate::machines::hetzner::api::{
                 HetznerApiCredentials, HetznerApiError, HetznerApiTiming, HetznerClient, HetznerErrorCode,
             };
             pub mod types {
-                pub use crate::provider::hetzner::api::types::{
+                pub use crate::machines::hetzner::api::types::{
                     CloudFirewallRef, CloudServerStatus, CreateServerRequest, FirewallRule, HetznerAction,
                     NewServerIpFamilies, ResourceLabels,
                 };
             }
         }
         pub mod destroy {
-            pub use crate::provider::hetzner::destroy::{
+            pub use crate::machines::hetzner::destroy::{
                 delete_unused_ssh_keys, destroy_forest, destroy_resources,
             };
         }
         pub mod servers {
-            pub use crate::provider::hetzner::servers::{CloudServerProvisioner, CloudServerTemplate};
+            pub use crate::machines::hetzner::servers::{CloudServerProvisioner, CloudServerTemplate};
         }
         pub mod labels {
-            pub use crate::provider::hetzner::labels::ForestCloudLabels;
+            pub use crate::machines::hetzner::labels::ForestCloudLabels;
         }
         pub mod firewall {
-            pub use crate::provider::hetzner::firewall::CloudFirewallPolicy;
+            pub use crate::machines::hetzner::firewall::CloudFirewallPolicy;
         }
         pub mod offers {
-            pub use crate::provider::hetzner::offers::{
+            pub use crate::machines::hetzner::offers::{
                 HetznerServerCatalogue, HetznerServerOffer, rank_offers,
             };
         }
         pub mod create {
             pub mod plan {
-                pub use crate::provider::hetzner::create::plan::{DesiredCloudResources, SshPublicKey};
+                pub use crate::machines::hetzner::create::plan::{DesiredCloudResources, SshPublicKey};
             }
-            pub use crate::provider::hetzner::create::CloudServerCreation;
+            pub use crate::machines::hetzner::create::CloudServerCreation;
         }
         pub mod record {
-            pub use crate::provider::hetzner::record::{
-                HetznerForestRecord, NewNodesConcurrentRemovalStatus,
-            };
+            pub use crate::machines::hetzner::record::NewNodesConcurrentRemovalStatus;
         }
     }
 }

@@ -68,6 +68,12 @@ impl DataGuard {
         }
     }
 
+    /// Returns the guard with the effects of all operations that follow its reading.
+    #[must_use]
+    pub fn with_plan(self, plan: DataSafetyPlan) -> Self {
+        Self { plan, ..self }
+    }
+
     /// Returns the predicted effects of the operation.
     #[must_use]
     pub fn plan(&self) -> &DataSafetyPlan {

@@ -137,6 +137,11 @@ pub struct HealthReport {
     /// Whether the node ignores the forest's spec, because it pins no operator key.
     #[serde(default)]
     pub ignores_spec: bool,
+    /// The state of the check of this node's replicas around a change, or `null` if the last change has passed it.
+    pub gate: Option<GateState>,
+    /// The digests of the binaries that the node runs.
+    #[serde(default)]
+    pub binaries: RunningBinaries,
     /// Whether the server's routes use TLS.
     pub routes_encrypted: bool,
     /// The meta leader according to this node's server, or `null` if there is none.
@@ -160,6 +165,25 @@ pub struct HealthReport {
     pub notes: Vec<InformationalHealthNotice>,
     /// The results of the health checks, by key.
     pub checks: HealthChecks,
+}
+
+/// The state of a node's gate, which a change to the node must pass before the next node is changed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum GateState {
+    /// The state before a change is recorded, and the node has not passed yet.
+    Open,
+    /// A replica has stopped or lost data since then. The node gives up its leaders, and no other node may restart.
+    Failed,
+}
+
+/// The SHA-256 digests of the binaries that a node runs, in hexadecimal. Each is `null` while it is unknown.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct RunningBinaries {
+    /// The digest of forest-agent.
+    pub agent: Option<String>,
+    /// The digest of the running engine. On a standby node, and while the engine is down, that of the installed one.
+    pub engine: Option<String>,
 }
 
 /// Summary of a server certificate.
@@ -473,6 +497,8 @@ impl ReportedHealthCheckResult {
     pub fn is_settled(&self) -> bool {
         self.passes_apart_from_overload()
             || (self.status == HealthStatus::Warn && self.has_reason(Reason::NimsforestNoKey))
+            // Only the operator or a rollback can heal the node, and neither must wait for that first.
+            || self.has_reason(Reason::GateFailed)
     }
 }
 

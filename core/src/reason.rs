@@ -343,6 +343,8 @@ reasons! {
     /// An operation was refused, because it could lose data or spread the damage of a diverged replica.
     DataAtRisk = "data_at_risk",
         "see the plan with --dry-run; remove the cause, or pass --accept-data-loss to accept the listed losses";
+    /// A new limit is below what existing streams or consumers need.
+    LimitTooLow = "limit_too_low", "raise the limit in the spec, or first change or delete what exceeds it";
     /// After an operation, a stream or a consumer is worse off than its plan announced.
     DataRegression = "data_regression",
         "unless clients deleted that data meanwhile, check `morpheus streams FOREST` and the logs before the next \
@@ -478,7 +480,7 @@ reasons! {
          may repeat finished jobs; if it has one, restart its node with `morpheus restart FOREST NODE`";
     /// A restore has kept a stream closed to publishers for 20 seconds. It is still running, or was interrupted.
     StreamClosed = "stream_closed",
-        "wait for the restore; if it was interrupted, run the same restore command again";
+        "wait for the restore; if it was interrupted, run `morpheus repair FOREST`";
     /// A stream has lost its newest messages and assigns their sequence numbers again, as after a power loss or a
     /// return to an old disk snapshot.
     StreamRolledBack = "stream_rolled_back",
@@ -634,6 +636,8 @@ reasons! {
     ConfirmationNeeded = "confirmation_needed", "run it in a terminal, or pass --yes";
     /// Another command or operation is working on the same forest or node.
     Busy = "busy", "wait for the other command to finish";
+    /// A command that changes the forest has not finished, and is no longer running.
+    OperationInterrupted = "operation_interrupted", "`morpheus doctor FOREST` shows how to finish or cancel it";
     /// A required binary was not found.
     BinaryMissing = "binary_missing", "install it, or specify its path";
     /// A binary is not the engine that the forest runs, such as a nats-server in place of NimsForest.
@@ -657,6 +661,10 @@ reasons! {
     /// Replicas of streams or consumers did not catch up with their leaders in time.
     ReplicasBehind = "replicas_behind",
         "check the listed replicas with `morpheus streams FOREST`, then run the command again with a longer timeout";
+    /// A replica on a node has stopped or lost data since a planned change to that node.
+    GateFailed = "gate_failed",
+        "rebuild the replicas with `morpheus verify FOREST --repair`, or accept the loss with \
+         `morpheus doctor FOREST --acknowledge`";
     /// A stream or consumer that exists only in a server's memory could not be moved before a restart.
     MemoryStateNotMoved = "memory_state_not_moved",
         "fix the reported cause and run the command again, or pass --accept-data-loss to restart anyway";
@@ -664,7 +672,7 @@ reasons! {
     LocalState = "local_state", "check the path and its permissions";
 
     /// The command was interrupted.
-    Interrupted = "interrupted", "run the command again; completed steps are not repeated";
+    Interrupted = "interrupted", "finish the work with `morpheus repair FOREST`, or run the command again if it had changed nothing yet";
     /// Another command tore down the forest or some of its nodes in the meantime.
     TornDown = "torn_down", "find out who tore it down, and plant it again if it is still needed";
     /// A check of this machine's setup found a problem.
@@ -694,7 +702,7 @@ reasons! {
     /// The agent that responds on the control socket uses a different state directory.
     OtherAgent = "other_agent",
         "pass that agent's agent.yaml with --config, or set another `runtime_dir`";
-    /// The command and the running agent do not understand each other, because they are different builds.
+    /// morpheus or a command and the agent do not understand each other, because they are different builds.
     AgentIncompatible = "agent_incompatible",
         "run the command with the agent's own binary, or reload the agent (under systemd, `sudo systemctl reload \
          forest-agent`)";

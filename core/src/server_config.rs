@@ -89,13 +89,16 @@ pub struct ServerConfigRollout {
     secrets: BTreeMap<String, Secret>,
     /// The nodes that an unfinished rollout has given another configuration than the spec's.
     nodes: BTreeMap<NodeId, ServerConfig>,
+    /// The configuration that is being rolled out. No node follows it before it is assigned to that node.
+    #[serde(default)]
+    pub target: Option<ServerConfig>,
 }
 
 impl ServerConfigRollout {
-    /// Returns whether all nodes are assigned the spec's configuration.
+    /// Returns whether all nodes are assigned the spec's configuration, and are meant to keep it.
     #[must_use]
     pub fn is_finished(&self) -> bool {
-        self.nodes.is_empty()
+        self.nodes.is_empty() && self.target.is_none()
     }
 
     /// Returns whether the committed configuration or that of any node refers to the secret `name`.
@@ -106,7 +109,7 @@ impl ServerConfigRollout {
 
     /// Returns the name and value of every secret that any node's configuration refers to.
     pub fn secrets(&self) -> impl Iterator<Item = (&String, &Secret)> {
-        self.secrets.iter().chain(self.nodes.values().flat_map(|config| &config.secrets))
+        self.secrets.iter().chain(self.nodes.values().chain(&self.target).flat_map(|config| &config.secrets))
     }
 }
 
@@ -141,11 +144,29 @@ impl ForestDocument {
         }
     }
 
+    /// Returns the configuration that `node` gets at its turn: the rollout's target, or else the one that it returns to.
+    #[must_use]
+    pub fn next_server_config_of(&self, node: &NodeId) -> ServerConfig {
+        let previous = || self.committed_server_config().rolled_back_from(&self.server_config_of(node));
+        self.server_rollout.target.clone().unwrap_or_else(previous)
+    }
+
+    /// Commits the rollout's target. Without one, all nodes are rolled back, including those that are down.
+    pub fn finish_server_rollout(&mut self) {
+        if let Some(target) = self.server_rollout.target.take() {
+            self.commit_server_config(&target);
+        }
+        for node in self.server_rollout.nodes.clone().keys() {
+            self.assign_server_config(node, &self.next_server_config_of(node));
+        }
+    }
+
     /// Makes `config` part of the spec and assigns it to all nodes. This drops the secrets of all other configurations.
     pub fn commit_server_config(&mut self, config: &ServerConfig) {
         self.spec.jetstream = config.jetstream;
         self.spec.server = config.options.clone();
-        self.server_rollout = ServerConfigRollout { secrets: config.secrets.clone(), nodes: BTreeMap::new() };
+        self.server_rollout =
+            ServerConfigRollout { secrets: config.secrets.clone(), ..ServerConfigRollout::default() };
     }
 
     /// Replaces the server configuration with what the nodes need to open the stores that they wrote under `previous`:
@@ -188,11 +209,15 @@ pub enum ServerConfigState {
     Applied,
 }
 
-/// The result of `forest-agent check-options` if the node's servers accept the configuration.
+/// The result of [`crate::rpc::CheckOptions`] if the node's servers accept the configuration.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CheckOptionsOutput {
     /// The dotted keys of the spec that the node's agent.yaml overrides, such as `server.max_payload`.
     pub overridden: Vec<String>,
+    /// The limit for file streams that the configuration means on this node, in bytes.
+    pub max_file_bytes: u64,
+    /// The same for memory streams.
+    pub max_memory_bytes: u64,
 }
 
 fn serialize_secrets<S: Serializer>(

@@ -11,6 +11,8 @@
 //! signature covers the compact JSON form of the `document` key, with the keys of every object sorted.
 
 mod key;
+mod membership;
+mod operation;
 mod users;
 mod view_token;
 
@@ -32,6 +34,8 @@ use crate::server_config::ServerConfigRollout;
 use crate::spec::ForestSpec;
 
 pub use key::{InvalidOperatorKey, OperatorKey, OperatorPublicKey};
+pub use membership::{ForestLifecycleStatus, Member, MemberState, Membership};
+pub use operation::{OperationOutcome, OperationRecord};
 pub use users::UserCredentials;
 pub use view_token::ViewTokenAudience;
 
@@ -54,7 +58,7 @@ pub fn generate_instance() -> String {
 }
 
 /// What a reader requires of a signed document. A node takes it from the `operator` section of agent.yaml.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OperatorPins {
     /// The keys that may sign the document.
     pub keys: Vec<OperatorPublicKey>,
@@ -101,6 +105,10 @@ pub struct ForestDocument {
     pub credentials: ForestCredentials,
     /// The desired state of the forest.
     pub spec: ForestSpec,
+    /// The members, or `None` for a forest that was set up by hand, whose members are the nodes that have registered.
+    pub membership: Option<Membership>,
+    /// The records of the unfinished and the most recent operations, the oldest first.
+    pub operations: Vec<OperationRecord>,
     /// The secrets of the spec's server options, and the nodes that are trying other options.
     pub server_rollout: ServerConfigRollout,
     /// The public credentials of exactly the users in the spec.
@@ -131,6 +139,8 @@ impl ForestDocument {
             forest,
             instance,
             counter: 1,
+            membership: None,
+            operations: Vec::new(),
             operators: vec![operator],
             credentials,
             user_credentials: BTreeMap::new(),
@@ -211,6 +221,8 @@ impl ForestDocument {
             ("operators", self.operators.iter().map(ToString::to_string).collect()),
             ("credentials", self.credentials.to_json()),
             ("spec", json!(self.spec)),
+            ("membership", json!(self.membership)),
+            ("operations", json!(self.operations)),
             ("server_rollout", json!(self.server_rollout)),
             ("user_credentials", json!(self.user_credentials)),
             ("supplied_certificate", json!(self.supplied_certificate)),
@@ -236,6 +248,8 @@ impl ForestDocument {
             operators: take("operators")?.as_array()?.iter().map(operator).collect::<Option<_>>()?,
             credentials: ForestCredentials::from_json(take("credentials")?.as_object()?).ok()?,
             spec: serde_json::from_value(take("spec")?).ok()?,
+            membership: serde_json::from_value(take("membership").unwrap_or_default()).ok()?,
+            operations: serde_json::from_value(take("operations").unwrap_or(json!([]))).ok()?,
             user_credentials: serde_json::from_value(take("user_credentials")?).ok()?,
             supplied_certificate: serde_json::from_value(take("supplied_certificate").unwrap_or_default())
                 .ok()?,

@@ -132,6 +132,12 @@ impl MonitoringClient {
         index("committed").is_some() && index("applied") >= index("committed")
     }
 
+    /// Returns whether the server at `addr` reports that it has had no meta leader since it started.
+    pub async fn has_never_had_meta_leader(&self, addr: SocketAddr) -> bool {
+        let raftz: serde_json::Value = self.get_json(addr, "/raftz?group=_meta_").await.unwrap_or_default();
+        raftz["$SYS"]["_meta_"]["ever_had_leader"] == false
+    }
+
     async fn check_caught_up_and_open(&self, addr: SocketAddr) -> Result<(), NatsServerRequestError> {
         self.check_caught_up(addr).await?;
         if self.varz(addr).await?.max_connections < 0 {

@@ -163,6 +163,13 @@ groups:
         annotations:
           summary: "the last good backup of {{ $labels.forest_id }} has disappeared from the share"
           next: "morpheus doctor {{ $labels.forest_id }}"
+      - alert: ForestOperationInterrupted
+        expr: max by (forest_id) (forest_agent_operation_interrupted * on (instance, job) group_left (forest_id) forest_agent_node_info) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "a command that changes {{ $labels.forest_id }} was interrupted and has not been finished"
+          next: "morpheus doctor {{ $labels.forest_id }}"
       - alert: ForestRegistryStale
         expr: (forest_agent_registry_age_seconds > 600) * on (instance, job) group_left (forest_id, node_id) forest_agent_node_info
         labels: { severity: warning }

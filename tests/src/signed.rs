@@ -31,10 +31,26 @@ pub fn read_document(share: &Path, forest: &str) -> ForestDocument {
 }
 
 /// Like [`read_document`], but returns `None` instead of panicking.
-pub(crate) fn try_read_document(share: &Path, forest: &str) -> Option<ForestDocument> {
+#[must_use]
+pub fn try_read_document(share: &Path, forest: &str) -> Option<ForestDocument> {
     let path = share.join(signed_document::document_paths(&forest.parse().ok()?).file);
     let file = SignedForestDocument::parse(&fs::read(path).ok()?).ok()?;
     Some(TrustedDocument::from_own_copy(file).ok()?.content().clone())
+}
+
+/// Returns the names and digests of the binaries in a forest's signed document.
+///
+/// # Panics
+/// Panics if the document is missing or invalid, or names no binaries.
+#[must_use]
+pub fn read_binaries(share: &Path, forest: &str) -> serde_json::Value {
+    read_document(share, forest).deployment["binaries"].clone()
+}
+
+/// Returns the stage of the newest unfinished operation in a forest's signed document, if there is one.
+#[must_use]
+pub fn unfinished_stage(share: &Path, forest: &str) -> Option<String> {
+    Some(try_read_document(share, forest)?.unfinished_operations().last()?.stage.clone())
 }
 
 /// Returns the cluster record of a signed forest, with the credentials of its signed document.

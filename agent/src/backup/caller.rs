@@ -1,77 +1,106 @@
-//! The agent's end of the protocol in [`forest_core::backup::job`], on its standard input and output.
+//! The agent's end of the protocol in [`forest_core::rpc`], on its standard input and output.
 
+use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
 use std::sync::mpsc::{self, Receiver, Sender, SyncSender};
 
 use forest_core::backup::BackupError;
-use forest_core::backup::job::{self, BackupJob, BackupJobEvent, FileFrameWriter, JobFrame};
-use forest_core::output::ReportedError;
 use forest_core::reason::Reason;
+use forest_core::rpc::{self, AnyAgentRequest, RpcFileWriter, RpcMessage};
+use serde::de::IgnoredAny;
 use tokio_util::sync::CancellationToken;
 
 use super::pipeline::BackgroundReader;
+use crate::fault::Fault;
 
-const MAX_QUEUED_FRAMES: usize = 4;
+const MAX_QUEUED_CHUNKS: usize = 4;
 
 /// The destination of the chunks of one requested file.
 type ChunkSender = SyncSender<io::Result<Vec<u8>>>;
 
-/// The connection to the process that has started this job.
-pub struct JobCaller {
+/// The connection to the process that has started `forest-agent rpc`.
+pub struct RpcCaller {
+    /// Triggered when the caller closes its end. No signal arrives if morpheus is killed or its ssh connection ends.
+    pub cancel: CancellationToken,
     requested_files: Sender<ChunkSender>,
 }
 
-impl JobCaller {
-    /// Reads the job. `cancel` is triggered when the caller closes its end.
-    pub fn accept(cancel: CancellationToken) -> io::Result<(Self, BackupJob)> {
-        io::stdout().write_all(job::GREETING.as_bytes())?;
-        io::stdout().flush()?;
-        let JobFrame::Message(job) = job::read_frame(io::stdin())? else {
-            return Err(io::ErrorKind::InvalidData.into());
-        };
+impl RpcCaller {
+    /// Greets the caller and reads its request. Fails with `agent_incompatible` if this build does not understand it.
+    pub fn accept() -> Result<(Self, AnyAgentRequest), Fault> {
+        let connection_fault =
+            |err: io::Error| Fault::new(Reason::Interrupted, format!("failed to read the request: {err}"));
+        io::stdout()
+            .write_all(rpc::GREETING.as_bytes())
+            .and_then(|()| io::stdout().flush())
+            .map_err(connection_fault)?;
+        let line = rpc::read_line(io::stdin().lock()).map_err(connection_fault)?;
+        let request = serde_json::from_slice(&line).map_err(|_| unknown_request_fault(&line))?;
         let (requested_files, requests) = mpsc::channel();
-        std::thread::Builder::new().name("backup-caller".to_owned()).spawn(move || {
+        let cancel = CancellationToken::new();
+        let cancel_on_drop = cancel.clone().drop_guard();
+        let receive = move || {
             receive_files(&requests);
-            cancel.cancel();
-        })?;
-        Ok((Self { requested_files }, job))
+            drop(cancel_on_drop);
+        };
+        let thread = std::thread::Builder::new().name("rpc-caller".to_owned());
+        thread.spawn(receive).map_err(|err| Fault::new(Reason::NoThread, err.to_string()))?;
+        Ok((Self { cancel, requested_files }, request))
     }
 
-    pub fn send(&self, event: &BackupJobEvent) -> io::Result<()> {
-        job::write_message(io::stdout(), event)
+    /// Sends a message that a request can do without if the caller is gone.
+    pub fn notify(message: &RpcMessage) {
+        let _ = send(message);
     }
 
     /// Starts a file in the caller's repository. Flushing the writer completes it.
-    pub fn create_file(&self, path: &str) -> Result<Box<dyn Write + Send>, BackupError> {
-        self.send(&BackupJobEvent::CreateFile(path.to_owned()))
-            .map_err(|err| BackupError::io("send", path, &err))?;
-        Ok(Box::new(FileFrameWriter(io::stdout())))
+    pub fn create_file(path: &str) -> Result<Box<dyn Write + Send>, BackupError> {
+        send(&RpcMessage::CreateFile(path.to_owned())).map_err(|err| BackupError::io("send", path, &err))?;
+        Ok(Box::new(RpcFileWriter(io::stdout())))
     }
 
     /// Opens a file of the caller's repository. It arrives once the previous file has been read or dropped.
     pub fn open_file(&self, path: &str) -> Result<Box<dyn Read + Send>, BackupError> {
-        let (sender, chunks) = mpsc::sync_channel(MAX_QUEUED_FRAMES);
+        let (sender, chunks) = mpsc::sync_channel(MAX_QUEUED_CHUNKS);
         // If the caller is gone, the first read fails.
         let _ = self.requested_files.send(sender);
-        self.send(&BackupJobEvent::ReadFile(path.to_owned()))
-            .map_err(|err| BackupError::io("request", path, &err))?;
+        send(&RpcMessage::ReadFile(path.to_owned())).map_err(|err| BackupError::io("request", path, &err))?;
         Ok(Box::new(BackgroundReader::from_chunks(chunks)))
     }
 }
 
+fn send(message: &RpcMessage) -> io::Result<()> {
+    rpc::write_line(io::stdout(), message)
+}
+
+/// Names only the request, because the parser's own message could quote a secret.
+fn unknown_request_fault(line: &[u8]) -> Fault {
+    let object: BTreeMap<String, IgnoredAny> = serde_json::from_slice(line).unwrap_or_default();
+    let name = object.keys().next().map_or("on its standard input", String::as_str);
+    let message =
+        format!("forest-agent {} does not understand the request {name}", env!("CARGO_PKG_VERSION"));
+    Fault::new(Reason::AgentIncompatible, message).with_remedy(rpc::MISMATCH_REMEDY)
+}
+
 /// Passes each file on the standard input to the reader that requested it, until the input ends.
 fn receive_files(requests: &Receiver<ChunkSender>) {
+    let mut input = io::stdin().lock();
     let mut current = None;
-    while let Ok(frame) = job::read_frame::<ReportedError>(io::stdin()) {
+    while let Ok(message) = rpc::read_line(&mut input).and_then(|line| RpcMessage::parse(&line)) {
         let Some(reader) = current.take().or_else(|| requests.try_recv().ok()) else { return };
-        let is_last = !matches!(frame, JobFrame::Data(_));
-        let chunk = match frame {
-            JobFrame::Data(bytes) => Ok(bytes),
-            JobFrame::EndOfFile => Ok(Vec::new()),
-            JobFrame::Message(error) => {
+        let is_last = !matches!(message, RpcMessage::Data(_));
+        let chunk = match message {
+            RpcMessage::Data(length) => {
+                let mut bytes = vec![0; length as usize];
+                let Ok(()) = input.read_exact(&mut bytes) else { return };
+                Ok(bytes)
+            }
+            RpcMessage::EndOfFile => Ok(Vec::new()),
+            RpcMessage::Error(error) => {
                 Err(BackupError::new(error.reason.known().unwrap_or(Reason::BackupStorage), error.message)
                     .into())
             }
+            _ => return,
         };
         // The rest of a file whose reader was dropped is discarded.
         let _ = reader.send(chunk);

@@ -13,9 +13,9 @@ use std::process::Stdio;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use forest_core::backup::job::NodeBackupOutput;
 use forest_core::backup::{BackupDirectory, BackupRepository, BackupSummary, LatestBackups};
 use forest_core::health::{HealthCheckName, HealthStatus};
+use forest_core::output::NodeBackupOutput;
 use forest_core::output::ReportedError;
 use forest_core::reason::Reason;
 use forest_core::registry::AcknowledgedLoss;

@@ -2,9 +2,9 @@
 
 use std::io::{self, BufReader, Read};
 
-use forest_core::backup::job::UnlockedSnapshot;
 use forest_core::backup::{BackupError, SnapshotFileKind, decrypt_reader};
 use forest_core::reason::Reason;
+use forest_core::rpc::UnlockedSnapshot;
 use forest_jetstream::snapshot::{SnapshotSource, StreamBackupRecord};
 
 use super::file_fault;
@@ -24,6 +24,11 @@ pub struct EncryptedSnapshots<'a> {
 }
 
 impl EncryptedSnapshots<'_> {
+    /// Reads the records of all snapshots.
+    pub fn read_records(&self) -> Result<Vec<StreamBackupRecord>, Fault> {
+        self.snapshots.iter().map(|snapshot| self.read_record(snapshot)).collect()
+    }
+
     /// Reads the record of one snapshot.
     ///
     /// # Errors

@@ -16,7 +16,7 @@
 //! - [`first_joins`] shortens the wait of the servers that join right after the bootstrap.
 //! - [`store_identity`] verifies that the store belongs to this node.
 //! - [`reload`] makes a running server load a new list of peers.
-//! - [`planned_restart`] moves memory streams before a restart, and waits for the replicas afterwards.
+//! - [`planned_restart`] moves memory streams before a restart, and [`gate`] checks the replicas afterwards.
 //! - [`restart_order`] decides when an engine may be restarted to recover its store.
 //! - [`health_fanout`] collects the health of all agents.
 //! - [`leave`] removes a node without data loss, and [`rescue`] restores a quorum that was lost with dead nodes.
@@ -30,6 +30,7 @@
 pub mod admin_server;
 pub mod client_gate;
 pub mod first_joins;
+pub mod gate;
 pub mod health_fanout;
 pub mod ingress;
 pub mod inputs;

@@ -5,7 +5,7 @@
 //!                 │
 //!              restart, by the caller
 //!                 │
-//!  wait_for_replicas ──► this server's replicas have caught up, so that the next node may restart
+//!  the gate ──► this server's replicas run and agree with the others, so that the next node may restart
 //! ```
 
 use std::collections::BTreeMap;
@@ -15,8 +15,8 @@ use std::time::Duration;
 use forest_core::cluster_record::NodeLeaveStage;
 use forest_core::reason::Reason;
 use forest_core::streams::{
-    AssignedStreams, CatchUpScope, InventoryStream, ReplicaCatchUpTracker, StreamInventory,
-    StreamServerResponses, StreamSettings, format_name_list,
+    AssignedStreams, CatchUpScope, InventoryCompleteness, InventoryStream, ReplicaCatchUpTracker,
+    StreamInventory, StreamServerResponses, StreamSettings, format_name_list,
 };
 use forest_core::wait::Poller;
 use forest_jetstream::error::NatsServerRequestError;
@@ -25,6 +25,7 @@ use forest_jetstream::mover::{MoveStatus, ReplicaGoal, ReplicaGoals, ReplicaMove
 use forest_jetstream::source_position::SourcePinOutcome;
 use tokio::sync::watch;
 
+use super::gate::{NodeGate, behind_fault};
 use crate::config::AgentSettings;
 use crate::fault::Fault;
 use crate::node::ObservedNodeState;
@@ -42,12 +43,13 @@ const UNATTENDED_MOVE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The same time while a running node leaves, when no failure makes the restart urgent.
 const LEAVE_MOVE_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Prepares planned restarts and waits for their replicas.
+/// Prepares planned restarts and holds the gate that they must pass.
 #[derive(Debug, Clone)]
 pub struct PlannedRestartCoordinator {
     settings: Arc<AgentSettings>,
     observed: watch::Receiver<ObservedNodeState>,
     streams: StreamInventoryGatherer,
+    pub gate: NodeGate,
 }
 
 impl PlannedRestartCoordinator {
@@ -55,8 +57,9 @@ impl PlannedRestartCoordinator {
         settings: Arc<AgentSettings>,
         observed: watch::Receiver<ObservedNodeState>,
         streams: StreamInventoryGatherer,
+        gate: NodeGate,
     ) -> Self {
-        Self { settings, observed, streams }
+        Self { settings, observed, streams, gate }
     }
 
     pub fn gatherer(&self) -> &StreamInventoryGatherer {
@@ -73,10 +76,21 @@ impl PlannedRestartCoordinator {
         &self,
         node: &str,
         timeout: Duration,
+        note: impl FnMut(String),
+    ) -> Result<(), Fault> {
+        let Some(inventory) = self.first_inventory(node).await else { return Ok(()) };
+        self.prepare_streams(node, inventory, |_| true, timeout, note).await
+    }
+
+    async fn prepare_streams(
+        &self,
+        node: &str,
+        mut inventory: Arc<StreamInventory>,
+        is_protected: fn(&InventoryStream) -> bool,
+        timeout: Duration,
         mut note: impl FnMut(String),
     ) -> Result<(), Fault> {
         let poller = Poller::new(timeout, POLL_INTERVAL);
-        let Some(mut inventory) = self.first_inventory(node).await else { return Ok(()) };
         let unpinned = self.pin_source_positions(&inventory, node).await;
         let mut unmoved = BTreeMap::new();
         // A single node has nowhere to move anything. The safety check announces that loss.
@@ -84,7 +98,8 @@ impl PlannedRestartCoordinator {
             && inventory.streams.iter().any(|stream| stream.has_memory_state_on(node))
         {
             // A move would be what refills a stream whose sources are not pinned.
-            let is_movable = |stream: &str| !unpinned.contains_key(stream);
+            let is_movable =
+                |stream: &InventoryStream| is_protected(stream) && !unpinned.contains_key(&stream.name);
             let moved = self.move_memory_state(node, is_movable, poller, &mut note).await;
             unmoved = moved.map_err(|err| Fault::new(Reason::MemoryStateNotMoved, err.to_string()))?;
             inventory = self.streams.gather_current().await;
@@ -92,6 +107,7 @@ impl PlannedRestartCoordinator {
         // This also follows a failure, because the caller may accept that and restart the server.
         let mut tracker = ReplicaCatchUpTracker::new(CatchUpScope::PeersOf(node.to_owned()));
         let lagging = loop {
+            Arc::make_mut(&mut inventory).streams.retain(is_protected);
             let mut lagging = tracker.observe(&inventory);
             if lagging.is_empty() && !has_report_of(&inventory, node) {
                 lagging.push(format!("all on {node} (its server does not respond)"));
@@ -117,7 +133,7 @@ impl PlannedRestartCoordinator {
     async fn move_memory_state(
         &self,
         node: &str,
-        is_movable: impl Fn(&str) -> bool,
+        is_movable: impl Fn(&InventoryStream) -> bool,
         poller: Poller,
         note: &mut impl FnMut(String),
     ) -> Result<BTreeMap<String, String>, NatsServerRequestError> {
@@ -127,7 +143,7 @@ impl PlannedRestartCoordinator {
         loop {
             let inventory = self.streams.gather_with_witness().await;
             let witnesses = self.streams.eligible_witnesses();
-            for stream in inventory.streams.iter().filter(|stream| is_movable(&stream.name)) {
+            for stream in inventory.streams.iter().filter(|stream| is_movable(stream)) {
                 update_memory_goal(&mut goals, stream, node, &witnesses);
             }
             let mut unmoved = BTreeMap::new();
@@ -174,29 +190,18 @@ impl PlannedRestartCoordinator {
         }
     }
 
-    /// Waits until the replicas on this node have caught up. `note` receives the progress.
-    ///
-    /// # Errors
-    /// Fails with `replicas_behind`, naming the streams and consumers.
-    pub async fn wait_for_replicas(
-        &self,
-        timeout: Duration,
-        mut note: impl FnMut(String),
-    ) -> Result<(), Fault> {
+    /// Prepares a restart of the local server that undoes a change. It preserves the memory state that still works, and
+    /// waits for nothing else, because the change may have broken it.
+    pub async fn prepare_rollback(&self, note: impl FnMut(String)) -> Result<(), Fault> {
         let node = self.settings.node.as_str();
-        let mut tracker = ReplicaCatchUpTracker::new(CatchUpScope::OnNodes(vec![node.to_owned()]));
-        let poller = Poller::new(timeout, POLL_INTERVAL);
-        // The first inventory may come from a reading that began before the restart.
-        self.streams.gather_current().await;
-        loop {
-            let lagging = tracker.observe(&*self.streams.gather_current().await);
-            if lagging.is_empty() {
-                return Ok(());
-            }
-            note(format!("waiting for replicas to catch up: {}", format_name_list(&lagging)));
-            let outcome = format!("the engine of {node} is running, but do not restart another node yet");
-            poller.pause_or(behind_fault(&outcome, timeout, &lagging)).await?;
+        let inventory = self.streams.gather_current().await;
+        if !inventory.has_read(node) || inventory.completeness == InventoryCompleteness::Unknown {
+            return Ok(());
         }
+        let is_protected = |stream: &InventoryStream| {
+            stream.replication.leader.is_some() && (stream.has_memory_state() || stream.has_sources())
+        };
+        self.prepare_streams(node, inventory, is_protected, UNATTENDED_MOVE_TIMEOUT, note).await
     }
 
     /// Returns the first inventory that covers `node`, or `None` if its server does not respond or has no JetStream.
@@ -286,15 +291,6 @@ fn queues_with_sources(inventory: &StreamInventory, node: &str) -> Vec<String> {
 
 fn has_report_of(inventory: &StreamInventory, node: &str) -> bool {
     inventory.unread_nodes.iter().all(|unread| unread.node_id != node)
-}
-
-fn behind_fault(outcome: &str, timeout: Duration, lagging: &[String]) -> Fault {
-    let message = format!(
-        "these replicas did not catch up within {} s: {}; {outcome}",
-        timeout.as_secs(),
-        format_name_list(lagging)
-    );
-    Fault::new(Reason::ReplicasBehind, message)
 }
 
 fn not_moved_fault(node: &str, streams: &BTreeMap<String, String>) -> Fault {

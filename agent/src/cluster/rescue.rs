@@ -44,15 +44,15 @@ pub(super) async fn system_client(
         .map_err(|err| unreachable_fault(&err))
 }
 
-/// Returns the meta leader according to the local server, or `None` if none is elected within the timeout. The node
-/// `dead_node` is never returned, even if it is still reported as the leader.
+/// Returns the meta leader according to the local server, or `None` if none is elected within the timeout. None of
+/// `dead_nodes` is returned, even if it is still reported as the leader.
 ///
 /// # Errors
 /// Fails if the local server does not respond.
 pub async fn wait_for_meta_leader(
     settings: &AgentSettings,
     record: &SharedClusterRecord,
-    dead_node: &str,
+    dead_nodes: &[String],
 ) -> Result<Option<String>, Fault> {
     poll_for_leader(async || {
         let leader = if EngineProperties::of(settings).has_system_user {
@@ -64,7 +64,7 @@ pub async fn wait_for_meta_leader(
         } else {
             leader_from_jsz(settings).await?
         };
-        Ok(leader.filter(|leader| leader != dead_node))
+        Ok(leader.filter(|leader| !dead_nodes.contains(leader)))
     })
     .await
 }
@@ -77,17 +77,17 @@ pub async fn wait_for_meta_leader(
 pub async fn wait_for_lasting_meta_leader(
     settings: &AgentSettings,
     record: &SharedClusterRecord,
-    dead_node: &str,
+    dead_nodes: &[String],
 ) -> Result<Option<String>, Fault> {
     if !EngineProperties::of(settings).has_system_user {
-        return wait_for_meta_leader(settings, record, dead_node).await;
+        return wait_for_meta_leader(settings, record, dead_nodes).await;
     }
     let query = async |needs_majority: bool| {
         let nats = system_client(settings, record).await?;
         let group =
             system::fetch_meta_group(&nats, REQUEST_TIMEOUT).await.map_err(|err| unreachable_fault(&err))?;
-        let group = group.filter(|group| !needs_majority || has_majority_without(group, dead_node));
-        Ok(group.map(|group| group.leader).filter(|leader| leader != dead_node))
+        let group = group.filter(|group| !needs_majority || has_majority_without(group, dead_nodes));
+        Ok(group.map(|group| group.leader).filter(|leader| !dead_nodes.contains(leader)))
     };
     match poll_for_leader(async || query(true).await).await? {
         None => query(false).await,
@@ -95,12 +95,11 @@ pub async fn wait_for_lasting_meta_leader(
     }
 }
 
-/// Returns whether most voters are current, not counting the servers of `dead_node`, which may still appear to be.
-fn has_majority_without(group: &MetaGroup, dead_node: &str) -> bool {
-    let witness_prefix = format!("w-{dead_node}-");
-    let current = group.members.iter().filter(|member| member.current);
-    let others =
-        current.filter(|member| member.name != dead_node && !member.name.starts_with(&witness_prefix));
+/// Returns whether most voters are current, not counting the servers of `dead_nodes`, which may still appear to be.
+fn has_majority_without(group: &MetaGroup, dead_nodes: &[String]) -> bool {
+    let is_dead =
+        |name: &str| dead_nodes.iter().any(|node| name == node || name.starts_with(&format!("w-{node}-")));
+    let others = group.members.iter().filter(|member| member.current && !is_dead(&member.name));
     others.count() * 2 > group.members.len()
 }
 
@@ -212,7 +211,10 @@ mod tests {
         let has_majority = |names: &[&str]| {
             let members =
                 names.iter().map(|name| system::MetaGroupMember { name: (*name).to_owned(), current: true });
-            has_majority_without(&MetaGroup { leader: "n1".to_owned(), members: members.collect() }, "n3")
+            has_majority_without(
+                &MetaGroup { leader: "n1".to_owned(), members: members.collect() },
+                &["n3".to_owned()],
+            )
         };
         assert!(has_majority(&["n1", "n2", "n3"]));
         assert!(!has_majority(&["n1", "n2", "n3", "w-n3-7"]));

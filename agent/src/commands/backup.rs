@@ -1,17 +1,19 @@
-//! `forest-agent backup`: takes a backup on this node, and runs the jobs of `morpheus backup`.
+//! `forest-agent backup`: takes a backup on this node, and serves the requests of `morpheus backup`.
 
 use std::io;
-use std::path::Path;
 use std::process::ExitCode;
 
-use forest_core::backup::job::{BackupJob, BackupJobEvent, BackupJobResult, NodeBackupOutput};
-use forest_core::backup::{BackupId, BackupRecipient, PendingBackup};
-use forest_core::output::ReportedError;
+use forest_core::backup::{
+    BackupDirectory, BackupError, BackupId, BackupManifest, BackupRecipient, BackupRepository, PendingBackup,
+};
+use forest_core::output::{NodeBackupOutput, ReportedError};
 use forest_core::reason::Reason;
+use forest_core::rpc::{BackUpToCaller, BackUpToShare, PlanRestore, Restore, RpcMessage, VerifySnapshots};
 use forest_core::signed_document::TrustedDocument;
 use forest_core::size::format_bytes;
-use forest_core::streams::restore::{SnapshotVerification, StreamRestoreAction, TransferProgress};
-use forest_jetstream::snapshot::ProgressCallback;
+use forest_core::streams::restore::{
+    RestorePlan, RestoreReport, SnapshotVerification, StreamRestoreAction, TransferProgress,
+};
 use forest_jetstream::snapshot::restore::finish_restore;
 use jiff::Timestamp;
 use tokio::signal::unix::{SignalKind, signal};
@@ -19,7 +21,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::output::{print, print_diagnostic, print_json};
 use super::{AgentCliCommandError, CommandResult};
-use crate::backup::caller::JobCaller;
+use crate::backup::caller::RpcCaller;
 use crate::backup::create::{BackupRequest, ShareBackupMode};
 use crate::backup::data;
 use crate::backup::open_share_repository;
@@ -27,7 +29,6 @@ use crate::backup::source::EncryptedSnapshots;
 use crate::cli::{CommonArgs, CreateBackupArgs};
 use crate::config::AgentSettings;
 use crate::fault::Fault;
-use crate::state_file::format;
 use crate::steps;
 
 /// Runs `forest-agent backup create`.
@@ -46,7 +47,7 @@ pub(super) fn create(
     };
     let document = require_document(settings)?;
     let request = BackupRequest { settings, document: &document, streams: &args.stream, progress: &|_| {} };
-    let manifest = block_on_with_signals(&cancel, until_cancelled(&cancel, request.write_to_share(mode)))?;
+    let manifest = run_cancellable(&cancel, request.write_to_share(mode))?;
     let backup = manifest.map(|manifest| manifest.backup);
     let error = backup.as_ref().and_then(|backup| Some(to_reported(&backup.incompleteness()?.into())));
     let output = NodeBackupOutput { backup, error };
@@ -63,119 +64,114 @@ pub(super) fn create(
     Ok(ExitCode::FAILURE)
 }
 
-/// Runs `forest-agent backup job`. The job's own failure is reported to the caller, and not in the exit code.
-#[inline(never)] // Its large future must not become part of a stack frame of the daemon.
-pub(super) fn serve_job(common: &CommonArgs) -> CommandResult {
-    let connection_fault = |err: io::Error| {
-        Fault::new(Reason::BackupInterrupted, format!("lost the connection to morpheus: {err}"))
-    };
-    let cancel = CancellationToken::new();
-    let (caller, job) = JobCaller::accept(cancel.clone()).map_err(connection_fault)?;
-    let result = block_on_with_signals(&cancel, run_job(job, &caller, &common.config, &cancel));
-    caller
-        .send(&BackupJobEvent::Finished(result.map_err(|fault| to_reported(&fault))))
-        .map_err(connection_fault)?;
-    Ok(ExitCode::SUCCESS)
+pub(super) fn to_share(
+    settings: &AgentSettings,
+    request: &BackUpToShare,
+    caller: &RpcCaller,
+) -> Result<BackupManifest, AgentCliCommandError> {
+    let document = &require_document(settings)?;
+    let backup = BackupRequest { settings, document, streams: &request.streams, progress: &send_progress };
+    let manifest = run_cancellable(
+        &caller.cancel,
+        backup.write_to_share(ShareBackupMode::Manual { full: request.full }),
+    )?;
+    Ok(manifest.ok_or_else(interrupted)?)
 }
 
-async fn run_job(
-    job: BackupJob,
-    caller: &JobCaller,
-    config: &Path,
-    cancel: &CancellationToken,
-) -> Result<BackupJobResult, Fault> {
-    let progress = &|progress: &TransferProgress| {
-        // If the caller is gone, the end of the input cancels the job.
-        let _ = caller.send(&BackupJobEvent::Progress(progress.clone()));
+pub(super) fn to_caller(
+    settings: &AgentSettings,
+    request: &BackUpToCaller,
+    caller: &RpcCaller,
+) -> Result<BackupManifest, AgentCliCommandError> {
+    let document = &require_document(settings)?;
+    let recipients = BackupRecipient::all_of(document.content()).map_err(Fault::from)?;
+    let recipients: Vec<_> = recipients.iter().map(ToString::to_string).collect();
+    let reusable = if recipients == request.recipients { &request.reusable[..] } else { &[] };
+    let backup = BackupRequest { settings, document, streams: &request.streams, progress: &send_progress };
+    run_cancellable(&caller.cancel, backup.write_files(&request.id, reusable, &RpcCaller::create_file))
+}
+
+pub(super) fn plan_restore(
+    settings: &AgentSettings,
+    request: &PlanRestore,
+    caller: &RpcCaller,
+) -> Result<RestorePlan, AgentCliCommandError> {
+    let PlanRestore { snapshots, on_share_of, overwrite, resume } = request;
+    run_cancellable(&caller.cancel, async {
+        let repository =
+            on_share_of.as_ref().map(|forest| open_share_repository(settings, forest)).transpose()?;
+        let source =
+            EncryptedSnapshots { snapshots, open_file: &|path| open_file(repository.as_ref(), caller, path) };
+        let records = source.read_records()?;
+        let nats = data::connect(settings, Reason::RestoreRefused).await?;
+        Ok(data::prepare_restore(settings, &nats, &records, *overwrite, *resume).await?.plan().clone())
+    })
+}
+
+/// Restores the snapshots. If it is cancelled, it still removes the unfinished stream.
+pub(super) fn restore(
+    settings: &AgentSettings,
+    request: &Restore,
+    caller: &RpcCaller,
+) -> Result<RestoreReport, AgentCliCommandError> {
+    let PlanRestore { snapshots, on_share_of, overwrite, resume } = &request.planned;
+    let cancel = &caller.cancel;
+    let restore = async {
+        let repository =
+            on_share_of.as_ref().map(|forest| open_share_repository(settings, forest)).transpose()?;
+        let source =
+            EncryptedSnapshots { snapshots, open_file: &|path| open_file(repository.as_ref(), caller, path) };
+        let records = source.read_records()?;
+        let nats = until_cancelled(cancel, data::connect(settings, Reason::RestoreRefused)).await?;
+        let restore =
+            until_cancelled(cancel, data::prepare_restore(settings, &nats, &records, *overwrite, *resume))
+                .await?;
+        let mut replaced =
+            restore.plan().streams.iter().filter(|stream| stream.action == StreamRestoreAction::Replace);
+        if let Some(stream) = replaced.find(|stream| !request.confirmed_replacements.contains(&stream.name)) {
+            let message = format!("stream {} was created after the restore was planned", stream.name);
+            return Err(Fault::new(Reason::RestoreRefused, message));
+        }
+        // Retention must not delete a snapshot after the stream that it replaces is gone. A share that is too full
+        // for the marker takes no backup either, so the restore proceeds without it.
+        let label = format!("a restore by {}", settings.node);
+        // A scheduled backup of the half-restored forest would count as good, so the schedule pauses too.
+        let is_own_repository = repository.as_ref().is_some_and(|source| *source.forest() == settings.forest);
+        let scheduled_repository = (!is_own_repository && has_backup_schedule(settings))
+            .then(|| open_share_repository(settings, &settings.forest))
+            .and_then(Result::ok);
+        let _markers: Vec<_> = repository
+            .iter()
+            .chain(&scheduled_repository)
+            .map(|repository| PendingBackup::hold(repository, BackupId::at(Timestamp::now()), &label))
+            .collect();
+        let mut report = restore.run(&source, &send_progress, cancel).await?;
+        finish_restore(&nats, &mut report).await;
+        Ok(report)
     };
-    match job {
-        BackupJob::CreateOnShare { streams, full } => {
-            let settings = &load_settings(config)?;
-            let request = BackupRequest {
-                settings,
-                document: &require_document(settings)?,
-                streams: &streams,
-                progress,
-            };
-            let manifest =
-                until_cancelled(cancel, request.write_to_share(ShareBackupMode::Manual { full })).await?;
-            Ok(BackupJobResult::Created(Box::new(manifest.ok_or_else(interrupted)?)))
-        }
-        BackupJob::CreateForCaller { streams, id, mut reusable, recipients } => {
-            let settings = &load_settings(config)?;
-            let document = &require_document(settings)?;
-            if BackupRecipient::all_of(document.content())?.iter().map(ToString::to_string).ne(recipients) {
-                reusable.clear();
-            }
-            let request = BackupRequest { settings, document, streams: &streams, progress };
-            let manifest = until_cancelled(
-                cancel,
-                request.write_files(&id, &reusable, &|path| caller.create_file(path)),
-            )
-            .await?;
-            Ok(BackupJobResult::Created(Box::new(manifest)))
-        }
-        BackupJob::Restore { snapshots, on_share_of, overwrite, resume, confirmed_replacements } => {
-            let settings = &load_settings(config)?;
-            let repository =
-                on_share_of.map(|forest| open_share_repository(settings, &forest)).transpose()?;
-            let open_file = &|path: &str| match &repository {
-                Some(repository) => repository.open(path),
-                None => caller.open_file(path),
-            };
-            let source = EncryptedSnapshots { snapshots: &snapshots, open_file };
-            let records = snapshots
-                .iter()
-                .map(|snapshot| source.read_record(snapshot))
-                .collect::<Result<Vec<_>, _>>()?;
-            let nats = until_cancelled(cancel, data::connect(settings, Reason::RestoreRefused)).await?;
-            let restore =
-                until_cancelled(cancel, data::prepare_restore(settings, &nats, &records, overwrite, resume))
-                    .await?;
-            let Some(confirmed) = confirmed_replacements else {
-                return Ok(BackupJobResult::Planned(restore.plan().clone()));
-            };
-            let mut replaced =
-                restore.plan().streams.iter().filter(|stream| stream.action == StreamRestoreAction::Replace);
-            if let Some(stream) = replaced.find(|stream| !confirmed.contains(&stream.name)) {
-                let message = format!("stream {} was created after the restore was planned", stream.name);
-                return Err(Fault::new(Reason::RestoreRefused, message));
-            }
-            // Retention must not delete a snapshot after the stream that it replaces is gone. A share that is too full
-            // for the marker takes no backup either, so the restore proceeds without it.
-            let label = format!("a restore by {}", settings.node);
-            // A scheduled backup of the half-restored forest would count as good, so the schedule pauses too.
-            let is_own_repository =
-                repository.as_ref().is_some_and(|source| *source.forest() == settings.forest);
-            let scheduled_repository = (!is_own_repository && has_backup_schedule(settings))
-                .then(|| open_share_repository(settings, &settings.forest))
-                .and_then(Result::ok);
-            let _markers: Vec<_> = repository
-                .iter()
-                .chain(&scheduled_repository)
-                .map(|repository| PendingBackup::hold(repository, BackupId::at(Timestamp::now()), &label))
-                .collect();
-            let mut report = restore.run(&source, progress, cancel).await?;
-            finish_restore(&nats, &mut report).await;
-            Ok(BackupJobResult::Restored(report))
-        }
-        BackupJob::Verify { snapshots, server_binary, scratch_dir } => {
-            let source =
-                EncryptedSnapshots { snapshots: &snapshots, open_file: &|path| caller.open_file(path) };
-            let results =
-                until_cancelled(cancel, verify(&source, &server_binary, &scratch_dir, progress)).await?;
-            Ok(BackupJobResult::Verified(results))
-        }
-    }
+    Ok(block_on_with_signals(cancel, restore)?)
+}
+
+/// Opens a file of the repository on the share, or of the caller's if there is none.
+fn open_file(
+    repository: Option<&BackupRepository<BackupDirectory>>,
+    caller: &RpcCaller,
+    path: &str,
+) -> Result<Box<dyn io::Read + Send>, BackupError> {
+    repository.map_or_else(|| caller.open_file(path), |repository| repository.open(path))
+}
+
+fn send_progress(progress: &TransferProgress) {
+    RpcCaller::notify(&RpcMessage::Transfer(progress.clone()));
 }
 
 /// Verifies every snapshot. A damaged record is the result for its stream, and does not hide the state of the others.
-async fn verify(
-    source: &EncryptedSnapshots<'_>,
-    server_binary: &Path,
-    scratch_dir: &Path,
-    progress: ProgressCallback<'_>,
-) -> Result<Vec<SnapshotVerification>, Fault> {
+pub(super) fn verify_snapshots(
+    request: &VerifySnapshots,
+    caller: &RpcCaller,
+) -> Result<Vec<SnapshotVerification>, AgentCliCommandError> {
+    let VerifySnapshots { snapshots, server_binary, scratch_dir } = request;
+    let source = &EncryptedSnapshots { snapshots, open_file: &|path| caller.open_file(path) };
     let mut records = Vec::new();
     let mut results = Vec::new();
     for snapshot in source.snapshots {
@@ -187,22 +183,17 @@ async fn verify(
                 consumers: 0,
                 problem: Some(fault.message),
             }),
-            Err(fault) => return Err(fault),
+            Err(fault) => return Err(fault.into()),
         }
     }
-    results.extend(data::verify_snapshots(server_binary, scratch_dir, &records, source, progress).await?);
+    let verify = data::verify_snapshots(server_binary, scratch_dir, &records, source, &send_progress);
+    results.extend(run_cancellable(&caller.cancel, verify)?);
     Ok(results)
 }
 
 fn has_backup_schedule(settings: &AgentSettings) -> bool {
     steps::authorized_document(settings)
         .is_some_and(|document| document.content().spec.backup_schedule().is_some())
-}
-
-fn load_settings(config: &Path) -> Result<AgentSettings, Fault> {
-    let settings = AgentSettings::load(config).map_err(|err| Fault::new(err.reason(), err.to_string()))?;
-    format::check(&settings.state_dir)?;
-    Ok(settings)
 }
 
 /// Returns the signed document. It must come from a pinned key, because it decides who can read the backup.
@@ -234,6 +225,14 @@ fn block_on_with_signals<T>(
         }
         future.await
     })
+}
+
+/// Like [`block_on_with_signals`], for a future that needs no cleanup and is simply dropped when it is cancelled.
+fn run_cancellable<T>(
+    cancel: &CancellationToken,
+    future: impl Future<Output = Result<T, Fault>>,
+) -> Result<T, AgentCliCommandError> {
+    Ok(block_on_with_signals(cancel, until_cancelled(cancel, future))?)
 }
 
 fn cancel_when_input_ends(cancel: CancellationToken) -> io::Result<()> {

@@ -1,32 +1,28 @@
-//! `forest-agent check-options`: checks whether this node could follow the server configuration on standard input. It
-//! changes nothing. morpheus runs it on every node before a rollout.
-
-use std::process::ExitCode;
+//! Checks whether this node could follow a server configuration. morpheus asks every node before a rollout.
 
 use forest_core::reason::Reason;
 use forest_core::server_config::{CheckOptionsOutput, ConfiguredServer, ServerConfig};
 
-use super::output::print_json;
-use super::{CommandResult, ProcessEnv, block_on};
+use super::{AgentCliCommandError, ProcessEnv, block_on};
 use crate::config::AgentSettings;
 use crate::engine::configured_engine;
 use crate::engine::server_options::NodeServerOptions;
+use crate::engine::store::options::JetStreamStoreOptions;
 use crate::fault::Fault;
 use crate::steps;
 
-pub(super) fn run(settings: &AgentSettings, environment: &ProcessEnv) -> CommandResult {
-    // The parser's own message could quote a secret.
-    let config: ServerConfig = serde_json::from_reader(std::io::stdin().lock()).map_err(|_| {
-        Fault::new(Reason::ServerOptions, "standard input is not a server configuration")
-            .with_remedy("use the same version of morpheus and forest-agent")
-    })?;
+pub(super) fn perform(
+    settings: &AgentSettings,
+    environment: &ProcessEnv,
+    config: &ServerConfig,
+) -> Result<CheckOptionsOutput, AgentCliCommandError> {
     if settings.operator.keys.is_empty() {
         let fault =
             Fault::new(Reason::ServerOptions, "this node ignores the spec, because it pins no operator key");
         return Err(fault.with_remedy("pin the key with `forest-agent pin`").into());
     }
     let variables = steps::cached_secrets(settings).map(|cached| cached.env).unwrap_or_default();
-    let options = NodeServerOptions::resolve(settings, &config, &variables)?;
+    let options = NodeServerOptions::resolve(settings, config, &variables)?;
     let engine = configured_engine(settings);
     if engine.properties().reads_generated_config {
         // A separate binary for the other servers is downloaded only when one of them is needed.
@@ -38,6 +34,11 @@ pub(super) fn run(settings: &AgentSettings, environment: &ProcessEnv) -> Command
             options.validate(auxiliary, ConfiguredServer::Witness),
         ))??;
     }
-    print_json(&CheckOptionsOutput { overridden: options.overridden });
-    Ok(ExitCode::SUCCESS)
+    let store =
+        JetStreamStoreOptions::for_section(settings, &settings.engine.jetstream.or(config.jetstream))?;
+    Ok(CheckOptionsOutput {
+        overridden: options.overridden,
+        max_file_bytes: store.max_file,
+        max_memory_bytes: store.max_memory,
+    })
 }

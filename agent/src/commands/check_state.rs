@@ -7,24 +7,28 @@ use std::process::ExitCode;
 use forest_core::output::CheckStateOutput;
 use forest_core::reason::Reason;
 
-use super::CommandResult;
 use super::output::{print, print_json};
+use super::{AgentCliCommandError, CommandResult};
 use crate::fault::Fault;
 use crate::state_file::format;
 
-pub(super) fn run(state_dir: &Path, json: bool) -> CommandResult {
+pub(super) fn perform(state_dir: &Path) -> Result<CheckStateOutput, AgentCliCommandError> {
     super::require_readable_state(state_dir)?;
-    let exists = state_dir.exists();
-    if exists && !state_dir.is_dir() {
+    if state_dir.exists() && !state_dir.is_dir() {
         let message = format!(
             "{} is not a directory; pass the state directory, or a configuration file with --config FILE",
             state_dir.display()
         );
         return Err(Fault::new(Reason::StateDir, message).into());
     }
+    Ok(CheckStateOutput { format_version: format::VERSION, error: () })
+}
+
+pub(super) fn run(state_dir: &Path, json: bool) -> CommandResult {
+    let output = perform(state_dir)?;
     if json {
-        print_json(&CheckStateOutput { format_version: format::VERSION, error: () });
-    } else if exists {
+        print_json(&output);
+    } else if state_dir.exists() {
         print(&format!("this forest-agent can read the state in {}", state_dir.display()));
     } else {
         // This is a success because a first installation runs the check before any state exists.

@@ -17,7 +17,7 @@ use serde_json::json;
 use tokio::time::{Instant, timeout_at};
 
 use super::output::{print, print_json};
-use super::{CommandResult, block_on};
+use super::{AgentCliCommandError, CommandResult, block_on};
 use crate::cli::CommonArgs;
 use crate::cluster::ingress::INGRESS_NAME_PREFIX;
 use crate::config::AgentSettings;
@@ -71,10 +71,14 @@ struct ConnectionDetails {
     out_msgs: u64,
 }
 
-pub(super) fn run(settings: &AgentSettings, common: &CommonArgs) -> CommandResult {
+pub(super) fn perform(settings: &AgentSettings) -> Result<ClientListOutput, AgentCliCommandError> {
     let responses = block_on(query_servers(settings))?
         .map_err(|err| Fault::new(Reason::NatsUnreachable, format!("failed to list the clients: {err}")))?;
-    let list = merge_responses(responses);
+    Ok(merge_responses(responses))
+}
+
+pub(super) fn run(settings: &AgentSettings, common: &CommonArgs) -> CommandResult {
+    let list = perform(settings)?;
     if common.json {
         print_json(&list);
     } else {

@@ -14,8 +14,7 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use super::AgentCliCommandError;
-use super::output::{print, print_diagnostic, print_json};
-use crate::cli::DataSafetyArgs;
+use super::output::{print, print_diagnostic, print_json, print_plan};
 use crate::config::AgentSettings;
 use crate::fault::Fault;
 use crate::health::client::{self, AgentRequestError};
@@ -85,12 +84,12 @@ impl NodeDataGuard {
     }
 
     /// Checks that the command may proceed, and shows the plan if it does.
-    pub(super) fn approve(&self, args: DataSafetyArgs) -> Result<(), AgentCliCommandError> {
+    pub(super) fn approve(&self, accept_data_loss: bool) -> Result<(), AgentCliCommandError> {
         let plan = self.guard.plan();
-        plan.approve(args.accept_data_loss)
+        plan.approve(accept_data_loss)
             .map_err(|err| AgentCliCommandError::new(Reason::DataAtRisk, anyhow!(err)))?;
         if !plan.is_empty() {
-            print_diagnostic(&format!("plan:\n{}", plan.render()));
+            print_plan(&plan.render());
         }
         Ok(())
     }

@@ -14,6 +14,7 @@ use forest_core::id::NodeId;
 use forest_core::output::{ForgetOutcome, ForgetOutput};
 use forest_core::reason::Reason;
 use forest_core::registry::{Registry, RegistryNodeEntry};
+use forest_core::rpc::Forget;
 use forest_core::streams::{DataAvailability, InventoryStream, ServerOperation, StreamInventory};
 use forest_core::wait::Poller;
 use forest_jetstream::client::NatsClient;
@@ -61,14 +62,9 @@ pub(super) fn run(
     common: &CommonArgs,
     environment: &ProcessEnv,
     node: &NodeId,
-    ForgetOptions { rescue, compromised, safety }: ForgetOptions,
+    options: ForgetOptions,
 ) -> CommandResult {
-    create_trusted_dir(&settings.runtime_dir)?;
-    let registrar = NodeRegistrar::new(Arc::clone(settings), environment.registry_timeouts.clone());
-    let cluster_records = SecretsStore::new(registrar.clone());
-    let command =
-        ForgetDeadNodeCommand { settings, registrar, cluster_records, node, rescue, compromised, safety };
-    let output = match block_on(command.run())?? {
+    let output = match forget_nodes(settings, environment, std::slice::from_ref(node), options)? {
         ControlFlow::Continue(output) => output,
         ControlFlow::Break(guard) => return Ok(guard.print_dry_run(common.json)),
     };
@@ -80,11 +76,38 @@ pub(super) fn run(
     Ok(ExitCode::SUCCESS)
 }
 
+/// Removes the nodes of `request`.
+pub(super) fn perform(
+    settings: &Arc<AgentSettings>,
+    environment: &ProcessEnv,
+    request: &Forget,
+) -> Result<(), AgentCliCommandError> {
+    let safety = DataSafetyArgs { dry_run: false, accept_data_loss: request.accept_data_loss };
+    let options = ForgetOptions { rescue: request.rescue, compromised: request.compromised, safety };
+    forget_nodes(settings, environment, &request.nodes, options).map(drop)
+}
+
+fn forget_nodes(
+    settings: &Arc<AgentSettings>,
+    environment: &ProcessEnv,
+    nodes: &[NodeId],
+    ForgetOptions { rescue, compromised, safety }: ForgetOptions,
+) -> Result<ControlFlow<NodeDataGuard, ForgetDeadNodeOutput>, AgentCliCommandError> {
+    create_trusted_dir(&settings.runtime_dir)?;
+    let registrar = NodeRegistrar::new(Arc::clone(settings), environment.registry_timeouts.clone());
+    let cluster_records = SecretsStore::new(registrar.clone());
+    let names = nodes.iter().map(ToString::to_string).collect();
+    let command =
+        ForgetDeadNodeCommand { settings, registrar, cluster_records, names, rescue, compromised, safety };
+    block_on(command.run(nodes.to_vec()))?
+}
+
 struct ForgetDeadNodeCommand<'a> {
     settings: &'a Arc<AgentSettings>,
     registrar: NodeRegistrar,
     cluster_records: SecretsStore,
-    node: &'a NodeId,
+    /// The names of the dead nodes.
+    names: Vec<String>,
     rescue: bool,
     compromised: bool,
     safety: DataSafetyArgs,
@@ -140,21 +163,35 @@ impl ForgetDeadNodeOutput {
 }
 
 impl ForgetDeadNodeCommand<'_> {
-    /// Removes the node. A dry run breaks off with the plan once all preconditions have been checked.
-    async fn run(self) -> Result<ControlFlow<NodeDataGuard, ForgetDeadNodeOutput>, AgentCliCommandError> {
+    /// Removes `nodes`. A dry run breaks off with the plan once all preconditions have been checked.
+    async fn run(
+        self,
+        mut nodes: Vec<NodeId>,
+    ) -> Result<ControlFlow<NodeDataGuard, ForgetDeadNodeOutput>, AgentCliCommandError> {
         let dir = self.registrar.open_dir().await.map_err(register::to_command_error)?;
         let (registry, record) = self.read_cluster_state(&dir).await?;
         // A compromised node may have written its own tombstone and still be in the meta group.
-        if !self.compromised && self.is_removed(&registry, &record) {
+        nodes.retain(|node| self.compromised || !self.is_removed(node, &registry, &record));
+        // An interrupted rescue may still have to scale the streams down.
+        if nodes.is_empty() && !self.rescue {
             let output = ForgetDeadNodeOutput { already_removed: true, ..ForgetDeadNodeOutput::default() };
             return Ok(ControlFlow::Continue(output));
         }
-        self.check_removable(&registry, &record).await?;
+        for node in &nodes {
+            self.check_removable(node, &registry, &record).await?;
+        }
+        // A removal that has begun blocks all others, and so does a witness on a dead node.
+        nodes.sort_by_key(|node| {
+            (
+                record.leaving.as_ref().is_none_or(|leaving| leaving.node != node.as_str()),
+                record.witness.as_ref().is_none_or(|witness| witness.node != node.as_str()),
+            )
+        });
+        let listed = self.names.join(", ");
         // The daemon must be running, because it takes part in the removal.
         call_daemon(self.settings, ControlRequest::REPORT).await?;
-        let quorum_needed = self.rescue_quorum(&registry);
-        let mut leader =
-            rescue::wait_for_lasting_meta_leader(self.settings, &record, self.node.as_str()).await?;
+        let quorum_needed = self.rescue_quorum(&registry).await;
+        let mut leader = rescue::wait_for_lasting_meta_leader(self.settings, &record, &self.names).await?;
         // A compromised node can have taken the witness's vote as well as its own, which leaves exactly half of them.
         if leader.is_none()
             && self.compromised
@@ -164,15 +201,14 @@ impl ForgetDeadNodeCommand<'_> {
             if let Err(fault) = rescue::restore_quorum(self.settings, &record, quorum_needed).await {
                 tracing::debug!(%fault, "failed to lower the quorum to the remaining nodes");
             }
-            leader = rescue::wait_for_meta_leader(self.settings, &record, self.node.as_str()).await?;
+            leader = rescue::wait_for_meta_leader(self.settings, &record, &self.names).await?;
         }
         if leader.is_none() && !self.rescue && !self.safety.dry_run {
-            let message = format!("cannot peer-remove {}: the meta group has no leader", self.node);
+            let message = format!("cannot peer-remove {listed}: the meta group has no leader");
             let engine = EngineProperties::of(self.settings);
             let remedy = if engine.has_system_user {
                 format!(
-                    "if the node is permanently lost, run `forest-agent forget {} --rescue --accept-data-loss`",
-                    self.node
+                    "if the node is permanently lost, run `forest-agent forget {listed} --rescue --accept-data-loss`"
                 )
             } else {
                 format!("restart the dead node; --rescue is not supported with {}", engine.display_name)
@@ -180,13 +216,12 @@ impl ForgetDeadNodeCommand<'_> {
             return Err(Fault::new(Reason::QuorumLost, message).with_remedy(remedy).into());
         }
         let mut strays = self.find_stray_voters(&registry, &record).await?;
-        let operation =
-            ServerOperation::Remove { nodes: [vec![self.node.to_string()], strays.clone()].concat() };
+        let operation = ServerOperation::Remove { nodes: [self.names.clone(), strays.clone()].concat() };
         let guard = NodeDataGuard::check(self.settings, &operation).await;
         if self.safety.dry_run {
             return Ok(ControlFlow::Break(guard));
         }
-        guard.approve(self.safety)?;
+        guard.approve(self.safety.accept_data_loss)?;
         // The rescue comes first. If it fails, the node must remain a member so that the operator can bring it back.
         let rescued = leader.is_none();
         if rescued {
@@ -198,14 +233,14 @@ impl ForgetDeadNodeCommand<'_> {
         if let Err(err) = self.prepare_streams(&mut mover).await
             && !self.safety.accept_data_loss
         {
-            let message = format!("{} was not removed, because consumers could be reset: {err}", self.node);
+            let message = format!("{listed} was not removed, because consumers could be reset: {err}");
             return Err(Fault::new(Reason::DataAtRisk, message).into());
         }
-        let node = self.node.clone();
-        self.cluster_records
-            .update(&dir, move |secrets| Ok(secrets.mark_dead(&node, Timestamp::now())))
-            .await?;
-        let remaining_nodes = self.wait_for_removal(&dir).await?;
+        // A stream that has lost its majority elects no leader, and so cannot be changed, until all of them are removed.
+        for node in &nodes {
+            self.remove(node, &dir).await?;
+        }
+        let remaining_nodes = self.read_cluster_state(&dir).await?.0.entries(&self.settings.forest).len();
         let scaled_down = self.fit_streams(&mut mover, remaining_nodes).await?;
         drop(mover);
         guard.verify().await?;
@@ -227,16 +262,24 @@ impl ForgetDeadNodeCommand<'_> {
             return Ok(Vec::new());
         }
         let entries = registry.entries(&self.settings.forest).into_iter();
-        let nodes: Vec<_> = entries.map(|entry| entry.id).chain([self.node.to_string()]).collect();
+        let nodes: Vec<_> = entries.map(|entry| entry.id).chain(self.names.clone()).collect();
         stray_voters::find(self.settings, record, &nodes).await
     }
 
-    /// Returns the quorum that a rescue sets. Other nodes may be dead along with a dead one, so the local server must be
-    /// able to continue alone. Next to a compromised node they run, and only a majority of them rules out a split.
-    fn rescue_quorum(&self, registry: &Registry) -> u64 {
+    /// Returns the quorum that a rescue sets: a majority of the survivors, so that they cannot elect two leaders. Other
+    /// nodes may be dead along with a dead one, so they count only if they have a route. Next to a compromised node they run.
+    async fn rescue_quorum(&self, registry: &Registry) -> u64 {
+        let routez = async {
+            MonitoringClient::new(REQUEST_TIMEOUT).ok()?.routez(self.settings.listen.monitor).await.ok()
+        };
+        let routez = routez.await.unwrap_or_default();
+        let runs = |node: &str| {
+            self.compromised || node == self.settings.node.as_str() || routez.server_id(node).is_some()
+        };
         let entries = registry.entries(&self.settings.forest);
-        let remaining = entries.iter().filter(|entry| entry.id != self.node.as_str()).count();
-        if self.compromised { u64::try_from(remaining / 2 + 1).unwrap_or(1) } else { 1 }
+        let survivors =
+            entries.iter().filter(|entry| !self.names.contains(&entry.id) && runs(&entry.id)).count();
+        u64::try_from(survivors / 2 + 1).unwrap_or(1)
     }
 
     async fn ensure_mover<'a>(
@@ -265,12 +308,12 @@ impl ForgetDeadNodeCommand<'_> {
         };
         let inventory = self.inventory().await?;
         let goal = ReplicaGoal { awaits_server_removal: true, ..ReplicaGoal::default() }
-            .avoiding([self.node.as_str()]);
+            .avoiding(self.names.iter().map(String::as_str));
         let affected = inventory.streams.iter().filter(|stream| {
             let group = &stream.replication;
             // A leader that has restarted since the node died does not know its name.
-            let may_be_on_node = group.replica_on(self.node.as_str()).is_some()
-                || group.running_replicas() < group.replicas.len();
+            let may_be_on_node =
+                self.is_on_dead_node(stream) || group.running_replicas() < group.replicas.len();
             let has_narrow_consumer = stream
                 .consumers
                 .iter()
@@ -289,7 +332,11 @@ impl ForgetDeadNodeCommand<'_> {
     /// Returns whether `stream` is in the agent's account and has a leader. The server could recreate a leaderless one empty.
     fn can_change(&self, stream: &InventoryStream) -> bool {
         !stream.name.contains('/')
-            && stream.replication.leader.as_ref().is_some_and(|leader| leader != self.node.as_str())
+            && stream.replication.leader.as_ref().is_some_and(|leader| !self.names.contains(leader))
+    }
+
+    fn is_on_dead_node(&self, stream: &InventoryStream) -> bool {
+        self.names.iter().any(|node| stream.replication.replica_on(node).is_some())
     }
 
     async fn read_cluster_state(
@@ -308,28 +355,29 @@ impl ForgetDeadNodeCommand<'_> {
         Ok((registry, record))
     }
 
-    fn registry_entry(&self, registry: &Registry) -> Option<RegistryNodeEntry> {
-        registry.entries(&self.settings.forest).into_iter().find(|entry| entry.id == self.node.as_str())
+    fn registry_entry(&self, node: &NodeId, registry: &Registry) -> Option<RegistryNodeEntry> {
+        registry.entries(&self.settings.forest).into_iter().find(|entry| entry.id == node.as_str())
     }
 
-    fn is_removed(&self, registry: &Registry, record: &SharedClusterRecord) -> bool {
-        let is_leaving = record.leaving.as_ref().is_some_and(|leaving| leaving.node == self.node.as_str());
-        let has_tombstone = registry.tombstone(&self.settings.forest, self.node).is_some();
-        has_tombstone && !is_leaving && self.registry_entry(registry).is_none()
+    fn is_removed(&self, node: &NodeId, registry: &Registry, record: &SharedClusterRecord) -> bool {
+        let is_leaving = record.leaving.as_ref().is_some_and(|leaving| leaving.node == node.as_str());
+        let has_tombstone = registry.tombstone(&self.settings.forest, node).is_some();
+        has_tombstone && !is_leaving && self.registry_entry(node, registry).is_none()
     }
 
     /// Fails if the supposedly dead node must not be removed from the forest now.
     async fn check_removable(
         &self,
+        node: &NodeId,
         registry: &Registry,
         record: &SharedClusterRecord,
     ) -> Result<(), AgentCliCommandError> {
-        let Self { settings, node, .. } = self;
-        if **node == settings.node {
+        let settings = self.settings;
+        if *node == settings.node {
             let message = format!("cannot forget {node}: it is the node that this command is running on");
             return Err(Fault::new(Reason::NodeAlive, message).into());
         }
-        if let Some(leaving) = record.leaving.as_ref().filter(|leaving| leaving.node != node.as_str()) {
+        if let Some(leaving) = record.leaving.as_ref().filter(|leaving| !self.names.contains(&leaving.node)) {
             let stage =
                 if leaving.stage == NodeLeaveStage::Stopped { "is being removed" } else { "is leaving" };
             let error = anyhow!(
@@ -341,7 +389,7 @@ impl ForgetDeadNodeCommand<'_> {
         if self.compromised {
             return Ok(());
         }
-        let Some(entry) = self.registry_entry(registry) else {
+        let Some(entry) = self.registry_entry(node, registry) else {
             if record.leaving.is_some() {
                 return Ok(());
             }
@@ -377,17 +425,20 @@ impl ForgetDeadNodeCommand<'_> {
         varz.is_ok_and(|varz| varz.server_name == entry.id).then_some("NATS server")
     }
 
-    /// Waits until the agents have removed the node, and returns the number of remaining nodes.
-    async fn wait_for_removal(&self, dir: &ShareDir) -> Result<usize, AgentCliCommandError> {
+    /// Records that `node` is dead, and waits until the agents have removed it.
+    async fn remove(&self, node: &NodeId, dir: &ShareDir) -> Result<(), AgentCliCommandError> {
+        let dead = node.clone();
+        self.cluster_records
+            .update(dir, move |secrets| Ok(secrets.mark_dead(&dead, Timestamp::now())))
+            .await?;
         let poller = Poller::new(REMOVAL_TIMEOUT, POLL_INTERVAL);
         loop {
             let (registry, record) = self.read_cluster_state(dir).await?;
-            if self.is_removed(&registry, &record) {
-                return Ok(registry.entries(&self.settings.forest).len());
+            if self.is_removed(node, &registry, &record) {
+                return Ok(());
             }
             let message = format!(
-                "timed out waiting for {} to be removed; the removal continues in the background",
-                self.node
+                "timed out waiting for {node} to be removed; the removal continues in the background"
             );
             poller.pause_or(Fault::new(Reason::Leaving, message)).await?;
         }
@@ -411,7 +462,7 @@ impl ForgetDeadNodeCommand<'_> {
         let to_fault = |cause: String| {
             let message = format!(
                 "{} was removed, but not every stream fits the remaining nodes yet: {cause}",
-                self.node
+                self.names.join(", ")
             );
             Fault::new(Reason::LeaveStreams, message)
                 .with_remedy("the agents keep trying; run `forest-agent streams` to check")
@@ -432,13 +483,13 @@ impl ForgetDeadNodeCommand<'_> {
             let mut is_settled = inventory.listing_error.is_none();
             for stream in &inventory.streams {
                 let is_too_wide = stream.replication.configured.count > nodes;
-                let is_on_node = stream.replication.replica_on(self.node.as_str()).is_some();
+                let is_on_node = self.is_on_dead_node(stream);
                 if !self.can_change(stream) || self_managed_streams.contains(&stream.name.as_str()) {
                     is_settled &= stream.replication.leader.is_some() && !is_too_wide;
                 } else if is_too_wide || is_on_node || needs_resizing(stream, ReplicaCountGoal::Unchanged) {
                     scaled_down.extend(is_too_wide.then(|| stream.name.clone()));
                     let goal = ReplicaGoal::with_count(ReplicaCountGoal::AtMost(nodes));
-                    goals.insert(stream.name.clone(), goal.avoiding([self.node.as_str()]));
+                    goals.insert(stream.name.clone(), goal.avoiding(self.names.iter().map(String::as_str)));
                 }
             }
             let mut is_pending = !is_settled && poller.elapsed() < STREAM_SCALE_DOWN_TIMEOUT;

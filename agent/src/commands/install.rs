@@ -14,7 +14,7 @@ use forest_core::output::{InstallAction, InstallOutput};
 use forest_core::reason::Reason;
 
 pub(super) use self::prerequisites::{HOME_PARENT_DIR, SYSUSERS_CONFIG_PATH};
-use super::output::{print, print_diagnostic, print_json};
+use super::output::{print, print_json, print_warning};
 use super::{AgentCliCommandError, CommandResult, ProcessEnv, block_on, preflight};
 use crate::cli::CommonArgs;
 use crate::config::AgentSettings;
@@ -24,7 +24,11 @@ pub(super) const UNIT_DIR: &str = "/etc/systemd/system";
 /// Directory that exists if and only if systemd is the init system (see `sd_booted(3)`).
 pub(super) const SYSTEMD_RUNTIME_DIR: &str = "/run/systemd/system";
 
-pub(super) fn run(settings: &AgentSettings, common: &CommonArgs, environment: &ProcessEnv) -> CommandResult {
+pub(super) fn perform(
+    settings: &AgentSettings,
+    config: &Path,
+    environment: &ProcessEnv,
+) -> Result<SystemdInstallOutcome, AgentCliCommandError> {
     preflight::check_binary_versions(settings, environment.search_path())?;
     if !Path::new(SYSTEMD_RUNTIME_DIR).is_dir() {
         let message = "cannot install the units: systemd is not running (/run/systemd/system does not \
@@ -35,21 +39,19 @@ pub(super) fn run(settings: &AgentSettings, common: &CommonArgs, environment: &P
     if settings.firewall.manage
         && let Err(err) = block_on(nftables::install_if_missing())?
     {
-        print_diagnostic(&format!(
+        print_warning(&format!(
             "failed to install nftables: {err:#}; no server starts until you install it or set \
              firewall.manage to false"
         ));
     }
-    let outcome = install(settings, common, environment)
-        .map_err(|err| AgentCliCommandError::new(Reason::InstallFailed, err))?;
-    let path = format!("{UNIT_DIR}/{UNIT_NAME}");
+    install(settings, config, environment)
+        .map_err(|err| AgentCliCommandError::new(Reason::InstallFailed, err))
+}
+
+pub(super) fn run(settings: &AgentSettings, common: &CommonArgs, environment: &ProcessEnv) -> CommandResult {
+    let outcome = perform(settings, &common.config, environment)?;
     if common.json {
-        let action = if outcome == SystemdInstallOutcome::Unchanged {
-            InstallAction::None
-        } else {
-            InstallAction::Written
-        };
-        print_json(&InstallOutput { unit: path, action });
+        print_json(&InstallOutput::from(outcome));
     } else {
         let summary = match outcome {
             SystemdInstallOutcome::Unchanged => "the systemd units are up to date, enabled and started",
@@ -58,13 +60,13 @@ pub(super) fn run(settings: &AgentSettings, common: &CommonArgs, environment: &P
                 "the systemd units were updated; the agent is restarting with the new unit, and the engine keeps running"
             }
         };
-        print(&format!("{path}: {summary}; see `systemctl status forest-agent`"));
+        print(&format!("{UNIT_DIR}/{UNIT_NAME}: {summary}; see `systemctl status forest-agent`"));
     }
     Ok(ExitCode::SUCCESS)
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum SystemdInstallOutcome {
+pub(super) enum SystemdInstallOutcome {
     /// The systemd units were already up to date.
     Unchanged,
     Started,
@@ -72,15 +74,33 @@ enum SystemdInstallOutcome {
     Updated,
 }
 
+impl From<SystemdInstallOutcome> for InstallOutput {
+    fn from(outcome: SystemdInstallOutcome) -> Self {
+        let action = match outcome {
+            SystemdInstallOutcome::Unchanged => InstallAction::None,
+            SystemdInstallOutcome::Started | SystemdInstallOutcome::Updated => InstallAction::Written,
+        };
+        Self { unit: format!("{UNIT_DIR}/{UNIT_NAME}"), action }
+    }
+}
+
+/// Lets the agent `binary` update the units to its own version, if systemd runs the node of `config` with such units.
+pub(super) fn refresh_units(binary: &Path, config: &Path) -> anyhow::Result<()> {
+    if Path::new(UNIT_DIR).join(UNIT_NAME).exists() && is_system_config(config) {
+        run_tool(&binary.to_string_lossy(), &["install", "--config", &config.to_string_lossy()])?;
+    }
+    Ok(())
+}
+
 fn install(
     settings: &AgentSettings,
-    common: &CommonArgs,
+    config: &Path,
     environment: &ProcessEnv,
 ) -> anyhow::Result<SystemdInstallOutcome> {
     let executable =
         environment.executable.as_deref().context("failed to determine the path of this executable")?;
-    let config = std::path::absolute(&common.config)
-        .with_context(|| format!("failed to resolve the absolute path of {}", common.config.display()))?;
+    let config = std::path::absolute(config)
+        .with_context(|| format!("failed to resolve the absolute path of {}", config.display()))?;
     let units = unit::render_all(settings, executable, &config)?;
     prerequisites::prepare(settings)?;
     let mut outcome = SystemdInstallOutcome::Unchanged;

@@ -7,12 +7,13 @@ use std::time::Duration;
 
 use forest_core::output::{LeaveOutcome, LeaveOutput, ReportedError};
 use forest_core::reason::Reason;
+use forest_core::rpc::Leave;
 use forest_core::streams::{DataSafetyReport, ServerOperation};
 use forest_core::wait::Poller;
 
 use super::data_guard::{NodeDataGuard, require_no_regression};
 use super::output::{print, print_diagnostic, print_json};
-use super::{CommandResult, block_on, call_daemon};
+use super::{AgentCliCommandError, CommandResult, block_on, call_daemon};
 use crate::cli::{CommonArgs, DataSafetyArgs};
 use crate::cluster::leave::request::{LeaveRequestFile, NodeLeaveRequest, NodeLeaveStatus};
 use crate::config::AgentSettings;
@@ -30,49 +31,83 @@ pub(super) fn run(
     force: bool,
     safety: DataSafetyArgs,
 ) -> CommandResult {
-    // The daemon of a node that has left may have been stopped since.
-    if let Some(request) = already_left(settings) {
-        return Ok(report_success(settings, common, &request));
+    if safety.dry_run && already_left(settings).is_none() {
+        let (_, guard) = plan(settings, request_in_progress(settings).as_ref())?;
+        return Ok(guard.print_dry_run(common.json));
     }
+    let request = leave(settings, Leave { force, accept_data_loss: safety.accept_data_loss })?;
+    Ok(match request.state {
+        NodeLeaveStatus::Refused => report_refusal(settings, common, &request),
+        _ => report_success(settings, common, &request),
+    })
+}
+
+/// Leaves the forest. A refusal is an error without a remedy, because that would name options of this program.
+pub(super) fn perform(settings: &AgentSettings, options: Leave) -> Result<LeaveOutput, AgentCliCommandError> {
+    let request = leave(settings, options)?;
+    if request.state == NodeLeaveStatus::Refused {
+        let reason = request.reason.and_then(|code| code.known()).unwrap_or(Reason::AgentIncompatible);
+        return Err(AgentCliCommandError::new(reason, anyhow::anyhow!(request.message)));
+    }
+    Ok(to_output(settings, &request, None))
+}
+
+fn request_in_progress(settings: &AgentSettings) -> Option<NodeLeaveRequest> {
+    LeaveRequestFile::new(settings).read().filter(|request| request.state == NodeLeaveStatus::Requested)
+}
+
+fn plan(
+    settings: &AgentSettings,
+    in_progress: Option<&NodeLeaveRequest>,
+) -> Result<(ServerOperation, NodeDataGuard), AgentCliCommandError> {
     // Without a daemon the streams cannot be read either, and this error says what to do about it.
     block_on(call_daemon(settings, ControlRequest::REPORT))??;
-    let in_progress =
-        LeaveRequestFile::new(settings).read().filter(|request| request.state == NodeLeaveStatus::Requested);
-    let is_evacuated = in_progress.as_ref().is_some_and(is_departing);
+    let is_evacuated = in_progress.is_some_and(is_departing);
     let nodes = if is_evacuated { Vec::new() } else { vec![settings.node.to_string()] };
     let operation = ServerOperation::Remove { nodes };
     let guard = block_on(NodeDataGuard::check(settings, &operation))?;
-    if safety.dry_run {
-        return Ok(guard.print_dry_run(common.json));
+    Ok((operation, guard))
+}
+
+/// Returns the finished request: the node has left, or the daemon has refused.
+fn leave(
+    settings: &AgentSettings,
+    Leave { force, accept_data_loss }: Leave,
+) -> Result<NodeLeaveRequest, AgentCliCommandError> {
+    // The daemon of a node that has left may have been stopped since.
+    if let Some(request) = already_left(settings) {
+        return Ok(request);
     }
-    if !(force && safety.accept_data_loss) {
+    let in_progress = request_in_progress(settings);
+    let (operation, guard) = plan(settings, in_progress.as_ref())?;
+    if !(force && accept_data_loss) {
         guard.require_movable()?;
     }
     // The daemon refuses to let the last node leave without force, and has the better remedy for that.
     if force || !guard.is_only_node() {
-        guard.approve(safety)?;
+        guard.approve(accept_data_loss)?;
     }
     // Once the leave has begun, NimsForest stops even if a move fails. Until then, a failure can still prevent the loss.
     if let Some(node) = guard.nimsforest_node_to_prepare(&operation).filter(|_| in_progress.is_none()) {
         let request = ControlRequest::PrepareRestart { node, timeout: MEMORY_MOVE_TIMEOUT };
         if let Err(fault) = block_on(call_daemon(settings, request))? {
-            if !safety.accept_data_loss {
+            if !accept_data_loss {
                 return Err(fault.into());
             }
             print_diagnostic(&format!("leaving anyway: {}", fault.message));
         }
     }
     // A forced daemon abandons whatever it fails to move, which no plan can rule out.
-    let force = force && (safety.accept_data_loss || guard.affects_no_data());
+    let force = force && (accept_data_loss || guard.affects_no_data());
     let (request, comparison) = block_on(leave_and_compare(settings, force, &guard))??;
     if request.state == NodeLeaveStatus::Refused {
-        return Ok(report_refusal(settings, common, &request));
+        return Ok(*request);
     }
     if let Some(mut comparison) = comparison {
         comparison.regressions.retain(|regression| !request.lost.contains(&regression.stream));
         require_no_regression(&comparison)?;
     }
-    Ok(report_success(settings, common, &request))
+    Ok(*request)
 }
 
 /// Returns whether the node has been evacuated, and only waits for its removal.

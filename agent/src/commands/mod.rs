@@ -1,6 +1,8 @@
 //! The subcommands. Each loads the settings, does its work and reports the result. Results go to stdout and diagnostics
 //! to stderr. The exit code is 0 for success, 1 for failure, 2 for a usage error (from clap) and 78 for an invalid
 //! configuration.
+//!
+//! Where morpheus needs the same work, a module's `perform` does it for both `run` and `forest-agent rpc`.
 
 mod backup;
 mod check;
@@ -22,8 +24,8 @@ mod register;
 mod rejoin;
 mod remount;
 mod restart;
+mod rpc;
 mod run;
-mod self_report;
 mod status;
 mod streams;
 mod suggestions;
@@ -40,6 +42,7 @@ use clap_complete::Shell;
 use forest_core::output::{CompletionsOutput, ErrorOutput};
 use forest_core::reason::Reason;
 use forest_core::registry::RegistryTimeouts;
+use forest_core::rpc::Promote;
 
 use crate::cli::{AgentCli, AgentCliSubcommand, BackupSubcommand};
 use crate::completion;
@@ -114,6 +117,15 @@ fn resolve_executable(argv0: Option<OsString>, current_exe: Option<PathBuf>) -> 
 }
 
 impl ProcessEnv {
+    /// Adds the users that the servers run as if agent.yaml names none.
+    fn complete_settings(&self, mut settings: AgentSettings) -> AgentSettings {
+        settings.engine.user = settings.engine.user.or_else(|| self.engine_user.clone());
+        if settings.engine.user.is_some() && rustix::process::geteuid().is_root() {
+            settings.ingress.user.get_or_insert_with(|| crate::service_user::INGRESS_USER_NAME.to_owned());
+        }
+        settings
+    }
+
     /// Returns the `PATH` used to find binaries.
     fn search_path(&self) -> Option<&OsStr> {
         let path = self.child_env.iter().find(|(name, _)| name == "PATH");
@@ -143,23 +155,23 @@ pub fn run(cli: &AgentCli, environment: &ProcessEnv) -> ExitCode {
     if let AgentCliSubcommand::Mount(common) = &cli.command {
         return report_result(mount::run(common, environment), common.json);
     }
-    // A backup is verified on the operator's machine, which has no agent.yaml.
-    if let AgentCliSubcommand::Backup(BackupSubcommand::Job(common)) = &cli.command {
-        return report_result(backup::serve_job(common), false);
+    // Not every request needs an agent.yaml.
+    if let AgentCliSubcommand::Rpc(common) = &cli.command {
+        return rpc::run(&common.config, environment);
     }
     // A new binary is checked before it is installed, when agent.yaml may not suit it yet.
     if let AgentCliSubcommand::CheckState { state_dir: Some(state_dir), .. } = &cli.command {
         return report_result(check_state::run(state_dir, common.json), common.json);
     }
     let loaded = match &cli.command {
-        AgentCliSubcommand::Uninstall { data: false, .. } => uninstall::load_settings(&common.config),
+        AgentCliSubcommand::Uninstall { data, .. } => uninstall::load_settings(&common.config, *data),
         _ => AgentSettings::load(&common.config),
     };
-    let mut settings = match loaded {
-        Ok(settings) => settings,
-        Err(err) => return report_config_error(&err, common.json),
+    let settings = match loaded {
+        Ok(settings) => environment.complete_settings(settings),
+        Err(err) => return report_result(Err(err.into()), common.json),
     };
-    // JSON is read by morpheus, which adapts the commands to its own user.
+    // JSON is read by programs, whose users may be on another machine.
     if !common.json {
         let is_root = rustix::process::geteuid().is_root();
         let context = AgentSuggestionContext::new(
@@ -170,10 +182,6 @@ pub fn run(cli: &AgentCli, environment: &ProcessEnv) -> ExitCode {
         );
         let registry = RegistryCache::new(&settings).registry();
         output::set_suggestion_context(context.with_registry(registry.as_deref()));
-    }
-    settings.engine.user = settings.engine.user.or_else(|| environment.engine_user.clone());
-    if settings.engine.user.is_some() && rustix::process::geteuid().is_root() {
-        settings.ingress.user.get_or_insert_with(|| crate::service_user::INGRESS_USER_NAME.to_owned());
     }
     if cli.command.needs_readable_state()
         && let Err(failure) = require_readable_state(&settings.state_dir)
@@ -203,12 +211,11 @@ fn run_one_shot(
             uninstall::run(settings, common, environment, *data)
         }
         AgentCliSubcommand::Rejoin { keep_store, common } => rejoin::run(settings, common, *keep_store),
-        AgentCliSubcommand::SelfReport(_) => self_report::run(settings),
         // The caller handles these commands.
         AgentCliSubcommand::Run(_)
         | AgentCliSubcommand::Completions { .. }
         | AgentCliSubcommand::Mount(_)
-        | AgentCliSubcommand::Backup(BackupSubcommand::Job(_)) => Ok(ExitCode::SUCCESS),
+        | AgentCliSubcommand::Rpc(_) => Ok(ExitCode::SUCCESS),
         AgentCliSubcommand::Register { dry_run, common } => {
             register::run(settings, common, environment, *dry_run)
         }
@@ -222,20 +229,13 @@ fn run_one_shot(
         AgentCliSubcommand::Restart { wait, accept_empty_store: true, safety, common, .. } => {
             restart::accept_empty_store(settings, common, *wait, *safety)
         }
-        AgentCliSubcommand::Restart { wait, downgrade, safety, common, .. } => restart::run(
-            settings,
-            common,
-            ControlRequest::Restart {
-                timeout: *wait,
-                downgrade: *downgrade,
-                accept_data_loss: safety.accept_data_loss,
-            },
-            *safety,
-        ),
-        AgentCliSubcommand::Promote { wait, common } => promote::run(settings, common, *wait),
+        AgentCliSubcommand::Restart { wait, downgrade, safety, common, .. } => {
+            restart::run(settings, common, safety.restart_options(*wait, *downgrade), safety.dry_run)
+        }
+        AgentCliSubcommand::Promote { wait, common } => {
+            promote::run(settings, common, Promote { wait: *wait })
+        }
         AgentCliSubcommand::Pin { args, common } => pin::run(settings, common, args),
-        AgentCliSubcommand::ExportDocument(_) => Ok(pin::export_document(settings)),
-        AgentCliSubcommand::CheckOptions(_) => check_options::run(settings, environment),
         AgentCliSubcommand::Remount(common) => remount::run(settings, common),
         AgentCliSubcommand::Leave { force, safety, common } => leave::run(settings, common, *force, *safety),
         AgentCliSubcommand::ImportStore { leave_behind, safety, common } => {
@@ -296,14 +296,6 @@ fn print_completions(shell: Shell, json: bool) -> ExitCode {
     ExitCode::SUCCESS
 }
 
-fn report_config_error(err: &ConfigError, json: bool) -> ExitCode {
-    if json {
-        print_json(&ErrorOutput::new(err.reason(), err.to_string()));
-    }
-    print_diagnostic(&err.to_string());
-    ExitCode::from(EXIT_CONFIG)
-}
-
 /// A command's error, with its exit code and a stable reason code.
 #[derive(Debug)]
 struct AgentCliCommandError {
@@ -320,6 +312,12 @@ impl AgentCliCommandError {
     fn with_exit_code(mut self, exit_code: u8) -> Self {
         self.exit_code = exit_code;
         self
+    }
+}
+
+impl From<ConfigError> for AgentCliCommandError {
+    fn from(err: ConfigError) -> Self {
+        Self::new(err.reason(), anyhow::anyhow!("{err}")).with_exit_code(EXIT_CONFIG)
     }
 }
 

@@ -6,14 +6,19 @@ use std::process::ExitCode;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use forest_core::rpc::RpcMessage;
 use forest_core::sanitize;
 use serde::Serialize;
 
 use super::ProcessEnv;
 use super::suggestions::AgentSuggestionContext;
+use crate::backup::caller::RpcCaller;
 
 /// Set if writing a command's result to stdout has failed.
 static STDOUT_FAILED: AtomicBool = AtomicBool::new(false);
+
+/// Set if this process serves a request of morpheus.
+static HAS_RPC_CALLER: AtomicBool = AtomicBool::new(false);
 
 static SUGGESTION_CONTEXT: OnceLock<AgentSuggestionContext> = OnceLock::new();
 
@@ -65,7 +70,31 @@ pub(super) fn print_json(value: &impl Serialize) {
     }
 }
 
+/// Turns all later diagnostics and warnings into messages of the rpc protocol.
+pub(super) fn send_diagnostics_to_rpc_caller() {
+    HAS_RPC_CALLER.store(true, Ordering::Relaxed);
+}
+
+/// Prints a command's plan. morpheus does not get it, because it is a part of the plan that morpheus has shown.
+pub(super) fn print_plan(plan: &str) {
+    if !HAS_RPC_CALLER.load(Ordering::Relaxed) {
+        print_diagnostic(&format!("plan:\n{plan}"));
+    }
+}
+
+/// Prints a diagnostic that morpheus must not replace with the next one.
+pub(super) fn print_warning(text: &str) {
+    print_or_send(text, RpcMessage::Warning);
+}
+
 pub(super) fn print_diagnostic(text: &str) {
+    print_or_send(text, RpcMessage::Note);
+}
+
+fn print_or_send(text: &str, to_message: fn(String) -> RpcMessage) {
+    if HAS_RPC_CALLER.load(Ordering::Relaxed) {
+        return RpcCaller::notify(&to_message(text.to_owned()));
+    }
     let _ = writeln!(io::stderr().lock(), "forest-agent: {}", adapt_suggestions(&sanitize::text(text)));
 }
 

@@ -8,36 +8,30 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::anyhow;
-use forest_core::output::{ExportDocumentOutput, PinOutput};
+use forest_core::output::PinOutput;
 use forest_core::reason::Reason;
 use forest_core::signed_document::OperatorPins;
 
 use super::output::{print, print_json};
 use super::{AgentCliCommandError, CommandResult, block_on, call_daemon, upgrade};
+use crate::atomic_file;
 use crate::cli::{CommonArgs, PinArgs};
 use crate::config::AgentSettings;
 use crate::control::ControlRequest;
-use crate::{atomic_file, steps};
 
 /// Maximum wait for another command that edits agent.yaml.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(120);
 
 pub(super) fn run(settings: &AgentSettings, common: &CommonArgs, args: &PinArgs) -> CommandResult {
-    let mut pins = settings.operator.clone();
-    if !args.key.is_empty() {
-        let min_counter = args.min_counter.max(1);
-        pins = OperatorPins { keys: args.key.clone(), instance: args.instance.clone(), min_counter };
-        block_on(apply(settings, &common.config, &pins))??;
-    }
-    let keys = pins.to_section().keys;
-    let node = &settings.node;
+    let pins = OperatorPins {
+        keys: args.key.clone(),
+        instance: args.instance.clone(),
+        min_counter: args.min_counter,
+    };
+    let output = perform(settings, &common.config, &pins)?;
+    let PinOutput { node_id: node, keys, .. } = &output;
     if common.json {
-        print_json(&PinOutput {
-            node_id: node.clone(),
-            keys,
-            instance: pins.instance,
-            min_counter: pins.min_counter,
-        });
+        print_json(&output);
     } else if keys.is_empty() {
         print(&format!("{node} pins no operator key, so it accepts no external users"));
     } else {
@@ -46,11 +40,24 @@ pub(super) fn run(settings: &AgentSettings, common: &CommonArgs, args: &PinArgs)
     Ok(ExitCode::SUCCESS)
 }
 
-/// Runs `forest-agent export-document`.
-pub(super) fn export_document(settings: &AgentSettings) -> ExitCode {
-    let document = steps::accepted_document(settings).map(|document| document.file().clone());
-    print_json(&ExportDocumentOutput { document });
-    ExitCode::SUCCESS
+/// Replaces the pins if `new` has a key, and returns those that apply.
+pub(super) fn perform(
+    settings: &AgentSettings,
+    config: &Path,
+    new: &OperatorPins,
+) -> Result<PinOutput, AgentCliCommandError> {
+    let mut pins = settings.operator.clone();
+    if !new.keys.is_empty() {
+        pins = OperatorPins { min_counter: new.min_counter.max(1), ..new.clone() };
+        block_on(apply(settings, config, &pins))??;
+    }
+    let keys = pins.to_section().keys;
+    Ok(PinOutput {
+        node_id: settings.node.clone(),
+        keys,
+        instance: pins.instance,
+        min_counter: pins.min_counter,
+    })
 }
 
 /// Writes `pins` to agent.yaml, and makes a running agent read it.

@@ -13,8 +13,8 @@ use anyhow::anyhow;
 use forest_core::output::RemountOutput;
 use forest_core::reason::Reason;
 use forest_core::registry::{Registry, SharedDocument as _};
+use forest_core::rpc::Remount;
 use forest_core::secret::Secret;
-use serde::{Deserialize, Deserializer};
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
@@ -34,54 +34,45 @@ const MAX_MOUNT_ATTEMPTS: u32 = 5;
 /// Timeout for reading the registry.
 const REGISTRY_READ_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The new account for the share, read from standard input as one JSON object.
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct ShareAccount {
-    /// The share's location, as `//host/share/directory`.
-    source: String,
-    username: String,
-    #[serde(deserialize_with = "deserialize_secret")]
-    password: Secret,
-}
-
-fn deserialize_secret<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Secret, D::Error> {
-    String::deserialize(deserializer).map(Secret::from)
-}
-
 pub(super) fn run(settings: &AgentSettings, common: &CommonArgs) -> CommandResult {
-    let account = read_account()?;
+    let output = perform(settings, &common.config, &read_account()?)?;
+    if common.json {
+        print_json(&output);
+    } else {
+        print(&format!("{} now mounts {} as user {}", settings.node, output.source, output.username));
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+pub(super) fn perform(
+    settings: &AgentSettings,
+    config: &Path,
+    account: &Remount,
+) -> Result<RemountOutput, AgentCliCommandError> {
     let (old, new) = block_on(async {
         let _lock = upgrade::acquire_upgrade_lock(settings, LOCK_TIMEOUT).await?;
         // Reload the settings, because they may have changed while this command waited for the lock.
-        let reloaded = AgentSettings::load(&common.config)
-            .map_err(|err| command_error(err.reason(), &err.to_string()))?;
+        let reloaded =
+            AgentSettings::load(config).map_err(|err| command_error(err.reason(), &err.to_string()))?;
         let share = reloaded.share.clone().ok_or_else(|| {
             let message = "nothing to remount: agent.yaml has no `share` section, so the registry is in a local \
                  directory";
             command_error(Reason::NotSupported, message)
         })?;
-        let new = RemountShareCommand { settings: &reloaded, config: &common.config, share: &share }
-            .run(&account)
-            .await?;
+        let new = RemountShareCommand { settings: &reloaded, config, share: &share }.run(account).await?;
         Ok::<_, AgentCliCommandError>((share, new))
     })??;
-    if common.json {
-        let source = format!("//{}/{}", bracket_ipv6(&new.host), new.path);
-        print_json(&RemountOutput {
-            node_id: settings.node.clone(),
-            source,
-            username: new.username,
-            replaced: old.username,
-            error: (),
-        });
-    } else {
-        print(&format!("{} now mounts //{}/{} as user {}", settings.node, new.host, new.path, new.username));
-    }
-    Ok(ExitCode::SUCCESS)
+    let source = format!("//{}/{}", bracket_ipv6(&new.host), new.path);
+    Ok(RemountOutput {
+        node_id: settings.node.clone(),
+        source,
+        username: new.username,
+        replaced: old.username,
+        error: (),
+    })
 }
 
-fn read_account() -> Result<ShareAccount, AgentCliCommandError> {
+fn read_account() -> Result<Remount, AgentCliCommandError> {
     let usage_error = |message: String| {
         let error = anyhow!(
             "failed to read an account from standard input ({message}); expected {{\"source\": \
@@ -108,7 +99,7 @@ struct RemountShareCommand<'a> {
 }
 
 impl RemountShareCommand<'_> {
-    async fn run(&self, account: &ShareAccount) -> Result<ShareSettings, AgentCliCommandError> {
+    async fn run(&self, account: &Remount) -> Result<ShareSettings, AgentCliCommandError> {
         let password_file = self.password_file(&account.username)?;
         let text = fs::read_to_string(self.config)
             .map_err(|err| self.config_file_error("read", &err.to_string()))?;
@@ -155,7 +146,7 @@ impl RemountShareCommand<'_> {
     fn verify_edited_config(
         &self,
         edited_yaml: &str,
-        account: &ShareAccount,
+        account: &Remount,
         password_file: &Path,
     ) -> Option<ShareSettings> {
         let mut parsed = AgentSettings::parse(edited_yaml, self.config).ok()?;
@@ -240,7 +231,7 @@ async fn replace_mount(new: &ShareSettings) -> Result<(), AgentCliCommandError> 
 
 /// Returns the text of `agent.yaml` with another account in `share`. Only block style, with one line per key, is
 /// rewritten.
-fn rewrite_share_account(text: &str, account: &ShareAccount, password_file: &Path) -> String {
+fn rewrite_share_account(text: &str, account: &Remount, password_file: &Path) -> String {
     let password_file = password_file.display().to_string();
     let values =
         [("source:", &account.source), ("username:", &account.username), ("password_file:", &password_file)];
@@ -282,7 +273,7 @@ mod tests {
     fn switching_the_smb_account_changes_only_the_share_settings_in_agent_yaml() {
         let text = "forest_id: grove\nnode_id: n1\n# share: no\nshare:\n  source: //old/backup/x\n  username: u1\n  \
                     password_file: /etc/morpheus/storagebox.password\nengine:\n  kind: nats-server\n  env: { username: u1 }\n";
-        let account = ShareAccount {
+        let account = Remount {
             source: "//u1-sub2.box/u1-sub2".into(),
             username: "u1-sub2".into(),
             password: "s3cret".into(),

@@ -4,12 +4,14 @@
 use std::process::ExitCode;
 use std::time::Duration;
 
+use forest_core::health::HealthReport;
 use forest_core::output::RestartOutput;
+use forest_core::rpc::RestartOptions;
 use forest_core::streams::ServerOperation;
 
 use super::data_guard::NodeDataGuard;
 use super::output::{print, print_diagnostic, print_json};
-use super::{CommandResult, block_on, call_daemon};
+use super::{AgentCliCommandError, CommandResult, block_on, call_daemon};
 use crate::cli::{CommonArgs, DataSafetyArgs};
 use crate::config::AgentSettings;
 use crate::control::{ControlReply, ControlRequest, unexpected_reply_fault};
@@ -17,19 +19,34 @@ use crate::control::{ControlReply, ControlRequest, unexpected_reply_fault};
 pub(super) fn run(
     settings: &AgentSettings,
     common: &CommonArgs,
-    request: ControlRequest,
-    safety: DataSafetyArgs,
+    options: RestartOptions,
+    dry_run: bool,
 ) -> CommandResult {
+    if dry_run {
+        return Ok(plan(settings)?.print_dry_run(common.json));
+    }
+    report_reply(settings, common, perform(settings, options)?.into())
+}
+
+/// Restarts the engine. The daemon's gate compares the replicas before and after.
+pub(super) fn perform(
+    settings: &AgentSettings,
+    options: RestartOptions,
+) -> Result<HealthReport, AgentCliCommandError> {
+    approve(settings, options)?;
+    Ok(block_on(call_daemon(settings, ControlRequest::Restart(options)))??.into_report()?)
+}
+
+/// Checks that a restart loses no data without the operator's consent. A rollback is exempt, because the change that it
+/// undoes may have made the streams unreadable.
+pub(super) fn approve(settings: &AgentSettings, options: RestartOptions) -> Result<(), AgentCliCommandError> {
+    if options.is_rollback { Ok(()) } else { plan(settings)?.approve(options.accept_data_loss) }
+}
+
+pub(super) fn plan(settings: &AgentSettings) -> Result<NodeDataGuard, AgentCliCommandError> {
     // Without a daemon the streams cannot be read either, and this error says what to do about it.
     block_on(call_daemon(settings, ControlRequest::REPORT))??;
-    let guard = block_on(NodeDataGuard::check_restart(settings))?;
-    if safety.dry_run {
-        return Ok(guard.print_dry_run(common.json));
-    }
-    guard.approve(safety)?;
-    let reply = block_on(call_daemon(settings, request))??;
-    block_on(guard.verify())??;
-    report_reply(settings, common, reply)
+    block_on(NodeDataGuard::check_restart(settings))
 }
 
 /// Starts the engine with an empty store. The option itself accepts that loss, and the daemon lists what was lost.

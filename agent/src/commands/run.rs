@@ -20,6 +20,7 @@ use crate::atomic_file::{allow_traversal, create_trusted_dir};
 use crate::backup::schedule::BackupScheduler;
 use crate::cli::CommonArgs;
 use crate::cluster::first_joins::expedite_first_joins;
+use crate::cluster::gate::NodeGate;
 use crate::cluster::health_fanout::NatsHealthReportExchange;
 use crate::cluster::planned_restart::PlannedRestartCoordinator;
 use crate::cluster::replica_restore::ReplicaCountRestorer;
@@ -39,11 +40,13 @@ use crate::nimsforest::proxy::{NimsforestClientTcpProxy, ProxyPortReleaseHandle}
 use crate::nimsforest::shutdown::ShutdownHandover;
 use crate::nimsforest::webhooks::NimsforestWebhookRelay;
 use crate::node::{
-    AgentInstanceInfo, CheckResults, ClusterStatusSnapshot, EngineStatusSnapshot, FailoverStatusReceiver,
-    HealthCheckResult, NimsforestFailoverStatus, NodeStatusSnapshot, ObservedNetwork, ObservedNodeState,
-    ObservedShare, ReconcileStatsByStep, RegistrySnapshot, ScheduledBackupStatus,
+    AgentInstanceInfo, BinaryDigests, CheckResults, ClusterStatusSnapshot, EngineStatusSnapshot,
+    FailoverStatusReceiver, HealthCheckResult, NimsforestFailoverStatus, NodeStatusSnapshot, ObservedNetwork,
+    ObservedNodeState, ObservedShare, PendingGate, ReconcileStatsByStep, RegistrySnapshot,
+    ScheduledBackupStatus,
 };
 use crate::poll_schedule::idle_poll_interval;
+use crate::probe::binaries::publish_digests;
 use crate::reconciler::{
     AgentStopOrReload, ChildSupervisors, Reconciler, ReconcilerInbox, ReconcilerOutputs, ReloadCheck,
     ShutdownRequests,
@@ -170,8 +173,11 @@ async fn serve(
     let mut tasks = JoinSet::new();
     let stop = CancellationToken::new();
     let factory = open_supervisor_factory(&settings, environment)?;
+    let (gate_tx, gate_rx) = watch::channel(None);
+    let (digests_tx, digests_rx) = watch::channel(BinaryDigests::default());
     let (backup_tx, backup_rx) = watch::channel(None);
-    let (snapshots, snapshot_rx) = watch::channel(Arc::new(initial_snapshot(&settings, backup_rx)));
+    let (snapshots, snapshot_rx) =
+        watch::channel(Arc::new(initial_snapshot(&settings, backup_rx, gate_rx, digests_rx)));
     let proxy = start_client_proxy(&settings, &snapshot_rx, &stop)?;
     let versions = BinaryVersionCache::default();
     let (webhooks, webhook_port) = NimsforestWebhookRelay::new();
@@ -180,6 +186,7 @@ async fn serve(
     let (failover_tx, failover_rx) = watch::channel(NimsforestFailoverStatus::default());
     let observed = initial_observed_state(&settings, &cache, failover_rx, &webhooks);
     let (observed_tx, observed_rx) = watch::channel(observed);
+    tokio::spawn(publish_digests(Arc::clone(&settings), observed_rx.clone(), digests_tx));
     tokio::spawn(webhooks.run(Arc::clone(&settings), observed_rx.clone(), snapshot_rx.clone()));
     let event_writer =
         event_log::run_event_writer(settings.state_dir.clone(), snapshot_rx.clone(), stop.clone());
@@ -199,12 +206,21 @@ async fn serve(
     };
     let backup_task = tokio::spawn(scheduler.run());
     let (streams, stream_health, stream_task) = watch_streams(&settings, &observed_rx, &snapshot_rx, events);
+    let forest_health = Arc::new(health_fanout);
+    let gate = NodeGate::load(
+        Arc::clone(&settings),
+        snapshot_rx.clone(),
+        streams.clone(),
+        forest_health.clone(),
+        gate_tx,
+    );
+    tasks.spawn(gate.clone().run());
     let restarts =
-        PlannedRestartCoordinator::new(Arc::clone(&settings), observed_rx.clone(), streams.clone());
+        PlannedRestartCoordinator::new(Arc::clone(&settings), observed_rx.clone(), streams.clone(), gate);
     let server = HealthServer::start(
         settings.listen.health,
         snapshot_rx.clone(),
-        Arc::new(health_fanout.clone()),
+        forest_health.clone(),
         streams.clone(),
         health_port_tls(&settings, observed_rx.clone()),
         stop.clone(),
@@ -247,7 +263,7 @@ async fn serve(
         reconcile_requests: Arc::clone(&reconcile_requests),
         signal_requests: weak_signal_tx,
         registrar: registrar.clone(),
-        forest_health: Arc::new(health_fanout),
+        forest_health,
         streams,
         restarts,
     }));
@@ -426,6 +442,8 @@ fn restore_cached_share(settings: &AgentSettings, cache: &RegistryCache) -> Obse
 fn initial_snapshot(
     settings: &AgentSettings,
     backup: watch::Receiver<Option<ScheduledBackupStatus>>,
+    gate: watch::Receiver<PendingGate>,
+    binaries: watch::Receiver<BinaryDigests>,
 ) -> NodeStatusSnapshot {
     let now = Instant::now();
     let mut events = event_log::load_events(&settings.state_dir);
@@ -452,6 +470,8 @@ fn initial_snapshot(
         checks: CheckResults::new(|_| HealthCheckResult::starting()),
         cluster: ClusterStatusSnapshot::default(),
         backup,
+        binaries,
+        gate,
         events,
         step_stats: ReconcileStatsByStep::default(),
     }

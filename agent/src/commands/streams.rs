@@ -1,4 +1,4 @@
-//! `forest-agent streams`: shows the streams of the whole forest. morpheus runs it over ssh before and after it stops a
+//! `forest-agent streams`: shows the streams of the whole forest. morpheus requests them before and after it stops a
 //! server.
 
 use std::process::ExitCode;
@@ -9,15 +9,19 @@ use forest_core::reason::Reason;
 use forest_core::streams::{InventoryStream, StreamInventory};
 
 use super::output::{print, print_json};
-use super::{CommandResult, block_on};
+use super::{AgentCliCommandError, CommandResult, block_on};
 use crate::cli::CommonArgs;
 use crate::config::AgentSettings;
 use crate::fault::Fault;
 use crate::health::client;
 
-pub(super) fn run(settings: &AgentSettings, common: &CommonArgs) -> CommandResult {
+pub(super) fn perform(settings: &AgentSettings) -> Result<StreamInventory, AgentCliCommandError> {
     let inventory = block_on(client::fetch_streams(client::local_address(settings.listen.health)))?;
-    let inventory = inventory.map_err(|err| Fault::new(Reason::AgentUnreachable, err.to_string()))?;
+    inventory.map_err(|err| Fault::new(Reason::AgentUnreachable, err.to_string()).into())
+}
+
+pub(super) fn run(settings: &AgentSettings, common: &CommonArgs) -> CommandResult {
+    let inventory = perform(settings)?;
     if common.json {
         print_json(&inventory);
     } else {

@@ -59,6 +59,7 @@ const RUNTIME_DIR_FILES: &[&str] = &[
     "children",
     "client-gate",
     "control",
+    "engine-binary",
     "ingress",
     "launch-digest",
     "lease",
@@ -88,14 +89,14 @@ struct UninstallReport {
     failed: Vec<String>,
 }
 
-/// Loads the settings for an uninstall that keeps the data. The machine's own agent.yaml may be invalid or missing,
-/// because the package must always be removable. `--data` never gets this far, since it could delete the wrong store.
+/// Loads the settings for an uninstall. The machine's own agent.yaml may be invalid or missing,
+/// because the package must always be removable. `delete_data` needs a valid file, or it could delete the wrong store.
 ///
 /// # Errors
 /// Fails if the file is invalid and belongs to another installation, or if the caller is not root.
-pub(super) fn load_settings(config: &Path) -> Result<AgentSettings, ConfigError> {
+pub(super) fn load_settings(config: &Path, delete_data: bool) -> Result<AgentSettings, ConfigError> {
     AgentSettings::load(config).or_else(|err| {
-        if !rustix::process::geteuid().is_root() || !is_system_config(config) {
+        if delete_data || !rustix::process::geteuid().is_root() || !is_system_config(config) {
             return Err(err);
         }
         print_diagnostic(&format!(
@@ -111,13 +112,35 @@ pub(super) fn run(
     environment: &ProcessEnv,
     delete_data: bool,
 ) -> CommandResult {
+    let output = perform(settings, &common.config, environment, delete_data)?;
+    if common.json {
+        print_json(&output);
+        return Ok(ExitCode::SUCCESS);
+    }
+    output.removed.iter().for_each(|item| print(&format!("removed {item}")));
+    output.kept.iter().for_each(|item| print(&format!("kept    {item}")));
+    if !delete_data {
+        print(
+            "the node's data was kept: `forest-agent install` reuses it, and `forest-agent uninstall \
+                 --data` deletes it",
+        );
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+pub(super) fn perform(
+    settings: &AgentSettings,
+    config: &Path,
+    environment: &ProcessEnv,
+    delete_data: bool,
+) -> Result<UninstallOutput, AgentCliCommandError> {
     for dir in [&settings.state_dir, &settings.runtime_dir, &settings.engine.data_dir] {
         if EngineOwnedDir::open(dir).is_err_and(|err| err.kind() == ErrorKind::PermissionDenied) {
             let message = format!("failed to read {}: permission denied; nothing was removed", dir.display());
             return Err(Fault::new(Reason::StateDir, message).with_remedy(SUDO_REMEDY).into());
         }
     }
-    let mut report = UninstallReport { config: common.config.clone(), ..UninstallReport::default() };
+    let mut report = UninstallReport { config: config.to_owned(), ..UninstallReport::default() };
     remove_units(&mut report).map_err(|err| AgentCliCommandError::new(Reason::UninstallFailed, err))?;
     let log_dir = settings.state_dir.join("log");
     let had_logs = log_dir.exists();
@@ -160,10 +183,11 @@ pub(super) fn run(
         report.delete_agent_files(Path::new(HOME_PARENT_DIR), &["home"]);
         report.delete(&settings.node_info);
     }
-    let kept_paths = [&settings.engine.data_dir, &settings.state_dir, &common.config];
-    let kept_paths = kept_paths.into_iter().chain(&environment.executable).filter(|path| path.exists());
+    let kept_paths = [settings.engine.data_dir.as_path(), &settings.state_dir, config];
+    let kept_paths =
+        kept_paths.into_iter().chain(environment.executable.as_deref()).filter(|path| path.exists());
     report.kept.extend(kept_paths.map(|path| path.display().to_string()));
-    report.print_summary(common, delete_data)
+    report.into_output()
 }
 
 /// Stops the agent, and with it the engine, and removes the systemd units.
@@ -265,7 +289,7 @@ impl UninstallReport {
         let _ = fs::remove_dir(dir);
     }
 
-    fn print_summary(self, common: &CommonArgs, delete_data: bool) -> CommandResult {
+    fn into_output(self) -> Result<UninstallOutput, AgentCliCommandError> {
         let Self { removed, kept, failed, .. } = self;
         if !failed.is_empty() {
             let error = anyhow!(
@@ -274,18 +298,6 @@ impl UninstallReport {
             );
             return Err(AgentCliCommandError::new(Reason::UninstallFailed, error));
         }
-        if common.json {
-            print_json(&UninstallOutput { removed, kept });
-            return Ok(ExitCode::SUCCESS);
-        }
-        removed.iter().for_each(|item| print(&format!("removed {item}")));
-        kept.iter().for_each(|item| print(&format!("kept    {item}")));
-        if !delete_data {
-            print(
-                "the node's data was kept: `forest-agent install` reuses it, and `forest-agent uninstall \
-                 --data` deletes it",
-            );
-        }
-        Ok(ExitCode::SUCCESS)
+        Ok(UninstallOutput { removed, kept })
     }
 }

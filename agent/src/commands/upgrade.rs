@@ -15,6 +15,7 @@ use forest_core::output::UpgradeOutput;
 use forest_core::reason::Reason;
 use forest_core::registry::safe_open::open_configured;
 use forest_core::registry::{SingleInstanceLock, SingleInstanceLockError};
+use forest_core::rpc::Upgrade;
 use forest_core::streams::ServerOperation;
 use forest_core::wait::Poller;
 use tokio::process::Command;
@@ -22,8 +23,8 @@ use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use super::data_guard::NodeDataGuard;
-use super::output::{print, print_diagnostic, print_json};
-use super::{AgentCliCommandError, CommandResult, ProcessEnv, block_on, call_daemon};
+use super::output::{print, print_diagnostic, print_json, print_warning};
+use super::{AgentCliCommandError, CommandResult, ProcessEnv, block_on, call_daemon, install, restart};
 use crate::atomic_file;
 use crate::cli::{CommonArgs, UpgradeArgs};
 use crate::config::{AgentSettings, BinaryDownloadUrlAndDigest};
@@ -46,25 +47,26 @@ pub(super) fn run(
     environment: &ProcessEnv,
     args: &UpgradeArgs,
 ) -> CommandResult {
-    let upgrade = NodeBinariesUpgradeCommand {
-        settings,
-        config: &common.config,
-        executable: environment.executable.as_deref(),
-    };
-    let _lock = block_on(acquire_upgrade_lock(settings, args.wait))??;
-    block_on(upgrade.check_arguments(args))??;
-    // A new agent leaves the engine running.
-    let guard = match args.engine() {
-        Some(_) => block_on(NodeDataGuard::check_restart(settings))?,
-        None => block_on(NodeDataGuard::check(settings, &ServerOperation::Restart { nodes: Vec::new() }))?,
-    };
-    if args.safety.dry_run {
-        block_on(upgrade.check_binaries(args))??;
+    let restart = args.safety.restart_options(args.wait, args.downgrade);
+    let request =
+        Upgrade { agent: args.agent(), engine: args.engine(), restart, dry_run: args.safety.dry_run };
+    if request.agent.is_none() && request.engine.is_none() {
+        let error = anyhow!(
+            "nothing to upgrade; pass --agent URL --agent-sha256 HEX, --engine URL --engine-sha256 HEX, or both"
+        );
+        return Err(AgentCliCommandError::new(Reason::Usage, error).with_exit_code(2));
+    }
+    let report = perform(settings, &common.config, environment, &request)?;
+    if request.dry_run {
+        // A new agent leaves the engine running.
+        let guard = match request.engine {
+            Some(_) => restart::plan(settings)?,
+            None => {
+                block_on(NodeDataGuard::check(settings, &ServerOperation::Restart { nodes: Vec::new() }))?
+            }
+        };
         return Ok(guard.print_dry_run(common.json));
     }
-    guard.approve(args.safety)?;
-    let report = block_on(upgrade.run(args))??;
-    block_on(guard.verify())??;
     if common.json {
         print_json(&UpgradeOutput::from(&report));
     } else {
@@ -75,6 +77,29 @@ pub(super) fn run(
         ));
     }
     Ok(ExitCode::SUCCESS)
+}
+
+/// Upgrades the node, or only checks the binaries in a dry run. Returns the node's health report.
+pub(super) fn perform(
+    settings: &AgentSettings,
+    config: &Path,
+    environment: &ProcessEnv,
+    request: &Upgrade,
+) -> Result<HealthReport, AgentCliCommandError> {
+    let _lock = block_on(acquire_upgrade_lock(settings, request.restart.wait))??;
+    // The previous holder of the lock may have edited the file.
+    let settings = &AgentSettings::load(config)?;
+    let upgrade =
+        NodeBinariesUpgradeCommand { settings, config, executable: environment.executable.as_deref() };
+    let report = block_on(call_daemon(settings, ControlRequest::REPORT))??.into_report()?;
+    if request.dry_run {
+        return block_on(upgrade.check_binaries(request))?.map(|()| report);
+    }
+    if request.engine.as_ref().is_some_and(|engine| report.binaries.engine != Some(engine.sha256.to_string()))
+    {
+        restart::approve(settings, request.restart)?;
+    }
+    block_on(upgrade.run(request))?
 }
 
 /// Takes the lock that serializes upgrades and remounts. Waits for it, because an upgrade started by a CLI that has
@@ -105,57 +130,52 @@ struct NodeBinariesUpgradeCommand<'a> {
 }
 
 impl NodeBinariesUpgradeCommand<'_> {
-    /// Checks that there is something to upgrade, and a daemon to do it.
-    async fn check_arguments(&self, args: &UpgradeArgs) -> Result<(), AgentCliCommandError> {
-        if args.agent().is_none() && args.engine().is_none() {
-            let error = anyhow!(
-                "nothing to upgrade; pass --agent URL --agent-sha256 HEX, --engine URL --engine-sha256 HEX, \
-                 or both"
-            );
-            return Err(AgentCliCommandError::new(Reason::Usage, error).with_exit_code(2));
-        }
-        call_daemon(self.settings, ControlRequest::REPORT).await?;
-        Ok(())
-    }
-
     /// Fetches and checks the binaries of a dry run.
-    async fn check_binaries(&self, args: &UpgradeArgs) -> Result<(), AgentCliCommandError> {
-        if let Some(engine) = &args.engine() {
-            self.check_engine_compatible(engine, args).await?;
+    async fn check_binaries(&self, request: &Upgrade) -> Result<(), AgentCliCommandError> {
+        if let Some(engine) = &request.engine {
+            self.check_engine_compatible(engine, request).await?;
             self.config_with_download(engine)?;
         }
-        if let Some(agent) = &args.agent() {
+        if let Some(agent) = &request.agent {
             self.check_agent(agent).await?;
         }
         Ok(())
     }
 
-    async fn run(&self, args: &UpgradeArgs) -> Result<HealthReport, AgentCliCommandError> {
-        let agent = args.agent();
-        let engine = args.engine();
-        if let Some(engine) = &engine {
-            self.check_engine_compatible(engine, args).await?;
+    async fn run(&self, request: &Upgrade) -> Result<HealthReport, AgentCliCommandError> {
+        let Upgrade { agent, engine, .. } = request;
+        if let Some(engine) = engine {
+            self.check_engine_compatible(engine, request).await?;
         }
         let mut replaced = None;
-        if let Some(agent) = &agent {
+        if let Some(agent) = agent {
             replaced = self.replace_agent(agent).await?;
         }
         let mut needs_reload = agent.is_some() && self.daemon_executable()? != self.executable_path()?;
-        if let Some(engine) = &engine {
+        if let Some(engine) = engine {
             self.save_engine_download(engine)?;
+            // A daemon that still wants the binary of a failed upgrade would install it over this one.
+            needs_reload |= self.settings.engine.download.as_ref() != Some(engine);
             needs_reload |= !has_digest(&self.settings.engine.binary, engine).await?;
         }
         if needs_reload {
             self.reload_or_roll_back(replaced.as_ref()).await?;
         }
-        let engine = engine.map(|engine| engine.sha256);
-        let request = ControlRequest::FinishUpgrade {
-            engine,
-            timeout: args.wait,
-            downgrade: args.downgrade,
-            accept_data_loss: args.safety.accept_data_loss,
-        };
-        Ok(call_daemon(self.settings, request).await?.into_report()?)
+        let engine = engine.as_ref().map(|engine| engine.sha256);
+        let finish = ControlRequest::FinishUpgrade { engine, restart: request.restart };
+        let report = call_daemon(self.settings, finish).await?.into_report()?;
+        if let Some(executable) = self.executable.filter(|_| agent.is_some()) {
+            if let Err(err) = install::refresh_units(executable, self.config) {
+                print_warning(&format!("the agent keeps its previous systemd unit: {err:#}"));
+            }
+            // systemd starts the agent again if its unit has changed, and the caller's next request needs it.
+            call_daemon(
+                self.settings,
+                ControlRequest::FinishUpgrade { engine: None, restart: request.restart },
+            )
+            .await?;
+        }
+        Ok(report)
     }
 
     /// Checks that the new engine may run on this store. The binary is downloaded to a temporary path and queried
@@ -163,7 +183,7 @@ impl NodeBinariesUpgradeCommand<'_> {
     async fn check_engine_compatible(
         &self,
         engine: &BinaryDownloadUrlAndDigest,
-        args: &UpgradeArgs,
+        request: &Upgrade,
     ) -> Result<(), AgentCliCommandError> {
         let binary = &self.settings.engine.binary;
         let display_url = redact_url(&engine.url);
@@ -173,7 +193,7 @@ impl NodeBinariesUpgradeCommand<'_> {
             print_diagnostic(&format!("fetching {display_url}"));
             download_to(engine, &path).await?;
         }
-        let result = self.check_engine_candidate(path.clone(), display_url, args).await;
+        let result = self.check_engine_candidate(path.clone(), display_url, request).await;
         if !is_installed {
             // The next upgrade overwrites a file that cannot be removed.
             let _ = fs::remove_file(&path);
@@ -187,12 +207,18 @@ impl NodeBinariesUpgradeCommand<'_> {
         &self,
         candidate: PathBuf,
         display_url: String,
-        args: &UpgradeArgs,
+        request: &Upgrade,
     ) -> Result<(), AgentCliCommandError> {
         let contents = fs::read(&candidate).map_err(|err| file_error("read", &candidate, &err))?;
         require_configured_engine(self.settings, &display_url, &contents)?;
-        let downgrade = args.downgrade;
-        let dry_run = args.safety.dry_run;
+        if let Some(fault) =
+            BinaryInspector::default().inspect(&candidate, None).fault(Path::new(&display_url))
+        {
+            return Err(fault.into());
+        }
+        // The downgrade guard still refuses a version that cannot read every stream.
+        let downgrade = request.restart.allow_downgrade || request.restart.is_rollback;
+        let dry_run = request.dry_run;
         if downgrade && !dry_run {
             call_daemon(self.settings, ControlRequest::AcceptDowngrade { binary: candidate.clone() }).await?;
         }

@@ -7,22 +7,26 @@ use std::sync::Arc;
 use comfy_table::Table;
 use comfy_table::presets::NOTHING;
 use forest_core::reason::Reason;
+use forest_core::rpc::VerifyStreams;
 use forest_core::streams::verification::{StreamVerification, VerificationReport};
 use forest_jetstream::verify::{VerificationOptions, verify_streams};
 
 use super::output::{print, print_diagnostic, print_json};
-use super::{CommandResult, block_on};
+use super::{AgentCliCommandError, CommandResult, block_on};
 use crate::backup::data::connect;
 use crate::cli::{CommonArgs, VerifyArgs};
 use crate::config::AgentSettings;
 use crate::fault::Fault;
 use crate::health::client::{AgentClusterObserver, fetch_identity, local_address};
 
-pub(super) fn run(settings: &AgentSettings, common: &CommonArgs, args: &VerifyArgs) -> CommandResult {
+pub(super) fn perform(
+    settings: &AgentSettings,
+    request: &VerifyStreams,
+) -> Result<VerificationReport, AgentCliCommandError> {
     let options = VerificationOptions {
-        streams: &args.stream,
-        repair: args.repair,
-        accept_data_loss: args.accept_data_loss,
+        streams: &request.streams,
+        repair: request.repair,
+        accept_data_loss: request.accept_data_loss,
     };
     let observer = Arc::new(AgentClusterObserver(local_address(settings.listen.health)));
     let report = block_on(async {
@@ -33,12 +37,22 @@ pub(super) fn run(settings: &AgentSettings, common: &CommonArgs, args: &VerifyAr
         let nats = connect(settings, Reason::VerificationIncomplete).await?;
         verify_streams(nats, observer, options, print_diagnostic).await
     })??;
+    Ok(report)
+}
+
+pub(super) fn run(settings: &AgentSettings, common: &CommonArgs, args: &VerifyArgs) -> CommandResult {
+    let request = VerifyStreams {
+        streams: args.stream.clone(),
+        repair: args.repair,
+        accept_data_loss: args.accept_data_loss,
+    };
+    let report = perform(settings, &request)?;
     if common.json {
         print_json(&report);
     } else {
         print(&render(&report));
     }
-    let Some((_, message)) = report.problem().filter(|_| !args.exit_zero) else {
+    let Some((_, message)) = report.problem() else {
         return Ok(ExitCode::SUCCESS);
     };
     print_diagnostic(&message);

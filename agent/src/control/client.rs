@@ -40,9 +40,10 @@ pub async fn send_request(
     mut request: ControlRequest,
     on_note: impl Fn(&str),
 ) -> Result<ControlReply, Fault> {
-    // `status --wait` is run right after the daemon has been launched.
+    // `status --wait` is run right after the daemon has been launched, and an upgrade may have restarted it.
     let mut startup_timeout = match request {
         ControlRequest::Status { wait } => wait,
+        ControlRequest::FinishUpgrade { .. } => RECONNECT_TIMEOUT,
         _ => Duration::ZERO,
     };
     for _ in 0..MAX_CONNECTIONS {

@@ -34,7 +34,6 @@ use crate::steps::{NodeRegistrar, run_blocking};
 use crate::stream_inventory::StreamInventoryGatherer;
 
 pub use leave::already_left;
-use restart::EngineRestartOptions;
 
 /// Remedy for an operation that timed out waiting for the node.
 const STATUS_REMEDY: &str = "run `forest-agent status` for details";
@@ -92,20 +91,21 @@ impl ControlOperation {
             }
             ControlRequest::Rejoin { is_resumed, keep_store } => self.rejoin(is_resumed, keep_store).await,
             ControlRequest::SelfReport => self.self_report().await,
-            ControlRequest::Restart { timeout, downgrade, accept_data_loss } => self
-                .restart(EngineRestartOptions { timeout, downgrade, accept_data_loss })
-                .await
-                .map(Into::into),
+            ControlRequest::Restart(options) => self.restart(options).await.map(Into::into),
+            ControlRequest::OpenGate(request) => {
+                self.daemon.restarts.gate.open(&request.announced, false).await.map(|()| ControlReply::Done)
+            }
+            ControlRequest::CheckGate(request) => {
+                self.check_gate(request.wait).await.map(|()| ControlReply::Done)
+            }
             ControlRequest::AwaitHealthyEngine { timeout, must_be_active } => {
                 self.finish_restart(timeout, must_be_active).await.map(Into::into)
             }
             ControlRequest::AcceptEmptyStore { timeout } => self.accept_empty_store(timeout).await,
             ControlRequest::MarkStoreLossReported => self.mark_store_loss_reported().await,
             ControlRequest::AcceptDowngrade { binary } => self.accept_downgrade(binary).await,
-            ControlRequest::FinishUpgrade { engine: Some(sha256), timeout, downgrade, accept_data_loss } => {
-                self.switch_engine(sha256, EngineRestartOptions { timeout, downgrade, accept_data_loss })
-                    .await
-                    .map(Into::into)
+            ControlRequest::FinishUpgrade { engine: Some(sha256), restart } => {
+                self.switch_engine(sha256, restart).await.map(Into::into)
             }
             ControlRequest::FinishUpgrade { engine: None, .. } => {
                 Ok(self.wait_for_engine_adoption().await.into())

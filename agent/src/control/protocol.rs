@@ -12,6 +12,7 @@ use forest_core::binary::Sha256;
 use forest_core::health::HealthReport;
 use forest_core::output::SelfReportOutput;
 use forest_core::reason::{Reason, ReceivedReasonCode};
+use forest_core::rpc::{CheckGate, OpenGate, Rebalance, RestartOptions};
 use forest_core::streams::BalancePlan;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -60,12 +61,11 @@ pub enum ControlRequest {
     SelfReport,
     /// Restarts the engine, and returns the health report once the new process is healthy and its replicas have caught
     /// up. With `accept_data_loss`, it restarts even if memory streams cannot be moved or other replicas are behind.
-    Restart {
-        timeout: Duration,
-        downgrade: bool,
-        #[serde(default)]
-        accept_data_loss: bool,
-    },
+    Restart(RestartOptions),
+    /// Records the state of this node's replicas before a change.
+    OpenGate(OpenGate),
+    /// Waits until this node's replicas have passed the gate, or have failed it.
+    CheckGate(CheckGate),
     /// Waits until no restart is pending, the engine is healthy and its replicas have caught up. With `must_be_active`,
     /// it must be NimsForest rather than a standby server.
     AwaitHealthyEngine { timeout: Duration, must_be_active: bool },
@@ -76,28 +76,13 @@ pub enum ControlRequest {
     /// Allows the older server `binary` to run on this node's store, if it can read every stream.
     AcceptDowngrade { binary: PathBuf },
     /// Puts the engine binary with the digest `engine` into service, if there is one, and returns the health report.
-    FinishUpgrade {
-        engine: Option<Sha256>,
-        timeout: Duration,
-        downgrade: bool,
-        #[serde(default)]
-        accept_data_loss: bool,
-    },
+    FinishUpgrade { engine: Option<Sha256>, restart: RestartOptions },
     /// Evens out the replicas and leaders of the whole forest.
-    Rebalance(RebalanceRequest),
+    Rebalance(Rebalance),
     /// Moves NimsForest to this node.
     Promote { timeout: Duration },
     /// Waits until this node can receive imported streams, after `import-store` has moved the old store aside.
     AwaitImportTarget { timeout: Duration },
-}
-
-/// The options of `forest-agent rebalance`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RebalanceRequest {
-    pub dry_run: bool,
-    pub leaders_only: bool,
-    pub slow_nodes: Vec<String>,
-    pub timeout: Duration,
 }
 
 impl ControlRequest {
@@ -109,13 +94,13 @@ impl ControlRequest {
         match self {
             Self::Reload | Self::AwaitReload { .. } => RELOAD_TIMEOUT,
             Self::Status { wait: timeout }
-            | Self::Restart { timeout, .. }
             | Self::AwaitHealthyEngine { timeout, .. }
+            | Self::CheckGate(CheckGate { wait: timeout })
             | Self::AcceptEmptyStore { timeout }
-            | Self::FinishUpgrade { timeout, .. }
             | Self::PrepareRestart { timeout, .. }
             | Self::Promote { timeout }
             | Self::AwaitImportTarget { timeout } => *timeout,
+            Self::Restart(restart) | Self::FinishUpgrade { restart, .. } => restart.wait,
             _ => Duration::ZERO,
         }
     }

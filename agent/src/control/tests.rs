@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use forest_core::reason::Reason;
 use forest_core::registry::RegistryTimeouts;
+use forest_core::rpc::RestartOptions;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use serde_json::json;
@@ -19,6 +20,7 @@ use tokio::task::JoinHandle;
 
 use super::protocol::{ControlConnection, ControlProgress, DaemonMessage};
 use super::*;
+use crate::cluster::gate::NodeGate;
 use crate::cluster::leave::request::{LeaveRequestFile, NodeLeaveRequest, NodeLeaveStatus};
 use crate::cluster::planned_restart::PlannedRestartCoordinator;
 use crate::config::AgentSettings;
@@ -57,6 +59,13 @@ impl TestDaemon {
         let observed = watch::channel(ObservedNodeState::default()).1;
         let streams =
             StreamInventoryGatherer::new(Arc::clone(settings), observed.clone(), snapshot_rx.clone());
+        let gate = NodeGate::load(
+            Arc::clone(settings),
+            snapshot_rx.clone(),
+            streams.clone(),
+            Arc::new(EmptyForest),
+            watch::Sender::new(None),
+        );
         let handles = DaemonHandles {
             settings: Arc::clone(settings),
             process_id: rand::random::<u64>().to_string().leak(),
@@ -67,7 +76,7 @@ impl TestDaemon {
             registrar: NodeRegistrar::new(Arc::clone(settings), RegistryTimeouts::default()),
             forest_health: Arc::new(EmptyForest),
             streams: streams.clone(),
-            restarts: PlannedRestartCoordinator::new(Arc::clone(settings), observed, streams),
+            restarts: PlannedRestartCoordinator::new(Arc::clone(settings), observed, streams, gate),
         };
         let server = tokio::spawn(serve(handles.clone()));
         request(settings, AWAIT_DAEMON).await.unwrap();
@@ -263,7 +272,6 @@ async fn restart_of_a_removed_node_fails_without_waiting_for_an_engine() {
     let (_dir, settings) = node_settings();
     let _daemon = TestDaemon::start(&settings).await;
     RemovalMarker::new(&settings).record("2026-11-22T20:16:55Z").unwrap();
-    let restart =
-        ControlRequest::Restart { timeout: 10 * TIMEOUT, downgrade: false, accept_data_loss: false };
+    let restart = ControlRequest::Restart(RestartOptions { wait: 10 * TIMEOUT, ..RestartOptions::default() });
     assert_eq!(request(&settings, restart).await.unwrap_err().reason, Reason::Removed);
 }

@@ -121,7 +121,7 @@ impl BinaryInspector {
         let Some(expected) = expected else {
             return Ok(BinaryInspectionResult::Present);
         };
-        let actual = self.digest(path, &metadata)?;
+        let actual = self.digest(path)?;
         Ok(if actual == expected {
             BinaryInspectionResult::Present
         } else {
@@ -129,8 +129,11 @@ impl BinaryInspector {
         })
     }
 
-    fn digest(&mut self, path: &Path, metadata: &Metadata) -> io::Result<Sha256> {
-        let fingerprint = FileFingerprint::from_metadata(metadata);
+    /// Returns the SHA-256 of the regular file at `path`. Blocks while a changed file is hashed.
+    pub fn digest(&mut self, path: &Path) -> io::Result<Sha256> {
+        let metadata =
+            Some(fs::metadata(path)?).filter(Metadata::is_file).ok_or(io::ErrorKind::InvalidInput)?;
+        let fingerprint = FileFingerprint::from_metadata(&metadata);
         if let Some((cached_fingerprint, digest)) = &self.cached_digest
             && *cached_fingerprint == fingerprint
         {

@@ -18,7 +18,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::{Registry, Unit};
 
-use crate::node::ReconcileStatsByStep;
+use crate::node::{NodeStatusSnapshot, ReconcileStatsByStep};
 
 /// Media type of the OpenMetrics format.
 pub const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
@@ -75,21 +75,20 @@ struct ReconcileOutcomeMetricLabels {
     outcome: &'static str,
 }
 
-/// Renders all metrics. `up` is whether the engine process is running.
-pub fn render_metrics(
-    report: &HealthReport,
-    up: bool,
-    step_stats: &ReconcileStatsByStep,
-) -> Result<String, fmt::Error> {
+/// Renders all metrics, from `report` and the `snapshot` of which it was made.
+pub fn render_metrics(report: &HealthReport, snapshot: &NodeStatusSnapshot) -> Result<String, fmt::Error> {
     let mut registry = Registry::with_prefix(PREFIX);
     register_agent_metrics(&mut registry, report);
     register_check_metrics(&mut registry, report);
-    register_engine_metrics(&mut registry, report, up);
+    register_engine_metrics(&mut registry, report, snapshot.engine.pid.is_some());
     register_jetstream_metrics(&mut registry, report);
     register_backup_metrics(&mut registry, report);
     register_peer_metrics(&mut registry, report);
-    register_step_metrics(&mut registry, step_stats);
+    register_step_metrics(&mut registry, &snapshot.step_stats);
     register_host_metrics(&mut registry, report);
+    let help = "1 if a command that changes the forest is unfinished and no longer runs, otherwise 0";
+    let is_interrupted = f64::from(u8::from(snapshot.cluster.has_interrupted_operation));
+    register_gauge(&mut registry, "operation_interrupted", help, Some(is_interrupted));
     let mut text = String::new();
     encode(&mut text, &registry)?;
     Ok(text)

@@ -5,7 +5,8 @@ use std::time::Instant;
 
 use forest_core::health::{
     EngineCrashReport, EngineProcessStatusReport, HealthCheckName, HealthChecks, HealthReport, HealthStatus,
-    InformationalHealthNotice, LastEngineExit, PeerConnectivityReport, ReportedHealthCheckResult,
+    InformationalHealthNotice, LastEngineExit, NimsforestRole, PeerConnectivityReport,
+    ReportedHealthCheckResult, RunningBinaries,
 };
 use forest_core::reason::{Reason, ReceivedReasonCode};
 use forest_core::streams::StreamProblem;
@@ -77,6 +78,8 @@ pub fn build_report(
         signed_document: snapshot.cluster.signed_document.clone(),
         server_config: snapshot.cluster.server_config,
         ignores_spec: snapshot.cluster.ignores_spec,
+        gate: snapshot.gate.borrow().as_ref().map(|record| record.state()),
+        binaries: build_binaries(snapshot),
         routes_encrypted: snapshot.network.routes_encrypted == Some(true),
         leader: snapshot.cluster.leader.clone(),
         founder: snapshot.cluster.is_founder,
@@ -93,6 +96,16 @@ pub fn build_report(
         HttpCallerTrustLevel::Trusted => report,
         HttpCallerTrustLevel::Untrusted => strip_private_fields(report),
     }
+}
+
+fn build_binaries(snapshot: &NodeStatusSnapshot) -> RunningBinaries {
+    let digests = *snapshot.binaries.borrow();
+    let engine = if snapshot.role == NimsforestRole::Standby || snapshot.engine.pid.is_none() {
+        digests.installed_engine
+    } else {
+        digests.running_engine.filter(|_| digests.engine_pid == snapshot.engine.pid)
+    };
+    RunningBinaries { agent: digests.agent.map(String::from), engine: engine.map(String::from) }
 }
 
 fn build_notes(snapshot: &NodeStatusSnapshot) -> Vec<InformationalHealthNotice> {
@@ -222,6 +235,18 @@ fn build_checks(
                 "the {store} store has reached its limit, so the server refuses new messages; {}",
                 Reason::StoreFull.remedy()
             );
+        }
+        if name == HealthCheckName::NatsJetstream
+            && check.status == HealthStatus::Pass
+            && let Some(failure) = snapshot.gate.borrow().as_ref().and_then(|record| record.failure.as_ref())
+        {
+            let message = match trust {
+                HttpCallerTrustLevel::Trusted => &failure.message,
+                HttpCallerTrustLevel::Untrusted => "a change has damaged replicas on this node",
+            };
+            check.status = HealthStatus::Warn;
+            check.reason = Some(Reason::GateFailed.into());
+            check.output = format!("{message}; {}", Reason::GateFailed.remedy());
         }
         if let Some(age) = age.filter(|age| *age > max_age) {
             check.status =

@@ -35,6 +35,7 @@ pub(crate) fn healthy_snapshot(now: Instant) -> NodeStatusSnapshot {
             ..ObservedNetwork::default()
         },
         step: "ready",
+        binaries: tokio::sync::watch::channel(crate::node::BinaryDigests::default()).1,
         role: forest_core::health::NimsforestRole::None,
         proxy_target: None,
         engine: EngineStatusSnapshot {
@@ -66,6 +67,7 @@ pub(crate) fn healthy_snapshot(now: Instant) -> NodeStatusSnapshot {
             peer_ips: Arc::from(vec!["fd00::3".parse().unwrap()]),
             ..ClusterStatusSnapshot::default()
         },
+        gate: tokio::sync::watch::channel(None).1,
         backup: tokio::sync::watch::channel(None).1,
         events: AgentEventLog::default(),
         step_stats: ReconcileStatsByStep::default(),

@@ -195,7 +195,7 @@ async fn get_metrics(
     let (snapshot, report) = current_report(&snapshots, &caller);
     let accepts = headers.get(header::ACCEPT).and_then(|types| types.to_str().ok()).unwrap_or_default();
     let wants_plain = accepts.contains("text/plain") && !accepts.contains("application/openmetrics-text");
-    match render_metrics(&report, snapshot.engine.pid.is_some(), &snapshot.step_stats) {
+    match render_metrics(&report, &snapshot) {
         Ok(text) if wants_plain => {
             ([(header::CONTENT_TYPE, metrics::PROMETHEUS_CONTENT_TYPE)], metrics::to_prometheus_text(&text))
                 .into_response()

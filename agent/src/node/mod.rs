@@ -10,6 +10,7 @@ mod cluster_view;
 mod cpu_history;
 mod events;
 mod foreign_routes;
+mod gate;
 mod hang;
 mod join_slots;
 pub mod nats_checks;
@@ -28,6 +29,7 @@ pub use cluster_view::{ProbedClusterState, SystemAccountEndpoint, UnsolicitedRou
 pub use cpu_history::CpuHistory;
 pub use events::AgentEventLog;
 pub use foreign_routes::ForeignRoutes;
+pub use gate::{GateFailure, GateRecord, PendingGate};
 pub use hang::{DetectedServerHang, NatsServerHangKind};
 pub use join_slots::ClusterJoinSlotTracker;
 pub use network::{NodeAddresses, ObservedNetwork};
@@ -42,7 +44,8 @@ pub use probe_result::{
 };
 pub use share::{ObservedShare, RegistrySnapshot, SecretsSnapshot};
 pub use snapshot::{
-    AgentInstanceInfo, CheckResults, ClientProxyTarget, ClusterStatusSnapshot, EngineStatusSnapshot,
-    HealthCheckMeasurement, HealthCheckResult, NodeStatusSnapshot, PeerOutage, PeerReachabilityResult,
+    AgentInstanceInfo, BinaryDigests, CheckResults, ClientProxyTarget, ClusterStatusSnapshot,
+    EngineStatusSnapshot, HealthCheckMeasurement, HealthCheckResult, NodeStatusSnapshot, PeerOutage,
+    PeerReachabilityResult,
 };
 pub use step_stats::ReconcileStatsByStep;

@@ -133,6 +133,7 @@ pub(crate) mod tests {
 
     pub(crate) fn healthy_probe() -> EngineProbeResult {
         EngineProbeResult {
+            started_alone: false,
             node: "grove-node-1".parse().unwrap(),
             varz: Ok(serde_json::from_str(
                 r#"{"server_name":"grove-node-1","version":"2.15.1","port":4222}"#,
@@ -172,8 +173,12 @@ pub(crate) mod tests {
     #[test]
     fn jetstream_health_check_reports_the_meta_group_size_as_its_value() {
         let probe = probe_with(|probe| {
-            probe.jsz.as_mut().unwrap().meta_cluster =
-                Some(MetaCluster { leader: "n2".to_owned(), cluster_size: 3, replicas: Vec::new() });
+            probe.jsz.as_mut().unwrap().meta_cluster = Some(MetaCluster {
+                rescue: false,
+                leader: "n2".to_owned(),
+                cluster_size: 3,
+                replicas: Vec::new(),
+            });
         });
         assert_eq!(check_jetstream(&probe).value, Value::from(3));
     }

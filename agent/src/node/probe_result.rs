@@ -166,6 +166,8 @@ pub struct EngineProbeResult {
     pub healthz: Result<Healthz, NatsServerRequestError>,
     pub jsz: Result<Jsz, NatsServerRequestError>,
     pub routez: Result<Routez, NatsServerRequestError>,
+    /// See [`JetStreamUsageReport::started_alone`].
+    pub started_alone: bool,
     pub round_trip: Result<PubSubRoundTripResult, NatsServerRequestError>,
     /// Result of a JetStream API request over the probe's client connection.
     pub api: Result<(), NatsServerRequestError>,
@@ -194,6 +196,8 @@ impl EngineProbeResult {
             streams: jsz.streams,
             consumers: jsz.consumers,
             messages: jsz.messages,
+            quorum_lowered: jsz.meta_cluster.as_ref().is_some_and(|meta| meta.rescue),
+            started_alone: self.started_alone,
             stream_health,
         })
     }

@@ -169,6 +169,8 @@ pub struct SecretsSnapshot {
     pub secrets: ClusterRecordDocument,
     /// The version of the signed document that is in effect.
     pub version: Option<SignedDocumentVersion>,
+    /// Whether that document has an unfinished operation, although no command holds the operation lock.
+    pub has_interrupted_operation: bool,
     /// The schedule of backups. There is none unless a pinned key has signed it.
     pub backup_schedule: Option<BackupSchedule>,
     /// The external users. There are none unless a pinned key has signed them.

@@ -5,6 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use forest_core::binary::Sha256;
 use forest_core::clock_skew::ClockSkew;
 use forest_core::cluster_record::CredentialRotationProgress;
 use forest_core::health::{
@@ -19,7 +20,9 @@ use tokio::sync::watch;
 
 use crate::engine::EngineProperties;
 use crate::fault::Fault;
-use crate::node::{AgentEventLog, CpuHistory, ObservedNetwork, ReconcileStatsByStep, ScheduledBackupStatus};
+use crate::node::{
+    AgentEventLog, CpuHistory, ObservedNetwork, PendingGate, ReconcileStatsByStep, ScheduledBackupStatus,
+};
 
 /// A published state of the node. Cloning is cheap, because large fields are shared.
 #[derive(Debug, Clone)]
@@ -41,10 +44,24 @@ pub struct NodeStatusSnapshot {
     pub checks: CheckResults,
     /// The state of scheduled backups, which the scheduler publishes itself. It is `None` without a schedule.
     pub backup: watch::Receiver<Option<ScheduledBackupStatus>>,
+    /// The change that has not passed the gate, which the gate publishes itself.
+    pub gate: watch::Receiver<PendingGate>,
+    /// The digests of the binaries, which the task that hashes them publishes itself.
+    pub binaries: watch::Receiver<BinaryDigests>,
     /// Recent state changes of the node.
     pub events: AgentEventLog,
     /// Counts and durations of the reconcile steps applied so far.
     pub step_stats: ReconcileStatsByStep,
+}
+
+/// The digests of a node's binaries. Each is `None` while it is unknown.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct BinaryDigests {
+    pub agent: Option<Sha256>,
+    pub installed_engine: Option<Sha256>,
+    /// The process that `running_engine` describes.
+    pub engine_pid: Option<u32>,
+    pub running_engine: Option<Sha256>,
 }
 
 /// The identity and settings of the agent, which do not change while it runs.
@@ -87,6 +104,8 @@ pub struct ClusterStatusSnapshot {
     pub oldest_held_at: Option<Instant>,
     /// Version of the signed document that this node follows.
     pub signed_document: Option<SignedDocumentVersion>,
+    /// Whether that document has an unfinished operation, although no command holds the operation lock.
+    pub has_interrupted_operation: bool,
     /// The progress in applying that document's server configuration.
     pub server_config: Option<ServerConfigProgress>,
     /// Whether the node ignores the forest's spec, because it pins no operator key.

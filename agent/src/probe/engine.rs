@@ -139,8 +139,12 @@ impl EngineHealthProber {
             None => (Err(skipped_error()), Err(skipped_error())),
         };
         self.client_address = address.or(self.client_address);
+        let started_alone = !has_leader
+            && routez.as_ref().is_ok_and(|routez| routez.routes.is_empty())
+            && self.monitor.has_never_had_meta_leader(monitor_address).await;
         EngineProbeResult {
             node: target.node.clone(),
+            started_alone,
             varz,
             healthz,
             jsz,

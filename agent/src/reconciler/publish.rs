@@ -134,6 +134,12 @@ impl NodeStatusPublisher {
                 ignores_spec: inputs.settings.operator.keys.is_empty(),
                 oldest_held_at: inputs.observed.nimsforest.relay.oldest_held_at(),
                 signed_document: inputs.observed.share.secrets.as_ref().and_then(|read| read.version.clone()),
+                has_interrupted_operation: inputs
+                    .observed
+                    .share
+                    .secrets
+                    .as_ref()
+                    .is_some_and(|read| read.has_interrupted_operation),
             },
             events,
             ..(*previous).clone()

@@ -79,6 +79,10 @@ fn agent_state_files_round_trip_through_the_json_of_the_current_format_version()
         "launch-digest.json",
         r#"{"pid":750,"digest":"07f1c2397b27cc73"}"#,
     );
+    assert_round_trip::<crate::probe::binaries::StartedEngineBinary>(
+        "engine-binary.json",
+        &format!(r#"{{"pid":750,"sha256":"{}"}}"#, "0f".repeat(32)),
+    );
     assert_round_trip::<EngineWithOutdatedRoutes>(
         "pending-routes.json",
         r#"{"pid":750,"digest":"07f1c2397b27cc73"}"#,

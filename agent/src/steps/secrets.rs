@@ -9,6 +9,7 @@ use std::time::Instant;
 
 use forest_core::ca::CertificateAuthority;
 use forest_core::cluster_record::{self, ClusterRecordDocument};
+use forest_core::operation_lock;
 use forest_core::reason::Reason;
 use forest_core::registry::{
     self, DirectoryStorage as _, DocumentReadError, DocumentUpdateError, DocumentUpdateOptions,
@@ -283,6 +284,15 @@ impl SecretsStore {
         Ok((cached, decision))
     }
 
+    /// Returns whether a command is seen to hold the forest's operation lock.
+    async fn is_forest_locked(&self, dir: &ShareDir) -> bool {
+        let Ok(backend) = self.registrar.backend(dir) else { return false };
+        let forest = self.registrar.settings.forest.clone();
+        let list = move || operation_lock::unexpired_files(&backend, &forest);
+        let files = self.registrar.read_worker.run("reading the operation lock", READ_TIMEOUT, list).await;
+        matches!(files, Ok(Ok(files)) if !files.is_empty())
+    }
+
     async fn run_check(self, share: ObservedShare) -> ReconcileStepCheckOutcome {
         let settings = &self.registrar.settings;
         if let Some(since) = &share.removed_at {
@@ -310,7 +320,14 @@ impl SecretsStore {
             }
             Ok(record) => {
                 return match self.decide(dir, record).await {
-                    Ok((cached, decision)) => self.adopt(&cached, decision, None),
+                    Ok((cached, mut decision)) => {
+                        let document = decision.accepted.as_ref().map(|accepted| accepted.document.content());
+                        let is_unfinished = document
+                            .is_some_and(|document| document.unfinished_operations().next().is_some());
+                        decision.snapshot.has_interrupted_operation =
+                            is_unfinished && !self.is_forest_locked(dir).await;
+                        self.adopt(&cached, decision, None)
+                    }
                     Err(fault) => Err(fault).into(),
                 };
             }

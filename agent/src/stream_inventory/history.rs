@@ -25,9 +25,9 @@ impl StreamInventoryGatherer {
         PersistedValue::load(AgentStateFile::new(&self.settings)).await
     }
 
-    /// Returns the counter of the operator's last acknowledgement of lost messages.
-    pub(super) fn acknowledgement(&self) -> u64 {
-        self.observed.borrow().share.acknowledgement(&self.settings, AcknowledgedLoss::Messages)
+    /// Returns the counter of the operator's last acknowledgement of `loss`.
+    pub fn acknowledgement(&self, loss: AcknowledgedLoss<'_>) -> u64 {
+        self.observed.borrow().share.acknowledgement(&self.settings, loss)
     }
 
     /// Adds `inventory` to the history, and returns a message for each rollback that it confirms.
@@ -39,7 +39,7 @@ impl StreamInventoryGatherer {
         let evidence = StreamHistoryEvidence {
             message_times: self.read_message_times(history.messages_to_check(inventory)).await,
             store_generations: self.store_generations(),
-            acknowledgement: self.acknowledgement(),
+            acknowledgement: self.acknowledgement(AcknowledgedLoss::Messages),
         };
         let known = history.rollbacks.clone();
         history.observe(inventory, &evidence, Instant::now());

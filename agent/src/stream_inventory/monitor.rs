@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use forest_core::health::{HealthCheckName, HealthStatus};
+use forest_core::registry::AcknowledgedLoss;
 use forest_core::streams::{
     InventoryCompleteness, StreamHealthReport, StreamHistory, StreamInventory, StreamProblem,
     StreamProblemTracker,
@@ -62,7 +63,7 @@ impl StreamChangeIndicators {
         Self {
             is_monitoring_node: is_serving && (rank < MONITORING_NODES || monitor.has_rollback()),
             routed_peers,
-            acknowledgement: monitor.gatherer.acknowledgement(),
+            acknowledgement: monitor.gatherer.acknowledgement(AcknowledgedLoss::Messages),
             meta_leader: snapshot.cluster.leader.clone(),
             local_streams: usage.map(|usage| usage.streams),
             store_pressure: usage

@@ -37,7 +37,7 @@ impl SuspectLeaderGuard {
     /// Requests the transfers that the last inventory called for. One that fails is requested again after the next.
     pub(super) async fn transfer_leadership(&mut self, gatherer: &StreamInventoryGatherer) {
         for (stream, successor) in std::mem::take(&mut self.transfers) {
-            match transfer(gatherer, &stream, &successor).await {
+            match gatherer.transfer_stream_leader(&stream, &successor).await {
                 Ok(true) => {
                     tracing::warn!(?stream, "asked {successor} to take over from a suspect stream leader");
                 }
@@ -49,15 +49,17 @@ impl SuspectLeaderGuard {
     }
 }
 
-/// Returns `false` if the transfer has to wait, because it would make the stream read its sources again.
-async fn transfer(
-    gatherer: &StreamInventoryGatherer,
-    stream: &str,
-    successor: &str,
-) -> Result<bool, NatsServerRequestError> {
-    let nats = gatherer.connect().await?;
-    if nats.pin_source_positions(stream).await? == SourcePinOutcome::SourcesBehind {
-        return Ok(false);
+impl StreamInventoryGatherer {
+    /// Returns `false` if the transfer has to wait, because it would make the stream read its sources again.
+    pub async fn transfer_stream_leader(
+        &self,
+        stream: &str,
+        successor: &str,
+    ) -> Result<bool, NatsServerRequestError> {
+        let nats = self.connect().await?;
+        if nats.pin_source_positions(stream).await? == SourcePinOutcome::SourcesBehind {
+            return Ok(false);
+        }
+        nats.transfer_leadership(stream, None, successor).await.map(|()| true)
     }
-    nats.transfer_leadership(stream, None, successor).await.map(|()| true)
 }

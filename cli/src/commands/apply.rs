@@ -4,29 +4,28 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use forest_core::binary::EngineKind;
-use forest_core::id::ForestId;
-use forest_core::output::ReportedError;
+use forest_core::id::{ForestId, NodeId};
 use forest_core::reason::Reason;
 use forest_core::registry::Registry;
-use forest_core::spec::{ForestSpec, MachineProviderKind};
+use forest_core::spec::{EngineSpec, ForestSpec, MachineProviderKind};
 use forest_core::yaml::{self, ConfigError};
-use schemars::JsonSchema;
-use serde::Serialize;
 
 use crate::args::{DataSafetyArgs, EngineEnvAndFileArgs, NodeBinaryAndMachineArgs, TimeoutArg};
+use crate::clients::keyring::ClientCredentialStore;
+use crate::clients::supplied_certificate::has_local_files;
+use crate::commands::change::{
+    Change, ChangeReport, ChangeResult, ChangeSource, NewForestInputs, UpgradeInputs,
+};
+use crate::commands::plant::client_hint;
 use crate::config::operator_key::backup_key_notice;
-use crate::converge::StepContext;
-use crate::converge::plan::{ForestPlan, PlanOptions};
-use crate::converge::plant::PlantStep;
-use crate::converge::report::{ChangeAction, PlanSummary};
-use crate::converge::settings::wait_for_users;
 use crate::error::CliError;
-use crate::forest::ingress::refresh_client_contexts;
-use crate::forest::keyring::ClientCredentialStore;
-use crate::forest::provider::Provider;
-use crate::forest::record::ForestRegistryRecord;
-use crate::provider::{self, CliCommandContext, ExistingForestCommand, PlantForestCommand, unmanaged};
-use crate::ui::{CliCommandResult, Ui, print_stderr};
+use crate::execute::{ExecutionOptions, server_options};
+use crate::machines::dispatch::{self, CliCommandContext, ExistingForestCommand, PlantForestCommand};
+use crate::machines::{Provider, unmanaged};
+use crate::observe::state::ObservedForest;
+use crate::record::ForestRecord;
+use crate::record::launch_options::EngineEnvAndFiles;
+use crate::ui::{CliCommandResult, format_node_list};
 
 /// Arguments of `morpheus apply`.
 #[derive(Debug, Args)]
@@ -64,40 +63,13 @@ pub struct ApplySpecArgs {
     pub timeout: TimeoutArg,
 }
 
-/// The plan of an `apply`, and its result.
-#[derive(Debug, Serialize, JsonSchema)]
-pub(super) struct ApplyOutput<'a> {
-    forest_id: &'a ForestId,
-    result: ApplyResult,
-    #[serde(flatten)]
-    plan: &'a PlanSummary,
-    /// The reason for the result `refused` or `failed`, and otherwise `null`.
-    error: Option<ReportedError>,
-}
-
-/// How far an `apply` got.
-#[derive(Debug, Clone, Copy, Serialize, JsonSchema)]
-#[serde(rename_all = "snake_case")]
-enum ApplyResult {
-    /// The forest already matched the spec.
-    Unchanged,
-    /// A dry run found changes.
-    Planned,
-    /// The plan needs a confirmation or a flag. Nothing was changed.
-    Refused,
-    /// All changes were made.
-    Applied,
-    /// A step failed, or a node did not respond. Earlier steps remain in effect.
-    Failed,
-}
-
 pub(super) async fn run(
     args: &ApplySpecArgs,
     cx: &CliCommandContext<'_>,
 ) -> Result<CliCommandResult, CliError> {
     let operation = ApplyOperation { args, spec: load_spec(&args.file)? };
     let ForestSpec { name, provider: requested, .. } = &operation.spec;
-    let existing = match provider::find_forest(name, cx) {
+    let existing = match dispatch::find_forest(name, cx) {
         // A local forest does not depend on the configured share.
         Err(_) if *requested == Some(MachineProviderKind::Local) => None,
         result => result?,
@@ -112,12 +84,12 @@ pub(super) async fn run(
         );
         return Err(CliError::new(Reason::NameTaken, message));
     }
-    if existing.is_some_and(|forest| forest.status.as_deref() != Some("provisioning")) {
-        return provider::run_on_forest(name.as_str(), &operation, cx).await;
+    if existing.is_some() {
+        return dispatch::run_on_forest(name.as_str(), &operation, cx).await;
     }
     let config = super::plant::load_config(cx)?;
-    let target = requested.or(current).or(config.provider).unwrap_or(MachineProviderKind::Local);
-    provider::run_with_provider(target, config.engine, &operation, cx).await
+    let target = requested.or(config.provider).unwrap_or(MachineProviderKind::Local);
+    dispatch::run_with_provider(target, config.engine, &operation, cx).await
 }
 
 /// Reads and validates the spec at `path`, where `-` is standard input.
@@ -141,42 +113,13 @@ struct ApplyOperation<'a> {
 }
 
 impl PlantForestCommand for ApplyOperation<'_> {
-    async fn run<P: Provider>(
+    async fn run(
         &self,
-        provider: &P,
+        provider: &Provider,
         _: &[String],
         cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
-        let engine = self.spec.engine.clone();
-        let mut context = self.step_context(provider, cx);
-        context.binaries.agent_binary.clone_from(&self.args.agent_binary);
-        context.binaries.engine_version = engine.version;
-        context.binaries.standby_binary = engine.standby_binary;
-        match engine.kind {
-            Some(EngineKind::Nimsforest) => context.binaries.forest_binary = engine.binary,
-            Some(EngineKind::NatsServer) | None => context.binaries.engine_binary = engine.binary,
-        }
-        let launch_options = EngineEnvAndFileArgs { env: engine.env, env_file: None, files: engine.files };
-        let registry = cx.read_for_plant(provider.registry_client(), context.forest).await?;
-        let step = PlantStep::plan(
-            &context,
-            &registry,
-            self.spec.clone(),
-            &launch_options,
-            self.args.accept_exposure,
-        )
-        .await?;
-        let summary = self.with_backup_note(step.summary(provider)?, cx);
-        if let Some(output) = self.review(&summary, cx.ui) {
-            return Ok(output);
-        }
-        super::operator::ensure_key(cx).await?;
-        let planted = step.run(&context).await?;
-        let error = match planted.error {
-            None if !self.spec.users.is_empty() => wait_for_users(&context).await.err(),
-            error => error,
-        };
-        Ok(self.finish(&context, &summary, planted.text, error).await)
+        self.apply(Change::open_or_create(provider, &self.spec.name, cx, self.options()).await?).await
     }
 }
 
@@ -191,163 +134,156 @@ impl ExistingForestCommand for ApplyOperation<'_> {
         unmanaged::run(self, registry, forest, cx).await
     }
 
-    async fn run<P: Provider>(
+    async fn run(
         &self,
-        provider: &P,
-        registry: Registry,
-        _: ForestRegistryRecord<P::Binaries>,
+        provider: &Provider,
+        _: Registry,
+        record: ForestRecord,
         cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
-        let ApplySpecArgs { dry_run, prune, force, downgrade, .. } = *self.args;
-        let context = self.step_context(provider, cx);
-        let id = context.forest;
-        let plan =
-            ForestPlan::new(&context, &registry, &self.spec, PlanOptions { prune, force, downgrade }).await?;
-        let summary = self.with_backup_note(plan.summary.clone(), cx);
-        let unpinned_error = plan.unpinned_nodes_error();
-        if summary.changes.is_empty() {
-            if !dry_run {
-                plan.update_cloud_firewall().await?;
-            }
-            if let Some(error) = plan.require_all_confirmed().err().or(unpinned_error) {
-                return Ok(self.output(ApplyResult::Failed, &summary, String::new(), Some(error)));
-            }
-            return Ok(self.output(ApplyResult::Unchanged, &summary, summary.render(id.as_str()), None));
-        }
-        if let Some(output) = self.review(&summary, cx.ui) {
-            return Ok(output);
-        }
-        let error = plan.run().await.err().or(unpinned_error);
-        let text = if error.is_none() { format!("forest {id} now matches the spec") } else { String::new() };
-        Ok(self.finish(&context, &summary, text, error).await)
+        self.apply(Change::open(provider, &record.id, cx, self.options()).await?).await
     }
 }
 
 impl ApplyOperation<'_> {
-    fn step_context<'a, P: Provider>(
-        &'a self,
-        provider: &'a P,
-        cx: &'a CliCommandContext<'a>,
-    ) -> StepContext<'a, P> {
+    fn options(&self) -> ExecutionOptions {
         let ApplySpecArgs { dry_run, accept_data_loss, timeout, .. } = *self.args;
-        StepContext {
-            // A new node gets the first of the machines that is not a node yet.
-            binaries: NodeBinaryAndMachineArgs {
-                machines: self.spec.machines.clone(),
-                hetzner: self.spec.hetzner.clone(),
-                ..NodeBinaryAndMachineArgs::default()
-            },
-            timeout,
-            safety: DataSafetyArgs { dry_run, accept_data_loss },
-            ..StepContext::new(provider, &self.spec.name, cx)
-        }
+        // A new node gets the first of the machines that is not a node yet.
+        let binaries = NodeBinaryAndMachineArgs {
+            machines: self.spec.machines.clone(),
+            hetzner: self.spec.hetzner.clone(),
+            ..NodeBinaryAndMachineArgs::default()
+        };
+        ExecutionOptions { safety: DataSafetyArgs { dry_run, accept_data_loss }, timeout, binaries }
     }
 
-    /// Says which key backups depend on, if the plan enables or changes them.
-    fn with_backup_note(&self, mut summary: PlanSummary, cx: &CliCommandContext<'_>) -> PlanSummary {
-        let is_changed =
-            summary.changes.iter().any(|change| change.subject.split('.').next() == Some("backup"));
-        if is_changed && self.spec.backup.is_some() {
-            summary.notes.push(backup_key_notice(cx.config_path, cx.env));
+    async fn apply(&self, mut change: Change<'_>) -> Result<CliCommandResult, CliError> {
+        let cx = change.executor.cx;
+        change.source = ChangeSource::File { prune: self.args.prune };
+        match change.target.is_planting() {
+            true => self.edit_new_forest(&mut change).await?,
+            false => self.edit_existing_forest(&mut change).await?,
         }
-        summary
+        if self.spec.backup.is_some() && self.spec.backup != change.observed.document.spec.backup {
+            change.target.summary.notes.push(backup_key_notice(cx.config_path, cx.env));
+        }
+        let mut report = change.run().await?;
+        if let Some(error) = unconfirmed_nodes_error(&change.observed, report.result) {
+            report.fail(error);
+        }
+        if report.result == ChangeResult::Applied {
+            let id = &self.spec.name;
+            report.add_line(&match change.target.is_planting() {
+                true => format!("{id} is ready{}", client_hint(&change.executor.forest).await),
+                false => format!("forest {id} now matches the spec"),
+            });
+            self.add_client_advice(&change.observed.document.spec, &mut report, cx);
+        }
+        Ok(report.into_result())
     }
 
-    /// Shows the plan and asks for confirmation. Returns the command's output if the plan is not to be run.
-    fn review(&self, summary: &PlanSummary, ui: &Ui) -> Option<CliCommandResult> {
-        let text = summary.render(self.spec.name.as_str());
-        let refusal = self.require_flags(summary).err();
-        if self.args.dry_run {
-            let verdict = match refusal {
-                Some(refusal) => format!("this plan would be refused: {refusal}"),
-                None => "nothing was changed".to_owned(),
-            };
-            return Some(self.output(
-                ApplyResult::Planned,
-                summary,
-                format!("{text}\ndry run: {verdict}"),
-                None,
-            ));
+    async fn edit_new_forest(&self, change: &mut Change<'_>) -> Result<(), CliError> {
+        let engine = self.spec.engine.clone();
+        let binaries = &mut change.executor.options.binaries;
+        binaries.agent_binary.clone_from(&self.args.agent_binary);
+        binaries.engine_version = engine.version;
+        binaries.standby_binary = engine.standby_binary;
+        match engine.kind {
+            Some(EngineKind::Nimsforest) => binaries.forest_binary = engine.binary,
+            Some(EngineKind::NatsServer) | None => binaries.engine_binary = engine.binary,
         }
-        if refusal.is_some() {
-            return Some(self.output(ApplyResult::Refused, summary, text, refusal));
-        }
-        // The operator must see what they confirm, even with --quiet.
-        match ui.can_prompt() {
-            true => print_stderr(&text, "\n"),
-            false => ui.print_info(&text),
-        }
-        let prompt = format!("this plan will be applied to forest {}", self.spec.name);
-        let refusal = ui.confirm(&prompt, self.spec.name.as_str()).err()?;
-        Some(self.output(ApplyResult::Refused, summary, String::new(), Some(refusal)))
+        let launch_options = EngineEnvAndFileArgs { env: engine.env, env_file: None, files: engine.files };
+        let inputs =
+            NewForestInputs { launch_options, accept_exposure: self.args.accept_exposure, lost: None };
+        change.plant(self.spec.clone(), &inputs).await
     }
 
-    /// Checks that the command line allows everything that the plan removes or loses.
-    fn require_flags(&self, summary: &PlanSummary) -> Result<(), CliError> {
-        let pruned = summary.pruned_subjects();
-        if !pruned.is_empty() && !self.args.prune {
-            let message = format!(
-                "removing {} requires --prune; nothing was changed; if the file is outdated, update it from \
-                 `morpheus export {}`",
-                pruned.join(", "),
-                self.spec.name
-            );
-            return Err(CliError::new(Reason::ConfirmationNeeded, message));
+    async fn edit_existing_forest(&self, change: &mut Change<'_>) -> Result<(), CliError> {
+        let ApplySpecArgs { prune, force, downgrade, .. } = *self.args;
+        let mut spec = self.spec.clone();
+        // Without the provider's list, every machine would seem to match the spec.
+        change.executor.forest.nodes.hosts.as_ref().map_err(Clone::clone)?;
+        require_same_launch_options(change, &spec.engine)?;
+        change.set_settings(spec.clone())?;
+        if let Some(files) = spec.clients.certificate.as_ref().filter(|files| !has_local_files(files)) {
+            let note =
+                format!("{} does not exist, so the forest keeps its certificate", files.cert_file.display());
+            change.target.summary.notes.push(note);
         }
-        let Some(streams) = &summary.streams else { return Ok(()) };
-        if !(self.args.force && self.args.accept_data_loss) {
-            streams.require_movable().map_err(|err| CliError::new(Reason::LeaveStreams, err.to_string()))?;
-        }
-        streams
-            .approve(self.args.accept_data_loss)
-            .map_err(|err| CliError::new(Reason::DataAtRisk, err.to_string()))
+        spec.engine.kind = change.observed.engine_kind();
+        let config =
+            server_options::read(Some(&change.observed.document), &spec, change.executor.cx.upload_guard())?;
+        change.target.set_server_config(config);
+        change.target.match_members(&spec, prune, force, &change.observed)?;
+        let EngineSpec { binary, version, .. } = spec.engine;
+        change
+            .set_binaries(UpgradeInputs { agent: None, engine: binary, version, allow_downgrade: downgrade })
+            .await
     }
 
-    /// Updates this machine's client contexts after a plan has run, and says where the keys of new users are.
-    async fn finish<P: Provider>(
-        &self,
-        context: &StepContext<'_, P>,
-        summary: &PlanSummary,
-        mut text: String,
-        error: Option<CliError>,
-    ) -> CliCommandResult {
-        if error.is_some() {
-            return self.output(ApplyResult::Failed, summary, text, error);
-        }
-        let StepContext { provider, forest, cx, .. } = *context;
-        refresh_client_contexts(provider, forest, cx.env, cx.ui).await;
-        let added = summary.changes.iter().filter(|change| change.action == ChangeAction::Add);
-        let users = added.filter_map(|change| change.subject.strip_prefix("users.")?.parse().ok());
+    /// Says where the keys of the users are that the spec `before` did not have, and how to get changed URLs.
+    fn add_client_advice(&self, before: &ForestSpec, report: &mut ChangeReport, cx: &CliCommandContext<'_>) {
+        let forest = &self.spec.name;
         if let Ok(keyring) = ClientCredentialStore::for_forest(forest, cx.env) {
-            for name in users {
-                let seed = keyring.seed_path(&name);
-                text.push_str(&format!(
-                    "\nuser:     {name} has the key {}; `morpheus user add {forest} {name}` shows how to connect",
-                    seed.display()
+            for name in self.spec.users.keys().filter(|name| !before.users.contains_key(*name)) {
+                report.add_line(&format!(
+                    "user:     {name} has the key {}; `morpheus user add {forest} {name}` shows how to connect",
+                    keyring.seed_path(name).display()
                 ));
             }
         }
-        if summary.changes.iter().any(|change| change.subject.starts_with("clients.")) {
-            text.push_str(&format!(
-                "\nclients:  `morpheus user add {forest} NAME` prints and tests the URLs for a user"
+        if report.plan.changes.iter().any(|change| change.subject.starts_with("clients.")) {
+            report.add_line(&format!(
+                "clients:  `morpheus user add {forest} NAME` prints and tests the URLs for a user"
             ));
         }
-        self.output(ApplyResult::Applied, summary, text, None)
     }
+}
 
-    fn output(
-        &self,
-        result: ApplyResult,
-        plan: &PlanSummary,
-        text: String,
-        error: Option<CliError>,
-    ) -> CliCommandResult {
-        let output = ApplyOutput {
-            forest_id: &self.spec.name,
-            result,
-            plan,
-            error: error.as_ref().map(CliError::to_reported),
-        };
-        CliCommandResult::new(&output, text).with_error(error)
+/// Returns why the forest is not known to match the spec, although the plan had this `result`. A node that ignores the
+/// spec does not stop the plan, so that it cannot keep a change from the others.
+fn unconfirmed_nodes_error(observed: &ObservedForest, result: ChangeResult) -> Option<CliError> {
+    let forest = &observed.document.forest;
+    let (silent, mut unpinned): (Vec<NodeId>, Vec<NodeId>) =
+        observed.members().into_iter().partition(|node| observed.node(node).report.is_none());
+    unpinned.retain(|node| observed.node(node).report.as_ref().is_some_and(|report| report.ignores_spec));
+    if result == ChangeResult::Unchanged && !silent.is_empty() {
+        let message = format!(
+            "there is nothing to change, but {} did not respond and may still have earlier users and settings; run \
+             `morpheus repair {forest}`",
+            format_node_list(&silent)
+        );
+        return Some(CliError::new(Reason::NotHealthy, message));
     }
+    (result != ChangeResult::Planned && !unpinned.is_empty()).then(|| {
+        let message = format!(
+            "the spec has no effect on {}, where no operator key is pinned; run the pin_command of `morpheus operator \
+             list {forest} --json` there",
+            format_node_list(&unpinned)
+        );
+        CliError::new(Reason::OperatorKey, message)
+    })
+}
+
+/// Refuses variables and files that the forest was not given, because nodes get them when they are installed.
+fn require_same_launch_options(change: &Change<'_>, engine: &EngineSpec) -> Result<(), CliError> {
+    let id = &change.observed.document.forest;
+    let args = EngineEnvAndFileArgs { files: engine.files.clone(), ..EngineEnvAndFileArgs::default() };
+    let files = EngineEnvAndFiles::read(&args, change.executor.cx.upload_guard())?.launch_options.files;
+    let problem = if let Some(name) =
+        engine.env.iter().find(|name| !change.observed.document.has_engine_variable(name))
+    {
+        format!("engine.env: forest {id} has no variable {name}; add it with `morpheus env {id} {name}`")
+    } else if let Some(file) =
+        files.iter().find(|file| !change.executor.forest.record.launch_options.files.contains(file))
+    {
+        format!(
+            "engine.files: {} is not what forest {id} was planted with, and the files of a forest cannot be \
+                 changed; restore the file, or remove the key",
+            file.path
+        )
+    } else {
+        return Ok(());
+    };
+    Err(CliError::new(Reason::NotSupported, format!("{problem}; nothing was changed")))
 }

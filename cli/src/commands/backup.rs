@@ -6,14 +6,13 @@ pub(super) mod key;
 pub(super) mod list;
 mod recreate;
 pub(super) mod restore;
-mod select;
 pub(super) mod verify;
 
 use clap::Subcommand;
 use forest_core::backup::BackupSummary;
 
 use crate::error::CliError;
-use crate::provider::{CliCommandContext, run_on_forest};
+use crate::machines::dispatch::{CliCommandContext, run_on_forest};
 use crate::sanitize;
 use crate::ui::CliCommandResult;
 

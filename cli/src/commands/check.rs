@@ -6,8 +6,8 @@ use std::path::Path;
 use clap::Args;
 
 use crate::environment::EnvironmentVariables;
-use crate::provider;
-use crate::provider::checks::SetupCheckArea;
+use crate::machines::checks::SetupCheckArea;
+use crate::machines::dispatch;
 use crate::ui::CliCommandResult;
 
 /// Arguments of `morpheus check`.
@@ -28,5 +28,5 @@ pub(super) async fn run(
     config_path: Option<&Path>,
     env: &EnvironmentVariables,
 ) -> CliCommandResult {
-    provider::check_setup(part, fix, config_path, env).await
+    dispatch::check_setup(part, fix, config_path, env).await
 }

@@ -16,11 +16,11 @@ use clap_complete::{CompleteEnv, Shell};
 use forest_core::registry::Registry;
 
 use super::Cli;
+use crate::clients::keyring::ClientCredentialStore;
 use crate::config::{locate_config, registry};
 use crate::environment::EnvironmentVariables;
-use crate::forest::keyring::ClientCredentialStore;
-use crate::provider::forest_members;
-use crate::provider::local::{layout, open_registry};
+use crate::machines::dispatch::forest_members;
+use crate::machines::local::{layout, open_registry};
 use crate::registry_client::RegistryClient;
 
 /// Arguments of `morpheus completions`.

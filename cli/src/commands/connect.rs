@@ -19,15 +19,16 @@ use tokio::io::{AsyncRead, AsyncReadExt as _};
 use tokio::process::Command;
 use tokio::time::Instant;
 
+use crate::clients::keyring::ClientCredentialStore;
 use crate::error::CliError;
-use crate::forest::discovery::ForestWithNodeAddresses;
-use crate::forest::keyring::ClientCredentialStore;
-use crate::forest::probe::{NodeProbeAddress, NodeProbeResult};
-use crate::forest::provider::{ForestAccess, NodeAccess, TunnelUse};
-use crate::forest::record::ForestRegistryRecord;
-use crate::forest::report::client_urls;
-use crate::provider::{CliCommandContext, ExistingForestCommand};
+use crate::machines::Provider;
+use crate::machines::discovery::LocatedForest;
+use crate::machines::dispatch::{CliCommandContext, ExistingForestCommand};
+use crate::observe::report::client_urls;
+use crate::record::ForestRecord;
 use crate::sanitize;
+use crate::transport::TunnelUse;
+use crate::transport::probe::{NodeProbeAddress, NodeProbeResult};
 use crate::ui::{CliCommandResult, Ui};
 
 const CLIENT_PORT: u16 = 4222;
@@ -80,14 +81,14 @@ pub(super) struct ConnectContextOutput<'a> {
 }
 
 impl ExistingForestCommand for ConnectToForestCommandArgs {
-    async fn run<P: NodeAccess>(
+    async fn run(
         &self,
-        provider: &P,
+        provider: &Provider,
         registry: Registry,
-        record: ForestRegistryRecord<P::Binaries>,
+        record: ForestRecord,
         cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
-        let forest = ForestWithNodeAddresses::locate(provider, &registry, record).await;
+        let forest = LocatedForest::locate(provider, &registry, record).await;
         if self.context {
             return self
                 .write_contexts(&forest, &ClientCredentialStore::for_forest(&forest.record.id, cx.env)?)
@@ -104,7 +105,7 @@ impl ExistingForestCommand for ConnectToForestCommandArgs {
         forest.host(&target.node)?;
         let tunnel_use = if cx.ui.is_machine_readable() { TunnelUse::Print } else { TunnelUse::Run };
         let forward = format!("{address}:127.0.0.1:4222");
-        let Some(tunnel) = provider.tunnel_command(&forest, &target.node, &forward, tunnel_use).await? else {
+        let Some(tunnel) = forest.access(&target.node).await?.tunnel_command(&forward, tunnel_use) else {
             if self.port.is_some() {
                 let message = format!(
                     "--port does not apply to forest {}: it runs on this machine, so clients connect \
@@ -131,9 +132,9 @@ impl ExistingForestCommand for ConnectToForestCommandArgs {
 impl ConnectToForestCommandArgs {
     /// Writes a `nats` CLI context for each user whose key is on this machine. Without any key, only a forest whose
     /// client port is directly reachable gets a context.
-    async fn write_contexts<P: ForestAccess>(
+    async fn write_contexts(
         &self,
-        forest: &ForestWithNodeAddresses<'_, P>,
+        forest: &LocatedForest<'_>,
         keyring: &ClientCredentialStore,
     ) -> Result<CliCommandResult, CliError> {
         let name = &self.forest;
@@ -180,9 +181,9 @@ impl ConnectToForestCommandArgs {
     }
 
     /// Reports the client address of a node that is reachable without a tunnel.
-    async fn connect_directly<P: ForestAccess>(
+    async fn connect_directly(
         &self,
-        provider: &P,
+        provider: &Provider,
         target: &NodeProbeAddress,
     ) -> Result<CliCommandResult, CliError> {
         let probes = provider.http().probe_all(std::slice::from_ref(target)).await;

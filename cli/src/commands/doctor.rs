@@ -1,12 +1,14 @@
 //! `morpheus doctor`: lists the problems of a forest with their remedies, the most urgent first. It can also write a
 //! support bundle with the state and logs of all nodes.
 
+mod repair_preview;
+
 use std::io::Write as _;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use forest_core::health::BackupHealthReport;
+use forest_core::health::{BackupHealthReport, HealthStatus};
 use forest_core::id::ForestId;
 use forest_core::reason::Reason;
 use forest_core::redact::Redactor;
@@ -19,19 +21,28 @@ use schemars::JsonSchema;
 use serde::Serialize;
 use serde_json::{Value, json};
 
+use self::repair_preview::RepairPreview;
+use super::change::Change;
 use super::status::{format_stream_problem, targets_from_entries};
+use crate::clients::url_check::check_client_urls;
 use crate::error::CliError;
-use crate::forest::acknowledge::acknowledge_losses;
-use crate::forest::discovery::ForestWithNodeAddresses;
-use crate::forest::doctor::{DoctorFinding, ObservedForestState, backup_health, describe_last_backup};
-use crate::forest::logs::{LogLine, read_redactor, stream_redacted_logs};
-use crate::forest::probe::{NodeProbeAddress, NodeProbeError, NodeProbeHttpClient, NodeProbeResult};
-use crate::forest::provider::{LogQuery, NodeAccess};
-use crate::forest::record::{self, ForestRegistryRecord};
-use crate::forest::streams::reported_stream_health;
-use crate::forest::url_check::check_client_urls;
-use crate::provider::{CliCommandContext, ExistingForestCommand, open_configured_registry};
+use crate::execute::acknowledge::acknowledge_losses;
+use crate::execute::{ExecutionOptions, Executor};
+use crate::machines::Provider;
+use crate::machines::discovery::LocatedForest;
+use crate::machines::dispatch::{CliCommandContext, ExistingForestCommand, open_configured_registry};
+use crate::observe::doctor::remedies::{add_operations, member_findings};
+use crate::observe::doctor::{DoctorFinding, ObservedForestState, backup_health, describe_last_backup};
+use crate::observe::logs::read_redactor;
+use crate::observe::logs::stream_redacted_logs;
+use crate::observe::operations::UnfinishedOperation;
+use crate::observe::state::ObservedForest;
+use crate::observe::streams::reported_stream_health;
+use crate::record::{self, ForestRecord};
 use crate::registry_client::RegistryClient;
+use crate::transport::logs::LogLine;
+use crate::transport::logs::LogQuery;
+use crate::transport::probe::{NodeProbeAddress, NodeProbeError, NodeProbeHttpClient, NodeProbeResult};
 use crate::ui::{CliCommandResult, pluralize, print_stderr};
 
 /// Arguments of `morpheus doctor`.
@@ -43,7 +54,7 @@ use crate::ui::{CliCommandResult, pluralize, print_stderr};
 pub struct DoctorArgs {
     /// Name of the forest; optional if there is a default (see `morpheus use`)
     pub forest: String,
-    /// Stop reporting the messages and backups that have been lost so far; a later loss is reported again
+    /// Stop reporting the messages, replicas and backups that have been lost so far; a later loss is reported again
     #[arg(long)]
     pub acknowledge: bool,
     /// Write a support bundle with the nodes' state and recent logs to a new file; passwords, keys and
@@ -60,8 +71,10 @@ pub(super) struct DoctorOutput<'a> {
     findings: &'a [DoctorFinding],
     /// Information about streams that requires no action.
     notices: Vec<&'a StreamProblem>,
-    /// The client URLs that are hidden from this machine and could not be checked, in one sentence for each cause.
-    notes: &'a [String],
+    /// Remarks that require no action, such as a running operation or a client URL that could not be checked.
+    notes: Vec<String>,
+    /// What `morpheus repair` would do.
+    repair: RepairPreview,
     /// The scheduled backups, or `null` if no node reports a schedule.
     backup: Option<BackupHealthReport>,
 }
@@ -72,19 +85,24 @@ const MAX_BUNDLE_LOG_AGE: SignedDuration = SignedDuration::from_mins(15);
 const MAX_BUNDLE_LOG_LINES: usize = 20_000;
 
 impl ExistingForestCommand for DoctorArgs {
-    async fn run<P: NodeAccess>(
+    async fn run(
         &self,
-        provider: &P,
+        provider: &Provider,
         registry: Registry,
-        record: ForestRegistryRecord<P::Binaries>,
+        record: ForestRecord,
         cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
-        let forest = ForestWithNodeAddresses::locate(provider, &registry, record).await;
+        let forest = LocatedForest::locate(provider, &registry, record).await;
         if forest.record.status == record::ForestLifecycleStatus::Removing {
             let name = &forest.record.id;
-            let message =
-                format!("forest {name} is partly torn down; run `morpheus teardown {name}` to finish");
-            return Err(CliError::new(Reason::NotHealthy, message));
+            let message = format!("forest {name} is partly torn down");
+            let next = format!("run `morpheus teardown {name}` to finish");
+            let error = CliError::new(Reason::NotHealthy, format!("{message}; {next}"));
+            let reason = Some(Reason::OperationInterrupted.into());
+            let finding =
+                DoctorFinding { status: HealthStatus::Fail, nodes: Vec::new(), reason, message, next };
+            let repair = RepairPreview::none("a teardown cannot be taken back");
+            return Ok(self.build_output(&[finding], &[], Vec::new(), &[], repair).with_error(Some(error)));
         }
         if self.acknowledge {
             let targets = &forest.nodes.targets;
@@ -114,7 +132,7 @@ impl ExistingForestCommand for DoctorArgs {
         }
         .findings();
         if forest.record.status == record::ForestLifecycleStatus::Active
-            && let Some(shutdown) = provider.detect_shutdown(&forest.record.id)
+            && let Some(shutdown) = forest.nodes.shutdown
         {
             let unreachable = Some(Reason::AgentUnreachable.into());
             for finding in findings.iter_mut().filter(|finding| finding.reason == unreachable) {
@@ -122,13 +140,33 @@ impl ExistingForestCommand for DoctorArgs {
                 finding.next = shutdown.remedy(&self.forest);
             }
         }
-        let Some(path) = &self.bundle else {
-            return Ok(self.build_output(&findings, &stream_problems, &urls.notes, &probes));
+        let share = provider.registry_client();
+        let bundle = match &self.bundle {
+            Some(path) => {
+                Some((path, bundle_redactor(share, &forest.record.id)?, collect_logs(&forest, &probes).await))
+            }
+            None => None,
         };
-        let redactor = bundle_redactor(provider.registry_client(), &forest.record.id)?;
-        let logs = collect_logs(&forest, &probes).await;
-        self.write_bundle(path, &findings, &probes, provider.http(), logs, &redactor).await?;
-        Ok(self.build_output(&findings, &stream_problems, &urls.notes, &probes))
+        let operations = UnfinishedOperation::read(share, &forest.record.id, cx.env);
+        add_operations(&mut findings, &operations);
+        let repair = if operations.iter().any(|operation| operation.running) {
+            for finding in findings.iter_mut().filter(|finding| finding.suggests_repair()) {
+                Reason::Busy.remedy().clone_into(&mut finding.next);
+            }
+            RepairPreview::none("another command is changing the forest")
+        } else {
+            preview_repair(forest, registry, &mut findings, &probes, cx).await
+        };
+        if let Some((path, redactor, logs)) = bundle {
+            self.write_bundle(path, &findings, &probes, provider.http(), logs, &redactor).await?;
+        }
+        Ok(self.build_output(
+            &findings,
+            &stream_problems,
+            collect_notes(urls.notes, &operations, &probes),
+            &probes,
+            repair,
+        ))
     }
 
     async fn run_on_unmanaged(
@@ -160,13 +198,70 @@ impl ExistingForestCommand for DoctorArgs {
         let mut findings = snapshot.findings();
         let remedy = "correct or delete that entry in registry.json (see docs/registry.md)";
         findings.extend(orphans.iter().map(|orphan| DoctorFinding::for_orphan(orphan, remedy)));
+        let operations = registry_client
+            .as_ref()
+            .map(|share| UnfinishedOperation::read(share, forest, cx.env))
+            .unwrap_or_default();
+        add_operations(&mut findings, &operations);
         if let Some(path) = &self.bundle {
             let redactor = registry_client.map(|client| bundle_redactor(&client, forest));
             let redactor = redactor.transpose()?.unwrap_or_default();
             self.write_bundle(path, &findings, &probes, &http, Vec::new(), &redactor).await?;
         }
-        Ok(self.build_output(&findings, &stream_problems, &urls.notes, &probes))
+        let repair = RepairPreview::none("morpheus does not manage the machines of this forest");
+        Ok(self.build_output(
+            &findings,
+            &stream_problems,
+            collect_notes(urls.notes, &operations, &probes),
+            &probes,
+            repair,
+        ))
     }
+}
+
+/// Adds the findings about the signed members, and plans the repair if there is any finding.
+async fn preview_repair(
+    forest: LocatedForest<'_>,
+    registry: Registry,
+    findings: &mut Vec<DoctorFinding>,
+    probes: &[NodeProbeResult],
+    cx: &CliCommandContext<'_>,
+) -> RepairPreview {
+    let document = match forest.provider.registry_client().read_signed(&forest.record.id) {
+        Ok(document) => document,
+        Err(error) => return RepairPreview::none(error.message),
+    };
+    let reports: Vec<_> =
+        probes.iter().flat_map(|probe| &probe.health).map(|health| health.report.clone()).collect();
+    let observed = ObservedForest::from_reports(&forest, &registry, document.clone(), &reports);
+    // They explain other warnings, such as the orphaned machine of a member that has left.
+    let position = findings.iter().take_while(|finding| finding.status == HealthStatus::Fail).count();
+    findings.splice(position..position, member_findings(&observed));
+    if findings.is_empty() {
+        return RepairPreview::none("no problems were found");
+    }
+    let mut options = ExecutionOptions::default();
+    options.safety.dry_run = true;
+    let mut change = Change::new(Executor::new(cx, forest, document, options), registry, observed);
+    Box::pin(RepairPreview::plan(&mut change, findings, probes)).await
+}
+
+/// Adds the states that pass without any action to `notes`.
+fn collect_notes(
+    mut notes: Vec<String>,
+    operations: &[UnfinishedOperation],
+    probes: &[NodeProbeResult],
+) -> Vec<String> {
+    notes.extend(
+        operations.iter().filter(|operation| operation.running).map(|operation| operation.message.clone()),
+    );
+    let mut servers = probes.iter().filter_map(|probe| probe.health.as_ref().ok()?.report.jetstream.as_ref());
+    if servers.any(|server| server.quorum_lowered) {
+        let note = "the quorum is lowered for five minutes after a rescue; keep the lost machines off, because a \
+                    partition could now split the forest";
+        notes.push(note.to_owned());
+    }
+    notes
 }
 
 /// Returns the redactor for a support bundle. A bundle is meant to be shared, so none is written without the secrets.
@@ -181,10 +276,7 @@ fn bundle_redactor(registry_client: &RegistryClient, forest: &ForestId) -> Resul
 }
 
 /// Collects the recent log lines of the nodes that are not silent. A failure is appended as an `error` entry.
-async fn collect_logs<P: NodeAccess>(
-    forest: &ForestWithNodeAddresses<'_, P>,
-    probes: &[NodeProbeResult],
-) -> Vec<Value> {
+async fn collect_logs(forest: &LocatedForest<'_>, probes: &[NodeProbeResult]) -> Vec<Value> {
     let nodes =
         probes.iter().filter(|probe| !probe.is_silent()).map(|probe| probe.target.node.clone()).collect();
     let from = Timestamp::now().checked_sub(MAX_BUNDLE_LOG_AGE).ok();
@@ -206,8 +298,9 @@ impl DoctorArgs {
         &self,
         findings: &[DoctorFinding],
         stream_problems: &[StreamProblem],
-        notes: &[String],
+        notes: Vec<String>,
         probes: &[NodeProbeResult],
+        repair: RepairPreview,
     ) -> CliCommandResult {
         let forest = &self.forest;
         let are_streams_known = reported_stream_health(probes).is_some_and(|health| {
@@ -229,11 +322,14 @@ impl DoctorArgs {
             let prefix = if nodes.is_empty() { String::new() } else { format!("{}: ", nodes.join(", ")) };
             text.push_str(&format!("\n\n{}. {prefix}{message}\n   next: {next}", index + 1));
         }
+        if !findings.is_empty() {
+            text.push_str(&format!("\n\n{}", repair.render(forest)));
+        }
         let notices: Vec<_> = stream_problems.iter().filter(|problem| problem.is_notice()).collect();
         for notice in &notices {
             text.push_str(&format!("\n\n{}", format_stream_problem(notice, forest)));
         }
-        for note in notes {
+        for note in &notes {
             text.push_str(&format!("\n\nnote: {note}"));
         }
         let backup = backup_health(probes);
@@ -251,8 +347,11 @@ impl DoctorArgs {
         let problem = findings.first().map(|first| {
             CliError::new(Reason::NotHealthy, format!("forest {forest} has problems; next: {}", first.next))
         });
-        CliCommandResult::new(&DoctorOutput { forest_id: forest, findings, notices, notes, backup }, text)
-            .with_error(problem)
+        CliCommandResult::new(
+            &DoctorOutput { forest_id: forest, findings, notices, notes, repair, backup },
+            text,
+        )
+        .with_error(problem)
     }
 
     /// Writes the support bundle to a new file with mode 0600. Fails if the file exists.

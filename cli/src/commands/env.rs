@@ -1,5 +1,6 @@
 //! `morpheus env`: lists the names of the environment variables of a forest's engines, and sets or deletes their values.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use clap::Args;
@@ -12,12 +13,16 @@ use forest_core::signed_document::ForestDocument;
 use schemars::JsonSchema;
 use serde::Serialize;
 
+use crate::commands::change::Change;
 use crate::error::CliError;
-use crate::forest::discovery::ForestWithNodeAddresses;
-use crate::forest::launch_options::read_variables;
-use crate::forest::provider::{NodeAccess, ProviderExtras};
-use crate::forest::record::ForestRegistryRecord;
-use crate::provider::{CliCommandContext, ExistingForestCommand, unmanaged};
+use crate::execute::ExecutionOptions;
+use crate::machines::dispatch::{CliCommandContext, ExistingForestCommand};
+use crate::machines::{Provider, unmanaged};
+use crate::plan::Target;
+use crate::plan::summary::{ChangeAction, PlannedChange};
+use crate::plan::task::Task;
+use crate::record::ForestRecord;
+use crate::record::launch_options::read_variables;
 use crate::ui::CliCommandResult;
 
 /// Arguments of `morpheus env`.
@@ -38,6 +43,9 @@ pub struct EngineEnvArgs {
     /// Delete this variable, unless the server options use it; repeatable
     #[arg(long, value_name = "NAME")]
     pub unset: Vec<String>,
+    /// Show the plan, and change nothing
+    #[arg(long)]
+    pub dry_run: bool,
 }
 
 /// The environment variables of a forest's engines. Their values are never printed.
@@ -46,8 +54,6 @@ pub(super) struct EnvOutput<'a> {
     forest_id: &'a str,
     /// The names of all variables, including the secrets of the server options.
     variables: Vec<&'a str>,
-    /// The names of the variables that this command set or unset.
-    changed: Vec<&'a str>,
 }
 
 impl ExistingForestCommand for EngineEnvArgs {
@@ -60,11 +66,11 @@ impl ExistingForestCommand for EngineEnvArgs {
         unmanaged::run(self, registry, forest, cx).await
     }
 
-    async fn run<P: NodeAccess + ProviderExtras>(
+    async fn run(
         &self,
-        provider: &P,
+        provider: &Provider,
         _: Registry,
-        mut record: ForestRegistryRecord<P::Binaries>,
+        record: ForestRecord,
         cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
         let mut values = read_variables(&self.names, self.env_file.as_deref(), cx.upload_guard())?;
@@ -75,42 +81,62 @@ impl ExistingForestCommand for EngineEnvArgs {
         }
         // The signed document marks an unset variable with an empty value.
         values.extend(self.unset.iter().map(|name| (name.clone(), Secret::from(""))));
-        let mut advice = String::new();
-        if !values.is_empty() {
-            let forest = ForestWithNodeAddresses::locate_live(provider, &record.id).await?;
-            forest.refresh_signed_document().await?;
-            record = forest.record;
-            let document = provider.registry_client().update_signed(&record.id, |document| {
-                require_options_keep_secrets(document, &values)?;
-                require_known_names(document, &self.unset)?;
-                require_same_store_key(document, &values)?;
-                document.env.extend(values.iter().cloned());
-                Ok(())
-            })?;
-            // A secret of the server options reaches the servers in a rollout, and not through their environment.
-            let mut variables = values.clone();
-            variables
-                .retain(|(name, value)| !document.server_rollout.uses(name) && !value.expose().is_empty());
-            if !variables.is_empty() {
-                advice = format!("\n{}", provider.set_env(&record, &variables, &mut cx.ui.progress()).await?);
-            } else if values.iter().any(|(_, value)| value.expose().is_empty()) {
-                advice =
-                    format!("\nrunning engines keep an unset variable; run `morpheus restart {}`", record.id);
+        let id = &record.id;
+        if self.only_lists() {
+            return Ok(list_variables(&provider.registry_client().read_signed(id)?));
+        }
+        let mut change = Change::open(provider, id, cx, ExecutionOptions::with_dry_run(self.dry_run)).await?;
+        let Target { document, summary, tasks, .. } = &mut change.target;
+        require_options_keep_secrets(document, &values)?;
+        require_known_names(document, &self.unset)?;
+        require_same_store_key(document, &values)?;
+        let mut passed = Vec::new();
+        let mut advice = BTreeSet::new();
+        for (name, value) in &values {
+            if value.expose().is_empty() {
+                summary.changes.push(PlannedChange::of_variable(
+                    ChangeAction::Change,
+                    name,
+                    "its value is deleted",
+                ));
+                advice.insert(format!("running engines keep an unset variable; run `morpheus restart {id}`"));
+                continue;
             }
-            if values.iter().any(|(name, _)| document.server_rollout.uses(name)) {
-                advice.push_str(
-                    "\nnext: run `morpheus apply -f FILE` to roll the new value out to the server options",
+            summary.changes.push(PlannedChange::upload(name));
+            // A secret of the server options reaches the servers in a rollout, and not through their environment.
+            if document.server_rollout.uses(name) {
+                advice.insert(
+                    "next: run `morpheus apply -f FILE` to roll the new value out to the server options"
+                        .to_owned(),
                 );
+            } else {
+                passed.push(name.clone());
             }
         }
-        let forest = &record.id;
-        let document = provider.registry_client().read_signed(&record.id)?;
-        let names: Vec<&str> = document.variables().into_keys().collect();
-        let changed: Vec<&str> = values.iter().map(|(name, _)| name.as_str()).collect();
-        let listing = if names.is_empty() { "none".to_owned() } else { names.join(", ") };
-        let text = format!("variables of {forest}: {listing}{advice}");
-        Ok(CliCommandResult::new(&EnvOutput { forest_id: forest.as_str(), variables: names, changed }, text))
+        document.env.extend(values);
+        tasks.extend((!passed.is_empty()).then_some(Task::PassVariables(passed)));
+        let mut report = change.run().await?;
+        let listing = list_variables(&change.executor.document);
+        if report.has_succeeded() {
+            report.add_line(&listing.text);
+            advice.iter().for_each(|line| report.add_line(line));
+        }
+        Ok(report.with_details(&listing.json))
     }
+}
+
+impl EngineEnvArgs {
+    /// Returns whether the command names no variable to set or unset.
+    pub(super) fn only_lists(&self) -> bool {
+        self.names.is_empty() && self.env_file.is_none() && self.unset.is_empty()
+    }
+}
+
+fn list_variables(document: &ForestDocument) -> CliCommandResult {
+    let forest_id = document.forest.as_str();
+    let variables: Vec<&str> = document.variables().into_keys().collect();
+    let listing = if variables.is_empty() { "none".to_owned() } else { variables.join(", ") };
+    CliCommandResult::new(&EnvOutput { forest_id, variables }, format!("variables of {forest_id}: {listing}"))
 }
 
 /// Refuses `values` if they would unset a secret of any node's server options, or of those that a rollback restores.

@@ -5,19 +5,21 @@ use forest_core::id::ForestId;
 use forest_core::output::AgentEventLogEntry;
 use forest_core::reason::Reason;
 use forest_core::registry::Registry;
+use forest_core::signed_document::{ForestDocument, OperationOutcome, OperationRecord};
+use forest_core::time::rfc3339;
 use jiff::Timestamp;
 use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::status::targets_from_entries;
 use crate::error::CliError;
-use crate::forest::discovery::ForestWithNodeAddresses;
-use crate::forest::logs::parse_since;
-use crate::forest::probe::{NodeProbeAddress, NodeProbeHttpClient};
-use crate::forest::provider::ForestAccess;
-use crate::forest::record::ForestRegistryRecord;
-use crate::provider::{CliCommandContext, ExistingForestCommand};
+use crate::machines::Provider;
+use crate::machines::discovery::LocatedForest;
+use crate::machines::dispatch::{CliCommandContext, ExistingForestCommand, open_configured_registry};
+use crate::record::ForestRecord;
 use crate::sanitize;
+use crate::transport::logs::parse_since;
+use crate::transport::probe::{NodeProbeAddress, NodeProbeHttpClient};
 use crate::ui::{CliCommandResult, suggestions};
 
 /// Arguments of `morpheus events`.
@@ -38,7 +40,7 @@ pub struct EventsArgs {
 #[derive(Debug, Serialize, JsonSchema)]
 pub(super) struct ForestEventsOutput<'a> {
     forest_id: &'a str,
-    /// The events of all nodes, oldest first.
+    /// The events of all nodes, oldest first. A finished command has the node `morpheus` and the step `operation`.
     events: Vec<NodeEventOutput<'a>>,
     /// Nodes that did not respond.
     unreachable: Vec<&'a str>,
@@ -57,16 +59,17 @@ fn parse_since_flag(text: &str) -> Result<Timestamp, CliError> {
 }
 
 impl ExistingForestCommand for EventsArgs {
-    async fn run<P: ForestAccess>(
+    async fn run(
         &self,
-        provider: &P,
+        provider: &Provider,
         registry: Registry,
-        record: ForestRegistryRecord<P::Binaries>,
+        record: ForestRecord,
         _: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
-        let forest = ForestWithNodeAddresses::locate(provider, &registry, record).await;
-        let mut result = self.fetch_events(provider.http(), &forest.nodes.targets).await;
-        if result.error.is_some() && provider.detect_shutdown(&forest.record.id).is_some() {
+        let forest = LocatedForest::locate(provider, &registry, record).await;
+        let document = provider.registry_client().read_signed(&forest.record.id).ok();
+        let mut result = self.fetch_events(provider.http(), &forest.nodes.targets, document).await;
+        if result.error.is_some() && provider.machines.detect_shutdown(&forest.record.id).is_some() {
             // The error says that the forest is not running, which explains the refused connections.
             result.text.clear();
         }
@@ -79,8 +82,13 @@ impl ExistingForestCommand for EventsArgs {
         forest: &ForestId,
         cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
+        let document = open_configured_registry(cx)?.and_then(|share| share.read_signed(forest).ok());
         Ok(self
-            .fetch_events(&cx.unmanaged_probe_client(forest)?, &targets_from_entries(registry, forest).0)
+            .fetch_events(
+                &cx.unmanaged_probe_client(forest)?,
+                &targets_from_entries(registry, forest).0,
+                document,
+            )
             .await)
     }
 }
@@ -90,6 +98,7 @@ impl EventsArgs {
         &self,
         http: &NodeProbeHttpClient,
         targets: &[NodeProbeAddress],
+        document: Option<ForestDocument>,
     ) -> CliCommandResult {
         let responses = http.events_of_all(targets).await;
         let mut entries = Vec::new();
@@ -100,6 +109,8 @@ impl EventsArgs {
                 Err(cause) => unreachable.push((target.node.as_str(), cause.to_string())),
             }
         }
+        let records = document.iter().flat_map(|document| &document.operations);
+        entries.extend(records.filter_map(operation_event).map(|event| ("morpheus", event)));
         let entries = sort_and_filter_events(entries, self.since);
         let lines = entries.iter().map(|(node, event)| format_event(node, event));
         let unreachable_lines = unreachable.iter().map(|(node, cause)| format!("{node}: {cause}"));
@@ -115,6 +126,26 @@ impl EventsArgs {
         let output = ForestEventsOutput { forest_id: &self.forest, events, unreachable };
         CliCommandResult::new(&output, text).with_error(problem)
     }
+}
+
+/// Returns the event for the end of an operation, or `None` if it is unfinished.
+fn operation_event(record: &OperationRecord) -> Option<AgentEventLogEntry> {
+    let OperationRecord { command, user, summary, .. } = record;
+    let (status, outcome) = match record.outcome? {
+        OperationOutcome::Finished => ("info", "finished"),
+        OperationOutcome::Failed => ("fail", "failed"),
+        OperationOutcome::RolledBack => ("warn", "was rolled back"),
+        OperationOutcome::Cancelled => ("info", "was cancelled"),
+        OperationOutcome::Superseded => ("info", "was taken over by a later command"),
+    };
+    let error = record.error.as_ref().map(|error| format!("; {error}")).unwrap_or_default();
+    Some(AgentEventLogEntry {
+        time: rfc3339(record.updated_at),
+        step: "operation".to_owned(),
+        status: status.to_owned(),
+        reason: None,
+        message: format!("`{command}` by {user} {outcome}: {summary}{error}"),
+    })
 }
 
 /// Sorts events by time. Drops those that are older than `since` or have no valid timestamp.

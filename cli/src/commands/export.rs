@@ -1,18 +1,20 @@
 //! `morpheus export`: prints the spec of a forest, in the form that `morpheus apply` reads.
 
 use clap::Args;
+use forest_core::binary::EngineKind;
 use forest_core::id::ForestId;
 use forest_core::reason::Reason;
 use forest_core::registry::Registry;
-use forest_core::yaml::to_yaml;
 
-use crate::converge::stored_spec::current_spec;
 use crate::error::CliError;
-use crate::forest::discovery::ForestWithNodeAddresses;
-use crate::forest::provider::{NodeAccess, ProviderExtras};
-use crate::forest::record::ForestRegistryRecord;
-use crate::provider::{CliCommandContext, ExistingForestCommand, unmanaged};
+use crate::machines::discovery::LocatedForest;
+use crate::machines::dispatch::{CliCommandContext, ExistingForestCommand};
+use crate::machines::{Provider, unmanaged};
+use crate::observe::state::ObservedForest;
+use crate::plan::members;
+use crate::record::ForestRecord;
 use crate::ui::CliCommandResult;
+use forest_core::yaml::to_yaml;
 
 /// Arguments of `morpheus export`.
 #[derive(Debug, Args)]
@@ -34,15 +36,23 @@ impl ExistingForestCommand for ExportSpecArgs {
         unmanaged::run(self, registry, forest, cx).await
     }
 
-    async fn run<P: NodeAccess + ProviderExtras>(
+    async fn run(
         &self,
-        provider: &P,
+        provider: &Provider,
         registry: Registry,
-        record: ForestRegistryRecord<P::Binaries>,
+        record: ForestRecord,
         _: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
-        let forest = ForestWithNodeAddresses::locate(provider, &registry, record).await;
-        let spec = current_spec(&forest, &registry).await?;
+        let forest = LocatedForest::locate(provider, &registry, record).await;
+        let mut observed = ObservedForest::read(&forest, &registry).await?;
+        members::write_spec(&mut observed.document, &forest.nodes.machines);
+        let mut spec = observed.document.spec.clone();
+        // A node can also be upgraded through its own agent, which cannot sign the spec.
+        if spec.engine.kind == Some(EngineKind::NatsServer) {
+            let running = observed.server_versions().pop_last();
+            spec.engine.version =
+                running.or(spec.engine.version).or_else(|| registry.engine_version(&spec.name));
+        }
         let text = to_yaml(&spec).map_err(|err| {
             CliError::new(
                 Reason::ConfigInvalid,

@@ -1,40 +1,29 @@
 //! `morpheus grow`: reports the load of a forest and adds nodes.
 
-use std::time::Duration;
-
 use clap::Args;
+use forest_core::binary::EngineKind;
 use forest_core::health::HealthStatus;
 use forest_core::id::ForestId;
 use forest_core::reason::Reason;
 use forest_core::registry::Registry;
 use forest_core::time;
-use forest_core::wait::Poller;
 use jiff::Timestamp;
-use serde_json::json;
 
-use super::status::targets_from_entries;
 use crate::args::{self, DataSafetyArgs, TimeoutArg};
-use crate::config::EngineKind;
-use crate::converge::StepContext;
-use crate::converge::add_nodes::AddNodesStep;
+use crate::commands::change::{Change, ChangeReport, ChangeResult, ChangeSource};
+use crate::commands::status::targets_from_entries;
 use crate::error::CliError;
-use crate::forest::discovery::ForestWithNodeAddresses;
-use crate::forest::ingress::refresh_client_contexts;
-use crate::forest::plant_preview::render_machine_installs;
-use crate::forest::provider::{MachineProvisioning, NodeAccess, ProviderExtras};
-use crate::forest::provision::ProvisionOutcome;
-use crate::forest::record::{self, ForestRegistryRecord};
-use crate::forest::report::{self, GrowCommandReport, cooldown_remaining, should_add_node};
-use crate::provider::{CliCommandContext, ExistingForestCommand};
+use crate::execute::ExecutionOptions;
+use crate::machines::Provider;
+use crate::machines::discovery::LocatedForest;
+use crate::machines::dispatch::{CliCommandContext, ExistingForestCommand};
+use crate::observe::report::{self, GrowCommandReport, cooldown_remaining, should_add_node};
+use crate::record::ForestRecord;
 use crate::ui::table::{or_dash, render_table};
 use crate::ui::{CliCommandResult, pluralize};
 
 /// Default average CPU load, in percent, above which a forest counts as highly loaded.
-pub(super) const DEFAULT_CPU_THRESHOLD: f64 = 80.0;
-/// Maximum wait for the other nodes to notice that a node has started. A warning that lasts longer is reported.
-const SETTLE_TIMEOUT: Duration = Duration::from_secs(15);
-/// Interval between health probes.
-pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(500);
+const DEFAULT_CPU_THRESHOLD: f64 = 80.0;
 
 /// Arguments of `morpheus grow`.
 #[derive(Debug, Args)]
@@ -70,7 +59,7 @@ pub struct GrowForestArgs {
     pub binaries: args::NodeBinaryAndMachineArgs,
 }
 
-pub(super) fn parse_percent(text: &str) -> Result<f64, CliError> {
+fn parse_percent(text: &str) -> Result<f64, CliError> {
     match text.parse::<f64>() {
         Ok(percent) if percent.is_finite() && percent >= 0.0 => Ok(percent),
         _ => Err(CliError::usage("expected a percentage, such as 80")),
@@ -82,46 +71,33 @@ fn parse_seconds(text: &str) -> Result<u32, CliError> {
 }
 
 impl ExistingForestCommand for GrowForestArgs {
-    async fn run<P: NodeAccess + MachineProvisioning + ProviderExtras>(
+    async fn run(
         &self,
-        provider: &P,
+        provider: &Provider,
         _: Registry,
-        record: ForestRegistryRecord<P::Binaries>,
+        record: ForestRecord,
         cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
-        let steps = StepContext {
-            binaries: self.binaries.clone(),
-            timeout: self.timeout,
-            safety: DataSafetyArgs { dry_run: self.dry_run, accept_data_loss: false },
-            // Without --nodes, at most one node is added.
-            resume_command: format!("morpheus grow {} --nodes {}", record.id, self.nodes.unwrap_or(1)),
-            ..StepContext::new(provider, &record.id, cx)
-        };
-        let operation = GrowOrRepairContext { steps, threshold: self.threshold };
-        if self.dry_run {
-            return Ok(operation.preview(self).await?.with_always_json(self.auto));
+        let id = &record.id;
+        if let Some(count) = self.nodes {
+            return Ok(self.add_nodes(provider, id, count, cx).await?.into_result());
         }
-        let mut reasons = Vec::new();
-        let outcome = operation.add_nodes(self, &mut reasons).await?;
-        let problem = outcome.as_ref().and_then(|outcome| outcome.to_error(&operation.steps.resume_command));
-        let report = match outcome.is_some() && problem.is_none() {
-            true => operation.probe_settled_load().await,
-            false => operation.probe_load().await,
-        };
-        // The original failure is more useful than the failure to probe the forest afterwards.
-        let mut report = report.map_err(|err| problem.clone().unwrap_or(err))?;
-        if outcome.is_some() && !self.auto {
-            report = report.without_load_advice();
+        let mut load = self.probe_load(provider, id).await?;
+        if self.auto {
+            return self.grow_automatically(provider, &record, load, cx).await;
         }
-        report.reasons.append(&mut reasons);
-        if problem.is_none() && outcome.iter().flat_map(ProvisionOutcome::ready_nodes).next().is_some() {
-            report.reasons.push(format!(
-                "to move existing streams to the new nodes, run `morpheus rebalance {}`",
-                record.id
-            ));
+        if cx.ui.can_prompt() && should_add_node(&load, self.max_nodes) && !is_single_node_only(&record) {
+            load.problems.high_load_remedy = None;
+            cx.ui.print_info(&render_report(&load));
+            let report = self.add_nodes(provider, id, 1, cx).await?;
+            // The node was only offered, so declining it is no failure.
+            return Ok(if report.result == ChangeResult::Refused {
+                CliCommandResult::streamed()
+            } else {
+                report.into_result()
+            });
         }
-        let output = operation.build_output(report, outcome.as_slice(), problem).await;
-        Ok(output.with_always_json(self.auto))
+        Ok(CliCommandResult::new(&load, render_report(&load)))
     }
 
     /// Reports the load of a forest that morpheus did not plant. Adding nodes is refused.
@@ -132,7 +108,7 @@ impl ExistingForestCommand for GrowForestArgs {
         cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
         if self.nodes.is_some() || self.auto {
-            return Err(crate::provider::unmanaged_forest_error(forest));
+            return Err(crate::machines::dispatch::unmanaged_forest_error(forest));
         }
         let probes =
             cx.unmanaged_probe_client(forest)?.probe_all(&targets_from_entries(registry, forest).0).await;
@@ -141,167 +117,89 @@ impl ExistingForestCommand for GrowForestArgs {
     }
 }
 
-/// The context that `grow` and `repair` share. Both provision nodes and then report the forest's load.
-pub(super) struct GrowOrRepairContext<'a, P> {
-    pub(super) steps: StepContext<'a, P>,
-    /// The average CPU load, in percent, above which the load report calls the load high.
-    pub(super) threshold: f64,
-}
-
-impl<P: MachineProvisioning + ProviderExtras> GrowOrRepairContext<'_, P> {
-    /// Builds the output of `grow` or `repair`. If nodes were added, it also refreshes the `nats` CLI contexts.
-    pub(super) async fn build_output(
-        &self,
-        mut report: GrowCommandReport,
-        outcomes: &[ProvisionOutcome],
-        problem: Option<CliError>,
-    ) -> CliCommandResult {
-        report.added =
-            outcomes.iter().flat_map(ProvisionOutcome::ready_nodes).map(ToString::to_string).collect();
-        report.error = problem.as_ref().map(CliError::to_reported);
-        if !report.added.is_empty() {
-            refresh_client_contexts(
-                self.steps.provider,
-                self.steps.forest,
-                self.steps.cx.env,
-                self.steps.cx.ui,
-            )
-            .await;
-        }
-        let mut text = render_report(&report);
-        if let Some(remedy) = &report.problems.unreachable_remedy {
-            text.push_str(&format!("\nnext: {remedy}"));
-        }
-        let current_cost = if outcomes.is_empty() { None } else { self.steps.provider.cost().await };
-        if let Some(line) = current_cost.and_then(|cost| cost.summary()) {
-            text.push_str(&format!("\n{line}"));
-        }
-        CliCommandResult::new(&report, text).with_error(problem)
-    }
-
-    /// Runs all checks of `grow` and reports what it would add, without changing anything.
-    async fn preview(&self, args: &GrowForestArgs) -> Result<CliCommandResult, CliError> {
-        let mut report = self.probe_load().await?;
-        let record = self.steps.read_record()?.1;
-        let mut count = args.nodes.unwrap_or_default();
-        if args.auto {
-            let (should_add, explanation) = decide_auto_grow(&report, &record, args, Timestamp::now());
-            report.reasons.push(explanation);
-            count = u8::from(should_add);
-        }
-        let mut added = "no node".to_owned();
-        if count > 0 {
-            let AddNodesStep { record: updated, nodes, prepared } =
-                AddNodesStep::plan(&self.steps, count).await?;
-            report.reasons.extend_from_slice(self.steps.provider.notes(&prepared));
-            report.reasons.extend(describe_registry_settings(&record));
-            report.machines = self.steps.provider.describe_machines(&updated, &nodes, &prepared)?;
-            added = nodes.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
-        }
-        report.reasons.push(format!("would add {added}; nothing was changed"));
-        let mut text = render_report(&report);
-        if !report.machines.is_empty() {
-            text = format!("{text}\n\n{}", render_machine_installs(&report.machines));
-        }
-        Ok(CliCommandResult::new(&report, text))
-    }
-
-    /// Adds the requested number of nodes. Returns `None` if that number is zero.
+impl GrowForestArgs {
     async fn add_nodes(
         &self,
-        args: &GrowForestArgs,
-        reasons: &mut Vec<String>,
-    ) -> Result<Option<ProvisionOutcome>, CliError>
-    where
-        P: NodeAccess,
-    {
-        let last_grown_at = self.steps.read_record()?.1.grown_at;
-        let count = self.count_nodes_to_add(args, reasons).await?;
-        if count == 0 {
-            return Ok(None);
+        provider: &Provider,
+        id: &ForestId,
+        count: u8,
+        cx: &CliCommandContext<'_>,
+    ) -> Result<ChangeReport, CliError> {
+        cx.lock.acquire(provider.registry_client(), id).await?;
+        let safety = DataSafetyArgs { dry_run: self.dry_run, accept_data_loss: false };
+        let options = ExecutionOptions { safety, timeout: self.timeout, binaries: self.binaries.clone() };
+        let mut change = Change::open(provider, id, cx, options).await?;
+        if self.auto {
+            change.source = ChangeSource::Automatic;
         }
-        match self.steps.cx.lock.acquire(self.steps.provider.registry_client(), self.steps.forest).await {
-            // An automatic run is repeated, so it has no need to fail while the forest is being changed.
-            Err(error) if args.auto && error.reason == Reason::Busy => {
-                self.steps.cx.ui.print_info(&error.message);
-                reasons.push(error.message);
-                return Ok(None);
-            }
-            result => result?,
-        }
-        let step = AddNodesStep::plan(&self.steps, count).await?;
-        // If two `--auto` runs see high load at the same time, only one of them adds a node.
-        step.run(&self.steps, |record| !args.auto || record.grown_at == last_grown_at).await.map(Some)
+        change.target.add_members(count.into())?;
+        change.run().await
     }
 
-    /// Probes all nodes and returns their load and health.
-    pub(super) async fn probe_load(&self) -> Result<GrowCommandReport, CliError> {
-        let nodes = ForestWithNodeAddresses::locate_live(self.steps.provider, self.steps.forest).await?.nodes;
-        let probes = self.steps.provider.http().probe_all(&nodes.targets).await;
-        Ok(report::grow_report(self.steps.forest.as_str(), &probes, self.threshold).with_absent(nodes.absent))
+    async fn probe_load(&self, provider: &Provider, id: &ForestId) -> Result<GrowCommandReport, CliError> {
+        let nodes = LocatedForest::locate_live(provider, id).await?.nodes;
+        let probes = provider.http().probe_all(&nodes.targets).await;
+        Ok(report::grow_report(id.as_str(), &probes, self.threshold).with_absent(nodes.absent))
     }
 
-    /// Like [`Self::probe_load`], but first lets the warnings about a node that has just started clear, because each
-    /// agent reports the result of its last periodic check. They cannot clear while a node is down.
-    pub(super) async fn probe_settled_load(&self) -> Result<GrowCommandReport, CliError> {
-        let timeout = self.steps.timeout.unwrap_or(SETTLE_TIMEOUT).min(SETTLE_TIMEOUT);
-        let poller = Poller::new(timeout, POLL_INTERVAL);
-        loop {
-            let report = self.probe_load().await?;
-            let may_improve =
-                report.problems.has_transient_problem && report.reachable_nodes == report.total_nodes;
-            if !may_improve || !poller.pause().await {
-                return Ok(report);
-            }
-        }
-    }
-
-    /// Decides how many nodes to add. With `grow --auto`, it appends the explanation to `reasons`.
-    async fn count_nodes_to_add(
+    /// Adds a node if the `load` calls for one. It never asks, and always prints the load report as JSON.
+    async fn grow_automatically(
         &self,
-        args: &GrowForestArgs,
-        reasons: &mut Vec<String>,
-    ) -> Result<u8, CliError> {
-        let GrowForestArgs { nodes, auto, max_nodes, .. } = *args;
-        if nodes.is_some() || !auto && !self.steps.cx.ui.can_prompt() {
-            return Ok(nodes.unwrap_or_default());
+        provider: &Provider,
+        record: &ForestRecord,
+        mut load: GrowCommandReport,
+        cx: &CliCommandContext<'_>,
+    ) -> Result<CliCommandResult, CliError> {
+        let id = &record.id;
+        let (mut should_add, mut explanation) = decide_auto_grow(&load, record, self, Timestamp::now());
+        if should_add {
+            (should_add, explanation) = match cx.lock.acquire(provider.registry_client(), id).await {
+                // An automatic run is repeated, so it has no need to fail while the forest is being changed.
+                Err(error) if error.reason == Reason::Busy => (false, error.message),
+                Err(error) => return Err(error),
+                Ok(())
+                    if LocatedForest::locate_live(provider, id).await?.record.members != record.members =>
+                {
+                    (false, "not adding a node: another command has just changed the members".to_owned())
+                }
+                Ok(()) => (true, explanation),
+            };
         }
-        let report = self.probe_load().await?;
-        let record = self.steps.read_record()?.1;
-        if !auto {
-            let can_grow = should_add_node(&report, max_nodes) && !is_single_node_only(&record);
-            return Ok(u8::from(can_grow && self.steps.cx.ui.ask_yes_no(&add_node_prompt(&report))));
+        let mut error = None;
+        if should_add {
+            let report = self.add_nodes(provider, id, 1, cx).await?;
+            load = self.probe_load(provider, id).await.unwrap_or(load);
+            load.added = report
+                .results
+                .nodes
+                .into_iter()
+                .filter(|node| node.status == "pass")
+                .map(|node| node.node_id)
+                .collect();
+            load.reasons.extend(
+                self.dry_run.then(|| format!("would {}; nothing was changed", report.plan.headline())),
+            );
+            error = report.error;
+        } else if load.cpu_high {
+            cx.ui.print_info(&explanation);
         }
-        let (should_add, explanation) = decide_auto_grow(&report, &record, args, Timestamp::now());
-        if report.cpu_high && !should_add {
-            self.steps.cx.ui.print_info(&explanation);
-        }
-        reasons.push(explanation);
-        Ok(u8::from(should_add))
+        load.reasons.push(explanation);
+        load.error = error.as_ref().map(CliError::to_reported);
+        Ok(CliCommandResult::new(&load, "").with_error(error).with_always_json(true))
     }
-}
-
-/// Describes the settings for new nodes that the registry holds, so that the operator can check them after a compromise.
-fn describe_registry_settings<P: record::ForestBinariesSpec>(
-    record: &ForestRegistryRecord<P>,
-) -> [String; 2] {
-    let stored = json!(record);
-    ["binaries", "launch_options"].map(|key| match stored.get(key) {
-        Some(value) => format!("registry setting {key}: {value}"),
-        None => format!("registry setting {key}: not set"),
-    })
 }
 
 /// Returns whether the forest is limited to one node. That applies to a local NimsForest, whose monitoring port is
 /// machine-wide.
-fn is_single_node_only<P: record::ForestBinariesSpec>(record: &ForestRegistryRecord<P>) -> bool {
-    record.network.is_some() && record.binaries.engine_kind() == Some(EngineKind::Nimsforest)
+fn is_single_node_only(record: &ForestRecord) -> bool {
+    record.network.is_some()
+        && record.binaries.as_ref().is_some_and(|binaries| binaries.engine_kind == EngineKind::Nimsforest)
 }
 
 /// Decides whether `grow --auto` adds a node, and returns the explanation. It does no I/O.
-fn decide_auto_grow<P: record::ForestBinariesSpec>(
+fn decide_auto_grow(
     report: &GrowCommandReport,
-    record: &ForestRegistryRecord<P>,
+    record: &ForestRecord,
     args: &GrowForestArgs,
     now: Timestamp,
 ) -> (bool, String) {
@@ -322,11 +220,6 @@ fn decide_auto_grow<P: record::ForestBinariesSpec>(
         }
         (true, true, None) => (true, "adding one node: the CPU load is above the threshold".to_owned()),
     }
-}
-
-/// Returns the prompt that offers to add a node when the load is high.
-fn add_node_prompt(report: &GrowCommandReport) -> String {
-    format!("{}: add a node to {}?", report.reasons.first().map_or("", String::as_str), report.forest_id)
 }
 
 fn render_report(report: &GrowCommandReport) -> String {
@@ -352,6 +245,7 @@ fn render_report(report: &GrowCommandReport) -> String {
     for reason in &report.reasons {
         text.push_str(&format!("\n- {reason}"));
     }
+    text.extend(report.problems.unreachable_remedy.iter().map(|remedy| format!("\nnext: {remedy}")));
     if let Some(remedy) = &report.problems.high_load_remedy {
         text.push_str(&format!("\nthe load is high; {remedy}"));
     }
@@ -361,10 +255,10 @@ fn render_report(report: &GrowCommandReport) -> String {
 #[cfg(test)]
 mod tests {
     use clap::Parser as _;
+    use serde_json::json;
 
     use super::*;
     use crate::commands::{Cli, Command};
-    use crate::forest::artifacts::NodeBinariesOnShare;
 
     fn parse_args(line: &str) -> GrowForestArgs {
         let command_line = format!("morpheus grow grove {line}");
@@ -378,11 +272,10 @@ mod tests {
     fn auto_grow_adds_a_node_only_under_cpu_load_below_the_node_limit_and_after_the_cooldown() {
         let stored =
             json!({"id": "grove", "status": "active", "provisioning": "p", "next_node": 4, "members": []});
-        let mut record: ForestRegistryRecord<Option<NodeBinariesOnShare>> =
-            serde_json::from_value(stored).unwrap();
+        let mut record: ForestRecord = serde_json::from_value(stored).unwrap();
         let mut report = report::grow_report("grove", &[], 80.0);
         let now: Timestamp = "2026-11-22T20:16:55Z".parse().unwrap();
-        let decide = |report: &GrowCommandReport, record: &ForestRegistryRecord<_>, line: &str| {
+        let decide = |report: &GrowCommandReport, record: &ForestRecord, line: &str| {
             decide_auto_grow(report, record, &parse_args(line), now)
         };
         assert!(!decide(&report, &record, "--auto").0);

@@ -13,8 +13,8 @@ use crate::config::{
     self, CliConfig, edit, load_api_token, load_machine_config, locate_config, operator_key,
 };
 use crate::error::CliError;
-use crate::provider::local::REMOTE_FOREST_ADVICE;
-use crate::provider::{CliCommandContext, ProvisionedShare};
+use crate::machines::dispatch::{CliCommandContext, ProvisionedShare};
+use crate::machines::local::REMOTE_FOREST_ADVICE;
 use crate::ui::CliCommandResult;
 
 /// The prompt for the Hetzner Cloud API token, which includes where to create one.
@@ -140,7 +140,7 @@ impl InitConfigArgs {
                 [("secrets.hetzner_api_token", token.expose()), ("registry.password", password.expose())];
             write_config(&path, &with_values(&original, &path, &values)?)
         };
-        let share = crate::provider::provision_share(
+        let share = crate::machines::dispatch::provision_share(
             &token,
             &location,
             self.storage_box.as_deref(),
@@ -160,7 +160,7 @@ impl InitConfigArgs {
             ("registry.password", password.expose()),
         ];
         write_config(&path, &with_values(&original, &path, &values)?)?;
-        crate::provider::wait_for_share(cx).await?;
+        crate::machines::dispatch::wait_for_share(cx).await?;
         let text = format!(
             "wrote {}; the registry is on the Storage Box {name}\nnext:     run `morpheus check`, then \
          `morpheus plant cloud medium --name grove --dry-run`",

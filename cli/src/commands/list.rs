@@ -6,9 +6,9 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 use crate::error::CliError;
-use crate::forest::report::ForestListing;
-use crate::provider::local::REMOTE_FOREST_ADVICE;
-use crate::provider::{self, CliCommandContext};
+use crate::machines::dispatch::ForestListing;
+use crate::machines::dispatch::{self, CliCommandContext};
+use crate::machines::local::REMOTE_FOREST_ADVICE;
 use crate::ui::CliCommandResult;
 use crate::ui::table::{or_dash, render_table};
 
@@ -23,7 +23,7 @@ pub(super) struct ListOutput {
 }
 
 pub(super) fn run(cx: &CliCommandContext<'_>) -> Result<CliCommandResult, CliError> {
-    let (forests, problem) = provider::list_forests(cx)?;
+    let (forests, problem) = dispatch::list_forests(cx)?;
     let rows = forests.iter().map(|forest| {
         let status_text = status_column(forest);
         let ForestListing { forest_id, provider, location, size, created_at, nodes, .. } = forest.clone();

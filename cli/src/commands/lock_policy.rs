@@ -3,7 +3,7 @@
 use super::Command;
 use super::backup::BackupCommand;
 use super::operator::{ForestOperatorCommand, OperatorCommand};
-use super::user::UserCommand;
+
 use crate::operation_lock::LockPolicy::{self, AtStart, Emergency, Never, OnDemand};
 
 impl Command {
@@ -12,9 +12,11 @@ impl Command {
         let unless = |is_read_only: bool, name| if is_read_only { Never } else { AtStart(name) };
         match self {
             // A new forest is locked once its name and its plan are settled. That also applies to `apply`.
+            Self::Plant(args) if args.dry_run => Never,
             Self::Plant(_) => OnDemand("plant"),
             // Without --nodes, the command usually just reports the load.
-            Self::Grow(args) if args.nodes.is_none() => OnDemand("grow"),
+            Self::Grow(args) if args.nodes.is_none() && !args.dry_run => OnDemand("grow"),
+            Self::Revoke(args) if args.safety.dry_run => Never,
             // It takes the lock over, after the compromised node has lost its access to the share.
             Self::Revoke(_) => OnDemand("revoke"),
             Self::Apply(args) => unless(args.dry_run, "apply"),
@@ -28,26 +30,26 @@ impl Command {
             Self::Replace(args) => unless(args.safety.dry_run, "replace"),
             Self::Upgrade(args) => unless(args.safety.dry_run, "upgrade"),
             Self::RotateSecrets(args) => unless(args.safety.dry_run, "rotate-secrets"),
-            Self::Env(args) => {
-                unless(args.names.is_empty() && args.env_file.is_none() && args.unset.is_empty(), "env")
-            }
-            Self::Verify(args) => unless(!args.repair, "verify --repair"),
-            Self::User(command) => {
-                unless(matches!(command, UserCommand::List { .. } | UserCommand::Show { .. }), "user")
-            }
-            Self::Operator(OperatorCommand::Forest(
-                ForestOperatorCommand::Remove { .. } | ForestOperatorCommand::Recover { .. },
-            )) => Emergency("operator"),
-            Self::Operator(OperatorCommand::Forest(command)) => unless(
-                matches!(command, ForestOperatorCommand::List { .. } | ForestOperatorCommand::Trust { .. }),
-                "operator",
-            ),
+            Self::Env(args) => unless(args.only_lists() || args.dry_run, "env"),
+            Self::Verify(args) => unless(!args.repair || args.dry_run, "verify --repair"),
+            Self::User(command) => unless(command.is_read_only(), "user"),
+            Self::Operator(args) => match &args.command {
+                OperatorCommand::Forest(command) if !args.dry_run => match command {
+                    ForestOperatorCommand::Remove { .. } | ForestOperatorCommand::Recover { .. } => {
+                        Emergency("operator")
+                    }
+                    ForestOperatorCommand::Add { .. } | ForestOperatorCommand::Sign { .. } => {
+                        AtStart("operator")
+                    }
+                    ForestOperatorCommand::List { .. } | ForestOperatorCommand::Trust { .. } => Never,
+                },
+                _ => Never,
+            },
             Self::Backup(BackupCommand::Restore(args)) => unless(args.dry_run, "backup restore"),
-            Self::Promote(_) => AtStart("promote"),
-            Self::Teardown(args) if args.force => Emergency("teardown --force"),
-            Self::Teardown(_) => AtStart("teardown"),
-            Self::Operator(OperatorCommand::Key | OperatorCommand::Init { .. })
-            | Self::Backup(_)
+            Self::Promote(args) => unless(args.dry_run, "promote"),
+            Self::Teardown(args) if args.force && !args.dry_run => Emergency("teardown --force"),
+            Self::Teardown(args) => unless(args.dry_run, "teardown"),
+            Self::Backup(_)
             | Self::List
             | Self::Use(_)
             | Self::Export(_)

@@ -5,12 +5,14 @@ use forest_core::registry::Registry;
 use jiff::Timestamp;
 
 use crate::error::CliError;
-use crate::forest::discovery::ForestWithNodeAddresses;
-use crate::forest::logs::{LogLine, parse_since, stream_redacted_logs};
-use crate::forest::provider::{LogQuery, NodeAccess};
-use crate::forest::record::ForestRegistryRecord;
-use crate::provider::{CliCommandContext, ExistingForestCommand};
+use crate::machines::Provider;
+use crate::machines::discovery::LocatedForest;
+use crate::machines::dispatch::{CliCommandContext, ExistingForestCommand};
+use crate::observe::logs::stream_redacted_logs;
+use crate::record::ForestRecord;
 use crate::sanitize;
+use crate::transport::logs::LogQuery;
+use crate::transport::logs::{LogLine, parse_since};
 use crate::ui::{CliCommandResult, print_stderr};
 
 /// Arguments of `morpheus logs`.
@@ -36,15 +38,15 @@ pub struct LogsArgs {
 
 impl ExistingForestCommand for LogsArgs {
     /// Streams the nodes' logs line by line. JSON output has one object per line.
-    async fn run<P: NodeAccess>(
+    async fn run(
         &self,
-        provider: &P,
+        provider: &Provider,
         registry: Registry,
-        record: ForestRegistryRecord<P::Binaries>,
+        record: ForestRecord,
         cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
         let from = self.since.as_deref().map(|text| parse_since(text, Timestamp::now())).transpose()?;
-        let forest = ForestWithNodeAddresses::locate(provider, &registry, record).await;
+        let forest = LocatedForest::locate(provider, &registry, record).await;
         let nodes = match &self.node {
             Some(name) => vec![forest.target(name)?.node],
             None => {

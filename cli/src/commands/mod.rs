@@ -2,6 +2,7 @@
 
 mod apply;
 mod backup;
+mod change;
 mod check;
 pub mod completions;
 mod config;
@@ -50,8 +51,8 @@ use serde::Serialize;
 use crate::args::GlobalArgs;
 use crate::environment::EnvironmentVariables;
 use crate::error::CliError;
+use crate::machines::dispatch::{CliCommandContext, run_on_forest};
 use crate::operation_lock::OperationLock;
-use crate::provider::{CliCommandContext, run_on_forest};
 use crate::ui::{CliCommandResult, Ui};
 
 /// Create, grow, monitor and tear down NATS clusters, called forests
@@ -138,8 +139,7 @@ pub enum Command {
     #[command(subcommand)]
     User(user::UserCommand),
     /// Manage the operator keys, which sign a forest's users and credentials
-    #[command(subcommand)]
-    Operator(operator::OperatorCommand),
+    Operator(operator::OperatorArgs),
     /// Check this machine's setup for remote forests, and suggest fixes
     Check(check::CheckSetupArgs),
     /// Write a configuration template, or set up Hetzner Cloud from an API token

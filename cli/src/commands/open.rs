@@ -26,10 +26,10 @@ use serde::Serialize;
 use tokio::process::Command;
 
 use crate::error::CliError;
-use crate::forest::discovery::ForestWithNodeAddresses;
-use crate::forest::provider::NodeAccess;
-use crate::forest::record::ForestRegistryRecord;
-use crate::provider::{CliCommandContext, ExistingForestCommand, open_configured_registry};
+use crate::machines::Provider;
+use crate::machines::discovery::LocatedForest;
+use crate::machines::dispatch::{CliCommandContext, ExistingForestCommand, open_configured_registry};
+use crate::record::ForestRecord;
 use crate::ui::{CliCommandResult, Ui};
 use collector::PageDataCollector;
 use server::LocalPageServer;
@@ -65,14 +65,14 @@ pub(super) struct OpenOutput<'a> {
 }
 
 impl ExistingForestCommand for OpenStatusPageArgs {
-    async fn run<P: NodeAccess>(
+    async fn run(
         &self,
-        provider: &P,
+        provider: &Provider,
         registry: Registry,
-        record: ForestRegistryRecord<P::Binaries>,
+        record: ForestRecord,
         cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
-        self.serve(ForestWithNodeAddresses::locate(provider, &registry, record).await, cx.ui).await
+        self.serve(LocatedForest::locate(provider, &registry, record).await, cx.ui).await
     }
 
     async fn run_on_unmanaged(

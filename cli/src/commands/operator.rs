@@ -2,36 +2,46 @@
 //!
 //! The document lists the operators, but a node trusts only the keys in its own agent.yaml. A change of keys therefore
 //! signs the new list first, and then pins it on each node as root. Every subcommand is safe to run again.
+//!
+//! The subcommands establish the trust that a `Change` takes for granted, so they describe their plans themselves.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
-use clap::Subcommand;
+use clap::{Args, Subcommand};
 use forest_core::id::{ForestId, NodeId};
-use forest_core::output::PinOutput;
 use forest_core::reason::Reason;
-use forest_core::registry::{Registry, SharedDocument as _};
+use forest_core::registry::Registry;
+use forest_core::registry::SharedDocument as _;
 use forest_core::signed_document::{DocumentRejection, ForestDocument, OperatorKey, OperatorPublicKey};
-use forest_core::wait::Poller;
 use schemars::JsonSchema;
 use serde::Serialize;
 
+use crate::commands::change::ChangeReport;
 use crate::config::operator_key;
 use crate::error::CliError;
-use crate::forest::deployment;
-use crate::forest::discovery::ForestWithNodeAddresses;
-use crate::forest::launch_options::StoredEngineLaunchOptions;
-use crate::forest::provider::NodeAccess;
-use crate::forest::record::ForestRegistryRecord;
-use crate::provider::{self, CliCommandContext, ExistingForestCommand};
+use crate::execute::{ExecutionOptions, Executor};
+use crate::machines::Provider;
+use crate::machines::discovery::LocatedForest;
+use crate::machines::dispatch::{self, CliCommandContext, ExistingForestCommand};
+use crate::plan::summary::{ChangeAction, PlanSummary};
+use crate::plan::task::Task;
+use crate::record::launch_options::StoredEngineLaunchOptions;
+use crate::record::{ForestRecord, deployment};
 use crate::registry_client::RegistryClient;
 use crate::ui::CliCommandResult;
 
-/// Maximum wait for the nodes to accept a new document. It normally takes a second or two.
-const ACCEPT_TIMEOUT: Duration = Duration::from_secs(60);
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
-
 /// Arguments of `morpheus operator`.
+#[derive(Debug, Args)]
+pub struct OperatorArgs {
+    /// The subcommand
+    #[command(subcommand)]
+    pub command: OperatorCommand,
+    /// Show the plan, and change nothing
+    #[arg(long, global = true)]
+    pub dry_run: bool,
+}
+
+/// The subcommands of `morpheus operator`.
 #[derive(Debug, Subcommand)]
 #[command(after_help = "Examples:
   morpheus operator key
@@ -127,8 +137,6 @@ pub(super) struct OperatorListOutput {
     counter: u64,
     /// The command that pins these keys, to run as root on each node that was set up by hand.
     pin_command: String,
-    /// The cause, if not every node has applied the change.
-    error: Option<forest_core::output::ReportedError>,
 }
 
 /// Returns this machine's operator key, and tells the operator if it had to be created.
@@ -141,32 +149,49 @@ pub(super) async fn ensure_key(cx: &CliCommandContext<'_>) -> Result<OperatorKey
 }
 
 pub(super) async fn run(
-    command: &OperatorCommand,
+    args: &OperatorArgs,
     cx: &CliCommandContext<'_>,
 ) -> Result<CliCommandResult, CliError> {
-    match command {
+    let dry_run = args.dry_run;
+    match &args.command {
+        OperatorCommand::Key if dry_run => {
+            Err(CliError::usage("`operator key` changes no forest, so it has no --dry-run"))
+        }
         OperatorCommand::Key => {
             let key = ensure_key(cx).await?.public_key().to_string();
             Ok(CliCommandResult::new(&OperatorKeyOutput { key: key.clone() }, key))
         }
-        OperatorCommand::Init { forest } => init(forest, cx).await,
+        OperatorCommand::Init { forest } => init(forest, dry_run, cx).await,
         OperatorCommand::Forest(command) => {
+            let invocation = &OperatorInvocation { command, dry_run };
             // Any node can write the forest record, so it counts only if no provider knows the forest.
-            match provider::try_run_on_provider_machines(command.forest(), command, cx).await? {
+            match dispatch::try_run_on_provider_machines(command.forest(), invocation, cx).await? {
                 Some(result) => Ok(result),
-                None => provider::run_on_forest(command.forest(), command, cx).await,
+                None => dispatch::run_on_forest(command.forest(), invocation, cx).await,
             }
         }
     }
 }
 
-async fn init(forest: &ForestId, cx: &CliCommandContext<'_>) -> Result<CliCommandResult, CliError> {
+async fn init(
+    forest: &ForestId,
+    dry_run: bool,
+    cx: &CliCommandContext<'_>,
+) -> Result<CliCommandResult, CliError> {
     let registry_client = require_registry(cx)?;
     let registry = registry_client.read_or_empty()?;
-    if provider::forest_members(&registry, forest).is_some() {
+    if dispatch::forest_members(&registry, forest).is_some() {
         let message =
             format!("morpheus planted {forest} and has signed it; see `morpheus operator list {forest}`");
         return Err(CliError::new(Reason::NameTaken, message));
+    }
+    let mut summary = PlanSummary::default();
+    if registry_client.read_signed(forest).is_err() {
+        summary.add(ChangeAction::Add, "the signed document", "with new passwords and a new CA");
+    }
+    let report = ChangeReport::propose(forest, summary, dry_run, cx.ui);
+    if !report.is_approved() {
+        return Ok(report.into_result());
     }
     ensure_key(cx).await?;
     registry_client.create_directories(&[])?;
@@ -176,11 +201,11 @@ async fn init(forest: &ForestId, cx: &CliCommandContext<'_>) -> Result<CliComman
     let may_create = |rejection: &DocumentRejection| !has_nodes || *rejection == DocumentRejection::Missing;
     let document = registry_client.ensure_signed(forest, None, may_create)?;
     registry_client.remove_unsigned_changes(forest)?;
-    Ok(report(&document, true, None, cx))
+    Ok(report.with_output(list_operators(&document, true, cx)))
 }
 
 fn require_registry(cx: &CliCommandContext<'_>) -> Result<RegistryClient, CliError> {
-    provider::open_configured_registry(cx)?.ok_or_else(|| {
+    dispatch::open_configured_registry(cx)?.ok_or_else(|| {
         let message = "no registry is configured; run `morpheus init`, and set `registry` to the one that the nodes use";
         CliError::new(Reason::ConfigInvalid, message)
     })
@@ -202,59 +227,95 @@ impl ForestOperatorCommand {
         matches!(self, Self::Add { .. } | Self::Remove { .. } | Self::Recover { .. })
     }
 
-    /// Does the part of the command that needs only the share, and returns the resulting document.
-    async fn apply(
+    /// Returns the plan, given the newest `document` that this machine can verify.
+    fn describe(
         &self,
-        registry_client: &RegistryClient,
-        forest: &ForestId,
+        document: Option<&ForestDocument>,
         cx: &CliCommandContext<'_>,
-    ) -> Result<ForestDocument, CliError> {
-        let document = match self {
-            Self::List { .. } => return registry_client.read_signed(forest),
-            Self::Trust { key, .. } => return registry_client.trust_signed(forest, key),
-            Self::Sign { .. } => registry_client.sign_again(forest)?,
-            Self::Add { key, .. } => registry_client.update_signed(forest, |document| {
-                if !document.operators.contains(key) {
-                    document.operators.push(key.clone());
-                }
-                Ok(())
-            })?,
-            Self::Remove { key, .. } => {
+    ) -> Result<PlanSummary, CliError> {
+        let mut summary = PlanSummary::default();
+        match self {
+            Self::List { .. } => {}
+            Self::Trust { key, .. } => summary.add(
+                ChangeAction::Add,
+                key.to_string(),
+                "this machine accepts the document that it has signed",
+            ),
+            Self::Sign { .. } => summary.add(
+                ChangeAction::Change,
+                "the signed document",
+                "it is signed again, and unsigned changes are discarded",
+            ),
+            Self::Add { key, .. } => {
+                summary.add(ChangeAction::Add, key.to_string(), "it may sign, and every node pins it")
+            }
+            Self::Remove { forest, key } => {
                 // The nodes would reject the document that removes its own signer.
                 if operator_key::load(cx.config_path, cx.env)?.is_some_and(|own| own.public_key() == key) {
                     return Err(CliError::usage(format!(
                         "{key} is this machine's own key; run this command on the machine of another operator"
                     )));
                 }
-                cx.take_over_lock(registry_client, forest).await;
-                let mut was_listed = false;
-                let document = registry_client.update_signed(forest, |document| {
-                    was_listed = document.operators.contains(key);
-                    document.operators.retain(|operator| operator != key);
-                    Ok(())
-                })?;
                 // This is not an error, because an interrupted removal must still reach the nodes.
-                if !was_listed {
-                    cx.ui.print_info(&format!(
-                        "note: {key} was not listed as an operator of {forest}, so the list is unchanged"
+                if document.is_some_and(|document| !document.operators.contains(key)) {
+                    summary.notes.push(format!(
+                        "{key} was not listed as an operator of {forest}, so the list is unchanged"
                     ));
                 }
-                document
+                summary.add(ChangeAction::Remove, key.to_string(), "no node accepts its signature any more");
             }
             Self::Recover { from_scratch, .. } => {
-                let loss = if *from_scratch {
-                    describe_recovery_from_scratch(registry_client.read_signed(forest).ok().as_ref())
-                } else {
-                    String::new()
-                };
-                let prompt = format!("this machine's key will replace all operator keys of {forest}{loss}");
-                cx.ui.confirm(&prompt, forest.as_str())?;
+                summary.add(
+                    ChangeAction::Replace,
+                    "operators",
+                    "this machine's key will replace all operator keys",
+                );
+                summary.notes.extend(from_scratch.then(|| describe_recovery_from_scratch(document)));
+            }
+        }
+        Ok(summary)
+    }
+
+    fn edit_keys(&self, document: &mut ForestDocument) {
+        match self {
+            Self::Add { key, .. } if !document.operators.contains(key) => {
+                document.operators.push(key.clone())
+            }
+            Self::Remove { key, .. } => document.operators.retain(|operator| operator != key),
+            _ => {}
+        }
+    }
+
+    /// Does the part of the command that needs only the share, and returns the resulting document.
+    async fn apply(
+        &self,
+        share: &RegistryClient,
+        record: &ForestRecord,
+        cx: &CliCommandContext<'_>,
+    ) -> Result<ForestDocument, CliError> {
+        let forest = &record.id;
+        let document = match self {
+            Self::List { .. } => return share.read_signed(forest),
+            Self::Trust { key, .. } => return share.trust_signed(forest, key),
+            Self::Sign { .. } => share.sign_again(forest)?,
+            Self::Add { .. } | Self::Remove { .. } => share.update_signed(forest, |document| {
+                self.edit_keys(document);
+                Ok(())
+            })?,
+            Self::Recover { from_scratch, .. } => {
                 ensure_key(cx).await?;
-                cx.take_over_lock(registry_client, forest).await;
-                registry_client.take_over_signed(forest, *from_scratch)?
+                share.take_over_signed(forest, *from_scratch)?;
+                share.update_signed(forest, |document| {
+                    // The members were lost with the previous document.
+                    if document.membership.is_none() && record.provider_kind().is_some() {
+                        record.write_identity(document);
+                        record.write_members(document);
+                    }
+                    Ok(())
+                })?
             }
         };
-        match registry_client.remove_unsigned_changes(forest) {
+        match share.remove_unsigned_changes(forest) {
             Err(err) if !self.changes_keys() => Err(err),
             // Any node can write the cluster record, so it must not keep new keys from being pinned.
             _ => Ok(document),
@@ -262,83 +323,133 @@ impl ForestOperatorCommand {
     }
 }
 
-impl ExistingForestCommand for ForestOperatorCommand {
-    async fn run<P: NodeAccess>(
+/// One run of a subcommand for a forest that exists.
+struct OperatorInvocation<'a> {
+    command: &'a ForestOperatorCommand,
+    dry_run: bool,
+}
+
+impl OperatorInvocation<'_> {
+    /// Has the plan confirmed. A response to a stolen key then takes the lock, which the thief may hold.
+    async fn propose(
         &self,
-        provider: &P,
-        registry: Registry,
-        record: ForestRegistryRecord<P::Binaries>,
+        share: &RegistryClient,
+        forest: &ForestId,
+        cx: &CliCommandContext<'_>,
+    ) -> Result<ChangeReport, CliError> {
+        let summary = self.command.describe(share.read_signed(forest).ok().as_ref(), cx)?;
+        let report = ChangeReport::propose(forest, summary, self.dry_run, cx.ui);
+        if report.is_approved() && cx.lock.is_for_emergency() {
+            cx.take_over_lock(share, forest).await;
+        }
+        Ok(report)
+    }
+
+    async fn run_without_nodes(
+        &self,
+        share: &RegistryClient,
+        record: &ForestRecord,
         cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
+        if let ForestOperatorCommand::List { .. } = self.command {
+            return Ok(list_operators(&share.read_signed(&record.id)?, false, cx));
+        }
+        let report = self.propose(share, &record.id, cx).await?;
+        if !report.is_approved() {
+            return Ok(report.into_result());
+        }
+        let document = self.command.apply(share, record, cx).await?;
+        Ok(report.with_output(list_operators(&document, self.command.changes_keys(), cx)))
+    }
+}
+
+impl ExistingForestCommand for OperatorInvocation<'_> {
+    async fn run(
+        &self,
+        provider: &Provider,
+        registry: Registry,
+        record: ForestRecord,
+        cx: &CliCommandContext<'_>,
+    ) -> Result<CliCommandResult, CliError> {
+        use ForestOperatorCommand::{List, Recover, Sign, Trust};
+
+        let command = self.command;
         let id = &record.id;
-        if matches!(self, Self::List { .. } | Self::Trust { .. }) {
-            return Ok(report(&self.apply(provider.registry_client(), id, cx).await?, false, None, cx));
+        let share = provider.registry_client();
+        if matches!(command, List { .. } | Trust { .. }) {
+            return self.run_without_nodes(share, &record, cx).await;
         }
         // The registry can add nodes, but it cannot hide any.
-        let recorded = provider::forest_members(&registry, id).unwrap_or_default();
+        let recorded = dispatch::forest_members(&registry, id).unwrap_or_default();
         let nodes: BTreeSet<&NodeId> = record.members.iter().chain(&recorded).collect();
         if nodes.is_empty() {
             let message =
                 format!("found no nodes of forest {id}; check `morpheus status {id}`; nothing was changed");
             return Err(CliError::new(Reason::AgentUnreachable, message));
         }
-        let all_nodes =
-            ForestRegistryRecord { members: nodes.iter().copied().cloned().collect(), ..record.clone() };
-        let forest = ForestWithNodeAddresses::locate(provider, &registry, all_nodes.clone()).await;
+        let all_nodes = ForestRecord { members: nodes.iter().copied().cloned().collect(), ..record.clone() };
+        let forest = LocatedForest::locate(provider, &registry, all_nodes).await;
         // The SSH inventory is lost with the document, which must not prevent its replacement.
-        let replaces_lost_document = matches!(self, Self::Recover { from_scratch: true, .. })
-            && provider.registry_client().read_signed(id).is_err();
-        if !replaces_lost_document {
+        if !matches!(command, Recover { from_scratch: true, .. }) || share.read_signed(id).is_ok() {
             forest.nodes.hosts.as_ref().map_err(Clone::clone)?;
         }
-        match self {
-            Self::Recover { from_scratch: true, .. } => {}
-            Self::Recover { .. } => forest.check_document_for_recovery(&nodes).await?,
+        match command {
+            Recover { from_scratch: true, .. } => {}
+            Recover { .. } => forest.check_document_for_recovery(&nodes).await?,
+            _ if self.dry_run => _ = forest.read_newest_document().await?,
             _ => forest.refresh_signed_document().await?,
         }
-        let document = self.apply(provider.registry_client(), id, cx).await?;
-        let pinned =
-            if self.changes_keys() { pin_on_nodes(&forest, &nodes, &document, cx).await } else { Ok(()) };
-        let problem = match pinned {
-            // The document may have another CA, so the nodes are located again.
-            Ok(()) => wait_until_accepted(
-                &ForestWithNodeAddresses::locate(provider, &registry, all_nodes).await,
-                nodes,
-                &document,
-            )
-            .await
-            .err(),
-            Err(problem) => Some(problem),
+        let report = self.propose(share, id, cx).await?;
+        if !report.is_approved() {
+            return Ok(report.into_result());
+        }
+        let result = match command {
+            Sign { .. } => forest.wait_until_accepted(&command.apply(share, &record, cx).await?).await,
+            // A recovery has no record, because no other device could verify it.
+            Recover { .. } => {
+                forest.pin_operators(&command.apply(share, &record, cx).await?, &mut cx.ui.progress()).await
+            }
+            _ => {
+                let mut executor =
+                    Executor::new(cx, forest, share.read_signed(id)?, ExecutionOptions::default());
+                executor.begin_urgent_task(&Task::PinOperators, &report.plan, |document| {
+                    command.edit_keys(document)
+                })?;
+                let result = executor.forest.pin_operators(&executor.document, &mut cx.ui.progress()).await;
+                executor.end_urgent_task(result)
+            }
         };
-        let is_member = |node: &str| record.members.iter().any(|member| member.as_str() == node);
-        let has_other_nodes = registry.entries(id).iter().any(|entry| !is_member(&entry.id));
-        Ok(report(&document, self.changes_keys() && (has_other_nodes || problem.is_some()), problem, cx))
+        let has_other_nodes = registry.entries(id).iter().any(|entry| !record.is_signed_member(&entry.id));
+        let needs_pinning = command.changes_keys() && (has_other_nodes || result.is_err());
+        Ok(report
+            .with_output(list_operators(&share.read_signed(id)?, needs_pinning, cx).with_error(result.err())))
     }
 
     async fn run_on_unmanaged(
         &self,
-        _: &Registry,
+        registry: &Registry,
         forest: &ForestId,
         cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
-        Ok(report(&self.apply(&require_registry(cx)?, forest, cx).await?, self.changes_keys(), None, cx))
+        self.run_without_nodes(&require_registry(cx)?, &ForestRecord::unmanaged(registry, forest), cx).await
     }
 }
 
-/// Returns the end of the prompt for `recover --from-scratch`: what it discards of `document`, and what it signs again
+/// Returns the note for `recover --from-scratch`: what it discards of `document`, and what it signs again
 /// although the thief of a key may have changed it.
 fn describe_recovery_from_scratch(document: Option<&ForestDocument>) -> String {
     let Some(document) = document else {
-        return "; no document can be verified, so its spec, users, variables, credentials and any store key will be \
+        return "no document can be verified, so the spec, users, variables, credentials and any store key will be \
                 discarded"
             .to_owned();
     };
-    let mut text = "; its users, variables and credentials will be discarded, and so will `clients`, `monitoring_from`, \
-                    `backup` and `server` in its spec, except for the store key"
-        .to_owned();
+    let mut text =
+        "the users, variables and credentials will be discarded, and so will `clients`, `monitoring_from`, \
+                    `backup` and `server` in the spec, except for the store key"
+            .to_owned();
     // A section that cannot be read is not used by any command either.
     let launch_options: StoredEngineLaunchOptions = deployment::section(document).unwrap_or_default();
-    let mut kept = provider::describe_signed_machines(document);
+    let mut kept = dispatch::describe_signed_machines(document);
     for file in &launch_options.files {
         kept.push(format!("engine file {} with SHA-256 {}", file.path, file.artifact.sha256));
     }
@@ -351,81 +462,30 @@ fn describe_recovery_from_scratch(document: Option<&ForestDocument>) -> String {
     text
 }
 
-/// Returns the arguments of the agent command that pins the keys of `document`.
-fn pin_arguments(document: &ForestDocument) -> Vec<String> {
-    let keys = document.operators.iter().map(|key| format!("--key={key}"));
-    let version =
-        [format!("--instance={}", document.instance), format!("--min-counter={}", document.counter)];
-    ["pin".to_owned()].into_iter().chain(keys).chain(version).collect()
-}
-
-/// Pins the keys of `document` on `nodes`. A node that fails does not hold up the others.
-async fn pin_on_nodes<P: NodeAccess>(
-    forest: &ForestWithNodeAddresses<'_, P>,
-    nodes: &BTreeSet<&NodeId>,
-    document: &ForestDocument,
-    cx: &CliCommandContext<'_>,
-) -> Result<(), CliError> {
-    let arguments = pin_arguments(document);
-    let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
-    let mut progress = cx.ui.progress();
-    let mut failures = Vec::new();
-    for &node in nodes {
-        let result = forest.exec::<PinOutput>(node, &arguments, node, &mut progress).await;
-        progress.finish(node.as_str(), if result.is_ok() { "keys pinned" } else { "keys not pinned" });
-        failures.extend(result.err().map(|err| err.message));
-    }
-    if failures.is_empty() {
-        return Ok(());
-    }
-    let message = format!(
-        "some nodes still trust their previous operator keys: {}; restore them and run this command again, or run \
-         the pin command on them",
-        failures.join("; ")
-    );
-    Err(CliError::new(Reason::AgentUnreachable, message))
-}
-
-/// Waits until every node confirms that it follows `document` or a successor.
-async fn wait_until_accepted<P: NodeAccess>(
-    forest: &ForestWithNodeAddresses<'_, P>,
-    mut pending: BTreeSet<&NodeId>,
-    document: &ForestDocument,
-) -> Result<(), CliError> {
-    let poller = Poller::new(ACCEPT_TIMEOUT, POLL_INTERVAL);
-    let version = document.version();
-    loop {
-        pending = forest.unconfirmed_nodes(pending, &version).await;
-        if pending.is_empty() {
-            return Ok(());
-        }
-        if !poller.pause().await {
-            let names: Vec<String> = pending.iter().map(ToString::to_string).collect();
-            let message = format!(
-                "these nodes have not confirmed the signed document: {}; run `morpheus doctor {}`",
-                names.join(", "),
-                document.forest
-            );
-            return Err(CliError::new(Reason::NotHealthy, message));
-        }
-    }
+/// Returns the command with which an operator pins the keys of `document` on a node by hand.
+fn pin_command(document: &ForestDocument) -> String {
+    let keys: Vec<_> = document.operators.iter().map(|key| format!("--key={key}")).collect();
+    format!(
+        "forest-agent pin {} --instance={} --min-counter={}",
+        keys.join(" "),
+        document.instance,
+        document.counter
+    )
 }
 
 /// Lists the operators of `document`. `needs_pinning` says whether the operator must pin them on some nodes.
-fn report(
+fn list_operators(
     document: &ForestDocument,
     needs_pinning: bool,
-    problem: Option<CliError>,
+
     cx: &CliCommandContext<'_>,
 ) -> CliCommandResult {
-    let arguments = pin_arguments(document);
     let output = OperatorListOutput {
         forest_id: document.forest.to_string(),
         keys: document.pins().to_section().keys,
         instance: document.instance.clone(),
         counter: document.counter,
-        pin_command: format!("forest-agent {}", arguments.join(" ")),
-        error: problem.as_ref().map(CliError::to_reported),
+        pin_command: pin_command(document),
     };
     // The keys of a local forest can be listed without a valid configuration.
     let own_key =
@@ -439,5 +499,5 @@ fn report(
             output.pin_command
         ));
     }
-    CliCommandResult::new(&output, text).with_error(problem)
+    CliCommandResult::new(&output, text)
 }

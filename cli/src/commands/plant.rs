@@ -10,20 +10,19 @@ use forest_core::jetstream_config::{JetStreamSection, JetStreamSyncPolicy};
 use forest_core::platform;
 use forest_core::reason::Reason;
 use forest_core::registry::Registry;
-use forest_core::spec::{ForestSpec, HetznerSpec};
+use forest_core::spec::{ForestSpec, HetznerSpec, MachineProviderKind};
 
 use crate::args::{self, DataSafetyArgs, MonitoringPortAccess, TimeoutArg};
-use crate::config::{CliConfig, MachineProviderKind, locate_config};
-use crate::converge::StepContext;
-use crate::converge::add_nodes::AddNodesStep;
-use crate::converge::plant::{PlantStep, unfinished_document};
+use crate::commands::change::{Change, ChangeResult, NewForestInputs};
+use crate::config::{CliConfig, locate_config};
 use crate::error::CliError;
-use crate::forest::plant_preview::render_machine_installs;
-use crate::forest::provider::{MachineProvisioning, NodeAccess, ProviderExtras};
-use crate::forest::report::{MultiNodeCommandReport, PerNodeCommandResult};
+use crate::execute::ExecutionOptions;
+use crate::machines::Provider;
+use crate::machines::discovery::LocatedForest;
+use crate::machines::dispatch::{self, CliCommandContext, PlantForestCommand};
+use crate::machines::local::REMOTE_FOREST_ADVICE;
 use crate::name_generator;
-use crate::provider::local::REMOTE_FOREST_ADVICE;
-use crate::provider::{self, CliCommandContext, PlantForestCommand};
+use crate::observe::report::client_urls;
 use crate::ui::CliCommandResult;
 
 /// A positional argument of `plant`: a target, a size or an SSH destination.
@@ -155,7 +154,9 @@ pub(super) async fn run(
         machines => machines,
     };
     let target = target.or(config.provider).ok_or_else(missing_target_error)?;
-    if target != MachineProviderKind::Hetzner && !args.cloud_servers.to_command_line().is_empty() {
+    if target != MachineProviderKind::Hetzner
+        && (args.cloud_servers.server_type.is_some() || args.cloud_servers.location.is_some())
+    {
         return Err(CliError::usage("--server-type and --location apply only to `morpheus plant cloud`"));
     }
     if target == MachineProviderKind::Local && args.monitoring.is_some() {
@@ -168,7 +169,7 @@ pub(super) async fn run(
         locations: Vec::from_iter(args.cloud_servers.location.clone()),
     };
     let jetstream = JetStreamSection { sync: args.sync.or(config.jetstream.sync), ..config.jetstream };
-    provider::run_with_provider(
+    dispatch::run_with_provider(
         target,
         config.engine,
         &PlantForestOperation { args, binaries, node_count, jetstream },
@@ -233,46 +234,46 @@ struct PlantForestOperation<'a> {
 }
 
 impl PlantForestCommand for PlantForestOperation<'_> {
-    async fn run<P: NodeAccess + MachineProvisioning + ProviderExtras>(
+    async fn run(
         &self,
-        provider: &P,
+        provider: &Provider,
         taken_names: &[String],
         cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
         let args = self.args;
-        let registry = match &args.name {
-            Some(name) if !args.dry_run => cx.read_for_plant(provider.registry_client(), name).await?,
-            _ => provider.registry_client().read_or_empty()?,
-        };
-        let forest = self.choose_name(&registry, taken_names)?;
-        let sync_arg = args.sync.map(|sync| format!(" --sync {sync}")).unwrap_or_default();
-        let resume_args = format!(
-            "--nodes {} --name {forest}{sync_arg}{}{}",
-            self.node_count,
-            args.cloud_servers.to_command_line(),
-            args.launch_options.to_command_line()
-        );
-        let command_line = cx.ui.progress().resume_command(&[("--name", forest.as_str())]);
-        let context = StepContext {
-            binaries: self.binaries.clone(),
-            timeout: args.timeout,
-            safety: DataSafetyArgs { dry_run: args.dry_run, accept_data_loss: false },
-            resume_command: P::resume_command(command_line, &resume_args),
-            ..StepContext::new(provider, &forest, cx)
-        };
-        let unfinished = unfinished_document(&context, &registry).map(|document| document.spec);
-        let spec = self.to_spec(&forest, unfinished)?;
-        let step =
-            PlantStep::plan(&context, &registry, spec, &args.launch_options, args.accept_exposure).await?;
-        let variables = Vec::from_iter(step.uploaded_variables()).join(", ");
-        if !variables.is_empty() {
-            cx.ui.print_info(&format!("variables to upload to the share and to every node: {variables}"));
+        let forest = self.choose_name(&provider.registry_client().read_or_empty()?, taken_names)?;
+        let safety = DataSafetyArgs { dry_run: args.dry_run, accept_data_loss: false };
+        let options = ExecutionOptions { safety, timeout: args.timeout, binaries: self.binaries.clone() };
+        let mut change = Change::open_or_create(provider, &forest, cx, options).await?;
+        let is_resumed = !change.executor.is_new && change.target.is_planting();
+        let spec = self.to_spec(&forest, is_resumed.then(|| change.observed.document.spec.clone()))?;
+        let launch_options = args.launch_options.clone();
+        change
+            .plant(
+                spec,
+                &NewForestInputs { launch_options, accept_exposure: args.accept_exposure, lost: None },
+            )
+            .await?;
+        let mut report = change.run().await?;
+        if report.result == ChangeResult::Applied {
+            report.text =
+                format!("{forest} is ready\n{}{}", report.text, client_hint(&change.executor.forest).await);
         }
-        if args.dry_run {
-            return dry_run_output(provider, &step.founders);
+        Ok(report.into_result())
+    }
+}
+
+/// Returns how to connect to `forest`, after an empty line. Only local nodes accept clients without a tunnel.
+pub(super) async fn client_hint(forest: &LocatedForest<'_>) -> String {
+    let id = &forest.record.id;
+    let mut local = forest.nodes.targets.clone();
+    local.retain(|target| target.ip.is_loopback());
+    let urls = client_urls(&forest.provider.http().probe_all(&local).await);
+    match urls.first() {
+        None => format!("\n\nclients:  morpheus connect {id}\nhealth:   morpheus status {id}"),
+        Some(first) => {
+            format!("\n\nclients:  {}\ntry:      nats --server {first} pub hello world", urls.join(","))
         }
-        super::operator::ensure_key(cx).await?;
-        step.run(&context).await
     }
 }
 
@@ -319,31 +320,6 @@ impl PlantForestOperation<'_> {
             ..base
         })
     }
-}
-
-/// Returns the output of `plant --dry-run`.
-fn dry_run_output<P: MachineProvisioning>(
-    provider: &P,
-    AddNodesStep { record, nodes: nodes_to_create, prepared }: &AddNodesStep<P>,
-) -> Result<CliCommandResult, CliError> {
-    let nodes = record.members.iter().map(|node| PerNodeCommandResult {
-        node_id: node.to_string(),
-        ip: record.address(node).map(|ip| ip.to_string()).unwrap_or_default(),
-        status: "planned".to_owned(),
-    });
-    let mut report = MultiNodeCommandReport::new(&record.id, "plant", nodes.collect(), None);
-    report.machines = provider.describe_machines(record, nodes_to_create, prepared)?;
-    let text = match provider.preview(record, prepared)? {
-        Some((details, text)) => {
-            report.plan = Some(details);
-            text
-        }
-        None if !report.machines.is_empty() => {
-            format!("would plant forest {}:\n{}", record.id, render_machine_installs(&report.machines))
-        }
-        None => format!("would plant forest {}:\n{}", record.id, report.render_table()),
-    };
-    Ok(CliCommandResult::new(&report, text))
 }
 
 #[cfg(test)]

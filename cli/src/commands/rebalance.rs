@@ -1,25 +1,21 @@
 //! `morpheus rebalance`: evens out the replicas and leaders of a forest's nodes.
 
-use std::time::Duration;
-
 use clap::Args;
-use forest_core::output::ReportedError;
 use forest_core::registry::Registry;
-use forest_core::streams::{BalancePlan, DataSafetyReport, ServerOperation};
-use schemars::JsonSchema;
-use serde::Serialize;
+use forest_core::rpc;
 
-use crate::args::{DataSafetyArgs, TimeoutArg};
+use crate::args::TimeoutArg;
+use crate::commands::change::Change;
 use crate::error::CliError;
-use crate::forest::data_guard::regression_error;
-use crate::forest::discovery::ForestWithNodeAddresses;
-use crate::forest::provider::NodeAccess;
-use crate::forest::record::ForestRegistryRecord;
-use crate::provider::{CliCommandContext, ExistingForestCommand};
+use crate::execute::ExecutionOptions;
+use crate::execute::task::REBALANCE_TIMEOUT;
+use crate::machines::Provider;
+use crate::machines::dispatch::{CliCommandContext, ExistingForestCommand};
+use crate::plan::summary::ChangeAction;
+use crate::plan::task::Task;
+use crate::plan::{Operation, Target, journal};
+use crate::record::ForestRecord;
 use crate::ui::CliCommandResult;
-use crate::ui::interrupt::InterruptedCommandHint;
-
-const DEFAULT_TIMEOUT: Duration = Duration::from_hours(1);
 
 /// Arguments of `morpheus rebalance`.
 #[derive(Debug, Args)]
@@ -38,67 +34,33 @@ pub struct RebalanceForestArgs {
     pub timeout: TimeoutArg,
 }
 
-/// The changes that have evened out a forest, or that would in a dry run.
-#[derive(Debug, Serialize, JsonSchema)]
-pub(super) struct RebalanceOutput<'a> {
-    forest_id: &'a str,
-    /// Whether the changes were only planned.
-    dry_run: bool,
-    #[serde(flatten)]
-    plan: &'a BalancePlan,
-    /// The comparison of the streams before and after, or `null` if nothing was changed.
-    data_safety: Option<DataSafetyReport>,
-    /// The reason why the command failed, or `null` if it succeeded.
-    error: Option<ReportedError>,
-}
-
 impl ExistingForestCommand for RebalanceForestArgs {
-    async fn run<P: NodeAccess>(
+    async fn run(
         &self,
-        provider: &P,
+        provider: &Provider,
         _: Registry,
-        record: ForestRegistryRecord<P::Binaries>,
+        record: ForestRecord,
         cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
-        let forest = ForestWithNodeAddresses::locate_live(provider, &record.id).await?;
-        let timeout = self.timeout.unwrap_or(DEFAULT_TIMEOUT);
-        let plan = forest.rebalance(&["--dry-run"], timeout, cx.ui).await?;
-        if self.dry_run || plan.is_empty() {
-            return Ok(self.build_output(&plan, plan.render("would move"), None));
+        let options =
+            ExecutionOptions { timeout: self.timeout, ..ExecutionOptions::with_dry_run(self.dry_run) };
+        let mut change = Change::open(provider, &record.id, cx, options).await?;
+        let timeout = self.timeout.unwrap_or(REBALANCE_TIMEOUT);
+        let request = rpc::Rebalance { dry_run: true, timeout, ..rpc::Rebalance::default() };
+        let planned = change.executor.forest.rebalance(request, cx.ui).await?;
+        let Target { summary, tasks, .. } = &mut change.target;
+        summary.notes.push(planned.render(if self.dry_run { "would move" } else { "will move" }));
+        if !planned.is_empty() {
+            summary.add(
+                ChangeAction::Move,
+                "replicas and leaders",
+                "each stream or consumer pauses briefly when its leader changes",
+            );
         }
-        cx.ui.print_info(&plan.render("will move"));
-        let prompt = format!(
-            "this moves {}, and each stream or consumer pauses briefly when its leader changes",
-            plan.summary()
-        );
-        cx.ui.confirm(&prompt, record.id.as_str())?;
-        // No server stops, so the guard announces no effects, and every loss counts as a regression.
-        let safety = DataSafetyArgs { dry_run: false, accept_data_loss: false };
-        let guard = forest.guard_data(ServerOperation::Restart { nodes: Vec::new() }, safety, cx.ui).await;
-        let progress = cx.ui.progress();
-        progress.set_resume_hint(InterruptedCommandHint {
-            notice: "the servers finish the moves that have started".to_owned(),
-            resume_command: progress.resume_command(&[]),
-            undo_command: None,
-        });
-        let result = forest.rebalance(&[], timeout, cx.ui).await;
-        let data = guard.compare(&forest, cx.ui).await;
-        let changes = result.map_err(|error| regression_error(&data).unwrap_or(error))?;
-        Ok(self.build_output(&changes, format!("moved {}{}", changes.summary(), data.render()), Some(data)))
-    }
-}
-
-impl RebalanceForestArgs {
-    fn build_output(
-        &self,
-        plan: &BalancePlan,
-        text: String,
-        data_safety: Option<DataSafetyReport>,
-    ) -> CliCommandResult {
-        let problem = data_safety.as_ref().and_then(regression_error);
-        let error = problem.as_ref().map(CliError::to_reported);
-        let output =
-            RebalanceOutput { forest_id: &self.forest, dry_run: self.dry_run, plan, data_safety, error };
-        CliCommandResult::new(&output, text).with_error(problem)
+        // The servers may have finished the moves of an interrupted run, whose record must end too.
+        let is_resumed = journal::resumable(&change.observed.document)
+            .any(|operation| operation == Operation::Task(Task::Rebalance));
+        tasks.extend((is_resumed || !planned.is_empty()).then_some(Task::Rebalance));
+        Ok(change.run().await?.with_details(&change.executor.results.tasks.moves.unwrap_or(planned)))
     }
 }

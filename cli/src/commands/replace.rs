@@ -1,17 +1,15 @@
 //! `morpheus replace`: adds a node, and then removes another one, whether it is running or dead.
 
 use clap::Args;
-use forest_core::id::NodeId;
 use forest_core::registry::Registry;
 
 use crate::args::{self, DataSafetyArgs, TimeoutArg};
-use crate::converge::StepContext;
-use crate::converge::replace_node::ReplaceNodeStep;
+use crate::commands::change::Change;
 use crate::error::CliError;
-use crate::forest::provider::{MachineProvisioning, MachineRemoval, NodeAccess, ProviderExtras};
-use crate::forest::record::ForestRegistryRecord;
-use crate::provider::{CliCommandContext, ExistingForestCommand};
-use crate::shell_quote;
+use crate::execute::ExecutionOptions;
+use crate::machines::Provider;
+use crate::machines::dispatch::{CliCommandContext, ExistingForestCommand};
+use crate::record::ForestRecord;
 use crate::ui::CliCommandResult;
 
 /// Arguments of `morpheus replace`.
@@ -37,43 +35,17 @@ pub struct ReplaceNodeArgs {
 }
 
 impl ExistingForestCommand for ReplaceNodeArgs {
-    async fn run<P: NodeAccess + MachineProvisioning + MachineRemoval + ProviderExtras>(
+    async fn run(
         &self,
-        provider: &P,
+        provider: &Provider,
         _: Registry,
-        record: ForestRegistryRecord<P::Binaries>,
+        record: ForestRecord,
         cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
-        let id = &record.id;
-        let context = StepContext {
-            binaries: self.binaries.clone(),
-            timeout: self.timeout,
-            safety: self.safety,
-            resume_command: self.resume_command(),
-            ..StepContext::new(provider, id, cx)
-        };
-        let step = ReplaceNodeStep::plan(&context, &self.node).await?;
-        if let Some(dry_run) = step.guard.approve(cx.ui)? {
-            return Ok(dry_run);
-        }
-        let successor = step.recorded_successor.as_ref().map_or("a new node", NodeId::as_str);
-        let prompt =
-            format!("{} will be replaced by {successor} and permanently removed from forest {id}", self.node);
-        cx.ui.confirm(&prompt, id.as_str())?;
-        step.run(&context).await
-    }
-}
-
-impl ReplaceNodeArgs {
-    /// Returns the command that resumes this one.
-    fn resume_command(&self) -> String {
-        let mut command = format!("morpheus replace {} {}", self.forest, self.node);
-        let machines =
-            self.binaries.machines.iter().map(|machine| format!("--machine {}", shell_quote::quote(machine)));
-        for argument in machines.chain(self.safety.agent_flag().map(str::to_owned)) {
-            command.push(' ');
-            command.push_str(&argument);
-        }
-        command
+        let options =
+            ExecutionOptions { safety: self.safety, timeout: self.timeout, binaries: self.binaries.clone() };
+        let mut change = Change::open(provider, &record.id, cx, options).await?;
+        change.target.replace_member(&change.observed.resolve(&self.node)?, &change.observed)?;
+        Ok(change.run().await?.into_result())
     }
 }

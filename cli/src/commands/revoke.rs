@@ -3,33 +3,35 @@
 //! It runs in two parts, and each opens the provider again, because the operator may change the share's password in
 //! config.yaml between them.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 
 use clap::Args;
+use forest_core::data_guard::DataGuard;
 use forest_core::id::{ForestId, NodeId};
-use forest_core::output::ReportedError;
 use forest_core::reason::Reason;
-use forest_core::registry::{Registry, SharedDocument as _};
+use forest_core::registry::Registry;
+use forest_core::registry::SharedDocument as _;
 use forest_core::signed_document::ForestDocument;
 use forest_core::streams::{ServerOperation, format_name_list};
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use super::rotate::ca;
 use crate::args::{DataSafetyArgs, TimeoutArg};
-use crate::converge::StepContext;
+use crate::clients::ingress::refresh_client_contexts;
+use crate::commands::change::ChangeReport;
 use crate::error::CliError;
-use crate::forest::data_guard::node_names;
-use crate::forest::deployment;
-use crate::forest::discovery::ForestWithNodeAddresses;
-use crate::forest::ingress::refresh_client_contexts;
-use crate::forest::provider::{ForestAccess, NodeAccess, NodeRevocation, ProviderExtras};
-use crate::forest::record::{ForestRegistryRecord, removed_nodes};
-use crate::forest::revoke::{MemberSurvey, NodeLockout, is_voter_of};
-use crate::provider::{CliCommandContext, ExistingForestCommand, run_on_provider_machines};
+use crate::execute::revoke::{MemberSurvey, is_voter_of};
+use crate::execute::{ExecutionOptions, Executor};
+use crate::machines::Provider;
+use crate::machines::discovery::LocatedForest;
+use crate::machines::dispatch::{CliCommandContext, ExistingForestCommand, run_on_provider_machines};
+use crate::observe::state::node_names;
+use crate::plan::summary::{ChangeAction, PlanSummary};
+use crate::plan::task::{NodeLockout, is_ca_used_by_clients};
+use crate::record::{ForestRecord, removed_nodes};
 use crate::sanitize;
-use crate::ui::interrupt::InterruptedCommandHint;
-use crate::ui::{CliCommandResult, Ui, format_node_list};
+use crate::ui::{CliCommandResult, Ui};
 
 /// Arguments of `morpheus revoke`.
 #[derive(Debug, Args)]
@@ -71,36 +73,43 @@ pub(super) struct RevokeOutput {
     exposed_forests: Vec<ForestId>,
     /// The remaining tasks for the operator, as sentences.
     next_steps: Vec<String>,
-    /// The command's error, or `null` if the node is locked out.
-    error: Option<ReportedError>,
 }
 
 pub(super) async fn run(
     args: &RevokeNodeArgs,
     cx: &CliCommandContext<'_>,
 ) -> Result<CliCommandResult, CliError> {
-    let plan = run_on_provider_machines(&args.forest, &EndShareAccessCommand(args), cx).await?;
-    if args.safety.dry_run {
-        return Ok(plan);
-    }
+    let first_part = EndShareAccessCommand { args, approved: Cell::new(None) };
+    let result = run_on_provider_machines(&args.forest, &first_part, cx).await?;
+    let Some(report) = first_part.approved.take() else { return Ok(result) };
     run_on_provider_machines(&args.forest, &TakeOverLockCommand, cx).await?;
-    run_on_provider_machines(&args.forest, &LockOutCommand(args), cx).await
+    run_on_provider_machines(&args.forest, &LockOutCommand { args, report }, cx).await
 }
 
-/// The first part of `morpheus revoke`. It works even if the share does not, and has a result only in a dry run.
-struct EndShareAccessCommand<'a>(&'a RevokeNodeArgs);
+impl RevokeNodeArgs {
+    fn lockout(&self) -> NodeLockout {
+        NodeLockout { node: self.node.clone(), kept: self.keep.clone() }
+    }
+}
+
+/// The first part of `morpheus revoke`. It works even if the share does not.
+struct EndShareAccessCommand<'a> {
+    args: &'a RevokeNodeArgs,
+    /// The report of the plan, if the second part is to run.
+    approved: Cell<Option<ChangeReport>>,
+}
 
 impl ExistingForestCommand for EndShareAccessCommand<'_> {
-    async fn run<P: NodeAccess + NodeRevocation>(
+    async fn run(
         &self,
-        provider: &P,
+        provider: &Provider,
         registry: Registry,
-        record: ForestRegistryRecord<P::Binaries>,
+        record: ForestRecord,
         cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
-        let RevokeNodeArgs { node, safety, .. } = self.0;
+        let RevokeNodeArgs { node, safety, .. } = self.args;
         let id = &record.id;
-        let others = locate_others(provider, &registry, &record, node).await;
+        let others = locate_others(provider, &record, node).await;
         if !record.members.contains(node) {
             require_former_member(&others, &registry, node).await?;
         }
@@ -110,50 +119,55 @@ impl ExistingForestCommand for EndShareAccessCommand<'_> {
             );
             return Err(CliError::new(Reason::LeaveLastNode, message));
         }
+        let mut summary = PlanSummary {
+            changes: self.args.lockout().describe(&others.record.members),
+            ..PlanSummary::default()
+        };
+        // The node can slow down the reading of the streams, so a real run leaves that check to the agents.
         if safety.dry_run {
-            let forest = ForestWithNodeAddresses::locate(provider, &registry, others.record).await;
+            let forest = LocatedForest::locate(provider, &registry, others.record.clone()).await;
+            let probes = provider.http().probe_all(&forest.nodes.targets).await;
             let removal = ServerOperation::Remove { nodes: node_names([node]) };
-            let plan = forest.guard_data(removal, *safety, cx.ui).await.approve(cx.ui)?;
-            return Ok(plan.unwrap_or_else(CliCommandResult::streamed));
+            let guard =
+                DataGuard::check(&removal, async || forest.stream_inventory_from_node(&probes, cx.ui).await)
+                    .await;
+            summary.add_stream_effects(guard.plan());
         }
-        let prompt = format!(
-            "{node} will be permanently removed from forest {id}, the forest gets a new CA, and the servers restart on {}\n\
-             the CA changes at once, because {node} knows its key: external clients that use it are locked out until they \
-             get the new ca.pem",
-            format_node_list(&others.record.members)
-        );
-        cx.ui.confirm(&prompt, id.as_str())?;
-        match provider.end_share_access(&record, node).await? {
+        let report = ChangeReport::propose(id, summary, safety.dry_run, cx.ui);
+        if !report.is_approved() {
+            return Ok(report.into_result());
+        }
+        match provider.machines.end_share_access(&record, node).await? {
             None => {
                 cx.ui
                     .print_info(&format!("{node} has been stopped, and has no access to the share any more"));
             }
-            Some(instructions) if !self.0.share_access_ended => {
+            Some(instructions) if !self.args.share_access_ended => {
                 wait_for_operator(node, &instructions, cx.ui)?;
             }
             Some(_) => {}
         }
         // The node may have replayed an earlier SSH inventory, and the second part takes the members from it.
         others.import_signed_documents().await?;
+        self.approved.set(Some(report));
         Ok(CliCommandResult::streamed())
     }
 }
 
 /// Locates the machines other than `node`. The registry has no say in which they are.
-async fn locate_others<'a, P: ForestAccess>(
-    provider: &'a P,
-    registry: &Registry,
-    record: &ForestRegistryRecord<P::Binaries>,
+async fn locate_others<'a>(
+    provider: &'a Provider,
+    record: &ForestRecord,
     node: &NodeId,
-) -> ForestWithNodeAddresses<'a, P> {
-    let mut record = record.with_settings_from(registry);
+) -> LocatedForest<'a> {
+    let mut record = record.clone();
     record.members.retain(|member| member != node);
-    ForestWithNodeAddresses::locate(provider, &Registry::empty(), record).await
+    LocatedForest::locate(provider, &Registry::empty(), record).await
 }
 
 /// Checks that `node`, which has no machine, is known to the forest. Its machine may have been deleted already.
-async fn require_former_member<P: NodeAccess>(
-    forest: &ForestWithNodeAddresses<'_, P>,
+async fn require_former_member(
+    forest: &LocatedForest<'_>,
     registry: &Registry,
     node: &NodeId,
 ) -> Result<(), CliError> {
@@ -183,11 +197,11 @@ fn wait_for_operator(node: &NodeId, instructions: &str, ui: &Ui) -> Result<(), C
 struct TakeOverLockCommand;
 
 impl ExistingForestCommand for TakeOverLockCommand {
-    async fn run<P: ForestAccess>(
+    async fn run(
         &self,
-        provider: &P,
+        provider: &Provider,
         _: Registry,
-        record: ForestRegistryRecord<P::Binaries>,
+        record: ForestRecord,
         cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
         cx.take_over_lock(provider.registry_client(), &record.id).await;
@@ -196,54 +210,50 @@ impl ExistingForestCommand for TakeOverLockCommand {
 }
 
 /// The second part of `morpheus revoke`, which runs when the node can no longer read or write the share.
-struct LockOutCommand<'a>(&'a RevokeNodeArgs);
+struct LockOutCommand<'a> {
+    args: &'a RevokeNodeArgs,
+    report: ChangeReport,
+}
 
 impl ExistingForestCommand for LockOutCommand<'_> {
-    async fn run<P: NodeAccess + NodeRevocation + ProviderExtras>(
+    async fn run(
         &self,
-        provider: &P,
+        provider: &Provider,
         _: Registry,
-        record: ForestRegistryRecord<P::Binaries>,
+        record: ForestRecord,
         cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
-        let RevokeNodeArgs { node, keep, safety, timeout, .. } = self.0;
+        let RevokeNodeArgs { node, keep, safety, timeout, .. } = self.args;
         let id = &record.id;
         let registry_client = provider.registry_client();
         let registry = registry_client.make_usable(id)?;
         let exposed_forests = registry_client.other_forests(&registry, id)?;
-        let mut forest = locate_others(provider, &registry, &record, node).await;
+        let forest = locate_others(provider, &record, node).await;
         let survey = forest.survey_members().await;
+        // Until now, the node could change what these findings rest on, so they need a second confirmation.
+        let mut findings = PlanSummary::default();
         let unknown_nodes =
-            confirm_unknown_nodes(survey.unknown_nodes(&registry.entries(id), node), keep, id, cx.ui)?;
+            describe_unknown_nodes(survey.unknown_nodes(&registry.entries(id), node), keep, &mut findings)?;
         let document = forest.newest_document(&survey).await?;
-        let lost_version_step = confirm_lost_version(&survey, &document, cx.ui)?;
-        if deployment::provisioning_id(&document).is_some() {
-            forest.record.launch_options = deployment::section(&document)?;
+        let lost_version_step = describe_lost_version(&survey, &document, &mut findings);
+        let addition = ChangeReport::propose(id, findings, false, cx.ui);
+        if !addition.is_approved() {
+            return Ok(addition.into_result());
         }
+        let mut report = self.report.clone();
+        report.plan.changes.extend(addition.plan.changes);
 
-        let progress = cx.ui.progress();
-        let resume_command = progress.resume_command(&[]);
-        let mut progress = progress.with_resume_hint(InterruptedCommandHint {
-            notice: format!("{node} may still have access to the forest"),
-            resume_command: resume_command.clone(),
-            undo_command: None,
-        });
-        let timeout = timeout.unwrap_or(P::RESTART_TIMEOUT);
-        let lockout = NodeLockout { node, survey: &survey, kept: keep, timeout, safety: *safety };
-        let problem = lockout.run(&forest, &mut progress).await.err().map(|error| {
-            let message = format!(
-                "{}\n{node} is not locked out yet; to continue, run `{resume_command}`",
-                error.message
-            );
-            CliError::new(error.reason, message)
-        });
-        progress.clear();
-        if problem.is_none() {
-            StepContext::new(provider, id, cx).record_nodes();
+        let options = ExecutionOptions { safety: *safety, timeout: *timeout, ..ExecutionOptions::default() };
+        let mut executor = Executor::new(cx, forest, document, options);
+        if let Err(error) = executor.lock_out(&self.args.lockout(), &survey, &report.plan).await {
+            let command = cx.ui.progress().resume_command(&[]);
+            let message = format!("{error}\n{node} is not locked out yet; to continue, run `{command}`");
+            report.fail(CliError::new(error.reason, message));
         }
         refresh_client_contexts(provider, id, cx.env, cx.ui).await;
 
-        let document = registry_client.read_signed(id)?;
+        let Executor { forest, document, results, .. } = &executor;
+        report.results = results.clone();
         let mut output = RevokeOutput {
             forest_id: id.clone(),
             node_id: node.clone(),
@@ -252,7 +262,6 @@ impl ExistingForestCommand for LockOutCommand<'_> {
             exposed_variables: document.variables().into_keys().map(str::to_owned).collect(),
             exposed_forests,
             next_steps: Vec::new(),
-            error: problem.as_ref().map(CliError::to_reported),
         };
         // A node that a forged tombstone had stopped could not describe its routes in the first survey.
         output.next_steps = output.remaining_work(&forest.survey_members().await, keep);
@@ -262,47 +271,49 @@ impl ExistingForestCommand for LockOutCommand<'_> {
                         your CA revoke the old one.";
             output.next_steps.push(step.to_owned());
         }
-        if ca::is_used_by_clients(&document) {
-            let ca = ca::write_bundle(&document, cx)?.ca_file;
+        if is_ca_used_by_clients(document) {
+            let ca = executor.write_ca_bundle()?.ca_file;
             output
                 .next_steps
                 .push(format!("Give the external clients the new CA certificate {ca}. They are locked out until then, because \
                  a revocation has no period in which both CAs are valid."));
         }
-        Ok(CliCommandResult::new(&output, output.render()).with_error(problem))
+        report.text = output.render(report.has_succeeded());
+        Ok(report.with_details(&output))
     }
 }
 
-/// Asks whether to go on if a member knows of a newer version than `document`, and returns what the operator must then
-/// restore.
-fn confirm_lost_version(
+/// Adds the removal of all users to `summary` if a member knows of a newer version than `document`, and returns what the
+/// operator must then restore.
+fn describe_lost_version(
     survey: &MemberSurvey,
     document: &ForestDocument,
-    ui: &Ui,
-) -> Result<Option<String>, CliError> {
-    let Some(lost) = survey.version_ahead_of(&document.version()) else { return Ok(None) };
+    summary: &mut PlanSummary,
+) -> Option<String> {
+    let lost = survey.version_ahead_of(&document.version())?;
     let forest = &document.forest;
-    let prompt = format!(
-        "the nodes have followed version {} of the signed document, but this machine can only get an earlier one, which \
-         may be a replay\nall users will be removed; to keep them, run the command on the machine that signed last",
-        lost.counter
+    summary.add(
+        ChangeAction::Remove,
+        "users",
+        "to keep them, run the command on the machine that signed last",
     );
-    ui.confirm(&prompt, forest.as_str())?;
+    summary.notes.push(format!(
+        "the nodes have followed version {} of the signed document, but this machine can only get an earlier one, which \
+         may be a replay", lost.counter));
     let users: Vec<_> = document.spec.users.keys().map(ToString::to_string).collect();
-    Ok(Some(format!(
+    Some(format!(
         "Add the users that should have access again. All were removed, because the newest signed document was lost (an \
          earlier one had: {}). Also check the variables, the clients' networks and `morpheus operator list {forest}`.",
         if users.is_empty() { "none".to_owned() } else { users.join(", ") }
-    )))
+    ))
 }
 
-/// Lists the `unknown` nodes, by name and address, and asks whether to remove those that are not in `keep`. Returns
+/// Adds the removal of the `unknown` nodes, given by name and address, to `summary`, unless they are in `keep`. Returns
 /// their names.
-fn confirm_unknown_nodes(
+fn describe_unknown_nodes(
     mut unknown: BTreeMap<String, String>,
     keep: &[NodeId],
-    forest: &ForestId,
-    ui: &Ui,
+    summary: &mut PlanSummary,
 ) -> Result<Vec<String>, CliError> {
     if let Some(node) = keep.iter().find(|node| !unknown.contains_key(node.as_str())) {
         let message = format!(
@@ -312,17 +323,11 @@ fn confirm_unknown_nodes(
         return Err(CliError::usage(message));
     }
     unknown.retain(|name, _| keep.iter().all(|node| !is_voter_of(name, node)));
-    if !unknown.is_empty() {
-        let describe = |(name, ip): (&String, &String)| {
-            let address = if ip.is_empty() { "an unknown address" } else { ip };
-            format!("\n  {}", sanitize::line(&format!("{name:.80} at {address:.45}")))
-        };
-        let list: String = unknown.iter().map(describe).collect();
-        let prompt = format!(
-            "morpheus did not create these nodes:{list}\nthey will be removed too; to keep one that is yours, run the \
-             command again with --keep NODE"
-        );
-        ui.confirm(&prompt, forest.as_str())?;
+    for (name, ip) in &unknown {
+        let address = if ip.is_empty() { "an unknown address" } else { ip };
+        let detail =
+            format!("morpheus did not create this node at {address:.45}; if it is yours, pass --keep NODE");
+        summary.add(ChangeAction::Remove, sanitize::line(&format!("{name:.80}")), sanitize::line(&detail));
     }
     Ok(unknown.into_keys().collect())
 }
@@ -356,16 +361,13 @@ impl RevokeOutput {
         steps.extend(survey.unprotected().map(|member| {
             format!("Block {node} on the route ports of {member}, where neither certificates nor the agent's firewall do.")
         }));
-        steps.push(format!(
-            "Replace {node}: check the registry settings that `morpheus grow {forest} --nodes 1 --dry-run` shows, because \
-             the node could change them, and then run that command without --dry-run."
-        ));
+        steps.push(format!("Replace {node}: run `morpheus grow {forest} --nodes 1`."));
         steps
     }
 
-    fn render(&self) -> String {
+    fn render(&self, is_locked_out: bool) -> String {
         let mut lines = Vec::new();
-        if self.error.is_none() {
+        if is_locked_out {
             lines.push(format!(
                 "{} is locked out of forest {}; every route leads to a member",
                 self.node_id, self.forest_id

@@ -4,7 +4,6 @@
 
 use clap::Args;
 use forest_core::agent_yaml::AgentYaml;
-use forest_core::backup::job::NodeBackupOutput;
 use forest_core::health::HealthReport;
 use forest_core::output::{self as agent, CompletionsOutput, ErrorOutput};
 use forest_core::spec::ForestSpec;
@@ -17,16 +16,17 @@ use schemars::transform::RecursiveTransform;
 use schemars::{JsonSchema, Schema};
 use serde::Serialize;
 
-use super::user::output::{UserAddOutput, UserFromOutput, UserListOutput, UserRemoveOutput, UserShowOutput};
+use super::change::ChangeReport;
+use super::user::output::{UserAddOutput, UserFromOutput, UserListOutput, UserShowOutput};
 use super::{
-    VersionOutput, apply, backup, config, connect, doctor, env, events, list, open, operator, rebalance,
-    revoke, streams, use_forest, verify,
+    VersionOutput, backup, config, connect, doctor, env, events, list, open, operator, revoke, streams,
+    use_forest, verify,
 };
 use crate::config::ConfigYaml;
 use crate::error::CliError;
-use crate::forest::logs::LogLine;
-use crate::forest::report::{GrowCommandReport, MultiNodeCommandReport, StatusReport};
-use crate::provider::checks::SetupCheckOutput;
+use crate::machines::checks::SetupCheckOutput;
+use crate::observe::report::{ClientCaBundleReport, GrowCommandReport, StatusReport};
+use crate::transport::logs::LogLine;
 use crate::ui::CliCommandResult;
 use crate::ui::table::render_table;
 
@@ -48,16 +48,14 @@ const CONFIG_FILE_SCHEMAS: &[NamedSchema] = &[
 
 /// The outputs of morpheus, then those of forest-agent's commands, then the bodies of its endpoints.
 const OUTPUT_SCHEMAS: &[NamedSchema] = &[
-    output::<MultiNodeCommandReport>(
-        "action",
-        "morpheus plant, shrink, replace, restart, upgrade, promote, rotate-secrets, stop, teardown",
-    ),
-    output::<apply::ApplyOutput<'_>>("apply", "morpheus apply"),
+    output::<ChangeReport>("change", "every morpheus command that changes a forest"),
     output::<backup::create::BackupCreateOutput<'_>>("backup-create", "morpheus backup create"),
-    output::<backup::delete::BackupDeleteOutput<'_>>("backup-delete", "morpheus backup delete"),
     output::<backup::key::BackupKeyOutput>("backup-key", "morpheus backup key"),
     output::<backup::list::BackupListOutput<'_>>("backup-list", "morpheus backup list"),
-    output::<backup::restore::BackupRestoreOutput<'_>>("backup-restore", "morpheus backup restore"),
+    output::<backup::restore::BackupRestoreOutput<'_>>(
+        "backup-restore",
+        "details of morpheus backup restore",
+    ),
     output::<backup::verify::BackupVerifyOutput<'_>>("backup-verify", "morpheus backup verify"),
     output::<CompletionsOutput>("completions", "morpheus completions, forest-agent completions"),
     output::<config::ConfigValueOutput<'_>>("config-get", "morpheus config get"),
@@ -66,52 +64,58 @@ const OUTPUT_SCHEMAS: &[NamedSchema] = &[
     output::<config::ConfigSetOutput<'_>>("config-set", "morpheus config set"),
     output::<connect::ConnectOutput<'_>>("connect", "morpheus connect"),
     output::<connect::ConnectContextOutput<'_>>("connect-context", "morpheus connect --context"),
-    output::<DataSafetyPlan>("data-plan", "--dry-run of the commands that stop or remove a server"),
+    output::<DataSafetyPlan>(
+        "data-plan",
+        "--dry-run of the forest-agent commands that stop or remove a server",
+    ),
     output::<doctor::DoctorOutput<'_>>("doctor", "morpheus doctor"),
-    output::<env::EnvOutput<'_>>("env", "morpheus env"),
+    output::<env::EnvOutput<'_>>("env", "morpheus env, details of its changes"),
     output::<ErrorOutput>("error", "any command or request that fails without a result"),
     output::<events::ForestEventsOutput<'_>>("forest-events", "morpheus events"),
-    output::<GrowCommandReport>("grow", "morpheus grow, morpheus repair, morpheus start"),
+    output::<GrowCommandReport>("grow", "morpheus grow without --nodes"),
     output::<list::ListOutput>("list", "morpheus list"),
     output::<LogLine>("logs", "one line of morpheus logs"),
     output::<open::OpenOutput<'_>>("open", "morpheus open"),
-    output::<operator::OperatorListOutput>("operator", "morpheus operator, except for key"),
+    output::<operator::OperatorListOutput>(
+        "operator",
+        "morpheus operator list, details of the changing operator commands",
+    ),
     output::<operator::OperatorKeyOutput>("operator-key", "morpheus operator key"),
-    output::<rebalance::RebalanceOutput<'_>>("rebalance", "morpheus rebalance"),
-    output::<revoke::RevokeOutput>("revoke", "morpheus revoke"),
+    output::<revoke::RevokeOutput>("revoke", "details of morpheus revoke"),
+    output::<ClientCaBundleReport>("rotate-secrets", "details of morpheus rotate-secrets"),
     output::<SchemaListOutput>("schema", "morpheus schema"),
     output::<SetupCheckOutput>("setup-check", "morpheus check"),
     output::<StatusReport>("status", "morpheus status"),
     output::<streams::StreamsOutput<'_>>("streams", "morpheus streams"),
     output::<use_forest::UseOutput<'_>>("use", "morpheus use"),
-    output::<UserAddOutput<'_>>("user-add", "morpheus user add"),
-    output::<UserFromOutput<'_>>("user-from", "morpheus user from"),
+    output::<UserAddOutput<'_>>("user-add", "details of morpheus user add"),
+    output::<UserFromOutput<'_>>("user-from", "details of morpheus user from"),
     output::<UserListOutput<'_>>("user-list", "morpheus user list"),
-    output::<UserRemoveOutput<'_>>("user-remove", "morpheus user remove"),
     output::<UserShowOutput<'_>>("user-show", "morpheus user show"),
     output::<verify::VerifyOutput<'_>>("verify", "morpheus verify"),
     output::<VersionOutput>("version", "morpheus version"),
     output::<events::NodeEventOutput<'_>>("watch", "one line of morpheus watch"),
-    output::<BalancePlan>("balance-plan", "forest-agent rebalance"),
+    output::<BalancePlan>("balance-plan", "forest-agent rebalance, details of morpheus rebalance"),
     output::<agent::CheckOutput>("check", "forest-agent check"),
     output::<agent::CheckStateOutput>("check-state", "forest-agent check-state"),
-    output::<agent::ExportDocumentOutput>("export-document", "forest-agent export-document"),
     output::<agent::ForgetOutput>("forget", "forest-agent forget"),
     output::<agent::ImportStoreOutput>("import-store", "forest-agent import-store"),
     output::<agent::InstallOutput>("install", "forest-agent install"),
     output::<agent::LeaveOutput>("leave", "forest-agent leave"),
-    output::<NodeBackupOutput>("node-backup", "forest-agent backup create"),
+    output::<agent::NodeBackupOutput>("node-backup", "forest-agent backup create"),
     output::<agent::PinOutput>("pin", "forest-agent pin"),
-    output::<agent::PromoteOutput>("promote", "forest-agent promote"),
+    output::<agent::PromoteOutput>("promote", "forest-agent promote, details of morpheus promote"),
     output::<agent::RegisterOutput>("register", "forest-agent register"),
     output::<agent::RejoinOutput>("rejoin", "forest-agent rejoin"),
     output::<agent::RemountOutput>("remount", "forest-agent remount"),
     output::<agent::RestartOutput>("restart", "forest-agent restart"),
     output::<agent::ClientListOutput>("clients", "forest-agent clients"),
-    output::<agent::SelfReportOutput>("self-report", "forest-agent self-report"),
     output::<agent::UninstallOutput>("uninstall", "forest-agent uninstall"),
     output::<agent::UpgradeOutput>("upgrade", "forest-agent upgrade"),
-    output::<VerificationReport>("verification-report", "forest-agent verify"),
+    output::<VerificationReport>(
+        "verification-report",
+        "forest-agent verify, details of morpheus verify --repair",
+    ),
     output::<agent::AgentEventsResponse>("events", "GET /events"),
     output::<agent::ForestHealthResponse>("forest", "GET /forest"),
     output::<HealthReport>("health", "GET /health, forest-agent status"),

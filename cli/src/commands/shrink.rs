@@ -1,17 +1,17 @@
 //! `morpheus shrink`: permanently removes nodes from a forest.
 
 use clap::Args;
+use forest_core::id::NodeId;
 use forest_core::registry::Registry;
 
 use crate::args::DataSafetyArgs;
-use crate::converge::StepContext;
-use crate::converge::remove_nodes::RemoveNodesStep;
+use crate::commands::change::Change;
 use crate::error::CliError;
-use crate::forest::provider::{MachineRemoval, NodeAccess, ProviderExtras};
-use crate::forest::record::ForestRegistryRecord;
-use crate::forest::shrink::{ShrinkOptions, resume_command};
-use crate::provider::{CliCommandContext, ExistingForestCommand};
-use crate::ui::{CliCommandResult, format_node_list};
+use crate::execute::ExecutionOptions;
+use crate::machines::Provider;
+use crate::machines::dispatch::{CliCommandContext, ExistingForestCommand};
+use crate::record::ForestRecord;
+use crate::ui::CliCommandResult;
 
 /// Arguments of `morpheus shrink`.
 #[derive(Debug, Args)]
@@ -34,27 +34,18 @@ pub struct ShrinkForestArgs {
 }
 
 impl ExistingForestCommand for ShrinkForestArgs {
-    async fn run<P: NodeAccess + MachineRemoval + ProviderExtras>(
+    async fn run(
         &self,
-        provider: &P,
+        provider: &Provider,
         _: Registry,
-        record: ForestRegistryRecord<P::Binaries>,
+        record: ForestRecord,
         cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
-        let id = &record.id;
-        let options = ShrinkOptions { force: self.force, safety: self.safety };
-        let context = StepContext {
-            safety: self.safety,
-            resume_command: resume_command(id, &self.nodes, options),
-            ..StepContext::new(provider, id, cx)
-        };
-        let step = RemoveNodesStep::plan(&context, &self.nodes, self.force).await?;
-        if let Some(dry_run) = step.guard.approve(cx.ui)? {
-            return Ok(dry_run);
-        }
-        let prompt =
-            format!("{} will be permanently removed from forest {id}", format_node_list(&step.leaving_nodes));
-        cx.ui.confirm(&prompt, id.as_str())?;
-        Ok(step.run(&context).await)
+        let options = ExecutionOptions { safety: self.safety, ..ExecutionOptions::default() };
+        let mut change = Change::open(provider, &record.id, cx, options).await?;
+        let nodes: Vec<NodeId> =
+            self.nodes.iter().map(|name| change.observed.resolve(name)).collect::<Result<_, _>>()?;
+        change.target.remove_members(&nodes, self.force, &change.observed)?;
+        Ok(change.run().await?.into_result())
     }
 }

@@ -13,10 +13,11 @@ use forest_core::registry::Registry;
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::error::CliError;
-use crate::forest::discovery::ForestWithNodeAddresses;
-use crate::forest::provider::{NodeAccess, NodeSession};
-use crate::forest::record::ForestRegistryRecord;
-use crate::provider::{CliCommandContext, ExistingForestCommand};
+use crate::machines::Provider;
+use crate::machines::discovery::LocatedForest;
+use crate::machines::dispatch::{CliCommandContext, ExistingForestCommand};
+use crate::record::ForestRecord;
+use crate::transport::NodeSession;
 use crate::ui::CliCommandResult;
 
 /// Arguments of `morpheus ssh`.
@@ -35,19 +36,19 @@ pub struct NodeShellArgs {
 }
 
 impl ExistingForestCommand for NodeShellArgs {
-    async fn run<P: NodeAccess>(
+    async fn run(
         &self,
-        provider: &P,
+        provider: &Provider,
         registry: Registry,
-        record: ForestRegistryRecord<P::Binaries>,
+        record: ForestRecord,
         cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
         let node = self.select_node(&record.members)?;
-        let forest = ForestWithNodeAddresses::locate(provider, &registry, record).await;
+        let forest = LocatedForest::locate(provider, &registry, record).await;
         let arguments: Vec<&str> = self.command.iter().map(String::as_str).collect();
         let has_terminal = io::stdin().is_terminal() && io::stdout().is_terminal();
         let session = NodeSession { command: &arguments, has_terminal };
-        let mut command = provider.session_command(&forest, &node, session).await?;
+        let mut command = forest.access(&node).await?.session_command(session);
         let program = command.as_std().get_program().to_string_lossy().into_owned();
         let to_error = |err: io::Error| {
             CliError::new(Reason::BinaryMissing, format!("failed to run {program} for {node}: {err}"))

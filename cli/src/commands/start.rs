@@ -1,19 +1,16 @@
-//! `morpheus start`: starts a local forest after `morpheus stop` or a reboot. It is a repair with a shorter report, so
-//! it has the same safety check, waits for the replicas, and prints the same JSON.
+//! `morpheus start`: starts a local forest after `morpheus stop` or a reboot. Unlike a repair, it resumes no command.
 
 use clap::Args;
 use forest_core::registry::Registry;
 
-use super::grow::DEFAULT_CPU_THRESHOLD;
-use super::repair::RepairForestArgs;
-use super::stop::require_local;
-use crate::args::{DataSafetyArgs, NodeBinaryAndMachineArgs, TimeoutArg};
-use crate::converge::plant::format_client_hint;
+use crate::args::{DataSafetyArgs, TimeoutArg};
+use crate::commands::change::Change;
+use crate::commands::plant::client_hint;
 use crate::error::CliError;
-use crate::forest::provider::Provider;
-use crate::forest::record::ForestRegistryRecord;
-use crate::forest::report::client_urls;
-use crate::provider::{CliCommandContext, ExistingForestCommand};
+use crate::execute::ExecutionOptions;
+use crate::machines::Provider;
+use crate::machines::dispatch::{CliCommandContext, ExistingForestCommand};
+use crate::record::ForestRecord;
 use crate::ui::CliCommandResult;
 
 /// Arguments of `morpheus start`.
@@ -33,29 +30,30 @@ pub struct StartForestArgs {
 }
 
 impl ExistingForestCommand for StartForestArgs {
-    async fn run<P: Provider>(
+    async fn run(
         &self,
-        provider: &P,
-        registry: Registry,
-        record: ForestRegistryRecord<P::Binaries>,
+        provider: &Provider,
+        _: Registry,
+        record: ForestRecord,
         cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
-        let id = record.id.clone();
-        require_local::<P>(&id, &format!("to bring its nodes back, run `morpheus repair {id}`"))?;
-        let targets = provider.locate(&registry, &record).await.targets;
-        let repair = RepairForestArgs {
-            forest: self.forest.clone(),
-            threshold: DEFAULT_CPU_THRESHOLD,
-            timeout: self.timeout,
-            binaries: NodeBinaryAndMachineArgs::default(),
-            safety: self.safety,
-        };
-        let mut result = repair.run(provider, registry, record, cx).await?;
-        // After an accepted loss, the full report says what became of the streams.
-        if result.error.is_none() && !self.safety.dry_run && !self.safety.accept_data_loss {
-            let urls = client_urls(&provider.http().probe_all(&targets).await);
-            result.text = format!("{id} is running{}", format_client_hint(&urls));
+        let id = &record.id;
+        super::stop::require_local(
+            provider,
+            id,
+            &format!("to bring its nodes back, run `morpheus repair {id}`"),
+        )?;
+        let options =
+            ExecutionOptions { safety: self.safety, timeout: self.timeout, ..ExecutionOptions::default() };
+        let mut change = Change::open(provider, id, cx, options).await?;
+        change.inspect_machines().await?;
+        if let Some(drift) = &mut change.observed.drift {
+            drift.leftovers.clear();
         }
-        Ok(result)
+        let mut report = change.run().await?;
+        if report.error.is_none() && !self.safety.dry_run {
+            report.add_line(&format!("{id} is running{}", client_hint(&change.executor.forest).await));
+        }
+        Ok(report.into_result())
     }
 }

@@ -15,19 +15,23 @@ use forest_core::registry::Registry;
 use forest_core::streams::{InventoryCompleteness, StreamHealthReport, StreamProblem};
 use jiff::Timestamp;
 
-use crate::converge::plant::format_client_hint;
 use crate::error::CliError;
-use crate::forest::discovery::ForestWithNodeAddresses;
-use crate::forest::liveness;
-use crate::forest::probe::{NodeProbeAddress, NodeProbeResult};
-use crate::forest::provider::NodeAccess;
-use crate::forest::readiness::{clock_skew_check, describe_root_cause};
-use crate::forest::record::{self, ForestRegistryRecord};
-use crate::forest::report::{self, OrphanedResource, StatusReport};
-use crate::forest::shutdown::ForestShutdown;
-use crate::forest::streams::{reported_stream_health, stream_inventory};
-use crate::provider::{CliCommandContext, ExistingForestCommand, run_on_forest};
+use crate::machines::Provider;
+use crate::machines::discovery::LocatedForest;
+use crate::machines::discovery::OrphanedResource;
+use crate::machines::dispatch::{
+    CliCommandContext, ExistingForestCommand, open_configured_registry, run_on_forest,
+};
+use crate::machines::shutdown::ForestShutdown;
+use crate::observe::liveness;
+use crate::observe::operations::UnfinishedOperation;
+use crate::observe::report::{self, StatusReport};
+use crate::observe::streams::{reported_stream_health, stream_inventory};
+use crate::record::{self, ForestRecord};
 use crate::sanitize;
+use crate::transport::health_text::clock_skew_check;
+use crate::transport::health_text::describe_root_cause;
+use crate::transport::probe::{NodeProbeAddress, NodeProbeResult};
 use crate::ui::table::{or_dash, render_table};
 use crate::ui::{CliCommandResult, suggestions};
 
@@ -69,14 +73,14 @@ impl StatusArgs {
 }
 
 impl ExistingForestCommand for StatusArgs {
-    async fn run<P: NodeAccess>(
+    async fn run(
         &self,
-        provider: &P,
+        provider: &Provider,
         registry: Registry,
-        record: ForestRegistryRecord<P::Binaries>,
+        record: ForestRecord,
         cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
-        let forest = ForestWithNodeAddresses::locate(provider, &registry, record).await;
+        let forest = LocatedForest::locate(provider, &registry, record).await;
         let name = forest.record.id.as_str();
         let has_no_drift = forest.nodes.orphans.is_empty()
             && forest
@@ -111,10 +115,15 @@ impl ExistingForestCommand for StatusArgs {
         let headline = report::headline(&probes, &forest.nodes.absent);
         let report = report::status_report(name, &forest.record.provider, &probes, forest.nodes.orphans);
         let report = report.with_absent(forest.nodes.absent).with_stream_health(stream_health);
+        let report = report.with_operations(UnfinishedOperation::read(
+            provider.registry_client(),
+            &forest.record.id,
+            cx.env,
+        ));
         let is_active = forest.record.status == record::ForestLifecycleStatus::Active;
         if is_active
             && headline.nodes_up == 0
-            && let Some(shutdown) = provider.detect_shutdown(&forest.record.id)
+            && let Some(shutdown) = forest.nodes.shutdown
         {
             let stopped = shutdown == ForestShutdown::Stopped;
             return Ok(render_shutdown(&StatusReport { stopped, ..report }, shutdown));
@@ -143,7 +152,11 @@ impl ExistingForestCommand for StatusArgs {
             false => None,
         };
         let report = report::status_report(forest.as_str(), provider.unwrap_or("unknown"), &probes, orphans);
-        let report = report.with_stream_health(reported_stream_health(&probes));
+        let operations =
+            open_configured_registry(cx)?.map(|share| UnfinishedOperation::read(&share, forest, cx.env));
+        let report = report
+            .with_stream_health(reported_stream_health(&probes))
+            .with_operations(operations.unwrap_or_default());
         let client_hint = format_client_hint(&report.client_urls);
         Ok(render_status(
             &report,
@@ -220,6 +233,9 @@ fn render_status(
     if let Some(details) = details {
         text.push_str(&format!("\n\n{details}\n"));
     }
+    for UnfinishedOperation { running, message, .. } in &report.operations {
+        text.push_str(&format!("\n{}: {message}", if *running { "note" } else { "warn" }));
+    }
     for problem in report.stream_health.iter().flat_map(|health| &health.problems) {
         text.push_str(&format!("\n{}", format_stream_problem(problem, name)));
     }
@@ -244,6 +260,8 @@ fn render_status(
         text.push_str(&format!("\nnote: {note}"));
     }
     text.push_str(client_hint);
+    let interrupted = report.operations.iter().find(|operation| !operation.running);
+    let advice = interrupted.map_or(advice, |operation| &operation.next);
     let problem = (report.status != HealthStatus::Pass)
         .then(|| CliError::new(Reason::NotHealthy, format!("forest {name} is not healthy; next: {advice}")));
     CliCommandResult::new(report, text).with_error(problem)
@@ -314,6 +332,16 @@ pub(super) fn node_health_summary(probe: &NodeProbeResult) -> (&'static str, Str
         Err(error) => ("unreachable", error.to_string()),
         Ok(health) if health.report.status == HealthStatus::Pass => ("pass", String::new()),
         Ok(health) => (health.report.status.as_str(), describe_root_cause(&health.report)),
+    }
+}
+
+/// Returns the client URLs and a sample `nats` command, or an empty string if there is no URL.
+pub(super) fn format_client_hint(urls: &[String]) -> String {
+    match urls.first() {
+        None => String::new(),
+        Some(first) => {
+            format!("\n\nclients:  {}\ntry:      nats --server {first} pub hello world", urls.join(","))
+        }
     }
 }
 

@@ -6,18 +6,16 @@ use clap::Args;
 use forest_core::id::ForestId;
 use forest_core::reason::Reason;
 use forest_core::registry::Registry;
-use forest_core::streams::{DataSafetyPlan, DataSafetyReport, ServerOperation};
 
 use crate::args::DataSafetyArgs;
+use crate::commands::change::Change;
 use crate::error::CliError;
-use crate::forest::data_guard::node_names;
-use crate::forest::discovery::ForestWithNodeAddresses;
-use crate::forest::provider::{NodeAccess, ProviderExtras};
-use crate::forest::record::ForestRegistryRecord;
-use crate::forest::report::{MultiNodeCommandReport, node_actions};
-use crate::provider::{CliCommandContext, ExistingForestCommand};
+use crate::execute::ExecutionOptions;
+use crate::machines::Provider;
+use crate::machines::dispatch::{CliCommandContext, ExistingForestCommand};
+use crate::plan::task::Task;
+use crate::record::ForestRecord;
 use crate::ui::CliCommandResult;
-use crate::ui::interrupt::InterruptedCommandHint;
 
 /// Arguments of `morpheus stop`.
 #[derive(Debug, Args)]
@@ -33,57 +31,35 @@ pub struct StopForestArgs {
 }
 
 impl ExistingForestCommand for StopForestArgs {
-    async fn run<P: NodeAccess + ProviderExtras>(
+    async fn run(
         &self,
-        provider: &P,
+        provider: &Provider,
         _: Registry,
-        record: ForestRegistryRecord<P::Binaries>,
+        record: ForestRecord,
         cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
         let id = &record.id;
-        require_local::<P>(id, &format!("to restart its engines, run `morpheus restart {id}`"))?;
-        let forest = ForestWithNodeAddresses::locate_live(provider, id).await?;
-        let was_stopped = provider.detect_shutdown(id).is_some();
-        let nodes = if was_stopped { Vec::new() } else { node_names(&record.members) };
-        let guard = forest.guard_data(ServerOperation::Stop { nodes }, self.safety, cx.ui).await;
-        if let Some(dry_run) = guard.approve(cx.ui)? {
-            return Ok(dry_run);
+        require_local(provider, id, &format!("to restart its engines, run `morpheus restart {id}`"))?;
+        let options = ExecutionOptions { safety: self.safety, ..ExecutionOptions::default() };
+        let mut change = Change::open(provider, &record.id, cx, options).await?;
+        let was_stopped = provider.machines.detect_shutdown(id).is_some();
+        change.target.tasks.extend((!was_stopped).then(|| Task::Stop(record.members.clone())));
+        let mut report = change.run().await?;
+        if report.has_succeeded() {
+            let state = if was_stopped { "already stopped" } else { "stopped, and its files are kept" };
+            report.text = format!("{id} is {state}; start it with `morpheus start {id}`");
         }
-        let mut progress = cx.ui.progress();
-        progress.set_resume_hint(InterruptedCommandHint {
-            notice: format!("the nodes of forest {id} continue to shut down"),
-            resume_command: progress.resume_command(&[]),
-            undo_command: Some(format!("morpheus start {id}")),
-        });
-        if !was_stopped {
-            progress.set_status(id.as_str(), "stopping");
-        }
-        let outcomes = provider.stop_all(&record).await;
-        progress.clear();
-        let problem = outcomes.iter().find_map(|(_, _, result)| result.clone().err());
-        let mut report =
-            MultiNodeCommandReport::new(id, "stop", node_actions(&outcomes, "stopped"), problem.as_ref());
-        report.data_safety = Some(uncompared_report(guard.plan()));
-        let text = match problem {
-            Some(_) => report.render_table(),
-            None if was_stopped => format!("{id} is already stopped; start it with `morpheus start {id}`"),
-            None => format!("{id} is stopped, and its files are kept; start it with `morpheus start {id}`"),
-        };
-        Ok(CliCommandResult::new(&report, text).with_error(problem))
-    }
-}
-
-fn uncompared_report(plan: &DataSafetyPlan) -> DataSafetyReport {
-    DataSafetyReport {
-        plan: plan.clone(),
-        regressions: Vec::new(),
-        comparison_error: Some("the streams of a stopped forest cannot be read".to_owned()),
+        Ok(report.into_result())
     }
 }
 
 /// Fails with `not_supported` and the `alternative` unless the provider can stop and start forests.
-pub(super) fn require_local<P: ProviderExtras>(forest: &ForestId, alternative: &str) -> Result<(), CliError> {
-    if P::CAN_STOP_FORESTS {
+pub(super) fn require_local(
+    provider: &Provider,
+    forest: &ForestId,
+    alternative: &str,
+) -> Result<(), CliError> {
+    if provider.is_local() {
         return Ok(());
     }
     let message = format!(

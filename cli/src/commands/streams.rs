@@ -10,11 +10,11 @@ use serde::Serialize;
 
 use super::status::targets_from_entries;
 use crate::error::CliError;
-use crate::forest::discovery::ForestWithNodeAddresses;
-use crate::forest::provider::ForestAccess;
-use crate::forest::record::ForestRegistryRecord;
-use crate::forest::streams::stream_inventory;
-use crate::provider::{CliCommandContext, ExistingForestCommand};
+use crate::machines::Provider;
+use crate::machines::discovery::LocatedForest;
+use crate::machines::dispatch::{CliCommandContext, ExistingForestCommand};
+use crate::observe::streams::stream_inventory;
+use crate::record::ForestRecord;
 use crate::sanitize;
 use crate::ui::CliCommandResult;
 use crate::ui::table::{or_dash, render_table};
@@ -45,14 +45,14 @@ pub(super) struct StreamsOutput<'a> {
 }
 
 impl ExistingForestCommand for ListStreamsArgs {
-    async fn run<P: ForestAccess>(
+    async fn run(
         &self,
-        provider: &P,
+        provider: &Provider,
         registry: Registry,
-        record: ForestRegistryRecord<P::Binaries>,
+        record: ForestRecord,
         cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
-        let forest = ForestWithNodeAddresses::locate(provider, &registry, record).await;
+        let forest = LocatedForest::locate(provider, &registry, record).await;
         let probes = provider.http().probe_for_display(&forest.nodes.targets).await;
         let inventory = stream_inventory(provider.http(), forest.record.id.as_str(), &probes).await?;
         Ok(self.build_output(&inventory, cx.ui.is_wide()))

@@ -1,16 +1,20 @@
 //! `morpheus teardown`: destroys a forest and removes it from the registry.
 
 use clap::Args;
-use forest_core::reason::Reason;
 use forest_core::registry::Registry;
+use forest_core::spec::MachineProviderKind;
 
+use crate::clients::keyring::ClientCredentialStore;
+use crate::commands::change::ChangeReport;
 use crate::error::CliError;
-use crate::forest::keyring::ClientCredentialStore;
-use crate::forest::provider::{ArtifactDelivery, MachineRemoval, MachineTeardownOptions, ProviderExtras};
-use crate::forest::record::ForestRegistryRecord;
-use crate::forest::report::{MultiNodeCommandReport, node_actions};
-use crate::forest::teardown::{NodeOutcome, known_nodes, teardown};
-use crate::provider::{CliCommandContext, ExistingForestCommand};
+use crate::execute::ExecutionResults;
+use crate::execute::teardown::teardown;
+use crate::machines::discovery::LocatedForest;
+use crate::machines::dispatch::{CliCommandContext, ExistingForestCommand};
+use crate::machines::{MachineTeardownOptions, Provider};
+use crate::plan::members;
+use crate::plan::summary::{ChangeAction, PlanSummary};
+use crate::record::ForestRecord;
 use crate::ui::interrupt::InterruptedCommandHint;
 use crate::ui::{CliCommandResult, format_node_list};
 
@@ -22,6 +26,9 @@ use crate::ui::{CliCommandResult, format_node_list};
 pub struct TeardownArgs {
     /// Name of the forest
     pub forest: String,
+    /// Show the plan, and change nothing
+    #[arg(long)]
+    pub dry_run: bool,
     /// For SSH forests: also delete the nodes' data
     #[arg(long)]
     pub data: bool,
@@ -31,25 +38,29 @@ pub struct TeardownArgs {
 }
 
 impl ExistingForestCommand for TeardownArgs {
-    async fn run<P: MachineRemoval + ArtifactDelivery + ProviderExtras>(
+    async fn run(
         &self,
-        provider: &P,
+        provider: &Provider,
         registry: Registry,
-        record: ForestRegistryRecord<P::Binaries>,
+        record: ForestRecord,
         cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
+        let LocatedForest { record, nodes, .. } =
+            LocatedForest::locate(provider, &registry, record.with_tombstoned_members()).await;
         let id = &record.id;
-        let name = record.id.as_str();
-        let nodes = format_node_list(&record.members);
-        let prompt = match P::TEARDOWN_KEEPS_DATA && !self.data {
-            true => {
-                format!(
-                    "forest {name} will be permanently removed; the data of {nodes} stays on the machines"
-                )
-            }
-            false => format!("forest {name} and the data of {nodes} will be permanently deleted"),
-        };
-        cx.ui.confirm(&prompt, name)?;
+        members::require_unprotected(&nodes.protected, |_| true)?;
+        let keeps_data = provider.kind() == Some(MachineProviderKind::Ssh) && !self.data;
+        let fate = if keeps_data { "stays on the machines" } else { "will be permanently deleted" };
+        let mut summary = PlanSummary::default();
+        summary.add(
+            ChangeAction::Remove,
+            id.as_str(),
+            format!("the data of {} {fate}", format_node_list(&record.members)),
+        );
+        let mut report = ChangeReport::propose(id, summary, self.dry_run, cx.ui);
+        if !report.is_approved() {
+            return Ok(report.into_result());
+        }
         if self.force {
             cx.take_over_lock(provider.registry_client(), id).await;
         }
@@ -65,59 +76,50 @@ impl ExistingForestCommand for TeardownArgs {
             _ => Ok(()),
         };
         let options = MachineTeardownOptions { delete_data: self.data, force: self.force };
-        let mut progress = cx.ui.progress().with_resume_hint(InterruptedCommandHint {
-            notice: format!("the remaining nodes of forest {name} keep running"),
-            resume_command: format!("morpheus teardown {name}"),
+        let mut results = ExecutionResults::default();
+        let mut progress = cx.ui.progress();
+        progress.set_resume_hint(InterruptedCommandHint {
+            notice: format!("the remaining nodes of forest {id} keep running"),
+            resume_command: format!(
+                "morpheus teardown {id}{}",
+                if options.delete_data { " --data" } else { "" }
+            ),
             undo_command: None,
         });
-        let destroy_all = async |registry: &Registry, record: &ForestRegistryRecord<_>| {
-            provider.destroy_all(registry, record, options, &mut progress).await
+        let destroy_all = async |registry: &Registry| {
+            results.add_outcomes(
+                provider.machines.destroy_all(registry, &record, options, &mut progress).await?,
+                "removed",
+            )
         };
-        let result = teardown(provider.registry_client(), id, destroy_all, |registry, files| {
-            provider.delete_unused_artifacts(registry, id, files);
-        });
-        let (outcomes, problem) = match result.await {
-            Ok(outcomes) => match combine_errors(name, &outcomes) {
-                None => {
-                    // If the command were killed from here on, a rerun would find no forest and leave the lock file.
-                    cx.lock.release();
-                    let cleanup = provider.clean_up_after_teardown(&record).await;
-                    (outcomes, cleanup.and_then(|()| delete_client_keys()).err())
-                }
-                problem => (outcomes, problem),
-            },
-            Err(err) if err.reason == Reason::ForestUnknown => return Err(err),
-            Err(err) => {
-                let to_failed_outcome = |(node, ip)| (node, ip, Err(err.clone()));
-                let outcomes = known_nodes(&registry, &record).into_iter().map(to_failed_outcome).collect();
-                (outcomes, Some(error_with_retry_hint(name, err.reason, &err.message)))
+        let delete_files = |registry: &Registry, files: &[String]| {
+            provider.machines.delete_unused_artifacts(registry, files)
+        };
+        let result = match teardown(provider.registry_client(), &record, destroy_all, delete_files).await {
+            Ok(()) => {
+                // If the command were killed from here on, a rerun would find no forest and leave the lock file.
+                cx.lock.release();
+                provider.clean_up_after_teardown(&record).await.and_then(|()| delete_client_keys())
+            }
+            Err(error) => {
+                Err(CliError::new(error.reason, format!("{error}\nnext: run `morpheus teardown {id}` again")))
             }
         };
-        let report =
-            MultiNodeCommandReport::new(id, "teardown", node_actions(&outcomes, "removed"), problem.as_ref());
-        let mut text = match problem {
-            None => format!("{name} has been torn down"),
-            Some(_) => report.render_table(),
-        };
+        report.cost = provider.machines.cost().await;
+        report.add_results(results);
+        match result {
+            Ok(()) => report.add_line(&format!("{id} has been torn down")),
+            Err(error) => report.fail(error),
+        }
         if has_backups {
-            let path = backups.display_path("");
-            text.push_str(&format!("\nits backups stay in {path}; see `morpheus backup list {name}`"));
+            report.add_line(&format!(
+                "its backups stay in {}; see `morpheus backup list {id}`",
+                backups.display_path("")
+            ));
         }
         if keeps_user_keys {
-            text.push_str("\nits users' keys stay on this machine, because a restored forest accepts them");
+            report.add_line("its users' keys stay on this machine, because a restored forest accepts them");
         }
-        let report = report.with_cost(provider.cost().await, &mut text);
-        Ok(CliCommandResult::new(&report, text).with_error(problem))
+        Ok(report.into_result())
     }
-}
-
-/// Combines the failures of all nodes into one error.
-fn combine_errors(name: &str, outcomes: &[NodeOutcome]) -> Option<CliError> {
-    let errors: Vec<&CliError> = outcomes.iter().filter_map(|(_, _, result)| result.as_ref().err()).collect();
-    let messages: Vec<&str> = errors.iter().map(|error| error.message.as_str()).collect();
-    Some(error_with_retry_hint(name, errors.first()?.reason, &messages.join("; ")))
-}
-
-fn error_with_retry_hint(name: &str, reason: Reason, message: &str) -> CliError {
-    CliError::new(reason, format!("{message}\nnext: run `morpheus teardown {name}` again"))
 }

@@ -8,7 +8,7 @@ use serde::Serialize;
 use crate::atomic_file;
 use crate::environment::EnvironmentVariables;
 use crate::error::CliError;
-use crate::provider::{self, CliCommandContext};
+use crate::machines::dispatch::{self, CliCommandContext};
 use crate::ui::CliCommandResult;
 
 /// Arguments of `morpheus use`.
@@ -39,7 +39,7 @@ fn selected_forest(env: &EnvironmentVariables) -> Option<String> {
 
 /// Returns the forest for a command that names none: the selected default, or else the only forest that can exist.
 pub(crate) fn default_forest(env: &EnvironmentVariables) -> Option<String> {
-    selected_forest(env).or_else(|| provider::sole_local_forest(env))
+    selected_forest(env).or_else(|| dispatch::sole_local_forest(env))
 }
 
 /// The default forest for commands that do not name one.
@@ -60,7 +60,7 @@ pub(super) fn run(
             .unwrap_or_else(|| "no default forest; set one with `morpheus use FOREST`".to_owned());
         return Ok(CliCommandResult::new(&UseOutput { forest_id: current.as_deref() }, text));
     };
-    let (forests, problem) = provider::list_forests(cx)?;
+    let (forests, problem) = dispatch::list_forests(cx)?;
     let forests: Vec<String> = forests.into_iter().map(|listing| listing.forest_id).collect();
     if !forests.contains(forest) {
         // If a registry could not be read, the forest may be in it, so report that error instead.

@@ -10,30 +10,30 @@ mod permissions;
 use std::net::IpAddr;
 
 use clap::{Args, Subcommand};
-use forest_core::cluster_record::{
-    ExternalClientSettings, ExternalNatsUser as UserEntry, NatsUserName, UserPermissions,
-};
+use forest_core::cluster_record::ExternalNatsUser as UserEntry;
+use forest_core::cluster_record::{ExternalClientSettings, NatsUserName, UserPermissions};
 use forest_core::health::{HealthCheckName, HealthReport};
 use forest_core::id::ForestId;
 use forest_core::reason::Reason;
 use forest_core::registry::Registry;
-use forest_core::signed_document::ForestDocument;
 use forest_core::spec::{ANY_NETWORK, ForestSpec, UserSpec};
 use ipnet::IpNet;
 
-use self::connection::{ConnectionDetails, ConnectionTestResults, find_unreachable_listeners};
-use self::output::{
-    UserAddOutput, UserFromOutput, UserListEntry, UserListOutput, UserRemoveOutput, UserShowOutput,
+use crate::clients::keyring::ClientCredentialStore;
+use crate::commands::change::{Change, ChangeReport};
+use crate::commands::user::connection::{
+    ConnectionDetails, ConnectionTestResults, find_unreachable_listeners,
 };
-use self::permissions::UserPermissionArgs;
-use crate::converge::StepContext;
-use crate::converge::settings::{SettingsOutcome, SettingsStep};
+use crate::commands::user::output::{
+    UserAddOutput, UserFromOutput, UserListEntry, UserListOutput, UserShowOutput,
+};
+use crate::commands::user::permissions::UserPermissionArgs;
 use crate::error::CliError;
-use crate::forest::discovery::ForestWithNodeAddresses;
-use crate::forest::keyring::ClientCredentialStore;
-use crate::forest::provider::{ForestAccess, NodeAccess, ProviderExtras};
-use crate::forest::record::ForestRegistryRecord;
-use crate::provider::{CliCommandContext, ExistingForestCommand, unmanaged};
+use crate::execute::{ExecutionOptions, Executor};
+use crate::machines::dispatch::{CliCommandContext, ExistingForestCommand};
+use crate::machines::{Provider, unmanaged};
+use crate::plan::{Operation, journal};
+use crate::record::ForestRecord;
 use crate::ui::table::render_table;
 use crate::ui::{CliCommandResult, pluralize};
 
@@ -71,6 +71,9 @@ pub enum UserCommand {
         /// Name of the user
         #[arg(value_name = "NAME")]
         user: String,
+        /// Show the plan, and change nothing
+        #[arg(long)]
+        dry_run: bool,
     },
     /// Set the networks that external clients may connect from
     #[command(after_help = "Examples:
@@ -82,6 +85,9 @@ pub enum UserCommand {
         /// Networks or addresses, such as 192.0.2.0/24, or `any`
         #[arg(required = true, value_name = "NETWORK", value_parser = parse_network)]
         networks: Vec<ClientNetwork>,
+        /// Show the plan, and change nothing
+        #[arg(long)]
+        dry_run: bool,
     },
 }
 
@@ -101,6 +107,9 @@ pub struct UserAddArgs {
     /// Do not log in as the user to test the connection
     #[arg(long)]
     no_test: bool,
+    /// Show the plan, and change nothing
+    #[arg(long)]
+    dry_run: bool,
 }
 
 /// A network that clients may connect from. `None` means any address.
@@ -117,6 +126,16 @@ fn parse_network(text: &str) -> Result<ClientNetwork, CliError> {
 }
 
 impl UserCommand {
+    /// Returns whether the subcommand leaves the forest as it is.
+    pub(super) fn is_read_only(&self) -> bool {
+        match self {
+            Self::Add(UserAddArgs { dry_run, .. })
+            | Self::Remove { dry_run, .. }
+            | Self::From { dry_run, .. } => *dry_run,
+            Self::Show { .. } | Self::List { .. } => true,
+        }
+    }
+
     /// Returns the name of the forest that the subcommand applies to.
     pub fn forest(&self) -> &str {
         match self {
@@ -139,13 +158,15 @@ impl ExistingForestCommand for UserCommand {
         unmanaged::run(self, registry, forest, cx).await
     }
 
-    async fn run<P: NodeAccess + ProviderExtras>(
+    async fn run(
         &self,
-        provider: &P,
+        provider: &Provider,
         _: Registry,
-        record: ForestRegistryRecord<P::Binaries>,
+        record: ForestRecord,
         cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
+        let open =
+            || Change::open(provider, &record.id, cx, ExecutionOptions::with_dry_run(self.is_read_only()));
         match self {
             Self::List { .. } => {
                 Ok(list_users(&record.id, &provider.registry_client().read_signed(&record.id)?.clients()))
@@ -153,56 +174,25 @@ impl ExistingForestCommand for UserCommand {
             Self::Show { user, .. } => {
                 show_user(&record.id, &provider.registry_client().read_signed(&record.id)?.clients(), user)
             }
-            Self::Add(add) => add.run(&UserEditor::open(provider, &record.id, cx).await?).await,
-            Self::Remove { user, .. } => {
-                remove_user(&UserEditor::open(provider, &record.id, cx).await?, user).await
-            }
+            Self::Add(add) => add.run(open().await?).await,
+            Self::Remove { user, .. } => remove_user(open().await?, user).await,
             Self::From { networks, .. } => {
-                let networks = allowed_networks(networks)?;
-                set_allowed_networks(&UserEditor::open(provider, &record.id, cx).await?, networks).await
+                set_allowed_networks(allowed_networks(networks)?, open().await?).await
             }
         }
     }
 }
 
-/// A forest whose users are about to change, with its newest signed document.
-struct UserEditor<'a, P: ForestAccess> {
-    context: StepContext<'a, P>,
-    forest: ForestWithNodeAddresses<'a, P>,
-    document: ForestDocument,
-    keyring: ClientCredentialStore,
-}
-
-impl<'a, P: NodeAccess + ProviderExtras> UserEditor<'a, P> {
-    async fn open(
-        provider: &'a P,
-        id: &'a ForestId,
-        cx: &'a CliCommandContext<'a>,
-    ) -> Result<Self, CliError> {
-        let forest = ForestWithNodeAddresses::locate_live(provider, id).await?;
-        forest.refresh_signed_document().await?;
-        Ok(Self {
-            context: StepContext::new(provider, id, cx),
-            forest,
-            document: provider.registry_client().read_signed(id)?,
-            keyring: ClientCredentialStore::for_forest(id, cx.env)?,
-        })
-    }
-
-    /// Edits the stored spec and applies the result. `revoked` is a user that may lose access. It is named even if the
-    /// spec does not change, so that a repeated command fails until every node has confirmed.
-    async fn apply(
-        &self,
-        revoked: Option<&str>,
-        edit: impl FnOnce(&mut ForestSpec),
-    ) -> Result<SettingsOutcome, CliError> {
-        let mut spec = self.document.spec.clone();
-        edit(&mut spec);
-        // Without the nodes' reports, the step does not resume the work of other commands.
-        let mut step = SettingsStep::plan(&self.context, &self.forest, &self.document, &[], spec).await?;
-        step.revoked_user = revoked.map(str::to_owned);
-        step.run(&self.context, &self.forest).await
-    }
+/// Edits the stored spec, and runs the change.
+async fn apply_edit(
+    change: &mut Change<'_>,
+    edit: impl FnOnce(&mut ForestSpec),
+) -> Result<ChangeReport, CliError> {
+    let document = &change.observed.document;
+    let mut spec = document.spec.clone();
+    edit(&mut spec);
+    change.target.set_settings(spec, document.supplied_certificate.clone(), &change.observed)?;
+    change.run().await
 }
 
 impl UserAddArgs {
@@ -229,14 +219,11 @@ impl UserAddArgs {
         CliCommandResult::new(&output, text)
     }
 
-    async fn run<P: NodeAccess + ProviderExtras>(
-        &self,
-        editor: &UserEditor<'_, P>,
-    ) -> Result<CliCommandResult, CliError> {
-        let UserEditor { forest, keyring, document, .. } = editor;
-        let id = &forest.record.id;
+    async fn run(&self, mut change: Change<'_>) -> Result<CliCommandResult, CliError> {
+        let id = &change.observed.document.forest.clone();
+        let keyring = &ClientCredentialStore::for_forest(id, change.executor.cx.env)?;
         let name = &self.user;
-        let existing = document.clients().user(name.as_str()).cloned();
+        let existing = change.observed.document.clients().user(name.as_str()).cloned();
         let local_key = keyring.read_public_key(name)?;
         let permissions = self.permissions.apply(existing.as_ref().map(|user| &user.permissions))?;
         // Permissions can be changed from any machine, but only one that has the seed can say how to connect.
@@ -247,23 +234,23 @@ impl UserAddArgs {
         {
             return Err(missing_seed_error(id, user));
         }
-        let revoked = (existing.is_some() && self.permissions.changes_any_list()).then_some(name.as_str());
         let set_user = |spec: &mut ForestSpec| {
             spec.users.insert(name.clone(), UserSpec::from(&permissions));
         };
-        let SettingsOutcome { document: updated, problem } = editor.apply(revoked, set_user).await?;
+        let report = apply_edit(&mut change, set_user).await?;
+        // While only some nodes lag behind, the user can connect to the others.
+        let is_lagging = report.error.as_ref().is_some_and(|error| error.reason == Reason::NotHealthy);
+        if !report.has_succeeded() && !is_lagging {
+            return Ok(report.into_result());
+        }
+        let Executor { forest, document: updated, .. } = &change.executor;
         let user = require_user(&updated.clients(), name)?;
-        if let Some(unreachable) =
-            problem.as_ref().filter(|problem| problem.reason == Reason::AgentUnreachable)
-        {
-            return Err(unreachable.clone());
-        }
         if without_seed.is_some() {
-            return Ok(self.report_permissions(id, &user).with_error(problem));
+            return Ok(report.with_output(self.report_permissions(id, &user)));
         }
-        let (endpoints, contexts) = match (forest.write_client_contexts(keyring).await, &problem) {
-            (Err(_), Some(problem)) => return Err(problem.clone()),
-            (result, _) => result?,
+        let (endpoints, contexts) = match forest.write_client_contexts(keyring).await {
+            Err(_) if is_lagging => return Ok(report.into_result()),
+            result => result?,
         };
         let context = contexts.into_iter().find(|context| *context == keyring.context_name(name));
         let clients = updated.clients();
@@ -309,7 +296,7 @@ impl UserAddArgs {
             permissions: user.permissions.listing(),
             warnings,
         };
-        Ok(CliCommandResult::new(&output, text).with_error(problem.or_else(|| test.error(id, &clients))))
+        Ok(report.with_output(CliCommandResult::new(&output, text).with_error(test.error(id, &clients))))
     }
 }
 
@@ -324,34 +311,35 @@ fn missing_seed_error(forest: &ForestId, user: &UserEntry) -> CliError {
     CliError::new(Reason::NameTaken, message)
 }
 
-async fn remove_user<P: NodeAccess + ProviderExtras>(
-    editor: &UserEditor<'_, P>,
-    name: &str,
-) -> Result<CliCommandResult, CliError> {
-    let UserEditor { forest, keyring, document, .. } = editor;
-    let id = &forest.record.id;
+async fn remove_user(mut change: Change<'_>, name: &str) -> Result<CliCommandResult, CliError> {
+    let document = &change.observed.document;
+    let id = &document.forest.clone();
+    let keyring = ClientCredentialStore::for_forest(id, change.executor.cx.env)?;
     let clients = document.clients();
+    let is_unconfirmed = journal::resumable(document).any(|operation| matches!(operation, Operation::ApplySettings { revoked_user: Some(user), .. } if user == name));
     let names: Vec<String> = clients.users.iter().map(|user| user.name.to_string()).collect();
     let user: Option<NatsUserName> = name.parse().ok();
     let has_local_key = user.as_ref().is_some_and(|user| keyring.users().contains(user));
-    if !names.iter().any(|known| known == name) && !has_local_key {
+    if !names.iter().any(|known| known == name) && !has_local_key && !is_unconfirmed {
         return Err(CliError::not_found(Reason::UserUnknown, name, &names));
     }
-    let problem =
-        editor.apply(Some(name), |spec| spec.users.retain(|user, _| user.as_str() != name)).await?.problem;
+    let mut report =
+        apply_edit(&mut change, |spec| spec.users.retain(|user, _| user.as_str() != name)).await?;
+    if !report.is_approved() || change.executor.document.clients().user(name).is_some() {
+        return Ok(report.into_result());
+    }
     // The key is still on this machine if another machine removed the user.
     user.map_or(Ok(()), |user| keyring.delete_user(&user))?;
-    let mut text = match problem {
+    report.text = match report.error {
         None => format!("revoked user {name} and deleted its key from this machine"),
         Some(_) => format!("removed user {name}, but not all nodes have revoked its access yet"),
     };
     // Keys are replaced by `remove` and `add`, and a plain `add` would create an unrestricted user.
     if let Some(removed) = clients.users.iter().find(|user| user.name.as_str() == name) {
         let command = permissions::add_command(id, removed);
-        text.push_str(&format!("\nto add it again with a new key and the same permissions: {command}"));
+        report.add_line(&format!("to add it again with a new key and the same permissions: {command}"));
     }
-    let output = UserRemoveOutput { forest_id: id.as_str(), user: name };
-    Ok(CliCommandResult::new(&output, text).with_error(problem))
+    Ok(report.into_result())
 }
 
 /// Returns the client networks to allow, or `None` for `any`. Rejects `any` next to a network, because it would cancel
@@ -365,15 +353,17 @@ fn allowed_networks(sources: &[ClientNetwork]) -> Result<Option<Vec<String>>, Cl
     Ok(sources.iter().map(|source| source.map(|network| network.trunc().to_string())).collect())
 }
 
-async fn set_allowed_networks<P: NodeAccess + ProviderExtras>(
-    editor: &UserEditor<'_, P>,
+async fn set_allowed_networks(
     networks: Option<Vec<String>>,
+    mut change: Change<'_>,
 ) -> Result<CliCommandResult, CliError> {
-    let forest = &editor.forest;
-    let id = &forest.record.id;
     let from = networks.clone().unwrap_or_else(|| vec![ANY_NETWORK.to_owned()]);
-    let problem = editor.apply(None, |spec| spec.clients.from = Some(from)).await?.problem;
-    forest.provider.apply_client_networks(&forest.record).await?;
+    let report = apply_edit(&mut change, |spec| spec.clients.from = Some(from)).await?;
+    if !report.has_succeeded() {
+        return Ok(report.into_result());
+    }
+    let forest = &change.executor.forest;
+    let id = &forest.record.id;
     let allowed_from =
         networks.as_ref().map_or_else(|| "any address".to_owned(), |networks| networks.join(", "));
     let mut text = format!(
@@ -392,7 +382,7 @@ async fn set_allowed_networks<P: NodeAccess + ProviderExtras>(
         ));
     }
     let output = UserFromOutput { forest_id: id.as_str(), from: networks, no_firewall: without_firewall };
-    Ok(CliCommandResult::new(&output, text).with_error(problem))
+    Ok(report.with_output(CliCommandResult::new(&output, text)))
 }
 
 /// Returns the user called `name`, or an error that lists the forest's users.

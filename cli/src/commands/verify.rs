@@ -2,18 +2,26 @@
 //! node does the work, so no message passes through the operator's machine.
 
 use clap::Args;
+use forest_core::id::ForestId;
 use forest_core::output::ReportedError;
-use forest_core::reason::Reason;
 use forest_core::registry::Registry;
+use forest_core::rpc;
+use forest_core::streams::verification::VerificationOutcome;
 use forest_core::streams::verification::{StreamVerification, VerificationReport};
 use schemars::JsonSchema;
 use serde::Serialize;
 
+use crate::args::DataSafetyArgs;
+use crate::commands::change::Change;
 use crate::error::CliError;
-use crate::forest::discovery::ForestWithNodeAddresses;
-use crate::forest::provider::NodeAccess;
-use crate::forest::record::ForestRegistryRecord;
-use crate::provider::{CliCommandContext, ExistingForestCommand};
+use crate::execute::ExecutionOptions;
+use crate::execute::task::verification_error;
+use crate::machines::Provider;
+use crate::machines::discovery::LocatedForest;
+use crate::machines::dispatch::{CliCommandContext, ExistingForestCommand};
+use crate::plan::summary::ChangeAction;
+use crate::plan::task::Task;
+use crate::record::ForestRecord;
 use crate::sanitize;
 use crate::ui::CliCommandResult;
 use crate::ui::table::render_table;
@@ -32,6 +40,9 @@ pub struct VerifyStreamsArgs {
     /// Rebuild each replica that differs from an agreeing majority
     #[arg(long)]
     pub repair: bool,
+    /// Show the plan, and change nothing
+    #[arg(long, requires = "repair")]
+    pub dry_run: bool,
     /// Repair even if that discards messages that the majority lacks
     #[arg(long, requires = "repair")]
     pub accept_data_loss: bool,
@@ -48,45 +59,69 @@ pub(super) struct VerifyOutput<'a> {
 }
 
 impl ExistingForestCommand for VerifyStreamsArgs {
-    async fn run<P: NodeAccess>(
+    async fn run(
         &self,
-        provider: &P,
+        provider: &Provider,
         registry: Registry,
-        record: ForestRegistryRecord<P::Binaries>,
+        record: ForestRecord,
         cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
-        let forest = ForestWithNodeAddresses::locate(provider, &registry, record).await;
+        let forest = LocatedForest::locate(provider, &registry, record).await;
+        let id = &forest.record.id;
         let node = &forest.select_working_node("verify the streams").await?;
-        let streams: Vec<_> = self.stream.iter().map(|stream| format!("--stream={stream}")).collect();
-        let mut args = vec!["verify", "--exit-zero"];
-        args.extend(streams.iter().map(String::as_str));
-        args.extend(self.repair.then_some("--repair"));
-        args.extend(self.accept_data_loss.then_some("--accept-data-loss"));
-        let report = forest.exec(node, &args, node, &mut cx.ui.progress()).await?;
-        Ok(self.build_output(&report))
+        let request =
+            rpc::VerifyStreams { streams: self.stream.clone(), repair: false, accept_data_loss: false };
+        let report = forest.call(node, request, &mut cx.ui.progress()).await?;
+        if self.repair {
+            let safety = DataSafetyArgs { dry_run: self.dry_run, accept_data_loss: self.accept_data_loss };
+            let options = ExecutionOptions { safety, ..ExecutionOptions::default() };
+            return repair(Change::open(provider, id, cx, options).await?, report).await;
+        }
+        let problem = verification_error(&report, id, false);
+        let error = problem.as_ref().map(CliError::to_reported);
+        let output = VerifyOutput { forest_id: id.as_str(), report: &report, error };
+        Ok(CliCommandResult::new(&output, render(&report, id)).with_error(problem))
     }
 }
 
-impl VerifyStreamsArgs {
-    fn build_output(&self, report: &VerificationReport) -> CliCommandResult {
-        let forest = &self.forest;
-        let text = match report.streams.is_empty() {
-            true => format!("{forest} lists no streams"),
-            false => {
-                let rows = report.streams.iter().map(|stream| stream.table_row().to_vec());
-                render_table(&StreamVerification::TABLE_HEADERS, rows)
-            }
-        };
-        let problem = report.problem().map(|(reason, message)| {
-            let next = match reason {
-                Reason::StreamDiverged if self.repair => {
-                    "see \"When a repair is refused\" in docs/streams.md".to_owned()
-                }
-                _ => reason.remedy().replace("FOREST", forest),
-            };
-            CliError::new(reason, format!("{}; next: {next}", sanitize::line(&message)))
-        });
-        let error = problem.as_ref().map(CliError::to_reported);
-        CliCommandResult::new(&VerifyOutput { forest_id: forest, report, error }, text).with_error(problem)
+/// Repairs the streams whose replicas differ in `comparison`.
+async fn repair(
+    mut change: Change<'_>,
+    mut comparison: VerificationReport,
+) -> Result<CliCommandResult, CliError> {
+    let diverged = comparison.streams.iter().filter(|stream| stream.outcome == VerificationOutcome::Diverged);
+    let names: Vec<String> = diverged.map(|stream| stream.name.clone()).collect();
+    for name in &names {
+        change.target.summary.add(
+            ChangeAction::Rebuild,
+            sanitize::line(name),
+            "each replica that differs from an agreeing majority",
+        );
     }
+    change.target.tasks.extend((!names.is_empty()).then_some(Task::RepairReplicas(names)));
+    let mut report = change.run().await?;
+    for stream in &mut comparison.streams {
+        if let Some(repaired) =
+            report.results.tasks.repairs.iter().find(|repaired| repaired.name == stream.name)
+        {
+            stream.clone_from(repaired);
+        }
+    }
+    if report.has_succeeded()
+        && let Some(error) = verification_error(&comparison, &report.forest_id, true)
+    {
+        report.fail(error);
+    }
+    report.add_line(&render(&comparison, &report.forest_id));
+    Ok(report.with_details(&comparison))
+}
+
+fn render(report: &VerificationReport, forest: &ForestId) -> String {
+    if report.streams.is_empty() {
+        return format!("{forest} lists no streams");
+    }
+    render_table(
+        &StreamVerification::TABLE_HEADERS,
+        report.streams.iter().map(|stream| stream.table_row().to_vec()),
+    )
 }

@@ -14,14 +14,16 @@ use tokio::sync::mpsc;
 
 use super::status::targets_from_entries;
 use crate::error::CliError;
-use crate::forest::discovery::ForestWithNodeAddresses;
-use crate::forest::logs::{LogLine, stream_redacted_logs};
-use crate::forest::probe::{NodeProbeAddress, NodeProbeHttpClient};
-use crate::forest::provider::{LogQuery, NodeAccess};
-use crate::forest::record::{ForestLifecycleStatus, ForestRegistryRecord};
-use crate::forest::report::NodeWithoutAddress;
-use crate::provider::{CliCommandContext, ExistingForestCommand};
+use crate::machines::Provider;
+use crate::machines::discovery::LocatedForest;
+use crate::machines::discovery::NodeWithoutAddress;
+use crate::machines::dispatch::{CliCommandContext, ExistingForestCommand};
+use crate::observe::logs::stream_redacted_logs;
+use crate::record::{ForestLifecycleStatus, ForestRecord};
 use crate::sanitize;
+use crate::transport::logs::LogLine;
+use crate::transport::logs::LogQuery;
+use crate::transport::probe::{NodeProbeAddress, NodeProbeHttpClient};
 use crate::ui::{CliCommandResult, Ui};
 use tasks::DashboardBackgroundResult;
 
@@ -58,20 +60,20 @@ trait DashboardDataSource {
     ) -> Result<(), CliError>;
 }
 
-struct ManagedForestDashboardSource<'a, P> {
-    provider: &'a P,
+struct ManagedForestDashboardSource<'a> {
+    provider: &'a Provider,
     forest: ForestId,
 }
 
-impl<P: NodeAccess> ManagedForestDashboardSource<'_, P> {
-    async fn locate(&self) -> Option<ForestWithNodeAddresses<'_, P>> {
+impl ManagedForestDashboardSource<'_> {
+    async fn locate(&self) -> Option<LocatedForest<'_>> {
         let registry = self.provider.registry_client().read().ok()?;
-        let record = ForestRegistryRecord::find(&registry, &self.forest)?;
-        Some(ForestWithNodeAddresses::locate(self.provider, &registry, record).await)
+        let record = ForestRecord::read(self.provider.registry_client(), &registry, &self.forest).ok()??;
+        Some(LocatedForest::locate(self.provider, &registry, record).await)
     }
 }
 
-impl<P: NodeAccess> DashboardDataSource for ManagedForestDashboardSource<'_, P> {
+impl DashboardDataSource for ManagedForestDashboardSource<'_> {
     fn http(&self) -> &NodeProbeHttpClient {
         self.provider.http()
     }
@@ -128,20 +130,20 @@ impl DashboardDataSource for UnmanagedForestDashboardSource {
 }
 
 impl ExistingForestCommand for WatchDashboardArgs {
-    async fn run<P: NodeAccess>(
+    async fn run(
         &self,
-        provider: &P,
+        provider: &Provider,
         registry: Registry,
-        record: ForestRegistryRecord<P::Binaries>,
+        record: ForestRecord,
         cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
         let forest = record.id.clone();
         if record.status == ForestLifecycleStatus::Active
-            && let Some(shutdown) = provider.detect_shutdown(&forest)
+            && let Some(shutdown) = provider.machines.detect_shutdown(&forest)
         {
             return Err(shutdown.to_error(forest.as_str()));
         }
-        let located = ForestWithNodeAddresses::locate(provider, &registry, record).await.nodes;
+        let located = LocatedForest::locate(provider, &registry, record).await.nodes;
         let nodes = DashboardNodeList { targets: located.targets, absent: located.absent };
         self.watch(&ManagedForestDashboardSource { provider, forest }, nodes, cx.ui).await
     }

@@ -7,10 +7,11 @@
 //! The registry's write lease is not involved, because a command that waits for it must keep its lock.
 
 use std::fmt;
+use std::fs::File;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use forest_core::id::ForestId;
+use forest_core::operation_lock::{LOCK_TTL, name_prefix, unexpired_files};
 use forest_core::reason::Reason;
 use forest_core::registry::{
     ProcessIdentity, RegistryBackendError, RegistryBackendErrorKind, SingleInstanceLock,
@@ -24,8 +25,6 @@ use crate::error::CliError;
 use crate::registry_client::{RegistryClient, backend_error};
 use crate::{atomic_file, sanitize};
 
-/// Age at which a lock file expires.
-pub(super) const LOCK_TTL: Duration = Duration::from_secs(60);
 /// Maximum number of times that the files are listed, if a renewal replaces one while they are being read.
 const MAX_LISTINGS: usize = 5;
 
@@ -234,9 +233,20 @@ impl Drop for LockFile {
     }
 }
 
-/// Returns the start of the names of a forest's lock files. It has no leading dot, because nginx does not list such names.
-fn name_prefix(forest: &ForestId) -> String {
-    format!("{forest}.operation-")
+/// Returns whether a command holds the lock of `forest`. It writes nothing. A holder that ran on this machine, with
+/// this `state_dir`, stops counting as soon as it has exited, and any other when its lock expires.
+pub(crate) fn is_locked(share: &RegistryClient, forest: &ForestId, state_dir: Option<&Path>) -> bool {
+    let has_exited =
+        |holder: LockHolder| match state_dir.and_then(|dir| File::open(holder.liveness_path(dir)).ok()) {
+            Some(file) => rustix::fs::flock(file, rustix::fs::FlockOperation::NonBlockingLockShared).is_ok(),
+            None => holder.process.has_exited(&ProcessIdentity::current("morpheus")),
+        };
+    let is_held = |name: &String| match share.backend().read(name) {
+        Ok((bytes, _)) => !serde_json::from_slice(&bytes).is_ok_and(has_exited),
+        // The holder has just renewed it.
+        Err(err) => err.kind == RegistryBackendErrorKind::NotFound,
+    };
+    unexpired_files(share.backend(), forest).is_ok_and(|names| names.iter().any(is_held))
 }
 
 fn unused_name(forest: &ForestId) -> String {

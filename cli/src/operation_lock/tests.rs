@@ -88,6 +88,9 @@ fn lock_from_before_a_reboot_is_free_at_once_only_on_its_own_machine() {
     fs::write(holder.liveness_path(&home), "").unwrap();
     let _left_behind = LockFile::create(&fixture.share, &fixture.forest, holder, None).unwrap();
 
+    assert!(is_locked(&fixture.share, &fixture.forest, None));
+    assert!(!is_locked(&fixture.share, &fixture.forest, Some(&home)));
+
     assert!(fixture.try_lock("bob").is_err());
     assert!(fixture.try_lock("alice").is_ok());
 }
@@ -115,4 +118,18 @@ async fn lock_is_lost_when_no_renewal_succeeds_in_time() {
     let lock = OperationLock::default();
     lock.state.send_replace(LockState::HeldUntil(Instant::now()));
     assert!(lock.lost().await.message.contains("not renewed"));
+}
+
+#[test]
+fn reader_sees_a_lock_until_it_expires_and_leaves_it_in_place() {
+    let fixture = LockFixture::new();
+    let is_locked = || is_locked(&fixture.share, &fixture.forest, Some(&fixture.homes.path().join("alice")));
+    assert!(!is_locked());
+    let mut held = fixture.try_lock("alice").unwrap();
+    assert!(is_locked());
+
+    fixture.backdate_lock_files();
+
+    assert!(!is_locked());
+    assert_eq!(held.renew(), Ok(RenewalOutcome::Renewed));
 }

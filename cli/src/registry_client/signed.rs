@@ -76,6 +76,12 @@ impl RegistryClient {
         Ok(newest.content().clone())
     }
 
+    /// Returns whether the share itself has a document of `forest` that this machine accepts.
+    pub(crate) fn offers_verified_document(&self, forest: &ForestId) -> bool {
+        let Ok(Ok(file)) = self.read_offered(forest) else { return false };
+        matches!(self.verify(forest, &file, self.read_own_copy(forest).as_ref(), None), Ok(Ok(_)))
+    }
+
     /// Applies `change` to the newest verified document, and signs and publishes the result with the next counter. If
     /// nothing changes, the verified document is published as it is, which needs no key. `change` may run repeatedly.
     ///
@@ -365,7 +371,7 @@ impl RegistryClient {
         env.as_ref().map_or(Ok(None), |env| operator_key::load(config_path.as_deref(), env))
     }
 
-    fn require_key(&self, forest: &ForestId) -> Result<OperatorKey, CliError> {
+    pub(crate) fn require_key(&self, forest: &ForestId) -> Result<OperatorKey, CliError> {
         self.own_key()?.ok_or_else(|| key_error(forest, "this machine has no operator key"))
     }
 
@@ -463,6 +469,7 @@ fn keep_infrastructure(previous: &ForestDocument, next: &mut ForestDocument) {
     // Without the SSH inventory, the new key could not be pinned on the nodes.
     next.deployment.clone_from(&previous.deployment);
     next.deployment.remove(BINARIES_SECTION);
+    next.membership.clone_from(&previous.membership);
     next.spec.provider = previous.spec.provider;
     next.spec.hetzner.clone_from(&previous.spec.hetzner);
     next.spec.engine.kind = previous.spec.engine.kind;

@@ -36,7 +36,7 @@ const CLEAR_SCREEN: &str = "\u{1b}[H\u{1b}[2J";
 #[derive(Debug, Clone)]
 pub struct CliCommandResult {
     /// The command's result for `--json`. Null means that the output has already been streamed.
-    json: Value,
+    pub json: Value,
     /// The command's result as text, which may be empty.
     pub text: String,
     /// An error that accompanies the command's result and determines the exit code. The JSON includes it only if its
@@ -212,15 +212,6 @@ impl Ui {
             self.is_machine_readable() || self.quiet,
             self.interrupt_state.clone(),
         )
-    }
-
-    /// Returns the resume hint for an interrupted upgrade.
-    pub(crate) fn upgrade_resume_hint(&self) -> InterruptedCommandHint {
-        InterruptedCommandHint {
-            notice: "all nodes keep running, each with either the new or the previous binaries".to_owned(),
-            resume_command: self.interrupt_state.resume_command(&[]),
-            undo_command: None,
-        }
     }
 
     /// Lets the command handle Ctrl-C and SIGTERM itself. The returned future completes on the first of these signals.

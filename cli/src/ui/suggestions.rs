@@ -61,7 +61,11 @@ impl SuggestionContext {
     /// Returns `text` with its commands adapted.
     pub(crate) fn adapt(&self, text: &str) -> String {
         let text = fill_placeholder(text, "FOREST", self.forest.as_deref().unwrap_or("FOREST"));
-        let text = adapt_commands(&text, |command| self.adapt_to_provider(command.line));
+        // A repair that can be cancelled resumes an operation, which morpheus does for every provider.
+        let is_resume = |line: &str| line.starts_with("morpheus repair ") && text.contains(" --cancel`");
+        let text = adapt_commands(&text, |command| {
+            self.adapt_to_provider(command.line).filter(|_| !is_resume(command.line))
+        });
         adapt_commands(&text, |command| {
             let arguments = command.line.strip_prefix("morpheus ")?;
             let names_forest = arguments.split(' ').any(|word| Some(word) == self.forest.as_deref());

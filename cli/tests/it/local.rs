@@ -13,7 +13,7 @@ use crate::schema::assert_matches_schema;
 fn local_three_node_cluster_can_be_created_inspected_and_torn_down() {
     let home = TempHome::new();
     let planted = home.run_plant(&["medium", "--name", "grove", "--json"]).assert_exit_code(0).json();
-    assert_matches_schema("action", &planted);
+    assert_matches_schema("change", &planted);
     assert_eq!(planted["nodes"].as_array().unwrap().len(), 3);
     assert_eq!(home.agent_pids("grove").len(), 3);
 
@@ -32,7 +32,7 @@ fn local_three_node_cluster_can_be_created_inspected_and_torn_down() {
     assert_matches_schema("error", &name_taken);
     assert_eq!(name_taken["error"]["reason"], "name_taken");
     let teardown = home.run(&["teardown", "grove", "--yes", "--json"]).assert_exit_code(0).json();
-    assert_matches_schema("action", &teardown);
+    assert_matches_schema("change", &teardown);
     home.assert_forest_removed("grove");
     home.run(&["status", "grove"]).assert_exit_code(3);
 }
@@ -65,11 +65,12 @@ fn cluster_creation_dry_run_lists_the_planned_nodes_and_changes_nothing() {
     let home = TempHome::new();
     let planned =
         home.run_plant(&["large", "--name", "grove", "--dry-run", "--json"]).assert_exit_code(0).json();
-    assert_matches_schema("action", &planned);
-    assert_eq!(planned["nodes"][4]["status"], "planned");
+    assert_matches_schema("change", &planned);
+    assert_eq!(planned["result"], "planned");
+    assert_eq!(planned["changes"][5]["subject"], "grove-node-5");
     assert_eq!(home.registry(), json!({}));
     let planted = home.run_plant(&["large", "--name", "grove", "--json"]).assert_exit_code(0).json();
-    assert_eq!(planted["nodes"][4]["ip"], planned["nodes"][4]["ip"]);
+    assert_eq!(planted["changes"], planned["changes"]);
 }
 
 #[test]
@@ -85,7 +86,7 @@ fn cluster_creation_timeout_names_the_unhealthy_node_and_its_failing_health_chec
             .env("FAKE_WARN", "grove-node-2"),
     );
     let timed_out = timed_out.assert_exit_code(4).json();
-    assert_matches_schema("action", &timed_out);
+    assert_matches_schema("change", &timed_out);
     let message = timed_out["error"]["message"].as_str().unwrap();
     for part in [
         "1 of 3",
@@ -117,8 +118,9 @@ fn grow_command_numbers_new_nodes_consecutively_and_auto_mode_adds_none_when_idl
     let home = TempHome::new();
     home.run_plant(&["--name", "grove"]).assert_exit_code(0);
     let grown = home.run(&["grow", "grove", "--nodes", "2", "--json"]).assert_exit_code(0).json();
-    assert_matches_schema("grow", &grown);
-    assert_eq!(grown["added"], json!(["grove-node-2", "grove-node-3"]));
+    assert_matches_schema("change", &grown);
+    let added: Vec<_> = grown["nodes"].as_array().unwrap().iter().map(|node| &node["node_id"]).collect();
+    assert_eq!(added, ["grove-node-2", "grove-node-3"]);
     let output = home.run(&["grow", "grove", "--auto"]).assert_exit_code(0).json();
     assert_eq!((output["added"].clone(), home.agent_pids("grove").len()), (json!([]), 3));
 }
@@ -166,7 +168,10 @@ fn grow_offers_to_add_a_node_under_load_only_on_a_terminal() {
         let mut grow = home.command(&["grow", "grove"]);
         grow.env("FAKE_CPU", "95");
         let (_, terminal_output) = run_at_terminal(grow, answer);
-        assert!(terminal_output.contains("add a node to grove? [y/N]"), "{terminal_output}");
+        assert!(
+            terminal_output.contains("grove-node-2") && terminal_output.contains("apply this plan? [y/N]"),
+            "{terminal_output}"
+        );
         assert_eq!(home.agent_pids("grove").len(), nodes, "{terminal_output}");
     }
 }
@@ -199,7 +204,8 @@ fn repair_reports_only_warnings_that_last_and_gives_no_advice_on_the_load() {
     let repair = |stale_reports: &str, timeout: &str| {
         let file = home.state_dir().join("forests/grove/grove-node-1/state/stale-reports");
         std::fs::write(file, stale_reports).unwrap();
-        home.run(&["repair", "grove", "--timeout", timeout]).assert_exit_code(0).stdout
+        let output = home.run(&["repair", "grove", "--timeout", timeout]).assert_exit_code(0);
+        output.stdout + &output.stderr
     };
     let recovered = repair("10", "1m");
     assert!(!recovered.contains("warn") && !recovered.contains("load"), "{recovered}");
@@ -308,7 +314,10 @@ fn plant_and_env_pass_no_credential_of_morpheus_to_a_node() {
     }
     let planted = run_command(home.plant_command(&["--name", "grove", "--env", "API_KEY"]).envs(variables))
         .assert_exit_code(0);
-    assert!(planted.stderr.contains("to every node: API_KEY"), "{planted:?}");
+    assert!(
+        planted.stderr.lines().any(|line| line.contains("API_KEY") && line.contains("to every node")),
+        "{planted:?}"
+    );
     let inherited =
         std::fs::read_to_string(format!("/proc/{}/environ", home.agent_pids("grove")[0])).unwrap();
     assert!(!inherited.contains("HCLOUD_TOKEN"));
@@ -323,12 +332,4 @@ fn plant_and_env_pass_no_credential_of_morpheus_to_a_node() {
         let stderr = run_command(command.envs(variables)).assert_exit_code(2).stderr;
         assert!(stderr.contains("cannot upload") && !stderr.contains(token), "{stderr}");
     }
-}
-
-#[test]
-fn grow_dry_run_shows_the_settings_in_the_registry() {
-    let home = TempHome::new();
-    home.run_plant(&["--name", "grove"]).assert_exit_code(0);
-    let output = home.run(&["grow", "grove", "--nodes", "1", "--dry-run"]).assert_exit_code(0);
-    assert!(output.stdout.contains("registry setting binaries: {"), "{output:?}");
 }

@@ -42,7 +42,7 @@ fn ctrl_c_during_cluster_creation_prints_working_resume_and_undo_commands() {
     let resume = value_after(&stderr, "to resume:");
     let undo = value_after(&stderr, "to undo:");
     let name = undo.strip_prefix("morpheus teardown ").expect(undo).to_owned();
-    assert!(resume.contains("medium") && resume.ends_with(&format!("--name {name}")), "{resume}");
+    assert_eq!(resume, format!("morpheus repair {name}"));
     // Run the printed commands verbatim in a shell, as an operator would.
     let run_in_shell = |line: &str| {
         let dir = Path::new(env!("CARGO_BIN_EXE_morpheus"))

@@ -29,8 +29,8 @@ fn verbs_of_other_tools_lead_to_the_matching_command() {
 fn stopped_forest_is_shown_as_stopped_and_starts_with_the_pasted_suggestion() {
     let home = TempHome::new();
     home.run_plant(&["--name", "grove"]).assert_exit_code(0);
-    let stopped = home.run(&["stop", "grove", "--json", "--accept-data-loss"]).assert_exit_code(0);
-    assert_matches_schema("action", &stopped.json());
+    let stopped = home.run(&["stop", "grove", "--json", "--yes", "--accept-data-loss"]).assert_exit_code(0);
+    assert_matches_schema("change", &stopped.json());
     assert_eq!(home.pids_using("forests/grove/"), [0; 0]);
     assert!(home.run(&["stop", "grove"]).assert_exit_code(0).stdout.contains("already stopped"));
     // A power cut leaves the records of an earlier boot behind.

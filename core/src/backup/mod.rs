@@ -14,7 +14,6 @@
 mod directory;
 mod encryption;
 mod error;
-pub mod job;
 mod manifest;
 mod pending;
 mod repository;

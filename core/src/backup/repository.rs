@@ -51,6 +51,12 @@ pub struct BackupRepository<S: ?Sized = dyn BackupStorage> {
     forest: ForestId,
 }
 
+impl Clone for BackupRepository {
+    fn clone(&self) -> Self {
+        Self { storage: Arc::clone(&self.storage), dir: self.dir.clone(), forest: self.forest.clone() }
+    }
+}
+
 /// The start times of a forest's most recent backups.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct LatestBackups {

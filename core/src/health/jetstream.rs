@@ -26,6 +26,12 @@ pub struct JetStreamUsageReport {
     pub consumers: u64,
     /// Number of messages in the streams with a replica on this node.
     pub messages: u64,
+    /// Whether a rescue has lowered the quorum of the meta group, which lasts for up to five minutes.
+    #[serde(default)]
+    pub quorum_lowered: bool,
+    /// Whether the server has no route and has had no meta leader since it started. It then cannot be rescued.
+    #[serde(default)]
+    pub started_alone: bool,
     /// The health of all streams of the forest. Two nodes monitor the streams, and it is `null` on the others.
     pub stream_health: Option<StreamHealthReport>,
 }

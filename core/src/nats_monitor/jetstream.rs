@@ -150,6 +150,8 @@ pub struct MetaCluster {
     pub leader: String,
     /// Number of servers in the meta group.
     pub cluster_size: u64,
+    /// Whether a rescue has lowered the quorum.
+    pub rescue: bool,
     /// The members other than the reporting server. Only the leader reports them.
     pub replicas: Vec<RaftPeer>,
 }

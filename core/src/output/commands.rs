@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::ReportedError;
+use crate::backup::BackupSummary;
 use crate::cluster_record::CredentialRotationProgress;
 use crate::health::HealthReport;
 use crate::id::{ForestId, NodeId};
@@ -278,19 +279,19 @@ pub struct PinOutput {
     pub min_counter: u64,
 }
 
-/// The signed document that a node follows.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-pub struct ExportDocumentOutput {
-    /// The document, which contains the forest's secrets, or `null` if the node has accepted none.
-    #[schemars(with = "Option<serde_json::Map<String, serde_json::Value>>")]
-    pub document: Option<crate::signed_document::SignedForestDocument>,
+/// The result of a backup that a node has written to the share.
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct NodeBackupOutput {
+    /// The new backup, or `null` if there is none, for example because no scheduled backup was due.
+    pub backup: Option<BackupSummary>,
+    /// The reason why the command failed, or `null` if it succeeded.
+    pub error: Option<ReportedError>,
 }
 
 /// A description of a node and its servers by the node itself. `morpheus revoke` rebuilds the share from it.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SelfReportOutput {
     /// The registry entry that the node would write into an empty registry.
-    #[schemars(with = "serde_json::Map<String, Value>")]
     pub entry: Value,
     /// The bootstrap id of the forest that the node's store belongs to, or `null` if it never joined one.
     pub bootstrap_id: Option<String>,

@@ -16,6 +16,8 @@ const KEY: &str = "acknowledged";
 pub enum AcknowledgedLoss<'a> {
     /// Streams have lost their newest messages.
     Messages,
+    /// A change has damaged replicas, so that a node has failed its gate.
+    Replicas,
     /// The last good backup is gone.
     Backup,
     /// The node with this id has been given an empty store.
@@ -26,6 +28,7 @@ impl AcknowledgedLoss<'_> {
     fn key(self) -> String {
         match self {
             Self::Messages => "messages".to_owned(),
+            Self::Replicas => "replicas".to_owned(),
             Self::Backup => "backup".to_owned(),
             Self::Store(node) => format!("store:{node}"),
         }

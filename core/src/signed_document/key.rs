@@ -4,6 +4,7 @@ use std::fmt;
 use std::str::FromStr;
 
 use nkeys::{KeyPair, KeyPairType};
+use serde::{Deserialize, Serialize};
 
 use crate::secret::Secret;
 
@@ -19,7 +20,8 @@ pub enum InvalidOperatorKey {
 }
 
 /// The public key of an operator, with which nodes verify signed documents.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(try_from = "String")]
 pub struct OperatorPublicKey(String);
 
 impl OperatorPublicKey {
@@ -34,6 +36,14 @@ impl FromStr for OperatorPublicKey {
     fn from_str(text: &str) -> Result<Self, InvalidOperatorKey> {
         let is_valid = text.starts_with('O') && nkeys::from_public_key(text).is_ok();
         is_valid.then(|| Self(text.to_owned())).ok_or(InvalidOperatorKey::Public)
+    }
+}
+
+impl TryFrom<String> for OperatorPublicKey {
+    type Error = InvalidOperatorKey;
+
+    fn try_from(text: String) -> Result<Self, InvalidOperatorKey> {
+        text.parse()
     }
 }
 

@@ -121,9 +121,7 @@ impl StreamInventory {
     /// Returns the streams that work now and that `plan` expects to survive, so that they must be compared afterwards.
     pub(crate) fn streams_to_compare(&self, plan: &DataSafetyPlan) -> Vec<&InventoryStream> {
         let is_expected = |stream: &&InventoryStream| {
-            stream.replication.leader.is_some()
-                && !plan.announces(DataEffectKind::Lost, &stream.name, None)
-                && !plan.announces(DataEffectKind::Stranded, &stream.name, None)
+            stream.replication.leader.is_some() && !plan.gives_up(&stream.name, None)
         };
         self.streams.iter().filter(is_expected).collect()
     }
@@ -160,10 +158,7 @@ impl StreamInventory {
         let mut regressions = Vec::new();
         for stream in self.streams.iter().filter(|stream| stream.contents.is_some()) {
             let is_announced = |kind, consumer| plan.announces(kind, &stream.name, consumer);
-            let is_given_up = |consumer| {
-                is_announced(DataEffectKind::Lost, consumer)
-                    || is_announced(DataEffectKind::Stranded, consumer)
-            };
+            let is_given_up = |consumer| plan.gives_up(&stream.name, consumer);
             if is_given_up(None) {
                 continue;
             }
@@ -240,15 +235,23 @@ fn lost_messages(stream: &InventoryStream, current: &InventoryStream) -> Option<
     current.replication.leader.as_ref()?;
     let before = stream.contents?;
     let after = current.contents?;
-    let detail = if after.last_seq < before.last_seq {
-        format!("has the last sequence {} instead of at least {}", after.last_seq, before.last_seq)
-    } else if has_reused_sequences(stream, current) {
-        format!("was emptied, and new messages have taken the sequences from {}", after.first_seq)
-    } else {
-        let missing = min_message_count(stream, current, before, after).checked_sub(after.messages)?;
-        format!("lacks {}", format_count(Some(missing).filter(|missing| *missing > 0)?, "message"))
-    };
-    Some((DataRegressionKind::Lost, detail))
+    let missing = min_message_count(stream, current, before, after).saturating_sub(after.messages);
+    let lacking = || (missing > 0).then(|| format!("lacks {}", format_count(missing, "message")));
+    Some((DataRegressionKind::Lost, describe_rewind(stream, current).or_else(lacking)?))
+}
+
+/// Says how the stream's sequence numbers have gone back, which not even a purge can cause.
+pub(super) fn describe_rewind(stream: &InventoryStream, current: &InventoryStream) -> Option<String> {
+    let before = stream.contents?;
+    let after = current.contents?;
+    if after.last_seq < before.last_seq {
+        return Some(format!(
+            "has the last sequence {} instead of at least {}",
+            after.last_seq, before.last_seq
+        ));
+    }
+    has_reused_sequences(stream, current)
+        .then(|| format!("was emptied, and new messages have taken the sequences from {}", after.first_seq))
 }
 
 /// Returns whether the stream's first message has a sequence number from before the operation, but is newer than all
@@ -315,7 +318,7 @@ fn changed_consumer(consumer: &InventoryConsumer, current: &InventoryConsumer) -
 
 /// A leader skips messages that the consumer's filter excludes without telling its followers, so a new leader can
 /// report lower stream sequences. That is harmless unless deliveries or acknowledgements were forgotten too.
-fn has_moved_back(before: ConsumerProgress, after: ConsumerProgress) -> bool {
+pub(super) fn has_moved_back(before: ConsumerProgress, after: ConsumerProgress) -> bool {
     let has_lower_floor = after.ack_floor_seq < before.ack_floor_seq;
     let forgot_deliveries = after.deliveries < before.deliveries
         && (has_lower_floor || after.delivered_seq < before.delivered_seq);

@@ -7,6 +7,7 @@
 mod build;
 mod compare;
 pub mod divergence;
+mod gate;
 mod history;
 mod plan;
 mod problems;
@@ -27,6 +28,7 @@ use serde::{Deserialize, Serialize};
 pub use build::{AssignedStreams, StreamServerResponses};
 pub use compare::{DataRegression, DataRegressionKind, DataSafetyReport};
 pub use divergence::ReplicaSuspicion;
+pub use gate::{GateBaseline, GateCheck, GateVerdict};
 pub use history::{StreamHistory, StreamHistoryEvidence, StreamRollback};
 pub use plan::balance::{BalanceOptions, BalancePlan, LeaderTransfer, ReplicaMove};
 pub use plan::{DataAtRiskError, DataEffectKind, DataSafetyPlan, PlannedDataEffect, ServerOperation};
@@ -201,6 +203,12 @@ pub struct StreamSettings {
     pub expires_messages: bool,
     /// The size limit in bytes, which each replica reserves in its store, or `null` if there is none.
     pub max_bytes: Option<u64>,
+    /// Milliseconds for which a message id is remembered.
+    #[serde(default)]
+    pub duplicate_window_ms: u64,
+    /// The configured sequence number of the first message, or 0 if there is none.
+    #[serde(default)]
+    pub first_seq: u64,
     /// The cluster to which the stream is restricted, if any.
     pub placement_cluster: Option<String>,
     /// The tags that a server needs to host a replica.
@@ -273,6 +281,8 @@ pub struct ConsumerSettings {
     pub paused: bool,
     /// Number of unacknowledged messages at which delivery stops, or `null` if there is no limit.
     pub max_ack_pending: Option<u64>,
+    /// Maximum number of messages in a pull request, or `null` if there is no limit.
+    pub max_batch: Option<u64>,
     /// The JetStream API level that a server needs to load the consumer.
     pub required_api_level: u32,
     /// Whether this is one of the consumers on `RIVER` that NimsForest replaces at every start.

@@ -262,6 +262,12 @@ impl DataSafetyPlan {
         })
     }
 
+    /// Returns whether the plan expects the stream, or its consumer `consumer`, to be lost or to stop working.
+    pub(super) fn gives_up(&self, stream: &str, consumer: Option<&str>) -> bool {
+        self.announces(DataEffectKind::Lost, stream, consumer)
+            || self.announces(DataEffectKind::Stranded, stream, consumer)
+    }
+
     fn describe_unreadable(&self) -> Option<String> {
         let cause = self.unreadable.as_ref()?;
         Some(format!("the streams cannot be read, so the effects are unknown: {cause}"))

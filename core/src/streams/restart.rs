@@ -71,7 +71,9 @@ impl InventoryConsumer {
 }
 
 impl InventoryStream {
-    fn uses_memory_storage(&self) -> bool {
+    /// Returns whether the stream keeps its messages in memory.
+    #[must_use]
+    pub fn uses_memory_storage(&self) -> bool {
         self.settings.as_ref().is_some_and(|settings| settings.storage == "memory")
     }
 

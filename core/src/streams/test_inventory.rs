@@ -108,6 +108,7 @@ pub(crate) fn consumer(name: &str, replicas: &str, acknowledged: u64) -> Invento
         inactive_threshold_ms: None,
         paused: false,
         max_ack_pending: None,
+        max_batch: None,
         required_api_level: 0,
         nimsforest_observer: false,
         mqtt_retained_feed: false,

@@ -168,7 +168,7 @@ pub(super) fn delete(shared: &Arc<FakeHetznerHandlerState>, server_id: u64) -> H
         let mut project = shared.project();
         let server = project.get("servers", server_id)?;
         if server["protection"]["delete"] == true {
-            return Err((403, "protected", "server deletion is protected".to_owned()));
+            return Err((423, "protected", "server deletion is protected".to_owned()));
         }
         if project.is_locked(server_id) {
             return Err((423, "locked", "server is locked".to_owned()));

@@ -51,11 +51,13 @@ impl LocalForestCliFixture {
         command
     }
 
-    /// Writes a fake nats-server that prints its version and otherwise fails. Returns its path.
+    /// Writes a nats-server that passes the checks before an upgrade, but does not start. Returns its path.
     pub(crate) fn write_broken_engine(&self) -> String {
         let path = self.state.path().join("broken-server");
         let engine = self.engine.display();
-        let text = format!("#!/bin/sh\ncase \"$1\" in -v | --version) exec {engine} -v ;; esac\nexit 1\n");
+        let text = format!(
+            "#!/bin/sh\ncase \" $* \" in *' -t '* | *' -v '* | *--version*) exec {engine} \"$@\" ;; esac\nexit 1\n"
+        );
         forest_tests::executables::write_script(&path, &text);
         path.display().to_string()
     }
@@ -97,7 +99,7 @@ impl LocalForestCliFixture {
         let json: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
         assert_eq!(json["result"], result, "{json:#}\n{output:?}");
         assert_eq!(output.status.success(), json["error"].is_null(), "{json:#}");
-        super::schema::assert_matches_schema("apply", &json);
+        super::schema::assert_matches_schema("change", &json);
         json
     }
 
@@ -176,24 +178,9 @@ impl LocalForestCliFixture {
         nodes.iter().map(version).collect()
     }
 
-    /// Upgrades the forest to a nats-server binary that cannot start, and returns the result once `node` is reported as
-    /// not recovered.
-    ///
-    /// The upgrade is retried because its short timeout can also expire before it begins, or at another node.
-    #[track_caller]
-    pub(crate) fn upgrade_to_broken_engine(&self, node: &str, seconds: &str) -> Value {
-        let engine = self.write_broken_engine();
-        let is_expected_failure = |(code, result): &(Option<i32>, Value)| {
-            let message = result["error"]["message"].as_str().unwrap_or_default();
-            *code == Some(4) && message.contains(&format!("{node} did not recover after the upgrade"))
-        };
-        let upgrade = || self.run(&["upgrade", "grove", "--engine-binary", &engine, "--timeout", seconds]);
-        wait_for_value(
-            &format!("the upgrade reports that {node} did not become healthy again"),
-            upgrade,
-            is_expected_failure,
-        )
-        .1
+    /// Returns the directory of the registry and the signed documents.
+    pub(crate) fn share_dir(&self) -> PathBuf {
+        self.state.path().join("morpheus/local")
     }
 }
 
@@ -237,7 +224,7 @@ pub(crate) fn kill_matching(cli: &LocalForestCliFixture, part: &str) {
     });
 }
 
-/// Returns the subjects of the changes with this `action` in the output of `apply`.
+/// Returns the subjects of the changes with this `action` in the output of a command.
 pub(crate) fn planned_subjects<'a>(output: &'a Value, action: &str) -> Vec<&'a str> {
     let changes = output["changes"].as_array().unwrap().iter().filter(|change| change["action"] == action);
     changes.map(|change| change["subject"].as_str().unwrap()).collect()

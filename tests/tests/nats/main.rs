@@ -21,6 +21,7 @@ mod ownership;
 mod peer_remove;
 mod register;
 mod rogue;
+mod rpc;
 mod snapshot_upload;
 mod state_format;
 mod store_import;

@@ -76,8 +76,12 @@ impl InstalledRelease {
         assert!(dry_run.stderr.contains(&format!("v2.99.0-linux-{go_architecture}.tar.gz")), "{dry_run:?}");
         assert!(dry_run.stderr.contains(&format!("forest-agent-{ARCH}")), "{dry_run:?}");
         self.update_agent();
-        let line = format!("upgrade grove --bundled-agent --engine-version {} --json", nats::NEWEST_VERSION);
-        assert_eq!(run(&line).json()["engines"][0]["after"], nats::NEWEST_VERSION);
+        let line = format!("upgrade grove --bundled-agent --engine-version {} --yes", nats::NEWEST_VERSION);
+        run(&line);
+        assert_eq!(
+            run("status grove --json").json()["nodes"][0]["health"]["engine"]["version"],
+            nats::NEWEST_VERSION
+        );
         fs::read(self.agent_path()).unwrap()
     }
 

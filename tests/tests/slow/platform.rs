@@ -6,13 +6,11 @@ use forest_core::backup::SnapshotFileKind;
 use forest_tests::client::BlockingJetStreamTestClient;
 use forest_tests::cloud::cli_host::run_command;
 use forest_tests::cloud::{CapturedCommandOutput, CloudServerSimulationMode};
-use forest_tests::nats;
+use forest_tests::{nats, signed};
 
 use crate::common::backup::{add_large_messages, flip_bit, snapshot_file, stored_message_count};
 use crate::common::cloud::{assert_no_cloud_resources, cloud_with_backing};
-use crate::common::ssh::{
-    assert_uninstalled, machines_with_share, morpheus_command, plant_command, read_registry,
-};
+use crate::common::ssh::{assert_uninstalled, machines_with_share, morpheus_command, plant_command};
 
 fn run_on(system: &str, mut command: Command) -> CapturedCommandOutput {
     // Both systems always set TMPDIR.
@@ -42,10 +40,10 @@ fn ssh_forest_is_planted_backed_up_upgraded_and_torn_down_from_macos() {
 
     // morpheus cannot ask these servers for their versions, but a downgrade must still be refused.
     run(&format!("upgrade grove --engine-binary {}", nats::server().display())).assert_exit_code(0);
-    let binaries = read_registry(&machines)["forests"]["grove"]["binaries"].clone();
+    let binaries = signed::read_binaries(&machines.path("share"), "grove");
     let refused = run(&format!("upgrade grove --engine-binary {}", nats::oldest_supported().display()));
     assert_eq!(refused.assert_exit_code(1).json()["error"]["reason"], "engine_downgrade");
-    assert_eq!(read_registry(&machines)["forests"]["grove"]["binaries"], binaries);
+    assert_eq!(signed::read_binaries(&machines.path("share"), "grove"), binaries);
     assert_eq!(machines.network.in_namespace(2, || stored_message_count(&connect(), "orders")), 6);
 
     run("teardown grove").assert_exit_code(0);

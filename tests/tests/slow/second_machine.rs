@@ -74,11 +74,11 @@ fn run_every_command(home: &Path, new_machines: [&str; 3], run: impl Fn(&str) ->
     succeed("user add grove shop --publish orders");
     assert!(succeed("user show grove shop").contains("orders"));
     for line in [
-        "rotate-secrets grove",
-        "user remove grove shop",
+        "rotate-secrets grove --yes",
+        "user remove grove shop --yes",
         "backup create grove",
         "backup restore grove --from latest --yes",
-        "restart grove grove-node-2",
+        "restart grove grove-node-2 --yes",
         "repair grove --yes",
         &format!("grow grove --nodes 1 {}", new_machines[2]),
         "shrink grove grove-node-5 --yes",

@@ -5,10 +5,10 @@ use std::os::unix::fs::MetadataExt as _;
 
 use forest_tests::cloud::cli_host::{run_command, stripped_agent_binary};
 use forest_tests::command::RunningCommand;
-use forest_tests::nats;
 use forest_tests::process::signal;
 use forest_tests::terminal::PtySession;
 use forest_tests::wait::wait_until;
+use forest_tests::{nats, signed};
 use rustix::process::Signal;
 use serde_json::Value;
 
@@ -23,7 +23,7 @@ fn ssh_forest_supports_logs_connect_upgrade_and_teardown() {
     let machines = machines_with_share(2);
     let _ = run_plant(&machines, "plant ssh root@m1 root@m2 --name grove --json --yes").assert_exit_code(0);
 
-    let key = forest_tests::signed::OPERATOR_KEY.public_key().to_string();
+    let key = signed::OPERATOR_KEY.public_key().to_string();
     assert!(machines.run(2, "forest-agent pin").assert_exit_code(0).stdout.contains(&key));
     let _ = run_morpheus(&machines, "operator recover grove --yes").assert_exit_code(0);
 
@@ -114,7 +114,7 @@ fn cluster_creation_over_ssh_resumes_after_a_kill_and_refuses_machines_of_anothe
 fn upgrade_and_repair_over_ssh_keep_the_installed_agent_if_the_new_binary_is_refused() {
     let machines = machines_with_share(1);
     let _ = run_plant(&machines, "plant ssh root@m1 --name grove --json --yes").assert_exit_code(0);
-    let binaries = read_registry(&machines)["forests"]["grove"]["binaries"].clone();
+    let binaries = signed::read_binaries(&machines.path("share"), "grove");
     let inodes = || {
         ["usr-local-bin/forest-agent", "etc/morpheus/agent.yaml"]
             .map(|path| machines.disk_path(1, path).metadata().unwrap().ino())
@@ -125,9 +125,8 @@ fn upgrade_and_repair_over_ssh_keep_the_installed_agent_if_the_new_binary_is_ref
         .assert_exit_code(1)
         .json();
     assert_eq!(refused["error"]["reason"], "agent_start", "{refused:#}");
-    let record = &read_registry(&machines)["forests"]["grove"];
-    assert_eq!(record["binaries"], binaries);
-    assert_eq!(record["upgrading"], Value::Null);
+    assert_eq!(signed::read_binaries(&machines.path("share"), "grove"), binaries);
+    assert_eq!(signed::unfinished_stage(&machines.path("share"), "grove"), None);
 
     let _ = machines.run(1, "systemctl stop forest-agent").assert_exit_code(0);
     let version_file = machines.disk_path(1, "var-lib/forest-agent/format.json");

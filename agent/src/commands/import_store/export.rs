@@ -45,7 +45,10 @@ impl ImportStoreCommand<'_> {
         let target = self.describe_target().await?;
         let approved_snapshots = async {
             let snapshots = self.snapshot_streams().await?;
-            self.plan_import(&snapshots, &target).await.approve(self.safety).map(|()| snapshots)
+            self.plan_import(&snapshots, &target)
+                .await
+                .approve(self.safety.accept_data_loss)
+                .map(|()| snapshots)
         };
         manifest.snapshots = approved_snapshots.await.inspect_err(|_| self.delete_snapshots())?;
         self.sync_data_dir()?;

@@ -5,13 +5,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use forest_core::reason::Reason;
+use forest_core::rpc::Rebalance;
 use forest_core::streams::{BalanceOptions, BalancePlan, LeaderTransfer, ReplicaMove};
 use forest_core::wait::Poller;
 use forest_jetstream::error::NatsServerRequestError;
 use forest_jetstream::mover::{MoveStatus, ReplicaGoal, ReplicaGoals, ReplicaMover, ReplicaMoverOptions};
 
 use super::ControlOperation;
-use crate::control::protocol::{ControlReply, RebalanceRequest};
+use crate::control::protocol::ControlReply;
 use crate::engine::EngineProperties;
 use crate::engine::nimsforest::stream_names::HOLDER_MANAGED_STREAMS;
 use crate::fault::Fault;
@@ -27,7 +28,7 @@ const EARLIER_MOVE_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 impl ControlOperation {
-    pub(super) async fn rebalance(&mut self, request: &RebalanceRequest) -> Result<ControlReply, Fault> {
+    pub(super) async fn rebalance(&mut self, request: &Rebalance) -> Result<ControlReply, Fault> {
         match tokio::time::timeout(request.timeout, self.plan_and_balance(request)).await {
             Ok(result) => result.map(ControlReply::Rebalanced),
             Err(_) => Err(incomplete(format!(
@@ -38,11 +39,13 @@ impl ControlOperation {
         }
     }
 
-    async fn plan_and_balance(&mut self, request: &RebalanceRequest) -> Result<BalancePlan, Fault> {
+    async fn plan_and_balance(&mut self, request: &Rebalance) -> Result<BalancePlan, Fault> {
         let runs_nimsforest = EngineProperties::of(&self.daemon.settings).has_standby_server;
+        let mut slow_nodes = self.daemon.restarts.gate.failed_nodes().await;
+        slow_nodes.extend_from_slice(&request.slow_nodes);
         let options = BalanceOptions {
             leaders_only: request.leaders_only,
-            slow_nodes: &request.slow_nodes,
+            slow_nodes: &slow_nodes,
             nimsforest_streams: if runs_nimsforest { &HOLDER_MANAGED_STREAMS } else { &[] },
         };
         // This is not sent, so that a run with nothing to do stays silent.

@@ -1,11 +1,13 @@
 //! `Restart`: moves memory streams to other nodes, persists the request to restart the engine with the current
-//! configuration, and waits until the new process is healthy and its replicas have caught up. The `engine` step drains
+//! configuration, and waits until the new process is healthy and has passed the gate. The `engine` step drains
 //! the clients first. This is how a new engine binary is put into service.
 
 use std::time::Duration;
 
 use forest_core::health::{HealthCheckName, HealthReport, HealthStatus, NimsforestRole};
 use forest_core::reason::Reason;
+use forest_core::rpc::RestartOptions;
+use forest_core::streams::DataSafetyPlan;
 use tokio::time::Instant;
 
 use super::{ControlOperation, STATUS_REMEDY};
@@ -19,21 +21,11 @@ use crate::fault::Fault;
 use crate::removal_marker::{RemovalMarker, removed_fault};
 use crate::steps;
 
-/// How an engine is restarted at the operator's request.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct EngineRestartOptions {
-    /// The limit of each stage: the preparation, the restart itself and the catch-up.
-    pub(super) timeout: Duration,
-    /// Whether the new server may be older than the one that wrote the store.
-    pub(super) downgrade: bool,
-    /// Whether the engine is restarted even if the preparation fails.
-    pub(super) accept_data_loss: bool,
-}
-
 impl ControlOperation {
     /// Restarts the engine, or follows the restart that is already pending.
-    pub(super) async fn restart(&mut self, options: EngineRestartOptions) -> Result<HealthReport, Fault> {
-        let EngineRestartOptions { timeout, downgrade, accept_data_loss } = options;
+    pub(super) async fn restart(&mut self, options: RestartOptions) -> Result<HealthReport, Fault> {
+        let RestartOptions { wait: timeout, allow_downgrade: downgrade, accept_data_loss, is_rollback } =
+            options;
         let deadline = Instant::now() + timeout;
         let removed_at = self.run_blocking(|settings| Ok(RemovalMarker::new(settings).removed_at())).await?;
         if let Some(removed_at) = removed_at {
@@ -47,10 +39,21 @@ impl ControlOperation {
                 || Fault::new(Reason::EngineStarting, "cannot restart the engine: it is not running");
             previous.engine.pid.ok_or_else(not_running)?;
             self.check_engine_can_start(downgrade).await?;
-            match self.prepare_restart(&previous.node_id, timeout).await {
-                Err(fault) if accept_data_loss => self.note(format!("restarting anyway: {}", fault.message)),
+            let restarts = self.daemon.restarts.clone();
+            if !is_rollback {
+                restarts.gate.require_intact_peers().await?;
+            }
+            let prepared = match is_rollback {
+                true => restarts.prepare_rollback(|note| self.note(note)).await,
+                false => self.prepare_restart(&previous.node_id, timeout).await,
+            };
+            match prepared {
+                Err(fault) if accept_data_loss || is_rollback => {
+                    self.note(format!("restarting anyway: {}", fault.message))
+                }
                 result => result?,
             }
+            restarts.gate.open(&DataSafetyPlan::default(), is_rollback).await?;
             if must_be_active && self.switch_over(timeout).await {
                 // The switchover started a new server here with the current configuration, which serves as the restart.
                 must_be_active = false;
@@ -73,16 +76,20 @@ impl ControlOperation {
         restarts.prepare(node, timeout, |note| self.note(note)).await
     }
 
-    /// Waits until the restarted engine is healthy, and then until its replicas have caught up.
+    /// Waits until the restarted engine is healthy, and then until the node has passed its gate.
     pub(super) async fn finish_restart(
         &mut self,
         timeout: Duration,
         must_be_active: bool,
     ) -> Result<HealthReport, Fault> {
-        let report = self.wait_for_healthy_engine(Instant::now() + timeout, must_be_active).await?;
-        let restarts = self.daemon.restarts.clone();
-        restarts.wait_for_replicas(timeout, |note| self.note(note)).await?;
-        Ok(report)
+        self.wait_for_healthy_engine(Instant::now() + timeout, must_be_active).await?;
+        self.check_gate(timeout).await?;
+        Ok(self.report())
+    }
+
+    pub(super) async fn check_gate(&mut self, timeout: Duration) -> Result<(), Fault> {
+        let gate = self.daemon.restarts.gate.clone();
+        gate.check(timeout, |note| self.note(note)).await
     }
 
     async fn is_restart_pending(&self) -> Result<bool, Fault> {

@@ -1,17 +1,16 @@
 //! The daemon's part of an upgrade. The command has downloaded and tested the binaries, and has edited `agent.yaml`.
 
-use std::fs;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use forest_core::binary::Sha256;
 use forest_core::health::{HealthCheckName, HealthReport, NimsforestRole};
 use forest_core::reason::Reason;
+use forest_core::rpc::RestartOptions;
 use tokio::time::Instant;
 
-use super::{ControlOperation, EngineRestartOptions};
+use super::ControlOperation;
 use crate::control::protocol::{ControlReply, ControlRequest, RELOAD_TIMEOUT};
-use crate::engine::binary::{BinaryInspectionResult, BinaryInspector};
 use crate::engine::store::downgrade_guard::StoreDowngradeGuard;
 use crate::engine::version::BinaryVersionCache;
 use crate::fault::Fault;
@@ -65,7 +64,9 @@ impl ControlOperation {
     pub(super) async fn wait_for_engine_adoption(&mut self) -> HealthReport {
         let is_engine_known = |report: &HealthReport| {
             let engine = &report.checks[HealthCheckName::EngineProcess];
-            !engine.has_reason(Reason::Starting) && !engine.has_reason(Reason::EngineStarting)
+            !engine.has_reason(Reason::Starting)
+                && !engine.has_reason(Reason::EngineStarting)
+                && report.binaries.engine.is_some()
         };
         self.wait_for_report(Instant::now() + ADOPTION_TIMEOUT, is_engine_known).await
     }
@@ -75,43 +76,36 @@ impl ControlOperation {
     pub(super) async fn switch_engine(
         &mut self,
         sha256: Sha256,
-        options: EngineRestartOptions,
+        options: RestartOptions,
     ) -> Result<HealthReport, Fault> {
-        self.wait_for_engine_binary(sha256, options.timeout).await?;
+        self.wait_for_engine_binary(sha256, options.wait).await?;
         let report = self.wait_for_engine_adoption().await;
-        let running_binary = report.engine.pid.and_then(|pid| fs::read_link(format!("/proc/{pid}/exe")).ok());
-        let is_new_binary_running = running_binary.is_some()
-            && running_binary == self.daemon.settings.engine.binary.canonicalize().ok();
-        // A standby node does not run the NimsForest binary until it becomes active.
-        if is_new_binary_running || report.role == NimsforestRole::Standby {
-            return self.finish_restart(options.timeout, report.role == NimsforestRole::Active).await;
+        // A standby node and a node whose engine is down report the installed binary, which their next start uses.
+        if report.binaries.engine == Some(sha256.to_string()) {
+            self.finish_restart(options.wait, report.role == NimsforestRole::Active).await?;
+            // A process that was not known yet may have been started from the previous binary.
+            let report = self.wait_for_engine_adoption().await;
+            if report.binaries.engine == Some(sha256.to_string()) {
+                return Ok(report);
+            }
         }
         self.restart(options).await
     }
 
-    async fn wait_for_engine_binary(&mut self, sha256: Sha256, timeout: Duration) -> Result<(), Fault> {
-        let deadline = Instant::now() + timeout;
-        // The inspector hashes the file again only after it has changed.
-        let mut inspector = BinaryInspector::default();
-        loop {
-            let inspection;
-            (inspection, inspector) = self
-                .run_blocking(move |settings| {
-                    Ok((inspector.inspect(&settings.engine.binary, Some(sha256)), inspector))
-                })
-                .await?;
-            if inspection == BinaryInspectionResult::Present {
-                return Ok(());
-            }
-            if !self.wait_for_snapshot(deadline).await {
-                let message = format!(
-                    "the agent did not install {} within {} s: {}",
-                    self.daemon.settings.engine.binary.display(),
-                    timeout.as_secs(),
-                    self.report().checks[HealthCheckName::EngineProcess].output
-                );
-                return Err(Fault::new(Reason::DownloadFailed, message));
-            }
+    async fn wait_for_engine_binary(&self, sha256: Sha256, timeout: Duration) -> Result<(), Fault> {
+        let mut digests = self.daemon.snapshots.borrow().binaries.clone();
+        let installed = digests.wait_for(|digests| digests.installed_engine == Some(sha256));
+        tokio::select! {
+            // If the daemon exits first, the command resumes on the next one.
+            true = async { installed.await.is_ok() } => return Ok(()),
+            () = tokio::time::sleep(timeout) => {}
         }
+        let message = format!(
+            "the agent did not install {} within {} s: {}",
+            self.daemon.settings.engine.binary.display(),
+            timeout.as_secs(),
+            self.report().checks[HealthCheckName::EngineProcess].output
+        );
+        Err(Fault::new(Reason::DownloadFailed, message))
     }
 }

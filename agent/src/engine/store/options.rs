@@ -74,10 +74,15 @@ impl JetStreamStoreOptions {
     /// # Errors
     /// Fails with `data_dir` if the store's file system cannot be inspected.
     pub fn configured(settings: &AgentSettings) -> Result<Self, Fault> {
+        Self::for_section(settings, &configured_jetstream_section(settings))
+    }
+
+    /// Returns what `section` means on this machine. Fails like [`Self::configured`].
+    pub fn for_section(settings: &AgentSettings, section: &JetStreamSection) -> Result<Self, Fault> {
         let info = rustix::system::sysinfo();
         let memory = info.totalram.saturating_mul(u64::from(info.mem_unit));
         let disk = store::file_system_size(&settings.engine.data_dir)?;
-        Ok(Self::for_capacity(&configured_jetstream_section(settings), memory, disk))
+        Ok(Self::for_capacity(section, memory, disk))
     }
 
     fn for_capacity(section: &JetStreamSection, memory: u64, disk: u64) -> Self {

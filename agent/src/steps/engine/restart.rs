@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use forest_core::cluster_record::ClusterRecordDocument;
 use forest_core::nats_monitor::Jsz;
 use forest_core::reason::Reason;
+use forest_core::streams::DataSafetyPlan;
 use forest_core::wait::Poller;
 use forest_jetstream::monitor::MonitoringClient;
 use jiff::Timestamp;
@@ -169,6 +170,12 @@ impl EngineReconcileStep {
         let node = self.settings.node.clone();
         let mut holds_slot = observed.share.join_slots().iter().any(|slot| slot.node == node.as_str());
         if let RollingRestartAction::AcquireSlot(stale_slots) = action {
+            // Only in this case does the server still run replicas, which may be the last intact ones.
+            if let Some(restarts) = &self.restarts
+                && hang_kind == NatsServerHangKind::ApiUnreachable
+            {
+                restarts.gate.require_intact_peers().await?;
+            }
             let take_slot =
                 move |secrets: &ClusterRecordDocument| secrets.acquire_join_slot(&node, None, &stale_slots);
             if !self.update_secrets(&observed.share, take_slot).await? {
@@ -182,16 +189,21 @@ impl EngineReconcileStep {
         if hang_kind != NatsServerHangKind::ApiUnreachable {
             self.prepare_restart().await;
         }
+        if let Some(restarts) = self.restarts.as_ref().filter(|_| holds_slot)
+            && let Err(fault) = restarts.gate.open(&DataSafetyPlan::default(), false).await
+        {
+            tracing::warn!(cause = fault.message, "restarting the engine although its gate is not on disk");
+        }
         self.stop_process(pid, use_lame_duck).await;
         self.wait_until_restarted(pid, observed.cluster.view.reported_leader.is_some()).await;
         if holds_slot {
             // The next node restarts as soon as the slot is free.
             if let Some(restarts) = &self.restarts
-                && let Err(fault) = restarts.wait_for_replicas(CATCH_UP_TIMEOUT, drop).await
+                && let Err(fault) = restarts.gate.check(CATCH_UP_TIMEOUT, drop).await
             {
                 tracing::warn!(
                     cause = fault.message,
-                    "releasing the restart slot before all replicas have caught up"
+                    "releasing the restart slot although the node has not passed its gate"
                 );
             }
             let node = self.settings.node.clone();

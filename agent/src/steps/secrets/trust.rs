@@ -167,6 +167,7 @@ pub(super) fn snapshot(
         clients: authorized.map(signed_document::ForestDocument::clients).unwrap_or_default(),
         env: authorized.map(|content| content.env.clone()).unwrap_or_default(),
         server_config: authorized.map(|content| content.server_config_of(&settings.node)).unwrap_or_default(),
+        has_interrupted_operation: false,
         ignored_change: None,
         read_at: None,
         is_cached: false,

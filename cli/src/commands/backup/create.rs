@@ -5,7 +5,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use clap::Args;
-use forest_core::backup::job::{BackupJob, BackupJobResult};
 use forest_core::backup::{
     BackupDirectory, BackupId, BackupManifest, BackupRecipient, BackupRepository, BackupSummary,
     PendingBackup,
@@ -13,6 +12,7 @@ use forest_core::backup::{
 use forest_core::id::ForestId;
 use forest_core::output::ReportedError;
 use forest_core::registry::Registry;
+use forest_core::rpc::{AgentRequest, BackUpToCaller, BackUpToShare};
 use forest_core::size::format_bytes;
 use jiff::Timestamp;
 use schemars::JsonSchema;
@@ -22,11 +22,11 @@ use super::omission_lines;
 use crate::atomic_file;
 use crate::config::operator_key;
 use crate::error::CliError;
-use crate::forest::backup_job::{JobFileAccess, unexpected_result_error};
-use crate::forest::discovery::ForestWithNodeAddresses;
-use crate::forest::provider::NodeAccess;
-use crate::forest::record::ForestRegistryRecord;
-use crate::provider::{CliCommandContext, ExistingForestCommand};
+use crate::machines::Provider;
+use crate::machines::discovery::LocatedForest;
+use crate::machines::dispatch::{CliCommandContext, ExistingForestCommand};
+use crate::record::ForestRecord;
+use crate::transport::rpc::RpcFileAccess;
 use crate::ui::interrupt::InterruptedCommandHint;
 use crate::ui::table::render_table;
 use crate::ui::{CliCommandResult, Ui, pluralize};
@@ -74,19 +74,19 @@ struct BackedUpStreamOutput<'a> {
 }
 
 impl ExistingForestCommand for CreateBackupArgs {
-    async fn run<P: NodeAccess>(
+    async fn run(
         &self,
-        provider: &P,
+        provider: &Provider,
         registry: Registry,
-        record: ForestRegistryRecord<P::Binaries>,
+        record: ForestRecord,
         cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
-        let forest = ForestWithNodeAddresses::locate(provider, &registry, record).await;
+        let forest = LocatedForest::locate(provider, &registry, record).await;
         let (manifest, path) = match &self.to {
             Some(dir) => self.create_in_directory(&forest, dir, cx.ui).await?,
             None => {
-                let job = BackupJob::CreateOnShare { streams: self.stream.clone(), full: self.full };
-                let manifest = run_on_node(&forest, &job, JobFileAccess::None, cx.ui).await?;
+                let request = BackUpToShare { streams: self.stream.clone(), full: self.full };
+                let manifest = run_on_node(&forest, request, RpcFileAccess::None, cx.ui).await?;
                 let path = provider
                     .registry_client()
                     .backups(&self.forest)
@@ -100,9 +100,9 @@ impl ExistingForestCommand for CreateBackupArgs {
 
 impl CreateBackupArgs {
     /// Returns the manifest of the new backup, and its path.
-    async fn create_in_directory<P: NodeAccess>(
+    async fn create_in_directory(
         &self,
-        forest: &ForestWithNodeAddresses<'_, P>,
+        forest: &LocatedForest<'_>,
         dir: &Path,
         ui: &Ui,
     ) -> Result<(BackupManifest, String), CliError> {
@@ -116,39 +116,17 @@ impl CreateBackupArgs {
         let pending = PendingBackup::begin(&repository, id.clone(), "a backup by morpheus")?;
         let reusable =
             if self.full { Vec::new() } else { pending.reusable_streams(&document.instance, &recipients)? };
-        let job = BackupJob::CreateForCaller { streams: self.stream.clone(), id, reusable, recipients };
-        let manifest = run_on_node(forest, &job, JobFileAccess::Write(&pending), ui).await?;
+        let request = BackUpToCaller { streams: self.stream.clone(), id, reusable, recipients };
+        let manifest = run_on_node(forest, request, RpcFileAccess::Write(&pending), ui).await?;
         pending.commit(&manifest)?;
         Ok((manifest, path))
     }
 }
 
-/// Takes a backup if the forest has a schedule and `restored` is a backup of another or an earlier forest.
-///
-/// A new forest takes its first scheduled backup at once, before anything can be restored into it. That backup would count
-/// as the last good one for a whole interval.
-pub(super) async fn back_up_after_restore<P: NodeAccess>(
-    forest: &ForestWithNodeAddresses<'_, P>,
-    forest_id: &ForestId,
-    restored: &BackupSummary,
-    ui: &Ui,
-) -> Result<Option<BackupSummary>, CliError> {
-    let document = forest.provider.registry_client().read_signed(forest_id)?;
-    if document.spec.backup_schedule().is_none() || document.instance == restored.instance {
-        return Ok(None);
-    }
-    let job = BackupJob::CreateOnShare { streams: Vec::new(), full: false };
-    let backup = run_on_node(forest, &job, JobFileAccess::None, ui).await?.backup;
-    match backup.incompleteness() {
-        Some(err) => Err(CliError::new(err.reason, err.message)),
-        None => Ok(Some(backup)),
-    }
-}
-
-async fn run_on_node<P: NodeAccess>(
-    forest: &ForestWithNodeAddresses<'_, P>,
-    job: &BackupJob,
-    files: JobFileAccess<'_>,
+async fn run_on_node(
+    forest: &LocatedForest<'_>,
+    request: impl AgentRequest<Output = BackupManifest>,
+    files: RpcFileAccess<'_>,
     ui: &Ui,
 ) -> Result<BackupManifest, CliError> {
     let node = forest.select_working_node("take a backup").await?;
@@ -158,10 +136,7 @@ async fn run_on_node<P: NodeAccess>(
         resume_command: progress.resume_command(&[]),
         undo_command: None,
     });
-    match forest.run_backup_job(&node, job, files, &mut progress).await? {
-        BackupJobResult::Created(manifest) => Ok(*manifest),
-        _ => Err(unexpected_result_error()),
-    }
+    forest.call_with_files(&node, request, files, &mut progress).await
 }
 
 fn build_output(manifest: &BackupManifest, path: &str, cx: &CliCommandContext<'_>) -> CliCommandResult {

@@ -6,13 +6,13 @@ use clap::Args;
 use forest_core::backup::BackupId;
 use forest_core::id::ForestId;
 use forest_core::registry::AcknowledgedLoss;
-use schemars::JsonSchema;
-use serde::Serialize;
 
-use super::select::{open_repository, require_backup};
+use crate::commands::change::ChangeReport;
 use crate::error::CliError;
-use crate::provider::CliCommandContext;
-use crate::provider::backups::find_backup_share;
+use crate::machines::backups::find_backup_share;
+use crate::machines::dispatch::CliCommandContext;
+use crate::observe::backup::{open_repository, require_backup};
+use crate::plan::summary::{ChangeAction, PlanSummary};
 use crate::ui::{CliCommandResult, pluralize};
 
 /// Arguments of `morpheus backup delete`.
@@ -28,13 +28,9 @@ pub struct DeleteBackupsArgs {
     /// Delete them from this directory (default: from the share)
     #[arg(long, value_name = "DIR")]
     pub from: Option<PathBuf>,
-}
-
-/// The backups that were deleted.
-#[derive(Debug, Serialize, JsonSchema)]
-pub(in crate::commands) struct BackupDeleteOutput<'a> {
-    forest_id: &'a ForestId,
-    deleted: &'a [BackupId],
+    /// Show the plan, and change nothing
+    #[arg(long)]
+    pub dry_run: bool,
 }
 
 pub(super) fn run(
@@ -46,10 +42,15 @@ pub(super) fn run(
     let remaining = repository.ids()?.iter().filter(|id| !args.ids.contains(id)).count();
     let backups = pluralize(args.ids.len(), "backup");
     let path = repository.display_path("");
-    cx.ui.confirm(
-        &format!("{backups} in {path} will be permanently deleted, which leaves {remaining}"),
-        args.forest.as_str(),
-    )?;
+    let mut summary = PlanSummary::default();
+    for id in &args.ids {
+        summary.add(ChangeAction::Remove, id.to_string(), "this backup will be permanently deleted");
+    }
+    summary.notes.push(format!("that leaves {remaining} in {path}"));
+    let mut report = ChangeReport::propose(&args.forest, summary, args.dry_run, cx.ui);
+    if !report.is_approved() {
+        return Ok(report.into_result());
+    }
     let is_good = |id: &BackupId| repository.summary(id).is_ok_and(|backup| backup.is_good());
     let includes_last_good =
         repository.ids()?.into_iter().find(is_good).is_some_and(|id| args.ids.contains(&id));
@@ -61,8 +62,6 @@ pub(super) fn run(
             share.acknowledge(&args.forest, AcknowledgedLoss::Backup)?;
         }
     }
-    Ok(CliCommandResult::new(
-        &BackupDeleteOutput { forest_id: &args.forest, deleted: &args.ids },
-        format!("deleted {backups}"),
-    ))
+    report.add_line(&format!("deleted {backups}"));
+    Ok(report.into_result())
 }

@@ -10,9 +10,9 @@ use forest_core::platform::fs::sync_file;
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use super::select::operator_identity;
 use crate::error::CliError;
-use crate::provider::CliCommandContext;
+use crate::machines::dispatch::CliCommandContext;
+use crate::observe::backup::operator_identity;
 use crate::ui::CliCommandResult;
 
 /// Arguments of `morpheus backup key`.

@@ -12,9 +12,9 @@ use jiff::Timestamp;
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use super::select::open_repository;
 use crate::error::CliError;
-use crate::provider::{CliCommandContext, list_forests};
+use crate::machines::dispatch::{CliCommandContext, list_forests};
+use crate::observe::backup::open_repository;
 use crate::sanitize;
 use crate::ui::table::render_table;
 use crate::ui::{CliCommandResult, pluralize};

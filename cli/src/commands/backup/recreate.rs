@@ -4,31 +4,24 @@
 //! gets the spec, the users' public keys and the secrets that the operator supplied. Its passwords and its CA are new,
 //! because the lost machines may be in other hands.
 
-use std::cell::OnceCell;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use clap::Args;
-use forest_core::backup::SnapshotFileKind;
-use forest_core::binary::EngineKind;
 use forest_core::reason::Reason;
 use forest_core::signed_document::{DocumentRejection, ForestDocument, OperatorPins, OperatorPublicKey};
 use forest_core::spec::MachineProviderKind;
 
-use super::restore::RestoreBackupArgs;
-use super::select::OpenedBackup;
-use crate::args::{DataSafetyArgs, EngineEnvAndFileArgs, NodeBinaryAndMachineArgs, TimeoutArg};
-use crate::commands::operator::ensure_key;
+use crate::args::{EngineEnvAndFileArgs, NodeBinaryAndMachineArgs, TimeoutArg};
+use crate::commands::backup::restore::{RestoreBackupArgs, RestoreOperation};
+use crate::commands::change::{Change, ChangeSource, NewForestInputs};
 use crate::commands::plant::load_config;
 use crate::config::operator_key;
-use crate::converge::StepContext;
-use crate::converge::plant::PlantStep;
-use crate::converge::report::PlanSummary;
 use crate::error::CliError;
-use crate::forest::provider::{PreflightResult as _, Provider};
-use crate::forest::upgrade_check::node_server_version;
-use crate::provider::{self, CliCommandContext, PlantForestCommand};
-use crate::shell_quote::quote;
-use crate::ui::{CliCommandResult, pluralize, print_stderr};
+use crate::execute::ExecutionOptions;
+use crate::machines::Provider;
+use crate::machines::dispatch::{self, CliCommandContext, PlantForestCommand};
+use crate::observe::backup::OpenedBackup;
+use crate::ui::CliCommandResult;
 
 /// The options of `morpheus backup restore` that apply only if the forest must be recreated.
 #[derive(Debug, Args)]
@@ -51,30 +44,26 @@ pub struct RecreateForestArgs {
     pub timeout: TimeoutArg,
 }
 
-/// Plants the forest if the backup is its own and it does not exist, or was left unfinished. Returns the plan in that
-/// case, which is all that a dry run makes.
+/// Plants the forest and runs `restore` in one plan, if the backup is the forest's own and the forest does not exist or
+/// was left unfinished. Returns `None` otherwise.
 pub(super) async fn recreate_if_lost(
-    args: &RestoreBackupArgs,
-    backup: &OpenedBackup,
+    restore: &RestoreOperation<'_>,
     cx: &CliCommandContext<'_>,
-) -> Result<Option<PlanSummary>, CliError> {
+) -> Result<Option<CliCommandResult>, CliError> {
+    let RestoreOperation { args, backup } = restore;
     // Under another name, a missing forest is more likely a typing error than a request for new machines.
     if *backup.repository.forest() != args.forest
-        || provider::find_forest(&args.forest, cx)?
+        || dispatch::find_forest(&args.forest, cx)?
             .is_some_and(|forest| forest.status.as_deref() != Some("provisioning"))
     {
         return Ok(None);
     }
     let document = read_verified_document(args, backup, cx)?;
     let Some(kind) = document.spec.provider else {
-        return Err(provider::unmanaged_forest_error(&args.forest));
+        return Err(dispatch::unmanaged_forest_error(&args.forest));
     };
-    let operation = RecreateOperation { args, backup, document, plan: OnceCell::new() };
-    let output = provider::run_with_provider(kind, load_config(cx)?.engine, &operation, cx).await?;
-    if !output.text.is_empty() {
-        cx.ui.print_info(&output.text);
-    }
-    output.error.map_or_else(|| Ok(operation.plan.into_inner()), Err)
+    let operation = RecreateOperation { restore, document };
+    dispatch::run_with_provider(kind, load_config(cx)?.engine, &operation, cx).await.map(Some)
 }
 
 fn read_verified_document(
@@ -102,23 +91,19 @@ fn read_verified_document(
 }
 
 struct RecreateOperation<'a> {
-    args: &'a RestoreBackupArgs,
-    backup: &'a OpenedBackup,
+    restore: &'a RestoreOperation<'a>,
     document: ForestDocument,
-    /// The plan, once the provider has made it.
-    plan: OnceCell<PlanSummary>,
 }
 
 impl PlantForestCommand for RecreateOperation<'_> {
-    async fn run<P: Provider>(
+    async fn run(
         &self,
-        provider: &P,
+        provider: &Provider,
         _: &[String],
         cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
-        let RestoreBackupArgs { forest, recreate, dry_run, .. } = self.args;
-        let mut document = self.document.clone();
-        let spec = &mut document.spec;
+        let RestoreBackupArgs { forest, recreate, dry_run, .. } = self.restore.args;
+        let mut spec = self.document.spec.clone();
         let mut binaries = recreate.binaries.clone();
         if binaries.machines.is_empty() {
             binaries.machines.clone_from(&spec.machines);
@@ -129,76 +114,33 @@ impl PlantForestCommand for RecreateOperation<'_> {
         spec.engine.version = spec.engine.version.filter(|_| binaries.named_engine().is_none());
         binaries.engine_version = spec.engine.version;
         binaries.hetzner = spec.hetzner.clone();
-        // By the time of a second attempt, `latest` may be a scheduled backup of the new forest.
-        let from_option = |value: &str| format!("--from {}", quote(value));
-        let command_line = cx.ui.progress().resume_command(&[]);
-        let context = StepContext {
+        let options = ExecutionOptions {
             binaries,
             timeout: recreate.timeout,
-            safety: DataSafetyArgs { dry_run: *dry_run, accept_data_loss: false },
-            resume_command: command_line
-                .replace(&from_option(&self.args.from), &from_option(&self.backup.reference)),
-            lost_document: Some(&document),
-            ..StepContext::new(provider, forest, cx)
+            ..ExecutionOptions::with_dry_run(*dry_run)
         };
-        let files = EngineEnvAndFileArgs { files: recreate.files.clone(), ..EngineEnvAndFileArgs::default() };
-        let registry = cx.read_for_plant(provider.registry_client(), forest).await?;
-        let step =
-            PlantStep::plan(&context, &registry, document.spec.clone(), &files, recreate.accept_exposure)
-                .await?;
-        let server = step.founders.prepared.local_engine_path();
-        self.check_snapshots(server.filter(|_| document.spec.engine.kind == Some(EngineKind::NatsServer)))
-            .await?;
-        let mut plan = step.summary(provider)?;
-        plan.notes.extend(self.notes());
-        let text = self.plan.get_or_init(|| plan).render(forest.as_str());
-        if *dry_run {
-            return Ok(CliCommandResult::streamed());
-        }
-        // The operator must see what they confirm, even with --quiet.
-        match cx.ui.can_prompt() {
-            true => print_stderr(&text, "\n"),
-            false => cx.ui.print_info(&text),
-        }
-        cx.ui.confirm(
-            &format!("forest {forest} does not exist, and will be recreated from its backup"),
-            forest.as_str(),
-        )?;
-        ensure_key(cx).await?;
-        step.run(&context).await
+        let inputs = NewForestInputs {
+            launch_options: EngineEnvAndFileArgs {
+                files: recreate.files.clone(),
+                ..EngineEnvAndFileArgs::default()
+            },
+            accept_exposure: recreate.accept_exposure,
+            lost: Some(&self.document),
+        };
+        let mut change = Change::open_or_create(provider, forest, cx, options).await?;
+        // The machines follow from the backup, so the operator must confirm them.
+        change.source = ChangeSource::File { prune: true };
+        change.plant(spec, &inputs).await?;
+        change.target.summary.notes.extend(self.notes());
+        self.restore.run_with(change).await
     }
 }
 
 impl RecreateOperation<'_> {
-    /// Makes the checks that need no forest, before any machine is created. `server` is the new nodes' nats-server, whose
-    /// version may be unknown.
-    async fn check_snapshots(&self, server: Option<&Path>) -> Result<(), CliError> {
-        for snapshot in &self.backup.snapshots {
-            for kind in [SnapshotFileKind::Record, SnapshotFileKind::Archive] {
-                drop(self.backup.repository.open(&snapshot.stream.path(kind))?);
-            }
-        }
-        let needed = self.backup.server_version();
-        if let Some(server) = server
-            && let Some(found) = node_server_version(server).await
-            && found < needed
-            && !found.has_same_minor(needed)
-        {
-            let message = format!(
-                "nats-server {found} cannot restore a backup of {needed}; nothing was changed; pass a newer one with \
-                 --engine-binary"
-            );
-            return Err(CliError::new(Reason::RestoreRefused, message));
-        }
-        Ok(())
-    }
-
     fn notes(&self) -> Vec<String> {
-        let streams = pluralize(self.backup.snapshots.len(), "stream");
-        let version = self.document.counter;
+        let ForestDocument { forest, counter, .. } = &self.document;
         let mut notes = vec![format!(
-            "version {version} of the spec and {streams} come from backup {}",
-            self.backup.reference
+            "forest {forest} does not exist, and will be recreated from version {counter} of its spec"
         )];
         if !self.document.spec.users.is_empty() {
             notes.push(

@@ -1,34 +1,28 @@
-//! `morpheus backup restore`. A node plans and runs the restore. It gets the keys of the selected snapshots only, and reads
-//! their files from the share if they are there.
+//! `morpheus backup restore`: restores streams, into a forest that is recreated first if it was lost.
+
+use std::rc::Rc;
 
 use clap::Args;
 use forest_core::backup::BackupSummary;
-use forest_core::backup::job::{BackupJob, BackupJobResult};
 use forest_core::id::ForestId;
-use forest_core::output::ReportedError;
 use forest_core::reason::Reason;
 use forest_core::registry::Registry;
-use forest_core::size::format_bytes;
-use forest_core::streams::restore::{PlannedStreamRestore, RestorePlan, StreamRestoreAction};
+use forest_core::streams::restore::PlannedStreamRestore;
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use super::create::back_up_after_restore;
-use super::omission_lines;
-use super::recreate::{RecreateForestArgs, recreate_if_lost};
-use super::select::{BackupContentArgs, OpenedBackup};
-use crate::converge::report::PlanSummary;
+use crate::commands::backup::omission_lines;
+use crate::commands::backup::recreate::{RecreateForestArgs, recreate_if_lost};
+use crate::commands::change::Change;
 use crate::error::CliError;
-use crate::forest::backup_job::{JobFileAccess, unexpected_result_error};
-use crate::forest::discovery::ForestWithNodeAddresses;
-use crate::forest::provider::NodeAccess;
-use crate::forest::record::ForestRegistryRecord;
-use crate::provider::{CliCommandContext, ExistingForestCommand, run_on_forest};
+use crate::execute::ExecutionOptions;
+use crate::machines::Provider;
+use crate::machines::dispatch::{CliCommandContext, ExistingForestCommand, run_on_forest};
+use crate::observe::backup::{BackupContentArgs, OpenedBackup};
+use crate::plan::task::{BackupRestore, Task};
+use crate::record::ForestRecord;
 use crate::sanitize;
-use crate::shell_quote::quote;
-use crate::ui::interrupt::InterruptedCommandHint;
-use crate::ui::table::render_table;
-use crate::ui::{CliCommandResult, Ui, pluralize, print_stderr};
+use crate::ui::CliCommandResult;
 
 /// Arguments of `morpheus backup restore`.
 #[derive(Debug, Args)]
@@ -48,9 +42,6 @@ pub struct RestoreBackupArgs {
     /// Replace streams that already exist, which discards their current messages; no other option implies this
     #[arg(long)]
     pub overwrite: bool,
-    /// With --overwrite: keep the streams that an interrupted run has already restored from this backup
-    #[arg(long, requires = "overwrite")]
-    pub resume: bool,
     /// Show the plan, and change nothing
     #[arg(long)]
     pub dry_run: bool,
@@ -62,18 +53,9 @@ pub struct RestoreBackupArgs {
 /// The plan of a restore, or its result.
 #[derive(Debug, Serialize, JsonSchema)]
 pub(in crate::commands) struct BackupRestoreOutput<'a> {
-    /// The forest into which the streams are restored.
-    forest_id: &'a ForestId,
     backup: &'a BackupSummary,
-    dry_run: bool,
-    /// The plan for recreating the forest, or `null` if it existed.
-    recreated_forest: Option<&'a PlanSummary>,
     /// The streams. The list is empty in a dry run for a forest that does not exist yet.
     streams: &'a [PlannedStreamRestore],
-    /// The reasons why the restore is refused.
-    blockers: &'a [String],
-    /// The refusal, or the streams that the backup lacks. It is `null` if there is neither.
-    error: Option<ReportedError>,
 }
 
 pub(super) async fn run(
@@ -81,11 +63,9 @@ pub(super) async fn run(
     cx: &CliCommandContext<'_>,
 ) -> Result<CliCommandResult, CliError> {
     let backup = OpenedBackup::open(&args.forest, &args.from, &args.content, cx)?;
-    let recreated_forest = recreate_if_lost(args, &backup, cx).await?;
-    let operation = RestoreOperation { args, backup, recreated_forest };
-    if let Some(plan) = operation.recreated_forest.as_ref().filter(|_| args.dry_run) {
-        let text = format!("{}\ndry run: nothing was changed", plan.render(args.forest.as_str()));
-        return Ok(operation.output(&[], &[], text));
+    let operation = RestoreOperation { args, backup: Rc::new(backup) };
+    if let Some(result) = recreate_if_lost(&operation, cx).await? {
+        return Ok(result);
     }
     let forest = &args.forest;
     let owner = operation.backup.repository.forest();
@@ -102,191 +82,50 @@ pub(super) async fn run(
 }
 
 /// One run of `morpheus backup restore`.
-struct RestoreOperation<'a> {
-    args: &'a RestoreBackupArgs,
-    backup: OpenedBackup,
-    recreated_forest: Option<PlanSummary>,
+pub(super) struct RestoreOperation<'a> {
+    pub(super) args: &'a RestoreBackupArgs,
+    pub(super) backup: Rc<OpenedBackup>,
 }
 
 impl ExistingForestCommand for RestoreOperation<'_> {
-    async fn run<P: NodeAccess>(
+    async fn run(
         &self,
-        provider: &P,
-        registry: Registry,
-        record: ForestRegistryRecord<P::Binaries>,
+        provider: &Provider,
+        _: Registry,
+        record: ForestRecord,
         cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
-        let OpenedBackup { repository, snapshots, .. } = &self.backup;
-        let forest = ForestWithNodeAddresses::locate(provider, &registry, record).await;
-        let node = forest.select_working_node("restore the backup").await?;
-        let owner = repository.forest();
-        let is_on_share =
-            provider.registry_client().backups(owner).display_path("") == repository.display_path("");
-        let files =
-            if is_on_share { JobFileAccess::None } else { JobFileAccess::Read(repository, snapshots) };
-        let job = |confirmed_replacements| BackupJob::Restore {
-            snapshots: snapshots.clone(),
-            on_share_of: is_on_share.then(|| owner.clone()),
-            overwrite: self.args.overwrite,
-            resume: self.args.resume,
-            confirmed_replacements,
-        };
-        let mut progress = cx.ui.progress();
-        let BackupJobResult::Planned(plan) =
-            forest.run_backup_job(&node, &job(None), files, &mut progress).await?
-        else {
-            return Err(unexpected_result_error());
-        };
-        let mut text = self.render("plan: restore", &plan.streams);
-        if self.args.dry_run {
-            text.push_str("\ndry run: nothing was changed");
-        }
-        if self.args.dry_run || !plan.blockers.is_empty() {
-            return Ok(self.output(&plan.streams, &plan.blockers, text));
-        }
-        let confirmed = self.confirm_replacements(&plan, &text, cx.ui)?;
-        progress.set_resume_hint(InterruptedCommandHint {
-            notice: "the streams that are already restored stay, and the unfinished one is removed"
-                .to_owned(),
-            resume_command: self.resume_command(),
-            undo_command: None,
-        });
-        match forest.run_backup_job(&node, &job(Some(confirmed)), files, &mut progress).await {
-            Ok(BackupJobResult::Restored(report)) => {
-                drop(progress);
-                let mut lines = vec![self.render("restored", &report.streams)];
-                lines.extend(self.protect_restored_streams(&forest, cx.ui).await);
-                Ok(self.output(&report.streams, &[], lines.join("\n")))
-            }
-            Ok(_) => Err(unexpected_result_error()),
-            Err(err) if err.reason == Reason::BackupCorrupt => Err(err),
-            Err(err) => Err(CliError::new(
-                err.reason,
-                format!("{err}\nnext: resume with `{}`", self.resume_command()),
-            )),
-        }
+        let options = ExecutionOptions::with_dry_run(self.args.dry_run);
+        self.run_with(Change::open(provider, &record.id, cx, options).await?).await
     }
 }
 
 impl RestoreOperation<'_> {
-    /// Backs up the restored streams if necessary, and returns a line about the result. The restore has succeeded either
-    /// way.
-    async fn protect_restored_streams<P: NodeAccess>(
-        &self,
-        forest: &ForestWithNodeAddresses<'_, P>,
-        ui: &Ui,
-    ) -> Option<String> {
-        // After a partial restore, `latest` must keep selecting the backup that has the other streams.
-        if !self.args.content.stream.is_empty() {
-            return None;
-        }
-        let name = &self.args.forest;
-        Some(
-            match back_up_after_restore(forest, name, &self.backup.manifest.backup, ui).await.transpose()? {
-                Ok(backup) => {
-                    format!("note:     took backup {} of the restored streams", backup.id)
-                }
-                Err(err) => format!(
-                    "warning:  the restored streams may have no backup yet: {}; run `morpheus backup create {name}`",
-                    sanitize::line(&err.message)
-                ),
-            },
-        )
-    }
-
-    /// Returns the names of the streams that the plan replaces, once the operator has agreed.
-    fn confirm_replacements(&self, plan: &RestorePlan, text: &str, ui: &Ui) -> Result<Vec<String>, CliError> {
-        let replaced = plan.streams.iter().filter(|stream| stream.action == StreamRestoreAction::Replace);
-        let replaced: Vec<_> = replaced.map(|stream| stream.name.clone()).collect();
-        if replaced.is_empty() {
-            return Ok(replaced);
-        }
-        if ui.can_prompt() {
-            print_stderr(text, "\n");
-        }
-        let prompt = format!(
-            "the current messages and consumers of {} will be permanently deleted",
-            sanitize::line(&replaced.join(", "))
-        );
-        ui.confirm(&prompt, self.args.forest.as_str()).map(|()| replaced)
-    }
-
-    /// Names the backup by its id, because `latest` may by then be a scheduled backup of the half-restored forest.
-    fn resume_command(&self) -> String {
-        let RestoreBackupArgs { forest, content, overwrite, .. } = self.args;
-        let mut words =
-            vec![format!("morpheus backup restore {forest} --from {}", quote(&self.backup.reference))];
-        words.extend(content.stream.iter().map(|stream| format!("--stream {}", quote(stream))));
-        words.extend(
-            content.identity.iter().map(|path| format!("--identity {}", quote(&path.to_string_lossy()))),
-        );
-        words.extend(overwrite.then(|| "--overwrite --resume".to_owned()));
-        words.join(" ")
-    }
-
-    fn render(&self, verb: &str, streams: &[PlannedStreamRestore]) -> String {
-        let count = pluralize(streams.len(), "stream");
-        let mut lines =
-            vec![format!("{verb} {count} from backup {} into {}", self.backup.reference, self.args.forest)];
-        let rows = streams.iter().map(|stream| {
-            // This id is bound to the snapshot's key, so it reveals an old snapshot that was put into a newer backup.
-            let snapshot = self.backup.snapshots.iter().find(|snapshot| snapshot.stream.name == stream.name);
-            vec![
-                stream.name.clone(),
-                stream.action.label().to_owned(),
-                stream.messages.to_string(),
-                format_bytes(stream.bytes),
-                stream.replicas.to_string(),
-                stream.consumers.len().to_string(),
-                snapshot.map(|snapshot| snapshot.stream.copied_by.to_string()).unwrap_or_default(),
-            ]
-        });
-        if !streams.is_empty() {
-            let headers = ["stream", "action", "messages", "size", "replicas", "consumers", "copied"];
-            lines.push(render_table(&headers, rows));
-        }
-        for stream in streams {
-            let describe = |remark: &String| sanitize::line(&format!("{}: {remark}", stream.name));
-            lines
-                .extend(stream.config_changes.iter().map(|change| format!("note:     {}", describe(change))));
-            lines.extend(stream.warnings.iter().map(|warning| format!("warning:  {}", describe(warning))));
-        }
-        if self.args.content.stream.is_empty() {
-            lines.extend(omission_lines(&self.backup.manifest.backup));
-        }
-        lines.join("\n")
-    }
-
-    fn output(
-        &self,
-        streams: &[PlannedStreamRestore],
-        blockers: &[String],
-        text: String,
-    ) -> CliCommandResult {
-        let error = (!blockers.is_empty()).then(|| {
-            let causes: Vec<_> = blockers.iter().map(|blocker| sanitize::line(blocker)).collect();
-            let message = format!(
-                "the backup cannot be restored, and no stream was changed:\n  {}",
-                causes.join("\n  ")
-            );
-            CliError::new(Reason::RestoreRefused, message)
-        });
-        let incompleteness =
-            self.backup.manifest.backup.incompleteness().filter(|_| self.args.content.stream.is_empty());
-        let error = error.or(incompleteness.map(|err| {
-            let advice = "restore a missing stream with `--from latest --stream NAME`, which finds the last backup that \
-                          has it, and create a missing consumer again";
-            CliError::new(err.reason, format!("{}; {advice}", sanitize::line(&err.message)))
+    /// Adds the restore to `change`, and runs it.
+    pub(super) async fn run_with(&self, mut change: Change<'_>) -> Result<CliCommandResult, CliError> {
+        let content = &self.args.content;
+        let backup = &self.backup.manifest.backup;
+        let identity = content.identity.as_ref().and_then(|path| std::path::absolute(path).ok());
+        change.executor.inputs.backup = Some(Rc::clone(&self.backup));
+        change.target.tasks.push(Task::Restore(BackupRestore {
+            backup: backup.id.clone(),
+            reference: self.backup.reference.clone(),
+            streams: content.stream.clone(),
+            // The record is JSON, which has no room for other paths.
+            identity: identity.filter(|path| path.to_str().is_some()),
+            overwrite: self.args.overwrite,
+            is_resumed: false,
         }));
-        let output = BackupRestoreOutput {
-            forest_id: &self.args.forest,
-            backup: &self.backup.manifest.backup,
-            dry_run: self.args.dry_run,
-            recreated_forest: self.recreated_forest.as_ref(),
-            streams,
-            blockers,
-            error: error.as_ref().map(CliError::to_reported),
-        };
-        CliCommandResult::new(&output, text).with_error(error)
+        let mut report = change.run().await?;
+        if content.stream.is_empty() {
+            if let Some(err) = backup.incompleteness() {
+                let advice = "restore a missing stream with `--from latest --stream NAME`, which finds the last backup that \
+                              has it, and create a missing consumer again";
+                report.fail(CliError::new(err.reason, format!("{}; {advice}", sanitize::line(&err.message))));
+            }
+            omission_lines(backup).for_each(|line| report.add_line(&line));
+        }
+        Ok(report
+            .with_details(&BackupRestoreOutput { backup, streams: &change.executor.results.tasks.restored }))
     }
 }

@@ -5,12 +5,12 @@ use std::io;
 use std::path::PathBuf;
 
 use clap::Args;
-use forest_core::backup::job::{AGENT_ARGS, BackupJob, BackupJobResult};
 use forest_core::backup::{BackedUpStream, BackupError, BackupRepository, BackupSummary, SnapshotFileKind};
 use forest_core::id::ForestId;
 use forest_core::output::ReportedError;
 use forest_core::platform::{self, OperatingSystem};
 use forest_core::reason::Reason;
+use forest_core::rpc::{SUBCOMMAND, VerifySnapshots};
 use forest_core::signed_document::{OperatorPins, OperatorPublicKey};
 use forest_core::streams::restore::SnapshotVerification;
 use schemars::JsonSchema;
@@ -18,16 +18,17 @@ use serde::Serialize;
 use tokio::process::Command;
 
 use super::omission_lines;
-use super::select::{BackupContentArgs, LATEST, OpenedBackup};
-use crate::args::NodeBinaryAndMachineArgs;
 use crate::atomic_file;
+use crate::binaries::binary_search::search_local_binary;
+use crate::binaries::set::resolve_file;
 use crate::commands::plant::load_config;
 use crate::config::operator_key;
 use crate::error::CliError;
-use crate::forest::backup_job::{JobFileAccess, run_job, unexpected_result_error};
-use crate::provider::CliCommandContext;
-use crate::provider::backups::find_server_for_snapshots;
-use crate::provider::local::binaries::{find_agent_binary, resolve_executable};
+use crate::machines::backups::find_server_for_snapshots;
+use crate::machines::dispatch::CliCommandContext;
+use crate::observe::backup::{BackupContentArgs, LATEST, OpenedBackup};
+use crate::record::artifacts::NodeBinaryKind;
+use crate::transport::rpc::{self, RpcFileAccess};
 use crate::ui::table::render_table;
 use crate::ui::{CliCommandResult, pluralize};
 
@@ -95,12 +96,9 @@ pub(super) async fn run(
         args.restore_locally(&backup, cx).await?
     };
     // A restore does not read the metadata file. The other files have been compared with their digests by now.
-    for result in results.iter_mut().filter(|result| result.problem.is_none()) {
-        let stream = manifest
-            .streams
-            .iter()
-            .find(|stream| stream.name == result.name)
-            .ok_or_else(unexpected_result_error)?;
+    for stream in &manifest.streams {
+        let sound = results.iter_mut().find(|result| result.name == stream.name && result.problem.is_none());
+        let Some(result) = sound else { continue };
         let check =
             repository.copy_checked(&stream.path(SnapshotFileKind::Metadata), stream.metadata, io::sink());
         result.problem = check.err().map(|err| err.message);
@@ -147,15 +145,14 @@ impl VerifyBackupArgs {
         backup: &OpenedBackup,
         cx: &CliCommandContext<'_>,
     ) -> Result<Vec<SnapshotVerification>, CliError> {
-        let binaries = NodeBinaryAndMachineArgs {
-            agent_binary: self.agent_binary.clone(),
-            ..NodeBinaryAndMachineArgs::default()
-        };
-        let mut command = Command::new(find_agent_binary(&binaries, cx.env)?);
-        command.args(AGENT_ARGS).env_clear();
+        let mut command = Command::new(match &self.agent_binary {
+            Some(path) => resolve_file(path, "--agent-binary")?,
+            None => search_local_binary(NodeBinaryKind::Agent, cx.env).await?,
+        });
+        command.arg(SUBCOMMAND).env_clear();
         let version = backup.server_version();
         let server_binary = match &self.engine_binary {
-            Some(path) => resolve_executable(path, "--engine-binary")?,
+            Some(path) => resolve_file(path, "--engine-binary")?,
             None => find_server_for_snapshots(&self.forest, version, load_config(cx)?.engine, cx).await?,
         };
         // The system's temporary directory is often in memory, and too small for a stream.
@@ -168,12 +165,9 @@ impl VerifyBackupArgs {
         atomic_file::create_private_dir(&dir)?;
         let scratch_dir =
             std::path::absolute(&dir).map_err(|err| CliError::local_io("resolve", &dir, &err))?;
-        let job = BackupJob::Verify { snapshots: backup.snapshots.clone(), server_binary, scratch_dir };
-        let files = JobFileAccess::Read(&backup.repository, &backup.snapshots);
-        match run_job(command, "verification", &job, files, &mut cx.ui.progress())? {
-            BackupJobResult::Verified(results) => Ok(results),
-            _ => Err(unexpected_result_error()),
-        }
+        let request = VerifySnapshots { snapshots: backup.snapshots.clone(), server_binary, scratch_dir };
+        let files = RpcFileAccess::Read(&backup.repository, &backup.snapshots);
+        rpc::call(command, "verification", request, files, &mut cx.ui.progress()).await
     }
 
     fn build_output(

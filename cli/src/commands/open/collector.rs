@@ -21,10 +21,10 @@ use tokio::sync::watch;
 
 use super::source::PageDataSource;
 use crate::error::CliError;
-use crate::forest::probe::NodeProbeResult;
-use crate::forest::report::NodeWithoutAddress;
-use crate::forest::streams::stream_inventory;
+use crate::machines::discovery::NodeWithoutAddress;
+use crate::observe::streams::stream_inventory;
 use crate::registry_client::RegistryClient;
+use crate::transport::probe::NodeProbeResult;
 
 /// Minimum interval between probes of the nodes, and between all reads of a local forest.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);

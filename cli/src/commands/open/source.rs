@@ -4,16 +4,17 @@ use forest_core::id::{ForestId, NodeId};
 use forest_core::output::ClientListOutput;
 use forest_core::reason::Reason;
 use forest_core::registry::Registry;
+use forest_core::rpc::ListClients;
 
 use crate::commands::status::targets_from_entries;
 use crate::error::CliError;
-use crate::forest::discovery::ForestWithNodeAddresses;
-use crate::forest::probe::{NodeProbeAddress, NodeProbeHttpClient};
-use crate::forest::provider::NodeAccess;
-use crate::forest::record::ForestRegistryRecord;
-use crate::forest::report::NodeWithoutAddress;
-use crate::forest::shutdown::ForestShutdown;
+use crate::machines::Provider;
+use crate::machines::discovery::LocatedForest;
+use crate::machines::discovery::NodeWithoutAddress;
+use crate::machines::shutdown::ForestShutdown;
+use crate::record::ForestRecord;
 use crate::registry_client::RegistryClient;
+use crate::transport::probe::{NodeProbeAddress, NodeProbeHttpClient};
 use crate::ui::progress::ProgressReporter;
 
 /// A forest with the nodes that it had at one moment.
@@ -43,7 +44,7 @@ pub(super) trait PageDataSource: Sized {
     async fn list_clients(&self, node: &NodeId) -> Result<ClientListOutput, CliError>;
 }
 
-impl<P: NodeAccess> PageDataSource for ForestWithNodeAddresses<'_, P> {
+impl PageDataSource for LocatedForest<'_> {
     fn forest(&self) -> &ForestId {
         &self.record.id
     }
@@ -65,16 +66,16 @@ impl<P: NodeAccess> PageDataSource for ForestWithNodeAddresses<'_, P> {
     }
 
     fn is_stopped(&self) -> bool {
-        self.provider.detect_shutdown(&self.record.id) == Some(ForestShutdown::Stopped)
+        self.provider.machines.detect_shutdown(&self.record.id) == Some(ForestShutdown::Stopped)
     }
 
     async fn relocate(&self, registry: &Registry) -> Result<Self, CliError> {
-        let record = ForestRegistryRecord::require_live(registry, &self.record.id)?;
+        let record = ForestRecord::require_live(self.provider.registry_client(), registry, &self.record.id)?;
         Ok(Self::locate(self.provider, registry, record).await)
     }
 
     async fn list_clients(&self, node: &NodeId) -> Result<ClientListOutput, CliError> {
-        self.query_agent(node, "clients", &mut ProgressReporter::silent()).await
+        self.query(node, ListClients, &mut ProgressReporter::silent()).await
     }
 }
 

@@ -16,8 +16,8 @@ use super::collector::{PageSnapshot, PageSnapshotReader, RecentBackups, SectionR
 use super::server::LocalPageServer;
 use super::view::{adapt_message, build_page};
 use crate::error::CliError;
-use crate::forest::doctor::tests::{healthy_probe, kill_node, report_mut};
-use crate::forest::report::NodeWithoutAddress;
+use crate::machines::discovery::NodeWithoutAddress;
+use crate::observe::doctor::tests::{healthy_probe, kill_node, report_mut};
 use crate::ui::Ui;
 
 fn healthy_forest(node_count: u8) -> PageSnapshot {

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use forest_core::health::NimsforestRole;
 use forest_core::jetstream_config::JetStreamSyncPolicy;
 
-use crate::forest::probe::NodeProbeResult;
 use crate::sanitize;
+use crate::transport::probe::NodeProbeResult;
 
 /// Returns the line for the probed nodes, or `None` if none of them reports its sync policy.
 pub(super) fn summary(probes: &[NodeProbeResult]) -> Option<String> {

@@ -5,7 +5,7 @@ use forest_core::streams::StreamInventory;
 
 use crate::commands::streams::render_overview;
 use crate::error::CliError;
-use crate::forest::probe::NodeProbeResult;
+use crate::transport::probe::NodeProbeResult;
 use crate::ui::table::{or_dash, render_table};
 
 /// Renders the node table, followed by the stream table if there are streams.

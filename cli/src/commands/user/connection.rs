@@ -16,9 +16,9 @@ use serde::Serialize;
 use tokio::net::{TcpStream, lookup_host};
 use tokio::time::timeout;
 
+use crate::clients::client_endpoints::ClientEndpoints;
+use crate::clients::keyring::ClientCredentialStore;
 use crate::error::CliError;
-use crate::forest::client_endpoints::ClientEndpoints;
-use crate::forest::keyring::ClientCredentialStore;
 
 /// Timeout for a TCP connection to an ingress server.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);

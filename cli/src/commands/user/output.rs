@@ -58,13 +58,6 @@ pub struct UserListEntry<'a> {
     pub permissions: UserPermissionsListing,
 }
 
-/// The user that was removed.
-#[derive(Debug, Serialize, JsonSchema)]
-pub struct UserRemoveOutput<'a> {
-    pub forest_id: &'a str,
-    pub user: &'a str,
-}
-
 /// Where the users of a forest may connect from.
 #[derive(Debug, Serialize, JsonSchema)]
 pub struct UserFromOutput<'a> {

@@ -10,10 +10,10 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval, sleep};
 
-use crate::forest::probe::{
+use crate::machines::discovery::NodeWithoutAddress;
+use crate::transport::probe::{
     FetchedAgentHealthReport, NodeProbeAddress, NodeProbeHttpClient, NodeProbeResult,
 };
-use crate::forest::report::NodeWithoutAddress;
 
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// Delay before reconnecting to the event stream of a node.

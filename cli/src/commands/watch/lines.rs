@@ -16,8 +16,8 @@ use super::{DashboardDataSource, DashboardNodeList};
 use crate::commands::events::{NodeEventOutput, format_event};
 use crate::commands::status::node_health_summary;
 use crate::error::CliError;
-use crate::forest::probe::NodeProbeResult;
-use crate::forest::report;
+use crate::observe::report;
+use crate::transport::probe::NodeProbeResult;
 use crate::ui::Ui;
 
 /// Minimum number of probes between registry reads that look for added or removed nodes.

@@ -12,8 +12,8 @@ use forest_core::output::AgentEventLogEntry;
 use super::DashboardNodeList;
 use super::feed::{self, DashboardFeedUpdate, NodeEventHistory};
 use crate::commands::events::sort_and_filter_events;
-use crate::forest::probe::NodeProbeResult;
-use crate::forest::report::NodeWithoutAddress;
+use crate::machines::discovery::NodeWithoutAddress;
+use crate::transport::probe::NodeProbeResult;
 use crate::ui::suggestions::SuggestionContext;
 
 /// Number of load samples that the dashboard keeps per node, at one sample per second.
@@ -303,7 +303,7 @@ pub(super) mod tests {
     use forest_core::nats_monitor::Varz;
 
     use super::*;
-    use crate::forest::probe::{NodeProbeAddress, NodeProbeError};
+    use crate::transport::probe::{NodeProbeAddress, NodeProbeError};
 
     fn fake_probe(n: u64, cpu: Option<f64>, in_msgs: u64) -> NodeProbeResult {
         let node: NodeId = format!("grove-node-{n}").parse().unwrap();

@@ -16,7 +16,7 @@ use super::feed::LiveDashboardFeed;
 use super::state::{DashboardKeyPressAction, TerminalDashboardState};
 use super::{DashboardDataSource, DashboardNodeList, view};
 use crate::error::CliError;
-use crate::forest::probe::NodeProbeHttpClient;
+use crate::transport::probe::NodeProbeHttpClient;
 use crate::ui::screen::{FullScreenTerminal, KeyPressStream};
 use crate::ui::suggestions::SuggestionContext;
 

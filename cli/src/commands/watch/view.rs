@@ -13,7 +13,7 @@ use super::state::{
 };
 use crate::commands::events::format_event;
 use crate::commands::status::node_health_summary;
-use crate::forest::report;
+use crate::observe::report;
 use crate::sanitize;
 use crate::ui::suggestions;
 

@@ -31,13 +31,14 @@ pub(super) enum Expectation {
 
 impl Scenario {
     pub(super) fn plant(forest: ScenarioForest, nodes: usize) -> Self {
-        let probe = plant_with_probe(&forest, nodes);
+        forest.plant(nodes);
+        let probe = install_probe(&forest, nodes);
         Self { forest, probe, login: None, expectation: Expectation::Healthy }
     }
 
-    /// Plants the forest after a teardown, with new applications.
-    pub(super) fn plant_again(&mut self, nodes: usize) {
-        self.probe = plant_with_probe(&self.forest, nodes);
+    /// Starts new applications, after the forest was torn down and planted again.
+    pub(super) fn install_new_probe(&mut self, nodes: usize) {
+        self.probe = install_probe(&self.forest, nodes);
         self.discard_login();
     }
 
@@ -122,14 +123,13 @@ impl Scenario {
     /// Fetches the login only if the nodes have changed, because clients keep theirs through every other operation.
     fn update_login(&mut self, nodes: &[ScenarioNode]) {
         if !self.forest.runs_nimsforest && self.login.as_ref().is_none_or(|(_, known)| known != nodes) {
-            let printed = self.forest.run_ok("user add grove probe --no-test");
+            let printed = self.forest.run_ok("user add grove probe --no-test")["details"].take();
             self.login = Some((serde_json::from_value(printed).unwrap(), nodes.to_vec()));
         }
     }
 }
 
-fn plant_with_probe(forest: &ScenarioForest, nodes: usize) -> ApplicationProbe {
-    forest.plant(nodes);
+fn install_probe(forest: &ScenarioForest, nodes: usize) -> ApplicationProbe {
     ApplicationProbe::install(&forest.connect(), nodes.min(3), forest.runs_nimsforest)
 }
 

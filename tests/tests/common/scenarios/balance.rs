@@ -24,13 +24,13 @@ pub(super) fn grow_and_rebalance(scenario: &mut Scenario) {
     create_streams(&forest.connect(), 12);
     let grown =
         forest.run_ok(&format!("grow grove --nodes 1 {} --timeout 5m", forest.if_ssh("--machine root@m4")));
-    assert!(grown["reasons"].to_string().contains("morpheus rebalance grove"), "{grown:#}");
+    assert!(grown["notes"].to_string().contains("morpheus rebalance grove"), "{grown:#}");
 
-    let planned = forest.run_ok("rebalance grove --dry-run");
+    let planned = forest.run_ok("rebalance grove --dry-run")["details"].take();
     assert_eq!(count_by_node(forest, replicas)[3], 0);
-    let result = forest.run_ok("rebalance grove");
+    let result = forest.run_ok("rebalance grove")["details"].take();
 
-    assert_matches_schema("rebalance", &result);
+    assert_matches_schema("balance-plan", &result);
     assert_ne!(planned["replica_moves"], json!([]), "{planned:#}");
     assert_even("replicas", &count_by_node(forest, replicas));
     for stream in NIMSFOREST_STREAMS {
@@ -58,7 +58,7 @@ pub(super) fn rebalance_sixty_busy_streams(scenario: &mut Scenario) {
         assert_even("replicas", &count_by_node(forest, replicas));
         assert_even("stream leaders", &count_by_node(forest, stream_leaders));
         assert_even("consumer leaders", &count_by_node(forest, consumer_leaders));
-        let second = forest.run_ok("rebalance grove");
+        let second = forest.run_ok("rebalance grove")["details"].take();
         assert_eq!([&second["replica_moves"], &second["leader_transfers"]], [&json!([]); 2], "{second:#}");
     });
 

@@ -46,11 +46,11 @@ pub(super) fn repair_a_grow_that_timed_out(scenario: &mut Scenario) {
     // A joining node waits for the founder.
     let grown = forest.while_frozen(&forest.nodes()[0], || forest.run("grow grove --nodes 1 --timeout 1"));
     let grown = grown.assert_exit_code(4).json();
-    assert_matches_schema("grow", &grown);
+    assert_matches_schema("change", &grown);
     assert_eq!(grown["error"]["reason"], "not_healthy", "{grown:#}");
     assert!(grown["error"]["message"].as_str().unwrap().contains("grove-node-2: "), "{grown:#}");
 
-    assert_matches_schema("grow", &forest.run_ok("repair grove --timeout 5m"));
+    assert_matches_schema("change", &forest.run_ok("repair grove --timeout 5m"));
     assert_eq!(forest.nodes().len(), 2);
 }
 
@@ -103,8 +103,11 @@ pub(super) fn tell_leftover_consumers_from_data(scenario: &mut Scenario) {
     let dry_run = format!("replace grove {} {} --dry-run", node.id, forest.if_ssh("--machine root@m4"));
     let lost_consumers = || {
         let plan = forest.run(&dry_run).json();
-        let losses =
-            plan["effects"].as_array().into_iter().flatten().filter(|effect| effect["kind"] == "lost");
+        let losses = plan["streams"]["effects"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .filter(|effect| effect["kind"] == "lost");
         losses.map(|effect| effect["consumer"].clone()).collect::<Vec<_>>()
     };
     wait_for_value("only the lasting consumers count as lost", lost_consumers, |lost| {
@@ -166,7 +169,12 @@ pub(super) fn stop_and_start(scenario: &mut Scenario) {
 }
 
 pub(super) fn verify_and_repair_a_replica(scenario: &mut Scenario) {
-    let forest = &scenario.forest;
+    damage_a_replica(&scenario.forest);
+    scenario.forest.run_ok(&format!("verify grove --stream {REPLICATED_STREAM} --repair"));
+}
+
+/// Flips a bit in a follower's copy of the replicated stream.
+pub(super) fn damage_a_replica(forest: &ScenarioForest) {
     // These messages fill the first block, which the server then neither writes again nor keeps in memory.
     add_large_messages(&forest.connect(), REPLICATED_STREAM, 3, 20);
     let leader = forest.leader_of(REPLICATED_STREAM);
@@ -178,7 +186,6 @@ pub(super) fn verify_and_repair_a_replica(scenario: &mut Scenario) {
 
     let verify = format!("verify grove --stream {REPLICATED_STREAM}");
     assert_ne!(forest.run(&verify).code, Some(0), "the replica should be damaged");
-    forest.run_ok(&format!("{verify} --repair"));
 }
 
 /// The restore takes the streams back behind the sequences that the nodes remember, which must raise no alarm.
@@ -215,7 +222,8 @@ pub(super) fn tear_down_and_plant_again(scenario: &mut Scenario) {
         assert_eq!(cli.processes(), []);
         assert!(!forest.home().join("morpheus/local/secrets").exists());
     }
-    scenario.plant_again(1);
+    forest.plant(1);
+    scenario.install_new_probe(1);
 }
 
 pub(super) fn change_the_operators(scenario: &mut Scenario) {
@@ -235,7 +243,7 @@ pub(super) fn add_and_remove_a_user(scenario: &mut Scenario) {
 
     // Without flags, an existing user keeps its key and its permissions.
     let permissions = json!({"unrestricted": false, "system": false, "publish": ["orders.>"], "subscribe": [], "respond": ["_INBOX"]});
-    assert_eq!(forest.run_ok("user add grove shop")["permissions"], permissions);
+    assert_eq!(forest.run_ok("user add grove shop")["details"]["permissions"], permissions);
     assert_eq!(forest.run_ok("user show grove shop"), before);
     let context = fs::read(forest.home().join("config/nats/context/grove.shop.json")).unwrap();
     assert_eq!(serde_json::from_slice::<Value>(&context).unwrap()["inbox_prefix"], "_INBOX_shop");
@@ -266,7 +274,7 @@ fn replace(forest: &ScenarioForest, node: &ScenarioNode) {
 }
 
 /// Returns a node whose loss costs no data, although it has the only replica of a client's leftover consumer.
-fn expendable_node(forest: &ScenarioForest) -> ScenarioNode {
+pub(super) fn expendable_node(forest: &ScenarioForest) -> ScenarioNode {
     // MQTT's feeds are not data either, but a server that loses its feed stops serving new retained messages.
     wait_until("an agent has replicated the feeds of MQTT", || {
         let inventory = forest.run("streams grove").json();
@@ -284,7 +292,7 @@ fn expendable_node(forest: &ScenarioForest) -> ScenarioNode {
 }
 
 /// Copies a binary and appends a byte, which the loader ignores.
-fn copy_with_another_digest(from: &Path, to: &Path) {
+pub(super) fn copy_with_another_digest(from: &Path, to: &Path) {
     executables::copy_executable(from, to);
     fs::OpenOptions::new().append(true).open(to).unwrap().write_all(&[0]).unwrap();
 }

@@ -27,7 +27,7 @@ const RESTORE: &str = "backup restore grove --from latest --overwrite";
 /// The default duplicate window of a stream is two minutes, and a server does not load a stream above its limit.
 pub(super) fn limit_keeps_streams_from_loading(scenario: &mut Scenario) {
     let since = Instant::now();
-    let _apply = start_applying_limit(&scenario.forest, "duplicate_window: 30s");
+    let _start = restart_with_limit(&mut scenario.forest, "duplicate_window: 30s");
     scenario.assert_reported("stream_offline", SINGLE_STREAM, since);
     scenario.expect(Expectation::Broken(SINGLE_STREAM));
 }
@@ -40,7 +40,7 @@ pub(super) fn limit_stops_a_consumer_replica(scenario: &mut Scenario) {
             .await;
     });
     let since = Instant::now();
-    let _apply = start_applying_limit(&scenario.forest, "max_ack_pending: 10000");
+    let _start = restart_with_limit(&mut scenario.forest, "max_ack_pending: 10000");
     scenario.assert_reported("consumer_replica_down", &format!("{REPLICATED_STREAM} > bulk"), since);
     scenario.expect(Expectation::Degraded);
 }
@@ -172,22 +172,25 @@ pub(super) fn add_messages(forest: &ScenarioForest, stream: &str, count: usize) 
     });
 }
 
-/// Starts the rollout of a JetStream limit. The command runs in the background, because it may wait for what the limit
-/// has stopped.
-fn start_applying_limit(forest: &ScenarioForest, limit: &str) -> RunningCommand {
-    RunningCommand::new(
-        &mut forest.apply_command(&format!("server: {{ jetstream: {{ limits: {{ {limit} }} }} }}")),
-    )
+/// Sets a JetStream limit in the last node's agent.yaml, where no plan can refuse it, and starts that node again. The
+/// command runs in the background, because it may wait for what the limit has stopped.
+fn restart_with_limit(forest: &mut ScenarioForest, limit: &str) -> RunningCommand {
+    let node = forest.nodes().pop().unwrap();
+    forest.kill(&node);
+    let path = forest.state_dir(&node).with_file_name("agent.yaml");
+    let config = fs::read_to_string(&path).unwrap();
+    fs::write(&path, format!("{config}\n{}\n", super::gate::server_limit(limit))).unwrap();
+    RunningCommand::new(&mut forest.command("start grove"))
 }
 
 /// Starts a restore, and kills it when it asks for more replicas of the stream that it has restored with one.
-fn kill_restore_while_it_replicates(forest: &ScenarioForest) {
+pub(super) fn kill_restore_while_it_replicates(forest: &ScenarioForest) {
     forest.connect().run(async |js| {
         let mut requests =
             js.client().subscribe(format!("$JS.API.STREAM.*.{REPLICATED_STREAM}")).await.unwrap();
         let mut restore = RunningCommand::new(&mut forest.command(RESTORE));
         while !requests.next().await.unwrap().subject.contains(".RESTORE.") {}
-        let job = forest.local().processes().into_iter().find(|(_, line)| line.contains("backup job"));
+        let job = forest.local().processes().into_iter().find(|(_, line)| line.contains("forest-agent rpc"));
         while !requests.next().await.unwrap().subject.contains(".UPDATE.") {}
         signal(job.expect("the restore has already ended").0, Signal::KILL);
         assert!(!restore.kill().success(), "the restore has already ended");

@@ -111,6 +111,14 @@ impl ScenarioForest {
         }
     }
 
+    /// Returns the directory of the registry and the signed document.
+    pub(super) fn share_dir(&self) -> PathBuf {
+        match &self.hosts {
+            ScenarioHosts::Local(cli) => cli.share_dir(),
+            ScenarioHosts::Ssh(machines) => machines.path("share"),
+        }
+    }
+
     /// Returns `text` for a forest on ssh machines, and nothing for a local one.
     pub(super) fn if_ssh<'a>(&self, text: &'a str) -> &'a str {
         if matches!(self.hosts, ScenarioHosts::Ssh(_)) { text } else { "" }

@@ -10,6 +10,10 @@ mod churn;
 mod commands;
 mod faults;
 mod forest;
+mod gate;
+mod interrupted;
+mod plans;
+mod rescue;
 mod runner;
 
 /// Expands each row `MODULE::STEPS: SETUP(NODES) in TIER, …;` to the tests `scenarios::STEPS::SETUP`. The setups are
@@ -51,6 +55,28 @@ scenarios! {
     commands::add_and_remove_a_user:                nats_server(1) in Default;
     commands::rotate_the_passwords_and_the_ca:      nats_server(3) in Slow;
     commands::promote_a_standby_node:               nimsforest(3) in Slow;
+
+    plans::shortcuts_plan_the_same_as_apply:        nats_server(3) in Slow;
+    plans::replace_plans_the_same_as_apply:         nimsforest(1) in Slow;
+    plans::upgrade_asks_and_ends_at_the_leader:     nats_server(3) in Slow;
+
+    interrupted::killed_changes_of_members:         nats_server(3) in Slow;
+    interrupted::killed_rolling_changes:            nats_server(3) in Slow;
+    interrupted::killed_changes_of_credentials:     nats_server(3) in Slow;
+    interrupted::killed_changes_of_streams:         nats_server(3) in Slow;
+    interrupted::killed_revocations:                nats_server(5) in Slow;
+    interrupted::killed_stops_teardowns_and_plants: nats_server(3) in Slow;
+    interrupted::killed_promotions:                 nimsforest(3) in Slow;
+    interrupted::second_device_resumes_an_upgrade:  nimsforest(3) in Slow;
+
+    gate::limits_below_what_exists_are_refused:     nats_server(3) in Slow;
+    gate::emptied_replica_stops_a_restart:          nats_server(3) in Slow;
+    gate::acknowledging_clears_a_failed_gate:       nats_server(3) in Slow;
+    gate::option_that_stops_a_stream_is_undone:     nats_server(3) in Slow;
+
+    rescue::rescue_keeps_the_survivors_data:        nats_server(3) in Slow;
+    rescue::killed_rescue_is_resumed:               nats_server(3) in Slow;
+    rescue::restarted_survivor_needs_a_restore:     nats_server(3) in Slow;
 
     faults::limit_keeps_streams_from_loading:       nats_server(1) in Slow;
     faults::limit_stops_a_consumer_replica:         nats_server(3) in Slow;

@@ -45,11 +45,16 @@ fn backup_is_encrypted_and_restores_and_a_wrong_key_or_damaged_file_changes_no_s
     assert_failure(cli.run(&["backup", "verify", "grove", "--checksums-only"]), "backup_corrupt");
     assert_eq!(stored_message_count(&client, "orders"), 4);
 
+    assert_eq!(
+        cli.run_ok(&["repair", "grove", "--dry-run"])["changes"],
+        serde_json::json!([]),
+        "a refusal leaves no record"
+    );
     cli.run_ok(&["backup", "delete", "grove", second["backup"]["id"].as_str().unwrap()]);
     assert_matches_schema("backup-verify", &cli.run_ok(&["backup", "verify", "grove"]));
     let (_, restored) =
         restore(&[first["backup"]["id"].as_str().unwrap(), "--overwrite", "--stream", "orders"]);
-    assert_matches_schema("backup-restore", &restored);
+    assert_matches_schema("backup-restore", &restored["details"]);
     assert_eq!(stored_message_count(&client, "orders"), 2);
 
     add_message(&client, "orders", 1, "after the restore");

@@ -89,7 +89,10 @@ fn assert_engine_restarts_without_an_unset_variable(cli: &LocalForestCliFixture)
             .contains("API_KEY")
     };
     assert!(engine_has_variable());
-    assert_eq!(cli.run_ok(&["env", "grove", "--unset", "API_KEY"])["variables"], json!(["STORE_KEY"]));
+    assert_eq!(
+        cli.run_ok(&["env", "grove", "--unset", "API_KEY"])["details"]["variables"],
+        json!(["STORE_KEY"])
+    );
     wait_until("the node reports engine_restart_needed", || {
         cli.run(&["status", "grove"]).1.to_string().contains("engine_restart_needed").then_some(())
     });

@@ -81,7 +81,7 @@ fn one_node_forest() -> LocalForestCliFixture {
 
 /// Runs `morpheus user add` with `flags` and returns its JSON output.
 fn add_user(cli: &LocalForestCliFixture, name: &str, flags: &[&str]) -> Value {
-    let added = cli.run_ok(&[&["user", "add", "grove", name], flags].concat());
+    let added = cli.run_ok(&[&["user", "add", "grove", name], flags].concat())["details"].take();
     schema::assert_matches_schema("user-add", &added);
     added
 }
@@ -186,7 +186,7 @@ fn external_clients_need_their_key_and_are_limited_to_their_permissions() {
         create_stream_with_retry(&js, config).await;
     });
 
-    schema::assert_matches_schema("user-add", &cli.run_ok(&["user", "add", "grove", "app"]));
+    schema::assert_matches_schema("user-add", &cli.run_ok(&["user", "add", "grove", "app"])["details"]);
     cli.run_ok(&["user", "add", "grove", "shop", "--publish", "orders.>", "--publish", "hello"]);
     let listed = cli.run_ok(&["user", "list", "grove"]);
     schema::assert_matches_schema("user-list", &listed);
@@ -250,7 +250,7 @@ fn external_clients_need_their_key_and_are_limited_to_their_permissions() {
         cli.run_ok(&["user", "add", "grove", "shop", "--publish", "orders.>"]);
         let limited = shop.connect(true).await.unwrap();
 
-        schema::assert_matches_schema("user-remove", &cli.run_ok(&["user", "remove", "grove", "app"]));
+        schema::assert_matches_schema("change", &cli.run_ok(&["user", "remove", "grove", "app"]));
         assert!(!Path::new(app.text("nkey")).exists());
         let is_closed = || async { client.connection_state() != async_nats::connection::State::Connected };
         let poller = Poller::new(WAIT_TIMEOUT, Duration::from_millis(50));

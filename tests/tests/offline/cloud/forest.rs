@@ -5,14 +5,13 @@ use std::path::PathBuf;
 
 use forest_core::id::ForestId;
 use forest_core::registry::Registry;
-use jiff::Timestamp;
+use forest_core::signed_document::{Member, MemberState, Membership, OperatorKey};
+use forest_core::spec::MachineProviderKind;
 use morpheus::testing::config::RegistryConfig;
-use morpheus::testing::forest::artifacts::NodeBinariesOnShare;
-use morpheus::testing::forest::provision::update_record;
-use morpheus::testing::forest::record::{self, NewForestSettings};
+use morpheus::testing::environment::EnvironmentVariables;
+use morpheus::testing::forest::record::{ForestRecord, publish_status};
 use morpheus::testing::forest::teardown::teardown as teardown_forest;
 use morpheus::testing::provider::hetzner::destroy::destroy_forest;
-use morpheus::testing::provider::hetzner::record::HetznerForestRecord;
 use morpheus::testing::provider::hetzner::servers::{CloudServerProvisioner, CloudServerTemplate};
 use morpheus::testing::registry_client::RegistryClient;
 use tempfile::TempDir;
@@ -30,7 +29,28 @@ impl TempShare {
         let dir = tempfile::tempdir().unwrap();
         std::fs::create_dir(dir.path().join("secrets")).unwrap();
         let config = RegistryConfig::Directory(dir.path().join("registry.json"));
-        Self { dir, client: RegistryClient::open_configured(config).unwrap() }
+        let key = OperatorKey::generate().unwrap();
+        let env = EnvironmentVariables::from([
+            ("HOME", dir.path().to_str().unwrap()),
+            ("MORPHEUS_OPERATOR_KEY", key.seed().expose()),
+        ]);
+        Self { dir, client: RegistryClient::open_configured(config).unwrap().with_operator(None, &env) }
+    }
+
+    /// Signs a change to the members of the forest in `record`, and returns the new record.
+    fn sign(
+        &self,
+        record: &ForestRecord,
+        change: impl Fn(&mut Membership),
+    ) -> Result<ForestRecord, CliError> {
+        self.client.ensure_signed(&record.id, Some(&record.provisioning_id), |_| true)?;
+        let document = self.client.update_signed(&record.id, |document| {
+            record.write_identity(document);
+            change(document.membership.get_or_insert_default());
+            Ok(())
+        })?;
+        publish_status(&self.client, record, &document, Some("fsn1"))?;
+        record.with_document(&document)
     }
 
     fn cluster_record_path(&self) -> PathBuf {
@@ -51,8 +71,8 @@ impl TempShare {
             .unwrap();
     }
 
-    fn plan(&self) -> Option<HetznerForestRecord> {
-        HetznerForestRecord::find(&self.client.read().unwrap(), &forest_id())
+    fn plan(&self) -> Option<ForestRecord> {
+        ForestRecord::read(&self.client, &self.client.read().unwrap(), &forest_id()).unwrap()
     }
 
     #[track_caller]
@@ -85,12 +105,20 @@ async fn plant(
 ) -> Result<(), CliError> {
     let api = client(fake);
     let provisioner = CloudServerProvisioner { api: &api, registry_client: &share.client };
-    let settings = NewForestSettings::<Option<NodeBinariesOnShare>>::new("hetzner", "fsn1", None);
-    let request = NewForestSettings { count: 2, provisioning_id: command.to_owned(), ..settings };
-    let (plan, nodes) = update_record(&share.client, |registry| {
-        record::plant(registry, &forest_id(), &request, Timestamp::now())
-    })?;
-    create_servers(&provisioner, &plan, nodes, offers).await
+    let new = ForestRecord {
+        provisioning_id: command.to_owned(),
+        ..ForestRecord::new(&forest_id(), Some(MachineProviderKind::Hetzner))
+    };
+    let plan = share.plan().map_or_else(|| share.sign(&new, |membership| add_members(membership, 2)), Ok)?;
+    create_servers(&provisioner, &plan, plan.members.clone(), offers).await
+}
+
+fn add_members(membership: &mut Membership, count: u8) {
+    for _ in 0..count {
+        let id = format!("grove-node-{}", membership.next_node).parse().unwrap();
+        membership.members.push(Member { id, state: MemberState::Joining, replaces: None });
+        membership.next_node += 1;
+    }
 }
 
 async fn grow(
@@ -105,24 +133,17 @@ async fn grow(
     create_servers(&provisioner, &plan, nodes, offers).await
 }
 
-/// Adds `count` nodes to the forest's record in the registry.
-fn record_growth(share: &TempShare, count: u8) -> Result<(HetznerForestRecord, Vec<NodeId>), CliError> {
-    // These servers run no agent. Their nodes would stay pending, and a grow resumes pending nodes before it adds any.
-    let members = share.plan().unwrap().members;
-    share.client.update(|registry| {
-        Ok(record::mark_ready::<Option<NodeBinariesOnShare>>(
-            registry,
-            &forest_id(),
-            &members,
-            Timestamp::now(),
-        ))
-    })?;
-    update_record(&share.client, |registry| record::grow(registry, &forest_id(), count, Timestamp::now()))
+/// Signs `count` more members, and returns the new record and their names.
+fn record_growth(share: &TempShare, count: u8) -> Result<(ForestRecord, Vec<NodeId>), CliError> {
+    let before = share.plan().unwrap();
+    let after = share.sign(&before, |membership| add_members(membership, count))?;
+    let nodes = after.members[before.members.len()..].to_vec();
+    Ok((after, nodes))
 }
 
 async fn create_servers(
     provisioner: &CloudServerProvisioner<'_>,
-    plan: &HetznerForestRecord,
+    plan: &ForestRecord,
     nodes: Vec<NodeId>,
     offers: &[HetznerServerOffer],
 ) -> Result<(), CliError> {
@@ -143,10 +164,12 @@ async fn create_servers(
 
 async fn teardown(fake: &FakeHetzner, share: &TempShare) -> Result<(), CliError> {
     let api = client(fake);
-    let destroy = async |registry: &Registry, plan: &HetznerForestRecord| {
-        destroy_forest(&api, registry, plan, WAIT_TIMEOUT).await
+    let plan = share.plan().expect("the forest should exist");
+    let destroy = async |registry: &Registry| {
+        let outcomes = destroy_forest(&api, registry, &plan, WAIT_TIMEOUT).await?;
+        outcomes.into_iter().try_for_each(|(_, _, result)| result)
     };
-    teardown_forest(&share.client, &forest_id(), destroy, |_, _| ()).await.map(drop)
+    teardown_forest(&share.client, &plan, destroy, |_, _| ()).await
 }
 
 #[tokio::test]
@@ -169,7 +192,7 @@ async fn cluster_creation_and_teardown_complete_when_rerun_after_a_kill_at_any_c
         }
         assert_no_resources(&fake);
         share.assert_empty();
-        assert_eq!(teardown(&fake, &share).await.unwrap_err().reason, Reason::ForestUnknown);
+
         if !plant_killed && !teardown_killed {
             break;
         }
@@ -257,12 +280,7 @@ async fn cloud_server_is_deleted_if_its_node_is_removed_from_the_cluster_during_
         while fake.project().resources("servers").len() < 3 {
             tokio::task::yield_now().await;
         }
-        let without_last_member = |registry: &Registry| {
-            let mut value: serde_json::Value = serde_json::from_str(&render(registry)).unwrap();
-            value["forests"]["grove"]["members"].as_array_mut().unwrap().pop();
-            parse(&value.to_string())
-        };
-        share.client.update(|registry| Ok(Some(without_last_member(registry)))).unwrap();
+        share.sign(&plan, |membership| drop(membership.members.pop())).unwrap();
     };
     let (grown, ()) = tokio::join!(create_servers(&provisioner, &plan, nodes, &offers), removal);
     let err = grown.unwrap_err();

@@ -65,7 +65,7 @@ fn killed_backup_stays_invisible_and_the_next_one_removes_its_files() {
     let output = command.wait_with_output();
     assert_failure(
         (output.status.code(), serde_json::from_slice(&output.stdout).unwrap()),
-        "backup_interrupted",
+        "agent_unreachable",
     );
     assert_eq!(listed_backups(&cli).len(), 1);
 

@@ -98,6 +98,11 @@ fn lost_forest_is_recreated_on_another_machine_only_from_a_spec_that_its_operato
         1
     );
     let after = signed_content(&cli);
+    assert_eq!(
+        after["operations"].as_array().unwrap().len(),
+        1,
+        "the plant and the restore should share a record"
+    );
     for key in ["spec", "user_credentials", "env"] {
         assert!(
             before[key].is_object() && after[key] == before[key],

@@ -77,9 +77,9 @@ fn cloud_backup_outlives_the_teardown_and_is_verified_restored_and_deleted_over_
         .arg("--engine-binary")
         .arg(&engine);
     let output = run_command(&mut recreate);
-    assert!(output.stderr.contains("grove is ready"), "{output:?}");
+    assert!(output.stderr.contains("resume with `morpheus repair grove`"), "{output:?}");
     cloud.grant_ssh_access(&cli);
-    run(&restore);
+    run(&["repair", "grove"]);
     assert_eq!(
         cloud
             .network()

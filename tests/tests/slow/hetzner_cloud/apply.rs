@@ -40,7 +40,7 @@ fn plan_of_the_nimsforest_example_shows_the_price_and_orders_nothing_without_con
     let plan = apply(&["--dry-run"]).assert_exit_code(0).stdout;
     assert_eq!(plan.matches("cpx22 in fsn1").count(), 3, "{plan}");
     assert!(plan.contains("EUR per month for 3 new servers") && !plan.contains("canary"), "{plan}");
-    assert_matches_schema("apply", &apply(&["--json"]).assert_exit_code(2).json());
+    assert_matches_schema("change", &apply(&["--json"]).assert_exit_code(2).json());
     assert_eq!(cloud.api.project().count_requests("POST", "/servers"), 0);
 }
 

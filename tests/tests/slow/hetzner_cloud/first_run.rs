@@ -19,12 +19,13 @@ use crate::common::cloud::{assert_exact_resources, assert_no_leftovers, cloud_wi
 const NEVER_ACTIVE: SubaccountDelays =
     SubaccountDelays { name: Duration::MAX, login: Duration::MAX, main_name_resolves: false };
 
-/// A fake ssh whose `forest-agent remount` fails with the first reason code in the file `failures`, and removes it.
+/// A fake ssh whose remount fails with the first reason code in the file `failures`, and removes it.
 const FAKE_REMOUNT_SSH: &str = r#"#!/bin/sh
-case "$*" in *remount*) cat >/dev/null ;; *) echo '{}'; exit ;; esac
+echo forest-agent rpc ready; read -r request
+case "$request" in *remount/*) ;; *) echo '{"result": {"format_version": 1, "error": null}}'; exit ;; esac
 reason=$(head -n 1 "$HOME/failures"); sed -i 1d "$HOME/failures"
 [ -n "$reason" ] && { echo "{\"error\": {\"reason\": \"$reason\", \"message\": \"$reason\"}}"; exit 1; }
-echo '{"node_id": "grove-node-1", "source": "//a/b", "username": "new", "replaced": "u12345-sub1", "error": null}'
+echo '{"result": {"node_id": "grove-node-1", "source": "//a/b", "username": "new", "replaced": "u12345-sub1", "error": null}}'
 "#;
 
 fn plant(cli: &OperatorMachineFixture, args: &[&str]) -> Command {
@@ -182,7 +183,7 @@ fn share_rotation_waits_for_the_new_subaccount_and_a_rerun_reuses_it() {
     write_script(&cli.path("bin/ssh"), FAKE_REMOUNT_SSH);
     let rotate = |failures: &str| {
         fs::write(cli.path("failures"), failures).unwrap();
-        cli.run(&["rotate-secrets", "grove", "--share"])
+        cli.run(&["rotate-secrets", "grove", "--share", "--yes"])
     };
     for _ in 0..2 {
         rotate("share_mount_failed\n").assert_exit_code(1);

@@ -64,7 +64,7 @@ fn server_env_values_and_files_reach_nodes_via_the_network_share_not_the_cloud_p
 
     let listed = cli.run(&["env", "grove", "--json"]).assert_exit_code(0).json();
     assert_matches_schema("env", &listed);
-    assert_eq!((&listed["variables"], &listed["changed"]), (&json!(["KEY"]), &json!([])));
+    assert_eq!(listed["variables"], json!(["KEY"]));
     run_command(cli.command(&["env", "grove", "KEY"]).env("KEY", "another-one")).assert_exit_code(0);
     let check = || cli.run(&["status", "grove", "--json"]).json()["nodes"][0]["health"]["checks"].clone();
     wait_for_value("the node reports engine_restart_needed", check, |checks| {
@@ -76,19 +76,18 @@ fn server_env_values_and_files_reach_nodes_via_the_network_share_not_the_cloud_p
 
 #[test]
 #[ignore = "slow: make test-slow"]
-fn adding_nodes_is_refused_if_a_file_to_deploy_was_injected_into_the_registry() {
+fn file_that_was_injected_into_the_registry_is_not_deployed_to_new_nodes() {
     let (cloud, cli) = healthy_cloud();
     let args = ["--nodes", "1", "--name", "grove", "--env", "KEY"];
     run_command(with_secret_env(&mut cli.plant_command(&nats::server(), &args))).assert_exit_code(0);
     cloud.register_members("grove");
-    cli.run(&["grow", "grove", "--nodes", "1"]).assert_exit_code(0);
     let file = json!({"path": "forest.yaml", "file": "evil", "sha256": "e".repeat(64)});
     cloud.edit_registry(|registry| registry["forests"]["grove"]["launch_options"]["files"] = json!([file]));
-    let refused = cli.run(&["grow", "grove", "--nodes", "1", "--json"]).json();
-    assert_eq!(refused["error"]["reason"], "binary_missing", "{refused:#}");
-    assert_eq!(cloud.api.project().resources("servers").len(), 2);
-    let members = cloud.registry()["forests"]["grove"]["members"].clone();
-    assert_eq!(members, json!(["grove-node-1", "grove-node-2"]), "a refused grow should record no node");
+    cli.run(&["grow", "grove", "--nodes", "1"]).assert_exit_code(0);
+    let bodies: Vec<String> =
+        cloud.api.project().request_log.iter().map(|request| request.body.to_string()).collect();
+    let user_data = bodies.iter().find(|body| body.contains("node_id: grove-node-2")).unwrap();
+    assert!(user_data.contains("[KEY]") && !user_data.contains("forest.yaml"), "{user_data}");
 }
 
 #[test]
@@ -101,7 +100,7 @@ fn new_cloud_nodes_get_nimsforest_and_its_files_without_options_whatever_the_reg
     run_command(&mut cli.plant_command_with_option("--forest-binary", &fake_nimsforest::binary(), &args))
         .assert_exit_code(0);
     cloud.register_members("grove");
-    let planted = cloud.registry()["forests"]["grove"]["binaries"].clone();
+    let planted = forest_tests::signed::read_binaries(&cloud.share_dir(), "grove");
 
     let refused = cli.run(&["grow", "grove", "--nodes", "1", "--engine-binary", &server, "--json"]).json();
     assert_eq!(refused["error"]["reason"], "binary_kind", "{refused:#}");
@@ -109,6 +108,7 @@ fn new_cloud_nodes_get_nimsforest_and_its_files_without_options_whatever_the_reg
 
     cloud.edit_registry(|registry| {
         let forest = &mut registry["forests"]["grove"];
+        forest["binaries"] = planted.clone();
         forest["binaries"]["engine_kind"] = json!("nats-server");
         forest["binaries"]["engine"] = forest["binaries"]["witness"].take();
     });

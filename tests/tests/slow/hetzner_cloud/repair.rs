@@ -9,7 +9,7 @@ use forest_tests::fake_hetzner::{ApiFaultInjectionRule, InjectedApiFault};
 use forest_tests::nats;
 use serde_json::json;
 
-use crate::common::cloud::{assert_exact_resources, healthy_cloud};
+use crate::common::cloud::{assert_exact_resources, healthy_cloud, reported_node_ids};
 use crate::common::schema::assert_matches_schema;
 
 fn plant_forest(nodes: &str) -> (SimulatedCloud, OperatorMachineFixture) {
@@ -42,14 +42,14 @@ fn repair_recreates_missing_cloud_servers_and_removes_orphaned_servers_and_regis
     assert_eq!(refused["error"]["reason"], "data_at_risk", "{refused:#}");
     let unconfirmed = cli.run(&["repair", "grove", "--accept-data-loss"]).assert_exit_code(2);
     assert!(
-        unconfirmed.stderr.contains("will be deleted, including all data: grove-node-9"),
+        unconfirmed.stderr.lines().any(|line| line.contains("grove-node-9") && line.contains("is deleted")),
         "{unconfirmed:?}"
     );
     assert!(cloud.api.project().resources("servers").iter().any(|server| server["id"] == orphan));
     let repaired =
         cli.run(&["repair", "grove", "--yes", "--accept-data-loss", "--json"]).assert_exit_code(0).json();
-    assert_matches_schema("grow", &repaired);
-    assert_eq!(repaired["added"], json!(["grove-node-2"]));
+    assert_matches_schema("change", &repaired);
+    assert_eq!(reported_node_ids(&repaired), ["grove-node-2"]);
     assert_exact_resources(&cloud, 2);
     cloud.register_members("grove");
     cli.run(&["status", "grove"]).assert_exit_code(0);
@@ -57,7 +57,7 @@ fn repair_recreates_missing_cloud_servers_and_removes_orphaned_servers_and_regis
     assert_eq!(entries.as_array().unwrap().len(), 2, "{entries}");
     assert!(cloud.registry()["forests"]["grove"]["removed"]["grove-node-8"].is_string());
     let second_repair = cli.run(&["repair", "grove", "--json"]).assert_exit_code(0).json();
-    assert_eq!(second_repair["added"], json!([]));
+    assert_eq!(second_repair["result"], "unchanged");
 }
 
 #[test]
@@ -70,7 +70,7 @@ fn repair_powers_on_a_cloud_server_and_fails_if_its_node_stays_unreachable() {
 
     let failed = cli.run(&["repair", "grove", "--timeout", "1"]).assert_exit_code(4);
 
-    assert!(failed.stderr.contains("grove-node-1 is still unreachable"), "{failed:?}");
+    assert!(failed.stderr.contains("did not become healthy in time:\n  grove-node-1: "), "{failed:?}");
     assert_eq!(cloud.api.project().count_requests("POST", &format!("/servers/{id}/actions/poweron")), 1);
 }
 
@@ -84,14 +84,15 @@ fn failed_repair_creates_no_additional_nodes_and_can_be_rerun() {
         "/servers",
         InjectedApiFault::Reject(403, "forbidden"),
     ));
-    let failed = cli.run(&["repair", "grove", "--accept-data-loss"]).assert_exit_code(1);
+    let failed = cli.run(&["repair", "grove", "--yes", "--accept-data-loss"]).assert_exit_code(1);
     assert!(failed.stderr.contains("morpheus repair grove"), "{failed:?}");
     assert_eq!(cloud.api.project().names("servers"), ["grove-node-1".to_owned()].into());
     assert_eq!(cloud.registry()["forests"]["grove"]["next_node"], 3);
-    let repaired = cli.run(&["repair", "grove", "--accept-data-loss", "--json"]).assert_exit_code(0).json();
-    assert_eq!(repaired["added"], json!(["grove-node-2"]));
+    let repaired =
+        cli.run(&["repair", "grove", "--yes", "--accept-data-loss", "--json"]).assert_exit_code(0).json();
+    assert_eq!(reported_node_ids(&repaired), ["grove-node-2"]);
     let grown = cli.run(&["grow", "grove", "--nodes", "1", "--json"]).assert_exit_code(0).json();
-    assert_eq!(grown["added"], json!(["grove-node-3"]));
+    assert_eq!(reported_node_ids(&grown), ["grove-node-3"]);
     assert_exact_resources(&cloud, 3);
 }
 

@@ -29,7 +29,7 @@ fn cloud_forest_credentials_are_rotated_over_webdav() {
     let second = OperatorKey::generate().unwrap();
     cli.run(&["operator", "add", "grove", &second.public_key().to_string(), "--json"]).assert_exit_code(0);
     let old = record(&cloud);
-    let mut rotate = cli.command(&["rotate-secrets", "grove", "--json"]);
+    let mut rotate = cli.command(&["rotate-secrets", "grove", "--yes", "--json"]);
     let output = forest_tests::cloud::cli_host::run_command(
         rotate.env("MORPHEUS_OPERATOR_KEY", second.seed().expose()),
     );
@@ -38,7 +38,7 @@ fn cloud_forest_credentials_are_rotated_over_webdav() {
         assert!(!old_passwords.iter().any(|password| text.contains(password)), "{output:?}");
     }
     let result = output.assert_exit_code(0).json();
-    assert_matches_schema("action", &result);
+    assert_matches_schema("change", &result);
     assert_eq!(reported_node_ids(&result), ["grove-node-1", "grove-node-2", "grove-node-3"]);
     let new = record(&cloud);
     assert_eq!((new.rotation_progress().epoch, new.credentials.is_rotating), (1, false));

@@ -7,11 +7,11 @@ use forest_tests::cloud::cli_host::run_command;
 use forest_tests::cloud::{CloudServerSimulationMode, OperatorMachineFixture, SimulatedCloud};
 use forest_tests::command::RunningCommand;
 use forest_tests::fake_hetzner::{ApiFaultInjectionRule, InjectedApiFault, StorageBoxSubaccountLogin};
-use forest_tests::nats;
 use forest_tests::wait::{sleep_random, wait_for_value};
+use forest_tests::{nats, signed};
 use serde_json::{Value, json};
 
-use crate::common::cloud::{cloud_with_backing, healthy_cloud, reported_node_ids};
+use crate::common::cloud::{assert_no_leftovers, cloud_with_backing, healthy_cloud, reported_node_ids};
 use crate::common::schema::assert_matches_schema;
 
 /// Plants three real nodes and waits until they form one cluster.
@@ -78,18 +78,14 @@ fn shrink_removes_the_node_deletes_its_cloud_server_and_revokes_its_storage_box_
     ));
     let shrink = ["shrink", "grove", "grove-node-1", "--yes", "--json"];
     let failed = cli.run(&shrink).assert_exit_code(1).json();
-    assert_matches_schema("action", &failed);
+    assert_matches_schema("change", &failed);
     assert_eq!(failed["error"]["reason"], "hetzner_forbidden");
-    assert!(failed["error"]["message"].as_str().unwrap().contains("rerun the command"), "{failed:#}");
+    assert!(failed["error"]["message"].as_str().unwrap().contains("morpheus repair grove"), "{failed:#}");
     assert_eq!(cloud.api.project().resources("servers").len(), 3);
-    let orphans = cli.run(&["status", "grove", "--json"]).json()["orphans"].clone();
-    assert_eq!(
-        orphans,
-        json!([{"kind": "server", "id": "grove-node-1"}]),
-        "the removed node's server should be an orphan"
-    );
+    let status = cli.run(&["status", "grove", "--json"]).assert_exit_code(4);
+    assert!(status.stdout.contains("removing grove-node-1"), "{status:?}");
     let result = cli.run(&shrink).assert_exit_code(0).json();
-    assert_matches_schema("action", &result);
+    assert_matches_schema("change", &result);
     assert_eq!(
         (reported_node_ids(&result), &result["nodes"][0]["status"]),
         (vec!["grove-node-1"], &json!("removed"))
@@ -118,7 +114,7 @@ fn shrink_command_removes_a_dead_cloud_node_only_with_force() {
         || shrink(&[]).assert_exit_code(1).json(),
         |refused| refused["error"]["message"].as_str().unwrap().contains("--force"),
     );
-    assert_matches_schema("action", &refused);
+    assert_matches_schema("change", &refused);
     assert_eq!(refused["error"]["reason"], "ssh_failed");
     assert_eq!(cloud.api.project().resources("servers").len(), 3);
     // Growing succeeds although the new node cannot reach the dead one.
@@ -164,6 +160,41 @@ fn replace_command_creates_a_server_and_deletes_that_of_the_dead_node() {
     let (cloud, cli) = plant_three_nodes();
     cloud.crash_machine("grove-node-3");
     let result = cli.run(&["replace", "grove", "grove-node-3", "--yes", "--json"]).assert_exit_code(0).json();
-    assert_matches_schema("action", &result);
+    assert_matches_schema("change", &result);
     assert_members(&cloud, &cli, &["grove-node-1", "grove-node-2", "grove-node-4"]);
+}
+
+#[test]
+#[ignore = "slow: make test-slow"]
+fn delete_protection_refuses_a_teardown_a_shrink_and_a_replacement_before_the_first_change() {
+    let (cloud, cli) = plant_three_nodes();
+    let protect_last_server = |is_protected: bool| {
+        let mut project = cloud.api.project();
+        let server = project.table("servers").values_mut().find(|server| server["name"] == "grove-node-3");
+        server.unwrap()["protection"] = json!({"delete": is_protected, "rebuild": is_protected});
+    };
+    let state = || {
+        let writes = cloud.api.project().request_log.iter().filter(|request| request.method != "GET").count();
+        (writes, signed::read_document(&cloud.share_dir(), "grove"), cloud.registry()["forests"].take())
+    };
+    protect_last_server(true);
+    let before = state();
+
+    for command in [
+        &["teardown", "grove"][..],
+        &["shrink", "grove", "grove-node-2", "grove-node-3"],
+        &["replace", "grove", "grove-node-3"],
+    ] {
+        for flag in ["--dry-run", "--yes"] {
+            let refused = cli.run(&[command, &[flag, "--json"]].concat()).assert_exit_code(1).json();
+            assert_eq!(refused["error"]["reason"], "hetzner_protected", "{refused:#}");
+            assert!(refused["error"]["message"].as_str().unwrap().contains("grove-node-3"), "{refused:#}");
+        }
+    }
+
+    assert_eq!(state(), before);
+    assert_members(&cloud, &cli, &["grove-node-1", "grove-node-2", "grove-node-3"]);
+    protect_last_server(false);
+    cli.run(&["teardown", "grove", "--yes"]).assert_exit_code(0);
+    assert_no_leftovers(&cloud);
 }

@@ -6,10 +6,10 @@ use std::time::Duration;
 use forest_tests::cloud::cli_host::run_command;
 use forest_tests::cloud::{CloudServerSimulationMode, OperatorMachineFixture, SimulatedCloud};
 use forest_tests::command::RunningCommand;
-use forest_tests::nats;
 use forest_tests::node::agent_binary;
 use forest_tests::wait::{sleep_random, wait_for_value};
-use serde_json::{Value, json};
+use forest_tests::{nats, signed};
+use serde_json::Value;
 
 use crate::common::cloud::{cloud_with_backing, reported_node_ids};
 use crate::common::schema::assert_matches_schema;
@@ -51,10 +51,10 @@ fn runs_the_newest(engine: &Value) -> bool {
     engine["version"] == nats::NEWEST_VERSION
 }
 
-/// Asserts that the share holds exactly the binaries that the forest's record in the registry lists.
+/// Asserts that the share holds exactly the binaries that the signed document names.
 #[track_caller]
 fn assert_share_has_only_current_binaries(cloud: &SimulatedCloud) {
-    let binaries = &cloud.registry()["forests"]["grove"]["binaries"];
+    let binaries = signed::read_binaries(&cloud.share_dir(), "grove");
     let mut recorded: Vec<&str> =
         ["agent", "engine"].iter().map(|name| binaries[name]["file"].as_str().unwrap()).collect();
     recorded.sort_unstable();
@@ -85,31 +85,28 @@ fn upgrade_installs_a_new_agent_and_engine_on_every_node_and_resumes_after_a_kil
     // Simulate a newer agent with a binary that has a different digest.
     let agent = cli.path("newer-agent");
     let mut bytes = std::fs::read(agent_binary()).unwrap();
-    let args = ["upgrade", "grove", "--agent-binary", agent.to_str().unwrap(), "--json"];
+    let args = ["upgrade", "grove", "--agent-binary", agent.to_str().unwrap(), "--json", "--yes"];
     let pids_before = engine_pids(&cloud);
     bytes.extend(b"newer");
     std::fs::write(&agent, &bytes).unwrap();
     let result = cli.run(&args).assert_exit_code(0).json();
-    assert_matches_schema("action", &result);
-    assert_eq!(reported_node_ids(&result), ["grove-node-1", "grove-node-2"]);
+    assert_matches_schema("change", &result);
+    assert_eq!(reported_node_ids(&result).len(), 2);
     engines(&cli);
     assert_eq!(engine_pids(&cloud), pids_before, "upgrading the agent restarted an engine");
     assert_share_has_only_current_binaries(&cloud);
 
-    let args = ["upgrade", "grove", "--engine-binary", &new, "--json"];
+    let args = ["upgrade", "grove", "--engine-binary", &new, "--json", "--yes"];
     for _ in 0..2 {
         let mut command = RunningCommand::new(&mut cli.command(&args));
         sleep_random(Duration::from_secs(12));
         let _ = command.kill();
     }
-    assert_eq!(
-        reported_node_ids(&cli.run(&args).assert_exit_code(0).json()),
-        ["grove-node-1", "grove-node-2"]
-    );
+    cli.run(&args).assert_exit_code(0);
     let after = engines(&cli);
     let pids_after = engine_pids(&cloud);
     assert!(after.iter().all(runs_the_newest), "{after:?}");
-    assert_eq!(cloud.registry()["forests"]["grove"]["upgrading"], json!(null));
+    assert_eq!(signed::unfinished_stage(&cloud.share_dir(), "grove"), None);
     assert_share_has_only_current_binaries(&cloud);
     // A second run changes nothing.
     cli.run(&args).assert_exit_code(0);
@@ -122,17 +119,18 @@ fn upgrade_installs_a_new_agent_and_engine_on_every_node_and_resumes_after_a_kil
 
 #[test]
 #[ignore = "slow: make test-slow"]
-fn agent_binary_refused_during_an_upgrade_is_not_recorded_in_the_registry() {
+fn agent_binary_refused_during_an_upgrade_is_not_signed() {
     let (cloud, cli, _) = plant_with_old_engine();
     engines(&cli);
-    let binaries = cloud.registry()["forests"]["grove"]["binaries"].clone();
+    let binaries = signed::read_binaries(&cloud.share_dir(), "grove");
     let assert_refused = |agent: &str, reason: &str| {
-        let result =
-            cli.run(&["upgrade", "grove", "--agent-binary", agent, "--json"]).assert_exit_code(1).json();
+        let result = cli
+            .run(&["upgrade", "grove", "--agent-binary", agent, "--json", "--yes"])
+            .assert_exit_code(1)
+            .json();
         assert_eq!(result["error"]["reason"], reason, "{result:#}");
-        let record = &cloud.registry()["forests"]["grove"];
-        assert_eq!(record["binaries"], binaries);
-        assert_eq!(record["upgrading"], json!(null));
+        assert_eq!(signed::read_binaries(&cloud.share_dir(), "grove"), binaries);
+        assert_eq!(signed::unfinished_stage(&cloud.share_dir(), "grove"), None);
         assert_share_has_only_current_binaries(&cloud);
     };
 

@@ -4,19 +4,22 @@ use std::fs;
 
 use forest_tests::client::{BackgroundPublisher, BlockingJetStreamTestClient, create_stream_with_retry};
 use forest_tests::command::{RunningCommand, run_with_timeout};
+use forest_tests::process::signal;
+use forest_tests::terminal::PtySession;
 use forest_tests::wait::wait_until;
 use forest_tests::{nats, signed};
+use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use crate::common::cli_host::{LocalForestCliFixture, kill_matching, numbered_node_ids, planned_subjects};
+use crate::common::ssh::dir_entry_names;
 use crate::common::streams::{assert_none_lost, create_orders_stream, replicated_stream_config};
 
-/// Starts to apply `spec`, and kills the command once the forest's record in the registry meets `condition`.
-fn kill_apply_when(cli: &LocalForestCliFixture, spec: &str, condition: impl Fn(&Value) -> bool) {
+/// Starts to apply `spec`, and kills the command once its signed stage meets `condition`.
+fn kill_apply_when(cli: &LocalForestCliFixture, spec: &str, condition: impl Fn(&str) -> bool) {
     let mut apply = RunningCommand::new(&mut cli.apply_command(spec, &[]));
     wait_until("the command has begun its work", || {
-        let text = fs::read(cli.state.path().join("morpheus/local/registry.json")).ok()?;
-        condition(&serde_json::from_slice::<Value>(&text).ok()?["forests"]["grove"]).then_some(())
+        signed::unfinished_stage(&cli.share_dir(), "grove").filter(|stage| condition(stage))
     });
     assert!(!apply.kill().success());
 }
@@ -27,7 +30,7 @@ fn killed_apply_resumes_a_plant_a_grow_and_an_upgrade_without_losing_messages() 
     let cli = LocalForestCliFixture::new();
     let stored_spec = || signed::read_document(&cli.state.path().join("morpheus/local"), "grove").spec;
     let old = format!("name: grove\nnodes: 3\nengine: {{ binary: {} }}", nats::oldest_supported().display());
-    kill_apply_when(&cli, &old, |record| record["status"] == "provisioning");
+    kill_apply_when(&cli, &old, |stage| stage.starts_with("starting"));
     cli.apply_expecting("applied", &old, &[]);
     cli.wait_for_members("grove");
     cli.apply_expecting("unchanged", &old, &[]);
@@ -38,8 +41,8 @@ fn killed_apply_resumes_a_plant_a_grow_and_an_upgrade_without_losing_messages() 
     let printed = run_with_timeout(std::process::Command::new(&cli.engine).arg("--version")).stdout;
     let version = String::from_utf8(printed).unwrap().trim().rsplit('v').next().unwrap().to_owned();
     let new = format!("name: grove\nnodes: 4\nengine: {{ version: {version} }}");
-    kill_apply_when(&cli, &new, |record| record["pending"][0] == "grove-node-4");
-    kill_apply_when(&cli, &new, |record| record["upgrading"] == "grove-node-2");
+    kill_apply_when(&cli, &new, |stage| stage.matches("grove-node").count() == 2);
+    kill_apply_when(&cli, &new, |stage| stage == "starting grove-node-4");
     cli.apply_expecting("applied", &new, &[]);
     assert_eq!(cli.wait_for_members("grove"), numbered_node_ids("grove", 1..=4));
     assert_eq!(cli.engine_versions("grove"), [version.as_str(); 4]);
@@ -107,17 +110,50 @@ fn forged_record_makes_apply_neither_skip_the_rollout_nor_add_a_node() {
     cli.apply_expecting("applied", spec, &[]);
     let path = cli.state.path().join("morpheus/local/registry.json");
     let original: Value = serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();
-    for (key, forged, keys, refusal) in [
-        ("status", json!("provisioning"), "jetstream: { sync: 2m }", "already serves JetStream"),
-        ("members", json!([]), "", "still has a machine"),
+    let plan = || cli.apply_expecting("planned", &format!("{spec}jetstream: {{ sync: 2m }}"), &["--dry-run"]);
+    let expected = plan();
+    assert_eq!(planned_subjects(&expected, "restart"), ["engines"]);
+    for (key, forged) in [
+        ("status", json!("provisioning")),
+        ("members", json!([])),
+        ("pending", json!(["grove-node-1"])),
+        ("replaced", json!({"grove-node-1": "grove-node-2"})),
     ] {
         let mut registry = original.clone();
         registry["forests"]["grove"][key] = forged;
         // The agent may rewrite the registry at the same time, so a dry run is repeated.
-        wait_until(&format!("apply refuses the forged {key}"), || {
+        wait_until(&format!("the forged {key} has outlasted a dry run"), || {
             fs::write(&path, registry.to_string()).unwrap();
-            let output = run_with_timeout(&mut cli.apply_command(&format!("{spec}{keys}"), &["--dry-run"]));
-            String::from_utf8_lossy(&output.stdout).contains(refusal).then_some(())
+            assert_eq!(plan(), expected, "{key}");
+            (fs::read(&path).unwrap() == registry.to_string().as_bytes()).then_some(())
         });
     }
+}
+
+#[test]
+#[ignore = "slow: make test-slow"]
+fn confirmed_plan_does_not_undo_a_change_that_was_signed_in_the_meantime() {
+    let cli = LocalForestCliFixture::new();
+    cli.apply_expecting("applied", "name: grove\nusers: { shop: {} }", &[]);
+    let file = cli.state.path().join("changed.yaml");
+    fs::write(&file, "name: grove\nusers: { shop: { publish: [a] } }").unwrap();
+    let mut apply = PtySession::start(&mut cli.raw_command(&["apply", "-f", file.to_str().unwrap()]));
+    apply.wait_for_text("apply this plan? [y/N] ");
+    // Any node can hide the lock. The waiting command is paused, so that it does not notice that first.
+    let (pid, _) = cli.processes().into_iter().find(|(_, line)| line.contains("changed.yaml")).unwrap();
+    signal(pid, Signal::STOP);
+    let lock =
+        dir_entry_names(&cli.share_dir()).into_iter().find(|name| name.starts_with("grove.operation-"));
+    let lock = cli.share_dir().join(lock.unwrap());
+    let hidden = cli.state.path().join("hidden-lock");
+    fs::rename(&lock, &hidden).unwrap();
+    cli.run_ok(&["user", "remove", "grove", "shop"]);
+    fs::rename(&hidden, &lock).unwrap();
+    signal(pid, Signal::CONT);
+
+    apply.type_line("y");
+
+    let (status, screen) = apply.wait_with_output();
+    assert!(!status.success() && screen.contains("another command changed"), "{screen}");
+    assert!(signed::read_document(&cli.share_dir(), "grove").spec.users.is_empty());
 }

@@ -1,12 +1,12 @@
 //! Local forests keep working after the directory that their binaries came from is deleted.
 
 use std::fs;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
 
 use forest_tests::executables::copy_executable;
 use forest_tests::nats;
 use forest_tests::node::agent_binary;
-use forest_tests::wait::wait_until;
 
 use crate::common::cli_host::kill_matching;
 use crate::common::cli_host::{LocalForestCliFixture, numbered_node_ids};
@@ -54,24 +54,37 @@ fn forest_is_repaired_and_grown_after_the_original_binaries_are_deleted() {
 
 #[test]
 #[ignore = "slow: make test-slow"]
-fn repair_replaces_lost_cached_binaries_with_those_given_on_the_command_line() {
-    let cli = LocalForestCliFixture::new();
-    let (_, replacements) = copy_binaries(&cli);
+fn lost_binary_comes_from_another_node_or_else_from_the_command_line() {
+    let mut cli = LocalForestCliFixture::new();
+    let (_, binaries) = copy_binaries(&cli);
+    // No installed program has the digest of this server.
+    fs::write(&binaries[1], [fs::read(&binaries[1]).unwrap(), b"unique".to_vec()].concat()).unwrap();
+    cli.engine.clone_from(&binaries[1]);
     cli.run_ok(&["plant", "local", "--nodes", "2", "--name", "grove"]);
-    fs::remove_dir_all(cli.state.path().join("morpheus/local/forests/grove/.binaries")).unwrap();
-    kill_matching(&cli, "/grove-node-2");
-    let (code, result) = cli.run(&["repair", "grove"]);
-    assert_eq!((code, &result["error"]["reason"]), (Some(1), &"binary_missing".into()), "{result:#}");
-    assert!(result["error"]["message"].as_str().unwrap().contains("--agent-binary FILE"), "{result:#}");
-    let repaired = cli.run_ok(&[&["repair", "grove"], &binary_flags(&replacements)[..]].concat());
-    schema::assert_matches_schema("grow", &repaired);
-    // The node that kept running gets the new binaries too, and reports that its server needs a restart.
-    wait_until("status reports engine_restart_needed", || {
-        let status = cli.run(&["status", "grove"]).1.to_string();
-        status.contains("engine_restart_needed").then_some(())
-    });
-    kill_matching(&cli, "/grove-node-1");
+    fs::remove_file(&binaries[1]).unwrap();
+    let state = cli.state.path().join("morpheus");
+    let server = |n: u8| state.join(format!("local/forests/grove/grove-node-{n}/bin/nats-server"));
+    assert_eq!(server(1).metadata().unwrap().nlink(), 3, "the nodes and the cache should share one file");
+    let lose_servers = |nodes: &[u8]| {
+        fs::remove_dir_all(state.join("artifacts")).unwrap();
+        for n in nodes {
+            kill_matching(&cli, &format!("/grove-node-{n}"));
+            fs::remove_file(server(*n)).unwrap();
+        }
+    };
+
+    lose_servers(&[2]);
     cli.run_ok(&["repair", "grove"]);
     cli.wait_until_healthy("grove", 2);
+
+    lose_servers(&[1, 2]);
+    let (code, result) = cli.run(&["repair", "grove"]);
+    assert_eq!((code, &result["error"]["reason"]), (Some(1), &"binary_missing".into()), "{result:#}");
+    assert!(result["error"]["message"].as_str().unwrap().contains("--engine-binary FILE"), "{result:#}");
+    copy_executable(&nats::server(), &binaries[1]);
+    let repaired = cli.run_ok(&[&["repair", "grove"], &binary_flags(&binaries)[..]].concat());
+    schema::assert_matches_schema("change", &repaired);
+    cli.wait_until_healthy("grove", 2);
     cli.run_ok(&["teardown", "grove"]);
+    assert_eq!(state.join("artifacts").read_dir().unwrap().count(), 0);
 }

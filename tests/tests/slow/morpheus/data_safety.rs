@@ -52,8 +52,8 @@ fn damage_raft_snapshot(cli: &LocalForestCliFixture, node: &str) {
 #[track_caller]
 fn planned_effects(cli: &LocalForestCliFixture, args: &[&str]) -> Vec<Value> {
     let plan = cli.run_ok(&[args, &["--dry-run"]].concat());
-    assert_matches_schema("data-plan", &plan);
-    plan["effects"]
+    assert_matches_schema("change", &plan);
+    plan["streams"]["effects"]
         .as_array()
         .unwrap()
         .iter()
@@ -96,7 +96,7 @@ fn forced_shrink_of_a_dead_node_loses_its_one_replica_stream_only_if_that_is_acc
     kill_matching(&cli, "grove-node-3");
     assert_eq!(planned_effects(&cli, &shrink), [json!(["lost", "logs"]), json!(["scaled_down", "orders"])]);
     let result = cli.run_ok(&[&shrink[..], &["--accept-data-loss"]].concat());
-    assert_matches_schema("action", &result);
+    assert_matches_schema("change", &result);
     assert_eq!(result["data_safety"]["plan"]["effects"][0]["stream"], "logs", "{result:#}");
     assert_eq!(result["data_safety"]["regressions"], json!([]), "{result:#}");
 }
@@ -256,7 +256,7 @@ fn unannounced_loss_fails_an_upgrade_although_a_publisher_refills_the_stream() {
     assert_fails(
         &cli,
         &["upgrade", "grove", "--engine-binary", engine.to_str().unwrap()],
-        "data_regression",
+        "gate_failed",
         "orders",
     );
 

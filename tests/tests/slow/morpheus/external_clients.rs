@@ -43,7 +43,7 @@ impl ForestWithUser {
     fn plant(size: &str, user_flags: &[&str]) -> Self {
         let cli = LocalForestCliFixture::new();
         cli.run_ok(&["plant", "local", size, "--name", "grove"]);
-        let added = cli.run_ok(&[&["user", "add", "grove", "app"], user_flags].concat());
+        let added = cli.run_ok(&[&["user", "add", "grove", "app"], user_flags].concat())["details"].take();
         let seed = fs::read_to_string(added["key_file"].as_str().unwrap()).unwrap().trim().to_owned();
         let ca_file = cli.state.path().join("client-ca.pem");
         fs::copy(added["ca_file"].as_str().unwrap(), &ca_file).unwrap();
@@ -174,9 +174,9 @@ fn ca_is_switched_only_after_a_bundle_with_both_cas_was_published_and_the_switch
     assert_eq!(cli.run(&switch).0, Some(2), "no CA is prepared yet");
 
     let prepared = cli.run_ok(&["rotate-secrets", "grove", "--ca"]);
-    assert_matches_schema("action", &prepared);
-    assert_eq!(prepared["ca_bundle"]["switch_pending"], true);
-    let read_published = || fs::read_to_string(prepared["ca_bundle"]["ca_file"].as_str().unwrap()).unwrap();
+    assert_matches_schema("change", &prepared);
+    assert_eq!(prepared["details"]["switch_pending"], true);
+    let read_published = || fs::read_to_string(prepared["details"]["ca_file"].as_str().unwrap()).unwrap();
     let discarded_bundle = read_published();
     cli.run_ok(&["rotate-secrets", "grove", "--ca", "--discard-prepared"]);
     let bundle = read_published();
@@ -192,7 +192,7 @@ fn ca_is_switched_only_after_a_bundle_with_both_cas_was_published_and_the_switch
     forest.connect(server).expect("the old CA should still work");
 
     fs::write(&forest.ca_file, &bundle).unwrap();
-    assert_eq!(forest.run_under_load(&switch)["ca_bundle"]["switch_pending"], false);
+    assert_eq!(forest.run_under_load(&switch)["details"]["switch_pending"], false);
     forest.connect(server).expect("the bundle should work after the switch");
     assert_eq!(format!("{old_ca}{}", read_published()), bundle);
     fs::write(&forest.ca_file, old_ca).unwrap();
@@ -316,7 +316,7 @@ fn system_user_gets_reports_from_all_servers_and_may_not_administer_them() {
 
     assert_eq!(cli.run(&["user", "add", "grove", "app", "--unrestricted"]).0, Some(2));
     assert_eq!(cli.run(&["user", "add", "grove", "shop", "--system"]).0, Some(2));
-    assert_eq!(cli.run_ok(&["user", "add", "grove", "app"])["permissions"]["system"], true);
+    assert_eq!(cli.run_ok(&["user", "add", "grove", "app"])["details"]["permissions"]["system"], true);
     cli.run_ok(&["user", "remove", "grove", "app"]);
     wait_until("the removed user is disconnected", || {
         forest.events().contains(&(server, Event::Disconnected)).then_some(())

@@ -1,5 +1,6 @@
 //! Shrinks and upgrades that fail or are killed, and then resume.
 
+use std::path::Path;
 use std::time::Duration;
 
 use forest_tests::client::{BackgroundPublisher, BlockingJetStreamTestClient};
@@ -17,25 +18,20 @@ use crate::common::streams::{assert_none_lost, create_orders_stream};
 
 #[test]
 #[ignore = "slow: make test-slow"]
-fn resumed_upgrade_restores_the_dead_node_before_touching_running_ones() {
+fn return_from_a_killed_upgrade_restores_the_dead_node_and_touches_no_running_one() {
     let cli = LocalForestCliFixture::new();
     cli.run_ok(&["plant", "local", "medium", "--name", "grove"]);
-    cli.upgrade_to_broken_engine("grove-node-1", "5");
-    // Exclude the short-lived `-t` processes with which the agent repeatedly validates the config for the new binary.
-    let is_first_server =
-        |line: &str| line.contains("/grove-node-1/run/nats-server.conf") && !line.contains(" -t ");
-    let first = || cli.processes().into_iter().filter(|(_, line)| is_first_server(line)).collect::<Vec<_>>();
-    let before = first();
-    assert_eq!(before.len(), 1, "{before:?}");
-    for pid in cli.node_pids("grove-node-2") {
-        signal(pid, Signal::KILL);
-    }
-    // The broken binary cannot restore the dead node, so the running server is left alone.
-    cli.upgrade_to_broken_engine("grove-node-2", "2");
-    assert_eq!(first(), before);
-    let server = cli.engine.to_str().unwrap();
-    let result = cli.run_ok(&["upgrade", "grove", "--engine-binary", server]);
-    assert_eq!(result["nodes"][0]["node_id"], "grove-node-2", "{result:#}");
+    let before = cli.engine_pids();
+    let mut upgrade = cli.start(&["upgrade", "grove", "--engine-binary", &cli.write_broken_engine()]);
+    let dead = wait_until("an engine has stopped", || {
+        before.iter().position(|pid| !Path::new(&format!("/proc/{pid}")).exists())
+    });
+    assert!(!upgrade.kill().success());
+
+    let result = cli.run_ok(&["upgrade", "grove", "--engine-binary", cli.engine.to_str().unwrap()]);
+
+    assert_eq!(result["nodes"][0]["node_id"], format!("grove-node-{}", dead + 1), "{result:#}");
+    assert_eq!(cli.engine_pids().iter().filter(|pid| before.contains(pid)).count(), 2);
     cli.wait_until_healthy("grove", 3);
     cli.run_ok(&["teardown", "grove"]);
     assert_eq!(cli.processes(), []);

@@ -2,7 +2,6 @@
 //! set up by hand.
 
 use std::fs;
-use std::path::PathBuf;
 
 use forest_core::cluster_record::{ExternalNatsUser, UserPermissions};
 use forest_core::signed_document::OperatorKey;
@@ -18,10 +17,6 @@ use crate::common::schema::assert_matches_schema;
 const USER_KEY: &str = "UDXU4RCSJNZOIQHZNWXHXORDPRTGNJAHAHFRGZNEEJCPQTT2M7NLCNF4";
 
 impl LocalForestCliFixture {
-    fn share_dir(&self) -> PathBuf {
-        self.state.path().join("morpheus/local")
-    }
-
     /// Runs morpheus as the operator who has `key`, and returns its JSON output.
     fn run_as(&self, key: &OperatorKey, args: &[&str]) -> Value {
         let output =
@@ -90,8 +85,8 @@ fn operator_keys_can_be_added_and_removed_and_root_access_replaces_a_lost_one() 
     assert_eq!(add_user(&second, "app"), "operator_key");
 
     let added = cli.run_ok(&["operator", "add", "grove", &second_public]);
-    assert_matches_schema("operator", &added);
-    assert_eq!(added["keys"], json!([first["key"], second_public]));
+    assert_matches_schema("operator", &added["details"]);
+    assert_eq!(added["details"]["keys"], json!([first["key"], second_public]));
     assert_eq!(add_user(&second, "app"), Value::Null);
 
     cli.run_ok(&["operator", "remove", "grove", &second_public]);
@@ -111,7 +106,7 @@ fn operator_keys_can_be_added_and_removed_and_root_access_replaces_a_lost_one() 
     cli.run_ok(&["operator", "trust", "grove", first["key"].as_str().unwrap()]);
     let recovered = cli.run_as(&third, &["operator", "recover", "grove"]);
     assert_eq!(
-        (&recovered["keys"], &recovered["error"]),
+        (&recovered["details"]["keys"], &recovered["error"]),
         (&json!([third.public_key().to_string()]), &Value::Null)
     );
     assert_eq!(add_user(&third, "shop"), Value::Null);
@@ -138,7 +133,7 @@ fn nodes_that_were_set_up_by_hand_run_without_a_key_and_accept_users_once_they_p
 
     let initialized = cli.run_as(&signed::OPERATOR_KEY, &["operator", "init", "grove", "--config", &config]);
     first.wait_for_reason("registry:entry", "unsigned_change");
-    let pin: Vec<&str> = initialized["pin_command"].as_str().unwrap().split(' ').skip(1).collect();
+    let pin: Vec<&str> = initialized["details"]["pin_command"].as_str().unwrap().split(' ').skip(1).collect();
     let pinned = first.run(&[&pin[..], &["--json"]].concat());
     assert_matches_schema("pin", &serde_json::from_slice(&pinned.stdout).unwrap());
     let mut document = signed::read_document(&share, "grove");
@@ -183,7 +178,7 @@ fn forest_that_was_set_up_by_hand_follows_a_spec_and_rotates_its_credentials() {
     let refused = run(&["user", "add", "grove", "shop"]);
     assert!(refused["error"]["message"].as_str().unwrap().contains("operator init grove"), "{refused:#}");
     let initialized = run(&["operator", "init", "grove"]);
-    let pin: Vec<&str> = initialized["pin_command"].as_str().unwrap().split(' ').skip(1).collect();
+    let pin: Vec<&str> = initialized["details"]["pin_command"].as_str().unwrap().split(' ').skip(1).collect();
     assert!(first.run(&pin).status.success());
     let names_second_node = |output: &Value| output["error"].to_string().contains("the node grove-node-2,");
     wait_for_value("apply reports the node without a key", || apply(""), names_second_node);
@@ -202,7 +197,7 @@ fn forest_that_was_set_up_by_hand_follows_a_spec_and_rotates_its_credentials() {
     }
     assert!(nodes.iter().all(|node| node.health()["ingress"].is_object()));
     assert_eq!(apply("nodes: 3")["error"]["reason"], "not_supported");
-    assert_eq!(run(&["user", "add", "grove", "app"])["user"], "app");
+    assert_eq!(run(&["user", "add", "grove", "app"])["details"]["user"], "app");
     assert_eq!(run(&["export", "grove"])["users"].as_object().unwrap().len(), 2);
 
     assert_eq!(run(&["rotate-secrets", "grove"])["error"], Value::Null);
@@ -226,7 +221,8 @@ fn user_is_refused_on_a_nimsforest_forest_that_was_set_up_by_hand() {
     let run = |args: &[&str]| cli.run_as(&signed::OPERATOR_KEY, &[args, &["--config", &config]].concat());
     forest.network.in_namespace(1, || {
         let initialized = run(&["operator", "init", "grove"]);
-        let pin: Vec<&str> = initialized["pin_command"].as_str().unwrap().split(' ').skip(1).collect();
+        let pin: Vec<&str> =
+            initialized["details"]["pin_command"].as_str().unwrap().split(' ').skip(1).collect();
         assert!(forest.nodes[0].run(&pin).status.success());
         let is_pinned = |status: &Value| status["nodes"][0]["health"]["signed_document"].is_object();
         wait_for_value("the node follows the signed document", || run(&["status", "grove"]), is_pinned);

@@ -1,7 +1,5 @@
 //! `morpheus replace` in forests of one, two and three nodes, and the restore of replica counts after a shrink.
 
-use std::time::Duration;
-
 use async_nats::jetstream::stream;
 use forest_tests::client::{BlockingJetStreamTestClient, create_stream_with_retry, publish_with_retry};
 use forest_tests::jetstream_fixture::{JetStreamSnapshot, update_stream};
@@ -97,26 +95,14 @@ fn running_node_of_a_small_forest_is_replaced_without_a_change_to_any_stream() {
         );
         let original = JetStreamSnapshot::take(&connect(&cli));
 
+        assert_eq!(cli.run(&["replace", "grove", "grove-node-9"]).0, Some(3));
         let result = cli.run_ok(&["replace", "grove", "grove-node-1"]);
-        assert_matches_schema("action", &result);
+        assert_matches_schema("change", &result);
         assert_eq!([&result["nodes"][0]["status"], &result["nodes"][1]["status"]], ["pass", "removed"]);
+        assert_eq!(cli.run_ok(&["replace", "grove", "grove-node-1"])["result"], "unchanged");
         assert_eq!(members(&cli), expected_members);
         original.wait_until_matched(&connect(&cli), "after the replacement", |_| false);
     }
-}
-
-#[test]
-#[ignore = "slow: make test-slow"]
-fn killed_replace_command_resumes_and_never_adds_a_second_node() {
-    let cli = plant_with_streams(3, vec![replicated_stream_config("orders", 3)]);
-    let original = JetStreamSnapshot::take(&connect(&cli));
-    assert_eq!(cli.run(&["replace", "grove", "grove-node-9"]).0, Some(3));
-
-    let replace = ["replace", "grove", "grove-node-2"];
-    cli.kill_and_rerun(&replace, Duration::from_secs(8));
-    assert_eq!(cli.run_ok(&replace)["nodes"][0]["node_id"], "grove-node-4");
-    assert_eq!(members(&cli), json!(["grove-node-1", "grove-node-3", "grove-node-4"]));
-    original.wait_until_matched(&connect(&cli), "after the replacement", |_| false);
 }
 
 #[test]

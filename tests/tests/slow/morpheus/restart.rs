@@ -207,7 +207,7 @@ fn restart_under_a_steady_publisher_loses_nothing_and_restarts_the_meta_leader_l
 
     let result = cli.run_ok(&["restart", "grove"]);
 
-    assert_matches_schema("action", &result);
+    assert_matches_schema("change", &result);
     assert_eq!(result["nodes"][2]["node_id"], leader, "{result:#}");
     let restarted = cli.engine_pids();
     assert!(restarted.iter().all(|pid| !engines.contains(pid)), "an engine was not restarted");

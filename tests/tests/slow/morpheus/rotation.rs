@@ -202,7 +202,7 @@ fn no_publish_fails_during_credential_rotation() {
         let publishers = start_publishers(&clients);
         let result = cli.run_ok(&["rotate-secrets", "grove"]);
         assert_no_publish_failed(publishers, &format!("rotation {n}"));
-        assert_matches_schema("action", &result);
+        assert_matches_schema("change", &result);
         assert_eq!(result["nodes"].as_array().unwrap().len(), 3, "{result:#}");
         assert_eq!(cli.record().rotation_progress().epoch, n);
         assert_only_new_credentials_work(&cli, &clients, &clusters, &old);
@@ -276,6 +276,8 @@ fn killed_credential_rotation_is_resumed_instead_of_starting_a_new_one() {
         // Do not rerun a rotation that had already finished.
         if after_kill.credentials.is_rotating || after_kill.rotation_progress().epoch < round {
             cli.run_ok(&["rotate-secrets", "grove"]);
+        } else {
+            cli.run_ok(&["repair", "grove"]);
         }
         let record = cli.record();
         assert_eq!((record.rotation_progress().epoch, record.credentials.is_rotating), (round, false));
@@ -317,18 +319,14 @@ fn credential_rotation_names_an_unreachable_node_and_completes_once_it_is_back()
         (Some(4), &"rotation_unfinished".into()),
         "{result:#}"
     );
-    assert_matches_schema("action", &result);
+    assert_matches_schema("change", &result);
     let message = result["error"]["message"].as_str().unwrap();
-    assert!(
-        message.contains(node) && message.contains("run `morpheus rotate-secrets grove` again"),
-        "{message}"
-    );
+    assert!(message.contains(node) && message.contains("resume with `morpheus repair grove`"), "{message}");
     let progress = cli.record().rotation_progress();
     assert!(progress.stage < CredentialRotationStage::Done, "{progress:?}");
     cli.run_ok(&["repair", "grove"]);
     cli.wait_for_members("grove");
-    assert_eq!(cli.record().rotation_progress(), progress);
-    cli.run_ok(&["rotate-secrets", "grove"]);
+    assert!(!cli.record().credentials.is_rotating);
     assert_eq!(cli.record().rotation_progress().epoch, 1);
     assert_only_new_credentials_work(&cli, &clients, &clusters, &old);
     cli.run_ok(&["teardown", "grove"]);

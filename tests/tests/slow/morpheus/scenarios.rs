@@ -1,12 +1,9 @@
-//! Forests side by side, interrupted commands and prompts at a terminal.
-
-use std::time::Duration;
+//! Forests side by side, and prompts at a terminal.
 
 use async_nats::jetstream::stream;
 use forest_tests::client::{BackgroundPublisher, BlockingJetStreamTestClient, create_stream_with_retry};
 use forest_tests::terminal::PtySession;
-use forest_tests::wait::{sleep_random, wait_until};
-use serde_json::Value;
+use forest_tests::wait::wait_until;
 
 use crate::common::cli_host::{LocalForestCliFixture, numbered_node_ids};
 
@@ -40,28 +37,6 @@ fn two_local_forests_run_independently() {
 
 #[test]
 #[ignore = "slow: make test-slow"]
-fn local_cluster_creation_growth_repair_and_teardown_complete_when_rerun_after_a_kill() {
-    let cli = LocalForestCliFixture::new();
-    cli.kill_and_rerun(&["plant", "local", "medium", "--name", "grove"], Duration::from_millis(1200));
-    assert_eq!(cli.wait_for_members("grove"), numbered_node_ids("grove", 1..=3));
-    // Kill the command before any node can have joined.
-    cli.kill_and_rerun(&["grow", "grove", "--nodes", "2"], Duration::from_millis(300));
-    let grown = numbered_node_ids("grove", 1..=5);
-    assert_eq!(cli.wait_for_members("grove"), grown);
-    cli.kill_and_rerun(&["repair", "grove"], Duration::from_secs(1));
-    assert_eq!(cli.wait_for_members("grove"), grown);
-    let mut child = cli.start(&["teardown", "grove"]);
-    sleep_random(Duration::from_secs(2));
-    let _ = child.kill();
-    // The forest is unknown if the first run finished before it was killed.
-    let (code, value) = cli.run(&["teardown", "grove"]);
-    assert!(matches!(code, Some(0 | 3)), "{value:#}");
-    assert_eq!(cli.processes(), []);
-    assert_eq!(cli.run_ok(&["list"])["forests"], Value::Array(Vec::new()));
-}
-
-#[test]
-#[ignore = "slow: make test-slow"]
 fn grow_and_teardown_ask_for_confirmation_on_a_terminal() {
     let cli = LocalForestCliFixture::new();
     cli.run_ok(&["plant", "local", "small", "--name", "grove"]);
@@ -82,7 +57,7 @@ fn grow_and_teardown_ask_for_confirmation_on_a_terminal() {
         let args = ["grow", "grove", "--threshold", "0", "--timeout", "5m"];
         let mut grow = wait_until("grow prompts for confirmation", || {
             let mut grow = PtySession::start(&mut cli.raw_command(&args));
-            grow.wait_for_text_or_exit("add a node to grove? [y/N] ").then_some(grow)
+            grow.wait_for_text_or_exit("apply this plan? [y/N] ").then_some(grow)
         });
         grow.type_line(input);
         let (status, screen) = grow.wait_with_output();

@@ -56,7 +56,7 @@ fn reload_restart_and_roll_back_under_load(engine: PathBuf) {
     let engines = cli.engine_pids();
     let _listeners = occupy_profiling_ports(&cli);
     let failing = format!("{restarting}  prof_port: {PROFILING_PORT}\n");
-    assert_apply_fails(&cli, &failing, "was rolled back and is healthy, and no other node was changed");
+    assert_apply_fails(&cli, &failing, "was rolled back on all nodes");
     assert_eq!(cli.engine_pids().iter().filter(|pid| engines.contains(pid)).count(), 2);
     cli.wait_until_healthy("grove", 3);
     assert!(apply_ok(&cli, &restarting).is_empty());
@@ -109,7 +109,11 @@ fn interrupted_rollout_keeps_bad_options_from_a_crashing_node_and_can_be_undone_
 
     drop(listeners);
     interrupt_at_first_restart();
-    cli.wait_until_healthy("grove", 3);
+    wait_until("all nodes are healthy, although the rollout is unfinished", || {
+        let (code, status) = cli.run(&["status", "grove"]);
+        assert_eq!(code, Some(4), "{status:#}");
+        status["nodes"].as_array()?.iter().all(|node| node["health"]["status"] == "pass").then_some(())
+    });
     let engines = cli.engine_pids();
     apply_ok(&cli, &keys);
     assert_eq!(varz_values(&cli, "/max_subscriptions"), [9000; 3]);
@@ -134,7 +138,7 @@ fn existing_store_is_encrypted_and_keeps_its_key_through_a_rollback_and_a_grow()
     assert_apply_fails(
         &cli,
         &format!("{encrypted}  prof_port: {PROFILING_PORT}"),
-        "keeps server.jetstream.key",
+        "server.jetstream.key keeps it",
     );
     assert_apply_fails(&cli, "", "would be unreadable");
     apply_ok(&cli, &format!("nodes: 2\n{encrypted}"));
@@ -162,7 +166,7 @@ fn engine_that_runs_but_is_unusable_and_ingress_server_that_does_not_start_are_r
         std::fs::write(&file, format!("{base}server: {{ {options} }}\n")).unwrap();
         let (_, result) = cli.run(&["apply", "-f", file.to_str().unwrap(), "--timeout", "30s"]);
         let message = result["error"]["message"].as_str().unwrap_or_default();
-        assert!(message.contains("was rolled back and is healthy"), "{result:#}");
+        assert!(message.contains("was rolled back on all nodes"), "{result:#}");
         cli.wait_until_healthy("grove", 3);
     }
 }

@@ -217,7 +217,7 @@ fn assert_damage_is_found_and_repaired(engine: PathBuf) {
         assert!(outcome == "diverged" && matches!(missing[..], [0, 0, 10..MESSAGES]), "{report:#}");
     }
 
-    let report = forest.cli.run_ok(&["verify", "grove", "--repair"]);
+    let report = forest.cli.run_ok(&["verify", "grove", "--repair"])["details"].take();
     for name in ["flipped", "truncated", "jobs"] {
         assert_eq!(findings(&report, name).0, "repaired", "{report:#}");
     }
@@ -309,6 +309,7 @@ fn repair_is_refused_without_a_majority_that_has_every_message() {
     forest.damage(3, &[("copied", BlockDamage::Truncation), ("split", BlockDamage::Truncation)]);
 
     let (code, report) = forest.cli.run(&["verify", "grove", "--repair"]);
+    let report = report["details"].clone();
     assert_eq!(code, Some(4), "{report:#}");
     let detail = |name| named(&report["streams"], name)["detail"].to_string();
     assert!(
@@ -321,6 +322,7 @@ fn repair_is_refused_without_a_majority_that_has_every_message() {
     }
 
     let (code, report) = forest.cli.run(&["verify", "grove", "--repair", "--accept-data-loss"]);
+    let report = report["details"].clone();
     let outcomes = [findings(&report, "copied").0, findings(&report, "split").0];
     assert_eq!((code, outcomes), (Some(4), [json!("repaired"), json!("diverged")]), "{report:#}");
 }

@@ -119,13 +119,14 @@ fn plant_doctor_grow_upgrade_promote_and_shrink_succeed_on_a_healthy_nimsforest_
         "binary_kind",
     );
     write_nimsforest(machines.home.path(), "forest-2");
-    let upgraded =
-        run_morpheus(&machines, "upgrade grove --forest-binary forest-2 --json").assert_exit_code(0).json();
+    let upgraded = run_morpheus(&machines, "upgrade grove --forest-binary forest-2 --json --yes")
+        .assert_exit_code(0)
+        .json();
     assert_eq!(upgraded["data_safety"]["comparison_error"], Value::Null, "{upgraded:#}");
     (1..=4).for_each(|n| assert_runs_binary(&machines, n, "forest-2"));
 
     let target = if active_node(&machines) == "grove-node-4" { "grove-node-3" } else { "grove-node-4" };
-    let _ = run_morpheus(&machines, &format!("promote grove {target}")).assert_exit_code(0);
+    let _ = run_morpheus(&machines, &format!("promote grove {target} --yes")).assert_exit_code(0);
     assert_eq!(active_node(&machines), target);
 
     let _ = run_morpheus(&machines, &format!("shrink grove {target} --yes")).assert_exit_code(0);
@@ -136,7 +137,8 @@ fn plant_doctor_grow_upgrade_promote_and_shrink_succeed_on_a_healthy_nimsforest_
     fs::remove_file(machines.path("forest-2")).unwrap();
     let machine = format!("root@m{}", &target["grove-node-".len()..]);
     let preview = run_morpheus(&machines, &format!("grow grove --nodes 1 --machine {machine} --dry-run"));
-    let engine = read_registry(&machines)["forests"]["grove"]["binaries"]["engine"]["sha256"].clone();
+    let engine =
+        forest_tests::signed::read_binaries(&machines.path("share"), "grove")["engine"]["sha256"].clone();
     assert!(preview.assert_exit_code(0).stdout.contains(engine.as_str().unwrap()));
 }
 
@@ -152,7 +154,7 @@ fn local_nimsforest_forest_keeps_its_standby_server_and_restarts_only_for_a_new_
         executables::copy_executable(&nats::oldest_supported(), &dir.join("standby"));
         let run = |line: &str| {
             let mut command = cli.raw_command(&line.split(' ').collect::<Vec<_>>());
-            command.arg("--json").current_dir(dir).env("ANTHROPIC_API_KEY", "unused");
+            command.args(["--json", "--yes"]).current_dir(dir).env("ANTHROPIC_API_KEY", "unused");
             run_command(command.env("FAKE_NIMSFOREST_NATS_SERVER", nats::nimsforest_embedded()))
         };
         let engine_pid = || {
@@ -174,7 +176,11 @@ fn local_nimsforest_forest_keeps_its_standby_server_and_restarts_only_for_a_new_
         run(&format!("upgrade grove --agent-binary {agent} --timeout 5m")).assert_exit_code(0);
         assert_eq!(engine_pid(), first_pid, "a new agent should leave NimsForest running");
         run("upgrade grove --forest-binary forest-2 --timeout 5m").assert_exit_code(0);
-        assert!(fs::read_link(format!("/proc/{}/exe", engine_pid())).unwrap().ends_with("forest-2"));
+        assert_ne!(engine_pid(), first_pid);
+        assert!(
+            fs::read(format!("/proc/{}/exe", engine_pid())).unwrap()
+                == fs::read(dir.join("forest-2")).unwrap()
+        );
         run("teardown grove --yes").assert_exit_code(0);
     });
 }

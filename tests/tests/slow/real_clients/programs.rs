@@ -62,7 +62,7 @@ pub(super) struct PrintedLogin(Value);
 
 impl PrintedLogin {
     pub(super) fn of(cli: &LocalForestCliFixture, user: &str) -> Self {
-        let output = cli.run_ok(&["user", "add", "grove", user]);
+        let output = cli.run_ok(&["user", "add", "grove", user])["details"].take();
         schema::assert_matches_schema("user-add", &output);
         let login = Self(output);
         assert_eq!(login.0["tested_servers"], login.text("servers").split(',').collect::<Value>());

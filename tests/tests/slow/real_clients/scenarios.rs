@@ -240,11 +240,11 @@ fn clients_connect_through_nat_with_the_certificate_of_the_forest_and_then_with_
     let clients = format!("{ALL_PROTOCOLS}, hostnames: [{public}]");
     apply(&cli, 1, &clients);
     let (code, unreachable) = cli.run(&["user", "add", "grove", "app"]);
-    assert_eq!((code, &unreachable["tested_servers"]), (Some(1), &json!([])), "{unreachable}");
+    assert_eq!((code, &unreachable["details"]["tested_servers"]), (Some(1), &json!([])), "{unreachable}");
     cli.run_ok(&["user", "add", "grove", "app", "--no-test"]);
     let private = cli.addresses("grove", 4222)[0];
     forward(&public, private, 4224);
-    let warnings = cli.run_ok(&["user", "add", "grove", "app"])["warnings"].to_string();
+    let warnings = cli.run_ok(&["user", "add", "grove", "app"])["details"]["warnings"].to_string();
     assert!(warnings.contains(":8883 is unreachable"), "{warnings}");
     for port in [7422, 8443, 8883] {
         forward(&public, private, port);

@@ -128,7 +128,7 @@ fn revoke_locks_out_an_attacker_who_rewrote_the_share_and_no_acknowledged_messag
     });
     wait_for_more_acknowledgements(&publisher);
 
-    let result = cli.run_ok(&REVOKE);
+    let result = cli.run_ok(&REVOKE)["details"].take();
     assert_matches_schema("revoke", &result);
     assert_eq!(result["unknown_nodes"], json!([FORGED_NODE]));
     assert_eq!(
@@ -173,14 +173,16 @@ fn revoke_replaces_the_credentials_but_keeps_the_only_copy_of_a_stream_until_the
     let store = share.0.join("forests/grove/grove-node-3/data");
 
     assert_eq!(cli.run(&["revoke", "grove", "grove-node-7"]).0, Some(3));
-    assert_matches_schema("data-plan", &cli.run_ok(&[&REVOKE[..], &["--dry-run"]].concat()));
+    assert_matches_schema("change", &cli.run_ok(&[&REVOKE[..], &["--dry-run"]].concat()));
     assert_eq!(share.credentials(), stolen);
 
     let (code, refused) = cli.run(&REVOKE);
     assert_eq!((code, &refused["error"]["reason"]), (Some(1), &json!("data_at_risk")), "{refused:#}");
     assert!(store.exists() && share.credentials().ca != stolen.ca);
 
-    cli.run_ok(&[&REVOKE[..], &["--accept-data-loss"]].concat());
+    assert_eq!(cli.run(&["repair", "grove"]).1["error"]["reason"], "data_at_risk");
+    assert!(store.exists(), "repair should not take the node's directory for a leftover");
+    cli.run_ok(&["repair", "grove", "--accept-data-loss"]);
     assert!(!store.exists());
     share.assert_rebuilt(&["grove-node-1", "grove-node-2"]);
 }
@@ -232,7 +234,7 @@ fn revoke_signs_no_user_of_a_replayed_document_after_the_nodes_have_deleted_thei
 
     let document = forest_tests::signed::read_document(&share.0, "grove");
     assert!(document.spec.users.is_empty() && document.counter > lost_counter);
-    assert!(result["next_steps"].to_string().contains("former"), "{result:#}");
+    assert!(result["details"]["next_steps"].to_string().contains("former"), "{result:#}");
     cli.wait_until_healthy("grove", 2);
 }
 

@@ -120,7 +120,8 @@ fn revoke_locks_the_active_nimsforest_node_out_with_the_firewall() {
         addresses.map(connect).filter(|output| output.code == Some(0)).count()
     };
     assert_eq!(reachable_route_ports(), 2);
-    let launch_options = || share.read(REGISTRY)["forests"]["grove"]["launch_options"].clone();
+    let launch_options =
+        || forest_tests::signed::read_document(&share.0, "grove").deployment["launch_options"].clone();
     let planted_options = launch_options();
     // NimsForest keeps running, and keeps dialing the other nodes.
     let _ = machines.run(machine, "kill -STOP $(pgrep -x forest-agent)").assert_exit_code(0);
@@ -149,7 +150,7 @@ fn operator_keys_are_pinned_on_the_providers_machines_although_the_forest_record
     let share = AttackedShare(machines.path("share"));
     let genuine = share.read(REGISTRY)["forests"]["grove"].clone();
     let key = OperatorKey::generate().unwrap().public_key().to_string();
-    let remove = format!("operator remove grove {key}");
+    let remove = format!("operator remove grove {key} --yes");
     let is_pinned = || machines.run(1, "forest-agent pin").assert_exit_code(0).stdout.contains(&key);
     for (forged, command) in [
         (json!({"provider": "canary"}), remove.as_str()),

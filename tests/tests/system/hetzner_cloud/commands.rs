@@ -83,8 +83,8 @@ fn cloud_dry_run_shows_servers_prices_and_cloud_init_data_and_creates_nothing() 
         run_command(&mut cli.plant_command(&nats::server(), &args)).assert_exit_code(0)
     };
     let json = dry_run(&["--json"]).json();
-    assert_matches_schema("action", &json);
-    let plan = &json["plan"];
+    assert_matches_schema("change", &json);
+    let plan = &json["cloud"];
     assert_eq!(plan["servers"].as_array().unwrap().len(), 3);
     assert_eq!(plan["total"]["monthly"]["net"], "10.4700", "expected three servers at 3.49 each");
     assert_eq!(plan["alternatives"][2]["server_type"], "cpx22");

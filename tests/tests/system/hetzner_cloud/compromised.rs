@@ -15,8 +15,14 @@ use serde_json::json;
 
 use crate::common::cloud::{cloud_with_backing, healthy_cloud};
 
-/// A fake ssh that logs its arguments and responds like an agent whose command succeeded.
-const FAKE_SSH: &str = "#!/bin/sh\nprintf '%s\\n' \"$*\" >>\"$HOME/ssh.log\"\necho '{}'\n";
+/// A fake ssh that logs its arguments and its request. It responds like an agent, with the result in the file `result`.
+const FAKE_SSH: &str = r#"#!/bin/sh
+printf '%s\n' "$*" >>"$HOME/ssh.log"
+case "$*" in *rpc*) ;; *) exit ;; esac
+echo forest-agent rpc ready
+head -n 1 >>"$HOME/ssh.log"
+echo "{\"result\": $(cat "$HOME/result" || echo null)}"
+"#;
 /// File name of the attacker's binary on the share.
 const MALICIOUS_BINARY: &str = "forest-agent-x86_64-evil";
 
@@ -57,13 +63,20 @@ fn binary_injected_into_the_registry_by_a_compromised_node_is_not_installed_on_o
     fs::remove_dir_all(cli.path(".local/state/morpheus")).unwrap();
     let engine = newer_engine(&cli);
     // The fake ssh lists no streams, so the commands that stop or recreate a server need the flag.
-    cli.run(&["upgrade", "grove", "--accept-data-loss", "--engine-binary", engine.to_str().unwrap()])
-        .assert_exit_code(0);
+    cli.run(&[
+        "upgrade",
+        "grove",
+        "--yes",
+        "--accept-data-loss",
+        "--engine-binary",
+        engine.to_str().unwrap(),
+    ])
+    .assert_exit_code(0);
     let text = fs::read_to_string(cli.path("ssh.log")).unwrap();
     let upgrades =
-        text.lines().filter(|line| line.contains("--engine-sha256") && !line.contains("--dry-run"));
+        text.lines().filter(|line| line.contains("upgrade/1") && line.contains(r#""dry_run":false"#));
     assert_eq!(upgrades.count(), 2, "{text}");
-    assert!(!text.contains(MALICIOUS_BINARY) && !text.contains("--agent"), "{text}");
+    assert!(!text.contains(MALICIOUS_BINARY) && !text.contains(r#""agent":{"#), "{text}");
 
     // The user data of new and recreated servers does not refer to the attacker's binary either.
     cloud.delete_out_of_band("grove-node-2");
@@ -83,7 +96,7 @@ fn binary_injected_into_the_registry_by_a_compromised_node_is_not_installed_on_o
         .cloned();
     let text = create_request.unwrap().body["user_data"].as_str().unwrap().to_owned();
     assert!(text.contains("node_id: grove-node-2") && !text.contains(MALICIOUS_BINARY), "{text}");
-    let binaries = cloud.registry()["forests"]["grove"]["binaries"].clone();
+    let binaries = forest_tests::signed::read_binaries(&cloud.share_dir(), "grove");
     assert!(!binaries.to_string().contains(MALICIOUS_BINARY), "{binaries}");
     assert_eq!(binaries["engine_kind"], "nats-server");
 }
@@ -92,15 +105,14 @@ fn binary_injected_into_the_registry_by_a_compromised_node_is_not_installed_on_o
 /// registry could have a running node's server deleted.
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn repair_keeps_a_cloud_server_missing_from_the_registry_if_its_agent_responds() {
+fn repair_keeps_a_cloud_server_missing_from_the_registry_even_if_its_agent_is_down() {
     let (cloud, cli) = plant_two_nodes();
     cloud.edit_registry(|registry| registry["forests"]["grove"]["members"] = json!(["grove-node-1"]));
-    let repaired = cli.run(&["repair", "grove", "--yes"]).assert_exit_code(0);
-    assert!(repaired.stderr.contains("grove-node-2 responds"), "{repaired:?}");
-    assert_eq!(cloud.api.project().resources("servers").len(), 2);
     cloud.crash_machine("grove-node-2");
-    cli.run(&["repair", "grove", "--yes"]).assert_exit_code(0);
-    assert_eq!(cloud.api.project().resources("servers").len(), 1);
+    let repaired = cli.run(&["repair", "grove", "--yes", "--timeout", "1"]).assert_exit_code(4);
+    assert!(repaired.stderr.contains("grove-node-2"), "{repaired:?}");
+    assert_eq!(cloud.api.project().resources("servers").len(), 2);
+    assert_eq!(cloud.registry()["forests"]["grove"]["members"], json!(["grove-node-1", "grove-node-2"]));
 }
 
 /// An attacker can forge a tombstone (a registry entry for a removed node). The named node then stops, but its server
@@ -121,7 +133,7 @@ fn forged_node_removal_in_the_registry_does_not_get_the_cloud_server_deleted() {
             r#"{{"forest_id": "grove", "node_id": "grove-node-2", "status": "left",
                 "moved": [], "scaled_down": [], "lost": []{extra_fields}}}"#
         );
-        write_script(&cli.path("bin/ssh"), &format!("#!/bin/sh\necho '{response}'\n"));
+        fs::write(cli.path("result"), response.replace('\n', "")).unwrap();
     };
     // Only an explicit confirmation from the agent allows the deletion.
     for text in ["", r#", "evacuated": false"#] {

@@ -63,7 +63,7 @@ fn plant_with_timeout(cli: &OperatorMachineFixture, seconds: &str) -> CapturedCo
 fn assert_output_snapshot(name: &str, output: &CapturedCommandOutput) {
     let json = output.json();
     let error = if json["error"].is_null() { &Value::Null } else { &json["error"] };
-    assert_matches_schema(if json.get("forest_id").is_some() { "action" } else { "error" }, &json);
+    assert_matches_schema(if json.get("forest_id").is_some() { "change" } else { "error" }, &json);
     if let Some(reason) = error["reason"].as_str() {
         assert!(Reason::from_code(reason).is_some(), "{reason} is not a known reason code");
     }

@@ -140,7 +140,7 @@ fn nimsforest_cloud_cluster_also_gets_a_nats_server_binary_for_its_quorum_witnes
             cli.plant_command_with_option("--forest-binary", &fake_nimsforest::binary(), &arguments);
         run_command(plant.env("PATH", format!("{}:/usr/bin:/bin", path.display()))).assert_exit_code(0).json()
     };
-    let notes = |size| plant(&[size, "--dry-run"])["plan"]["notes"].to_string();
+    let notes = |size| plant(&[size, "--dry-run"])["cloud"]["notes"].to_string();
     let medium_notes = notes("medium");
     assert!(
         medium_notes.contains("one of the 3 nodes") && medium_notes.contains("unencrypted"),
@@ -190,19 +190,19 @@ fn morpheus_promote_command_moves_nimsforest_to_another_node() {
     let node = wait_until("another node is a standby", || role("standby"));
     // Retry, because right after planting the leader lease may not be recorded yet and the request is refused.
     let promote = || {
-        let request = || cli.run(&["promote", "grove", &node, "--json"]);
+        let request = || cli.run(&["promote", "grove", &node, "--json", "--yes"]);
         wait_for_value("promote succeeds", request, |output| output.code == Some(0)).json()
     };
     let result = promote();
-    assert_matches_schema("action", &result);
-    assert!(result["seconds"].is_number(), "{result}");
+    assert_matches_schema("change", &result);
+    assert!(result["details"]["seconds"].is_number(), "{result}");
     // The first node that reports the active role must already be the promoted one.
     assert_eq!(
         wait_until("status reports an active node", || role("active")),
         node,
         "the command should wait until NimsForest is operational"
     );
-    assert!(promote()["seconds"].is_null(), "promoting the active node should do nothing");
+    assert_eq!(promote()["result"], "unchanged", "promoting the active node should do nothing");
     let refused = cli.run(&["promote", "grove", "grove-node-9", "--json"]).assert_exit_code(3).json();
     assert_eq!(refused["error"]["reason"], "node_unknown", "{refused}");
     cli.run(&["teardown", "grove", "--yes"]).assert_exit_code(0);

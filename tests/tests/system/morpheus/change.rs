@@ -1,12 +1,13 @@
 //! Shrinks and upgrades local forests while they serve clients.
 
 use std::net::SocketAddr;
+use std::os::unix::fs::MetadataExt as _;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use forest_tests::client::{BackgroundPublisher, BlockingJetStreamTestClient};
-use forest_tests::{http, nats};
+use forest_tests::{http, nats, signed};
 
 use crate::common::cli_host::{LocalForestCliFixture, numbered_node_ids};
 use crate::common::incompatible::assert_explains_unsupported;
@@ -60,10 +61,14 @@ fn rolling_upgrade_under_load_has_at_most_one_server_down() {
     create_orders_stream(&client);
     let publisher = BackgroundPublisher::start(clients, "orders.new");
     let watcher = MaxServersDownRecorder::start(cli.addresses("grove", 8222));
-    // With a binary that cannot start, the first node keeps its current server and the others are not touched.
-    let result = cli.upgrade_to_broken_engine("grove-node-1", "5");
+    // With a binary that cannot start, the first node is rolled back and the others are not touched.
+    let (_, result) = cli.run(&["upgrade", "grove", "--engine-binary", &cli.write_broken_engine()]);
+    assert!(result["error"]["message"].to_string().contains("was rolled back on all nodes"), "{result:#}");
     assert_eq!(result["nodes"].as_array().unwrap().len(), 1, "{result:#}");
-    cli.run_ok(&["upgrade", "grove", "--engine-binary", old.to_str().unwrap()]);
+    assert_eq!(
+        cli.run_ok(&["upgrade", "grove", "--engine-binary", old.to_str().unwrap()])["result"],
+        "unchanged"
+    );
     assert_eq!(cli.engine_versions("grove"), before);
 
     let result =
@@ -119,18 +124,11 @@ fn engine_upgrade_loses_nothing_and_downgrade_is_refused_without_changes() {
     create_orders_stream(&client);
     let result =
         cli.run_ok(&["upgrade", "grove", "--engine-binary", new.to_str().unwrap(), "--timeout", "120"]);
-    schema::assert_matches_schema("action", &result);
-    let engines = result["engines"].as_array().unwrap();
-    assert!(
-        engines.iter().all(|engine| engine["before"] == nats::OLDEST_SUPPORTED_VERSION
-            && engine["after"] == nats::NEWEST_VERSION),
-        "{result:#}"
-    );
-    assert_eq!(
-        (engines.len(), result["data_safety"]["regressions"].as_array().unwrap().len()),
-        (3, 0),
-        "{result:#}"
-    );
+    schema::assert_matches_schema("change", &result);
+    let versions = format!("{} → {}", nats::OLDEST_SUPPORTED_VERSION, nats::NEWEST_VERSION);
+    assert_eq!(result["changes"][0]["detail"], versions, "{result:#}");
+    assert_eq!(cli.engine_versions("grove"), [nats::NEWEST_VERSION; 3]);
+    assert_eq!(result["data_safety"]["regressions"], serde_json::json!([]), "{result:#}");
     client.run(|js| async move { js.delete_stream("orders").await.unwrap() });
     create_compressed_orders(&client, 3);
     let before = cli.processes();
@@ -158,8 +156,8 @@ fn upgrade_changes_nothing_if_the_new_agent_cannot_read_the_state() {
     let cli = LocalForestCliFixture::new();
     cli.run_ok(&["plant", "local", "--nodes", "1", "--name", "grove"]);
     let local = cli.state.path().join("morpheus/local");
-    let installed_agent =
-        || std::fs::read_link(local.join("forests/grove/grove-node-1/forest-agent")).unwrap();
+    let installed_agent = || local.join("forests/grove/grove-node-1/forest-agent").metadata().unwrap().ino();
+    let document = signed::read_document(&local, "grove");
     let before = installed_agent();
     let incompatible = cli.state.path().join("incompatible-agent");
     crate::common::incompatible::write_incompatible_agent(&incompatible);
@@ -168,7 +166,7 @@ fn upgrade_changes_nothing_if_the_new_agent_cannot_read_the_state() {
 
     assert_eq!((code, &result["error"]["reason"]), (Some(1), &"state_format".into()), "{result:#}");
     assert_eq!(installed_agent(), before);
-    assert!(!std::fs::read_to_string(local.join("registry.json")).unwrap().contains("incompatible-agent"));
+    assert_eq!(signed::read_document(&local, "grove"), document);
     cli.wait_until_healthy("grove", 1);
     cli.run_ok(&["teardown", "grove"]);
 }

@@ -48,7 +48,8 @@ fn env_variable_passed_to_the_cli_reaches_the_nats_server_and_its_value_does_not
     fs::write(cli.state.path().join("env"), "OTHER=more\n").unwrap();
     fs::set_permissions(cli.state.path().join("env"), fs::Permissions::from_mode(0o600)).unwrap();
     let file = cli.state.path().join("env").display().to_string();
-    let changed = run_with_key(&["env", "grove", "KEY", "--env-file", &file], "another-one");
+    let changed =
+        run_with_key(&["env", "grove", "KEY", "--env-file", &file], "another-one")["details"].take();
     schema::assert_matches_schema("env", &changed);
     assert_eq!(changed["variables"], json!(["KEY", "OTHER"]));
     wait_until("the node reports engine_restart_needed", || {

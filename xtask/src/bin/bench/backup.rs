@@ -25,7 +25,7 @@ const MESSAGE_BYTES: usize = 4000;
 /// Number of messages whose acknowledgements are awaited at once.
 const PUBLISH_CONCURRENCY: usize = 500;
 /// Part of the command line of the process that moves the data.
-const WORKER_COMMAND: &str = "backup job";
+const WORKER_COMMAND: &str = "forest-agent rpc";
 
 #[derive(Default)]
 struct BackupMeasurements {

@@ -48,7 +48,7 @@ fn round_trip(cli: &LocalForestCliFixture, streams: &[&str]) -> serde_json::Valu
     let backup = cli.run_ok(&create);
     let id = backup["backup"]["id"].as_str().unwrap();
     cli.run_ok(&["backup", "verify", "grove", "--from", id]);
-    cli.run_ok(&["backup", "restore", "grove", "--from", id, "--overwrite"])
+    cli.run_ok(&["backup", "restore", "grove", "--from", id, "--overwrite"])["details"].take()
 }
 
 fn publish(client: &BlockingJetStreamTestClient, subject: &str, count: usize) {

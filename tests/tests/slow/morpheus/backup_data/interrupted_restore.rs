@@ -1,4 +1,4 @@
-//! A restore that is stopped or killed leaves no stream that looks complete, and the same command finishes it.
+//! A restore that is stopped or killed leaves no stream that looks complete, and `repair` finishes it.
 
 use std::path::PathBuf;
 
@@ -61,12 +61,11 @@ fn interrupt_and_resume(engine: PathBuf, settings: &Value) {
     let publication = client.run(async |js| js.publish("LARGE", "lost".into()).await?.await);
     assert!(publication.is_err(), "the unfinished stream accepted a message");
 
-    let plan = cli.run_ok(&[&RESTORE[..], &["--overwrite", "--resume", "--dry-run"]].concat());
-    assert_eq!(named(&plan["streams"], "FIRST")["action"], "keep");
-    let report = cli.run_ok(&RESTORE);
+    let plan = cli.run_ok(&[&RESTORE[..], &["--overwrite", "--dry-run"]].concat());
+    assert_eq!(named(&plan["details"]["streams"], "FIRST")["action"], "keep");
+    cli.run_ok(&["repair", "grove"]);
     // An application that creates its stream at every start needs the configuration to be unchanged.
     create_stream(&client, &config);
-    assert_eq!(named(&report["streams"], "FIRST")["action"], "keep");
     assert_eq!(stream_info(&client, "FIRST")["state"]["messages"], 1);
     let inventory = cli.run_ok(&["streams", "grove"]);
     let replicas = named(&inventory["streams"], "LARGE")["replication"]["replicas"].as_array().unwrap();
@@ -83,7 +82,7 @@ fn interrupt_restore(cli: &LocalForestCliFixture, client: &BlockingJetStreamTest
         chunks.skip(20).next().await.unwrap();
         command
     });
-    let job = cli.processes().into_iter().find(|(_, command_line)| command_line.contains("backup job"));
+    let job = cli.processes().into_iter().find(|(_, command_line)| command_line.contains("forest-agent rpc"));
     process::signal(job.expect("the restore has already ended").0, signal);
     let output = command.wait_with_output();
     let result: Value = serde_json::from_slice(&output.stdout).unwrap();

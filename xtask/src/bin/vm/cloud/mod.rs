@@ -262,7 +262,7 @@ fn check_subaccounts(
         "{old_account:?} cannot access the share"
     );
     project.dns.set_delays(LATER_DELAYS);
-    let mut rotate = project.morpheus(&["rotate-secrets", FOREST, "--share"])?;
+    let mut rotate = project.morpheus(&["rotate-secrets", FOREST, "--share", "--yes"])?;
     let result = project.run(fixture, guests, &mut rotate)?;
     report_and_check_success(&result, "morpheus rotate-secrets grove --share")?;
     ensure!(result.output.contains("waiting for the new subaccount"), "the rotation met no refused login");

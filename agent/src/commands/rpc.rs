@@ -1,0 +1,121 @@
+//! `forest-agent rpc`: serves one request of [`forest_core::rpc`] with the code of the corresponding subcommand.
+
+use std::io;
+use std::path::Path;
+use std::process::ExitCode;
+use std::sync::Arc;
+
+use forest_core::output::{ReportedError, SelfReportOutput};
+use forest_core::reason::Reason;
+use forest_core::rpc::{self, AgentRequest, AnyAgentRequest, RpcMessage};
+
+use super::{
+    AgentCliCommandError, ProcessEnv, backup, block_on, call_daemon, check_options, check_state, clients,
+    forget, install, leave, output, pin, promote, rebalance, rejoin, remount, require_readable_state,
+    restart, streams, uninstall, upgrade, verify,
+};
+use crate::backup::caller::RpcCaller;
+use crate::config::AgentSettings;
+use crate::control::{ControlReply, ControlRequest, unexpected_reply_fault};
+use crate::fault::Fault;
+use crate::steps;
+
+/// Serves the request on the standard input. Its error is sent to the caller, and is not printed as well.
+#[inline(never)] // The large futures of the requests must not become part of a stack frame of the daemon.
+pub(super) fn run(config: &Path, environment: &ProcessEnv) -> ExitCode {
+    output::send_diagnostics_to_rpc_caller();
+    let Err(failure) = serve(config, environment) else { return ExitCode::SUCCESS };
+    let error = ReportedError { reason: failure.reason.into(), message: format!("{:#}", failure.error) };
+    RpcCaller::notify(&RpcMessage::Error(error));
+    ExitCode::from(failure.exit_code)
+}
+
+fn serve(config: &Path, environment: &ProcessEnv) -> Result<(), AgentCliCommandError> {
+    use AnyAgentRequest as Request;
+
+    let (caller, request) = RpcCaller::accept()?;
+    let checked = |settings: AgentSettings| {
+        require_readable_state(&settings.state_dir)
+            .map(|()| Arc::new(environment.complete_settings(settings)))
+    };
+    // Requests that cannot change the state skip its check, so that a node with unknown state can be diagnosed.
+    let unchecked = || AgentSettings::load(config);
+    let settings = || checked(unchecked()?);
+    match &request {
+        Request::Upgrade(request) => {
+            reply(request, upgrade::perform(&*settings()?, config, environment, request).map(drop))
+        }
+        Request::CheckState(request) => {
+            let state_dir = match &request.state_dir {
+                Some(state_dir) => state_dir.clone(),
+                None => unchecked()?.state_dir,
+            };
+            reply(request, check_state::perform(&state_dir))
+        }
+        Request::ListStreams(request) => reply(request, streams::perform(&unchecked()?)),
+        Request::ListClients(request) => reply(request, clients::perform(&unchecked()?)),
+        Request::ExportDocument(request) => reply(
+            request,
+            Ok(steps::accepted_document(&*settings()?).map(|document| document.file().clone())),
+        ),
+        Request::OpenGate(request) => {
+            reply(request, forward(&*settings()?, ControlRequest::OpenGate(request.clone())).map(drop))
+        }
+        Request::CheckGate(request) => {
+            reply(request, forward(&*settings()?, ControlRequest::CheckGate(*request)).map(drop))
+        }
+        Request::Install(request) => {
+            reply(request, install::perform(&*settings()?, config, environment).map(Into::into))
+        }
+        Request::Uninstall(request) => {
+            let settings = checked(uninstall::load_settings(config, request.delete_data)?)?;
+            reply(request, uninstall::perform(&settings, config, environment, request.delete_data))
+        }
+        Request::Pin(request) => reply(request, pin::perform(&*settings()?, config, &request.0)),
+        Request::Remount(request) => reply(request, remount::perform(&*settings()?, config, request)),
+        Request::CheckOptions(request) => {
+            reply(request, check_options::perform(&*settings()?, environment, &request.0))
+        }
+        Request::Restart(request) => {
+            reply(request, restart::perform(&*settings()?, request.0).map(|report| (&report).into()))
+        }
+        Request::Promote(request) => reply(request, promote::perform(&*settings()?, *request)),
+        Request::Leave(request) => reply(request, leave::perform(&*settings()?, *request)),
+        Request::Forget(request) => reply(request, forget::perform(&settings()?, environment, request)),
+        Request::Rejoin(request) => reply(request, rejoin::perform(&*settings()?, request.keep_store)),
+        Request::SelfReport(request) => reply(request, self_report(&*settings()?)),
+        Request::Rebalance(request) => {
+            reply(request, rebalance::perform(&*settings()?, request, &caller.cancel))
+        }
+        Request::VerifyStreams(request) => reply(request, verify::perform(&*settings()?, request)),
+        Request::BackUpToShare(request) => reply(request, backup::to_share(&*settings()?, request, &caller)),
+        Request::BackUpToCaller(request) => {
+            reply(request, backup::to_caller(&*settings()?, request, &caller))
+        }
+        Request::PlanRestore(request) => {
+            reply(request, backup::plan_restore(&*settings()?, request, &caller))
+        }
+        Request::Restore(request) => reply(request, backup::restore(&*settings()?, request, &caller)),
+        Request::VerifySnapshots(request) => reply(request, backup::verify_snapshots(request, &caller)),
+    }
+}
+
+/// Sends a successful result. The request is passed so that the compiler checks the type of its output.
+fn reply<R: AgentRequest>(
+    _: &R,
+    result: Result<R::Output, AgentCliCommandError>,
+) -> Result<(), AgentCliCommandError> {
+    rpc::write_line(io::stdout(), &RpcMessage::Result(result?))
+        .map_err(|err| Fault::new(Reason::Interrupted, format!("failed to send the result: {err}")).into())
+}
+
+fn forward(settings: &AgentSettings, request: ControlRequest) -> Result<ControlReply, AgentCliCommandError> {
+    Ok(block_on(call_daemon(settings, request))??)
+}
+
+fn self_report(settings: &AgentSettings) -> Result<SelfReportOutput, AgentCliCommandError> {
+    match forward(settings, ControlRequest::SelfReport)? {
+        ControlReply::SelfReport(report) => Ok(*report),
+        _ => Err(unexpected_reply_fault().into()),
+    }
+}

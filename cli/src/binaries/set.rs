@@ -1,0 +1,398 @@
+//! Finds the binaries for the nodes of any provider on this machine, and validates them before anything is changed.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use forest_core::binary::{Sha256, redact_url};
+use forest_core::build::UNOPTIMIZED_AGENT_MARKER;
+use forest_core::reason::Reason;
+
+use crate::args;
+use crate::binaries::binary_search::{candidate_paths, search_binary, search_local_binary};
+use crate::binaries::cache::ArtifactCache;
+use crate::binaries::engine_binary::{self, StandbyServerRequirement, read_binary};
+use crate::binaries::fetch;
+use crate::binaries::server_download::{NatsServerDownloadOutcome, NatsServerDownloader};
+use crate::binaries::upgrade_check::{is_agent, query_binary_version};
+use crate::config::{BinaryDownloadUrlAndDigest, EngineBinarySelectionConfig, EngineKind};
+use crate::elf::{self, CpuArchitecture};
+use crate::error::CliError;
+use crate::nats_release;
+use crate::record::artifacts::{NodeBinaries, NodeBinaryKind, ShareArtifactRef};
+use crate::ui::Ui;
+use crate::ui::progress::ProgressReporter;
+
+/// Number of bytes of a binary's SHA-256 that appear in its file name.
+const DIGEST_PREFIX_BYTES: usize = 8;
+
+/// The machines that the binaries must run on.
+#[derive(Debug, Clone)]
+pub(crate) struct TargetPlatform {
+    pub(crate) architecture: CpuArchitecture,
+    /// The name of the operating system image, or an empty string if it is unknown.
+    pub(crate) image: String,
+    /// Whether the nodes run on this machine. A program is then checked by running it, and may be a script.
+    pub(crate) is_local: bool,
+}
+
+/// Where a binary comes from.
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum BinarySource {
+    File(PathBuf),
+    Url(BinaryDownloadUrlAndDigest),
+}
+
+/// A binary that this machine can supply.
+#[derive(Debug, Clone)]
+pub(crate) struct BinaryWithSource {
+    /// The binary's file name and SHA-256 digest.
+    pub(crate) artifact: ShareArtifactRef,
+    /// The validated contents, or `None` if the binary has not been downloaded.
+    bytes: Option<Arc<Vec<u8>>>,
+    source: BinarySource,
+    role: NodeBinaryKind,
+}
+
+/// The binaries for a forest's nodes.
+#[derive(Debug, Clone)]
+pub(crate) struct NodeBinarySet {
+    pub(crate) binaries: NodeBinaries,
+    /// The sources of those binaries that the forest may not have a copy of.
+    pub(crate) sources: Vec<BinaryWithSource>,
+    pub(crate) platform: TargetPlatform,
+}
+
+impl NodeBinarySet {
+    /// Finds and validates the binaries for a forest that has none. The command line takes precedence, then the
+    /// configuration, then the directory of morpheus and `PATH`. If that yields no suitable nats-server as the
+    /// engine or as NimsForest's standby server, `downloader` provides one.
+    ///
+    /// # Errors
+    /// Returns a [`CliError`] that names the binary that is missing or cannot run on the target platform.
+    pub(crate) async fn find(
+        args: &args::NodeBinaryAndMachineArgs,
+        config: &EngineBinarySelectionConfig,
+        platform: TargetPlatform,
+        downloader: NatsServerDownloader<'_>,
+    ) -> Result<Self, CliError> {
+        let agent = match &args.agent_binary {
+            Some(path) => path.clone(),
+            None => search(NodeBinaryKind::Agent, &platform, downloader).await?,
+        };
+        let agent = BinaryWithSource::from_file(NodeBinaryKind::Agent, &agent, &platform).await?;
+        agent.warn_if_unoptimized(&platform, downloader.ui);
+        let engine_kind = match (args.named_engine(), args.engine_version) {
+            (Some((kind, _)), _) => kind,
+            (None, Some(_)) => EngineKind::NatsServer,
+            (None, None) => infer_engine_kind(config),
+        };
+        engine_binary::require_standby_applies(args, engine_kind)?;
+        let mut engine = find_engine(engine_kind, args, config, &platform, downloader).await?;
+        // A download is checked before its digest is signed.
+        if !downloader.dry_run {
+            engine.bytes = Some(engine.load(&platform, &mut downloader.ui.progress()).await?);
+        }
+        let mut witness = None;
+        if engine_kind == EngineKind::Nimsforest {
+            let requirement = engine.bytes.as_ref().map(|bytes| StandbyServerRequirement::of(bytes));
+            witness = Some(
+                find_standby_server(args, requirement.unwrap_or_default(), &platform, downloader).await?,
+            );
+        }
+        let binaries = NodeBinaries {
+            architecture: platform.architecture.name().to_owned(),
+            agent: agent.artifact.clone(),
+            engine_kind,
+            engine: engine.artifact.clone(),
+            witness: witness.as_ref().map(|binary| binary.artifact.clone()),
+        };
+        Ok(Self { binaries, sources: [agent, engine].into_iter().chain(witness).collect(), platform })
+    }
+
+    /// Makes `binary` the one for its role.
+    pub(crate) fn insert(&mut self, binary: BinaryWithSource, ui: &Ui) {
+        binary.warn_if_unoptimized(&self.platform, ui);
+        self.binaries.set(binary.role, binary.artifact.clone());
+        self.sources.push(binary);
+    }
+
+    /// Returns the path of the engine binary, if it is a file on this machine.
+    pub(crate) fn local_engine(&self, cache: &ArtifactCache) -> Option<PathBuf> {
+        let engine = &self.binaries.engine;
+        match self.sources.iter().find(|binary| binary.artifact == *engine).map(|binary| &binary.source) {
+            Some(BinarySource::File(path)) => Some(path.clone()),
+            _ => cache.contains(engine).then(|| cache.path(engine)),
+        }
+    }
+
+    /// Puts the binaries that this machine supplies into `cache`.
+    ///
+    /// # Errors
+    /// Returns a [`CliError`] if one cannot be downloaded or copied.
+    pub(crate) async fn store(
+        &self,
+        cache: &ArtifactCache,
+        progress: &mut ProgressReporter,
+    ) -> Result<(), CliError> {
+        for binary in &self.sources {
+            match &binary.source {
+                BinarySource::File(path) => cache.insert_file(&binary.artifact, path)?,
+                BinarySource::Url(_) => {
+                    cache
+                        .insert(&binary.artifact, binary.load(&self.platform, progress).await?.as_slice())?;
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+impl BinaryWithSource {
+    /// Reads the file at `path`, and checks that it can serve in this `role` on the `platform`.
+    pub(crate) async fn from_file(
+        role: NodeBinaryKind,
+        path: &Path,
+        platform: &TargetPlatform,
+    ) -> Result<Self, CliError> {
+        let path = resolve_file(path, role.cli_option())?;
+        let bytes = read_binary(&path)?;
+        if platform.is_local {
+            validate_local_program(role, &path, &bytes).await?;
+        } else {
+            validate_binary(role, &path.display().to_string(), &bytes, platform)?;
+        }
+        let artifact = artifact_for(role.program_name(), platform, Sha256::digest(&bytes));
+        Ok(Self { artifact, bytes: Some(Arc::new(bytes)), source: BinarySource::File(path), role })
+    }
+
+    pub(crate) fn from_url(
+        role: NodeBinaryKind,
+        download: &BinaryDownloadUrlAndDigest,
+        platform: &TargetPlatform,
+    ) -> Self {
+        let artifact = artifact_for(role.program_name(), platform, download.sha256);
+        Self { artifact, bytes: None, source: BinarySource::Url(download.clone()), role }
+    }
+
+    /// Returns a nats-server that was found or downloaded.
+    async fn from_download(
+        role: NodeBinaryKind,
+        outcome: NatsServerDownloadOutcome,
+        platform: &TargetPlatform,
+    ) -> Result<Self, CliError> {
+        match outcome {
+            NatsServerDownloadOutcome::Cached(path) => Self::from_file(role, &path, platform).await,
+            // The digest is unknown until the download, so the dry run shows zeros. They match no file.
+            NatsServerDownloadOutcome::Planned(url) => Ok(Self::from_url(
+                role,
+                &BinaryDownloadUrlAndDigest { url, sha256: Sha256([0; 32]) },
+                platform,
+            )),
+        }
+    }
+
+    /// Returns the contents of the binary, downloading and validating it if necessary.
+    async fn load(
+        &self,
+        platform: &TargetPlatform,
+        progress: &mut ProgressReporter,
+    ) -> Result<Arc<Vec<u8>>, CliError> {
+        match (&self.bytes, &self.source) {
+            (Some(bytes), _) => Ok(Arc::clone(bytes)),
+            (None, BinarySource::File(path)) => read_binary(path).map(Arc::new),
+            (None, BinarySource::Url(download)) => {
+                let bytes = fetch::download_verified(self.role.program_name(), download, progress).await?;
+                validate_binary(self.role, &redact_url(&download.url), &bytes, platform)?;
+                Ok(Arc::new(bytes))
+            }
+        }
+    }
+
+    /// Warns if this agent is a development build, such as the one that `make demo` leaves next to morpheus.
+    fn warn_if_unoptimized(&self, platform: &TargetPlatform, ui: &Ui) {
+        let Some(bytes) = self.bytes.as_ref().filter(|_| !platform.is_local) else { return };
+        if memchr::memmem::find(bytes, UNOPTIMIZED_AGENT_MARKER.as_bytes()).is_some() {
+            ui.print_info(&format!(
+                "warning: {} is an unoptimized build, which is several times larger and slower; for production, run \
+                 `make install` and use the programs that it installs",
+                self.describe_source()
+            ));
+        }
+    }
+
+    /// Returns the binary's path or URL, for display.
+    pub(crate) fn describe_source(&self) -> String {
+        match &self.source {
+            BinarySource::File(path) => path.display().to_string(),
+            BinarySource::Url(download) => redact_url(&download.url),
+        }
+    }
+}
+
+/// Returns the first suitable program for this `role` that is installed on this machine.
+async fn search(
+    role: NodeBinaryKind,
+    platform: &TargetPlatform,
+    downloader: NatsServerDownloader<'_>,
+) -> Result<PathBuf, CliError> {
+    match platform.is_local {
+        true => search_local_binary(role, downloader.env).await,
+        false => search_binary(role.program_name(), platform.architecture.name(), downloader.env),
+    }
+}
+
+async fn find_engine(
+    kind: EngineKind,
+    args: &args::NodeBinaryAndMachineArgs,
+    config: &EngineBinarySelectionConfig,
+    platform: &TargetPlatform,
+    downloader: NatsServerDownloader<'_>,
+) -> Result<BinaryWithSource, CliError> {
+    let role = NodeBinaryKind::Engine(kind);
+    let architecture = platform.architecture.name();
+    let download =
+        config.download.as_ref().map(|download| BinaryWithSource::from_url(role, download, platform));
+    // The URL need not be reachable if the configured file has its digest.
+    let download = download
+        .filter(|download| !config.binary.as_ref().is_some_and(|path| download.artifact.matches_file(path)));
+    let outcome = match (role.named_in(args), download, &config.binary) {
+        (Some(path), ..) => NatsServerDownloadOutcome::Cached(path.to_owned()),
+        (None, ..) if let Some(version) = args.engine_version => {
+            engine_binary::find_or_download_release(version, architecture, downloader).await?
+        }
+        (None, Some(download), _) => return Ok(download),
+        (None, None, Some(path)) => NatsServerDownloadOutcome::Cached(resolve_file(path, "engine.binary")?),
+        (None, None, None) if kind == EngineKind::NatsServer => {
+            match search(role, platform, downloader).await {
+                Ok(path) => NatsServerDownloadOutcome::Cached(path),
+                Err(not_found) => {
+                    downloader.obtain(nats_release::DEFAULT_VERSION, architecture, not_found).await?
+                }
+            }
+        }
+        (None, None, None) => {
+            let message = "engine.kind is nimsforest but no binary is configured; set engine.binary or \
+                           engine.download_url, or pass --forest-binary";
+            return Err(CliError::new(Reason::BinaryMissing, message));
+        }
+    };
+    BinaryWithSource::from_download(role, outcome, platform).await
+}
+
+/// Returns the standby server that the operator named, or else one that meets `requirement`.
+async fn find_standby_server(
+    args: &args::NodeBinaryAndMachineArgs,
+    requirement: StandbyServerRequirement,
+    platform: &TargetPlatform,
+    downloader: NatsServerDownloader<'_>,
+) -> Result<BinaryWithSource, CliError> {
+    if let Some(path) = &args.standby_binary {
+        let path = resolve_file(path, "--standby-binary")?;
+        requirement.check(&path).await?;
+        return BinaryWithSource::from_file(NodeBinaryKind::Witness, &path, platform).await;
+    }
+    let candidates = candidate_paths("nats-server", platform.architecture.name(), downloader.env);
+    let outcome = requirement.find_or_download(candidates, platform.architecture.name(), downloader).await?;
+    BinaryWithSource::from_download(NodeBinaryKind::Witness, outcome, platform).await
+}
+
+/// Returns the configured engine kind, or infers it from the file name of the binary or download.
+fn infer_engine_kind(engine: &EngineBinarySelectionConfig) -> EngineKind {
+    let file_name = engine
+        .binary
+        .as_ref()
+        .and_then(|path| path.file_name())
+        .map(|name| name.to_string_lossy().into_owned());
+    let url = engine
+        .download
+        .as_ref()
+        .and_then(|download| download.url.path().rsplit('/').next().map(str::to_owned));
+    let name = file_name.or(url);
+    engine.kind.unwrap_or(match name {
+        Some(name) if !name.starts_with("nats-server") => EngineKind::Nimsforest,
+        _ => EngineKind::NatsServer,
+    })
+}
+
+fn artifact_for(name: &str, platform: &TargetPlatform, sha256: Sha256) -> ShareArtifactRef {
+    ShareArtifactRef {
+        file: format!("{name}-{}-{}", platform.architecture, sha256.hex_prefix(DIGEST_PREFIX_BYTES)),
+        sha256: sha256.to_string(),
+    }
+}
+
+/// Resolves the path of a binary that the operator specified. `option` is the option or key that specified it.
+pub(crate) fn resolve_file(path: &Path, option: &str) -> Result<PathBuf, CliError> {
+    let absolute = std::path::absolute(path).map_err(|err| CliError::local_io("find", path, &err))?;
+    if absolute.is_file() {
+        return Ok(absolute);
+    }
+    let problem = if absolute.exists() { "is not a file" } else { "does not exist" };
+    let message = format!("{} {problem}; {option} must be the path of a binary", absolute.display());
+    Err(CliError::new(Reason::BinaryMissing, message))
+}
+
+/// Checks that the file at `path` runs on this machine and is the program for this `role`. NimsForest is only read.
+async fn validate_local_program(role: NodeBinaryKind, path: &Path, bytes: &[u8]) -> Result<(), CliError> {
+    let origin = path.display().to_string();
+    let reason = match role {
+        NodeBinaryKind::Engine(kind @ EngineKind::Nimsforest) => {
+            return engine_binary::require_engine(kind, &origin, bytes);
+        }
+        NodeBinaryKind::Agent if is_agent(path).await => return Ok(()),
+        NodeBinaryKind::Agent => Reason::AgentStart,
+        NodeBinaryKind::Engine(EngineKind::NatsServer) | NodeBinaryKind::Witness => {
+            EngineKind::NatsServer.require_matching_binary(&origin, bytes)?;
+            match query_binary_version(path).await {
+                Some(version) => return Ok(version.require_supported(origin)?),
+                None => Reason::EngineNotExecutable,
+            }
+        }
+    };
+    let name = role.program_name();
+    let message = format!(
+        "{origin} is not a {name} binary for this machine: `{origin} --version` did not print a {name} version"
+    );
+    Err(CliError::new(reason, message))
+}
+
+/// Checks that the binary can run on the target platform and, for an engine, that it has the kind that `role`
+/// stands for and a supported version.
+fn validate_binary(
+    role: NodeBinaryKind,
+    origin: &str,
+    bytes: &[u8],
+    platform: &TargetPlatform,
+) -> Result<(), CliError> {
+    let name = role.program_name();
+    let requirements = elf::parse_requirements(bytes)
+        .map_err(|err| CliError::new(Reason::BinaryArchitecture, format!("{name}: {origin}: {err}")))?;
+    if requirements.architecture != platform.architecture {
+        let message = format!(
+            "{name}: {origin} is built for {}, but the nodes are {} machines; {}",
+            requirements.architecture,
+            platform.architecture,
+            Reason::BinaryArchitecture.remedy()
+        );
+        return Err(CliError::new(Reason::BinaryArchitecture, message));
+    }
+    match role {
+        NodeBinaryKind::Agent => {}
+        NodeBinaryKind::Engine(kind) => engine_binary::require_engine(kind, origin, bytes)?,
+        NodeBinaryKind::Witness => engine_binary::require_engine(EngineKind::NatsServer, origin, bytes)?,
+    }
+    match (requirements.glibc, elf::image_glibc_version(&platform.image)) {
+        (Some(required), Some(available)) if required > available => {
+            let message = format!(
+                "{name}: {origin} needs glibc {required}, but {} has {available}; {}",
+                platform.image,
+                Reason::BinaryGlibc.remedy()
+            );
+            Err(CliError::new(Reason::BinaryGlibc, message))
+        }
+        _ => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests;

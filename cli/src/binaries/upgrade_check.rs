@@ -1,0 +1,351 @@
+//! Safety checks for changing a forest's nats-server: whether the new version is supported and can use the existing
+//! stores.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::process::Stdio;
+use std::time::Duration;
+
+use forest_core::id::{ForestId, NodeId};
+use forest_core::platform;
+use forest_core::reason::Reason;
+use forest_core::registry::Registry;
+use forest_core::streams::StreamInventory;
+use forest_core::version::{NatsVersion, StoreVersionCompatibility, UnsupportedNatsVersion};
+use forest_core::wait::Poller;
+use memchr::memmem;
+use tokio::process::Command;
+
+use crate::binaries::engine_binary::StandbyServerRequirement;
+use crate::error::CliError;
+use crate::transport::probe::{NodeProbeAddress, NodeProbeHttpClient};
+
+/// Maximum time for `--version`.
+const VERSION_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum wait for nodes to report their server versions.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The line of Go build information that identifies a binary as nats-server itself. It is a prefix for `/v2` builds.
+const NATS_SERVER_MAIN_PACKAGE: &[u8] = b"path\tgithub.com/nats-io/nats-server";
+/// The struct tag of a stream setting that was added in the minimum supported version. It is present in 2.12.8 and
+/// 2.15.1, and absent from 2.9.10. Change it together with [`forest_core::version::MIN_SUPPORTED_VERSION`].
+const MIN_VERSION_MARKER: &[u8] = b"json:\"allow_atomic";
+
+/// Checks the contents of a nats-server or NimsForest binary, which may be for another architecture, without executing it.
+///
+/// `source` is the path or URL that the error names. Many nats-server builds record no version, so those are recognized by
+/// a stream setting. A binary that reveals nothing passes, and the agent checks it again before it starts it.
+///
+/// # Errors
+/// `engine_unsupported` if the binary is, or embeds, a nats-server that is too old.
+pub fn require_supported_contents(source: &str, contents: &[u8]) -> Result<(), CliError> {
+    if let Ok(Some(version)) = NatsVersion::from_go_build_info(contents) {
+        return Ok(version.require_supported(source)?);
+    }
+    let contains = |text| memmem::find(contents, text).is_some();
+    if contains(NATS_SERVER_MAIN_PACKAGE) && !contains(MIN_VERSION_MARKER) {
+        return Err(UnsupportedNatsVersion { binary: source.to_owned(), version: None }.into());
+    }
+    Ok(())
+}
+
+/// Applies [`require_supported_contents`] to the file at `path`.
+///
+/// # Errors
+/// `engine_unsupported` if the binary is too old, and `local_state` if it cannot be read.
+pub fn require_supported_file(path: &Path) -> Result<(), CliError> {
+    let contents = std::fs::read(path).map_err(|err| CliError::local_io("read", path, &err))?;
+    require_supported_contents(&path.display().to_string(), &contents)
+}
+
+/// Returns the version of the nats-server at `path`, or `None` if it prints none or cannot run on this machine.
+pub async fn query_binary_version(path: &Path) -> Option<NatsVersion> {
+    NatsVersion::from_version_output(&print_version(path).await?)
+}
+
+/// Returns whether the file at `path` is a forest-agent that runs on this machine.
+pub(super) async fn is_agent(path: &Path) -> bool {
+    print_version(path).await.is_some_and(|output| output.starts_with("forest-agent "))
+}
+
+/// Returns what the program at `path` prints for `--version`, or `None` if it does not run on this machine.
+async fn print_version(path: &Path) -> Option<String> {
+    // Every program that morpheus handles is for Linux.
+    if !platform::is_linux() {
+        return None;
+    }
+    let mut command = Command::new(path);
+    command.arg("--version").env_clear().stdin(Stdio::null()).kill_on_drop(true);
+    let output = tokio::time::timeout(VERSION_TIMEOUT, command.output()).await.ok()?.ok()?;
+    Some(String::from_utf8_lossy(&output.stdout).into_owned())
+}
+
+/// Returns the version of a nats-server that is meant for the nodes. If it cannot run on this machine, the version
+/// comes from its Go build information, where builds from a source archive have none.
+pub(crate) async fn node_server_version(path: &Path) -> Option<NatsVersion> {
+    let read_build_info = || NatsVersion::from_go_build_info(std::fs::read(path).ok()?.as_slice()).ok()?;
+    query_binary_version(path).await.or_else(read_build_info)
+}
+
+/// Checks that a new node may run this nats-server alongside the existing nodes. An older version could lose replicated
+/// data.
+///
+/// # Errors
+/// Fails with `engine_downgrade`, naming both versions, or with `engine_unsupported` if the server is too old for any
+/// forest.
+pub async fn check_join_version(
+    registry: &Registry,
+    forest: &ForestId,
+    binary: &Path,
+) -> Result<(), CliError> {
+    let Some(new_version) = node_server_version(binary).await else { return Ok(()) };
+    new_version.require_supported(binary.display())?;
+    let Some(newest) = registry.engine_version(forest) else { return Ok(()) };
+    if newest.compatibility_of(new_version) == StoreVersionCompatibility::SameOrNewer {
+        return Ok(());
+    }
+    let message = format!(
+        "forest {forest} runs nats-server {newest}, but the binary for new nodes, {}, is {new_version} and could \
+         lose replicated data; replace it with {newest} or newer; nothing was changed",
+        binary.display()
+    );
+    Err(CliError::new(Reason::EngineDowngrade, message))
+}
+
+/// The server versions of a forest before its servers are upgraded.
+#[derive(Debug, Clone)]
+pub struct PreUpgradeForestState {
+    /// The server version that runs on each node.
+    running_versions: BTreeMap<NodeId, NatsVersion>,
+    /// The newest version that has written each node's store, or the older version that the operator downgraded to.
+    store_versions: BTreeMap<NodeId, NatsVersion>,
+    /// Nodes for which it is unknown which nats-server version wrote the store.
+    unknown_store_nodes: Vec<NodeId>,
+}
+
+impl PreUpgradeForestState {
+    /// Reads the server versions before an upgrade, from the nodes and their registry entries. It waits for
+    /// agents that have just started and do not know their server's version yet.
+    pub async fn capture(
+        http: &NodeProbeHttpClient,
+        targets: &[NodeProbeAddress],
+        registry: &Registry,
+        forest: &ForestId,
+    ) -> Self {
+        let poller = Poller::new(REPORT_TIMEOUT, POLL_INTERVAL);
+        let mut running_versions = fetch_versions(http, targets).await;
+        while running_versions.values().any(Option::is_none) && poller.pause().await {
+            running_versions = fetch_versions(http, targets).await;
+        }
+        let running_versions: BTreeMap<NodeId, NatsVersion> =
+            running_versions.into_iter().filter_map(|(node, version)| Some((node, version?))).collect();
+        let mut store_versions = running_versions.clone();
+        for entry in registry.entries(forest) {
+            if let (Ok(node), Some(version)) = (entry.id.parse(), entry.min_engine_version()) {
+                let newest = store_versions.entry(node).or_insert(version);
+                *newest = version.max(*newest);
+            }
+        }
+        let is_unknown = |target: &&NodeProbeAddress| !store_versions.contains_key(&target.node);
+        let unknown_store_nodes =
+            targets.iter().filter(is_unknown).map(|target| target.node.clone()).collect();
+        Self { running_versions, store_versions, unknown_store_nodes }
+    }
+
+    /// Checks that a server of version `new_version` may be started on every node's store. `streams` is `None` if they
+    /// could not be listed.
+    ///
+    /// # Errors
+    /// Fails with `engine_downgrade`, naming the first affected node and the remedy, or with `agent_unreachable` if a
+    /// store's version is unknown and could be newer.
+    pub fn check_target_version(
+        &self,
+        new_version: NatsVersion,
+        downgrade: bool,
+        streams: Option<&StreamInventory>,
+    ) -> Result<(), CliError> {
+        // Assume that an unreachable node ran no newer version than the others.
+        let newest = self.store_versions.values().max();
+        if let Some(node) =
+            self.unknown_store_nodes.first().filter(|_| newest.is_none_or(|newest| new_version < *newest))
+        {
+            let message = format!(
+                "cannot determine which nats-server version wrote the store of {node}, and an older \
+                 version could destroy its messages; retry once `morpheus status FOREST` shows the node as \
+                 healthy; nothing was changed"
+            );
+            return Err(CliError::new(Reason::AgentUnreachable, message));
+        }
+        for (node, newest) in &self.store_versions {
+            let level = match newest.compatibility_of(new_version) {
+                StoreVersionCompatibility::SameOrNewer => continue,
+                StoreVersionCompatibility::Downgrade(level) => level,
+            };
+            let streams = match streams {
+                _ if !downgrade => {
+                    let cause = "an older server may be unable to read the store; pass --downgrade to check the \
+                         streams and continue if they are compatible";
+                    return Err(downgrade_error(node, *newest, new_version, cause));
+                }
+                None => {
+                    let cause = "failed to list the streams to check their compatibility; see `morpheus streams FOREST`";
+                    return Err(downgrade_error(node, *newest, new_version, cause));
+                }
+                Some(streams) => streams.streams_above_api_level(level),
+            };
+            if !streams.is_empty() {
+                let cause = format!(
+                    "these streams use features that the older server does not support: {}",
+                    streams.join(", ")
+                );
+                return Err(downgrade_error(node, *newest, new_version, &cause));
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that a new NimsForest with this `requirement` can run next to the forest's servers, because an upgrade
+    /// does not replace the standby servers.
+    ///
+    /// # Errors
+    /// Fails with `nimsforest_no_server` if it embeds another minor version than a node runs.
+    pub(crate) fn check_standby_servers(
+        &self,
+        requirement: StandbyServerRequirement,
+    ) -> Result<(), CliError> {
+        for (node, running) in &self.running_versions {
+            if let Some(embedded) = requirement.conflict_with(*running) {
+                let message = format!(
+                    "the new NimsForest embeds NATS server {embedded}, but {node} runs {running}, and NimsForest \
+                     cannot restart in a cluster with another minor version; use a build that embeds {}, or plant \
+                     a new forest; nothing was changed",
+                    running.minor()
+                );
+                return Err(CliError::new(Reason::NimsforestNoServer, message));
+            }
+        }
+        Ok(())
+    }
+}
+
+fn downgrade_error(node: &NodeId, newest: NatsVersion, new_version: NatsVersion, cause: &str) -> CliError {
+    let message = format!(
+        "refusing to downgrade {node} from nats-server {newest} to {new_version}: {cause}; nothing was changed"
+    );
+    CliError::new(Reason::EngineDowngrade, message)
+}
+
+/// Returns the server version of each responding node, as reported by its agent or its server.
+async fn fetch_versions(
+    http: &NodeProbeHttpClient,
+    targets: &[NodeProbeAddress],
+) -> BTreeMap<NodeId, Option<NatsVersion>> {
+    let responses = http.probe_all(targets).await.into_iter().filter_map(|probe| {
+        let varz = probe.authenticated_varz().map(|varz| varz.version.clone());
+        let reported = match probe.health {
+            Ok(health) => health.report.engine.version.or(varz),
+            Err(_) => Some(varz?),
+        };
+        Some((probe.target.node, reported.and_then(|version| version.parse().ok())))
+    });
+    responses.collect()
+}
+
+#[cfg(test)]
+mod tests {
+
+    use forest_core::registry::SharedDocument as _;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn new_node_may_not_run_an_older_nats_server_than_the_cluster() {
+        let dir = tempfile::tempdir().unwrap();
+        let binary = |version: &str| {
+            let path = dir.path().join(version);
+            forest_core::testing::write_script(
+                &path,
+                &format!("#!/bin/sh\necho 'nats-server: v{version}'\n"),
+            );
+            path
+        };
+        let registry = r#"{"forests": {"grove": {"engine_version": "2.15.1"}, "wood": {}}}"#;
+        let registry = Registry::parse(registry.as_bytes()).unwrap();
+        let grove = "grove".parse().unwrap();
+        let wood = "wood".parse().unwrap();
+        let error = check_join_version(&registry, &grove, &binary("2.12.8")).await.unwrap_err();
+        assert_eq!(error.reason, Reason::EngineDowngrade);
+        assert!(error.message.contains("2.15.1") && error.message.contains("is 2.12.8"), "{error}");
+        assert_eq!(check_join_version(&registry, &grove, &binary("2.15.1")).await, Ok(()));
+        assert_eq!(
+            check_join_version(&registry, &wood, &binary("2.12.8")).await,
+            Ok(()),
+            "no version is recorded"
+        );
+        let error = check_join_version(&registry, &wood, &binary("2.11.11")).await.unwrap_err();
+        assert_eq!(error.reason, Reason::EngineUnsupported);
+    }
+
+    #[tokio::test]
+    async fn version_of_a_server_that_cannot_run_here_is_read_from_its_build_information() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        for (recorded, expected) in [("v2.12.8", "2.12.8".parse().ok()), ("(devel)", None)] {
+            std::fs::write(&file, format!("mod\tgithub.com/nats-io/nats-server/v2\t{recorded}\t")).unwrap();
+            assert_eq!(node_server_version(file.path()).await, expected);
+        }
+    }
+
+    fn baseline(store_version: &str) -> PreUpgradeForestState {
+        let store_versions = BTreeMap::from([("n-1".parse().unwrap(), store_version.parse().unwrap())]);
+        PreUpgradeForestState {
+            running_versions: store_versions.clone(),
+            store_versions,
+            unknown_store_nodes: Vec::new(),
+        }
+    }
+
+    #[test]
+    fn upgrade_to_an_older_nats_server_requires_the_downgrade_flag() {
+        let streams = StreamInventory::default();
+        let allows = |store_version: &str, new_version: &str, downgrade| {
+            baseline(store_version).check_target_version(
+                new_version.parse().unwrap(),
+                downgrade,
+                Some(&streams),
+            )
+        };
+        assert_eq!(allows("2.12.8", "2.15.1", false), Ok(()));
+        assert_eq!(allows("2.15.1", "2.14.6", true), Ok(()));
+        for new_version in ["2.14.6", "2.12.8"] {
+            let error = allows("2.15.1", new_version, false).unwrap_err();
+            assert_eq!(error.reason, Reason::EngineDowngrade);
+            assert!(error.message.contains("2.15.1") && error.message.contains(new_version), "{error}");
+        }
+        let unknown_store_nodes = vec!["n-2".parse().unwrap()];
+        let partly_unknown =
+            PreUpgradeForestState { unknown_store_nodes: unknown_store_nodes.clone(), ..baseline("2.12.8") };
+        assert_eq!(
+            partly_unknown.check_target_version("2.15.1".parse().unwrap(), false, Some(&streams)),
+            Ok(()),
+            "the other nodes' versions are sufficient"
+        );
+        let unknown =
+            PreUpgradeForestState { unknown_store_nodes, store_versions: BTreeMap::new(), ..partly_unknown };
+        assert_eq!(
+            unknown.check_target_version("2.15.1".parse().unwrap(), true, Some(&streams)).unwrap_err().reason,
+            Reason::AgentUnreachable
+        );
+        assert!(baseline("2.15.1").check_target_version("2.14.6".parse().unwrap(), true, None).is_err());
+    }
+
+    #[test]
+    fn nimsforest_upgrade_must_keep_the_minor_version_of_the_standby_servers() {
+        let check = |embedded: &str| {
+            let binary = format!("dep\tgithub.com/nats-io/nats-server/v2\t{embedded}\t");
+            baseline("2.12.8").check_standby_servers(StandbyServerRequirement::of(binary.as_bytes()))
+        };
+        assert_eq!((check("v2.12.3"), check("(devel)")), (Ok(()), Ok(())));
+        assert_eq!(check("v2.14.0").unwrap_err().reason, Reason::NimsforestNoServer);
+    }
+}

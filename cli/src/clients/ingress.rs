@@ -1,0 +1,140 @@
+//! Finds the ingress addresses of a forest, and keeps the client contexts on the operator's machine up to date.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use forest_core::cluster_record::ExternalNatsUser;
+use forest_core::health::HealthReport;
+use forest_core::id::ForestId;
+use forest_core::reason::Reason;
+use forest_core::wait::Poller;
+use futures::future::join_all;
+
+use crate::clients::client_endpoints::ClientEndpoints;
+use crate::clients::keyring::ClientCredentialStore;
+use crate::environment::EnvironmentVariables;
+use crate::error::CliError;
+use crate::machines::Provider;
+use crate::machines::discovery::LocatedForest;
+use crate::transport::health_text::describe_worst_check;
+use crate::transport::probe::NodeProbeError;
+use crate::ui::Ui;
+
+/// Maximum wait for any node to report an ingress server, which accepts external clients. A busy machine can respond
+/// late.
+const INGRESS_TIMEOUT: Duration = Duration::from_secs(10);
+/// Interval between health probes.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+impl LocatedForest<'_> {
+    /// Returns the health report of each node, in the order of the targets.
+    pub(crate) async fn health_reports(&self) -> Vec<Result<HealthReport, NodeProbeError>> {
+        let responses = self.nodes.targets.iter().map(|target| self.provider.http().health(target));
+        join_all(responses).await.into_iter().map(|response| response.map(|health| health.report)).collect()
+    }
+
+    /// Writes the CA certificate, and for each user whose seed is on this machine a `nats` context and the files for
+    /// the other protocols, with the current server addresses.
+    ///
+    /// Returns the endpoints and the context names. Both are empty if there is no such user.
+    ///
+    /// # Errors
+    /// Returns a [`CliError`] if no node accepts external clients, the signed document cannot be read, or a file cannot
+    /// be written. Contexts that were not rewritten keep their previous servers.
+    pub(crate) async fn write_client_contexts(
+        &self,
+        keyring: &ClientCredentialStore,
+    ) -> Result<(ClientEndpoints, Vec<String>), CliError> {
+        let document = self.provider.registry_client().read_signed(&self.record.id)?;
+        let clients = document.clients();
+        let local_users = keyring.users();
+        let users: Vec<&ExternalNatsUser> =
+            clients.users.iter().filter(|user| local_users.contains(&user.name)).collect();
+        if users.is_empty() {
+            return Ok(Default::default());
+        }
+        // Update the CA even if no node responds, because the old certificate may no longer be valid.
+        keyring.write_ca(&document.credentials.client_ca_bundle())?;
+        keyring.write_supplied_ca(&clients)?;
+        let endpoints = self.wait_for_endpoints(&clients.hostnames).await?;
+        let urls = endpoints.nats_urls().join(",");
+        let ca_file = keyring.trusted_ca_path(&clients);
+        let mut contexts = Vec::new();
+        for user in users {
+            keyring.write_protocol_files(user, &clients, &endpoints)?;
+            contexts.extend(keyring.write_user_context(
+                &user.name,
+                user.inbox().as_str(),
+                &urls,
+                ca_file.as_deref(),
+            )?);
+        }
+        Ok((endpoints, contexts))
+    }
+
+    async fn wait_for_endpoints(&self, hostnames: &[String]) -> Result<ClientEndpoints, CliError> {
+        let fetch_urls = || async {
+            let reports = self.health_reports().await;
+            let nodes = self.nodes.targets.iter().zip(&reports);
+            client_endpoints(hostnames, nodes.map(|(target, report)| (target.ip, report.as_ref().ok())))
+                .ok_or_else(|| no_ingress_error(self.record.id.as_str(), &reports))
+        };
+        Poller::new(INGRESS_TIMEOUT, POLL_INTERVAL).until(fetch_urls).await
+    }
+}
+
+/// Refreshes the `nats` CLI contexts after a forest's nodes have changed. That change has already succeeded, so a
+/// failure here is only printed as a note.
+pub(crate) async fn refresh_client_contexts(
+    provider: &Provider,
+    id: &ForestId,
+    env: &EnvironmentVariables,
+    ui: &Ui,
+) {
+    let keyring =
+        ClientCredentialStore::for_forest(id, env).ok().filter(|keyring| !keyring.users().is_empty());
+    let Some(keyring) = keyring else { return };
+    let refresh =
+        async { LocatedForest::locate_live(provider, id).await?.write_client_contexts(&keyring).await };
+    if let Err(error) = refresh.await {
+        ui.print_info(&format!("note: failed to update the nats contexts: {}", error.message));
+    }
+}
+
+/// Builds the error for a forest in which no node accepts external clients.
+fn no_ingress_error(forest: &str, reports: &[Result<HealthReport, NodeProbeError>]) -> CliError {
+    let advice = format!("when a node is ready, run `morpheus connect {forest} --context`");
+    match reports.iter().find_map(|report| report.as_ref().ok()) {
+        Some(report) => {
+            let message = format!(
+                "no node of forest {forest} accepts external clients yet: {}; {advice}",
+                describe_worst_check(report)
+            );
+            CliError::new(Reason::NotHealthy, message)
+        }
+        None => {
+            let cause = reports.iter().find_map(|report| report.as_ref().err());
+            let cause = cause.map_or_else(|| "the forest has no nodes".to_owned(), ToString::to_string);
+            CliError::new(
+                Reason::AgentUnreachable,
+                format!("no agent of forest {forest} is reachable: {cause}; {advice}"),
+            )
+        }
+    }
+}
+
+/// Returns the endpoints of `hostnames`, or of the nodes if there are none, or `None` if no node reports an ingress
+/// server. An unreachable node is listed with the port of the others, because it may come back.
+pub(crate) fn client_endpoints<'a>(
+    hostnames: &[String],
+    nodes: impl Iterator<Item = (IpAddr, Option<&'a HealthReport>)> + Clone,
+) -> Option<ClientEndpoints> {
+    let port = |report: Option<&HealthReport>| Some(report?.ingress.as_ref()?.port);
+    let default_port = nodes.clone().find_map(|(_, report)| port(report))?;
+    if !hostnames.is_empty() {
+        return Some(ClientEndpoints(hostnames.iter().map(|host| (host.clone(), default_port)).collect()));
+    }
+    Some(ClientEndpoints(
+        nodes.map(|(ip, report)| (ip.to_string(), port(report).unwrap_or(default_port))).collect(),
+    ))
+}

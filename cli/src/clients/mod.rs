@@ -1,0 +1,7 @@
+//! What external clients need from the operator's machine: keys, certificates, URLs and `nats` contexts.
+
+pub(crate) mod client_endpoints;
+pub(crate) mod ingress;
+pub(crate) mod keyring;
+pub(crate) mod supplied_certificate;
+pub(crate) mod url_check;

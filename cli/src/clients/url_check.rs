@@ -1,0 +1,279 @@
+//! Completes a handshake at each client URL that morpheus prints, for `morpheus doctor`.
+//!
+//! All URLs are tried concurrently. Those of a node that is down are skipped, because that node has a finding of its own.
+//! A failure is only a note if the URL is not meant to be reachable from this machine.
+
+mod handshake;
+
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use forest_core::address::{IpAddressScope, NodeAddress};
+use forest_core::health::HealthStatus;
+use forest_core::id::ForestId;
+use forest_core::reason::Reason;
+use forest_core::signed_document::ForestDocument;
+use futures::future::{join_all, select_ok};
+use ipnet::IpNet;
+use tokio::net::{TcpStream, lookup_host};
+
+use self::handshake::{ClientHandshake, tls_connector};
+use crate::clients::client_endpoints::{format_url, url_scheme};
+use crate::clients::ingress::client_endpoints;
+use crate::observe::doctor::DoctorFinding;
+use crate::registry_client::RegistryClient;
+use crate::sanitize;
+use crate::transport::probe::{NodeProbeHttpClient, NodeProbeResult};
+
+/// Timeout of each step: the DNS lookup, the TCP connection and the handshake.
+const STEP_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout of a TCP connection that a firewall is expected to drop. Every run of `doctor` then waits this long.
+const HIDDEN_CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// The client URLs at which no handshake was completed, grouped by cause.
+#[derive(Debug, Default)]
+pub(crate) struct ClientUrlReport {
+    /// The URLs that should work from this machine.
+    pub(crate) findings: Vec<DoctorFinding>,
+    /// The URLs that are hidden from this machine.
+    pub(crate) notes: Vec<String>,
+}
+
+/// Checks the `nats://` URLs in `probes` and, if a node runs an ingress server, those for external clients. These come
+/// from the signed document, and a failure to read it is a finding too.
+pub(crate) async fn check_client_urls(
+    http: &NodeProbeHttpClient,
+    registry_client: Option<&RegistryClient>,
+    forest: &ForestId,
+    probes: &[NodeProbeResult],
+) -> ClientUrlReport {
+    let mut report = ClientUrlReport::default();
+    let mut urls: Vec<_> =
+        probes.iter().filter_map(NodeProbeResult::client_address).map(ClientUrl::plain).collect();
+    let has_ingress =
+        probes.iter().flat_map(|probe| &probe.health).any(|health| health.report.ingress.is_some());
+    match registry_client.filter(|_| has_ingress).map(|client| client.read_signed(forest)) {
+        Some(Ok(document)) => urls.extend(ingress_urls(&document, probes)),
+        Some(Err(err)) => {
+            let message = format!("the URLs for external clients were not checked: {}", err.message);
+            report.add_finding(HealthStatus::Warn, err.reason, &message, forest);
+        }
+        None => {}
+    }
+    if urls.is_empty() || !probes.iter().any(claims_to_serve) {
+        return report;
+    }
+    let position = NetworkPosition::observe(http, probes).await;
+    let results = join_all(urls.iter().map(|url| url.check(&position))).await;
+    let mut groups: Vec<(UrlFailure, Vec<&str>)> = Vec::new();
+    for (url, result) in urls.iter().zip(results) {
+        let Err(failure) = result else { continue };
+        match groups.iter_mut().find(|(other, _)| *other == failure) {
+            Some((_, group)) => group.push(&url.text),
+            None => groups.push((failure, vec![&url.text])),
+        }
+    }
+    for (failure, group) in groups {
+        let urls = group.join(", ");
+        match failure {
+            UrlFailure::Broken(cause) => {
+                let message = format!("clients cannot connect to {urls}: {cause}");
+                report.add_finding(HealthStatus::Fail, Reason::ClientUrlFailed, &message, forest);
+            }
+            UrlFailure::Hidden(cause) => {
+                report.notes.push(format!("could not check {urls}, because {cause}"));
+            }
+        }
+    }
+    report
+}
+
+impl ClientUrlReport {
+    fn add_finding(&mut self, status: HealthStatus, reason: Reason, message: &str, forest: &ForestId) {
+        self.findings.push(DoctorFinding {
+            status,
+            nodes: Vec::new(),
+            reason: Some(reason.into()),
+            message: sanitize::line(message),
+            next: reason.remedy().replace("FOREST", forest.as_str()),
+        });
+    }
+}
+
+/// Returns the URLs of all protocols that `morpheus user add` prints or writes to a file.
+fn ingress_urls(document: &ForestDocument, probes: &[NodeProbeResult]) -> Vec<ClientUrl> {
+    let clients = document.clients();
+    let ca_pem = match &clients.certificate {
+        Some(supplied) => supplied.ca.clone(),
+        None => Some(document.credentials.client_ca_bundle()),
+    };
+    let tls = tls_connector(ca_pem.as_deref());
+    let allowed_sources: Option<Vec<IpNet>> =
+        clients.from.as_ref().map(|networks| networks.iter().filter_map(|text| text.parse().ok()).collect());
+    let nodes =
+        probes.iter().map(|probe| (probe.target.ip, probe.health.as_ref().ok().map(|health| &health.report)));
+    // The ingress servers stop shortly after the last user has been removed.
+    let endpoints = client_endpoints(&clients.hostnames, nodes).filter(|_| !clients.users.is_empty());
+    let mut urls = Vec::new();
+    for (host, nats_port) in endpoints.unwrap_or_default().0 {
+        let listeners = clients.listeners.iter().map(|(protocol, port)| (Some(*protocol), *port));
+        urls.extend([(None, nats_port)].into_iter().chain(listeners).map(|(protocol, port)| ClientUrl {
+            text: format_url(protocol.map_or("tls", url_scheme), &host, port),
+            host: host.clone(),
+            port,
+            handshake: ClientHandshake::Ingress(protocol, tls.clone()),
+            allowed_sources: allowed_sources.clone(),
+        }));
+    }
+    urls
+}
+
+/// The addresses that this machine can expect to reach.
+#[derive(Default)]
+struct NetworkPosition {
+    /// The addresses of the nodes that are already reported as unable to serve clients.
+    down_nodes: Vec<IpAddr>,
+    /// The addresses of the other nodes whose agents respond without a tunnel.
+    direct_nodes: Vec<IpAddr>,
+    /// The addresses from which those agents see this machine connect.
+    own_addresses: Vec<IpAddr>,
+    /// The addresses of the nodes that respond only through ssh.
+    tunnelled_nodes: Vec<IpAddr>,
+}
+
+impl NetworkPosition {
+    async fn observe(http: &NodeProbeHttpClient, probes: &[NodeProbeResult]) -> Self {
+        let (serving, down): (Vec<_>, Vec<_>) = probes.iter().partition(|probe| claims_to_serve(probe));
+        let sources = join_all(serving.iter().map(|probe| http.source_of_direct_route(&probe.target))).await;
+        let mut position =
+            Self { down_nodes: down.iter().map(|probe| probe.target.ip).collect(), ..Self::default() };
+        for (probe, source) in serving.iter().zip(sources) {
+            position.own_addresses.extend(source);
+            match source {
+                Some(_) => position.direct_nodes.push(probe.target.ip),
+                None => position.tunnelled_nodes.push(probe.target.ip),
+            }
+        }
+        position
+    }
+
+    /// Returns whether `ip` is a loopback or private address, and this machine reaches either no node at an address of
+    /// that kind, or not the node that has it.
+    fn is_outside_of(&self, ip: IpAddr) -> bool {
+        let scope = |ip: IpAddr| NodeAddress::try_from(ip).ok().map(NodeAddress::class);
+        !matches!(scope(ip), Some(IpAddressScope::GlobalV6 | IpAddressScope::PublicV4))
+            && (self.tunnelled_nodes.contains(&ip)
+                || self.direct_nodes.iter().all(|node| scope(*node) != scope(ip)))
+    }
+
+    /// Returns whether this machine is known to connect to `ip` from one of `networks`, or to bypass the firewall.
+    fn is_admitted(&self, ip: IpAddr, networks: &[IpNet]) -> bool {
+        let mut sources = self.own_addresses.iter().filter(|own| own.is_ipv4() == ip.is_ipv4());
+        ip.is_loopback() || sources.any(|own| networks.iter().any(|network| network.contains(own)))
+    }
+}
+
+fn claims_to_serve(probe: &NodeProbeResult) -> bool {
+    probe.health.as_ref().is_ok_and(|health| {
+        let mut checks = health.report.checks.iter().into_iter();
+        health.report.status != HealthStatus::Fail
+            && !checks.any(|(_, check)| check.has_reason(Reason::IngressUnavailable))
+    })
+}
+
+/// The reason why no handshake was completed at a URL.
+#[derive(Debug, PartialEq, Eq)]
+enum UrlFailure {
+    Broken(String),
+    Hidden(&'static str),
+}
+
+struct ClientUrl {
+    text: String,
+    /// A DNS name, or an IP address without brackets.
+    host: String,
+    port: u16,
+    handshake: ClientHandshake,
+    /// The networks of `clients.from`, or `None` if any source may connect.
+    allowed_sources: Option<Vec<IpNet>>,
+}
+
+impl ClientUrl {
+    fn plain(address: SocketAddr) -> Self {
+        Self {
+            text: format!("nats://{address}"),
+            host: address.ip().to_string(),
+            port: address.port(),
+            handshake: ClientHandshake::Plain,
+            allowed_sources: None,
+        }
+    }
+
+    /// Completes the handshake at the first address of the URL that accepts a connection, as a client would. Does
+    /// nothing if all its addresses are those of nodes that are down.
+    async fn check(&self, position: &NetworkPosition) -> Result<(), UrlFailure> {
+        let addresses: Vec<_> = match within(STEP_TIMEOUT, lookup_host((self.host.as_str(), self.port))).await
+        {
+            Ok(addresses) => {
+                addresses.filter(|address| !position.down_nodes.contains(&address.ip())).collect()
+            }
+            // A network that this machine reaches only through ssh may have its own DNS.
+            Err(_) if position.direct_nodes.is_empty() => {
+                return Err(UrlFailure::Hidden("the name does not resolve outside the nodes' network"));
+            }
+            Err(err) => return Err(UrlFailure::Broken(format!("the name does not resolve: {err}"))),
+        };
+        if addresses.is_empty() {
+            return Ok(());
+        }
+        let is_private = addresses.iter().all(|address| position.is_outside_of(address.ip()));
+        let is_filtered = self.allowed_sources.as_ref().is_some_and(|networks| {
+            !addresses.iter().any(|address| position.is_admitted(address.ip(), networks))
+        });
+        let timeout = if is_private || is_filtered { HIDDEN_CONNECT_TIMEOUT } else { STEP_TIMEOUT };
+        let attempts = addresses.iter().map(|address| Box::pin(TcpStream::connect(*address)));
+        let failure = match within(timeout, select_ok(attempts)).await.map(|(stream, _)| stream) {
+            Ok(stream) => match within(STEP_TIMEOUT, self.handshake.run(stream, &self.host)).await {
+                Ok(()) => return Ok(()),
+                Err(err) => UrlFailure::Broken(format!("the handshake failed: {err}")),
+            },
+            Err(_) if is_filtered => UrlFailure::Hidden("clients.from does not admit this machine"),
+            Err(err) if err.kind() == io::ErrorKind::NetworkUnreachable => {
+                UrlFailure::Hidden("this machine has no route to that network")
+            }
+            Err(err) => UrlFailure::Broken(err.to_string()),
+        };
+        // Even a failed handshake proves nothing here, because another host may have the same private address.
+        Err(if is_private {
+            UrlFailure::Hidden("this machine is outside that private network")
+        } else {
+            failure
+        })
+    }
+}
+
+async fn within<T>(timeout: Duration, step: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+    let timed_out = |_| io::Error::other(format!("no response within {} s", timeout.as_secs_f32()));
+    tokio::time::timeout(timeout, step).await.map_err(timed_out)?
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn private_and_loopback_addresses_are_hidden_unless_a_node_is_reached_at_such_an_address() {
+        for (node, expected) in [
+            ("192.0.2.1", [false, true, true]),
+            ("10.0.0.1", [false, false, true]),
+            ("127.1.1.1", [false, true, false]),
+        ] {
+            let direct_nodes = vec![node.parse().unwrap()];
+            let position = NetworkPosition { direct_nodes, ..NetworkPosition::default() };
+            let hidden = ["2001:db8::9", "10.0.0.9", "127.0.0.1"]
+                .map(|ip| position.is_outside_of(ip.parse().unwrap()));
+            assert_eq!(hidden, expected, "{node}");
+        }
+    }
+}

@@ -1,0 +1,338 @@
+//! The path that every change takes: observe, edit the target, plan, show, confirm, execute, report.
+//!
+//! A command opens a [`Change`], edits its target, and runs it. The edits that need this machine's files are in `inputs`.
+
+mod inputs;
+
+use forest_core::id::ForestId;
+use forest_core::output::ReportedError;
+use forest_core::reason::Reason;
+use forest_core::registry::Registry;
+use forest_core::streams::DataSafetyReport;
+use schemars::JsonSchema;
+use serde::{Serialize, Serializer};
+use serde_json::Value;
+
+use crate::error::CliError;
+use crate::execute::{ExecutionOptions, ExecutionResults, Executor};
+use crate::machines::Provider;
+use crate::machines::cost::MonthlyCost;
+use crate::machines::discovery::LocatedForest;
+use crate::machines::dispatch::CliCommandContext;
+use crate::observe::state::ObservedForest;
+use crate::plan::summary::{ChangeAction, PlanSummary};
+use crate::plan::{self, Operation, Plan, Target, limits};
+use crate::ui::table::render_table;
+use crate::ui::{CliCommandResult, Ui, print_stderr};
+
+pub(super) use self::inputs::{NewForestInputs, UpgradeInputs};
+
+/// A change to a forest that is being prepared.
+pub(super) struct Change<'a> {
+    pub(super) executor: Executor<'a>,
+    pub(super) registry: Registry,
+    pub(super) observed: ObservedForest,
+    pub(super) target: Target,
+    pub(super) source: ChangeSource,
+}
+
+/// Where a change comes from, which decides how much the operator is assumed to know about it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum ChangeSource {
+    /// The command line names the change.
+    CommandLine,
+    /// The change follows from a file, which may be outdated. Removals need `prune`.
+    File { prune: bool },
+    /// The operator has left the decision to morpheus, and is not asked.
+    Automatic,
+}
+
+/// The output of every command that changes a forest.
+#[derive(Debug, Clone, Serialize, JsonSchema)]
+pub(super) struct ChangeReport {
+    pub(super) forest_id: ForestId,
+    pub(super) result: ChangeResult,
+    #[serde(flatten)]
+    pub(super) plan: PlanSummary,
+    #[serde(flatten)]
+    pub(super) results: ExecutionResults,
+    /// The current cost of the resources at a cloud provider, if the command has changed them.
+    pub(super) cost: Option<MonthlyCost>,
+    /// What only this command reports, or `null`. `morpheus schema` lists the schemas.
+    pub(super) details: Value,
+    /// The reason for the result `refused` or `failed`, and otherwise `null`.
+    #[serde(serialize_with = "serialize_error")]
+    #[schemars(with = "Option<ReportedError>")]
+    pub(super) error: Option<CliError>,
+    /// The output for people.
+    #[serde(skip)]
+    pub(super) text: String,
+    #[serde(skip)]
+    is_dry_run: bool,
+}
+
+/// How far a command got.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum ChangeResult {
+    /// There was nothing to change.
+    Unchanged,
+    /// A dry run found changes.
+    Planned,
+    /// The plan needs a confirmation or a flag. Nothing was changed.
+    Refused,
+    /// All changes were made and checked.
+    Applied,
+    /// An operation failed, or a node did not respond. Earlier operations remain in effect.
+    Failed,
+}
+
+impl<'a> Change<'a> {
+    /// Observes the existing forest `id`.
+    ///
+    /// # Errors
+    /// Fails if the forest is being torn down, or if no signed document can be verified.
+    pub(super) async fn open(
+        provider: &'a Provider,
+        id: &ForestId,
+        cx: &'a CliCommandContext<'a>,
+        options: ExecutionOptions,
+    ) -> Result<Self, CliError> {
+        let registry = provider.registry_client().read()?;
+        let mut forest = LocatedForest::locate_live(provider, id).await?;
+        let located_by = provider.registry_client().read_signed(id).ok().map(|document| document.version());
+        let mut observed = ObservedForest::read(&forest, &registry).await?;
+        // The nodes had a newer document than the share, and it may name other members.
+        if located_by != Some(observed.document.version()) {
+            forest = LocatedForest::locate_live(provider, id).await?;
+            observed = ObservedForest::read(&forest, &registry).await?;
+        }
+        Ok(Self::new(Executor::new(cx, forest, observed.document.clone(), options), registry, observed))
+    }
+
+    pub(super) fn new(executor: Executor<'a>, registry: Registry, observed: ObservedForest) -> Self {
+        Self {
+            executor,
+            registry,
+            target: Target::new(&observed),
+            observed,
+            source: ChangeSource::CommandLine,
+        }
+    }
+
+    /// Returns the plan, after all of its checks. It changes no node.
+    pub(super) async fn plan(&mut self) -> Result<Plan, CliError> {
+        let document = &self.target.document;
+        if let Some(desired) = &document.server_rollout.target
+            && self.target.rolls_server_config
+            && limits::may_lower(&document.committed_server_config(), desired)
+        {
+            self.observed.streams = Some(self.executor.read_streams().await?);
+        }
+        let mut plan = plan::plan(&self.target, &self.observed)?;
+        self.executor.preflight(&mut plan, &self.registry, self.observed.streams.as_ref()).await?;
+        Ok(plan)
+    }
+
+    /// Plans the change, and executes it unless this is a dry run or the operator does not confirm it.
+    ///
+    /// # Errors
+    /// Fails if there is no plan. Later failures are part of the report.
+    pub(super) async fn run(&mut self) -> Result<ChangeReport, CliError> {
+        let plan = self.plan().await?;
+        let summary = &plan.summary;
+        let Executor { options, cx, .. } = &self.executor;
+        let refusal = self.require_flags(&plan).err();
+        let mut report = ChangeReport::review(
+            &plan.document.forest,
+            summary.clone(),
+            refusal,
+            self.source,
+            options.safety.dry_run,
+            cx.ui,
+        );
+        if !report.is_approved()
+            || summary.changes.is_empty()
+                && plan.operations.is_empty()
+                && plan.document.operations == self.observed.document.operations
+        {
+            return Ok(report);
+        }
+        if self.executor.is_new {
+            super::operator::ensure_key(self.executor.cx).await?;
+        }
+        if let Err(error) = self.executor.execute(&plan).await {
+            report.fail(error);
+        }
+        if summary.new_servers.is_some()
+            || self.executor.results.nodes.iter().any(|node| node.status == "removed")
+        {
+            report.cost = self.executor.forest.provider.machines.cost().await;
+        }
+        report.add_results(self.executor.results.clone());
+        Ok(report)
+    }
+
+    /// Checks that the command line allows everything that the plan removes or loses.
+    fn require_flags(&self, plan: &Plan) -> Result<(), CliError> {
+        let pruned = plan.summary.pruned_subjects();
+        if !pruned.is_empty() && self.source == (ChangeSource::File { prune: false }) {
+            let message = format!(
+                "removing {} requires --prune; nothing was changed; if the file is outdated, update it from `morpheus export {}`",
+                pruned.join(", "),
+                plan.document.forest
+            );
+            return Err(CliError::new(Reason::ConfirmationNeeded, message));
+        }
+        let accept_data_loss = self.executor.options.safety.accept_data_loss;
+        if !accept_data_loss
+            && plan.operations.iter().any(|operation| matches!(operation, Operation::Rescue(_)))
+        {
+            let message = "a rescue requires --accept-data-loss, because the lost nodes may have had newer messages; nothing was changed";
+            return Err(CliError::new(Reason::DataAtRisk, message));
+        }
+        let Some(streams) = &plan.summary.streams else { return Ok(()) };
+        let evacuates = |operation: &Operation| matches!(operation, Operation::RemoveNodes(removal) if !(removal.force && accept_data_loss));
+        if plan.operations.iter().any(evacuates) {
+            streams.require_movable().map_err(|err| CliError::new(Reason::LeaveStreams, err.to_string()))?;
+        }
+        streams.approve(accept_data_loss).map_err(|err| CliError::new(Reason::DataAtRisk, err.to_string()))
+    }
+}
+
+impl ChangeReport {
+    /// Shows `plan` and has it confirmed, for a command that must work where no [`Change`] can be opened, because the
+    /// registry or the signed document may be missing or forged. The command goes on if [`Self::is_approved`].
+    pub(super) fn propose(forest: &ForestId, plan: PlanSummary, dry_run: bool, ui: &Ui) -> Self {
+        Self::review(forest, plan, None, ChangeSource::CommandLine, dry_run, ui)
+    }
+
+    fn review(
+        forest: &ForestId,
+        plan: PlanSummary,
+        refusal: Option<CliError>,
+        source: ChangeSource,
+        is_dry_run: bool,
+        ui: &Ui,
+    ) -> Self {
+        let has_changes = !plan.changes.is_empty();
+        let mut report = Self {
+            forest_id: forest.clone(),
+            result: if has_changes { ChangeResult::Planned } else { ChangeResult::Unchanged },
+            text: plan.render(forest.as_str()),
+            plan,
+            results: ExecutionResults::default(),
+            cost: None,
+            details: Value::Null,
+            error: None,
+            is_dry_run,
+        };
+        if is_dry_run {
+            report.text.extend(report.plan.machine_details.iter().map(|details| format!("\n\n{details}\n")));
+            let verdict = refusal.map(|refusal| format!("this plan would be refused: {refusal}"));
+            report.add_line(&format!("dry run: {}", verdict.as_deref().unwrap_or("nothing was changed")));
+        } else if has_changes {
+            report.error = refusal.or_else(|| report.confirm(source, ui).err());
+            report.result =
+                if report.error.is_some() { ChangeResult::Refused } else { ChangeResult::Applied };
+        }
+        report
+    }
+
+    /// Shows the plan and asks for confirmation. What cannot be undone is confirmed with the forest's name.
+    ///
+    /// Without a terminal, `--yes` is required, except for a change that the command line names and that removes, moves and
+    /// restarts nothing. Scripts depend on that for `plant` and `grow`.
+    fn confirm(&mut self, source: ChangeSource, ui: &Ui) -> Result<(), CliError> {
+        let text = &std::mem::take(&mut self.text);
+        let summary = &self.plan;
+        let forest = self.forest_id.as_str();
+        let is_irreversible = summary.has_any(&[ChangeAction::Remove, ChangeAction::Replace])
+            || summary.streams.as_ref().is_some_and(|streams| streams.requires_accept_data_loss);
+        if ui.can_prompt() && source != ChangeSource::Automatic {
+            // The operator must see what they confirm, even with --quiet.
+            print_stderr(&ui.prepare_text(text), "\n");
+            if !is_irreversible {
+                let refusal = CliError::new(Reason::ConfirmationNeeded, "not confirmed: nothing was changed");
+                return ui.ask_yes_no("apply this plan?").then_some(()).ok_or(refusal);
+            }
+        } else {
+            ui.print_info(text);
+            let is_from_file = matches!(source, ChangeSource::File { .. });
+            if !is_from_file
+                && !is_irreversible
+                && !summary.has_any(&[ChangeAction::Restart, ChangeAction::Move])
+            {
+                return Ok(());
+            }
+        }
+        ui.confirm(&format!("this plan will be applied to forest {forest}"), forest)
+    }
+
+    /// Returns whether this is neither a dry run nor a refusal.
+    pub(super) fn is_approved(&self) -> bool {
+        !self.is_dry_run && self.result != ChangeResult::Refused
+    }
+
+    /// Returns whether the forest is as the command asked, after a real run.
+    pub(super) fn has_succeeded(&self) -> bool {
+        self.is_approved() && self.error.is_none()
+    }
+
+    /// Appends `line` to the text.
+    pub(super) fn add_line(&mut self, line: &str) {
+        let separator = if self.text.is_empty() { "" } else { "\n" };
+        self.text = format!("{}{separator}{line}", self.text);
+    }
+
+    /// Makes the command fail with `error`, unless it has already failed.
+    pub(super) fn fail(&mut self, error: CliError) {
+        if self.result == ChangeResult::Unchanged {
+            // The text says that all is well.
+            self.text =
+                self.plan.notes.iter().map(|note| format!("note:     {note}")).collect::<Vec<_>>().join("\n");
+        }
+        if self.error.is_none() {
+            self.result = ChangeResult::Failed;
+            self.error = Some(error);
+        }
+    }
+
+    pub(super) fn add_results(&mut self, results: ExecutionResults) {
+        if !results.nodes.is_empty() {
+            let rows = results
+                .nodes
+                .iter()
+                .map(|node| vec![node.node_id.clone(), node.ip.clone(), node.status.clone()]);
+            self.add_line(&render_table(&["node", "address", "status"], rows));
+        }
+        results.tasks.lines.iter().for_each(|line| self.add_line(line));
+        self.text.extend(results.data_safety.as_ref().map(DataSafetyReport::render));
+        if let Some(cost) = self.cost.as_ref().and_then(MonthlyCost::summary) {
+            self.add_line(&cost);
+        }
+        self.results = results;
+    }
+
+    /// Returns the result, with what only this command reports.
+    pub(super) fn with_details(self, details: &impl Serialize) -> CliCommandResult {
+        Self { details: serde_json::json!(details), ..self }.into_result()
+    }
+
+    /// Returns the result, with the text and any error of `output`, and with its JSON as the details.
+    pub(super) fn with_output(mut self, output: CliCommandResult) -> CliCommandResult {
+        if let Some(error) = output.error {
+            self.fail(error);
+        }
+        Self { details: output.json, text: output.text, ..self }.into_result()
+    }
+
+    pub(super) fn into_result(self) -> CliCommandResult {
+        CliCommandResult::new(&self, &self.text).with_error(self.error)
+    }
+}
+
+#[expect(clippy::ref_option, reason = "serde passes a reference to the field")]
+fn serialize_error<S: Serializer>(error: &Option<CliError>, serializer: S) -> Result<S::Ok, S::Error> {
+    error.as_ref().map(CliError::to_reported).serialize(serializer)
+}

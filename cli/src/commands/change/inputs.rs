@@ -1,0 +1,301 @@
+//! The edits of a target that need this machine's files and variables: certificates, secrets, binaries and engine files.
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+
+use forest_core::binary::EngineKind;
+use forest_core::cluster_record::ForestCredentials;
+use forest_core::id::ForestId;
+use forest_core::reason::Reason;
+use forest_core::signed_document::{ForestDocument, Membership, OperatorKey};
+use forest_core::spec::{ForestSpec, MachineProviderKind};
+use forest_core::streams::InventoryCompleteness;
+use forest_core::version::NatsVersion;
+use serde_json::Value;
+
+use crate::args::EngineEnvAndFileArgs;
+use crate::binaries::engine_binary::{StandbyServerRequirement, find_or_download_release, read_binary};
+use crate::binaries::upgrade_check::{self, PreUpgradeForestState};
+use crate::clients::supplied_certificate::load_supplied_certificate;
+use crate::commands::change::Change;
+use crate::config::UploadGuard;
+use crate::error::CliError;
+use crate::execute::binaries::NewBinaries;
+use crate::execute::{ExecutionOptions, Executor, server_options};
+use crate::machines::Provider;
+use crate::machines::discovery::{LocatedForest, NodeDiscoveryResult};
+use crate::machines::dispatch::CliCommandContext;
+use crate::observe::state::ObservedForest;
+use crate::plan::BinaryRoles;
+use crate::plan::summary::{ChangeAction, PlannedChange};
+use crate::record::deployment;
+use crate::record::launch_options::EngineEnvAndFiles;
+
+/// The error message for a local NimsForest forest whose open ports the operator has not accepted.
+const EXPOSURE_MESSAGE: &str = "NimsForest listens on all of this machine's addresses without a password, so anyone who can \
+    reach the machine could read, change and delete its data, and a local forest cannot close those ports. Add \
+    --accept-exposure if this machine's firewall blocks incoming connections or you trust its network, or use \
+    `morpheus plant ssh` or `morpheus plant cloud`, whose nodes close the ports";
+
+/// What a new forest needs besides its spec.
+#[derive(Debug, Default)]
+pub(crate) struct NewForestInputs<'a> {
+    pub(crate) launch_options: EngineEnvAndFileArgs,
+    pub(crate) accept_exposure: bool,
+    /// The verified document from the backup of a forest that is being recreated. It supplies the users' keys and the
+    /// secrets that the spec refers to.
+    pub(crate) lost: Option<&'a ForestDocument>,
+}
+
+/// The binaries that an upgrade names. Those that it does not name stay.
+#[derive(Debug, Default)]
+pub(crate) struct UpgradeInputs {
+    pub(crate) agent: Option<PathBuf>,
+    pub(crate) engine: Option<PathBuf>,
+    /// A release of nats-server, instead of `engine`.
+    pub(crate) version: Option<NatsVersion>,
+    pub(crate) allow_downgrade: bool,
+}
+
+impl<'a> Change<'a> {
+    /// Like [`Self::open`], but a forest that does not exist is observed as one without members.
+    pub(crate) async fn open_or_create(
+        provider: &'a Provider,
+        id: &ForestId,
+        cx: &'a CliCommandContext<'a>,
+        options: ExecutionOptions,
+    ) -> Result<Self, CliError> {
+        let registry = cx.read_for_plant(provider.registry_client(), id).await?;
+        if let Some(stored) = registry.forest(id) {
+            if stored.get("provider").and_then(Value::as_str)
+                != provider.kind().map(MachineProviderKind::as_str)
+            {
+                return Err(name_taken_error(id));
+            }
+            return Self::open(provider, id, cx, options).await;
+        }
+        let record = provider.machines.new_record(&registry, id)?;
+        // A dry run creates no operator key, so the key and the credentials are replaced when the document is signed.
+        let key =
+            OperatorKey::generate().map_err(|err| CliError::new(Reason::OperatorKey, err.to_string()))?;
+        let operator = key.public_key().clone();
+        let mut document = ForestDocument::new(
+            id.clone(),
+            record.provisioning_id.clone(),
+            operator,
+            ForestCredentials::generate(None),
+        );
+        document.membership = Some(Membership::default());
+        record.write_identity(&mut document);
+        let forest = LocatedForest { provider, record, nodes: NodeDiscoveryResult::default() };
+        let mut executor = Executor::new(cx, forest, document.clone(), options);
+        executor.is_new = true;
+        Ok(Self::new(executor, registry, ObservedForest::new(document)))
+    }
+
+    /// Makes the forest that `spec` describes the target, whether it is new or its plant was interrupted.
+    ///
+    /// # Errors
+    /// Fails with `name_taken` if the forest is finished or has another size, or with the reason why it cannot be created.
+    pub(crate) async fn plant(
+        &mut self,
+        mut spec: ForestSpec,
+        inputs: &NewForestInputs<'_>,
+    ) -> Result<(), CliError> {
+        let id = spec.name.clone();
+        let founders = self.observed.members().len();
+        let count = spec.node_count().map_or(founders.max(1), usize::from);
+        if !self.target.is_planting() {
+            return Err(name_taken_error(&id));
+        }
+        if founders > 0 && founders != count {
+            let message = format!(
+                "forest {id} has an unfinished plant with {founders} nodes; finish it with `morpheus repair {id}`, or tear the forest down"
+            );
+            return Err(CliError::new(Reason::NameTaken, message));
+        }
+        self.target.add_members(count - founders)?;
+        self.set_launch_options(inputs)?;
+
+        let document = &mut self.target.document;
+        let nodes = document.membership.as_ref().map(Membership::ids).unwrap_or_default();
+        let quote = self.executor.order_machines(document, &nodes, &self.registry).await?;
+        let engine = quote.binaries.engine_kind;
+        let local_engine = quote.local_engine.clone();
+        spec.provider = self.executor.forest.provider.kind();
+        check_engine(engine, &spec, &self.executor.inputs.launch, inputs.accept_exposure)?;
+        spec.engine.kind = Some(engine);
+        document.spec.engine.version = spec.engine.version;
+
+        let source = inputs.lost.unwrap_or(&self.observed.document);
+        let config = server_options::read(Some(source), &spec, self.executor.cx.upload_guard())?;
+        let certificate = load_supplied_certificate(&spec.clients, Some(source))?;
+        document.user_credentials.clone_from(&source.user_credentials);
+        let summary = &mut self.target.summary;
+        let detail = format!(
+            "a new {} forest that runs {}",
+            self.executor.forest.record.provider,
+            engine.display_name()
+        );
+        summary.changes.push(PlannedChange::new(ChangeAction::Plant, id.as_str(), detail));
+        let variables: BTreeSet<&String> = document.env.keys().chain(config.secrets.keys()).collect();
+        summary.changes.extend(variables.into_iter().map(|name| PlannedChange::upload(name)));
+        if !server_options::validate_locally(&config, local_engine.as_deref()).await? {
+            let note = "the forest's nats-server cannot run on this machine, so only the new nodes will check `server`";
+            summary.notes.push(note.to_owned());
+        }
+        // A forest is unfinished while one founder is missing, so the others may already hold data.
+        if self.observed.reports().any(|report| report.leader.is_some())
+            && config != document.committed_server_config()
+        {
+            let message = format!(
+                "forest {id} is unfinished but already serves JetStream, and a plant cannot change `server` or `jetstream` \
+                 one node at a time; nothing was changed; finish it with `morpheus repair {id}`, then run this command again"
+            );
+            return Err(CliError::new(Reason::NotSupported, message));
+        }
+        document.commit_server_config(&config);
+        self.target.set_settings(spec, certificate, &self.observed)
+    }
+
+    fn set_launch_options(&mut self, inputs: &NewForestInputs<'_>) -> Result<(), CliError> {
+        let guard = self.executor.cx.upload_guard();
+        let mut launch = EngineEnvAndFiles::read(&inputs.launch_options, guard)?;
+        if let Some(lost) = inputs.lost {
+            check_restored_variables(lost, guard)?;
+            for (name, value) in lost.engine_variables() {
+                launch.launch_options.secrets.push(name.clone());
+                launch.values.push((name.clone(), value.clone()));
+            }
+        }
+        // A plant that is resumed without these options keeps the signed ones.
+        if !launch.launch_options.is_empty() {
+            self.target.document.env.extend(launch.values.iter().cloned());
+            deployment::set(&mut self.target.document, &launch.launch_options);
+        }
+        self.executor.inputs.launch = launch;
+        Ok(())
+    }
+
+    /// Takes the users and settings from `spec`, and reads the certificate that it names.
+    pub(crate) fn set_settings(&mut self, spec: ForestSpec) -> Result<(), CliError> {
+        let certificate = load_supplied_certificate(&spec.clients, Some(&self.observed.document))?;
+        self.target.set_settings(spec, certificate, &self.observed)
+    }
+
+    /// Finds and checks the binaries of an upgrade, and makes their digests the target.
+    ///
+    /// # Errors
+    /// Fails if a binary does not suit the nodes or their stores.
+    pub(crate) async fn set_binaries(&mut self, inputs: UpgradeInputs) -> Result<(), CliError> {
+        let UpgradeInputs { agent, mut engine, mut version, allow_downgrade } = inputs;
+        let LocatedForest { provider, record, nodes } = &self.executor.forest;
+        let is_nimsforest = self.observed.engine_kind() == Some(EngineKind::Nimsforest);
+        let mut roles = BinaryRoles { agent: agent.is_some(), engine: engine.is_some() };
+        if let Some(version) = version {
+            if is_nimsforest {
+                let message = format!(
+                    "forest {} runs NimsForest, so name its binary instead of a version, with --forest-binary or engine.binary",
+                    record.id
+                );
+                return Err(CliError::new(Reason::BinaryKind, message));
+            }
+            version.require_supported("the requested release")?;
+            let signed = self.observed.document.spec.engine.version;
+            let has_unfinished_work = self.observed.document.unfinished_operations().next().is_some();
+            let differs =
+                self.observed.server_versions().iter().chain(&signed).any(|other| *other != version);
+            roles.engine = differs || has_unfinished_work && signed.is_some();
+            if differs {
+                engine =
+                    find_or_download_release(version, self.node_architecture()?, self.executor.downloader())
+                        .await?
+                        .into_path();
+            }
+        }
+        if roles == BinaryRoles::default() {
+            return Ok(());
+        }
+        let files =
+            NewBinaries::inspect(provider, record, agent.as_deref(), engine.as_deref(), self.executor.cx.ui)
+                .await?;
+        if roles.engine {
+            let stores =
+                PreUpgradeForestState::capture(provider.http(), &nodes.targets, &self.registry, &record.id)
+                    .await;
+            match &engine {
+                Some(path) if is_nimsforest => {
+                    stores.check_standby_servers(StandbyServerRequirement::of(&read_binary(path)?))?
+                }
+                Some(path) => version = upgrade_check::node_server_version(path).await.or(version),
+                None => {}
+            }
+            if let Some(version) = version {
+                let streams = if allow_downgrade { self.executor.read_streams().await.ok() } else { None };
+                let streams =
+                    streams.filter(|streams| streams.completeness != InventoryCompleteness::Unknown);
+                stores.check_target_version(version, allow_downgrade, streams.as_ref())?;
+            }
+        }
+        self.target.set_binaries(&Some(files.binaries()), roles, version, allow_downgrade)?;
+        self.executor.inputs.new_binaries = Some(files);
+        Ok(())
+    }
+
+    /// Returns the CPU architecture of the signed binaries, such as `x86_64`.
+    pub(crate) fn node_architecture(&self) -> Result<&str, CliError> {
+        let record = &self.executor.forest.record;
+        record.binaries.as_ref().map(|binaries| binaries.architecture.as_str()).ok_or_else(|| {
+            let message = format!("the architecture of the nodes of {} is not known; name the files with --agent-binary and --engine-binary", record.id);
+            CliError::new(Reason::NotSupported, message)
+        })
+    }
+}
+
+fn name_taken_error(forest: &ForestId) -> CliError {
+    CliError::new(
+        Reason::NameTaken,
+        format!("forest {forest} already exists; see `morpheus status {forest}`, or choose another --name"),
+    )
+}
+
+/// Checks the variables in the backup of a `lost` forest. Another operator, with other credentials, may have set them.
+fn check_restored_variables(lost: &ForestDocument, guard: UploadGuard<'_>) -> Result<(), CliError> {
+    let result =
+        lost.variables().into_iter().try_for_each(|(name, value)| guard.check_variable(name, value.expose()));
+    result.map_err(|error| {
+        let message = format!(
+            "{}\nnext: the variable comes from the backup, so first create forest {} with `morpheus apply -f FILE`",
+            error.message, lost.forest
+        );
+        CliError::new(error.reason, message)
+    })
+}
+
+/// Rejects what does not apply to the engine that the provider selected, which may come from config.yaml.
+fn check_engine(
+    kind: EngineKind,
+    spec: &ForestSpec,
+    launch_inputs: &EngineEnvAndFiles,
+    accept_exposure: bool,
+) -> Result<(), CliError> {
+    let is_nimsforest = kind == EngineKind::Nimsforest;
+    let message = if let Some(requested) = spec.engine.kind.filter(|requested| *requested != kind) {
+        format!(
+            "the forest's engine.kind is {}, but no such binary was named; set engine.binary",
+            requested.as_str()
+        )
+    } else if kind == EngineKind::NatsServer && !launch_inputs.contents.is_empty() {
+        "--file applies only to NimsForest; nats-server reads no additional files".to_owned()
+    } else if is_nimsforest && let Some(key) = spec.jetstream.key_ignored_by_embedded_server() {
+        format!(
+            "{key} cannot be applied, because NimsForest's embedded server syncs every 2m and chooses its own \
+             limits; plant without --sync and without the `jetstream` section of config.yaml, or use nats-server"
+        )
+    } else if is_nimsforest && spec.provider == Some(MachineProviderKind::Local) && !accept_exposure {
+        EXPOSURE_MESSAGE.to_owned()
+    } else {
+        return Ok(());
+    };
+    Err(CliError::usage(message))
+}

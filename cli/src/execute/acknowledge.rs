@@ -1,0 +1,70 @@
+//! Acknowledges the losses that the nodes remember, and waits until they have stopped reporting them.
+
+use std::time::Duration;
+
+use forest_core::health::GateState;
+use forest_core::id::ForestId;
+use forest_core::reason::Reason;
+use forest_core::registry::AcknowledgedLoss;
+use forest_core::wait::Poller;
+
+use crate::error::CliError;
+use crate::registry_client::RegistryClient;
+use crate::sanitize;
+use crate::transport::probe::{NodeProbeAddress, NodeProbeHttpClient, NodeProbeResult};
+use crate::ui::Ui;
+
+/// Time that the nodes get to read the registry and their streams again.
+const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Acknowledges every loss that a node of `forest` reports now, and prints each one.
+///
+/// # Errors
+/// Fails if the registry cannot be updated, or if a node still reports a loss after a minute.
+pub(crate) async fn acknowledge_losses(
+    share: &RegistryClient,
+    forest: &ForestId,
+    http: &NodeProbeHttpClient,
+    targets: &[NodeProbeAddress],
+    ui: &Ui,
+) -> Result<(), CliError> {
+    let losses = reported_losses(&http.probe_for_display(targets).await);
+    if losses.is_empty() {
+        ui.print_info("none of the nodes that respond reports a loss, so nothing was acknowledged");
+        return Ok(());
+    }
+    for (loss, description) in losses {
+        share.acknowledge(forest, loss)?;
+        ui.print_info(&format!("acknowledged: {}", sanitize::line(&description)));
+    }
+    let is_cleared = || async { reported_losses(&http.probe_for_display(targets).await).is_empty() };
+    if Poller::new(CONFIRMATION_TIMEOUT, POLL_INTERVAL).until_true(is_cleared).await {
+        return Ok(());
+    }
+    let message = format!(
+        "the acknowledgement is stored, but a node has not applied it, for which it needs the share and a meta \
+         leader; run `morpheus doctor {forest}`"
+    );
+    Err(CliError::new(Reason::NotHealthy, message))
+}
+
+/// Returns the distinct losses that the nodes report, each with its description.
+fn reported_losses(probes: &[NodeProbeResult]) -> Vec<(AcknowledgedLoss<'static>, String)> {
+    let mut losses = Vec::new();
+    for health in probes.iter().filter_map(|probe| probe.health.as_ref().ok()) {
+        let streams = health.report.jetstream.iter().filter_map(|usage| usage.stream_health.as_ref());
+        let mut problems = streams.flat_map(|streams| &streams.problems);
+        let rollback = problems.find(|problem| problem.reason.known() == Some(Reason::StreamRolledBack));
+        losses.extend(rollback.map(|problem| (AcknowledgedLoss::Messages, problem.describe())));
+        if health.report.gate == Some(GateState::Failed) {
+            let description = format!("a change has damaged replicas on {}", health.report.node_id);
+            losses.push((AcknowledgedLoss::Replicas, description));
+        }
+        let backup = health.report.backup.as_ref().and_then(|backup| backup.lost.as_ref());
+        losses.extend(backup.map(|time| (AcknowledgedLoss::Backup, format!("the backup of {time} is gone"))));
+    }
+    losses.sort_by(|(_, one), (_, other)| one.cmp(other));
+    losses.dedup();
+    losses
+}

@@ -1,0 +1,195 @@
+//! Brings new binaries to a running node: from this machine into the cache, from there into the node's staging area, and
+//! then through the agent's own upgrade. It is the same for every provider.
+
+use std::path::Path;
+
+use forest_core::binary::{BinaryDownloadUrlAndDigest, EngineKind};
+use forest_core::id::NodeId;
+use forest_core::reason::Reason;
+use forest_core::registry::Registry;
+use forest_core::rpc::{RestartOptions, Upgrade};
+use jiff::Timestamp;
+
+use crate::args::NodeBinaryAndMachineArgs;
+use crate::binaries::cache::ArtifactCache;
+use crate::binaries::engine_binary::read_binary;
+use crate::binaries::server_download::NatsServerDownloader;
+use crate::binaries::set::{BinaryWithSource, NodeBinarySet, TargetPlatform};
+use crate::config::EngineBinarySelectionConfig;
+use crate::elf::{self, CpuArchitecture};
+use crate::error::CliError;
+use crate::machines::Provider;
+use crate::machines::binary_selection::{missing_binary_error, unsigned_binaries_error};
+use crate::machines::discovery::LocatedForest;
+use crate::plan::BinaryRoles;
+use crate::record::artifacts::{NodeBinaries, NodeBinaryKind, ShareArtifactRef};
+use crate::record::{self, ForestRecord};
+use crate::ui::Ui;
+use crate::ui::progress::ProgressReporter;
+
+/// Files on this machine that have been validated as replacements for a forest's binaries.
+#[derive(Debug, Clone)]
+pub(crate) struct NewBinaries(NodeBinarySet);
+
+impl NewBinaries {
+    /// Validates the files. Both are needed if the forest has no signed binaries.
+    ///
+    /// # Errors
+    /// Returns a [`CliError`] that names the file that is missing or cannot run on the nodes.
+    pub(crate) async fn inspect(
+        provider: &Provider,
+        record: &ForestRecord,
+        agent: Option<&Path>,
+        engine: Option<&Path>,
+        ui: &Ui,
+    ) -> Result<Self, CliError> {
+        let platform = |architecture: Option<CpuArchitecture>| {
+            let message =
+                format!("the forest-agent for {} is not built for a supported architecture", record.id);
+            let architecture =
+                architecture.ok_or_else(|| CliError::new(Reason::BinaryArchitecture, message))?;
+            Ok::<_, CliError>(TargetPlatform {
+                architecture,
+                image: provider.image.clone(),
+                is_local: provider.is_local(),
+            })
+        };
+        let Some(signed) = &record.binaries else {
+            let (agent, engine) = agent.zip(engine).ok_or_else(|| unsigned_binaries_error(record))?;
+            // Each node refuses an agent that it cannot run, so the file may state the architecture.
+            let requirements = elf::parse_requirements(&read_binary(agent)?).ok();
+            let platform = platform(requirements.map(|requirements| requirements.architecture))?;
+            let kind = provider.registry_client().read_signed(&record.id)?.spec.engine.kind;
+            let args =
+                NodeBinaryAndMachineArgs { agent_binary: Some(agent.to_owned()), ..Default::default() };
+            let config = EngineBinarySelectionConfig {
+                kind: kind.or(Some(EngineKind::NatsServer)),
+                binary: Some(engine.to_owned()),
+                download: None,
+            };
+            let downloader = NatsServerDownloader { ui, env: &provider.env, dry_run: false };
+            return NodeBinarySet::find(&args, &config, platform, downloader).await.map(Self);
+        };
+        let platform = platform(CpuArchitecture::from_target_name(&signed.architecture))?;
+        let mut set = NodeBinarySet { binaries: signed.clone(), sources: Vec::new(), platform };
+        for (role, path) in
+            [(NodeBinaryKind::Agent, agent), (NodeBinaryKind::Engine(signed.engine_kind), engine)]
+        {
+            if let Some(path) = path {
+                set.insert(BinaryWithSource::from_file(role, path, &set.platform).await?, ui);
+            }
+        }
+        Ok(Self(set))
+    }
+
+    /// Returns the full set of binaries to sign.
+    pub(crate) fn binaries(&self) -> NodeBinaries {
+        self.0.binaries.clone()
+    }
+}
+
+/// The switch of a node to other binaries.
+pub(crate) struct BinaryInstall<'a> {
+    pub(crate) binaries: &'a NodeBinaries,
+    /// Which of the binaries the node gets.
+    pub(crate) roles: BinaryRoles,
+    /// The files that the operator named. Without them, a staged or cached copy with the same digest is used.
+    pub(crate) files: Option<&'a NewBinaries>,
+    pub(crate) restart: RestartOptions,
+}
+
+impl BinaryInstall<'_> {
+    /// Stages the files and asks the agent whether it would accept them, without changing the node.
+    ///
+    /// # Errors
+    /// Returns the agent's refusal, after deleting those of the files that no forest uses, or fails like `install`.
+    pub(crate) async fn check(
+        &self,
+        forest: &LocatedForest<'_>,
+        node: &NodeId,
+        progress: &mut ProgressReporter,
+    ) -> Result<(), CliError> {
+        let request = Upgrade { dry_run: true, ..self.stage(forest, node, progress).await? };
+        let Err(refusal) = forest.call(node, request, progress).await else { return Ok(()) };
+        let files: Vec<String> = self.binaries.all().map(|binary| binary.file.clone()).collect();
+        let discard = |registry: &Registry| delete_files(forest, registry, &files).map(|()| None);
+        if let Err(err) = forest.provider.registry_client().update(discard) {
+            tracing::warn!(%err, "failed to remove the binaries of a refused upgrade");
+        }
+        Err(CliError::new(refusal.reason, format!("{}; nothing was changed", refusal.message)))
+    }
+
+    /// Makes the node run the binaries. What it runs already is left alone.
+    ///
+    /// # Errors
+    /// Returns the agent's error, or `binary_missing` with the option that supplies a file of which no copy is left.
+    pub(crate) async fn install(
+        &self,
+        forest: &LocatedForest<'_>,
+        node: &NodeId,
+        progress: &mut ProgressReporter,
+    ) -> Result<(), CliError> {
+        let request = self.stage(forest, node, progress).await?;
+        forest.call(node, request, progress).await
+    }
+
+    /// Puts the files where the node can fetch them, and returns the request that installs them.
+    async fn stage(
+        &self,
+        forest: &LocatedForest<'_>,
+        node: &NodeId,
+        progress: &mut ProgressReporter,
+    ) -> Result<Upgrade, CliError> {
+        let LocatedForest { provider, record, .. } = forest;
+        let cache = ArtifactCache::of(record, &provider.env)?;
+        if let Some(NewBinaries(files)) = self.files {
+            files.store(&cache, progress).await?;
+        }
+        let transport = forest.access(node).await?;
+        let area = transport.staging_area();
+        let mut stage = async |role,
+                               artifact: &ShareArtifactRef|
+               -> Result<BinaryDownloadUrlAndDigest, CliError> {
+            if !area.has(artifact).await? {
+                if !cache.contains(artifact) && !provider.machines.find_artifact(record, artifact).await? {
+                    return Err(missing_binary_error(record, role, artifact));
+                }
+                cache.stage(artifact, area, progress).await?;
+            }
+            artifact.to_download(&area.path_on_node())
+        };
+        let mut request = Upgrade { agent: None, engine: None, restart: self.restart, dry_run: false };
+        if self.roles.agent {
+            request.agent = Some(stage(NodeBinaryKind::Agent, &self.binaries.agent).await?);
+        }
+        if self.roles.engine {
+            request.engine =
+                Some(stage(NodeBinaryKind::Engine(self.binaries.engine_kind), &self.binaries.engine).await?);
+        }
+        Ok(request)
+    }
+}
+
+/// Deletes the binaries that the forest ran before a finished upgrade, unless another forest uses them.
+///
+/// # Errors
+/// Fails if the registry cannot be written.
+pub(crate) fn delete_unused(forest: &LocatedForest<'_>) -> Result<(), CliError> {
+    forest.provider.registry_client().update(|registry| {
+        let files = record::listed_artifacts(registry, &forest.record.id);
+        let next = record::release_old_artifacts(registry, &forest.record, Timestamp::now());
+        delete_files(forest, next.as_ref().unwrap_or(registry), &files)?;
+        Ok(next)
+    })
+}
+
+/// Deletes those `files` from the share, and all files from the cache, that are neither signed nor listed in `registry`.
+fn delete_files(forest: &LocatedForest<'_>, registry: &Registry, files: &[String]) -> Result<(), CliError> {
+    let LocatedForest { provider, record, .. } = forest;
+    let mut kept = record::listed_artifacts(registry, &record.id);
+    kept.extend(record.artifacts().map(|artifact| artifact.file.clone()));
+    let unused: Vec<String> = files.iter().filter(|file| !kept.contains(file)).cloned().collect();
+    provider.machines.delete_unused_artifacts(registry, &unused);
+    ArtifactCache::of(record, &provider.env)?.retain(&kept);
+    Ok(())
+}

@@ -1,0 +1,94 @@
+//! The checks of a plan's effects on data: for the plan, again before each operation, and a comparison at the end.
+//!
+//! They cover the whole command, so that a loss at the last node is refused before the first is touched. Each node's
+//! agent checks its own part again.
+
+use forest_core::data_guard::DataGuard;
+use forest_core::id::NodeId;
+use forest_core::reason::Reason;
+use forest_core::streams::{ServerOperation, StreamInventory};
+
+use crate::error::CliError;
+use crate::execute::Executor;
+use crate::observe::state::node_names;
+use crate::plan::{NodeRemoval, Operation};
+
+impl Executor<'_> {
+    /// Reads the streams, and predicts what `operation` would do to them now. Returns `None` if it stops no server.
+    pub(super) async fn guard_data(&self, operation: &Operation) -> Result<Option<DataGuard>, CliError> {
+        let on_servers = match operation {
+            // The streams may be unreadable because of the very change that is being taken back.
+            Operation::Roll(roll) if !roll.is_rollback => {
+                // Without access to a machine, the operator runs `forest-agent restart` there, which makes the same check.
+                let nodes = node_names(roll.restarted.iter().filter(|node| self.forest.host(node).is_ok()));
+                (!nodes.is_empty()).then_some(ServerOperation::Restart { nodes })
+            }
+            Operation::StartNodes(start) if !start.emptied.is_empty() => {
+                Some(ServerOperation::Recreate { nodes: node_names(&start.emptied) })
+            }
+            Operation::RemoveNodes(removal) => Some(self.removal_of_servers(removal)?),
+            Operation::Rescue(lost) => Some(ServerOperation::Remove { nodes: node_names(lost) }),
+            Operation::Task(task) => task.server_operation(),
+            _ => None,
+        };
+        let Some(on_servers) = on_servers else { return Ok(None) };
+        Ok(Some(DataGuard::check(&on_servers, async || self.read_streams().await).await))
+    }
+
+    fn removal_of_servers(
+        &self,
+        NodeRemoval { nodes, force, successor }: &NodeRemoval,
+    ) -> Result<ServerOperation, CliError> {
+        let record = &self.forest.record;
+        if let ([node], Some(new)) = (nodes.as_slice(), successor)
+            && (!record.members.contains(new) || record.pending.contains(new))
+        {
+            return Ok(ServerOperation::Replace { node: node.to_string() });
+        }
+        let registry = self.share().read()?;
+        let entries = registry.entries(&record.id);
+        // A node that has left has no data, but only its agent can confirm that, and `force` does without it.
+        let may_have_data = |node: &&NodeId| {
+            entries.iter().any(|entry| entry.id == node.as_str())
+                || (*force
+                    && registry.tombstone(&record.id, node).is_some()
+                    && self.forest.host(node).is_ok())
+        };
+        Ok(ServerOperation::Remove { nodes: node_names(nodes.iter().filter(may_have_data)) })
+    }
+
+    /// Lets `operation` proceed if the operator has seen and accepted each loss that it would cause now.
+    pub(super) async fn check_effects_again(
+        &self,
+        operation: &Operation,
+    ) -> Result<Option<DataGuard>, CliError> {
+        let guard = self.guard_data(operation).await?;
+        if let Some(effects) = guard.as_ref().map(DataGuard::plan)
+            && (!self.announced.covers_losses_of(effects)
+                || effects.approve(self.options.safety.accept_data_loss).is_err())
+        {
+            let message = format!(
+                "stopped, because the next step would now have effects that the plan did not show:\n{}",
+                effects.render()
+            );
+            return Err(CliError::new(Reason::DataAtRisk, message));
+        }
+        Ok(guard)
+    }
+
+    /// Fails with `data_regression` if streams or consumers are worse off than at `baseline`, beyond what was announced.
+    pub(super) async fn compare_streams(&mut self, baseline: DataGuard) -> Result<(), CliError> {
+        let report =
+            baseline.with_plan(self.announced.clone()).compare(async || self.read_streams().await).await;
+        let reason = Reason::DataRegression;
+        let regressions = self.results.data_safety.insert(report).describe_regressions();
+        regressions
+            .map_or(Ok(()), |message| Err(CliError::new(reason, format!("{message}; {}", reason.remedy()))))
+    }
+
+    /// Reads the stream inventory through any node.
+    pub(crate) async fn read_streams(&self) -> Result<StreamInventory, CliError> {
+        let probes = self.forest.provider.http().probe_all(&self.forest.nodes.targets).await;
+        self.forest.stream_inventory_from_node(&probes, self.cx.ui).await
+    }
+}

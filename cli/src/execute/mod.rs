@@ -1,0 +1,301 @@
+//! The executor, which makes every change to a forest.
+//!
+//! ```text
+//! preflight ──confirmed──► sign the target ──► check the effects on data ──► run the operation ──► sign the stage ──► compare
+//!                          and the record        ▲                                │                      │         the streams
+//!                                                └────────────────────────────────┼──── next operation ──┘
+//!                                                                                 └──► roll back, or leave the record
+//! ```
+//!
+//! An operation succeeds only when it has observed its result. The caller holds the forest's lock.
+
+pub(crate) mod acknowledge;
+mod balance;
+pub(crate) mod binaries;
+mod data_guard;
+mod monitoring_access;
+mod operators;
+mod preflight;
+mod recovery;
+mod remove_nodes;
+mod replacement;
+mod restore;
+pub(crate) mod revoke;
+mod roll;
+pub mod rotation;
+pub(crate) mod server_options;
+mod settings;
+mod signing;
+mod start_nodes;
+pub(crate) mod task;
+pub mod teardown;
+
+use std::rc::Rc;
+
+use forest_core::id::NodeId;
+use forest_core::signed_document::{ForestDocument, OperationOutcome};
+use forest_core::streams::{DataSafetyPlan, DataSafetyReport};
+use schemars::JsonSchema;
+use serde::Serialize;
+
+use crate::args::{DataSafetyArgs, NodeBinaryAndMachineArgs, TimeoutArg};
+use crate::binaries::server_download::NatsServerDownloader;
+use crate::error::CliError;
+use crate::execute::binaries::NewBinaries;
+use crate::execute::task::TaskResults;
+use crate::machines::MachineOrder;
+use crate::machines::discovery::LocatedForest;
+use crate::machines::dispatch::CliCommandContext;
+use crate::observe::backup::OpenedBackup;
+use crate::observe::report::PerNodeCommandResult;
+use crate::observe::state::ObservedForest;
+use crate::plan::task::Task;
+use crate::plan::{self, NodeChange, NodeRemoval, Operation, Plan, RollingChange, Target, journal};
+use crate::record::launch_options::EngineEnvAndFiles;
+use crate::registry_client::RegistryClient;
+use crate::transport::hosts::ProviderReportedAddress;
+
+/// The options of a command that apply to any plan.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct ExecutionOptions {
+    pub(crate) safety: DataSafetyArgs,
+    pub(crate) timeout: TimeoutArg,
+    /// The binaries and machines for nodes that are created.
+    pub(crate) binaries: NodeBinaryAndMachineArgs,
+}
+
+impl ExecutionOptions {
+    /// Returns the options of a command that cannot accept a loss of data.
+    pub(crate) fn with_dry_run(dry_run: bool) -> Self {
+        Self { safety: DataSafetyArgs { dry_run, accept_data_loss: false }, ..Self::default() }
+    }
+}
+
+/// What operations need from this machine. It is never stored, so a resumed operation finds it again or names it.
+#[derive(Default)]
+pub(crate) struct LocalInputs<'a> {
+    pub(crate) order: Option<Box<dyn MachineOrder + 'a>>,
+    pub(crate) new_binaries: Option<NewBinaries>,
+    /// The variables and files for the engines of a new forest.
+    pub(crate) launch: EngineEnvAndFiles,
+    /// The backup that the command line names. Its key may have come from a pipe, which can be read only once.
+    pub(crate) backup: Option<Rc<OpenedBackup>>,
+    /// The streams that the plan shows as replaced from a backup.
+    replaced_streams: Vec<String>,
+}
+
+/// What the operations of a plan have done.
+#[derive(Debug, Clone, Default, Serialize, JsonSchema)]
+pub(crate) struct ExecutionResults {
+    /// The nodes that the command acted on, each with the result of its last operation.
+    pub(crate) nodes: Vec<PerNodeCommandResult>,
+    /// The comparison of the streams with their state before the command, or `null` if none was needed.
+    pub(crate) data_safety: Option<DataSafetyReport>,
+    #[serde(skip)]
+    pub(crate) tasks: TaskResults,
+}
+
+/// Checks and runs the plan of one command.
+pub(crate) struct Executor<'a> {
+    pub(crate) cx: &'a CliCommandContext<'a>,
+    /// The forest, which is located again whenever its members change.
+    pub(crate) forest: LocatedForest<'a>,
+    /// The document from which the plan was made, and later the one that was last signed.
+    pub(crate) document: ForestDocument,
+    pub(crate) options: ExecutionOptions,
+    pub(crate) inputs: LocalInputs<'a>,
+    pub(crate) results: ExecutionResults,
+    /// Whether the forest has no signed document yet.
+    pub(crate) is_new: bool,
+    /// Whether the last record of the document is this command's.
+    has_record: bool,
+    /// The effects on data that the operator has confirmed.
+    announced: DataSafetyPlan,
+}
+
+/// The reason why an operation stopped.
+enum OperationError {
+    /// The cause lies outside the change, so the operation can be resumed.
+    Interrupted(CliError),
+    /// A node does not work with the change, which must be taken back.
+    Harmful(CliError),
+}
+
+impl From<CliError> for OperationError {
+    fn from(error: CliError) -> Self {
+        Self::Interrupted(error)
+    }
+}
+
+impl<'a> Executor<'a> {
+    pub(crate) fn new(
+        cx: &'a CliCommandContext<'a>,
+        forest: LocatedForest<'a>,
+        document: ForestDocument,
+        options: ExecutionOptions,
+    ) -> Self {
+        Self {
+            cx,
+            forest,
+            document,
+            options,
+            inputs: LocalInputs::default(),
+            results: ExecutionResults::default(),
+            is_new: false,
+            has_record: false,
+            announced: DataSafetyPlan::default(),
+        }
+    }
+
+    /// Runs `plan`, which has passed [`Self::preflight`], and stops at the first failure.
+    ///
+    /// # Errors
+    /// Returns that failure, with the command that resumes the work if any is left.
+    pub(crate) async fn execute(&mut self, plan: &Plan) -> Result<(), CliError> {
+        self.announced = plan.summary.streams.clone().unwrap_or_default();
+        self.stage_binaries(plan).await?;
+        self.sign_target(plan).await?;
+        let mut baseline = None;
+        for operation in &plan.operations {
+            let result = match self.check_effects_again(operation).await {
+                Ok(guard) => {
+                    baseline = baseline.or(guard);
+                    self.run(operation).await
+                }
+                Err(error) => Err(error.into()),
+            };
+            if let Err(error) = result {
+                return Err(self.handle_failure(operation, error).await);
+            }
+        }
+        // A stopped forest cannot be read, and a restore replaces streams on purpose.
+        let prevents_comparison =
+            |operation: &Operation| matches!(operation, Operation::Task(Task::Stop(_) | Task::Restore(_)));
+        if let Some(baseline) = baseline.filter(|_| !plan.operations.iter().any(prevents_comparison)) {
+            self.compare_streams(baseline).await.inspect_err(|error| self.record_error(error))?;
+        }
+        self.settle(&plan.operations).await;
+        Ok(())
+    }
+
+    async fn run(&mut self, operation: &Operation) -> Result<(), OperationError> {
+        let progress = &mut self.cx.ui.progress();
+        match operation {
+            Operation::ApplySettings { revoked_user, changes_ports } => {
+                self.apply_settings(revoked_user.as_deref(), *changes_ports, progress).await?
+            }
+            Operation::Roll(roll) => self.roll(roll, progress).await?,
+            Operation::StartNodes(start) => self.start_nodes(start, progress).await?,
+            Operation::RemoveNodes(removal) => self.remove_nodes(removal, progress).await?,
+            Operation::Rescue(lost) => self.rescue(lost, progress).await?,
+            Operation::Task(task) => self.run_task(task, progress).await?,
+            Operation::CleanUp(leftovers) => {
+                self.forest.provider.machines.reconcile(&self.forest.record, leftovers).await?
+            }
+            Operation::AwaitRecovery => self.await_recovery(progress).await?,
+        }
+        if operation.is_recorded() {
+            self.sign(|document| journal::complete_operation(document, operation))?;
+        }
+        match operation {
+            Operation::Roll(RollingChange { change: NodeChange::Binaries(_), .. }) => {
+                binaries::delete_unused(&self.forest)?
+            }
+            Operation::Rescue(_) | Operation::RemoveNodes(_) => self.locate().await?,
+            _ => {}
+        }
+        Ok(())
+    }
+
+    /// Takes back what must not stay, and returns the error to report.
+    async fn handle_failure(&mut self, operation: &Operation, error: OperationError) -> CliError {
+        let is_harmful = matches!(error, OperationError::Harmful(_));
+        let (OperationError::Interrupted(mut error) | OperationError::Harmful(mut error)) = error;
+        self.record_error(&error);
+        match operation {
+            Operation::Roll(roll)
+                if is_harmful && !roll.is_rollback && roll.change != NodeChange::Restart =>
+            {
+                let outcome = match self.undo(operation, OperationOutcome::RolledBack).await {
+                    Ok(()) if self.document.server_rollout.is_finished() => "the change was rolled back on all nodes".to_owned(),
+                    Ok(()) => "the change was rolled back, but a node that has had server.jetstream.key keeps it, because its store may already be encrypted".to_owned(),
+                    Err(cause) => format!("the change could not be rolled back: {cause}"),
+                };
+                error.message = format!("{error}\n{outcome}");
+            }
+            Operation::Task(task) if task.stays_unfinished_after(&error) => {}
+            // These need no repair if they failed before they changed anything, and cannot be undone otherwise.
+            Operation::RemoveNodes(NodeRemoval { successor: None, .. }) | Operation::Task(_)
+                if operation.is_recorded() =>
+            {
+                _ = self.undo(operation, OperationOutcome::Failed).await;
+            }
+            _ => {}
+        }
+        if let Some(record) = self.document.unfinished_operations().last().filter(|_| self.has_record) {
+            let hint = self.resume_hint(record);
+            let must_finish = matches!(operation, Operation::Task(task) if task.obstacle_to_cancelling(&self.document).is_some());
+            let undo = hint
+                .undo_command
+                .filter(|_| !must_finish)
+                .map(|undo| format!(", or give up with `{undo}`"))
+                .unwrap_or_default();
+            error.message = format!("{error}\nnext: resume with `{}`{undo}", hint.resume_command);
+        } else if let Operation::StartNodes(_) = operation {
+            error.message =
+                format!("{error}\nnext: try again with `morpheus repair {}`", self.document.forest);
+        }
+        error
+    }
+
+    /// Plans and runs the reverse of the running `operation`, as `repair --cancel` would.
+    async fn undo(&mut self, operation: &Operation, outcome: OperationOutcome) -> Result<(), CliError> {
+        let registry = self.share().read()?;
+        let observed = ObservedForest::read(&self.forest, &registry).await?;
+        let mut target = Target::new(&observed);
+        target.undo_failed(operation, outcome, &observed)?;
+        let plan = plan::plan(&target, &observed)?;
+        if plan.operations.is_empty() {
+            return self.sign(|document| document.clone_from(&plan.document));
+        }
+        self.inputs.new_binaries = None;
+        // This is where each node's downgrade guard decides whether the previous binary may open its store.
+        self.stage_binaries(&plan).await?;
+        self.sign_target(&plan).await?;
+        for operation in &plan.operations {
+            if let Err(OperationError::Interrupted(error) | OperationError::Harmful(error)) =
+                self.run(operation).await
+            {
+                self.record_error(&error);
+                return Err(error);
+            }
+        }
+        self.settle(&plan.operations).await;
+        Ok(())
+    }
+
+    fn share(&self) -> &'a RegistryClient {
+        self.forest.provider.registry_client()
+    }
+
+    async fn locate(&mut self) -> Result<(), CliError> {
+        self.forest = LocatedForest::locate_live(self.forest.provider, &self.document.forest).await?;
+        Ok(())
+    }
+
+    pub(crate) fn downloader(&self) -> NatsServerDownloader<'a> {
+        NatsServerDownloader { ui: self.cx.ui, env: self.cx.env, dry_run: self.options.safety.dry_run }
+    }
+
+    /// Records the result of an operation for `node`, as one of the statuses of [`PerNodeCommandResult`].
+    fn report_node(&mut self, node: &NodeId, status: &str) {
+        let ip = self.forest.target(node.as_str()).map(|target| target.ip);
+        let ip = ip.or_else(|_| self.forest.host(node).map(ProviderReportedAddress::ip));
+        self.results.nodes.retain(|earlier| earlier.node_id != node.as_str());
+        self.results.nodes.push(PerNodeCommandResult {
+            node_id: node.to_string(),
+            ip: ip.map(|ip| ip.to_string()).unwrap_or_default(),
+            status: status.to_owned(),
+        });
+    }
+}

@@ -1,0 +1,71 @@
+//! Makes the nodes trust the operator keys that the signed document lists.
+
+use std::time::Duration;
+
+use forest_core::reason::Reason;
+use forest_core::registry::Registry;
+use forest_core::registry::SharedDocument as _;
+use forest_core::rpc;
+use forest_core::signed_document::ForestDocument;
+use forest_core::wait::Poller;
+
+use crate::error::CliError;
+use crate::machines::discovery::LocatedForest;
+use crate::ui::progress::ProgressReporter;
+
+/// Maximum wait for the nodes to accept a new document. It normally takes a second or two.
+const ACCEPT_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+impl LocatedForest<'_> {
+    /// Pins the keys of `document` on all members, and waits until they follow it. A node that fails does not hold up
+    /// the others.
+    pub(crate) async fn pin_operators(
+        &self,
+        document: &ForestDocument,
+        progress: &mut ProgressReporter,
+    ) -> Result<(), CliError> {
+        // The document may have another CA, and a forged tombstone must not hide a node, so they are located again.
+        let registry = self.provider.registry_client().read().unwrap_or_else(|_| Registry::empty());
+        let forest =
+            LocatedForest::locate(self.provider, &registry, self.record.clone().with_tombstoned_members())
+                .await;
+        let mut failures = Vec::new();
+        for node in &forest.record.members {
+            let result = forest.call(node, rpc::Pin(document.pins()), progress).await;
+            progress.finish(node.as_str(), if result.is_ok() { "keys pinned" } else { "keys not pinned" });
+            failures.extend(result.err().map(|err| err.message));
+        }
+        if failures.is_empty() {
+            return forest.wait_until_accepted(document).await;
+        }
+        let message = format!(
+            "some nodes still trust their previous operator keys: {}; restore them and run this command again, or run \
+         the pin command on them",
+            failures.join("; ")
+        );
+        Err(CliError::new(Reason::AgentUnreachable, message))
+    }
+
+    /// Waits until every node confirms that it follows `document` or a successor.
+    pub(crate) async fn wait_until_accepted(&self, document: &ForestDocument) -> Result<(), CliError> {
+        let mut pending = self.record.members.iter().collect();
+        let poller = Poller::new(ACCEPT_TIMEOUT, POLL_INTERVAL);
+        let version = document.version();
+        loop {
+            pending = self.unconfirmed_nodes(pending, &version).await;
+            if pending.is_empty() {
+                return Ok(());
+            }
+            if !poller.pause().await {
+                let names: Vec<String> = pending.iter().map(ToString::to_string).collect();
+                let message = format!(
+                    "these nodes have not confirmed the signed document: {}; run `morpheus doctor {}`",
+                    names.join(", "),
+                    document.forest
+                );
+                return Err(CliError::new(Reason::NotHealthy, message));
+            }
+        }
+    }
+}

@@ -1,0 +1,198 @@
+//! The checks of a plan that need the provider or a node. They run before anything is signed, and change no node.
+
+use forest_core::id::NodeId;
+use forest_core::reason::Reason;
+use forest_core::registry::Registry;
+use forest_core::rpc;
+use forest_core::signed_document::ForestDocument;
+use forest_core::streams::StreamInventory;
+use futures::future::try_join_all;
+
+use crate::error::CliError;
+use crate::execute::Executor;
+use crate::machines::MachineQuote;
+use crate::machines::plant_preview::{
+    PlannedCloudServer, PlannedMachineInstall, PlannedStoreUse, render_machine_installs,
+};
+use crate::plan::summary::{ChangeAction, PlanSummary, PlannedServerOrder};
+use crate::plan::{NodeChange, NodeStart, Operation, Plan, RollingChange, limits};
+use crate::record::deployment::{self, SignedBinaries};
+use crate::sanitize;
+use crate::ui::progress::ProgressReporter;
+
+impl Executor<'_> {
+    /// Checks every operation, and adds the machines, their price and the effects on data to `plan`. `streams`
+    /// is needed if the plan lowers a limit.
+    ///
+    /// # Errors
+    /// Returns the first reason why an operation would fail, such as a file that this machine lacks.
+    pub(crate) async fn preflight(
+        &mut self,
+        plan: &mut Plan,
+        registry: &Registry,
+        streams: Option<&StreamInventory>,
+    ) -> Result<(), CliError> {
+        let started = plan.started_nodes();
+        let Plan { document, operations, summary } = plan;
+        if !started.is_empty() {
+            describe_machines(self.order_machines(document, &started, registry).await?, summary);
+        }
+        for (position, operation) in operations.iter().enumerate() {
+            match operation {
+                Operation::StartNodes(start) => {
+                    require_planned_stores(start, self.order_machines(document, &started, registry).await?)?;
+                }
+                Operation::Roll(roll) => {
+                    // An earlier operation may remove the dead node that endangers the quorum.
+                    if let Some(first) = roll.restarted.first().filter(|_| position == 0 && !roll.is_rollback)
+                    {
+                        self.require_quorum_without(first).await?;
+                    }
+                    self.check_roll(roll, document, streams, summary).await?;
+                }
+                Operation::RemoveNodes(removal) => self.check_removal(removal, registry).await?,
+                Operation::Rescue(lost) => _ = self.find_rescuer(lost).await?,
+                Operation::Task(task) => self.check_task(task, summary).await?,
+                Operation::ApplySettings { .. } | Operation::CleanUp(_) | Operation::AwaitRecovery => {}
+            }
+            if let Some(guard) = self.guard_data(operation).await? {
+                summary.add_stream_effects(guard.plan());
+            }
+        }
+        // A server type that does not exist must fail now, and not when a node is next needed.
+        if document.spec.hetzner != self.document.spec.hetzner {
+            self.order_machines(document, &[], registry).await?;
+        }
+        Ok(())
+    }
+
+    /// Has the provider check the machines of `nodes`, unless it has done so, and adds its decisions to `target`.
+    pub(crate) async fn order_machines(
+        &mut self,
+        target: &mut ForestDocument,
+        nodes: &[NodeId],
+        registry: &Registry,
+    ) -> Result<&MachineQuote, CliError> {
+        let order = match self.inputs.order.take() {
+            Some(order) => order,
+            None => {
+                let record = self.forest.record.with_document(target)?;
+                self.forest
+                    .provider
+                    .machines
+                    .order(registry, &record, nodes, &self.options.binaries, self.downloader())
+                    .await?
+            }
+        };
+        order.write_target(target)?;
+        Ok(self.inputs.order.insert(order).quote())
+    }
+
+    /// Checks that each node can be commanded, and that its own nats-server and agent.yaml accept new options.
+    async fn check_roll(
+        &self,
+        roll: &RollingChange,
+        target: &ForestDocument,
+        streams: Option<&StreamInventory>,
+        summary: &mut PlanSummary,
+    ) -> Result<(), CliError> {
+        let check = async |node: &NodeId| -> Result<Vec<String>, CliError> {
+            let progress = &mut ProgressReporter::silent();
+            match roll.change {
+                NodeChange::ServerConfig { .. } if roll.is_rollback => {}
+                NodeChange::ServerConfig { .. } if self.forest.host(node).is_err() => {
+                    return Ok(vec![format!(
+                        "morpheus cannot run commands on {node}, so it checks the options at its turn"
+                    )]);
+                }
+                NodeChange::ServerConfig { .. } => {
+                    let desired = target.next_server_config_of(node);
+                    let output = self.forest.call(node, rpc::CheckOptions(desired.clone()), progress).await?;
+                    if let Some(streams) = streams {
+                        limits::check_node(
+                            &target.server_config_of(node),
+                            &desired,
+                            streams,
+                            node.as_str(),
+                            &output,
+                        )?;
+                    }
+                    let note =
+                        |key: &String| format!("agent.yaml on {node} overrides {}", sanitize::line(key));
+                    return Ok(output.overridden.iter().map(note).collect());
+                }
+
+                _ => _ = self.forest.host(node)?,
+            }
+            Ok(Vec::new())
+        };
+        summary.notes.extend(try_join_all(roll.nodes.iter().map(&check)).await?.concat());
+        Ok(())
+    }
+
+    /// Copies the plan's binaries to the nodes, and asks each agent whether it would run them on its store. This takes too
+    /// long to precede the confirmation, but must precede the signature, because new machines boot what is signed.
+    pub(super) async fn stage_binaries(&self, plan: &Plan) -> Result<(), CliError> {
+        let Some(binaries) = deployment::section::<SignedBinaries>(&plan.document)? else { return Ok(()) };
+        let progress = &mut self.cx.ui.progress();
+        for operation in &plan.operations {
+            if let Operation::Roll(
+                roll @ RollingChange { change: NodeChange::Binaries(upgrade), nodes, .. },
+            ) = operation
+            {
+                for node in nodes {
+                    self.binary_install(roll, upgrade, &binaries).check(&self.forest, node, progress).await?;
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Fails if a machine lacks a store that the plan counts on. It may have been unreachable when it was inspected.
+fn require_planned_stores(start: &NodeStart, quote: &MachineQuote) -> Result<(), CliError> {
+    let is_unplanned = |install: &&PlannedMachineInstall| {
+        install.store != PlannedStoreUse::Reuse
+            && start.nodes.contains(&install.node_id)
+            && !start.joining.contains(&install.node_id)
+            && !start.emptied.contains(&install.node_id)
+    };
+    let Some(PlannedMachineInstall { node_id, destination, .. }) = quote.installs.iter().find(is_unplanned)
+    else {
+        return Ok(());
+    };
+    let message = format!(
+        "{destination} does not hold the store of {node_id}, which was not known when the plan was made; no node was \
+         started; run `morpheus repair FOREST`"
+    );
+    Err(CliError::new(Reason::StoreMissing, message))
+}
+
+/// Adds each new node's machine and the price to the plan.
+fn describe_machines(quote: &MachineQuote, summary: &mut PlanSummary) {
+    summary.notes.extend_from_slice(&quote.notes);
+    summary.machines.clone_from(&quote.installs);
+    summary.machine_details = (!quote.installs.is_empty()).then(|| render_machine_installs(&quote.installs));
+    let mut places: Vec<_> = quote
+        .installs
+        .iter()
+        .map(|install| (&install.node_id, format!("on {}", install.destination)))
+        .collect();
+    if let Some((cloud, details)) = &quote.cloud {
+        for PlannedCloudServer { node_id, offer, .. } in &cloud.servers {
+            places.push((node_id, format!("{} in {}", offer.server_type, offer.location)));
+        }
+        summary.new_servers = cloud.servers.first().map(|server| PlannedServerOrder {
+            count: cloud.servers.len(),
+            currency: cloud.currency.clone(),
+            each: server.offer.clone(),
+        });
+        summary.cloud = Some(cloud.clone());
+        summary.machine_details = Some(details.clone());
+    }
+    for change in summary.changes.iter_mut().filter(|change| change.action == ChangeAction::Add) {
+        if let Some((_, place)) = places.iter().find(|(node, _)| node.as_str() == change.subject) {
+            change.detail.clone_from(place);
+        }
+    }
+}

@@ -1,0 +1,102 @@
+//! The waits at the end of a plan, after which the forest is ready for the next failure.
+
+use std::time::Duration;
+
+use forest_core::health::HealthStatus;
+use forest_core::reason::Reason;
+use forest_core::signed_document::MemberState;
+use forest_core::wait::Poller;
+
+use crate::clients::ingress::refresh_client_contexts;
+use crate::error::CliError;
+use crate::execute::Executor;
+use crate::observe::report::{describe_unhealthy_node, reports_transient_problem};
+use crate::plan::Operation;
+use crate::transport::health_text::describe_root_cause;
+use crate::ui::progress::ProgressReporter;
+
+/// Default wait for a forest to become healthy after a repair.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Maximum wait for the other nodes to notice that a node has started or left. `status` shows a warning that lasts.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(15);
+
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+impl Executor<'_> {
+    /// Waits until all members respond and none fails, and then until their replicas have caught up.
+    pub(super) async fn await_recovery(&self, progress: &mut ProgressReporter) -> Result<(), CliError> {
+        let forest = &self.forest;
+        let id = &forest.record.id;
+        let membership = self.document.membership.as_ref();
+        let mut nodes = forest.record.members.clone();
+        nodes.retain(|node| {
+            membership.is_none_or(|membership| membership.state_of(node) == Some(MemberState::Active))
+        });
+        let poller = Poller::new(self.options.timeout.unwrap_or(RECOVERY_TIMEOUT), POLL_INTERVAL);
+        for node in &nodes {
+            loop {
+                let message = match forest.provider.http().health(&forest.target(node.as_str())?).await {
+                    Ok(health) if health.report.status != HealthStatus::Fail => break,
+                    Ok(health) => format!(
+                        "{node} is still unhealthy although its machine and agent are running: {}\nnext: morpheus logs {id} {node}",
+                        describe_root_cause(&health.report)
+                    ),
+                    Err(cause) => format!("{node} is still unreachable: {cause}\nnext: morpheus doctor {id}"),
+                };
+                progress.set_status(node.as_str(), "recovering");
+                poller.pause_or(CliError::new(Reason::NotHealthy, message)).await?;
+            }
+            progress.finish_if_shown(node.as_str(), "recovered");
+        }
+        match forest.wait_for_replicas(&nodes, self.restart_timeout(), progress).await {
+            // The streams cannot be read without ssh access, which starting a cloud server does not need.
+            Err(error) if error.reason != Reason::ReplicasBehind => {
+                self.cx.ui.print_info(&format!("could not check that the replicas have caught up: {error}"));
+                Ok(())
+            }
+            result => result,
+        }
+    }
+
+    /// Lets the warnings about `operations` clear, evens out the leaders that they have displaced, and updates this
+    /// machine's client contexts. The forest works without any of that, so nothing here fails.
+    pub(super) async fn settle(&self, operations: &[Operation]) {
+        let forest = &self.forest;
+        let moves_leaders = operations.iter().any(|operation| match operation {
+            Operation::Roll(roll) => !roll.restarted.is_empty(),
+            Operation::StartNodes(start) => !start.joining.is_empty(),
+            Operation::RemoveNodes(removal) => removal.successor.is_some(),
+            _ => false,
+        });
+        let changes_nodes = operations.iter().any(|operation| {
+            matches!(operation, Operation::StartNodes(_) | Operation::RemoveNodes(_) | Operation::Rescue(_))
+        });
+        if moves_leaders {
+            forest.even_out_leaders(self.cx.ui).await;
+        }
+        let is_repair = operations.contains(&Operation::AwaitRecovery);
+        if moves_leaders || changes_nodes || is_repair {
+            // The warnings cannot clear while a node is down.
+            let is_settled = || async {
+                let probes = forest.provider.http().probe_all(&forest.nodes.targets).await;
+                probes.iter().any(|probe| probe.health.is_err())
+                    || !probes.iter().any(reports_transient_problem)
+            };
+            let timeout = self.options.timeout.unwrap_or(SETTLE_TIMEOUT).min(SETTLE_TIMEOUT);
+            Poller::new(timeout, POLL_INTERVAL).until_true(is_settled).await;
+        }
+        if is_repair {
+            let probes = forest.provider.http().probe_all(&forest.nodes.targets).await;
+            probes
+                .iter()
+                .filter_map(describe_unhealthy_node)
+                .for_each(|warning| self.cx.ui.print_info(&warning));
+        }
+        if changes_nodes
+            || operations.iter().any(|operation| matches!(operation, Operation::ApplySettings { .. }))
+        {
+            refresh_client_contexts(forest.provider, &forest.record.id, self.cx.env, self.cx.ui).await;
+        }
+    }
+}

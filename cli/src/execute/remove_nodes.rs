@@ -1,0 +1,215 @@
+//! Removes nodes one at a time. Each leaves through its own agent, then loses its machine, and only then stops being a
+//! member.
+//!
+//! Any node can forge tombstones and entries for another. An existing machine is therefore never destroyed on the
+//! evidence of the registry alone: its own agent must confirm that it has been evacuated, or the removal must be forced.
+
+use std::time::Duration;
+
+use forest_core::id::NodeId;
+use forest_core::reason::Reason;
+use forest_core::registry::Registry;
+use forest_core::rpc;
+use jiff::Timestamp;
+
+use crate::error::CliError;
+use crate::execute::{Executor, replacement};
+use crate::observe::liveness::NodeLiveness;
+use crate::plan::rescue::answering_node_error;
+use crate::plan::{NodeRemoval, Operation, journal};
+use crate::ui::progress::ProgressReporter;
+
+/// Default wait for the replicas of a replaced node to be rebuilt.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_mins(15);
+
+impl Executor<'_> {
+    /// Checks that each node can be asked to leave, or may be removed without its help.
+    pub(super) async fn check_removal(
+        &self,
+        removal: &NodeRemoval,
+        registry: &Registry,
+    ) -> Result<(), CliError> {
+        let id = &self.forest.record.id;
+        self.forest.nodes.hosts.as_ref().map_err(Clone::clone)?;
+        for node in &removal.nodes {
+            if removal.successor.is_some() {
+                replacement::check_replaceable(&self.forest, node).await?;
+            } else if removal.force || registry.tombstone(id, node).is_some() {
+                // Neither needs a running agent.
+            } else if registry.entries(id).iter().all(|entry| entry.id != node.as_str()) {
+                let message = format!(
+                    "{node} cannot leave the forest because it has never registered; wait for it (see `morpheus status \
+                     {id}`), or remove it with --force"
+                );
+                return Err(CliError::new(Reason::AgentUnreachable, message));
+            } else if let Err(error) = self.forest.host(node) {
+                return Err(self.unreachable_node_error(node, &error).await);
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) async fn remove_nodes(
+        &mut self,
+        removal: &NodeRemoval,
+        progress: &mut ProgressReporter,
+    ) -> Result<(), CliError> {
+        for node in &removal.nodes {
+            let force = match removal.successor {
+                Some(_) => replacement::is_dead(&self.forest, node).await?,
+                None => removal.force,
+            };
+            let result = self.remove_node(node, force, progress).await;
+            progress.finish(node.as_str(), if result.is_ok() { "removed" } else { "not removed" });
+            self.report_node(node, if result.is_ok() { "removed" } else { "failed" });
+            result?;
+            self.forest.nodes.targets.retain(|target| target.node != *node);
+            if removal.nodes.last() != Some(node) {
+                let operation = Operation::RemoveNodes(removal.clone());
+                self.sign(|document| {
+                    journal::complete_nodes(document, &operation, std::slice::from_ref(node))
+                })?;
+            }
+        }
+        if removal.successor.is_some() {
+            // No further node may leave before the replicas are whole again. Others may be dead too.
+            let probes = self.forest.provider.http().probe_all(&self.forest.nodes.targets).await;
+            let running: Vec<NodeId> =
+                probes.into_iter().filter(replacement::is_serving).map(|probe| probe.target.node).collect();
+            self.forest
+                .wait_for_replicas(&running, self.options.timeout.unwrap_or(CATCH_UP_TIMEOUT), progress)
+                .await?;
+        }
+        Ok(())
+    }
+
+    /// Returns the survivor that is to run the rescue. Fails if anything of a `lost` node responds to this machine.
+    pub(super) async fn find_rescuer(&self, lost: &[NodeId]) -> Result<NodeId, CliError> {
+        self.forest.nodes.hosts.as_ref().map_err(Clone::clone)?;
+        let probes = self.forest.provider.http().probe_all(&self.forest.nodes.targets).await;
+        // The peers' reports may be out of date, and the survivor's agent looks for itself.
+        let answers = |node: &&NodeId| {
+            matches!(
+                NodeLiveness::of(node.as_str(), &probes),
+                NodeLiveness::ClockSkewed | NodeLiveness::Responding | NodeLiveness::ServerOnly
+            )
+        };
+        if let Some(node) = lost.iter().find(answers) {
+            return Err(answering_node_error(node));
+        }
+        let survivor = probes
+            .into_iter()
+            .find(|probe| probe.health.as_ref().is_ok_and(|health| health.report.jetstream.is_some()));
+        let message = "no surviving server is running; run `morpheus doctor FOREST`";
+        survivor.map(|probe| probe.target.node).ok_or_else(|| CliError::new(Reason::QuorumLost, message))
+    }
+
+    /// Has a survivor restore the quorum and peer-remove the `lost` nodes. Their machines stay until that has worked.
+    pub(super) async fn rescue(
+        &mut self,
+        lost: &[NodeId],
+        progress: &mut ProgressReporter,
+    ) -> Result<(), CliError> {
+        let survivor = self.find_rescuer(lost).await?;
+        let id = &self.forest.record.id;
+        let registry = self.share().read()?;
+        let has_joined = |node: &&NodeId| {
+            registry.tombstone(id, node).is_some()
+                || registry.entries(id).iter().any(|entry| entry.id == node.as_str())
+        };
+        let request = rpc::Forget {
+            nodes: lost.iter().filter(has_joined).cloned().collect(),
+            accept_data_loss: self.options.safety.accept_data_loss,
+            rescue: true,
+            compromised: false,
+        };
+        progress.set_status(survivor.as_str(), "restoring the quorum");
+        self.forest.call(&survivor, request, progress).await?;
+        progress.finish(survivor.as_str(), "has a quorum");
+        for node in lost {
+            self.remove_node(node, true, progress).await?;
+            progress.finish(node.as_str(), "removed");
+            self.report_node(node, "removed");
+        }
+        Ok(())
+    }
+
+    async fn remove_node(
+        &self,
+        node: &NodeId,
+        force: bool,
+        progress: &mut ProgressReporter,
+    ) -> Result<(), CliError> {
+        let record = &self.forest.record;
+        let hosts = self.forest.nodes.hosts.as_ref().map_err(Clone::clone)?;
+        let is_registered =
+            self.share().read()?.entries(&record.id).iter().any(|entry| entry.id == node.as_str());
+        if is_registered || !force && hosts.get(node).is_some() {
+            self.leave(node, force, progress).await?;
+        }
+        // Write the tombstone before destroying the machine, so that a node that is still booting cannot register.
+        self.share().update(|registry| {
+            Ok(forest_core::registry::remove_node(registry, &record.id, node, Timestamp::now()))
+        })?;
+        progress.set_status(node.as_str(), "removing the node");
+        self.forest.provider.machines.destroy(record, node).await
+    }
+
+    /// Tells the node to leave, or has another node forget it if it is dead.
+    async fn leave(
+        &self,
+        node: &NodeId,
+        force: bool,
+        progress: &mut ProgressReporter,
+    ) -> Result<(), CliError> {
+        let forest = &self.forest;
+        let accept_data_loss = self.options.safety.accept_data_loss;
+        let mut last_error = match forest.call(node, rpc::Leave { force, accept_data_loss }, progress).await {
+            Ok(output) if force || output.evacuated => return Ok(()),
+            Ok(_) => {
+                let message = format!(
+                    "{node} is marked as removed in the registry, which any node can write, but its agent does not \
+                     confirm that its streams were evacuated; the machine was kept; pass --force to remove it anyway"
+                );
+                return Err(CliError::new(Reason::LeaveStreams, message));
+            }
+            Err(error) if !is_agent_unavailable(error.reason) => return Err(error),
+            Err(error) if !force => return Err(self.unreachable_node_error(node, &error).await),
+            Err(error) => error,
+        };
+        progress.set_status(node.as_str(), "the node is unreachable; asking another node to peer-remove it");
+        // The other node refuses if this one turns out to be alive.
+        for other in forest.record.members.iter().filter(|other| *other != node && forest.host(other).is_ok())
+        {
+            let request =
+                rpc::Forget { nodes: vec![node.clone()], accept_data_loss, ..rpc::Forget::default() };
+            match forest.call(other, request, progress).await {
+                Err(error) if is_agent_unavailable(error.reason) => last_error = error,
+                result => return result.map(drop),
+            }
+        }
+        let message = format!(
+            "no other node of forest {} is reachable to run the peer-remove: {last_error}",
+            forest.record.id
+        );
+        Err(CliError::new(last_error.reason, message))
+    }
+
+    /// Adds the ways to proceed to the error of a node that cannot be asked to leave.
+    async fn unreachable_node_error(&self, node: &NodeId, cause: &CliError) -> CliError {
+        let probes = self.forest.provider.http().probe_all(&self.forest.nodes.targets).await;
+        let advice = match NodeLiveness::of(node.as_str(), &probes) {
+            NodeLiveness::Down => "pass --force to remove a dead node",
+            _ => "run `morpheus doctor FOREST` to find the cause; the node may still be running",
+        };
+        CliError::new(
+            cause.reason,
+            format!("{}; retry when the node is reachable, or {advice}", cause.message),
+        )
+    }
+}
+
+/// Returns whether a command failed with `reason` because it did not reach the node's own daemon.
+fn is_agent_unavailable(reason: Reason) -> bool {
+    matches!(reason, Reason::SshFailed | Reason::AgentUnreachable | Reason::NoAgent | Reason::OtherAgent)
+}

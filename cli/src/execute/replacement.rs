@@ -1,0 +1,188 @@
+//! Decides whether a node can be replaced, and whether it is dead, so that its replicas must be rebuilt without it.
+
+use std::time::Duration;
+
+use forest_core::health::{HealthCheckName, HealthStatus};
+use forest_core::id::NodeId;
+use forest_core::reason::Reason;
+use forest_core::wait::Poller;
+
+use crate::error::CliError;
+use crate::machines::discovery::LocatedForest;
+use crate::observe::liveness::{self, NodeLiveness};
+use crate::transport::probe::{NodeProbeAddress, NodeProbeResult};
+
+/// Maximum wait for a meta leader, and for the peers to notice the death of a node. An election takes up to nine seconds.
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Fails if a new node could not join, or if `old` could not be removed afterwards, so that no machine is created in
+/// vain.
+pub(super) async fn check_replaceable(forest: &LocatedForest<'_>, old: &NodeId) -> Result<(), CliError> {
+    forest.nodes.hosts.as_ref().map_err(Clone::clone)?;
+    let id = forest.record.id.as_str();
+    let membership = NodeMembership::read(forest, old)?;
+    let poller = Poller::new(ELECTION_TIMEOUT, POLL_INTERVAL);
+    loop {
+        let probes = forest.provider.http().probe_all(&forest.nodes.targets).await;
+        let unclear_state = needs_forced_removal(id, old, membership, &probes).err();
+        let lost_quorum = find_lost_quorum(id, &probes);
+        // The advice for a lost quorum gives the node up, so a sign of life takes precedence.
+        let obstacle = match NodeLiveness::of(old.as_str(), &probes) {
+            NodeLiveness::Unconfirmed => lost_quorum.or(unclear_state),
+            _ => unclear_state.or(lost_quorum),
+        };
+        let Some(obstacle) = obstacle else { return Ok(()) };
+        poller.pause_or(obstacle).await?;
+    }
+}
+
+/// Returns an error if no node reports a meta leader, without which a successor cannot join.
+fn find_lost_quorum(forest: &str, probes: &[NodeProbeResult]) -> Option<CliError> {
+    let message = format!(
+        "a new node cannot join {forest}, because no node reports a meta leader; nothing was changed; run `morpheus \
+         doctor {forest}` to see how to restore the quorum"
+    );
+    (!probes.iter().any(has_meta_leader)).then(|| CliError::new(Reason::QuorumLost, message))
+}
+
+/// Returns whether the node reports a meta leader that responds. A lost quorum is only a warning in its health checks.
+fn has_meta_leader(probe: &NodeProbeResult) -> bool {
+    probe.health.as_ref().is_ok_and(|health| {
+        let jetstream = &health.report.checks[HealthCheckName::NatsJetstream];
+        health.report.leader.is_some() && !jetstream.has_reason(Reason::JetstreamApiUnreachable)
+    })
+}
+
+/// Returns whether the node's agent responds and reports a working server.
+pub(super) fn is_serving(probe: &NodeProbeResult) -> bool {
+    let check = HealthCheckName::NatsServer;
+    probe.health.as_ref().is_ok_and(|health| health.report.checks[check].status != HealthStatus::Fail)
+}
+
+/// Returns whether `node` cannot hand over its replicas, so that they must be rebuilt from the other nodes.
+///
+/// # Errors
+/// Fails if the registry cannot be read, or if the node's state remains unclear.
+pub(super) async fn is_dead(forest: &LocatedForest<'_>, node: &NodeId) -> Result<bool, CliError> {
+    let machine = forest.host(node).map(|host| NodeProbeAddress::with_default_ports(node.clone(), host.ip()));
+    let mut targets: Vec<_> = forest.target(node.as_str()).or(machine).into_iter().collect();
+    let http = forest.provider.http();
+    // This gives an agent that is only slow or restarting the time to respond.
+    http.filter_unreachable(targets.clone()).await;
+    targets.extend(forest.nodes.targets.iter().filter(|target| target.node != *node).cloned());
+    let membership = NodeMembership::read(forest, node)?;
+    let poller = Poller::new(ELECTION_TIMEOUT, POLL_INTERVAL);
+    loop {
+        match needs_forced_removal(
+            forest.record.id.as_str(),
+            node,
+            membership,
+            &http.probe_all(&targets).await,
+        ) {
+            Ok(is_dead) => return Ok(is_dead),
+            Err(error) => poller.pause_or(error).await?,
+        }
+    }
+}
+
+/// What the registry says about the node to replace.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum NodeMembership {
+    /// The node has an entry, so its peers report whether they reach it.
+    Registered,
+    /// The node is a member without an entry, as after a failed first boot.
+    Unregistered,
+    /// The node has left, although its machine may still exist.
+    Removed,
+}
+
+impl NodeMembership {
+    fn read(forest: &LocatedForest<'_>, node: &NodeId) -> Result<Self, CliError> {
+        let registry = forest.provider.registry_client().read()?;
+        if registry.tombstone(&forest.record.id, node).is_some() {
+            return Ok(Self::Removed);
+        }
+        let entries = registry.entries(&forest.record.id);
+        Ok(if entries.iter().any(|entry| entry.id == node.as_str()) {
+            Self::Registered
+        } else {
+            Self::Unregistered
+        })
+    }
+}
+
+/// Returns whether `node` must be removed without its help. Only an authenticated report, its own or a peer's, can show
+/// that. An unauthenticated response can only keep the node.
+///
+/// # Errors
+/// Fails with `agent_unreachable` if the node has no authenticated report and may still be running.
+fn needs_forced_removal(
+    forest: &str,
+    node: &NodeId,
+    membership: NodeMembership,
+    probes: &[NodeProbeResult],
+) -> Result<bool, CliError> {
+    let own_probe = probes.iter().find(|probe| probe.target.node == *node);
+    let state = match NodeLiveness::of(node.as_str(), probes) {
+        NodeLiveness::Down => return Ok(true),
+        // Peers do not report on a node without an entry.
+        NodeLiveness::Unconfirmed
+            if membership != NodeMembership::Registered && probes.iter().any(has_meta_leader) =>
+        {
+            return Ok(true);
+        }
+        // Any node can forge the tombstone that stops a server, so the agent of a removed node must confirm its leave.
+        _ if membership == NodeMembership::Removed => return Ok(false),
+        _ if own_probe.is_some_and(|probe| probe.health.is_ok()) => {
+            return Ok(!own_probe.is_some_and(is_serving));
+        }
+        NodeLiveness::Responding | NodeLiveness::ClockSkewed => {
+            "its agent responds, but without a verified report"
+        }
+        NodeLiveness::ServerOnly | NodeLiveness::SeenByPeers => {
+            "its NATS server seems to be running, but its agent, which moves the replicas, does not respond"
+        }
+        NodeLiveness::Unconfirmed => "it does not respond, but no peer confirms that it is down",
+    };
+    let cause = own_probe.and_then(|probe| probe.health.as_ref().err()).map(|error| format!(" ({error})"));
+    let remedy = liveness::remedy(forest, node.as_str(), probes);
+    let message = format!("{node} was kept: {state}{}; {remedy}", cause.unwrap_or_default());
+    Err(CliError::new(Reason::AgentUnreachable, message))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::observe::doctor::tests::{healthy_probe, kill_node, report_mut};
+    use crate::transport::probe::NodeProbeError;
+
+    #[test]
+    fn replace_forces_a_removal_only_on_authenticated_evidence() {
+        let decide = |probes: &[NodeProbeResult], membership| {
+            needs_forced_removal("grove", &probes[1].target.node, membership, probes).ok()
+        };
+        let mut probes = [1, 2].map(healthy_probe);
+        report_mut(&mut probes[0]).leader = Some("grove-node-1".to_owned());
+        assert_eq!(decide(&probes, NodeMembership::Registered), Some(false));
+
+        report_mut(&mut probes[1]).checks[HealthCheckName::NatsServer].status = HealthStatus::Fail;
+        assert_eq!(decide(&probes, NodeMembership::Registered), Some(true));
+        assert_eq!(decide(&probes, NodeMembership::Removed), Some(false));
+
+        probes[1].health = Err(NodeProbeError::refused());
+        probes[1].varz = Err(NodeProbeError::refused());
+        assert_eq!(decide(&probes, NodeMembership::Registered), None, "no peer confirms the death");
+        assert_eq!(decide(&probes, NodeMembership::Unregistered), Some(true));
+
+        kill_node(&mut probes, 1);
+        assert_eq!(decide(&probes, NodeMembership::Registered), Some(true));
+
+        probes[1].health = Err(NodeProbeError::TlsRejected { url: String::new(), cause: String::new() });
+        assert_eq!(decide(&probes, NodeMembership::Registered), None, "only TLS fails");
+
+        probes[1].health = Err(NodeProbeError::refused());
+        report_mut(&mut probes[0]).checks[HealthCheckName::PeersReachable].peers.as_mut().unwrap()[0].tcp =
+            true;
+        assert_eq!(decide(&probes, NodeMembership::Registered), None, "a peer reaches the server");
+    }
+}

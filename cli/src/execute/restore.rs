@@ -1,0 +1,221 @@
+//! Restores streams from a backup. A node plans and does the work. It gets the keys of the selected snapshots only, and
+//! reads their files from the share if they are there.
+
+use std::rc::Rc;
+
+use forest_core::backup::SnapshotFileKind;
+use forest_core::binary::EngineKind;
+use forest_core::reason::Reason;
+use forest_core::rpc::{self, UnlockedSnapshot};
+use forest_core::signed_document::ForestLifecycleStatus;
+use forest_core::size::format_bytes;
+use forest_core::streams::format_count;
+use forest_core::streams::restore::{PlannedStreamRestore, StreamRestoreAction};
+
+use crate::binaries::upgrade_check::node_server_version;
+use crate::error::CliError;
+use crate::execute::Executor;
+use crate::observe::backup::{BackupContentArgs, OpenedBackup};
+use crate::plan::summary::{ChangeAction, PlanSummary};
+use crate::plan::task::BackupRestore;
+use crate::sanitize;
+use crate::shell_quote::quote;
+use crate::transport::rpc::RpcFileAccess;
+use crate::ui::pluralize;
+use crate::ui::progress::ProgressReporter;
+use crate::ui::table::render_table;
+
+impl Executor<'_> {
+    /// Adds each stream of `restore` to `summary`, or fails with the reasons why the forest cannot take them.
+    pub(super) async fn check_restore(
+        &mut self,
+        restore: &BackupRestore,
+        summary: &mut PlanSummary,
+    ) -> Result<(), CliError> {
+        let backup = self.open_backup(restore)?;
+        summary.notes.push(format!("the streams come from backup {}", restore.reference));
+        if self.forest.record.status == ForestLifecycleStatus::Provisioning {
+            for UnlockedSnapshot { stream, .. } in &backup.snapshots {
+                summary.add(
+                    ChangeAction::Restore,
+                    sanitize::line(&stream.name),
+                    format_count(stream.messages, "message"),
+                );
+            }
+            return self.check_snapshots(&backup).await;
+        }
+        let node = self.forest.select_working_node("restore the backup").await?;
+        let (request, files) = self.restore_request(restore, &backup);
+        let plan = self.forest.call_with_files(&node, request, files, &mut self.cx.ui.progress()).await?;
+        if !plan.blockers.is_empty() {
+            let causes: Vec<_> = plan.blockers.iter().map(|blocker| sanitize::line(blocker)).collect();
+            let mut message = format!(
+                "the backup cannot be restored, and no stream was changed:\n  {}",
+                causes.join("\n  ")
+            );
+            message.extend(restore.is_resumed.then(|| self.restore_alternatives(restore)));
+            return Err(CliError::new(Reason::RestoreRefused, message));
+        }
+        for stream in &plan.streams {
+            let name = sanitize::line(&stream.name);
+            let contents = describe_contents(stream, &backup);
+            match stream.action {
+                StreamRestoreAction::Keep => {
+                    summary.notes.push(format!("{name} is already restored, and is kept"))
+                }
+                StreamRestoreAction::Create => summary.add(ChangeAction::Restore, name, contents),
+                StreamRestoreAction::Replace => {
+                    let detail =
+                        format!("{contents}; its current messages and consumers will be permanently deleted");
+                    summary.add(ChangeAction::Replace, name, detail);
+                    self.inputs.replaced_streams.push(stream.name.clone());
+                }
+            }
+            summary.notes.extend(remarks(stream));
+        }
+        self.results.tasks.restored = plan.streams;
+        Ok(())
+    }
+
+    /// Makes the checks that need no forest, before any machine is created.
+    async fn check_snapshots(&self, backup: &OpenedBackup) -> Result<(), CliError> {
+        for snapshot in &backup.snapshots {
+            for kind in [SnapshotFileKind::Record, SnapshotFileKind::Archive] {
+                drop(backup.repository.open(&snapshot.stream.path(kind))?);
+            }
+        }
+        let needed = backup.server_version();
+        if let Some(quote) = self.inputs.order.as_ref().map(|order| order.quote())
+            && quote.binaries.engine_kind == EngineKind::NatsServer
+            && let Some(server) = &quote.local_engine
+            && let Some(found) = node_server_version(server).await
+            && found < needed
+            && !found.has_same_minor(needed)
+        {
+            let message = format!(
+                "nats-server {found} cannot restore a backup of {needed}; nothing was changed; pass a newer one with \
+                 --engine-binary"
+            );
+            return Err(CliError::new(Reason::RestoreRefused, message));
+        }
+        Ok(())
+    }
+
+    pub(super) async fn restore(
+        &mut self,
+        restore: &BackupRestore,
+        progress: &mut ProgressReporter,
+    ) -> Result<(), CliError> {
+        let backup = self.open_backup(restore)?;
+        let forest = &self.document.forest;
+        let node = self.forest.select_working_node("restore the backup").await?;
+        let (planned, files) = self.restore_request(restore, &backup);
+        let request = rpc::Restore { planned, confirmed_replacements: self.inputs.replaced_streams.clone() };
+        let streams = self.forest.call_with_files(&node, request, files, progress).await?.streams;
+        let lines = &mut self.results.tasks.lines;
+        let count = pluralize(streams.len(), "stream");
+        lines.push(format!("restored {count} from backup {} into {forest}", restore.reference));
+        if !streams.is_empty() {
+            let rows = streams.iter().map(|stream| {
+                vec![
+                    stream.name.clone(),
+                    stream.action.label().to_owned(),
+                    describe_contents(stream, &backup),
+                ]
+            });
+            lines.push(render_table(&["stream", "action", "contents"], rows));
+        }
+        lines.extend(streams.iter().flat_map(remarks).map(|remark| format!("note:     {remark}")));
+        self.results.tasks.restored = streams;
+
+        // A new forest takes its first scheduled backup before anything can be restored into it, and that backup would count
+        // as the last good one for a whole interval. After a partial restore, however, `latest` must keep selecting the
+        // backup that has the other streams.
+        if self.document.spec.backup_schedule().is_some()
+            && self.document.instance != backup.manifest.backup.instance
+            && restore.streams.is_empty()
+        {
+            let request = rpc::BackUpToShare { streams: Vec::new(), full: false };
+            let result = self.forest.call(&node, request, &mut self.cx.ui.progress()).await;
+            let result = result
+                .and_then(|new| new.backup.incompleteness().map_or(Ok(new.backup.id), |err| Err(err.into())));
+            lines.push(match result {
+Ok(id) => format!("note:     took backup {id} of the restored streams"),
+Err(err) => format!(
+"warning:  the restored streams may have no backup yet: {}; run `morpheus backup create {forest}`",
+sanitize::line(&err.message)),
+});
+        }
+        Ok(())
+    }
+
+    /// Opens the backup, or names the key or the directory that this machine lacks.
+    fn open_backup(&self, restore: &BackupRestore) -> Result<Rc<OpenedBackup>, CliError> {
+        if let Some(backup) = &self.inputs.backup {
+            return Ok(Rc::clone(backup));
+        }
+        // On another device, the operator key may do instead of the file.
+        let identity = restore.identity.clone().filter(|path| path.is_file());
+        let content = BackupContentArgs { stream: restore.streams.clone(), identity };
+        OpenedBackup::open(&self.document.forest, &restore.reference, &content, self.cx).map(Rc::new).map_err(
+            |error| {
+                let message = format!(
+                    "cannot resume the restore on this machine: {error}{}",
+                    self.restore_alternatives(restore)
+                );
+                CliError::new(error.reason, message)
+            },
+        )
+    }
+
+    /// Returns the line that says how to proceed if `restore` cannot be resumed as it is.
+    fn restore_alternatives(&self, restore: &BackupRestore) -> String {
+        let forest = &self.document.forest;
+        let mut words =
+            vec![format!("morpheus backup restore {forest} --from {}", quote(&restore.reference))];
+        words.extend(restore.streams.iter().map(|stream| format!("--stream {}", quote(stream))));
+        words.extend(
+            restore.identity.iter().map(|path| format!("--identity {}", quote(&path.to_string_lossy()))),
+        );
+        words.extend(restore.overwrite.then(|| "--overwrite".to_owned()));
+        format!(
+            "\nnext: adapt and run `{}`, or give up with `morpheus repair {forest} --cancel`",
+            words.join(" ")
+        )
+    }
+
+    fn restore_request<'b>(
+        &self,
+        restore: &BackupRestore,
+        backup: &'b OpenedBackup,
+    ) -> (rpc::PlanRestore, RpcFileAccess<'b>) {
+        let OpenedBackup { repository, snapshots, .. } = backup;
+        let owner = repository.forest();
+        let is_on_share = self.share().backups(owner).display_path("") == repository.display_path("");
+        let request = rpc::PlanRestore {
+            snapshots: snapshots.clone(),
+            on_share_of: is_on_share.then(|| owner.clone()),
+            overwrite: restore.overwrite,
+            resume: restore.is_resumed,
+        };
+        (request, if is_on_share { RpcFileAccess::None } else { RpcFileAccess::Read(repository, snapshots) })
+    }
+}
+
+fn describe_contents(stream: &PlannedStreamRestore, backup: &OpenedBackup) -> String {
+    // This id is bound to the snapshot's key, so it reveals an old snapshot that was put into a newer backup.
+    let snapshot = backup.snapshots.iter().find(|snapshot| snapshot.stream.name == stream.name);
+    format!(
+        "{} ({}), {}, {}, copied {}",
+        format_count(stream.messages, "message"),
+        format_bytes(stream.bytes),
+        pluralize(stream.replicas, "replica"),
+        pluralize(stream.consumers.len(), "consumer"),
+        snapshot.map(|snapshot| snapshot.stream.copied_by.to_string()).unwrap_or_default()
+    )
+}
+
+fn remarks(stream: &PlannedStreamRestore) -> impl Iterator<Item = String> {
+    let all = stream.config_changes.iter().chain(&stream.warnings);
+    all.map(|remark| sanitize::line(&format!("{}: {remark}", stream.name)))
+}

@@ -1,0 +1,167 @@
+//! The rolling loop, which restarts, upgrades and reconfigures nodes.
+//!
+//! ```text
+//! for each node:  open its gate ──► make the change ──► check the gate ──► wait until healthy ──► sign the stage
+//!                                          └──────────────────┴────────────────────┴──► stop
+//! ```
+//!
+//! The node's agent keeps the state from before the change until the gate has passed, so a later run from any device
+//! checks against that state again. A rollback checks the gates only after the last node, because a stream that the
+//! change has stopped may need several nodes to be back.
+
+mod turn;
+
+use std::time::Duration;
+
+use forest_core::id::NodeId;
+use forest_core::reason::Reason;
+use forest_core::rpc::RestartOptions;
+use futures::future::try_join_all;
+
+use crate::error::CliError;
+use crate::execute::binaries::BinaryInstall;
+use crate::execute::roll::turn::NodeTurn;
+use crate::execute::{Executor, OperationError};
+use crate::plan::{BinaryUpgrade, NodeChange, Operation, RollingChange, journal};
+use crate::record::artifacts::NodeBinaries;
+use crate::ui::progress::ProgressReporter;
+
+/// Maximum wait for a server that is starting, before it counts as down.
+const SERVER_RECOVERY_TIMEOUT: Duration = Duration::from_secs(20);
+
+impl Executor<'_> {
+    pub(super) async fn roll(
+        &mut self,
+        roll: &RollingChange,
+        progress: &mut ProgressReporter,
+    ) -> Result<(), OperationError> {
+        let mut unchecked = Vec::new();
+        let (first, others) = roll.nodes.split_at(roll.nodes.len().min(1));
+        // A reload interrupts nothing, so once it has worked on one node, the others reload together.
+        let is_reload = roll.change == NodeChange::ServerConfig { is_reload: true };
+        for batch in first.chunks(1).chain(others.chunks(if is_reload { usize::MAX } else { 1 })) {
+            let turns = try_join_all(batch.iter().map(|node| NodeTurn::begin(self, roll, node))).await?;
+            if let NodeChange::ServerConfig { .. } = roll.change {
+                self.sign(|document| {
+                    for node in batch {
+                        document.assign_server_config(node, &document.next_server_config_of(node));
+                    }
+                })?;
+            }
+            for turn in turns {
+                self.report_node(turn.node(), "failed");
+                turn.change(self, progress).await?;
+                // A server that was down may need the next ones for a quorum.
+                let is_deferred = roll.is_rollback || turn.was_down();
+                unchecked.push(turn);
+                if !is_deferred {
+                    self.check_turns(&mut unchecked, progress).await?;
+                }
+            }
+            // The assignments of a server configuration show its progress, and the last node ends the operation.
+            if unchecked.is_empty()
+                && !matches!(roll.change, NodeChange::ServerConfig { .. })
+                && batch.last() != roll.nodes.last()
+            {
+                self.sign(|document| {
+                    journal::complete_nodes(document, &Operation::Roll(roll.clone()), batch)
+                })?;
+            }
+        }
+        self.check_turns(&mut unchecked, progress).await
+    }
+
+    async fn check_turns(
+        &mut self,
+        turns: &mut Vec<NodeTurn<'_>>,
+        progress: &mut ProgressReporter,
+    ) -> Result<(), OperationError> {
+        for turn in turns.drain(..) {
+            turn.check(self, progress).await?;
+            self.report_node(turn.node(), "pass");
+        }
+        Ok(())
+    }
+
+    pub(super) fn restart_timeout(&self) -> Duration {
+        self.options.timeout.unwrap_or(self.forest.provider.restart_timeout())
+    }
+
+    fn restart_options(&self, roll: &RollingChange) -> RestartOptions {
+        RestartOptions {
+            wait: self.restart_timeout(),
+            accept_data_loss: self.options.safety.accept_data_loss,
+            allow_downgrade: matches!(&roll.change, NodeChange::Binaries(upgrade) if upgrade.allow_downgrade),
+            is_rollback: roll.is_rollback,
+        }
+    }
+
+    pub(super) fn binary_install<'i>(
+        &'i self,
+        roll: &RollingChange,
+        upgrade: &BinaryUpgrade,
+        binaries: &'i NodeBinaries,
+    ) -> BinaryInstall<'i> {
+        BinaryInstall {
+            binaries,
+            roles: upgrade.roles,
+            files: self.inputs.new_binaries.as_ref(),
+            restart: self.restart_options(roll),
+        }
+    }
+
+    /// Fails with `not_healthy` if the restart of `node` would cost the quorum, because other nodes are down.
+    pub(super) async fn require_quorum_without(&self, node: &NodeId) -> Result<(), CliError> {
+        let size = self.forest.record.members.len();
+        let absent = self.forest.nodes.absent.len();
+        let find_down = |timeout| async move {
+            self.forest.health_waiter(timeout).wait_until_serving(&self.forest.nodes.targets).await
+        };
+        let is_safe = |down: &[(NodeId, String)]| {
+            down.iter().any(|(id, _)| id == node) || !restart_costs_quorum(size, down.len() + absent)
+        };
+        if is_safe(&find_down(Duration::ZERO).await) {
+            return Ok(());
+        }
+        let down = find_down(self.restart_timeout().min(SERVER_RECOVERY_TIMEOUT)).await;
+        if is_safe(&down) {
+            return Ok(());
+        }
+        let absent =
+            self.forest.nodes.absent.iter().map(|absent| format!("{}: {}", absent.node_id, absent.error));
+        let causes: Vec<_> = down.iter().map(|(id, cause)| format!("{id}: {cause}")).chain(absent).collect();
+        let message = format!(
+            "{node} was not restarted, because the forest would have no quorum while other nodes are down ({}); run \
+             `morpheus doctor {}` first, because the restart of an only survivor can make a rescue impossible",
+            causes.join("; "),
+            self.forest.record.id
+        );
+        Err(CliError::new(Reason::NotHealthy, message))
+    }
+}
+
+/// Returns whether a forest of `size` nodes, of which `down` do not work, loses its quorum through the restart of a
+/// working node. With no node down, a forest of one or two nodes has no better choice.
+fn restart_costs_quorum(size: usize, down: usize) -> bool {
+    down > 0 && size.saturating_sub(down + 1) * 2 <= size
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn restart_is_refused_only_if_other_nodes_are_down_and_no_majority_would_remain() {
+        for (size, down, expected) in [
+            (1, 0, false),
+            (2, 0, false),
+            (2, 1, true),
+            (3, 1, true),
+            (4, 1, true),
+            (5, 1, false),
+            (5, 2, true),
+        ] {
+            assert_eq!(restart_costs_quorum(size, down), expected, "{down} of {size} down");
+        }
+    }
+}

@@ -1,0 +1,282 @@
+//! One node's turn in the rolling loop.
+
+use std::time::{Duration, Instant};
+
+use forest_core::health::{
+    GateState, HealthCheckName, HealthReport, HealthStatus, ReportedHealthCheckResult,
+};
+use forest_core::id::NodeId;
+use forest_core::reason::Reason;
+use forest_core::rpc;
+use forest_core::server_config::ServerConfigState;
+use forest_core::wait::Poller;
+
+use crate::error::CliError;
+use crate::execute::{Executor, OperationError};
+use crate::machines::dispatch::unmanaged_forest_error;
+use crate::observe::state::is_engine_running;
+use crate::plan::{NodeChange, RollingChange};
+use crate::sanitize;
+use crate::transport::probe::NodeProbeAddress;
+use crate::ui::progress::{ProgressReporter, WaitKind};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+const FAILURE_POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Number of engine starts during a node's turn that count as a failure: the planned one, and two after exits.
+const MAX_ENGINE_STARTS: u64 = 3;
+
+/// Time that a failing engine with outdated options gets to exit. Its supervisor then starts it with the current ones,
+/// and no restart is needed.
+const FAILING_ENGINE_EXIT_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Time for which a node must report that it refuses its configuration. An earlier report may be about the last one.
+const REFUSAL_CONFIRMATION_DELAY: Duration = Duration::from_secs(10);
+
+const REFUSAL_REASONS: [Reason; 4] = [
+    Reason::EngineConfigRefused,
+    Reason::EngineReloadRefused,
+    Reason::ServerOptions,
+    Reason::StoreEncryption,
+];
+
+/// A node whose gate is open.
+pub(super) struct NodeTurn<'a> {
+    roll: &'a RollingChange,
+    target: NodeProbeAddress,
+    /// The node's health before its turn. The problems that it already had are not blamed on the change.
+    before: Option<HealthReport>,
+}
+
+impl<'a> NodeTurn<'a> {
+    /// Checks that the forest can spare `node`, and has its agent record the state of its replicas.
+    pub(super) async fn begin(
+        executor: &Executor<'_>,
+        roll: &'a RollingChange,
+        node: &NodeId,
+    ) -> Result<Self, CliError> {
+        let forest = &executor.forest;
+        let progress = &mut ProgressReporter::silent();
+        let mut turn = Self { roll, target: forest.target(node.as_str())?, before: None };
+        turn.before = turn.report(executor).await;
+        if roll.restarted.contains(node) && !roll.is_rollback && !turn.was_down() {
+            executor.require_quorum_without(node).await?;
+            // An earlier turn, of this command or of another, may not have been checked or may have failed. Two
+            // nodes that have both failed must not keep each other from the restart that heals them.
+            let has_failed =
+                turn.before.as_ref().is_some_and(|report| report.gate == Some(GateState::Failed));
+            for (other, report) in forest.nodes.targets.iter().zip(forest.health_reports().await) {
+                if !has_failed && other.node != *node && report.is_ok_and(|report| report.gate.is_some()) {
+                    check_gate(executor, &other.node, progress).await?;
+                }
+            }
+        }
+        if forest.provider.kind().is_some() {
+            forest.call(node, rpc::OpenGate { announced: executor.announced.clone() }, progress).await?;
+        }
+        Ok(turn)
+    }
+
+    pub(super) fn node(&self) -> &NodeId {
+        &self.target.node
+    }
+
+    pub(super) fn was_down(&self) -> bool {
+        !self.before.as_ref().is_some_and(is_engine_running)
+    }
+
+    /// Makes the change, and returns when the node runs with it.
+    pub(super) async fn change(
+        &self,
+        executor: &Executor<'_>,
+        progress: &mut ProgressReporter,
+    ) -> Result<(), OperationError> {
+        let change = async {
+            match (&self.roll.change, &executor.forest.record.binaries) {
+                (NodeChange::Restart, _) => self.restart(executor, progress).await,
+                (NodeChange::ServerConfig { .. }, _) => self.load_server_config(executor, progress).await,
+                (NodeChange::Binaries(upgrade), Some(binaries)) => {
+                    let install = executor.binary_install(self.roll, upgrade, binaries);
+                    self.classify(executor, install.install(&executor.forest, self.node(), progress).await)
+                        .await
+                }
+                (NodeChange::Binaries(_), None) => {
+                    Err(unmanaged_forest_error(&executor.document.forest).into())
+                }
+            }
+        };
+        tokio::select! {
+            result = change => match result {
+                // The gate is checked again once the other nodes are back too.
+                Err(OperationError::Harmful(error)) if self.roll.is_rollback && error.reason == Reason::GateFailed => Ok(()),
+                result => result,
+            },
+            // An engine that was already failing goes on doing so until the change has reached it.
+            cause = self.detect_failure(executor), if !self.was_down() && !self.roll.is_rollback => Err(self.unhealthy(&cause)),
+        }
+    }
+
+    /// Waits until the node has passed the gate, and is as healthy as before its turn.
+    pub(super) async fn check(
+        &self,
+        executor: &Executor<'_>,
+        progress: &mut ProgressReporter,
+    ) -> Result<(), OperationError> {
+        self.classify(executor, check_gate(executor, self.node(), progress).await).await?;
+        let poller = Poller::new(executor.restart_timeout(), POLL_INTERVAL);
+        while let Some(problem) = self.new_problem(self.report(executor).await.as_ref()) {
+            progress.set_wait(self.node().as_str(), WaitKind::Normal, &problem);
+            poller.pause_or(self.unhealthy(&problem)).await?;
+        }
+        let result = match self.roll.change {
+            NodeChange::Restart => "restarted",
+            _ if self.roll.is_rollback => "rolled back",
+
+            NodeChange::ServerConfig { .. } => "has the new server configuration",
+            NodeChange::Binaries(_) => "upgraded",
+        };
+        progress.finish(self.node().as_str(), result);
+        Ok(())
+    }
+
+    async fn report(&self, executor: &Executor<'_>) -> Option<HealthReport> {
+        executor.forest.provider.http().health(&self.target).await.ok().map(|health| health.report)
+    }
+
+    async fn restart(
+        &self,
+        executor: &Executor<'_>,
+        progress: &mut ProgressReporter,
+    ) -> Result<(), OperationError> {
+        let node = self.node();
+        if executor.forest.provider.kind().is_none() {
+            let message = format!("{node} needs a restart; run `sudo forest-agent restart` on it");
+            return Err(CliError::new(Reason::EngineRestartNeeded, message).into());
+        }
+        let result =
+            executor.forest.call(node, rpc::Restart(executor.restart_options(self.roll)), progress).await;
+        self.classify(executor, result.map(drop)).await
+    }
+
+    /// Waits until the node has loaded the configuration that was last signed, and restarts its engine if necessary.
+    async fn load_server_config(
+        &self,
+        executor: &Executor<'_>,
+        progress: &mut ProgressReporter,
+    ) -> Result<(), OperationError> {
+        let mut poller = Poller::new(executor.restart_timeout(), POLL_INTERVAL);
+        let mut has_restarted = false;
+        let mut outdated_since: Option<Instant> = None;
+        progress.set_status(self.node().as_str(), "loading the server configuration");
+        loop {
+            let report = self.report(executor).await;
+            let loaded = report.as_ref().and_then(|report| report.server_config);
+            let state = loaded
+                .filter(|loaded| loaded.counter >= executor.document.counter)
+                .map(|loaded| loaded.state);
+            outdated_since = (state == Some(ServerConfigState::RestartNeeded))
+                .then(|| outdated_since.unwrap_or_else(Instant::now));
+            let is_serving = report.as_ref().is_some_and(|report| {
+                report.checks[HealthCheckName::NatsServer].status != HealthStatus::Fail
+            });
+            if state == Some(ServerConfigState::Applied) && is_serving {
+                return Ok(());
+            }
+            if !has_restarted
+                && outdated_since
+                    .is_some_and(|since| is_serving || since.elapsed() >= FAILING_ENGINE_EXIT_TIMEOUT)
+            {
+                self.restart(executor, progress).await?;
+                has_restarted = true;
+                poller = Poller::new(executor.restart_timeout(), POLL_INTERVAL);
+            } else {
+                let problem = self.new_problem(report.as_ref());
+                poller
+                    .pause_or(
+                        self.unhealthy(problem.as_deref().unwrap_or("it has not loaded the configuration")),
+                    )
+                    .await?;
+            }
+        }
+    }
+
+    /// Decides whether the change is to blame for a failed request. It is not if the agent has refused the request and
+    /// kept its engine running, or if the node is healthy and only its replicas are slow.
+    async fn classify(
+        &self,
+        executor: &Executor<'_>,
+        result: Result<(), CliError>,
+    ) -> Result<(), OperationError> {
+        let Err(error) = result else { return Ok(()) };
+        let after = self.report(executor).await;
+        let has_kept_running =
+            self.before.as_ref().zip(after.as_ref()).is_some_and(|(before, after)| {
+                is_engine_running(after) && after.engine.pid == before.engine.pid
+            });
+        let is_harmful = match error.reason {
+            Reason::GateFailed => true,
+            Reason::SshFailed | Reason::ReplicasBehind => false,
+            _ => !has_kept_running,
+        };
+        Err(if is_harmful { OperationError::Harmful(error) } else { OperationError::Interrupted(error) })
+    }
+
+    /// Returns the first problem in `report` that the node did not have before its turn. A server must work in any case.
+    fn new_problem(&self, report: Option<&HealthReport>) -> Option<String> {
+        let Some(report) = report else { return Some("its agent does not respond".to_owned()) };
+        let is_tolerated = |name: HealthCheckName, check: &ReportedHealthCheckResult| {
+            let is_old =
+                self.before.as_ref().is_none_or(|before| before.checks[name].status != HealthStatus::Pass);
+            check.is_settled() || is_old && (check.status == HealthStatus::Warn || !name.is_fatal())
+        };
+        let mut checks = report.checks.iter().into_iter();
+        checks.find(|(name, check)| !is_tolerated(*name, check)).map(|(_, check)| check.output.clone())
+    }
+
+    /// Returns the cause as soon as further waiting is pointless, so that a node is not left down until the timeout.
+    /// Never returns otherwise.
+    async fn detect_failure(&self, executor: &Executor<'_>) -> String {
+        let poller = Poller::without_timeout(FAILURE_POLL_INTERVAL);
+        let mut initial_restarts = None;
+        let mut refused_since: Option<Instant> = None;
+        loop {
+            if let Some(report) = self.report(executor).await {
+                let process = &report.checks[HealthCheckName::EngineProcess];
+                let restarts = report.engine.restarts;
+                let starts = restarts.saturating_sub(*initial_restarts.get_or_insert(restarts));
+                let is_down =
+                    process.status == HealthStatus::Fail && !process.has_reason(Reason::EngineStarting);
+                let is_refused = REFUSAL_REASONS.into_iter().any(|reason| process.has_reason(reason));
+                refused_since = is_refused.then(|| refused_since.unwrap_or_else(Instant::now));
+                if (is_down && starts >= MAX_ENGINE_STARTS)
+                    || refused_since.is_some_and(|since| since.elapsed() >= REFUSAL_CONFIRMATION_DELAY)
+                {
+                    return process.output.clone();
+                }
+            }
+            poller.pause().await;
+        }
+    }
+
+    fn unhealthy(&self, cause: &str) -> OperationError {
+        let node = self.node();
+        let message = format!(
+            "{node} is not healthy after the change: {}; see `morpheus logs FOREST {node}`",
+            sanitize::line(cause)
+        );
+        OperationError::Harmful(CliError::new(Reason::NotHealthy, message))
+    }
+}
+
+async fn check_gate(
+    executor: &Executor<'_>,
+    node: &NodeId,
+    progress: &mut ProgressReporter,
+) -> Result<(), CliError> {
+    // The agents of a forest that was set up by hand cannot be asked. They check the gate when they restart an engine.
+    if executor.forest.provider.kind().is_some() {
+        executor.forest.call(node, rpc::CheckGate { wait: executor.restart_timeout() }, progress).await?;
+    }
+    Ok(())
+}

@@ -1,0 +1,214 @@
+//! Signs the target and the progress of a plan, and copies the forest's status to the registry.
+
+use forest_core::reason::Reason;
+use forest_core::signed_document::{
+    ForestDocument, ForestLifecycleStatus, OperationOutcome, OperationRecord,
+};
+use forest_core::spec::MachineProviderKind;
+use jiff::Timestamp;
+
+use crate::clients::keyring::ClientCredentialStore;
+use crate::error::CliError;
+use crate::execute::Executor;
+use crate::plan::summary::PlanSummary;
+use crate::plan::task::Task;
+use crate::plan::{Operation, Plan, journal, members};
+use crate::ui::interrupt::InterruptedCommandHint;
+use crate::{record, sanitize};
+
+/// Maximum length of an error in the operation record, in characters. Every node keeps reading the document.
+const MAX_RECORDED_ERROR_LEN: usize = 500;
+
+impl Executor<'_> {
+    /// Signs the plan's document together with the operation record. A plan that only starts nodes needs neither, and
+    /// therefore no operator key.
+    ///
+    /// # Errors
+    /// Fails with `busy` if the document has changed since the plan was made, or if this machine may not sign it.
+    pub(super) async fn sign_target(&mut self, plan: &Plan) -> Result<(), CliError> {
+        let id = &plan.document.forest;
+        let mut target = plan.document.clone();
+        if self.is_new {
+            self.create_document().await?;
+            target.counter = self.document.counter;
+            target.operators.clone_from(&self.document.operators);
+            target.credentials.clone_from(&self.document.credentials);
+        } else {
+            // A successor of a replayed document would bring back the users and operators that were removed since.
+            self.forest.refresh_signed_document().await?;
+        }
+        self.has_record = target != self.document || plan.operations.iter().any(Operation::is_recorded);
+        if self.has_record {
+            self.create_user_keys(&mut target)?;
+            if target.membership != self.document.membership {
+                members::write_spec(&mut target, &self.forest.nodes.machines);
+            }
+            let record = self.new_record(&plan.summary)?;
+            self.cx.ui.progress().set_resume_hint(self.resume_hint(&record));
+            journal::begin(&mut target, record, &plan.operations);
+        }
+        let signed = self.share().update_signed(id, |document| {
+            if document.version() != self.document.version() {
+                let message = format!(
+                    "another command changed forest {id} while this one was planning; nothing was changed; run this command again"
+                );
+                return Err(CliError::new(Reason::Busy, message));
+            }
+            document.clone_from(&target);
+            Ok(())
+        })?;
+        for name in self.document.spec.users.keys().filter(|name| !signed.spec.users.contains_key(*name)) {
+            ClientCredentialStore::for_forest(id, self.cx.env)?.delete_user(name)?;
+        }
+        self.document = signed;
+        self.publish_status()
+    }
+
+    /// Signs `edit` and the record of `task`, for a command that responds to an attack. Unlike [`Self::sign_target`], it
+    /// needs no registry, and a concurrent change does not make it fail. [`Self::end_urgent_task`] must follow.
+    pub(crate) fn begin_urgent_task(
+        &mut self,
+        task: &Task,
+        summary: &PlanSummary,
+        edit: impl Fn(&mut ForestDocument),
+    ) -> Result<(), CliError> {
+        let record = self.new_record(summary)?;
+        self.document = self.share().update_signed(&self.document.forest, |document| {
+            edit(document);
+            journal::take_over(
+                document,
+                |operation| matches!(operation, Operation::Task(earlier) if task.supersedes(earlier)),
+            );
+            let record = OperationRecord { instance: document.instance.clone(), ..record.clone() };
+            journal::begin(document, record, &[Operation::Task(task.clone())]);
+            Ok(())
+        })?;
+        self.has_record = true;
+        self.cx
+            .ui
+            .progress()
+            .set_resume_hint(InterruptedCommandHint { undo_command: None, ..self.resume_hint(&record) });
+        Ok(())
+    }
+
+    /// Records and returns the `result` of the task that [`Self::begin_urgent_task`] has signed.
+    pub(crate) fn end_urgent_task(&mut self, result: Result<(), CliError>) -> Result<(), CliError> {
+        result.inspect_err(|error| self.record_error(error))?;
+        self.sign(|document| journal::end_operation(document, OperationOutcome::Finished))
+    }
+
+    /// Signs a `change` that records progress. It may run repeatedly.
+    pub(super) fn sign(&mut self, change: impl Fn(&mut ForestDocument)) -> Result<(), CliError> {
+        let signed = self.share().update_signed(&self.document.forest, |document| {
+// A command that has taken the lock over has appended its own record, which this one must not edit.
+if document.operations != self.document.operations {
+    let message = "stopped, because another command has taken the forest over; run `morpheus doctor FOREST`";
+    return Err(CliError::new(Reason::Busy, message));
+}
+change(document);
+            if document.membership != self.document.membership {
+                members::write_spec(document, &self.forest.nodes.machines);
+            }
+            if let Some(record) = document.operations.last_mut().filter(|_| self.has_record) {
+                record.updated_at = Timestamp::now();
+            }
+            Ok(())
+        })?;
+        let has_same_status =
+            signed.membership == self.document.membership && signed.deployment == self.document.deployment;
+        self.document = signed;
+        if has_same_status { Ok(()) } else { self.publish_status() }
+    }
+
+    /// Adds `error` to this command's record, if the share can still be written.
+    pub(super) fn record_error(&mut self, error: &CliError) {
+        let add_error = |document: &mut ForestDocument| {
+            if let Some(record) = document.operations.last_mut() {
+                record.error = Some(format!("{:.MAX_RECORDED_ERROR_LEN$}", sanitize::line(&error.message)));
+                record.outcome = record.outcome.and(Some(OperationOutcome::Failed));
+            }
+        };
+        if self.has_record
+            && let Err(cause) = self.sign(add_error)
+        {
+            tracing::info!(%cause, "failed to add the error to the operation record");
+        }
+    }
+
+    /// Returns the ways to proceed if the command of `record` does not finish.
+    pub(super) fn resume_hint(&self, record: &OperationRecord) -> InterruptedCommandHint {
+        let forest = &self.document.forest;
+        let is_billed = self.forest.provider.kind() == Some(MachineProviderKind::Hetzner);
+        InterruptedCommandHint {
+            notice: format!(
+                "the nodes of forest {forest} keep running{}",
+                if is_billed { " and are billed" } else { "" }
+            ),
+            resume_command: record.resume_command(forest.as_str()),
+            undo_command: Some(match self.forest.record.status {
+                // A forest that has been healthy may hold data, so its teardown is never advised.
+                ForestLifecycleStatus::Provisioning => format!("morpheus teardown {forest}"),
+                _ => format!("morpheus repair {forest} --cancel"),
+            }),
+        }
+    }
+
+    fn publish_status(&mut self) -> Result<(), CliError> {
+        if self.document.membership.is_none() {
+            return Ok(());
+        }
+        self.forest.record = self.forest.record.with_document(&self.document)?;
+        let location = self.inputs.order.as_ref().map(|order| order.quote().location.as_str());
+        record::publish_status(self.share(), &self.forest.record, &self.document, location)
+    }
+
+    /// Locks a new forest and publishes its credentials. The forest exists only once the registry names it, so an
+    /// interruption before that leaves nothing to resume.
+    async fn create_document(&mut self) -> Result<(), CliError> {
+        let id = &self.forest.record.id;
+        self.cx.lock.acquire(self.share(), id).await?;
+        let registry = self.share().read_or_empty()?;
+        if registry.forest(id).is_some() {
+            let message = format!(
+                "another command has planted a forest named {id} in the meantime; nothing was changed; check `morpheus status {id}`"
+            );
+            return Err(CliError::new(Reason::NameTaken, message));
+        }
+        self.forest.provider.prepare_share(id)?;
+        self.document = self
+            .share()
+            .ensure_signed(id, Some(&self.document.instance), |_| registry.entries(id).is_empty())?;
+        self.is_new = false;
+        Ok(())
+    }
+
+    /// Creates the keys of added users on this machine. A user that was removed earlier gets a new key too, because the
+    /// old one may have been stolen.
+    fn create_user_keys(&self, target: &mut ForestDocument) -> Result<(), CliError> {
+        for name in target.spec.users.keys() {
+            if !target.user_credentials.contains_key(name) {
+                let keyring = ClientCredentialStore::for_forest(&target.forest, self.cx.env)?;
+                target.user_credentials.insert(name.clone(), keyring.generate_credentials(name)?);
+            }
+        }
+        Ok(())
+    }
+
+    fn new_record(&self, summary: &PlanSummary) -> Result<OperationRecord, CliError> {
+        let now = Timestamp::now();
+        Ok(OperationRecord {
+            command: self.cx.lock.command().to_owned(),
+            summary: summary.headline(),
+            user: self.cx.lock.user_and_host(),
+            operator: self.share().require_key(&self.document.forest)?.public_key().to_string(),
+            instance: self.document.instance.clone(),
+            started_at: now,
+            updated_at: now,
+            accepts_data_loss: self.options.safety.accept_data_loss,
+            stage: String::new(),
+            remaining: Vec::new(),
+            error: None,
+            outcome: None,
+        })
+    }
+}

@@ -1,0 +1,103 @@
+//! Creates or starts the machines of members, and waits until they are healthy.
+//!
+//! Predictable failures are caught when the machines are ordered. A later one undoes nothing, so that the operator can
+//! inspect what exists.
+
+use std::collections::BTreeMap;
+
+use forest_core::id::NodeId;
+use forest_core::reason::Reason;
+use forest_core::signed_document::ForestLifecycleStatus;
+
+use crate::error::CliError;
+use crate::execute::{Executor, monitoring_access};
+use crate::machines::NodeAwaitingReadiness;
+use crate::machines::discovery::LocatedForest;
+use crate::machines::dispatch::unmanaged_forest_error;
+use crate::observe::readiness::NodeReadinessCriteria;
+use crate::observe::wait::NodeReadinessOutcome;
+use crate::plan::{NodeStart, Operation, journal};
+use crate::transport::probe::NodeProbeAddress;
+use crate::ui::pluralize;
+use crate::ui::progress::ProgressReporter;
+
+impl Executor<'_> {
+    pub(super) async fn start_nodes(
+        &mut self,
+        start: &NodeStart,
+        progress: &mut ProgressReporter,
+    ) -> Result<(), CliError> {
+        let provider = self.forest.provider;
+        let record = self.forest.record.clone();
+        let order = self.inputs.order.as_ref().ok_or_else(|| unmanaged_forest_error(&record.id))?;
+        provider.http().trust_forest(self.share(), &record.id);
+        let created = order.create(&record, &start.nodes, &self.inputs.launch, progress).await?;
+        let targets: Vec<NodeProbeAddress> = created.iter().map(|awaited| awaited.target.clone()).collect();
+        let criteria = self.readiness_criteria(&start.nodes).await?;
+        let waiter = self.forest.health_waiter(self.options.timeout.unwrap_or(provider.provision_timeout()));
+        let mut outcomes = waiter.wait_until_ready(created, &criteria, progress).await;
+        if record.status == ForestLifecycleStatus::Provisioning
+            && self.document.spec.monitoring_from.is_none()
+            && unhealthy_nodes_error(&outcomes).is_none()
+        {
+            monitoring_access::allow_this_machine(provider, &record, &targets).await?;
+            // A node warns while it changes its firewall rules, and `plant` must leave a healthy forest.
+            let awaited = targets.into_iter().map(|target| NodeAwaitingReadiness { target, agent: None });
+            outcomes =
+                waiter.wait_until_ready(awaited.collect(), &criteria, &mut ProgressReporter::silent()).await;
+        }
+        self.locate().await?;
+        for (node, outcome) in &outcomes {
+            self.report_node(node, outcome.status_label());
+        }
+        let Some(error) = unhealthy_nodes_error(&outcomes) else { return Ok(()) };
+        let mut joined = start.joining.clone();
+        joined.retain(|node| outcomes.get(node) == Some(&NodeReadinessOutcome::Ready));
+        if !joined.is_empty() {
+            self.sign(|document| {
+                journal::complete_nodes(document, &Operation::StartNodes(start.clone()), &joined)
+            })?;
+        }
+        Err(error)
+    }
+
+    /// Returns what `nodes` must see. They need not reach peers that are down, nor know those that are not registered.
+    async fn readiness_criteria(&self, nodes: &[NodeId]) -> Result<NodeReadinessCriteria, CliError> {
+        let LocatedForest { provider, record, nodes: located } = &self.forest;
+        let entries = self.share().read()?.entries(&record.id);
+        let others = entries
+            .iter()
+            .filter_map(NodeProbeAddress::from_entry)
+            .filter(|other| !nodes.contains(&other.node));
+        // The provider knows how this machine reaches a member, for example through ssh or without IPv6.
+        let others: Vec<NodeProbeAddress> = others
+            .map(|other| {
+                located.targets.iter().find(|target| target.node == other.node).cloned().unwrap_or(other)
+            })
+            .collect();
+        let members = others.iter().filter(|other| record.members.contains(&other.node)).count();
+        let unreachable = provider.http().filter_unreachable(others).await;
+        Ok(NodeReadinessCriteria {
+            peers: (members + nodes.len()).saturating_sub(1),
+            unreachable_peers: unreachable.into_iter().map(|other| other.node).collect(),
+            is_whole_forest: nodes.len() == record.members.len(),
+        })
+    }
+}
+
+fn unhealthy_nodes_error(outcomes: &BTreeMap<NodeId, NodeReadinessOutcome>) -> Option<CliError> {
+    let failures = outcomes
+        .iter()
+        .filter_map(|(node, outcome)| Some(format!("\n  {node}: {}", outcome.failure_message()?)));
+    let failures: Vec<String> = failures.collect();
+    // Logs cannot be fetched from a node that never responded.
+    let with_logs = outcomes.iter().find(|(_, outcome)| {
+        !matches!(outcome, NodeReadinessOutcome::Ready | NodeReadinessOutcome::TimedOut(None, _))
+    });
+    let advice =
+        with_logs.map(|(node, _)| format!("\ncheck `morpheus logs FOREST {node}`")).unwrap_or_default();
+    let total = pluralize(outcomes.len(), "node");
+    let message =
+        format!("{} of {total} did not become healthy in time:{}{advice}", failures.len(), failures.concat());
+    (!failures.is_empty()).then(|| CliError::new(Reason::NotHealthy, message))
+}

@@ -1,0 +1,155 @@
+//! Runs the operations that the spec does not describe.
+
+use std::time::Duration;
+
+use forest_core::id::ForestId;
+use forest_core::output::PromoteOutput;
+use forest_core::reason::Reason;
+use forest_core::rpc;
+use forest_core::spec::MachineProviderKind;
+use forest_core::streams::BalancePlan;
+use forest_core::streams::restore::PlannedStreamRestore;
+use forest_core::streams::verification::{StreamVerification, VerificationReport};
+
+use crate::error::CliError;
+use crate::execute::{ExecutionResults, Executor};
+use crate::machines::{NodeOutcome, unmanaged_share_accounts_error};
+use crate::observe::report::{ClientCaBundleReport, PerNodeCommandResult};
+use crate::plan::summary::PlanSummary;
+use crate::plan::task::Task;
+use crate::sanitize;
+use crate::transport::probe::NodeProbeAddress;
+use crate::ui::progress::ProgressReporter;
+
+/// Default time for all moves of a rebalance.
+pub(crate) const REBALANCE_TIMEOUT: Duration = Duration::from_hours(1);
+
+/// What tasks have found or done, from which their commands build the details of the report.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct TaskResults {
+    /// The results for people, which `repair` prints too.
+    pub(crate) lines: Vec<String>,
+    pub(crate) switchover: Option<PromoteOutput>,
+    pub(crate) moves: Option<BalancePlan>,
+    pub(crate) repairs: Vec<StreamVerification>,
+    pub(crate) ca_bundle: Option<ClientCaBundleReport>,
+    /// The streams of a restore as they are planned, and afterwards as they were restored.
+    pub(crate) restored: Vec<PlannedStreamRestore>,
+}
+
+impl Executor<'_> {
+    /// Makes the checks of `task` that need I/O, and adds what they find to `summary`. It changes nothing.
+    pub(super) async fn check_task(
+        &mut self,
+        task: &Task,
+        summary: &mut PlanSummary,
+    ) -> Result<(), CliError> {
+        match task {
+            Task::RotateSecrets(rotation) => self.check_rotation(*rotation).await,
+            Task::RotateShareAccounts
+                if self.forest.provider.kind() != Some(MachineProviderKind::Hetzner) =>
+            {
+                Err(unmanaged_share_accounts_error(&self.document.forest))
+            }
+            Task::RotateShareAccounts => self.forest.all_targets().map(drop),
+            Task::Restore(restore) => self.check_restore(restore, summary).await,
+            _ => Ok(()),
+        }
+    }
+
+    pub(super) async fn run_task(
+        &mut self,
+        task: &Task,
+        progress: &mut ProgressReporter,
+    ) -> Result<(), CliError> {
+        let forest = &self.forest;
+        let machines = &forest.provider.machines;
+        match task {
+            Task::Promote(node) => {
+                let request = rpc::Promote { wait: self.restart_timeout() };
+                self.results.tasks.switchover = Some(forest.call(node, request, progress).await?);
+                self.report_node(node, "pass");
+            }
+            Task::Rebalance => {
+                let timeout = self.options.timeout.unwrap_or(REBALANCE_TIMEOUT);
+                let moves = forest
+                    .rebalance(rpc::Rebalance { timeout, ..rpc::Rebalance::default() }, self.cx.ui)
+                    .await?;
+                self.results.tasks.lines.push(format!("moved {}", moves.summary()));
+                self.results.tasks.moves = Some(moves);
+            }
+            Task::RepairReplicas(streams) => self.repair_replicas(streams, progress).await?,
+            Task::PassVariables(names) => {
+                let variables =
+                    self.document.engine_variables().into_iter().filter(|(name, _)| names.contains(name));
+                let values: Vec<_> = variables.map(|(name, value)| (name.clone(), value.clone())).collect();
+                self.results.tasks.lines.push(machines.set_env(&forest.record, &values, progress).await?);
+            }
+            Task::PinOperators => forest.pin_operators(&self.document, progress).await?,
+            Task::RotateSecrets(rotation) => self.rotate_secrets(*rotation, progress).await?,
+            Task::RotateShareAccounts => {
+                let mut outcomes = Vec::new();
+                // An unreachable node must not block the others.
+                for NodeProbeAddress { node, ip, .. } in &forest.nodes.targets {
+                    let result = machines.rotate_share_account(forest, node, progress).await;
+                    outcomes.push((node.clone(), ip.to_string(), result));
+                }
+                self.results.add_outcomes(outcomes, "pass")?;
+            }
+            Task::Restore(restore) => self.restore(restore, progress).await?,
+            Task::LockOut(lockout) => self.resume_lockout(lockout, progress).await?,
+            Task::Stop(_) => {
+                progress.set_status(forest.record.id.as_str(), "stopping");
+                let outcomes = machines.stop_all(&forest.record).await;
+                progress.clear();
+                self.results.add_outcomes(outcomes, "stopped")?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn repair_replicas(
+        &mut self,
+        streams: &[String],
+        progress: &mut ProgressReporter,
+    ) -> Result<(), CliError> {
+        let node = self.forest.select_working_node("repair the streams").await?;
+        let accept_data_loss = self.options.safety.accept_data_loss;
+        let request = rpc::VerifyStreams { streams: streams.to_vec(), repair: true, accept_data_loss };
+        let report = self.forest.call(&node, request, progress).await?;
+        let problem = verification_error(&report, &self.document.forest, true);
+        self.results.tasks.repairs = report.streams;
+        problem.map_or(Ok(()), Err)
+    }
+}
+
+impl ExecutionResults {
+    /// Adds a result for each node, with the status `success` or `failed`. Returns all failures as one error.
+    pub(crate) fn add_outcomes(&mut self, outcomes: Vec<NodeOutcome>, success: &str) -> Result<(), CliError> {
+        let mut errors = Vec::new();
+        for (node, ip, result) in outcomes {
+            let status = if result.is_ok() { success } else { "failed" }.to_owned();
+            self.nodes.push(PerNodeCommandResult { node_id: node.to_string(), ip, status });
+            errors.extend(result.err());
+        }
+        let combined =
+            errors.into_iter().reduce(|all, next| CliError::new(all.reason, format!("{all}; {next}")));
+        combined.map_or(Ok(()), Err)
+    }
+}
+
+/// Returns the problem in the `report` of a comparison, or of a repair, with its remedy.
+pub(crate) fn verification_error(
+    report: &VerificationReport,
+    forest: &ForestId,
+    is_repair: bool,
+) -> Option<CliError> {
+    let (reason, message) = report.problem()?;
+    let next = match reason {
+        Reason::StreamDiverged if is_repair => {
+            "see \"When a repair is refused\" in docs/streams.md".to_owned()
+        }
+        _ => reason.remedy().replace("FOREST", forest.as_str()),
+    };
+    Some(CliError::new(reason, format!("{}; next: {next}", sanitize::line(&message))))
+}

@@ -1,0 +1,111 @@
+//! Finds what the backup commands need whether or not the forest still exists: its share, and local binaries.
+
+use std::path::PathBuf;
+
+use forest_core::backup::BackupId;
+use forest_core::binary::EngineKind;
+use forest_core::id::ForestId;
+use forest_core::reason::Reason;
+use forest_core::version::NatsVersion;
+
+use super::dispatch::{CliCommandContext, forest_members, open_configured_registry, open_local_provider};
+use crate::binaries::binary_search::candidate_paths;
+use crate::binaries::cache::ArtifactCache;
+use crate::binaries::server_download::{NatsServerDownloadOutcome, NatsServerDownloader};
+use crate::binaries::upgrade_check::query_binary_version;
+use crate::config::EngineBinarySelectionConfig;
+use crate::error::CliError;
+use crate::record::ForestRecord;
+use crate::registry_client::RegistryClient;
+use crate::ui::suggestions::ForestReach;
+
+/// Returns the share that has the backup `id` of `forest`, or else the share that has the forest. For a forest that no
+/// longer exists, it is the configured share unless only the local one has backups.
+///
+/// # Errors
+/// Returns a [`CliError`] if a share that must be consulted cannot be read, or if there is no share.
+pub(crate) fn find_backup_share(
+    forest: &ForestId,
+    id: Option<&BackupId>,
+    cx: &CliCommandContext<'_>,
+) -> Result<RegistryClient, CliError> {
+    cx.ui.set_forest(forest.as_str());
+    let mut local_share = None;
+    if let Some(local) = open_local_provider(cx.config_path, cx.env)? {
+        let repository = local.registry_client.backups(forest);
+        let is_match = match id {
+            Some(id) => repository.ids()?.contains(id),
+            None => local.registry_client.read().is_ok_and(|registry| registry.forest(forest).is_some()),
+        };
+        if is_match {
+            return Ok(local.registry_client);
+        }
+        local_share = Some(local.registry_client);
+    }
+    let Some(client) = open_configured_registry(cx)? else {
+        return local_share.ok_or_else(|| {
+            CliError::new(Reason::BackupUnknown, "no share is configured; pass a directory with --from")
+        });
+    };
+    if let Some(local) = local_share
+        && !local.backups(forest).ids()?.is_empty()
+        && client.backups(forest).ids()?.is_empty()
+        && client.read_or_empty()?.forest(forest).is_none()
+    {
+        return Ok(local);
+    }
+    // The backups must remain usable without the registry, which only decides here which commands are suggested.
+    if let Ok(registry) = client.read_or_empty()
+        && !registry.entries(forest).is_empty()
+        && forest_members(&registry, forest).is_none()
+    {
+        cx.ui.set_forest_reach(ForestReach::Unmanaged);
+    }
+    Ok(client)
+}
+
+/// Returns a nats-server on this machine that can restore snapshots of `version`: that of the local forest of this name,
+/// the configured one, one in PATH, or else a download.
+///
+/// # Errors
+/// Returns a [`CliError`] if there is none and the operator declines the download.
+pub(crate) async fn find_server_for_snapshots(
+    forest: &ForestId,
+    version: NatsVersion,
+    engine: EngineBinarySelectionConfig,
+    cx: &CliCommandContext<'_>,
+) -> Result<PathBuf, CliError> {
+    let local = open_local_provider(cx.config_path, cx.env)?;
+    let own = local.and_then(|local| {
+        let record = ForestRecord::read_signed(&local.registry_client, forest).ok()??;
+        let binaries = record.binaries.as_ref()?;
+        Some(
+            ArtifactCache::of(&record, cx.env)
+                .ok()?
+                .path(binaries.witness.as_ref().unwrap_or(&binaries.engine)),
+        )
+    });
+    let configured = engine.binary.filter(|_| engine.kind != Some(EngineKind::Nimsforest));
+    for path in own.into_iter().chain(configured).chain(candidate_paths(
+        "nats-server",
+        std::env::consts::ARCH,
+        cx.env,
+    )) {
+        if query_binary_version(&path)
+            .await
+            .is_some_and(|found| found >= version || found.has_same_minor(version))
+        {
+            return Ok(path);
+        }
+    }
+    let message = format!(
+        "the backup needs nats-server {} or newer. Put it in PATH, or pass --engine-binary",
+        version.minor()
+    );
+    let not_found = CliError::new(Reason::BinaryMissing, message);
+    let downloader = NatsServerDownloader { ui: cx.ui, env: cx.env, dry_run: false };
+    match downloader.obtain(version, std::env::consts::ARCH, not_found.clone()).await? {
+        NatsServerDownloadOutcome::Cached(path) => Ok(path),
+        NatsServerDownloadOutcome::Planned(_) => Err(not_found),
+    }
+}

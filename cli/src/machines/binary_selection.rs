@@ -1,0 +1,159 @@
+//! Selects the binaries for the nodes of an order, in the same way for every provider.
+//!
+//! A node gets the signed binaries. Another file takes the place of one only if the operator names it, never because it
+//! lies on this machine, and it is then signed for the whole forest.
+
+use std::path::PathBuf;
+
+use forest_core::binary::EngineKind;
+use forest_core::reason::Reason;
+use forest_core::registry::Registry;
+
+use crate::args::NodeBinaryAndMachineArgs;
+use crate::binaries::binary_search::candidate_paths;
+use crate::binaries::cache::ArtifactCache;
+use crate::binaries::engine_binary::{StandbyServerRequirement, read_binary, require_forest_engine};
+use crate::binaries::server_download::NatsServerDownloader;
+use crate::binaries::set::{BinaryWithSource, NodeBinarySet, TargetPlatform};
+use crate::binaries::upgrade_check::check_join_version;
+use crate::config::EngineBinarySelectionConfig;
+use crate::error::CliError;
+use crate::machines::Machines;
+use crate::record::artifacts::{NodeBinaries, NodeBinaryKind, ShareArtifactRef};
+use crate::record::{ForestLifecycleStatus, ForestRecord};
+
+/// The inputs that decide which binaries the nodes of an order get.
+pub(crate) struct BinarySelection<'a> {
+    pub(crate) machines: &'a dyn Machines,
+    pub(crate) record: &'a ForestRecord,
+    pub(crate) args: &'a NodeBinaryAndMachineArgs,
+    pub(crate) config: &'a EngineBinarySelectionConfig,
+    pub(crate) platform: TargetPlatform,
+    /// Whether a named binary replaces a signed one of which a copy still exists.
+    pub(crate) prefers_named: bool,
+    pub(crate) downloader: NatsServerDownloader<'a>,
+}
+
+impl BinarySelection<'_> {
+    /// Returns the binaries, and the path of the engine if it is a file on this machine.
+    ///
+    /// # Errors
+    /// Fails with `binary_missing` if no copy of a signed file is left, or says why a binary is unsuitable.
+    pub(crate) async fn select(
+        &self,
+        registry: &Registry,
+    ) -> Result<(NodeBinarySet, Option<PathBuf>), CliError> {
+        let Self { record, args, .. } = *self;
+        let cache = ArtifactCache::of(record, self.downloader.env)?;
+        let is_planted = record.status != ForestLifecycleStatus::Provisioning;
+        let names_all =
+            args.agent_binary.is_some() && (args.named_engine().is_some() || args.engine_version.is_some());
+        let set = match &record.binaries {
+            Some(signed) => self.select_signed(signed, &cache).await?,
+            None if is_planted && !names_all && !self.platform.is_local => {
+                return Err(unsigned_binaries_error(record));
+            }
+            None => NodeBinarySet::find(args, self.config, self.platform.clone(), self.downloader).await?,
+        };
+        for file in &record.launch_options.files {
+            // A plant may bring the file along.
+            if !self.has_copy(&file.artifact, &cache).await? && is_planted {
+                return Err(cache.missing_error(&file.artifact, &file.path));
+            }
+        }
+        let engine = set.local_engine(&cache);
+        let is_other_engine =
+            record.binaries.as_ref().is_none_or(|signed| signed.engine != set.binaries.engine);
+        match (&engine, set.binaries.engine_kind, &args.standby_binary) {
+            (Some(path), EngineKind::NatsServer, _) if is_planted && is_other_engine => {
+                check_join_version(registry, &record.id, path).await?;
+            }
+            (Some(path), EngineKind::Nimsforest, Some(standby)) if is_planted => {
+                StandbyServerRequirement::of(&read_binary(path)?).check(standby).await?;
+            }
+            _ => {}
+        }
+        Ok((set, engine))
+    }
+
+    async fn select_signed(
+        &self,
+        signed: &NodeBinaries,
+        cache: &ArtifactCache,
+    ) -> Result<NodeBinarySet, CliError> {
+        let forest = &self.record.id;
+        let ui = self.downloader.ui;
+        require_forest_engine(self.args, forest, signed.engine_kind)?;
+        let mut set =
+            NodeBinarySet { binaries: signed.clone(), sources: Vec::new(), platform: self.platform.clone() };
+        for (role, artifact) in signed.with_roles() {
+            match role.named_in(self.args) {
+                Some(path)
+                    if self.prefers_named
+                        || artifact.matches_file(path)
+                        || !self.has_copy(artifact, cache).await? =>
+                {
+                    set.insert(BinaryWithSource::from_file(role, path, &self.platform).await?, ui);
+                }
+                Some(path) => ui.print_info(&format!(
+                    "note: {} is not used, because forest {forest} runs {}; `morpheus upgrade` changes that",
+                    path.display(),
+                    artifact.file
+                )),
+                None if self.has_copy(artifact, cache).await? => {}
+                None => set.insert(self.search_by_digest(role, artifact).await?, ui),
+            }
+        }
+        Ok(set)
+    }
+
+    async fn has_copy(&self, artifact: &ShareArtifactRef, cache: &ArtifactCache) -> Result<bool, CliError> {
+        Ok(cache.contains(artifact) || self.machines.find_artifact(self.record, artifact).await?)
+    }
+
+    /// Returns the installed, downloaded or configured binary that has the digest of `artifact`.
+    async fn search_by_digest(
+        &self,
+        role: NodeBinaryKind,
+        artifact: &ShareArtifactRef,
+    ) -> Result<BinaryWithSource, CliError> {
+        let mut paths =
+            candidate_paths(role.program_name(), self.platform.architecture.name(), self.downloader.env);
+        paths.extend(self.config.binary.clone());
+        let downloads = self.downloader.directory().and_then(|dir| dir.read_dir().ok());
+        paths.extend(downloads.into_iter().flatten().flatten().map(|entry| entry.path()));
+        if let Some(path) = paths.iter().find(|path| artifact.matches_file(path)) {
+            return BinaryWithSource::from_file(role, path, &self.platform).await;
+        }
+        let download =
+            self.config.download.as_ref().filter(|download| download.sha256.to_string() == artifact.sha256);
+        let download = download.ok_or_else(|| missing_binary_error(self.record, role, artifact))?;
+        Ok(BinaryWithSource::from_url(role, download, &self.platform))
+    }
+}
+
+/// Returns the error for a signed binary of which no copy is left.
+pub(crate) fn missing_binary_error(
+    record: &ForestRecord,
+    role: NodeBinaryKind,
+    artifact: &ShareArtifactRef,
+) -> CliError {
+    let message = format!(
+        "found no verified copy of {}, which forest {forest} runs; supply it with `morpheus repair {forest} {} FILE`, or \
+         add that option to this command",
+        artifact.file,
+        role.cli_option(),
+        forest = record.id
+    );
+    CliError::new(Reason::BinaryMissing, message)
+}
+
+/// Returns the error for a forest whose binaries a recovery from scratch has discarded.
+pub(crate) fn unsigned_binaries_error(record: &ForestRecord) -> CliError {
+    let message = format!(
+        "the signed document of {} names no binaries; nothing was changed; specify them with --agent-binary FILE \
+         --engine-binary FILE (--forest-binary FILE for new NimsForest nodes)",
+        record.id
+    );
+    CliError::new(Reason::BinaryMissing, message)
+}

@@ -1,0 +1,230 @@
+//! A forest together with the addresses that its provider reports for its nodes. Commands probe nodes and run agent
+//! commands through it.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use forest_core::health::HealthStatus;
+use forest_core::id::{ForestId, NodeId};
+use forest_core::reason::Reason;
+use forest_core::registry::Registry;
+use forest_core::rpc::AgentRequest;
+use schemars::JsonSchema;
+use serde::Serialize;
+use tokio::process::Command;
+
+use crate::error::CliError;
+use crate::machines::shutdown::ForestShutdown;
+use crate::machines::{NodeMachine, Provider};
+use crate::record::{ForestRecord, node_number};
+use crate::transport::Transport;
+use crate::transport::hosts::{ProviderReportedAddress, ProviderReportedAddresses};
+use crate::transport::probe::NodeProbeAddress;
+use crate::transport::rpc::{RpcFileAccess, call};
+use crate::ui::progress::ProgressReporter;
+use crate::ui::suggestions;
+
+/// Maximum time for a request that only reads, including the ssh connection.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// A leftover server, directory or registry entry that belongs to no node.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
+pub struct OrphanedResource {
+    #[schemars(extend("enum" = ["entry", "directory", "server"]))]
+    pub kind: &'static str,
+    pub id: String,
+}
+
+/// A node without a known address.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct NodeWithoutAddress {
+    pub node_id: String,
+    /// The reason that the node cannot be probed.
+    pub error: String,
+}
+
+/// The nodes of a forest that the provider found, and any missing or leftover resources.
+#[derive(Debug)]
+pub(crate) struct NodeDiscoveryResult {
+    /// The nodes that can be probed.
+    pub(crate) targets: Vec<NodeProbeAddress>,
+    /// Nodes without a known address.
+    pub(crate) absent: Vec<NodeWithoutAddress>,
+    /// Leftover servers, directories or registry entries that belong to no node.
+    pub(crate) orphans: Vec<OrphanedResource>,
+    /// The nodes' machines, or the reason that the provider could not list them.
+    pub(crate) hosts: Result<ProviderReportedAddresses, CliError>,
+    /// All machines of the forest, including those of nodes that have left. It is empty if `hosts` is an error.
+    pub(crate) machines: BTreeMap<NodeId, NodeMachine>,
+    /// The nodes whose machines the provider would refuse to delete.
+    pub(crate) protected: Vec<NodeId>,
+    /// How the processes of a local forest ended, if none is running.
+    pub(crate) shutdown: Option<ForestShutdown>,
+}
+
+impl Default for NodeDiscoveryResult {
+    fn default() -> Self {
+        Self {
+            targets: Vec::new(),
+            absent: Vec::new(),
+            orphans: Vec::new(),
+            hosts: Ok(ProviderReportedAddresses::default()),
+            machines: BTreeMap::new(),
+            protected: Vec::new(),
+            shutdown: None,
+        }
+    }
+}
+
+/// Returns the forest's registry entries that belong to no member.
+pub(crate) fn orphaned_entries(registry: &Registry, record: &ForestRecord) -> Vec<OrphanedResource> {
+    let ids = registry.entries(&record.id).into_iter().map(|entry| entry.id);
+    let orphans = ids.filter(|id| record.members.iter().all(|member| member.as_str() != id));
+    orphans.map(|id| OrphanedResource { kind: "entry", id }).collect()
+}
+
+/// A forest together with its provider and the addresses of its nodes.
+pub(crate) struct LocatedForest<'a> {
+    pub(crate) provider: &'a Provider,
+    pub(crate) record: ForestRecord,
+    pub(crate) nodes: NodeDiscoveryResult,
+}
+
+impl<'a> LocatedForest<'a> {
+    /// Finds the addresses of a forest's nodes through its provider.
+    pub(crate) async fn locate(provider: &'a Provider, registry: &Registry, record: ForestRecord) -> Self {
+        provider.http().trust_forest(provider.registry_client(), &record.id);
+        let nodes = provider.machines.list(registry, &record).await;
+        Self { provider, record, nodes }
+    }
+
+    /// Reads the forest's current record and locates its nodes. Fails if the forest is being torn down.
+    pub(crate) async fn locate_live(provider: &'a Provider, forest: &ForestId) -> Result<Self, CliError> {
+        let registry = provider.registry_client().read()?;
+        let record = ForestRecord::require_live(provider.registry_client(), &registry, forest)?;
+        Ok(Self::locate(provider, &registry, record).await)
+    }
+
+    /// Returns the address and ports at which one node is probed.
+    ///
+    /// # Errors
+    /// Returns a [`CliError`] if the node does not exist or has no known address.
+    pub(crate) fn target(&self, name: &str) -> Result<NodeProbeAddress, CliError> {
+        let NodeDiscoveryResult { targets, absent, .. } = &self.nodes;
+        if let Some(target) = targets.iter().find(|target| target.node.as_str() == name) {
+            return Ok(target.clone());
+        }
+        if let Some(absent) = absent.iter().find(|absent| absent.node_id == name) {
+            return Err(CliError::new(Reason::AgentUnreachable, format!("{name}: {}", absent.error)));
+        }
+        let mut known: Vec<String> = targets.iter().map(|target| target.node.to_string()).collect();
+        known.extend(absent.iter().map(|absent| absent.node_id.clone()));
+        known.sort_by_key(|node| node_number(node).unwrap_or(u64::MAX));
+        Err(CliError::not_found(Reason::NodeUnknown, name, &known))
+    }
+
+    /// Returns the addresses and ports at which all nodes are probed.
+    ///
+    /// # Errors
+    /// Returns a [`CliError`] that names the first node without a known address.
+    pub(crate) fn all_targets(&self) -> Result<&[NodeProbeAddress], CliError> {
+        match self.nodes.absent.first() {
+            None => Ok(&self.nodes.targets),
+            Some(absent) => {
+                let message = format!("{}: {}; nothing was changed", absent.node_id, absent.error);
+                Err(CliError::new(Reason::AgentUnreachable, message))
+            }
+        }
+    }
+
+    /// Returns the machine of a node.
+    ///
+    /// # Errors
+    /// Returns a [`CliError`] if the node has no machine, or the provider could not list the machines.
+    pub(crate) fn host(&self, node: &NodeId) -> Result<ProviderReportedAddress, CliError> {
+        let hosts = self.nodes.hosts.as_ref().map_err(Clone::clone)?;
+        hosts.get(node).ok_or_else(|| {
+            let message = format!(
+                "{node} is missing or not running; run `morpheus repair {}` to restore it",
+                self.record.id
+            );
+            CliError::new(Reason::AgentUnreachable, message)
+        })
+    }
+
+    /// Returns the way to the machine of `node`, whose agent need not be running.
+    pub(crate) async fn access(&self, node: &NodeId) -> Result<Box<dyn Transport + '_>, CliError> {
+        self.nodes.hosts.as_ref().map_err(Clone::clone)?;
+        self.provider.machines.access(&self.record, node).await
+    }
+
+    /// Builds the command that takes a request on `node`, which must have a machine.
+    pub(crate) async fn rpc_command(&self, node: &NodeId) -> Result<Command, CliError> {
+        if self.provider.kind().is_some() {
+            self.host(node)?;
+        }
+        Ok(self.access(node).await?.rpc_command())
+    }
+
+    /// Sends `request` to the agent of `node`, and shows its progress under the node's name.
+    ///
+    /// # Errors
+    /// Fails like [`call`], and if the node has no machine.
+    pub(crate) async fn call<R: AgentRequest>(
+        &self,
+        node: &NodeId,
+        request: R,
+        progress: &mut ProgressReporter,
+    ) -> Result<R::Output, CliError> {
+        self.call_with_files(node, request, RpcFileAccess::None, progress).await
+    }
+
+    /// Like [`Self::call`], for a request that transfers the files of a backup.
+    pub(crate) async fn call_with_files<R: AgentRequest>(
+        &self,
+        node: &NodeId,
+        request: R,
+        files: RpcFileAccess<'_>,
+        progress: &mut ProgressReporter,
+    ) -> Result<R::Output, CliError> {
+        let result = call(self.rpc_command(node).await?, node.as_str(), request, files, progress).await;
+        result.map_err(|error| {
+            CliError::new(error.reason, suggestions::for_node(&error.message, node.as_str()))
+        })
+    }
+
+    /// Like [`Self::call`], with a timeout, for a request that only reads.
+    pub(crate) async fn query<R: AgentRequest>(
+        &self,
+        node: &NodeId,
+        request: R,
+        progress: &mut ProgressReporter,
+    ) -> Result<R::Output, CliError> {
+        tokio::time::timeout(QUERY_TIMEOUT, self.call(node, request, progress)).await.unwrap_or_else(|_| {
+            let message = format!(
+                "a request to forest-agent on {node} timed out after {} s; run `morpheus logs {} {node}`",
+                QUERY_TIMEOUT.as_secs(),
+                self.record.id
+            );
+            Err(CliError::new(Reason::AgentUnreachable, message))
+        })
+    }
+
+    /// Returns the responding node that is best able to work with the forest's streams.
+    ///
+    /// # Errors
+    /// Fails if no node responds. `purpose` is what cannot be done then, such as `verify the streams`.
+    pub(crate) async fn select_working_node(&self, purpose: &str) -> Result<NodeId, CliError> {
+        let probes = self.provider.http().probe_all(&self.nodes.targets).await;
+        let responding = probes.iter().filter_map(|probe| Some((probe, &probe.health.as_ref().ok()?.report)));
+        let best = responding.min_by_key(|(_, report)| {
+            (report.status == HealthStatus::Fail, report.leader.is_none(), report.status)
+        });
+        best.map(|(probe, _)| probe.target.node.clone()).ok_or_else(|| {
+            let name = &self.record.id;
+            let message =
+                format!("cannot {purpose}, because no node of {name} responds; run `morpheus doctor {name}`");
+            CliError::new(Reason::AgentUnreachable, message)
+        })
+    }
+}

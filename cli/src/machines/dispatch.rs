@@ -1,0 +1,563 @@
+//! Finds the provider of a forest, and runs a command with it.
+
+use std::path::Path;
+
+use forest_core::id::{ForestId, NodeId};
+use forest_core::reason::Reason;
+use forest_core::registry::{Registry, SharedDocument as _};
+use forest_core::secret::Secret;
+use forest_core::spec::MachineProviderKind;
+use schemars::JsonSchema;
+use serde::Serialize;
+use serde_json::Value;
+
+use super::checks::{SetupCheckArea, SetupCheckCollector};
+use super::hetzner::accounts::{ShareAccount, StorageBoxSubaccountManager};
+use super::hetzner::api::storage::StorageBoxClient;
+use super::hetzner::api::{HetznerApiCredentials, HetznerClient, credentials};
+use super::hetzner::context::HetznerProvider;
+use super::hetzner::storage_box::{self, DesiredStorageBox};
+use super::local::LocalForestProvider;
+use super::shutdown::ForestShutdown;
+use super::ssh::SshProvider;
+pub(crate) use super::ssh::describe_signed_machines;
+use super::{Machines as _, Provider, hetzner, ssh};
+use crate::config::{self, EngineBinarySelectionConfig, UploadGuard, locate_config, registry};
+use crate::environment::EnvironmentVariables;
+use crate::error::CliError;
+use crate::operation_lock::OperationLock;
+use crate::record::artifacts::is_safe_file_name;
+use crate::record::{ForestLifecycleStatus, ForestRecord, deployment};
+use crate::registry_client::RegistryClient;
+use crate::transport::probe::NodeProbeHttpClient;
+use crate::ui::interrupt::InterruptedCommandHint;
+use crate::ui::progress::ProgressReporter;
+use crate::ui::suggestions::ForestReach;
+use crate::ui::{CliCommandResult, Ui};
+
+/// The configuration path, environment and terminal UI with which a CLI command runs.
+pub(crate) struct CliCommandContext<'a> {
+    /// Value of `--config`.
+    pub(crate) config_path: Option<&'a Path>,
+    pub(crate) env: &'a EnvironmentVariables,
+    pub(crate) ui: &'a Ui,
+    pub(crate) lock: &'a OperationLock,
+}
+
+impl CliCommandContext<'_> {
+    /// Returns the check for the variables and files that the command uploads.
+    pub(crate) fn upload_guard(&self) -> UploadGuard<'_> {
+        UploadGuard::new(self.config_path, self.env)
+    }
+
+    /// Reads the registry. If it has `forest` and the command changes it, the forest is locked and the registry is read
+    /// again, because the previous holder may have changed it.
+    async fn read_and_lock(
+        &self,
+        share: &RegistryClient,
+        forest: Option<&ForestId>,
+    ) -> Result<Registry, CliError> {
+        let registry = share.read()?;
+        let forest = forest.filter(|id| registry.forest(id).is_some() || !registry.entries(id).is_empty());
+        match forest {
+            Some(forest) if self.lock_at_start(share, forest).await? => share.read(),
+            _ => Ok(registry),
+        }
+    }
+
+    /// Locks `forest` if the command's policy says so, and returns whether it does.
+    async fn lock_at_start(&self, share: &RegistryClient, forest: &ForestId) -> Result<bool, CliError> {
+        let is_needed = self.lock.is_needed_at_start();
+        if is_needed && let Err(error) = self.lock.acquire(share, forest).await {
+            if !self.lock.is_for_emergency() {
+                return Err(error);
+            }
+            self.ui.print_info(&format!("note: this command will override the operation lock ({error})"));
+        }
+        Ok(is_needed)
+    }
+
+    /// Reads the registry for a plant of `forest`. A plant that is resumed locks the forest first, because another
+    /// command could otherwise change the machines after they were surveyed.
+    ///
+    /// # Errors
+    /// Fails if the share is not accessible, or with `busy`.
+    pub(crate) async fn read_for_plant(
+        &self,
+        share: &RegistryClient,
+        forest: &ForestId,
+    ) -> Result<Registry, CliError> {
+        self.ui.set_forest(forest.as_str());
+        let registry = share.read_or_empty()?;
+        if registry.forest(forest).is_none() {
+            return Ok(registry);
+        }
+        self.lock.acquire(share, forest).await?;
+        share.read_or_empty()
+    }
+
+    /// Locks `forest` whoever holds it. This cannot fail, because nothing that an attacker has left on the share may
+    /// hold up the command that locks them out.
+    pub(crate) async fn take_over_lock(&self, share: &RegistryClient, forest: &ForestId) {
+        match self.lock.take_over(share, forest).await {
+            Ok(None) => {}
+            Ok(Some(holder)) => self.ui.print_info(&format!("note: took the operation lock from {holder}")),
+            Err(error) => {
+                self.ui.print_info(&format!("note: continuing without the operation lock: {error}"));
+            }
+        }
+    }
+
+    /// Returns a client for the nodes of a forest in the configured registry that morpheus did not plant.
+    pub(crate) fn unmanaged_probe_client(&self, forest: &ForestId) -> Result<NodeProbeHttpClient, CliError> {
+        let http = NodeProbeHttpClient::new()?;
+        if let Some(registry_client) = open_configured_registry(self)? {
+            http.trust_unmanaged_forest(registry_client, forest);
+        }
+        Ok(http)
+    }
+}
+
+/// A command that operates on an existing forest.
+pub(crate) trait ExistingForestCommand {
+    async fn run(
+        &self,
+        provider: &Provider,
+        registry: Registry,
+        record: ForestRecord,
+        cx: &CliCommandContext<'_>,
+    ) -> Result<CliCommandResult, CliError>;
+
+    /// Runs the command on an unmanaged forest, whose nodes registered themselves. By default this is unsupported. A
+    /// command that only needs the signed document calls [`super::unmanaged::run`].
+    async fn run_on_unmanaged(
+        &self,
+        _: &Registry,
+        forest: &ForestId,
+        _: &CliCommandContext<'_>,
+    ) -> Result<CliCommandResult, CliError> {
+        Err(unmanaged_forest_error(forest))
+    }
+}
+
+/// Location and credentials of a provisioned registry share.
+pub(crate) struct ProvisionedShare {
+    /// Display name of the Storage Box.
+    pub(crate) name: String,
+    /// WebDAV URL of the registry.
+    pub(crate) url: String,
+    pub(crate) username: String,
+    pub(crate) password: Secret,
+}
+
+/// Directory of the forests on a Storage Box.
+const SHARE_HOME_DIR: &str = "morpheus";
+
+/// Provisions the registry share on the Storage Box `box_name`, or else on one that morpheus manages, and an account on
+/// it for this CLI host. `saved_password` is the account's password from an interrupted attempt. The password is passed
+/// to `save_password` before anything is created.
+pub(crate) async fn provision_share(
+    token: &Secret,
+    location: &str,
+    box_name: Option<&str>,
+    saved_password: Option<Secret>,
+    cx: &CliCommandContext<'_>,
+    save_password: impl Fn(&Secret) -> Result<(), CliError>,
+) -> Result<ProvisionedShare, CliError> {
+    let timing = credentials::timing_from_env(cx.env)?;
+    let desired_box = DesiredStorageBox { existing_name: box_name, location };
+    let currency =
+        HetznerClient::new(HetznerApiCredentials::for_cloud_api(cx.env, Some(token.clone()))?, timing)?
+            .currency()
+            .await?;
+    let storage =
+        StorageBoxClient::new(HetznerApiCredentials::for_storage_api(cx.env, Some(token.clone()))?, timing)?;
+    let password = saved_password
+        .filter(storage_box::is_generated_password)
+        .unwrap_or_else(storage_box::generate_password);
+    let ready_box =
+        storage_box::ensure_storage_box(&storage, &currency, desired_box, cx.ui, || save_password(&password))
+            .await?;
+    save_password(&password)?;
+    let name = ready_box.name.clone();
+    let ShareAccount { share, location: registry_location, .. } =
+        StorageBoxSubaccountManager::new(storage, ready_box, SHARE_HOME_DIR.to_owned())
+            .ensure_cli_account(&password)
+            .await?;
+    let url = registry_location.url(registry_location.file()).to_string();
+    Ok(ProvisionedShare { name, url, username: share.username, password })
+}
+
+/// Checks the operator's setup for the configured provider.
+pub(crate) async fn check_setup(
+    selected_area: Option<SetupCheckArea>,
+    fix: bool,
+    config_path: Option<&Path>,
+    env: &EnvironmentVariables,
+) -> CliCommandResult {
+    let mut checks = SetupCheckCollector::new(config_path, env);
+    let is_selected = |area| selected_area.is_none_or(|selected_area| selected_area == area);
+    let config =
+        locate_config(config_path, env).path.and_then(|path| config::CliConfig::load(&path, env).ok());
+    let engine = config.as_ref().map(|config| &config.engine).filter(|engine| engine.download.is_none());
+    if let Some(binary) =
+        engine.and_then(|engine| engine.binary.as_deref()).filter(|_| is_selected(SetupCheckArea::Config))
+    {
+        let supported = crate::binaries::upgrade_check::require_supported_file(binary);
+        checks.record("config", "engine.binary", supported.map(|()| binary.display().to_string()));
+    }
+    match config.and_then(|config| config.provider) {
+        Some(MachineProviderKind::Ssh) => ssh::check::check_setup(&mut checks, is_selected).await,
+        // Without a remote provider, report what planting in the cloud would require.
+        Some(MachineProviderKind::Hetzner | MachineProviderKind::Local) | None => {
+            hetzner::check::check_setup(&mut checks, is_selected, fix).await;
+        }
+    }
+    checks.into_output()
+}
+
+/// Waits until the configured share accepts the account that was just created for it.
+///
+/// # Errors
+/// Returns the first error that waiting cannot resolve.
+pub(crate) async fn wait_for_share(cx: &CliCommandContext<'_>) -> Result<(), CliError> {
+    let provider = HetznerProvider::open(cx.config_path, cx.env)?;
+    let mut progress = cx.ui.progress().with_resume_hint(InterruptedCommandHint {
+        notice: "the configuration is complete, but its Storage Box subaccount does not work yet".to_owned(),
+        resume_command: "morpheus check storage".to_owned(),
+        undo_command: None,
+    });
+    let attempt = async |_: &mut ProgressReporter| provider.registry_client.directory_exists().map(drop);
+    hetzner::activation::retry_until_active(cx.env, "registry", &mut progress, attempt).await
+}
+
+/// Returns the error for an operation on a forest that morpheus did not plant.
+pub(crate) fn unmanaged_forest_error(forest: &ForestId) -> CliError {
+    let message = format!("forest {forest} was not planted by morpheus, so morpheus cannot manage its nodes");
+    CliError::new(Reason::NotSupported, message)
+}
+
+/// Runs a command on the forest `name`. The configured registry is consulted only if there is no local forest of that
+/// name.
+///
+/// # Errors
+/// Returns the command's error, or a [`CliError`] that lists the known forests if none has that name.
+pub(crate) async fn run_on_forest(
+    name: &str,
+    command: &impl ExistingForestCommand,
+    cx: &CliCommandContext<'_>,
+) -> Result<CliCommandResult, CliError> {
+    cx.ui.set_forest(name);
+    let mut known_names = Vec::new();
+    let id = name.parse::<ForestId>().ok();
+    if let Some(local) = open_local_provider(cx.config_path, cx.env)? {
+        let registry = cx.read_and_lock(&local.registry_client, id.as_ref()).await?;
+        if let Some(id) = &id
+            && let Some(record) = ForestRecord::read(&local.registry_client, &registry, id)?
+            && record.network.is_some()
+        {
+            return run_on_local_forest(local, registry, record, command, cx).await;
+        }
+        known_names.extend(registry.forest_names());
+    }
+    if let Some(registry_client) = open_configured_registry(cx)? {
+        let registry = cx.read_and_lock(&registry_client, id.as_ref()).await?;
+        if let Some(id) = &id
+            && let Some(record) = ForestRecord::read(&registry_client, &registry, id)?
+        {
+            let provider: Provider = match record.provider_kind() {
+                Some(MachineProviderKind::Ssh) => SshProvider::open(cx.config_path, cx.env)?.into(),
+                Some(MachineProviderKind::Hetzner) => HetznerProvider::open(cx.config_path, cx.env)?.into(),
+                Some(MachineProviderKind::Local) | None => {
+                    cx.ui.set_forest_reach(ForestReach::Unmanaged);
+                    return command.run_on_unmanaged(&registry, id, cx).await;
+                }
+            };
+            cx.ui.set_forest_reach(ForestReach::Remote);
+            provider.http().trust_forest(provider.registry_client(), id);
+            return command.run(&provider, registry, record, cx).await;
+        }
+        known_names.extend(registry.forest_names());
+    }
+    Err(CliError::not_found(Reason::ForestUnknown, name, &known_names))
+}
+
+/// Runs a command on a local forest. If it finds no node because the forest is stopped, its error says so.
+async fn run_on_local_forest(
+    local: LocalForestProvider,
+    registry: Registry,
+    record: ForestRecord,
+    command: &impl ExistingForestCommand,
+    cx: &CliCommandContext<'_>,
+) -> Result<CliCommandResult, CliError> {
+    let id = record.id.clone();
+    let running = record.members.iter().find(|node| local.is_agent_running(&id, node));
+    let server = running.and_then(|node| record.address(node)).map(|ip| (ip, 4222).into());
+    cx.ui.set_forest_reach(ForestReach::Local(server));
+    let may_be_down = record.status == ForestLifecycleStatus::Active && running.is_none();
+    let shutdown = if may_be_down { local.detect_shutdown(&id) } else { None };
+    let explain = |error: CliError| match (error.reason, shutdown) {
+        (Reason::AgentUnreachable | Reason::DataAtRisk, Some(shutdown)) => {
+            CliError::new(error.reason, format!("{error}\nnote: {}", shutdown.to_error(id.as_str())))
+        }
+        _ => error,
+    };
+    let mut result = command.run(&local.into(), registry, record, cx).await.map_err(explain)?;
+    result.error = result.error.take().map(explain);
+    Ok(result)
+}
+
+/// Runs a command on the forest `name` as its provider knows it, because the registry may be forged or unreadable. The
+/// record that the command gets has the provider's machines as its members, and the signed settings.
+///
+/// # Errors
+/// Returns the command's error, or a [`CliError`] if no provider has machines of that forest.
+pub(crate) async fn run_on_provider_machines(
+    name: &str,
+    command: &impl ExistingForestCommand,
+    cx: &CliCommandContext<'_>,
+) -> Result<CliCommandResult, CliError> {
+    if let Some(result) = try_run_on_provider_machines(name, command, cx).await? {
+        return Ok(result);
+    }
+    let mut known_names = local_forest_names(cx.env).unwrap_or_default();
+    let Ok(id) = name.parse::<ForestId>() else {
+        return Err(CliError::not_found(Reason::ForestUnknown, name, &known_names));
+    };
+    let registry =
+        open_configured_registry(cx)?.and_then(|client| client.read().ok()).unwrap_or_else(Registry::empty);
+    if registry.forest(&id).is_none() && registry.entries(&id).is_empty() {
+        known_names.extend(registry.forest_names());
+        return Err(CliError::not_found(Reason::ForestUnknown, name, &known_names));
+    }
+    let message = format!(
+        "found no machines of forest {id}, neither in a verified signed document nor with the configured API token; \
+         run the command on a machine that has worked with the forest, or see docs/revoke.md"
+    );
+    Err(CliError::new(Reason::NotSupported, message))
+}
+
+/// Like [`run_on_provider_machines`], but returns `None` if no provider has machines of the forest.
+///
+/// # Errors
+/// Returns the command's error, or a [`CliError`] if a provider cannot list its machines.
+pub(crate) async fn try_run_on_provider_machines(
+    name: &str,
+    command: &impl ExistingForestCommand,
+    cx: &CliCommandContext<'_>,
+) -> Result<Option<CliCommandResult>, CliError> {
+    cx.ui.set_forest(name);
+    let read = |client: &RegistryClient| client.read().unwrap_or_else(|_| Registry::empty());
+    let Ok(id) = name.parse::<ForestId>() else { return Ok(None) };
+    if let Some(local) = open_local_provider(cx.config_path, cx.env)?
+        && !local.nodes_with_directory(&id).is_empty()
+    {
+        cx.lock_at_start(&local.registry_client, &id).await?;
+        let registry = read(&local.registry_client);
+        let signed = ForestRecord::read_signed(&local.registry_client, &id).ok().flatten();
+        if let Some(record) = signed.or_else(|| ForestRecord::from_registry(&registry, &id)) {
+            let record = record.with_members(local.nodes_with_directory(&id));
+            return command.run(&local.into(), registry, record, cx).await.map(Some);
+        }
+    }
+    let Some(registry_client) = open_configured_registry(cx)? else { return Ok(None) };
+    cx.lock_at_start(&registry_client, &id).await?;
+    let registry = read(&registry_client);
+    if let Ok(document) = registry_client.read_signed(&id)
+        && let nodes = ssh::nodes_in_inventory(&document)?
+        && !nodes.is_empty()
+    {
+        let provisioning_id = deployment::provisioning_id(&document).filter(|id| is_safe_file_name(id));
+        let identity = ForestRecord {
+            provisioning_id: provisioning_id.unwrap_or_default().to_owned(),
+            ..ForestRecord::new(&id, Some(MachineProviderKind::Ssh))
+        };
+        // The thief of a key must not be able to prevent a recovery by signing an invalid section.
+        let record = identity.with_document(&document).unwrap_or(identity).with_members(nodes);
+        return command
+            .run(&SshProvider::open(cx.config_path, cx.env)?.into(), registry, record, cx)
+            .await
+            .map(Some);
+    }
+    let cloud = HetznerProvider::open(cx.config_path, cx.env).ok().filter(|cloud| cloud.api().is_ok());
+    if let Some(cloud) = cloud
+        && let Some(record) = cloud.record_from_servers(&registry, &id).await?
+    {
+        return command.run(&cloud.into(), registry, record, cx).await.map(Some);
+    }
+    Ok(None)
+}
+
+/// A command that creates a forest.
+pub(crate) trait PlantForestCommand {
+    /// Runs a command that creates a forest. `taken_names` holds the names of forests outside this provider's registry.
+    async fn run(
+        &self,
+        provider: &Provider,
+        taken_names: &[String],
+        cx: &CliCommandContext<'_>,
+    ) -> Result<CliCommandResult, CliError>;
+}
+
+/// Runs a command that creates a forest at the provider `provider_kind`. `engine` is the default engine for a local
+/// forest.
+///
+/// # Errors
+/// Returns the command's error, or a [`CliError`] if the provider is not configured.
+pub(crate) async fn run_with_provider(
+    provider_kind: MachineProviderKind,
+    engine: EngineBinarySelectionConfig,
+    command: &impl PlantForestCommand,
+    cx: &CliCommandContext<'_>,
+) -> Result<CliCommandResult, CliError> {
+    match provider_kind {
+        MachineProviderKind::Local => {
+            command
+                .run(&LocalForestProvider::open(cx.config_path, cx.env)?.with_engine(engine).into(), &[], cx)
+                .await
+        }
+        MachineProviderKind::Hetzner => {
+            let provider = HetznerProvider::open(cx.config_path, cx.env)?;
+            provider.api()?;
+            command.run(&provider.into(), &local_forest_names(cx.env)?, cx).await
+        }
+        MachineProviderKind::Ssh => {
+            command
+                .run(&SshProvider::open(cx.config_path, cx.env)?.into(), &local_forest_names(cx.env)?, cx)
+                .await
+        }
+    }
+}
+
+/// One forest in the output of `list`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
+pub struct ForestListing {
+    pub forest_id: String,
+    /// The provider of the forest's machines.
+    pub provider: Option<String>,
+    pub location: Option<String>,
+    /// The forest's size at planting: `small`, `medium`, `large` or `custom`.
+    pub size: Option<String>,
+    pub status: Option<String>,
+    /// The forest's creation time, in RFC 3339.
+    pub created_at: Option<String>,
+    pub nodes: usize,
+    /// Number of nodes with a running agent. It is `null` for a remote forest.
+    pub running: Option<usize>,
+    /// How the processes of a local forest ended, if none is running.
+    #[serde(skip)]
+    pub shutdown: Option<ForestShutdown>,
+}
+
+/// Lists the local forests and those in the configured registry. If that registry cannot be read, returns the local
+/// forests together with the error.
+///
+/// # Errors
+/// Returns a [`CliError`] if the local registry cannot be read, or if local forests are unsupported and the configured
+/// registry cannot be read.
+pub(crate) fn list_forests(
+    cx: &CliCommandContext<'_>,
+) -> Result<(Vec<ForestListing>, Option<CliError>), CliError> {
+    let local = open_local_provider(cx.config_path, cx.env)?;
+    let mut forests = match &local {
+        Some(local) => summarize_forests(&local.registry_client.read()?),
+        None => Vec::new(),
+    };
+    for (forest, local) in forests.iter_mut().zip(local.iter().cycle()) {
+        let Ok(id) = forest.forest_id.parse::<ForestId>() else { continue };
+        let nodes = local.nodes_with_directory(&id);
+        forest.running = Some(nodes.iter().filter(|node| local.is_agent_running(&id, node)).count());
+        forest.shutdown = local.detect_shutdown(&id);
+    }
+    match open_configured_registry(cx).and_then(|client| client.map(|client| client.read()).transpose()) {
+        Ok(registry) => forests.extend(registry.iter().flat_map(summarize_forests)),
+        Err(error) if local.is_none() => return Err(error),
+        Err(error) => return Ok((forests, Some(error))),
+    }
+    Ok((forests, None))
+}
+
+/// Returns the forest `id` that [`run_on_forest`] would find, or `None` if the name is free.
+///
+/// # Errors
+/// Returns a [`CliError`] if a registry exists and cannot be read.
+pub(crate) fn find_forest(
+    id: &ForestId,
+    cx: &CliCommandContext<'_>,
+) -> Result<Option<ForestListing>, CliError> {
+    let find = |registry: &Registry| {
+        (registry.forest(id).is_some() || !registry.entries(id).is_empty())
+            .then(|| summarize_forest(registry, id))
+    };
+    if let Some(local) = open_local_provider(cx.config_path, cx.env)?
+        && let Some(forest) = find(&local.registry_client.read()?)
+    {
+        return Ok(Some(forest));
+    }
+    let registry = open_configured_registry(cx)?.map(|client| client.read_or_empty()).transpose()?;
+    Ok(registry.as_ref().and_then(find))
+}
+
+fn summarize_forests(registry: &Registry) -> Vec<ForestListing> {
+    let ids = registry.forest_names().into_iter().filter_map(|name| name.parse().ok());
+    ids.map(|id| summarize_forest(registry, &id)).collect()
+}
+
+fn summarize_forest(registry: &Registry, id: &ForestId) -> ForestListing {
+    let record = registry.forest(id);
+    let text =
+        |key: &str| record.and_then(|record| record.get(key)).and_then(Value::as_str).map(str::to_owned);
+    ForestListing {
+        forest_id: id.to_string(),
+        provider: text("provider"),
+        location: text("location"),
+        size: text("size"),
+        status: text("status"),
+        created_at: text("created_at"),
+        nodes: forest_members(registry, id).map_or_else(|| registry.entries(id).len(), |nodes| nodes.len()),
+        running: None,
+        shutdown: None,
+    }
+}
+
+/// Returns the members that the registry lists for a forest, or `None` if morpheus did not plant it.
+pub(crate) fn forest_members(registry: &Registry, id: &ForestId) -> Option<Vec<NodeId>> {
+    ForestRecord::from_registry(registry, id).map(|record| record.members)
+}
+
+/// Returns the name of the only local forest, if there is exactly one and no other registry is configured.
+pub(crate) fn sole_local_forest(env: &EnvironmentVariables) -> Option<String> {
+    let configured_registry =
+        locate_config(None, env).path.filter(|path| path.exists()).map(|path| registry::load(&path, env));
+    let mut names = local_forest_names(env).ok()?;
+    (matches!(configured_registry, None | Some(Ok(None))) && names.len() == 1).then(|| names.remove(0))
+}
+
+/// Returns the names of the local forests.
+fn local_forest_names(env: &EnvironmentVariables) -> Result<Vec<String>, CliError> {
+    let registry = open_local_provider(None, env)?.map(|local| local.registry_client.read()).transpose()?;
+    Ok(registry.map(|registry| registry.forest_names()).unwrap_or_default())
+}
+
+/// Opens the local provider. Returns `None` if this host does not support local forests.
+pub(super) fn open_local_provider(
+    config_path: Option<&Path>,
+    env: &EnvironmentVariables,
+) -> Result<Option<LocalForestProvider>, CliError> {
+    match LocalForestProvider::open(config_path, env) {
+        Ok(local) => Ok(Some(local)),
+        Err(err) if err.reason == Reason::NotSupported => Ok(None),
+        Err(err) => Err(err),
+    }
+}
+
+/// Opens the configured registry. Returns `None` if only the local registry exists.
+pub(crate) fn open_configured_registry(
+    cx: &CliCommandContext<'_>,
+) -> Result<Option<RegistryClient>, CliError> {
+    let Some(path) = locate_config(cx.config_path, cx.env).path else {
+        return Ok(None);
+    };
+    let registry_client = registry::load(&path, cx.env)?.map(RegistryClient::open_configured).transpose()?;
+    Ok(registry_client.map(|client| client.with_operator(Some(&path), cx.env)))
+}

@@ -1,0 +1,130 @@
+//! The context for commands on cloud forests: the API client, SMB and WebDAV access to the share, and the registry.
+
+use std::cell::RefCell;
+use std::path::{Path, PathBuf};
+
+use forest_core::reason::Reason;
+
+use super::accounts::StorageBoxSubaccountManager;
+use super::api::storage::StorageBoxClient;
+use super::api::types::CloudServer;
+use super::api::{HetznerApiCredentials, HetznerClient, HetznerErrorCode, credentials};
+use crate::config::registry::{SmbShare, load_storage_box};
+use crate::config::{
+    CliConfig, CloudMachineConfig, EngineBinarySelectionConfig, RegistryConfig, load_api_token,
+    load_machine_config, locate_config,
+};
+use crate::environment::EnvironmentVariables;
+use crate::error::CliError;
+use crate::machines::MachineDrift;
+use crate::registry_client::RegistryClient;
+use crate::transport::probe::NodeProbeHttpClient;
+use crate::webdav::{WebDavArtifactStore, WebDavRegistryUrl};
+
+/// Number of concurrent connections that a Storage Box is known to accept.
+pub const MAX_SHARE_CONNECTIONS: usize = 10;
+
+/// The Hetzner provider: its configuration and clients.
+pub struct HetznerProvider {
+    pub machine: CloudMachineConfig,
+    pub engine: EngineBinarySelectionConfig,
+    /// The SMB share that nodes mount.
+    pub share: SmbShare,
+    /// The registry's WebDAV location.
+    pub location: WebDavRegistryUrl,
+    /// The artifact store for binaries on the share.
+    pub artifact_store: WebDavArtifactStore,
+    pub registry_client: RegistryClient,
+    /// HTTP client for querying nodes.
+    pub http: NodeProbeHttpClient,
+    /// The result of the last inspection, which selects the servers that an order rebuilds or starts.
+    pub(super) drift: RefCell<MachineDrift>,
+    /// The servers that the API listed when the nodes were last located.
+    pub(super) located_servers: RefCell<Vec<CloudServer>>,
+    pub(super) env: EnvironmentVariables,
+    /// The Hetzner Cloud API client, or the error from creating it.
+    api: Result<HetznerClient, CliError>,
+    /// Path of the configuration file.
+    config_path: PathBuf,
+}
+
+impl HetznerProvider {
+    /// Loads the configuration and creates the Hetzner provider's API and WebDAV clients, without making any request.
+    ///
+    /// # Errors
+    /// Returns a [`CliError`] that names the missing or invalid setting and how to set it.
+    pub fn open(config_path: Option<&Path>, env: &EnvironmentVariables) -> Result<Self, CliError> {
+        let config_path = locate_config(config_path, env).require_path()?;
+        let config = CliConfig::load(&config_path, env)?;
+        let machine = load_machine_config(&config_path, env)?;
+        let Some((location, credentials, share)) = load_storage_box(&config_path, env)? else {
+            let message = format!(
+                "{}: cloud forests need a share that both the CLI and the nodes can reach; run \
+                 `morpheus init cloud`, or set registry.type to storagebox, with url, username and password",
+                config_path.display()
+            );
+            return Err(CliError::new(Reason::ConfigInvalid, message));
+        };
+        Ok(Self {
+            machine,
+            engine: config.engine,
+            api: open_cloud_client(Some(&config_path), env),
+            share,
+            artifact_store: WebDavArtifactStore::new(location.clone(), credentials.clone())?,
+            registry_client: RegistryClient::open_configured(RegistryConfig::Storagebox(
+                location.clone(),
+                credentials,
+            ))?
+            .with_operator(Some(&config_path), env),
+            http: NodeProbeHttpClient::new()?,
+            drift: RefCell::default(),
+            located_servers: RefCell::default(),
+            env: env.clone(),
+            config_path,
+            location,
+        })
+    }
+
+    /// Returns the Cloud API client.
+    pub fn api(&self) -> Result<&HetznerClient, CliError> {
+        self.api.as_ref().map_err(Clone::clone)
+    }
+
+    /// Returns a client for the project's Storage Boxes.
+    pub fn storage_client(&self) -> Result<StorageBoxClient, CliError> {
+        open_storage_client(&self.config_path, &self.env)
+    }
+
+    /// Returns the manager of per-node Storage Box subaccounts, or `None` if the nodes must use the configured account.
+    pub async fn accounts(&self) -> Result<Option<StorageBoxSubaccountManager>, CliError> {
+        let storage_client = self.storage_client()?;
+        match StorageBoxSubaccountManager::find(
+            storage_client,
+            &self.share.username,
+            &self.location.dir_segments(),
+        )
+        .await
+        {
+            // The token is not allowed to access Storage Boxes.
+            Err(err) if err.has_code(&HetznerErrorCode::Forbidden) => Ok(None),
+            result => Ok(result?),
+        }
+    }
+}
+
+/// Creates a Storage Box API client, with the same token as the Cloud API client.
+pub fn open_storage_client(path: &Path, env: &EnvironmentVariables) -> Result<StorageBoxClient, CliError> {
+    StorageBoxClient::new(
+        HetznerApiCredentials::for_storage_api(env, load_api_token(path, env)?)?,
+        credentials::timing_from_env(env)?,
+    )
+}
+
+/// Creates a Cloud API client with the token from the environment or from the optional configuration file at `path`.
+pub fn open_cloud_client(path: Option<&Path>, env: &EnvironmentVariables) -> Result<HetznerClient, CliError> {
+    let configured = path.map(|path| load_api_token(path, env)).transpose()?.flatten();
+    HetznerClient::new(
+        HetznerApiCredentials::for_cloud_api(env, configured)?,
+        credentials::timing_from_env(env)?,
+    )
+}

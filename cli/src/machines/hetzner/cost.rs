@@ -1,0 +1,85 @@
+//! Computes the monthly cost of the resources that morpheus manages in a project, from the API's current prices.
+
+use futures::try_join;
+
+use super::api::endpoints::label_selector;
+use super::api::storage::{StorageBox, StorageBoxType};
+use super::api::types::{CloudServer, HetznerLocationPrice, HetznerServerType};
+use super::context::HetznerProvider;
+use super::labels::MANAGED_BY_LABEL;
+use crate::error::CliError;
+use crate::machines::cost::MonthlyCost;
+
+impl HetznerProvider {
+    /// Fetches the Hetzner project's billed resources and their prices. If Storage Boxes cannot be listed, the result
+    /// covers servers only.
+    pub(super) async fn fetch_cost(&self) -> Result<MonthlyCost, CliError> {
+        let api = self.api()?;
+        let managed_selector = label_selector(&[MANAGED_BY_LABEL]);
+        let (servers, types, currency) =
+            try_join!(api.servers(&managed_selector), api.server_types(), api.currency())?;
+        let storage_client = self.storage_client()?;
+        let (boxes, box_types) =
+            try_join!(storage_client.list_boxes(), storage_client.list_box_types()).unwrap_or_default();
+        Ok(total_cost(&servers, &types, &boxes, &box_types, currency))
+    }
+}
+
+/// Adds up the net monthly prices of Hetzner resources. A resource without a known price is counted but adds no cost.
+fn total_cost(
+    servers: &[CloudServer],
+    types: &[HetznerServerType],
+    boxes: &[StorageBox],
+    box_types: &[StorageBoxType],
+    currency: String,
+) -> MonthlyCost {
+    let server_price = |server: &CloudServer| {
+        let kind = types.iter().find(|kind| kind.name == server.server_type.name)?;
+        monthly_price(&kind.prices, &server.location.name)
+    };
+    let is_managed = |storage_box: &&StorageBox| {
+        storage_box.labels.get(MANAGED_BY_LABEL.0).is_some_and(|owner| owner == MANAGED_BY_LABEL.1)
+    };
+    let boxes: Vec<&StorageBox> = boxes.iter().filter(is_managed).collect();
+    let box_price = |storage_box: &&StorageBox| {
+        let kind = box_types.iter().find(|kind| kind.name == storage_box.storage_box_type.name)?;
+        monthly_price(&kind.prices, &storage_box.location.name)
+    };
+    let prices = servers.iter().filter_map(server_price).chain(boxes.iter().filter_map(box_price));
+    // `sum` would return -0 for an empty iterator.
+    let monthly = prices.fold(0.0, |sum, price| sum + price);
+    MonthlyCost { servers: servers.len(), storage_boxes: boxes.len(), monthly, currency }
+}
+
+fn monthly_price(prices: &[HetznerLocationPrice], location: &str) -> Option<f64> {
+    prices.iter().find(|price| price.location == location)?.price_monthly.net.parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn from_json<T: serde::de::DeserializeOwned>(value: Value) -> T {
+        serde_json::from_value(value).unwrap()
+    }
+
+    #[test]
+    fn monthly_hetzner_cost_sums_managed_servers_and_storage_boxes_at_their_location_prices() {
+        let prices = |net: &str| json!([{"location": "fsn1", "price_monthly": {"net": net}}, {"location": "hel1", "price_monthly": {"net": "99"}}]);
+        let server = |id: u64, kind: &str| json!({"id": id, "name": "n", "server_type": {"name": kind}, "location": {"name": "fsn1"}});
+        let servers: Vec<CloudServer> =
+            from_json(json!([server(1, "cx23"), server(2, "cx23"), server(3, "unknown-type")]));
+        let types: Vec<HetznerServerType> =
+            from_json(json!([{"id": 1, "name": "cx23", "prices": prices("3.49")}]));
+        let storage_box = |owner: &str| json!({"id": 7, "storage_box_type": {"name": "bx11"}, "location": {"name": "fsn1"}, "labels": {"managed-by": owner}});
+        let boxes: Vec<StorageBox> = from_json(json!([storage_box("morpheus"), storage_box("other-tool")]));
+        let box_types: Vec<StorageBoxType> = from_json(json!([{"name": "bx11", "prices": prices("3.20")}]));
+        let cost = total_cost(&servers, &types, &boxes, &box_types, "EUR".into());
+        assert_eq!(
+            (cost.servers, cost.storage_boxes, format!("{:.2}", cost.monthly)),
+            (3, 1, "10.18".to_owned())
+        );
+    }
+}

@@ -1,0 +1,212 @@
+//! Derives the rules of a forest's Hetzner firewall from the policy that the agent enforces on each node, so that
+//! either firewall protects a node without the other.
+//!
+//! Nodes have no API token. The rules therefore change only when morpheus creates or removes a server, repairs the
+//! forest or sets the networks of its clients.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::time::Duration;
+
+use forest_core::cluster_record::ExternalClientSettings;
+use forest_core::reason::Reason;
+use forest_core::spec::{ANY_NETWORK, ClientProtocol};
+use ipnet::IpNet;
+
+use super::api::types::{CloudServer, FirewallRule, HetznerAction};
+use super::context::HetznerProvider;
+use super::inventory::CloudInventory;
+use crate::error::CliError;
+use crate::record::ForestRecord;
+use crate::registry_client::RegistryClient;
+use crate::transport::probe::NodeProbeAddress;
+
+/// Maximum number of source networks in one rule, according to Hetzner's API reference.
+const MAX_SOURCES_PER_RULE: usize = 100;
+/// Maximum number of times that one command replaces rules which other commands keep changing.
+const MAX_UPDATE_ATTEMPTS: usize = 5;
+/// Timeout for applying new rules to the servers.
+const UPDATE_TIMEOUT: Duration = Duration::from_secs(300);
+
+/// The sources that may reach a forest's ports in addition to its own servers.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct CloudFirewallPolicy {
+    /// The networks that may reach the NATS monitoring port, or `any`.
+    pub monitoring_networks: Vec<String>,
+    /// The networks of external clients, or `None` for any address.
+    pub client_networks: Option<Vec<String>>,
+    /// The port of each additional protocol that external clients may use.
+    pub client_listeners: BTreeMap<ClientProtocol, u16>,
+    /// Addresses of the nodes that registered themselves and are not servers of the forest.
+    pub other_peers: Vec<String>,
+}
+
+impl CloudFirewallPolicy {
+    /// Reads a forest's policy from its record, its registry entries and its signed document.
+    ///
+    /// # Errors
+    /// Returns a [`CliError`] if the share cannot be read.
+    pub fn read(registry_client: &RegistryClient, record: &ForestRecord) -> Result<Self, CliError> {
+        let (clients, monitoring_networks) = match registry_client.read_signed(&record.id) {
+            // Without a document, no node accepts external clients.
+            Err(err) if err.reason == Reason::DocumentMissing => {
+                (ExternalClientSettings::default(), Vec::new())
+            }
+            document => document
+                .map(|document| (document.clients(), document.spec.monitoring_from.unwrap_or_default()))?,
+        };
+        let entries = registry_client.read()?.entries(&record.id).into_iter();
+        let others = entries.filter(|entry| record.members.iter().all(|node| node.as_str() != entry.id));
+        let addresses = others.filter_map(|entry| NodeProbeAddress::from_entry(&entry));
+        let other_peers = addresses.map(|address| address.ip.to_string()).collect();
+        Ok(Self {
+            monitoring_networks,
+            client_networks: clients.from,
+            client_listeners: clients.listeners,
+            other_peers,
+        })
+    }
+
+    /// Returns the firewall's rules for a forest that has these servers.
+    pub fn rules(&self, servers: &[CloudServer]) -> Vec<FirewallRule> {
+        let addresses = servers.iter().flat_map(|server| [&server.public_net.ipv6, &server.public_net.ipv4]);
+        let peers = parse_networks(addresses.flatten().map(|address| &address.ip).chain(&self.other_peers));
+        let any = BTreeSet::from(["0.0.0.0/0".to_owned(), "::/0".to_owned()]);
+        let monitoring = match self.monitoring_networks == [ANY_NETWORK] {
+            true => any.clone(),
+            false => &parse_networks(self.monitoring_networks.iter()) | &peers,
+        };
+        let clients = self.client_networks.as_ref().map(|networks| &parse_networks(networks.iter()) | &peers);
+        let allowed = [
+            ("tcp", Some("22"), "ssh", &any),
+            ("tcp", Some("6222"), "NATS cluster routes", &peers),
+            ("tcp", Some("6223"), "NATS witness routes", &peers),
+            ("tcp", Some("4224"), "authenticated NATS clients (ingress)", clients.as_ref().unwrap_or(&any)),
+            ("tcp", Some("6224"), "NATS ingress server routes", &peers),
+            ("tcp", Some("8222"), "NATS monitoring", &monitoring),
+            ("tcp", Some("8223"), "forest-agent health", &any),
+            ("icmp", None, "ICMP errors and ping", &any),
+        ];
+        let listeners: Vec<_> =
+            self.client_listeners.iter().map(|(protocol, port)| (protocol.key(), port.to_string())).collect();
+        let listeners = listeners
+            .iter()
+            .map(|(name, port)| ("tcp", Some(port.as_str()), *name, clients.as_ref().unwrap_or(&any)));
+        let mut rules = Vec::new();
+        for (protocol, port, description, sources) in allowed.into_iter().chain(listeners) {
+            let sources: Vec<String> = sources.iter().cloned().collect();
+            rules.extend(sources.chunks(MAX_SOURCES_PER_RULE).map(|sources| FirewallRule {
+                direction: "in".to_owned(),
+                protocol: protocol.to_owned(),
+                port: port.map(str::to_owned),
+                source_ips: sources.to_vec(),
+                description: Some(description.to_owned()),
+            }));
+        }
+        rules
+    }
+}
+
+/// Returns addresses and networks in canonical CIDR notation, because the API rejects a network with host bits. Invalid
+/// ones are skipped, as the agent does.
+fn parse_networks<'a>(texts: impl Iterator<Item = &'a String>) -> BTreeSet<String> {
+    let parse = |text: &String| text.parse().ok().or_else(|| text.parse::<IpAddr>().ok().map(IpNet::from));
+    texts.filter_map(parse).map(|network| network.trunc().to_string()).collect()
+}
+
+/// Compares firewall rule sets, ignoring descriptions and the order of rules and source networks.
+pub(super) fn are_rules_equivalent(one: &[FirewallRule], other: &[FirewallRule]) -> bool {
+    let normalize = |rules: &[FirewallRule]| -> BTreeSet<FirewallRule> {
+        let normalize = |rule: &FirewallRule| {
+            let mut rule = FirewallRule { description: None, ..rule.clone() };
+            rule.source_ips.sort();
+            rule
+        };
+        rules.iter().map(normalize).collect()
+    };
+    normalize(one) == normalize(other)
+}
+
+impl HetznerProvider {
+    /// Updates the rules of the forest's firewall to its current policy and servers. It checks again after each update,
+    /// which may have overwritten the newer rules of a concurrent command.
+    pub(super) async fn update_firewall(&self, record: &ForestRecord) -> Result<(), CliError> {
+        let api = self.api()?;
+        let forest_labels = record.forest_labels();
+        for _ in 0..MAX_UPDATE_ATTEMPTS {
+            let inventory = CloudInventory::fetch(api, &forest_labels).await?.owned_by(&forest_labels);
+            let rules = CloudFirewallPolicy::read(&self.registry_client, record)?.rules(&inventory.servers);
+            let outdated =
+                inventory.firewalls.iter().find(|firewall| !are_rules_equivalent(&firewall.rules, &rules));
+            let Some(firewall) = outdated else { return Ok(()) };
+            let actions = api.set_rules(firewall.id, &rules).await?;
+            let finished = api.wait_for_actions(actions, UPDATE_TIMEOUT).await?;
+            if let Some(failure) = finished.values().find_map(HetznerAction::failure) {
+                return Err(failure.into());
+            }
+        }
+        let message = format!(
+            "Hetzner Cloud: another command keeps changing the firewall {}; {}",
+            forest_labels.firewall_name(),
+            Reason::HetznerLocked.remedy()
+        );
+        Err(CliError::new(Reason::HetznerLocked, message))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    /// Returns the sources of each rule for `port`, in a forest of one server with both address families.
+    fn sources(policy: &CloudFirewallPolicy, port: &str) -> Vec<Vec<String>> {
+        let net = json!({"ipv6": {"ip": "2001:db8:1::/64"}, "ipv4": {"ip": "192.0.2.1"}});
+        let server = serde_json::from_value(json!({"id": 1, "name": "n", "public_net": net})).unwrap();
+        let rules = policy.rules(&[server]).into_iter();
+        rules.filter(|rule| rule.port.as_deref() == Some(port)).map(|rule| rule.source_ips).collect()
+    }
+
+    #[test]
+    fn cloud_firewall_opens_routes_only_to_peers_and_follows_the_monitoring_and_client_settings() {
+        let peers = [["192.0.2.1/32", "2001:db8:1::/64"]];
+        let any = [["0.0.0.0/0", "::/0"]];
+        let default = CloudFirewallPolicy::default();
+        for port in ["6222", "6223", "6224", "8222"] {
+            assert_eq!(sources(&default, port), peers);
+        }
+        for port in ["22", "4224", "8223"] {
+            assert_eq!(sources(&default, port), any);
+        }
+        let monitoring_networks = vec!["198.51.100.7/32".to_owned()];
+        let planted = CloudFirewallPolicy { monitoring_networks, ..default.clone() };
+        assert_eq!(sources(&planted, "8222"), [["192.0.2.1/32", "198.51.100.7/32", "2001:db8:1::/64"]]);
+        assert_eq!(
+            sources(
+                &CloudFirewallPolicy { monitoring_networks: vec![ANY_NETWORK.to_owned()], ..default },
+                "8222"
+            ),
+            any
+        );
+        let restricted = CloudFirewallPolicy {
+            monitoring_networks: Vec::new(),
+            client_networks: Some(vec!["10.1.2.3/8".to_owned(), "nowhere".to_owned()]),
+            client_listeners: [(ClientProtocol::Mqtt, 8883)].into(),
+            other_peers: Vec::new(),
+        };
+        assert_eq!(sources(&restricted, "8883"), sources(&restricted, "4224"));
+        assert!(sources(&restricted, "8443").is_empty(), "WebSocket is not enabled");
+        assert_eq!(sources(&restricted, "8222"), peers);
+        assert_eq!(sources(&restricted, "8223"), any);
+        assert_eq!(sources(&restricted, "4224"), [["10.0.0.0/8", "192.0.2.1/32", "2001:db8:1::/64"]]);
+    }
+
+    #[test]
+    fn cloud_firewall_rules_have_between_one_and_a_hundred_sources() {
+        assert!(CloudFirewallPolicy::default().rules(&[]).iter().all(|rule| !rule.source_ips.is_empty()));
+        let other_peers = (0..100).map(|n| format!("10.0.0.{n}")).collect();
+        let policy = CloudFirewallPolicy { other_peers, ..CloudFirewallPolicy::default() };
+        assert_eq!(sources(&policy, "6222").iter().map(Vec::len).collect::<Vec<_>>(), [100, 2]);
+    }
+}

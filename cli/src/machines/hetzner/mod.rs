@@ -1,0 +1,48 @@
+//! The Hetzner provider, which runs a forest's nodes on Hetzner Cloud servers.
+//!
+//! The next steps are always derived from the observed state, so a command that was interrupted at any point can be
+//! completed by running it again:
+//!
+//! ```text
+//!   desired (record, configuration) ──┐
+//!                                     ├─► create::plan / destroy::plan, pure ──► create / destroy, concurrently
+//!   observed (what the API lists) ────┘                 ▲                                  │
+//!                                                       └────────── observed again ◄───────┘
+//! ```
+//!
+//! Every created resource has labels and a name derived from the forest. The API enforces unique names, so neither a
+//! lost response nor two concurrent commands can create a duplicate.
+
+pub mod accounts;
+pub(super) mod activation;
+pub mod api;
+pub mod artifacts;
+pub(super) mod check;
+pub mod context;
+mod cost;
+pub mod create;
+pub mod destroy;
+pub mod firewall;
+pub mod host_key;
+pub mod hosts;
+mod instance;
+pub mod inventory;
+pub mod labels;
+mod node_accounts;
+pub mod offers;
+mod order;
+mod pending_passwords;
+pub mod preflight;
+mod preview;
+mod provider;
+mod rebuild;
+pub mod record;
+pub mod repair;
+mod revocation;
+pub mod servers;
+pub mod ssh;
+pub mod ssh_key;
+pub mod storage_box;
+pub mod user_data;
+
+pub(super) use self::provider::unreachable_hint;

@@ -1,0 +1,211 @@
+//! Gives each new machine its user data and, where possible, its own Storage Box subaccount. Also replaces and deletes
+//! those accounts.
+
+use forest_core::id::NodeId;
+use forest_core::output::RemountOutput;
+use forest_core::reason::Reason;
+use forest_core::registry::Registry;
+use forest_core::rpc::{CheckState, Remount};
+use futures::FutureExt as _;
+use futures::future::LocalBoxFuture;
+
+use super::accounts::{ACCOUNT_LABEL, ShareAccount, StorageBoxSubaccountManager, is_past_assignment_window};
+use super::activation::retry_until_active;
+use super::api::subaccounts::StorageBoxSubaccount;
+use super::api::types::CloudServer;
+use super::context::HetznerProvider;
+use super::create::{CloudInitUserDataGenerator, NodeUserDataAndSubaccount};
+use super::destroy::destroy_forest;
+use super::host_key::GeneratedSshHostKey;
+use super::labels::ForestCloudLabels;
+use super::pending_passwords::{PendingSubaccountPasswords, SubaccountDelivery};
+use super::provider::SERVER_DELETE_TIMEOUT;
+use super::user_data::CloudInitDataInputs;
+use crate::error::CliError;
+use crate::machines::NodeOutcome;
+use crate::machines::discovery::LocatedForest;
+use crate::record::ForestRecord;
+use crate::sanitize;
+use crate::ui::progress::ProgressReporter;
+
+/// Builds the cloud-init user data for each new machine.
+pub(super) struct CloudInitDataBuilder<'a> {
+    pub(super) provider: &'a HetznerProvider,
+    pub(super) inputs: CloudInitDataInputs<'a>,
+    pub(super) accounts: Option<&'a StorageBoxSubaccountManager>,
+    pub(super) forest_labels: ForestCloudLabels,
+}
+
+impl CloudInitUserDataGenerator for CloudInitDataBuilder<'_> {
+    fn user_data_for<'a>(
+        &'a self,
+        node: &'a NodeId,
+    ) -> LocalBoxFuture<'a, Result<NodeUserDataAndSubaccount, CliError>> {
+        let future = async move {
+            let GeneratedSshHostKey { private_key, label } = GeneratedSshHostKey::generate()?;
+            let host_key_label = Some(label);
+            let Some(accounts) = self.accounts else {
+                let user_data =
+                    self.inputs.render(node, &self.provider.share, &self.provider.location, private_key)?;
+                return Ok(NodeUserDataAndSubaccount { user_data, account: None, host_key_label });
+            };
+            let password = PendingSubaccountPasswords::new(&self.provider.env, &self.forest_labels)?
+                .load_or_generate(node, SubaccountDelivery::UserData)?;
+            let account = accounts.ensure_node_account(&self.forest_labels, node, &password).await?;
+            let user_data = self.inputs.render(node, &account.share, &account.location, private_key)?;
+            Ok(NodeUserDataAndSubaccount { user_data, account: Some(account.id), host_key_label })
+        };
+        future.boxed_local()
+    }
+}
+
+impl HetznerProvider {
+    /// Deletes the Storage Box subaccounts that this command left unused, and the saved passwords that servers have
+    /// received. Those of `wanted_nodes` that still have no server keep their accounts for the next attempt. A failure
+    /// is only logged, because the account is deleted with its node later.
+    pub(super) async fn clean_up_unused_accounts(
+        &self,
+        accounts: &StorageBoxSubaccountManager,
+        forest_labels: &ForestCloudLabels,
+        previous: &[StorageBoxSubaccount],
+        wanted_nodes: &[NodeId],
+    ) {
+        let cleanup = async {
+            let servers = self.api()?.servers(&forest_labels.forest_selector()).await?;
+            let has_server = |node: &NodeId| servers.iter().any(|server| server.name == node.as_str());
+            let (finished, unfinished): (Vec<_>, Vec<_>) = wanted_nodes.iter().cloned().partition(has_server);
+            let passwords = PendingSubaccountPasswords::new(&self.env, forest_labels)?;
+            for node in &finished {
+                passwords.delete(node, SubaccountDelivery::UserData)?;
+            }
+            Ok::<_, CliError>(accounts.delete_unused(&servers, previous, &unfinished).await?)
+        };
+        if let Err(err) = cleanup.await {
+            tracing::warn!("failed to delete unused Storage Box subaccounts: {}", err.message);
+        }
+    }
+
+    /// Deletes the Storage Box subaccounts of the nodes for which `is_gone` returns true. A failure to list Storage
+    /// Boxes is only logged if the servers' labels show that no node has an account.
+    pub(super) async fn delete_node_accounts(
+        &self,
+        forest_labels: &ForestCloudLabels,
+        servers: &[CloudServer],
+        is_gone: impl Fn(&str) -> bool,
+    ) -> Result<(), CliError> {
+        let accounts = match self.accounts().await {
+            Err(err) if !may_have_accounts(servers) => {
+                tracing::warn!(
+                    "failed to check whether the nodes had Storage Box subaccounts: {}",
+                    err.message
+                );
+                return Ok(());
+            }
+            accounts => accounts?,
+        };
+        let Some(accounts) = accounts else { return Ok(()) };
+        let obsolete = accounts
+            .list_node_accounts(forest_labels)
+            .await?
+            .into_iter()
+            .filter(|account| is_gone(account.node()));
+        Ok(accounts.delete_accounts(obsolete.map(|account| account.id).collect()).await?)
+    }
+
+    /// Moves a node to a new account on the share. The node remounts with the new account before the old one is
+    /// deleted. If an earlier attempt on this CLI host did not finish, its account is used.
+    pub(super) async fn rotate_node_account(
+        &self,
+        forest: &LocatedForest<'_>,
+        node: &NodeId,
+        progress: &mut ProgressReporter,
+    ) -> Result<(), CliError> {
+        let forest_labels = forest.record.forest_labels();
+        let accounts = self.accounts().await?.ok_or_else(|| {
+            let message = format!(
+                "cannot create node subaccounts: the API token's project has no Storage Box with the \
+                 account {}",
+                self.share.username
+            );
+            CliError::new(Reason::NotSupported, message)
+        })?;
+        // Create no account for a node that is unreachable or would refuse `remount`.
+        forest.call(node, CheckState::default(), progress).await?;
+        progress.set_status(node.as_str(), "creating a Storage Box subaccount");
+        let previous = accounts.list_node_accounts(&forest_labels).await?;
+        let passwords = PendingSubaccountPasswords::new(&self.env, &forest_labels)?;
+        let password = passwords.load_or_generate(node, SubaccountDelivery::Rotation)?;
+        let ShareAccount { id, share, .. } =
+            accounts.ensure_node_account(&forest_labels, node, &password).await?;
+        let request = Remount {
+            source: share.source.clone(),
+            username: share.username.clone(),
+            password: share.password.clone(),
+        };
+        let remount =
+            async |progress: &mut ProgressReporter| forest.call(node, request.clone(), progress).await;
+        // If this fails, the remount may still have happened, so the new account is kept.
+        let RemountOutput { replaced, .. } =
+            retry_until_active(&self.env, node.as_str(), progress, remount).await?;
+        // If an earlier attempt has already remounted, only the server's label still names the old account.
+        let server = self.api()?.server_by_name(node.as_str()).await?;
+        let labelled = server.and_then(|server| server.labels.get(ACCOUNT_LABEL)?.parse::<u64>().ok());
+        let is_old = |account: &&StorageBoxSubaccount| {
+            account.node() == node.as_str()
+                && account.id != id
+                && (account.username.as_ref() == Some(&replaced)
+                    || Some(account.id) == labelled
+                    || is_past_assignment_window(account))
+        };
+        accounts.delete_accounts(previous.iter().filter(is_old).map(|account| account.id).collect()).await?;
+        self.label_server_with_account(&forest_labels, node, id).await?;
+        passwords.delete(node, SubaccountDelivery::Rotation)?;
+        let had_own_account = previous.iter().any(|account| account.username.as_ref() == Some(&replaced));
+        let warning = match had_own_account || replaced.is_empty() || replaced == share.username {
+            true => String::new(),
+            false => format!(
+                "; the node also knew the password of {}, so change that password",
+                sanitize::line(&replaced)
+            ),
+        };
+        progress.finish(node.as_str(), &format!("share mounted as {}{warning}", share.username));
+        Ok(())
+    }
+
+    /// Records the ID of a node's Storage Box subaccount in a label on the node's server.
+    async fn label_server_with_account(
+        &self,
+        forest_labels: &ForestCloudLabels,
+        node: &NodeId,
+        account: u64,
+    ) -> Result<(), CliError> {
+        let api = self.api()?;
+        let servers = api.servers(&forest_labels.forest_selector()).await?;
+        let is_node_server =
+            |server: &&CloudServer| server.name == node.as_str() && forest_labels.matches(&server.labels);
+        let Some(server) = servers.iter().find(is_node_server) else { return Ok(()) };
+        let mut labels = server.labels.clone();
+        labels.insert(ACCOUNT_LABEL.to_owned(), account.to_string());
+        Ok(api.set_labels(server.id, &labels).await?)
+    }
+
+    /// Destroys all of a forest's cloud resources: servers, supporting resources and Storage Box accounts.
+    pub(super) async fn destroy_servers_and_accounts(
+        &self,
+        registry: &Registry,
+        record: &ForestRecord,
+    ) -> Result<Vec<NodeOutcome>, CliError> {
+        let api = self.api()?;
+        let forest_labels = record.forest_labels();
+        let servers = api.servers(&forest_labels.forest_selector()).await?;
+        let outcomes = destroy_forest(api, registry, record, SERVER_DELETE_TIMEOUT).await?;
+        self.delete_node_accounts(&forest_labels, &servers, |_| true).await?;
+        Ok(outcomes)
+    }
+}
+
+/// Returns whether nodes may have Storage Box subaccounts. Machines that use the shared account carry no account label.
+/// Without any machine the answer is unknown, so this returns `true`.
+pub(super) fn may_have_accounts(servers: &[CloudServer]) -> bool {
+    servers.is_empty() || servers.iter().any(|server| server.labels.contains_key(ACCOUNT_LABEL))
+}

@@ -1,0 +1,118 @@
+//! Creates, rebuilds or starts the servers of nodes that have passed the preflight checks.
+
+use std::time::Duration;
+
+use async_trait::async_trait;
+use forest_core::id::NodeId;
+use forest_core::reason::Reason;
+
+use super::context::HetznerProvider;
+use super::host_key::GeneratedSshHostKey;
+use super::hosts::probe_target;
+use super::node_accounts::CloudInitDataBuilder;
+use super::preflight::HetznerPreflightResult;
+use super::servers::{CloudServerProvisioner, CloudServerTemplate};
+use super::user_data::CloudInitDataInputs;
+use crate::binaries::cache::ArtifactCache;
+use crate::error::CliError;
+use crate::machines::NodeAwaitingReadiness;
+use crate::machines::{MachineOrder, MachineQuote};
+use crate::record::ForestRecord;
+use crate::record::launch_options::EngineEnvAndFiles;
+use crate::ui::progress::ProgressReporter;
+
+/// Timeout for creating servers. `--timeout` applies only to the phases after that.
+const SERVER_CREATE_TIMEOUT: Duration = Duration::from_secs(900);
+
+/// Cloud servers that can be created.
+pub(super) struct HetznerOrder<'a> {
+    pub(super) provider: &'a HetznerProvider,
+    pub(super) preflight: HetznerPreflightResult,
+    pub(super) quote: MachineQuote,
+}
+
+#[async_trait(?Send)]
+impl MachineOrder for HetznerOrder<'_> {
+    fn quote(&self) -> &MachineQuote {
+        &self.quote
+    }
+
+    async fn create(
+        &self,
+        record: &ForestRecord,
+        nodes: &[NodeId],
+        launch_inputs: &EngineEnvAndFiles,
+        progress: &mut ProgressReporter,
+    ) -> Result<Vec<NodeAwaitingReadiness>, CliError> {
+        let Self { provider, preflight, .. } = self;
+        let binaries = &preflight.files.binaries;
+        let cache = ArtifactCache::of(record, &provider.env)?;
+        cache.insert_engine_files(launch_inputs)?;
+        preflight.files.store(&cache, progress).await?;
+        for artifact in record.artifacts() {
+            cache.stage(artifact, &provider.artifact_store, progress).await?;
+        }
+        let inputs = CloudInitDataInputs {
+            forest: &record.id,
+            operator: provider.registry_client.read_signed(&record.id)?.pins().to_section(),
+            binaries,
+            launch_options: &record.launch_options,
+        };
+        // Detect invalid user data before any server is created.
+        for node in nodes {
+            inputs.render(
+                node,
+                &provider.share,
+                &provider.location,
+                GeneratedSshHostKey::generate()?.private_key,
+            )?;
+        }
+        let accounts = preflight.accounts.as_ref();
+        let previous_accounts = match accounts {
+            Some(accounts) => accounts.list_node_accounts(&record.forest_labels()).await?,
+            None => Vec::new(),
+        };
+        let forest_labels = record.forest_labels();
+        let template = CloudServerTemplate {
+            offers: &preflight.offers,
+            confirm_price: &|offer| preflight.confirm_price(offer),
+            key: Some(preflight.key.clone()),
+            user_data_source: &CloudInitDataBuilder {
+                provider,
+                inputs,
+                accounts,
+                forest_labels: forest_labels.clone(),
+            },
+            ipv4: provider.machine.ipv4,
+        };
+        provider
+            .rebuild_servers(record, nodes, preflight.offers[0].image_id, template.user_data_source, progress)
+            .await?;
+        let provisioner =
+            CloudServerProvisioner { api: provider.api()?, registry_client: &provider.registry_client };
+        let result = provisioner
+            .create_servers(record, nodes.to_vec(), &template, SERVER_CREATE_TIMEOUT, progress)
+            .await;
+        let is_torn_down = result.as_ref().is_err_and(|failure| failure.reason == Reason::TornDown);
+        if let Some(accounts) = accounts {
+            let wanted_nodes = if is_torn_down { &[] } else { nodes };
+            provider
+                .clean_up_unused_accounts(accounts, &forest_labels, &previous_accounts, wanted_nodes)
+                .await;
+        }
+        if is_torn_down {
+            let files: Vec<String> = record.artifacts().map(|artifact| artifact.file.clone()).collect();
+            provider.registry_client.update(|registry| {
+                provider.delete_from_share(registry, &files);
+                Ok(None)
+            })?;
+        }
+        let servers = result?;
+        provider.start_agents(record, nodes).await?;
+        Ok(servers
+            .iter()
+            .filter_map(probe_target)
+            .map(|target| NodeAwaitingReadiness { target, agent: None })
+            .collect())
+    }
+}

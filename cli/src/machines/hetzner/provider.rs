@@ -1,0 +1,329 @@
+//! The machines of cloud forests. `order` creates them, and `repair` compares them with the members.
+
+use std::time::Duration;
+
+use async_trait::async_trait;
+use forest_core::id::{ForestId, NodeId};
+use forest_core::reason::Reason;
+use forest_core::registry::Registry;
+use forest_core::spec::MachineProviderKind;
+use tokio::process::Command;
+
+use super::api::types::{CloudServer, CloudServerStatus};
+use super::context::HetznerProvider;
+use super::destroy::delete_servers;
+use super::hosts::node_hosts;
+use super::inventory::CloudInventory;
+use super::order::HetznerOrder;
+use super::pending_passwords::PendingSubaccountPasswords;
+use super::preview;
+use super::ssh::{self, CloudSshClient};
+use crate::args::NodeBinaryAndMachineArgs;
+use crate::binaries::server_download::NatsServerDownloader;
+use crate::error::CliError;
+use crate::machines::NodeOutcome;
+use crate::machines::cost::MonthlyCost;
+use crate::machines::discovery::NodeWithoutAddress;
+use crate::machines::discovery::OrphanedResource;
+use crate::machines::discovery::{LocatedForest, NodeDiscoveryResult, orphaned_entries};
+use crate::machines::{
+    MachineDrift, MachineOrder, MachineQuote, MachineTeardownOptions, Machines, NodeMachine, Provider,
+};
+use crate::record::ForestRecord;
+use crate::record::artifacts::ShareArtifactRef;
+use crate::transport::hosts::ProviderReportedAddress;
+use crate::transport::logs::{LogQuery, LogSource};
+use crate::transport::probe::{NodeProbeAddress, has_ipv6};
+use crate::transport::ssh::{RPC_COMMAND_LINE, forwarding_options};
+use crate::transport::{NodeSession, StagingArea, Transport, TunnelUse};
+use crate::ui::progress::ProgressReporter;
+use crate::webdav::WebDavArtifactStore;
+
+/// Timeout for fetching the project's monthly cost from the Hetzner API.
+const COST_QUERY_TIMEOUT: Duration = Duration::from_secs(10);
+/// Timeout for deleting servers.
+pub(super) const SERVER_DELETE_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// Returns troubleshooting advice for a machine that does not respond.
+pub(crate) fn unreachable_hint(node: &NodeId) -> String {
+    format!(
+        "; check the server's console in the Hetzner Cloud Console, or run `morpheus ssh FOREST {node} -- tail \
+             /var/log/cloud-init-output.log`; `morpheus repair FOREST` rebuilds a server whose first boot failed"
+    )
+}
+
+impl From<HetznerProvider> for Provider {
+    fn from(machines: HetznerProvider) -> Self {
+        Self {
+            kind: Some(MachineProviderKind::Hetzner),
+            image: machines.machine.image.clone(),
+            env: machines.env.clone(),
+            registry_client: machines.registry_client.clone(),
+            http: machines.http.clone(),
+            machines: Box::new(machines),
+        }
+    }
+}
+
+#[async_trait(?Send)]
+impl Machines for HetznerProvider {
+    fn new_record(&self, _: &Registry, forest: &ForestId) -> Result<ForestRecord, CliError> {
+        Ok(ForestRecord::new(forest, Some(MachineProviderKind::Hetzner)))
+    }
+
+    /// Locates nodes from the registry and, if it is available, the Hetzner API's server list. Addresses from the API
+    /// take precedence over those that nodes report.
+    async fn list(&self, registry: &Registry, record: &ForestRecord) -> NodeDiscoveryResult {
+        let servers = self.list_servers(record).await;
+        let forest_labels = record.forest_labels();
+        let hosts = servers.as_deref().map(|servers| node_hosts(servers, &forest_labels, has_ipv6()));
+        let mut targets = Vec::new();
+        let mut absent = Vec::new();
+        let entries = registry.entries(&record.id);
+        for node in &record.members {
+            let entry = NodeProbeAddress::from_entries(&entries, node);
+            match (entry, hosts.as_ref().map(|hosts| hosts.get(node))) {
+                (Some(target), Ok(Some(host))) => targets.push(NodeProbeAddress { ip: host.ip(), ..target }),
+                // The self-reported address is used only for health queries.
+                (Some(target), Err(_)) => targets.push(target),
+                (_, host) => absent.push(absent_node(node, host.ok())),
+            }
+        }
+        let listed_servers = servers.as_deref().unwrap_or_default();
+        match &servers {
+            Ok(servers) => self.located_servers.borrow_mut().clone_from(servers),
+            Err(err) => tracing::info!(%err, "failed to list the forest's servers from the Hetzner API"),
+        }
+        let hosts = hosts.map_err(Clone::clone);
+        let mut result = NodeDiscoveryResult { targets, absent, hosts, ..NodeDiscoveryResult::default() };
+        for server in listed_servers {
+            if record.members.iter().all(|node| node.as_str() != server.name) {
+                result.orphans.push(OrphanedResource { kind: "server", id: server.name.clone() });
+            }
+            // A server that was renamed in the console keeps its label, and a teardown would still delete it.
+            let node = server.name.parse::<NodeId>().ok();
+            if server.protection.delete {
+                result.protected.extend(node.clone().or_else(|| server.labels.get("node")?.parse().ok()));
+            }
+            result
+                .machines
+                .extend(node.map(|node| (node, NodeMachine::Cloud(server.server_type.name.clone()))));
+        }
+        result.orphans.extend(orphaned_entries(registry, record));
+        result
+    }
+
+    async fn inspect(
+        &self,
+        forest: &LocatedForest<'_>,
+        _: &NodeBinaryAndMachineArgs,
+    ) -> Result<MachineDrift, CliError> {
+        self.find_drift(forest).await
+    }
+
+    async fn reconcile(&self, record: &ForestRecord, leftovers: &[OrphanedResource]) -> Result<(), CliError> {
+        self.repair_resources(record, leftovers).await
+    }
+
+    async fn order<'a>(
+        &'a self,
+        registry: &Registry,
+        record: &ForestRecord,
+        nodes: &[NodeId],
+        args: &NodeBinaryAndMachineArgs,
+        downloader: NatsServerDownloader<'_>,
+    ) -> Result<Box<dyn MachineOrder + 'a>, CliError> {
+        let preflight = self.run_preflight(registry, record, args, downloader).await?;
+        self.check_names_available(&record.forest_labels(), nodes).await?;
+        // A server that exists already costs nothing more.
+        let new_nodes: Vec<NodeId> =
+            nodes.iter().filter(|node| self.located_server(record, node).is_none()).cloned().collect();
+        let cloud = (!new_nodes.is_empty()).then(|| preview::render(self, record, &new_nodes, &preflight));
+        let quote = MachineQuote {
+            binaries: preflight.files.binaries.clone(),
+            location: preflight.offers[0].location.clone(),
+            local_engine: preflight.local_engine.clone(),
+            installs: Vec::new(),
+            cloud: cloud.transpose()?,
+            notes: preflight.notes.clone(),
+        };
+        Ok(Box::new(HetznerOrder { provider: self, preflight, quote }))
+    }
+
+    async fn access<'a>(
+        &'a self,
+        record: &ForestRecord,
+        node: &NodeId,
+    ) -> Result<Box<dyn Transport + 'a>, CliError> {
+        let server = self.located_server(record, node).ok_or_else(|| {
+            let message = format!("{node} has no server; run `morpheus repair {}` to restore it", record.id);
+            CliError::new(Reason::AgentUnreachable, message)
+        })?;
+        Ok(Box::new(CloudTransport { ssh: self.ssh_client(record, &server)?, share: &self.artifact_store }))
+    }
+
+    async fn destroy(&self, record: &ForestRecord, node: &NodeId) -> Result<(), CliError> {
+        let api = self.api()?;
+        let forest_labels = record.forest_labels();
+        let with_retry_hint = |err: CliError| {
+            let context = format!(
+                "{node} has left the forest, but its server was not deleted (rerun the command to retry)"
+            );
+            CliError::new(err.reason, format!("{context}: {}", err.message))
+        };
+        let inventory = CloudInventory::fetch(api, &forest_labels).await?.owned_by(&forest_labels);
+        let servers = inventory.servers.iter().filter(|server| server.name == node.as_str());
+        // Delete the server even if deleting its account fails, because the server costs money.
+        let account_result = self
+            .delete_node_accounts(&forest_labels, &inventory.servers, |other| other == node.as_str())
+            .await;
+        let ids: Vec<u64> = servers.map(|server| server.id).collect();
+        delete_servers(api, &ids, SERVER_DELETE_TIMEOUT).await.map_err(|err| with_retry_hint(err.into()))?;
+        // Hetzner gives the server's addresses to other customers.
+        let firewall_result = self.update_firewall(record).await;
+        account_result.and(firewall_result).map_err(|err| {
+            let context = format!(
+                "{node} was removed, but its Storage Box subaccount or firewall rules were not deleted (run \
+                 `morpheus repair {}` to retry)",
+                record.id
+            );
+            CliError::new(err.reason, format!("{context}: {}", err.message))
+        })
+    }
+
+    async fn destroy_all(
+        &self,
+        registry: &Registry,
+        record: &ForestRecord,
+        _: MachineTeardownOptions,
+        progress: &mut ProgressReporter,
+    ) -> Result<Vec<NodeOutcome>, CliError> {
+        let name = record.id.as_str();
+        progress.set_status(name, "deleting servers, firewall, registry entries and secrets");
+        let outcomes = self.destroy_servers_and_accounts(registry, record).await;
+        progress.finish(name, if outcomes.is_ok() { "removed" } else { "forest not fully removed" });
+        outcomes
+    }
+
+    async fn forget_forest(&self, record: &ForestRecord) -> Result<(), CliError> {
+        let forest_labels = record.forest_labels();
+        ssh::delete_known_hosts(&forest_labels, &self.env);
+        PendingSubaccountPasswords::new(&self.env, &forest_labels)?.delete_all()?;
+        // Resources that still have the forest's label belong to another instance. Report them and leave them to the
+        // operator.
+        let inventory = CloudInventory::fetch(self.api()?, &forest_labels).await?;
+        if inventory.is_empty() {
+            return Ok(());
+        }
+        let message = format!(
+            "{} was torn down, but the project still has resources of another forest with that name, which \
+             is not in this registry: {}; if they are unused, delete them in the Hetzner Cloud Console",
+            record.id,
+            inventory.names().join(", ")
+        );
+        Err(CliError::new(Reason::HetznerNameTaken, message))
+    }
+
+    async fn rotate_share_account(
+        &self,
+        forest: &LocatedForest<'_>,
+        node: &NodeId,
+        progress: &mut ProgressReporter,
+    ) -> Result<(), CliError> {
+        self.rotate_node_account(forest, node, progress).await
+    }
+
+    async fn cost(&self) -> Option<MonthlyCost> {
+        // The cost is optional, so do not wait long for an unresponsive API.
+        let cost = tokio::time::timeout(COST_QUERY_TIMEOUT, self.fetch_cost()).await.ok()?;
+        cost.inspect_err(|err| tracing::info!(%err, "failed to fetch the project's cost")).ok()
+    }
+
+    async fn end_share_access(
+        &self,
+        record: &ForestRecord,
+        node: &NodeId,
+    ) -> Result<Option<String>, CliError> {
+        self.cut_off(record, node).await
+    }
+
+    async fn discard_machine(&self, record: &ForestRecord, node: &NodeId) -> Result<(), CliError> {
+        self.record_revocation(record, node).await?;
+        self.destroy(record, node).await
+    }
+
+    async fn find_artifact(&self, _: &ForestRecord, artifact: &ShareArtifactRef) -> Result<bool, CliError> {
+        self.artifact_store.has(artifact).await
+    }
+
+    fn delete_unused_artifacts(&self, registry: &Registry, files: &[String]) {
+        self.delete_from_share(registry, files);
+    }
+}
+
+/// Runs programs on a cloud server over SSH. Its files come from the share.
+struct CloudTransport<'a> {
+    ssh: CloudSshClient,
+    share: &'a WebDavArtifactStore,
+}
+
+impl Transport for CloudTransport<'_> {
+    fn rpc_command(&self) -> Command {
+        self.ssh.command(&[], &RPC_COMMAND_LINE)
+    }
+
+    fn session_command(&self, session: NodeSession<'_>) -> Command {
+        self.ssh.command(&session.ssh_options(), session.command)
+    }
+
+    fn tunnel_command(&self, forward: &str, _: TunnelUse) -> Option<Command> {
+        Some(self.ssh.command(&[["-N"].as_slice(), &forwarding_options(forward)].concat(), &[]))
+    }
+
+    fn log_source(&self, query: LogQuery) -> LogSource {
+        LogSource::journal(format!("root@{}", self.ssh.host.ip()), query, |args| self.ssh.command(&[], args))
+    }
+
+    fn staging_area(&self) -> &dyn StagingArea {
+        self.share
+    }
+}
+
+impl HetznerProvider {
+    pub(super) fn ssh_client(
+        &self,
+        record: &ForestRecord,
+        server: &CloudServer,
+    ) -> Result<CloudSshClient, CliError> {
+        CloudSshClient::new(&self.machine, &record.forest_labels(), server, &self.env)
+    }
+
+    /// Returns the server that a node had when the forest was last listed, unless it was being deleted.
+    pub(super) fn located_server(&self, record: &ForestRecord, node: &NodeId) -> Option<CloudServer> {
+        let forest_labels = record.forest_labels();
+        let servers = self.located_servers.borrow();
+        let mut owned = servers.iter().filter(|server| forest_labels.matches(&server.labels));
+        owned
+            .find(|server| server.name == node.as_str() && server.status != CloudServerStatus::Deleting)
+            .cloned()
+    }
+
+    /// Lists the servers of this instance of the forest.
+    pub(super) async fn list_servers(&self, record: &ForestRecord) -> Result<Vec<CloudServer>, CliError> {
+        let forest_labels = record.forest_labels();
+        let mut servers = self.api()?.servers(&forest_labels.forest_selector()).await?;
+        servers.retain(|server| forest_labels.matches(&server.labels));
+        Ok(servers)
+    }
+}
+
+/// Explains why a node cannot be queried. `host` is `None` if the API was unavailable, and `Some(None)` if the node has
+/// no server.
+fn absent_node(node: &NodeId, host: Option<Option<ProviderReportedAddress>>) -> NodeWithoutAddress {
+    let error = match host {
+        Some(None) => "the node has no server; run `morpheus repair FOREST` to create one".to_owned(),
+        Some(Some(host)) => format!("the node's server at {} has not registered itself yet", host.ip()),
+        None => "the node has not registered itself yet".to_owned(),
+    };
+    NodeWithoutAddress { node_id: node.to_string(), error }
+}

@@ -1,0 +1,114 @@
+//! Cuts a compromised cloud server off. Everything here comes from the Hetzner API or from the signed document, and
+//! nothing from what a node can write.
+
+use std::collections::BTreeSet;
+
+use forest_core::id::{ForestId, NodeId};
+use forest_core::registry::Registry;
+use forest_core::spec::MachineProviderKind;
+use serde::{Deserialize, Serialize};
+
+use super::accounts::ACCOUNT_LABEL;
+use super::api::types::{CloudServer, CloudServerStatus, HetznerAction};
+use super::context::HetznerProvider;
+use super::instance::select_instance;
+use super::labels::ForestCloudLabels;
+use super::provider::SERVER_DELETE_TIMEOUT;
+use crate::error::CliError;
+use crate::record::ForestRecord;
+use crate::record::deployment::{self, DeploymentSection};
+
+/// What the operator must do about a node that has no server in the forest.
+const NO_SERVER_INSTRUCTIONS: &str = "It is not one of the forest's cloud servers. Power its machine off or disconnect it. \
+    Unless morpheus created a subaccount for it, change the password of the account with which it mounted the share, set \
+    it with `morpheus config set registry.password` if this machine uses the account, and run `sudo forest-agent remount` on \
+    the other nodes that use it.";
+
+/// The nodes whose servers `revoke` has deleted, after their access to the share had ended.
+#[derive(Default, PartialEq, Serialize, Deserialize)]
+struct RevokedNodes(BTreeSet<NodeId>);
+
+impl DeploymentSection for RevokedNodes {
+    const KEY: &'static str = "revoked_nodes";
+}
+
+impl HetznerProvider {
+    /// Returns the record that the labels of the forest's servers imply, or `None` if it has no servers.
+    pub(crate) async fn record_from_servers(
+        &self,
+        registry: &Registry,
+        forest: &ForestId,
+    ) -> Result<Option<ForestRecord>, CliError> {
+        let any_instance = ForestCloudLabels { forest: forest.clone(), instance_id: String::new() };
+        let servers = self.api()?.servers(&any_instance.forest_selector()).await?;
+        let instances = servers.iter().filter_map(|server| server.labels.get("instance").cloned()).collect();
+        let Some(instance_id) = select_instance(instances, registry, forest)? else {
+            return Ok(None);
+        };
+        let signed = ForestRecord::read_signed(&self.registry_client, forest).ok().flatten();
+        let record =
+            signed.filter(|signed| signed.provisioning_id == instance_id).unwrap_or_else(|| ForestRecord {
+                provisioning_id: instance_id.clone(),
+                ..ForestRecord::new(forest, Some(MachineProviderKind::Hetzner))
+            });
+        let labels = ForestCloudLabels { instance_id, ..any_instance };
+        let owned = servers.iter().filter(|server| labels.matches(&server.labels));
+        let machines = owned.filter_map(|server| server.name.parse().ok()).collect();
+        Ok(Some(record.with_members(machines)))
+    }
+
+    async fn power_off(&self, server: &CloudServer) -> Result<(), CliError> {
+        let api = self.api()?;
+        let action = api.power_off(server.id).await?;
+        let finished = api.wait_for_actions(vec![action], SERVER_DELETE_TIMEOUT).await?;
+        finished.values().find_map(HetznerAction::failure).map_or(Ok(()), |err| Err(err.into()))
+    }
+
+    /// Deletes the node's subaccount, and powers its server off, which also ends its open sessions and routes.
+    pub(super) async fn cut_off(
+        &self,
+        record: &ForestRecord,
+        node: &NodeId,
+    ) -> Result<Option<String>, CliError> {
+        let labels = record.forest_labels();
+        let mut servers = self.api()?.servers(&labels.forest_selector()).await?;
+        servers.retain(|server| labels.matches(&server.labels));
+        let server = servers.iter().find(|server| server.name == node.as_str());
+        let account_result =
+            self.delete_node_accounts(&labels, &servers, |other| other == node.as_str()).await;
+        if let Some(server) = server.filter(|server| server.status != CloudServerStatus::Off) {
+            self.power_off(server).await?;
+        }
+        account_result?;
+        let Some(server) = server else {
+            // Neither the node's name nor a tombstone proves that an earlier run deleted its server.
+            let revoked = deployment::read::<RevokedNodes>(&self.registry_client, record);
+            let is_revoked = revoked.is_ok_and(|revoked| revoked.0.contains(node));
+            return Ok((!is_revoked).then(|| NO_SERVER_INSTRUCTIONS.to_owned()));
+        };
+        if server.labels.contains_key(ACCOUNT_LABEL) && self.accounts().await?.is_some() {
+            return Ok(None);
+        }
+        Ok(Some(format!(
+            "Its server is off, but it knew the password of a Storage Box account that morpheus does not manage, \
+             probably {}. Change that password, set it with `morpheus config set registry.password` if this machine \
+             uses the account, and run `sudo forest-agent remount` on the other nodes that use it.",
+            self.share.username
+        )))
+    }
+
+    /// Signs that the node's access has ended, so that this is still known once its server is gone.
+    pub(super) async fn record_revocation(
+        &self,
+        record: &ForestRecord,
+        node: &NodeId,
+    ) -> Result<(), CliError> {
+        let servers = self.api()?.servers(&record.forest_labels().forest_selector()).await?;
+        if servers.iter().any(|server| server.name == node.as_str()) {
+            deployment::update(&self.registry_client, record, |revoked: &mut RevokedNodes| {
+                revoked.0.insert(node.clone());
+            })?;
+        }
+        Ok(())
+    }
+}

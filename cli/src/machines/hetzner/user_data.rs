@@ -1,0 +1,109 @@
+//! Renders a new node's cloud-init user data from the forest's binaries and the share's access details.
+
+use forest_cloud_init::{
+    AgentDownloadSource, CloudInitInputs, EngineInstallSource, ShareSourceAndCredentials,
+};
+use forest_core::agent_yaml::OperatorSection;
+use forest_core::binary::{BinaryDownloadUrlAndDigest, ParseSha256Error};
+use forest_core::id::{ForestId, NodeId};
+use forest_core::reason::Reason;
+use forest_core::secret::Secret;
+use url::Url;
+
+use super::artifacts::SHARE_BIN_DIR;
+use crate::config::registry::SmbShare;
+use crate::error::CliError;
+use crate::record::artifacts::{NodeBinaries, ShareArtifactRef};
+use crate::record::launch_options::StoredEngineLaunchOptions;
+use crate::webdav::WebDavRegistryUrl;
+
+/// Placeholder displayed instead of a secret.
+pub const MASK: &str = "********";
+/// Mount point of the share on nodes.
+const MOUNTPOINT: &str = "/mnt/forest";
+
+/// Inputs to the cloud-init user data that all nodes of a forest have in common.
+pub struct CloudInitDataInputs<'a> {
+    /// ID of the forest.
+    pub forest: &'a ForestId,
+    /// The operator keys that the nodes pin.
+    pub operator: OperatorSection,
+    /// Binaries that the nodes run.
+    pub binaries: &'a NodeBinaries,
+    /// Launch options of the engines.
+    pub launch_options: &'a StoredEngineLaunchOptions,
+}
+
+impl CloudInitDataInputs<'_> {
+    /// Renders the user data for a node that mounts `share` and downloads the agent from the WebDAV directory at
+    /// `location`. The result contains the share's password and the private `ssh_host_key`.
+    ///
+    /// # Errors
+    /// Returns a [`CliError`] if a value is not valid in user data.
+    pub fn render(
+        &self,
+        node: &NodeId,
+        share: &SmbShare,
+        location: &WebDavRegistryUrl,
+        ssh_host_key: Secret,
+    ) -> Result<Secret, CliError> {
+        let binaries = self.binaries;
+        let agent = download_with_digest(
+            location.url(&format!("{SHARE_BIN_DIR}/{}", binaries.agent.file)),
+            &binaries.agent,
+        )?;
+        let files = self.launch_options.agent_yaml_files(&mounted_bin_dir())?;
+        let launch_options = forest_cloud_init::EngineSecretAndFileRefs {
+            secrets: self.launch_options.secrets.clone(),
+            files,
+        };
+        let data = CloudInitInputs {
+            forest: self.forest.clone(),
+            node: node.clone(),
+            operator: Some(self.operator.clone()),
+            share: ShareSourceAndCredentials {
+                source: share.source.clone(),
+                username: share.username.clone(),
+                password: share.password.clone(),
+            },
+            agent: AgentDownloadSource { download: agent, uses_share_login: true },
+            engine: EngineInstallSource {
+                kind: binaries.engine_kind,
+                download: Some(download_from_share(&binaries.engine)?),
+            },
+            witness: binaries.witness.as_ref().map(download_from_share).transpose()?,
+            launch_options,
+            ssh_host_key: Some(ssh_host_key),
+        };
+        data.render().map_err(|err| user_data_error(&err.to_string()))
+    }
+}
+
+/// Returns a binary's location and digest on a node's mounted share.
+///
+/// # Errors
+/// Returns a [`CliError`] if the binary's record is corrupt.
+fn download_from_share(binary: &ShareArtifactRef) -> Result<BinaryDownloadUrlAndDigest, CliError> {
+    binary.to_download(&mounted_bin_dir())
+}
+
+/// Returns the directory of the share's binaries on a node.
+pub(super) fn mounted_bin_dir() -> String {
+    format!("{MOUNTPOINT}/{SHARE_BIN_DIR}")
+}
+
+fn download_with_digest(url: Url, binary: &ShareArtifactRef) -> Result<BinaryDownloadUrlAndDigest, CliError> {
+    let sha256 = binary.sha256.parse();
+    let sha256 = sha256.map_err(|err: ParseSha256Error| {
+        user_data_error(&format!("invalid SHA-256 digest for {}: {err}", binary.file))
+    })?;
+    Ok(BinaryDownloadUrlAndDigest { url, sha256 })
+}
+
+fn user_data_error(cause: &str) -> CliError {
+    let message = format!(
+        "failed to render the nodes' user data: {cause}; check the `registry` section of the \
+                 configuration"
+    );
+    CliError::new(Reason::ConfigInvalid, message)
+}

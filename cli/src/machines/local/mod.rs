@@ -1,0 +1,251 @@
+//! The local provider. Each node is a background agent on its own loopback address, and all nodes share one registry in
+//! an ordinary directory.
+
+pub mod launch;
+pub mod layout;
+pub mod node;
+pub mod ports;
+pub mod process;
+mod provider;
+mod stop;
+
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+use forest_core::id::{ForestId, NodeId};
+use forest_core::platform::{self, OperatingSystem};
+use forest_core::reason::Reason;
+use forest_core::registry::Registry;
+use forest_core::wait::Poller;
+
+use crate::binaries::cache::ArtifactCache;
+use crate::config::{EngineBinarySelectionConfig, EngineKind};
+use crate::environment::EnvironmentVariables;
+use crate::error::CliError;
+use crate::machines::NodeAwaitingReadiness;
+use crate::name_generator;
+use crate::record::ForestRecord;
+use crate::record::loopback::LoopbackNetwork;
+use crate::registry_client::RegistryClient;
+use crate::transport::probe::{NodeProbeAddress, NodeProbeHttpClient};
+use layout::LocalForestDirLayout;
+
+/// How to get a first forest on a system that does not support local ones.
+pub(crate) const REMOTE_FOREST_ADVICE: &str = "run `morpheus init cloud` and `morpheus plant cloud`, or configure a \
+    registry and run `morpheus plant ssh USER@HOST` to use your own Linux machines";
+
+/// Error message that explains why a host can run only one NimsForest node.
+pub const SINGLE_NIMSFOREST_NODE_MESSAGE: &str = "a local NimsForest forest can have only one node, because NimsForest binds \
+    monitoring port 8222 on all addresses; plant `small`, or use nats-server with --engine-binary";
+
+/// Poll interval while an agent reloads.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// Timeout for an agent to reload. It may wait up to a minute for its binary to print its version.
+const AGENT_RESTART_TIMEOUT: Duration = Duration::from_secs(90);
+
+/// The provider that runs forests on this host: its directory layout, registry and clients.
+pub struct LocalForestProvider {
+    /// Directory layout of local forests.
+    pub layout: LocalForestDirLayout,
+    pub registry_client: RegistryClient,
+    http: NodeProbeHttpClient,
+    env: EnvironmentVariables,
+    /// Configured engine for new forests.
+    engine: EngineBinarySelectionConfig,
+}
+
+impl LocalForestProvider {
+    /// Opens the provider that runs forests on this host.
+    ///
+    /// # Errors
+    /// Returns a [`CliError`] if the OS is not Linux, no home directory is known, or the state directory cannot be
+    /// created.
+    pub fn open(config_path: Option<&std::path::Path>, env: &EnvironmentVariables) -> Result<Self, CliError> {
+        if !platform::is_linux() {
+            let message = format!(
+                "local forests need Linux, because forest-agent does not run on {}\nnext: {REMOTE_FOREST_ADVICE}",
+                OperatingSystem::current()
+            );
+            return Err(CliError::new(Reason::NotSupported, message));
+        }
+        let layout = layout(env)?;
+        let registry_client = open_registry(&layout)?.with_operator(config_path, env);
+        Ok(Self {
+            layout,
+            registry_client,
+            http: NodeProbeHttpClient::new()?,
+            env: env.clone(),
+            engine: EngineBinarySelectionConfig::default(),
+        })
+    }
+
+    /// Sets the engine for new forests, which is nats-server unless its kind is stated.
+    pub fn with_engine(self, engine: EngineBinarySelectionConfig) -> Self {
+        let kind = engine.kind.or(Some(EngineKind::NatsServer));
+        Self { engine: EngineBinarySelectionConfig { kind, ..engine }, ..self }
+    }
+
+    /// Lists a local forest's nodes that have a directory on this host.
+    pub fn nodes_with_directory(&self, forest: &ForestId) -> Vec<NodeId> {
+        let Ok(entries) = std::fs::read_dir(self.layout.forest(forest)) else {
+            return Vec::new();
+        };
+        let names = entries.flatten().filter_map(|entry| entry.file_name().into_string().ok());
+        names.filter_map(|name| name.parse().ok()).collect()
+    }
+
+    /// Returns whether the node's agent is running.
+    pub fn is_agent_running(&self, forest: &ForestId, node: &NodeId) -> bool {
+        !process::find_agents(&self.layout.node(forest, node)).is_empty()
+    }
+
+    /// Returns whether the node's agent or any of its children is running.
+    fn has_running_process(&self, forest: &ForestId, node: &NodeId) -> bool {
+        self.is_agent_running(forest, node)
+            || !process::find_children(&self.layout.node(forest, node)).is_empty()
+    }
+
+    /// Fails if nodes are running for a forest that is missing from the registry. Planting it again would overwrite
+    /// their configuration and delete their secrets.
+    fn check_no_unrecorded_nodes(&self, registry: &Registry, forest: &ForestId) -> Result<(), CliError> {
+        if registry.forest(forest).is_some() {
+            return Ok(());
+        }
+        let nodes = self
+            .nodes_with_directory(forest)
+            .into_iter()
+            .filter(|node| self.has_running_process(forest, node));
+        let nodes: Vec<String> = nodes.map(|node| node.to_string()).collect();
+        if nodes.is_empty() {
+            return Ok(());
+        }
+        let message = format!(
+            "forest {forest} is missing from the registry but has nodes running on this machine: {}; their \
+             agents restore the record within seconds, so check with `morpheus status {forest}`, or choose \
+             another --name",
+            nodes.join(", ")
+        );
+        Err(CliError::new(Reason::NameTaken, message))
+    }
+
+    /// Picks an unused loopback network for a local forest. The search is seeded from the forest's name and the state
+    /// directory, so a dry run predicts the result.
+    fn choose_network(&self, registry: &Registry, forest: &ForestId) -> Result<LoopbackNetwork, CliError> {
+        let taken: BTreeSet<LoopbackNetwork> = ForestRecord::all(registry)
+            .filter_map(|record| record.network)
+            .chain(ports::networks_in_use())
+            .collect();
+        LoopbackNetwork::choose(name_generator::seed(forest, self.layout.root()), &taken).ok_or_else(|| {
+            CliError::new(
+                Reason::NotSupported,
+                "no free loopback network is left; tear down a local forest first",
+            )
+        })
+    }
+
+    fn write_node_config(&self, record: &ForestRecord, node: &NodeId) -> Result<(), CliError> {
+        node::write_node_config(
+            &self.layout,
+            record,
+            node,
+            &self.registry_client.read_signed(&record.id)?.pins(),
+            &ArtifactCache::of(record, &self.env)?,
+        )
+    }
+
+    /// Starts the agents of those `nodes` that have none running. All configurations are written first, because starting
+    /// agents compete for the CPU and the disk, and each late registration makes the running servers reload.
+    fn ensure_agents_started(
+        &self,
+        record: &ForestRecord,
+        nodes: &[NodeId],
+    ) -> Result<Vec<NodeAwaitingReadiness>, CliError> {
+        let stopped: Vec<&NodeId> =
+            nodes.iter().filter(|node| !self.is_agent_running(&record.id, node)).collect();
+        let cache = ArtifactCache::of(record, &self.env)?;
+        for node in nodes {
+            node::link_binaries(
+                record,
+                &self.layout.node(&record.id, node),
+                &cache,
+                !stopped.contains(&node),
+            )?;
+        }
+        for node in &stopped {
+            self.write_node_config(record, node)?;
+        }
+        let mut awaited = Vec::new();
+        for node in nodes {
+            let dir = self.layout.node(&record.id, node);
+            let agent = if stopped.contains(&node) {
+                Some((launch::spawn_agent(&record.launch_options, &dir, &self.env)?, dir.agent_log()))
+            } else {
+                None
+            };
+            awaited.push(NodeAwaitingReadiness { target: probe_target(record, node)?, agent });
+        }
+        Ok(awaited)
+    }
+
+    /// Rewrites the configuration of a running node and waits until its agent has reloaded it. Its servers keep running.
+    async fn reconfigure_node(&self, record: &ForestRecord, node: &NodeId) -> Result<(), CliError> {
+        self.write_node_config(record, node)?;
+        let dir = self.layout.node(&record.id, node);
+        let requested_at = Instant::now();
+        for agent in process::find_agents(&dir) {
+            agent.send_sighup().map_err(|err| {
+                CliError::new(Reason::AgentStart, format!("failed to signal the agent of {node}: {err}"))
+            })?;
+        }
+        let target = probe_target(record, node)?;
+        // A reload starts the agent's uptime anew.
+        let has_reloaded = || async {
+            let health = self.http.health(&target).await;
+            health.is_ok_and(|health| health.report.uptime_seconds <= requested_at.elapsed().as_secs())
+        };
+        if Poller::new(AGENT_RESTART_TIMEOUT, POLL_INTERVAL).until_true(has_reloaded).await {
+            return Ok(());
+        }
+        let message =
+            format!("the agent of {node} did not reload in time; see {}", dir.agent_log().display());
+        Err(CliError::new(Reason::AgentStart, message))
+    }
+
+    /// Checks that the ports are free for those `nodes` that have no process yet.
+    async fn check_ports(
+        &self,
+        record: &ForestRecord,
+        nodes: &[NodeId],
+        is_nimsforest: bool,
+    ) -> Result<(), CliError> {
+        let stopped = nodes.iter().filter(|node| !self.has_running_process(&record.id, node));
+        for ip in stopped.filter_map(|node| record.address(node)) {
+            ports::wait_until_free(ip, is_nimsforest).await?;
+        }
+        Ok(())
+    }
+}
+
+/// Returns the address at which a local node's health is queried.
+fn probe_target(record: &ForestRecord, node: &NodeId) -> Result<NodeProbeAddress, CliError> {
+    let ip = record.address(node).ok_or_else(|| {
+        CliError::new(
+            Reason::NotSupported,
+            format!("forest {} has run out of addresses in its network; plant a new forest", record.id),
+        )
+    })?;
+    Ok(NodeProbeAddress::with_default_ports(node.clone(), ip.into()))
+}
+
+/// Opens the registry of the local forests.
+pub fn open_registry(layout: &LocalForestDirLayout) -> Result<RegistryClient, CliError> {
+    RegistryClient::open_local(&layout.registry(), &layout.registry_queue_lock(), layout.cached_registries())
+}
+
+/// Returns the directory layout of this user's local forests, whether or not any exist.
+///
+/// # Errors
+/// Returns a [`CliError`] if no home directory is known.
+pub fn layout(env: &EnvironmentVariables) -> Result<LocalForestDirLayout, CliError> {
+    Ok(LocalForestDirLayout::new(env.state_dir()?.join("local")))
+}

@@ -1,0 +1,385 @@
+//! The machines of local forests, which are directories on this machine.
+
+use std::collections::BTreeSet;
+use std::env::consts::ARCH;
+
+use async_trait::async_trait;
+use forest_core::id::{ForestId, NodeId};
+use forest_core::reason::Reason;
+use forest_core::registry::Registry;
+use forest_core::rpc::{self as messages, CheckState};
+use forest_core::secret::Secret;
+use forest_core::spec::MachineProviderKind;
+use futures::future::join_all;
+use tokio::process::Command;
+
+use super::layout::LocalForestNodeDir;
+use super::{LocalForestProvider, SINGLE_NIMSFOREST_NODE_MESSAGE, probe_target, process};
+use crate::args::NodeBinaryAndMachineArgs;
+use crate::atomic_file;
+use crate::binaries::cache::ArtifactCache;
+use crate::binaries::server_download::NatsServerDownloader;
+use crate::binaries::set::{NodeBinarySet, TargetPlatform, resolve_file};
+use crate::config::EngineKind;
+use crate::elf::CpuArchitecture;
+use crate::environment::EnvironmentVariables;
+use crate::error::CliError;
+use crate::machines::NodeAwaitingReadiness;
+use crate::machines::NodeOutcome;
+use crate::machines::binary_selection::BinarySelection;
+use crate::machines::discovery::OrphanedResource;
+use crate::machines::discovery::{LocatedForest, NodeDiscoveryResult, orphaned_entries};
+use crate::machines::shutdown::ForestShutdown;
+use crate::machines::{
+    MachineDrift, MachineOrder, MachineQuote, MachineTeardownOptions, Machines, NodeMachine, Provider,
+    remove_leftover_entries,
+};
+use crate::record::ForestLifecycleStatus;
+use crate::record::ForestRecord;
+use crate::record::artifacts::{NodeBinaries, ShareArtifactRef};
+use crate::record::known_nodes;
+use crate::record::launch_options::{EngineEnvAndFiles, StoredEngineLaunchOptions};
+use crate::record::{self, deployment};
+use crate::transport::hosts::ProviderReportedAddress;
+use crate::transport::hosts::ProviderReportedAddresses;
+use crate::transport::log_files::NodeLogFiles;
+use crate::transport::logs::{LogQuery, LogSource};
+use crate::transport::rpc;
+use crate::transport::{NodeSession, StagingArea, Transport, TunnelUse};
+use crate::ui::progress::ProgressReporter;
+
+impl From<LocalForestProvider> for Provider {
+    fn from(machines: LocalForestProvider) -> Self {
+        Self {
+            kind: Some(MachineProviderKind::Local),
+            image: String::new(),
+            env: machines.env.clone(),
+            registry_client: machines.registry_client.clone(),
+            http: machines.http.clone(),
+            machines: Box::new(machines),
+        }
+    }
+}
+
+#[async_trait(?Send)]
+impl Machines for LocalForestProvider {
+    fn new_record(&self, registry: &Registry, forest: &ForestId) -> Result<ForestRecord, CliError> {
+        self.check_no_unrecorded_nodes(registry, forest)?;
+        let network = Some(self.choose_network(registry, forest)?);
+        Ok(ForestRecord { network, ..ForestRecord::new(forest, Some(MachineProviderKind::Local)) })
+    }
+
+    async fn list(&self, registry: &Registry, record: &ForestRecord) -> NodeDiscoveryResult {
+        let entries = registry.entries(&record.id);
+        let directories = self.nodes_with_directory(&record.id);
+        let mut orphans = orphaned_entries(registry, record);
+        let orphaned_directories = directories.iter().filter(|node| !record.members.contains(node));
+        orphans.extend(
+            orphaned_directories.map(|id| OrphanedResource { kind: "directory", id: id.to_string() }),
+        );
+        // A node that has left counts as gone even if its agent is still running.
+        let has_left = |node: &NodeId| {
+            registry.tombstone(&record.id, node).is_some()
+                && entries.iter().all(|entry| entry.id != node.as_str())
+        };
+        let nodes: BTreeSet<&NodeId> = record.members.iter().chain(&directories).collect();
+        let running =
+            nodes.into_iter().filter(|node| !has_left(node) && self.is_agent_running(&record.id, node));
+        let hosts: ProviderReportedAddresses = running
+            .filter_map(|node| {
+                Some((node.clone(), ProviderReportedAddress::from_provider(record.address(node)?.into())))
+            })
+            .collect();
+        let is_any_running = hosts.nodes().next().is_some();
+        NodeDiscoveryResult {
+            targets: record.members.iter().filter_map(|node| probe_target(record, node).ok()).collect(),
+            orphans,
+            hosts: Ok(hosts),
+            machines: directories.into_iter().map(|node| (node, NodeMachine::Local)).collect(),
+            shutdown: if is_any_running { None } else { self.detect_shutdown(&record.id) },
+            ..NodeDiscoveryResult::default()
+        }
+    }
+
+    async fn inspect(
+        &self,
+        forest: &LocatedForest<'_>,
+        _: &NodeBinaryAndMachineArgs,
+    ) -> Result<MachineDrift, CliError> {
+        let record = &forest.record;
+        let mut drift = MachineDrift::default();
+        for node in record.present_members() {
+            let dir = self.layout.node(&record.id, node);
+            let mut roles = record.binaries.iter().flat_map(NodeBinaries::with_roles);
+            if !dir.path().exists() {
+                drift.without_store.push(node.clone());
+            } else if !self.is_agent_running(&record.id, node)
+                || roles.any(|(role, _)| !dir.binary(role).exists())
+            {
+                drift.stopped.push(node.clone());
+            }
+        }
+        let removed = record::removed_nodes(&self.registry_client.read()?, &record.id);
+        for orphan in forest.nodes.orphans.iter().filter(|orphan| !record.is_signed_member(&orphan.id)) {
+            let Ok(node) = orphan.id.parse() else { continue };
+            // Any other entry belongs to a node that was started by hand.
+            let is_ours = forest.nodes.machines.contains_key(&node) || removed.contains(&node);
+            if is_ours && !self.has_running_process(&record.id, &node) {
+                drift.leftovers.push(orphan.clone());
+            }
+        }
+        Ok(drift)
+    }
+
+    async fn reconcile(&self, record: &ForestRecord, leftovers: &[OrphanedResource]) -> Result<(), CliError> {
+        for node in OrphanedResource::nodes(leftovers, "directory") {
+            self.remove_node(&record.id, &node).await?;
+        }
+        remove_leftover_entries(&self.registry_client, &record.id, leftovers)
+    }
+
+    async fn order<'a>(
+        &'a self,
+        registry: &Registry,
+        record: &ForestRecord,
+        nodes: &[NodeId],
+        args: &NodeBinaryAndMachineArgs,
+        downloader: NatsServerDownloader<'_>,
+    ) -> Result<Box<dyn MachineOrder + 'a>, CliError> {
+        let architecture = CpuArchitecture::from_target_name(ARCH).ok_or_else(|| {
+            CliError::new(
+                Reason::NotSupported,
+                format!("forest-agent does not support the architecture {ARCH}"),
+            )
+        })?;
+        let selection = BinarySelection {
+            machines: self,
+            record,
+            args,
+            config: &self.engine,
+            platform: TargetPlatform { architecture, image: String::new(), is_local: true },
+            prefers_named: record.status == ForestLifecycleStatus::Provisioning,
+            downloader,
+        };
+        let (files, local_engine) = selection.select(registry).await?;
+        let is_nimsforest = files.binaries.engine_kind == EngineKind::Nimsforest;
+        if is_nimsforest && record.members.len() > 1 {
+            return Err(CliError::new(Reason::NotSupported, SINGLE_NIMSFOREST_NODE_MESSAGE));
+        }
+        let is_other_agent =
+            record.binaries.as_ref().is_some_and(|signed| signed.agent != files.binaries.agent);
+        for node in nodes {
+            probe_target(record, node)?;
+            if let Some(agent) = args.agent_binary.as_ref().filter(|_| is_other_agent) {
+                let mut command = Command::new(resolve_file(agent, "--agent-binary")?);
+                command.arg(messages::SUBCOMMAND);
+                let request = CheckState { state_dir: Some(self.layout.node(&record.id, node).state()) };
+                rpc::call(
+                    command,
+                    node.as_str(),
+                    request,
+                    rpc::RpcFileAccess::None,
+                    &mut ProgressReporter::silent(),
+                )
+                .await?;
+            }
+        }
+        self.check_ports(record, nodes, is_nimsforest).await?;
+        let quote = MachineQuote {
+            binaries: files.binaries.clone(),
+            location: "localhost".to_owned(),
+            local_engine,
+            installs: Vec::new(),
+            cloud: None,
+            notes: Vec::new(),
+        };
+        Ok(Box::new(LocalOrder { provider: self, files, quote }))
+    }
+
+    async fn access<'a>(
+        &'a self,
+        record: &ForestRecord,
+        node: &NodeId,
+    ) -> Result<Box<dyn Transport + 'a>, CliError> {
+        let dir = self.layout.node(&record.id, node);
+        Ok(Box::new(LocalTransport { dir, cache: ArtifactCache::of(record, &self.env)?, env: &self.env }))
+    }
+
+    /// Stops the node. Its processes run as the operator, so this rehearses a revocation and protects nothing.
+    async fn end_share_access(
+        &self,
+        record: &ForestRecord,
+        node: &NodeId,
+    ) -> Result<Option<String>, CliError> {
+        self.stop_node(&record.id, node).await.map(|()| None)
+    }
+
+    async fn find_artifact(
+        &self,
+        record: &ForestRecord,
+        artifact: &ShareArtifactRef,
+    ) -> Result<bool, CliError> {
+        let roles = record.binaries.iter().flat_map(NodeBinaries::with_roles);
+        let mut copies = roles.flat_map(|(role, _)| {
+            record.members.iter().map(move |node| self.layout.node(&record.id, node).binary(role))
+        });
+        let Some(copy) = copies.find(|copy| artifact.matches_file(copy)) else { return Ok(false) };
+        ArtifactCache::of(record, &self.env)?.insert_file(artifact, &copy).map(|()| true)
+    }
+
+    async fn destroy(&self, record: &ForestRecord, node: &NodeId) -> Result<(), CliError> {
+        self.remove_node(&record.id, node).await
+    }
+
+    async fn destroy_all(
+        &self,
+        registry: &Registry,
+        record: &ForestRecord,
+        _: MachineTeardownOptions,
+        progress: &mut ProgressReporter,
+    ) -> Result<Vec<NodeOutcome>, CliError> {
+        let forest = &record.id;
+        let mut nodes = known_nodes(registry, record);
+        let orphans = self.nodes_with_directory(forest).into_iter().map(|node| (node, String::new()));
+        let orphans: Vec<_> = orphans.filter(|(node, _)| nodes.iter().all(|(id, _)| id != node)).collect();
+        nodes.extend(orphans);
+        for (node, _) in &nodes {
+            progress.set_status(node.as_str(), "stopping");
+        }
+        let results = join_all(nodes.iter().map(|(node, _)| self.remove_node(forest, node))).await;
+        let outcomes: Vec<NodeOutcome> =
+            nodes.into_iter().zip(results).map(|((node, ip), result)| (node, ip, result)).collect();
+        for (node, _, result) in &outcomes {
+            progress.finish(node.as_str(), if result.is_ok() { "removed" } else { "not removed" });
+        }
+        if outcomes.iter().all(|(_, _, result)| result.is_ok()) {
+            atomic_file::remove_dir_if_exists(&self.layout.forest(forest))?;
+        }
+        Ok(outcomes)
+    }
+
+    async fn forget_forest(&self, _: &ForestRecord) -> Result<(), CliError> {
+        // This removes the directory only if it is empty.
+        let _ = std::fs::remove_dir(self.layout.forests());
+        Ok(())
+    }
+
+    async fn stop_all(&self, record: &ForestRecord) -> Vec<NodeOutcome> {
+        let mut nodes = self.nodes_with_directory(&record.id);
+        nodes.sort_by_key(|node| record::node_number(node.as_str()));
+        let stop = |node: NodeId| async move {
+            let result = self.stop_node(&record.id, &node).await;
+            let address = record.address(&node).map(|ip| ip.to_string()).unwrap_or_default();
+            (node, address, result)
+        };
+        join_all(nodes.into_iter().map(stop)).await
+    }
+
+    fn detect_shutdown(&self, forest: &ForestId) -> Option<ForestShutdown> {
+        let nodes = self.nodes_with_directory(forest);
+        if nodes.iter().any(|node| self.has_running_process(forest, node)) {
+            return None;
+        }
+        let has_crashed =
+            nodes.iter().any(|node| process::has_recorded_child(&self.layout.node(forest, node)));
+        Some(if has_crashed { ForestShutdown::Crashed } else { ForestShutdown::Stopped })
+    }
+
+    async fn set_env(
+        &self,
+        record: &ForestRecord,
+        values: &[(String, Secret)],
+        progress: &mut ProgressReporter,
+    ) -> Result<String, CliError> {
+        let forest = &record.id;
+        let existing_names = &record.launch_options.secrets;
+        let new_names = values.iter().map(|(name, _)| name);
+        let names: BTreeSet<String> = existing_names.iter().chain(new_names).cloned().collect();
+        let has_no_new_names = names.len() == existing_names.len();
+        if !has_no_new_names {
+            let launch_options = StoredEngineLaunchOptions {
+                secrets: names.into_iter().collect(),
+                ..record.launch_options.clone()
+            };
+            let record = ForestRecord { launch_options, ..record.clone() };
+            deployment::update(&self.registry_client, &record, |signed| {
+                *signed = record.launch_options.clone()
+            })?;
+            for node in record.members.iter().filter(|node| self.is_agent_running(forest, node)) {
+                progress.set_status(node.as_str(), "adding environment variables");
+                self.reconfigure_node(&record, node).await?;
+                progress.finish(node.as_str(), "environment variables added");
+            }
+        }
+        let change = if has_no_new_names { "the changed values" } else { "the new variables" };
+        Ok(format!("run `morpheus restart {forest}` to apply {change}"))
+    }
+}
+
+/// Local nodes whose binaries and ports have been checked.
+struct LocalOrder<'a> {
+    provider: &'a LocalForestProvider,
+    files: NodeBinarySet,
+    quote: MachineQuote,
+}
+
+#[async_trait(?Send)]
+impl MachineOrder for LocalOrder<'_> {
+    fn quote(&self) -> &MachineQuote {
+        &self.quote
+    }
+
+    async fn create(
+        &self,
+        record: &ForestRecord,
+        nodes: &[NodeId],
+        launch_inputs: &EngineEnvAndFiles,
+        progress: &mut ProgressReporter,
+    ) -> Result<Vec<NodeAwaitingReadiness>, CliError> {
+        let cache = ArtifactCache::of(record, &self.provider.env)?;
+        cache.insert_engine_files(launch_inputs)?;
+        self.files.store(&cache, progress).await?;
+        if let Some(file) = record.launch_options.files.iter().find(|file| !cache.contains(&file.artifact)) {
+            return Err(cache.missing_error(&file.artifact, &file.path));
+        }
+        self.provider.ensure_agents_started(record, nodes)
+    }
+}
+
+/// Runs programs for a node on this machine.
+struct LocalTransport<'a> {
+    dir: LocalForestNodeDir,
+    cache: ArtifactCache,
+    env: &'a EnvironmentVariables,
+}
+
+impl Transport for LocalTransport<'_> {
+    fn rpc_command(&self) -> Command {
+        let mut command = Command::new(self.dir.agent());
+        command.args([messages::SUBCOMMAND, "--config"]).arg(self.dir.config());
+        command
+    }
+
+    /// Starts the session in the node's directory, with an environment in which `forest-agent` acts on that node.
+    fn session_command(&self, session: NodeSession<'_>) -> Command {
+        let dir = self.dir.path();
+        let shell = self.env.get("SHELL").unwrap_or("sh");
+        let mut command = Command::new(session.command.first().copied().unwrap_or(shell));
+        let path = format!("{}:{}", dir.display(), self.env.get("PATH").unwrap_or("/usr/bin:/bin"));
+        command.args(session.command.iter().skip(1)).current_dir(dir);
+        command.env("PATH", path).env("FOREST_AGENT_CONFIG", self.dir.config());
+        command
+    }
+
+    fn tunnel_command(&self, _: &str, _: TunnelUse) -> Option<Command> {
+        None
+    }
+
+    fn log_source(&self, _: LogQuery) -> LogSource {
+        LogSource::Files(NodeLogFiles { agent_log: self.dir.agent_log(), child_logs: self.dir.child_logs() })
+    }
+
+    fn staging_area(&self) -> &dyn StagingArea {
+        &self.cache
+    }
+}

@@ -1,0 +1,377 @@
+//! Providers of machines: the local host, Hetzner Cloud, and existing machines that are reached over SSH.
+//!
+//! Only `dispatch` knows which one a forest uses. Everything else sees a [`Provider`]. A provider never decides who is
+//! a member or which binaries run: both are signed before it is asked to do anything.
+
+pub(crate) mod backups;
+pub(crate) mod binary_selection;
+pub(crate) mod checks;
+pub mod cost;
+pub(crate) mod discovery;
+pub(crate) mod dispatch;
+pub mod hetzner;
+pub mod local;
+pub mod plant_preview;
+pub mod shutdown;
+pub mod ssh;
+pub(crate) mod unmanaged;
+
+use std::path::PathBuf;
+use std::process::Child;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use forest_core::id::{ForestId, NodeId};
+use forest_core::reason::Reason;
+use forest_core::registry::Registry;
+use forest_core::secret::Secret;
+use forest_core::signed_document::ForestDocument;
+use forest_core::spec::MachineProviderKind;
+use jiff::Timestamp;
+
+use self::cost::MonthlyCost;
+use self::dispatch::unmanaged_forest_error;
+use self::plant_preview::{CloudPlantPreview, PlannedMachineInstall};
+use self::shutdown::ForestShutdown;
+use crate::args::NodeBinaryAndMachineArgs;
+use crate::binaries::cache::ArtifactCache;
+use crate::binaries::server_download::NatsServerDownloader;
+use crate::environment::EnvironmentVariables;
+use crate::error::CliError;
+use crate::machines::discovery::OrphanedResource;
+use crate::machines::discovery::{LocatedForest, NodeDiscoveryResult};
+use crate::record::artifacts::{NodeBinaries, ShareArtifactRef};
+use crate::record::launch_options::{EngineEnvAndFiles, restart_instructions};
+use crate::record::{ForestRecord, deployment, tombstone_and_remove_entries};
+use crate::registry_client::RegistryClient;
+use crate::transport::Transport;
+use crate::transport::probe::{NodeProbeAddress, NodeProbeHttpClient};
+use crate::ui::progress::ProgressReporter;
+
+/// A node, its address, and the result of stopping or destroying it.
+pub type NodeOutcome = (NodeId, String, Result<(), CliError>);
+
+/// The share of a forest, the client that probes its nodes, and its machines.
+pub(crate) struct Provider {
+    pub(crate) machines: Box<dyn Machines>,
+    /// The name of the nodes' operating system image, or an empty string if it is unknown.
+    pub(crate) image: String,
+    pub(crate) env: EnvironmentVariables,
+    kind: Option<MachineProviderKind>,
+    registry_client: RegistryClient,
+    http: NodeProbeHttpClient,
+}
+
+impl Provider {
+    /// Returns the client for the registry and the signed documents.
+    pub(crate) fn registry_client(&self) -> &RegistryClient {
+        &self.registry_client
+    }
+
+    /// Returns the HTTP client for probing nodes.
+    pub(crate) fn http(&self) -> &NodeProbeHttpClient {
+        &self.http
+    }
+
+    /// Returns the kind of machines, or `None` if the nodes were set up by hand and morpheus cannot run commands there.
+    pub(crate) fn kind(&self) -> Option<MachineProviderKind> {
+        self.kind
+    }
+
+    /// Returns whether the nodes run on this machine.
+    pub(crate) fn is_local(&self) -> bool {
+        self.kind == Some(MachineProviderKind::Local)
+    }
+
+    /// Returns the default wait for new nodes to become healthy.
+    pub(crate) fn provision_timeout(&self) -> Duration {
+        Duration::from_secs(match self.kind {
+            Some(MachineProviderKind::Local) => 60,
+            // New servers boot, download their binaries and join one at a time.
+            Some(MachineProviderKind::Hetzner) => 900,
+            Some(MachineProviderKind::Ssh) | None => 300,
+        })
+    }
+
+    /// Returns the default wait for a restarted node. It exceeds the 60 seconds that a planned stop of NimsForest may
+    /// take, and lets a remote node download binaries too.
+    pub(crate) fn restart_timeout(&self) -> Duration {
+        Duration::from_secs(if self.is_local() { 120 } else { 300 })
+    }
+
+    /// Returns the function that gives advice for a machine that does not respond.
+    pub(crate) fn unreachable_hint(&self) -> fn(&NodeId) -> String {
+        match self.kind {
+            Some(MachineProviderKind::Hetzner) => hetzner::unreachable_hint,
+            Some(MachineProviderKind::Ssh) => ssh::unreachable_hint,
+            Some(MachineProviderKind::Local) | None => |_| String::new(),
+        }
+    }
+
+    /// Prepares the share for a forest that is about to be recorded. The caller holds the forest's lock.
+    pub(crate) fn prepare_share(&self, forest: &ForestId) -> Result<(), CliError> {
+        let share = &self.registry_client;
+        match self.kind {
+            // The bootstrap of an earlier forest of this name cannot be resumed.
+            Some(MachineProviderKind::Local) if share.read()?.forest(forest).is_none() => {
+                share.delete_secrets(forest)
+            }
+            Some(MachineProviderKind::Hetzner) => {
+                share.create_directories(&[hetzner::artifacts::SHARE_BIN_DIR])
+            }
+            _ => share.create_directories(&[]),
+        }
+    }
+
+    /// Deletes what this machine has kept for a forest that has been torn down.
+    ///
+    /// # Errors
+    /// Also fails if resources with the forest's name remain that have another owner.
+    pub(crate) async fn clean_up_after_teardown(&self, record: &ForestRecord) -> Result<(), CliError> {
+        ArtifactCache::of(record, &self.env)?.delete()?;
+        self.machines.forget_forest(record).await
+    }
+}
+
+/// The machines on which a forest's nodes run. Each default is that of machines to which morpheus has no access.
+#[async_trait(?Send)]
+pub(crate) trait Machines {
+    /// Returns a forest without members that has a new provisioning ID and, if it is local, a network. Nothing is written.
+    fn new_record(&self, _: &Registry, forest: &ForestId) -> Result<ForestRecord, CliError> {
+        Err(unmanaged_forest_error(forest))
+    }
+
+    /// Finds the machines and addresses of a forest, without logging in.
+    async fn list(&self, registry: &Registry, record: &ForestRecord) -> NodeDiscoveryResult;
+
+    /// Compares the machines with the members that have not left yet. It may log in, but never prompts or changes
+    /// anything. The machines in the arguments must be those of members.
+    async fn inspect(
+        &self,
+        _: &LocatedForest<'_>,
+        _: &NodeBinaryAndMachineArgs,
+    ) -> Result<MachineDrift, CliError> {
+        Ok(MachineDrift::default())
+    }
+
+    /// Deletes exactly the given leftovers, and makes the cloud firewall and the share accounts match the signed
+    /// document. It never prompts.
+    async fn reconcile(&self, _: &ForestRecord, _: &[OrphanedResource]) -> Result<(), CliError> {
+        Ok(())
+    }
+
+    /// Checks that the given nodes can be created, finished or started again, and changes nothing but caches.
+    ///
+    /// `record` is the target, which need not be signed yet. It has new nodes as joining members, and no binaries if
+    /// the forest is new. An order without nodes checks only the arguments.
+    async fn order<'a>(
+        &'a self,
+        _: &Registry,
+        record: &ForestRecord,
+        _: &[NodeId],
+        _: &NodeBinaryAndMachineArgs,
+        _: NatsServerDownloader<'_>,
+    ) -> Result<Box<dyn MachineOrder + 'a>, CliError> {
+        Err(unmanaged_forest_error(&record.id))
+    }
+
+    /// Returns the way to a node's machine, which [`Self::list`] has found. The agent need not be running.
+    async fn access<'a>(
+        &'a self,
+        record: &ForestRecord,
+        _: &NodeId,
+    ) -> Result<Box<dyn Transport + 'a>, CliError> {
+        Err(unmanaged_forest_error(&record.id))
+    }
+
+    /// Destroys whatever is left of the machine of a node that has left the forest.
+    async fn destroy(&self, record: &ForestRecord, _: &NodeId) -> Result<(), CliError> {
+        Err(unmanaged_forest_error(&record.id))
+    }
+
+    /// Destroys whatever is left of all machines of a forest, and returns the result for each node.
+    async fn destroy_all(
+        &self,
+        _: &Registry,
+        record: &ForestRecord,
+        _: MachineTeardownOptions,
+        _: &mut ProgressReporter,
+    ) -> Result<Vec<NodeOutcome>, CliError> {
+        Err(unmanaged_forest_error(&record.id))
+    }
+
+    /// Does the provider's part of [`Provider::clean_up_after_teardown`].
+    async fn forget_forest(&self, _: &ForestRecord) -> Result<(), CliError> {
+        Ok(())
+    }
+
+    /// Ends a compromised node's access to the share as far as the provider can, and keeps its data. Returns instructions
+    /// if the operator must do the rest. It must not depend on the node, or on anything that the node can write.
+    async fn end_share_access(&self, record: &ForestRecord, _: &NodeId) -> Result<Option<String>, CliError> {
+        Err(unmanaged_forest_error(&record.id))
+    }
+
+    /// Gives up the machine of a compromised node, without logging in to it.
+    async fn discard_machine(&self, record: &ForestRecord, node: &NodeId) -> Result<(), CliError> {
+        self.destroy(record, node).await
+    }
+
+    /// Looks for a copy of an artifact that this machine's cache lacks, and returns whether nodes can get it now. A
+    /// node's copy is put into the cache if it has the right digest.
+    async fn find_artifact(&self, _: &ForestRecord, _: &ShareArtifactRef) -> Result<bool, CliError> {
+        Ok(false)
+    }
+
+    /// Deletes those of the named files from the share that no forest in the registry lists. It is called under the
+    /// registry's write lease, so a forest that is recorded concurrently is either seen here or finds the files gone.
+    fn delete_unused_artifacts(&self, _: &Registry, _: &[String]) {}
+
+    /// Stops all nodes of a local forest at once and keeps their data. Returns the result for each node.
+    async fn stop_all(&self, _: &ForestRecord) -> Vec<NodeOutcome> {
+        Vec::new()
+    }
+
+    /// Returns how the forest's processes ended, if none is running. That is never known of remote machines.
+    fn detect_shutdown(&self, _: &ForestId) -> Option<ForestShutdown> {
+        None
+    }
+
+    /// Configures the nodes to pass these signed variables to their engines, or asks the operator to do so. Returns a
+    /// message that says when they take effect.
+    async fn set_env(
+        &self,
+        record: &ForestRecord,
+        values: &[(String, Secret)],
+        _: &mut ProgressReporter,
+    ) -> Result<String, CliError> {
+        Ok(restart_instructions(&record.launch_options, values))
+    }
+
+    /// Gives a node a new account for the share, and revokes the old one. After a failure, one of them still works.
+    async fn rotate_share_account(
+        &self,
+        forest: &LocatedForest<'_>,
+        _: &NodeId,
+        _: &mut ProgressReporter,
+    ) -> Result<(), CliError> {
+        Err(unmanaged_share_accounts_error(&forest.record.id))
+    }
+
+    /// Returns the current cost of the provider's resources, or `None` if there is no cost or it is unknown.
+    async fn cost(&self) -> Option<MonthlyCost> {
+        None
+    }
+}
+
+/// Machines that have passed the provider's checks, and can be created.
+#[async_trait(?Send)]
+pub(crate) trait MachineOrder {
+    /// Returns what the order would create.
+    fn quote(&self) -> &MachineQuote;
+
+    /// Adds to the target, before it is signed, what the order has decided and another device needs to resume it.
+    fn write_target(&self, document: &mut ForestDocument) -> Result<(), CliError> {
+        deployment::set(document, &Some(self.quote().binaries.clone()));
+        Ok(())
+    }
+
+    /// Creates whatever is missing of the machines of some or all of the order's nodes, and starts their agents.
+    /// `record` is the signed target, and `launch_inputs` has the contents of any new engine files.
+    async fn create(
+        &self,
+        record: &ForestRecord,
+        nodes: &[NodeId],
+        launch_inputs: &EngineEnvAndFiles,
+        progress: &mut ProgressReporter,
+    ) -> Result<Vec<NodeAwaitingReadiness>, CliError>;
+}
+
+/// A node that morpheus is waiting for to become healthy.
+#[derive(Debug)]
+pub struct NodeAwaitingReadiness {
+    pub target: NodeProbeAddress,
+    /// The agent process and the path of its log, if this process started the agent.
+    pub agent: Option<(Child, PathBuf)>,
+}
+
+/// Teardown options for machines that the operator owns.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct MachineTeardownOptions {
+    /// Whether a teardown deletes the nodes' data too.
+    pub(crate) delete_data: bool,
+    /// Whether a teardown abandons machines that are unreachable.
+    pub(crate) force: bool,
+}
+
+impl OrphanedResource {
+    /// Returns the nodes whose resources of this `kind` are among `resources`.
+    fn nodes(resources: &[Self], kind: &str) -> Vec<NodeId> {
+        resources
+            .iter()
+            .filter(|resource| resource.kind == kind)
+            .filter_map(|resource| resource.id.parse().ok())
+            .collect()
+    }
+}
+
+/// Replaces the registry entries among `leftovers` with tombstones.
+fn remove_leftover_entries(
+    share: &RegistryClient,
+    forest: &ForestId,
+    leftovers: &[OrphanedResource],
+) -> Result<(), CliError> {
+    let nodes = OrphanedResource::nodes(leftovers, "entry");
+    if nodes.is_empty() {
+        return Ok(());
+    }
+    share.update(|registry| Ok(tombstone_and_remove_entries(registry, forest, &nodes, Timestamp::now())))
+}
+
+/// Returns the advice for a member whose machine is off or does not answer.
+fn silent_machine_advice(forest: &ForestId, node: &NodeId) -> String {
+    format!("power the machine on, or replace it with `morpheus replace {forest} {node}`")
+}
+
+/// Returns the refusal to rotate share accounts that the operator has created.
+pub(crate) fn unmanaged_share_accounts_error(forest: &ForestId) -> CliError {
+    let message =
+        format!("morpheus does not manage the share accounts of forest {forest}, so it cannot rotate them");
+    CliError::new(Reason::NotSupported, message)
+}
+
+/// What an order would create.
+pub(crate) struct MachineQuote {
+    pub(crate) binaries: NodeBinaries,
+    /// The location for the registry's `location` key.
+    pub(crate) location: String,
+    /// The engine's binary, if it is a file on this machine.
+    pub(crate) local_engine: Option<PathBuf>,
+    pub(crate) installs: Vec<PlannedMachineInstall>,
+    /// The cloud resources of the order's nodes, and their description for a dry run.
+    pub(crate) cloud: Option<(CloudPlantPreview, String)>,
+    pub(crate) notes: Vec<String>,
+}
+
+/// How a forest's machines differ from its members.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct MachineDrift {
+    /// The members that an order starts or repairs, and that keep their stores.
+    pub(crate) stopped: Vec<NodeId>,
+    /// The members that an order would start with an empty store.
+    pub(crate) without_store: Vec<NodeId>,
+    /// The resources of non-members that are safe to delete.
+    pub(crate) leftovers: Vec<OrphanedResource>,
+    /// What the provider cannot repair, with advice.
+    pub(crate) notes: Vec<String>,
+}
+
+/// The machine of a node, in the terms of the forest spec.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum NodeMachine {
+    /// A directory on this machine.
+    Local,
+    /// An existing machine, as an item of the spec's `machines`.
+    Ssh(String),
+    /// A cloud server of this type.
+    Cloud(String),
+}

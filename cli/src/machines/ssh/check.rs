@@ -1,0 +1,35 @@
+//! Checks the operator's setup for the SSH provider.
+
+use super::SshProvider;
+use crate::machines::checks::{SetupCheckArea, SetupCheckCollector};
+use crate::ui::pluralize;
+
+/// Checks that the configuration is valid, each machine is reachable and the registry is readable.
+pub(in crate::machines) async fn check_setup(
+    checks: &mut SetupCheckCollector<'_>,
+    is_selected: impl Fn(SetupCheckArea) -> bool,
+) {
+    let path = checks.find_config_file();
+    let provider = match SshProvider::open(checks.config_path, checks.env) {
+        Ok(provider) => provider,
+        Err(err) => return checks.record("config", "registry", Err(err)),
+    };
+    if let Some(path) = path.ok().filter(|_| is_selected(SetupCheckArea::Config)) {
+        checks.record("config", "file", Ok(path.display().to_string()));
+        checks.check_file_permissions(&path);
+    }
+    if is_selected(SetupCheckArea::Ssh) {
+        provider
+            .probe_configured_machines()
+            .await
+            .into_iter()
+            .for_each(|result| checks.record("ssh", "machine", result));
+    }
+    if is_selected(SetupCheckArea::Storage) {
+        let forests = provider
+            .registry_client
+            .read_or_empty()
+            .map(|registry| pluralize(registry.forest_names().len(), "forest"));
+        checks.record("storage", "registry", forests);
+    }
+}

@@ -1,0 +1,259 @@
+//! Logs in to existing machines with the operator's own SSH configuration, keys and known hosts. The SSH inventory
+//! supplies the aliases and host keys that those lack.
+//!
+//! A command logs in to each machine at most once while the connection lasts, because hosts limit the rate of logins:
+//! `ufw limit ssh` blocks the sixth in 30 seconds. A failed login is not repeated in that time either.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use forest_core::id::NodeId;
+use forest_core::platform::OperatingSystem;
+use futures::FutureExt as _;
+use futures::future::{BoxFuture, Shared};
+use tokio::net::TcpStream;
+
+use super::connection::{SshConnection, SshLoginTarget};
+use super::inventory::SshMachine;
+use super::settings::SshHostSettings;
+use crate::environment::EnvironmentVariables;
+use crate::error::CliError;
+use crate::transport::probe::NodePortForwarder;
+use crate::transport::ssh::SshCommandBuilder;
+
+/// Time for which a failed login is not repeated.
+const LOGIN_RETRY_DELAY: Duration = Duration::from_secs(30);
+/// Maximum length of `TMPDIR` in bytes. The sockets are created below it, and their paths are limited to 104 bytes.
+const MAX_TEMP_DIR_BYTES: usize = 56;
+
+/// A login, which yields the time at which it finished and its result. If a caller stops waiting, the next one continues
+/// the same login.
+type SharedLogin = Shared<BoxFuture<'static, (Instant, Result<Arc<SshConnection>, CliError>)>>;
+/// The last login to a machine.
+type LastLogin = Arc<tokio::sync::Mutex<Option<SharedLogin>>>;
+
+/// SSH client for the operator's own machines, on which nodes are installed. Its clones share their connections.
+#[derive(Debug, Clone)]
+pub(super) struct SshClient {
+    commands: SshCommandBuilder,
+    temp_dir: PathBuf,
+    /// The directory of the `known_hosts` files with keys from the SSH inventory.
+    known_hosts_dir: PathBuf,
+    cache: Arc<Mutex<SshClientCache>>,
+}
+
+#[derive(Debug, Default)]
+struct SshClientCache {
+    logins: BTreeMap<SshLoginTarget, LastLogin>,
+    settings: BTreeMap<String, SshHostSettings>,
+    /// The time at which each destination last accepted a TCP connection that only tested its port.
+    accepted_at: BTreeMap<String, Instant>,
+    /// The machines of the inventories that the command has read.
+    machines: BTreeMap<NodeId, SshMachine>,
+    /// The addresses that the nodes have written to the registry.
+    registered_addresses: BTreeMap<NodeId, IpAddr>,
+}
+
+impl SshClient {
+    pub(super) fn new(env: &EnvironmentVariables) -> Result<Self, CliError> {
+        // ssh gives other characters, such as `%` and `:`, a meaning in the path of a socket.
+        let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"/._-".contains(&byte);
+        let is_usable =
+            |dir: &&str| dir.starts_with('/') && dir.len() <= MAX_TEMP_DIR_BYTES && dir.bytes().all(is_plain);
+        Ok(Self {
+            commands: SshCommandBuilder::new(Vec::new(), env)?,
+            temp_dir: env
+                .get("TMPDIR")
+                .filter(is_usable)
+                .unwrap_or(OperatingSystem::current().fallback_temp_dir())
+                .into(),
+            known_hosts_dir: env.state_dir()?.join("known_hosts"),
+            cache: Arc::default(),
+        })
+    }
+
+    fn with_cache<T>(&self, access: impl FnOnce(&mut SshClientCache) -> T) -> T {
+        access(&mut self.cache.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    /// Makes the aliases and host keys of these `machines` available to later logins.
+    pub(super) fn remember_machines(&self, machines: &BTreeMap<NodeId, SshMachine>) {
+        self.with_cache(|cache| cache.machines.extend(machines.clone()));
+    }
+
+    /// Returns the machine of `node` as the inventory had it when it was last read.
+    pub(super) fn machine_of(&self, node: &NodeId) -> Option<SshMachine> {
+        self.with_cache(|cache| cache.machines.get(node).cloned())
+    }
+
+    fn machine_at(&self, destination: &str) -> Option<SshMachine> {
+        self.with_cache(|cache| {
+            cache.machines.values().find(|machine| machine.destination == destination).cloned()
+        })
+    }
+
+    /// Returns the settings that the operator's SSH configuration has for `destination`.
+    async fn settings(&self, destination: &str) -> SshHostSettings {
+        if let Some(settings) = self.with_cache(|cache| cache.settings.get(destination).cloned()) {
+            return settings;
+        }
+        let signed_alias = self.machine_at(destination).and_then(|machine| machine.alias_target);
+        let settings = SshHostSettings::query(&self.commands, destination, signed_alias).await;
+        self.with_cache(|cache| cache.settings.insert(destination.to_owned(), settings.clone()));
+        settings
+    }
+
+    /// Returns the address at which ssh connects to `machine`, unless the connection goes through a proxy or a
+    /// forwarded local port.
+    pub(super) async fn direct_address(&self, machine: &SshMachine) -> Option<IpAddr> {
+        let settings = self.settings(&machine.destination).await;
+        if settings.is_proxied {
+            return None;
+        }
+        let address = match machine.moved_to {
+            Some(address) => address,
+            None => settings.resolve().await?,
+        };
+        (!address.is_loopback()).then_some(address)
+    }
+
+    /// Records the address that `node` has registered, where its machine is looked for if its own address fails.
+    pub(super) fn set_registered_address(&self, node: &NodeId, address: IpAddr) {
+        self.with_cache(|cache| cache.registered_addresses.insert(node.clone(), address));
+    }
+
+    /// Returns the connection to `destination`, and logs in if there is none.
+    ///
+    /// # Errors
+    /// Fails with `ssh_failed` and what the host printed.
+    pub(super) async fn connect(&self, destination: &str) -> Result<Arc<SshConnection>, CliError> {
+        self.connect_at(destination, None).await
+    }
+
+    async fn connect_at(
+        &self,
+        destination: &str,
+        moved_to: Option<IpAddr>,
+    ) -> Result<Arc<SshConnection>, CliError> {
+        let target = SshLoginTarget { destination: destination.to_owned(), moved_to };
+        let last_login = self.with_cache(|cache| Arc::clone(cache.logins.entry(target.clone()).or_default()));
+        let mut last_login = last_login.lock().await;
+        if let Some(login) = last_login.clone() {
+            match login.await {
+                (_, Ok(connection)) if connection.is_open() => return Ok(connection),
+                (failed_at, Err(error)) if failed_at.elapsed() < LOGIN_RETRY_DELAY => return Err(error),
+                _ => {}
+            }
+        }
+        let mut settings = self.settings(destination).await;
+        if let Some(machine) = self.machine_at(destination) {
+            settings.trust_host_keys(&machine.host_keys, &self.known_hosts_dir).await?;
+        }
+        let commands = self.commands.clone();
+        let temp_dir = self.temp_dir.clone();
+        let login = async move {
+            let result = SshConnection::open(&commands, target, &settings, &temp_dir).await;
+            (Instant::now(), result.map(Arc::new))
+        };
+        let (_, result) = last_login.insert(login.boxed().shared()).clone().await;
+        result
+    }
+
+    /// Returns whether the SSH port of `machine` accepts a TCP connection, or `false` if it is behind a proxy. A success
+    /// is remembered, because hosts count the connection as a login.
+    async fn accepts_connections(&self, machine: &SshMachine) -> bool {
+        let accepted_at = self.with_cache(|cache| cache.accepted_at.get(&machine.destination).copied());
+        if accepted_at.is_some_and(|at| at.elapsed() < LOGIN_RETRY_DELAY) {
+            return true;
+        }
+        let port = self.settings(&machine.destination).await.port();
+        let Some(address) = self.direct_address(machine).await.zip(port) else { return false };
+        let is_accepted = TcpStream::connect(address).await.is_ok();
+        if is_accepted {
+            self.with_cache(|cache| cache.accepted_at.insert(machine.destination.clone(), Instant::now()));
+        }
+        is_accepted
+    }
+
+    /// Returns an open connection to `destination` at any address, so that an address that failed is not tried again.
+    fn find_open_connection(&self, destination: &str) -> Option<Arc<SshConnection>> {
+        self.with_cache(|cache| {
+            let mut logins = cache.logins.iter().filter(|(target, _)| target.destination == destination);
+            logins.find_map(|(_, last_login)| {
+                let last_login = last_login.try_lock().ok()?;
+                let (_, result) = last_login.as_ref()?.peek()?;
+                result.as_ref().ok().filter(|connection| connection.is_open()).cloned()
+            })
+        })
+    }
+
+    /// Connects to wherever the machine of `node` is now, without checking that it is still the same installation.
+    ///
+    /// If the destination names an address that the machine had, and that address fails, DHCP may have assigned another.
+    /// The node's registered address is tried then. Any node can write it, so the host there must present the host key
+    /// that is known for the destination.
+    pub(super) async fn connect_to_machine(
+        &self,
+        node: &NodeId,
+        machine: &SshMachine,
+    ) -> Result<Arc<SshConnection>, CliError> {
+        if let Some(connection) = self.find_open_connection(&machine.destination) {
+            return Ok(connection);
+        }
+        let error = match self.connect_at(&machine.destination, machine.moved_to).await {
+            Ok(connection) => return Ok(connection),
+            Err(error) => error,
+        };
+        let failed_address = match machine.moved_to {
+            Some(address) => Some(address),
+            None => self.settings(&machine.destination).await.resolve().await,
+        };
+        let was_own_address = failed_address.is_some_and(|address| machine.addresses.contains(&address));
+        let registered = self.with_cache(|cache| cache.registered_addresses.get(node).copied());
+        let registered = registered.filter(|_| was_own_address && registered != failed_address);
+        let configured = machine.moved_to.map(|_| None);
+        for moved_to in registered.map(Some).into_iter().chain(configured) {
+            if let Ok(connection) = self.connect_at(&machine.destination, moved_to).await {
+                return Ok(connection);
+            }
+        }
+        Err(error)
+    }
+
+    /// Connects to the machine of `node`, and checks its machine-id and node ID.
+    ///
+    /// # Errors
+    /// Fails with `ssh_failed` if the login fails or leads to another machine.
+    pub(super) async fn connect_to_node(
+        &self,
+        node: &NodeId,
+        machine: &SshMachine,
+    ) -> Result<Arc<SshConnection>, CliError> {
+        let connection = self.connect_to_machine(node, machine).await?;
+        connection.identity.require_machine(node, machine)?;
+        connection.identity.require_node(node, machine)?;
+        Ok(connection)
+    }
+}
+
+/// Forwards the ports of a node over the connection to its machine, which is opened on first use.
+#[derive(Debug)]
+pub(super) struct SshNodePortForwarder {
+    pub(super) client: SshClient,
+    pub(super) node: NodeId,
+    pub(super) machine: SshMachine,
+}
+
+impl NodePortForwarder for SshNodePortForwarder {
+    fn forward(&self, port: u16) -> BoxFuture<'_, Result<PathBuf, CliError>> {
+        async move { self.client.connect_to_node(&self.node, &self.machine).await?.forward(port).await }
+            .boxed()
+    }
+
+    fn accepts_connections(&self) -> BoxFuture<'_, bool> {
+        self.client.accepts_connections(&self.machine).boxed()
+    }
+}

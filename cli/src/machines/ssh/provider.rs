@@ -1,0 +1,337 @@
+//! Existing machines that are reached over SSH. `provisioning` installs and repairs their nodes.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv4Addr};
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use forest_core::id::{ForestId, NodeId};
+use forest_core::reason::Reason;
+use forest_core::registry::Registry;
+use forest_core::spec::MachineProviderKind;
+use futures::future::join_all;
+
+use super::NodeRegistryAccessMethod;
+use super::SshProvider;
+use super::client::SshNodePortForwarder;
+use super::inventory::{SshMachine, not_in_inventory_error};
+use super::provisioning::spec_item;
+use super::transport::SshTransport;
+use crate::args::NodeBinaryAndMachineArgs;
+use crate::binaries::cache::ArtifactCache;
+use crate::binaries::server_download::NatsServerDownloader;
+use crate::error::CliError;
+use crate::machines::NodeOutcome;
+use crate::machines::discovery::NodeWithoutAddress;
+use crate::machines::discovery::{LocatedForest, NodeDiscoveryResult, orphaned_entries};
+use crate::machines::{MachineDrift, MachineOrder, MachineTeardownOptions, Machines, NodeMachine, Provider};
+use crate::record::ForestRecord;
+use crate::record::artifacts::ShareArtifactRef;
+use crate::transport::Transport;
+use crate::transport::hosts::{ProviderReportedAddress, ProviderReportedAddresses};
+use crate::transport::probe::NodeProbeAddress;
+use crate::ui::print_stderr;
+use crate::ui::progress::ProgressReporter;
+
+/// Returns troubleshooting advice for a machine that does not respond.
+pub(crate) fn unreachable_hint(node: &NodeId) -> String {
+    format!("; to investigate, run `morpheus ssh FOREST {node} -- systemctl status forest-agent`")
+}
+
+impl From<SshProvider> for Provider {
+    fn from(machines: SshProvider) -> Self {
+        Self {
+            kind: Some(MachineProviderKind::Ssh),
+            image: String::new(),
+            env: machines.env.clone(),
+            registry_client: machines.registry_client.clone(),
+            http: machines.http.clone(),
+            machines: Box::new(machines),
+        }
+    }
+}
+
+#[async_trait(?Send)]
+impl Machines for SshProvider {
+    fn new_record(&self, _: &Registry, forest: &ForestId) -> Result<ForestRecord, CliError> {
+        Ok(ForestRecord::new(forest, Some(MachineProviderKind::Ssh)))
+    }
+
+    async fn inspect(
+        &self,
+        forest: &LocatedForest<'_>,
+        args: &NodeBinaryAndMachineArgs,
+    ) -> Result<MachineDrift, CliError> {
+        self.find_drift(&forest.record, &args.machines).await
+    }
+
+    async fn order<'a>(
+        &'a self,
+        registry: &Registry,
+        record: &ForestRecord,
+        nodes: &[NodeId],
+        args: &NodeBinaryAndMachineArgs,
+        downloader: NatsServerDownloader<'_>,
+    ) -> Result<Box<dyn MachineOrder + 'a>, CliError> {
+        Ok(Box::new(self.plan_order(registry, record, nodes, args, downloader).await?))
+    }
+
+    async fn access<'a>(
+        &'a self,
+        record: &ForestRecord,
+        node: &NodeId,
+    ) -> Result<Box<dyn Transport + 'a>, CliError> {
+        let machine = match self.ssh.machine_of(node) {
+            None => self
+                .load_inventory(record)?
+                .machines
+                .remove(node)
+                .ok_or_else(|| not_in_inventory_error(node))?,
+            Some(known) => known,
+        };
+        Ok(Box::new(SshTransport(self.ssh.connect_to_node(node, &machine).await?)))
+    }
+
+    /// Finds the nodes' addresses without logging in. The SSH inventory takes precedence over
+    /// self-reported addresses, which are queried only for nodes that are not in it.
+    async fn list(&self, registry: &Registry, record: &ForestRecord) -> NodeDiscoveryResult {
+        let inventory = self.load_inventory(record);
+        let machines = inventory.iter().flat_map(|inventory| &inventory.machines);
+        let machines =
+            machines.map(|(node, machine)| (node.clone(), NodeMachine::Ssh(spec_item(machine)))).collect();
+        let hosts = match inventory {
+            Ok(inventory) => Ok(self.locate_machines(registry, record, &inventory.machines).await),
+            Err(error) => Err(error),
+        };
+        let entries = registry.entries(&record.id);
+        let mut targets = Vec::new();
+        let mut absent = Vec::new();
+        for node in &record.members {
+            let host = hosts.as_ref().ok().and_then(|hosts| hosts.get(node));
+            match (host, NodeProbeAddress::from_entries(&entries, node)) {
+                (Some(host), Some(target)) => targets.push(NodeProbeAddress { ip: host.ip(), ..target }),
+                (Some(host), None) => {
+                    targets.push(NodeProbeAddress::with_default_ports(node.clone(), host.ip()));
+                }
+                (None, Some(target)) => targets.push(target),
+                (None, None) => {
+                    let error = "the node is not in the forest's SSH inventory and has not registered itself"
+                        .to_owned();
+                    absent.push(NodeWithoutAddress { node_id: node.to_string(), error });
+                }
+            }
+        }
+        NodeDiscoveryResult {
+            targets,
+            absent,
+            orphans: orphaned_entries(registry, record),
+            hosts,
+            machines,
+            ..NodeDiscoveryResult::default()
+        }
+    }
+
+    /// Uninstalls a node. An unreachable machine is skipped, because the node's tombstone keeps it from starting an
+    /// engine if it returns.
+    async fn destroy(&self, record: &ForestRecord, node: &NodeId) -> Result<(), CliError> {
+        let Some(machine) = self.load_inventory(record)?.machines.remove(node) else {
+            warn_machine_unknown(node);
+            return Ok(());
+        };
+        match self.uninstall(node, &machine, false).await {
+            Err(error) if error.reason == Reason::SshFailed => warn_machine_skipped(&machine, &error),
+            result => result?,
+        }
+        self.update_inventory(record, |machines| drop(machines.remove(node)))
+    }
+
+    /// Uninstalls all nodes. A damaged inventory, or a node that is missing from it, is an error unless forced, because
+    /// nodes would keep running untracked.
+    async fn destroy_all(
+        &self,
+        registry: &Registry,
+        record: &ForestRecord,
+        options: MachineTeardownOptions,
+        progress: &mut ProgressReporter,
+    ) -> Result<Vec<NodeOutcome>, CliError> {
+        let machines = match self.load_inventory(record) {
+            Err(_) if options.force => {
+                let note = "note: the SSH inventory is unreadable; run `sudo forest-agent uninstall` on each machine";
+                print_stderr(note, "\n");
+                BTreeMap::new()
+            }
+            inventory => inventory?.machines,
+        };
+        let entries = registry.entries(&record.id);
+        let hosts = self.locate_machines(registry, record, &machines).await;
+        let untracked = entries.iter().filter_map(|entry| {
+            let node: NodeId = entry.id.parse().ok().filter(|node| !machines.contains_key(node))?;
+            if options.force {
+                warn_machine_unknown(&node);
+                return None;
+            }
+            let CliError { reason, message, .. } = not_in_inventory_error(&node);
+            let error = CliError::new(reason, format!("{message}, or pass --force to abandon the node"));
+            Some((node, entry.ip.clone(), Err(error)))
+        });
+        let uninstall_node = async |(node, machine): (&NodeId, &SshMachine)| {
+            let outcome = match self.uninstall(node, machine, options.delete_data).await {
+                Err(error) if error.reason == Reason::SshFailed && options.force => {
+                    warn_machine_skipped(machine, &error);
+                    Ok(())
+                }
+                Err(error) if error.reason == Reason::SshFailed => {
+                    let message = format!(
+                        "{}; if the machine is permanently down, pass --force to abandon it",
+                        error.message
+                    );
+                    Err(CliError::new(error.reason, message))
+                }
+                result => result,
+            };
+            (node.clone(), hosts.get(node).map(|host| host.ip().to_string()).unwrap_or_default(), outcome)
+        };
+        progress.set_status(record.id.as_str(), "uninstalling forest-agent from the machines");
+        let outcomes = join_all(machines.iter().map(uninstall_node)).await;
+        let node_outcomes: Vec<NodeOutcome> = outcomes.into_iter().chain(untracked).collect();
+        let is_done = node_outcomes.iter().all(|(_, _, outcome)| outcome.is_ok());
+        progress.finish(record.id.as_str(), if is_done { "removed" } else { "forest not fully removed" });
+        Ok(node_outcomes)
+    }
+
+    async fn end_share_access(&self, _: &ForestRecord, _: &NodeId) -> Result<Option<String>, CliError> {
+        let share_steps = match &self.node_access {
+            NodeRegistryAccessMethod::SmbShare(share) => format!(
+                "change the password of the account with which it mounted the share, probably {}. Set the password with \
+                 `morpheus config set registry.password` if this machine uses the account, and run `sudo forest-agent \
+                 remount` on the other nodes that use it",
+                share.username
+            ),
+            NodeRegistryAccessMethod::MountedPath(path) => {
+                format!("revoke its access on the file server that holds {}", path.display())
+            }
+        };
+        Ok(Some(format!("Power the machine off or disconnect it, and {share_steps}.")))
+    }
+
+    async fn discard_machine(&self, record: &ForestRecord, node: &NodeId) -> Result<(), CliError> {
+        self.update_inventory(record, |machines| drop(machines.remove(node)))
+    }
+
+    async fn find_artifact(
+        &self,
+        record: &ForestRecord,
+        artifact: &ShareArtifactRef,
+    ) -> Result<bool, CliError> {
+        for (node, machine) in &self.load_inventory(record).unwrap_or_default().machines {
+            if let Ok(connection) = self.ssh.connect_to_node(node, machine).await
+                && let Some(bytes) = connection.download_artifact(artifact).await
+            {
+                return ArtifactCache::of(record, &self.env)?
+                    .insert(artifact, bytes.as_slice())
+                    .map(|()| true);
+            }
+            tracing::info!(%node, file = artifact.file.as_str(), "the node has no usable copy of the file");
+        }
+        Ok(false)
+    }
+}
+
+impl SshProvider {
+    /// Returns the address of each machine, and makes its node's health queries go through ssh where necessary.
+    ///
+    /// A machine is queried directly only at an address at which ssh reaches it and no other machine. Otherwise its peer
+    /// address is shown, and all queries go through ssh.
+    async fn locate_machines(
+        &self,
+        registry: &Registry,
+        record: &ForestRecord,
+        machines: &BTreeMap<NodeId, SshMachine>,
+    ) -> ProviderReportedAddresses {
+        let entries = registry.entries(&record.id);
+        let ssh_addresses = join_all(machines.values().map(|machine| self.ssh.direct_address(machine))).await;
+        let locate = |((node, machine), ssh_address): ((&NodeId, &SshMachine), &Option<IpAddr>)| {
+            let is_unique = ssh_addresses.iter().filter(|other| *other == ssh_address).count() == 1;
+            let direct_ip = ssh_address.filter(|_| is_unique);
+            let registered = NodeProbeAddress::from_entries(&entries, node).map(|target| target.ip);
+            // Other code takes a loopback address to mean that the node runs on this machine.
+            let registered = registered.filter(|ip| !ip.is_loopback());
+            if let Some(address) = registered {
+                self.ssh.set_registered_address(node, address);
+            }
+            let forwarder = SshNodePortForwarder {
+                client: self.ssh.clone(),
+                node: node.clone(),
+                machine: machine.clone(),
+            };
+            self.http.set_tunnel(node, Arc::new(forwarder), direct_ip);
+            let ip =
+                direct_ip.or(machine.peer_address.ip()).or(registered).or(machine.addresses.first().copied());
+            (node.clone(), ProviderReportedAddress::from_provider(ip.unwrap_or(Ipv4Addr::UNSPECIFIED.into())))
+        };
+        machines.iter().zip(&ssh_addresses).map(locate).collect()
+    }
+}
+
+fn warn_machine_skipped(machine: &SshMachine, error: &CliError) {
+    let destination = &machine.destination;
+    print_stderr(
+        &format!(
+            "note: {}; if {destination} comes back, run as root on that machine: forest-agent uninstall",
+            error.message
+        ),
+        "\n",
+    );
+}
+
+/// Tells the operator that `node` was removed without a login to its machine, which this machine does not know.
+fn warn_machine_unknown(node: &NodeId) {
+    let note = format!(
+        "note: {node} is not in the forest's SSH inventory, so its machine may still have the forest's \
+         credentials; unless it was uninstalled before, run as root on that machine: forest-agent uninstall"
+    );
+    print_stderr(&note, "\n");
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use forest_core::registry::SharedDocument as _;
+    use serde_json::json;
+
+    use super::*;
+    use crate::environment::EnvironmentVariables;
+
+    #[tokio::test]
+    async fn damaged_inventory_is_reported_and_kept_until_a_forced_teardown() {
+        let dir = tempfile::tempdir().unwrap();
+        let home = dir.path().to_str().unwrap();
+        let config = dir.path().join("config.yaml");
+        fs::write(&config, format!("registry: {{ type: local, path: '{home}/registry.json' }}")).unwrap();
+        fs::set_permissions(&config, std::os::unix::fs::PermissionsExt::from_mode(0o600)).unwrap();
+        fs::write(dir.path().join("ssh"), "").unwrap();
+        let env = EnvironmentVariables::from([("HOME", home), ("PATH", home)]);
+        let provider = SshProvider::open(Some(&config), &env).unwrap();
+        let record: ForestRecord = serde_json::from_value(json!({
+            "id": "grove", "provider": "ssh", "status": "active", "next_node": 2, "members": ["grove-node-1"],
+        }))
+        .unwrap();
+        let registry = Registry::empty();
+        let path = dir.path().join("secrets/grove.signed.json");
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        fs::write(&path, "{damaged").unwrap();
+        let error = provider.list(&registry, &record).await.hosts.unwrap_err();
+        assert_eq!(error.reason, Reason::UnsignedChange);
+        assert!(error.message.contains(path.to_str().unwrap()), "{error}");
+        assert_eq!(provider.destroy(&record, &record.members[0]).await, Err(error.clone()));
+        let destroy_all = async |force| {
+            let options = MachineTeardownOptions { delete_data: false, force };
+            provider.destroy_all(&registry, &record, options, &mut ProgressReporter::silent()).await
+        };
+        assert_eq!(destroy_all(false).await, Err(error));
+        assert_eq!(fs::read_to_string(&path).unwrap(), "{damaged");
+
+        assert_eq!(destroy_all(true).await, Ok(Vec::new()));
+    }
+}

@@ -1,0 +1,247 @@
+//! Resolves `--from` to a backup, and decrypts the keys of its snapshots.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use clap::Args;
+use forest_core::backup::{
+    BackupDirectory, BackupError, BackupId, BackupIdentity, BackupManifest, BackupRepository, BackupStorage,
+};
+use forest_core::id::ForestId;
+use forest_core::reason::Reason;
+use forest_core::rpc::UnlockedSnapshot;
+use forest_core::secret::Secret;
+use forest_core::version::{MIN_SUPPORTED_VERSION, NatsVersion};
+use jiff::Timestamp;
+
+use crate::config::operator_key;
+use crate::error::CliError;
+use crate::machines::backups::find_backup_share;
+use crate::machines::dispatch::CliCommandContext;
+use crate::sanitize;
+
+/// The name that selects the newest backup.
+pub(crate) const LATEST: &str = "latest";
+const MAX_IDENTITY_FILE_BYTES: usize = 64 << 10;
+
+/// The options of the commands that read the contents of a backup.
+#[derive(Debug, Args)]
+pub struct BackupContentArgs {
+    /// Use only this stream; can be repeated
+    #[arg(long, value_name = "STREAM")]
+    pub stream: Vec<String>,
+    /// Decrypt with the age key in this file instead of your operator key
+    #[arg(long, value_name = "FILE")]
+    pub identity: Option<PathBuf>,
+}
+
+/// A backup that the operator is able to read.
+pub(crate) struct OpenedBackup {
+    pub(crate) repository: BackupRepository,
+    pub(crate) manifest: BackupManifest,
+    /// The operator's long-term keys, which must not be part of a request.
+    pub(crate) identities: Vec<BackupIdentity>,
+    /// The selected streams.
+    pub(crate) snapshots: Vec<UnlockedSnapshot>,
+    /// The value of `--from` that selects this backup even after newer ones were taken.
+    pub(crate) reference: String,
+}
+
+impl OpenedBackup {
+    /// Opens the backup that `from` names. It belongs to `forest` unless `from` says otherwise.
+    pub(crate) fn open(
+        forest: &ForestId,
+        from: &str,
+        content: &BackupContentArgs,
+        cx: &CliCommandContext<'_>,
+    ) -> Result<Self, CliError> {
+        let on_share = parse_share_reference(forest, from);
+        let (repository, id) = match &on_share {
+            Some((owner, id)) => (find_backup_share(owner, id.as_ref(), cx)?.backups(owner), id.clone()),
+            None => open_path(forest, Path::new(from))?,
+        };
+        let manifest = match id {
+            Some(id) => require_backup(&repository, &id).and_then(|()| repository.manifest(&id))?,
+            None => find_latest(&repository, &content.stream)?,
+        };
+        let id = &manifest.backup.id;
+        if let Some(missing) = content.stream.iter().find(|name| !has_stream(&manifest, name)) {
+            let names: Vec<_> = manifest.streams.iter().map(|stream| stream.name.as_str()).collect();
+            let message = format!("backup {id} has no stream {missing}; it has: {}", names.join(", "));
+            return Err(CliError::new(Reason::StreamUnknown, sanitize::line(&message)));
+        }
+        let identities = load_identities(content.identity.as_deref(), cx)?;
+        require_matching_key(&manifest, &identities)?;
+        let selected = manifest
+            .streams
+            .iter()
+            .filter(|stream| content.stream.is_empty() || content.stream.contains(&stream.name));
+        let unlocked = selected.map(|stream| {
+            let key = BackupIdentity::of_snapshot(repository.forest(), stream, &identities)?;
+            Ok(UnlockedSnapshot { stream: stream.clone(), key })
+        });
+        let snapshots = unlocked.collect::<Result<_, BackupError>>()?;
+        let reference = match on_share {
+            Some((owner, _)) => format!("{owner}/{id}"),
+            None => repository.display_path(&id.manifest_path()),
+        };
+        Ok(Self { repository, manifest, identities, snapshots, reference })
+    }
+
+    /// Returns the version of the newest nats-server that made one of the selected snapshots.
+    pub(crate) fn server_version(&self) -> NatsVersion {
+        let versions =
+            self.snapshots.iter().filter_map(|snapshot| snapshot.stream.server_version.parse().ok());
+        versions.fold(MIN_SUPPORTED_VERSION, NatsVersion::max)
+    }
+}
+
+/// Parses `ID`, `latest`, `FOREST/ID` or `FOREST/latest`. Anything else is a path.
+fn parse_share_reference(forest: &ForestId, text: &str) -> Option<(ForestId, Option<BackupId>)> {
+    let (owner, name) = text.split_once('/').unwrap_or((forest.as_str(), text));
+    let id = if name == LATEST { None } else { Some(name.parse().ok()?) };
+    Some((owner.parse().ok()?, id))
+}
+
+/// Opens the repository in the directory `dir`, or else the one on the share.
+pub(crate) fn open_repository(
+    forest: &ForestId,
+    dir: Option<&Path>,
+    cx: &CliCommandContext<'_>,
+) -> Result<BackupRepository, CliError> {
+    let Some(dir) = dir else { return Ok(find_backup_share(forest, None, cx)?.backups(forest)) };
+    let (repository, _) = open_path(forest, dir)?;
+    if repository.forest() != forest {
+        let message =
+            format!("{} holds the backups of {}, not of {forest}", dir.display(), repository.forest());
+        return Err(CliError::new(Reason::BackupUnknown, message));
+    }
+    Ok(repository)
+}
+
+/// Opens a manifest, a repository, or the directory of `--to`. Of the latter it takes the repository of `forest`, or else
+/// the only one.
+fn open_path(forest: &ForestId, given: &Path) -> Result<(BackupRepository, Option<BackupId>), CliError> {
+    let unknown = || {
+        let message =
+            format!("{} is neither the id of a backup nor a path with backups of {forest}", given.display());
+        CliError::from(BackupError::new(Reason::BackupUnknown, message))
+    };
+    let path = given.canonicalize().map_err(|_| unknown())?;
+    if path.is_file() {
+        let id = path.file_stem().and_then(|stem| stem.to_str()?.parse().ok()).ok_or_else(unknown)?;
+        return Ok((path.parent().and_then(repository_at).ok_or_else(unknown)?, Some(id)));
+    }
+    if let Some(repository) = repository_at(&path.join(forest.as_str())).or_else(|| repository_at(&path)) {
+        return Ok((repository, None));
+    }
+    let entries = path.read_dir().map_err(|err| CliError::local_io("list", &path, &err))?;
+    let mut repositories = entries.flatten().filter_map(|entry| repository_at(&entry.path()));
+    match (repositories.next(), repositories.next()) {
+        (Some(only), None) => Ok((only, None)),
+        _ => Err(unknown()),
+    }
+}
+
+/// Returns the repository at `path`, which is named after its forest, if it has a backup.
+fn repository_at(path: &Path) -> Option<BackupRepository> {
+    let forest: ForestId = path.file_name()?.to_str()?.parse().ok()?;
+    let storage: Arc<dyn BackupStorage> = Arc::new(BackupDirectory::at(path.parent()?).ok()?);
+    let repository = BackupRepository::in_directory(storage, &forest);
+    repository.ids().is_ok_and(|ids| !ids.is_empty()).then_some(repository)
+}
+
+pub(crate) fn require_backup(repository: &BackupRepository, id: &BackupId) -> Result<(), BackupError> {
+    if repository.ids()?.contains(id) {
+        return Ok(());
+    }
+    Err(BackupError::new(
+        Reason::BackupUnknown,
+        format!("there is no backup {id} in {}", repository.display_path("")),
+    ))
+}
+
+/// Returns the newest backup that has all `streams`, or without such a selection the newest that covers the whole forest.
+/// An empty backup is the last resort, because a forest that was planted again takes one before it is restored.
+fn find_latest(repository: &BackupRepository, streams: &[String]) -> Result<BackupManifest, CliError> {
+    let mut newest = None;
+    for id in repository.ids()? {
+        let manifest = repository.manifest(&id)?;
+        let is_suitable = match streams {
+            [] => !manifest.backup.filtered && !manifest.streams.is_empty(),
+            _ => streams.iter().all(|name| has_stream(&manifest, name)),
+        };
+        if is_suitable && !manifest.backup.is_in_future(Timestamp::now()) {
+            return Ok(manifest);
+        }
+        if newest
+            .as_ref()
+            .is_none_or(|newest: &BackupManifest| newest.streams.is_empty() && !manifest.streams.is_empty())
+        {
+            newest = Some(manifest);
+        }
+    }
+    newest.ok_or_else(|| {
+        let message = format!(
+            "there are no backups in {}; pass a directory of backups with --from, or take one with \
+             `morpheus backup create {}`",
+            repository.display_path(""),
+            repository.forest()
+        );
+        CliError::new(Reason::BackupUnknown, message)
+    })
+}
+
+fn has_stream(manifest: &BackupManifest, name: &str) -> bool {
+    manifest.streams.iter().any(|stream| stream.name == name)
+}
+
+/// Returns the age key that corresponds to this machine's operator key.
+pub(crate) fn operator_identity(cx: &CliCommandContext<'_>) -> Result<BackupIdentity, CliError> {
+    let key = operator_key::load(cx.config_path, cx.env)?;
+    let key = key.ok_or_else(|| BackupError::new(Reason::BackupKey, "this machine has no operator key"))?;
+    Ok(BackupIdentity::of_operator(&key)?)
+}
+
+fn load_identities(file: Option<&Path>, cx: &CliCommandContext<'_>) -> Result<Vec<BackupIdentity>, CliError> {
+    let Some(path) = file else { return Ok(vec![operator_identity(cx)?]) };
+    let text = std::fs::File::open(path)
+        .and_then(|file| Secret::read(file, MAX_IDENTITY_FILE_BYTES))
+        .map_err(|err| CliError::local_io("read", path, &err))?;
+    let lines =
+        text.expose().lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#'));
+    let identities = lines.map(str::parse).collect::<Result<_, BackupError>>();
+    identities.map_err(|err| CliError::new(err.reason, format!("{}: {err}", path.display())))
+}
+
+fn require_matching_key(manifest: &BackupManifest, identities: &[BackupIdentity]) -> Result<(), BackupError> {
+    let own: Vec<_> = identities.iter().map(|identity| identity.recipient().to_string()).collect();
+    if own.iter().any(|key| manifest.recipients.contains(key)) {
+        return Ok(());
+    }
+    let message = format!(
+        "cannot decrypt backup {}: it is encrypted to {}, and not to your key {}",
+        manifest.backup.id,
+        manifest.recipients.join(", "),
+        own.join(", ")
+    );
+    Err(BackupError::new(Reason::BackupKey, message))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn backup_reference_names_the_share_only_if_it_ends_in_an_id_or_latest() {
+        let parse = |text| {
+            let reference = parse_share_reference(&"grove".parse().unwrap(), text);
+            reference.map(|(forest, id)| (forest.to_string(), id.is_some()))
+        };
+        assert_eq!(parse("latest"), Some(("grove".to_owned(), false)));
+        assert_eq!(parse("elm/20261227-071728-123"), Some(("elm".to_owned(), true)));
+        for path in ["./latest", "/latest", "backups", "elm/20261227-071728-123.json", "a/elm/latest"] {
+            assert_eq!(parse(path), None, "{path}");
+        }
+    }
+}

@@ -1,0 +1,137 @@
+//! Fits the findings of `doctor` to the forest as a whole, so that the first suggestion makes progress, and `repair` is
+//! suggested only if it has work to do. This module does no I/O.
+
+use forest_core::health::HealthStatus;
+use forest_core::reason::Reason;
+use forest_core::signed_document::{Member, MemberState};
+
+use crate::observe::doctor::DoctorFinding;
+use crate::observe::liveness::NodeLiveness;
+use crate::observe::operations::UnfinishedOperation;
+use crate::observe::state::{ObservedForest, node_names};
+use crate::transport::probe::NodeProbeResult;
+
+/// The text by which a remedy suggests a repair.
+pub(super) const REPAIR_COMMAND: &str = "`morpheus repair ";
+
+/// Puts the interrupted `operations` ahead of their consequences, but after a failed gate, which would stop them again.
+pub(crate) fn add_operations(findings: &mut Vec<DoctorFinding>, operations: &[UnfinishedOperation]) {
+    let interrupted = operations.iter().filter(|operation| !operation.running);
+    findings.extend(interrupted.map(|operation| DoctorFinding {
+        status: HealthStatus::Warn,
+        nodes: Vec::new(),
+        reason: Some(Reason::OperationInterrupted.into()),
+        message: operation.message.clone(),
+        next: operation.next.clone(),
+    }));
+    if findings.iter().any(|finding| finding.has_reason(Reason::OperationInterrupted)) {
+        findings.sort_by_key(|finding| {
+            (!finding.has_reason(Reason::GateFailed), !finding.has_reason(Reason::OperationInterrupted))
+        });
+    }
+}
+
+/// Reports the members that are half added or half removed, unless an unfinished operation may account for them.
+pub(crate) fn member_findings(observed: &ObservedForest) -> Vec<DoctorFinding> {
+    let document = &observed.document;
+    let forest = &document.forest;
+    let finding = |Member { id, state, .. }: &Member| {
+        let node = observed.node(id);
+        let shrink = format!("run `morpheus shrink {forest} {id}`; add --force if its agent no longer runs");
+        let (problem, next) = match state {
+            _ if node.is_departing && !node.is_registered => {
+                ("has left the forest, but is still a signed member", shrink)
+            }
+            MemberState::Leaving => ("is to be removed, but no command is removing it", shrink),
+            MemberState::Joining => ("has not finished joining", format!("run `morpheus repair {forest}`")),
+            MemberState::Active => return None,
+        };
+        Some(DoctorFinding {
+            status: HealthStatus::Warn,
+            nodes: Vec::new(),
+            reason: None,
+            message: format!("{id} {problem}"),
+            next,
+        })
+    };
+    let membership = document.membership.iter().filter(|_| document.unfinished_operations().next().is_none());
+    membership.flat_map(|membership| &membership.members).filter_map(finding).collect()
+}
+
+/// Replaces the advice to repair what the provider cannot repair, and puts first what blocks everything else.
+/// `is_blocked` is whether the repair has no plan, and `is_rescuing` whether its plan resumes a rescue.
+pub(crate) fn fit_to_repair(
+    findings: &mut Vec<DoctorFinding>,
+    observed: &ObservedForest,
+    probes: &[NodeProbeResult],
+    is_blocked: bool,
+    is_rescuing: bool,
+) {
+    let Some(drift) = &observed.drift else { return };
+    let forest = observed.document.forest.as_str();
+    let lost_quorum = observed.lost_quorum();
+    let emptied = drift.without_store.iter().filter(|_| lost_quorum.is_none());
+    let started = node_names(drift.stopped.iter().chain(emptied));
+    for finding in findings.iter_mut().filter(|finding| finding.suggests_repair()) {
+        if finding.has_reason(Reason::OperationInterrupted) {
+            continue;
+        }
+        if started.is_empty() && lost_quorum.is_some() {
+            "restore the quorum first".clone_into(&mut finding.next);
+        } else if let Some(node) =
+            finding.nodes.first().filter(|_| finding.has_reason(Reason::AgentUnreachable))
+        {
+            if finding.nodes.iter().all(|node| !started.contains(node)) {
+                finding.next = silent_node_remedy(forest, node, probes);
+            }
+        } else if finding.reason.is_none() {
+            // Only orphans and joining members have no reason code.
+            let membership = observed.document.membership.as_ref();
+            if drift.leftovers.is_empty()
+                && membership.is_none_or(|membership| membership.in_state(MemberState::Joining).is_empty())
+            {
+                finding.next = format!(
+                    "it may be in use, so it is not deleted automatically; if it is a node, run `morpheus shrink {forest} NODE`"
+                );
+            }
+        } else if started.is_empty() {
+            let others = finding.next.split("; ").filter(|clause| !clause.contains(REPAIR_COMMAND));
+            finding.next =
+                ["bring back any node that is down"].into_iter().chain(others).collect::<Vec<_>>().join("; ");
+        }
+    }
+    if is_blocked {
+        findings.sort_by_key(|finding| {
+            !finding.has_reason(Reason::AgentUnreachable) || finding.suggests_repair()
+        });
+    }
+    // The prospects of a rescue are known only once the survivors have been started.
+    if let Some(lost) = lost_quorum.filter(|_| started.is_empty() && !is_rescuing) {
+        let finding = DoctorFinding {
+            status: HealthStatus::Fail,
+            nodes: Vec::new(),
+            reason: Some(Reason::QuorumLost.into()),
+            message: lost.describe(observed),
+            next: lost.remedy(observed),
+        };
+        findings.insert(0, finding);
+    }
+}
+
+/// Returns the next step for a node that does not respond, and that the provider cannot start.
+fn silent_node_remedy(forest: &str, node: &str, probes: &[NodeProbeResult]) -> String {
+    match NodeLiveness::of(node, probes) {
+        NodeLiveness::Down => format!(
+            "power the machine on; if it is permanently lost, check `morpheus streams {forest}` first, because offline \
+             streams and consumers are lost with it, and then run `morpheus replace {forest} {node}`"
+        ),
+        NodeLiveness::Unconfirmed => {
+            "power the machine on; if it is running, test this machine's network with `morpheus check`"
+                .to_owned()
+        }
+        NodeLiveness::SeenByPeers => {
+            format!("its peers reached {node} at their last check, so check the network from this machine")
+        }
+        _ => format!("check `morpheus logs {forest} {node}`"),
+    }
+}

@@ -1,0 +1,77 @@
+//! Tells a node that is down from one that this machine merely cannot query, and chooses the advice for each.
+//!
+//! A failed request proves nothing about the node: the cause may be a clock, a firewall or this machine's network.
+//! Advice that removes or replaces a node must therefore come from [`remedy`], which gives it only if the node's peers
+//! confirm that it is down.
+
+use forest_core::health::HealthCheckName;
+use forest_core::reason::Reason;
+
+use crate::observe::report::unreachable_node_remedy;
+use crate::transport::probe::{NodeProbeError, NodeProbeResult};
+
+/// What is known about a node whose health report could not be fetched.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum NodeLiveness {
+    /// The agent responds, but its clock or this machine's is wrong.
+    ClockSkewed,
+    /// Something responds at the agent's address, but not with the node's health report.
+    Responding,
+    /// The node's NATS server responds, although its agent does not.
+    ServerOnly,
+    /// Nothing responds to this machine, but a peer reaches the node.
+    SeenByPeers,
+    /// Nothing responds, and no peer can confirm that.
+    Unconfirmed,
+    /// Neither this machine nor any responding peer reaches the node.
+    Down,
+}
+
+impl NodeLiveness {
+    /// Judges `node` from the probes of the whole forest. The node itself need not be among them.
+    pub fn of(node: &str, probes: &[NodeProbeResult]) -> Self {
+        let own_probe = probes.iter().find(|probe| probe.target.node.as_str() == node);
+        match own_probe.map(|probe| (&probe.health, probe.varz.is_ok())) {
+            Some((Err(NodeProbeError::ClockSkew(_)), _)) => return Self::ClockSkewed,
+            Some((
+                Ok(_)
+                | Err(
+                    NodeProbeError::TlsRejected { .. }
+                    | NodeProbeError::NoCertificate { .. }
+                    | NodeProbeError::TooLarge { .. }
+                    | NodeProbeError::InvalidJson { .. }
+                    | NodeProbeError::InvalidReport { .. },
+                ),
+                _,
+            )) => return Self::Responding,
+            Some((Err(_), true)) => return Self::ServerOnly,
+            _ => {}
+        }
+        let reports = probes.iter().filter_map(|probe| probe.health.as_ref().ok());
+        let peers = reports
+            .flat_map(|health| health.report.checks[HealthCheckName::PeersReachable].peers.iter().flatten());
+        let is_reached = peers.filter(|peer| peer.node_id == node).map(|peer| peer.tcp || peer.route);
+        match is_reached.max() {
+            Some(true) => Self::SeenByPeers,
+            Some(false) => Self::Down,
+            None => Self::Unconfirmed,
+        }
+    }
+}
+
+/// Returns the next step for `node`, whose health report could not be fetched. `probes` covers the whole forest.
+pub fn remedy(forest: &str, node: &str, probes: &[NodeProbeResult]) -> String {
+    match NodeLiveness::of(node, probes) {
+        NodeLiveness::ClockSkewed => Reason::ClockSkew.remedy().to_owned(),
+        NodeLiveness::Responding => format!("{node} responds, so check `morpheus logs {forest} {node}`"),
+        NodeLiveness::ServerOnly => format!("run `morpheus repair {forest}`"),
+        NodeLiveness::SeenByPeers => format!(
+            "its peers reached {node} at their last check, so check the network from this machine; if the node \
+             has just stopped, run `morpheus repair {forest}`"
+        ),
+        NodeLiveness::Unconfirmed => format!(
+            "run `morpheus repair {forest}`; if {node} is running, test this machine's network with `morpheus check`"
+        ),
+        NodeLiveness::Down => unreachable_node_remedy(forest, node),
+    }
+}

@@ -1,0 +1,97 @@
+//! Reads the logs of nodes. Commands get log lines only from [`stream_redacted_logs`], so that none shows a secret.
+
+use std::time::Instant;
+
+use forest_core::id::{ForestId, NodeId};
+use forest_core::reason::Reason;
+use forest_core::redact::Redactor;
+use futures::future::join_all;
+
+use crate::error::CliError;
+use crate::machines::discovery::LocatedForest;
+use crate::registry_client::RegistryClient;
+use crate::transport::logs::{LogLine, LogQuery, LogSource, MAX_SECRETS_AGE};
+use crate::transport::{journal, log_files};
+
+/// Returns a redactor for all passwords, keys and variables of a forest.
+///
+/// # Errors
+/// Fails if the forest has secrets and they cannot be read.
+pub(crate) fn read_redactor(
+    registry_client: &RegistryClient,
+    forest: &ForestId,
+) -> Result<Redactor, CliError> {
+    let redactor = Redactor::default();
+    add_current_secrets(&redactor, registry_client, forest)?;
+    Ok(redactor)
+}
+
+fn add_current_secrets(
+    redactor: &Redactor,
+    registry_client: &RegistryClient,
+    forest: &ForestId,
+) -> Result<(), CliError> {
+    match (registry_client.read_signed(forest), registry_client.read_secrets(forest)) {
+        (Ok(document), _) => redactor.add_secrets(&document.secret_values()),
+        (Err(err), _) if err.reason != Reason::DocumentMissing => return Err(err),
+        (Err(err), Ok(record)) if record.is_signed_forest() => return Err(err),
+        // A forest that was set up by hand without a key has its credentials in the cluster record.
+        (Err(_), Ok(record)) => redactor.add_secrets(&record.secret_values()),
+        // The forest was never bootstrapped, so there are no secrets to redact.
+        (Err(_), Err(err)) if err.reason == Reason::SecretsMissing => {}
+        (Err(_), Err(err)) => return Err(err),
+    }
+    Ok(())
+}
+
+/// Passes the redacted log lines of `nodes` to `on_line`, until it returns `false`. If the forest's secrets cannot
+/// be read, it calls `on_warning` once and continues, because the logs are needed to repair that.
+///
+/// # Errors
+/// Returns the provider's or the callback's error.
+pub(crate) async fn stream_redacted_logs(
+    forest: &LocatedForest<'_>,
+    nodes: Vec<NodeId>,
+    query: LogQuery,
+    on_line: &mut dyn FnMut(LogLine) -> Result<bool, CliError>,
+    on_warning: &dyn Fn(&str),
+) -> Result<(), CliError> {
+    let redactor = Redactor::default();
+    let mut has_warned = false;
+    let mut read_secrets = || {
+        if let Err(err) = add_current_secrets(&redactor, forest.provider.registry_client(), &forest.record.id)
+            && !std::mem::replace(&mut has_warned, true)
+        {
+            on_warning(&format!(
+                "warning: the logs may show the forest's secrets, which could not be read: {}",
+                err.message
+            ));
+        }
+        Instant::now()
+    };
+    let transports = join_all(nodes.iter().map(|node| forest.access(node))).await;
+    let mut journals = Vec::new();
+    let mut files = Vec::new();
+    for (node, transport) in nodes.into_iter().zip(&transports) {
+        match transport.as_ref().map(|transport| transport.log_source(query)) {
+            Ok(LogSource::Files(logs)) => files.push((node, logs)),
+            Ok(LogSource::Journal(destination, command)) => {
+                journals.push((node, Ok((destination, *command))))
+            }
+            Err(error) => journals.push((node, Err(error.clone()))),
+        }
+    }
+    let has_raw_logs = !files.is_empty();
+    let mut read_at = (!has_raw_logs).then(&mut read_secrets);
+    let mut on_raw_line = |line: LogLine| {
+        if has_raw_logs && read_at.is_none_or(|read_at| read_at.elapsed() >= MAX_SECRETS_AGE) {
+            read_at = Some(read_secrets());
+        }
+        let text = redactor.redact(line.text.as_bytes()).unwrap_or(line.text);
+        on_line(LogLine { text, ..line })
+    };
+    if has_raw_logs {
+        return log_files::stream_files(files, query, &mut on_raw_line).await;
+    }
+    journal::stream_journals(journals.into_iter(), &mut on_raw_line).await
+}

@@ -1,0 +1,16 @@
+//! Reads the state of a forest. Nothing here changes a node or a machine.
+
+pub(crate) mod backup;
+mod catch_up;
+pub(crate) mod doctor;
+pub mod liveness;
+pub(crate) mod logs;
+pub(crate) mod operations;
+pub(crate) mod quorum;
+pub mod readiness;
+pub mod report;
+mod signed_document;
+pub(crate) mod startup_phase;
+pub(crate) mod state;
+pub(crate) mod streams;
+pub mod wait;

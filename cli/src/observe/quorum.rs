@@ -1,0 +1,140 @@
+//! Decides whether a forest can regain its quorum with the stores that it has left, and otherwise what saves its data.
+//! This module does no I/O.
+
+use forest_core::binary::EngineKind;
+use forest_core::health::{HealthCheckName, HealthReport};
+use forest_core::id::NodeId;
+use forest_core::reason::Reason;
+use forest_core::signed_document::{ForestLifecycleStatus, MemberState};
+use forest_core::version::NatsVersion;
+
+use crate::machines::NodeMachine;
+use crate::observe::state::{ObservedForest, node_names};
+
+/// The first version of nats-server with `$JS.API.META.RESCUE`.
+const MIN_RESCUE_VERSION: NatsVersion = NatsVersion::new(2, 15, 0);
+
+/// The voters of a forest that has too few left for a quorum.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct LostQuorum {
+    /// The members that run or can be started with their stores.
+    pub(crate) survivors: Vec<NodeId>,
+    /// The members that are silent or have lost their stores.
+    pub(crate) missing: Vec<NodeId>,
+}
+
+impl ObservedForest {
+    /// Returns the voters if starting every node that has its store would not restore the quorum.
+    pub(crate) fn lost_quorum(&self) -> Option<LostQuorum> {
+        let drift = self.drift.as_ref()?;
+        let is_reached = |node: &NodeId| {
+            let mut peers = self
+                .reports()
+                .flat_map(|report| report.checks[HealthCheckName::PeersReachable].peers.iter().flatten());
+            peers.any(|peer| peer.node_id == node.as_str() && (peer.tcp || peer.route))
+        };
+        let (survivors, missing): (Vec<_>, Vec<_>) =
+            self.voters().into_iter().partition(|node| match &self.node(node).report {
+                _ if drift.without_store.contains(node) => false,
+                Some(report) => !waits_with_empty_store(report),
+                None => drift.stopped.contains(node) || is_reached(node),
+            });
+        // If no store is left, there is nothing to protect. If all nodes are silent, this machine may be at fault.
+        let emptied = missing.iter().filter(|node| drift.without_store.contains(node)).count();
+        let is_undecided = survivors.is_empty() && (emptied == missing.len() || emptied == 0);
+        (!is_undecided && !self.has_quorum_without(&missing)).then_some(LostQuorum { survivors, missing })
+    }
+
+    /// Returns the members of the meta group. A forest that is being planted may not have one yet.
+    pub(crate) fn voters(&self) -> Vec<NodeId> {
+        let membership = self
+            .document
+            .membership
+            .iter()
+            .filter(|membership| membership.status == ForestLifecycleStatus::Active);
+        let voters = membership.flat_map(|membership| &membership.members).filter(|member| {
+            let node = self.node(&member.id);
+            match member.state {
+                // A new node registers before it joins, and has to be created again if it never did.
+                MemberState::Joining => node.report.as_ref().is_some_and(|report| report.jetstream.is_some()),
+                MemberState::Active => node.is_registered || !node.is_departing,
+                MemberState::Leaving => node.is_registered,
+            }
+        });
+        voters.map(|member| member.id.clone()).collect()
+    }
+
+    /// Returns whether the voters other than `missing` have most of the votes.
+    pub(crate) fn has_quorum_without(&self, missing: &[NodeId]) -> bool {
+        let votes = |node: &NodeId| 1 + usize::from(self.node(node).hosts_witness);
+        let (lost, kept): (Vec<_>, Vec<_>) =
+            self.voters().into_iter().partition(|node| missing.contains(node));
+        kept.iter().map(votes).sum::<usize>() > lost.iter().map(votes).sum()
+    }
+
+    /// Returns why the forest cannot be rescued, with the commands that restore it instead.
+    pub(crate) fn obstacle_to_rescue(&self) -> Option<String> {
+        let servers = || self.reports().filter_map(|report| report.jetstream.as_ref());
+        let cause = if self.engine_kind() == Some(EngineKind::Nimsforest) {
+            "NimsForest does not support it"
+        } else if self.server_versions().iter().any(|version| *version < MIN_RESCUE_VERSION) {
+            "it needs nats-server 2.15 or newer"
+        } else if servers().next().is_none() {
+            "no surviving server is running"
+        } else if servers().all(|server| server.started_alone) {
+            "the surviving server has restarted since the loss, and holds no election"
+        } else {
+            return None;
+        };
+        let forest = &self.document.forest;
+        let is_ssh = self.nodes.values().any(|node| matches!(node.machine, Some(NodeMachine::Ssh(_))));
+        let (force, machines) =
+            if is_ssh { (" --force", ", with --machine for each new machine") } else { ("", "") };
+        Some(format!(
+            "a rescue cannot work, because {cause}; to go back to a backup, check `morpheus backup list {forest}`, copy \
+             the surviving stores elsewhere, run `morpheus teardown {forest}{force}`, and then run `morpheus backup \
+             restore {forest} --from latest`{machines}"
+        ))
+    }
+
+    /// Returns whether a node reports that a rescue has lowered its quorum.
+    pub(crate) fn is_quorum_lowered(&self) -> bool {
+        self.reports().filter_map(|report| report.jetstream.as_ref()).any(|server| server.quorum_lowered)
+    }
+}
+
+impl LostQuorum {
+    /// Says what is wrong, and what would make it worse.
+    pub(crate) fn describe(&self, observed: &ObservedForest) -> String {
+        let missing = node_names(&self.missing).join(", ");
+        let problem =
+            format!("the forest has no quorum without {missing}, and empty nodes cannot restore it");
+        match self.survivors.as_slice() {
+            [survivor] if observed.obstacle_to_rescue().is_none() => {
+                format!(
+                    "{problem}; do not restart {survivor}, the only survivor, because that can make a rescue impossible"
+                )
+            }
+            _ => problem,
+        }
+    }
+
+    /// Returns the ways out. A partition looks like a loss, so the choice is the operator's.
+    pub(crate) fn remedy(&self, observed: &ObservedForest) -> String {
+        let last_resort = observed.obstacle_to_rescue().unwrap_or_else(|| {
+            format!(
+                "run `morpheus repair {} --lost {} --accept-data-loss`, which keeps what the survivors hold",
+                observed.document.forest,
+                node_names(&self.missing).join(" --lost ")
+            )
+        });
+        format!(
+            "power the missing machines on, or restore their network; if they are lost for good, {last_resort}"
+        )
+    }
+}
+
+fn waits_with_empty_store(report: &HealthReport) -> bool {
+    let reasons = [Reason::StoreMissing, Reason::WaitsForFounder, Reason::FounderLost];
+    reasons.into_iter().any(|reason| report.checks[HealthCheckName::EngineProcess].has_reason(reason))
+}

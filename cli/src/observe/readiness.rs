@@ -1,0 +1,149 @@
+//! Decides from a health report whether a node is ready, and explains why if it is not. This module does no I/O.
+
+use forest_core::binary::EngineKind;
+use forest_core::health::{
+    HealthCheckName, HealthReport, HealthStatus, NimsforestRole, PeerConnectivityReport,
+};
+use forest_core::id::NodeId;
+use forest_core::reason::Reason;
+
+use crate::sanitize;
+use crate::transport::health_text::{describe_root_cause, describe_worst_check};
+
+/// The conditions under which a node counts as ready.
+#[derive(Debug, Clone, Default)]
+pub struct NodeReadinessCriteria {
+    /// Number of other nodes that a node must know to count as ready.
+    pub peers: usize,
+    /// Peers that were already unreachable before the node was added. Failing to reach them does not count against the
+    /// new node.
+    pub unreachable_peers: Vec<NodeId>,
+    /// Whether the awaited nodes are the whole forest. NimsForest must then be operational on one of them.
+    pub is_whole_forest: bool,
+}
+
+impl NodeReadinessCriteria {
+    /// Returns whether the nodes with these reports still have to start NimsForest. A standby node is healthy on its
+    /// own, so all nodes can be healthy while none runs it.
+    pub(super) fn awaits_nimsforest(&self, reports: &[&HealthReport]) -> bool {
+        let is_nimsforest = |report: &&HealthReport| report.engine.kind == EngineKind::Nimsforest.as_str();
+        let is_operational = |report: &&HealthReport| {
+            report.role == NimsforestRole::Active
+                && report.checks[HealthCheckName::EngineProcess].status != HealthStatus::Fail
+        };
+        self.is_whole_forest && reports.iter().any(is_nimsforest) && !reports.iter().any(is_operational)
+    }
+
+    pub(super) fn is_met(&self, report: &HealthReport) -> bool {
+        // At step `engine`, the server may not have loaded its current configuration yet.
+        let is_healthy = report.is_settled() && report.step != "engine" && !self.has_unneeded_witness(report);
+        undiscovered_peer_count(report, self.peers) == 0
+            && (is_healthy || self.warns_only_about_unreachable_peers(report))
+    }
+
+    /// Returns whether the node still counts a witness in a meta group that no longer needs one.
+    ///
+    /// While the witness is a member, losing its node removes two of four voters and therefore the quorum. The witness
+    /// is removed within seconds. Every node has to learn of that, because nodes that still count it could not elect a
+    /// new leader.
+    fn has_unneeded_witness(&self, report: &HealthReport) -> bool {
+        let meta_group_size = report.checks[HealthCheckName::NatsJetstream].observed_value.as_u64();
+        // There may be more peers than were planted, because other machines can register themselves.
+        let known_peers = report.checks[HealthCheckName::PeersReachable].peers.as_ref();
+        let peers = known_peers.map_or(0, Vec::len).max(self.peers);
+        peers >= 2 && meta_group_size == u64::try_from(peers).ok().map(|peers| peers + 2)
+    }
+
+    /// Returns whether the node's only warnings concern peers that were already unreachable.
+    fn warns_only_about_unreachable_peers(&self, report: &HealthReport) -> bool {
+        let is_unreachable =
+            |node: &str| self.unreachable_peers.iter().any(|unreachable| unreachable.as_str() == node);
+        let peers = report.checks[HealthCheckName::PeersReachable].peers.as_deref().unwrap_or_default();
+        let is_acceptable =
+            |peer: &PeerConnectivityReport| (peer.tcp && peer.route) || is_unreachable(&peer.node_id);
+        let mut failing =
+            report.checks.iter().into_iter().filter(|(_, check)| check.status != HealthStatus::Pass);
+        !peers.is_empty()
+            && report.step == "ready"
+            && report.status == HealthStatus::Warn
+            && failing.all(|(name, check)| match name {
+                HealthCheckName::PeersReachable => peers.iter().all(is_acceptable),
+                HealthCheckName::NatsJetstream => {
+                    check.has_reason(Reason::MemberNotCurrent)
+                        && check.not_current.iter().map(String::as_str).all(is_unreachable)
+                }
+                _ => false,
+            })
+    }
+
+    /// Describes the startup stage of a responding node. The text changes only when the node's state does.
+    pub(super) fn describe_stage(&self, report: &HealthReport) -> String {
+        match undiscovered_peer_count(report, self.peers) {
+            _ if self.is_met(report) => "ready".to_owned(),
+            _ if report.step != "ready" && report.is_settled() => {
+                format!("step {}", sanitize::line(&report.step))
+            }
+            _ if report.step != "ready" => {
+                format!("step {}: {}", sanitize::line(&report.step), describe_root_cause(report))
+            }
+            undiscovered if report.is_settled() && undiscovered > 0 => {
+                format!("{undiscovered} of the node's {} peers not found in the registry yet", self.peers)
+            }
+            _ if report.is_settled() && self.has_unneeded_witness(report) => {
+                "removing the witness from the meta group, which no longer needs it".to_owned()
+            }
+            _ => describe_worst_check(report),
+        }
+    }
+}
+
+/// Returns how many peers the node has not found in the registry yet. Its health checks do not cover those peers.
+pub(crate) fn undiscovered_peer_count(report: &HealthReport, peers: usize) -> usize {
+    let known_peers = report.checks[HealthCheckName::PeersReachable].peers.as_ref();
+    known_peers.map_or(0, |known_peers| peers.saturating_sub(known_peers.len()))
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    /// Returns the health report of a node at this reconcile step whose checks all pass.
+    pub(crate) fn passing_report(step: &str) -> HealthReport {
+        let check = json!([{"status": "pass", "time": "", "observedValue": null, "observedUnit": ""}]);
+        let checks = json!({
+            "engine:process": check, "nats:server": check, "nats:jetstream": check, "peers:reachable": check,
+            "registry:entry": check, "share:mounted": check, "firewall:rules": check,
+        });
+        let engine = json!({"kind": "nats-server", "version": null, "pid": 7, "restarts": 0, "last_exit": null, "log_tail": []});
+        serde_json::from_value(json!({
+            "status": "pass", "version": "1", "releaseId": "0.1.0", "serviceId": "n1", "forest_id": "grove",
+            "role": "none", "cpu_history": [], "routes_encrypted": false, "founder": false, "witness": false, "notes": [],
+            "load": {"cpu_percent": null, "mem_mb": null, "connections": null},
+            "node_id": "n1", "address": null, "uptime_seconds": 1, "step": step, "engine": engine, "checks": checks,
+        }))
+        .unwrap()
+    }
+
+    #[test]
+    fn node_with_passing_health_checks_is_not_ready_until_its_agent_finishes_startup() {
+        assert_eq!(NodeReadinessCriteria::default().describe_stage(&passing_report("engine")), "step engine");
+        assert!(NodeReadinessCriteria::default().is_met(&passing_report("ready")));
+    }
+
+    #[test]
+    fn forest_of_healthy_standby_nodes_is_not_ready_until_nimsforest_is_operational() {
+        let whole_forest =
+            NodeReadinessCriteria { is_whole_forest: true, ..NodeReadinessCriteria::default() };
+        let mut standby = passing_report("ready");
+        assert!(!whole_forest.awaits_nimsforest(&[&standby]), "nats-server has no active node");
+        (standby.engine.kind, standby.role) = ("nimsforest".to_owned(), NimsforestRole::Standby);
+        assert!(whole_forest.awaits_nimsforest(&[&standby]));
+        assert!(!NodeReadinessCriteria::default().awaits_nimsforest(&[&standby]), "added nodes stand by");
+        let mut active = HealthReport { role: NimsforestRole::Active, ..standby.clone() };
+        assert!(!whole_forest.awaits_nimsforest(&[&standby, &active]));
+        active.checks[HealthCheckName::EngineProcess].status = HealthStatus::Fail;
+        assert!(whole_forest.awaits_nimsforest(&[&standby, &active]));
+    }
+}

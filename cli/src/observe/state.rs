@@ -1,0 +1,137 @@
+//! The state of a forest from which a change is planned. It is plain data, so that the planner needs no I/O.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::LazyLock;
+
+use forest_core::binary::EngineKind;
+use forest_core::health::{HealthCheckName, HealthReport, HealthStatus};
+use forest_core::id::NodeId;
+use forest_core::reason::Reason;
+use forest_core::registry::Registry;
+use forest_core::signed_document::{ForestDocument, Membership};
+use forest_core::streams::StreamInventory;
+use forest_core::version::NatsVersion;
+
+use crate::error::CliError;
+use crate::machines::discovery::LocatedForest;
+use crate::machines::{MachineDrift, NodeMachine};
+use crate::record::removed_nodes;
+
+/// A forest at one moment.
+#[derive(Debug, Clone)]
+pub(crate) struct ObservedForest {
+    /// The newest verified document. That of a new forest is empty and has not been signed.
+    pub(crate) document: ForestDocument,
+    /// The members, and all other nodes that have a machine or have left.
+    pub(crate) nodes: BTreeMap<NodeId, ObservedNode>,
+    /// The streams and consumers. They are read only if a limit is to be checked against them.
+    pub(crate) streams: Option<StreamInventory>,
+    /// What the provider would repair. It is read only for a repair, because that may take a login to each machine.
+    pub(crate) drift: Option<MachineDrift>,
+}
+
+/// What the provider, the registry and the node itself say about a node.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct ObservedNode {
+    pub(crate) machine: Option<NodeMachine>,
+    /// Whether the provider would refuse to delete the machine.
+    pub(crate) is_protected: bool,
+    /// Whether the node has an entry in the registry. One that has never had one has no data.
+    pub(crate) is_registered: bool,
+    /// Whether the node has begun to leave, or has left. Any node can forge this, so it never justifies deleting data.
+    pub(crate) is_departing: bool,
+    /// Whether the cluster record assigns the witness to the node, which then has two votes.
+    pub(crate) hosts_witness: bool,
+    /// The node's health, or `None` if its agent does not respond.
+    pub(crate) report: Option<HealthReport>,
+}
+
+impl ObservedForest {
+    /// Returns a forest of which nothing but `document` is known.
+    pub(crate) fn new(document: ForestDocument) -> Self {
+        Self { document, nodes: BTreeMap::new(), streams: None, drift: None }
+    }
+
+    /// Probes the nodes of `forest`. It writes nothing to the share.
+    ///
+    /// # Errors
+    /// Fails if no signed document can be verified.
+    pub(crate) async fn read(forest: &LocatedForest<'_>, registry: &Registry) -> Result<Self, CliError> {
+        let (document, reports) = forest.read_newest_document().await?;
+        Ok(Self::from_reports(forest, registry, document, &reports))
+    }
+
+    /// Like [`Self::read`], for a caller that has already probed the nodes.
+    pub(crate) fn from_reports(
+        forest: &LocatedForest<'_>,
+        registry: &Registry,
+        document: ForestDocument,
+        reports: &[HealthReport],
+    ) -> Self {
+        let id = &forest.record.id;
+        let entries = registry.entries(id);
+        let mut departing = removed_nodes(registry, id);
+        let cluster = forest.provider.registry_client().read_secrets(id).ok();
+        let leaving = cluster.as_ref().and_then(|cluster| cluster.record()?.leaving.as_ref());
+        departing.extend(leaving.and_then(|leaving| leaving.node.parse().ok()));
+        let witness = cluster.as_ref().and_then(|cluster| cluster.record()?.witness.as_ref());
+        let observe = |node: &NodeId| ObservedNode {
+            machine: forest.nodes.machines.get(node).cloned(),
+            is_protected: forest.nodes.protected.contains(node),
+            is_registered: entries.iter().any(|entry| entry.id == node.as_str()),
+            is_departing: departing.contains(node),
+            hosts_witness: witness.is_some_and(|witness| witness.node == node.as_str()),
+            report: reports.iter().find(|report| report.node_id == node.as_str()).cloned(),
+        };
+        let names = forest.record.members.iter().chain(forest.nodes.machines.keys()).chain(&departing);
+        Self { nodes: names.map(|node| (node.clone(), observe(node))).collect(), ..Self::new(document) }
+    }
+
+    /// Returns what is known about `node`, which is nothing if it is yet to be created.
+    pub(crate) fn node(&self, node: &NodeId) -> &ObservedNode {
+        static UNKNOWN: LazyLock<ObservedNode> = LazyLock::new(ObservedNode::default);
+        self.nodes.get(node).unwrap_or(&UNKNOWN)
+    }
+
+    /// Returns the node called `name`.
+    ///
+    /// # Errors
+    /// Fails with `node_unknown` and a list of the nodes.
+    pub(crate) fn resolve(&self, name: &str) -> Result<NodeId, CliError> {
+        let node = self.nodes.keys().find(|node| node.as_str() == name).cloned();
+        node.ok_or_else(|| CliError::not_found(Reason::NodeUnknown, name, &node_names(&self.members())))
+    }
+
+    /// Returns the members that have not left through their own agents.
+    pub(crate) fn members(&self) -> Vec<NodeId> {
+        let signed = self.document.membership.as_ref().map(Membership::ids);
+        let mut members = signed.unwrap_or_else(|| self.nodes.keys().cloned().collect());
+        members.retain(|node| !self.node(node).is_departing || self.node(node).report.is_some());
+        members
+    }
+
+    /// Returns the reports of the nodes that respond.
+    pub(crate) fn reports(&self) -> impl Iterator<Item = &HealthReport> {
+        self.nodes.values().filter_map(|node| node.report.as_ref())
+    }
+
+    /// Returns the kind of engine. The document of a forest that was set up by hand does not name it.
+    pub(crate) fn engine_kind(&self) -> Option<EngineKind> {
+        let reported = || self.reports().find_map(|report| EngineKind::from_name(&report.engine.kind));
+        self.document.spec.engine.kind.or_else(reported)
+    }
+
+    /// Returns the nats-server versions that the nodes report.
+    pub(crate) fn server_versions(&self) -> BTreeSet<NatsVersion> {
+        self.reports().filter_map(|report| report.engine.version.as_ref()?.parse().ok()).collect()
+    }
+}
+
+pub(crate) fn is_engine_running(report: &HealthReport) -> bool {
+    report.checks[HealthCheckName::EngineProcess].status != HealthStatus::Fail
+}
+
+/// Returns the names of `nodes` as text.
+pub(crate) fn node_names<'a>(nodes: impl IntoIterator<Item = &'a NodeId>) -> Vec<String> {
+    nodes.into_iter().map(ToString::to_string).collect()
+}

@@ -1,0 +1,94 @@
+//! Fetches the stream inventory and the stream problems from a forest's agents.
+
+use forest_core::health::{HealthReport, HealthStatus};
+use forest_core::reason::Reason;
+use forest_core::rpc::ListStreams;
+use forest_core::streams::{InventoryCompleteness, StreamHealthReport, StreamInventory};
+
+use crate::error::CliError;
+use crate::machines::discovery::LocatedForest;
+use crate::transport::probe::{NodeProbeAddress, NodeProbeError, NodeProbeHttpClient, NodeProbeResult};
+use crate::ui::Ui;
+
+/// Number of nodes that are asked for the inventory. A second one helps if the first is cut off from the quorum.
+const MAX_INVENTORY_ATTEMPTS: usize = 2;
+
+fn reports(probes: &[NodeProbeResult]) -> impl Iterator<Item = &HealthReport> {
+    probes.iter().filter_map(|probe| probe.health.as_ref().ok()).map(|health| &health.report)
+}
+
+/// Returns the stream health in the nodes' health reports.
+pub(crate) fn reported_stream_health(probes: &[NodeProbeResult]) -> Option<StreamHealthReport> {
+    StreamHealthReport::select(reports(probes)).map(|(_, health)| health.clone())
+}
+
+impl LocatedForest<'_> {
+    /// Returns the stream inventory for a command that stops servers, by the same route as that command's other steps.
+    /// It decides whether data may be lost, and any client of the share could forge a response over TLS.
+    ///
+    /// # Errors
+    /// Fails if no agent responds, or if the command cannot be run on a node.
+    pub(crate) async fn stream_inventory_from_node(
+        &self,
+        probes: &[NodeProbeResult],
+        ui: &Ui,
+    ) -> Result<StreamInventory, CliError> {
+        if self.provider.kind().is_none() {
+            return stream_inventory(self.provider.http(), self.record.id.as_str(), probes).await;
+        }
+        let fetch =
+            async |target: &NodeProbeAddress| self.query(&target.node, ListStreams, &mut ui.progress()).await;
+        best_inventory(self.record.id.as_str(), probes, fetch).await
+    }
+}
+
+/// Returns the current stream inventory.
+///
+/// # Errors
+/// Fails if no agent responds, or if the agents do not trust this machine.
+pub(crate) async fn stream_inventory(
+    http: &NodeProbeHttpClient,
+    forest: &str,
+    probes: &[NodeProbeResult],
+) -> Result<StreamInventory, CliError> {
+    let fetch = async |target: &NodeProbeAddress| {
+        http.streams(target).await.map_err(|err| {
+            let (reason, remedy) = match err {
+                NodeProbeError::Forbidden { .. } => (Reason::StreamsHidden, Reason::StreamsHidden.remedy()),
+                _ => (Reason::AgentUnreachable, "run `sudo forest-agent streams` on a node"),
+            };
+            CliError::new(
+                reason,
+                format!("failed to list the streams: {err}; {}", remedy.replace("FOREST", forest)),
+            )
+        })
+    };
+    best_inventory(forest, probes, fetch).await
+}
+
+/// Asks the nodes that are most likely to see the whole forest, and returns the first inventory that lists every stream,
+/// or else the one that covers the most servers.
+async fn best_inventory(
+    forest: &str,
+    probes: &[NodeProbeResult],
+    fetch: impl AsyncFn(&NodeProbeAddress) -> Result<StreamInventory, CliError>,
+) -> Result<StreamInventory, CliError> {
+    let mut candidates: Vec<_> = probes
+        .iter()
+        .filter_map(|probe| Some((&probe.target, &probe.health.as_ref().ok()?.report)))
+        .collect();
+    candidates.sort_by_key(|(_, report)| (report.status == HealthStatus::Fail, report.leader.is_none()));
+    let message = format!(
+        "cannot list the streams, because no node of {forest} responds; run `morpheus doctor {forest}`"
+    );
+    let mut best: Result<StreamInventory, _> = Err(CliError::new(Reason::AgentUnreachable, message));
+    for (target, _) in candidates.into_iter().take(MAX_INVENTORY_ATTEMPTS) {
+        best = match (best, fetch(target).await) {
+            (_, Ok(new)) if new.completeness != InventoryCompleteness::Unknown => return Ok(new),
+            (Ok(old), Ok(new)) if new.stores.len() > old.stores.len() => Ok(new),
+            (Ok(old), _) => Ok(old),
+            (Err(_), new) => new,
+        };
+    }
+    best
+}

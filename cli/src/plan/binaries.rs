@@ -1,0 +1,136 @@
+//! Plans an upgrade. It compares digests, so it is the same for every provider and for a rollback.
+
+use forest_core::id::NodeId;
+use forest_core::reason::Reason;
+use forest_core::version::NatsVersion;
+
+use crate::error::CliError;
+use crate::plan::summary::ChangeAction;
+use crate::plan::{
+    BinaryRoles, BinaryUpgrade, NodeChange, Operation, Planner, RollingChange, Target, journal,
+};
+use crate::record::deployment::{self, SignedBinaries};
+
+impl Target {
+    /// Makes the nodes run `binaries` in the given `roles`. `version` is that of a new nats-server, if it is known.
+    pub(crate) fn set_binaries(
+        &mut self,
+        binaries: &SignedBinaries,
+        roles: BinaryRoles,
+        version: Option<NatsVersion>,
+        allow_downgrade: bool,
+    ) -> Result<(), CliError> {
+        let document = &mut self.document;
+        let previous_version = document.spec.engine.version;
+        let mut upgrade = BinaryUpgrade {
+            roles,
+            previous: deployment::section(document)?,
+            previous_version,
+            allow_downgrade,
+        };
+        for record in document.unfinished_operations().filter(|record| document.vouches_for(record)) {
+            for operation in journal::remaining(record)? {
+                // The binaries of an interrupted upgrade have not proved to work, so a rollback goes further back.
+                if let Operation::Roll(RollingChange { change: NodeChange::Binaries(earlier), .. }) =
+                    operation
+                {
+                    let roles = BinaryRoles {
+                        agent: roles.agent || earlier.roles.agent,
+                        engine: roles.engine || earlier.roles.engine,
+                    };
+                    upgrade = BinaryUpgrade { roles, allow_downgrade, ..*earlier };
+                }
+            }
+        }
+        deployment::set(document, binaries);
+        if roles.engine {
+            document.spec.engine.version = version;
+        }
+        self.upgrade = Some(upgrade);
+        Ok(())
+    }
+}
+
+impl Planner<'_> {
+    pub(super) fn roll_binaries(&mut self) -> Result<(), CliError> {
+        let Self { target, observed, .. } = *self;
+        let Some(upgrade) = &target.upgrade else { return Ok(()) };
+        let signed: SignedBinaries = deployment::section(&observed.document)?;
+        let wanted: SignedBinaries = deployment::section(&target.document)?;
+        let wanted = wanted.ok_or_else(|| {
+            let message = "the forest has no signed binaries; name both with `morpheus upgrade FOREST --agent-binary FILE --engine-binary FILE`";
+            CliError::new(Reason::BinaryMissing, message)
+        })?;
+        let version = target.document.spec.engine.version;
+        let is_new_agent = signed.as_ref().is_none_or(|signed| signed.agent != wanted.agent);
+        let is_new_engine = signed.as_ref().is_none_or(|signed| signed.engine != wanted.engine);
+        // A cancelled upgrade is not inherited, but may have left a node at its gate too.
+        let earlier = journal::resumable(&observed.document).find_map(|operation| match operation {
+            Operation::Roll(roll @ RollingChange { change: NodeChange::Binaries(_), .. }) => Some(roll),
+            _ => None,
+        });
+        let is_rollback = upgrade.previous.as_ref() == Some(&wanted)
+            && (is_new_agent || is_new_engine || earlier.as_ref().is_some_and(|earlier| earlier.is_rollback));
+
+        // A node that does not say what it runs is assumed to run what was signed, if it has had its turn.
+        let is_waiting = |node: &NodeId| earlier.as_ref().is_some_and(|earlier| earlier.nodes.contains(node));
+        let report = |node: &NodeId| observed.node(node).report.as_ref();
+        let needs_agent = |node: &NodeId| {
+            let running = report(node).and_then(|report| report.binaries.agent.as_ref());
+            upgrade.roles.agent
+                && running.map_or(is_new_agent || is_waiting(node), |digest| *digest != wanted.agent.sha256)
+        };
+        let needs_engine = |node: &NodeId| {
+            let running = report(node).and_then(|report| report.binaries.engine.as_ref());
+            // A dry run downloads no release, so it knows only the version.
+            let running_version =
+                report(node).and_then(|report| report.engine.version.as_ref()?.parse().ok());
+            let has_other_version =
+                running_version.is_some() && version.is_some() && running_version != version;
+            let has_other_digest =
+                running.map_or(is_new_engine || is_waiting(node), |digest| *digest != wanted.engine.sha256);
+            upgrade.roles.engine && (has_other_version || has_other_digest)
+        };
+        let is_at_gate =
+            |node: &NodeId| is_waiting(node) && report(node).is_some_and(|report| report.gate.is_some());
+        let nodes =
+            self.order_turns(|node| needs_agent(node) || needs_engine(node) || is_at_gate(node), false)?;
+        let agents: Vec<NodeId> = nodes.iter().filter(|node| needs_agent(node)).cloned().collect();
+        let restarted: Vec<NodeId> = nodes.iter().filter(|node| needs_engine(node)).cloned().collect();
+
+        if is_new_agent || !agents.is_empty() {
+            self.describe(
+                ChangeAction::Change,
+                "forest-agent",
+                format!("to the binary with SHA-256 {:.12}", wanted.agent.sha256),
+            );
+        }
+        if is_new_engine || !restarted.is_empty() {
+            let running: Vec<String> = observed.server_versions().iter().map(ToString::to_string).collect();
+            match version.filter(|version| running != [version.to_string()]) {
+                Some(version) => self.describe(
+                    ChangeAction::Change,
+                    "engine.version",
+                    format!("{} → {version}", running.join(", ")),
+                ),
+                None => self.describe(
+                    ChangeAction::Change,
+                    "engine.binary",
+                    format!("to the binary with SHA-256 {:.12}", wanted.engine.sha256),
+                ),
+            }
+        }
+        self.describe_restarts("agents", &agents, "; their servers keep running");
+        self.describe_restarts("engines", &restarted, ", to run the new binary");
+        if !nodes.is_empty() || earlier.is_some() {
+            let change = NodeChange::Binaries(Box::new(upgrade.clone()));
+            self.plan.operations.push(Operation::Roll(RollingChange {
+                change,
+                nodes,
+                restarted,
+                is_rollback,
+            }));
+        }
+        Ok(())
+    }
+}

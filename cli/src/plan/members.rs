@@ -1,0 +1,373 @@
+//! Decides which members join and leave, and plans their creation and removal.
+
+use std::collections::BTreeMap;
+
+use forest_core::id::NodeId;
+use forest_core::reason::Reason;
+use forest_core::signed_document::{ForestDocument, Member, MemberState, Membership};
+use forest_core::spec::ForestSpec;
+
+use crate::args::nth_node_id;
+use crate::error::CliError;
+use crate::machines::NodeMachine;
+use crate::machines::dispatch::unmanaged_forest_error;
+use crate::observe::state::{ObservedForest, ObservedNode, node_names};
+use crate::plan::summary::{ChangeAction, PlannedChange};
+use crate::plan::{NodeRemoval, NodeStart, Operation, Planner, Target};
+use crate::record::node_number;
+use crate::ui::format_node_list;
+
+impl Target {
+    fn membership(&mut self) -> Result<&mut Membership, CliError> {
+        self.document.membership.as_mut().ok_or_else(|| unmanaged_forest_error(&self.document.forest))
+    }
+
+    pub(super) fn members_in(&self, state: MemberState) -> Vec<NodeId> {
+        self.document.membership.as_ref().map(|membership| membership.in_state(state)).unwrap_or_default()
+    }
+
+    fn successor_of(&self, node: &NodeId) -> Option<NodeId> {
+        self.document.membership.as_ref()?.successor_of(node).cloned()
+    }
+
+    fn admit(&mut self, replaces: Option<NodeId>) -> Result<(), CliError> {
+        let forest = self.document.forest.clone();
+        let membership = self.membership()?;
+        let id = nth_node_id(&forest, membership.next_node).ok_or_else(|| {
+            CliError::new(
+                Reason::NotSupported,
+                format!("forest {forest} has run out of node names; plant a new forest"),
+            )
+        })?;
+        membership.next_node += 1;
+        membership.members.push(Member { id: id.clone(), state: MemberState::Joining, replaces });
+        self.joining.push(id);
+        Ok(())
+    }
+
+    /// Takes back the decision to remove `node`.
+    pub(super) fn keep_member(&mut self, node: &NodeId) {
+        let Some(membership) = &mut self.document.membership else { return };
+        if membership.state_of(node) == Some(MemberState::Leaving) {
+            membership.set_state(node, MemberState::Active);
+            for member in &mut membership.members {
+                member.replaces.take_if(|replaced| replaced == node);
+            }
+            self.summary.changes.push(PlannedChange::new(
+                ChangeAction::Cancel,
+                node.as_str(),
+                "it stays a member",
+            ));
+        }
+    }
+
+    /// Adds `count` members. Those that an earlier command left joining count towards that number.
+    pub(crate) fn add_members(&mut self, count: usize) -> Result<(), CliError> {
+        self.joining = self.members_in(MemberState::Joining);
+        (self.joining.len()..count).try_for_each(|_| self.admit(None))
+    }
+
+    /// Removes `nodes`, which may also be machines of non-members. With `force`, they may be dead.
+    ///
+    /// # Errors
+    /// Fails with `leave_last_node` if no member would remain.
+    pub(crate) fn remove_members(
+        &mut self,
+        nodes: &[NodeId],
+        force: bool,
+        observed: &ObservedForest,
+    ) -> Result<(), CliError> {
+        // A node that was to be replaced must not go without its successor.
+        for old in self.members_in(MemberState::Leaving) {
+            let loses_successor = self.successor_of(&old).is_some_and(|new| nodes.contains(&new));
+            if loses_successor && !nodes.contains(&old) && !observed.node(&old).is_departing {
+                self.keep_member(&old);
+            }
+        }
+        let membership = self.membership()?;
+        nodes.iter().for_each(|node| membership.set_state(node, MemberState::Leaving));
+        if membership.members.iter().all(|member| member.state == MemberState::Leaving) {
+            let forest = &self.document.forest;
+            let message = format!(
+                "cannot remove every node of forest {forest}; to destroy it, run `morpheus teardown {forest}`"
+            );
+            return Err(CliError::new(Reason::LeaveLastNode, message));
+        }
+        self.leaving.extend_from_slice(nodes);
+        self.forced.extend(nodes.iter().filter(|_| force).cloned());
+        Ok(())
+    }
+
+    /// Adds a successor of `old` unless it has one, and removes `old`.
+    pub(crate) fn replace_member(&mut self, old: &NodeId, observed: &ObservedForest) -> Result<(), CliError> {
+        match self.successor_of(old) {
+            Some(new) => self.joining.push(new),
+            None if self.state_of(old).is_some() => self.admit(Some(old.clone()))?,
+            None => {
+                return Err(CliError::not_found(
+                    Reason::NodeUnknown,
+                    old.as_str(),
+                    &node_names(&observed.members()),
+                ));
+            }
+        }
+        self.remove_members(std::slice::from_ref(old), false, observed)
+    }
+
+    /// Adds, replaces and removes members so that the forest has the machines of `spec`. Members that have left through
+    /// their own agents are replaced only with `prune`, because any node can claim that of another.
+    ///
+    /// # Errors
+    /// Fails with `not_supported` if the spec changes an option of a machine that is already a node.
+    pub(crate) fn match_members(
+        &mut self,
+        spec: &ForestSpec,
+        prune: bool,
+        force: bool,
+        observed: &ObservedForest,
+    ) -> Result<(), CliError> {
+        let Some(membership) = self.document.membership.clone() else { return Ok(()) };
+        require_same_machine_options(spec, observed)?;
+        let is_in = |node: &NodeId, state| membership.state_of(node) == Some(state);
+        let is_outdated = |node: &NodeId| {
+            observed.node(node).machine.as_ref().is_some_and(|machine| !allows(spec, machine))
+        };
+        let is_gone = |node: &NodeId| {
+            observed.node(node).is_departing
+                && (prune && !observed.node(node).is_registered || is_in(node, MemberState::Leaving))
+        };
+        let staying = membership
+            .ids()
+            .iter()
+            .filter(|node| !is_in(node, MemberState::Leaving) && !is_gone(node))
+            .count();
+        let count = spec.node_count().map_or(staying, usize::from);
+
+        let (mut dropped, mut kept): (Vec<NodeId>, Vec<NodeId>) =
+            membership.ids().into_iter().partition(|node| is_outdated(node) || is_gone(node));
+        // The nodes that are the least useful come last, and among equals the newest.
+        kept.sort_by_key(|node| {
+            (
+                is_in(node, MemberState::Leaving),
+                is_in(node, MemberState::Joining),
+                observed.node(node).report.is_none(),
+            )
+        });
+        dropped.extend(kept.split_off(count.min(kept.len())));
+        for node in &kept {
+            self.keep_member(node);
+            if observed.node(node).is_departing {
+                self.summary
+                    .notes
+                    .push(format!("{node} has left the forest; add --prune to remove its machine"));
+            }
+        }
+        self.joining.extend_from_slice(&kept);
+
+        let mut replaced =
+            dropped.iter().filter(|node| is_outdated(node) && membership.successor_of(node).is_none());
+        for _ in kept.len()..count {
+            self.admit(replaced.next().cloned())?;
+        }
+        self.remove_members(&dropped, force, observed)
+    }
+}
+
+impl Planner<'_> {
+    pub(super) fn start_nodes(&mut self) -> Result<(), CliError> {
+        let Self { target, observed, .. } = *self;
+        let mut joining = target.members_in(MemberState::Joining);
+        joining.retain(|node| target.joining.contains(node));
+        let mut nodes = [target.nodes_to_repair(observed), joining.clone()].concat();
+        // The founders wait for each other, so one that has stopped would keep the rest from becoming healthy.
+        let is_plant = target.is_planting() && !joining.is_empty();
+        nodes.extend(target.members_in(MemberState::Active).into_iter().filter(|_| is_plant));
+        sort_by_number(&mut nodes);
+        if nodes.is_empty() {
+            return Ok(());
+        }
+        let has_lost_store = |node: &&NodeId| {
+            let ObservedNode { machine, is_registered, .. } = observed.node(node);
+            let has_had_store = *is_registered || !joining.contains(node);
+            has_had_store
+                && observed
+                    .drift
+                    .as_ref()
+                    .map_or(machine.is_none(), |drift| drift.without_store.contains(node))
+        };
+        let emptied: Vec<NodeId> = nodes.iter().filter(has_lost_store).cloned().collect();
+        for node in &nodes {
+            match (emptied.contains(node), joining.contains(node)) {
+                (true, _) => self.describe(
+                    ChangeAction::Start,
+                    node.as_str(),
+                    "with an empty store, because its own is gone",
+                ),
+                (false, true) => self.describe(ChangeAction::Add, node.as_str(), "a new node"),
+                (false, false) => self.describe(ChangeAction::Start, node.as_str(), "with its store"),
+            }
+        }
+        let successors: Vec<NodeId> =
+            self.order_removals().iter().filter_map(|old| target.successor_of(old)).collect();
+        if !is_plant && joining.iter().any(|node| !successors.contains(node)) {
+            self.note(format!(
+                "to move existing streams to the new nodes, run `morpheus rebalance {}` afterwards",
+                target.document.forest
+            ));
+        }
+        // A provider limits the number of machines, so each further successor waits for the removal before its own.
+        for later in successors
+            .iter()
+            .skip(1)
+            .filter(|new| !emptied.contains(new) && observed.node(new).machine.is_none())
+        {
+            nodes.retain(|node| node != later);
+            joining.retain(|node| node != later);
+        }
+        if !nodes.is_empty() {
+            // A new forest has no node yet that could confirm its settings.
+            let position = if is_plant { 0 } else { self.plan.operations.len() };
+            self.plan
+                .operations
+                .insert(position, Operation::StartNodes(NodeStart { nodes, joining, emptied }));
+        }
+        Ok(())
+    }
+
+    /// Returns the nodes to remove, in order.
+    pub(super) fn order_removals(&self) -> Vec<NodeId> {
+        let Self { target, observed, .. } = *self;
+        let mut nodes = target.leaving.clone();
+        nodes.retain(|node| {
+            target
+                .state_of(node)
+                .map_or(observed.node(node).machine.is_some(), |state| state == MemberState::Leaving)
+        });
+        sort_by_number(&mut nodes);
+        // A dead node goes first, so that no working node leaves while the forest is already one short.
+        nodes.sort_by_key(|node| observed.node(node).report.is_some());
+        nodes
+    }
+
+    pub(super) fn remove_nodes(&mut self, nodes: Vec<NodeId>) -> Result<(), CliError> {
+        let Self { target, observed, .. } = *self;
+        require_unprotected(&nodes, |node| observed.node(node).is_protected)?;
+        let will_run =
+            |new: &NodeId| target.state_of(new) == Some(MemberState::Active) || target.joining.contains(new);
+        for node in nodes {
+            let machine = observed.node(&node).machine.as_ref();
+            let successor = target.successor_of(&node).filter(will_run);
+            self.plan.summary.changes.push(match &successor {
+                None => PlannedChange::new(ChangeAction::Remove, node.as_str(), describe_removal(machine)),
+                Some(new) => PlannedChange {
+                    // Otherwise an outdated list of machines would undo a `replace`.
+                    requires_prune: matches!(machine, Some(NodeMachine::Ssh(_))),
+                    ..PlannedChange::new(
+                        ChangeAction::Replace,
+                        node.as_str(),
+                        format!("{new} takes over, and then {}", describe_removal(machine)),
+                    )
+                },
+            });
+            if let Some(new) = &successor
+                && target.state_of(new) == Some(MemberState::Joining)
+                && !self.plan.started_nodes().contains(new)
+            {
+                let start =
+                    NodeStart { nodes: vec![new.clone()], joining: vec![new.clone()], emptied: Vec::new() };
+                self.plan.operations.push(Operation::StartNodes(start));
+            }
+            let force = target.forced.contains(&node);
+            match (self.plan.operations.last_mut(), successor) {
+                // The effects on a stream depend on how many nodes remain, so these nodes are one operation.
+                (Some(Operation::RemoveNodes(last)), None)
+                    if last.successor.is_none() && last.force == force =>
+                {
+                    last.nodes.push(node)
+                }
+                (_, successor) => self.plan.operations.push(Operation::RemoveNodes(NodeRemoval {
+                    nodes: vec![node],
+                    force,
+                    successor,
+                })),
+            }
+        }
+        Ok(())
+    }
+}
+
+fn sort_by_number(nodes: &mut Vec<NodeId>) {
+    nodes.sort_by_key(|node| (node_number(node.as_str()), node.clone()));
+    nodes.dedup();
+}
+
+/// Refuses to remove `nodes` if the provider would refuse to delete one of their machines afterwards.
+pub(crate) fn require_unprotected(
+    nodes: &[NodeId],
+    is_protected: impl Fn(&NodeId) -> bool,
+) -> Result<(), CliError> {
+    let protected: Vec<&NodeId> = nodes.iter().filter(|node| is_protected(node)).collect();
+    let Some(first) = protected.first() else { return Ok(()) };
+    let message = format!(
+        "delete protection is enabled for {}; nothing was changed; disable it in the Hetzner Cloud Console or with \
+         `hcloud server disable-protection {first} delete rebuild`, and run this command again",
+        format_node_list(&protected)
+    );
+    Err(CliError::new(Reason::HetznerProtected, message))
+}
+
+/// Makes the spec describe the members that stay: as `machines` if each has a known existing machine, or else as `nodes`.
+pub(crate) fn write_spec(document: &mut ForestDocument, machines: &BTreeMap<NodeId, NodeMachine>) {
+    let Some(membership) = &document.membership else { return };
+    let staying = membership.members.iter().filter(|member| member.state != MemberState::Leaving);
+    let items = staying.clone().map(|member| match machines.get(&member.id)? {
+        NodeMachine::Ssh(item) => Some(item.clone()),
+        NodeMachine::Local | NodeMachine::Cloud(_) => None,
+    });
+    let spec = &mut document.spec;
+    spec.machines = items.collect::<Option<_>>().unwrap_or_default();
+    spec.nodes = u8::try_from(staying.count()).ok().filter(|count| *count > 0 && spec.machines.is_empty());
+}
+
+/// Describes what happens to the machine of a node that leaves.
+pub(super) fn describe_removal(machine: Option<&NodeMachine>) -> String {
+    match machine {
+        Some(NodeMachine::Local) => "its directory is deleted".to_owned(),
+        Some(NodeMachine::Ssh(item)) => format!("it is uninstalled from {item}"),
+        Some(NodeMachine::Cloud(server_type)) => format!("its {server_type} server is deleted"),
+        None => "it has no machine".to_owned(),
+    }
+}
+
+/// Returns whether `spec` allows a node to have this machine.
+fn allows(spec: &ForestSpec, machine: &NodeMachine) -> bool {
+    match machine {
+        NodeMachine::Local => true,
+        NodeMachine::Cloud(server_type) => {
+            spec.hetzner.server_type.as_ref().is_none_or(|wanted| wanted == server_type)
+        }
+        NodeMachine::Ssh(item) => spec.machines.is_empty() || find_item(spec, item).is_some(),
+    }
+}
+
+/// Returns the item of the spec's `machines` that has the same SSH destination as `item`.
+fn find_item<'a>(spec: &'a ForestSpec, item: &str) -> Option<&'a String> {
+    spec.machines.iter().find(|listed| listed.split(',').next() == item.split(',').next())
+}
+
+fn require_same_machine_options(spec: &ForestSpec, observed: &ObservedForest) -> Result<(), CliError> {
+    for (node, ObservedNode { machine, .. }) in &observed.nodes {
+        if let Some(NodeMachine::Ssh(current)) = machine
+            && let Some(listed) = find_item(spec, current)
+            && listed.split(',').any(|option| current.split(',').all(|other| other != option))
+        {
+            let message = format!(
+                "the machine of {node} is `{current}`, and `apply` cannot change it to `{listed}`; run `morpheus repair \
+                 {} --machine {listed}` first; nothing was changed",
+                spec.name
+            );
+            return Err(CliError::new(Reason::NotSupported, message));
+        }
+    }
+    Ok(())
+}

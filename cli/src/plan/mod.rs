@@ -1,0 +1,114 @@
+//! The planner. It is pure: the same target and the same observations always give the same plan.
+//!
+//! ```text
+//! the signed document ──a command's edits──► Target ──┐
+//!                                                     ├──plan──► the document to sign, operations, their description
+//! the nodes and the provider ──► ObservedForest ──────┘
+//! ```
+//!
+//! Settings come first, so that a revoked user loses access at once. Changes that can be rolled back come next, so that
+//! new nodes start with what has proved to work. Removals cannot be undone, and come last.
+
+mod binaries;
+pub(crate) mod journal;
+pub(crate) mod limits;
+pub(crate) mod members;
+mod operation;
+mod repair;
+pub(crate) mod rescue;
+pub(crate) mod roll;
+mod server_config;
+pub(crate) mod settings;
+pub(crate) mod summary;
+mod target;
+pub(crate) mod task;
+#[cfg(test)]
+mod tests;
+
+use forest_core::id::NodeId;
+use forest_core::signed_document::ForestDocument;
+
+use crate::error::CliError;
+use crate::observe::state::ObservedForest;
+use crate::plan::summary::{ChangeAction, PlanSummary, PlannedChange};
+
+pub(crate) use self::operation::{
+    BinaryRoles, BinaryUpgrade, NodeChange, NodeRemoval, NodeStart, Operation, RollingChange,
+};
+pub(crate) use self::target::Target;
+
+/// What a command will do.
+#[derive(Debug, Clone)]
+pub(crate) struct Plan {
+    /// The target, which is signed before the first operation.
+    pub(crate) document: ForestDocument,
+    /// The operations, in order.
+    pub(crate) operations: Vec<Operation>,
+    /// The description that the operator confirms.
+    pub(crate) summary: PlanSummary,
+}
+
+impl Plan {
+    /// Returns the nodes whose machines the operations create or start.
+    pub(crate) fn started_nodes(&self) -> Vec<NodeId> {
+        let nodes = |operation: &Operation| match operation {
+            Operation::StartNodes(start) => start.nodes.clone(),
+            _ => Vec::new(),
+        };
+        self.operations.iter().flat_map(nodes).collect()
+    }
+}
+
+/// Returns the operations that take the `observed` forest to `target`.
+///
+/// # Errors
+/// Returns the first reason why the forest cannot or must not follow the target.
+pub(crate) fn plan(target: &Target, observed: &ObservedForest) -> Result<Plan, CliError> {
+    let mut document = target.document.clone();
+    let inherited = journal::take_over(&mut document, |operation| target.covers(operation));
+    let plan = Plan { document, operations: Vec::new(), summary: target.summary.clone() };
+    let mut planner = Planner { target, observed, inherited, plan };
+    planner.clean_up();
+    planner.rescue()?;
+    planner.apply_settings();
+    planner.roll_server_config()?;
+    // A dead node cannot be upgraded, and no other may restart while the forest is one short.
+    let (dead, running): (Vec<_>, Vec<_>) =
+        planner.order_removals().into_iter().partition(|node| observed.node(node).report.is_none());
+    if dead.is_empty() {
+        planner.upgrade_and_restart()?;
+        planner.start_nodes()?;
+    } else {
+        planner.start_nodes()?;
+        planner.remove_nodes(dead)?;
+        planner.upgrade_and_restart()?;
+    }
+    planner.remove_nodes(running)?;
+    planner.add_tasks()?;
+    planner.await_recovery();
+    Ok(planner.plan)
+}
+
+/// A plan in the making. Each file of this module adds the operations of one subject.
+struct Planner<'a> {
+    target: &'a Target,
+    observed: &'a ObservedForest,
+    /// The operations that this plan takes over from interrupted commands. Their results have never been checked.
+    inherited: Vec<Operation>,
+    plan: Plan,
+}
+
+impl Planner<'_> {
+    fn upgrade_and_restart(&mut self) -> Result<(), CliError> {
+        self.roll_binaries()?;
+        self.restart_engines()
+    }
+
+    fn describe(&mut self, action: ChangeAction, subject: impl Into<String>, detail: impl Into<String>) {
+        self.plan.summary.changes.push(PlannedChange::new(action, subject, detail));
+    }
+
+    fn note(&mut self, note: impl Into<String>) {
+        self.plan.summary.notes.push(note.into());
+    }
+}

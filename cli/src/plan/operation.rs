@@ -1,0 +1,138 @@
+//! The operations of a plan. Each can be repeated after an interruption at any point. They are stored in the operation
+//! record, so they hold no secret and nothing that only one of the operator's devices has.
+
+use forest_core::id::NodeId;
+
+use forest_core::version::NatsVersion;
+use serde::{Deserialize, Serialize};
+
+use crate::machines::discovery::OrphanedResource;
+use crate::observe::state::node_names;
+use crate::plan::task::Task;
+use crate::record::deployment::SignedBinaries;
+
+/// One step of a plan.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Operation {
+    /// Waits until the nodes follow the signed users and settings, and updates the provider's firewall.
+    ApplySettings {
+        /// A user that may lose access. An unreachable node keeps granting it, so every node must then confirm.
+        revoked_user: Option<String>,
+        /// Whether the provider's firewall is affected. A change of users alone needs no access to the provider.
+        changes_ports: bool,
+    },
+    Roll(RollingChange),
+    StartNodes(NodeStart),
+    RemoveNodes(NodeRemoval),
+    /// Restores the quorum without these lost members, and removes them.
+    Rescue(Vec<NodeId>),
+    /// Work that the spec does not describe.
+    Task(Task),
+    /// Deletes these resources of non-members, and restores the provider's firewall.
+    #[serde(skip)]
+    CleanUp(Vec<OrphanedResource>),
+    /// Waits until all nodes run and their replicas have caught up.
+    #[serde(skip)]
+    AwaitRecovery,
+}
+
+/// A change that is made to one node at a time.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) struct RollingChange {
+    pub(crate) change: NodeChange,
+    /// The nodes that have not passed the gate yet, in order.
+    pub(crate) nodes: Vec<NodeId>,
+    /// The nodes whose engines are expected to restart.
+    pub(crate) restarted: Vec<NodeId>,
+    /// Whether the nodes return to a state that has worked. That must not wait for what the failed change has broken.
+    pub(crate) is_rollback: bool,
+}
+
+/// What happens to a node at its turn.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum NodeChange {
+    Restart,
+    /// The node gets the target of the document's server rollout, or without one the committed configuration.
+    ServerConfig {
+        /// Whether no server restarts, not even an ingress server.
+        is_reload: bool,
+    },
+    /// The node gets the signed binaries.
+    Binaries(Box<BinaryUpgrade>),
+}
+
+/// A change of binaries, with what a rollback needs.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) struct BinaryUpgrade {
+    pub(crate) roles: BinaryRoles,
+    /// The last binaries that all nodes ran.
+    pub(crate) previous: SignedBinaries,
+    /// The spec's `engine.version` at that time.
+    pub(crate) previous_version: Option<NatsVersion>,
+    pub(crate) allow_downgrade: bool,
+}
+
+/// The binaries that an upgrade concerns.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct BinaryRoles {
+    pub(crate) agent: bool,
+    pub(crate) engine: bool,
+}
+
+/// Nodes whose machines are created or whose agents are started. They start together, because they may need each other
+/// for a quorum.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) struct NodeStart {
+    pub(crate) nodes: Vec<NodeId>,
+    /// Those that become active members.
+    pub(crate) joining: Vec<NodeId>,
+    /// Those that have had a store, and get an empty one.
+    pub(crate) emptied: Vec<NodeId>,
+}
+
+/// Nodes that hand over their replicas and lose their machines, one at a time.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) struct NodeRemoval {
+    pub(crate) nodes: Vec<NodeId>,
+    /// Whether the nodes are removed even if they are dead.
+    pub(crate) force: bool,
+    /// The successor of the only node. A node with a successor may be dead, if its peers confirm that.
+    pub(crate) successor: Option<NodeId>,
+}
+
+impl Operation {
+    /// Returns whether the operation is part of the operation record. The need for any other shows in the forest itself.
+    pub(crate) fn is_recorded(&self) -> bool {
+        match self {
+            Self::ApplySettings { .. } | Self::Roll(_) | Self::RemoveNodes(_) | Self::Rescue(_) => true,
+            Self::StartNodes(start) => !start.joining.is_empty(),
+            Self::Task(task) => task.is_recorded(),
+            Self::CleanUp(_) | Self::AwaitRecovery => false,
+        }
+    }
+
+    /// Describes the operation as the stage of a command, such as `restarting grove-node-2`.
+    pub(crate) fn stage(&self) -> String {
+        let list = |nodes: &[NodeId]| node_names(nodes).join(", ");
+        match self {
+            Self::ApplySettings { .. } => "applying the users and settings".to_owned(),
+            Self::Roll(roll) => {
+                let activity = match roll.change {
+                    _ if roll.is_rollback => "rolling back",
+                    NodeChange::Restart => "restarting",
+                    NodeChange::ServerConfig { .. } => "changing the server configuration of",
+                    NodeChange::Binaries(_) => "upgrading",
+                };
+                format!("{activity} {}", list(&roll.nodes))
+            }
+            Self::StartNodes(start) => format!("starting {}", list(&start.nodes)),
+            Self::RemoveNodes(removal) => format!("removing {}", list(&removal.nodes)),
+            Self::Rescue(lost) => format!("restoring the quorum without {}", list(lost)),
+            Self::Task(task) => task.stage(),
+            Self::CleanUp(_) => "deleting leftovers".to_owned(),
+            Self::AwaitRecovery => "waiting for the nodes to recover".to_owned(),
+        }
+    }
+}

@@ -1,0 +1,157 @@
+//! Plans a repair: nodes that are down are started, leftovers are deleted, and interrupted commands are finished.
+
+use forest_core::id::NodeId;
+use forest_core::reason::Reason;
+use forest_core::signed_document::{ForestDocument, MemberState, OperationOutcome, OperationRecord};
+use forest_core::time::rfc3339;
+
+use crate::error::CliError;
+use crate::machines::discovery::OrphanedResource;
+use crate::observe::state::ObservedForest;
+use crate::plan::summary::{ChangeAction, PlannedChange};
+use crate::plan::task::Task;
+use crate::plan::{NodeChange, Operation, Planner, RollingChange, Target, journal};
+use crate::sanitize;
+
+impl Target {
+    /// Adds the work of all interrupted commands. Returns `false` if some of it has to wait for a second plan, because
+    /// its effects on the streams cannot be known until the nodes that are down have been started, or the quorum is back.
+    ///
+    /// # Errors
+    /// Fails if a record is unreadable, or does not belong to the current document.
+    pub(crate) fn resume_all(&mut self, observed: &ObservedForest) -> Result<bool, CliError> {
+        let mut resumed = self.clone();
+        let mut is_complete = true;
+        for record in observed.document.unfinished_operations() {
+            require_vouched(&observed.document, record)?;
+            resumed.summary.changes.push(describe_record(ChangeAction::Resume, record));
+            for operation in journal::remaining(record)? {
+                is_complete &= matches!(operation, Operation::Rescue(_));
+                resumed.resume(operation);
+            }
+        }
+        if !resumed.lost.is_empty() {
+            // A survivor that has stopped is started first. The lost nodes must stay down.
+            self.forced.clone_from(&resumed.lost);
+            if self.lost.is_empty() && !self.nodes_to_repair(observed).is_empty() {
+                return Ok(false);
+            }
+            self.give_up(&resumed.lost, observed)?;
+            return Ok(is_complete);
+        }
+        if observed.lost_quorum().is_some() {
+            return Ok(is_complete);
+        }
+        // A member's state can outlive its record, as it does in a recovery from scratch.
+        resumed.joining = self.members_in(MemberState::Joining);
+        let is_down = |node: &NodeId| !resumed.joining.contains(node) && observed.node(node).report.is_none();
+        if resumed.nodes_to_repair(observed).iter().any(is_down) {
+            // A new machine keeps its place in the interrupted plan, after the changes that may be rolled back.
+            resumed
+                .joining
+                .retain(|node| is_complete || self.is_planting() || observed.node(node).machine.is_some());
+            self.joining = resumed.joining;
+            self.forced = resumed.forced;
+            return Ok(is_complete);
+        }
+        *self = resumed;
+        Ok(true)
+    }
+
+    /// Gives up all interrupted commands.
+    ///
+    /// # Errors
+    /// Fails like [`Self::undo`].
+    pub(crate) fn cancel_all(&mut self, observed: &ObservedForest) -> Result<(), CliError> {
+        for record in observed.document.unfinished_operations() {
+            self.summary.changes.push(describe_record(ChangeAction::Cancel, record));
+            for operation in journal::remaining(record)? {
+                // A thief chooses the "previous" binaries of a record too, and must not be able to make it permanent.
+                let is_foreign = !observed.document.vouches_for(record);
+                match operation {
+                    Operation::Roll(RollingChange { change: NodeChange::Binaries(_), .. }) if is_foreign => {}
+                    _ if is_foreign => _ = self.undo(&operation, observed),
+                    _ => self.undo(&operation, observed)?,
+                }
+            }
+        }
+        for record in self.document.operations.iter_mut().filter(|record| record.outcome.is_none()) {
+            record.outcome = Some(OperationOutcome::Cancelled);
+            record.remaining.clear();
+        }
+        Ok(())
+    }
+
+    /// Returns the members that the provider is to start or to create again.
+    pub(super) fn nodes_to_repair(&self, observed: &ObservedForest) -> Vec<NodeId> {
+        let Some(drift) = &observed.drift else { return Vec::new() };
+        let needs_repair = |node: &&NodeId| match self.state_of(node) {
+            // A node that is on its way out is started only to hand over its data.
+            Some(MemberState::Leaving) => {
+                drift.stopped.contains(node)
+                    && observed.node(node).is_registered
+                    && !self.forced.contains(node)
+            }
+            Some(MemberState::Joining) => self.joining.contains(node) || drift.stopped.contains(node),
+            state => state.is_some(),
+        };
+        // An empty node cannot join without a meta leader, and by answering it would block the rescue.
+        let has_quorum = observed.lost_quorum().is_none();
+        let emptied = drift.without_store.iter().filter(|_| has_quorum);
+        drift.stopped.iter().chain(emptied).filter(needs_repair).cloned().collect()
+    }
+}
+
+impl Planner<'_> {
+    pub(super) fn clean_up(&mut self) {
+        let Some(drift) = &self.observed.drift else { return };
+        let mut leftovers = drift.leftovers.clone();
+        // Only the registry says that such a member has left, so its machine stays until the operator removes it.
+        leftovers.retain(|leftover| {
+            leftover.id.parse().ok().and_then(|node| self.target.state_of(&node)).is_none()
+        });
+        // A lockout gives up its machine itself, without logging in, and only once any loss of data has been accepted.
+        for operation in journal::resumable(&self.observed.document) {
+            if let Operation::Task(Task::LockOut(lockout)) = operation {
+                leftovers.retain(|leftover| leftover.id != lockout.node.as_str());
+            }
+        }
+        for OrphanedResource { kind, id } in &leftovers {
+            self.describe(
+                ChangeAction::Remove,
+                sanitize::line(id),
+                format!("this {kind} belongs to no member, and is deleted"),
+            );
+        }
+        self.plan.summary.notes.extend_from_slice(&drift.notes);
+        self.plan.operations.push(Operation::CleanUp(leftovers));
+    }
+
+    pub(super) fn await_recovery(&mut self) {
+        if self.observed.drift.is_some() {
+            self.plan.operations.push(Operation::AwaitRecovery);
+        }
+    }
+}
+
+fn describe_record(action: ChangeAction, record: &OperationRecord) -> PlannedChange {
+    let detail = format!(
+        "started by {} at {}, and stopped while {}",
+        record.user,
+        rfc3339(record.started_at),
+        record.stage
+    );
+    PlannedChange::new(action, &record.command, detail)
+}
+
+fn require_vouched(document: &ForestDocument, record: &OperationRecord) -> Result<(), CliError> {
+    if document.vouches_for(record) {
+        return Ok(());
+    }
+    let message = format!(
+        "the unfinished {} by {} is not resumed, because it was signed before a recovery or by a key that is no longer \
+         an operator's; give it up with `morpheus repair {} --cancel`",
+        record.command, record.user, document.forest
+    );
+    Err(CliError::new(Reason::DocumentForeign, message))
+}

@@ -1,0 +1,101 @@
+//! Plans the rescue of a forest that has lost its quorum for good: the survivors carry on without the lost members.
+//!
+//! Two parts of a forest that carry on separately can never merge, so the operator names each lost node.
+
+use forest_core::id::NodeId;
+use forest_core::reason::Reason;
+
+use crate::error::CliError;
+use crate::observe::state::ObservedForest;
+use crate::plan::members::{describe_removal, require_unprotected};
+use crate::plan::summary::ChangeAction;
+use crate::plan::{Operation, Planner, Target};
+
+impl Target {
+    /// Declares that the members `nodes` will never return.
+    ///
+    /// # Errors
+    /// Fails if no member would remain.
+    pub(crate) fn give_up(&mut self, nodes: &[NodeId], observed: &ObservedForest) -> Result<(), CliError> {
+        self.remove_members(nodes, true, observed)?;
+        self.lost.append(&mut self.leaving);
+        self.lost.sort();
+        self.lost.dedup();
+        Ok(())
+    }
+}
+
+impl Planner<'_> {
+    pub(super) fn rescue(&mut self) -> Result<(), CliError> {
+        let Self { target, observed, .. } = *self;
+        if target.lost.is_empty() {
+            return self.explain_lost_quorum();
+        }
+        self.check_rescue()?;
+        require_unprotected(&target.lost, |node| observed.node(node).is_protected)?;
+        self.describe(
+            ChangeAction::Change,
+            "quorum",
+            "it is lowered for five minutes, so that the survivors elect a leader",
+        );
+        for node in &target.lost {
+            let removal = describe_removal(observed.node(node).machine.as_ref());
+            self.describe(ChangeAction::Remove, node.as_str(), format!("it is lost for good; {removal}"));
+            if observed.drift.as_ref().is_some_and(|drift| drift.stopped.contains(node)) {
+                self.note(format!("{node} still has its store, and a repair without --lost would start it"));
+            }
+        }
+        self.note("the survivors keep all that they hold; whatever only the lost nodes had is lost");
+        self.plan.operations.push(Operation::Rescue(target.lost.clone()));
+        Ok(())
+    }
+
+    fn check_rescue(&self) -> Result<(), CliError> {
+        let Self { target, observed, .. } = *self;
+        let forest = &observed.document.forest;
+        let answers = |node: &NodeId| observed.node(node).report.is_some();
+        if let Some(node) = target.lost.iter().find(|node| answers(node)) {
+            return Err(answering_node_error(node));
+        }
+        let is_resumed = self.inherited.iter().any(|operation| matches!(operation, Operation::Rescue(_)));
+        let unnamed =
+            observed.voters().into_iter().find(|node| !answers(node) && !target.lost.contains(node));
+        let (reason, message) = if let Some(node) = unnamed {
+            (
+                Reason::AgentUnreachable,
+                format!("{node} does not answer either; bring it back first, or add --lost {node}"),
+            )
+        } else if !is_resumed && observed.has_quorum_without(&target.lost) {
+            let message = format!(
+                "the other nodes have a quorum, so no rescue is needed; run `morpheus replace {forest} NODE` for each lost node"
+            );
+            (Reason::NotSupported, message)
+        } else if let Some(obstacle) = observed.obstacle_to_rescue() {
+            (Reason::QuorumLost, obstacle)
+        } else {
+            return Ok(());
+        };
+        Err(CliError::new(reason, format!("nothing was changed: {message}")))
+    }
+
+    /// Refuses a repair that could only create empty nodes. One that can start a survivor or wait for a machine goes on.
+    fn explain_lost_quorum(&mut self) -> Result<(), CliError> {
+        let Self { target, observed, .. } = *self;
+        let (Some(lost), Some(drift)) = (observed.lost_quorum(), &observed.drift) else { return Ok(()) };
+        if drift.without_store.is_empty() || !target.nodes_to_repair(observed).is_empty() {
+            self.note(lost.describe(observed));
+            return Ok(());
+        }
+        let message = format!("{}\nnext: {}", lost.describe(observed), lost.remedy(observed));
+        Err(CliError::new(Reason::QuorumLost, message))
+    }
+}
+
+/// Returns the refusal to give up `node`, which shows a sign of life.
+pub(crate) fn answering_node_error(node: &NodeId) -> CliError {
+    let message = format!(
+        "{node} answers, so it is not given up as lost; restore the network between the nodes, or if its store is \
+         gone, power it off and run this command again"
+    );
+    CliError::new(Reason::NodeAlive, message)
+}

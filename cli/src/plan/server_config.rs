@@ -1,0 +1,177 @@
+//! Plans a change to the `server` and `jetstream` sections of a running forest.
+
+use std::collections::BTreeSet;
+
+use forest_core::health::HealthReport;
+use forest_core::id::NodeId;
+use forest_core::jetstream_config::JetStreamSection;
+use forest_core::server_config::{ConfiguredServer, ServerConfig, ServerConfigState};
+use forest_core::signed_document::ForestDocument;
+
+use crate::error::CliError;
+use crate::observe::state::is_engine_running;
+use crate::plan::settings::describe_difference;
+use crate::plan::summary::{ChangeAction, PlanSummary, PlannedChange};
+use crate::plan::{NodeChange, Operation, Planner, RollingChange, Target, journal, limits};
+
+/// The default of `ingress.max_pending` in agent.yaml, in bytes.
+const DEFAULT_INGRESS_PENDING: u64 = 16 << 20;
+
+impl Target {
+    /// Makes `config` the target of a rollout. The spec keeps the last good configuration until every node has passed.
+    pub(crate) fn set_server_config(&mut self, config: ServerConfig) {
+        self.document.server_rollout.target =
+            (config != self.document.committed_server_config()).then_some(config);
+        self.rolls_server_config = true;
+    }
+}
+
+impl Planner<'_> {
+    pub(super) fn roll_server_config(&mut self) -> Result<(), CliError> {
+        let Self { target, observed, .. } = *self;
+        let document = &target.document;
+        if !target.rolls_server_config {
+            return Ok(());
+        }
+        let is_resumed = journal::resumable(&observed.document).any(|operation| {
+            matches!(
+                operation,
+                Operation::Roll(RollingChange { change: NodeChange::ServerConfig { .. }, .. })
+            )
+        });
+        let report = |node: &NodeId| observed.node(node).report.as_ref();
+        if document.server_rollout.is_finished() && !is_resumed {
+            for node in observed.nodes.keys().filter(|node| report(node).is_some_and(awaits_restart)) {
+                self.note(format!(
+                    "{node} is waiting for a restart; run `morpheus restart {} {node}`",
+                    document.forest
+                ));
+            }
+            return Ok(());
+        }
+        let committed = document.committed_server_config();
+        let desired = document.server_rollout.target.as_ref().unwrap_or(&committed);
+        if let Some(streams) = &observed.streams {
+            limits::check(&committed, desired, streams)?;
+        }
+        let is_rollback = document.server_rollout.target.is_none();
+        let needs_turn = |node: &NodeId| {
+            let is_unfinished = |report: &HealthReport| report.gate.is_some() || awaits_restart(report);
+            !is_rollback
+                || document.server_config_of(node) != committed
+                || report(node).is_some_and(is_unfinished)
+        };
+        // A node that is down must not prevent an undo. It returns to a configuration that is known to work.
+        let nodes = self.order_turns(needs_turn, is_rollback)?;
+
+        let mut restarted = Vec::new();
+        let mut engine_keys = BTreeSet::new();
+        let mut ingress_keys = BTreeSet::new();
+        for (node, report) in nodes.iter().filter_map(|node| Some((node, report(node)?))) {
+            let keys = |server| keys_that_need_restart(&document.server_config_of(node), desired, server);
+            // An engine that is down gets the new configuration when its supervisor next starts it.
+            if is_engine_running(report)
+                && (!keys(ConfiguredServer::Engine).is_empty() || awaits_restart(report))
+            {
+                restarted.push(node.clone());
+                engine_keys.extend(keys(ConfiguredServer::Engine));
+            }
+            if report.ingress.is_some() {
+                ingress_keys.extend(keys(ConfiguredServer::Ingress));
+            }
+        }
+        self.describe_options(desired);
+        if restarted.len() < nodes.len() {
+            self.describe(ChangeAction::Reload, "engines", "one node first, to test the options");
+        }
+        let cause = |keys: BTreeSet<String>| match keys.is_empty() {
+            true => ", for an earlier change".to_owned(),
+            false => format!(", for {}", Vec::from_iter(keys).join(", ")),
+        };
+        let change = NodeChange::ServerConfig { is_reload: restarted.is_empty() && ingress_keys.is_empty() };
+        self.describe_restarts("engines", &restarted, &cause(engine_keys));
+        if !ingress_keys.is_empty() {
+            self.describe_restarts("ingress servers", &nodes, &cause(ingress_keys));
+        }
+        self.plan.operations.push(Operation::Roll(RollingChange { change, nodes, restarted, is_rollback }));
+        Ok(())
+    }
+
+    fn describe_options(&mut self, desired: &ServerConfig) {
+        let document = &self.observed.document;
+        let mut finished = document.clone();
+        finished.commit_server_config(desired);
+        describe_secrets(document, desired, &mut self.plan.summary);
+        self.plan
+            .summary
+            .changes
+            .extend(document.spec.differences(&finished.spec).iter().map(describe_difference));
+        if !document.server_rollout.is_finished() {
+            self.note("an earlier change to the server configuration has reached only some nodes");
+        }
+        if finished.store_encryption_digests() != document.store_encryption_digests() {
+            self.note("encryption at rest cannot be turned off again, and its key cannot be changed");
+        }
+    }
+}
+
+/// Names each secret that the options start to use, use with another value, or stop using.
+fn describe_secrets(document: &ForestDocument, desired: &ServerConfig, summary: &mut PlanSummary) {
+    let change = |name: &str, detail: &str| PlannedChange::of_variable(ChangeAction::Change, name, detail);
+    let stored = document.variables();
+    for (name, value) in &desired.secrets {
+        if !stored.contains_key(name.as_str()) {
+            summary.changes.push(PlannedChange::upload(name));
+        } else if document.committed_server_config().secrets.get(name) != Some(value) {
+            summary.changes.push(change(name, "the server options get the forest's latest value"));
+        }
+    }
+    let is_released =
+        |name: &&str| document.server_rollout.uses(name) && !desired.secrets.contains_key(*name);
+    for name in stored.into_keys().filter(is_released) {
+        if document.has_engine_variable(name) {
+            summary.notes.push(format!(
+                    "the server options no longer use {name}, but it is kept as a variable of the engines; delete it with \
+                     `morpheus env {} --unset {name}`",
+                    document.forest
+                ));
+        } else {
+            summary.changes.push(change(name, "its value is dropped once every node has the new options"));
+        }
+    }
+}
+
+fn awaits_restart(report: &HealthReport) -> bool {
+    report.server_config.is_some_and(|progress| progress.state == ServerConfigState::RestartNeeded)
+}
+
+/// Returns the dotted keys of the spec that keep `server` from going from one configuration to another by a reload.
+fn keys_that_need_restart(
+    from: &ServerConfig,
+    to: &ServerConfig,
+    server: ConfiguredServer,
+) -> BTreeSet<String> {
+    let start_only =
+        |config: &ServerConfig| config.resolve().unwrap_or_default().for_server(server).start_only();
+    let options = start_only(from).changes_to(&start_only(to));
+    let mut keys: BTreeSet<_> = options.iter().map(|name| format!("server.{name}")).collect();
+    let effective =
+        |section: JetStreamSection| JetStreamSection { sync: Some(section.sync_policy()), ..section };
+    if server == ConfiguredServer::Engine && effective(from.jetstream) != effective(to.jetstream) {
+        keys.insert("jetstream".to_owned());
+    }
+    if server == ConfiguredServer::Ingress {
+        let [before, after] = [from, to].map(|config| config.resolve().unwrap_or_default());
+        // The agent derives the ingress server's `max_pending` and some of its mappings from these options.
+        if before.raised_ingress_pending(DEFAULT_INGRESS_PENDING)
+            != after.raised_ingress_pending(DEFAULT_INGRESS_PENDING)
+        {
+            keys.insert("server.max_payload".to_owned());
+        }
+        if before.get("jetstream.domain").is_some_and(|domain| Some(domain) != after.get("jetstream.domain"))
+        {
+            keys.insert("server.jetstream.domain".to_owned());
+        }
+    }
+    keys
+}

@@ -1,0 +1,175 @@
+//! Plans a change to the users and to the settings that need no new machine, binary or server option.
+
+use forest_core::binary::EngineKind;
+use forest_core::ca::SuppliedCertificate;
+use forest_core::health::HealthReport;
+use forest_core::reason::Reason;
+use forest_core::signed_document::ForestDocument;
+use forest_core::spec::{EngineSpec, ForestSpec, SpecDifference};
+use serde_json::Value;
+
+use crate::error::CliError;
+use crate::observe::state::ObservedForest;
+use crate::plan::summary::{ChangeAction, PlannedChange};
+use crate::plan::{Operation, Planner, Target};
+
+/// The keys of a spec that a plan shows as changes to the forest or its nodes.
+const NODE_KEYS: [&str; 5] = ["nodes", "machines", "provider", "engine.kind", "engine.version"];
+
+impl Target {
+    /// Takes the users and settings from `spec`. `certificate` holds the files that `clients.certificate` names.
+    ///
+    /// # Errors
+    /// Fails with `not_supported` if the engine cannot follow the spec.
+    pub(crate) fn set_settings(
+        &mut self,
+        mut spec: ForestSpec,
+        certificate: Option<SuppliedCertificate>,
+        observed: &ObservedForest,
+    ) -> Result<(), CliError> {
+        let stored = self.document.spec.clone();
+        spec.inherit_from(&stored);
+        require_supported(&spec, observed.engine_kind().or(spec.engine.kind))?;
+        spec.clients.certificate = spec.clients.certificate.map(|files| files.without_directories());
+        spec.engine = EngineSpec { version: stored.engine.version, ..spec.engine.without_local_inputs() };
+        self.document.retain_users(|name| spec.users.contains_key(name));
+        self.document.supplied_certificate = certificate;
+        let ForestSpec { nodes, machines, jetstream, server, .. } = stored;
+        self.document.spec = ForestSpec { nodes, machines, jetstream, server, ..spec };
+        self.applies_settings = true;
+        Ok(())
+    }
+}
+
+impl Planner<'_> {
+    pub(super) fn apply_settings(&mut self) {
+        if !self.target.applies_settings {
+            return;
+        }
+        let before = &self.observed.document.spec;
+        let after = &self.target.document.spec;
+        let mut differences = before.differences(after);
+        differences.retain(|difference| !NODE_KEYS.contains(&difference.key.as_str()));
+        self.plan.summary.changes.extend(differences.iter().map(describe_difference));
+        if !self.target.is_planting() {
+            self.describe_ingress();
+        } else if after.users.is_empty() {
+            // The founders start with the document, and only their ingress servers could still be behind.
+            return;
+        }
+        let changed = before.users.iter().find(|(name, user)| after.users.get(*name) != Some(*user));
+        let mut revoked_user = changed.map(|(name, _)| name.to_string());
+        let mut changes_ports =
+            before.clients != after.clients || before.monitoring_from != after.monitoring_from;
+        let mut is_needed = !self.plan.summary.changes.is_empty();
+        for earlier in &self.inherited {
+            if let Operation::ApplySettings { revoked_user: user, changes_ports: ports } = earlier {
+                revoked_user = revoked_user.or(user.clone());
+                changes_ports |= ports;
+                is_needed = true;
+            }
+        }
+        if is_needed {
+            self.plan.operations.push(Operation::ApplySettings { revoked_user, changes_ports });
+        }
+    }
+
+    /// Describes the effects on the ingress servers and their clients.
+    fn describe_ingress(&mut self) {
+        let current = &self.observed.document;
+        let spec = &self.target.document.spec;
+        let before = current.clients();
+        let after = self.target.document.clients();
+        let has_users = !spec.users.is_empty();
+        if let Some(certificate) =
+            after.certificate.as_ref().filter(|_| before.certificate != after.certificate)
+        {
+            let detail = format!("a new certificate, valid until {}", certificate.not_after);
+            self.describe(ChangeAction::Change, "clients.certificate", detail);
+        }
+        // Either change is what an outdated checkout would cause, and the stored key cannot be recovered afterwards.
+        if let Some(old) = &before.certificate
+            && after.certificate.as_ref().is_none_or(|new| new.not_after < old.not_after)
+        {
+            let detail = format!("it is valid until {}, and the spec names no newer one", old.not_after);
+            self.describe(ChangeAction::Remove, "the current certificate", detail);
+        }
+        // An unfinished rollout may be what keeps an ingress server down, so the settings must not wait for that server.
+        let is_behind = current.server_rollout.is_finished()
+            && self.observed.reports().any(|report| !has_loaded_clients(report, current));
+        if has_users && !before.users.is_empty() && before.requires_restart_for(&after) {
+            self.describe(ChangeAction::Restart, "ingress servers", "external clients reconnect");
+        } else if current.spec.users != spec.users
+            || has_users && before.digest() != after.digest()
+            || is_behind
+        {
+            self.describe(ChangeAction::Reload, "ingress servers", "to load the users and certificates");
+        }
+        let changes_ca =
+            before.certificate.map(|supplied| supplied.ca) != after.certificate.map(|supplied| supplied.ca);
+        if changes_ca && !before.users.is_empty() {
+            self.note("external clients can reconnect only if they trust the CA of the new certificate");
+        }
+        if let Some(key) = spec.clients.key_that_needs_ingress().filter(|_| !has_users) {
+            self.note(format!("clients.{key} has no effect until the forest has a user"));
+        }
+    }
+}
+
+/// Returns whether the ingress server of the node that sent `report` has the users of `document`.
+pub(crate) fn has_loaded_clients(report: &HealthReport, document: &ForestDocument) -> bool {
+    let clients = document.clients();
+    let expected_digest = (!clients.users.is_empty()).then(|| clients.digest());
+    report.ingress.as_ref().map(|ingress| &ingress.users_digest) == expected_digest.as_ref()
+}
+
+fn require_supported(spec: &ForestSpec, engine: Option<EngineKind>) -> Result<(), CliError> {
+    let forest = &spec.name;
+    let problem = match engine {
+        Some(kind) if spec.engine.kind.is_some_and(|requested| requested != kind) => {
+            format!(
+                "forest {forest} runs {}, and engine.kind cannot be changed; plant a new forest",
+                kind.as_str()
+            )
+        }
+        Some(EngineKind::Nimsforest)
+            if !spec.users.is_empty() || spec.clients.key_that_needs_ingress().is_some() =>
+        {
+            let tunnel = match spec.provider {
+                Some(_) => format!("morpheus connect {forest}"),
+                None => "ssh -N -L 4222:127.0.0.1:4222 USER@HOST".to_owned(),
+            };
+            format!(
+                "forest {forest} runs nimsforest, which does not accept external clients; use an SSH tunnel instead (`{tunnel}`)"
+            )
+        }
+        _ => return Ok(()),
+    };
+    Err(CliError::new(Reason::NotSupported, format!("{problem}; nothing was changed")))
+}
+
+pub(super) fn describe_difference(SpecDifference { key, before, after }: &SpecDifference) -> PlannedChange {
+    // The interval has no default: without it, the forest takes no backups.
+    let unset = if key == "backup.every" { "(no scheduled backups)" } else { "(default)" };
+    let text = |value: Option<&Value>| value.map_or_else(|| unset.to_owned(), format_value);
+    match (key.starts_with("users."), before.as_ref(), after.as_ref()) {
+        (true, None, after) => PlannedChange::new(ChangeAction::Add, key, text(after)),
+        (true, _, None) => PlannedChange::new(ChangeAction::Remove, key, "its key is revoked"),
+        (_, before, after) => {
+            PlannedChange::new(ChangeAction::Change, key, format!("{} → {}", text(before), text(after)))
+        }
+    }
+}
+
+/// Formats a value on one line, much as it is written in a spec.
+fn format_value(value: &Value) -> String {
+    match value {
+        Value::String(text) => text.clone(),
+        Value::Array(items) => format!("[{}]", items.iter().map(format_value).collect::<Vec<_>>().join(", ")),
+        Value::Object(entries) => {
+            let entries = entries.iter().map(|(key, value)| format!("{key}: {}", format_value(value)));
+            format!("{{{}}}", entries.collect::<Vec<_>>().join(", "))
+        }
+        Value::Null | Value::Bool(_) | Value::Number(_) => value.to_string(),
+    }
+}

@@ -1,0 +1,203 @@
+//! The description of a plan, as text and as JSON. Every command that changes a forest shows it.
+
+use forest_core::streams::{DataSafetyPlan, format_name_list};
+use schemars::JsonSchema;
+use serde::Serialize;
+
+use crate::machines::plant_preview::{CloudPlantPreview, CloudServerOffer, PlannedMachineInstall};
+use crate::ui::pluralize;
+use crate::ui::table::render_table;
+
+/// The kind of a planned change.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum ChangeAction {
+    /// The forest is created, or its creation is finished.
+    Plant,
+    /// A node, a user or a variable is added.
+    Add,
+    /// A key of the spec is set, changed or reset to its default, or the value of a variable is changed or dropped.
+    Change,
+    /// A node, a user, an operator, a backup or the forest is removed.
+    Remove,
+    /// A new node takes over the replicas of this one, which is then removed. Also used for a stream, a CA or keys
+    /// that are discarded for others.
+    Replace,
+    /// Servers reload their configuration.
+    Reload,
+    /// Servers restart, one node at a time.
+    Restart,
+    /// A node that is down is started, or created again.
+    Start,
+    /// The nodes of a local forest stop.
+    Stop,
+    /// NimsForest switches over to a node.
+    Promote,
+    /// Replicas and leaders move to other nodes.
+    Move,
+    /// The replicas of a stream that differ from the majority are copied again.
+    Rebuild,
+    /// Credentials are replaced without an interruption.
+    Rotate,
+    /// A stream is created from a backup.
+    Restore,
+    /// An interrupted command is finished.
+    Resume,
+    /// An interrupted command, or the removal of a node, is given up.
+    Cancel,
+}
+
+impl ChangeAction {
+    fn as_str(self) -> &'static str {
+        match self {
+            Self::Plant => "plant",
+            Self::Add => "add",
+            Self::Change => "change",
+            Self::Remove => "remove",
+            Self::Replace => "replace",
+            Self::Reload => "reload",
+            Self::Restart => "restart",
+            Self::Start => "start",
+            Self::Stop => "stop",
+            Self::Promote => "promote",
+            Self::Move => "move",
+            Self::Rebuild => "rebuild",
+            Self::Rotate => "rotate",
+            Self::Restore => "restore",
+            Self::Resume => "resume",
+            Self::Cancel => "cancel",
+        }
+    }
+}
+
+/// One line of a plan.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
+pub(crate) struct PlannedChange {
+    pub(crate) action: ChangeAction,
+    /// The ID of the forest or a node, a dotted key of the spec, a variable as `${NAME}`, or the servers that reload or
+    /// restart.
+    pub(crate) subject: String,
+    /// An explanation for people, which may change in any release.
+    pub(crate) detail: String,
+    /// Whether the plan is refused without `--prune` because of this change.
+    pub(crate) requires_prune: bool,
+}
+
+impl PlannedChange {
+    /// Creates a change, which requires `--prune` if it is a removal.
+    pub(crate) fn new(action: ChangeAction, subject: impl Into<String>, detail: impl Into<String>) -> Self {
+        let requires_prune = action == ChangeAction::Remove;
+        Self { action, subject: subject.into(), detail: detail.into(), requires_prune }
+    }
+
+    /// Creates a change to the variable `name`.
+    pub(crate) fn of_variable(action: ChangeAction, name: &str, detail: &str) -> Self {
+        Self::new(action, format!("${{{name}}}"), detail)
+    }
+
+    /// Creates the change that uploads the value of the variable `name`.
+    pub(crate) fn upload(name: &str) -> Self {
+        Self::of_variable(ChangeAction::Add, name, "its value is uploaded to the share and to every node")
+    }
+}
+
+/// The cloud servers that a plan orders.
+#[derive(Debug, Clone, PartialEq, Serialize, JsonSchema)]
+pub(crate) struct PlannedServerOrder {
+    pub(crate) count: usize,
+    /// The currency of the prices, such as `EUR`.
+    pub(crate) currency: String,
+    /// The type, location and price of each server.
+    pub(crate) each: CloudServerOffer,
+}
+
+impl PlannedServerOrder {
+    fn render(&self) -> String {
+        let Self { count, currency, each } = self;
+        let servers = pluralize(*count, "new server");
+        let Ok(price) = each.prices.monthly.net.parse::<f64>() else {
+            return format!("price:    unknown for {servers}");
+        };
+        let total: f64 = std::iter::repeat_n(price, *count).sum();
+        format!(
+            "price:    {total:.2} {currency} per month for {servers} ({price:.2} each), excluding tax, traffic and \
+             IPv4 addresses"
+        )
+    }
+}
+
+/// Everything that a command does.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, JsonSchema)]
+pub(crate) struct PlanSummary {
+    /// The changes. The list is empty if there is nothing to do.
+    pub(crate) changes: Vec<PlannedChange>,
+    /// The cloud servers that are ordered, or `null` if there are none.
+    pub(crate) new_servers: Option<PlannedServerOrder>,
+    /// All details of that order, including each server's user data with its secrets masked.
+    pub(crate) cloud: Option<CloudPlantPreview>,
+    /// What happens on each existing machine that gets a node.
+    pub(crate) machines: Vec<PlannedMachineInstall>,
+    /// The details of `cloud` or `machines` as text, which only a dry run shows.
+    #[serde(skip)]
+    pub(crate) machine_details: Option<String>,
+    /// The effects on streams and consumers, or `null` if no server is stopped or removed.
+    pub(crate) streams: Option<DataSafetyPlan>,
+    /// Remarks for people, which may change in any release.
+    pub(crate) notes: Vec<String>,
+}
+
+impl PlanSummary {
+    /// Adds a line to the plan.
+    pub(crate) fn add(
+        &mut self,
+        action: ChangeAction,
+        subject: impl Into<String>,
+        detail: impl Into<String>,
+    ) {
+        self.changes.push(PlannedChange::new(action, subject, detail));
+    }
+
+    /// Adds the effects of a step that stops or removes servers.
+    pub(crate) fn add_stream_effects(&mut self, effects: &DataSafetyPlan) {
+        self.streams.get_or_insert_default().merge(effects);
+    }
+
+    /// Returns the nodes and users that only `--prune` may remove.
+    pub(crate) fn pruned_subjects(&self) -> Vec<&str> {
+        self.changes
+            .iter()
+            .filter(|change| change.requires_prune)
+            .map(|change| change.subject.as_str())
+            .collect()
+    }
+
+    /// Returns whether the plan has a change with one of these `actions`.
+    pub(crate) fn has_any(&self, actions: &[ChangeAction]) -> bool {
+        self.changes.iter().any(|change| actions.contains(&change.action))
+    }
+
+    /// Returns the changes in one line, without their details.
+    pub(crate) fn headline(&self) -> String {
+        let changes =
+            self.changes.iter().map(|change| format!("{} {}", change.action.as_str(), change.subject));
+        format_name_list(&changes.collect::<Vec<_>>())
+    }
+
+    /// Renders the plan for the forest with this name.
+    pub(crate) fn render(&self, forest: &str) -> String {
+        let row = |change: &PlannedChange| {
+            vec![change.action.as_str().to_owned(), change.subject.clone(), change.detail.clone()]
+        };
+        let mut lines = vec![match self.changes.is_empty() {
+            true => format!("no changes: forest {forest} is already as requested"),
+            false => {
+                let table = render_table(&["action", "subject", "detail"], self.changes.iter().map(row));
+                format!("plan for forest {forest}:\n{table}")
+            }
+        }];
+        lines.extend(self.new_servers.as_ref().map(PlannedServerOrder::render));
+        lines.extend(self.streams.as_ref().map(DataSafetyPlan::render));
+        lines.extend(self.notes.iter().map(|note| format!("note:     {note}")));
+        lines.join("\n")
+    }
+}

@@ -1,0 +1,193 @@
+//! What a command asks for: an edited copy of the signed document, and the subjects that it takes responsibility for.
+//!
+//! A shortcut converges only its own subject. `user remove` therefore works while an upgrade is stuck, and leaves that
+//! upgrade in the operation record. The methods that edit a target are in the file of their subject.
+
+use forest_core::id::NodeId;
+use forest_core::reason::Reason;
+use forest_core::signed_document::{ForestDocument, ForestLifecycleStatus, MemberState, OperationOutcome};
+
+use crate::error::CliError;
+use crate::observe::state::ObservedForest;
+use crate::plan::summary::PlanSummary;
+use crate::plan::task::Task;
+use crate::plan::{BinaryUpgrade, NodeChange, NodeRemoval, Operation, journal};
+use crate::record::deployment;
+
+/// The input of the planner that comes from the operator.
+#[derive(Debug, Clone)]
+pub(crate) struct Target {
+    /// The document to sign. Added users get their keys only when the plan is executed.
+    pub(crate) document: ForestDocument,
+    /// The lines and notes of the plan that cannot be derived from the document.
+    pub(crate) summary: PlanSummary,
+    /// Whether the nodes must confirm that they follow the document.
+    pub(crate) applies_settings: bool,
+    pub(crate) rolls_server_config: bool,
+    pub(super) upgrade: Option<BinaryUpgrade>,
+    /// The nodes whose engines are to restart.
+    pub(crate) restarted: Vec<NodeId>,
+    /// The joining members to create.
+    pub(super) joining: Vec<NodeId>,
+    /// The nodes to remove.
+    pub(super) leaving: Vec<NodeId>,
+    /// Those of them that may be dead.
+    pub(super) forced: Vec<NodeId>,
+    /// The members without which the quorum is to be restored.
+    pub(super) lost: Vec<NodeId>,
+    pub(crate) tasks: Vec<Task>,
+}
+
+impl Target {
+    /// Returns the target that changes nothing.
+    pub(crate) fn new(observed: &ObservedForest) -> Self {
+        Self {
+            document: observed.document.clone(),
+            summary: PlanSummary::default(),
+            applies_settings: false,
+            rolls_server_config: false,
+            upgrade: None,
+            restarted: Vec::new(),
+            joining: Vec::new(),
+            leaving: Vec::new(),
+            forced: Vec::new(),
+            lost: Vec::new(),
+            tasks: Vec::new(),
+        }
+    }
+
+    /// Returns whether the forest has never been fully planted.
+    pub(crate) fn is_planting(&self) -> bool {
+        let status = self.document.membership.as_ref().map(|membership| membership.status);
+        status == Some(ForestLifecycleStatus::Provisioning)
+    }
+
+    pub(super) fn state_of(&self, node: &NodeId) -> Option<MemberState> {
+        // The members of a forest that was set up by hand are running nodes.
+        self.document
+            .membership
+            .as_ref()
+            .map_or(Some(MemberState::Active), |membership| membership.state_of(node))
+    }
+
+    /// Returns whether reaching this target leaves nothing to do for an interrupted `operation`.
+    pub(super) fn covers(&self, operation: &Operation) -> bool {
+        let includes = |own: &[NodeId], nodes: &[NodeId], state| {
+            nodes.iter().all(|node| own.contains(node) || self.state_of(node) != Some(state))
+        };
+        match operation {
+            Operation::ApplySettings { .. } => self.applies_settings,
+            Operation::Roll(roll) => match roll.change {
+                NodeChange::Restart => includes(&self.restarted, &roll.nodes, MemberState::Active),
+                NodeChange::ServerConfig { .. } => self.rolls_server_config,
+                NodeChange::Binaries(_) => self.upgrade.is_some(),
+            },
+            Operation::StartNodes(start) => includes(&self.joining, &start.joining, MemberState::Joining),
+            Operation::RemoveNodes(removal) => includes(&self.leaving, &removal.nodes, MemberState::Leaving),
+            Operation::Rescue(lost) => includes(&self.lost, lost, MemberState::Leaving),
+            Operation::Task(earlier) => self.tasks.iter().any(|task| task.supersedes(earlier)),
+            Operation::CleanUp(_) | Operation::AwaitRecovery => true,
+        }
+    }
+
+    /// Adds the rest of an interrupted `operation`.
+    pub(super) fn resume(&mut self, operation: Operation) {
+        match operation {
+            Operation::ApplySettings { .. } => self.applies_settings = true,
+            Operation::Roll(roll) => match roll.change {
+                NodeChange::Restart => self.restarted.extend(roll.nodes),
+                NodeChange::ServerConfig { .. } => self.rolls_server_config = true,
+                NodeChange::Binaries(upgrade) => self.upgrade = Some(*upgrade),
+            },
+            Operation::StartNodes(start) => self.joining.extend(start.joining),
+            Operation::RemoveNodes(removal) => {
+                self.forced.extend(removal.nodes.iter().filter(|_| removal.force).cloned());
+                self.leaving.extend(removal.nodes);
+            }
+            Operation::Rescue(lost) => self.lost.extend(lost),
+            Operation::Task(task) => self.tasks.push(task),
+            Operation::CleanUp(_) | Operation::AwaitRecovery => {}
+        }
+    }
+
+    /// Takes back the running `operation`, which has failed. A rollback also takes back the changes to nodes that were to
+    /// follow it, because the operator confirmed them together.
+    ///
+    /// # Errors
+    /// Fails like [`Self::undo`].
+    pub(crate) fn undo_failed(
+        &mut self,
+        operation: &Operation,
+        outcome: OperationOutcome,
+        observed: &ObservedForest,
+    ) -> Result<(), CliError> {
+        self.undo(operation, observed)?;
+        journal::end_operation(&mut self.document, outcome);
+        let record = self.document.operations.last().filter(|_| outcome == OperationOutcome::RolledBack);
+        for later in record.map(journal::remaining).transpose()?.unwrap_or_default() {
+            // What an earlier command has begun is for the operator to finish or to cancel.
+            let may_have_begun = match &later {
+                Operation::StartNodes(start) => {
+                    start.nodes.iter().any(|node| observed.node(node).machine.is_some())
+                }
+                Operation::Roll(_) | Operation::RemoveNodes(_) => false,
+                _ => true,
+            };
+            if may_have_begun || self.undo(&later, observed).is_err() {
+                break;
+            }
+            journal::end_operation(&mut self.document, outcome);
+        }
+        Ok(())
+    }
+
+    /// Gives up the rest of `operation`, and takes back what it has left half done. Signed settings stay.
+    ///
+    /// # Errors
+    /// Fails with `not_supported` if the operation is past the point at which that is safe.
+    pub(crate) fn undo(&mut self, operation: &Operation, observed: &ObservedForest) -> Result<(), CliError> {
+        let refusal = |obstacle: String| {
+            let message = format!(
+                "cannot cancel {}, because {obstacle}; nothing was changed; finish it with `morpheus repair {}`",
+                operation.stage(),
+                observed.document.forest
+            );
+            CliError::new(Reason::NotSupported, message)
+        };
+        match operation {
+            Operation::Roll(roll) => match &roll.change {
+                NodeChange::Restart => {}
+                NodeChange::ServerConfig { .. } => {
+                    self.set_server_config(self.document.committed_server_config())
+                }
+                NodeChange::Binaries(upgrade) => {
+                    deployment::set(&mut self.document, &upgrade.previous);
+                    self.document.spec.engine.version = upgrade.previous_version;
+                    self.upgrade = Some(*upgrade.clone());
+                }
+            },
+            Operation::StartNodes(start) => {
+                let mut nodes = start.joining.clone();
+                nodes.retain(|node| self.state_of(node) == Some(MemberState::Joining));
+                self.remove_members(&nodes, true, observed)?;
+            }
+            Operation::Rescue(_) if observed.is_quorum_lowered() => {
+                return Err(refusal("the quorum has been lowered".to_owned()));
+            }
+            Operation::RemoveNodes(NodeRemoval { nodes, .. }) | Operation::Rescue(nodes) => {
+                if let Some(node) = nodes.iter().find(|node| observed.node(node).is_departing) {
+                    return Err(refusal(format!("{node} has begun to leave")));
+                }
+                if let Some(node) = nodes.iter().find(|node| !observed.node(node).is_registered) {
+                    return Err(refusal(format!("{node} has never joined")));
+                }
+                nodes.iter().for_each(|node| self.keep_member(node));
+            }
+            Operation::Task(task) => {
+                task.obstacle_to_cancelling(&self.document).map(refusal).map_or(Ok(()), Err)?
+            }
+            Operation::ApplySettings { .. } | Operation::CleanUp(_) | Operation::AwaitRecovery => {}
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,281 @@
+//! Work that a command asks for once, and that the spec does not describe.
+
+use std::path::PathBuf;
+
+use forest_core::backup::BackupId;
+use forest_core::binary::EngineKind;
+use forest_core::cluster_record::ForestCredentials;
+use forest_core::health::NimsforestRole;
+use forest_core::id::NodeId;
+use forest_core::reason::Reason;
+use forest_core::signed_document::ForestDocument;
+use forest_core::streams::{ServerOperation, format_name_list};
+use serde::{Deserialize, Serialize};
+
+use crate::error::CliError;
+use crate::observe::state::node_names;
+use crate::plan::summary::{ChangeAction, PlannedChange};
+use crate::plan::{Operation, Planner, journal};
+use crate::sanitize;
+
+/// An operation that is not derived from the target.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Task {
+    /// Switches NimsForest over to this node.
+    Promote(NodeId),
+    /// Evens out the replicas and leaders.
+    Rebalance,
+    /// Rebuilds the replicas of these streams that differ from an agreeing majority.
+    RepairReplicas(Vec<String>),
+    /// Has the nodes pass the signed variables with these names to their engines.
+    PassVariables(Vec<String>),
+    /// Pins the signed operator keys on every node.
+    PinOperators,
+    RotateSecrets(SecretRotation),
+    /// Gives each node a new account for the share.
+    RotateShareAccounts,
+    Restore(BackupRestore),
+    LockOut(NodeLockout),
+    /// Stops these nodes, which are all that a local forest has.
+    Stop(Vec<NodeId>),
+}
+
+/// A rotation of the forest's passwords.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct SecretRotation {
+    /// The number of the rotation. It tells a later command whether the rotation has begun, so that it runs only once.
+    pub(crate) epoch: u64,
+    /// Whether the CA is replaced too, with the prepared one if there is one.
+    pub(crate) replaces_ca: bool,
+}
+
+impl SecretRotation {
+    /// Returns the rotation that is planned or running, if it does what is asked, and otherwise the next one.
+    pub(crate) fn next(document: &ForestDocument, replaces_ca: bool) -> Self {
+        let epoch = document.credentials.rotation_progress().epoch.saturating_add(1);
+        let suitable = Self::unfinished(document).filter(|rotation| rotation.replaces_ca || !replaces_ca);
+        suitable.unwrap_or(Self { epoch, replaces_ca })
+    }
+
+    /// Returns the rotation that an earlier command has left unfinished.
+    pub(crate) fn unfinished(document: &ForestDocument) -> Option<Self> {
+        let credentials = &document.credentials;
+        let recorded = journal::resumable(document).find_map(|operation| match operation {
+            Operation::Task(Task::RotateSecrets(rotation))
+                if credentials.is_rotating || !rotation.has_begun(credentials) =>
+            {
+                Some(rotation)
+            }
+            _ => None,
+        });
+        // A rotation outlives its record in a recovery.
+        recorded.or(credentials.is_rotating.then(|| Self {
+            epoch: credentials.rotation_progress().epoch,
+            replaces_ca: credentials.rotation.as_ref().is_some_and(|rotation| rotation.ca.is_some()),
+        }))
+    }
+
+    pub(crate) fn has_begun(self, credentials: &ForestCredentials) -> bool {
+        credentials.rotation_progress().epoch >= self.epoch
+    }
+}
+
+/// The restore of streams from one backup.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct BackupRestore {
+    pub(crate) backup: BackupId,
+    /// The value of `--from` that selects it. `latest` could later be a backup of the half-restored forest.
+    pub(crate) reference: String,
+    /// The streams to restore, or none for all.
+    pub(crate) streams: Vec<String>,
+    /// The file with the key on the machine that began the restore, or `None` for the operator key.
+    pub(crate) identity: Option<PathBuf>,
+    pub(crate) overwrite: bool,
+    /// Whether the streams stay that an interrupted run has restored. The planner decides this.
+    pub(crate) is_resumed: bool,
+}
+
+/// The removal of a compromised node whose access to the share has ended.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct NodeLockout {
+    pub(crate) node: NodeId,
+    /// The nodes that morpheus does not manage and that the operator vouches for.
+    pub(crate) kept: Vec<NodeId>,
+}
+
+impl NodeLockout {
+    /// Returns the lines of the plan. `others` are the remaining members.
+    pub(crate) fn describe(&self, others: &[NodeId]) -> Vec<PlannedChange> {
+        let node = &self.node;
+        let ca = format!(
+            "at once, because {node} knows its key: external clients that use it are locked out until they get the new ca.pem"
+        );
+        vec![
+            PlannedChange::new(
+                ChangeAction::Remove,
+                node.as_str(),
+                "permanently, and so is any server that is neither a member nor kept",
+            ),
+            PlannedChange::new(ChangeAction::Replace, "the CA", ca),
+            PlannedChange::new(ChangeAction::Restart, "engines", node_names(others).join(", ")),
+        ]
+    }
+}
+
+impl Task {
+    /// See [`Operation::is_recorded`]. A stopped forest is in the same state as after a reboot, which has no record.
+    pub(super) fn is_recorded(&self) -> bool {
+        !matches!(self, Self::Stop(_))
+    }
+
+    /// See [`Operation::stage`].
+    pub(super) fn stage(&self) -> String {
+        match self {
+            Self::Promote(node) => format!("promoting {node}"),
+            Self::Rebalance => "moving replicas and leaders".to_owned(),
+            Self::RepairReplicas(streams) => {
+                format!("repairing the replicas of {}", sanitize::line(&format_name_list(streams)))
+            }
+            Self::PassVariables(_) => "passing variables to the nodes".to_owned(),
+            Self::PinOperators => "pinning the operator keys".to_owned(),
+            Self::RotateSecrets(_) => "rotating the secrets".to_owned(),
+            Self::RotateShareAccounts => "rotating the share accounts".to_owned(),
+            Self::Restore(restore) => format!("restoring backup {}", restore.backup),
+            Self::LockOut(lockout) => format!("locking out {}", lockout.node),
+            Self::Stop(_) => "stopping the forest".to_owned(),
+        }
+    }
+
+    /// Returns whether this task does all that remains of an `earlier` one.
+    pub(crate) fn supersedes(&self, earlier: &Self) -> bool {
+        let includes = |own: &[String], other: &[String]| other.iter().all(|name| own.contains(name));
+        match (self, earlier) {
+            (Self::RepairReplicas(own), Self::RepairReplicas(other))
+            | (Self::PassVariables(own), Self::PassVariables(other)) => includes(own, other),
+            (Self::Restore(own), Self::Restore(other)) => {
+                own.streams.is_empty() || !other.streams.is_empty() && includes(&own.streams, &other.streams)
+            }
+            (Self::LockOut(own), Self::LockOut(other)) => own.node == other.node,
+            (Self::LockOut(_), Self::RotateSecrets(_)) => true,
+            _ => std::mem::discriminant(self) == std::mem::discriminant(earlier),
+        }
+    }
+
+    /// Returns why the task must not be given up at this point, or `None` if that is safe.
+    pub(crate) fn obstacle_to_cancelling(&self, document: &ForestDocument) -> Option<String> {
+        match self {
+            Self::RotateSecrets(_) if document.credentials.is_rotating => {
+                Some("the old credentials would stay valid".to_owned())
+            }
+            Self::PinOperators => Some("some nodes may still trust their previous keys".to_owned()),
+            Self::LockOut(lockout) => Some(format!("{} may still have access", lockout.node)),
+            _ => None,
+        }
+    }
+
+    /// Returns whether the task keeps its record after `error`, although the operator may cancel it. A restore may have
+    /// deleted a stream, but its backup may be gone for good.
+    pub(crate) fn stays_unfinished_after(&self, error: &CliError) -> bool {
+        match self {
+            // The snapshots are checked before the first stream is touched.
+            Self::Restore(restore) => restore.is_resumed || error.reason != Reason::BackupCorrupt,
+            Self::PassVariables(_) => true,
+            Self::RotateShareAccounts => error.reason != Reason::NotSupported,
+            _ => false,
+        }
+    }
+
+    /// Returns what the task does to servers, if its effects on data are to be checked.
+    pub(crate) fn server_operation(&self) -> Option<ServerOperation> {
+        match self {
+            // No server stops, so no effects are announced, and every loss counts as a regression.
+            Self::Rebalance | Self::RotateSecrets(_) => Some(ServerOperation::Restart { nodes: Vec::new() }),
+            Self::Stop(nodes) => Some(ServerOperation::Stop { nodes: node_names(nodes) }),
+            _ => None,
+        }
+    }
+}
+
+/// Returns whether external clients verify the servers with the forest's CA.
+pub(crate) fn is_ca_used_by_clients(document: &ForestDocument) -> bool {
+    let clients = document.clients();
+    !clients.users.is_empty() && clients.certificate.is_none()
+}
+
+impl Planner<'_> {
+    /// Checks and describes the target's tasks. Those that a node plans are described when it has been asked.
+    pub(super) fn add_tasks(&mut self) -> Result<(), CliError> {
+        for mut task in self.target.tasks.clone() {
+            match &mut task {
+                Task::Promote(node) if self.promotable_role(node)? == NimsforestRole::Active => continue,
+                Task::Promote(node) => {
+                    self.describe(ChangeAction::Promote, node.as_str(), "NimsForest switches over to it")
+                }
+                Task::PinOperators => {
+                    let keys = self.plan.document.pins().to_section().keys.join(", ");
+                    self.describe(ChangeAction::Change, "operators", format!("every node pins {keys}"));
+                }
+                Task::RotateSecrets(rotation) => self.describe_rotation(*rotation),
+                Task::RotateShareAccounts => {
+                    self.describe(
+                        ChangeAction::Rotate,
+                        "share accounts",
+                        "each node gets a new one, and its old one is revoked",
+                    );
+                }
+                Task::Restore(restore) => {
+                    restore.is_resumed = self.inherited.iter().any(|operation| {
+                        matches!(operation, Operation::Task(Task::Restore(earlier)) if earlier.backup == restore.backup)
+                    });
+                }
+                Task::LockOut(lockout) => {
+                    self.plan.summary.changes.extend(lockout.describe(&self.observed.members()))
+                }
+                Task::Stop(nodes) => {
+                    self.describe(ChangeAction::Stop, "nodes", node_names(&*nodes).join(", "))
+                }
+                Task::Rebalance | Task::RepairReplicas(_) | Task::PassVariables(_) => {}
+            }
+            self.plan.operations.push(Operation::Task(task));
+        }
+        Ok(())
+    }
+
+    /// Returns the current role of `node`, or the reason why it cannot be promoted.
+    fn promotable_role(&self, node: &NodeId) -> Result<NimsforestRole, CliError> {
+        let forest = &self.plan.document.forest;
+        if self.observed.engine_kind() == Some(EngineKind::NatsServer) {
+            let message = format!(
+                "forest {forest} runs nats-server on every node, so there is no NimsForest to switch over"
+            );
+            return Err(CliError::new(Reason::NotSupported, message));
+        }
+        self.observed.node(node).report.as_ref().map(|report| report.role).ok_or_else(|| {
+            let message =
+                format!("{node} does not respond; nothing was changed; run `morpheus doctor {forest}`");
+            CliError::new(Reason::AgentUnreachable, message)
+        })
+    }
+
+    fn describe_rotation(&mut self, rotation: SecretRotation) {
+        let document = &self.target.document;
+        self.describe(
+            ChangeAction::Rotate,
+            "passwords",
+            "of the routes and the system account; no engine restarts",
+        );
+        if !rotation.replaces_ca {
+            return;
+        }
+        if rotation.has_begun(&document.credentials) || !is_ca_used_by_clients(document) {
+            return self.describe(ChangeAction::Rotate, "the CA", "the servers get new certificates");
+        }
+        let prepared = document.credentials.prepared_ca.as_ref();
+        let detail = format!(
+            "with {}; an external client that has not loaded the bundle will be locked out when it next connects",
+            prepared.map_or_else(|| "a new one".to_owned(), |ca| format!("the CA {}", ca.fingerprint()))
+        );
+        self.describe(ChangeAction::Replace, "the CA", detail);
+    }
+}

@@ -1,0 +1,6 @@
+//! Tests of the planner, against a model of a forest.
+
+mod interruptions;
+mod model;
+mod repairs;
+mod specs;

@@ -1,0 +1,163 @@
+//! Repairs of forests that have lost nodes, and what `doctor` says about them.
+
+use forest_core::health::{HealthReport, HealthStatus, JetStreamUsageReport};
+use forest_core::reason::Reason;
+
+use super::model::{ModelForest, Power, node, plan_edit};
+use crate::error::CliError;
+use crate::observe::doctor::DoctorFinding;
+use crate::observe::doctor::remedies::{add_operations, fit_to_repair, member_findings};
+use crate::observe::operations::UnfinishedOperation;
+use crate::observe::state::ObservedForest;
+use crate::plan::{Operation, Plan, Target};
+
+/// Returns a forest of `size` nodes, in which those with the numbers `lost` have no machines.
+fn forest_without(size: usize, lost: &[usize]) -> ModelForest {
+    let mut forest = ModelForest::of(size);
+    forest.nodes.retain(|id, _| lost.iter().all(|number| node(*number) != *id));
+    forest
+}
+
+/// Inspects `forest` as one whose servers could be rescued.
+fn inspect(forest: &ModelForest) -> ObservedForest {
+    let mut observed = forest.inspect();
+    for report in observed.nodes.values_mut().filter_map(|node| node.report.as_mut()) {
+        report.jetstream = Some(JetStreamUsageReport::default());
+        report.engine.version = Some("2.15.1".to_owned());
+    }
+    observed
+}
+
+fn repair(observed: &ObservedForest, lost: &[usize]) -> Result<Plan, CliError> {
+    plan_edit(observed, &|target: &mut Target, observed: &ObservedForest| {
+        lost.iter().try_for_each(|number| target.give_up(&[node(*number)], observed))?;
+        target.resume_all(observed).map(drop)
+    })
+}
+
+/// Returns the stages of a repair, without those that every repair has.
+fn stages(observed: &ObservedForest, lost: &[usize]) -> Result<String, Reason> {
+    let mut operations = repair(observed, lost).map_err(|error| error.reason)?.operations;
+    operations.retain(|operation| !matches!(operation, Operation::CleanUp(_) | Operation::AwaitRecovery));
+    Ok(operations.iter().map(Operation::stage).collect::<String>().replace("grove-node-", ""))
+}
+
+fn finding(reason: Reason) -> DoctorFinding {
+    DoctorFinding {
+        status: HealthStatus::Fail,
+        nodes: vec![node(3).to_string()],
+        reason: Some(reason.into()),
+        message: String::new(),
+        next: reason.remedy().to_owned(),
+    }
+}
+
+/// Returns a forest whose rescue was killed just after it was signed.
+fn killed_rescue() -> ModelForest {
+    let forest = ModelForest::of(3).with_power(2, Power::Dead).with_power(3, Power::Dead);
+    forest.stages(&repair(&inspect(&forest), &[2, 3]).unwrap(), true).remove(0)
+}
+
+#[test]
+fn repair_creates_empty_nodes_only_with_a_quorum_or_if_no_store_is_left() {
+    for (forest, expected) in [
+        (forest_without(3, &[3]), Ok("starting 3")),
+        (forest_without(3, &[3]).with_power(2, Power::Stopped), Ok("starting 2, 3")),
+        (forest_without(3, &[3]).with_power(2, Power::Dead), Err(Reason::QuorumLost)),
+        (forest_without(3, &[2, 3]), Err(Reason::QuorumLost)),
+        (forest_without(3, &[2, 3]).with_power(1, Power::Stopped), Ok("starting 1")),
+        (forest_without(3, &[2, 3]).with_power(1, Power::Dead), Err(Reason::QuorumLost)),
+        (forest_without(3, &[1, 2, 3]), Ok("starting 1, 2, 3")),
+    ] {
+        assert_eq!(stages(&inspect(&forest), &[]), expected.map(str::to_owned));
+    }
+}
+
+#[test]
+fn one_of_two_nodes_has_a_quorum_only_with_the_witness() {
+    for (host, has_quorum) in [(1, true), (2, false)] {
+        let mut observed = inspect(&forest_without(2, &[2]));
+        observed.nodes.iter_mut().for_each(|(id, state)| state.hosts_witness = *id == node(host));
+        assert_eq!(observed.lost_quorum().is_none(), has_quorum);
+    }
+}
+
+#[test]
+fn rescue_must_be_needed_and_name_exactly_the_nodes_that_do_not_answer() {
+    let observed = inspect(&forest_without(5, &[3, 4, 5]));
+    assert_eq!(stages(&observed, &[3, 4, 5]).unwrap(), "restoring the quorum without 3, 4, 5");
+    assert_eq!(stages(&observed, &[3, 4]), Err(Reason::AgentUnreachable));
+    assert_eq!(stages(&observed, &[2, 3, 4, 5]), Err(Reason::NodeAlive));
+    assert_eq!(stages(&inspect(&forest_without(3, &[3])), &[3]), Err(Reason::NotSupported));
+}
+
+#[test]
+fn restore_is_named_where_a_rescue_cannot_work() {
+    let obstacles: [fn(&mut HealthReport); 3] = [
+        |report| report.engine.kind = "nimsforest".to_owned(),
+        |report| report.engine.version = Some("2.12.8".to_owned()),
+        |report| report.jetstream.as_mut().unwrap().started_alone = true,
+    ];
+    for add_obstacle in obstacles {
+        let mut observed = inspect(&forest_without(3, &[2, 3]));
+        observed.document.spec.engine.kind = None;
+        observed.nodes.values_mut().filter_map(|node| node.report.as_mut()).for_each(add_obstacle);
+        let remedy = observed.lost_quorum().unwrap().remedy(&observed);
+        assert!(remedy.contains("backup restore grove") && !remedy.contains("--lost"), "{remedy}");
+        assert_eq!(stages(&observed, &[2, 3]), Err(Reason::QuorumLost));
+    }
+}
+
+#[test]
+fn resumed_rescue_starts_no_lost_node_and_stops_if_one_answers() {
+    let resume = |power| stages(&inspect(&killed_rescue().with_power(3, power)), &[]);
+    assert_eq!(resume(Power::Stopped).unwrap(), "restoring the quorum without 2, 3");
+    assert_eq!(resume(Power::Running), Err(Reason::NodeAlive));
+}
+
+#[test]
+fn interrupted_operation_follows_only_a_failed_gate_and_a_running_one_is_no_finding() {
+    let reasons = |running| {
+        let mut findings = vec![finding(Reason::AgentUnreachable), finding(Reason::GateFailed)];
+        add_operations(&mut findings, &UnfinishedOperation::list(&killed_rescue().document, running));
+        findings.into_iter().filter_map(|finding| finding.reason?.known()).collect::<Vec<_>>()
+    };
+    assert_eq!(reasons(false), [Reason::GateFailed, Reason::OperationInterrupted, Reason::AgentUnreachable]);
+    assert_eq!(reasons(true), [Reason::AgentUnreachable, Reason::GateFailed]);
+}
+
+#[test]
+fn operation_from_before_a_recovery_is_to_be_cancelled() {
+    let mut document = killed_rescue().document;
+    document.instance = "recovered".to_owned();
+    assert!(
+        UnfinishedOperation::list(&document, false)[0]
+            .next
+            .starts_with("run `morpheus repair grove --cancel`")
+    );
+}
+
+#[test]
+fn doctor_suggests_a_repair_only_if_it_starts_the_node() {
+    for (power, is_suggested) in [(Power::Stopped, true), (Power::Dead, false)] {
+        let mut findings = vec![finding(Reason::AgentUnreachable), finding(Reason::StreamOffline)];
+        fit_to_repair(&mut findings, &inspect(&ModelForest::of(3).with_power(3, power)), &[], false, false);
+        assert!(findings.iter().all(|finding| finding.suggests_repair() == is_suggested), "{findings:?}");
+    }
+}
+
+#[test]
+fn member_that_has_left_or_is_leaving_without_a_record_needs_a_shrink() {
+    let mut departed = forest_without(3, &[2]);
+    departed.departed.insert(node(2));
+    let mut leaving = killed_rescue();
+    assert_eq!(member_findings(&inspect(&leaving)), []);
+    leaving.document.operations.clear();
+    for forest in [departed, leaving] {
+        assert!(
+            member_findings(&inspect(&forest))[0]
+                .next
+                .starts_with("run `morpheus shrink grove grove-node-2`")
+        );
+    }
+}

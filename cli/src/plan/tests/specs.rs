@@ -1,0 +1,129 @@
+//! The plans that follow from a spec.
+
+use forest_core::reason::Reason;
+use proptest::prelude::*;
+
+use super::model::{ModelForest, Power, apply, node, plan_edit, spec};
+use crate::machines::NodeMachine;
+use crate::plan::summary::PlannedChange;
+use crate::plan::{Operation, Plan};
+
+fn plan(forest: &ModelForest, keys: &str) -> Result<Plan, Reason> {
+    plan_edit(&forest.observe(), &apply(keys)).map_err(|error| error.reason)
+}
+
+/// Returns the stages of the plan in one line, with only the number of each node.
+fn stages(forest: &ModelForest, keys: &str) -> String {
+    let stages: Vec<String> = plan(forest, keys).unwrap().operations.iter().map(Operation::stage).collect();
+    stages.join("; ").replace("grove-node-", "")
+}
+
+fn changes(before: &str, after: &str) -> Result<Vec<PlannedChange>, Reason> {
+    let mut forest = ModelForest::of(1);
+    forest.document.spec = spec(before);
+    Ok(plan(&forest, after)?.summary.changes)
+}
+
+#[test]
+fn spec_without_nodes_or_a_server_type_changes_no_node() {
+    assert_eq!(stages(&ModelForest::on(NodeMachine::Cloud, &["a", "b"]), ""), "");
+    assert_eq!(stages(&ModelForest::on(NodeMachine::Ssh, &["a", "b"]), ""), "");
+}
+
+#[test]
+fn fewer_nodes_remove_unreachable_ones_and_then_the_newest() {
+    assert_eq!(stages(&ModelForest::of(10).with_power(2, Power::Dead), "nodes: 8"), "removing 2, 10");
+}
+
+#[test]
+fn machine_list_removes_or_replaces_exactly_the_nodes_that_it_omits() {
+    let forest = ModelForest::on(NodeMachine::Ssh, &["a", "b,data_dir=/srv", "c"]);
+    assert_eq!(stages(&forest, "machines: [c, b, a]"), "");
+    assert_eq!(stages(&forest, "machines: [b, c]"), "removing 1");
+    assert_eq!(
+        plan(&forest, "machines: [a, c, d, e]").unwrap().summary.headline(),
+        "add grove-node-4, add grove-node-5, replace grove-node-2"
+    );
+    assert_eq!(plan(&forest, "machines: [a, 'b,data_dir=/mnt', c]").unwrap_err(), Reason::NotSupported);
+}
+
+#[test]
+fn forged_tombstone_changes_no_member_without_prune() {
+    let mut forest = ModelForest::of(3);
+    forest.departed.insert(node(1));
+    let observed = forest.observe();
+    let mut target = crate::plan::Target::new(&observed);
+    target.match_members(&spec("nodes: 3"), false, false, &observed).unwrap();
+    let plan = crate::plan::plan(&target, &observed).unwrap();
+    assert_eq!(plan.operations, []);
+    assert_eq!(plan.document, forest.document);
+}
+
+#[test]
+fn protected_machine_refuses_only_the_plans_that_remove_it() {
+    let mut forest = ModelForest::of(3);
+    forest.node_mut(&node(2)).is_protected = true;
+    assert_eq!(stages(&forest, "nodes: 2"), "removing 3");
+    for keys in ["nodes: 1", "hetzner: { server_type: new }"] {
+        assert_eq!(plan(&forest, keys).unwrap_err(), Reason::HetznerProtected);
+    }
+}
+
+#[test]
+fn only_the_removal_of_a_user_requires_prune() {
+    let changes = changes("jetstream: { sync: 2m }\nusers: { old: {} }", "users: { new: {} }").unwrap();
+    let lines: Vec<_> =
+        changes.iter().map(|change| (change.subject.as_str(), change.requires_prune)).collect();
+    assert_eq!(
+        lines,
+        [
+            ("users.new", false),
+            ("users.old", true),
+            ("ingress servers", false),
+            ("jetstream.sync", false),
+            ("engines", false)
+        ]
+    );
+    assert_eq!(changes[3].detail, "2m → (default)");
+}
+
+#[test]
+fn plan_says_that_removing_the_schedule_stops_backups() {
+    assert_eq!(
+        changes("backup: { every: 6h }", "users: {}").unwrap()[0].detail,
+        "6h → (no scheduled backups)"
+    );
+}
+
+#[test]
+fn nimsforest_forest_refuses_another_engine_and_users() {
+    for after in ["engine: { kind: nats-server }", "users: { shop: {} }", "clients: { mqtt: true }"] {
+        assert_eq!(changes("engine: { kind: nimsforest }", after), Err(Reason::NotSupported));
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(64))]
+
+    #[test]
+    fn apply_that_is_interrupted_at_any_stage_converges_without_needless_servers(
+        types in prop::collection::vec(prop::sample::select(vec!["old", "new"]), 1..6),
+        count in 1..6_usize,
+    ) {
+        let keys = format!("nodes: {count}\nhetzner: {{ server_type: new }}");
+        let forest = ModelForest::on(NodeMachine::Cloud, &types);
+        let needed = count.saturating_sub(types.iter().filter(|name| **name == "new").count());
+        let sizes = count.min(types.len())..=count.max(types.len()) + 1;
+        for killed in forest.stages(&plan(&forest, &keys).unwrap(), false) {
+            let resumed = plan(&killed, &keys).unwrap();
+            prop_assert!(resumed.summary.pruned_subjects().is_empty() || count < types.len(), "resuming must not need --prune");
+            let stages = killed.stages(&resumed, false);
+            prop_assert!(stages.iter().all(|stage| sizes.contains(&stage.nodes.len())));
+            let result = stages.last().unwrap();
+            let machines: Vec<_> = result.nodes.values().map(|node| node.machine.clone()).collect();
+            prop_assert_eq!(machines, vec![NodeMachine::Cloud("new".to_owned()); count]);
+            prop_assert_eq!(result.created.len(), types.len() + needed);
+            prop_assert_eq!(result.document.unfinished_operations().count(), 0);
+        }
+    }
+}

@@ -1,0 +1,136 @@
+//! The record of what morpheus has deployed to a forest. It is part of the signed document, so every operator's
+//! machine has it and no node can change it.
+//!
+//! The registry lists binaries and engine files too, but only so that unused files can be deleted from the share. If it
+//! selected them, an attacker on one node could make all others run arbitrary code as root.
+
+use forest_core::reason::Reason;
+use forest_core::signed_document::ForestDocument;
+use forest_core::spec::MachineProviderKind;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use crate::error::CliError;
+use crate::record::artifacts::NodeBinaries;
+use crate::record::launch_options::StoredEngineLaunchOptions;
+use crate::record::loopback::LoopbackNetwork;
+use crate::record::{ForestLifecycleStatus, ForestRecord};
+use crate::registry_client::{BINARIES_SECTION, RegistryClient};
+
+/// A section of [`ForestDocument::deployment`]. An absent section has its default value.
+pub(crate) trait DeploymentSection: Default + PartialEq + Serialize + DeserializeOwned {
+    /// The section's key.
+    const KEY: &'static str;
+}
+
+/// The forest's provisioning ID. Unlike the document's instance, it survives `morpheus operator recover`.
+#[derive(Default, PartialEq, Serialize, Deserialize)]
+pub(super) struct ProvisioningId(pub(super) String);
+
+impl DeploymentSection for ProvisioningId {
+    const KEY: &'static str = "provisioning";
+}
+
+impl DeploymentSection for Option<MachineProviderKind> {
+    const KEY: &'static str = "provider";
+}
+
+impl DeploymentSection for Option<LoopbackNetwork> {
+    const KEY: &'static str = "network";
+}
+
+/// The binaries that the nodes should run. They are `None` after a recovery from scratch.
+pub(crate) type SignedBinaries = Option<NodeBinaries>;
+
+impl DeploymentSection for SignedBinaries {
+    const KEY: &'static str = BINARIES_SECTION;
+}
+
+impl DeploymentSection for StoredEngineLaunchOptions {
+    const KEY: &'static str = "launch_options";
+}
+
+/// Returns the provisioning ID of the forest that `document` describes, unless nothing has been deployed to it.
+pub(crate) fn provisioning_id(document: &ForestDocument) -> Option<&str> {
+    document.deployment.get(ProvisioningId::KEY).and_then(Value::as_str)
+}
+
+/// Returns a section of `document`.
+///
+/// # Errors
+/// Fails with `share_format` if a version of morpheus with another format wrote it.
+pub(crate) fn section<T: DeploymentSection>(document: &ForestDocument) -> Result<T, CliError> {
+    let Some(stored) = document.deployment.get(T::KEY) else { return Ok(T::default()) };
+    T::deserialize(stored).map_err(|err| {
+        let message = format!(
+            "cannot read deployment.{} in the signed document of {}: {err}; use the version of morpheus that last \
+             changed the forest",
+            T::KEY,
+            document.forest
+        );
+        CliError::new(Reason::ShareFormat, message)
+    })
+}
+
+/// Reads a section of the newest verified document of the forest in `record`.
+///
+/// # Errors
+/// Fails if the document cannot be verified, or belongs to another forest of the same name.
+pub(crate) fn read<T: DeploymentSection>(
+    registry_client: &RegistryClient,
+    record: &ForestRecord,
+) -> Result<T, CliError> {
+    let document = registry_client.read_signed(&record.id);
+    match document.and_then(|document| require_same_forest(&document, record).map(|()| document)) {
+        // A plant records the forest before it signs the document, and a teardown deletes the document first.
+        Err(error)
+            if record.status != ForestLifecycleStatus::Active
+                && matches!(error.reason, Reason::DocumentMissing | Reason::DocumentForeign) =>
+        {
+            Ok(T::default())
+        }
+        document => section(&document?),
+    }
+}
+
+/// Applies `change` to a section and signs the result, unless nothing changes. `change` may run repeatedly.
+///
+/// # Errors
+/// Fails like [`read`] and [`RegistryClient::update_signed`].
+pub(crate) fn update<T: DeploymentSection>(
+    registry_client: &RegistryClient,
+    record: &ForestRecord,
+    change: impl Fn(&mut T),
+) -> Result<(), CliError> {
+    let change_document = |document: &mut ForestDocument| {
+        require_same_forest(document, record)?;
+        let mut changed = section(document)?;
+        change(&mut changed);
+        set(document, &changed);
+        Ok(())
+    };
+    registry_client.update_signed(&record.id, change_document).map(drop)
+}
+
+/// Replaces a section of `document` with `value`.
+pub(crate) fn set<T: DeploymentSection>(document: &mut ForestDocument, value: &T) {
+    if *value == T::default() {
+        document.deployment.remove(T::KEY);
+    } else {
+        document.deployment.insert(T::KEY.to_owned(), json!(value));
+    }
+}
+
+pub(crate) fn require_same_forest(document: &ForestDocument, record: &ForestRecord) -> Result<(), CliError> {
+    if provisioning_id(document).is_none_or(|id| id == record.provisioning_id) {
+        return Ok(());
+    }
+    let forest = &record.id;
+    let message = format!(
+        "this machine's signed document and the registry describe different forests named {forest}; if the forest was \
+         planted again from another machine, run `morpheus operator trust {forest} KEY` with the key that `morpheus \
+         operator key` prints there"
+    );
+    Err(CliError::new(Reason::DocumentForeign, message))
+}

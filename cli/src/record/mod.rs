@@ -1,0 +1,302 @@
+//! The forest record: a view of the signed document's members, binaries and status, in the same form for all providers.
+//!
+//! The registry has a copy (`status`), which every node can write. It stands in only where no document can be verified,
+//! and never selects binaries or engine files.
+
+pub mod artifacts;
+pub(crate) mod deployment;
+pub mod launch_options;
+pub mod loopback;
+mod status;
+#[cfg(test)]
+mod tests;
+
+use std::net::Ipv4Addr;
+
+use forest_core::binary::EngineKind;
+use forest_core::id::{ForestId, NodeId};
+use forest_core::reason::Reason;
+use forest_core::registry::{Registry, SharedDocument as _};
+pub use forest_core::signed_document::ForestLifecycleStatus;
+use forest_core::signed_document::Member;
+use forest_core::signed_document::{ForestDocument, MemberState};
+use forest_core::spec::MachineProviderKind;
+use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
+
+use self::deployment::{ProvisioningId, SignedBinaries};
+use self::loopback::LoopbackNetwork;
+pub use self::status::{
+    clear_entries, known_nodes, listed_artifacts, mark_removing, publish_status, release_old_artifacts,
+    tombstone_and_remove_entries,
+};
+use crate::error::CliError;
+use crate::record::artifacts::{NodeBinaries, ShareArtifactRef, is_safe_file_name};
+use crate::record::launch_options::StoredEngineLaunchOptions;
+use crate::registry_client::RegistryClient;
+
+/// The members, binaries and status of a forest. Its serialized form is the registry's copy.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ForestRecord {
+    #[serde(skip_serializing)]
+    pub id: ForestId,
+    /// The name of the provider. It is empty if morpheus did not plant the forest.
+    #[serde(default)]
+    pub provider: String,
+    pub status: ForestLifecycleStatus,
+    /// A unique ID of this forest instance, because another registry may have a forest with the same name.
+    #[serde(default, rename = "provisioning")]
+    pub provisioning_id: String,
+    /// The number in the name of the next node to be created. It never decreases.
+    pub next_node: u64,
+    /// The loopback network of a local forest.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub network: Option<LoopbackNetwork>,
+    /// The signed members, except those that have left through their own agent without being told to.
+    pub members: Vec<NodeId>,
+    /// The joining members, which have never been seen healthy.
+    #[serde(default)]
+    pub pending: Vec<NodeId>,
+    /// The signed members that have a tombstone. Any node can write one, so it never justifies deleting a machine.
+    #[serde(skip)]
+    pub tombstoned: Vec<NodeId>,
+    /// The binaries that the nodes should run, if any are signed.
+    #[serde(skip)]
+    pub binaries: Option<NodeBinaries>,
+    /// The environment variables and files of the engines.
+    #[serde(skip)]
+    pub launch_options: StoredEngineLaunchOptions,
+    /// The time at which nodes were last added, according to the registry.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub grown_at: Option<Timestamp>,
+}
+
+impl ForestRecord {
+    /// Returns a forest without members that has a new provisioning ID.
+    pub fn new(forest: &ForestId, provider: Option<MachineProviderKind>) -> Self {
+        Self {
+            id: forest.clone(),
+            provider: provider.map(MachineProviderKind::as_str).unwrap_or_default().to_owned(),
+            status: ForestLifecycleStatus::Provisioning,
+            provisioning_id: format!("{:016x}", rand::random::<u64>()),
+            next_node: 1,
+            network: None,
+            members: Vec::new(),
+            pending: Vec::new(),
+            tombstoned: Vec::new(),
+            binaries: None,
+            launch_options: StoredEngineLaunchOptions::default(),
+            grown_at: None,
+        }
+    }
+
+    /// Returns the view of the forest's verified document, or else the registry's copy, or else the nodes that have
+    /// registered. Returns `None` if the registry has no trace of the forest, because this machine's copy of the
+    /// document outlives a teardown from another machine.
+    ///
+    /// # Errors
+    /// Fails with `share_format` if the verified document has an invalid section.
+    pub fn read(
+        share: &RegistryClient,
+        registry: &Registry,
+        forest: &ForestId,
+    ) -> Result<Option<Self>, CliError> {
+        if registry.forest(forest).is_none() && registry.entries(forest).is_empty() {
+            return Ok(None);
+        }
+        let copy = Self::from_registry(registry, forest);
+        // Another machine may have planted a new forest of this name, whose document this machine cannot verify.
+        let is_current = |signed: &Self| {
+            copy.as_ref().is_none_or(|copy| copy.provisioning_id == signed.provisioning_id)
+                || share.offers_verified_document(forest)
+        };
+        let signed = Self::read_with_status(share, registry, forest)?.filter(is_current);
+        Ok(Some(signed.or(copy).unwrap_or_else(|| Self::unmanaged(registry, forest))))
+    }
+
+    /// Returns the view of the forest's verified document alone, or `None` if no such document has members.
+    ///
+    /// # Errors
+    /// Fails like [`Self::read`].
+    pub fn read_signed(share: &RegistryClient, forest: &ForestId) -> Result<Option<Self>, CliError> {
+        Self::read_with_status(share, &Registry::empty(), forest)
+    }
+
+    fn read_with_status(
+        share: &RegistryClient,
+        registry: &Registry,
+        forest: &ForestId,
+    ) -> Result<Option<Self>, CliError> {
+        let Ok(document) = share.read_signed(forest) else { return Ok(None) };
+        let (Some(id), Some(_)) = (deployment::provisioning_id(&document), &document.membership) else {
+            return Ok(None);
+        };
+        let identity = Self {
+            provisioning_id: id.to_owned(),
+            network: deployment::section(&document)?,
+            tombstoned: removed_nodes(registry, forest),
+            grown_at: Self::from_registry(registry, forest).and_then(|copy| copy.grown_at),
+            ..Self::new(forest, deployment::section(&document)?)
+        };
+        identity.with_document(&document).map(Some)
+    }
+
+    /// Reads the record of a forest that is not being torn down.
+    ///
+    /// # Errors
+    /// Fails like [`Self::read`], and if the forest does not exist or is partly torn down.
+    pub fn require_live(
+        share: &RegistryClient,
+        registry: &Registry,
+        forest: &ForestId,
+    ) -> Result<Self, CliError> {
+        match Self::read(share, registry, forest)? {
+            Some(record) if record.status != ForestLifecycleStatus::Removing => Ok(record),
+            Some(_) => {
+                let message = format!(
+                    "forest {forest} is partly torn down; run `morpheus teardown {forest}` to finish"
+                );
+                Err(CliError::new(Reason::NameTaken, message))
+            }
+            None => Err(CliError::new(Reason::ForestUnknown, format!("forest {forest} no longer exists"))),
+        }
+    }
+
+    /// Returns a forest whose members are the nodes that have registered.
+    pub fn unmanaged(registry: &Registry, forest: &ForestId) -> Self {
+        let mut nodes = status::registered_nodes(registry, forest);
+        nodes.retain(|node| registry.tombstone(forest, node).is_none());
+        Self { provisioning_id: "none".to_owned(), ..Self::new(forest, None) }.with_members(nodes)
+    }
+
+    /// Returns the view of `document`, which need not be signed. A document without members changes nothing.
+    ///
+    /// # Errors
+    /// Fails with `document_foreign` for another forest of the same name, and with `share_format` for an invalid section.
+    pub fn with_document(&self, document: &ForestDocument) -> Result<Self, CliError> {
+        deployment::require_same_forest(document, self)?;
+        let Some(membership) = &document.membership else { return Ok(self.clone()) };
+        let is_listed = |node: &NodeId| {
+            !self.tombstoned.contains(node)
+                || membership.state_of(node) == Some(MemberState::Leaving)
+                || membership.status == ForestLifecycleStatus::Removing
+        };
+        let record = Self {
+            status: membership.status,
+            next_node: membership.next_node,
+            members: membership.ids().into_iter().filter(is_listed).collect(),
+            pending: membership.in_state(MemberState::Joining).into_iter().filter(is_listed).collect(),
+            tombstoned: membership.ids().into_iter().filter(|node| self.tombstoned.contains(node)).collect(),
+            binaries: deployment::section::<SignedBinaries>(document)?,
+            launch_options: deployment::section(document)?,
+            ..self.clone()
+        };
+        // Another operator may have signed these names, and must not choose a path on this machine.
+        if !is_safe_file_name(&record.provisioning_id) || !record.artifacts().all(ShareArtifactRef::is_valid)
+        {
+            let message =
+                format!("the signed document of {} names an invalid file; see docs/revoke.md", self.id);
+            return Err(CliError::new(Reason::ShareFormat, message));
+        }
+        Ok(record)
+    }
+
+    /// Returns this forest as an active one with exactly these `members`.
+    #[must_use]
+    pub fn with_members(self, mut members: Vec<NodeId>) -> Self {
+        members.sort_by_key(|node| node_number(node.as_str()));
+        let highest = members.last().and_then(|node| node_number(node.as_str())).unwrap_or_default();
+        let next_node = self.next_node.max(highest.saturating_add(1));
+        Self { status: ForestLifecycleStatus::Active, next_node, members, pending: Vec::new(), ..self }
+    }
+
+    /// Returns this forest with all of its signed members, for work from which a forged tombstone must not hide a node.
+    #[must_use]
+    pub fn with_tombstoned_members(mut self) -> Self {
+        self.tombstoned.retain(|node| !self.members.contains(node));
+        self.members.append(&mut self.tombstoned);
+        self
+    }
+
+    /// Stores the provider, the provisioning ID and the network in a new document.
+    pub fn write_identity(&self, document: &mut ForestDocument) {
+        deployment::set(document, &self.provider_kind());
+        deployment::set(document, &ProvisioningId(self.provisioning_id.clone()));
+        deployment::set(document, &self.network);
+    }
+
+    /// Makes this record's members those of `document`, where the provider's list has to stand in for the signed one.
+    pub fn write_members(&self, document: &mut ForestDocument) {
+        let membership = document.membership.get_or_insert_default();
+        membership.members.retain(|member| self.members.contains(&member.id));
+        for id in &self.members {
+            if membership.state_of(id).is_none() {
+                membership.members.push(Member {
+                    id: id.clone(),
+                    state: MemberState::Active,
+                    replaces: None,
+                });
+            }
+        }
+        membership.next_node = membership.next_node.max(self.next_node);
+        membership.status = self.status;
+    }
+
+    /// Returns the provider, or `None` if morpheus did not plant the forest.
+    pub fn provider_kind(&self) -> Option<MachineProviderKind> {
+        MachineProviderKind::from_name(&self.provider)
+    }
+
+    /// Returns the kind of engine, if binaries are signed.
+    pub fn engine_kind(&self) -> Option<EngineKind> {
+        self.binaries.as_ref().map(|binaries| binaries.engine_kind)
+    }
+
+    /// Returns the signed binaries and engine files.
+    pub fn artifacts(&self) -> impl Iterator<Item = &ShareArtifactRef> {
+        let files = self.launch_options.files.iter().map(|file| &file.artifact);
+        self.binaries.iter().flat_map(NodeBinaries::all).chain(files)
+    }
+
+    /// Returns whether the operator has signed a member of this name, whether or not it has a tombstone.
+    pub fn is_signed_member(&self, name: &str) -> bool {
+        self.members.iter().chain(&self.tombstoned).any(|node| node.as_str() == name)
+    }
+
+    /// Returns the members that have not left yet.
+    pub fn present_members(&self) -> impl Iterator<Item = &NodeId> {
+        self.members.iter().filter(|node| !self.tombstoned.contains(node))
+    }
+
+    /// Returns the loopback address of a node in a local forest.
+    pub fn address(&self, node: &NodeId) -> Option<Ipv4Addr> {
+        self.network?.address(node_number(node.as_str())?)
+    }
+
+    /// Returns whether this node has not been seen healthy yet.
+    pub fn is_pending(&self, node: &NodeId) -> bool {
+        self.pending.contains(node)
+    }
+}
+
+/// Returns the nodes that have left a forest. Their machines may still exist.
+pub fn removed_nodes(registry: &Registry, forest: &ForestId) -> Vec<NodeId> {
+    let removed = registry.forest(forest).and_then(|stored| stored.get("removed")?.as_object());
+    let ids = removed.into_iter().flatten().filter_map(|(id, _)| id.parse().ok());
+    ids.filter(|id| registry.tombstone(forest, id).is_some()).collect()
+}
+
+/// Returns the number at the end of a node's name. Numbers are never reused.
+pub fn node_number(node: &str) -> Option<u64> {
+    node.rsplit('-').next()?.parse().ok()
+}
+
+/// Returns the forest size name, such as `small`, for a number of nodes.
+pub fn size_name(count: u8) -> &'static str {
+    match count {
+        1 => "small",
+        3 => "medium",
+        5 => "large",
+        _ => "custom",
+    }
+}

@@ -1,0 +1,221 @@
+use std::fs;
+
+use forest_core::registry::edit_forest;
+use forest_core::signed_document::{Member, Membership, OperatorKey};
+use serde_json::{Value, json};
+use tempfile::TempDir;
+
+use super::*;
+use crate::config::RegistryConfig;
+use crate::environment::EnvironmentVariables;
+
+const NOW: Timestamp = Timestamp::UNIX_EPOCH;
+
+fn node(n: u8) -> NodeId {
+    format!("grove-node-{n}").parse().unwrap()
+}
+
+fn binaries(engine: &str) -> SignedBinaries {
+    let artifact = |file: &str| json!({"file": file, "sha256": "a".repeat(64)});
+    let binaries = json!({
+        "architecture": "x86_64", "agent": artifact("agent"), "engine_kind": EngineKind::NatsServer,
+        "engine": artifact(engine),
+    });
+    serde_json::from_value(binaries).unwrap()
+}
+
+fn membership(document: &mut ForestDocument) -> &mut Membership {
+    document.membership.get_or_insert_default()
+}
+
+fn join(document: &mut ForestDocument, n: u8, replaces: Option<NodeId>) {
+    membership(document).members.push(Member { id: node(n), state: MemberState::Joining, replaces });
+    membership(document).next_node += 1;
+}
+
+/// A share with a local forest of two active members.
+struct TestShare {
+    dir: TempDir,
+    key: OperatorKey,
+    identity: ForestRecord,
+}
+
+impl TestShare {
+    fn new() -> Self {
+        let identity = ForestRecord {
+            provisioning_id: "p1".to_owned(),
+            network: "127.3.2".parse().ok(),
+            ..ForestRecord::new(&"grove".parse().unwrap(), Some(MachineProviderKind::Local))
+        };
+        let share =
+            Self { dir: tempfile::tempdir().unwrap(), key: OperatorKey::generate().unwrap(), identity };
+        share.client().ensure_signed(&share.identity.id, Some("p1"), |_| true).unwrap();
+        share.sign(|document| {
+            share.identity.write_identity(document);
+            deployment::set(document, &binaries("old"));
+            (1..=2).for_each(|n| join(document, n, None));
+        });
+        share.sign(|document| {
+            (1..=2).for_each(|n| membership(document).set_state(&node(n), MemberState::Active))
+        });
+        share
+    }
+
+    fn client_without_trust(&self) -> RegistryClient {
+        RegistryClient::open_configured(RegistryConfig::Directory(self.dir.path().join("registry.json")))
+            .unwrap()
+    }
+
+    fn client(&self) -> RegistryClient {
+        let variables = [
+            ("HOME", self.dir.path().to_str().unwrap()),
+            ("MORPHEUS_OPERATOR_KEY", self.key.seed().expose()),
+        ];
+        self.client_without_trust().with_operator(None, &EnvironmentVariables::from(variables))
+    }
+
+    fn sign(&self, change: impl Fn(&mut ForestDocument)) -> ForestDocument {
+        let document = self.client().update_signed(&self.identity.id, |document| {
+            change(document);
+            Ok(())
+        });
+        let document = document.unwrap();
+        publish_status(&self.client(), &self.identity, &document, Some("localhost")).unwrap();
+        document
+    }
+
+    fn registry(&self) -> Registry {
+        self.client().read().unwrap()
+    }
+
+    /// Returns the registry with these keys of the forest replaced.
+    fn forged(&self, keys: &Value) -> Registry {
+        edit_forest(&self.registry(), &self.identity.id, NOW, |stored| {
+            stored.extend(keys.as_object().unwrap().clone())
+        })
+        .unwrap()
+    }
+
+    fn read(&self, registry: &Registry) -> ForestRecord {
+        ForestRecord::read(&self.client(), registry, &self.identity.id).unwrap().unwrap()
+    }
+}
+
+#[test]
+fn forged_copy_in_the_registry_does_not_change_the_record() {
+    let share = TestShare::new();
+    let signed = share.read(&share.registry());
+    assert_eq!((&signed.members, &signed.binaries), (&vec![node(1), node(2)], &binaries("old")));
+    for keys in [
+        json!({"members": [node(9)], "pending": [node(1)], "status": "removing", "binaries": binaries("forged")}),
+        json!({"provider": "ssh", "provisioning": "p2", "network": "127.9.9"}),
+        json!({"members": 7}),
+    ] {
+        assert_eq!(share.read(&share.forged(&keys)), signed, "{keys}");
+    }
+}
+
+#[test]
+fn machine_without_trust_gets_members_from_the_registry_but_no_binaries_or_paths() {
+    let share = TestShare::new();
+    let id = &share.identity.id;
+    let read = |registry: &Registry| {
+        ForestRecord::read(&share.client_without_trust(), registry, id).unwrap().unwrap()
+    };
+    assert_eq!(read(&share.registry()), ForestRecord { binaries: None, ..share.read(&share.registry()) });
+    let forged = share.forged(&json!({"provisioning": "../x", "artifacts": ["../registry.json", "old"]}));
+    assert_eq!(read(&forged).provider_kind(), None);
+    assert_eq!(listed_artifacts(&forged, id), ["old"]);
+}
+
+#[test]
+fn document_of_another_forest_or_with_a_path_as_a_file_name_is_refused() {
+    let share = TestShare::new();
+    let mut document = share.sign(|_| ());
+    let other = ForestRecord::new(&share.identity.id, None);
+    assert_eq!(other.with_document(&document).unwrap_err().reason, Reason::DocumentForeign);
+    deployment::set(&mut document, &binaries("../x"));
+    assert_eq!(share.identity.with_document(&document).unwrap_err().reason, Reason::ShareFormat);
+}
+
+#[test]
+fn tombstone_hides_an_active_member_but_not_a_leaving_one() {
+    let share = TestShare::new();
+    let registry =
+        tombstone_and_remove_entries(&share.registry(), &share.identity.id, &[node(2)], NOW).unwrap();
+    let record = share.read(&registry);
+    assert_eq!(record.members, [node(1)]);
+    assert!(record.is_signed_member("grove-node-2"));
+    let document = share.sign(|document| membership(document).set_state(&node(2), MemberState::Leaving));
+    assert_eq!(record.with_document(&document).unwrap().members, [node(1), node(2)]);
+}
+
+#[test]
+fn published_status_has_what_agents_read_and_is_written_only_when_it_changes() {
+    let share = TestShare::new();
+    let id = &share.identity.id;
+    share.sign(|document| join(document, 3, Some(node(1))));
+    assert_eq!(share.registry().replacements(id), [(node(1), node(3))].into());
+    assert_eq!(share.read(&share.registry()).grown_at, None, "a replacement is no growth");
+    share.sign(|document| join(document, 4, None));
+    let registry = share.registry();
+    assert!(share.read(&registry).grown_at.is_some());
+    let stored = registry.forest(id).unwrap();
+    assert_eq!(stored["founders"], json!([node(1), node(2)]));
+    assert_eq!(
+        ["provider", "location", "size", "status"].map(|key| &stored[key]),
+        ["local", "localhost", "custom", "active"]
+    );
+
+    let text = || fs::read_to_string(share.dir.path().join("registry.json")).unwrap();
+    let before = text();
+    share.sign(|_| ());
+    assert_eq!(text(), before);
+}
+
+#[test]
+fn previous_binaries_stay_listed_until_they_are_released() {
+    let share = TestShare::new();
+    share.sign(|document| deployment::set(document, &binaries("new")));
+    let registry = share.registry();
+    assert_eq!(listed_artifacts(&registry, &share.identity.id), ["agent", "new", "old"]);
+    let released = release_old_artifacts(&registry, &share.read(&registry), NOW).unwrap();
+    assert_eq!(listed_artifacts(&released, &share.identity.id), ["agent", "new"]);
+}
+
+#[test]
+fn new_forest_is_not_published_with_the_network_of_another() {
+    let share = TestShare::new();
+    let elm = ForestRecord { id: "elm".parse().unwrap(), ..share.identity.clone() };
+    let result = publish_status(&share.client(), &elm, &share.sign(|_| ()), None);
+    assert_eq!(result.unwrap_err().reason, Reason::PortTaken);
+}
+
+#[test]
+fn recovery_from_scratch_keeps_the_members_and_discards_the_binaries() {
+    let share = TestShare::new();
+    let before = share.read(&share.registry());
+    share.client().take_over_signed(&before.id, true).unwrap();
+    let after = ForestRecord::read_signed(&share.client(), &before.id).unwrap();
+    assert_eq!(after, Some(ForestRecord { binaries: None, ..before }));
+}
+
+#[test]
+fn rebuilt_registry_keeps_only_descriptions_and_the_tombstones_of_past_members() {
+    let share = TestShare::new();
+    let record = share.read(&share.registry()).with_members(vec![node(3), node(2)]);
+    let forged = share.forged(&json!({
+        "members": ["canary"], "artifacts": ["canary"], "next_node": u64::MAX, "size": "medium", "canary": 1,
+        "removed": {"grove-node-1": "x", "grove-node-2": "x", "grove-node-9": "x"},
+    }));
+    let entries = [2, 3].map(|n| json!({"id": node(n), "ip": "192.0.2.1"}));
+
+    let rebuilt = record.replace_in(&forged, &entries, &[node(4)], NOW);
+
+    assert_eq!(removed_nodes(&rebuilt, &record.id), [node(1), node(4)]);
+    assert!(!rebuilt.render().contains("canary") && rebuilt.render().contains("medium"));
+    assert_eq!(
+        ForestRecord::from_registry(&rebuilt, &record.id),
+        Some(ForestRecord { next_node: 5, binaries: None, ..record })
+    );
+}

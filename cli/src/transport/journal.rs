@@ -1,0 +1,159 @@
+//! Reads the systemd journals of a forest's nodes concurrently over SSH.
+
+use std::io;
+use std::process::Stdio;
+
+use forest_core::id::NodeId;
+use forest_core::reason::Reason;
+use jiff::Timestamp;
+use serde_json::Value;
+use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader};
+use tokio::process::Command;
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
+
+use crate::error::CliError;
+use crate::sanitize;
+use crate::transport::logs::{LogLine, LogQuery};
+
+/// Default number of log lines shown per node without `--since`.
+const DEFAULT_TAIL_LINES: &str = "1000";
+/// Maximum number of bytes of ssh's stderr to report.
+const MAX_STDERR_BYTES: u64 = 2000;
+
+/// A line of a node's systemd journal, or the exit result of its ssh process.
+enum JournalctlOutputEvent {
+    Line(NodeId, String),
+    Exited(NodeId, io::Result<()>),
+}
+
+/// Passes the nodes' journal lines to the callback until it returns `false`. Each node comes with its SSH destination and
+/// the command that prints its journal. A failed login is reported after the journals of the other nodes.
+pub(crate) async fn stream_journals(
+    commands: impl Iterator<Item = (NodeId, Result<(String, Command), CliError>)>,
+    on_line: &mut dyn FnMut(LogLine) -> Result<bool, CliError>,
+) -> Result<(), CliError> {
+    let (sender, mut events) = mpsc::channel(256);
+    let mut failures = Vec::new();
+    // Dropping the set on an early return aborts all readers.
+    let mut readers = JoinSet::new();
+    for (node, command) in commands {
+        match command {
+            Ok((destination, command)) => {
+                readers.spawn(stream_node_journal(command, node, destination, sender.clone()));
+            }
+            Err(error) if error.reason == Reason::SshFailed => failures.push(format!("{node}: {error}")),
+            Err(error) => return Err(error),
+        }
+    }
+    drop(sender);
+    while let Some(event) = events.recv().await {
+        match event {
+            JournalctlOutputEvent::Line(node, text) => {
+                let Some((time, text)) = parse_entry(&text) else { continue };
+                if !on_line(LogLine { node, source: "agent".to_owned(), time, text })? {
+                    return Ok(());
+                }
+            }
+            JournalctlOutputEvent::Exited(_, Ok(())) => {}
+            JournalctlOutputEvent::Exited(node, Err(cause)) => failures.push(format!("{node}: {cause}")),
+        }
+    }
+    if failures.is_empty() {
+        return Ok(());
+    }
+    let message = format!("{}; {}", failures.join("; "), Reason::SshFailed.remedy());
+    Err(CliError::new(Reason::SshFailed, message))
+}
+
+/// Returns the `journalctl` command line. The agent's journal also contains the output of its child processes.
+pub(super) fn journalctl_args(query: LogQuery) -> Vec<String> {
+    let since = query.from.map(|from| format!("--since=@{}", from.as_second()));
+    let tail = query.tail.map(|tail| tail.to_string());
+    let default_lines = since.is_none().then(|| DEFAULT_TAIL_LINES.to_owned());
+    let lines = tail.or(default_lines).map(|lines| format!("--lines={lines}"));
+    let fixed = ["journalctl", "--unit=forest-agent", "--output=json", "--no-pager", "--quiet"];
+    let follow = query.follow.then_some("--follow");
+    fixed.into_iter().chain(follow).map(str::to_owned).chain(since).chain(lines).collect()
+}
+
+/// Parses the timestamp and the message from a line of `journalctl --output=json`.
+fn parse_entry(text: &str) -> Option<(Option<Timestamp>, String)> {
+    let value: Value = serde_json::from_str(text).ok()?;
+    let micros = value.get("__REALTIME_TIMESTAMP").and_then(Value::as_str).and_then(|text| text.parse().ok());
+    let time = micros.and_then(|micros| Timestamp::from_microsecond(micros).ok());
+    // A message that is not valid UTF-8 is encoded as an array of bytes.
+    let message = match value.get("MESSAGE")? {
+        Value::String(text) => text.clone(),
+        Value::Array(bytes) => {
+            let bytes: Vec<u8> = bytes.iter().filter_map(|byte| byte.as_u64()?.try_into().ok()).collect();
+            String::from_utf8_lossy(&bytes).into_owned()
+        }
+        _ => return None,
+    };
+    Some((time, message))
+}
+
+async fn stream_node_journal(
+    mut command: Command,
+    node: NodeId,
+    destination: String,
+    sender: mpsc::Sender<JournalctlOutputEvent>,
+) {
+    let result = async {
+        let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
+        let (Some(stdout), Some(stderr)) = (child.stdout.take(), child.stderr.take()) else {
+            return Err(io::Error::other("failed to capture the output of ssh"));
+        };
+        let mut stderr_text = String::new();
+        let read_stderr = async {
+            // Stderr only adds detail to the error, so a read failure is ignored.
+            let _ = stderr.take(MAX_STDERR_BYTES).read_to_string(&mut stderr_text).await;
+        };
+        let mut lines = BufReader::new(stdout).split(b'\n');
+        let read_stdout = async {
+            while let Ok(Some(line)) = lines.next_segment().await {
+                let line = String::from_utf8_lossy(&line).into_owned();
+                if sender.send(JournalctlOutputEvent::Line(node.clone(), line)).await.is_err() {
+                    return;
+                }
+            }
+        };
+        futures::join!(read_stdout, read_stderr);
+        let status = child.wait().await?;
+        match status.success() {
+            true => Ok(()),
+            false => Err(io::Error::other(format!(
+                "ssh {destination} failed with {status}: {}",
+                sanitize::line(stderr_text.trim())
+            ))),
+        }
+    }
+    .await;
+    // The receiver is gone if the command has already finished.
+    let _ = sender.send(JournalctlOutputEvent::Exited(node, result)).await;
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn log_since_and_tail_options_are_translated_to_journalctl_arguments() {
+        let remote_args =
+            |from: Option<Timestamp>, tail| journalctl_args(LogQuery { from, follow: false, tail }).join(" ");
+        assert!(remote_args(None, None).ends_with("--quiet --lines=1000"));
+        assert!(remote_args(Some(Timestamp::UNIX_EPOCH), None).ends_with("--quiet --since=@0"));
+        assert!(remote_args(Some(Timestamp::UNIX_EPOCH), Some(5)).ends_with("--quiet --since=@0 --lines=5"));
+    }
+
+    #[test]
+    fn systemd_journal_json_lines_are_parsed_into_timestamp_and_message() {
+        let line =
+            r#"{"__REALTIME_TIMESTAMP":"1795377600000000","MESSAGE":"step share: mounted","_PID":"7"}"#;
+        let (time, text) = parse_entry(line).unwrap();
+        assert_eq!((time, text.as_str()), ("2026-11-22T20:00:00Z".parse().ok(), "step share: mounted"));
+        assert_eq!(parse_entry(r#"{"MESSAGE":[104,255]}"#).unwrap().1, "h\u{fffd}");
+        assert_eq!((parse_entry("-- No entries --"), parse_entry("{}")), (None, None));
+    }
+}

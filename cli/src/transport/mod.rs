@@ -1,0 +1,83 @@
+//! The ways to reach a node: read-only HTTP requests, and programs that run on its machine.
+
+pub(crate) mod health_text;
+pub mod hosts;
+pub(crate) mod journal;
+pub(crate) mod log_files;
+pub mod logs;
+pub mod probe;
+pub(crate) mod remote_shell;
+pub(crate) mod rpc;
+pub(crate) mod ssh;
+
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use tokio::process::Command;
+
+use self::logs::{LogQuery, LogSource};
+use crate::error::CliError;
+use crate::record::artifacts::ShareArtifactRef;
+use crate::ui::progress::ProgressReporter;
+
+/// The way to the machine of one node. Where it leads never depends on data that nodes can write.
+pub(crate) trait Transport {
+    /// Builds the command that runs `forest-agent rpc` on the node.
+    fn rpc_command(&self) -> Command;
+
+    /// Builds the command for an operator's session.
+    fn session_command(&self, session: NodeSession<'_>) -> Command;
+
+    /// Builds the command that forwards a port until it is killed. `forward` has the syntax of `ssh -L`. Returns `None`
+    /// if clients on this machine can reach the node directly.
+    fn tunnel_command(&self, forward: &str, tunnel_use: TunnelUse) -> Option<Command>;
+
+    /// Returns where the logs of the agent and its servers are read.
+    fn log_source(&self, query: LogQuery) -> LogSource;
+
+    /// Returns the place from which the agent fetches binaries and engine files.
+    fn staging_area(&self) -> &dyn StagingArea;
+}
+
+/// A directory from which agents fetch binaries and engine files. They check each file against its digest.
+#[async_trait(?Send)]
+pub(crate) trait StagingArea {
+    /// Returns the absolute path of the directory on a node.
+    fn path_on_node(&self) -> String;
+
+    /// Returns whether the directory has `artifact`.
+    async fn has(&self, artifact: &ShareArtifactRef) -> Result<bool, CliError>;
+
+    /// Atomically stores `bytes` as `artifact`.
+    async fn put(
+        &self,
+        artifact: &ShareArtifactRef,
+        bytes: &Arc<Vec<u8>>,
+        progress: &mut ProgressReporter,
+    ) -> Result<(), CliError>;
+}
+
+/// The purpose of a command that opens a tunnel.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum TunnelUse {
+    /// morpheus runs the command, so it may share a connection that is already open.
+    Run,
+    /// morpheus prints the command, so it must work after morpheus has exited.
+    Print,
+}
+
+/// A shell or a command that the operator runs on a node.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct NodeSession<'a> {
+    /// The program and its arguments. It is empty for a shell.
+    pub(crate) command: &'a [&'a str],
+    /// Whether the session is attached to a terminal.
+    pub(crate) has_terminal: bool,
+}
+
+impl NodeSession<'_> {
+    /// Returns the options of ssh for this session. `-t` overrides an earlier `RequestTTY=no`.
+    pub(crate) fn ssh_options(self) -> [&'static str; 3] {
+        [if self.has_terminal { "-t" } else { "-T" }, "-o", "ClearAllForwardings=yes"]
+    }
+}

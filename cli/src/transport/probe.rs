@@ -1,0 +1,607 @@
+//! Probes nodes over HTTP: the agent's `/health` and the engine's `/varz`. All nodes are probed concurrently, with
+//! short timeouts and never through a proxy.
+//!
+//! A successful response from an agent is authenticated: it came over TLS with a certificate from the forest's CA,
+//! through ssh, or over loopback. The engine's monitoring port has no TLS, so its responses are only displayed.
+//!
+//! An agent trusts requests through ssh and over loopback. Those over TLS carry a view token, so that it trusts them too.
+
+mod route;
+mod silent_nodes;
+mod trust;
+
+use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::pin::pin;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use forest_core::clock_skew::{ClockSkew, is_validity_period_error};
+use forest_core::error::root_cause_message;
+use forest_core::health::{
+    EngineLoad, HealthCheckName, HealthReport, HealthStatus, NimsforestRole, NodeObservation,
+};
+use forest_core::http::{self, BodyReadError, ProxyPolicy, TrustRoots};
+use forest_core::id::{ForestId, NodeId};
+use forest_core::nats_monitor::Varz;
+use forest_core::output::{AgentEventLogEntry, AgentEventsResponse, AgentIdentity};
+use forest_core::reason::Reason;
+use forest_core::registry::RegistryNodeEntry;
+use forest_core::registry::model::{HEALTH_PORT, MONITOR_PORT};
+use forest_core::secret::Secret;
+use forest_core::streams::StreamInventory;
+use forest_core::wait::Poller;
+use futures::FutureExt as _;
+use futures::future::join_all;
+use jiff::Timestamp;
+use reqwest::header::{HOST, HeaderMap, HeaderValue};
+use reqwest::{Certificate, Client, ClientBuilder, RequestBuilder, Response, StatusCode};
+use serde::Deserialize;
+use serde_json::Value;
+
+use self::trust::{ForestTrust, ForestTrustCache};
+use super::health_text::{describe_fault, describe_root_cause};
+use crate::error::CliError;
+use crate::registry_client::RegistryClient;
+
+pub(crate) use route::NodePortForwarder;
+
+/// The NATS client port of the nodes that morpheus creates.
+const CLIENT_PORT: u16 = 4222;
+/// Total timeout for one HTTP request to a node.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time for which the monitoring port may still respond after the agent has. A firewall drops the request silently, and
+/// a request that is not dropped needs fewer round trips than the agent's TLS.
+const MONITOR_GRACE_PERIOD: Duration = Duration::from_millis(50);
+/// Maximum duration of one connection to an agent's event stream before it is reopened.
+const EVENT_STREAM_TIMEOUT: Duration = Duration::from_hours(1);
+/// Idle timeout of an event stream. An agent sends three keep-alives in this time.
+const EVENT_STREAM_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+/// A public IPv6 address for a route lookup. No packet is ever sent to it.
+const IPV6_ROUTE_CHECK_ADDRESS: &str = "[2a01:4f8::1]:443";
+/// Maximum size of a node's HTTP response, in bytes.
+const MAX_BODY_BYTES: usize = 4 << 20;
+/// Timeout of a request for the stream inventory, which the agent gathers from all servers first. It can be
+/// several megabytes, and the link may be slow.
+const STREAMS_TIMEOUT: Duration = Duration::from_secs(20);
+/// Maximum size of the stream inventory, in bytes.
+const MAX_STREAMS_BYTES: usize = 16 << 20;
+
+/// The address and ports at which a node is probed.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct NodeProbeAddress {
+    pub node: NodeId,
+    pub ip: IpAddr,
+    pub health_port: u16,
+    pub monitor_port: u16,
+}
+
+impl NodeProbeAddress {
+    /// Builds the probe target for a registry entry. Returns `None` if its ID or address is invalid.
+    pub fn from_entry(entry: &RegistryNodeEntry) -> Option<Self> {
+        Some(Self {
+            node: entry.id.parse().ok()?,
+            ip: entry.ip.parse().ok()?,
+            health_port: entry.health_port(),
+            monitor_port: entry.monitor_port(),
+        })
+    }
+
+    /// Builds the probe target for the entry of `node`, if it has registered itself.
+    pub fn from_entries(entries: &[RegistryNodeEntry], node: &NodeId) -> Option<Self> {
+        entries.iter().find(|entry| entry.id == node.as_str()).and_then(Self::from_entry)
+    }
+
+    /// Builds a node's probe target with the default ports.
+    pub fn with_default_ports(node: NodeId, ip: IpAddr) -> Self {
+        Self { node, ip, health_port: HEALTH_PORT, monitor_port: MONITOR_PORT }
+    }
+}
+
+/// An agent's `/health` response.
+#[derive(Debug, Clone, PartialEq)]
+pub struct FetchedAgentHealthReport {
+    /// The agent's parsed health report.
+    pub report: HealthReport,
+    /// The raw JSON body of the `/health` response.
+    pub body: Value,
+}
+
+/// A failed request to a node's agent or engine. `url` has the node's IP address, and `cause` is the root cause only,
+/// because the outer errors of the HTTP client repeat the URL.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum NodeProbeError {
+    #[error("failed to create a TLS client for {url}: {cause}")]
+    TlsSetup { url: String, cause: String },
+    #[error("request to {url} failed: {cause}")]
+    Transport { url: String, cause: String },
+    #[error("request to {url} timed out after {} s", REQUEST_TIMEOUT.as_secs())]
+    TimedOut { url: String },
+    #[error("{url} does not accept this machine as an operator")]
+    Forbidden { url: String },
+    #[error("the node responds neither to this machine nor to its peers")]
+    Silent,
+    #[error("the response from {url} exceeds the size limit")]
+    TooLarge { url: String },
+    #[error("{url} returned invalid JSON: {cause}")]
+    InvalidJson { url: String, cause: String },
+    #[error("{url} returned an invalid health report: {cause}")]
+    InvalidReport { url: String, cause: String },
+    #[error("{url} belongs to a different node, {}", node.escape_default())]
+    DifferentNode { url: String, node: String },
+    #[error("the agent is running, but the TLS connection to {url} failed: {cause}")]
+    TlsRejected { url: String, cause: String },
+    #[error("the agent is running, but TLS fails because its clock is {0} this machine's")]
+    ClockSkew(ClockSkew),
+    /// The agent has not read the forest's secrets yet. `is_fault` is set unless that is a normal part of its startup.
+    #[error("the agent has no certificate yet; its unauthenticated report says: {problem}")]
+    NoCertificate { problem: String, is_fault: bool },
+}
+
+impl NodeProbeError {
+    /// Returns whether the node's agent seems to be running, although it could not be authenticated.
+    pub fn is_unauthenticated_response(&self) -> bool {
+        matches!(self, Self::TlsRejected { .. } | Self::ClockSkew(_) | Self::NoCertificate { .. })
+    }
+}
+
+#[cfg(test)]
+impl NodeProbeError {
+    pub fn refused() -> Self {
+        Self::Transport { url: "http://node/health".to_owned(), cause: "connection refused".to_owned() }
+    }
+}
+
+/// The result of probing one node.
+#[derive(Debug, Clone, PartialEq)]
+pub struct NodeProbeResult {
+    pub target: NodeProbeAddress,
+    /// The agent's `/health` response, or the reason that the request failed.
+    pub health: Result<FetchedAgentHealthReport, NodeProbeError>,
+    /// The engine's `/varz` response, or the reason that the request failed. Anyone on the network can forge it, so
+    /// decisions use [`Self::authenticated_varz`].
+    pub varz: Result<Varz, NodeProbeError>,
+}
+
+impl NodeProbeResult {
+    /// Returns the outcome of the probe as the headline and the status page classify it.
+    pub fn observation(&self) -> NodeObservation<'_> {
+        match &self.health {
+            Ok(health) => NodeObservation::Reported(&health.report),
+            Err(_) if self.varz.is_ok() => NodeObservation::Responding,
+            Err(error) if error.is_unauthenticated_response() => NodeObservation::Unverified,
+            Err(_) => NodeObservation::Silent,
+        }
+    }
+
+    /// Returns the node's NimsForest role, as reported by its agent.
+    pub fn role(&self) -> NimsforestRole {
+        self.health.as_ref().map_or(NimsforestRole::None, |health| health.report.role)
+    }
+
+    /// Returns the client address of the node, if an authenticated response shows that this machine can reach it.
+    pub fn client_address(&self) -> Option<SocketAddr> {
+        let port = match self.authenticated_varz() {
+            // NimsForest uses a different port after each start, so its agent forwards a fixed port to it.
+            Some(_) if self.role() == NimsforestRole::Active => CLIENT_PORT,
+            Some(varz) => varz.port,
+            None => {
+                let report = &self.health.as_ref().ok()?.report;
+                let is_serving = report.checks[HealthCheckName::NatsServer].status != HealthStatus::Fail;
+                report.remote_client_port.filter(|_| is_serving)?
+            }
+        };
+        (port != 0).then(|| SocketAddr::new(self.target.ip, port))
+    }
+
+    /// Returns the engine's `/varz` response if it did not cross a network.
+    pub fn authenticated_varz(&self) -> Option<&Varz> {
+        self.varz.as_ref().ok().filter(|_| self.target.ip.is_loopback())
+    }
+
+    /// Returns the engine's load according to an authenticated response, if one has it.
+    pub fn authenticated_load(&self) -> Option<EngineLoad> {
+        let reported = self.health.as_ref().ok().map(|health| health.report.load);
+        let reported = reported.filter(|load| load.cpu_percent.is_some());
+        match (self.authenticated_varz().map(varz_load), reported) {
+            // `/varz` is more recent, but it counts the agent's connections and no external clients.
+            (Some(EngineLoad { cpu_percent, mem_mb, .. }), Some(reported)) => {
+                Some(EngineLoad { cpu_percent, mem_mb, ..reported })
+            }
+            (measured, reported) => measured.or(reported),
+        }
+    }
+
+    /// Returns the engine's load for display. It is unauthenticated if only the monitoring port reports it.
+    pub fn load(&self) -> EngineLoad {
+        self.authenticated_load().or(self.varz.as_ref().ok().map(varz_load)).unwrap_or_default()
+    }
+}
+
+fn varz_load(varz: &Varz) -> EngineLoad {
+    EngineLoad {
+        cpu_percent: Some(varz.cpu),
+        mem_mb: Some(varz.memory_mib()),
+        connections: Some(varz.connections),
+        external_connections: None,
+    }
+}
+
+/// A stream of server-sent events, each of which carries one state change of a node.
+pub struct NodeEventStream {
+    response: Response,
+    buffer: Vec<u8>,
+}
+
+impl NodeEventStream {
+    /// Returns the next event, or `None` if the stream has closed, timed out or exceeded the size limit.
+    pub async fn next(&mut self) -> Option<AgentEventLogEntry> {
+        loop {
+            while let Some(end) = self.buffer.iter().position(|byte| *byte == b'\n') {
+                let line: Vec<u8> = self.buffer.drain(..=end).collect();
+                if let Some(event) =
+                    line.strip_prefix(b"data:").and_then(|data| serde_json::from_slice(data).ok())
+                {
+                    return Some(event);
+                }
+            }
+            let chunk =
+                tokio::time::timeout(EVENT_STREAM_IDLE_TIMEOUT, self.response.chunk()).await.ok()?.ok()??;
+            self.buffer.extend_from_slice(&chunk);
+            if self.buffer.len() > MAX_BODY_BYTES {
+                return None;
+            }
+        }
+    }
+}
+
+/// The cache key of a TLS client: the node, its address and the trusted CA certificates.
+type TlsClientKey = (NodeId, SocketAddr, Arc<str>);
+
+#[derive(Debug, Clone)]
+pub struct NodeProbeHttpClient {
+    plain_client: Client,
+    /// One TLS client per node and address, because each certificate is issued for the node's name instead of its
+    /// address.
+    tls_clients: Arc<Mutex<Vec<(TlsClientKey, Client)>>>,
+    trust: ForestTrustCache,
+    tunnels: route::NodeTunnels,
+}
+
+/// Finds out whether the failure `error` of a request over TLS means that the agent is unreachable, by asking it again
+/// without TLS. That response is not authenticated, so it only ever replaces one error with another.
+async fn explain_tls_failure(
+    http: &NodeProbeHttpClient,
+    target: &NodeProbeAddress,
+    error: NodeProbeError,
+) -> NodeProbeError {
+    let (NodeProbeError::Transport { url, cause } | NodeProbeError::TlsSetup { url, cause }) = &error else {
+        return error;
+    };
+    let is_ca_unknown = matches!(error, NodeProbeError::TlsSetup { .. });
+    if !url.starts_with("https:") || (!is_ca_unknown && cause.starts_with("Connection refused")) {
+        return error;
+    }
+    let identity = match http.get_unauthenticated::<AgentIdentity>(target, "livez").await {
+        Ok(identity) if identity.node_id == target.node.as_str() => identity,
+        Err(unreachable) if is_ca_unknown => return unreachable,
+        _ => return error,
+    };
+    if let Some(skew) = ClockSkew::between(&identity.time, Timestamp::now())
+        && is_validity_period_error(cause)
+    {
+        return NodeProbeError::ClockSkew(skew);
+    }
+    // An agent without a certificate closes the connection, whereas rustls names a certificate that it rejects.
+    if !is_ca_unknown
+        && !cause.contains("certificate")
+        && let Ok(report) = http.get_unauthenticated::<HealthReport>(target, "health").await
+        && report.step != "ready"
+    {
+        let problem = describe_root_cause(&report);
+        return NodeProbeError::NoCertificate { problem, is_fault: describe_fault(&report).is_some() };
+    }
+    NodeProbeError::TlsRejected { url: url.clone(), cause: cause.clone() }
+}
+
+impl NodeProbeHttpClient {
+    /// Creates an HTTP client for probing nodes. It reaches no agent on another machine until it knows the forest.
+    pub fn new() -> Result<Self, CliError> {
+        let plain_client =
+            client_builder(TrustRoots::Empty).build().map_err(|err| CliError::http_client_setup(&err))?;
+        let trust = ForestTrustCache::default();
+        Ok(Self { plain_client, tls_clients: Arc::default(), trust, tunnels: route::NodeTunnels::default() })
+    }
+
+    /// Makes the client verify agents with the CA in the signed document of `forest`.
+    pub(crate) fn trust_forest(&self, registry_client: &RegistryClient, forest: &ForestId) {
+        let registry_client = registry_client.clone();
+        let forest = forest.clone();
+        self.trust.set_source(move || ForestTrust::read(&registry_client, &forest));
+    }
+
+    /// Like [`Self::trust_forest`], for a forest that was set up by hand. Such a forest may have no signed document,
+    /// and its nodes then use the CA that its founder created.
+    pub(crate) fn trust_unmanaged_forest(&self, registry_client: RegistryClient, forest: &ForestId) {
+        let forest = forest.clone();
+        self.trust.set_source(move || match ForestTrust::read(&registry_client, &forest) {
+            Err(err) if err.reason == Reason::DocumentMissing => {
+                let secrets = registry_client.read_secrets(&forest)?;
+                ForestTrust::anonymous(&secrets.record().ok_or(err)?.credentials)
+            }
+            trust => trust,
+        });
+    }
+
+    fn prepare_plain_request(&self, address: SocketAddr, path: &str) -> NodeProbeHttpRequest {
+        let url = format!("http://{address}/{path}");
+        NodeProbeHttpRequest {
+            client: self.plain_client.clone(),
+            display_url: url.clone(),
+            url,
+            view_token: None,
+        }
+    }
+
+    /// Fetches JSON from an agent without TLS. The response may be forged, so it can only explain a failure.
+    pub(super) async fn get_unauthenticated<T: for<'de> Deserialize<'de>>(
+        &self,
+        target: &NodeProbeAddress,
+        path: &str,
+    ) -> Result<T, NodeProbeError> {
+        self.prepare_plain_request(SocketAddr::new(target.ip, target.health_port), path).fetch_json().await
+    }
+
+    /// Chooses the HTTP client and the URL for a direct request to a port of a node.
+    async fn prepare_direct_request(
+        &self,
+        target: &NodeProbeAddress,
+        port: u16,
+        path: &str,
+    ) -> Result<NodeProbeHttpRequest, NodeProbeError> {
+        let address = SocketAddr::new(target.ip, port);
+        if port != target.health_port || target.ip.is_loopback() {
+            return Ok(self.prepare_plain_request(address, path));
+        }
+        let url = format!("https://{}:{port}/{path}", target.node);
+        let display_url = format!("https://{address}/{path}");
+        let trust = self.trust.get().await.map_err(|err| NodeProbeError::TlsSetup {
+            url: display_url.clone(),
+            cause: format!("the forest's CA is unknown: {}", err.message),
+        })?;
+        let view_token = trust.view_token(&target.node);
+        let cache_key = (target.node.clone(), address, Arc::clone(&trust.ca_pem));
+        let mut tls_clients = self.tls_clients.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some((_, client)) = tls_clients.iter().find(|(key, _)| *key == cache_key) {
+            return Ok(NodeProbeHttpRequest { client: client.clone(), url, display_url, view_token });
+        }
+        let tls_error = |err: reqwest::Error| NodeProbeError::TlsSetup {
+            url: display_url.clone(),
+            cause: root_cause_message(&err),
+        };
+        let roots = Certificate::from_pem_bundle(trust.ca_pem.as_bytes()).map_err(tls_error)?;
+        // The agent takes a name in the `Host` header for DNS rebinding, and would then not trust a caller on a node.
+        let host = HeaderValue::from_str(&address.to_string()).ok().map(|host| (HOST, host));
+        let client = client_builder(TrustRoots::Only(roots))
+            .default_headers(host.into_iter().collect::<HeaderMap>())
+            .resolve(target.node.as_str(), address)
+            .build()
+            .map_err(tls_error)?;
+        tls_clients.push((cache_key, client.clone()));
+        Ok(NodeProbeHttpRequest { client, url, display_url, view_token })
+    }
+
+    /// Probes the agents and engines of all nodes concurrently, and gives each the full timeout. Commands that only
+    /// display the results use [`Self::probe_for_display`].
+    pub async fn probe_all(&self, targets: &[NodeProbeAddress]) -> Vec<NodeProbeResult> {
+        join_all(targets.iter().map(|target| self.probe(target))).await
+    }
+
+    async fn probe(&self, target: &NodeProbeAddress) -> NodeProbeResult {
+        let health = self.health(target).shared();
+        let varz = async {
+            let request = self.prepare_request(target, target.monitor_port, "varz").await?;
+            let mut response = pin!(request.fetch_json::<Varz>());
+            if request.is_to_loopback() {
+                return response.await;
+            }
+            tokio::select! {
+                varz = &mut response => varz,
+                Ok(_) = health.clone() => tokio::time::timeout(MONITOR_GRACE_PERIOD, response).await.unwrap_or_else(|_| {
+                    let cause = "no response; the port is probably closed to this machine".to_owned();
+                    Err(NodeProbeError::Transport { url: request.display_url.clone(), cause })
+                }),
+            }
+        };
+        let (health, varz) = futures::join!(health.clone(), varz);
+        NodeProbeResult { target: target.clone(), health, varz }
+    }
+
+    /// Returns the nodes whose agents fail three probes in a row. A node that is only slow or being upgraded responds
+    /// within that time. An unauthenticated response counts too, because it can only keep a node from being given up.
+    pub async fn filter_unreachable(&self, mut targets: Vec<NodeProbeAddress>) -> Vec<NodeProbeAddress> {
+        let poller = Poller::without_timeout(REQUEST_TIMEOUT);
+        for attempt in 0..3 {
+            if attempt > 0 && !targets.is_empty() {
+                poller.pause().await;
+            }
+            let probes = self.probe_all(&targets).await.into_iter();
+            let is_silent = |probe: &NodeProbeResult| {
+                probe.health.as_ref().is_err_and(|error| !error.is_unauthenticated_response())
+            };
+            targets = probes.filter(is_silent).map(|probe| probe.target).collect();
+        }
+        targets
+    }
+
+    /// Fetches the health report of one agent.
+    ///
+    /// # Errors
+    /// Returns an error if the request fails, the agent cannot be authenticated, the body is invalid, or a different node
+    /// responds.
+    pub async fn health(
+        &self,
+        target: &NodeProbeAddress,
+    ) -> Result<FetchedAgentHealthReport, NodeProbeError> {
+        match self.fetch_health(target).await {
+            Err(NodeProbeError::TlsRejected { .. }) if self.trust.reload().await.is_ok() => {
+                self.fetch_health(target).await
+            }
+            result => result,
+        }
+    }
+
+    async fn fetch_health(
+        &self,
+        target: &NodeProbeAddress,
+    ) -> Result<FetchedAgentHealthReport, NodeProbeError> {
+        let request = self.prepare_request(target, target.health_port, "health").await?;
+        // A 503 response also contains a report.
+        let body: Value = match request.fetch_json().await {
+            Err(error) => return Err(explain_tls_failure(self, target, error).await),
+            Ok(body) => body,
+        };
+        let url = request.display_url;
+        let report = HealthReport::deserialize(&body)
+            .map_err(|err| NodeProbeError::InvalidReport { url: url.clone(), cause: err.to_string() })?;
+        if report.node_id != target.node.as_str() {
+            return Err(NodeProbeError::DifferentNode { url, node: report.node_id });
+        }
+        Ok(FetchedAgentHealthReport { report, body })
+    }
+
+    /// Fetches the recent events of a node, oldest first.
+    ///
+    /// # Errors
+    /// Returns an error if the request fails.
+    pub async fn events(&self, target: &NodeProbeAddress) -> Result<Vec<AgentEventLogEntry>, NodeProbeError> {
+        let response: AgentEventsResponse =
+            self.prepare_request(target, target.health_port, "events").await?.fetch_json().await?;
+        Ok(response.events)
+    }
+
+    /// Subscribes to the future events of a node.
+    ///
+    /// # Errors
+    /// Returns an error if the request fails.
+    pub async fn subscribe_events(
+        &self,
+        target: &NodeProbeAddress,
+    ) -> Result<NodeEventStream, NodeProbeError> {
+        let request = self.prepare_request(target, target.health_port, "events?follow").await?;
+        let display_url = request.display_url.clone();
+        let request = request.builder().timeout(EVENT_STREAM_TIMEOUT).send();
+        let response = tokio::time::timeout(REQUEST_TIMEOUT, request).await;
+        let response = response.map_err(|_| NodeProbeError::TimedOut { url: display_url.clone() })?;
+        let response = response
+            .map_err(|err| NodeProbeError::Transport { url: display_url, cause: root_cause_message(&err) })?;
+        Ok(NodeEventStream { response, buffer: Vec::new() })
+    }
+
+    /// Fetches the forest's stream inventory from one agent.
+    ///
+    /// # Errors
+    /// Returns an error if the request fails, or if the agent does not trust this machine.
+    pub async fn streams(&self, target: &NodeProbeAddress) -> Result<StreamInventory, NodeProbeError> {
+        let request = self.prepare_request(target, target.health_port, "streams").await?;
+        let display_url = request.display_url.clone();
+        let failed = |err: &reqwest::Error| NodeProbeError::Transport {
+            url: display_url.clone(),
+            cause: root_cause_message(err),
+        };
+        let response = request.builder().timeout(STREAMS_TIMEOUT).send().await;
+        if response.as_ref().is_ok_and(|response| response.status() == StatusCode::FORBIDDEN) {
+            return Err(NodeProbeError::Forbidden { url: display_url });
+        }
+        let response = response.and_then(Response::error_for_status).map_err(|err| failed(&err))?;
+        let body = http::read_body(response, MAX_STREAMS_BYTES).await.map_err(|err| match err {
+            BodyReadError::Transport(err) => failed(&err),
+            BodyReadError::TooLarge { .. } => NodeProbeError::TooLarge { url: display_url.clone() },
+        })?;
+        serde_json::from_slice(&body)
+            .map_err(|err| NodeProbeError::InvalidJson { url: display_url, cause: err.to_string() })
+    }
+
+    /// Fetches the raw JSON at `path` from a port of a node.
+    ///
+    /// # Errors
+    /// Returns an error if the request fails.
+    pub async fn get_json(
+        &self,
+        target: &NodeProbeAddress,
+        port: u16,
+        path: &str,
+    ) -> Result<Value, NodeProbeError> {
+        self.prepare_request(target, port, path).await?.fetch_json().await
+    }
+}
+
+fn client_builder(roots: TrustRoots) -> ClientBuilder {
+    http::client_builder(ProxyPolicy::Direct, roots)
+        // The connect timeout allows for one lost packet, which is retransmitted after a second.
+        .connect_timeout(REQUEST_TIMEOUT * 3 / 4)
+        .timeout(REQUEST_TIMEOUT)
+}
+
+/// A prepared GET request to a node's agent or engine.
+struct NodeProbeHttpRequest {
+    client: Client,
+    url: String,
+    /// The request URL to show in messages, which has the IP address instead of the node name.
+    display_url: String,
+    /// The proof that an operator sends the request. Only a request over TLS has one.
+    view_token: Option<Secret>,
+}
+
+impl NodeProbeHttpRequest {
+    fn builder(&self) -> RequestBuilder {
+        let builder = self.client.get(&self.url);
+        match &self.view_token {
+            Some(token) => builder.bearer_auth(token.expose()),
+            None => builder,
+        }
+    }
+
+    /// Returns whether the request goes to a loopback address of this machine or, through a tunnel, of the node.
+    fn is_to_loopback(&self) -> bool {
+        self.url.starts_with("http://127.") || self.url.starts_with("http://[::1]")
+    }
+
+    /// Sends the request and parses the JSON response.
+    ///
+    /// A timeout after connecting is retried once, because either side may just have been slow. With TLS a connect
+    /// timeout is retried too: the handshake is part of connecting, so a slow server cannot be distinguished from a
+    /// dead one.
+    async fn fetch_json<T: for<'de> Deserialize<'de>>(&self) -> Result<T, NodeProbeError> {
+        let url = || self.display_url.clone();
+        let is_slow =
+            |err: &reqwest::Error| err.is_timeout() && (!err.is_connect() || self.url.starts_with("https:"));
+        let mut response = self.fetch_body().await;
+        if matches!(&response, Err(BodyReadError::Transport(err)) if is_slow(err)) {
+            response = self.fetch_body().await;
+        }
+        let body = response.map_err(|err| match err {
+            BodyReadError::Transport(err) if err.is_timeout() => NodeProbeError::TimedOut { url: url() },
+            BodyReadError::Transport(err) => {
+                NodeProbeError::Transport { url: url(), cause: root_cause_message(&err) }
+            }
+            BodyReadError::TooLarge { .. } => NodeProbeError::TooLarge { url: url() },
+        })?;
+        serde_json::from_slice(&body)
+            .map_err(|err| NodeProbeError::InvalidJson { url: url(), cause: err.to_string() })
+    }
+
+    async fn fetch_body(&self) -> Result<Vec<u8>, BodyReadError> {
+        let started_at = Instant::now();
+        let result = self.builder().send().await;
+        let outcome = result
+            .as_ref()
+            .map_or_else(|err| root_cause_message(err), |response| response.status().to_string());
+        tracing::debug!("GET {}: {outcome} in {} ms", self.display_url, started_at.elapsed().as_millis());
+        http::read_body(result?, MAX_BODY_BYTES).await
+    }
+}
+
+/// Returns whether this machine has a route to the IPv6 internet. It sends no packets.
+pub fn has_ipv6() -> bool {
+    UdpSocket::bind("[::]:0").is_ok_and(|socket| socket.connect(IPV6_ROUTE_CHECK_ADDRESS).is_ok())
+}

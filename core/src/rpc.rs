@@ -1,0 +1,200 @@
+//! The one way in which morpheus commands a node: the standard input and output of `forest-agent rpc`. The protocol
+//! therefore passes through ssh, and keeps secrets out of arguments.
+//!
+//! ```text
+//!   morpheus                               forest-agent rpc
+//!          ◄── GREETING ───────────────────     after anything that a login shell prints
+//!          ─── {"leave/1": {…}} ──────────►
+//!          ◄── note, warning, transfer ────
+//!          ◄── create_file, data …, end ───     a backup whose repository morpheus holds
+//!          ◄── read_file ──────────────────     a restore from such a repository
+//!          ─── data …, end or error ──────►
+//!          ◄── result or error ────────────
+//! ```
+//!
+//! Each message is one line of JSON. morpheus keeps its end open until the last one. If the input ends earlier, the agent
+//! cancels a rebalance, a backup or a restore, and completes any other request.
+//!
+//! Each request has its own version, which is part of its name. Both sides ignore unknown fields, so a request gets a
+//! new version if a field changes its meaning or must not be ignored. The agent refuses a name that it does not know.
+
+mod requests;
+
+use std::io::{self, BufRead, Write};
+
+use serde::de::{DeserializeOwned, IgnoredAny};
+use serde::{Deserialize, Serialize};
+
+use crate::backup::BackupManifest;
+use crate::output::{
+    CheckStateOutput, ClientListOutput, InstallOutput, LeaveOutput, PinOutput, PromoteOutput, RejoinOutput,
+    RemountOutput, ReportedError, RestartOutput, SelfReportOutput, UninstallOutput,
+};
+use crate::server_config::CheckOptionsOutput;
+use crate::signed_document::SignedForestDocument;
+use crate::streams::restore::{RestorePlan, RestoreReport, SnapshotVerification, TransferProgress};
+use crate::streams::verification::VerificationReport;
+use crate::streams::{BalancePlan, StreamInventory};
+
+pub use requests::*;
+
+/// The subcommand of forest-agent that serves one request.
+pub const SUBCOMMAND: &str = "rpc";
+/// The text that precedes the agent's first message.
+pub const GREETING: &str = "forest-agent rpc ready\n";
+/// Maximum size in bytes of a line, and of the data that follows one. The largest is the manifest of a backup.
+pub const MAX_MESSAGE_BYTES: u64 = 32 << 20;
+/// The advice for a request or a result that the other side does not understand.
+pub const MISMATCH_REMEDY: &str =
+    "install the forest-agent of this morpheus's release with `morpheus upgrade FOREST --agent-binary FILE`";
+
+/// Something that morpheus can ask of a node.
+pub trait AgentRequest: Into<AnyAgentRequest> {
+    /// The result of the request if it succeeds.
+    type Output: Serialize + DeserializeOwned;
+}
+
+macro_rules! agent_requests {
+    ($($name:literal: $request:ident -> $output:ty,)*) => {
+        /// A request as it is sent: an object whose only key is the request's name and version.
+        #[derive(Debug, Serialize, Deserialize)]
+        pub enum AnyAgentRequest {
+            $(
+                #[doc = concat!("See [`", stringify!($request), "`].")]
+                #[serde(rename = $name)]
+                $request($request),
+            )*
+        }
+
+        impl AnyAgentRequest {
+            /// Returns the name and version, such as `leave/1`.
+            #[must_use]
+            pub fn name(&self) -> &'static str {
+                match self {
+                    $(Self::$request(_) => $name,)*
+                }
+            }
+        }
+
+        $(
+            impl AgentRequest for $request {
+                type Output = $output;
+            }
+
+            impl From<$request> for AnyAgentRequest {
+                fn from(request: $request) -> Self {
+                    Self::$request(request)
+                }
+            }
+        )*
+    };
+}
+
+agent_requests! {
+    // `morpheus upgrade` is the way out of a version mismatch, so its requests must stay the same in every release.
+    "upgrade/1": Upgrade -> (),
+    "check_state/1": CheckState -> CheckStateOutput,
+    "list_streams/1": ListStreams -> StreamInventory,
+    "export_document/1": ExportDocument -> Option<SignedForestDocument>,
+    "open_gate/1": OpenGate -> (),
+    "check_gate/1": CheckGate -> (),
+    // A teardown must not need an upgrade first.
+    "uninstall/1": Uninstall -> UninstallOutput,
+
+    "install/1": Install -> InstallOutput,
+    "pin/1": Pin -> PinOutput,
+    "remount/1": Remount -> RemountOutput,
+    "check_options/1": CheckOptions -> CheckOptionsOutput,
+    "restart/1": Restart -> RestartOutput,
+    "promote/1": Promote -> PromoteOutput,
+    "leave/1": Leave -> LeaveOutput,
+    "forget/1": Forget -> (),
+    "rejoin/1": Rejoin -> RejoinOutput,
+    "self_report/1": SelfReport -> SelfReportOutput,
+    "list_clients/1": ListClients -> ClientListOutput,
+    "rebalance/1": Rebalance -> BalancePlan,
+    "verify_streams/1": VerifyStreams -> VerificationReport,
+    "back_up_to_share/1": BackUpToShare -> BackupManifest,
+    "back_up_to_caller/1": BackUpToCaller -> BackupManifest,
+    "plan_restore/1": PlanRestore -> RestorePlan,
+    "restore/1": Restore -> RestoreReport,
+    "verify_snapshots/1": VerifySnapshots -> Vec<SnapshotVerification>,
+}
+
+/// A line that follows the request. `T` is the request's output. Paths are relative to a backup repository.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum RpcMessage<T = ()> {
+    /// Says what the agent is doing now.
+    Note(String),
+    /// Reports something that the operator must see even if the request succeeds.
+    Warning(String),
+    /// Reports how far the transfer of a stream is.
+    Transfer(TransferProgress),
+    /// Starts a file. One that has not ended yet is abandoned.
+    CreateFile(String),
+    /// Requests a file.
+    ReadFile(String),
+    /// Announces this many bytes of the current file, which follow the line without any encoding.
+    Data(u32),
+    /// Ends the current file.
+    EndOfFile,
+    /// Ends a request that has succeeded.
+    Result(T),
+    /// Ends a request that has failed. From morpheus, it ends a file that is unreadable or damaged.
+    Error(ReportedError),
+}
+
+impl RpcMessage<IgnoredAny> {
+    /// Parses a line, except for the content of a result.
+    ///
+    /// # Errors
+    /// Fails if the line is malformed or cut off, or announces more than [`MAX_MESSAGE_BYTES`] of data.
+    pub fn parse(line: &[u8]) -> io::Result<Self> {
+        match serde_json::from_slice(line)? {
+            Self::Data(length) if u64::from(length) > MAX_MESSAGE_BYTES => {
+                Err(io::ErrorKind::InvalidData.into())
+            }
+            message => Ok(message),
+        }
+    }
+}
+
+/// Reads a line, which is cut off after [`MAX_MESSAGE_BYTES`], and is empty at the end of the input.
+///
+/// # Errors
+/// Returns the error of `input`.
+pub fn read_line(input: impl BufRead) -> io::Result<Vec<u8>> {
+    let mut line = Vec::new();
+    input.take(MAX_MESSAGE_BYTES).read_until(b'\n', &mut line)?;
+    Ok(line)
+}
+
+/// Writes a request or a message as one line.
+///
+/// # Errors
+/// Returns the error of `output`.
+pub fn write_line(output: impl Write, message: &impl Serialize) -> io::Result<()> {
+    write_line_and_data(output, &serde_json::to_vec(message)?, &[])
+}
+
+/// Uses a single `write_all`, so that the messages of threads that share the standard output do not interleave.
+fn write_line_and_data(mut output: impl Write, line: &[u8], data: &[u8]) -> io::Result<()> {
+    output.write_all(&[line, b"\n", data].concat())?;
+    output.flush()
+}
+
+/// Sends the content of a file as messages. `flush` ends the file.
+#[derive(Debug)]
+pub struct RpcFileWriter<W>(pub W);
+
+impl<W: Write> Write for RpcFileWriter<W> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let message: RpcMessage = RpcMessage::Data(u32::try_from(bytes.len()).map_err(io::Error::other)?);
+        write_line_and_data(&mut self.0, &serde_json::to_vec(&message)?, bytes).map(|()| bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        write_line(&mut self.0, &RpcMessage::<()>::EndOfFile)
+    }
+}

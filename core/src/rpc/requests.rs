@@ -1,0 +1,236 @@
+//! The requests. The table in the parent module gives each its name, its version and its result.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::backup::{BackedUpStream, BackupId, BackupIdentity};
+use crate::binary::BinaryDownloadUrlAndDigest;
+use crate::id::{ForestId, NodeId};
+use crate::secret::{self, Secret};
+use crate::server_config::ServerConfig;
+use crate::signed_document::OperatorPins;
+use crate::streams::DataSafetyPlan;
+
+/// How a node's engine is restarted.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RestartOptions {
+    /// Maximum time for each stage: moving memory streams, starting the engine, and catching up.
+    pub wait: Duration,
+    /// Whether to proceed even if data would be lost or the streams cannot be read.
+    pub accept_data_loss: bool,
+    /// Whether an older server version may run, provided that it can read all streams.
+    pub allow_downgrade: bool,
+    /// Whether the restart undoes a change, and must therefore not wait for anything that the change has broken.
+    pub is_rollback: bool,
+}
+
+/// Restarts the engine with the current configuration, and waits until its replicas have caught up.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub struct Restart(pub RestartOptions);
+
+/// Switches to other binaries. Only another engine causes a restart. Repeating it skips what is already done.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Upgrade {
+    /// The new forest-agent, or `None` to keep the current one.
+    pub agent: Option<BinaryDownloadUrlAndDigest>,
+    /// The new engine, or `None` to keep the current one.
+    pub engine: Option<BinaryDownloadUrlAndDigest>,
+    /// The options for restarting the engine.
+    pub restart: RestartOptions,
+    /// Whether the binaries are only fetched and checked.
+    pub dry_run: bool,
+}
+
+/// Checks that this forest-agent can read a node's state.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct CheckState {
+    /// The state directory, or `None` for the one in agent.yaml. With a directory, agent.yaml is not read.
+    pub state_dir: Option<PathBuf>,
+}
+
+/// Returns the streams of the whole forest.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub struct ListStreams;
+
+/// Returns the signed document that the node follows, if it has accepted one. It contains the forest's secrets.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub struct ExportDocument;
+
+/// Records the state of the node's replicas before a change.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OpenGate {
+    /// The effects that the plan has announced, which do not fail the gate.
+    pub announced: DataSafetyPlan,
+}
+
+/// Checks that the node's replicas have survived the change since [`OpenGate`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CheckGate {
+    /// Maximum time for the replicas to run and to agree with the others.
+    pub wait: Duration,
+}
+
+/// Writes the systemd units, and enables and starts the agent.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub struct Install;
+
+/// Removes the units, firewall rules, mount, credentials and downloaded binaries.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub struct Uninstall {
+    /// Whether the node's streams, state and identity are deleted too.
+    pub delete_data: bool,
+}
+
+/// Replaces the operator keys that the node pins. Without a key, it only returns the current ones.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Pin(pub OperatorPins);
+
+/// Switches the share to another account, after testing it.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Remount {
+    /// The share's location, as `//host/share/directory`.
+    pub source: String,
+    /// The name of the account.
+    pub username: String,
+    /// The password of the account.
+    #[serde(with = "secret::exposed")]
+    pub password: Secret,
+}
+
+/// Checks a server configuration with the node's own binaries and overrides. It changes nothing.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct CheckOptions(pub ServerConfig);
+
+/// Moves NimsForest to the node.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub struct Promote {
+    /// Maximum time until NimsForest runs there.
+    pub wait: Duration,
+}
+
+/// Moves the node's data to the other nodes, and takes it out of its forest. A refusal is an error.
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+pub struct Leave {
+    /// Whether to leave even as the last node, or if the quorum would be lost.
+    pub force: bool,
+    /// Whether to proceed even if data would be lost or the streams cannot be read.
+    pub accept_data_loss: bool,
+}
+
+/// Removes other nodes, which are permanently dead, from the meta group and the registry.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct Forget {
+    /// The dead nodes.
+    pub nodes: Vec<NodeId>,
+    /// Whether to proceed even if data would be lost or the streams cannot be read.
+    pub accept_data_loss: bool,
+    /// Whether to restore a quorum that was lost with the nodes.
+    pub rescue: bool,
+    /// Whether the nodes are removed even if they respond or have no registry entry.
+    pub compromised: bool,
+}
+
+/// Readmits the node after it has left or was removed.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub struct Rejoin {
+    /// Whether the store is kept, because the removal was forged and the node never left the meta group.
+    pub keep_store: bool,
+}
+
+/// Returns what the node knows about itself, without reading the share.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub struct SelfReport;
+
+/// Returns the clients of the whole forest.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub struct ListClients;
+
+/// Evens out the replicas and leaders of the whole forest.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Rebalance {
+    /// Whether the moves are only planned.
+    pub dry_run: bool,
+    /// Whether only leaders change, so that no replica is copied.
+    pub leaders_only: bool,
+    /// The nodes that give up their leaders and get no further replica.
+    pub slow_nodes: Vec<String>,
+    /// Maximum time for all moves.
+    pub timeout: Duration,
+}
+
+/// Compares the contents of each stream's replicas. A difference is part of the result, and not an error.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct VerifyStreams {
+    /// The streams to compare, or none for all.
+    pub streams: Vec<String>,
+    /// Whether each replica that differs from an agreeing majority is rebuilt.
+    pub repair: bool,
+    /// Whether a repair may discard messages that the majority lacks.
+    pub accept_data_loss: bool,
+}
+
+/// Writes a backup to the share.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct BackUpToShare {
+    /// The streams to back up, or none for all.
+    pub streams: Vec<String>,
+    /// Whether unchanged streams are copied too.
+    pub full: bool,
+}
+
+/// Sends the files of a backup to the caller, who commits it.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct BackUpToCaller {
+    /// The streams to back up, or none for all.
+    pub streams: Vec<String>,
+    /// The id of the backup that the caller has begun.
+    pub id: BackupId,
+    /// The snapshots that the caller already has.
+    pub reusable: Vec<BackedUpStream>,
+    /// The public keys to which those are encrypted. They are not reused if the node knows of other keys.
+    pub recipients: Vec<String>,
+}
+
+/// A snapshot together with its own key.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct UnlockedSnapshot {
+    /// The entry of the manifest.
+    pub stream: BackedUpStream,
+    /// The key, which decrypts nothing else.
+    pub key: BackupIdentity,
+}
+
+/// Plans the restore of snapshots into the node's forest.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct PlanRestore {
+    /// The snapshots to restore.
+    pub snapshots: Vec<UnlockedSnapshot>,
+    /// The forest whose repository on the node's share has the files, or `None` if the caller sends them.
+    pub on_share_of: Option<ForestId>,
+    /// Whether existing streams may be replaced.
+    pub overwrite: bool,
+    /// Whether streams that were already restored from these snapshots stay despite `overwrite`.
+    pub resume: bool,
+}
+
+/// Restores snapshots into the node's forest.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Restore {
+    /// The request whose plan the operator has seen.
+    pub planned: PlanRestore,
+    /// The streams whose replacement the operator has confirmed.
+    pub confirmed_replacements: Vec<String>,
+}
+
+/// Restores snapshots, which the caller sends, into a temporary server. It needs no node and no agent.yaml.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct VerifySnapshots {
+    /// The snapshots to verify.
+    pub snapshots: Vec<UnlockedSnapshot>,
+    /// The nats-server to run.
+    pub server_binary: PathBuf,
+    /// The directory in which the server's store is created.
+    pub scratch_dir: PathBuf,
+}

@@ -1,0 +1,112 @@
+//! The members of a forest that morpheus has planted. They are signed before any machine is created or removed.
+//!
+//! ```text
+//! joining ──seen healthy──► active ──shrink, replace──► leaving ──data moved, machine removed──► (no member)
+//!    └───────────────────────────────────────────────────▲
+//! ```
+
+use serde::{Deserialize, Serialize};
+
+use crate::id::NodeId;
+
+/// The members and the status of a forest.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Membership {
+    /// The status of the forest as a whole.
+    pub status: ForestLifecycleStatus,
+    /// The members, the oldest first.
+    pub members: Vec<Member>,
+    /// The number in the name of the next node. It never decreases, so that no name is used twice.
+    pub next_node: u64,
+}
+
+/// The lifecycle status of a forest.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum ForestLifecycleStatus {
+    /// Not all of the forest's first nodes have been seen healthy yet.
+    Provisioning,
+    /// The forest is fully planted.
+    Active,
+    /// The forest is being torn down.
+    Removing,
+}
+
+/// A node that the operator has admitted to the forest.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Member {
+    /// The node's name.
+    pub id: NodeId,
+    /// Where the node is in its life as a member.
+    pub state: MemberState,
+    /// The node whose successor this one is. It is kept, so that a repeated `replace` adds no second successor.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replaces: Option<NodeId>,
+}
+
+/// The state of a member.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum MemberState {
+    /// The node has never been seen healthy, and may not have a machine yet.
+    Joining,
+    /// The node has been seen healthy.
+    Active,
+    /// The node is to be removed. It stays a full peer until it is told to leave and has moved its data.
+    Leaving,
+}
+
+impl Default for Membership {
+    fn default() -> Self {
+        Self { status: ForestLifecycleStatus::Provisioning, members: Vec::new(), next_node: 1 }
+    }
+}
+
+impl Membership {
+    /// Returns the names of all members.
+    #[must_use]
+    pub fn ids(&self) -> Vec<NodeId> {
+        self.members.iter().map(|member| member.id.clone()).collect()
+    }
+
+    /// Returns the names of the members in `state`.
+    #[must_use]
+    pub fn in_state(&self, state: MemberState) -> Vec<NodeId> {
+        self.members.iter().filter(|member| member.state == state).map(|member| member.id.clone()).collect()
+    }
+
+    /// Returns the state of `node`, or `None` if it is not a member.
+    #[must_use]
+    pub fn state_of(&self, node: &NodeId) -> Option<MemberState> {
+        self.members.iter().find(|member| member.id == *node).map(|member| member.state)
+    }
+
+    /// Returns the member that replaces `node`, unless that member is itself leaving.
+    #[must_use]
+    pub fn successor_of(&self, node: &NodeId) -> Option<&NodeId> {
+        let mut staying = self.members.iter().filter(|member| member.state != MemberState::Leaving);
+        staying.find(|member| member.replaces.as_ref() == Some(node)).map(|member| &member.id)
+    }
+
+    /// Changes the state of `node`, if it is a member.
+    pub fn set_state(&mut self, node: &NodeId, state: MemberState) {
+        if let Some(member) = self.members.iter_mut().find(|member| member.id == *node) {
+            member.state = state;
+        }
+        self.finish_planting();
+    }
+
+    /// Removes `node`, if it is a member.
+    pub fn remove(&mut self, node: &NodeId) {
+        self.members.retain(|member| member.id != *node);
+        self.finish_planting();
+    }
+
+    fn finish_planting(&mut self) {
+        if self.status == ForestLifecycleStatus::Provisioning
+            && self.members.iter().all(|member| member.state == MemberState::Active)
+        {
+            self.status = ForestLifecycleStatus::Active;
+        }
+    }
+}

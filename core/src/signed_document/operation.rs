@@ -1,0 +1,89 @@
+//! The record of a command that changes a forest. The operator signs it together with the target, before the first
+//! change, so that any device can see that the work is unfinished, and resume it.
+
+use jiff::Timestamp;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use super::ForestDocument;
+
+/// Number of finished records that the document keeps for `morpheus events`.
+const MAX_FINISHED_RECORDS: usize = 20;
+
+/// What a command set out to do, who ran it, when, and how far it got.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OperationRecord {
+    /// The name of the command, such as `upgrade`.
+    pub command: String,
+    /// The plan in one line, for people.
+    pub summary: String,
+    /// The user and the host that ran the command, such as `ana@laptop`.
+    pub user: String,
+    /// The public key that signed the record.
+    pub operator: String,
+    /// The instance of the document in which the record was signed.
+    pub instance: String,
+    /// When the command was confirmed, by the clock of the operator's machine.
+    pub started_at: Timestamp,
+    /// When the record last changed.
+    pub updated_at: Timestamp,
+    /// Whether the command had `--accept-data-loss`. A resumed operation needs the flag again.
+    pub accepts_data_loss: bool,
+    /// The first of the remaining operations, for people. It is empty if none remains.
+    pub stage: String,
+    /// The operations that remain, in order. Agents do not read them, so morpheus defines their format.
+    pub remaining: Vec<Value>,
+    /// The error at which the command stopped, or `None` if it is running, was killed or has succeeded.
+    pub error: Option<String>,
+    /// How the operation ended, or `None` while it is unfinished.
+    pub outcome: Option<OperationOutcome>,
+}
+
+/// The way in which an operation ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum OperationOutcome {
+    /// All of its changes were made and checked.
+    Finished,
+    /// It failed, and left nothing half done.
+    Failed,
+    /// It failed, and the nodes were returned to their previous state.
+    RolledBack,
+    /// The operator gave up the rest of it.
+    Cancelled,
+    /// A later command took over the rest of it.
+    Superseded,
+}
+
+impl OperationRecord {
+    /// Returns the command that resumes the operation in `forest`.
+    #[must_use]
+    pub fn resume_command(&self, forest: &str) -> String {
+        let flag = if self.accepts_data_loss { " --accept-data-loss" } else { "" };
+        format!("morpheus repair {forest}{flag}")
+    }
+}
+
+impl ForestDocument {
+    /// Returns the records without an outcome, the oldest first. One that is not running has been interrupted.
+    pub fn unfinished_operations(&self) -> impl Iterator<Item = &OperationRecord> {
+        self.operations.iter().filter(|record| record.outcome.is_none())
+    }
+
+    /// Returns whether `record` may be resumed. After a recovery or the removal of an operator, it may be the work of
+    /// whoever stole a key.
+    #[must_use]
+    pub fn vouches_for(&self, record: &OperationRecord) -> bool {
+        record.instance == self.instance
+            && self.operators.iter().any(|key| key.to_string() == record.operator)
+    }
+
+    /// Appends `record`, and drops the oldest finished ones, because every node keeps reading the document.
+    pub fn push_operation(&mut self, record: OperationRecord) {
+        let finished = self.operations.len() - self.unfinished_operations().count();
+        let excess = (finished + 1).saturating_sub(MAX_FINISHED_RECORDS);
+        self.operations.extract_if(.., |record| record.outcome.is_some()).take(excess).for_each(drop);
+        self.operations.push(record);
+    }
+}

@@ -1,0 +1,312 @@
+//! The steps of the rows that kill every changing command at two stages, and then do only what `doctor` suggests. The
+//! planner's model test covers all other stages.
+
+use std::fs;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use forest_core::signed_document::{ForestDocument, OperationOutcome, OperatorKey};
+use forest_tests::application_probe::REPLICATED_STREAM;
+use forest_tests::cloud::cli_host::{stripped_agent_binary, wait_for_output};
+use forest_tests::command::RunningCommand;
+use forest_tests::wait::{WAIT_TIMEOUT, sleep_before_fault, wait_for_value};
+use forest_tests::{nats, signed};
+use serde_json::{Value, json};
+
+use self::KillStage::{
+    EngineStopped, Locked, NodeRegistered, ProcessStarted, Signed, SignedAgain, SignedOrDone,
+};
+use super::agreement::Scenario;
+use super::commands::{copy_with_another_digest, damage_a_replica, expendable_node};
+use super::faults::{add_messages, kill_restore_while_it_replicates};
+use super::forest::ScenarioForest;
+use crate::common::server_options::varz_values;
+use crate::common::ssh::dir_entry_names;
+
+const MAX_SUGGESTIONS: usize = 3;
+
+/// Some stages are shorter than the usual interval between polls.
+const STAGE_POLL_INTERVAL: Duration = Duration::from_millis(1);
+
+/// The event at which a command is killed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum KillStage {
+    /// The command has taken the forest's lock.
+    Locked,
+    /// It has signed its target.
+    Signed,
+    /// The same, for a command that ends milliseconds later and may therefore escape the kill.
+    SignedOrDone,
+    /// It has also signed its first progress.
+    SignedAgain,
+    NodeRegistered,
+    EngineStopped,
+    ProcessStarted,
+}
+
+pub(super) fn killed_changes_of_members(scenario: &mut Scenario) {
+    kill_and_recover(
+        scenario,
+        &[
+            ("grow grove --nodes 1", Signed),
+            ("grow grove --nodes 1", NodeRegistered),
+            ("rebalance grove", Locked),
+            ("rebalance grove", Signed),
+            ("shrink grove grove-node-1", Signed),
+            ("shrink grove grove-node-2", EngineStopped),
+            ("replace grove grove-node-3", NodeRegistered),
+            ("replace grove grove-node-4", SignedAgain),
+        ],
+    );
+    let nodes: Vec<_> = scenario.forest.nodes().into_iter().map(|node| node.id).collect();
+    assert_eq!(nodes, ["grove-node-5", "grove-node-6", "grove-node-7"]);
+    assert_eq!(scenario.forest.run_ok("status grove")["orphans"], json!([]));
+}
+
+pub(super) fn killed_rolling_changes(scenario: &mut Scenario) {
+    let home = scenario.forest.home().to_owned();
+    copy_with_another_digest(&nats::server(), &home.join("engine-2"));
+    copy_with_another_digest(&home.join("engine-2"), &home.join("engine-3"));
+    for limit in [8000, 9000] {
+        let mut spec = json!(document(&scenario.forest).unwrap().spec);
+        spec["server"] = json!({"max_subs": limit});
+        fs::write(home.join(format!("{limit}.yaml")), spec.to_string()).unwrap();
+    }
+    for case in [
+        ("apply -f 8000.yaml", Signed),
+        ("apply -f 9000.yaml", EngineStopped),
+        ("restart grove", EngineStopped),
+        ("restart grove", SignedAgain),
+        ("upgrade grove --engine-binary engine-2", EngineStopped),
+        ("upgrade grove --engine-binary engine-3", SignedAgain),
+    ] {
+        let before = scenario.forest.local().engine_pids();
+        kill_and_recover(scenario, &[case]);
+        assert!(scenario.forest.local().engine_pids().iter().all(|pid| !before.contains(pid)), "{case:?}");
+    }
+    assert_eq!(varz_values(scenario.forest.local(), "/max_subscriptions"), [9000; 3]);
+    assert_eq!(scenario.forest.run_ok("upgrade grove --engine-binary engine-3")["result"], "unchanged");
+}
+
+pub(super) fn killed_changes_of_credentials(scenario: &mut Scenario) {
+    let key = OperatorKey::generate().unwrap().public_key().to_string();
+    kill_and_recover(
+        scenario,
+        &[
+            ("user add grove shop", Locked),
+            ("user add grove shop", Signed),
+            ("user remove grove shop", Locked),
+            ("user remove grove shop", Signed),
+            ("env grove ANTHROPIC_API_KEY", Locked),
+            (&format!("operator add grove {key}"), Locked),
+            (&format!("operator add grove {key}"), SignedOrDone),
+            (&format!("operator remove grove {key}"), SignedOrDone),
+            ("rotate-secrets grove", Signed),
+            ("rotate-secrets grove", SignedAgain),
+        ],
+    );
+    kill_at(&scenario.forest, "rotate-secrets grove", Signed);
+    kill_at(&scenario.forest, "repair grove", Signed);
+    kill_and_recover(scenario, &[("repair grove", SignedAgain)]);
+
+    let ForestDocument { credentials, spec, operators, .. } = document(&scenario.forest).unwrap();
+    assert_eq!((credentials.rotation_progress().epoch, credentials.is_rotating), (3, false));
+    assert_eq!((spec.users.len(), operators.len()), (1, 1));
+
+    // Even a finished `env` leaves the restart of the engines to the operator.
+    kill_and_recover(scenario, &[("env grove ANTHROPIC_API_KEY", SignedOrDone)]);
+}
+
+pub(super) fn killed_changes_of_streams(scenario: &mut Scenario) {
+    damage_a_replica(&scenario.forest);
+    let verify = format!("verify grove --stream {REPLICATED_STREAM}");
+    kill_at(&scenario.forest, &format!("{verify} --repair"), Locked);
+    kill_and_recover(scenario, &[(&format!("{verify} --repair"), Signed)]);
+    scenario.forest.run_ok(&verify);
+
+    let kills: [fn(&ScenarioForest); 2] = [
+        |forest| kill_at(forest, "backup restore grove --from latest --overwrite", Signed),
+        kill_restore_while_it_replicates,
+    ];
+    for kill in kills {
+        let forest = &scenario.forest;
+        let messages = || forest.stream_info(REPLICATED_STREAM)["state"]["messages"].take();
+        let backed_up = messages();
+        forest.run_ok(&format!("backup create grove --stream {REPLICATED_STREAM}"));
+        add_messages(forest, REPLICATED_STREAM, 10);
+        kill(forest);
+        follow_doctor(forest);
+        assert_eq!(messages(), backed_up);
+        scenario.assert_agreement();
+    }
+}
+
+pub(super) fn killed_revocations(scenario: &mut Scenario) {
+    for stage in [Signed, EngineStopped] {
+        let forest = &mut scenario.forest;
+        let node = expendable_node(forest);
+        forest.kill(&node);
+        kill_at(forest, &format!("revoke grove {} --share-access-ended", node.id), stage);
+        follow_doctor(forest);
+        assert!(!forest.nodes().contains(&node));
+        scenario.assert_agreement();
+    }
+}
+
+pub(super) fn killed_stops_teardowns_and_plants(scenario: &mut Scenario) {
+    kill_and_recover(scenario, &[("stop grove", Locked), ("stop grove", EngineStopped)]);
+    for stage in [Locked, ProcessStarted] {
+        scenario.forest.run_ok("stop grove");
+        kill_and_recover(scenario, &[("start grove", stage)]);
+    }
+    let plant = format!("plant local medium --name grove --engine-binary {}", nats::server().display());
+    for (teardown_stage, plant_stage) in [(Signed, ProcessStarted), (EngineStopped, NodeRegistered)] {
+        let forest = &scenario.forest;
+        kill_at(forest, "teardown grove", teardown_stage);
+        follow_doctor(forest);
+        assert_eq!(forest.run_ok("list")["forests"], json!([]));
+        assert_eq!(forest.local().processes(), []);
+
+        kill_at(forest, &plant, plant_stage);
+        follow_doctor(forest);
+        assert_eq!(forest.nodes().len(), 3);
+        forest.apply("").assert_exit_code(0);
+        scenario.install_new_probe(3);
+        scenario.assert_agreement();
+    }
+}
+
+pub(super) fn killed_promotions(scenario: &mut Scenario) {
+    let forest = &scenario.forest;
+    let standby = forest.nodes().into_iter().find(|node| forest.health(node)["role"] == "standby").unwrap();
+    let promote = format!("promote grove {}", standby.id);
+    kill_and_recover(scenario, &[(&promote, Locked), (&promote, Signed)]);
+    assert_eq!(scenario.forest.health(&standby)["role"], "active");
+}
+
+/// The second device has the configuration and the keys, but neither the first one's state nor the new binary.
+pub(super) fn second_device_resumes_an_upgrade(scenario: &mut Scenario) {
+    let forest = &scenario.forest;
+    let agent = forest.home().join("new-agent");
+    copy_with_another_digest(&stripped_agent_binary(), &agent);
+    kill_at(forest, "upgrade grove --agent-binary new-agent", SignedAgain);
+    fs::remove_file(&agent).unwrap();
+    fs::remove_dir_all(forest.home().join(".local")).unwrap();
+
+    follow_doctor(forest);
+
+    copy_with_another_digest(&stripped_agent_binary(), &agent);
+    assert_eq!(forest.run_ok("upgrade grove --agent-binary new-agent")["result"], "unchanged");
+}
+
+fn document(forest: &ScenarioForest) -> Option<ForestDocument> {
+    signed::try_read_document(&forest.share_dir(), "grove")
+}
+
+#[track_caller]
+fn kill_and_recover(scenario: &mut Scenario, cases: &[(&str, KillStage)]) {
+    for (line, stage) in cases {
+        kill_at(&scenario.forest, line, *stage);
+        follow_doctor(&scenario.forest);
+        scenario.assert_agreement();
+    }
+}
+
+/// Starts `morpheus LINE`, and kills it at `stage`.
+#[track_caller]
+fn kill_at(forest: &ScenarioForest, line: &str, stage: KillStage) {
+    println!("{} morpheus {line}, until {stage:?}", jiff::Timestamp::now());
+    let has_reached_stage = watch_for(forest, stage);
+    let mut command = RunningCommand::new(&mut forest.command(line));
+    let started_at = Instant::now();
+    while !has_reached_stage() && command.try_wait().is_none() {
+        assert!(started_at.elapsed() < WAIT_TIMEOUT, "the command has not reached the stage");
+        sleep_before_fault(STAGE_POLL_INTERVAL);
+    }
+    let status = command.kill();
+    assert!(
+        status.code().is_none() || status.success() && stage == SignedOrDone,
+        "the command ended by itself: {:?}",
+        wait_for_output(command)
+    );
+}
+
+/// Returns the condition that a command which starts now has reached `stage`.
+fn watch_for(forest: &ScenarioForest, stage: KillStage) -> Box<dyn Fn() -> bool + '_> {
+    match stage {
+        Locked => {
+            let names = || dir_entry_names(&forest.share_dir());
+            let before = names();
+            Box::new(move || {
+                names().iter().any(|name| name.starts_with("grove.operation-") && !before.contains(name))
+            })
+        }
+        Signed | SignedOrDone | SignedAgain => {
+            let counter = || document(forest).map_or(0, |document| document.counter);
+            let awaited = counter() + if stage == SignedAgain { 2 } else { 1 };
+            Box::new(move || counter() >= awaited)
+        }
+        NodeRegistered => {
+            let entries = || {
+                let text = fs::read(forest.share_dir().join("registry.json")).unwrap();
+                serde_json::from_slice::<Value>(&text).unwrap()["nodes"]["grove"]
+                    .as_array()
+                    .map_or(0, Vec::len)
+            };
+            let before = entries();
+            Box::new(move || entries() > before)
+        }
+        EngineStopped => {
+            let pids: Vec<u64> = forest.local().engine_pids().iter().filter_map(Value::as_u64).collect();
+            Box::new(move || pids.iter().any(|pid| !Path::new(&format!("/proc/{pid}")).exists()))
+        }
+        ProcessStarted => {
+            Box::new(|| forest.local().processes().iter().any(|(_, line)| line.contains(" run --config ")))
+        }
+    }
+}
+
+/// Runs the first suggestion of `doctor` until it finds nothing, or the forest is gone.
+#[track_caller]
+fn follow_doctor(forest: &ScenarioForest) {
+    let is_unfinished =
+        || document(forest).is_some_and(|document| document.unfinished_operations().next().is_some());
+    let was_unfinished = is_unfinished();
+    for count in 0.. {
+        // After the work is done, a warning may need a moment to clear.
+        let doctor = wait_for_value(
+            "doctor passes or suggests a change",
+            || forest.run("doctor grove"),
+            |doctor| {
+                is_unfinished()
+                    || matches!(doctor.code, Some(0 | 3))
+                    || first_suggestion(&doctor.json()).is_some()
+            },
+        );
+        if is_unfinished() {
+            assert!(doctor.stdout.contains("operation_interrupted"), "{}", doctor.stdout);
+            forest.run("status grove").assert_exit_code(4);
+        } else if matches!(doctor.code, Some(0 | 3)) {
+            break;
+        }
+        let report = doctor.json();
+        let line =
+            first_suggestion(&report).unwrap_or_else(|| panic!("doctor suggests no change: {report:#}"));
+        assert!(
+            count < MAX_SUGGESTIONS && !report["findings"].to_string().contains("--accept-data-loss"),
+            "{report:#}"
+        );
+        let error = forest.run(line).json()["error"].take();
+        println!("{} morpheus {line}, as doctor suggested; error: {error}", jiff::Timestamp::now());
+    }
+    if was_unfinished {
+        let record = document(forest).unwrap().operations.pop().unwrap();
+        assert_eq!(record.outcome, Some(OperationOutcome::Finished), "{record:?}");
+    }
+}
+
+/// Returns the arguments of the first command in the first finding, if that command changes the forest.
+fn first_suggestion(report: &Value) -> Option<&str> {
+    let line = report["findings"][0]["next"].as_str()?.split('`').nth(1)?.strip_prefix("morpheus ")?;
+    ["repair", "restart", "start", "teardown"].iter().any(|command| line.starts_with(command)).then_some(line)
+}

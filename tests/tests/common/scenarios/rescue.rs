@@ -1,0 +1,135 @@
+//! The steps of the rows in which a forest loses most of its nodes for good.
+
+use std::fs;
+
+use forest_tests::application_probe::{REPLICATED_STREAM, SINGLE_STREAM};
+use forest_tests::command::RunningCommand;
+use forest_tests::nats;
+use forest_tests::wait::{wait_for_value, wait_until};
+use serde_json::Value;
+
+use super::agreement::{Scenario, doctor_findings};
+use super::forest::{ScenarioForest, ScenarioNode};
+use crate::common::schema::assert_matches_schema;
+
+pub(super) fn rescue_keeps_the_survivors_data(scenario: &mut Scenario) {
+    let forest = &mut scenario.forest;
+    let (survivor, lost) = choose_majority(forest);
+    let rescue = rescue_command(&lost);
+    assert_refused(forest, &rescue, "node_alive");
+    destroy(forest, &lost);
+
+    let finding = wait_for_advice(forest, &format!("`morpheus {rescue}`"));
+    assert!(finding["message"].as_str().unwrap().contains(&format!("do not restart {}", survivor.id)));
+    assert_refused(forest, "repair grove --accept-data-loss", "quorum_lost");
+    assert_refused(
+        forest,
+        &format!("restart grove {} --accept-data-loss --timeout 1s", survivor.id),
+        "not_healthy",
+    );
+    assert_refused(forest, rescue.trim_end_matches("--accept-data-loss"), "data_at_risk");
+    assert!(lost.iter().all(|node| !forest.state_dir(node).exists()));
+
+    forest.run_ok(&rescue);
+
+    assert_eq!(forest.nodes(), [survivor]);
+    let doctor = forest.run("doctor grove").json();
+    assert!(doctor["notes"].to_string().contains("quorum is lowered"), "{doctor:#}");
+    scenario.assert_agreement();
+
+    scenario.forest.run_ok("grow grove --nodes 2 --timeout 5m");
+    let info = || scenario.forest.stream_info(REPLICATED_STREAM);
+    wait_for_value("the stream has three replicas again", info, |info| info["config"]["num_replicas"] == 3);
+}
+
+pub(super) fn killed_rescue_is_resumed(scenario: &mut Scenario) {
+    let forest = &mut scenario.forest;
+    let (survivor, lost) = choose_majority(forest);
+    destroy(forest, &lost);
+    let rescue = RunningCommand::new(&mut forest.command(&rescue_command(&lost)));
+    let status = || forest.run("status grove").json();
+    wait_for_value("the rescue is running", status, |status| status["operations"][0]["running"] == true);
+    wait_until("the quorum is lowered", || {
+        (forest.health(&survivor)["jetstream"]["quorum_lowered"] == true).then_some(())
+    });
+
+    drop(rescue);
+
+    assert_eq!(forest.run("status grove").assert_exit_code(4).json()["operations"][0]["running"], false);
+    wait_for_advice(forest, "run `morpheus repair grove --accept-data-loss`");
+    assert_refused(forest, "repair grove --cancel", "not_supported");
+    let wait_for_metric = |value: u8| {
+        let sample = format!("\nforest_agent_operation_interrupted {value}");
+        wait_until(sample.trim(), || forest.get(&survivor, "/metrics").contains(&sample).then_some(()));
+    };
+    wait_for_metric(1);
+    let doctor = forest.run("doctor grove").json();
+    assert_matches_schema("doctor", &doctor);
+
+    let repair = forest.run_ok("repair grove --accept-data-loss");
+
+    assert_eq!(doctor["repair"]["plan"]["changes"], repair["changes"]);
+    wait_for_metric(0);
+    assert!(forest.run_ok("events grove").to_string().contains("finished: change quorum"));
+}
+
+pub(super) fn restarted_survivor_needs_a_restore(scenario: &mut Scenario) {
+    let forest = &mut scenario.forest;
+    forest.run_ok("backup create grove");
+    // The route to an ingress server would let the survivor hold an election.
+    forest.local().apply_expecting("applied", "name: grove", &["--prune"]);
+    let (survivor, lost) = choose_majority(forest);
+    destroy(forest, &lost);
+    forest.kill(&survivor);
+
+    forest.run("repair grove --accept-data-loss --timeout 5s").assert_exit_code(4);
+
+    assert!(lost.iter().all(|node| !forest.state_dir(node).exists()));
+    let finding = wait_for_advice(forest, "has restarted");
+    assert_refused(forest, &rescue_command(&lost), "quorum_lost");
+    for command in
+        finding["next"].as_str().unwrap().split('`').filter_map(|part| part.strip_prefix("morpheus "))
+    {
+        let engine = format!("--engine-binary {}", nats::server().display());
+        forest.run_ok(&format!("{command} {}", if command.contains("restore") { &engine } else { "" }));
+    }
+    // The user's key was deleted with the user.
+    forest.run_ok("user remove grove probe");
+    forest.apply("").assert_exit_code(0);
+    scenario.discard_login();
+}
+
+/// Returns the node with the probe's single replica, and a majority of the nodes that does not include it.
+fn choose_majority(forest: &ScenarioForest) -> (ScenarioNode, Vec<ScenarioNode>) {
+    let survivor = forest.leader_of(SINGLE_STREAM);
+    let nodes = forest.nodes();
+    let lost = nodes.iter().filter(|node| **node != survivor).take(nodes.len() / 2 + 1).cloned().collect();
+    (survivor, lost)
+}
+
+fn destroy(forest: &mut ScenarioForest, nodes: &[ScenarioNode]) {
+    for node in nodes {
+        forest.kill(node);
+        fs::remove_dir_all(forest.state_dir(node).parent().unwrap()).unwrap();
+    }
+}
+
+fn rescue_command(lost: &[ScenarioNode]) -> String {
+    let names: Vec<&str> = lost.iter().map(|node| node.id.as_str()).collect();
+    format!("repair grove --lost {} --accept-data-loss", names.join(" --lost "))
+}
+
+/// Waits until the first suggestion of `doctor` contains `text`, and returns that finding.
+#[track_caller]
+fn wait_for_advice(forest: &ScenarioForest, text: &str) -> Value {
+    let first = || doctor_findings(forest).into_iter().next().unwrap_or_default();
+    wait_for_value(&format!("doctor says: {text}"), first, |finding| {
+        finding["next"].to_string().contains(text)
+    })
+}
+
+#[track_caller]
+fn assert_refused(forest: &ScenarioForest, line: &str, reason: &str) {
+    let output = forest.run(line).json();
+    assert_eq!(output["error"]["reason"], reason, "{line}: {output:#}");
+}

@@ -16,6 +16,7 @@ use forest_core::registry::{
     DocumentUpdateOptions, FsRegistryBackend, NodeLivenessResults, NodePorts, NodeRegistration,
     ProcessIdentity, Registry, RegistryTimeouts, SingleInstanceLock, SystemClock, register, update,
 };
+use forest_core::rpc;
 use forest_core::yaml::raw;
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 use serde_json::{Value, json};
@@ -50,8 +51,8 @@ async fn run() -> AnyResult<ExitCode> {
         writeln!(std::io::stdout(), "forest-agent 0.0.0")?;
         return Ok(ExitCode::SUCCESS);
     }
-    if arguments[1] == "check-state" {
-        return Ok(ExitCode::SUCCESS);
+    if arguments[1] == rpc::SUBCOMMAND {
+        return serve_request();
     }
     assert_eq!((arguments[1].as_str(), arguments[2].as_str()), ("run", "--config"));
     let text = std::fs::read_to_string(&arguments[3])?;
@@ -75,6 +76,17 @@ async fn run() -> AnyResult<ExitCode> {
     log_and_exit_code("fake agent is up", 0);
     term.recv().await;
     kill_process(to_pid(engine_pid), Signal::TERM)?;
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Accepts any state, and exits without a result for every other request.
+fn serve_request() -> AnyResult<ExitCode> {
+    write!(std::io::stdout(), "{}", rpc::GREETING)?;
+    let request = serde_json::from_slice(&rpc::read_line(std::io::stdin().lock())?)?;
+    if !matches!(request, rpc::AnyAgentRequest::CheckState(_)) {
+        return Err("the fake agent only checks its state".into());
+    }
+    rpc::write_line(std::io::stdout(), &json!({"result": {"format_version": 1, "error": null}}))?;
     Ok(ExitCode::SUCCESS)
 }
 

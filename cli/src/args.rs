@@ -7,7 +7,6 @@ use clap::{Args, ValueEnum};
 use forest_core::binary::EngineKind;
 use forest_core::id::{ForestId, NodeId};
 use forest_core::spec::{ANY_NETWORK, HetznerSpec, MAX_FOREST_NAME_LEN};
-use forest_core::suggested_command::quote_if_needed;
 use forest_core::time;
 use forest_core::version::NatsVersion;
 

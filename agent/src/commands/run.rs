@@ -191,9 +191,6 @@ async fn serve(
     let event_writer =
         event_log::run_event_writer(settings.state_dir.clone(), snapshot_rx.clone(), stop.clone());
     let event_log_task = tokio::spawn(event_writer);
-    let health_fanout =
-        NatsHealthReportExchange::new(Arc::clone(&settings), observed_rx.clone(), snapshot_rx.clone());
-    tasks.spawn(health_fanout.clone().serve_requests());
     let (events, background_events) = mpsc::unbounded_channel();
     let scheduler = BackupScheduler {
         settings: Arc::clone(&settings),
@@ -206,17 +203,8 @@ async fn serve(
     };
     let backup_task = tokio::spawn(scheduler.run());
     let (streams, stream_health, stream_task) = watch_streams(&settings, &observed_rx, &snapshot_rx, events);
-    let forest_health = Arc::new(health_fanout);
-    let gate = NodeGate::load(
-        Arc::clone(&settings),
-        snapshot_rx.clone(),
-        streams.clone(),
-        forest_health.clone(),
-        gate_tx,
-    );
-    tasks.spawn(gate.clone().run());
-    let restarts =
-        PlannedRestartCoordinator::new(Arc::clone(&settings), observed_rx.clone(), streams.clone(), gate);
+    let (forest_health, restarts) =
+        coordinate_restarts(&settings, &observed_rx, &snapshot_rx, &streams, gate_tx, &mut tasks);
     let server = HealthServer::start(
         settings.listen.health,
         snapshot_rx.clone(),
@@ -297,6 +285,25 @@ async fn serve(
     }
     listener.close().await;
     Ok(shutdown_mode)
+}
+
+/// Starts the gate, and the exchange of health reports from which it learns about the other nodes' gates.
+fn coordinate_restarts(
+    settings: &Arc<AgentSettings>,
+    observed_rx: &watch::Receiver<ObservedNodeState>,
+    snapshot_rx: &watch::Receiver<Arc<NodeStatusSnapshot>>,
+    streams: &StreamInventoryGatherer,
+    gate_tx: watch::Sender<PendingGate>,
+    tasks: &mut JoinSet<()>,
+) -> (Arc<NatsHealthReportExchange>, PlannedRestartCoordinator) {
+    let health =
+        NatsHealthReportExchange::new(Arc::clone(settings), observed_rx.clone(), snapshot_rx.clone());
+    tasks.spawn(health.clone().serve_requests());
+    let health = Arc::new(health);
+    let gate =
+        NodeGate::load(Arc::clone(settings), snapshot_rx.clone(), streams.clone(), health.clone(), gate_tx);
+    tasks.spawn(gate.clone().run());
+    (health, PlannedRestartCoordinator::new(Arc::clone(settings), observed_rx.clone(), streams.clone(), gate))
 }
 
 /// Sends stop and reload signals to `requests`, starting with a stop that is already pending.

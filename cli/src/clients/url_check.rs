@@ -44,7 +44,7 @@ pub(crate) struct ClientUrlReport {
 /// from the signed document, and a failure to read it is a finding too.
 pub(crate) async fn check_client_urls(
     http: &NodeProbeHttpClient,
-    registry_client: Option<&RegistryClient>,
+    registry_client: &RegistryClient,
     forest: &ForestId,
     probes: &[NodeProbeResult],
 ) -> ClientUrlReport {
@@ -53,7 +53,7 @@ pub(crate) async fn check_client_urls(
         probes.iter().filter_map(NodeProbeResult::client_address).map(ClientUrl::plain).collect();
     let has_ingress =
         probes.iter().flat_map(|probe| &probe.health).any(|health| health.report.ingress.is_some());
-    match registry_client.filter(|_| has_ingress).map(|client| client.read_signed(forest)) {
+    match has_ingress.then(|| registry_client.read_signed(forest)) {
         Some(Ok(document)) => urls.extend(ingress_urls(&document, probes)),
         Some(Err(err)) => {
             let message = format!("the URLs for external clients were not checked: {}", err.message);

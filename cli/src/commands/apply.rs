@@ -4,9 +4,8 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use forest_core::binary::EngineKind;
-use forest_core::id::{ForestId, NodeId};
+use forest_core::id::NodeId;
 use forest_core::reason::Reason;
-use forest_core::registry::Registry;
 use forest_core::spec::{EngineSpec, ForestSpec, MachineProviderKind};
 use forest_core::yaml::{self, ConfigError};
 
@@ -20,10 +19,9 @@ use crate::commands::plant::client_hint;
 use crate::config::operator_key::backup_key_notice;
 use crate::error::CliError;
 use crate::execute::{ExecutionOptions, server_options};
-use crate::machines::dispatch::{self, CliCommandContext, ExistingForestCommand, PlantForestCommand};
-use crate::machines::{Provider, unmanaged};
+use crate::machines::dispatch::{self, CliCommandContext, ForestAccess, OpenedForest};
+use crate::machines::unmanaged;
 use crate::observe::state::ObservedForest;
-use crate::record::ForestRecord;
 use crate::record::launch_options::EngineEnvAndFiles;
 use crate::ui::{CliCommandResult, format_node_list};
 
@@ -85,11 +83,12 @@ pub(super) async fn run(
         return Err(CliError::new(Reason::NameTaken, message));
     }
     if existing.is_some() {
-        return dispatch::run_on_forest(name.as_str(), &operation, cx).await;
+        return cx.with_forest(name.as_str(), ForestAccess::Sign, |forest| operation.run(forest, cx)).await;
     }
     let config = super::plant::load_config(cx)?;
     let target = requested.or(config.provider).unwrap_or(MachineProviderKind::Local);
-    dispatch::run_with_provider(target, config.engine, &operation, cx).await
+    let provider = dispatch::open_provider(target, config.engine, cx)?;
+    operation.apply(Change::open_or_create(&provider, name, cx, operation.options()).await?).await
 }
 
 /// Reads and validates the spec at `path`, where `-` is standard input.
@@ -112,40 +111,18 @@ struct ApplyOperation<'a> {
     spec: ForestSpec,
 }
 
-impl PlantForestCommand for ApplyOperation<'_> {
-    async fn run(
-        &self,
-        provider: &Provider,
-        _: &[String],
-        cx: &CliCommandContext<'_>,
-    ) -> Result<CliCommandResult, CliError> {
-        self.apply(Change::open_or_create(provider, &self.spec.name, cx, self.options()).await?).await
-    }
-}
-
-impl ExistingForestCommand for ApplyOperation<'_> {
-    async fn run_on_unmanaged(
-        &self,
-        registry: &Registry,
-        forest: &ForestId,
-        cx: &CliCommandContext<'_>,
-    ) -> Result<CliCommandResult, CliError> {
-        unmanaged::require_no_machine_keys(&self.spec, registry)?;
-        unmanaged::run(self, registry, forest, cx).await
-    }
-
-    async fn run(
-        &self,
-        provider: &Provider,
-        _: Registry,
-        record: ForestRecord,
-        cx: &CliCommandContext<'_>,
-    ) -> Result<CliCommandResult, CliError> {
-        self.apply(Change::open(provider, &record.id, cx, self.options()).await?).await
-    }
-}
-
 impl ApplyOperation<'_> {
+    async fn run(
+        &self,
+        opened: OpenedForest,
+        cx: &CliCommandContext<'_>,
+    ) -> Result<CliCommandResult, CliError> {
+        if opened.provider.kind().is_none() {
+            unmanaged::require_no_machine_keys(&self.spec, &opened.registry)?;
+        }
+        self.apply(Change::open(&&opened.provider, &opened.record.id, cx, self.options()).await?).await
+    }
+
     fn options(&self) -> ExecutionOptions {
         let ApplySpecArgs { dry_run, accept_data_loss, timeout, .. } = *self.args;
         // A new node gets the first of the machines that is not a node yet.

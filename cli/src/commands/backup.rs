@@ -12,7 +12,7 @@ use clap::Subcommand;
 use forest_core::backup::BackupSummary;
 
 use crate::error::CliError;
-use crate::machines::dispatch::{CliCommandContext, run_on_forest};
+use crate::machines::dispatch::{CliCommandContext, ForestAccess};
 use crate::sanitize;
 use crate::ui::CliCommandResult;
 
@@ -41,7 +41,10 @@ pub(super) async fn run(
     cx: &CliCommandContext<'_>,
 ) -> Result<CliCommandResult, CliError> {
     let (forest, result) = match command {
-        BackupCommand::Create(args) => (&args.forest, run_on_forest(args.forest.as_str(), args, cx).await),
+        BackupCommand::Create(args) => (
+            &args.forest,
+            cx.with_forest(args.forest.as_str(), ForestAccess::Manage, |forest| args.run(forest, cx)).await,
+        ),
         BackupCommand::List(args) => (&args.forest, list::run(args, cx)),
         BackupCommand::Verify(args) => (&args.forest, verify::run(args, cx).await),
         BackupCommand::Restore(args) => (&args.forest, restore::run(args, cx).await),

@@ -7,8 +7,10 @@ mod inputs;
 use forest_core::id::ForestId;
 use forest_core::output::ReportedError;
 use forest_core::reason::Reason;
+use forest_core::signed_document::MemberState;
 use forest_core::registry::Registry;
 use forest_core::streams::DataSafetyReport;
+use futures::FutureExt as _;
 use schemars::JsonSchema;
 use serde::{Serialize, Serializer};
 use serde_json::Value;
@@ -87,6 +89,8 @@ pub(super) enum ChangeResult {
     Failed,
 }
 
+// Many commands await these methods. The large futures in them are boxed, so that their drop code is not compiled
+// into each command.
 impl<'a> Change<'a> {
     /// Observes the existing forest `id`.
     ///
@@ -101,13 +105,22 @@ impl<'a> Change<'a> {
         let registry = provider.registry_client().read()?;
         let mut forest = LocatedForest::locate_live(provider, id).await?;
         let located_by = provider.registry_client().read_signed(id).ok().map(|document| document.version());
-        let mut observed = ObservedForest::read(&forest, &registry).await?;
+        let mut observed = ObservedForest::read(&forest, &registry).boxed_local().await?;
         // The nodes had a newer document than the share, and it may name other members.
         if located_by != Some(observed.document.version()) {
             forest = LocatedForest::locate_live(provider, id).await?;
-            observed = ObservedForest::read(&forest, &registry).await?;
+            observed = ObservedForest::read(&forest, &registry).boxed_local().await?;
         }
-        Ok(Self::new(Executor::new(cx, forest, observed.document.clone(), options), registry, observed))
+        // A member that has yet to join, or that has already left, has no vote and serves no client. Waiting for it would
+// keep a resumed plan from ever reaching the operation that creates or removes it.
+for member in observed.document.membership.iter().flat_map(|membership| &membership.members) {
+    let node = observed.node(&member.id);
+    if member.state != MemberState::Active && !node.is_registered && node.report.is_none() {
+        forest.nodes.targets.retain(|target| target.node != member.id);
+        forest.nodes.absent.retain(|absent| absent.node_id != member.id.as_str());
+    }
+}
+Ok(Self::new(Executor::new(cx, forest, observed.document.clone(), options), registry, observed))
     }
 
     pub(super) fn new(executor: Executor<'a>, registry: Registry, observed: ObservedForest) -> Self {
@@ -127,10 +140,13 @@ impl<'a> Change<'a> {
             && self.target.rolls_server_config
             && limits::may_lower(&document.committed_server_config(), desired)
         {
-            self.observed.streams = Some(self.executor.read_streams().await?);
+            self.observed.streams = Some(self.executor.read_streams().boxed_local().await?);
         }
         let mut plan = plan::plan(&self.target, &self.observed)?;
-        self.executor.preflight(&mut plan, &self.registry, self.observed.streams.as_ref()).await?;
+        self.executor
+            .preflight(&mut plan, &self.registry, self.observed.streams.as_ref())
+            .boxed_local()
+            .await?;
         Ok(plan)
     }
 
@@ -161,7 +177,7 @@ impl<'a> Change<'a> {
         if self.executor.is_new {
             super::operator::ensure_key(self.executor.cx).await?;
         }
-        if let Err(error) = self.executor.execute(&plan).await {
+        if let Err(error) = self.executor.execute(&plan).boxed_local().await {
             report.fail(error);
         }
         if summary.new_servers.is_some()

@@ -12,7 +12,6 @@ use std::time::Duration;
 use clap::Args;
 use forest_core::health::HealthStatus;
 use forest_core::reason::Reason;
-use forest_core::registry::Registry;
 use schemars::JsonSchema;
 use serde::Serialize;
 use tokio::io::{AsyncRead, AsyncReadExt as _};
@@ -23,9 +22,8 @@ use crate::clients::keyring::ClientCredentialStore;
 use crate::error::CliError;
 use crate::machines::Provider;
 use crate::machines::discovery::LocatedForest;
-use crate::machines::dispatch::{CliCommandContext, ExistingForestCommand};
+use crate::machines::dispatch::{CliCommandContext, OpenedForest};
 use crate::observe::report::client_urls;
-use crate::record::ForestRecord;
 use crate::sanitize;
 use crate::transport::TunnelUse;
 use crate::transport::probe::{NodeProbeAddress, NodeProbeResult};
@@ -80,15 +78,14 @@ pub(super) struct ConnectContextOutput<'a> {
     contexts: &'a [String],
 }
 
-impl ExistingForestCommand for ConnectToForestCommandArgs {
-    async fn run(
+impl ConnectToForestCommandArgs {
+    pub(super) async fn run(
         &self,
-        provider: &Provider,
-        registry: Registry,
-        record: ForestRecord,
+        opened: OpenedForest,
         cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
-        let forest = LocatedForest::locate(provider, &registry, record).await;
+        let provider = &opened.provider;
+        let forest = opened.locate().await;
         if self.context {
             return self
                 .write_contexts(&forest, &ClientCredentialStore::for_forest(&forest.record.id, cx.env)?)
@@ -127,9 +124,7 @@ impl ExistingForestCommand for ConnectToForestCommandArgs {
         run_tunnel(tunnel, &target, address, cx.ui).await?;
         Ok(CliCommandResult::streamed())
     }
-}
 
-impl ConnectToForestCommandArgs {
     /// Writes a `nats` CLI context for each user whose key is on this machine. Without any key, only a forest whose
     /// client port is directly reachable gets a context.
     async fn write_contexts(

@@ -23,14 +23,13 @@ use serde_json::{Value, json};
 
 use self::repair_preview::RepairPreview;
 use super::change::Change;
-use super::status::{format_stream_problem, targets_from_entries};
+use super::status::format_stream_problem;
 use crate::clients::url_check::check_client_urls;
 use crate::error::CliError;
 use crate::execute::acknowledge::acknowledge_losses;
 use crate::execute::{ExecutionOptions, Executor};
-use crate::machines::Provider;
 use crate::machines::discovery::LocatedForest;
-use crate::machines::dispatch::{CliCommandContext, ExistingForestCommand, open_configured_registry};
+use crate::machines::dispatch::{CliCommandContext, OpenedForest};
 use crate::observe::doctor::remedies::{add_operations, member_findings};
 use crate::observe::doctor::{DoctorFinding, ObservedForestState, backup_health, describe_last_backup};
 use crate::observe::logs::read_redactor;
@@ -38,7 +37,7 @@ use crate::observe::logs::stream_redacted_logs;
 use crate::observe::operations::UnfinishedOperation;
 use crate::observe::state::ObservedForest;
 use crate::observe::streams::reported_stream_health;
-use crate::record::{self, ForestRecord};
+use crate::record;
 use crate::registry_client::RegistryClient;
 use crate::transport::logs::LogLine;
 use crate::transport::logs::LogQuery;
@@ -84,15 +83,14 @@ const MAX_BUNDLE_LOG_AGE: SignedDuration = SignedDuration::from_mins(15);
 /// Maximum number of log lines in a support bundle. The newest are kept.
 const MAX_BUNDLE_LOG_LINES: usize = 20_000;
 
-impl ExistingForestCommand for DoctorArgs {
-    async fn run(
+impl DoctorArgs {
+    pub(super) async fn run(
         &self,
-        provider: &Provider,
-        registry: Registry,
-        record: ForestRecord,
+        opened: OpenedForest,
         cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
-        let forest = LocatedForest::locate(provider, &registry, record).await;
+        let provider = &opened.provider;
+        let forest = opened.locate().await;
         if forest.record.status == record::ForestLifecycleStatus::Removing {
             let name = &forest.record.id;
             let message = format!("forest {name} is partly torn down");
@@ -118,19 +116,24 @@ impl ExistingForestCommand for DoctorArgs {
         let probes = provider.http().probe_for_display(&forest.nodes.targets).await;
         let stream_problems = reported_stream_health(&probes).unwrap_or_default().problems;
         let urls =
-            check_client_urls(provider.http(), Some(provider.registry_client()), &forest.record.id, &probes)
-                .await;
+            check_client_urls(provider.http(), provider.registry_client(), &forest.record.id, &probes).await;
+        let is_managed = provider.kind().is_some();
         let mut findings = ObservedForestState {
             forest: forest.record.id.as_str(),
             probes: &probes,
             absent: &forest.nodes.absent,
-            orphans: &forest.nodes.orphans,
+            orphans: if is_managed { &forest.nodes.orphans } else { &[] },
             stream_problems: &stream_problems,
             client_url_findings: &urls.findings,
             provider_error: forest.nodes.hosts.as_ref().err(),
             now: Timestamp::now(),
         }
         .findings();
+        if !is_managed {
+            let remedy = "correct or delete that entry in registry.json (see docs/registry.md)";
+            findings
+                .extend(forest.nodes.orphans.iter().map(|orphan| DoctorFinding::for_orphan(orphan, remedy)));
+        }
         if forest.record.status == record::ForestLifecycleStatus::Active
             && let Some(shutdown) = forest.nodes.shutdown
         {
@@ -149,66 +152,19 @@ impl ExistingForestCommand for DoctorArgs {
         };
         let operations = UnfinishedOperation::read(share, &forest.record.id, cx.env);
         add_operations(&mut findings, &operations);
-        let repair = if operations.iter().any(|operation| operation.running) {
+        let repair = if !is_managed {
+            RepairPreview::none("morpheus does not manage the machines of this forest")
+        } else if operations.iter().any(|operation| operation.running) {
             for finding in findings.iter_mut().filter(|finding| finding.suggests_repair()) {
                 Reason::Busy.remedy().clone_into(&mut finding.next);
             }
             RepairPreview::none("another command is changing the forest")
         } else {
-            preview_repair(forest, registry, &mut findings, &probes, cx).await
+            preview_repair(forest, opened.registry.clone(), &mut findings, &probes, cx).await
         };
         if let Some((path, redactor, logs)) = bundle {
             self.write_bundle(path, &findings, &probes, provider.http(), logs, &redactor).await?;
         }
-        Ok(self.build_output(
-            &findings,
-            &stream_problems,
-            collect_notes(urls.notes, &operations, &probes),
-            &probes,
-            repair,
-        ))
-    }
-
-    async fn run_on_unmanaged(
-        &self,
-        registry: &Registry,
-        forest: &ForestId,
-        cx: &CliCommandContext<'_>,
-    ) -> Result<CliCommandResult, CliError> {
-        let (targets, orphans) = targets_from_entries(registry, forest);
-        let http = cx.unmanaged_probe_client(forest)?;
-        let registry_client = open_configured_registry(cx)?;
-        if let Some(share) = registry_client.as_ref().filter(|_| self.acknowledge) {
-            acknowledge_losses(share, forest, &http, &targets, cx.ui).await?;
-        }
-        let probes = http.probe_for_display(&targets).await;
-        let now = Timestamp::now();
-        let stream_problems = reported_stream_health(&probes).unwrap_or_default().problems;
-        let urls = check_client_urls(&http, registry_client.as_ref(), forest, &probes).await;
-        let snapshot = ObservedForestState {
-            forest: forest.as_str(),
-            probes: &probes,
-            absent: &[],
-            orphans: &[],
-            stream_problems: &stream_problems,
-            client_url_findings: &urls.findings,
-            provider_error: None,
-            now,
-        };
-        let mut findings = snapshot.findings();
-        let remedy = "correct or delete that entry in registry.json (see docs/registry.md)";
-        findings.extend(orphans.iter().map(|orphan| DoctorFinding::for_orphan(orphan, remedy)));
-        let operations = registry_client
-            .as_ref()
-            .map(|share| UnfinishedOperation::read(share, forest, cx.env))
-            .unwrap_or_default();
-        add_operations(&mut findings, &operations);
-        if let Some(path) = &self.bundle {
-            let redactor = registry_client.map(|client| bundle_redactor(&client, forest));
-            let redactor = redactor.transpose()?.unwrap_or_default();
-            self.write_bundle(path, &findings, &probes, &http, Vec::new(), &redactor).await?;
-        }
-        let repair = RepairPreview::none("morpheus does not manage the machines of this forest");
         Ok(self.build_output(
             &findings,
             &stream_problems,
@@ -277,6 +233,9 @@ fn bundle_redactor(registry_client: &RegistryClient, forest: &ForestId) -> Resul
 
 /// Collects the recent log lines of the nodes that are not silent. A failure is appended as an `error` entry.
 async fn collect_logs(forest: &LocatedForest<'_>, probes: &[NodeProbeResult]) -> Vec<Value> {
+    if forest.provider.kind().is_none() {
+        return Vec::new();
+    }
     let nodes =
         probes.iter().filter(|probe| !probe.is_silent()).map(|probe| probe.target.node.clone()).collect();
     let from = Timestamp::now().checked_sub(MAX_BUNDLE_LOG_AGE).ok();

@@ -4,9 +4,7 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use clap::Args;
-use forest_core::id::ForestId;
 use forest_core::reason::Reason;
-use forest_core::registry::Registry;
 use forest_core::secret::Secret;
 use forest_core::server_config::ServerConfig;
 use forest_core::signed_document::ForestDocument;
@@ -16,12 +14,10 @@ use serde::Serialize;
 use crate::commands::change::Change;
 use crate::error::CliError;
 use crate::execute::ExecutionOptions;
-use crate::machines::dispatch::{CliCommandContext, ExistingForestCommand};
-use crate::machines::{Provider, unmanaged};
+use crate::machines::dispatch::{CliCommandContext, OpenedForest};
 use crate::plan::Target;
 use crate::plan::summary::{ChangeAction, PlannedChange};
 use crate::plan::task::Task;
-use crate::record::ForestRecord;
 use crate::record::launch_options::read_variables;
 use crate::ui::CliCommandResult;
 
@@ -56,23 +52,13 @@ pub(super) struct EnvOutput<'a> {
     variables: Vec<&'a str>,
 }
 
-impl ExistingForestCommand for EngineEnvArgs {
-    async fn run_on_unmanaged(
+impl EngineEnvArgs {
+    pub(super) async fn run(
         &self,
-        registry: &Registry,
-        forest: &ForestId,
+        opened: OpenedForest,
         cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
-        unmanaged::run(self, registry, forest, cx).await
-    }
-
-    async fn run(
-        &self,
-        provider: &Provider,
-        _: Registry,
-        record: ForestRecord,
-        cx: &CliCommandContext<'_>,
-    ) -> Result<CliCommandResult, CliError> {
+        let provider = &opened.provider;
         let mut values = read_variables(&self.names, self.env_file.as_deref(), cx.upload_guard())?;
         if let Some((name, _)) = values.iter().find(|(name, _)| self.unset.contains(name)) {
             let message =
@@ -81,7 +67,7 @@ impl ExistingForestCommand for EngineEnvArgs {
         }
         // The signed document marks an unset variable with an empty value.
         values.extend(self.unset.iter().map(|name| (name.clone(), Secret::from(""))));
-        let id = &record.id;
+        let id = &opened.record.id;
         if self.only_lists() {
             return Ok(list_variables(&provider.registry_client().read_signed(id)?));
         }
@@ -123,9 +109,7 @@ impl ExistingForestCommand for EngineEnvArgs {
         }
         Ok(report.with_details(&listing.json))
     }
-}
 
-impl EngineEnvArgs {
     /// Returns whether the command names no variable to set or unset.
     pub(super) fn only_lists(&self) -> bool {
         self.names.is_empty() && self.env_file.is_none() && self.unset.is_empty()

@@ -1,25 +1,18 @@
 //! `morpheus events`: shows the recent events of all nodes of a forest in chronological order.
 
 use clap::Args;
-use forest_core::id::ForestId;
 use forest_core::output::AgentEventLogEntry;
 use forest_core::reason::Reason;
-use forest_core::registry::Registry;
-use forest_core::signed_document::{ForestDocument, OperationOutcome, OperationRecord};
+use forest_core::signed_document::{OperationOutcome, OperationRecord};
 use forest_core::time::rfc3339;
 use jiff::Timestamp;
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use super::status::targets_from_entries;
 use crate::error::CliError;
-use crate::machines::Provider;
-use crate::machines::discovery::LocatedForest;
-use crate::machines::dispatch::{CliCommandContext, ExistingForestCommand, open_configured_registry};
-use crate::record::ForestRecord;
+use crate::machines::dispatch::OpenedForest;
 use crate::sanitize;
 use crate::transport::logs::parse_since;
-use crate::transport::probe::{NodeProbeAddress, NodeProbeHttpClient};
 use crate::ui::{CliCommandResult, suggestions};
 
 /// Arguments of `morpheus events`.
@@ -58,49 +51,13 @@ fn parse_since_flag(text: &str) -> Result<Timestamp, CliError> {
     parse_since(text, Timestamp::now())
 }
 
-impl ExistingForestCommand for EventsArgs {
-    async fn run(
-        &self,
-        provider: &Provider,
-        registry: Registry,
-        record: ForestRecord,
-        _: &CliCommandContext<'_>,
-    ) -> Result<CliCommandResult, CliError> {
-        let forest = LocatedForest::locate(provider, &registry, record).await;
-        let document = provider.registry_client().read_signed(&forest.record.id).ok();
-        let mut result = self.fetch_events(provider.http(), &forest.nodes.targets, document).await;
-        if result.error.is_some() && provider.machines.detect_shutdown(&forest.record.id).is_some() {
-            // The error says that the forest is not running, which explains the refused connections.
-            result.text.clear();
-        }
-        Ok(result)
-    }
-
-    async fn run_on_unmanaged(
-        &self,
-        registry: &Registry,
-        forest: &ForestId,
-        cx: &CliCommandContext<'_>,
-    ) -> Result<CliCommandResult, CliError> {
-        let document = open_configured_registry(cx)?.and_then(|share| share.read_signed(forest).ok());
-        Ok(self
-            .fetch_events(
-                &cx.unmanaged_probe_client(forest)?,
-                &targets_from_entries(registry, forest).0,
-                document,
-            )
-            .await)
-    }
-}
-
 impl EventsArgs {
-    async fn fetch_events(
-        &self,
-        http: &NodeProbeHttpClient,
-        targets: &[NodeProbeAddress],
-        document: Option<ForestDocument>,
-    ) -> CliCommandResult {
-        let responses = http.events_of_all(targets).await;
+    pub(super) async fn run(&self, opened: OpenedForest) -> Result<CliCommandResult, CliError> {
+        let provider = &opened.provider;
+        let forest = opened.locate().await;
+        let document = provider.registry_client().read_signed(&forest.record.id).ok();
+        let targets = &forest.nodes.targets;
+        let responses = provider.http().events_of_all(targets).await;
         let mut entries = Vec::new();
         let mut unreachable = Vec::new();
         for (target, response) in targets.iter().zip(responses) {
@@ -115,7 +72,7 @@ impl EventsArgs {
         let lines = entries.iter().map(|(node, event)| format_event(node, event));
         let unreachable_lines = unreachable.iter().map(|(node, cause)| format!("{node}: {cause}"));
         let text = lines.chain(unreachable_lines).collect::<Vec<_>>().join("\n");
-        let text = if text.is_empty() { "no recent events".to_owned() } else { text };
+        let mut text = if text.is_empty() { "no recent events".to_owned() } else { text };
         let events = entries.into_iter().map(|(node_id, event)| NodeEventOutput { node_id, event }).collect();
         let problem = (unreachable.len() == targets.len()).then(|| {
             let message =
@@ -124,7 +81,11 @@ impl EventsArgs {
         });
         let unreachable = unreachable.iter().map(|(node, _)| *node).collect();
         let output = ForestEventsOutput { forest_id: &self.forest, events, unreachable };
-        CliCommandResult::new(&output, text).with_error(problem)
+        if problem.is_some() && provider.machines.detect_shutdown(&forest.record.id).is_some() {
+            // The error says that the forest is not running, which explains the refused connections.
+            text.clear();
+        }
+        Ok(CliCommandResult::new(&output, text).with_error(problem))
     }
 }
 

@@ -2,17 +2,12 @@
 
 use clap::Args;
 use forest_core::binary::EngineKind;
-use forest_core::id::ForestId;
 use forest_core::reason::Reason;
-use forest_core::registry::Registry;
 
 use crate::error::CliError;
-use crate::machines::discovery::LocatedForest;
-use crate::machines::dispatch::{CliCommandContext, ExistingForestCommand};
-use crate::machines::{Provider, unmanaged};
+use crate::machines::dispatch::OpenedForest;
 use crate::observe::state::ObservedForest;
 use crate::plan::members;
-use crate::record::ForestRecord;
 use crate::ui::CliCommandResult;
 use forest_core::yaml::to_yaml;
 
@@ -26,25 +21,11 @@ pub struct ExportSpecArgs {
     pub forest: String,
 }
 
-impl ExistingForestCommand for ExportSpecArgs {
-    async fn run_on_unmanaged(
-        &self,
-        registry: &Registry,
-        forest: &ForestId,
-        cx: &CliCommandContext<'_>,
-    ) -> Result<CliCommandResult, CliError> {
-        unmanaged::run(self, registry, forest, cx).await
-    }
-
-    async fn run(
-        &self,
-        provider: &Provider,
-        registry: Registry,
-        record: ForestRecord,
-        _: &CliCommandContext<'_>,
-    ) -> Result<CliCommandResult, CliError> {
-        let forest = LocatedForest::locate(provider, &registry, record).await;
-        let mut observed = ObservedForest::read(&forest, &registry).await?;
+impl ExportSpecArgs {
+    pub(super) async fn run(&self, opened: OpenedForest) -> Result<CliCommandResult, CliError> {
+        let registry = &opened.registry;
+        let forest = opened.locate().await;
+        let mut observed = ObservedForest::read(&forest, registry).await?;
         members::write_spec(&mut observed.document, &forest.nodes.machines);
         let mut spec = observed.document.spec.clone();
         // A node can also be upgraded through its own agent, which cannot sign the spec.

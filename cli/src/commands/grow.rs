@@ -5,18 +5,16 @@ use forest_core::binary::EngineKind;
 use forest_core::health::HealthStatus;
 use forest_core::id::ForestId;
 use forest_core::reason::Reason;
-use forest_core::registry::Registry;
 use forest_core::time;
 use jiff::Timestamp;
 
 use crate::args::{self, DataSafetyArgs, TimeoutArg};
 use crate::commands::change::{Change, ChangeReport, ChangeResult, ChangeSource};
-use crate::commands::status::targets_from_entries;
 use crate::error::CliError;
 use crate::execute::ExecutionOptions;
 use crate::machines::Provider;
 use crate::machines::discovery::LocatedForest;
-use crate::machines::dispatch::{CliCommandContext, ExistingForestCommand};
+use crate::machines::dispatch::{CliCommandContext, OpenedForest, unmanaged_forest_error};
 use crate::observe::report::{self, GrowCommandReport, cooldown_remaining, should_add_node};
 use crate::record::ForestRecord;
 use crate::ui::table::{or_dash, render_table};
@@ -70,23 +68,30 @@ fn parse_seconds(text: &str) -> Result<u32, CliError> {
     u32::try_from(time::parse_duration(text)?.as_secs()).map_err(|err| CliError::usage(err.to_string()))
 }
 
-impl ExistingForestCommand for GrowForestArgs {
-    async fn run(
+impl GrowForestArgs {
+    pub(super) async fn run(
         &self,
-        provider: &Provider,
-        _: Registry,
-        record: ForestRecord,
+        opened: OpenedForest,
         cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
+        let OpenedForest { provider, record, .. } = &opened;
         let id = &record.id;
+        let is_managed = provider.kind().is_some();
+        if !is_managed && (self.nodes.is_some() || self.auto) {
+            return Err(unmanaged_forest_error(id));
+        }
         if let Some(count) = self.nodes {
             return Ok(self.add_nodes(provider, id, count, cx).await?.into_result());
         }
         let mut load = self.probe_load(provider, id).await?;
         if self.auto {
-            return self.grow_automatically(provider, &record, load, cx).await;
+            return self.grow_automatically(provider, record, load, cx).await;
         }
-        if cx.ui.can_prompt() && should_add_node(&load, self.max_nodes) && !is_single_node_only(&record) {
+        if is_managed
+            && cx.ui.can_prompt()
+            && should_add_node(&load, self.max_nodes)
+            && !is_single_node_only(record)
+        {
             load.problems.high_load_remedy = None;
             cx.ui.print_info(&render_report(&load));
             let report = self.add_nodes(provider, id, 1, cx).await?;
@@ -100,24 +105,6 @@ impl ExistingForestCommand for GrowForestArgs {
         Ok(CliCommandResult::new(&load, render_report(&load)))
     }
 
-    /// Reports the load of a forest that morpheus did not plant. Adding nodes is refused.
-    async fn run_on_unmanaged(
-        &self,
-        registry: &Registry,
-        forest: &ForestId,
-        cx: &CliCommandContext<'_>,
-    ) -> Result<CliCommandResult, CliError> {
-        if self.nodes.is_some() || self.auto {
-            return Err(crate::machines::dispatch::unmanaged_forest_error(forest));
-        }
-        let probes =
-            cx.unmanaged_probe_client(forest)?.probe_all(&targets_from_entries(registry, forest).0).await;
-        let report = report::grow_report(forest.as_str(), &probes, self.threshold);
-        Ok(CliCommandResult::new(&report, render_report(&report)))
-    }
-}
-
-impl GrowForestArgs {
     async fn add_nodes(
         &self,
         provider: &Provider,

@@ -1,15 +1,11 @@
 //! `morpheus logs`: prints the logs of a forest's agents and engines.
 
 use clap::Args;
-use forest_core::registry::Registry;
 use jiff::Timestamp;
 
 use crate::error::CliError;
-use crate::machines::Provider;
-use crate::machines::discovery::LocatedForest;
-use crate::machines::dispatch::{CliCommandContext, ExistingForestCommand};
+use crate::machines::dispatch::{CliCommandContext, OpenedForest};
 use crate::observe::logs::stream_redacted_logs;
-use crate::record::ForestRecord;
 use crate::sanitize;
 use crate::transport::logs::LogQuery;
 use crate::transport::logs::{LogLine, parse_since};
@@ -36,17 +32,15 @@ pub struct LogsArgs {
     pub tail: Option<usize>,
 }
 
-impl ExistingForestCommand for LogsArgs {
+impl LogsArgs {
     /// Streams the nodes' logs line by line. JSON output has one object per line.
-    async fn run(
+    pub(super) async fn run(
         &self,
-        provider: &Provider,
-        registry: Registry,
-        record: ForestRecord,
+        opened: OpenedForest,
         cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
         let from = self.since.as_deref().map(|text| parse_since(text, Timestamp::now())).transpose()?;
-        let forest = LocatedForest::locate(provider, &registry, record).await;
+        let forest = opened.locate().await;
         let nodes = match &self.node {
             Some(name) => vec![forest.target(name)?.node],
             None => {

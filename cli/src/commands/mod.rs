@@ -45,13 +45,15 @@ use std::path::Path;
 use clap::{Parser, Subcommand};
 use forest_core::build;
 use forest_core::output::CompletionsOutput;
+use futures::FutureExt as _;
 use schemars::JsonSchema;
 use serde::Serialize;
 
 use crate::args::GlobalArgs;
 use crate::environment::EnvironmentVariables;
 use crate::error::CliError;
-use crate::machines::dispatch::{CliCommandContext, run_on_forest};
+use crate::machines::dispatch::CliCommandContext;
+use crate::machines::dispatch::ForestAccess::{Manage, Observe, Sign};
 use crate::operation_lock::OperationLock;
 use crate::ui::{CliCommandResult, Ui};
 
@@ -174,45 +176,47 @@ pub(crate) async fn run(
     }
     let cx = &CliCommandContext { config_path, env, ui, lock };
     match cli.command {
-        Command::Plant(args) => plant::run(&args, cx).await,
-        Command::Apply(args) => apply::run(&args, cx).await,
-        Command::Export(args) => run_on_forest(&args.forest, &args, cx).await,
-        Command::Grow(args) => run_on_forest(&args.forest, &args, cx).await,
-        Command::Rebalance(args) => run_on_forest(&args.forest, &args, cx).await,
-        Command::Repair(args) => run_on_forest(&args.forest, &args, cx).await,
+        Command::Plant(args) => plant::run(&args, cx).boxed_local().await,
+        Command::Apply(args) => apply::run(&args, cx).boxed_local().await,
+        Command::Export(args) => cx.with_forest(&args.forest, Sign, |forest| args.run(forest)).await,
+        Command::Grow(args) => cx.with_forest(&args.forest, Observe, |forest| args.run(forest, cx)).await,
+        Command::Rebalance(args) => cx.with_forest(&args.forest, Manage, |forest| args.run(forest, cx)).await,
+        Command::Repair(args) => cx.with_forest(&args.forest, Sign, |forest| args.run(forest, cx)).await,
         Command::Upgrade(args) if !args.selects_a_binary() => {
             let message = "specify what to upgrade: the agent (--bundled-agent or --agent-binary FILE), the engine \
                            (--engine-version VERSION or --engine-binary FILE), or both";
             Err(CliError::usage(message))
         }
-        Command::Upgrade(args) => run_on_forest(&args.forest, &args, cx).await,
-        Command::Restart(args) => run_on_forest(&args.forest, &args, cx).await,
-        Command::RotateSecrets(args) => run_on_forest(&args.forest, &args, cx).await,
-        Command::Revoke(args) => revoke::run(&args, cx).await,
-        Command::Env(args) => run_on_forest(&args.forest, &args, cx).await,
-        Command::Shrink(args) => run_on_forest(&args.forest, &args, cx).await,
-        Command::Replace(args) => run_on_forest(&args.forest, &args, cx).await,
-        Command::Teardown(args) => run_on_forest(&args.forest, &args, cx).await,
-        Command::Stop(args) => run_on_forest(&args.forest, &args, cx).await,
-        Command::Start(args) => run_on_forest(&args.forest, &args, cx).await,
-        Command::Ssh(args) => run_on_forest(&args.forest, &args, cx).await,
+        Command::Upgrade(args) => cx.with_forest(&args.forest, Manage, |forest| args.run(forest, cx)).await,
+        Command::Restart(args) => cx.with_forest(&args.forest, Manage, |forest| args.run(forest, cx)).await,
+        Command::RotateSecrets(args) => {
+            cx.with_forest(&args.forest, Sign, |forest| args.run(forest, cx)).await
+        }
+        Command::Revoke(args) => revoke::run(&args, cx).boxed_local().await,
+        Command::Env(args) => cx.with_forest(&args.forest, Sign, |forest| args.run(forest, cx)).await,
+        Command::Shrink(args) => cx.with_forest(&args.forest, Manage, |forest| args.run(forest, cx)).await,
+        Command::Replace(args) => cx.with_forest(&args.forest, Manage, |forest| args.run(forest, cx)).await,
+        Command::Teardown(args) => cx.with_forest(&args.forest, Manage, |forest| args.run(forest, cx)).await,
+        Command::Stop(args) => cx.with_forest(&args.forest, Manage, |forest| args.run(forest, cx)).await,
+        Command::Start(args) => cx.with_forest(&args.forest, Manage, |forest| args.run(forest, cx)).await,
+        Command::Ssh(args) => cx.with_forest(&args.forest, Manage, |forest| args.run(forest, cx)).await,
         Command::List => list::run(cx),
         Command::Use(args) => use_forest::run(&args, cx),
         Command::Status(args) => args.run_or_watch(cx).await,
-        Command::Streams(args) => run_on_forest(&args.forest, &args, cx).await,
-        Command::Verify(args) => run_on_forest(&args.forest, &args, cx).await,
-        Command::Backup(command) => backup::run(&command, cx).await,
-        Command::Watch(args) => run_on_forest(&args.forest, &args, cx).await,
-        Command::Open(args) => run_on_forest(&args.forest, &args, cx).await,
-        Command::Doctor(args) => run_on_forest(&args.forest, &args, cx).await,
-        Command::Events(args) => run_on_forest(&args.forest, &args, cx).await,
-        Command::Logs(args) => run_on_forest(&args.forest, &args, cx).await,
-        Command::Promote(args) => run_on_forest(&args.forest, &args, cx).await,
-        Command::Connect(args) => run_on_forest(&args.forest, &args, cx).await,
-        Command::User(args) => run_on_forest(args.forest(), &args, cx).await,
-        Command::Operator(args) => operator::run(&args, cx).await,
+        Command::Streams(args) => cx.with_forest(&args.forest, Observe, |forest| args.run(forest, cx)).await,
+        Command::Verify(args) => cx.with_forest(&args.forest, Manage, |forest| args.run(forest, cx)).await,
+        Command::Backup(command) => backup::run(&command, cx).boxed_local().await,
+        Command::Watch(args) => cx.with_forest(&args.forest, Observe, |forest| args.run(forest, cx)).await,
+        Command::Open(args) => cx.with_forest(&args.forest, Observe, |forest| args.run(forest, cx)).await,
+        Command::Doctor(args) => cx.with_forest(&args.forest, Observe, |forest| args.run(forest, cx)).await,
+        Command::Events(args) => cx.with_forest(&args.forest, Observe, |forest| args.run(forest)).await,
+        Command::Logs(args) => cx.with_forest(&args.forest, Manage, |forest| args.run(forest, cx)).await,
+        Command::Promote(args) => cx.with_forest(&args.forest, Manage, |forest| args.run(forest, cx)).await,
+        Command::Connect(args) => cx.with_forest(&args.forest, Manage, |forest| args.run(forest, cx)).await,
+        Command::User(args) => cx.with_forest(args.forest(), Sign, |forest| args.run(forest, cx)).await,
+        Command::Operator(args) => operator::run(&args, cx).boxed_local().await,
         Command::Check(args) => Ok(check::run(&args, config_path, env).await),
-        Command::Init(args) => init::run(&args, cx).await,
+        Command::Init(args) => init::run(&args, cx).boxed_local().await,
         Command::Config(args) => config::run(&args, config_path, env),
         Command::Schema(args) => schema::run(&args),
         Command::Version => Ok(version_output()),

@@ -4,14 +4,13 @@
 //! operator's credentials. Its page also depends on no single node, and works for nodes that only ssh can reach.
 //!
 //! ```text
-//! browser ──► server ── page requested ──► collector ──► source ──► nodes, share
+//! browser ──► server ── page requested ──► collector ──► nodes, share
 //!               ▲                              │
 //!               └────── view ◄── snapshot ─────┘
 //! ```
 
 mod collector;
 mod server;
-mod source;
 #[cfg(test)]
 mod tests;
 mod view;
@@ -19,21 +18,15 @@ mod view;
 use std::process::Stdio;
 
 use clap::Args;
-use forest_core::id::ForestId;
-use forest_core::registry::Registry;
 use schemars::JsonSchema;
 use serde::Serialize;
 use tokio::process::Command;
 
 use crate::error::CliError;
-use crate::machines::Provider;
-use crate::machines::discovery::LocatedForest;
-use crate::machines::dispatch::{CliCommandContext, ExistingForestCommand, open_configured_registry};
-use crate::record::ForestRecord;
-use crate::ui::{CliCommandResult, Ui};
+use crate::machines::dispatch::{CliCommandContext, OpenedForest};
+use crate::ui::CliCommandResult;
 use collector::PageDataCollector;
 use server::LocalPageServer;
-use source::{PageDataSource, UnmanagedForestSource};
 
 /// Programs that open a URL in the default browser, in order of preference.
 const BROWSER_LAUNCHERS: &[&str] =
@@ -64,33 +57,15 @@ pub(super) struct OpenOutput<'a> {
     url: &'a str,
 }
 
-impl ExistingForestCommand for OpenStatusPageArgs {
-    async fn run(
-        &self,
-        provider: &Provider,
-        registry: Registry,
-        record: ForestRecord,
-        cx: &CliCommandContext<'_>,
-    ) -> Result<CliCommandResult, CliError> {
-        self.serve(LocatedForest::locate(provider, &registry, record).await, cx.ui).await
-    }
-
-    async fn run_on_unmanaged(
-        &self,
-        registry: &Registry,
-        forest: &ForestId,
-        cx: &CliCommandContext<'_>,
-    ) -> Result<CliCommandResult, CliError> {
-        let http = cx.unmanaged_probe_client(forest)?;
-        self.serve(UnmanagedForestSource::new(forest, registry, http, open_configured_registry(cx)?), cx.ui)
-            .await
-    }
-}
-
 impl OpenStatusPageArgs {
     /// Serves the page until the operator interrupts the command.
-    async fn serve(&self, source: impl PageDataSource, ui: &Ui) -> Result<CliCommandResult, CliError> {
-        let collector = PageDataCollector::new(source).await;
+    pub(super) async fn run(
+        &self,
+        opened: OpenedForest,
+        cx: &CliCommandContext<'_>,
+    ) -> Result<CliCommandResult, CliError> {
+        let ui = cx.ui;
+        let collector = PageDataCollector::new(opened.locate().await).await;
         let server = LocalPageServer::start(self.port, collector.reader(), ui.clone()).await?;
         let interrupted = ui.interrupt_signal()?;
         let text = format!(

@@ -20,9 +20,8 @@ use crate::commands::change::ChangeReport;
 use crate::config::operator_key;
 use crate::error::CliError;
 use crate::execute::{ExecutionOptions, Executor};
-use crate::machines::Provider;
 use crate::machines::discovery::LocatedForest;
-use crate::machines::dispatch::{self, CliCommandContext, ExistingForestCommand};
+use crate::machines::dispatch::{self, CliCommandContext, ForestAccess, OpenedForest};
 use crate::plan::summary::{ChangeAction, PlanSummary};
 use crate::plan::task::Task;
 use crate::record::launch_options::StoredEngineLaunchOptions;
@@ -165,9 +164,14 @@ pub(super) async fn run(
         OperatorCommand::Forest(command) => {
             let invocation = &OperatorInvocation { command, dry_run };
             // Any node can write the forest record, so it counts only if no provider knows the forest.
-            match dispatch::try_run_on_provider_machines(command.forest(), invocation, cx).await? {
-                Some(result) => Ok(result),
-                None => dispatch::run_on_forest(command.forest(), invocation, cx).await,
+            match dispatch::try_open_from_machines(command.forest(), cx).await? {
+                Some(forest) => invocation.run(forest, cx).await,
+                None => {
+                    cx.with_forest(command.forest(), ForestAccess::Observe, |forest| {
+                        invocation.run(forest, cx)
+                    })
+                    .await
+                }
             }
         }
     }
@@ -361,26 +365,23 @@ impl OperatorInvocation<'_> {
         let document = self.command.apply(share, record, cx).await?;
         Ok(report.with_output(list_operators(&document, self.command.changes_keys(), cx)))
     }
-}
 
-impl ExistingForestCommand for OperatorInvocation<'_> {
     async fn run(
         &self,
-        provider: &Provider,
-        registry: Registry,
-        record: ForestRecord,
+        opened: OpenedForest,
         cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
         use ForestOperatorCommand::{List, Recover, Sign, Trust};
 
+        let OpenedForest { provider, registry, record } = &opened;
         let command = self.command;
         let id = &record.id;
         let share = provider.registry_client();
-        if matches!(command, List { .. } | Trust { .. }) {
-            return self.run_without_nodes(share, &record, cx).await;
+        if provider.kind().is_none() || matches!(command, List { .. } | Trust { .. }) {
+            return self.run_without_nodes(share, record, cx).await;
         }
         // The registry can add nodes, but it cannot hide any.
-        let recorded = dispatch::forest_members(&registry, id).unwrap_or_default();
+        let recorded = dispatch::forest_members(registry, id).unwrap_or_default();
         let nodes: BTreeSet<&NodeId> = record.members.iter().chain(&recorded).collect();
         if nodes.is_empty() {
             let message =
@@ -388,7 +389,7 @@ impl ExistingForestCommand for OperatorInvocation<'_> {
             return Err(CliError::new(Reason::AgentUnreachable, message));
         }
         let all_nodes = ForestRecord { members: nodes.iter().copied().cloned().collect(), ..record.clone() };
-        let forest = LocatedForest::locate(provider, &registry, all_nodes).await;
+        let forest = LocatedForest::locate(provider, registry, all_nodes).await;
         // The SSH inventory is lost with the document, which must not prevent its replacement.
         if !matches!(command, Recover { from_scratch: true, .. }) || share.read_signed(id).is_ok() {
             forest.nodes.hosts.as_ref().map_err(Clone::clone)?;
@@ -404,10 +405,10 @@ impl ExistingForestCommand for OperatorInvocation<'_> {
             return Ok(report.into_result());
         }
         let result = match command {
-            Sign { .. } => forest.wait_until_accepted(&command.apply(share, &record, cx).await?).await,
+            Sign { .. } => forest.wait_until_accepted(&command.apply(share, record, cx).await?).await,
             // A recovery has no record, because no other device could verify it.
             Recover { .. } => {
-                forest.pin_operators(&command.apply(share, &record, cx).await?, &mut cx.ui.progress()).await
+                forest.pin_operators(&command.apply(share, record, cx).await?, &mut cx.ui.progress()).await
             }
             _ => {
                 let mut executor =
@@ -423,15 +424,6 @@ impl ExistingForestCommand for OperatorInvocation<'_> {
         let needs_pinning = command.changes_keys() && (has_other_nodes || result.is_err());
         Ok(report
             .with_output(list_operators(&share.read_signed(id)?, needs_pinning, cx).with_error(result.err())))
-    }
-
-    async fn run_on_unmanaged(
-        &self,
-        registry: &Registry,
-        forest: &ForestId,
-        cx: &CliCommandContext<'_>,
-    ) -> Result<CliCommandResult, CliError> {
-        self.run_without_nodes(&require_registry(cx)?, &ForestRecord::unmanaged(registry, forest), cx).await
     }
 }
 

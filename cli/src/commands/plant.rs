@@ -17,9 +17,8 @@ use crate::commands::change::{Change, ChangeResult, NewForestInputs};
 use crate::config::{CliConfig, locate_config};
 use crate::error::CliError;
 use crate::execute::ExecutionOptions;
-use crate::machines::Provider;
 use crate::machines::discovery::LocatedForest;
-use crate::machines::dispatch::{self, CliCommandContext, PlantForestCommand};
+use crate::machines::dispatch::{self, CliCommandContext};
 use crate::machines::local::REMOTE_FOREST_ADVICE;
 use crate::name_generator;
 use crate::observe::report::client_urls;
@@ -169,13 +168,28 @@ pub(super) async fn run(
         locations: Vec::from_iter(args.cloud_servers.location.clone()),
     };
     let jetstream = JetStreamSection { sync: args.sync.or(config.jetstream.sync), ..config.jetstream };
-    dispatch::run_with_provider(
-        target,
-        config.engine,
-        &PlantForestOperation { args, binaries, node_count, jetstream },
-        cx,
-    )
-    .await
+    let provider = dispatch::open_provider(target, config.engine, cx)?;
+    let taken_names = if provider.is_local() { Vec::new() } else { dispatch::local_forest_names(cx.env)? };
+    let forest = args.choose_name(&provider.registry_client().read_or_empty()?, &taken_names)?;
+    let safety = DataSafetyArgs { dry_run: args.dry_run, accept_data_loss: false };
+    let options = ExecutionOptions { safety, timeout: args.timeout, binaries: binaries.clone() };
+    let mut change = Change::open_or_create(&provider, &forest, cx, options).await?;
+    let is_resumed = !change.executor.is_new && change.target.is_planting();
+    let base = match is_resumed {
+        true => change.observed.document.spec.clone(),
+        false => ForestSpec { jetstream, ..ForestSpec::new(forest.clone()) },
+    };
+    let spec = args.to_spec(ForestSpec { nodes: Some(node_count), hetzner: binaries.hetzner, ..base })?;
+    let launch_options = args.launch_options.clone();
+    change
+        .plant(spec, &NewForestInputs { launch_options, accept_exposure: args.accept_exposure, lost: None })
+        .await?;
+    let mut report = change.run().await?;
+    if report.result == ChangeResult::Applied {
+        report.text =
+            format!("{forest} is ready\n{}{}", report.text, client_hint(&change.executor.forest).await);
+    }
+    Ok(report.into_result())
 }
 
 fn missing_target_error() -> CliError {
@@ -224,45 +238,6 @@ fn node_count(size: Option<u8>, nodes: Option<u8>) -> Result<u8, CliError> {
     }
 }
 
-/// One run of `morpheus plant`, with the forest that the operator asked for.
-struct PlantForestOperation<'a> {
-    args: &'a PlantForestArgs,
-    binaries: args::NodeBinaryAndMachineArgs,
-    node_count: u8,
-    /// The `jetstream` section of the configuration file, overridden by the command line.
-    jetstream: JetStreamSection,
-}
-
-impl PlantForestCommand for PlantForestOperation<'_> {
-    async fn run(
-        &self,
-        provider: &Provider,
-        taken_names: &[String],
-        cx: &CliCommandContext<'_>,
-    ) -> Result<CliCommandResult, CliError> {
-        let args = self.args;
-        let forest = self.choose_name(&provider.registry_client().read_or_empty()?, taken_names)?;
-        let safety = DataSafetyArgs { dry_run: args.dry_run, accept_data_loss: false };
-        let options = ExecutionOptions { safety, timeout: args.timeout, binaries: self.binaries.clone() };
-        let mut change = Change::open_or_create(provider, &forest, cx, options).await?;
-        let is_resumed = !change.executor.is_new && change.target.is_planting();
-        let spec = self.to_spec(&forest, is_resumed.then(|| change.observed.document.spec.clone()))?;
-        let launch_options = args.launch_options.clone();
-        change
-            .plant(
-                spec,
-                &NewForestInputs { launch_options, accept_exposure: args.accept_exposure, lost: None },
-            )
-            .await?;
-        let mut report = change.run().await?;
-        if report.result == ChangeResult::Applied {
-            report.text =
-                format!("{forest} is ready\n{}{}", report.text, client_hint(&change.executor.forest).await);
-        }
-        Ok(report.into_result())
-    }
-}
-
 /// Returns how to connect to `forest`, after an empty line. Only local nodes accept clients without a tunnel.
 pub(super) async fn client_hint(forest: &LocatedForest<'_>) -> String {
     let id = &forest.record.id;
@@ -277,10 +252,10 @@ pub(super) async fn client_hint(forest: &LocatedForest<'_>) -> String {
     }
 }
 
-impl PlantForestOperation<'_> {
+impl PlantForestArgs {
     fn choose_name(&self, registry: &Registry, taken_names: &[String]) -> Result<ForestId, CliError> {
         let is_taken_elsewhere = |name: &ForestId| taken_names.iter().any(|taken| taken == name.as_str());
-        let Some(name) = &self.args.name else {
+        let Some(name) = &self.name else {
             let existing = registry.forest_names();
             let is_taken = |name: &ForestId| {
                 is_taken_elsewhere(name) || existing.iter().any(|other| other == name.as_str())
@@ -294,18 +269,17 @@ impl PlantForestOperation<'_> {
         Ok(name.clone())
     }
 
-    /// Returns the spec that the command line describes. A plant that is resumed starts from its `unfinished` spec.
-    fn to_spec(&self, forest: &ForestId, unfinished: Option<ForestSpec>) -> Result<ForestSpec, CliError> {
-        let base = unfinished
-            .unwrap_or_else(|| ForestSpec { jetstream: self.jetstream, ..ForestSpec::new(forest.clone()) });
-        if self.args.sync.is_some_and(|requested| requested != base.jetstream.sync_policy()) {
+    /// Adds the options to `base`, which is the unfinished spec if the plant is resumed.
+    fn to_spec(&self, base: ForestSpec) -> Result<ForestSpec, CliError> {
+        let forest = &base.name;
+        if self.sync.is_some_and(|requested| requested != base.jetstream.sync_policy()) {
             return Err(CliError::usage(format!(
                 "the unfinished plant of forest {forest} used --sync {}; resume without --sync, or tear the forest \
                  down and plant it again",
                 base.jetstream.sync_policy()
             )));
         }
-        if self.args.monitoring == Some(MonitoringPortAccess::Operator)
+        if self.monitoring == Some(MonitoringPortAccess::Operator)
             && base.monitoring_from == MonitoringPortAccess::Open.networks()
         {
             return Err(CliError::usage(format!(
@@ -313,12 +287,7 @@ impl PlantForestOperation<'_> {
                  then set monitoring_from with `morpheus apply -f FILE`"
             )));
         }
-        Ok(ForestSpec {
-            nodes: Some(self.node_count),
-            hetzner: self.binaries.hetzner.clone(),
-            monitoring_from: self.args.monitoring.and_then(MonitoringPortAccess::networks),
-            ..base
-        })
+        Ok(ForestSpec { monitoring_from: self.monitoring.and_then(MonitoringPortAccess::networks), ..base })
     }
 }
 

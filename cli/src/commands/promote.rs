@@ -1,16 +1,13 @@
 //! `morpheus promote`: switches NimsForest over to another node. The agent of that node performs the switchover.
 
 use clap::Args;
-use forest_core::registry::Registry;
 
 use crate::args::TimeoutArg;
 use crate::commands::change::Change;
 use crate::error::CliError;
 use crate::execute::ExecutionOptions;
-use crate::machines::Provider;
-use crate::machines::dispatch::{CliCommandContext, ExistingForestCommand};
+use crate::machines::dispatch::{CliCommandContext, OpenedForest};
 use crate::plan::task::Task;
-use crate::record::ForestRecord;
 use crate::ui::CliCommandResult;
 
 /// Arguments of `morpheus promote`.
@@ -30,17 +27,15 @@ pub struct PromoteStandbyNodeArgs {
     pub timeout: TimeoutArg,
 }
 
-impl ExistingForestCommand for PromoteStandbyNodeArgs {
-    async fn run(
+impl PromoteStandbyNodeArgs {
+    pub(super) async fn run(
         &self,
-        provider: &Provider,
-        _: Registry,
-        record: ForestRecord,
+        opened: OpenedForest,
         cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
         let options =
             ExecutionOptions { timeout: self.timeout, ..ExecutionOptions::with_dry_run(self.dry_run) };
-        let mut change = Change::open(provider, &record.id, cx, options).await?;
+        let mut change = Change::open(&&opened.provider, &opened.record.id, cx, options).await?;
         let node = change.observed.resolve(&self.node)?;
         change.target.tasks.push(Task::Promote(node.clone()));
         let mut report = change.run().await?;

@@ -1,7 +1,6 @@
 //! `morpheus rebalance`: evens out the replicas and leaders of a forest's nodes.
 
 use clap::Args;
-use forest_core::registry::Registry;
 use forest_core::rpc;
 
 use crate::args::TimeoutArg;
@@ -9,12 +8,10 @@ use crate::commands::change::Change;
 use crate::error::CliError;
 use crate::execute::ExecutionOptions;
 use crate::execute::task::REBALANCE_TIMEOUT;
-use crate::machines::Provider;
-use crate::machines::dispatch::{CliCommandContext, ExistingForestCommand};
+use crate::machines::dispatch::{CliCommandContext, OpenedForest};
 use crate::plan::summary::ChangeAction;
 use crate::plan::task::Task;
 use crate::plan::{Operation, Target, journal};
-use crate::record::ForestRecord;
 use crate::ui::CliCommandResult;
 
 /// Arguments of `morpheus rebalance`.
@@ -34,17 +31,15 @@ pub struct RebalanceForestArgs {
     pub timeout: TimeoutArg,
 }
 
-impl ExistingForestCommand for RebalanceForestArgs {
-    async fn run(
+impl RebalanceForestArgs {
+    pub(super) async fn run(
         &self,
-        provider: &Provider,
-        _: Registry,
-        record: ForestRecord,
+        opened: OpenedForest,
         cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
         let options =
             ExecutionOptions { timeout: self.timeout, ..ExecutionOptions::with_dry_run(self.dry_run) };
-        let mut change = Change::open(provider, &record.id, cx, options).await?;
+        let mut change = Change::open(&&opened.provider, &opened.record.id, cx, options).await?;
         let timeout = self.timeout.unwrap_or(REBALANCE_TIMEOUT);
         let request = rpc::Rebalance { dry_run: true, timeout, ..rpc::Rebalance::default() };
         let planned = change.executor.forest.rebalance(request, cx.ui).await?;

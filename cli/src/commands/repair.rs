@@ -2,9 +2,7 @@
 //! finishes or cancels interrupted commands.
 
 use clap::Args;
-use forest_core::id::ForestId;
 use forest_core::reason::Reason;
-use forest_core::registry::Registry;
 
 use crate::args::{DataSafetyArgs, NodeBinaryAndMachineArgs, TimeoutArg};
 use crate::commands::change::{Change, ChangeResult};
@@ -13,9 +11,7 @@ use crate::observe::doctor::remedies::member_findings;
 use crate::error::CliError;
 use crate::execute::binaries::NewBinaries;
 use crate::execute::{ExecutionOptions, Executor};
-use crate::machines::dispatch::{CliCommandContext, ExistingForestCommand};
-use crate::machines::{Provider, unmanaged};
-use crate::record::ForestRecord;
+use crate::machines::dispatch::{CliCommandContext, OpenedForest};
 use crate::ui::CliCommandResult;
 
 /// Arguments of `morpheus repair`.
@@ -46,23 +42,13 @@ pub struct RepairForestArgs {
     pub safety: DataSafetyArgs,
 }
 
-impl ExistingForestCommand for RepairForestArgs {
-    async fn run_on_unmanaged(
+impl RepairForestArgs {
+    pub(super) async fn run(
         &self,
-        registry: &Registry,
-        forest: &ForestId,
+        opened: OpenedForest,
         cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
-        unmanaged::run(self, registry, forest, cx).await
-    }
-
-    async fn run(
-        &self,
-        provider: &Provider,
-        _: Registry,
-        record: ForestRecord,
-        cx: &CliCommandContext<'_>,
-    ) -> Result<CliCommandResult, CliError> {
+        let OpenedForest { provider, record, .. } = &opened;
         let options =
             ExecutionOptions { safety: self.safety, timeout: self.timeout, binaries: self.binaries.clone() };
         let mut change = Change::open(provider, &record.id, cx, options.clone()).await?;

@@ -1,15 +1,12 @@
 //! `morpheus replace`: adds a node, and then removes another one, whether it is running or dead.
 
 use clap::Args;
-use forest_core::registry::Registry;
 
 use crate::args::{self, DataSafetyArgs, TimeoutArg};
 use crate::commands::change::Change;
 use crate::error::CliError;
 use crate::execute::ExecutionOptions;
-use crate::machines::Provider;
-use crate::machines::dispatch::{CliCommandContext, ExistingForestCommand};
-use crate::record::ForestRecord;
+use crate::machines::dispatch::{CliCommandContext, OpenedForest};
 use crate::ui::CliCommandResult;
 
 /// Arguments of `morpheus replace`.
@@ -34,17 +31,15 @@ pub struct ReplaceNodeArgs {
     pub binaries: args::NodeBinaryAndMachineArgs,
 }
 
-impl ExistingForestCommand for ReplaceNodeArgs {
-    async fn run(
+impl ReplaceNodeArgs {
+    pub(super) async fn run(
         &self,
-        provider: &Provider,
-        _: Registry,
-        record: ForestRecord,
+        opened: OpenedForest,
         cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
         let options =
             ExecutionOptions { safety: self.safety, timeout: self.timeout, binaries: self.binaries.clone() };
-        let mut change = Change::open(provider, &record.id, cx, options).await?;
+        let mut change = Change::open(&&opened.provider, &opened.record.id, cx, options).await?;
         change.target.replace_member(&change.observed.resolve(&self.node)?, &change.observed)?;
         Ok(change.run().await?.into_result())
     }

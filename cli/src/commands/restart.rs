@@ -1,15 +1,12 @@
 //! `morpheus restart`: restarts the engines of a forest, one node at a time.
 
 use clap::Args;
-use forest_core::registry::Registry;
 
 use crate::args::{DataSafetyArgs, TimeoutArg};
 use crate::commands::change::Change;
 use crate::error::CliError;
 use crate::execute::ExecutionOptions;
-use crate::machines::Provider;
-use crate::machines::dispatch::{CliCommandContext, ExistingForestCommand};
-use crate::record::ForestRecord;
+use crate::machines::dispatch::{CliCommandContext, OpenedForest};
 use crate::ui::CliCommandResult;
 
 /// Arguments of `morpheus restart`.
@@ -32,17 +29,15 @@ pub struct RestartEnginesArgs {
     pub timeout: TimeoutArg,
 }
 
-impl ExistingForestCommand for RestartEnginesArgs {
-    async fn run(
+impl RestartEnginesArgs {
+    pub(super) async fn run(
         &self,
-        provider: &Provider,
-        _: Registry,
-        record: ForestRecord,
+        opened: OpenedForest,
         cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
         let options =
             ExecutionOptions { safety: self.safety, timeout: self.timeout, ..ExecutionOptions::default() };
-        let mut change = Change::open(provider, &record.id, cx, options).await?;
+        let mut change = Change::open(&&opened.provider, &opened.record.id, cx, options).await?;
         for name in &self.nodes {
             change.target.restarted.push(change.executor.forest.target(name)?.node);
         }

@@ -3,7 +3,6 @@
 //! It runs in two parts, and each opens the provider again, because the operator may change the share's password in
 //! config.yaml between them.
 
-use std::cell::Cell;
 use std::collections::BTreeMap;
 
 use clap::Args;
@@ -25,7 +24,7 @@ use crate::execute::revoke::{MemberSurvey, is_voter_of};
 use crate::execute::{ExecutionOptions, Executor};
 use crate::machines::Provider;
 use crate::machines::discovery::LocatedForest;
-use crate::machines::dispatch::{CliCommandContext, ExistingForestCommand, run_on_provider_machines};
+use crate::machines::dispatch::{CliCommandContext, OpenedForest, open_from_machines};
 use crate::observe::state::node_names;
 use crate::plan::summary::{ChangeAction, PlanSummary};
 use crate::plan::task::{NodeLockout, is_ca_used_by_clients};
@@ -79,11 +78,15 @@ pub(super) async fn run(
     args: &RevokeNodeArgs,
     cx: &CliCommandContext<'_>,
 ) -> Result<CliCommandResult, CliError> {
-    let first_part = EndShareAccessCommand { args, approved: Cell::new(None) };
-    let result = run_on_provider_machines(&args.forest, &first_part, cx).await?;
-    let Some(report) = first_part.approved.take() else { return Ok(result) };
-    run_on_provider_machines(&args.forest, &TakeOverLockCommand, cx).await?;
-    run_on_provider_machines(&args.forest, &LockOutCommand { args, report }, cx).await
+    let report = end_share_access(args, cx).await?;
+    if !report.is_approved() {
+        return Ok(report.into_result());
+    }
+    // This stops any other command on the forest. The second part lists the machines afterwards, and so includes those
+    // that the other command has created.
+    let forest = open_from_machines(&args.forest, cx).await?;
+    cx.take_over_lock(forest.provider.registry_client(), &forest.record.id).await;
+    lock_out(args, &report, cx).await
 }
 
 impl RevokeNodeArgs {
@@ -93,65 +96,51 @@ impl RevokeNodeArgs {
 }
 
 /// The first part of `morpheus revoke`. It works even if the share does not.
-struct EndShareAccessCommand<'a> {
-    args: &'a RevokeNodeArgs,
-    /// The report of the plan, if the second part is to run.
-    approved: Cell<Option<ChangeReport>>,
-}
-
-impl ExistingForestCommand for EndShareAccessCommand<'_> {
-    async fn run(
-        &self,
-        provider: &Provider,
-        registry: Registry,
-        record: ForestRecord,
-        cx: &CliCommandContext<'_>,
-    ) -> Result<CliCommandResult, CliError> {
-        let RevokeNodeArgs { node, safety, .. } = self.args;
-        let id = &record.id;
-        let others = locate_others(provider, &record, node).await;
-        if !record.members.contains(node) {
-            require_former_member(&others, &registry, node).await?;
-        }
-        if others.record.members.is_empty() {
-            let message = format!(
-                "forest {id} has no other node; run `morpheus teardown {id} --force`, and plant a new forest"
-            );
-            return Err(CliError::new(Reason::LeaveLastNode, message));
-        }
-        let mut summary = PlanSummary {
-            changes: self.args.lockout().describe(&others.record.members),
-            ..PlanSummary::default()
-        };
-        // The node can slow down the reading of the streams, so a real run leaves that check to the agents.
-        if safety.dry_run {
-            let forest = LocatedForest::locate(provider, &registry, others.record.clone()).await;
-            let probes = provider.http().probe_all(&forest.nodes.targets).await;
-            let removal = ServerOperation::Remove { nodes: node_names([node]) };
-            let guard =
-                DataGuard::check(&removal, async || forest.stream_inventory_from_node(&probes, cx.ui).await)
-                    .await;
-            summary.add_stream_effects(guard.plan());
-        }
-        let report = ChangeReport::propose(id, summary, safety.dry_run, cx.ui);
-        if !report.is_approved() {
-            return Ok(report.into_result());
-        }
-        match provider.machines.end_share_access(&record, node).await? {
-            None => {
-                cx.ui
-                    .print_info(&format!("{node} has been stopped, and has no access to the share any more"));
-            }
-            Some(instructions) if !self.args.share_access_ended => {
-                wait_for_operator(node, &instructions, cx.ui)?;
-            }
-            Some(_) => {}
-        }
-        // The node may have replayed an earlier SSH inventory, and the second part takes the members from it.
-        others.import_signed_documents().await?;
-        self.approved.set(Some(report));
-        Ok(CliCommandResult::streamed())
+async fn end_share_access(
+    args: &RevokeNodeArgs,
+    cx: &CliCommandContext<'_>,
+) -> Result<ChangeReport, CliError> {
+    let OpenedForest { provider, registry, record } = &open_from_machines(&args.forest, cx).await?;
+    let RevokeNodeArgs { node, safety, .. } = args;
+    let id = &record.id;
+    let others = locate_others(provider, record, node).await;
+    if !record.members.contains(node) {
+        require_former_member(&others, registry, node).await?;
     }
+    if others.record.members.is_empty() {
+        let message = format!(
+            "forest {id} has no other node; run `morpheus teardown {id} --force`, and plant a new forest"
+        );
+        return Err(CliError::new(Reason::LeaveLastNode, message));
+    }
+    let mut summary =
+        PlanSummary { changes: args.lockout().describe(&others.record.members), ..PlanSummary::default() };
+    // The node can slow down the reading of the streams, so a real run leaves that check to the agents.
+    if safety.dry_run {
+        let forest = LocatedForest::locate(provider, registry, others.record.clone()).await;
+        let probes = provider.http().probe_all(&forest.nodes.targets).await;
+        let removal = ServerOperation::Remove { nodes: node_names([node]) };
+        let guard =
+            DataGuard::check(&removal, async || forest.stream_inventory_from_node(&probes, cx.ui).await)
+                .await;
+        summary.add_stream_effects(guard.plan());
+    }
+    let report = ChangeReport::propose(id, summary, safety.dry_run, cx.ui);
+    if !report.is_approved() {
+        return Ok(report);
+    }
+    match provider.machines.end_share_access(record, node).await? {
+        None => {
+            cx.ui.print_info(&format!("{node} has been stopped, and has no access to the share any more"));
+        }
+        Some(instructions) if !args.share_access_ended => {
+            wait_for_operator(node, &instructions, cx.ui)?;
+        }
+        Some(_) => {}
+    }
+    // The node may have replayed an earlier SSH inventory, and the second part takes the members from it.
+    others.import_signed_documents().await?;
+    Ok(report)
 }
 
 /// Locates the machines other than `node`. The registry has no say in which they are.
@@ -192,95 +181,71 @@ fn wait_for_operator(node: &NodeId, instructions: &str, ui: &Ui) -> Result<(), C
     Err(CliError::new(Reason::ConfirmationNeeded, message))
 }
 
-/// Stops any other command on the forest. The second part lists the machines afterwards, and so includes those that the
-/// other command has created.
-struct TakeOverLockCommand;
-
-impl ExistingForestCommand for TakeOverLockCommand {
-    async fn run(
-        &self,
-        provider: &Provider,
-        _: Registry,
-        record: ForestRecord,
-        cx: &CliCommandContext<'_>,
-    ) -> Result<CliCommandResult, CliError> {
-        cx.take_over_lock(provider.registry_client(), &record.id).await;
-        Ok(CliCommandResult::streamed())
-    }
-}
-
 /// The second part of `morpheus revoke`, which runs when the node can no longer read or write the share.
-struct LockOutCommand<'a> {
-    args: &'a RevokeNodeArgs,
-    report: ChangeReport,
-}
-
-impl ExistingForestCommand for LockOutCommand<'_> {
-    async fn run(
-        &self,
-        provider: &Provider,
-        _: Registry,
-        record: ForestRecord,
-        cx: &CliCommandContext<'_>,
-    ) -> Result<CliCommandResult, CliError> {
-        let RevokeNodeArgs { node, keep, safety, timeout, .. } = self.args;
-        let id = &record.id;
-        let registry_client = provider.registry_client();
-        let registry = registry_client.make_usable(id)?;
-        let exposed_forests = registry_client.other_forests(&registry, id)?;
-        let forest = locate_others(provider, &record, node).await;
-        let survey = forest.survey_members().await;
-        // Until now, the node could change what these findings rest on, so they need a second confirmation.
-        let mut findings = PlanSummary::default();
-        let unknown_nodes =
-            describe_unknown_nodes(survey.unknown_nodes(&registry.entries(id), node), keep, &mut findings)?;
-        let document = forest.newest_document(&survey).await?;
-        let lost_version_step = describe_lost_version(&survey, &document, &mut findings);
-        let addition = ChangeReport::propose(id, findings, false, cx.ui);
-        if !addition.is_approved() {
-            return Ok(addition.into_result());
-        }
-        let mut report = self.report.clone();
-        report.plan.changes.extend(addition.plan.changes);
-
-        let options = ExecutionOptions { safety: *safety, timeout: *timeout, ..ExecutionOptions::default() };
-        let mut executor = Executor::new(cx, forest, document, options);
-        if let Err(error) = executor.lock_out(&self.args.lockout(), &survey, &report.plan).await {
-            let command = cx.ui.progress().resume_command(&[]);
-            let message = format!("{error}\n{node} is not locked out yet; to continue, run `{command}`");
-            report.fail(CliError::new(error.reason, message));
-        }
-        refresh_client_contexts(provider, id, cx.env, cx.ui).await;
-
-        let Executor { forest, document, results, .. } = &executor;
-        report.results = results.clone();
-        let mut output = RevokeOutput {
-            forest_id: id.clone(),
-            node_id: node.clone(),
-            members: survey.responding().cloned().collect(),
-            unknown_nodes,
-            exposed_variables: document.variables().into_keys().map(str::to_owned).collect(),
-            exposed_forests,
-            next_steps: Vec::new(),
-        };
-        // A node that a forged tombstone had stopped could not describe its routes in the first survey.
-        output.next_steps = output.remaining_work(&forest.survey_members().await, keep);
-        output.next_steps.extend(lost_version_step);
-        if document.supplied_certificate.is_some() {
-            let step = "The node had the key of clients.certificate. Apply a certificate with a new key, and have \
-                        your CA revoke the old one.";
-            output.next_steps.push(step.to_owned());
-        }
-        if is_ca_used_by_clients(document) {
-            let ca = executor.write_ca_bundle()?.ca_file;
-            output
-                .next_steps
-                .push(format!("Give the external clients the new CA certificate {ca}. They are locked out until then, because \
-                 a revocation has no period in which both CAs are valid."));
-        }
-        report.text = output.render(report.has_succeeded());
-        Ok(report.with_details(&output))
+async fn lock_out(
+    args: &RevokeNodeArgs,
+    approved: &ChangeReport,
+    cx: &CliCommandContext<'_>,
+) -> Result<CliCommandResult, CliError> {
+    let OpenedForest { provider, record, .. } = &open_from_machines(&args.forest, cx).await?;
+    let RevokeNodeArgs { node, keep, safety, timeout, .. } = args;
+    let id = &record.id;
+    let registry_client = provider.registry_client();
+    let registry = registry_client.make_usable(id)?;
+    let exposed_forests = registry_client.other_forests(&registry, id)?;
+    let forest = locate_others(provider, record, node).await;
+    let survey = forest.survey_members().await;
+    // Until now, the node could change what these findings rest on, so they need a second confirmation.
+    let mut findings = PlanSummary::default();
+    let unknown_nodes =
+        describe_unknown_nodes(survey.unknown_nodes(&registry.entries(id), node), keep, &mut findings)?;
+    let document = forest.newest_document(&survey).await?;
+    let lost_version_step = describe_lost_version(&survey, &document, &mut findings);
+    let addition = ChangeReport::propose(id, findings, false, cx.ui);
+    if !addition.is_approved() {
+        return Ok(addition.into_result());
     }
+    let mut report = approved.clone();
+    report.plan.changes.extend(addition.plan.changes);
+
+    let options = ExecutionOptions { safety: *safety, timeout: *timeout, ..ExecutionOptions::default() };
+    let mut executor = Executor::new(cx, forest, document, options);
+    // The record gets the first plan only, so that no name that the attacker has chosen is signed.
+    if let Err(error) = executor.lock_out(&args.lockout(), &survey, &approved.plan).await {
+        let command = cx.ui.progress().resume_command(&[]);
+        let message = format!("{error}\n{node} is not locked out yet; to continue, run `{command}`");
+        report.fail(CliError::new(error.reason, message));
+    }
+    refresh_client_contexts(provider, id, cx.env, cx.ui).await;
+
+    let Executor { forest, document, results, .. } = &executor;
+    report.results = results.clone();
+    let mut output = RevokeOutput {
+        forest_id: id.clone(),
+        node_id: node.clone(),
+        members: survey.responding().cloned().collect(),
+        unknown_nodes,
+        exposed_variables: document.variables().into_keys().map(str::to_owned).collect(),
+        exposed_forests,
+        next_steps: Vec::new(),
+    };
+    // A node that a forged tombstone had stopped could not describe its routes in the first survey.
+    output.next_steps = output.remaining_work(&forest.survey_members().await, keep);
+    output.next_steps.extend(lost_version_step);
+    if document.supplied_certificate.is_some() {
+        let step = "The node had the key of clients.certificate. Apply a certificate with a new key, and have \
+                        your CA revoke the old one.";
+        output.next_steps.push(step.to_owned());
+    }
+    if is_ca_used_by_clients(document) {
+        let ca = executor.write_ca_bundle()?.ca_file;
+        output.next_steps.push(format!(
+            "Give the external clients the new CA certificate {ca}. They are locked out until then, because \
+                 a revocation has no period in which both CAs are valid."
+        ));
+    }
+    report.text = output.render(report.has_succeeded());
+    Ok(report.with_details(&output))
 }
 
 /// Adds the removal of all users to `summary` if a member knows of a newer version than `document`, and returns what the

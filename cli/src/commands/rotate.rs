@@ -4,20 +4,16 @@
 //! publishes a bundle with both CAs, and `--switch-ca` changes the servers' certificates once the clients have it.
 
 use clap::Args;
-use forest_core::id::ForestId;
-use forest_core::registry::Registry;
 
 use crate::args::{DataSafetyArgs, TimeoutArg};
 use crate::commands::change::Change;
 use crate::error::CliError;
 use crate::execute::ExecutionOptions;
 use crate::execute::rotation::generate_ca;
-use crate::machines::dispatch::{CliCommandContext, ExistingForestCommand};
-use crate::machines::{Provider, unmanaged};
+use crate::machines::dispatch::{CliCommandContext, OpenedForest};
 use crate::plan::Target;
 use crate::plan::summary::ChangeAction;
 use crate::plan::task::{SecretRotation, Task, is_ca_used_by_clients};
-use crate::record::ForestRecord;
 use crate::ui::CliCommandResult;
 
 /// Arguments of `morpheus rotate-secrets`.
@@ -49,27 +45,16 @@ pub struct RotateSecretsArgs {
     pub safety: DataSafetyArgs,
 }
 
-impl ExistingForestCommand for RotateSecretsArgs {
-    async fn run_on_unmanaged(
+impl RotateSecretsArgs {
+    pub(super) async fn run(
         &self,
-        registry: &Registry,
-        forest: &ForestId,
+        opened: OpenedForest,
         cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
-        unmanaged::run(self, registry, forest, cx).await
-    }
-
-    async fn run(
-        &self,
-        provider: &Provider,
-        _: Registry,
-        record: ForestRecord,
-        cx: &CliCommandContext<'_>,
-    ) -> Result<CliCommandResult, CliError> {
-        let id = &record.id;
+        let id = &opened.record.id;
         let options =
             ExecutionOptions { safety: self.safety, timeout: self.timeout, ..ExecutionOptions::default() };
-        let mut change = Change::open(provider, &record.id, cx, options).await?;
+        let mut change = Change::open(&opened.provider, id, cx, options).await?;
         let Target { document, summary, tasks, .. } = &mut change.target;
         if self.discard_prepared && document.credentials.prepared_ca.take().is_some() {
             summary.add(ChangeAction::Change, "the prepared CA", "it is discarded");

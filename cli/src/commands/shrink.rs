@@ -2,15 +2,12 @@
 
 use clap::Args;
 use forest_core::id::NodeId;
-use forest_core::registry::Registry;
 
 use crate::args::DataSafetyArgs;
 use crate::commands::change::Change;
 use crate::error::CliError;
 use crate::execute::ExecutionOptions;
-use crate::machines::Provider;
-use crate::machines::dispatch::{CliCommandContext, ExistingForestCommand};
-use crate::record::ForestRecord;
+use crate::machines::dispatch::{CliCommandContext, OpenedForest};
 use crate::ui::CliCommandResult;
 
 /// Arguments of `morpheus shrink`.
@@ -33,16 +30,14 @@ pub struct ShrinkForestArgs {
     pub safety: DataSafetyArgs,
 }
 
-impl ExistingForestCommand for ShrinkForestArgs {
-    async fn run(
+impl ShrinkForestArgs {
+    pub(super) async fn run(
         &self,
-        provider: &Provider,
-        _: Registry,
-        record: ForestRecord,
+        opened: OpenedForest,
         cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
         let options = ExecutionOptions { safety: self.safety, ..ExecutionOptions::default() };
-        let mut change = Change::open(provider, &record.id, cx, options).await?;
+        let mut change = Change::open(&&opened.provider, &opened.record.id, cx, options).await?;
         let nodes: Vec<NodeId> =
             self.nodes.iter().map(|name| change.observed.resolve(name)).collect::<Result<_, _>>()?;
         change.target.remove_members(&nodes, self.force, &change.observed)?;

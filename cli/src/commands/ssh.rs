@@ -9,14 +9,10 @@ use std::process::{ExitStatus, Stdio};
 use clap::Args;
 use forest_core::id::NodeId;
 use forest_core::reason::Reason;
-use forest_core::registry::Registry;
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::error::CliError;
-use crate::machines::Provider;
-use crate::machines::discovery::LocatedForest;
-use crate::machines::dispatch::{CliCommandContext, ExistingForestCommand};
-use crate::record::ForestRecord;
+use crate::machines::dispatch::{CliCommandContext, OpenedForest};
 use crate::transport::NodeSession;
 use crate::ui::CliCommandResult;
 
@@ -35,16 +31,14 @@ pub struct NodeShellArgs {
     pub command: Vec<String>,
 }
 
-impl ExistingForestCommand for NodeShellArgs {
-    async fn run(
+impl NodeShellArgs {
+    pub(super) async fn run(
         &self,
-        provider: &Provider,
-        registry: Registry,
-        record: ForestRecord,
+        opened: OpenedForest,
         cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
-        let node = self.select_node(&record.members)?;
-        let forest = LocatedForest::locate(provider, &registry, record).await;
+        let node = self.select_node(&opened.record.members)?;
+        let forest = opened.locate().await;
         let arguments: Vec<&str> = self.command.iter().map(String::as_str).collect();
         let has_terminal = io::stdin().is_terminal() && io::stdout().is_terminal();
         let session = NodeSession { command: &arguments, has_terminal };
@@ -69,9 +63,7 @@ impl ExistingForestCommand for NodeShellArgs {
         }
         Ok(CliCommandResult::from_child_exit(shell_exit_code(child.wait().await.map_err(to_error)?)))
     }
-}
 
-impl NodeShellArgs {
     /// Selects from the `members`, because a shell is most useful on a node that has never registered or responded.
     fn select_node(&self, members: &[NodeId]) -> Result<NodeId, CliError> {
         let name = self.node.as_deref();

@@ -1,16 +1,13 @@
 //! `morpheus start`: starts a local forest after `morpheus stop` or a reboot. Unlike a repair, it resumes no command.
 
 use clap::Args;
-use forest_core::registry::Registry;
 
 use crate::args::{DataSafetyArgs, TimeoutArg};
 use crate::commands::change::Change;
 use crate::commands::plant::client_hint;
 use crate::error::CliError;
 use crate::execute::ExecutionOptions;
-use crate::machines::Provider;
-use crate::machines::dispatch::{CliCommandContext, ExistingForestCommand};
-use crate::record::ForestRecord;
+use crate::machines::dispatch::{CliCommandContext, OpenedForest};
 use crate::ui::CliCommandResult;
 
 /// Arguments of `morpheus start`.
@@ -29,15 +26,14 @@ pub struct StartForestArgs {
     pub safety: DataSafetyArgs,
 }
 
-impl ExistingForestCommand for StartForestArgs {
-    async fn run(
+impl StartForestArgs {
+    pub(super) async fn run(
         &self,
-        provider: &Provider,
-        _: Registry,
-        record: ForestRecord,
+        opened: OpenedForest,
         cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
-        let id = &record.id;
+        let provider = &opened.provider;
+        let id = &opened.record.id;
         super::stop::require_local(
             provider,
             id,

@@ -9,29 +9,22 @@ use std::time::Duration;
 
 use clap::Args;
 use forest_core::health::{ForestHeadline, HealthStatus, InformationalHealthNotice, NimsforestRole};
-use forest_core::id::ForestId;
 use forest_core::reason::Reason;
-use forest_core::registry::Registry;
 use forest_core::streams::{InventoryCompleteness, StreamHealthReport, StreamProblem};
 use jiff::Timestamp;
 
 use crate::error::CliError;
-use crate::machines::Provider;
-use crate::machines::discovery::LocatedForest;
-use crate::machines::discovery::OrphanedResource;
-use crate::machines::dispatch::{
-    CliCommandContext, ExistingForestCommand, open_configured_registry, run_on_forest,
-};
+use crate::machines::dispatch::{CliCommandContext, ForestAccess, OpenedForest};
 use crate::machines::shutdown::ForestShutdown;
 use crate::observe::liveness;
 use crate::observe::operations::UnfinishedOperation;
 use crate::observe::report::{self, StatusReport};
 use crate::observe::streams::{reported_stream_health, stream_inventory};
-use crate::record::{self, ForestRecord};
+use crate::record;
 use crate::sanitize;
 use crate::transport::health_text::clock_skew_check;
 use crate::transport::health_text::describe_root_cause;
-use crate::transport::probe::{NodeProbeAddress, NodeProbeResult};
+use crate::transport::probe::NodeProbeResult;
 use crate::ui::table::{or_dash, render_table};
 use crate::ui::{CliCommandResult, suggestions};
 
@@ -58,11 +51,12 @@ impl StatusArgs {
         &self,
         cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
+        let show = || cx.with_forest(&self.forest, ForestAccess::Observe, |forest| self.run(forest, cx));
         if !self.watch {
-            return run_on_forest(&self.forest, self, cx).await;
+            return show().await;
         }
         let mut interrupted = pin!(cx.ui.interrupt_signal()?);
-        while cx.ui.redraw_result(&run_on_forest(&self.forest, self, cx).await?)? {
+        while cx.ui.redraw_result(&show().await?)? {
             tokio::select! {
                 () = &mut interrupted => break,
                 () = tokio::time::sleep(REFRESH_INTERVAL) => {}
@@ -70,17 +64,14 @@ impl StatusArgs {
         }
         Ok(CliCommandResult::streamed())
     }
-}
 
-impl ExistingForestCommand for StatusArgs {
     async fn run(
         &self,
-        provider: &Provider,
-        registry: Registry,
-        record: ForestRecord,
+        opened: OpenedForest,
         cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
-        let forest = LocatedForest::locate(provider, &registry, record).await;
+        let provider = &opened.provider;
+        let forest = opened.locate().await;
         let name = forest.record.id.as_str();
         let has_no_drift = forest.nodes.orphans.is_empty()
             && forest
@@ -98,7 +89,9 @@ impl ExistingForestCommand for StatusArgs {
         };
         let has_stream_problem =
             stream_health.as_ref().map(StreamHealthReport::forest_status) == Some(HealthStatus::Warn);
+        let is_managed = provider.kind().is_some();
         let advice = match has_no_drift {
+            _ if !is_managed => format!("run `morpheus doctor {name}`"),
             _ if forest.record.status == record::ForestLifecycleStatus::Removing => {
                 format!("the forest is partly torn down; run `morpheus teardown {name}` to finish")
             }
@@ -113,7 +106,11 @@ impl ExistingForestCommand for StatusArgs {
             false => format!("run `morpheus repair {name}`, then check `morpheus logs {name}`"),
         };
         let headline = report::headline(&probes, &forest.nodes.absent);
-        let report = report::status_report(name, &forest.record.provider, &probes, forest.nodes.orphans);
+        let listed_provider =
+            opened.registry.forest(&forest.record.id).and_then(|copy| copy.get("provider")?.as_str());
+        let provider_name =
+            if is_managed { &forest.record.provider } else { listed_provider.unwrap_or("unknown") };
+        let report = report::status_report(name, provider_name, &probes, forest.nodes.orphans);
         let report = report.with_absent(forest.nodes.absent).with_stream_health(stream_health);
         let report = report.with_operations(UnfinishedOperation::read(
             provider.registry_client(),
@@ -129,43 +126,12 @@ impl ExistingForestCommand for StatusArgs {
             return Ok(render_shutdown(&StatusReport { stopped, ..report }, shutdown));
         }
         let client_hint = match format_client_hint(&report.client_urls) {
-            client_hint if client_hint.is_empty() => format!("\n\nclients:  morpheus connect {name}"),
+            client_hint if client_hint.is_empty() && is_managed => {
+                format!("\n\nclients:  morpheus connect {name}")
+            }
             client_hint => client_hint,
         };
         Ok(render_status(&report, &headline, &probes, &client_hint, &advice, details))
-    }
-
-    async fn run_on_unmanaged(
-        &self,
-        registry: &Registry,
-        forest: &ForestId,
-        cx: &CliCommandContext<'_>,
-    ) -> Result<CliCommandResult, CliError> {
-        let (targets, orphans) = targets_from_entries(registry, forest);
-        let provider = registry.forest(forest).and_then(|record| record.get("provider")?.as_str());
-        let http = cx.unmanaged_probe_client(forest)?;
-        let probes = http.probe_for_display(&targets).await;
-        let details = match cx.ui.is_wide() {
-            true => {
-                Some(wide::render_tables(&probes, &stream_inventory(&http, forest.as_str(), &probes).await))
-            }
-            false => None,
-        };
-        let report = report::status_report(forest.as_str(), provider.unwrap_or("unknown"), &probes, orphans);
-        let operations =
-            open_configured_registry(cx)?.map(|share| UnfinishedOperation::read(&share, forest, cx.env));
-        let report = report
-            .with_stream_health(reported_stream_health(&probes))
-            .with_operations(operations.unwrap_or_default());
-        let client_hint = format_client_hint(&report.client_urls);
-        Ok(render_status(
-            &report,
-            &report::headline(&probes, &[]),
-            &probes,
-            &client_hint,
-            &format!("run `morpheus doctor {forest}`"),
-            details,
-        ))
     }
 }
 
@@ -181,18 +147,6 @@ fn warns_only_about_peers(probe: &NodeProbeResult) -> bool {
 
 fn reports_clock_skew(probe: &NodeProbeResult) -> bool {
     probe.health.as_ref().is_ok_and(|health| clock_skew_check(&health.report).is_some())
-}
-
-/// Returns the addresses to probe for the nodes of a forest from its registry entries alone. Entries with an invalid ID
-/// or address are returned as orphans.
-pub(super) fn targets_from_entries(
-    registry: &Registry,
-    forest: &ForestId,
-) -> (Vec<NodeProbeAddress>, Vec<OrphanedResource>) {
-    let entries = registry.entries(forest);
-    let invalid = entries.iter().filter(|entry| NodeProbeAddress::from_entry(entry).is_none());
-    let invalid = invalid.map(|entry| OrphanedResource { kind: "entry", id: entry.id.clone() });
-    (entries.iter().filter_map(NodeProbeAddress::from_entry).collect(), invalid.collect())
 }
 
 /// Renders the status report.
@@ -342,22 +296,5 @@ pub(super) fn format_client_hint(urls: &[String]) -> String {
         Some(first) => {
             format!("\n\nclients:  {}\ntry:      nats --server {first} pub hello world", urls.join(","))
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use forest_core::registry::SharedDocument as _;
-
-    use super::*;
-
-    #[test]
-    fn status_probes_nodes_listed_in_the_registry_and_reports_invalid_ones_as_orphans() {
-        let text = r#"{"nodes":{"grove":[
-            {"id":"grove-node-1","ip":"fd00::1","metadata":{"health_port":"9"}},{"id":"x","ip":"nowhere"}]}}"#;
-        let registry = Registry::parse(text.as_bytes()).unwrap();
-        let (targets, orphans) = targets_from_entries(&registry, &"grove".parse().unwrap());
-        assert_eq!((targets.len(), targets[0].health_port, targets[0].monitor_port), (1, 9, 8222));
-        assert_eq!(orphans, [OrphanedResource { kind: "entry", id: "x".to_owned() }]);
     }
 }

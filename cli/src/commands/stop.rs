@@ -5,16 +5,14 @@
 use clap::Args;
 use forest_core::id::ForestId;
 use forest_core::reason::Reason;
-use forest_core::registry::Registry;
 
 use crate::args::DataSafetyArgs;
 use crate::commands::change::Change;
 use crate::error::CliError;
 use crate::execute::ExecutionOptions;
 use crate::machines::Provider;
-use crate::machines::dispatch::{CliCommandContext, ExistingForestCommand};
+use crate::machines::dispatch::{CliCommandContext, OpenedForest};
 use crate::plan::task::Task;
-use crate::record::ForestRecord;
 use crate::ui::CliCommandResult;
 
 /// Arguments of `morpheus stop`.
@@ -30,14 +28,13 @@ pub struct StopForestArgs {
     pub safety: DataSafetyArgs,
 }
 
-impl ExistingForestCommand for StopForestArgs {
-    async fn run(
+impl StopForestArgs {
+    pub(super) async fn run(
         &self,
-        provider: &Provider,
-        _: Registry,
-        record: ForestRecord,
+        opened: OpenedForest,
         cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
+        let OpenedForest { provider, record, .. } = &opened;
         let id = &record.id;
         require_local(provider, id, &format!("to restart its engines, run `morpheus restart {id}`"))?;
         let options = ExecutionOptions { safety: self.safety, ..ExecutionOptions::default() };

@@ -1,20 +1,14 @@
 //! `morpheus streams`: lists every stream and consumer of a forest, with the state of their replicas.
 
 use clap::Args;
-use forest_core::id::ForestId;
 use forest_core::reason::Reason;
-use forest_core::registry::Registry;
 use forest_core::streams::{InventoryCompleteness, InventoryConsumer, InventoryStream, StreamInventory};
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use super::status::targets_from_entries;
 use crate::error::CliError;
-use crate::machines::Provider;
-use crate::machines::discovery::LocatedForest;
-use crate::machines::dispatch::{CliCommandContext, ExistingForestCommand};
+use crate::machines::dispatch::{CliCommandContext, OpenedForest};
 use crate::observe::streams::stream_inventory;
-use crate::record::ForestRecord;
 use crate::sanitize;
 use crate::ui::CliCommandResult;
 use crate::ui::table::{or_dash, render_table};
@@ -44,34 +38,19 @@ pub(super) struct StreamsOutput<'a> {
     inventory: &'a StreamInventory,
 }
 
-impl ExistingForestCommand for ListStreamsArgs {
-    async fn run(
+impl ListStreamsArgs {
+    pub(super) async fn run(
         &self,
-        provider: &Provider,
-        registry: Registry,
-        record: ForestRecord,
+        opened: OpenedForest,
         cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
-        let forest = LocatedForest::locate(provider, &registry, record).await;
+        let provider = &opened.provider;
+        let forest = opened.locate().await;
         let probes = provider.http().probe_for_display(&forest.nodes.targets).await;
         let inventory = stream_inventory(provider.http(), forest.record.id.as_str(), &probes).await?;
         Ok(self.build_output(&inventory, cx.ui.is_wide()))
     }
 
-    async fn run_on_unmanaged(
-        &self,
-        registry: &Registry,
-        forest: &ForestId,
-        cx: &CliCommandContext<'_>,
-    ) -> Result<CliCommandResult, CliError> {
-        let http = cx.unmanaged_probe_client(forest)?;
-        let probes = http.probe_for_display(&targets_from_entries(registry, forest).0).await;
-        let inventory = stream_inventory(&http, forest.as_str(), &probes).await?;
-        Ok(self.build_output(&inventory, cx.ui.is_wide()))
-    }
-}
-
-impl ListStreamsArgs {
     fn build_output(&self, inventory: &StreamInventory, wide: bool) -> CliCommandResult {
         let forest = &self.forest;
         let is_listed = inventory.completeness != InventoryCompleteness::Unknown;

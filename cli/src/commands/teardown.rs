@@ -9,12 +9,11 @@ use crate::commands::change::ChangeReport;
 use crate::error::CliError;
 use crate::execute::ExecutionResults;
 use crate::execute::teardown::teardown;
+use crate::machines::MachineTeardownOptions;
 use crate::machines::discovery::LocatedForest;
-use crate::machines::dispatch::{CliCommandContext, ExistingForestCommand};
-use crate::machines::{MachineTeardownOptions, Provider};
+use crate::machines::dispatch::{CliCommandContext, OpenedForest};
 use crate::plan::members;
 use crate::plan::summary::{ChangeAction, PlanSummary};
-use crate::record::ForestRecord;
 use crate::ui::interrupt::InterruptedCommandHint;
 use crate::ui::{CliCommandResult, format_node_list};
 
@@ -37,16 +36,15 @@ pub struct TeardownArgs {
     pub force: bool,
 }
 
-impl ExistingForestCommand for TeardownArgs {
-    async fn run(
+impl TeardownArgs {
+    pub(super) async fn run(
         &self,
-        provider: &Provider,
-        registry: Registry,
-        record: ForestRecord,
+        opened: OpenedForest,
         cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
+        let OpenedForest { provider, registry, record } = &opened;
         let LocatedForest { record, nodes, .. } =
-            LocatedForest::locate(provider, &registry, record.with_tombstoned_members()).await;
+            LocatedForest::locate(provider, registry, record.clone().with_tombstoned_members()).await;
         let id = &record.id;
         members::require_unprotected(&nodes.protected, |_| true)?;
         let keeps_data = provider.kind() == Some(MachineProviderKind::Ssh) && !self.data;

@@ -3,7 +3,6 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use forest_core::registry::Registry;
 use forest_core::version::NatsVersion;
 
 use crate::args::{DataSafetyArgs, TimeoutArg};
@@ -12,9 +11,7 @@ use crate::commands::change::{Change, UpgradeInputs};
 use crate::environment::EnvironmentVariables;
 use crate::error::CliError;
 use crate::execute::ExecutionOptions;
-use crate::machines::Provider;
-use crate::machines::dispatch::{CliCommandContext, ExistingForestCommand};
-use crate::record::ForestRecord;
+use crate::machines::dispatch::{CliCommandContext, OpenedForest};
 use crate::ui::CliCommandResult;
 
 /// Arguments of `morpheus upgrade`.
@@ -57,19 +54,15 @@ impl UpgradeArgs {
             || self.engine_version.is_some()
             || self.engine_binary.is_some()
     }
-}
 
-impl ExistingForestCommand for UpgradeArgs {
-    async fn run(
+    pub(super) async fn run(
         &self,
-        provider: &Provider,
-        _: Registry,
-        record: ForestRecord,
+        opened: OpenedForest,
         cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
         let options =
             ExecutionOptions { safety: self.safety, timeout: self.timeout, ..ExecutionOptions::default() };
-        let mut change = Change::open(provider, &record.id, cx, options).await?;
+        let mut change = Change::open(&&opened.provider, &opened.record.id, cx, options).await?;
         let mut agent = self.agent_binary.clone();
         if self.bundled_agent {
             // An agent that is found through PATH may belong to an older installation.

@@ -15,7 +15,6 @@ use forest_core::cluster_record::{ExternalClientSettings, NatsUserName, UserPerm
 use forest_core::health::{HealthCheckName, HealthReport};
 use forest_core::id::ForestId;
 use forest_core::reason::Reason;
-use forest_core::registry::Registry;
 use forest_core::spec::{ANY_NETWORK, ForestSpec, UserSpec};
 use ipnet::IpNet;
 
@@ -30,10 +29,8 @@ use crate::commands::user::output::{
 use crate::commands::user::permissions::UserPermissionArgs;
 use crate::error::CliError;
 use crate::execute::{ExecutionOptions, Executor};
-use crate::machines::dispatch::{CliCommandContext, ExistingForestCommand};
-use crate::machines::{Provider, unmanaged};
+use crate::machines::dispatch::{CliCommandContext, OpenedForest};
 use crate::plan::{Operation, journal};
-use crate::record::ForestRecord;
 use crate::ui::table::render_table;
 use crate::ui::{CliCommandResult, pluralize};
 
@@ -146,25 +143,13 @@ impl UserCommand {
             | Self::From { forest, .. } => forest,
         }
     }
-}
 
-impl ExistingForestCommand for UserCommand {
-    async fn run_on_unmanaged(
+    pub(super) async fn run(
         &self,
-        registry: &Registry,
-        forest: &ForestId,
+        opened: OpenedForest,
         cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
-        unmanaged::run(self, registry, forest, cx).await
-    }
-
-    async fn run(
-        &self,
-        provider: &Provider,
-        _: Registry,
-        record: ForestRecord,
-        cx: &CliCommandContext<'_>,
-    ) -> Result<CliCommandResult, CliError> {
+        let OpenedForest { provider, record, .. } = &opened;
         let open =
             || Change::open(provider, &record.id, cx, ExecutionOptions::with_dry_run(self.is_read_only()));
         match self {

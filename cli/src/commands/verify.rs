@@ -4,7 +4,6 @@
 use clap::Args;
 use forest_core::id::ForestId;
 use forest_core::output::ReportedError;
-use forest_core::registry::Registry;
 use forest_core::rpc;
 use forest_core::streams::verification::VerificationOutcome;
 use forest_core::streams::verification::{StreamVerification, VerificationReport};
@@ -16,12 +15,9 @@ use crate::commands::change::Change;
 use crate::error::CliError;
 use crate::execute::ExecutionOptions;
 use crate::execute::task::verification_error;
-use crate::machines::Provider;
-use crate::machines::discovery::LocatedForest;
-use crate::machines::dispatch::{CliCommandContext, ExistingForestCommand};
+use crate::machines::dispatch::{CliCommandContext, OpenedForest};
 use crate::plan::summary::ChangeAction;
 use crate::plan::task::Task;
-use crate::record::ForestRecord;
 use crate::sanitize;
 use crate::ui::CliCommandResult;
 use crate::ui::table::render_table;
@@ -58,15 +54,13 @@ pub(super) struct VerifyOutput<'a> {
     error: Option<ReportedError>,
 }
 
-impl ExistingForestCommand for VerifyStreamsArgs {
-    async fn run(
+impl VerifyStreamsArgs {
+    pub(super) async fn run(
         &self,
-        provider: &Provider,
-        registry: Registry,
-        record: ForestRecord,
+        opened: OpenedForest,
         cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
-        let forest = LocatedForest::locate(provider, &registry, record).await;
+        let forest = opened.locate().await;
         let id = &forest.record.id;
         let node = &forest.select_working_node("verify the streams").await?;
         let request =
@@ -75,7 +69,7 @@ impl ExistingForestCommand for VerifyStreamsArgs {
         if self.repair {
             let safety = DataSafetyArgs { dry_run: self.dry_run, accept_data_loss: self.accept_data_loss };
             let options = ExecutionOptions { safety, ..ExecutionOptions::default() };
-            return repair(Change::open(provider, id, cx, options).await?, report).await;
+            return repair(Change::open(&opened.provider, id, cx, options).await?, report).await;
         }
         let problem = verification_error(&report, id, false);
         let error = problem.as_ref().map(CliError::to_reported);

@@ -9,22 +9,20 @@ mod view;
 use clap::Args;
 use forest_core::id::{ForestId, NodeId};
 use forest_core::reason::Reason;
-use forest_core::registry::Registry;
 use tokio::sync::mpsc;
 
-use super::status::targets_from_entries;
 use crate::error::CliError;
 use crate::machines::Provider;
 use crate::machines::discovery::LocatedForest;
 use crate::machines::discovery::NodeWithoutAddress;
-use crate::machines::dispatch::{CliCommandContext, ExistingForestCommand};
+use crate::machines::dispatch::{CliCommandContext, OpenedForest};
 use crate::observe::logs::stream_redacted_logs;
 use crate::record::{ForestLifecycleStatus, ForestRecord};
 use crate::sanitize;
 use crate::transport::logs::LogLine;
 use crate::transport::logs::LogQuery;
 use crate::transport::probe::{NodeProbeAddress, NodeProbeHttpClient};
-use crate::ui::{CliCommandResult, Ui};
+use crate::ui::CliCommandResult;
 use tasks::DashboardBackgroundResult;
 
 /// Arguments of `morpheus watch`.
@@ -45,49 +43,41 @@ struct DashboardNodeList {
 }
 
 /// The source of a watched forest's nodes and logs. A call can block for a long time if a server is unreachable.
-trait DashboardDataSource {
-    fn http(&self) -> &NodeProbeHttpClient;
+struct DashboardDataSource<'a> {
+    provider: &'a Provider,
+    forest: ForestId,
+}
 
-    /// Returns the watched forest's current nodes, or `None` if the forest no longer exists or the registry cannot be
-    /// read.
-    async fn nodes(&self) -> Option<DashboardNodeList>;
+impl DashboardDataSource<'_> {
+    async fn locate(&self) -> Option<LocatedForest<'_>> {
+        let registry = self.provider.registry_client().read().ok()?;
+        let record = ForestRecord::read(self.provider.registry_client(), &registry, &self.forest).ok()??;
+        Some(LocatedForest::locate(self.provider, &registry, record).await)
+    }
+
+    fn http(&self) -> &NodeProbeHttpClient {
+        self.provider.http()
+    }
+
+    /// Returns the current nodes, or `None` if the forest no longer exists or the registry cannot be read.
+    async fn nodes(&self) -> Option<DashboardNodeList> {
+        let nodes = self.locate().await?.nodes;
+        Some(DashboardNodeList { targets: nodes.targets, absent: nodes.absent })
+    }
 
     /// Sends the log lines of a node to `sender` until the receiver is dropped.
     async fn follow_logs(
         &self,
         node: NodeId,
         sender: mpsc::UnboundedSender<DashboardBackgroundResult>,
-    ) -> Result<(), CliError>;
-}
-
-struct ManagedForestDashboardSource<'a> {
-    provider: &'a Provider,
-    forest: ForestId,
-}
-
-impl ManagedForestDashboardSource<'_> {
-    async fn locate(&self) -> Option<LocatedForest<'_>> {
-        let registry = self.provider.registry_client().read().ok()?;
-        let record = ForestRecord::read(self.provider.registry_client(), &registry, &self.forest).ok()??;
-        Some(LocatedForest::locate(self.provider, &registry, record).await)
-    }
-}
-
-impl DashboardDataSource for ManagedForestDashboardSource<'_> {
-    fn http(&self) -> &NodeProbeHttpClient {
-        self.provider.http()
-    }
-
-    async fn nodes(&self) -> Option<DashboardNodeList> {
-        let nodes = self.locate().await?.nodes;
-        Some(DashboardNodeList { targets: nodes.targets, absent: nodes.absent })
-    }
-
-    async fn follow_logs(
-        &self,
-        node: NodeId,
-        sender: mpsc::UnboundedSender<DashboardBackgroundResult>,
     ) -> Result<(), CliError> {
+        if self.provider.kind().is_none() {
+            let message = format!(
+                "cannot show the logs of {node} because morpheus did not plant it; run `sudo journalctl -u \
+                 forest-agent` on its machine"
+            );
+            return Err(CliError::new(Reason::NotSupported, message));
+        }
         let Some(forest) = self.locate().await else { return Ok(()) };
         let query = LogQuery { from: None, follow: true, tail: None };
         let mut on_line = |line: LogLine| {
@@ -101,80 +91,23 @@ impl DashboardDataSource for ManagedForestDashboardSource<'_> {
     }
 }
 
-/// A forest of self-registered nodes, which morpheus did not plant.
-struct UnmanagedForestDashboardSource {
-    http: NodeProbeHttpClient,
-    nodes: DashboardNodeList,
-}
-
-impl DashboardDataSource for UnmanagedForestDashboardSource {
-    fn http(&self) -> &NodeProbeHttpClient {
-        &self.http
-    }
-
-    async fn nodes(&self) -> Option<DashboardNodeList> {
-        Some(self.nodes.clone())
-    }
-
-    async fn follow_logs(
+impl WatchDashboardArgs {
+    pub(super) async fn run(
         &self,
-        node: NodeId,
-        _: mpsc::UnboundedSender<DashboardBackgroundResult>,
-    ) -> Result<(), CliError> {
-        let message = format!(
-            "cannot show the logs of {node} because morpheus did not plant it; run `sudo journalctl -u \
-                 forest-agent` on its machine"
-        );
-        Err(CliError::new(Reason::NotSupported, message))
-    }
-}
-
-impl ExistingForestCommand for WatchDashboardArgs {
-    async fn run(
-        &self,
-        provider: &Provider,
-        registry: Registry,
-        record: ForestRecord,
+        opened: OpenedForest,
         cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
+        let OpenedForest { provider, record, .. } = &opened;
         let forest = record.id.clone();
         if record.status == ForestLifecycleStatus::Active
             && let Some(shutdown) = provider.machines.detect_shutdown(&forest)
         {
             return Err(shutdown.to_error(forest.as_str()));
         }
-        let located = LocatedForest::locate(provider, &registry, record).await.nodes;
+        let located = opened.locate().await.nodes;
         let nodes = DashboardNodeList { targets: located.targets, absent: located.absent };
-        self.watch(&ManagedForestDashboardSource { provider, forest }, nodes, cx.ui).await
-    }
-
-    async fn run_on_unmanaged(
-        &self,
-        registry: &Registry,
-        forest: &ForestId,
-        cx: &CliCommandContext<'_>,
-    ) -> Result<CliCommandResult, CliError> {
-        let nodes =
-            DashboardNodeList { targets: targets_from_entries(registry, forest).0, absent: Vec::new() };
-        self.watch(
-            &UnmanagedForestDashboardSource {
-                http: cx.unmanaged_probe_client(forest)?,
-                nodes: nodes.clone(),
-            },
-            nodes,
-            cx.ui,
-        )
-        .await
-    }
-}
-
-impl WatchDashboardArgs {
-    async fn watch(
-        &self,
-        source: &impl DashboardDataSource,
-        nodes: DashboardNodeList,
-        ui: &Ui,
-    ) -> Result<CliCommandResult, CliError> {
+        let source = &DashboardDataSource { provider, forest };
+        let ui = cx.ui;
         let interrupted = ui.interrupt_signal()?;
         match ui.open_full_screen()? {
             Some(terminal) => {

@@ -62,6 +62,10 @@ impl Executor<'_> {
         &self,
         operation: &Operation,
     ) -> Result<Option<DataGuard>, CliError> {
+        // Without a quorum, another reading only prolongs the outage. The survivor's agent compares the streams.
+        if matches!(operation, Operation::Rescue(_)) {
+            return Ok(None);
+        }
         let guard = self.guard_data(operation).await?;
         if let Some(effects) = guard.as_ref().map(DataGuard::plan)
             && (!self.announced.covers_losses_of(effects)

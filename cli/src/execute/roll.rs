@@ -112,8 +112,8 @@ impl Executor<'_> {
 
     /// Fails with `not_healthy` if the restart of `node` would cost the quorum, because other nodes are down.
     pub(super) async fn require_quorum_without(&self, node: &NodeId) -> Result<(), CliError> {
-        let size = self.forest.record.members.len();
         let absent = self.forest.nodes.absent.len();
+let size = self.forest.nodes.targets.len() + absent;
         let find_down = |timeout| async move {
             self.forest.health_waiter(timeout).wait_until_serving(&self.forest.nodes.targets).await
         };

@@ -93,7 +93,10 @@ pub(crate) struct LocatedForest<'a> {
 impl<'a> LocatedForest<'a> {
     /// Finds the addresses of a forest's nodes through its provider.
     pub(crate) async fn locate(provider: &'a Provider, registry: &Registry, record: ForestRecord) -> Self {
-        provider.http().trust_forest(provider.registry_client(), &record.id);
+        match provider.machines.allows_unsigned_forest() {
+            true => provider.http().trust_unmanaged_forest(provider.registry_client().clone(), &record.id),
+            false => provider.http().trust_forest(provider.registry_client(), &record.id),
+        }
         let nodes = provider.machines.list(registry, &record).await;
         Self { provider, record, nodes }
     }

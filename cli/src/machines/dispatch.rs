@@ -7,11 +7,13 @@ use forest_core::reason::Reason;
 use forest_core::registry::{Registry, SharedDocument as _};
 use forest_core::secret::Secret;
 use forest_core::spec::MachineProviderKind;
+use futures::FutureExt as _;
 use schemars::JsonSchema;
 use serde::Serialize;
 use serde_json::Value;
 
 use super::checks::{SetupCheckArea, SetupCheckCollector};
+use super::discovery::LocatedForest;
 use super::hetzner::accounts::{ShareAccount, StorageBoxSubaccountManager};
 use super::hetzner::api::storage::StorageBoxClient;
 use super::hetzner::api::{HetznerApiCredentials, HetznerClient, credentials};
@@ -21,7 +23,7 @@ use super::local::LocalForestProvider;
 use super::shutdown::ForestShutdown;
 use super::ssh::SshProvider;
 pub(crate) use super::ssh::describe_signed_machines;
-use super::{Machines as _, Provider, hetzner, ssh};
+use super::{Machines as _, Provider, hetzner, ssh, unmanaged};
 use crate::config::{self, EngineBinarySelectionConfig, UploadGuard, locate_config, registry};
 use crate::environment::EnvironmentVariables;
 use crate::error::CliError;
@@ -29,7 +31,6 @@ use crate::operation_lock::OperationLock;
 use crate::record::artifacts::is_safe_file_name;
 use crate::record::{ForestLifecycleStatus, ForestRecord, deployment};
 use crate::registry_client::RegistryClient;
-use crate::transport::probe::NodeProbeHttpClient;
 use crate::ui::interrupt::InterruptedCommandHint;
 use crate::ui::progress::ProgressReporter;
 use crate::ui::suggestions::ForestReach;
@@ -108,35 +109,50 @@ impl CliCommandContext<'_> {
         }
     }
 
-    /// Returns a client for the nodes of a forest in the configured registry that morpheus did not plant.
-    pub(crate) fn unmanaged_probe_client(&self, forest: &ForestId) -> Result<NodeProbeHttpClient, CliError> {
-        let http = NodeProbeHttpClient::new()?;
-        if let Some(registry_client) = open_configured_registry(self)? {
-            http.trust_unmanaged_forest(registry_client, forest);
+    /// Opens the forest `name`, and runs `command` on it. If the command finds no node, the likely cause is added.
+    ///
+    /// # Errors
+    /// Returns the command's error, or a [`CliError`] that lists the known forests if none has that name. Fails with
+    /// `not_supported` if the forest does not allow `access`.
+    pub(crate) async fn with_forest<F: Future<Output = Result<CliCommandResult, CliError>>>(
+        &self,
+        name: &str,
+        access: ForestAccess,
+        command: impl FnOnce(OpenedForest) -> F,
+    ) -> Result<CliCommandResult, CliError> {
+        let (forest, shutdown) = open_forest(name, access, self).await?;
+        let needs_pins = access == ForestAccess::Sign && forest.provider.kind().is_none();
+        // Without the type erasure, every caller would compile its own copy of the code that drops the command.
+        let result = command(forest).boxed_local().await;
+        if needs_pins {
+            unmanaged::explain_missing_pins(&result, name, self.ui);
         }
-        Ok(http)
+        explain_shutdown(result, name, shutdown)
     }
 }
 
-/// A command that operates on an existing forest.
-pub(crate) trait ExistingForestCommand {
-    async fn run(
-        &self,
-        provider: &Provider,
-        registry: Registry,
-        record: ForestRecord,
-        cx: &CliCommandContext<'_>,
-    ) -> Result<CliCommandResult, CliError>;
+/// What a command does with a forest. It decides whether the command works on one that morpheus did not plant.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ForestAccess {
+    /// The command needs only the nodes' registry entries, so it works on any forest.
+    Observe,
+    /// The command needs the signed document.
+    Sign,
+    /// The command needs the machines, so morpheus must have planted the forest.
+    Manage,
+}
 
-    /// Runs the command on an unmanaged forest, whose nodes registered themselves. By default this is unsupported. A
-    /// command that only needs the signed document calls [`super::unmanaged::run`].
-    async fn run_on_unmanaged(
-        &self,
-        _: &Registry,
-        forest: &ForestId,
-        _: &CliCommandContext<'_>,
-    ) -> Result<CliCommandResult, CliError> {
-        Err(unmanaged_forest_error(forest))
+/// An existing forest, as a command found it.
+pub(crate) struct OpenedForest {
+    pub(crate) provider: Provider,
+    pub(crate) registry: Registry,
+    pub(crate) record: ForestRecord,
+}
+
+impl OpenedForest {
+    /// Finds the addresses of the nodes.
+    pub(crate) async fn locate(&self) -> LocatedForest<'_> {
+        LocatedForest::locate(&self.provider, &self.registry, self.record.clone()).await
     }
 }
 
@@ -237,16 +253,13 @@ pub(crate) fn unmanaged_forest_error(forest: &ForestId) -> CliError {
     CliError::new(Reason::NotSupported, message)
 }
 
-/// Runs a command on the forest `name`. The configured registry is consulted only if there is no local forest of that
-/// name.
-///
-/// # Errors
-/// Returns the command's error, or a [`CliError`] that lists the known forests if none has that name.
-pub(crate) async fn run_on_forest(
+/// Opens the forest `name`, and returns how its processes ended if it is local and none is running. The configured
+/// registry is consulted only if there is no local forest of that name.
+async fn open_forest(
     name: &str,
-    command: &impl ExistingForestCommand,
+    access: ForestAccess,
     cx: &CliCommandContext<'_>,
-) -> Result<CliCommandResult, CliError> {
+) -> Result<(OpenedForest, Option<ForestShutdown>), CliError> {
     cx.ui.set_forest(name);
     let mut known_names = Vec::new();
     let id = name.parse::<ForestId>().ok();
@@ -256,7 +269,12 @@ pub(crate) async fn run_on_forest(
             && let Some(record) = ForestRecord::read(&local.registry_client, &registry, id)?
             && record.network.is_some()
         {
-            return run_on_local_forest(local, registry, record, command, cx).await;
+            let running = record.members.iter().find(|node| local.is_agent_running(id, node));
+            let server = running.and_then(|node| record.address(node)).map(|ip| (ip, 4222).into());
+            cx.ui.set_forest_reach(ForestReach::Local(server));
+            let may_be_down = record.status == ForestLifecycleStatus::Active && running.is_none();
+            let shutdown = if may_be_down { local.detect_shutdown(id) } else { None };
+            return Ok((OpenedForest { provider: local.into(), registry, record }, shutdown));
         }
         known_names.extend(registry.forest_names());
     }
@@ -270,55 +288,46 @@ pub(crate) async fn run_on_forest(
                 Some(MachineProviderKind::Hetzner) => HetznerProvider::open(cx.config_path, cx.env)?.into(),
                 Some(MachineProviderKind::Local) | None => {
                     cx.ui.set_forest_reach(ForestReach::Unmanaged);
-                    return command.run_on_unmanaged(&registry, id, cx).await;
+                    return Ok((unmanaged::open(registry_client, registry, id, access, cx.env)?, None));
                 }
             };
             cx.ui.set_forest_reach(ForestReach::Remote);
             provider.http().trust_forest(provider.registry_client(), id);
-            return command.run(&provider, registry, record, cx).await;
+            return Ok((OpenedForest { provider, registry, record }, None));
         }
         known_names.extend(registry.forest_names());
     }
     Err(CliError::not_found(Reason::ForestUnknown, name, &known_names))
 }
 
-/// Runs a command on a local forest. If it finds no node because the forest is stopped, its error says so.
-async fn run_on_local_forest(
-    local: LocalForestProvider,
-    registry: Registry,
-    record: ForestRecord,
-    command: &impl ExistingForestCommand,
-    cx: &CliCommandContext<'_>,
+/// Adds a note to the error of a command that found no node because the forest is not running.
+fn explain_shutdown(
+    result: Result<CliCommandResult, CliError>,
+    forest: &str,
+    shutdown: Option<ForestShutdown>,
 ) -> Result<CliCommandResult, CliError> {
-    let id = record.id.clone();
-    let running = record.members.iter().find(|node| local.is_agent_running(&id, node));
-    let server = running.and_then(|node| record.address(node)).map(|ip| (ip, 4222).into());
-    cx.ui.set_forest_reach(ForestReach::Local(server));
-    let may_be_down = record.status == ForestLifecycleStatus::Active && running.is_none();
-    let shutdown = if may_be_down { local.detect_shutdown(&id) } else { None };
     let explain = |error: CliError| match (error.reason, shutdown) {
         (Reason::AgentUnreachable | Reason::DataAtRisk, Some(shutdown)) => {
-            CliError::new(error.reason, format!("{error}\nnote: {}", shutdown.to_error(id.as_str())))
+            CliError::new(error.reason, format!("{error}\nnote: {}", shutdown.to_error(forest)))
         }
         _ => error,
     };
-    let mut result = command.run(&local.into(), registry, record, cx).await.map_err(explain)?;
+    let mut result = result.map_err(explain)?;
     result.error = result.error.take().map(explain);
     Ok(result)
 }
 
-/// Runs a command on the forest `name` as its provider knows it, because the registry may be forged or unreadable. The
-/// record that the command gets has the provider's machines as its members, and the signed settings.
+/// Opens the forest `name` as its provider knows it, because the registry may be forged or unreadable. The
+/// record has the provider's machines as its members, and the signed settings.
 ///
 /// # Errors
-/// Returns the command's error, or a [`CliError`] if no provider has machines of that forest.
-pub(crate) async fn run_on_provider_machines(
+/// Returns a [`CliError`] if no provider has machines of that forest.
+pub(crate) async fn open_from_machines(
     name: &str,
-    command: &impl ExistingForestCommand,
     cx: &CliCommandContext<'_>,
-) -> Result<CliCommandResult, CliError> {
-    if let Some(result) = try_run_on_provider_machines(name, command, cx).await? {
-        return Ok(result);
+) -> Result<OpenedForest, CliError> {
+    if let Some(forest) = try_open_from_machines(name, cx).await? {
+        return Ok(forest);
     }
     let mut known_names = local_forest_names(cx.env).unwrap_or_default();
     let Ok(id) = name.parse::<ForestId>() else {
@@ -337,15 +346,14 @@ pub(crate) async fn run_on_provider_machines(
     Err(CliError::new(Reason::NotSupported, message))
 }
 
-/// Like [`run_on_provider_machines`], but returns `None` if no provider has machines of the forest.
+/// Like [`open_from_machines`], but returns `None` if no provider has machines of the forest.
 ///
 /// # Errors
-/// Returns the command's error, or a [`CliError`] if a provider cannot list its machines.
-pub(crate) async fn try_run_on_provider_machines(
+/// Returns a [`CliError`] if a provider cannot list its machines.
+pub(crate) async fn try_open_from_machines(
     name: &str,
-    command: &impl ExistingForestCommand,
     cx: &CliCommandContext<'_>,
-) -> Result<Option<CliCommandResult>, CliError> {
+) -> Result<Option<OpenedForest>, CliError> {
     cx.ui.set_forest(name);
     let read = |client: &RegistryClient| client.read().unwrap_or_else(|_| Registry::empty());
     let Ok(id) = name.parse::<ForestId>() else { return Ok(None) };
@@ -357,7 +365,7 @@ pub(crate) async fn try_run_on_provider_machines(
         let signed = ForestRecord::read_signed(&local.registry_client, &id).ok().flatten();
         if let Some(record) = signed.or_else(|| ForestRecord::from_registry(&registry, &id)) {
             let record = record.with_members(local.nodes_with_directory(&id));
-            return command.run(&local.into(), registry, record, cx).await.map(Some);
+            return Ok(Some(OpenedForest { provider: local.into(), registry, record }));
         }
     }
     let Some(registry_client) = open_configured_registry(cx)? else { return Ok(None) };
@@ -374,59 +382,41 @@ pub(crate) async fn try_run_on_provider_machines(
         };
         // The thief of a key must not be able to prevent a recovery by signing an invalid section.
         let record = identity.with_document(&document).unwrap_or(identity).with_members(nodes);
-        return command
-            .run(&SshProvider::open(cx.config_path, cx.env)?.into(), registry, record, cx)
-            .await
-            .map(Some);
+        return Ok(Some(OpenedForest {
+            provider: SshProvider::open(cx.config_path, cx.env)?.into(),
+            registry,
+            record,
+        }));
     }
     let cloud = HetznerProvider::open(cx.config_path, cx.env).ok().filter(|cloud| cloud.api().is_ok());
     if let Some(cloud) = cloud
         && let Some(record) = cloud.record_from_servers(&registry, &id).await?
     {
-        return command.run(&cloud.into(), registry, record, cx).await.map(Some);
+        return Ok(Some(OpenedForest { provider: cloud.into(), registry, record }));
     }
     Ok(None)
 }
 
-/// A command that creates a forest.
-pub(crate) trait PlantForestCommand {
-    /// Runs a command that creates a forest. `taken_names` holds the names of forests outside this provider's registry.
-    async fn run(
-        &self,
-        provider: &Provider,
-        taken_names: &[String],
-        cx: &CliCommandContext<'_>,
-    ) -> Result<CliCommandResult, CliError>;
-}
-
-/// Runs a command that creates a forest at the provider `provider_kind`. `engine` is the default engine for a local
-/// forest.
+/// Opens the provider for a new forest. `engine` is the default engine for a local forest.
 ///
 /// # Errors
-/// Returns the command's error, or a [`CliError`] if the provider is not configured.
-pub(crate) async fn run_with_provider(
-    provider_kind: MachineProviderKind,
+/// Returns a [`CliError`] if the provider is not configured.
+pub(crate) fn open_provider(
+    kind: MachineProviderKind,
     engine: EngineBinarySelectionConfig,
-    command: &impl PlantForestCommand,
     cx: &CliCommandContext<'_>,
-) -> Result<CliCommandResult, CliError> {
-    match provider_kind {
+) -> Result<Provider, CliError> {
+    Ok(match kind {
         MachineProviderKind::Local => {
-            command
-                .run(&LocalForestProvider::open(cx.config_path, cx.env)?.with_engine(engine).into(), &[], cx)
-                .await
+            LocalForestProvider::open(cx.config_path, cx.env)?.with_engine(engine).into()
         }
         MachineProviderKind::Hetzner => {
             let provider = HetznerProvider::open(cx.config_path, cx.env)?;
             provider.api()?;
-            command.run(&provider.into(), &local_forest_names(cx.env)?, cx).await
+            provider.into()
         }
-        MachineProviderKind::Ssh => {
-            command
-                .run(&SshProvider::open(cx.config_path, cx.env)?.into(), &local_forest_names(cx.env)?, cx)
-                .await
-        }
-    }
+        MachineProviderKind::Ssh => SshProvider::open(cx.config_path, cx.env)?.into(),
+    })
 }
 
 /// One forest in the output of `list`.
@@ -477,7 +467,7 @@ pub(crate) fn list_forests(
     Ok((forests, None))
 }
 
-/// Returns the forest `id` that [`run_on_forest`] would find, or `None` if the name is free.
+/// Returns the forest `id` that [`open_forest`] would find, or `None` if the name is free.
 ///
 /// # Errors
 /// Returns a [`CliError`] if a registry exists and cannot be read.
@@ -534,7 +524,7 @@ pub(crate) fn sole_local_forest(env: &EnvironmentVariables) -> Option<String> {
 }
 
 /// Returns the names of the local forests.
-fn local_forest_names(env: &EnvironmentVariables) -> Result<Vec<String>, CliError> {
+pub(crate) fn local_forest_names(env: &EnvironmentVariables) -> Result<Vec<String>, CliError> {
     let registry = open_local_provider(None, env)?.map(|local| local.registry_client.read()).transpose()?;
     Ok(registry.map(|registry| registry.forest_names()).unwrap_or_default())
 }

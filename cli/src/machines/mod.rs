@@ -33,7 +33,7 @@ use self::cost::MonthlyCost;
 use self::dispatch::unmanaged_forest_error;
 use self::plant_preview::{CloudPlantPreview, PlannedMachineInstall};
 use self::shutdown::ForestShutdown;
-use crate::args::NodeBinaryAndMachineArgs;
+use crate::args::{NodeBinaryAndMachineArgs, engine_option};
 use crate::binaries::cache::ArtifactCache;
 use crate::binaries::server_download::NatsServerDownloader;
 use crate::environment::EnvironmentVariables;
@@ -42,7 +42,7 @@ use crate::machines::discovery::OrphanedResource;
 use crate::machines::discovery::{LocatedForest, NodeDiscoveryResult};
 use crate::record::artifacts::{NodeBinaries, ShareArtifactRef};
 use crate::record::launch_options::{EngineEnvAndFiles, restart_instructions};
-use crate::record::{ForestRecord, deployment, tombstone_and_remove_entries};
+use crate::record::{ForestLifecycleStatus, ForestRecord, deployment, tombstone_and_remove_entries};
 use crate::registry_client::RegistryClient;
 use crate::transport::Transport;
 use crate::transport::probe::{NodeProbeAddress, NodeProbeHttpClient};
@@ -139,6 +139,11 @@ pub(crate) trait Machines {
     /// Returns a forest without members that has a new provisioning ID and, if it is local, a network. Nothing is written.
     fn new_record(&self, _: &Registry, forest: &ForestId) -> Result<ForestRecord, CliError> {
         Err(unmanaged_forest_error(forest))
+    }
+
+    /// Returns whether the nodes may be verified with their founder's CA if the forest has no signed document.
+    fn allows_unsigned_forest(&self) -> bool {
+        false
     }
 
     /// Finds the machines and addresses of a forest, without logging in.
@@ -271,8 +276,7 @@ pub(crate) trait MachineOrder {
 
     /// Adds to the target, before it is signed, what the order has decided and another device needs to resume it.
     fn write_target(&self, document: &mut ForestDocument) -> Result<(), CliError> {
-        deployment::set(document, &Some(self.quote().binaries.clone()));
-        Ok(())
+        self.quote().write_binaries(document)
     }
 
     /// Creates whatever is missing of the machines of some or all of the order's nodes, and starts their agents.
@@ -350,6 +354,28 @@ pub(crate) struct MachineQuote {
     /// The cloud resources of the order's nodes, and their description for a dry run.
     pub(crate) cloud: Option<(CloudPlantPreview, String)>,
     pub(crate) notes: Vec<String>,
+}
+
+impl MachineQuote {
+    /// Makes the order's binaries those of the forest. Fails with `binary_kind` if a planted forest has another engine,
+    /// which only its spec still says after a recovery from scratch.
+    fn write_binaries(&self, document: &mut ForestDocument) -> Result<(), CliError> {
+        let status = document.membership.as_ref().map(|membership| membership.status);
+        if status == Some(ForestLifecycleStatus::Active)
+            && let Some(kind) = document.spec.engine.kind.filter(|kind| *kind != self.binaries.engine_kind)
+        {
+            let message = format!(
+                "forest {0} runs {1}; nothing was changed; name its binary with {2} FILE, as in `morpheus repair {0} {2} \
+                 FILE`",
+                document.forest,
+                kind.display_name(),
+                engine_option(kind)
+            );
+            return Err(CliError::new(Reason::BinaryKind, message));
+        }
+        deployment::set(document, &Some(self.binaries.clone()));
+        Ok(())
+    }
 }
 
 /// How a forest's machines differ from its members.

@@ -9,29 +9,49 @@ use forest_core::reason::Reason;
 use forest_core::registry::Registry;
 use forest_core::spec::{ForestSpec, HetznerSpec};
 
-use super::dispatch::{
-    CliCommandContext, ExistingForestCommand, open_configured_registry, unmanaged_forest_error,
-};
+use super::dispatch::{ForestAccess, OpenedForest, unmanaged_forest_error};
 use super::{Machines, Provider};
+use crate::environment::EnvironmentVariables;
 use crate::error::CliError;
-use crate::machines::discovery::NodeDiscoveryResult;
 use crate::machines::discovery::NodeWithoutAddress;
+use crate::machines::discovery::{NodeDiscoveryResult, OrphanedResource};
 use crate::record::ForestRecord;
+use crate::registry_client::RegistryClient;
 use crate::transport::probe::{NodeProbeAddress, NodeProbeHttpClient};
-use crate::ui::CliCommandResult;
+use crate::ui::{CliCommandResult, Ui};
 
-/// Runs `command` on a forest that morpheus did not plant.
+/// Opens a forest that morpheus did not plant.
 ///
 /// # Errors
-/// Returns the command's error, or says how to create the signed document if the forest has none.
-pub(crate) async fn run(
-    command: &impl ExistingForestCommand,
-    registry: &Registry,
+/// Fails with `not_supported` if `access` needs the machines, or a signed document that the forest does not have.
+pub(super) fn open(
+    registry_client: RegistryClient,
+    registry: Registry,
     forest: &ForestId,
-    cx: &CliCommandContext<'_>,
-) -> Result<CliCommandResult, CliError> {
-    let registry_client = open_configured_registry(cx)?.ok_or_else(|| unmanaged_forest_error(forest))?;
-    registry_client.read_signed(forest).map_err(|error| {
+    access: ForestAccess,
+    env: &EnvironmentVariables,
+) -> Result<OpenedForest, CliError> {
+    let record = match access {
+        ForestAccess::Observe => ForestRecord::unmanaged(&registry, forest),
+        ForestAccess::Sign => {
+            require_signed_document(&registry_client, forest)?;
+            ForestRecord::require_live(&registry_client, &registry, forest)?
+        }
+        ForestAccess::Manage => return Err(unmanaged_forest_error(forest)),
+    };
+    let provider = Provider {
+        machines: Box::new(UnmanagedMachines { access }),
+        image: String::new(),
+        env: env.clone(),
+        kind: None,
+        registry_client,
+        http: NodeProbeHttpClient::new()?,
+    };
+    Ok(OpenedForest { provider, registry, record })
+}
+
+fn require_signed_document(registry_client: &RegistryClient, forest: &ForestId) -> Result<(), CliError> {
+    registry_client.read_signed(forest).map(drop).map_err(|error| {
         if error.reason != Reason::DocumentMissing {
             return error;
         }
@@ -40,25 +60,18 @@ pub(crate) async fn run(
              {forest}`, and pin its key on every node"
         );
         CliError::new(Reason::NotSupported, message)
-    })?;
-    let provider = Provider {
-        machines: Box::new(UnmanagedMachines),
-        image: String::new(),
-        env: cx.env.clone(),
-        kind: None,
-        registry_client,
-        http: NodeProbeHttpClient::new()?,
-    };
-    let record = ForestRecord::require_live(provider.registry_client(), registry, forest)?;
-    let result = command.run(&provider, registry.clone(), record, cx).await;
+    })
+}
+
+/// Prints the likely cause if a command has failed because the nodes did not follow the signed document.
+pub(super) fn explain_missing_pins(result: &Result<CliCommandResult, CliError>, forest: &str, ui: &Ui) {
     let error = result.as_ref().map_or_else(Some, |result| result.error.as_ref());
     if error.is_some_and(|error| matches!(error.reason, Reason::NotHealthy | Reason::AgentUnreachable)) {
-        cx.ui.print_info(&format!(
+        ui.print_info(&format!(
             "note: a node that was set up by hand follows the spec only if it pins an operator key; run the \
              pin_command of `morpheus operator list {forest} --json` on each"
         ));
     }
-    result
 }
 
 /// Checks that `spec` asks for nothing that needs access to the machines. `nodes` may be the current number.
@@ -81,11 +94,22 @@ pub(crate) fn require_no_machine_keys(spec: &ForestSpec, registry: &Registry) ->
 }
 
 /// Machines that are known only by the addresses that their nodes have registered.
-struct UnmanagedMachines;
+struct UnmanagedMachines {
+    access: ForestAccess,
+}
 
 #[async_trait(?Send)]
 impl Machines for UnmanagedMachines {
+    fn allows_unsigned_forest(&self) -> bool {
+        self.access == ForestAccess::Observe
+    }
+
     async fn list(&self, registry: &Registry, record: &ForestRecord) -> NodeDiscoveryResult {
+        // A report shows every entry, whereas a change must reach exactly the members.
+        if self.access == ForestAccess::Observe {
+            let (targets, orphans) = targets_from_entries(registry, &record.id);
+            return NodeDiscoveryResult { targets, orphans, ..NodeDiscoveryResult::default() };
+        }
         let entries = registry.entries(&record.id);
         let mut targets = Vec::new();
         let mut absent = Vec::new();
@@ -99,5 +123,34 @@ impl Machines for UnmanagedMachines {
             }
         }
         NodeDiscoveryResult { targets, absent, ..NodeDiscoveryResult::default() }
+    }
+}
+
+/// Returns the addresses to probe for the nodes of a forest from its registry entries alone. Entries with an invalid ID
+/// or address are returned as orphans.
+fn targets_from_entries(
+    registry: &Registry,
+    forest: &ForestId,
+) -> (Vec<NodeProbeAddress>, Vec<OrphanedResource>) {
+    let entries = registry.entries(forest);
+    let invalid = entries.iter().filter(|entry| NodeProbeAddress::from_entry(entry).is_none());
+    let invalid = invalid.map(|entry| OrphanedResource { kind: "entry", id: entry.id.clone() });
+    (entries.iter().filter_map(NodeProbeAddress::from_entry).collect(), invalid.collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use forest_core::registry::SharedDocument as _;
+
+    use super::*;
+
+    #[test]
+    fn status_probes_nodes_listed_in_the_registry_and_reports_invalid_ones_as_orphans() {
+        let text = r#"{"nodes":{"grove":[
+            {"id":"grove-node-1","ip":"fd00::1","metadata":{"health_port":"9"}},{"id":"x","ip":"nowhere"}]}}"#;
+        let registry = Registry::parse(text.as_bytes()).unwrap();
+        let (targets, orphans) = targets_from_entries(&registry, &"grove".parse().unwrap());
+        assert_eq!((targets.len(), targets[0].health_port, targets[0].monitor_port), (1, 9, 8222));
+        assert_eq!(orphans, [OrphanedResource { kind: "entry", id: "x".to_owned() }]);
     }
 }

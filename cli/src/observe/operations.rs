@@ -46,7 +46,7 @@ impl UnfinishedOperation {
         };
         let cancel = format!("morpheus repair {} --cancel", document.forest);
         let next = if records().all(|record| document.vouches_for(record)) {
-            format!("run `{}`, or give up with `{cancel}`", riskiest.resume_command(document.forest.as_str()))
+            format!("run `{}` to resume it", riskiest.resume_command(document.forest.as_str()))
         } else {
             format!(
                 "run `{cancel}`, because an operation was signed before a recovery or by a former operator"

@@ -6,13 +6,11 @@ use std::process::Child;
 use std::time::Duration;
 
 use forest_core::health::{HealthCheckName, HealthReport, HealthStatus};
-use forest_core::id::{ForestId, NodeId};
-use forest_core::reason::Reason;
+use forest_core::id::NodeId;
 use forest_core::wait::Poller;
 use futures::future::join_all;
 use tokio::time::Instant;
 
-use crate::error::CliError;
 use crate::machines::NodeAwaitingReadiness;
 use crate::machines::discovery::LocatedForest;
 use crate::observe::readiness::NodeReadinessCriteria;
@@ -84,15 +82,6 @@ struct ObservedNodeStartupStage {
     phase: NodeStartupPhase,
 }
 
-/// What the progress lines show during a wait.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum WaitDisplay {
-    /// The nodes are starting, and each line moves through the startup phases.
-    StartupPhases,
-    /// The nodes have been running, and a line appears only for a fault or a wait that lasts.
-    ProblemsOnly,
-}
-
 impl HealthWaiter<'_> {
     /// Waits until all nodes meet the readiness conditions at the same time, except those whose agent has exited. Shows
     /// and returns the result for each node.
@@ -102,47 +91,11 @@ impl HealthWaiter<'_> {
         criteria: &NodeReadinessCriteria,
         progress: &mut ProgressReporter,
     ) -> BTreeMap<NodeId, NodeReadinessOutcome> {
-        let outcomes = self.poll_until_done(&mut nodes, criteria, WaitDisplay::StartupPhases, progress).await;
+        let outcomes = self.poll_until_done(&mut nodes, criteria, progress).await;
         for (node, outcome) in &outcomes {
             progress.finish(node.as_str(), outcome.failure_message().unwrap_or("ready"));
         }
         outcomes
-    }
-
-    /// Waits until all nodes of a forest are healthy at the same time.
-    ///
-    /// # Errors
-    /// Returns a [`CliError`] that names the nodes that were not healthy in time.
-    pub async fn wait_until_healthy(
-        &self,
-        forest: &ForestId,
-        targets: &[NodeProbeAddress],
-        progress: &mut ProgressReporter,
-    ) -> Result<(), CliError> {
-        let criteria = NodeReadinessCriteria {
-            peers: targets.len().saturating_sub(1),
-            is_whole_forest: true,
-            ..NodeReadinessCriteria::default()
-        };
-        let to_awaited =
-            |target: &NodeProbeAddress| NodeAwaitingReadiness { target: target.clone(), agent: None };
-        let mut nodes: Vec<NodeAwaitingReadiness> = targets.iter().map(to_awaited).collect();
-        // Check twice, because the first report may be stale.
-        let poller = Poller::without_timeout(poll_interval(targets));
-        for _ in 0..2 {
-            let outcomes =
-                self.poll_until_done(&mut nodes, &criteria, WaitDisplay::ProblemsOnly, progress).await;
-            let describe = |(node, outcome): (&NodeId, &NodeReadinessOutcome)| {
-                Some(format!("{node}: {}", outcome.failure_message()?))
-            };
-            let unhealthy: Vec<String> = outcomes.iter().filter_map(describe).collect();
-            if !unhealthy.is_empty() {
-                let message = format!("not all nodes of {forest} are healthy: {}", unhealthy.join("; "));
-                return Err(CliError::new(Reason::NotHealthy, message));
-            }
-            poller.pause().await;
-        }
-        Ok(())
     }
 
     /// Waits until the NATS servers of these nodes respond, ignoring all other checks. Returns the nodes that did not
@@ -166,7 +119,6 @@ impl HealthWaiter<'_> {
         &self,
         nodes: &mut [NodeAwaitingReadiness],
         criteria: &NodeReadinessCriteria,
-        display: WaitDisplay,
         progress: &mut ProgressReporter,
     ) -> BTreeMap<NodeId, NodeReadinessOutcome> {
         let poller = Poller::new(self.timeout, poll_interval(nodes.iter().map(|node| &node.target)));
@@ -208,7 +160,7 @@ impl HealthWaiter<'_> {
                     }
                     None => None,
                 };
-                show_progress(progress, display, id.as_str(), stage, &response, outcome.as_ref());
+                show_progress(progress, id.as_str(), stage, &response, outcome.as_ref());
                 outcomes.extend(outcome.map(|outcome| (id.clone(), outcome)));
             }
             if outcomes.len() == nodes.len() {
@@ -268,22 +220,18 @@ fn describe_stage(
 /// Updates the progress line of `node` after a probe.
 fn show_progress(
     progress: &mut ProgressReporter,
-    display: WaitDisplay,
     node: &str,
     stage: &ObservedNodeStartupStage,
     response: &Result<HealthReport, NodeProbeError>,
     outcome: Option<&NodeReadinessOutcome>,
 ) {
-    let is_starting = display == WaitDisplay::StartupPhases;
-    if is_starting {
-        progress.set_status(node, stage.phase.label());
-    }
+    progress.set_status(node, stage.phase.label());
     match outcome {
         Some(NodeReadinessOutcome::Ready) => progress.end_wait(node),
         Some(NodeReadinessOutcome::Exited(cause)) => progress.set_status(node, cause),
         // The wait ends with this probe, and its caller reports the cause.
         Some(NodeReadinessOutcome::TimedOut(..)) => {}
-        None if is_starting && stage.phase == NodeStartupPhase::AwaitingAgent => {
+        None if stage.phase == NodeStartupPhase::AwaitingAgent => {
             progress.set_wait(node, WaitKind::Boot, &stage.description);
         }
         None => {

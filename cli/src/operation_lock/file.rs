@@ -242,7 +242,8 @@ pub(crate) fn is_locked(share: &RegistryClient, forest: &ForestId, state_dir: Op
             None => holder.process.has_exited(&ProcessIdentity::current("morpheus")),
         };
     let is_held = |name: &String| match share.backend().read(name) {
-        Ok((bytes, _)) => !serde_json::from_slice(&bytes).is_ok_and(has_exited),
+        // An incomplete file keeps no command from taking the lock.
+Ok((bytes, _)) => serde_json::from_slice(&bytes).is_ok_and(|holder| !has_exited(holder)),
         // The holder has just renewed it.
         Err(err) => err.kind == RegistryBackendErrorKind::NotFound,
     };

@@ -45,7 +45,7 @@ impl Planner<'_> {
                 self.note(format!("{node} still has its store, and a repair without --lost would start it"));
             }
         }
-        self.note("the survivors keep all that they hold; whatever only the lost nodes had is lost");
+        self.note("the survivors keep all that they hold, also of the streams that are listed as lost");
         self.plan.operations.push(Operation::Rescue(target.lost.clone()));
         Ok(())
     }

@@ -58,14 +58,6 @@ impl NodeBinaries {
             .chain(witness)
     }
 
-    /// Returns whether the file at `path` is the engine's binary.
-    ///
-    /// # Errors
-    /// Fails with `local_state` if the file cannot be read.
-    pub fn is_same_engine(&self, path: &Path) -> Result<bool, CliError> {
-        Ok(self.engine.matches(&std::fs::read(path).map_err(|err| CliError::local_io("read", path, &err))?))
-    }
-
     /// Replaces the binary that has this role.
     pub fn set(&mut self, role: NodeBinaryKind, binary: ShareArtifactRef) {
         match role {

@@ -13,6 +13,7 @@ use forest_core::output::ReportedError;
 use forest_core::reason::Reason;
 use forest_core::rpc::{self, AgentRequest, AnyAgentRequest, RpcFileWriter, RpcMessage, UnlockedSnapshot};
 use forest_core::streams::restore::TransferProgress;
+use futures::FutureExt as _;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader};
 use tokio::process::{ChildStdout, Command};
 
@@ -49,7 +50,7 @@ pub(crate) async fn call<R: AgentRequest>(
     files: RpcFileAccess<'_>,
     progress: &mut ProgressReporter,
 ) -> Result<R::Output, CliError> {
-    let line = Box::pin(run_agent(command, label, request.into(), files, progress)).await?;
+    let line = run_agent(command, label, request.into(), files, progress).boxed_local().await?;
     // The parser's own message could quote a secret.
     let Ok(RpcMessage::Result(output)) = serde_json::from_slice(&line) else {
         let message = format!("{label}: the result of forest-agent is unreadable; {}", rpc::MISMATCH_REMEDY);
@@ -275,11 +276,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn agents_error_keeps_its_reason_and_loses_its_control_characters() {
-        let script = r#"printf '%s\n' '{"error": {"reason": "busy", "message": "try later\u001b[2J"}}'"#;
+    async fn agents_error_keeps_its_reason_and_cannot_forge_a_line() {
+        let script =
+            r#"printf '%s\n' '{"error": {"reason": "busy", "message": "try later\nnext: run this"}}'"#;
         let error = call_agent(script).await.unwrap_err();
         assert_eq!(error.reason, Reason::Busy);
-        assert!(error.message.starts_with("n1: try later") && !error.message.contains('\u{1b}'), "{error:?}");
+        assert!(error.message.starts_with("n1: try later") && !error.message.contains('\n'), "{error:?}");
     }
 
     #[tokio::test]

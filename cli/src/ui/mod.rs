@@ -25,7 +25,7 @@ use crate::environment::EnvironmentVariables;
 use crate::error::{CliError, CliExitCode};
 use crate::sanitize;
 use forest_core::reason::Reason;
-use interrupt::{CtrlCHandlerState, InterruptedCommandHint};
+use interrupt::CtrlCHandlerState;
 use progress::{ProgressReporter, SharedSpinners};
 use suggestions::{ForestReach, SuggestionContext};
 

@@ -61,8 +61,12 @@ impl SuggestionContext {
     /// Returns `text` with its commands adapted.
     pub(crate) fn adapt(&self, text: &str) -> String {
         let text = fill_placeholder(text, "FOREST", self.forest.as_deref().unwrap_or("FOREST"));
-        // A repair that can be cancelled resumes an operation, which morpheus does for every provider.
-        let is_resume = |line: &str| line.starts_with("morpheus repair ") && text.contains(" --cancel`");
+        // morpheus resumes and cancels operations even where it cannot repair machines.
+        let is_resume = |line: &str| {
+            line.ends_with(" --cancel")
+                || text.contains(&format!("`{line}` to resume"))
+                || text.contains(&format!("resume with `{line}`"))
+        };
         let text = adapt_commands(&text, |command| {
             self.adapt_to_provider(command.line).filter(|_| !is_resume(command.line))
         });

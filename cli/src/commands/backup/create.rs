@@ -11,7 +11,6 @@ use forest_core::backup::{
 };
 use forest_core::id::ForestId;
 use forest_core::output::ReportedError;
-use forest_core::registry::Registry;
 use forest_core::rpc::{AgentRequest, BackUpToCaller, BackUpToShare};
 use forest_core::size::format_bytes;
 use jiff::Timestamp;
@@ -22,10 +21,8 @@ use super::omission_lines;
 use crate::atomic_file;
 use crate::config::operator_key;
 use crate::error::CliError;
-use crate::machines::Provider;
 use crate::machines::discovery::LocatedForest;
-use crate::machines::dispatch::{CliCommandContext, ExistingForestCommand};
-use crate::record::ForestRecord;
+use crate::machines::dispatch::{CliCommandContext, OpenedForest};
 use crate::transport::rpc::RpcFileAccess;
 use crate::ui::interrupt::InterruptedCommandHint;
 use crate::ui::table::render_table;
@@ -73,21 +70,20 @@ struct BackedUpStreamOutput<'a> {
     reused: bool,
 }
 
-impl ExistingForestCommand for CreateBackupArgs {
-    async fn run(
+impl CreateBackupArgs {
+    pub(super) async fn run(
         &self,
-        provider: &Provider,
-        registry: Registry,
-        record: ForestRecord,
+        opened: OpenedForest,
         cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
-        let forest = LocatedForest::locate(provider, &registry, record).await;
+        let forest = opened.locate().await;
         let (manifest, path) = match &self.to {
             Some(dir) => self.create_in_directory(&forest, dir, cx.ui).await?,
             None => {
                 let request = BackUpToShare { streams: self.stream.clone(), full: self.full };
                 let manifest = run_on_node(&forest, request, RpcFileAccess::None, cx.ui).await?;
-                let path = provider
+                let path = opened
+                    .provider
                     .registry_client()
                     .backups(&self.forest)
                     .display_path(&manifest.backup.id.manifest_path());
@@ -96,9 +92,7 @@ impl ExistingForestCommand for CreateBackupArgs {
         };
         Ok(build_output(&manifest, &path, cx))
     }
-}
 
-impl CreateBackupArgs {
     /// Returns the manifest of the new backup, and its path.
     async fn create_in_directory(
         &self,

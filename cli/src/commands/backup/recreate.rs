@@ -18,8 +18,7 @@ use crate::commands::plant::load_config;
 use crate::config::operator_key;
 use crate::error::CliError;
 use crate::execute::ExecutionOptions;
-use crate::machines::Provider;
-use crate::machines::dispatch::{self, CliCommandContext, PlantForestCommand};
+use crate::machines::dispatch::{self, CliCommandContext};
 use crate::observe::backup::OpenedBackup;
 use crate::ui::CliCommandResult;
 
@@ -62,8 +61,35 @@ pub(super) async fn recreate_if_lost(
     let Some(kind) = document.spec.provider else {
         return Err(dispatch::unmanaged_forest_error(&args.forest));
     };
-    let operation = RecreateOperation { restore, document };
-    dispatch::run_with_provider(kind, load_config(cx)?.engine, &operation, cx).await.map(Some)
+    let provider = &dispatch::open_provider(kind, load_config(cx)?.engine, cx)?;
+    let RestoreBackupArgs { forest, recreate, dry_run, .. } = args;
+    let mut spec = document.spec.clone();
+    let mut binaries = recreate.binaries.clone();
+    if binaries.machines.is_empty() {
+        binaries.machines.clone_from(&spec.machines);
+    } else if spec.provider == Some(MachineProviderKind::Ssh) {
+        spec.machines.clone_from(&binaries.machines);
+        spec.nodes = None;
+    }
+    spec.engine.version = spec.engine.version.filter(|_| binaries.named_engine().is_none());
+    binaries.engine_version = spec.engine.version;
+    binaries.hetzner = spec.hetzner.clone();
+    let options =
+        ExecutionOptions { binaries, timeout: recreate.timeout, ..ExecutionOptions::with_dry_run(*dry_run) };
+    let inputs = NewForestInputs {
+        launch_options: EngineEnvAndFileArgs {
+            files: recreate.files.clone(),
+            ..EngineEnvAndFileArgs::default()
+        },
+        accept_exposure: recreate.accept_exposure,
+        lost: Some(&document),
+    };
+    let mut change = Change::open_or_create(provider, forest, cx, options).await?;
+    // The machines follow from the backup, so the operator must confirm them.
+    change.source = ChangeSource::File { prune: true };
+    change.plant(spec, &inputs).await?;
+    change.target.summary.notes.extend(recreation_notes(&document));
+    restore.run_with(change).await.map(Some)
 }
 
 fn read_verified_document(
@@ -90,71 +116,22 @@ fn read_verified_document(
     Ok(document.content().clone())
 }
 
-struct RecreateOperation<'a> {
-    restore: &'a RestoreOperation<'a>,
-    document: ForestDocument,
-}
-
-impl PlantForestCommand for RecreateOperation<'_> {
-    async fn run(
-        &self,
-        provider: &Provider,
-        _: &[String],
-        cx: &CliCommandContext<'_>,
-    ) -> Result<CliCommandResult, CliError> {
-        let RestoreBackupArgs { forest, recreate, dry_run, .. } = self.restore.args;
-        let mut spec = self.document.spec.clone();
-        let mut binaries = recreate.binaries.clone();
-        if binaries.machines.is_empty() {
-            binaries.machines.clone_from(&spec.machines);
-        } else if spec.provider == Some(MachineProviderKind::Ssh) {
-            spec.machines.clone_from(&binaries.machines);
-            spec.nodes = None;
-        }
-        spec.engine.version = spec.engine.version.filter(|_| binaries.named_engine().is_none());
-        binaries.engine_version = spec.engine.version;
-        binaries.hetzner = spec.hetzner.clone();
-        let options = ExecutionOptions {
-            binaries,
-            timeout: recreate.timeout,
-            ..ExecutionOptions::with_dry_run(*dry_run)
-        };
-        let inputs = NewForestInputs {
-            launch_options: EngineEnvAndFileArgs {
-                files: recreate.files.clone(),
-                ..EngineEnvAndFileArgs::default()
-            },
-            accept_exposure: recreate.accept_exposure,
-            lost: Some(&self.document),
-        };
-        let mut change = Change::open_or_create(provider, forest, cx, options).await?;
-        // The machines follow from the backup, so the operator must confirm them.
-        change.source = ChangeSource::File { prune: true };
-        change.plant(spec, &inputs).await?;
-        change.target.summary.notes.extend(self.notes());
-        self.restore.run_with(change).await
+fn recreation_notes(document: &ForestDocument) -> Vec<String> {
+    let ForestDocument { forest, counter, .. } = document;
+    let mut notes = vec![format!(
+        "forest {forest} does not exist, and will be recreated from version {counter} of its spec"
+    )];
+    if !document.spec.users.is_empty() {
+        notes.push(
+            "the users above keep their keys, so check that none of them is one that you have revoked"
+                .to_owned(),
+        );
+        notes.push("the forest gets a new CA, which you must give to external clients".to_owned());
     }
-}
-
-impl RecreateOperation<'_> {
-    fn notes(&self) -> Vec<String> {
-        let ForestDocument { forest, counter, .. } = &self.document;
-        let mut notes = vec![format!(
-            "forest {forest} does not exist, and will be recreated from version {counter} of its spec"
-        )];
-        if !self.document.spec.users.is_empty() {
-            notes.push(
-                "the users above keep their keys, so check that none of them is one that you have revoked"
-                    .to_owned(),
-            );
-            notes.push("the forest gets a new CA, which you must give to external clients".to_owned());
-        }
-        if self.document.operators.len() > 1 {
-            notes.push(
-                "you become the only operator; add the others with `morpheus operator add FOREST KEY`"
-                    .to_owned(),
-            );
-        }
-        notes
+    if document.operators.len() > 1 {
+        notes.push(
+            "you become the only operator; add the others with `morpheus operator add FOREST KEY`".to_owned(),
+        );
     }
+    notes
 }

@@ -6,7 +6,6 @@ use clap::Args;
 use forest_core::backup::BackupSummary;
 use forest_core::id::ForestId;
 use forest_core::reason::Reason;
-use forest_core::registry::Registry;
 use forest_core::streams::restore::PlannedStreamRestore;
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -16,11 +15,9 @@ use crate::commands::backup::recreate::{RecreateForestArgs, recreate_if_lost};
 use crate::commands::change::Change;
 use crate::error::CliError;
 use crate::execute::ExecutionOptions;
-use crate::machines::Provider;
-use crate::machines::dispatch::{CliCommandContext, ExistingForestCommand, run_on_forest};
+use crate::machines::dispatch::{CliCommandContext, ForestAccess, OpenedForest};
 use crate::observe::backup::{BackupContentArgs, OpenedBackup};
 use crate::plan::task::{BackupRestore, Task};
-use crate::record::ForestRecord;
 use crate::sanitize;
 use crate::ui::CliCommandResult;
 
@@ -69,16 +66,18 @@ pub(super) async fn run(
     }
     let forest = &args.forest;
     let owner = operation.backup.repository.forest();
-    run_on_forest(forest.as_str(), &operation, cx).await.map_err(|err| {
-        if err.reason != Reason::ForestUnknown || owner == forest {
-            return err;
-        }
-        let advice = format!(
-            "a backup of {owner} can recreate only {owner}, so create {forest} first with \
+    cx.with_forest(forest.as_str(), ForestAccess::Manage, |opened| operation.run(opened, cx)).await.map_err(
+        |err| {
+            if err.reason != Reason::ForestUnknown || owner == forest {
+                return err;
+            }
+            let advice = format!(
+                "a backup of {owner} can recreate only {owner}, so create {forest} first with \
                  `morpheus plant --name {forest}` or `morpheus apply -f FILE`"
-        );
-        CliError::new(err.reason, format!("{err}; {advice}"))
-    })
+            );
+            CliError::new(err.reason, format!("{err}; {advice}"))
+        },
+    )
 }
 
 /// One run of `morpheus backup restore`.
@@ -87,20 +86,16 @@ pub(super) struct RestoreOperation<'a> {
     pub(super) backup: Rc<OpenedBackup>,
 }
 
-impl ExistingForestCommand for RestoreOperation<'_> {
+impl RestoreOperation<'_> {
     async fn run(
         &self,
-        provider: &Provider,
-        _: Registry,
-        record: ForestRecord,
+        opened: OpenedForest,
         cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
         let options = ExecutionOptions::with_dry_run(self.args.dry_run);
-        self.run_with(Change::open(provider, &record.id, cx, options).await?).await
+        self.run_with(Change::open(&&opened.provider, &opened.record.id, cx, options).await?).await
     }
-}
 
-impl RestoreOperation<'_> {
     /// Adds the restore to `change`, and runs it.
     pub(super) async fn run_with(&self, mut change: Change<'_>) -> Result<CliCommandResult, CliError> {
         let content = &self.args.content;

@@ -13,18 +13,21 @@ use forest_core::health::HealthStatus;
 use forest_core::id::NodeId;
 use forest_core::output::{AgentEventLogEntry, ClientListOutput};
 use forest_core::reason::Reason;
+use forest_core::rpc::ListClients;
 use forest_core::storage_box::login_retry_delay;
 use forest_core::streams::StreamInventory;
 use forest_core::wait::Poller;
 use jiff::Timestamp;
 use tokio::sync::watch;
 
-use super::source::PageDataSource;
 use crate::error::CliError;
-use crate::machines::discovery::NodeWithoutAddress;
+use crate::machines::discovery::{LocatedForest, NodeWithoutAddress};
+use crate::machines::shutdown::ForestShutdown;
 use crate::observe::streams::stream_inventory;
+use crate::record::ForestRecord;
 use crate::registry_client::RegistryClient;
 use crate::transport::probe::NodeProbeResult;
+use crate::ui::progress::ProgressReporter;
 
 /// Minimum interval between probes of the nodes, and between all reads of a local forest.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
@@ -114,17 +117,17 @@ impl PageSnapshotReader {
 }
 
 /// Reads a forest and publishes [`PageSnapshot`]s.
-pub(super) struct PageDataCollector<S> {
+pub(super) struct PageDataCollector<'a> {
     /// The source is replaced when the nodes are located again, while other loops may still use the previous one.
-    source: RefCell<Rc<S>>,
+    source: RefCell<Rc<LocatedForest<'a>>>,
     requests: watch::Sender<()>,
     snapshots: watch::Sender<Arc<PageSnapshot>>,
 }
 
-impl<S: PageDataSource> PageDataCollector<S> {
+impl<'a> PageDataCollector<'a> {
     /// Creates a collector and probes the nodes once, so that there is always a page to show.
-    pub(super) async fn new(source: S) -> Self {
-        let snapshot = PageSnapshot { forest: source.forest().to_string(), ..PageSnapshot::default() };
+    pub(super) async fn new(source: LocatedForest<'a>) -> Self {
+        let snapshot = PageSnapshot { forest: source.record.id.to_string(), ..PageSnapshot::default() };
         let collector = Self {
             source: RefCell::new(Rc::new(source)),
             requests: watch::Sender::new(()),
@@ -175,10 +178,10 @@ impl<S: PageDataSource> PageDataCollector<S> {
 
     fn is_local(&self) -> bool {
         let source = self.source();
-        !source.targets().is_empty() && source.targets().iter().all(|target| target.ip.is_loopback())
+        !source.nodes.targets.is_empty() && source.nodes.targets.iter().all(|target| target.ip.is_loopback())
     }
 
-    fn source(&self) -> Rc<S> {
+    fn source(&self) -> Rc<LocatedForest<'a>> {
         Rc::clone(&self.source.borrow())
     }
 
@@ -215,11 +218,12 @@ impl<S: PageDataSource> PageDataCollector<S> {
 
     async fn refresh_probes(&self) -> LoginOutcome {
         let source = self.source();
-        let probes = source.http().probe_for_display(source.targets()).await;
+        let probes = source.provider.http().probe_for_display(&source.nodes.targets).await;
         self.publish(|snapshot| {
             snapshot.probes = probes;
-            snapshot.is_stopped = source.is_stopped();
-            snapshot.absent = source.absent().to_vec();
+            snapshot.is_stopped =
+                source.provider.machines.detect_shutdown(&source.record.id) == Some(ForestShutdown::Stopped);
+            snapshot.absent = source.nodes.absent.clone();
             snapshot.probed_at = Timestamp::now();
         });
         LoginOutcome::NotRefused
@@ -227,9 +231,10 @@ impl<S: PageDataSource> PageDataCollector<S> {
 
     async fn refresh_events(&self) -> LoginOutcome {
         let source = self.source();
-        let responses = source.http().events_of_all(source.targets()).await;
+        let responses = source.provider.http().events_of_all(&source.nodes.targets).await;
         let events = source
-            .targets()
+            .nodes
+            .targets
             .iter()
             .zip(responses)
             .filter_map(|(target, events)| Some((target.node.clone(), events.ok()?)))
@@ -241,8 +246,9 @@ impl<S: PageDataSource> PageDataCollector<S> {
     async fn refresh_streams(&self) -> LoginOutcome {
         let probes = self.probes().await;
         let source = self.source();
-        let reading =
-            SectionReading::new(stream_inventory(source.http(), source.forest().as_str(), &probes).await);
+        let reading = SectionReading::new(
+            stream_inventory(source.provider.http(), source.record.id.as_str(), &probes).await,
+        );
         self.publish(|snapshot| snapshot.streams = Some(reading));
         LoginOutcome::NotRefused
     }
@@ -256,7 +262,12 @@ impl<S: PageDataSource> PageDataCollector<S> {
             .filter(|(_, report)| report.status != HealthStatus::Fail)
             .min_by_key(|(_, report)| (report.leader.is_none(), report.status));
         let reading = SectionReading::new(match best_node {
-            Some((node, _)) => self.source().list_clients(node).await,
+            Some(_) if self.source().provider.kind().is_none() => {
+                let message = "morpheus did not plant this forest and cannot list its clients; run `forest-agent \
+                               clients` on a node";
+                Err(CliError::new(Reason::NotSupported, message))
+            }
+            Some((node, _)) => self.source().query(node, ListClients, &mut ProgressReporter::silent()).await,
             None => {
                 Err(CliError::new(Reason::AgentUnreachable, "cannot list the clients, because no node is up"))
             }
@@ -280,8 +291,10 @@ impl<S: PageDataSource> PageDataCollector<S> {
 
     async fn refresh_members_and_users(&self) -> Result<(), CliError> {
         let registry = self.read_share(RegistryClient::read).await?;
-        let source = self.source().relocate(&registry).await?;
-        let forest = source.forest().clone();
+        let provider = self.source().provider;
+        let forest = self.source().record.id.clone();
+        let record = ForestRecord::require_live(provider.registry_client(), &registry, &forest)?;
+        let source = LocatedForest::locate(provider, &registry, record).await;
         self.source.replace(Rc::new(source));
         // A forest that was set up by hand may have no signed document, and then it has no users.
         if let Ok(document) = self.read_share(move |share| share.read_signed(&forest)).await {
@@ -293,7 +306,7 @@ impl<S: PageDataSource> PageDataCollector<S> {
     }
 
     async fn list_backups(&self) -> Result<RecentBackups, CliError> {
-        let forest = self.source().forest().clone();
+        let forest = self.source().record.id.clone();
         let previous = self.snapshots.borrow().backups.clone();
         let known = previous.and_then(|reading| reading.result.ok()).unwrap_or_default().readable;
         self.read_share(move |share| read_recent_backups(&share.backups(&forest), &known)).await
@@ -304,8 +317,7 @@ impl<S: PageDataSource> PageDataCollector<S> {
         &self,
         read: impl FnOnce(&RegistryClient) -> Result<T, CliError> + Send + 'static,
     ) -> Result<T, CliError> {
-        let share = self.source().share().cloned();
-        let share = share.ok_or_else(|| CliError::new(Reason::NotSupported, "no share is configured"))?;
+        let share = self.source().provider.registry_client().clone();
         tokio::task::spawn_blocking(move || read(&share)).await.map_err(|_| CliError::panicked())?
     }
 }

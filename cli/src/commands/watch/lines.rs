@@ -24,7 +24,7 @@ use crate::ui::Ui;
 const PROBES_PER_LOCATE: usize = 10;
 
 pub(super) async fn print_changes(
-    source: &impl DashboardDataSource,
+    source: &DashboardDataSource<'_>,
     mut nodes: DashboardNodeList,
     ui: &Ui,
     interrupted: impl Future<Output = ()>,

@@ -40,7 +40,7 @@ pub(super) enum DashboardBackgroundResult {
 }
 
 pub(super) async fn run(
-    source: &impl DashboardDataSource,
+    source: &DashboardDataSource<'_>,
     forest: &str,
     suggestions: SuggestionContext,
     nodes: DashboardNodeList,

@@ -55,8 +55,7 @@ impl MachineOrder for SshOrder<'_> {
             .filter_map(|(node, plan)| Some((node.clone(), plan.as_ref().ok()?.machine.clone())));
         inventory.machines.extend(planned);
         deployment::set(document, &inventory);
-        deployment::set(document, &Some(self.files.binaries.clone()));
-        Ok(())
+        self.quote.write_binaries(document)
     }
 
     fn quote(&self) -> &MachineQuote {

@@ -4,6 +4,7 @@ use std::fmt::Debug;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use forest_core::backup::BackupId;
+use forest_core::binary::EngineKind;
 use forest_core::reason::Reason;
 use jiff::Timestamp;
 
@@ -188,7 +189,9 @@ fn other_commands() -> Vec<ModelCommand> {
         Task::Stop(three.observe().members()),
     ];
     commands.extend(tasks.map(|task| {
-        ModelCommand::new(&task.stage(), three, &[1, 2, 3], |target, _| {
+        let mut forest = three.clone();
+        forest.document.spec.engine.kind = matches!(task, Task::Promote(_)).then_some(EngineKind::Nimsforest);
+        ModelCommand::new(&task.stage(), &forest, &[1, 2, 3], |target, _| {
             target.tasks.push(task.clone());
             Ok(())
         })

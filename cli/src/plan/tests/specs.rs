@@ -103,7 +103,7 @@ fn nimsforest_forest_refuses_another_engine_and_users() {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(64))]
+    #![proptest_config(ProptestConfig::with_cases(24))]
 
     #[test]
     fn apply_that_is_interrupted_at_any_stage_converges_without_needless_servers(

@@ -275,16 +275,7 @@ fn replace(forest: &ScenarioForest, node: &ScenarioNode) {
 
 /// Returns a node whose loss costs no data, although it has the only replica of a client's leftover consumer.
 pub(super) fn expendable_node(forest: &ScenarioForest) -> ScenarioNode {
-    // MQTT's feeds are not data either, but a server that loses its feed stops serving new retained messages.
-    wait_until("an agent has replicated the feeds of MQTT", || {
-        let inventory = forest.run("streams grove").json();
-        let streams = inventory["streams"].as_array()?.iter();
-        streams
-            .filter(|stream| stream["name"] == RETAINED_STREAM)
-            .flat_map(|stream| stream["consumers"].as_array().into_iter().flatten())
-            .all(|consumer| consumer["replication"]["desired_replicas"] == 3)
-            .then_some(())
-    });
+    wait_for_replicated_mqtt_feeds(forest);
     let keeper = forest.leader_of(SINGLE_STREAM);
     let node = forest.nodes().into_iter().find(|node| *node != keeper).unwrap();
     create_consumer_on(forest, &node, json!({"name": "watch", "ack_policy": "none", "mem_storage": true}));
@@ -295,4 +286,17 @@ pub(super) fn expendable_node(forest: &ScenarioForest) -> ScenarioNode {
 pub(super) fn copy_with_another_digest(from: &Path, to: &Path) {
     executables::copy_executable(from, to);
     fs::OpenOptions::new().append(true).open(to).unwrap().write_all(&[0]).unwrap();
+}
+
+/// MQTT's feeds are not data, but a server that loses its feed stops serving new retained messages.
+pub(super) fn wait_for_replicated_mqtt_feeds(forest: &ScenarioForest) {
+    wait_until("an agent has replicated the feeds of MQTT", || {
+        let inventory = forest.run("streams grove").json();
+        let streams = inventory["streams"].as_array()?.iter();
+        streams
+            .filter(|stream| stream["name"] == RETAINED_STREAM)
+            .flat_map(|stream| stream["consumers"].as_array().into_iter().flatten())
+            .all(|consumer| consumer["replication"]["desired_replicas"] == 3)
+            .then_some(())
+    });
 }

@@ -13,7 +13,7 @@ use forest_tests::client::{publish_with_retry, retry};
 use forest_tests::command::RunningCommand;
 use forest_tests::nimsforest::{PAYMENT_SUBJECT, payment_message};
 use forest_tests::process::signal;
-use forest_tests::wait::sleep_before_fault;
+use forest_tests::wait::{sleep_before_fault, wait_for_value};
 use futures::StreamExt as _;
 use rustix::process::Signal;
 
@@ -27,7 +27,7 @@ const RESTORE: &str = "backup restore grove --from latest --overwrite";
 /// The default duplicate window of a stream is two minutes, and a server does not load a stream above its limit.
 pub(super) fn limit_keeps_streams_from_loading(scenario: &mut Scenario) {
     let since = Instant::now();
-    let _start = restart_with_limit(&mut scenario.forest, "duplicate_window: 30s");
+    restart_with_limit(&scenario.forest, "duplicate_window: 30s");
     scenario.assert_reported("stream_offline", SINGLE_STREAM, since);
     scenario.expect(Expectation::Broken(SINGLE_STREAM));
 }
@@ -40,7 +40,7 @@ pub(super) fn limit_stops_a_consumer_replica(scenario: &mut Scenario) {
             .await;
     });
     let since = Instant::now();
-    let _start = restart_with_limit(&mut scenario.forest, "max_ack_pending: 10000");
+    restart_with_limit(&scenario.forest, "max_ack_pending: 10000");
     scenario.assert_reported("consumer_replica_down", &format!("{REPLICATED_STREAM} > bulk"), since);
     scenario.expect(Expectation::Degraded);
 }
@@ -172,15 +172,19 @@ pub(super) fn add_messages(forest: &ScenarioForest, stream: &str, count: usize) 
     });
 }
 
-/// Sets a JetStream limit in the last node's agent.yaml, where no plan can refuse it, and starts that node again. The
-/// command runs in the background, because it may wait for what the limit has stopped.
-fn restart_with_limit(forest: &mut ScenarioForest, limit: &str) -> RunningCommand {
+/// Sets a JetStream limit in the last node's agent.yaml, where no plan can refuse it, and stops that node's server. Its
+/// agent starts it again with the limit.
+fn restart_with_limit(forest: &ScenarioForest, limit: &str) {
     let node = forest.nodes().pop().unwrap();
-    forest.kill(&node);
     let path = forest.state_dir(&node).with_file_name("agent.yaml");
     let config = fs::read_to_string(&path).unwrap();
     fs::write(&path, format!("{config}\n{}\n", super::gate::server_limit(limit))).unwrap();
-    RunningCommand::new(&mut forest.command("start grove"))
+    let mut processes = forest.local().processes().into_iter();
+    let (agent, _) = processes.find(|(_, line)| line.contains(path.to_str().unwrap())).unwrap();
+    signal(agent, Signal::HUP);
+    let awaits_restart = |health: &serde_json::Value| health["server_config"]["state"] == "restart_needed";
+    let health = wait_for_value("the agent has read the limit", || forest.health(&node), awaits_restart);
+    signal(u32::try_from(health["engine"]["pid"].as_u64().unwrap()).unwrap(), Signal::TERM);
 }
 
 /// Starts a restore, and kills it when it asks for more replicas of the stream that it has restored with one.

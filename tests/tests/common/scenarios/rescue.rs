@@ -9,11 +9,13 @@ use forest_tests::wait::{wait_for_value, wait_until};
 use serde_json::Value;
 
 use super::agreement::{Scenario, doctor_findings};
+use super::commands::wait_for_replicated_mqtt_feeds;
 use super::forest::{ScenarioForest, ScenarioNode};
 use crate::common::schema::assert_matches_schema;
 
 pub(super) fn rescue_keeps_the_survivors_data(scenario: &mut Scenario) {
     let forest = &mut scenario.forest;
+    wait_for_replicated_mqtt_feeds(forest);
     let (survivor, lost) = choose_majority(forest);
     let rescue = rescue_command(&lost);
     assert_refused(forest, &rescue, "node_alive");
@@ -44,6 +46,7 @@ pub(super) fn rescue_keeps_the_survivors_data(scenario: &mut Scenario) {
 
 pub(super) fn killed_rescue_is_resumed(scenario: &mut Scenario) {
     let forest = &mut scenario.forest;
+    wait_for_replicated_mqtt_feeds(forest);
     let (survivor, lost) = choose_majority(forest);
     destroy(forest, &lost);
     let rescue = RunningCommand::new(&mut forest.command(&rescue_command(&lost)));

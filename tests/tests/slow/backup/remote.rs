@@ -38,7 +38,7 @@ fn ssh_forest_is_backed_up_through_ssh_and_recreated_on_another_machine_without_
     std::fs::rename(&agent, agent.with_file_name("real-agent")).unwrap();
     let recorder = "#!/bin/sh\ntee -a /usr/local/bin/input | /usr/local/bin/real-agent \"$@\"\n";
     forest_tests::executables::write_script(&agent, recorder);
-    assert_eq!(run("backup restore grove --from latest --overwrite")["streams"][0]["messages"], 6);
+    assert_eq!(run("backup restore grove --from latest --overwrite")["details"]["streams"][0]["messages"], 6);
     run(&format!("backup key --to {dir}/key"));
     let key_file = std::fs::read_to_string(format!("{dir}/key")).unwrap();
     let operator_key = key_file.lines().last().unwrap();

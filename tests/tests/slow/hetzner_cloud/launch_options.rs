@@ -87,7 +87,7 @@ fn file_that_was_injected_into_the_registry_is_not_deployed_to_new_nodes() {
     let bodies: Vec<String> =
         cloud.api.project().request_log.iter().map(|request| request.body.to_string()).collect();
     let user_data = bodies.iter().find(|body| body.contains("node_id: grove-node-2")).unwrap();
-    assert!(user_data.contains("[KEY]") && !user_data.contains("forest.yaml"), "{user_data}");
+    assert!(user_data.contains("- KEY") && !user_data.contains("forest.yaml"), "{user_data}");
 }
 
 #[test]

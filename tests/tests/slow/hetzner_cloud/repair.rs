@@ -23,7 +23,7 @@ fn plant_forest(nodes: &str) -> (SimulatedCloud, OperatorMachineFixture) {
 #[test]
 #[ignore = "slow: make test-slow"]
 fn repair_recreates_missing_cloud_servers_and_removes_orphaned_servers_and_registry_entries() {
-    let (cloud, cli) = plant_forest("2");
+    let (cloud, cli) = plant_forest("3");
     cli.run(&["status", "grove"]).assert_exit_code(0);
     cloud.delete_out_of_band("grove-node-2");
     let orphan = cloud.api.copy_server("grove-node-1", "grove-node-9");
@@ -50,11 +50,11 @@ fn repair_recreates_missing_cloud_servers_and_removes_orphaned_servers_and_regis
         cli.run(&["repair", "grove", "--yes", "--accept-data-loss", "--json"]).assert_exit_code(0).json();
     assert_matches_schema("change", &repaired);
     assert_eq!(reported_node_ids(&repaired), ["grove-node-2"]);
-    assert_exact_resources(&cloud, 2);
+    assert_exact_resources(&cloud, 3);
     cloud.register_members("grove");
     cli.run(&["status", "grove"]).assert_exit_code(0);
     let entries = &cloud.registry()["nodes"]["grove"];
-    assert_eq!(entries.as_array().unwrap().len(), 2, "{entries}");
+    assert_eq!(entries.as_array().unwrap().len(), 3, "{entries}");
     assert!(cloud.registry()["forests"]["grove"]["removed"]["grove-node-8"].is_string());
     let second_repair = cli.run(&["repair", "grove", "--json"]).assert_exit_code(0).json();
     assert_eq!(second_repair["result"], "unchanged");
@@ -77,7 +77,7 @@ fn repair_powers_on_a_cloud_server_and_fails_if_its_node_stays_unreachable() {
 #[test]
 #[ignore = "slow: make test-slow"]
 fn failed_repair_creates_no_additional_nodes_and_can_be_rerun() {
-    let (cloud, cli) = plant_forest("2");
+    let (cloud, cli) = plant_forest("3");
     cloud.delete_out_of_band("grove-node-2");
     cloud.api.inject(ApiFaultInjectionRule::on(
         "POST",
@@ -86,14 +86,17 @@ fn failed_repair_creates_no_additional_nodes_and_can_be_rerun() {
     ));
     let failed = cli.run(&["repair", "grove", "--yes", "--accept-data-loss"]).assert_exit_code(1);
     assert!(failed.stderr.contains("morpheus repair grove"), "{failed:?}");
-    assert_eq!(cloud.api.project().names("servers"), ["grove-node-1".to_owned()].into());
-    assert_eq!(cloud.registry()["forests"]["grove"]["next_node"], 3);
+    assert_eq!(
+        cloud.api.project().names("servers"),
+        ["grove-node-1", "grove-node-3"].map(str::to_owned).into()
+    );
+    assert_eq!(cloud.registry()["forests"]["grove"]["next_node"], 4);
     let repaired =
         cli.run(&["repair", "grove", "--yes", "--accept-data-loss", "--json"]).assert_exit_code(0).json();
     assert_eq!(reported_node_ids(&repaired), ["grove-node-2"]);
     let grown = cli.run(&["grow", "grove", "--nodes", "1", "--json"]).assert_exit_code(0).json();
-    assert_eq!(reported_node_ids(&grown), ["grove-node-3"]);
-    assert_exact_resources(&cloud, 3);
+    assert_eq!(reported_node_ids(&grown), ["grove-node-4"]);
+    assert_exact_resources(&cloud, 4);
 }
 
 #[test]

@@ -26,10 +26,10 @@ echo "{\"result\": $(cat "$HOME/result" || echo null)}"
 /// File name of the attacker's binary on the share.
 const MALICIOUS_BINARY: &str = "forest-agent-x86_64-evil";
 
-/// Plants two nodes and installs the fake ssh.
-fn plant_two_nodes() -> (SimulatedCloud, OperatorMachineFixture) {
+/// Plants `count` nodes and installs the fake ssh.
+fn plant_nodes(count: &str) -> (SimulatedCloud, OperatorMachineFixture) {
     let (cloud, cli) = healthy_cloud();
-    run_command(&mut cli.plant_command(&nats::server(), &["--nodes", "2", "--name", "grove"]))
+    run_command(&mut cli.plant_command(&nats::server(), &["--nodes", count, "--name", "grove"]))
         .assert_exit_code(0);
     cloud.register_members("grove");
     fs::create_dir_all(cli.path("bin")).unwrap();
@@ -57,7 +57,7 @@ fn newer_engine(cli: &OperatorMachineFixture) -> PathBuf {
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
 fn binary_injected_into_the_registry_by_a_compromised_node_is_not_installed_on_other_nodes() {
-    let (cloud, cli) = plant_two_nodes();
+    let (cloud, cli) = plant_nodes("3");
     inject_malicious_agent(&cloud);
     // Simulate a forest that was planted from another CLI host.
     fs::remove_dir_all(cli.path(".local/state/morpheus")).unwrap();
@@ -75,7 +75,7 @@ fn binary_injected_into_the_registry_by_a_compromised_node_is_not_installed_on_o
     let text = fs::read_to_string(cli.path("ssh.log")).unwrap();
     let upgrades =
         text.lines().filter(|line| line.contains("upgrade/1") && line.contains(r#""dry_run":false"#));
-    assert_eq!(upgrades.count(), 2, "{text}");
+    assert_eq!(upgrades.count(), 3, "{text}");
     assert!(!text.contains(MALICIOUS_BINARY) && !text.contains(r#""agent":{"#), "{text}");
 
     // The user data of new and recreated servers does not refer to the attacker's binary either.
@@ -106,7 +106,7 @@ fn binary_injected_into_the_registry_by_a_compromised_node_is_not_installed_on_o
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
 fn repair_keeps_a_cloud_server_missing_from_the_registry_even_if_its_agent_is_down() {
-    let (cloud, cli) = plant_two_nodes();
+    let (cloud, cli) = plant_nodes("2");
     cloud.edit_registry(|registry| registry["forests"]["grove"]["members"] = json!(["grove-node-1"]));
     cloud.crash_machine("grove-node-2");
     let repaired = cli.run(&["repair", "grove", "--yes", "--timeout", "1"]).assert_exit_code(4);
@@ -120,7 +120,7 @@ fn repair_keeps_a_cloud_server_missing_from_the_registry_even_if_its_agent_is_do
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
 fn forged_node_removal_in_the_registry_does_not_get_the_cloud_server_deleted() {
-    let (cloud, cli) = plant_two_nodes();
+    let (cloud, cli) = plant_nodes("2");
     cloud.edit_registry(|registry| {
         registry["forests"]["grove"]["removed"] = json!({"grove-node-2": "2026-11-22T20:16:55Z"});
         registry["nodes"]["grove"].as_array_mut().unwrap().pop();
@@ -135,14 +135,17 @@ fn forged_node_removal_in_the_registry_does_not_get_the_cloud_server_deleted() {
         );
         fs::write(cli.path("result"), response.replace('\n', "")).unwrap();
     };
+    set_leave_response("");
+    let repaired = cli.run(&["repair", "grove", "--yes"]);
+    assert_eq!(cloud.api.project().resources("servers").len(), 2, "{repaired:?}");
     // Only an explicit confirmation from the agent allows the deletion.
     for text in ["", r#", "evacuated": false"#] {
         set_leave_response(text);
         let refused = shrink(&[]).assert_exit_code(1).json();
         assert_eq!(refused["error"]["reason"], "leave_streams", "{refused:#}");
         assert!(refused["error"]["message"].as_str().unwrap().contains("--force"), "{refused:#}");
-        let repaired = cli.run(&["repair", "grove", "--yes"]).assert_exit_code(0);
-        assert!(repaired.stderr.contains("grove-node-2 responds"), "{repaired:?}");
+        let resumed = cli.run(&["repair", "grove", "--yes"]).assert_exit_code(1);
+        assert!(resumed.stderr.contains("the machine was kept"), "{resumed:?}");
         assert_eq!(cloud.api.project().resources("servers").len(), 2);
     }
     set_leave_response(r#", "evacuated": true"#);
@@ -153,7 +156,7 @@ fn forged_node_removal_in_the_registry_does_not_get_the_cloud_server_deleted() {
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
 fn ssh_uses_the_ip_from_the_cloud_api_not_the_registry_and_disables_agent_and_x11_forwarding() {
-    let (cloud, cli) = plant_two_nodes();
+    let (cloud, cli) = plant_nodes("2");
     let attacker_ip = "2001:db8:f0e5:ffff::1";
     let entries = || cloud.registry()["nodes"]["grove"].clone();
     let real = entries()[1]["ip"].as_str().unwrap().to_owned();

@@ -82,7 +82,7 @@ pub(crate) struct OperationLock {
 impl OperationLock {
     pub(crate) fn new(policy: LockPolicy, env: &EnvironmentVariables) -> Self {
         let user = env.get("USER").or(env.get("LOGNAME"));
-        let user = user.map_or_else(|| format!("user {}", rustix::process::getuid().as_raw()), str::to_owned);
+        let user = user.map_or_else(|| format!("uid{}", rustix::process::getuid().as_raw()), str::to_owned);
         Self { policy, user, state_dir: env.state_dir().ok(), ..Self::default() }
     }
 

@@ -94,6 +94,8 @@ fn forget_nodes(
     ForgetOptions { rescue, compromised, safety }: ForgetOptions,
 ) -> Result<ControlFlow<NodeDataGuard, ForgetDeadNodeOutput>, AgentCliCommandError> {
     create_trusted_dir(&settings.runtime_dir)?;
+    // The request of a killed morpheus keeps running. Two removals would each claim some streams and wait for the rest.
+    let _lock = block_on(super::upgrade::acquire_upgrade_lock(settings, REMOVAL_TIMEOUT))??;
     let registrar = NodeRegistrar::new(Arc::clone(settings), environment.registry_timeouts.clone());
     let cluster_records = SecretsStore::new(registrar.clone());
     let names = nodes.iter().map(ToString::to_string).collect();

@@ -102,7 +102,7 @@ pub(super) fn perform(
     block_on(upgrade.run(request))?
 }
 
-/// Takes the lock that serializes upgrades and remounts. Waits for it, because an upgrade started by a CLI that has
+/// Takes the lock that serializes upgrades, remounts and removals of dead nodes. Waits for it, because an upgrade started by a CLI that has
 /// since disconnected still runs to completion.
 pub(super) async fn acquire_upgrade_lock(
     settings: &AgentSettings,
@@ -113,7 +113,7 @@ pub(super) async fn acquire_upgrade_lock(
         match SingleInstanceLock::acquire(&settings.state_dir.join("upgrade.lock")) {
             Ok(lock) => return Ok(lock),
             Err(err @ SingleInstanceLockError::Held { .. }) => {
-                let error = anyhow!("another forest-agent upgrade or remount is in progress: {err}");
+                let error = anyhow!("another forest-agent upgrade, remount or forget is in progress: {err}");
                 poller.pause_or(AgentCliCommandError::new(Reason::Busy, error)).await?;
             }
             Err(err @ SingleInstanceLockError::Io { .. }) => {

@@ -36,7 +36,7 @@ pub(crate) fn healthy_snapshot(now: Instant) -> NodeStatusSnapshot {
         },
         step: "ready",
         binaries: tokio::sync::watch::channel(crate::node::BinaryDigests::default()).1,
-        role: forest_core::health::NimsforestRole::None,
+        role: NimsforestRole::None,
         proxy_target: None,
         engine: EngineStatusSnapshot {
             properties: NatsServerEngine.properties(),

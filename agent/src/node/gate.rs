@@ -1,4 +1,4 @@
-//! What a node remembers about a change that has not passed its gate.
+//! A node's record of a change that has not passed its gate.
 
 use std::sync::Arc;
 

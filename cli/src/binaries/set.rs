@@ -35,7 +35,7 @@ pub(crate) struct TargetPlatform {
     pub(crate) is_local: bool,
 }
 
-/// Where a binary comes from.
+/// The source of a binary.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum BinarySource {
     File(PathBuf),

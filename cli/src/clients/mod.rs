@@ -1,4 +1,4 @@
-//! What external clients need from the operator's machine: keys, certificates, URLs and `nats` contexts.
+//! The files and settings for external clients: keys, certificates, URLs and `nats` contexts.
 
 pub(crate) mod client_endpoints;
 pub(crate) mod ingress;

@@ -120,7 +120,7 @@ impl ApplyOperation<'_> {
         if opened.provider.kind().is_none() {
             unmanaged::require_no_machine_keys(&self.spec, &opened.registry)?;
         }
-        self.apply(Change::open(&&opened.provider, &opened.record.id, cx, self.options()).await?).await
+        self.apply(Change::open(&opened.provider, &opened.record.id, cx, self.options()).await?).await
     }
 
     fn options(&self) -> ExecutionOptions {

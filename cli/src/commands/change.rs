@@ -7,8 +7,8 @@ mod inputs;
 use forest_core::id::ForestId;
 use forest_core::output::ReportedError;
 use forest_core::reason::Reason;
-use forest_core::signed_document::MemberState;
 use forest_core::registry::Registry;
+use forest_core::signed_document::MemberState;
 use forest_core::streams::DataSafetyReport;
 use futures::FutureExt as _;
 use schemars::JsonSchema;
@@ -38,7 +38,7 @@ pub(super) struct Change<'a> {
     pub(super) source: ChangeSource,
 }
 
-/// Where a change comes from, which decides how much the operator is assumed to know about it.
+/// The source of a change, which decides how much the operator is assumed to know about it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ChangeSource {
     /// The command line names the change.
@@ -60,7 +60,7 @@ pub(super) struct ChangeReport {
     pub(super) results: ExecutionResults,
     /// The current cost of the resources at a cloud provider, if the command has changed them.
     pub(super) cost: Option<MonthlyCost>,
-    /// What only this command reports, or `null`. `morpheus schema` lists the schemas.
+    /// The results that only this command reports, or `null`. `morpheus schema` lists the schemas.
     pub(super) details: Value,
     /// The reason for the result `refused` or `failed`, and otherwise `null`.
     #[serde(serialize_with = "serialize_error")]
@@ -73,7 +73,7 @@ pub(super) struct ChangeReport {
     is_dry_run: bool,
 }
 
-/// How far a command got.
+/// The result of a command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum ChangeResult {
@@ -112,15 +112,15 @@ impl<'a> Change<'a> {
             observed = ObservedForest::read(&forest, &registry).boxed_local().await?;
         }
         // A member that has yet to join, or that has already left, has no vote and serves no client. Waiting for it would
-// keep a resumed plan from ever reaching the operation that creates or removes it.
-for member in observed.document.membership.iter().flat_map(|membership| &membership.members) {
-    let node = observed.node(&member.id);
-    if member.state != MemberState::Active && !node.is_registered && node.report.is_none() {
-        forest.nodes.targets.retain(|target| target.node != member.id);
-        forest.nodes.absent.retain(|absent| absent.node_id != member.id.as_str());
-    }
-}
-Ok(Self::new(Executor::new(cx, forest, observed.document.clone(), options), registry, observed))
+        // keep a resumed plan from ever reaching the operation that creates or removes it.
+        for member in observed.document.membership.iter().flat_map(|membership| &membership.members) {
+            let node = observed.node(&member.id);
+            if member.state != MemberState::Active && !node.is_registered && node.report.is_none() {
+                forest.nodes.targets.retain(|target| target.node != member.id);
+                forest.nodes.absent.retain(|absent| absent.node_id != member.id.as_str());
+            }
+        }
+        Ok(Self::new(Executor::new(cx, forest, observed.document.clone(), options), registry, observed))
     }
 
     pub(super) fn new(executor: Executor<'a>, registry: Registry, observed: ObservedForest) -> Self {
@@ -304,7 +304,7 @@ impl ChangeReport {
     /// Makes the command fail with `error`, unless it has already failed.
     pub(super) fn fail(&mut self, error: CliError) {
         if self.result == ChangeResult::Unchanged {
-            // The text says that all is well.
+            // The text says that the forest is as requested.
             self.text =
                 self.plan.notes.iter().map(|note| format!("note:     {note}")).collect::<Vec<_>>().join("\n");
         }

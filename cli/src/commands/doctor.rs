@@ -72,7 +72,7 @@ pub(super) struct DoctorOutput<'a> {
     notices: Vec<&'a StreamProblem>,
     /// Remarks that require no action, such as a running operation or a client URL that could not be checked.
     notes: Vec<String>,
-    /// What `morpheus repair` would do.
+    /// The plan of `morpheus repair`.
     repair: RepairPreview,
     /// The scheduled backups, or `null` if no node reports a schedule.
     backup: Option<BackupHealthReport>,

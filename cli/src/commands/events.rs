@@ -97,7 +97,7 @@ fn operation_event(record: &OperationRecord) -> Option<AgentEventLogEntry> {
         OperationOutcome::Failed => ("fail", "failed"),
         OperationOutcome::RolledBack => ("warn", "was rolled back"),
         OperationOutcome::Cancelled => ("info", "was cancelled"),
-        OperationOutcome::Superseded => ("info", "was taken over by a later command"),
+        OperationOutcome::Superseded => ("info", "was left unfinished, and taken over by a later command"),
     };
     let error = record.error.as_ref().map(|error| format!("; {error}")).unwrap_or_default();
     Some(AgentEventLogEntry {

@@ -251,7 +251,7 @@ impl ForestOperatorCommand {
                 "it is signed again, and unsigned changes are discarded",
             ),
             Self::Add { key, .. } => {
-                summary.add(ChangeAction::Add, key.to_string(), "it may sign, and every node pins it")
+                summary.add(ChangeAction::Add, key.to_string(), "it may sign, and every node pins it");
             }
             Self::Remove { forest, key } => {
                 // The nodes would reject the document that removes its own signer.
@@ -283,7 +283,7 @@ impl ForestOperatorCommand {
     fn edit_keys(&self, document: &mut ForestDocument) {
         match self {
             Self::Add { key, .. } if !document.operators.contains(key) => {
-                document.operators.push(key.clone())
+                document.operators.push(key.clone());
             }
             Self::Remove { key, .. } => document.operators.retain(|operator| operator != key),
             _ => {}
@@ -414,7 +414,7 @@ impl OperatorInvocation<'_> {
                 let mut executor =
                     Executor::new(cx, forest, share.read_signed(id)?, ExecutionOptions::default());
                 executor.begin_urgent_task(&Task::PinOperators, &report.plan, |document| {
-                    command.edit_keys(document)
+                    command.edit_keys(document);
                 })?;
                 let result = executor.forest.pin_operators(&executor.document, &mut cx.ui.progress()).await;
                 executor.end_urgent_task(result)

@@ -35,7 +35,7 @@ impl PromoteStandbyNodeArgs {
     ) -> Result<CliCommandResult, CliError> {
         let options =
             ExecutionOptions { timeout: self.timeout, ..ExecutionOptions::with_dry_run(self.dry_run) };
-        let mut change = Change::open(&&opened.provider, &opened.record.id, cx, options).await?;
+        let mut change = Change::open(&opened.provider, &opened.record.id, cx, options).await?;
         let node = change.observed.resolve(&self.node)?;
         change.target.tasks.push(Task::Promote(node.clone()));
         let mut report = change.run().await?;

@@ -39,7 +39,7 @@ impl RebalanceForestArgs {
     ) -> Result<CliCommandResult, CliError> {
         let options =
             ExecutionOptions { timeout: self.timeout, ..ExecutionOptions::with_dry_run(self.dry_run) };
-        let mut change = Change::open(&&opened.provider, &opened.record.id, cx, options).await?;
+        let mut change = Change::open(&opened.provider, &opened.record.id, cx, options).await?;
         let timeout = self.timeout.unwrap_or(REBALANCE_TIMEOUT);
         let request = rpc::Rebalance { dry_run: true, timeout, ..rpc::Rebalance::default() };
         let planned = change.executor.forest.rebalance(request, cx.ui).await?;

@@ -61,14 +61,18 @@ impl RepairForestArgs {
         }
         let is_complete = change.repair().await?;
         let mut report = change.run().await?;
+        // The flags of a rescue were given for the rescue, so they must not approve another plan.
+        let has_rescued = report.results.nodes.iter().any(|node| node.status == "removed");
         if !is_complete
+            && !has_rescued
             && report.result == ChangeResult::Applied
             && change.executor.document.unfinished_operations().next().is_some()
         {
             cx.ui.print_info(&report.text);
             change = Change::open(provider, &record.id, cx, options).await?;
             change.repair().await?;
-            report = change.run().await?;
+            let first = std::mem::replace(&mut report, change.run().await?);
+            report.plan.changes.splice(0..0, first.plan.changes);
         }
         if let Some(rest) = change
             .executor
@@ -85,9 +89,9 @@ impl RepairForestArgs {
             report.add_line(&format!("repair of {} finished: all nodes are running", record.id));
             if !self.lost.is_empty() {
                 report.add_line(&format!(
-                    "next: add nodes with `morpheus grow {} --nodes {}`",
+                    "next: add nodes with `morpheus grow {} --nodes {count}`",
                     record.id,
-                    self.lost.len()
+                    count = self.lost.len()
                 ));
             }
         }
@@ -123,7 +127,7 @@ impl Change<'_> {
             self.target
                 .summary
                 .notes
-                .push("once the nodes run, a second plan resumes the unfinished operations".to_owned());
+                .push("the unfinished operations need a second plan, once the nodes run".to_owned());
         }
         Ok(is_complete)
     }

@@ -39,7 +39,7 @@ impl ReplaceNodeArgs {
     ) -> Result<CliCommandResult, CliError> {
         let options =
             ExecutionOptions { safety: self.safety, timeout: self.timeout, binaries: self.binaries.clone() };
-        let mut change = Change::open(&&opened.provider, &opened.record.id, cx, options).await?;
+        let mut change = Change::open(&opened.provider, &opened.record.id, cx, options).await?;
         change.target.replace_member(&change.observed.resolve(&self.node)?, &change.observed)?;
         Ok(change.run().await?.into_result())
     }

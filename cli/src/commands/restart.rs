@@ -37,7 +37,7 @@ impl RestartEnginesArgs {
     ) -> Result<CliCommandResult, CliError> {
         let options =
             ExecutionOptions { safety: self.safety, timeout: self.timeout, ..ExecutionOptions::default() };
-        let mut change = Change::open(&&opened.provider, &opened.record.id, cx, options).await?;
+        let mut change = Change::open(&opened.provider, &opened.record.id, cx, options).await?;
         for name in &self.nodes {
             change.target.restarted.push(change.executor.forest.target(name)?.node);
         }

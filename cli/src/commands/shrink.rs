@@ -37,7 +37,7 @@ impl ShrinkForestArgs {
         cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
         let options = ExecutionOptions { safety: self.safety, ..ExecutionOptions::default() };
-        let mut change = Change::open(&&opened.provider, &opened.record.id, cx, options).await?;
+        let mut change = Change::open(&opened.provider, &opened.record.id, cx, options).await?;
         let nodes: Vec<NodeId> =
             self.nodes.iter().map(|name| change.observed.resolve(name)).collect::<Result<_, _>>()?;
         change.target.remove_members(&nodes, self.force, &change.observed)?;

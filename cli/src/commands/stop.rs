@@ -40,7 +40,8 @@ impl StopForestArgs {
         let options = ExecutionOptions { safety: self.safety, ..ExecutionOptions::default() };
         let mut change = Change::open(provider, &record.id, cx, options).await?;
         let was_stopped = provider.machines.detect_shutdown(id).is_some();
-        change.target.tasks.extend((!was_stopped).then(|| Task::Stop(record.members.clone())));
+        // A forest that has crashed has no node to stop, but counts as stopped afterwards.
+        change.target.tasks.push(Task::Stop(if was_stopped { Vec::new() } else { record.members.clone() }));
         let mut report = change.run().await?;
         if report.has_succeeded() {
             let state = if was_stopped { "already stopped" } else { "stopped, and its files are kept" };

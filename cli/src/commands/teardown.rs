@@ -91,7 +91,7 @@ impl TeardownArgs {
             )
         };
         let delete_files = |registry: &Registry, files: &[String]| {
-            provider.machines.delete_unused_artifacts(registry, files)
+            provider.machines.delete_unused_artifacts(registry, files);
         };
         let result = match teardown(provider.registry_client(), &record, destroy_all, delete_files).await {
             Ok(()) => {

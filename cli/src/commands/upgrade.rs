@@ -62,7 +62,7 @@ impl UpgradeArgs {
     ) -> Result<CliCommandResult, CliError> {
         let options =
             ExecutionOptions { safety: self.safety, timeout: self.timeout, ..ExecutionOptions::default() };
-        let mut change = Change::open(&&opened.provider, &opened.record.id, cx, options).await?;
+        let mut change = Change::open(&opened.provider, &opened.record.id, cx, options).await?;
         let mut agent = self.agent_binary.clone();
         if self.bundled_agent {
             // An agent that is found through PATH may belong to an older installation.

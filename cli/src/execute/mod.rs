@@ -54,6 +54,7 @@ use crate::plan::{self, NodeChange, NodeRemoval, Operation, Plan, RollingChange,
 use crate::record::launch_options::EngineEnvAndFiles;
 use crate::registry_client::RegistryClient;
 use crate::transport::hosts::ProviderReportedAddress;
+use crate::ui::interrupt::InterruptedCommandHint;
 
 /// The options of a command that apply to any plan.
 #[derive(Debug, Clone, Default)]
@@ -71,7 +72,7 @@ impl ExecutionOptions {
     }
 }
 
-/// What operations need from this machine. It is never stored, so a resumed operation finds it again or names it.
+/// The inputs from this machine. They are never stored, so a resumed operation finds them again or names them.
 #[derive(Default)]
 pub(crate) struct LocalInputs<'a> {
     pub(crate) order: Option<Box<dyn MachineOrder + 'a>>,
@@ -84,7 +85,7 @@ pub(crate) struct LocalInputs<'a> {
     replaced_streams: Vec<String>,
 }
 
-/// What the operations of a plan have done.
+/// The results of a plan's operations.
 #[derive(Debug, Clone, Default, Serialize, JsonSchema)]
 pub(crate) struct ExecutionResults {
     /// The nodes that the command acted on, each with the result of its last operation.
@@ -168,6 +169,11 @@ impl<'a> Executor<'a> {
                 return Err(self.handle_failure(operation, error).await);
             }
         }
+        self.cx.ui.progress().set_resume_hint(InterruptedCommandHint {
+            notice: "all changes have been made, but the final checks have not".to_owned(),
+            resume_command: format!("morpheus doctor {}", self.document.forest),
+            undo_command: None,
+        });
         // A stopped forest cannot be read, and a restore replaces streams on purpose.
         let prevents_comparison =
             |operation: &Operation| matches!(operation, Operation::Task(Task::Stop(_) | Task::Restore(_)));
@@ -182,7 +188,7 @@ impl<'a> Executor<'a> {
         let progress = &mut self.cx.ui.progress();
         match operation {
             Operation::ApplySettings { revoked_user, changes_ports } => {
-                self.apply_settings(revoked_user.as_deref(), *changes_ports, progress).await?
+                self.apply_settings(revoked_user.as_deref(), *changes_ports, progress).await?;
             }
             Operation::Roll(roll) => self.roll(roll, progress).await?,
             Operation::StartNodes(start) => self.start_nodes(start, progress).await?,
@@ -190,7 +196,7 @@ impl<'a> Executor<'a> {
             Operation::Rescue(lost) => self.rescue(lost, progress).await?,
             Operation::Task(task) => self.run_task(task, progress).await?,
             Operation::CleanUp(leftovers) => {
-                self.forest.provider.machines.reconcile(&self.forest.record, leftovers).await?
+                self.forest.provider.machines.reconcile(&self.forest.record, leftovers).await?;
             }
             Operation::AwaitRecovery => self.await_recovery(progress).await?,
         }
@@ -199,7 +205,7 @@ impl<'a> Executor<'a> {
         }
         match operation {
             Operation::Roll(RollingChange { change: NodeChange::Binaries(_), .. }) => {
-                binaries::delete_unused(&self.forest)?
+                binaries::delete_unused(&self.forest)?;
             }
             Operation::Rescue(_) | Operation::RemoveNodes(_) => self.locate().await?,
             _ => {}

@@ -34,8 +34,13 @@ impl Executor<'_> {
     ) -> Result<(), CliError> {
         let started = plan.started_nodes();
         let Plan { document, operations, summary } = plan;
+        if operations.iter().any(|operation| matches!(operation, Operation::Roll(roll) if roll.is_rollback && !roll.restarted.is_empty())) {
+let note = "the effects of a rollback are not listed: streams with one replica pause, and a memory stream that cannot be moved is lost";
+summary.notes.push(note.to_owned());
+}
         if !started.is_empty() {
             describe_machines(self.order_machines(document, &started, registry).await?, summary);
+            summary.cloud.take_if(|_| !self.options.safety.dry_run);
         }
         for (position, operation) in operations.iter().enumerate() {
             match operation {
@@ -44,9 +49,8 @@ impl Executor<'_> {
                 }
                 Operation::Roll(roll) => {
                     // An earlier operation may remove the dead node that endangers the quorum.
-                    if let Some(first) = roll.restarted.first().filter(|_| position == 0 && !roll.is_rollback)
-                    {
-                        self.require_quorum_without(first).await?;
+                    if let Some(first) = roll.restarted.first().filter(|_| position == 0) {
+                        self.require_quorum_without(first, roll).await?;
                     }
                     self.check_roll(roll, document, streams, summary).await?;
                 }

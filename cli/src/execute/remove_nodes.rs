@@ -67,7 +67,7 @@ impl Executor<'_> {
             if removal.nodes.last() != Some(node) {
                 let operation = Operation::RemoveNodes(removal.clone());
                 self.sign(|document| {
-                    journal::complete_nodes(document, &operation, std::slice::from_ref(node))
+                    journal::complete_nodes(document, &operation, std::slice::from_ref(node));
                 })?;
             }
         }

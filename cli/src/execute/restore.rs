@@ -61,7 +61,7 @@ impl Executor<'_> {
             let contents = describe_contents(stream, &backup);
             match stream.action {
                 StreamRestoreAction::Keep => {
-                    summary.notes.push(format!("{name} is already restored, and is kept"))
+                    summary.notes.push(format!("{name} is already restored, and is kept"));
                 }
                 StreamRestoreAction::Create => summary.add(ChangeAction::Restore, name, contents),
                 StreamRestoreAction::Replace => {

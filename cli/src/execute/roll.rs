@@ -64,7 +64,7 @@ impl Executor<'_> {
                 && batch.last() != roll.nodes.last()
             {
                 self.sign(|document| {
-                    journal::complete_nodes(document, &Operation::Roll(roll.clone()), batch)
+                    journal::complete_nodes(document, &Operation::Roll(roll.clone()), batch);
                 })?;
             }
         }
@@ -111,12 +111,18 @@ impl Executor<'_> {
     }
 
     /// Fails with `not_healthy` if the restart of `node` would cost the quorum, because other nodes are down.
-    pub(super) async fn require_quorum_without(&self, node: &NodeId) -> Result<(), CliError> {
+    pub(super) async fn require_quorum_without(
+        &self,
+        node: &NodeId,
+        roll: &RollingChange,
+    ) -> Result<(), CliError> {
         let absent = self.forest.nodes.absent.len();
-let size = self.forest.nodes.targets.len() + absent;
-        let find_down = |timeout| async move {
-            self.forest.health_waiter(timeout).wait_until_serving(&self.forest.nodes.targets).await
-        };
+        let size = self.forest.nodes.targets.len() + absent;
+        // A rollback must not wait for the nodes that the change may have broken, but it respects all others.
+        let mut others = self.forest.nodes.targets.clone();
+        others
+            .retain(|target| !roll.is_rollback || target.node == *node || !roll.nodes.contains(&target.node));
+        let find_down = async |timeout| self.forest.health_waiter(timeout).wait_until_serving(&others).await;
         let is_safe = |down: &[(NodeId, String)]| {
             down.iter().any(|(id, _)| id == node) || !restart_costs_quorum(size, down.len() + absent)
         };

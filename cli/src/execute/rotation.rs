@@ -229,7 +229,7 @@ impl Executor<'_> {
                     self.begin_rotation(rotation)?;
                 }
                 SecretRotationAction::Advance(from) => {
-                    self.update_credentials(|current| current.advance_rotation(from))?
+                    self.update_credentials(|current| current.advance_rotation(from))?;
                 }
                 SecretRotationAction::Wait(lagging) => {
                     show_stage(progress, credentials.rotation_progress().stage, &node_health, &lagging);

@@ -44,7 +44,17 @@ impl Executor<'_> {
                 members::write_spec(&mut target, &self.forest.nodes.machines);
             }
             let record = self.new_record(&plan.summary)?;
-            self.cx.ui.progress().set_resume_hint(self.resume_hint(&record));
+            let mut hint = self.resume_hint(&record);
+            // Cancelling any other operation takes nothing back.
+            let is_reversible =
+                |operation: &Operation| matches!(operation, Operation::Roll(_) | Operation::StartNodes(_));
+            hint.undo_command = hint.undo_command.filter(|_| plan.operations.iter().any(is_reversible));
+            self.cx.ui.progress().set_resume_hint(hint);
+            for (earlier, signed) in target.operations.iter_mut().zip(&self.document.operations) {
+                if earlier != signed {
+                    earlier.updated_at = record.started_at;
+                }
+            }
             journal::begin(&mut target, record, &plan.operations);
         }
         let signed = self.share().update_signed(id, |document| {

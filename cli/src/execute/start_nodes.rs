@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use forest_core::id::NodeId;
 use forest_core::reason::Reason;
-use forest_core::signed_document::ForestLifecycleStatus;
+use forest_core::signed_document::{ForestLifecycleStatus, MemberState};
 
 use crate::error::CliError;
 use crate::execute::{Executor, monitoring_access};
@@ -55,7 +55,7 @@ impl Executor<'_> {
         joined.retain(|node| outcomes.get(node) == Some(&NodeReadinessOutcome::Ready));
         if !joined.is_empty() {
             self.sign(|document| {
-                journal::complete_nodes(document, &Operation::StartNodes(start.clone()), &joined)
+                journal::complete_nodes(document, &Operation::StartNodes(start.clone()), &joined);
             })?;
         }
         Err(error)
@@ -75,10 +75,18 @@ impl Executor<'_> {
                 located.targets.iter().find(|target| target.node == other.node).cloned().unwrap_or(other)
             })
             .collect();
-        let members = others.iter().filter(|other| record.members.contains(&other.node)).count();
+        let leaving = self
+            .document
+            .membership
+            .as_ref()
+            .map(|membership| membership.in_state(MemberState::Leaving))
+            .unwrap_or_default();
+        let known = others.iter().map(|other| &other.node).chain(nodes);
+        let staying = known.filter(|node| record.members.contains(node) && !leaving.contains(node)).count();
         let unreachable = provider.http().filter_unreachable(others).await;
         Ok(NodeReadinessCriteria {
-            peers: (members + nodes.len()).saturating_sub(1),
+            peers: staying.saturating_sub(1),
+            leaving,
             unreachable_peers: unreachable.into_iter().map(|other| other.node).collect(),
             is_whole_forest: nodes.len() == record.members.len(),
         })

@@ -24,7 +24,7 @@ use crate::ui::progress::ProgressReporter;
 /// Default time for all moves of a rebalance.
 pub(crate) const REBALANCE_TIMEOUT: Duration = Duration::from_hours(1);
 
-/// What tasks have found or done, from which their commands build the details of the report.
+/// The results of tasks, from which their commands build the details of the report.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct TaskResults {
     /// The results for people, which `repair` prints too.
@@ -80,8 +80,7 @@ impl Executor<'_> {
             }
             Task::RepairReplicas(streams) => self.repair_replicas(streams, progress).await?,
             Task::PassVariables(names) => {
-                let variables =
-                    self.document.engine_variables().into_iter().filter(|(name, _)| names.contains(name));
+                let variables = self.document.engine_variables().filter(|(name, _)| names.contains(name));
                 let values: Vec<_> = variables.map(|(name, value)| (name.clone(), value.clone())).collect();
                 self.results.tasks.lines.push(machines.set_env(&forest.record, &values, progress).await?);
             }

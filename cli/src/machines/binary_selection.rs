@@ -139,10 +139,10 @@ pub(crate) fn missing_binary_error(
     artifact: &ShareArtifactRef,
 ) -> CliError {
     let message = format!(
-        "found no verified copy of {}, which forest {forest} runs; supply it with `morpheus repair {forest} {} FILE`, or \
+        "found no verified copy of {}, which forest {forest} runs; supply it with `morpheus repair {forest} {option} FILE`, or \
          add that option to this command",
         artifact.file,
-        role.cli_option(),
+        option = role.cli_option(),
         forest = record.id
     );
     CliError::new(Reason::BinaryMissing, message)

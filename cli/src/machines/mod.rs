@@ -343,7 +343,7 @@ pub(crate) fn unmanaged_share_accounts_error(forest: &ForestId) -> CliError {
     CliError::new(Reason::NotSupported, message)
 }
 
-/// What an order would create.
+/// The machines and binaries of an order.
 pub(crate) struct MachineQuote {
     pub(crate) binaries: NodeBinaries,
     /// The location for the registry's `location` key.
@@ -365,11 +365,10 @@ impl MachineQuote {
             && let Some(kind) = document.spec.engine.kind.filter(|kind| *kind != self.binaries.engine_kind)
         {
             let message = format!(
-                "forest {0} runs {1}; nothing was changed; name its binary with {2} FILE, as in `morpheus repair {0} {2} \
-                 FILE`",
+                "forest {0} runs {1}; nothing was changed; name its binary, as in `morpheus repair {0} {option} FILE`",
                 document.forest,
                 kind.display_name(),
-                engine_option(kind)
+                option = engine_option(kind)
             );
             return Err(CliError::new(Reason::BinaryKind, message));
         }
@@ -378,7 +377,7 @@ impl MachineQuote {
     }
 }
 
-/// How a forest's machines differ from its members.
+/// The differences between a forest's machines and its members.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct MachineDrift {
     /// The members that an order starts or repairs, and that keep their stores.
@@ -387,7 +386,7 @@ pub(crate) struct MachineDrift {
     pub(crate) without_store: Vec<NodeId>,
     /// The resources of non-members that are safe to delete.
     pub(crate) leftovers: Vec<OrphanedResource>,
-    /// What the provider cannot repair, with advice.
+    /// The problems that the provider cannot repair, with advice.
     pub(crate) notes: Vec<String>,
 }
 

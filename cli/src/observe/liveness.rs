@@ -67,7 +67,7 @@ pub fn remedy(forest: &str, node: &str, probes: &[NodeProbeResult]) -> String {
         NodeLiveness::ServerOnly => format!("run `morpheus repair {forest}`"),
         NodeLiveness::SeenByPeers => format!(
             "its peers reached {node} at their last check, so check the network from this machine; if the node \
-             has just stopped, run `morpheus repair {forest}`"
+             has just stopped, run `morpheus repair {forest}`, and if it hangs, restart its machine"
         ),
         NodeLiveness::Unconfirmed => format!(
             "run `morpheus repair {forest}`; if {node} is running, test this machine's network with `morpheus check`"

@@ -76,7 +76,7 @@ pub(crate) async fn stream_redacted_logs(
         match transport.as_ref().map(|transport| transport.log_source(query)) {
             Ok(LogSource::Files(logs)) => files.push((node, logs)),
             Ok(LogSource::Journal(destination, command)) => {
-                journals.push((node, Ok((destination, *command))))
+                journals.push((node, Ok((destination, *command))));
             }
             Err(error) => journals.push((node, Err(error.clone()))),
         }

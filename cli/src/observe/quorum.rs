@@ -129,7 +129,7 @@ impl LostQuorum {
             )
         });
         format!(
-            "power the missing machines on, or restore their network; if they are lost for good, {last_resort}"
+            "power the missing machines on, or restore their network; if they are lost permanently, {last_resort}"
         )
     }
 }

@@ -18,6 +18,8 @@ pub struct NodeReadinessCriteria {
     /// Peers that were already unreachable before the node was added. Failing to reach them does not count against the
     /// new node.
     pub unreachable_peers: Vec<NodeId>,
+    /// The nodes that are started only to finish leaving. They may do so before they have ever been healthy.
+    pub leaving: Vec<NodeId>,
     /// Whether the awaited nodes are the whole forest. NimsForest must then be operational on one of them.
     pub is_whole_forest: bool,
 }
@@ -35,6 +37,9 @@ impl NodeReadinessCriteria {
     }
 
     pub(super) fn is_met(&self, report: &HealthReport) -> bool {
+        if report.checks[HealthCheckName::EngineProcess].has_reason(Reason::Removed) {
+            return self.leaving.iter().any(|node| node.as_str() == report.node_id);
+        }
         // At step `engine`, the server may not have loaded its current configuration yet.
         let is_healthy = report.is_settled() && report.step != "engine" && !self.has_unneeded_witness(report);
         undiscovered_peer_count(report, self.peers) == 0

@@ -26,11 +26,11 @@ pub(crate) struct ObservedForest {
     pub(crate) nodes: BTreeMap<NodeId, ObservedNode>,
     /// The streams and consumers. They are read only if a limit is to be checked against them.
     pub(crate) streams: Option<StreamInventory>,
-    /// What the provider would repair. It is read only for a repair, because that may take a login to each machine.
+    /// The drift that the provider would repair. It is read only for a repair, because that may take a login to each machine.
     pub(crate) drift: Option<MachineDrift>,
 }
 
-/// What the provider, the registry and the node itself say about a node.
+/// A node, according to the provider, the registry and its own agent.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct ObservedNode {
     pub(crate) machine: Option<NodeMachine>,

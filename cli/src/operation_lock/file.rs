@@ -236,14 +236,16 @@ impl Drop for LockFile {
 /// Returns whether a command holds the lock of `forest`. It writes nothing. A holder that ran on this machine, with
 /// this `state_dir`, stops counting as soon as it has exited, and any other when its lock expires.
 pub(crate) fn is_locked(share: &RegistryClient, forest: &ForestId, state_dir: Option<&Path>) -> bool {
-    let has_exited =
-        |holder: LockHolder| match state_dir.and_then(|dir| File::open(holder.liveness_path(dir)).ok()) {
-            Some(file) => rustix::fs::flock(file, rustix::fs::FlockOperation::NonBlockingLockShared).is_ok(),
-            None => holder.process.has_exited(&ProcessIdentity::current("morpheus")),
-        };
+    let has_exited = |holder: LockHolder| match state_dir
+        .and_then(|dir| File::open(holder.liveness_path(dir)).ok())
+    {
+        #[expect(clippy::disallowed_methods, reason = "the file is on this machine, and not on the share")]
+        Some(file) => rustix::fs::flock(file, rustix::fs::FlockOperation::NonBlockingLockShared).is_ok(),
+        None => holder.process.has_exited(&ProcessIdentity::current("morpheus")),
+    };
     let is_held = |name: &String| match share.backend().read(name) {
         // An incomplete file keeps no command from taking the lock.
-Ok((bytes, _)) => serde_json::from_slice(&bytes).is_ok_and(|holder| !has_exited(holder)),
+        Ok((bytes, _)) => serde_json::from_slice(&bytes).is_ok_and(|holder| !has_exited(holder)),
         // The holder has just renewed it.
         Err(err) => err.kind == RegistryBackendErrorKind::NotFound,
     };

@@ -5,6 +5,7 @@ use forest_core::reason::Reason;
 use forest_core::version::NatsVersion;
 
 use crate::error::CliError;
+use crate::observe::state::is_engine_running;
 use crate::plan::summary::ChangeAction;
 use crate::plan::{
     BinaryRoles, BinaryUpgrade, NodeChange, Operation, Planner, RollingChange, Target, journal,
@@ -96,7 +97,10 @@ impl Planner<'_> {
         let nodes =
             self.order_turns(|node| needs_agent(node) || needs_engine(node) || is_at_gate(node), false)?;
         let agents: Vec<NodeId> = nodes.iter().filter(|node| needs_agent(node)).cloned().collect();
-        let restarted: Vec<NodeId> = nodes.iter().filter(|node| needs_engine(node)).cloned().collect();
+        // An engine that is down reports the binary of its next start, and must be back before another one stops.
+        let is_down = |node: &NodeId| upgrade.roles.engine && !report(node).is_some_and(is_engine_running);
+        let restarted: Vec<NodeId> =
+            nodes.iter().filter(|node| needs_engine(node) || is_down(node)).cloned().collect();
 
         if is_new_agent || !agents.is_empty() {
             self.describe(
@@ -121,7 +125,8 @@ impl Planner<'_> {
             }
         }
         self.describe_restarts("agents", &agents, "; their servers keep running");
-        self.describe_restarts("engines", &restarted, ", to run the new binary");
+        let cause = if is_rollback { ", to run the previous binary" } else { ", to run the new binary" };
+        self.describe_restarts("engines", &restarted, cause);
         if !nodes.is_empty() || earlier.is_some() {
             let change = NodeChange::Binaries(Box::new(upgrade.clone()));
             self.plan.operations.push(Operation::Roll(RollingChange {

@@ -106,7 +106,7 @@ pub(crate) fn complete_operation(document: &mut ForestDocument, operation: &Oper
         Operation::Rescue(lost) => complete_nodes(document, operation, lost),
         Operation::RemoveNodes(removal) => complete_nodes(document, operation, &removal.nodes),
         Operation::Roll(RollingChange { change: NodeChange::ServerConfig { .. }, .. }) => {
-            document.finish_server_rollout()
+            document.finish_server_rollout();
         }
         _ => {}
     }
@@ -116,6 +116,6 @@ pub(crate) fn complete_operation(document: &mut ForestDocument, operation: &Oper
 /// Drops the running operation. If it was the last one, the record ends with `outcome`.
 pub(crate) fn end_operation(document: &mut ForestDocument, outcome: OperationOutcome) {
     edit_remaining(document, outcome, |operations| {
-        *operations = operations.iter().skip(1).cloned().collect()
+        *operations = operations.iter().skip(1).cloned().collect();
     });
 }

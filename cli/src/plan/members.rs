@@ -186,6 +186,7 @@ impl Planner<'_> {
         if nodes.is_empty() {
             return Ok(());
         }
+        self.require_quorum_to_join()?;
         let has_lost_store = |node: &&NodeId| {
             let ObservedNode { machine, is_registered, .. } = observed.node(node);
             let has_had_store = *is_registered || !joining.contains(node);
@@ -283,7 +284,7 @@ impl Planner<'_> {
                 (Some(Operation::RemoveNodes(last)), None)
                     if last.successor.is_none() && last.force == force =>
                 {
-                    last.nodes.push(node)
+                    last.nodes.push(node);
                 }
                 (_, successor) => self.plan.operations.push(Operation::RemoveNodes(NodeRemoval {
                     nodes: vec![node],

@@ -31,13 +31,14 @@ use forest_core::signed_document::ForestDocument;
 use crate::error::CliError;
 use crate::observe::state::ObservedForest;
 use crate::plan::summary::{ChangeAction, PlanSummary, PlannedChange};
+use crate::ui::format_node_list;
 
 pub(crate) use self::operation::{
     BinaryRoles, BinaryUpgrade, NodeChange, NodeRemoval, NodeStart, Operation, RollingChange,
 };
 pub(crate) use self::target::Target;
 
-/// What a command will do.
+/// The target of a command, and the operations that reach it.
 #[derive(Debug, Clone)]
 pub(crate) struct Plan {
     /// The target, which is signed before the first operation.
@@ -86,6 +87,7 @@ pub(crate) fn plan(target: &Target, observed: &ObservedForest) -> Result<Plan, C
     planner.remove_nodes(running)?;
     planner.add_tasks()?;
     planner.await_recovery();
+    planner.note_silent_nodes();
     Ok(planner.plan)
 }
 
@@ -99,6 +101,25 @@ struct Planner<'a> {
 }
 
 impl Planner<'_> {
+    fn note_silent_nodes(&mut self) {
+        let Self { target, observed, .. } = *self;
+        let started = target.nodes_to_repair(observed);
+        let mut silent = observed.members();
+        silent.retain(|node| {
+            observed.node(node).is_registered
+                && observed.node(node).report.is_none()
+                && !started.contains(node)
+        });
+        // If no node responds, the forest is stopped or out of reach, which the command itself reports.
+        if !silent.is_empty() && observed.reports().next().is_some() {
+            self.note(format!(
+                "{} did not respond; see `morpheus doctor {}`",
+                format_node_list(&silent),
+                observed.document.forest
+            ));
+        }
+    }
+
     fn upgrade_and_restart(&mut self) -> Result<(), CliError> {
         self.roll_binaries()?;
         self.restart_engines()

@@ -49,7 +49,7 @@ pub(crate) struct RollingChange {
     pub(crate) is_rollback: bool,
 }
 
-/// What happens to a node at its turn.
+/// The change to a node at its turn.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum NodeChange {

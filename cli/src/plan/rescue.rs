@@ -1,4 +1,4 @@
-//! Plans the rescue of a forest that has lost its quorum for good: the survivors carry on without the lost members.
+//! Plans the rescue of a forest that has lost its quorum permanently: the survivors carry on without the lost members.
 //!
 //! Two parts of a forest that carry on separately can never merge, so the operator names each lost node.
 
@@ -40,14 +40,33 @@ impl Planner<'_> {
         );
         for node in &target.lost {
             let removal = describe_removal(observed.node(node).machine.as_ref());
-            self.describe(ChangeAction::Remove, node.as_str(), format!("it is lost for good; {removal}"));
+            self.describe(ChangeAction::Remove, node.as_str(), format!("it is lost permanently; {removal}"));
             if observed.drift.as_ref().is_some_and(|drift| drift.stopped.contains(node)) {
                 self.note(format!("{node} still has its store, and a repair without --lost would start it"));
             }
         }
         self.note("the survivors keep all that they hold, also of the streams that are listed as lost");
+        self.note("a stream that only the lost nodes had may not be listed, and comes back empty");
         self.plan.operations.push(Operation::Rescue(target.lost.clone()));
         Ok(())
+    }
+
+    /// Refuses to add nodes to the survivors of a lost quorum. A repair and a replacement make their own, closer checks.
+    pub(super) fn require_quorum_to_join(&self) -> Result<(), CliError> {
+        let Self { target, observed, .. } = *self;
+        let (silent, survivors): (Vec<_>, Vec<_>) =
+            observed.voters().into_iter().partition(|node| observed.node(node).report.is_none());
+        let is_lost = !survivors.is_empty()
+            && !observed.has_quorum_without(&silent)
+            && observed.reports().all(|report| report.leader.is_none());
+        if !is_lost || observed.drift.is_some() || !target.leaving.is_empty() {
+            return Ok(());
+        }
+        let message = format!(
+            "a new node cannot join, because the forest has no quorum; nothing was changed; run `morpheus doctor {}`",
+            observed.document.forest
+        );
+        Err(CliError::new(Reason::QuorumLost, message))
     }
 
     fn check_rescue(&self) -> Result<(), CliError> {

@@ -1,4 +1,4 @@
-//! What all rolling changes share: the order of the nodes, and the refusal to begin with a node that cannot take its turn.
+//! The rules of all rolling changes: the order of the nodes, and the refusal to begin with a node that cannot take its turn.
 
 use forest_core::health::{HealthReport, NimsforestRole};
 use forest_core::id::NodeId;

@@ -133,9 +133,9 @@ pub(crate) struct PlanSummary {
     pub(crate) changes: Vec<PlannedChange>,
     /// The cloud servers that are ordered, or `null` if there are none.
     pub(crate) new_servers: Option<PlannedServerOrder>,
-    /// All details of that order, including each server's user data with its secrets masked.
+    /// In a dry run, all details of that order, including each server's user data with its secrets masked.
     pub(crate) cloud: Option<CloudPlantPreview>,
-    /// What happens on each existing machine that gets a node.
+    /// The installation on each existing machine that gets a node.
     pub(crate) machines: Vec<PlannedMachineInstall>,
     /// The details of `cloud` or `machines` as text, which only a dry run shows.
     #[serde(skip)]
@@ -189,14 +189,21 @@ impl PlanSummary {
             vec![change.action.as_str().to_owned(), change.subject.clone(), change.detail.clone()]
         };
         let mut lines = vec![match self.changes.is_empty() {
-            true => format!("no changes: forest {forest} is already as requested"),
+            true => format!("no changes to forest {forest}"),
             false => {
                 let table = render_table(&["action", "subject", "detail"], self.changes.iter().map(row));
                 format!("plan for forest {forest}:\n{table}")
             }
         }];
         lines.extend(self.new_servers.as_ref().map(PlannedServerOrder::render));
-        lines.extend(self.streams.as_ref().map(DataSafetyPlan::render));
+        // These actions interrupt streams by their nature, so the plan must not say that none is affected.
+        let interrupts = self.has_any(&[ChangeAction::Stop, ChangeAction::Move]);
+        lines.extend(
+            self.streams
+                .iter()
+                .filter(|streams| !interrupts || !streams.is_empty())
+                .map(DataSafetyPlan::render),
+        );
         lines.extend(self.notes.iter().map(|note| format!("note:     {note}")));
         lines.join("\n")
     }

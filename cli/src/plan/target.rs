@@ -1,4 +1,4 @@
-//! What a command asks for: an edited copy of the signed document, and the subjects that it takes responsibility for.
+//! The target of a command: an edited copy of the signed document, and the subjects that it takes responsibility for.
 //!
 //! A shortcut converges only its own subject. `user remove` therefore works while an upgrade is stuck, and leaves that
 //! upgrade in the operation record. The methods that edit a target are in the file of their subject.
@@ -158,7 +158,7 @@ impl Target {
             Operation::Roll(roll) => match &roll.change {
                 NodeChange::Restart => {}
                 NodeChange::ServerConfig { .. } => {
-                    self.set_server_config(self.document.committed_server_config())
+                    self.set_server_config(self.document.committed_server_config());
                 }
                 NodeChange::Binaries(upgrade) => {
                     deployment::set(&mut self.document, &upgrade.previous);
@@ -183,8 +183,12 @@ impl Target {
                 }
                 nodes.iter().for_each(|node| self.keep_member(node));
             }
+            Operation::Task(Task::Restore(_)) => {
+                let note = "a stream that the restore has deleted or left closed stays so until you restore it; check `morpheus streams FOREST`";
+                self.summary.notes.push(note.replace("FOREST", self.document.forest.as_str()));
+            }
             Operation::Task(task) => {
-                task.obstacle_to_cancelling(&self.document).map(refusal).map_or(Ok(()), Err)?
+                task.obstacle_to_cancelling(&self.document).map(refusal).map_or(Ok(()), Err)?;
             }
             Operation::ApplySettings { .. } | Operation::CleanUp(_) | Operation::AwaitRecovery => {}
         }

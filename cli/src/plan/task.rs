@@ -175,7 +175,7 @@ impl Task {
     }
 
     /// Returns whether the task keeps its record after `error`, although the operator may cancel it. A restore may have
-    /// deleted a stream, but its backup may be gone for good.
+    /// deleted a stream, but its backup may be gone permanently.
     pub(crate) fn stays_unfinished_after(&self, error: &CliError) -> bool {
         match self {
             // The snapshots are checked before the first stream is touched.
@@ -210,7 +210,7 @@ impl Planner<'_> {
             match &mut task {
                 Task::Promote(node) if self.promotable_role(node)? == NimsforestRole::Active => continue,
                 Task::Promote(node) => {
-                    self.describe(ChangeAction::Promote, node.as_str(), "NimsForest switches over to it")
+                    self.describe(ChangeAction::Promote, node.as_str(), "NimsForest switches over to it");
                 }
                 Task::PinOperators => {
                     let keys = self.plan.document.pins().to_section().keys.join(", ");
@@ -225,21 +225,39 @@ impl Planner<'_> {
                     );
                 }
                 Task::Restore(restore) => {
+                    self.require_no_other_restore()?;
                     restore.is_resumed = self.inherited.iter().any(|operation| {
                         matches!(operation, Operation::Task(Task::Restore(earlier)) if earlier.backup == restore.backup)
                     });
                 }
                 Task::LockOut(lockout) => {
-                    self.plan.summary.changes.extend(lockout.describe(&self.observed.members()))
+                    self.plan.summary.changes.extend(lockout.describe(&self.observed.members()));
                 }
-                Task::Stop(nodes) => {
-                    self.describe(ChangeAction::Stop, "nodes", node_names(&*nodes).join(", "))
+                Task::Stop(nodes) if !nodes.is_empty() => {
+                    self.describe(ChangeAction::Stop, "nodes", node_names(&*nodes).join(", "));
                 }
-                Task::Rebalance | Task::RepairReplicas(_) | Task::PassVariables(_) => {}
+                Task::Stop(_) | Task::Rebalance | Task::RepairReplicas(_) | Task::PassVariables(_) => {}
             }
             self.plan.operations.push(Operation::Task(task));
         }
         Ok(())
+    }
+
+    /// Refuses a restore that would leave an earlier one unfinished. Resuming that one later would replace the streams
+    /// again, together with what clients have written to them since.
+    fn require_no_other_restore(&self) -> Result<(), CliError> {
+        let document = &self.plan.document;
+        if !journal::resumable(document)
+            .any(|operation| matches!(operation, Operation::Task(Task::Restore(_))))
+        {
+            return Ok(());
+        }
+        let message = format!(
+            "an earlier restore that includes other streams is unfinished; nothing was changed; finish it with `morpheus \
+         repair {0}`, or give it up with `morpheus repair {0} --cancel`",
+            document.forest
+        );
+        Err(CliError::new(Reason::RestoreRefused, message))
     }
 
     /// Returns the current role of `node`, or the reason why it cannot be promoted.

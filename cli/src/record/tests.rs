@@ -56,7 +56,7 @@ impl TestShare {
             (1..=2).for_each(|n| join(document, n, None));
         });
         share.sign(|document| {
-            (1..=2).for_each(|n| membership(document).set_state(&node(n), MemberState::Active))
+            (1..=2).for_each(|n| membership(document).set_state(&node(n), MemberState::Active));
         });
         share
     }
@@ -91,7 +91,7 @@ impl TestShare {
     /// Returns the registry with these keys of the forest replaced.
     fn forged(&self, keys: &Value) -> Registry {
         edit_forest(&self.registry(), &self.identity.id, NOW, |stored| {
-            stored.extend(keys.as_object().unwrap().clone())
+            stored.extend(keys.as_object().unwrap().clone());
         })
         .unwrap()
     }

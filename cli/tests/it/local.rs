@@ -69,6 +69,7 @@ fn cluster_creation_dry_run_lists_the_planned_nodes_and_changes_nothing() {
     assert_eq!(planned["result"], "planned");
     assert_eq!(planned["changes"][5]["subject"], "grove-node-5");
     assert_eq!(home.registry(), json!({}));
+    assert!(!home.state_dir().join("forests").exists());
     let planted = home.run_plant(&["large", "--name", "grove", "--json"]).assert_exit_code(0).json();
     assert_eq!(planted["changes"], planned["changes"]);
 }

@@ -28,7 +28,7 @@ fn operator_commands_mark_the_own_key_and_report_a_key_that_was_not_listed() {
     let list = home.run(&["operator", "list", "grove"]).stdout;
     assert!(list.contains(&format!("{} (this machine)\noperator: {OTHER_KEY}\n", own_key.trim())), "{list}");
     for is_rerun in [false, true] {
-        let output = home.run(&["operator", "remove", "grove", OTHER_KEY]).assert_exit_code(0);
+        let output = home.run(&["operator", "remove", "grove", OTHER_KEY, "--yes"]).assert_exit_code(0);
         assert_eq!(output.stderr.contains("was not listed"), is_rerun, "{output:?}");
         assert!(output.stdout.contains("forest-agent pin"), "{output:?}");
     }

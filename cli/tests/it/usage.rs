@@ -164,13 +164,13 @@ fn binaries_that_are_not_really_the_agent_or_nats_server_are_refused_before_any_
 fn new_local_cluster_avoids_a_loopback_subnet_that_already_has_a_listener() {
     let home = TempHome::new();
     let ip = || {
-        let planned = home.run_plant(&["--name", "grove", "--dry-run", "--json"]).assert_exit_code(0).json();
-        planned["nodes"][0]["ip"].as_str().expect("the planned node has no IP address").to_owned()
+        let planted = home.run_plant(&["--name", "grove", "--json"]).assert_exit_code(0).json();
+        home.run(&["teardown", "grove", "--yes"]).assert_exit_code(0);
+        planted["nodes"][0]["ip"].as_str().expect("the node has no IP address").to_owned()
     };
     let first = ip();
     let _listener = std::net::TcpListener::bind(format!("{first}:8223")).unwrap();
     assert_ne!(ip(), first);
-    assert!(!home.state_dir().join("forests").exists());
 }
 
 #[test]

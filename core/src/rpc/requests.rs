@@ -13,7 +13,7 @@ use crate::server_config::ServerConfig;
 use crate::signed_document::OperatorPins;
 use crate::streams::DataSafetyPlan;
 
-/// How a node's engine is restarted.
+/// The options for restarting a node's engine.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RestartOptions {
     /// Maximum time for each stage: moving memory streams, starting the engine, and catching up.

@@ -37,7 +37,7 @@ pub enum ForestLifecycleStatus {
 pub struct Member {
     /// The node's name.
     pub id: NodeId,
-    /// Where the node is in its life as a member.
+    /// Whether the node is joining, active or leaving.
     pub state: MemberState,
     /// The node whose successor this one is. It is kept, so that a repeated `replace` adds no second successor.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -11,7 +11,7 @@ use super::ForestDocument;
 /// Number of finished records that the document keeps for `morpheus events`.
 const MAX_FINISHED_RECORDS: usize = 20;
 
-/// What a command set out to do, who ran it, when, and how far it got.
+/// The plan of a command, its author, its start and the stage that it has reached.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OperationRecord {
     /// The name of the command, such as `upgrade`.
@@ -24,9 +24,9 @@ pub struct OperationRecord {
     pub operator: String,
     /// The instance of the document in which the record was signed.
     pub instance: String,
-    /// When the command was confirmed, by the clock of the operator's machine.
+    /// The time at which the command was confirmed, by the clock of the operator's machine.
     pub started_at: Timestamp,
-    /// When the record last changed.
+    /// The time at which the record last changed.
     pub updated_at: Timestamp,
     /// Whether the command had `--accept-data-loss`. A resumed operation needs the flag again.
     pub accepts_data_loss: bool,
@@ -36,7 +36,7 @@ pub struct OperationRecord {
     pub remaining: Vec<Value>,
     /// The error at which the command stopped, or `None` if it is running, was killed or has succeeded.
     pub error: Option<String>,
-    /// How the operation ended, or `None` while it is unfinished.
+    /// The outcome of the operation, or `None` while it is unfinished.
     pub outcome: Option<OperationOutcome>,
 }
 

@@ -90,7 +90,11 @@ fn new_nodes_get_the_jetstream_settings_that_the_forest_was_planted_with() {
     let config = cli.config_path();
     fs::write(&config, "jetstream: { sync: 5s, max_file_store: 1GiB }\n").unwrap();
     cli.run_ok(&["plant", "local", "small", "--name", "grove", "--sync", "90s", "--config", &config]);
-    fs::write(&config, "jetstream: { sync: always }\n").unwrap();
+    // The file now holds the operator key too, which signs the new member.
+    let text = fs::read_to_string(&config).unwrap();
+    let changed = text.replace("sync: 5s, max_file_store: 1GiB", "sync: always");
+    assert_ne!(changed, text);
+    fs::write(&config, changed).unwrap();
     cli.run_ok(&["grow", "grove", "--nodes", "1", "--config", &config]);
 
     let has_settings = |node: &Value| {

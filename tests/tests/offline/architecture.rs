@@ -260,8 +260,8 @@ fn agent_accesses_the_engines_directories_only_through_engine_dir() {
 
 #[test]
 fn commands_read_logs_only_through_the_function_that_redacts_them() {
-    let callers = lines_with("cli", ".stream_logs(");
-    assert!(matches!(&callers[..], [caller] if caller.starts_with("cli/src/forest/logs.rs")), "{callers:?}");
+    let callers = lines_with("cli", ".log_source(");
+    assert!(matches!(&callers[..], [caller] if caller.starts_with("cli/src/observe/logs.rs")), "{callers:?}");
 }
 
 /// Package sources belong in each machine's own configuration. `Cargo.lock` is exempt because Cargo generates it.

@@ -64,6 +64,7 @@ fn sample_argument(word: &str) -> String {
         "URL" => "https://example.com/binary".to_owned(),
         "HEX" => "0".repeat(64),
         "{flags}" => "--leave-behind=ORDERS".to_owned(),
+        "{count}" => "2".to_owned(),
         "{option}" => "--engine-binary".to_owned(),
         "FOREST" | "NODE" | "NAME" => "grove".to_owned(),
         _ if word.contains('{') => "grove".to_owned(),

@@ -49,7 +49,7 @@ impl ControlOperation {
             };
             match prepared {
                 Err(fault) if accept_data_loss || is_rollback => {
-                    self.note(format!("restarting anyway: {}", fault.message))
+                    self.note(format!("restarting anyway: {}", fault.message));
                 }
                 result => result?,
             }

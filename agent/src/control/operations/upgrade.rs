@@ -95,10 +95,14 @@ impl ControlOperation {
     async fn wait_for_engine_binary(&self, sha256: Sha256, timeout: Duration) -> Result<(), Fault> {
         let mut digests = self.daemon.snapshots.borrow().binaries.clone();
         let installed = digests.wait_for(|digests| digests.installed_engine == Some(sha256));
-        tokio::select! {
-            // If the daemon exits first, the command resumes on the next one.
-            true = async { installed.await.is_ok() } => return Ok(()),
-            () = tokio::time::sleep(timeout) => {}
+        let installed = async {
+            if installed.await.is_err() {
+                // The daemon is exiting, and the command resumes on the next one.
+                std::future::pending::<()>().await;
+            }
+        };
+        if tokio::time::timeout(timeout, installed).await.is_ok() {
+            return Ok(());
         }
         let message = format!(
             "the agent did not install {} within {} s: {}",

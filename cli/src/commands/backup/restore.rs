@@ -93,7 +93,7 @@ impl RestoreOperation<'_> {
         cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
         let options = ExecutionOptions::with_dry_run(self.args.dry_run);
-        self.run_with(Change::open(&&opened.provider, &opened.record.id, cx, options).await?).await
+        self.run_with(Change::open(&opened.provider, &opened.record.id, cx, options).await?).await
     }
 
     /// Adds the restore to `change`, and runs it.

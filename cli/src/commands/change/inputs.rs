@@ -37,7 +37,7 @@ const EXPOSURE_MESSAGE: &str = "NimsForest listens on all of this machine's addr
     --accept-exposure if this machine's firewall blocks incoming connections or you trust its network, or use \
     `morpheus plant ssh` or `morpheus plant cloud`, whose nodes close the ports";
 
-/// What a new forest needs besides its spec.
+/// The inputs of a new forest besides its spec.
 #[derive(Debug, Default)]
 pub(crate) struct NewForestInputs<'a> {
     pub(crate) launch_options: EngineEnvAndFileArgs,
@@ -116,13 +116,17 @@ impl<'a> Change<'a> {
         }
         self.target.add_members(count - founders)?;
         self.set_launch_options(inputs)?;
+        spec.provider = self.executor.forest.provider.kind();
+        // A mistake in the command is reported before any problem of a machine, such as a port that is in use.
+        if let Some((engine, _)) = self.executor.options.binaries.named_engine() {
+            check_engine(engine, &spec, &self.executor.inputs.launch, inputs.accept_exposure)?;
+        }
 
         let document = &mut self.target.document;
         let nodes = document.membership.as_ref().map(Membership::ids).unwrap_or_default();
         let quote = self.executor.order_machines(document, &nodes, &self.registry).await?;
         let engine = quote.binaries.engine_kind;
         let local_engine = quote.local_engine.clone();
-        spec.provider = self.executor.forest.provider.kind();
         check_engine(engine, &spec, &self.executor.inputs.launch, inputs.accept_exposure)?;
         spec.engine.kind = Some(engine);
         document.spec.engine.version = spec.engine.version;
@@ -225,11 +229,14 @@ impl<'a> Change<'a> {
                     .await;
             match &engine {
                 Some(path) if is_nimsforest => {
-                    stores.check_standby_servers(StandbyServerRequirement::of(&read_binary(path)?))?
+                    stores.check_standby_servers(StandbyServerRequirement::of(&read_binary(path)?))?;
                 }
                 Some(path) => version = upgrade_check::node_server_version(path).await.or(version),
                 None => {}
             }
+            // A rollback names the version to which it returns, which a forest that was planted from a file has not signed.
+            let signed = &mut self.target.document.spec.engine.version;
+            *signed = signed.or(self.observed.server_versions().pop_first().filter(|_| !is_nimsforest));
             if let Some(version) = version {
                 let streams = if allow_downgrade { self.executor.read_streams().await.ok() } else { None };
                 let streams =
@@ -239,6 +246,12 @@ impl<'a> Change<'a> {
         }
         self.target.set_binaries(&Some(files.binaries()), roles, version, allow_downgrade)?;
         self.executor.inputs.new_binaries = Some(files);
+        // New nodes of the same plan are ordered before the engine has been copied anywhere.
+        let named = &mut self.executor.options.binaries;
+        match is_nimsforest {
+            true => named.forest_binary = engine,
+            false => named.engine_binary = engine,
+        }
         Ok(())
     }
 

@@ -19,12 +19,12 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(20);
 /// That limit if the peers report a machine as silent. It lets a provider's API answer, but no login time out.
 const SILENT_STEP_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What `morpheus repair` would do. Exactly one of the keys is not `null`.
+/// The plan of `morpheus repair`. Exactly one of the keys is not `null`.
 #[derive(Debug, Serialize, JsonSchema)]
 pub(super) struct RepairPreview {
     /// The plan, as `morpheus repair --dry-run` reports it.
     plan: Option<PlanSummary>,
-    /// Why there is no plan, for people.
+    /// The reason why there is no plan, for people.
     no_plan: Option<String>,
 }
 

@@ -60,8 +60,11 @@ impl<'a> NodeTurn<'a> {
         let progress = &mut ProgressReporter::silent();
         let mut turn = Self { roll, target: forest.target(node.as_str())?, before: None };
         turn.before = turn.report(executor).await;
-        if roll.restarted.contains(node) && !roll.is_rollback && !turn.was_down() {
-            executor.require_quorum_without(node).await?;
+        let stops_server = roll.restarted.contains(node) && !turn.was_down();
+        if stops_server {
+            executor.require_quorum_without(node, roll).await?;
+        }
+        if stops_server && !roll.is_rollback {
             // An earlier turn, of this command or of another, may not have been checked or may have failed. Two
             // nodes that have both failed must not keep each other from the restart that heals them.
             let has_failed =

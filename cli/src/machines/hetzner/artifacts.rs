@@ -40,7 +40,7 @@ impl StagingArea for WebDavArtifactStore {
         let length = bytes.len() as u64;
         progress.set_transfer_progress(&task, 0, length);
         self.upload(SHARE_BIN_DIR, &artifact.file, bytes, |sent| {
-            progress.set_transfer_progress(&task, sent, length)
+            progress.set_transfer_progress(&task, sent, length);
         })
         .await?;
         progress.finish(&task, &format!("{} uploaded to the share", size::format_bytes(length)));

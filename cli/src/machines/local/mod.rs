@@ -198,7 +198,7 @@ impl LocalForestProvider {
             })?;
         }
         let target = probe_target(record, node)?;
-        // A reload starts the agent's uptime anew.
+        // A reload resets the agent's uptime.
         let has_reloaded = || async {
             let health = self.http.health(&target).await;
             health.is_ok_and(|health| health.report.uptime_seconds <= requested_at.elapsed().as_secs())

@@ -303,7 +303,7 @@ impl Machines for LocalForestProvider {
             };
             let record = ForestRecord { launch_options, ..record.clone() };
             deployment::update(&self.registry_client, &record, |signed| {
-                *signed = record.launch_options.clone()
+                *signed = record.launch_options.clone();
             })?;
             for node in record.members.iter().filter(|node| self.is_agent_running(forest, node)) {
                 progress.set_status(node.as_str(), "adding environment variables");

@@ -1,7 +1,7 @@
 //! Fits the findings of `doctor` to the forest as a whole, so that the first suggestion makes progress, and `repair` is
 //! suggested only if it has work to do. This module does no I/O.
 
-use forest_core::health::HealthStatus;
+use forest_core::health::{HealthCheckName, HealthStatus};
 use forest_core::reason::Reason;
 use forest_core::signed_document::{Member, MemberState};
 
@@ -81,7 +81,9 @@ pub(crate) fn fit_to_repair(
         } else if let Some(node) =
             finding.nodes.first().filter(|_| finding.has_reason(Reason::AgentUnreachable))
         {
-            if finding.nodes.iter().all(|node| !started.contains(node)) {
+            if is_rescuing {
+                "keep the machine off, and finish the rescue".clone_into(&mut finding.next);
+            } else if finding.nodes.iter().all(|node| !started.contains(node)) {
                 finding.next = silent_node_remedy(forest, node, probes);
             }
         } else if finding.reason.is_none() {
@@ -120,7 +122,17 @@ pub(crate) fn fit_to_repair(
 
 /// Returns the next step for a node that does not respond, and that the provider cannot start.
 fn silent_node_remedy(forest: &str, node: &str, probes: &[NodeProbeResult]) -> String {
+    // The kernel of a machine whose processes hang still accepts connections, so its peers count it as reachable.
+    let mut reports =
+        probes.iter().filter_map(|probe| probe.health.as_ref().ok()).map(|health| &health.report);
+    let is_behind = reports.any(|report| {
+        report.checks[HealthCheckName::NatsJetstream].not_current.iter().any(|other| other == node)
+    });
     match NodeLiveness::of(node, probes) {
+        NodeLiveness::SeenByPeers if is_behind => format!(
+            "{node} accepts connections but answers neither this machine nor its peers; restart its machine, or power it off and \
+             run `morpheus replace {forest} {node}`"
+        ),
         NodeLiveness::Down => format!(
             "power the machine on; if it is permanently lost, check `morpheus streams {forest}` first, because offline \
              streams and consumers are lost with it, and then run `morpheus replace {forest} {node}`"

@@ -215,6 +215,12 @@ fn cancel(forest: &ModelForest) -> Vec<ModelForest> {
     match plan_edit(&forest.observe(), &Target::cancel_all) {
         Ok(plan) if plan.summary.changes.is_empty() => Vec::new(),
         Ok(plan) => forest.stages(&plan, false),
+        // A dead node may have the new binaries, and cannot be given the previous ones.
+        Err(error)
+            if error.reason == Reason::AgentUnreachable && !forest.nodes_with(Power::Dead).is_empty() =>
+        {
+            Vec::new()
+        }
         Err(error) => {
             // Only a teardown takes back a plant.
             let is_plant = Target::new(&forest.observe()).is_planting();
@@ -302,4 +308,24 @@ fn record_from_before_a_recovery_is_not_resumed() {
     let observed = killed.inspect();
     assert_eq!(Target::new(&observed).resume_all(&observed).unwrap_err().reason, Reason::DocumentForeign);
     assert_eq!(cancel(&killed).pop().unwrap().document.unfinished_operations().count(), 0);
+}
+
+#[test]
+fn restore_is_refused_unless_it_takes_over_all_of_an_interrupted_one() {
+    let plan_restore = |forest: &ModelForest, streams: &[&str]| {
+        let task = Task::Restore(BackupRestore {
+            backup: BackupId::at(Timestamp::UNIX_EPOCH),
+            reference: String::new(),
+            streams: streams.iter().map(ToString::to_string).collect(),
+            identity: None,
+            overwrite: true,
+            is_resumed: false,
+        });
+        let observed = forest.observe();
+        crate::plan::plan(&Target { tasks: vec![task], ..Target::new(&observed) }, &observed)
+    };
+    let forest = ModelForest::of(3);
+    let killed = forest.stages(&plan_restore(&forest, &["A", "B"]).unwrap(), false).remove(0);
+    assert_eq!(plan_restore(&killed, &["A"]).unwrap_err().reason, Reason::RestoreRefused);
+    assert_eq!(plan_restore(&killed, &["A", "B"]).unwrap().document.unfinished_operations().count(), 0);
 }

@@ -341,7 +341,7 @@ impl ModelExecutor {
         self.step(|forest| forest.node_mut(id).gate = Some(GateState::Open));
         match &roll.change {
             NodeChange::Restart => {
-                self.step(|forest| forest.completed_work.insert(format!("restarting {id}")))
+                self.step(|forest| forest.completed_work.insert(format!("restarting {id}")));
             }
             NodeChange::ServerConfig { .. } => {
                 let config = self.forest.document.next_server_config_of(id);
@@ -453,7 +453,7 @@ impl ModelExecutor {
                 self.step(|forest| forest.document.credentials = next.unwrap());
             },
             Task::Stop(nodes) => {
-                nodes.iter().for_each(|id| self.step(|forest| forest.node_mut(id).power = Power::Stopped))
+                nodes.iter().for_each(|id| self.step(|forest| forest.node_mut(id).power = Power::Stopped));
             }
             _ => self.step(|forest| forest.completed_work.insert(task.stage())),
         }

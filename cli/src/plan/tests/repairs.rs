@@ -161,3 +161,15 @@ fn member_that_has_left_or_is_leaving_without_a_record_needs_a_shrink() {
         );
     }
 }
+
+#[test]
+fn grow_adds_no_node_to_the_survivor_of_a_lost_quorum() {
+    let mut observed = forest_without(3, &[2, 3]).observe();
+    observed
+        .nodes
+        .values_mut()
+        .filter_map(|node| node.report.as_mut())
+        .for_each(|report| report.leader = None);
+    let grow = |target: &mut Target, _: &ObservedForest| target.add_members(1);
+    assert_eq!(plan_edit(&observed, &grow).unwrap_err().reason, Reason::QuorumLost);
+}

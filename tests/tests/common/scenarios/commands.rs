@@ -277,7 +277,9 @@ fn replace(forest: &ScenarioForest, node: &ScenarioNode) {
 pub(super) fn expendable_node(forest: &ScenarioForest) -> ScenarioNode {
     wait_for_replicated_mqtt_feeds(forest);
     let keeper = forest.leader_of(SINGLE_STREAM);
-    let node = forest.nodes().into_iter().find(|node| *node != keeper).unwrap();
+    // A consumer can be placed only on a node that has a replica of its stream.
+    let peers = forest.stream_info(REPLICATED_STREAM)["cluster"].to_string();
+    let node = forest.nodes().into_iter().find(|node| *node != keeper && peers.contains(&node.id)).unwrap();
     create_consumer_on(forest, &node, json!({"name": "watch", "ack_policy": "none", "mem_storage": true}));
     node
 }

@@ -1,4 +1,4 @@
-//! The steps of the rows in which a forest loses most of its nodes for good.
+//! The steps of the rows in which a forest loses most of its nodes permanently.
 
 use std::fs;
 

@@ -2,9 +2,10 @@
 
 use std::process::Output;
 
-use forest_tests::command;
+use forest_core::signed_document::{ForestLifecycleStatus, OperatorKey};
 use forest_tests::process::signal;
 use forest_tests::wait::wait_until;
+use forest_tests::{command, signed};
 use rustix::process::Signal;
 use serde_json::Value;
 
@@ -59,10 +60,13 @@ fn list_and_status_commands_and_confirmation_prompts_reflect_the_actual_cluster_
     cli.run_ok(&["stop", "grove"]);
     assert!(text(&["list"]).contains("stopped"));
     // Simulate an interrupted teardown.
-    let registry = cli.state.path().join("morpheus/local/registry.json");
-    let mut content: Value = serde_json::from_slice(&std::fs::read(&registry).unwrap()).unwrap();
-    content["forests"]["grove"]["status"] = "removing".into();
-    std::fs::write(&registry, content.to_string()).unwrap();
+    let config = std::fs::read_to_string(cli.state.path().join("config/morpheus/config.yaml")).unwrap();
+    let key: OperatorKey =
+        config.split(|c: char| !c.is_ascii_alphanumeric()).find_map(|word| word.parse().ok()).unwrap();
+    let mut document = signed::read_document(&cli.share_dir(), "grove");
+    document.counter += 1;
+    document.membership.as_mut().unwrap().status = ForestLifecycleStatus::Removing;
+    signed::write_document(&cli.share_dir(), &document, &key);
     let status = text(&["status", "grove"]);
     assert!(status.contains("morpheus teardown grove") && !status.contains("morpheus repair"), "{status}");
     cli.run_ok(&["teardown", "grove"]);

@@ -14,7 +14,8 @@ fn healthy_plant_of_three_nodes_prints_few_lines_and_records_no_problem() {
     let lines = plant_quietly(&cli);
     let events = events_without_problems(&cli, planted_at);
 
-    assert!(lines.len() <= 20, "{lines:#?}");
+    // Six of the lines are the plan.
+    assert!(lines.len() <= 26, "{lines:#?}");
     assert!(events.len() <= 20, "{events:#?}");
     let phases = ["starting", "joining the cluster", "ready"];
     for node in numbered_node_ids("grove", 1..=3) {

@@ -46,8 +46,9 @@ fn cluster_creation_refuses_an_outdated_nats_server_download_before_creating_any
     let cli = LocalForestCliFixture::new();
     let binary = cli.state.path().join("nats-server");
     let build_info = format!("mod\tgithub.com/nats-io/nats-server/v2\tv{}\t\n", nats::UNSUPPORTED_VERSION);
-    std::fs::write(&binary, &build_info).unwrap();
-    let sha256 = Sha256::digest(&build_info);
+    let contents = [std::fs::read("/bin/true").unwrap(), format!("\n{build_info}").into_bytes()].concat();
+    std::fs::write(&binary, &contents).unwrap();
+    let sha256 = Sha256::digest(&contents);
     let config = format!("engine: {{ download_url: 'file://{}', sha256: '{sha256}' }}\n", binary.display());
     std::fs::write(cli.config_path(), config).unwrap();
 

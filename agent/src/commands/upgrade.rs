@@ -113,7 +113,9 @@ pub(super) async fn acquire_upgrade_lock(
         match SingleInstanceLock::acquire(&settings.state_dir.join("upgrade.lock")) {
             Ok(lock) => return Ok(lock),
             Err(err @ SingleInstanceLockError::Held { .. }) => {
-                let error = anyhow!("another forest-agent upgrade, remount or forget is in progress: {err}");
+                let error = anyhow!(
+                    "another forest-agent upgrade, remount or forget is in progress: {err}; run this command again when it has ended"
+                );
                 poller.pause_or(AgentCliCommandError::new(Reason::Busy, error)).await?;
             }
             Err(err @ SingleInstanceLockError::Io { .. }) => {

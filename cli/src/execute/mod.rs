@@ -223,7 +223,7 @@ impl<'a> Executor<'a> {
                 if is_harmful && !roll.is_rollback && roll.change != NodeChange::Restart =>
             {
                 let outcome = match self.undo(operation, OperationOutcome::RolledBack).await {
-                    Ok(()) if self.document.server_rollout.is_finished() => "the change was rolled back on all nodes".to_owned(),
+                    Ok(()) if self.document.server_rollout.is_finished() => "the change was rolled back on all nodes, and no later step was run; users and client settings stay as signed".to_owned(),
                     Ok(()) => "the change was rolled back, but a node that has had server.jetstream.key keeps it, because its store may already be encrypted".to_owned(),
                     Err(cause) => format!("the change could not be rolled back: {cause}"),
                 };

@@ -2,6 +2,7 @@
 //! configuration, and waits until the new process is healthy and has passed the gate. The `engine` step drains
 //! the clients first. This is how a new engine binary is put into service.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use forest_core::health::{HealthCheckName, HealthReport, HealthStatus, NimsforestRole};
@@ -20,6 +21,10 @@ use crate::engine::version::BinaryVersionCache;
 use crate::fault::Fault;
 use crate::removal_marker::{RemovalMarker, removed_fault};
 use crate::steps;
+
+/// Number of starts after which an engine that is still unhealthy counts as failed. Waiting for the timeout instead would
+/// keep the node down, because a rollback can begin only when this request has ended.
+const MAX_ENGINE_STARTS: u64 = 5;
 
 impl ControlOperation {
     /// Restarts the engine, or follows the restart that is already pending.
@@ -118,6 +123,8 @@ impl ControlOperation {
     ) -> Result<HealthReport, Fault> {
         let start = Instant::now();
         let stabilization_delay = EngineProperties::of(&self.daemon.settings).stabilization_delay;
+        let initial_restarts = self.report().engine.restarts;
+        let mut pids = BTreeSet::new();
         // Pid of the healthy process, and the time since which it has been healthy.
         let mut healthy_since: Option<(Option<u32>, Instant)> = None;
         let mut cause = first_failing_check(&self.report())
@@ -138,7 +145,12 @@ impl ControlOperation {
             }
             let previous_rank = cause.as_ref().map(|(rank, _)| *rank);
             cause = first_failing_check(&report).filter(|(rank, _)| Some(*rank) >= previous_rank).or(cause);
-            if !self.wait_for_snapshot(deadline).await {
+            // The supervisor does not count the switches between NimsForest and the standby server that precedes each start.
+            pids.extend(pid);
+            let starts = report.engine.restarts.saturating_sub(initial_restarts).max(pids.len() as u64 / 2);
+            let keeps_failing =
+                starts >= MAX_ENGINE_STARTS && !report.checks[HealthCheckName::EngineProcess].is_settled();
+            if keeps_failing || !self.wait_for_snapshot(deadline).await {
                 break;
             }
         }

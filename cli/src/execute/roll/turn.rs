@@ -109,6 +109,10 @@ impl<'a> NodeTurn<'a> {
                 }
             }
         };
+        // An agent reports the failure of a request itself, but it loads a configuration without one.
+        let may_fail_silently = matches!(self.roll.change, NodeChange::ServerConfig { .. })
+            && !self.was_down()
+            && !self.roll.is_rollback;
         tokio::select! {
             result = change => match result {
                 // The gate is checked again once the other nodes are back too.
@@ -116,7 +120,7 @@ impl<'a> NodeTurn<'a> {
                 result => result,
             },
             // An engine that was already failing goes on doing so until the change has reached it.
-            cause = self.detect_failure(executor), if !self.was_down() && !self.roll.is_rollback => Err(self.unhealthy(&cause)),
+            cause = self.detect_failure(executor), if may_fail_silently => Err(self.unhealthy(&cause)),
         }
     }
 

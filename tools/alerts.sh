@@ -22,7 +22,7 @@ if [ "$(id -u)" = 0 ]; then
 else
     echo "alerts: skipping the full-disk test, which needs root"
 fi
-$morpheus plant local medium --name grove --engine-binary "$PWD/.tools/nats-server-2.15.1"
+$morpheus plant local medium --name grove --yes --engine-binary "$PWD/.tools/nats-server-2.15.1"
 node=$($morpheus status grove --json | python3 -c 'import json, sys; print(json.load(sys.stdin)["nodes"][0]["ip"])')
 curl -fsS -H 'Accept: text/plain' "http://$node:8223/metrics" >"$dir/metrics"
 .tools/promtool check metrics <"$dir/metrics"

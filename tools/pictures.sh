@@ -36,7 +36,7 @@ capture_screen() {
 render_svg() { python3 tools/terminal.py "$2" 124 >"$pictures/$1.svg"; }
 
 FOREST_PAGE="$dir/thirty.html" cargo test --quiet --locked --workspace status_page_of_thirty_nodes >&2
-morpheus plant local medium --name grove --engine-binary "$PWD/.tools/nats-server-2.15.1"
+morpheus plant local medium --name grove --yes --engine-binary "$PWD/.tools/nats-server-2.15.1"
 node_ip=$(morpheus status grove --json | python3 -c 'import json, sys; print(json.load(sys.stdin)["nodes"][0]["ip"])')
 run_tmux new-session -d -x 200 "morpheus open grove --no-browser"
 page=$(capture_screen Ctrl-C | grep -o 'http://[0-9a-f.:/]*')
@@ -51,7 +51,7 @@ run_tmux kill-server
 tmux_socket=forest-$$-commands
 
 cat >"$dir/commands" <<'END'
-for args in "status grove" "repair grove"; do
+for args in "status grove" "repair grove --yes"; do
     printf '\033[1m$ morpheus %s\033[0m\n' "$args"
     morpheus $args
 done

@@ -103,7 +103,9 @@ impl Change<'_> {
     /// Has the provider find the nodes that are down and the leftovers, which the plan then repairs.
     pub(super) async fn inspect_machines(&mut self) -> Result<(), CliError> {
         let Executor { forest, options, .. } = &self.executor;
-        self.observed.drift = Some(forest.provider.machines.inspect(forest, &options.binaries).await?);
+        let drift = forest.provider.machines.inspect(forest, &options.binaries).await?;
+        self.executor.inputs.unrepairable.clone_from(&drift.unrepairable);
+        self.observed.drift = Some(drift);
         Ok(())
     }
 

@@ -83,6 +83,8 @@ pub(crate) struct LocalInputs<'a> {
     pub(crate) backup: Option<Rc<OpenedBackup>>,
     /// The streams that the plan shows as replaced from a backup.
     replaced_streams: Vec<String>,
+    /// The members for which a repair must not wait, because the provider cannot start them.
+    pub(crate) unrepairable: Vec<(NodeId, CliError)>,
 }
 
 /// The results of a plan's operations.

@@ -33,6 +33,9 @@ impl Executor<'_> {
         nodes.retain(|node| {
             membership.is_none_or(|membership| membership.state_of(node) == Some(MemberState::Active))
         });
+        if let Some((_, error)) = self.inputs.unrepairable.iter().find(|(node, _)| nodes.contains(node)) {
+            return Err(error.clone());
+        }
         let poller = Poller::new(self.options.timeout.unwrap_or(RECOVERY_TIMEOUT), POLL_INTERVAL);
         for node in &nodes {
             loop {

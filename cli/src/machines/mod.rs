@@ -386,6 +386,8 @@ pub(crate) struct MachineDrift {
     pub(crate) without_store: Vec<NodeId>,
     /// The resources of non-members that are safe to delete.
     pub(crate) leftovers: Vec<OrphanedResource>,
+    /// The members that are down and cannot be started, each with the reason.
+    pub(crate) unrepairable: Vec<(NodeId, CliError)>,
     /// The problems that the provider cannot repair, with advice.
     pub(crate) notes: Vec<String>,
 }

@@ -69,6 +69,8 @@ fn most_have_content(own: &ForestDocument, of_nodes: Vec<ForestDocument>) -> boo
         document.instance.clone_from(&own.instance);
         document.counter = own.counter;
         document.operators.clone_from(&own.operators);
+        // No command waits until the nodes have seen its record end, and a recovery resumes none of them.
+        document.operations.clone_from(&own.operations);
         document
     });
     recovered.filter(|document| document == own).count() * 2 > total

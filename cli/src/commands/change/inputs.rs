@@ -117,14 +117,18 @@ impl<'a> Change<'a> {
         self.target.add_members(count - founders)?;
         self.set_launch_options(inputs)?;
         spec.provider = self.executor.forest.provider.kind();
-        // A mistake in the command is reported before any problem of a machine, such as a port that is in use.
-        if let Some((engine, _)) = self.executor.options.binaries.named_engine() {
-            check_engine(engine, &spec, &self.executor.inputs.launch, inputs.accept_exposure)?;
-        }
+        let named = self.executor.options.binaries.named_engine();
+        let mistake = named.and_then(|(engine, _)| {
+            check_engine(engine, &spec, &self.executor.inputs.launch, inputs.accept_exposure).err()
+        });
 
         let document = &mut self.target.document;
         let nodes = document.membership.as_ref().map(Membership::ids).unwrap_or_default();
-        let quote = self.executor.order_machines(document, &nodes, &self.registry).await?;
+        // A mistake in the command is reported before any problem of a machine, such as a port that is in use. A binary of
+        // the wrong kind comes first, because it may be the cause of that mistake.
+        let quote = self.executor.order_machines(document, &nodes, &self.registry).await;
+        let quote =
+            quote.map_err(|error| mistake.filter(|_| error.reason != Reason::BinaryKind).unwrap_or(error))?;
         let engine = quote.binaries.engine_kind;
         let local_engine = quote.local_engine.clone();
         check_engine(engine, &spec, &self.executor.inputs.launch, inputs.accept_exposure)?;

@@ -186,7 +186,10 @@ impl SshProvider {
                         silent_machine_advice(&record.id, node)
                     ));
                 }
-                Err(error) => drift.notes.push(format!("{node} cannot be repaired: {error}")),
+                Err(error) => {
+                    drift.notes.push(format!("{node} cannot be repaired: {error}"));
+                    drift.unrepairable.push((node.clone(), error.clone()));
+                }
             }
         }
         Ok(drift)

@@ -41,7 +41,7 @@ fn killed_apply_resumes_a_plant_a_grow_and_an_upgrade_without_losing_messages() 
     // The new node's engine is in no cache and not in PATH when its machine is checked.
     let unknown = cli.state.path().join("another-server");
     forest_tests::executables::copy_executable(&cli.engine, &unknown);
-    std::fs::write(&unknown, [std::fs::read(&unknown).unwrap(), vec![0]].concat()).unwrap();
+    fs::write(&unknown, [fs::read(&unknown).unwrap(), vec![0]].concat()).unwrap();
     let grown = format!("name: grove\nnodes: 4\nengine: {{ binary: {} }}", unknown.display());
     cli.apply_expecting("planned", &grown, &["--dry-run"]);
 

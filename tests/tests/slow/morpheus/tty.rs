@@ -36,21 +36,31 @@ fn assert_no_spinner(lines: &[String]) {
 fn ctrl_c_in_cluster_creation_prints_resume_and_undo_commands_and_a_rerun_leaves_no_spinner() {
     let cli = LocalForestCliFixture::new();
     let engine = cli.engine.to_str().unwrap().to_owned();
-    let args = ["plant", "local", "medium", "--name", "grove", "--timeout", "5m", "--engine-binary", &engine];
+    let args = [
+        "plant",
+        "local",
+        "medium",
+        "--name",
+        "grove",
+        "--timeout",
+        "5m",
+        "--yes",
+        "--engine-binary",
+        &engine,
+    ];
     // On a terminal, suggested commands name morpheus by its path unless it is in PATH.
     let morpheus = built_binary("morpheus");
     let path = format!("{}:{}", morpheus.parent().unwrap().display(), std::env::var("PATH").unwrap());
     let mut plant = PtySession::start(with_controlling_terminal(&cli.raw_command(&args)).env("PATH", path));
-    plant.wait_for_text("grove-node-3");
+    plant.wait_for_text("starting");
     plant.press_ctrl_c();
     let (status, rendered) = plant.wait_with_output();
     assert_eq!(status.signal(), Some(2), "{rendered}");
     // The echoed `^C` may have moved the cursor so that a spinner line could not be erased.
     let lines = screen::render_screen(&rendered);
     let has_line = |text: &str| lines.iter().any(|line| line == text);
-    assert!(has_line("interrupted: the nodes already started for forest grove keep running"), "{lines:#?}");
-    // The line may wrap.
-    assert!(lines.concat().contains(&format!("to resume: morpheus {}", args.join(" "))), "{lines:#?}");
+    assert!(has_line("interrupted: the nodes of forest grove keep running"), "{lines:#?}");
+    assert!(has_line("to resume: morpheus repair grove"), "{lines:#?}");
     assert!(has_line("to undo:   morpheus teardown grove"), "{lines:#?}");
 
     let plant = PtySession::start(&mut with_controlling_terminal(&cli.raw_command(&args)));

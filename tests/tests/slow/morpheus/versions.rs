@@ -117,7 +117,7 @@ fn change_version((from, old): (NatsVersion, &Path), (to, new): (NatsVersion, &P
             client.run(|js| async move { js.delete_stream("fast").await.unwrap() });
             assert_succeeds(upgrade(new, &["--downgrade"]), to);
             // After the downgrade, `--downgrade` is not needed again, and upgrading is allowed.
-            assert_succeeds(upgrade(new, &[]), to);
+            assert_eq!(upgrade(new, &[]).1["result"], "unchanged");
             assert_succeeds(upgrade(old, &[]), from);
             "refused until --downgrade and no stream needs the newer server; no message lost".to_owned()
         }

@@ -48,10 +48,6 @@ engine:
   # secrets: [ANTHROPIC_API_KEY]
   # Command-line arguments, which every user on this machine can read. nats-server accepts only its debug flags here.
   # args: []
-  # NimsForest's forest.yaml and the files that it references by relative path. Each is copied and verified by its sha256.
-  # files:
-  #   - { path: forest.yaml, source: /mnt/forest/bin/forest.yaml, sha256: "…" }
-  #   - { path: scripts/parser.lua, source: /mnt/forest/bin/parser.lua, sha256: "…" }
   # Source of the engine binary (not an archive). If `binary` is missing, it is downloaded, verified and installed there.
   # download: { url: "file:///mnt/forest/bin/nats-server", sha256: "…" }
   # Only for nimsforest: the standby nats-server, which runs before each start of NimsForest and on the nodes where
@@ -61,7 +57,8 @@ engine:
 
 # Durability and size limits of the JetStream store. Run `forest-agent restart` to apply a change.
 # sync: `always` syncs each message to disk before it is acknowledged. An interval such as 2m is faster, but a power
-# failure can then lose acknowledged messages. A limit is a size or a percentage. NimsForest accepts only `sync: 2m`.
+# failure can then lose acknowledged messages. A limit is a size or a percentage. NimsForest accepts only a sync
+# interval, which defaults to 1s.
 # jetstream: { sync: always, max_file_store: 75%, max_memory_store: 1GiB }
 
 # The witness: a small second nats-server that a forest with fewer than three nodes needs. Its binary defaults to the

@@ -15,6 +15,15 @@ if [ ! -x target/debug/vm ]; then
     exit 1
 fi
 image=$(tools/vm-image.sh)
+case " $* " in *" release "*)
+    tools/vm-qemu-image.sh
+    # A debug build of the agent is too slow under emulation.
+    if [ -z "${FOREST_TEST_PROGRAMS-}" ]; then
+        cargo build --locked --release -p forest-agent -p morpheus
+        export FOREST_TEST_PROGRAMS="$PWD/target/release"
+    fi
+    ;;
+esac
 # The certificate that morpheus trusts in the scenarios.
 export SSL_CERT_FILE="$image/box.crt"
 

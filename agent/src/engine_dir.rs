@@ -10,6 +10,7 @@
 
 use std::ffi::{OsStr, OsString};
 use std::fs::File;
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::io::{self, Read as _, Write as _};
 use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStrExt as _;
@@ -319,6 +320,20 @@ impl EngineOwnedDir {
             }
         }
         self.chown(owner)
+    }
+
+    /// Returns a hash of the names, sizes and change times of everything below the directory. Fails once the names have
+    /// used up `budget`, or if an entry disappears meanwhile.
+    pub fn fingerprint(&self, budget: &mut ListingBudget) -> io::Result<u64> {
+        let mut hasher = DefaultHasher::new();
+        for name in self.list_within(budget)? {
+            let stat = self.stat(&name)?;
+            (&name, stat.st_size, stat.st_ctime, stat.st_ctime_nsec).hash(&mut hasher);
+            if FileType::from_raw_mode(stat.st_mode) == FileType::Directory {
+                self.subdir(&name)?.fingerprint(budget)?.hash(&mut hasher);
+            }
+        }
+        Ok(hasher.finish())
     }
 
     /// Makes the directory's entries durable.

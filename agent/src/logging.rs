@@ -1,11 +1,18 @@
 //! Logging setup. The agent logs to journald under systemd and to stderr otherwise.
 
+mod journal;
+
 use std::io::IsTerminal;
 use std::os::fd::AsFd;
 
 use tracing_subscriber::filter::{LevelFilter, Targets};
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
+
+use self::journal::JournalLayer;
+
+/// The target of the events that forward a line of a child's log. Their only field is `child`.
+pub const CHILD_OUTPUT_TARGET: &str = "engine";
 
 /// Environment variables that configure logging. Only `main` reads them.
 #[derive(Debug, Clone, Default)]
@@ -26,9 +33,9 @@ pub fn init(env: &LoggingEnvVars) {
     let filter = filter.unwrap_or_else(default_filter);
     let registry = tracing_subscriber::registry().with(filter);
     let journald =
-        if is_stderr_journal(env.journal_stream.as_deref()) { tracing_journald::layer().ok() } else { None };
+        if is_stderr_journal(env.journal_stream.as_deref()) { JournalLayer::new().ok() } else { None };
     let result = match journald {
-        Some(layer) => registry.with(layer.with_syslog_identifier("forest-agent".to_owned())).try_init(),
+        Some(layer) => registry.with(layer).try_init(),
         None => {
             let layer = tracing_subscriber::fmt::layer()
                 .with_writer(std::io::stderr)
@@ -54,6 +61,8 @@ fn default_filter() -> Targets {
     Targets::new()
         .with_default(LevelFilter::INFO)
         .with_targets(noisy_crates)
+        // A server writes debug lines only if the operator has asked for them.
+        .with_target(CHILD_OUTPUT_TARGET, LevelFilter::DEBUG)
         .with_target("async_nats::connector", LevelFilter::OFF)
 }
 

@@ -252,7 +252,9 @@ impl NodeServerProber {
         } else {
             self.leader_search = PeerLeaderSearch::default();
         }
-        let servers = local_servers::probe(settings, state, &mut self.system_client, engine.as_ref()).await;
+        let servers =
+            local_servers::probe(settings, state, &mut self.system_client, &self.monitor, engine.as_ref())
+                .await;
         self.stalls.record_probe(started_at.elapsed(), &self.monitor, settings.listen.monitor);
         view.briefly_behind = self.member_lag.briefly_behind(view.meta_group.as_ref(), Instant::now());
         view.foreign_routes = servers.foreign_routes;

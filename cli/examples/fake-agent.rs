@@ -172,6 +172,7 @@ fn health_body(config: &AgentConfigFile, engine_pid: i32) -> Value {
         "role": "none", "cpu_history": [], "routes_encrypted": false, "founder": false, "witness": false, "notes": [],
         "server_config": null,
         "ignores_spec": false, "binaries": {"agent": null, "engine": null}, "gate": null,
+        "nimsforest_start": null,
         "rotation": null, "signed_document": null, "leader": null, "jetstream": null, "certificate": null, "ingress": null,
         "backup": null, "oldest_held_message_seconds": null, "remote_client_port": null,
         "load": {"cpu_percent": null, "mem_mb": null, "connections": null, "external_connections": null},

@@ -7,8 +7,7 @@ use crate::plan::CloudInitInputs;
 
 /// Returns the content of agent.yaml.
 pub(crate) fn render(inputs: &CloudInitInputs) -> Result<String, YamlWriteError> {
-    let engine = EngineSection::new(inputs.engine.kind)
-        .with_launch_options(&inputs.launch_options.secrets, &inputs.launch_options.files);
+    let engine = EngineSection::new(inputs.engine.kind).with_secrets(&inputs.engine_secrets);
     let engine = EngineSection { download: inputs.engine.download.clone(), ..engine };
     let share = ShareSection::new(inputs.share.source.clone(), inputs.share.username.clone());
     let node = AgentYaml::new(inputs.forest.clone(), inputs.node.clone());

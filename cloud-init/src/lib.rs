@@ -15,6 +15,6 @@ mod plan;
 mod script;
 
 pub use plan::{
-    AgentDownloadSource, CloudInitInputs, CloudInitRenderError, EngineInstallSource, EngineSecretAndFileRefs,
+    AgentDownloadSource, CloudInitInputs, CloudInitRenderError, EngineInstallSource,
     ShareSourceAndCredentials,
 };

@@ -1,7 +1,7 @@
 //! The inputs of a node's user data. They are validated, so that a new machine never receives a value that it cannot
 //! use.
 
-use forest_core::agent_yaml::{EngineFileEntry, OperatorSection};
+use forest_core::agent_yaml::OperatorSection;
 use forest_core::binary::{BinaryDownloadUrlAndDigest, EngineKind};
 use forest_core::id::{ForestId, NodeId};
 use forest_core::secret::Secret;
@@ -32,8 +32,8 @@ pub struct CloudInitInputs {
     pub engine: EngineInstallSource,
     /// Download source of the witness's nats-server, if the engine is not nats-server itself.
     pub witness: Option<BinaryDownloadUrlAndDigest>,
-    /// The engine's launch options.
-    pub launch_options: EngineSecretAndFileRefs,
+    /// Names of the engine's environment variables, whose values are in the signed document.
+    pub engine_secrets: Vec<String>,
     /// The machine's private Ed25519 SSH host key in OpenSSH's format, or `None` if the machine generates its keys.
     pub ssh_host_key: Option<Secret>,
 }
@@ -66,15 +66,6 @@ pub struct EngineInstallSource {
     pub kind: EngineKind,
     /// Download source of the engine, or `None` if the machine image includes it.
     pub download: Option<BinaryDownloadUrlAndDigest>,
-}
-
-/// The engine's launch options. These are only secret names and file references, and the values are on the share.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct EngineSecretAndFileRefs {
-    /// Names of environment variables whose values come from the forest's secrets.
-    pub secrets: Vec<String>,
-    /// NimsForest's configuration files.
-    pub files: Vec<EngineFileEntry>,
 }
 
 /// Error returned when the cloud-init user data cannot be rendered. Messages never show the value, because it may

@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use serde::{Serialize, Serializer};
 use serde_saphyr::FlowMap;
 
-use crate::binary::{BinaryDownloadUrlAndDigest, EngineKind, Sha256};
+use crate::binary::{BinaryDownloadUrlAndDigest, EngineKind};
 use crate::id::{ForestId, NodeId};
 use crate::jetstream_config::JetStreamSection;
 use crate::signed_document::OperatorPins;
@@ -43,14 +43,6 @@ fn serialize_flow_map<T: Serialize + Clone, S: Serializer>(
     serializer: S,
 ) -> Result<S::Ok, S::Error> {
     section.clone().map(FlowMap).serialize(serializer)
-}
-
-#[expect(clippy::ref_option, reason = "serde passes the field by reference")]
-fn serialize_flow_maps<S: Serializer>(
-    files: &Option<Vec<EngineFileEntry>>,
-    serializer: S,
-) -> Result<S::Ok, S::Error> {
-    serializer.collect_seq(files.iter().flatten().cloned().map(FlowMap))
 }
 
 crate::config_sections! {
@@ -145,23 +137,10 @@ crate::config_sections! {
         env: Option<BTreeMap<String, String>> = {},
         /// File with more environment variables as `NAME=value` lines, mode 0600.
         env_file: Option<PathBuf> as "path",
-        /// Environment variables to take from the forest's signed document (`plant --env`).
+        /// Environment variables to take from the forest's signed document (`plant --env`). NimsForest gets all of them.
         secrets: Option<Vec<String>> = [],
         /// Command-line arguments, which all local users can read.
         args: Option<Vec<String>> = [],
-        /// NimsForest's `forest.yaml` and the files that it references.
-        #[serde(serialize_with = "serialize_flow_maps")]
-        files: Option<Vec<EngineFileEntry>> = [],
-    }
-
-    /// An item of `engine.files`: a configuration file that the agent copies for NimsForest. The digest is mandatory.
-    EngineFileEntry {
-        /// Destination below the directory of the files, such as `forest.yaml` or `config/forest.yaml`.
-        path: PathBuf as "relative path",
-        /// File to copy.
-        source: PathBuf as "path",
-        /// SHA-256 digest of the file.
-        sha256: Sha256 as "digest",
     }
 
     /// The `engine.server` section, which configures the standby nats-server.
@@ -227,17 +206,6 @@ crate::config_sections! {
         manage: Option<bool> = true,
         /// Sources that may reach the monitoring and health ports: `any`, `peers`, IP addresses or networks.
         monitoring_from: Option<Vec<String>> = ["peers"],
-    }
-}
-
-/// The file name of NimsForest's main configuration file, which references all its other files.
-pub const FOREST_YAML: &str = "forest.yaml";
-
-impl EngineFileEntry {
-    /// Returns whether the file is a [`FOREST_YAML`]. NimsForest is given the first one in `engine.files`.
-    #[must_use]
-    pub fn is_forest_yaml(&self) -> bool {
-        self.path.ends_with(FOREST_YAML)
     }
 }
 
@@ -331,14 +299,10 @@ impl EngineSection {
         Self { kind: Some(kind), ..Self::default() }
     }
 
-    /// Sets the names of secret environment variables and the engine's configuration files. An empty list is omitted.
+    /// Sets the names of secret environment variables. An empty list is omitted.
     #[must_use]
-    pub fn with_launch_options(self, secrets: &[String], files: &[EngineFileEntry]) -> Self {
-        Self {
-            secrets: (!secrets.is_empty()).then(|| secrets.to_owned()),
-            files: (!files.is_empty()).then(|| files.to_owned()),
-            ..self
-        }
+    pub fn with_secrets(self, secrets: &[String]) -> Self {
+        Self { secrets: (!secrets.is_empty()).then(|| secrets.to_owned()), ..self }
     }
 }
 
@@ -350,7 +314,7 @@ mod tests {
     fn unset_keys_are_omitted_when_agent_yaml_is_serialized() {
         let node = AgentYaml::new("grove".parse().unwrap(), "grove-node-1".parse().unwrap());
         assert_eq!(node.to_yaml().unwrap(), "forest_id: grove\nnode_id: grove-node-1\n");
-        let engine = EngineSection::new(EngineKind::NatsServer).with_launch_options(&["KEY".to_owned()], &[]);
+        let engine = EngineSection::new(EngineKind::NatsServer).with_secrets(&["KEY".to_owned()]);
         let text = AgentYaml { engine: Some(engine), ..node }.to_yaml().unwrap();
         assert!(text.ends_with("engine:\n  kind: nats-server\n  secrets:\n  - KEY\n"), "{text}");
     }

@@ -117,6 +117,8 @@ pub struct HealthReport {
     pub engine: EngineProcessStatusReport,
     /// The node's NimsForest role.
     pub role: NimsforestRole,
+    /// The result of NimsForest's start on this node. `null` while it is starting, and on nodes that are not active.
+    pub nimsforest_start: Option<NimsforestStartResult>,
     /// Age in seconds of the oldest message that waits in the stream `HELD` until NimsForest can process it. `null` if
     /// no message waits, if the stream cannot be read, and in forests without NimsForest.
     pub oldest_held_message_seconds: Option<u64>,
@@ -175,6 +177,14 @@ pub enum GateState {
     Open,
     /// A replica has stopped or lost data since then. The node gives up its leaders, and no other node may restart.
     Failed,
+}
+
+/// The result of starting NimsForest.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct NimsforestStartResult {
+    /// The reason why it keeps failing or runs without a part of its forest.yaml, or `null` if all of it is operational.
+    /// The text is empty in a redacted report.
+    pub error: Option<String>,
 }
 
 /// The SHA-256 digests of the binaries that a node runs, in hexadecimal. Each is `null` while it is unknown.
@@ -499,6 +509,8 @@ impl ReportedHealthCheckResult {
             || (self.status == HealthStatus::Warn && self.has_reason(Reason::NimsforestNoKey))
             // Only the operator or a rollback can heal the node, and neither must wait for that first.
             || self.has_reason(Reason::GateFailed)
+            // The command that waits for the node is the one that ends the suspension.
+            || self.has_reason(Reason::NimsforestSuspended)
     }
 }
 

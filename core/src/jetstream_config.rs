@@ -14,13 +14,18 @@ use crate::yaml::{ConfigField, ConfigProblem, KeyCheckedYamlMapping};
 
 /// The units of a size, largest first, each with its power of 1000 or 1024.
 const SIZE_UNITS: [(&str, u32); 4] = [("T", 4), ("G", 3), ("M", 2), ("K", 1)];
+/// The default time between two syncs of an embedded server's store.
+const DEFAULT_EMBEDDED_SYNC_INTERVAL: Duration = Duration::from_secs(1);
+/// The explanation for a key that [`JetStreamSection::key_ignored_by_embedded_server`] returns.
+pub const EMBEDDED_SERVER_RESTRICTION: &str =
+    "NimsForest's embedded server chooses its own limits, and can be synced only at an interval such as 1s";
 
 crate::config_sections! {
     /// The `jetstream` section of agent.yaml and config.yaml.
     #[derive(Copy, Default, Deserialize)]
     JetStreamSection {
         /// When the server syncs messages to disk: before each acknowledgement, or at an interval of `100ms` to `1h`.
-        /// Default: `always`.
+        /// NimsForest takes only an interval. Default: `always`, or `1s` with NimsForest.
         #[schemars(with = "Option<String>")]
         sync: Option<JetStreamSyncPolicy> as "`always` or duration",
         /// Limit for file streams. A percentage refers to the size of the store's file system. Default: `75%`.
@@ -76,12 +81,21 @@ impl JetStreamSection {
         self.sync.unwrap_or(JetStreamSyncPolicy::Always)
     }
 
+    /// Returns the interval at which the agent syncs the store of an embedded server, which cannot be told to do so.
+    #[must_use]
+    pub fn embedded_sync_interval(&self) -> Duration {
+        match self.sync {
+            Some(JetStreamSyncPolicy::Interval(interval)) => interval,
+            Some(JetStreamSyncPolicy::Always) | None => DEFAULT_EMBEDDED_SYNC_INTERVAL,
+        }
+    }
+
     /// Returns the dotted name of the first key that an embedded server, which cannot be configured, would not honor.
-    /// Such a server always runs with [`JetStreamSyncPolicy::SERVER_DEFAULT`] and chooses its own limits.
+    /// Such a server acknowledges messages before they are synced, and chooses its own limits.
     #[must_use]
     pub fn key_ignored_by_embedded_server(&self) -> Option<&'static str> {
         let keys = [
-            ("jetstream.sync", self.sync.is_some_and(|sync| sync != JetStreamSyncPolicy::SERVER_DEFAULT)),
+            ("jetstream.sync", self.sync == Some(JetStreamSyncPolicy::Always)),
             ("jetstream.max_file_store", self.max_file_store.is_some()),
             ("jetstream.max_memory_store", self.max_memory_store.is_some()),
         ];
@@ -115,11 +129,6 @@ pub enum JetStreamSyncPolicy {
     Always,
     /// The server acknowledges a message at once, and syncs at this interval.
     Interval(Duration),
-}
-
-impl JetStreamSyncPolicy {
-    /// The policy of a nats-server whose configuration sets none.
-    pub const SERVER_DEFAULT: Self = Self::Interval(Duration::from_mins(2));
 }
 
 impl FromStr for JetStreamSyncPolicy {

@@ -203,8 +203,8 @@ reasons! {
     DownloadSha256 = "download_sha256", "check that url and sha256 in engine.download refer to the same file";
     /// An environment variable for the engine cannot be resolved.
     EngineEnv = "engine_env", "fix the reported variable or file";
-    /// A file listed in engine.files has not been installed.
-    EngineFiles = "engine_files", "wait for the agent to copy the file";
+    /// NimsForest's files cannot be written to the state directory.
+    EngineFiles = "engine_files", "make state_dir writable, or free space on its disk";
     /// The registry is unavailable and not cached. Starting the engine without its peers could split the
     /// forest.
     EngineWaitsForRegistry = "engine_waits_for_registry", "restore access to the registry";
@@ -378,6 +378,9 @@ reasons! {
     /// A standby nats-server is preparing the store for the next start of NimsForest.
     NimsforestPreparingStore = "nimsforest_preparing_store",
         "wait for NimsForest to start, which it does as soon as its store is ready";
+    /// NimsForest is stopped while a command restores or repairs its streams.
+    NimsforestSuspended = "nimsforest_suspended",
+        "wait for the command to finish; if it was interrupted, run `morpheus repair FOREST`";
     /// NimsForest is running, but its application is not fully operational.
     NimsforestNotReady = "nimsforest_not_ready", "wait; if this persists, check the NimsForest log";
     /// No nats-server with the minor version that NimsForest embeds is available to prepare its store.
@@ -399,6 +402,14 @@ reasons! {
     NimsforestMessagesHeld = "nimsforest_messages_held",
         "check that NimsForest and its agent run on the active node (see `morpheus status FOREST`); the messages \
          are kept until then";
+    /// A sync of NimsForest's store has failed within the last minute, so recent messages may not be on disk.
+    StoreSyncFailed = "store_sync_failed",
+        "check the disk of engine.data_dir with `df` and `journalctl -k`; with three or more nodes, move NimsForest with \
+         `morpheus promote FOREST NODE`";
+    /// A sync of NimsForest's store takes more than five seconds, so a power failure can lose more than `jetstream.sync`
+    /// allows.
+    StoreSyncSlow = "store_sync_slow",
+        "stop other programs that write much to the file system of engine.data_dir, or give the store its own volume";
     /// NimsForest failed to start, because consumers from its previous run still exist on its work queue
     /// stream.
     NimsforestWorkQueue = "nimsforest_work_queue",
@@ -504,12 +515,11 @@ reasons! {
          otherwise look for its name in `morpheus logs FOREST`";
     /// A consumer that NimsForest or an MQTT server needs has been missing or without its subscriber for 20 seconds.
     ConsumerMissing = "consumer_missing",
-        "for NimsForest, run `morpheus restart FOREST`; for MQTT, apply the spec once without clients.mqtt and once \
-         with it, which restarts the ingress servers";
+        "for RIVER, wait until the agent has restarted NimsForest; for HUMUS, run `morpheus restart FOREST`; for MQTT, \
+         apply the spec once without clients.mqtt and once with it, which restarts the ingress servers";
     /// A consumer's position is beyond the end of its stream, so it skips new messages until the stream reaches it.
     ConsumerAhead = "consumer_ahead",
-        "create the consumer again, starting after the stream's last message; NimsForest's decomposer must not be \
-         deleted, so repeat the work that it skips";
+        "run `morpheus repair FOREST`, and then repeat the work that the consumer has skipped";
     /// A consumer has been at `max_ack_pending` for a minute without progress, and delivers no new messages.
     ConsumerStuck = "consumer_stuck",
         "check that its application is running and acknowledges messages, or raise the limit with `nats consumer \
@@ -815,7 +825,6 @@ impl Reason {
                 | Self::NodeInfoWrite
                 | Self::EngineUser
                 | Self::EngineMissing
-                | Self::EngineFiles
                 | Self::NoWitness
                 | Self::NimsforestNoServer
                 | Self::RegistryMissing

@@ -33,6 +33,7 @@ use crate::output::{
 use crate::server_config::CheckOptionsOutput;
 use crate::signed_document::SignedForestDocument;
 use crate::streams::restore::{RestorePlan, RestoreReport, SnapshotVerification, TransferProgress};
+use crate::streams::sequence_gap::SequenceGap;
 use crate::streams::verification::VerificationReport;
 use crate::streams::{BalancePlan, StreamInventory};
 
@@ -114,6 +115,7 @@ agent_requests! {
     "list_clients/1": ListClients -> ClientListOutput,
     "rebalance/1": Rebalance -> BalancePlan,
     "verify_streams/1": VerifyStreams -> VerificationReport,
+    "close_sequence_gap/1": CloseSequenceGap -> Option<SequenceGap>,
     "back_up_to_share/1": BackUpToShare -> BackupManifest,
     "back_up_to_caller/1": BackUpToCaller -> BackupManifest,
     "plan_restore/1": PlanRestore -> RestorePlan,

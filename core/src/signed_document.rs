@@ -26,6 +26,7 @@ use serde_json::{Map, Value, json};
 use crate::agent_yaml::OperatorSection;
 use crate::ca::SuppliedCertificate;
 use crate::cluster_record::{self, ForestCredentials, NatsUserName, RECORD_DIR};
+use crate::engine_files::EngineFiles;
 use crate::id::ForestId;
 use crate::reason::Reason;
 use crate::registry::{CorruptDocumentError, SharedDocument, SharedDocumentPaths};
@@ -118,6 +119,8 @@ pub struct ForestDocument {
     /// The environment variables of the engines, by name. An empty value marks a variable that the operator has unset,
     /// so that a node whose agent.yaml still lists it starts its engine without it, instead of waiting for a value.
     pub env: BTreeMap<String, Secret>,
+    /// The files with which NimsForest starts.
+    pub engine_files: EngineFiles,
     /// What morpheus has deployed, by section: for example the digests of the binaries and the SSH inventory. Agents do
     /// not read it, so morpheus defines the format of each section.
     pub deployment: BTreeMap<String, Value>,
@@ -146,6 +149,7 @@ impl ForestDocument {
             user_credentials: BTreeMap::new(),
             supplied_certificate: None,
             env: BTreeMap::new(),
+            engine_files: EngineFiles::default(),
             server_rollout: ServerConfigRollout::default(),
             deployment: BTreeMap::new(),
             unknown_keys: Map::new(),
@@ -227,6 +231,7 @@ impl ForestDocument {
             ("user_credentials", json!(self.user_credentials)),
             ("supplied_certificate", json!(self.supplied_certificate)),
             ("env", json!(env)),
+            ("engine_files", json!(self.engine_files)),
         ];
         known
             .into_iter()
@@ -255,6 +260,7 @@ impl ForestDocument {
                 .ok()?,
             server_rollout: serde_json::from_value(take("server_rollout")?).ok()?,
             env: take("env")?.as_object()?.iter().map(variable).collect::<Option<_>>()?,
+            engine_files: serde_json::from_value(take("engine_files").unwrap_or(json!({}))).ok()?,
             unknown_keys: json,
         })
         .filter(Self::has_valid_users)

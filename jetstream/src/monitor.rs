@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use forest_core::error::{format_chain, root_cause_message};
 use forest_core::http::{self, BodyReadError};
-use forest_core::nats_monitor::{Connz, Healthz, HealthzDetails, Jsz, Raftz, Routez, StreamDetail, Varz};
+use forest_core::nats_monitor::{
+    Connz, ConnzEntry, Healthz, HealthzDetails, Jsz, Raftz, Routez, StreamDetail, Varz,
+};
 use futures::future::try_join_all;
 use reqwest::{Client, StatusCode};
 use serde::de::DeserializeOwned;
@@ -132,6 +134,35 @@ impl MonitoringClient {
         index("committed").is_some() && index("applied") >= index("committed")
     }
 
+    /// Returns the client `name` of the server at `addr`, and the reply subjects of its JetStream API requests that
+    /// have had no response. Returns `None` if there is no such client.
+    ///
+    /// The server passes these requests to the system account, which lists each one until it is answered (see
+    /// `findings/nats-server-drops-api-requests-before-its-routes-are-up.sh`).
+    ///
+    /// # Errors
+    /// Fails if no valid response arrives in time.
+    pub async fn unanswered_requests(
+        &self,
+        addr: SocketAddr,
+        name: &str,
+    ) -> Result<Option<(ConnzEntry, Vec<String>)>, NatsServerRequestError> {
+        let accountz: serde_json::Value = self.get_json(addr, "/accountz?acc=%24SYS").await?;
+        let connz: Connz = self.get_json(addr, "/connz?subs=true").await?;
+        let is_requester = |client: &ConnzEntry| client.name == name && !client.subscriptions_list.is_empty();
+        let Some(client) = connz.connections.into_iter().find(is_requester) else {
+            return Ok(None);
+        };
+        let inboxes = || client.subscriptions_list.iter().filter_map(|subject| subject.strip_suffix('*'));
+        let responses = accountz["account_detail"]["responses"].as_object().into_iter().flatten();
+        let replies = responses
+            .filter_map(|(_, response)| response["subject"].as_str())
+            .filter(|reply| inboxes().any(|inbox| reply.starts_with(inbox)))
+            .map(str::to_owned)
+            .collect();
+        Ok(Some((client, replies)))
+    }
+
     /// Returns whether the server at `addr` reports that it has had no meta leader since it started.
     pub async fn has_never_had_meta_leader(&self, addr: SocketAddr) -> bool {
         let raftz: serde_json::Value = self.get_json(addr, "/raftz?group=_meta_").await.unwrap_or_default();
@@ -218,6 +249,18 @@ impl MonitoringClient {
     /// Fails if no valid response arrives in time.
     pub async fn connz(&self, addr: SocketAddr) -> Result<Connz, NatsServerRequestError> {
         self.get_json(addr, CONNZ_PATH).await
+    }
+
+    /// Fetches `/connz` with the newest `limit` connections and their users from the server at `addr`.
+    ///
+    /// # Errors
+    /// Fails if no valid response arrives in time.
+    pub async fn newest_connections(
+        &self,
+        addr: SocketAddr,
+        limit: usize,
+    ) -> Result<Connz, NatsServerRequestError> {
+        self.get_json(addr, &format!("/connz?sort=uptime&auth=true&limit={limit}")).await
     }
 
     /// Fetches `/routez` from the server at `addr`.

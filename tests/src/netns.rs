@@ -102,6 +102,36 @@ impl SimulatedHostsBridgeNetwork {
         run_ip(&["-n", &self.namespace(n), "-6", "route", "add", "default", "dev", "eth0"]).map(drop)
     }
 
+    /// Connects the existing hosts through a second bridge, on which each has its [`Self::private_address`]. The kernel
+    /// lists that address last, as it does that of a tunnel.
+    ///
+    /// # Errors
+    /// Fails if an `ip` command fails.
+    pub fn add_private_network(&self) -> anyhow::Result<()> {
+        let switch = self.switch_namespace();
+        run_ip(&["-n", &switch, "link", "add", "br1", "up", "type", "bridge"])?;
+        for n in 1..=self.host_count.load(Ordering::Relaxed) {
+            let host = self.namespace(n);
+            let port = format!("q{n}");
+            run_ip(&[
+                "-n", &switch, "link", "add", &port, "type", "veth", "peer", "name", "eth1", "netns", &host,
+            ])?;
+            run_ip(&["-n", &switch, "link", "set", &port, "master", "br1", "up"])?;
+            let address = format!("{}/64", self.private_address(n));
+            run_ip(&["-n", &host, "-6", "addr", "add", &address, "dev", "eth1", "nodad"])?;
+            run_ip(&["-n", &host, "link", "set", "eth1", "up"])?;
+        }
+        Ok(())
+    }
+
+    /// Returns the address of simulated host `n` in the network of [`Self::add_private_network`].
+    #[must_use]
+    pub fn private_address(&self, n: usize) -> Ipv6Addr {
+        let mut segments = self.address(n).segments();
+        segments[2] += 1;
+        segments.into()
+    }
+
     fn create_host(&self, n: usize) -> anyhow::Result<()> {
         let switch = self.switch_namespace();
         let host = self.namespace(n);

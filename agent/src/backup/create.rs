@@ -20,7 +20,7 @@ use super::data;
 use super::pipeline::BackgroundWriter;
 use super::{file_fault, open_share_repository};
 use crate::config::AgentSettings;
-use crate::engine::nimsforest::stream_names::LEASE_STREAM;
+use crate::engine::nimsforest::stream_names::{HELD, HUMUS, LEASE_STREAM, RIVER, SOIL};
 use crate::fault::Fault;
 
 /// Maximum time that an operator's backup waits for another one, such as a scheduled one that has little to copy.
@@ -170,6 +170,9 @@ impl BackupRequest<'_> {
             return Err(Fault::new(Reason::StreamUnknown, format!("stream {unknown} does not exist")));
         }
         names.retain(|name| self.streams.is_empty() || self.streams.contains(name));
+        // Work moves through NimsForest's streams in this order. In any other, it could leave a stream that is yet to be
+        // copied for one that has been, and be in neither copy.
+        names.sort_by_key(|name| [HELD, RIVER, HUMUS, SOIL].iter().position(|stream| stream == name));
         Ok(names)
     }
 

@@ -23,6 +23,7 @@ use forest_jetstream::monitor::MonitoringClient;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use crate::cluster::ingress::INGRESS_NAME_PREFIX;
 use crate::cluster::reload::reload_server;
 use crate::cluster::stale_raft_logs::RaftLogsAtStart;
 use crate::config::AgentSettings;
@@ -156,7 +157,7 @@ async fn open_when_caught_up(
                 || has_caught_up
                 || (since.elapsed() >= NO_QUORUM_CATCH_UP_TIMEOUT
                     && since.elapsed()
-                        >= catch_up_timeout(peer_count, count_routed_peers(&monitor, addr).await))
+                        >= catch_up_timeout(peer_count, count_routed_peers(&monitor, addr, observed).await))
             {
                 let result = match gate.write_file(GATE_OPEN_CONFIG) {
                     Ok(()) if !is_open => reload_server(pid, &log, Some(addr)).await,
@@ -178,10 +179,17 @@ async fn open_when_caught_up(
     }
 }
 
-/// Returns the number of distinct servers that this server has a route to.
-async fn count_routed_peers(monitor: &MonitoringClient, addr: SocketAddr) -> usize {
+/// Returns the number of distinct servers that this server has a route to, except the ingress servers, which do not vote.
+async fn count_routed_peers(
+    monitor: &MonitoringClient,
+    addr: SocketAddr,
+    observed: &watch::Receiver<ObservedNodeState>,
+) -> usize {
     let routes = monitor.routez(addr).await.map(|routez| routez.routes).unwrap_or_default();
-    routes.into_iter().map(|route| route.remote_id).collect::<BTreeSet<_>>().len()
+    let nodes = observed.borrow().share.peers().node_ids();
+    // A node's own name can start with the prefix too.
+    let is_voter = |name: &String| nodes.contains(name) || !name.starts_with(INGRESS_NAME_PREFIX);
+    routes.into_iter().map(|route| route.remote_name).filter(is_voter).collect::<BTreeSet<_>>().len()
 }
 
 /// Returns the maximum time that clients are kept out of a restarted server that has routes to `routed_peers` servers

@@ -3,7 +3,7 @@
 //! It is an ordinary member of the cluster. The engine still accepts only local clients. Anyone can
 //! reach this server, so it runs as a user that cannot read the store, and what clients can make it allocate is limited.
 
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
 
 use forest_core::address::NodeAddress;
@@ -15,11 +15,11 @@ use crate::config::AgentSettings;
 use crate::engine::certificate::TlsFiles;
 use crate::engine::launch_spec::EngineOrWitnessLaunchSpec;
 use crate::engine::nats_config::{
-    NatsClusterConfig, NatsServerConfigInputs, NatsServerRole, StoreOptionsSource,
+    IngressSubjectRules, NatsClusterConfig, NatsServerConfigInputs, NatsServerRole, StoreOptionsSource,
 };
 use crate::engine::routes::pooling::RoutePooling;
 use crate::engine::server_options::NodeServerOptions;
-use crate::engine::{nats_server, routes};
+use crate::engine::{EngineProperties, nats_server, routes};
 
 /// Name of the configuration file, in `runtime_dir`, of the ingress nats-server for external clients.
 pub const CONFIG_FILE_NAME: &str = "ingress.conf";
@@ -28,6 +28,15 @@ const CERT_FILE_NAME: &str = "ingress.pem";
 const CA_FILE_NAME: &str = "ingress.ca.pem";
 /// Name of the file with the operator's own certificate and key. Routes never use it.
 const SUPPLIED_CERT_FILE_NAME: &str = "ingress.supplied.pem";
+
+/// The ingress server's monitoring port. It is fixed, like the ports of NimsForest.
+const MONITOR_PORT: u16 = 8224;
+
+/// Returns the loopback address of the ingress server's monitoring port. It has one only if the agent cannot ask it
+/// through the engine's system account.
+pub fn ingress_monitor_address(settings: &AgentSettings) -> Option<SocketAddr> {
+    (!EngineProperties::of(settings).has_system_user).then(|| (Ipv4Addr::LOCALHOST, MONITOR_PORT).into())
+}
 
 /// Returns the server name of a node's ingress server, the nats-server that accepts external clients.
 pub fn ingress_server_name(node: &NodeId) -> String {
@@ -66,6 +75,9 @@ impl IngressServerLaunchInputs<'_> {
         extra_files.extend(supplied_tls.as_ref().map(|supplied| supplied.cert_and_key.clone()));
         let listen = settings.ingress_listen();
         let credentials = self.record.active_credentials();
+        let engine = EngineProperties::of(settings);
+        // Servers without route authorization ignore the password. The URLs still have it, because its replacement is
+        // what restarts this server after a revocation.
         let dial = routes::engine_dial_credentials(self.record, true);
         let name = ingress_server_name(&settings.node);
         let config_path = settings.runtime_dir.join(CONFIG_FILE_NAME);
@@ -75,6 +87,11 @@ impl IngressServerLaunchInputs<'_> {
                 clients,
                 tls: supplied_tls.as_ref().unwrap_or(tls),
                 limits: settings.ingress.limits,
+                rules: IngressSubjectRules {
+                    mapping: engine.subject_mapping,
+                    denied: engine.internal_subjects,
+                },
+                monitor: ingress_monitor_address(settings),
             },
             client_listen: listen.client,
             store_dir: &settings.state_dir,
@@ -86,10 +103,10 @@ impl IngressServerLaunchInputs<'_> {
                 routes: self.routes,
                 expected_voters: 0,
                 pooling: self.mesh.pooling_of(self.pooling, &config_path),
-                route_auth: Some(credentials.accept),
+                route_auth: engine.secures_routes.then_some(credentials.accept),
                 dial_credentials: &dial,
                 system_user: credentials.sys,
-                tls: Some(tls),
+                tls: engine.secures_routes.then_some(tls),
             }),
         };
         // The ingress server has no store and needs no writable directory.

@@ -8,6 +8,8 @@ use std::sync::Arc;
 use forest_core::output::{ReportedError, SelfReportOutput};
 use forest_core::reason::Reason;
 use forest_core::rpc::{self, AgentRequest, AnyAgentRequest, RpcMessage};
+use forest_core::streams::sequence_gap::SequenceGap;
+use forest_jetstream::sequence_gap::{close_gap, find_gap};
 
 use super::{
     AgentCliCommandError, ProcessEnv, backup, block_on, call_daemon, check_options, check_state, clients,
@@ -15,6 +17,7 @@ use super::{
     restart, streams, uninstall, upgrade, verify,
 };
 use crate::backup::caller::RpcCaller;
+use crate::backup::data::connect;
 use crate::config::AgentSettings;
 use crate::control::{ControlReply, ControlRequest, unexpected_reply_fault};
 use crate::fault::Fault;
@@ -88,6 +91,7 @@ fn serve(config: &Path, environment: &ProcessEnv) -> Result<(), AgentCliCommandE
             reply(request, rebalance::perform(&*settings()?, request, &caller.cancel))
         }
         Request::VerifyStreams(request) => reply(request, verify::perform(&*settings()?, request)),
+        Request::CloseSequenceGap(request) => reply(request, close_sequence_gap(&*settings()?, request)),
         Request::BackUpToShare(request) => reply(request, backup::to_share(&*settings()?, request, &caller)),
         Request::BackUpToCaller(request) => {
             reply(request, backup::to_caller(&*settings()?, request, &caller))
@@ -111,6 +115,23 @@ fn reply<R: AgentRequest>(
 
 fn forward(settings: &AgentSettings, request: ControlRequest) -> Result<ControlReply, AgentCliCommandError> {
     Ok(block_on(call_daemon(settings, request))??)
+}
+
+fn close_sequence_gap(
+    settings: &AgentSettings,
+    rpc::CloseSequenceGap { stream, consumers, dry_run }: &rpc::CloseSequenceGap,
+) -> Result<Option<SequenceGap>, AgentCliCommandError> {
+    Ok(block_on(async {
+        let nats = connect(settings, Reason::ConsumerAhead).await?;
+        let (verb, result) = if *dry_run {
+            ("check", find_gap(&nats, stream, consumers).await)
+        } else {
+            ("correct", close_gap(&nats, stream, consumers).await)
+        };
+        result.map_err(|err| {
+            Fault::new(Reason::ConsumerAhead, format!("failed to {verb} the consumers of {stream}: {err}"))
+        })
+    })??)
 }
 
 fn self_report(settings: &AgentSettings) -> Result<SelfReportOutput, AgentCliCommandError> {

@@ -38,6 +38,7 @@ use crate::nimsforest::controller;
 use crate::nimsforest::holding::relay;
 use crate::nimsforest::proxy::{NimsforestClientTcpProxy, ProxyPortReleaseHandle};
 use crate::nimsforest::shutdown::ShutdownHandover;
+use crate::nimsforest::store_sync::{run_store_sync, sync_after_shutdown};
 use crate::nimsforest::webhooks::NimsforestWebhookRelay;
 use crate::node::{
     AgentInstanceInfo, BinaryDigests, CheckResults, ClusterStatusSnapshot, EngineStatusSnapshot,
@@ -101,7 +102,10 @@ pub(super) fn run(
         // A thread that is blocked on the share must not delay the shutdown.
         runtime.shutdown_background();
         match shutdown_mode? {
-            AgentStopOrReload::Stop => return Ok(ExitCode::SUCCESS),
+            AgentStopOrReload::Stop => {
+                sync_after_shutdown(settings);
+                return Ok(ExitCode::SUCCESS);
+            }
             // A stop request arrived too late for the reconciler. Loop again to adopt the children and stop them.
             AgentStopOrReload::Reload if signals.is_stop_requested() => {}
             // The exec returns only on failure. This agent then continues with the same children.
@@ -202,7 +206,8 @@ async fn serve(
         stop: stop.clone(),
     };
     let backup_task = tokio::spawn(scheduler.run());
-    let (streams, stream_health, stream_task) = watch_streams(&settings, &observed_rx, &snapshot_rx, events);
+    let (streams, stream_health, stream_task) =
+        watch_streams(&settings, &observed_rx, &snapshot_rx, events.clone());
     let (forest_health, restarts) =
         coordinate_restarts(&settings, &observed_rx, &snapshot_rx, &streams, gate_tx, &mut tasks);
     let server = HealthServer::start(
@@ -241,6 +246,7 @@ async fn serve(
         failover_tx,
         handover.clone(),
         restarts.clone(),
+        events,
     ));
     let reconcile_requests = Arc::new(Notify::new());
     let control_task = tokio::spawn(control::serve(DaemonHandles {
@@ -338,8 +344,8 @@ async fn prepare_stop(handover: ShutdownHandover, observed: watch::Receiver<Obse
     }
 }
 
-/// Starts the task that monitors the forest's streams, restores their replica counts and relays held messages. Returns
-/// its gatherer, its results and the task.
+/// Starts the task that monitors the forest's streams, restores their replica counts, relays held messages and syncs
+/// NimsForest's store. Returns its gatherer, its results and the task.
 fn watch_streams(
     settings: &Arc<AgentSettings>,
     observed_rx: &watch::Receiver<ObservedNodeState>,
@@ -359,7 +365,8 @@ fn watch_streams(
         gatherer: gatherer.clone(),
         events,
     };
-    let task = tokio::spawn(futures::future::join3(monitor, restorer.run(), relay).map(drop));
+    let store_sync = run_store_sync(Arc::clone(settings), observed_rx.clone());
+    let task = tokio::spawn(futures::future::join4(monitor, restorer.run(), relay, store_sync).map(drop));
     (gatherer, health_rx, task)
 }
 

@@ -8,6 +8,7 @@ use comfy_table::Table;
 use comfy_table::presets::NOTHING;
 use forest_core::reason::Reason;
 use forest_core::rpc::VerifyStreams;
+use forest_core::streams::selects_nimsforest_stream;
 use forest_core::streams::verification::{StreamVerification, VerificationReport};
 use forest_jetstream::verify::{VerificationOptions, verify_streams};
 
@@ -16,8 +17,10 @@ use super::{AgentCliCommandError, CommandResult, block_on};
 use crate::backup::data::connect;
 use crate::cli::{CommonArgs, VerifyArgs};
 use crate::config::AgentSettings;
+use crate::engine::EngineProperties;
 use crate::fault::Fault;
 use crate::health::client::{AgentClusterObserver, fetch_identity, local_address};
+use crate::steps;
 
 pub(super) fn perform(
     settings: &AgentSettings,
@@ -40,7 +43,21 @@ pub(super) fn perform(
     Ok(report)
 }
 
+/// Refuses to replace replicas under a running NimsForest, if morpheus could stop it for that.
+fn refuse_if_nimsforest_is_managed(settings: &AgentSettings) -> Result<(), Fault> {
+    if !EngineProperties::of(settings).has_standby_server || steps::authorized_document(settings).is_none() {
+        return Ok(());
+    }
+    let message = "NimsForest must be stopped while its streams are repaired; nothing was changed";
+    let remedy =
+        format!("run `morpheus verify {} --repair`, or select other streams with --stream", settings.forest);
+    Err(Fault::new(Reason::DataAtRisk, message).with_remedy(remedy))
+}
+
 pub(super) fn run(settings: &AgentSettings, common: &CommonArgs, args: &VerifyArgs) -> CommandResult {
+    if args.repair && selects_nimsforest_stream(&args.stream) {
+        refuse_if_nimsforest_is_managed(settings)?;
+    }
     let request = VerifyStreams {
         streams: args.stream.clone(),
         repair: args.repair,

@@ -25,7 +25,7 @@ use forest_core::signed_document::OperatorPins;
 use forest_core::spec::ServerOptions;
 use ipnet::IpNet;
 
-pub use forest_core::agent_yaml::{AuxServerListenAddresses, EngineFileEntry};
+pub use forest_core::agent_yaml::AuxServerListenAddresses;
 pub use forest_core::binary::BinaryDownloadUrlAndDigest;
 pub use forest_core::yaml::ConfigError;
 
@@ -195,8 +195,6 @@ pub struct EngineLaunchSettings {
     pub secrets: Vec<String>,
     /// `args`: command-line arguments for the engine. Every user on the machine can read them.
     pub args: Vec<String>,
-    /// `files`: NimsForest's forest.yaml and the files that it references.
-    pub files: Vec<EngineFileEntry>,
 }
 
 /// A binary for which a path or a download source is configured.

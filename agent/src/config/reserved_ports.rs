@@ -24,7 +24,7 @@ pub(super) fn check_nimsforest_ports(
         launch_options.env.iter().any(|(variable, _)| variable == name)
             || launch_options.secrets.iter().any(|variable| variable == name)
     };
-    let is_configured = !launch_options.files.is_empty() || is_variable_set(FOREST_CONFIG_VAR);
+    let is_configured = is_variable_set(FOREST_CONFIG_VAR);
     // The env file may override these ports, but it is read only later.
     let uses_default_port =
         |name: &str| is_configured && !is_variable_set(name) && launch_options.env_file.is_none();

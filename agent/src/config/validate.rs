@@ -5,6 +5,7 @@ use std::path::Path;
 
 use forest_core::agent_yaml::AgentYaml;
 use forest_core::binary::EngineKind;
+use forest_core::jetstream_config::EMBEDDED_SERVER_RESTRICTION;
 use forest_core::jetstream_config::{JetStreamSection, StoreSizeLimit};
 use forest_core::signed_document::{InvalidOperatorKey, OperatorPins};
 use forest_core::spec::ServerOptions;
@@ -131,7 +132,11 @@ fn check_server_is_configurable(
     match settings.engine.jetstream.key_ignored_by_embedded_server().or(server_key) {
         Some(key) if settings.engine.kind == EngineKind::Nimsforest => Err(root.problem(
             key,
-            "NimsForest's embedded server cannot be configured: it syncs every 2m and chooses its own limits",
+            if key == "server" {
+                "NimsForest's embedded server cannot be configured"
+            } else {
+                EMBEDDED_SERVER_RESTRICTION
+            },
             "remove the key, or set engine.kind to nats-server",
         )),
         _ => Ok(()),

@@ -126,11 +126,14 @@ impl NodeCertificateIssuer {
         record: &SharedClusterRecord,
         address: NodeAddress,
     ) -> Result<Option<TlsFiles>, Fault> {
+        if !EngineProperties::of(&self.settings).secures_routes {
+            return Ok(None);
+        }
         self.ensure_valid(record, address, None)
     }
 
     /// Returns the TLS files like `current`, with a certificate that covers every address at which clients may reach
-    /// this node, the forest's common name, and `hostnames`.
+    /// this node, the forest's common name, and `hostnames`. Clients get TLS with either engine.
     pub fn for_clients(
         &self,
         record: &SharedClusterRecord,
@@ -174,9 +177,6 @@ impl NodeCertificateIssuer {
         client_names: Option<ClientFacingNames>,
     ) -> Result<Option<TlsFiles>, Fault> {
         let Some(trust) = record.trusted_cas() else { return Ok(None) };
-        if !EngineProperties::of(&self.settings).secures_routes {
-            return Ok(None);
-        }
         let now = Timestamp::now();
         let is_reusable = |stored: &StoredCertificate| {
             let matches_node =

@@ -2,26 +2,22 @@
 //! `agent.yaml`, the env file and the forest's secrets.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
 
+use forest_core::engine_files::EngineFiles;
 use forest_core::env_var;
 use forest_core::reason::Reason;
 use forest_core::secret::Secret;
 
 use crate::atomic_file::read_secret_file;
 use crate::config::AgentSettings;
+use crate::engine::{EngineProperties, files};
 use crate::fault::Fault;
 use crate::supervisor::{ChildCommand, OperatorChildProcessOptions};
 
 /// Maximum size of the engine's environment variable file, in bytes.
 const MAX_ENV_FILE_BYTES: usize = 64 << 10;
 
-/// Returns the directory that holds the engine's files.
-pub fn files_dir(settings: &AgentSettings) -> PathBuf {
-    settings.state_dir.join("files")
-}
-
-/// Adds the configured arguments, environment variables and files to `command`.
+/// Adds the configured arguments, environment variables and the path of forest.yaml to `command`.
 ///
 /// # Errors
 /// Fails with `engine_env` if a variable cannot be resolved.
@@ -29,15 +25,14 @@ pub fn apply_launch_options(
     command: ChildCommand,
     settings: &AgentSettings,
     secrets: Option<&BTreeMap<String, Secret>>,
+    signed_files: &EngineFiles,
 ) -> Result<ChildCommand, Fault> {
     let options = &settings.engine.launch_options;
-    let file_digests = options.files.iter().map(|file| file.sha256).collect();
-    let command = command.args(&options.args).with_launch_options(OperatorChildProcessOptions {
-        env: resolve_env(settings, secrets)?,
-        file_digests,
-    });
-    Ok(match options.files.iter().find(|file| file.is_forest_yaml()) {
-        Some(file) => command.env("FOREST_CONFIG", files_dir(settings).join(&file.path)),
+    let command = command
+        .args(&options.args)
+        .with_launch_options(OperatorChildProcessOptions { env: resolve_env(settings, secrets)? });
+    Ok(match signed_files.forest_yaml() {
+        Some(path) => command.env("FOREST_CONFIG", files::directory(settings).join(path)),
         None => command,
     })
 }
@@ -58,7 +53,10 @@ pub fn resolve_env(
         env.retain(|(existing, _)| existing != name);
         env.push((name.to_owned(), value));
     };
-    for name in &options.secrets {
+    // An application runs the operator's scripts, so a list of the variables that it may get would protect nothing.
+    let is_application = EngineProperties::of(settings).has_standby_server;
+    let signed_names = secrets.filter(|_| is_application).into_iter().flat_map(BTreeMap::keys);
+    for name in options.secrets.iter().chain(signed_names) {
         let value = secrets.and_then(|secrets| secrets.get(name).cloned());
         let value = value.ok_or_else(|| missing_secret_fault(settings, name))?;
         // An empty value marks a variable that the operator has unset.
@@ -130,7 +128,7 @@ mod tests {
         std::fs::set_permissions(&file, std::fs::Permissions::from_mode(0o600)).unwrap();
         let env: Vec<_> = resolve().unwrap();
         let env: Vec<_> = env.iter().map(|(name, value)| (name.as_str(), value.expose())).collect();
-        assert_eq!(env, [("B", "file-b"), ("D", "file-d"), ("A", "own-a")]);
+        assert_eq!(env, [("C", "shared-c"), ("B", "file-b"), ("D", "file-d"), ("A", "own-a")]);
         std::fs::write(&file, "A=1\ns3cret\n").unwrap();
         let fault = resolve().unwrap_err();
         assert!(fault.message.ends_with("line 2: is not NAME=value"), "{fault}");
@@ -141,28 +139,11 @@ mod tests {
     #[test]
     fn configured_extra_arguments_and_files_are_part_of_the_server_launch_command() {
         let dir = tempfile::tempdir().unwrap();
-        let command_with_digest = |digit: &str| {
-            let files = format!(
-                "args: [--quiet], files: [{{ path: forest.yaml, source: /x, sha256: '{}' }}]",
-                digit.repeat(64)
-            );
-            apply_launch_options(ChildCommand::new("/x").args(["run"]), &settings(dir.path(), &files), None)
-                .unwrap()
-        };
-        let command = command_with_digest("1");
-        assert_eq!(command.args, ["run", "--quiet"]);
-        let config = dir.path().join("state/files/forest.yaml");
-        assert_eq!(command.env, [("FOREST_CONFIG".into(), config.into())]);
-        assert_ne!(command.launch_options.digest(), command_with_digest("2").launch_options.digest());
-    }
-
-    #[test]
-    fn forest_yaml_may_be_in_a_subdirectory_so_that_it_can_refer_to_its_parent() {
-        let dir = tempfile::tempdir().unwrap();
-        let file = |path: &str| format!("{{ path: {path}, source: /x, sha256: '{}' }}", "1".repeat(64));
-        let files = format!("files: [{}, {}]", file("scripts/a.lua"), file("config/forest.yaml"));
+        let files = serde_json::from_str(r#"{"a.lua": "", "config/forest.yaml": ""}"#).unwrap();
+        let settings = settings(dir.path(), "args: [--quiet]");
         let command =
-            apply_launch_options(ChildCommand::new("/x"), &settings(dir.path(), &files), None).unwrap();
+            apply_launch_options(ChildCommand::new("/x").args(["run"]), &settings, None, &files).unwrap();
+        assert_eq!(command.args, ["run", "--quiet"]);
         let config = dir.path().join("state/files/config/forest.yaml");
         assert_eq!(command.env, [("FOREST_CONFIG".into(), config.into())]);
     }

@@ -15,6 +15,7 @@ pub mod binary;
 pub mod certificate;
 pub mod diagnose;
 pub mod download;
+pub mod files;
 pub mod lame_duck;
 pub mod launch_digest;
 pub mod launch_options;
@@ -88,7 +89,8 @@ pub trait Engine: fmt::Debug + Sync {
     /// exec, and the caller should then retry.
     fn identify_process(&self, settings: &AgentSettings, pid: u32) -> Option<&'static dyn Engine>;
 
-    /// Returns the nats-server binary of the witness and the ingress server. `search_path` is the value of `PATH`.
+    /// Returns the nats-server binary of the witness, and of the ingress server if there is no standby server.
+    /// `search_path` is the value of `PATH`.
     ///
     /// # Errors
     /// Fails with `no_witness` if there is none.

@@ -5,6 +5,7 @@
 //! back as the same byte. nats-server expands `$` only outside quotes.
 
 mod operator;
+mod permissions;
 mod protocols;
 mod system_users;
 
@@ -13,15 +14,16 @@ use std::net::{IpAddr, SocketAddr};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
-use forest_core::cluster_record::{
-    Credentials, ExternalClientSettings, ExternalNatsUser, InboxPrefix, NatsSubject,
-};
+use forest_core::cluster_record::{Credentials, ExternalClientSettings};
 use forest_core::secret::Secret;
 use forest_core::server_config::ResolvedServerOptions;
 pub(crate) use forest_core::server_config::quote;
+use forest_core::spec::ClientProtocol;
 use forest_core::streams::NODE_TAG_PREFIX;
 use forest_jetstream::api::node_tag;
 
+pub use self::permissions::IngressSubjectRules;
+use self::permissions::{allow_only, render_permissions};
 use crate::config::IngressClientLimits;
 use crate::engine::certificate::TlsFiles;
 use crate::engine::nats_server::CLIENT_GATE_FILE_NAME;
@@ -78,7 +80,13 @@ pub enum NatsServerRole<'a> {
     Admin,
     /// The ingress server, which has no JetStream. It accepts only the external users in `clients` and presents the `tls`
     /// certificate.
-    Ingress { clients: &'a ExternalClientSettings, tls: &'a TlsFiles, limits: IngressClientLimits },
+    Ingress {
+        clients: &'a ExternalClientSettings,
+        tls: &'a TlsFiles,
+        limits: IngressClientLimits,
+        rules: IngressSubjectRules,
+        monitor: Option<SocketAddr>,
+    },
 }
 
 /// Credentials with which a server connects to its peers.
@@ -143,13 +151,9 @@ impl RenderedNatsConfig {
 
     /// Adds a mapping from the first subject to the second in the default account, if one is given.
     pub fn with_subject_mapping(mut self, mapping: Option<(&str, &str)>) -> Self {
-        if let Some((source, destination)) = mapping {
-            let mut text = NatsConfigTextBuilder::default();
-            text.block("mappings", |block| {
-                block.value(&quote(source.as_bytes()), &quote(destination.as_bytes()));
-            });
-            self.without_routes.1.push_str(&text.text);
-        }
+        let mut text = NatsConfigTextBuilder::default();
+        text.mappings(mapping);
+        self.without_routes.1.push_str(&text.text);
         self
     }
 
@@ -222,11 +226,20 @@ impl NatsServerConfigInputs<'_> {
             });
         }
         if let Some(cluster) = &self.cluster {
-            let is_ingress = if let NatsServerRole::Ingress { clients, tls, limits } = self.role {
+            let is_ingress = if let NatsServerRole::Ingress { clients, tls, limits, rules, monitor } =
+                self.role
+            {
+                if let Some(monitor) = monitor {
+                    text.value("http", &quote(monitor.to_string().as_bytes()));
+                }
                 text.value("max_connections", &limits.max_connections.to_string());
                 text.value("max_pending", &limits.max_pending_bytes.to_string());
-                render_external_clients(&mut text, clients, tls);
+                render_external_clients(&mut text, clients, tls, rules);
                 protocols::render_listeners(&mut text, clients, self.client_listen.ip(), tls, cluster);
+                let domain = clients.accepts(ClientProtocol::LeafNodes).then_some(cluster.name);
+                let diversion =
+                    rules.mapping.map(|(source, destination)| (source.into(), destination.into()));
+                text.mappings(domain.into_iter().flat_map(protocols::domain_mappings).chain(diversion));
                 true
             } else {
                 let nkey = cluster.system_user.system_nkey(self.client_listen.port());
@@ -335,6 +348,7 @@ fn render_external_clients(
     text: &mut NatsConfigTextBuilder,
     clients: &ExternalClientSettings,
     tls: &TlsFiles,
+    rules: IngressSubjectRules,
 ) {
     let (system_users, users): (Vec<_>, Vec<_>) =
         clients.users.iter().partition(|user| user.permissions.is_system());
@@ -344,37 +358,14 @@ fn render_external_clients(
         block.line("users: [");
         for user in users {
             let key = quote(user.key.as_str().as_bytes());
-            block.line(&format!("  {{nkey: {key}{}}}", render_permissions(user)));
-            if let Some(login) = protocols::render_mqtt_login(clients, user) {
+            block.line(&format!("  {{nkey: {key}{}}}", render_permissions(user, rules)));
+            if let Some(login) = protocols::render_mqtt_login(clients, user, rules) {
                 block.line(&format!("  {login}"));
             }
         }
         block.line("]");
     });
     text.block("tls", |block| render_certificate(block, tls));
-}
-
-/// Renders the `permissions` field of a user entry, or nothing for an unrestricted user.
-///
-/// Never add `allow_responses`: it lets a user publish to the reply subject of any message that it receives, whatever
-/// its publish list says. Responders get explicit publish permissions on inbox prefixes instead.
-fn render_permissions(user: &ExternalNatsUser) -> String {
-    let Some(lists) = user.permissions.allow_lists() else { return String::new() };
-    let inboxes = lists.respond.iter().map(InboxPrefix::wildcard);
-    let publish = allow_only(lists.publish.iter().map(NatsSubject::to_string).chain(inboxes));
-    let subscribe =
-        allow_only(lists.subscribe.iter().map(NatsSubject::to_string).chain([user.inbox().wildcard()]));
-    format!(", permissions: {{publish: {publish}, subscribe: {subscribe}}}")
-}
-
-/// Renders a permission that allows `subjects` and nothing else.
-fn allow_only(subjects: impl Iterator<Item = String>) -> String {
-    let quoted: Vec<String> = subjects.map(|subject| quote(subject.as_bytes())).collect();
-    if quoted.is_empty() {
-        // nats-server treats an empty allow list as no restriction.
-        return "{deny: [\">\"]}".to_owned();
-    }
-    format!("{{allow: [{}]}}", quoted.join(", "))
 }
 
 fn render_credentials(credentials: &Credentials) -> String {
@@ -406,6 +397,18 @@ impl NatsConfigTextBuilder {
     fn value(&mut self, key: &str, value: &str) {
         if self.depth > 0 || self.operator_options.get(key).is_none() {
             self.line(&format!("{key}: {value}"));
+        }
+    }
+
+    /// Adds the `mappings` block, unless it would be empty. A second block would silently replace the first.
+    fn mappings<S: AsRef<[u8]>>(&mut self, mappings: impl IntoIterator<Item = (S, S)>) {
+        let mut mappings = mappings.into_iter().peekable();
+        if mappings.peek().is_some() {
+            self.block("mappings", |block| {
+                for (source, destination) in mappings {
+                    block.value(&quote(source.as_ref()), &quote(destination.as_ref()));
+                }
+            });
         }
     }
 

@@ -49,7 +49,7 @@ const PROPERTIES: EngineProperties = EngineProperties {
     has_placement_tags: true,
     has_fixed_client_port: true,
     may_run_standalone: false,
-    supports_ingress: true,
+    internal_subjects: &[],
     supports_store_import: true,
     stabilization_delay: Duration::ZERO,
     self_managed_streams: &[],

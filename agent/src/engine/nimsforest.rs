@@ -51,7 +51,7 @@ const PROPERTIES: EngineProperties = EngineProperties {
     has_placement_tags: false,
     has_fixed_client_port: false,
     may_run_standalone: true,
-    supports_ingress: false,
+    internal_subjects: &stream_names::INTERNAL_SUBJECTS,
     supports_store_import: false,
     // The server responds before the application has started, and that startup can still fail.
     stabilization_delay: Duration::from_secs(3),

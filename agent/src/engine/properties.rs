@@ -32,8 +32,8 @@ pub struct EngineProperties {
     pub has_fixed_client_port: bool,
     /// Whether a node without peers may run the engine outside a cluster. Its store can then never join one.
     pub may_run_standalone: bool,
-    /// Whether an ingress server for external clients can join the engine's cluster.
-    pub supports_ingress: bool,
+    /// The subjects on which the agents coordinate, and that no external client may use.
+    pub internal_subjects: &'static [&'static str],
     /// Whether the streams of a standalone store can be imported into the engine's cluster.
     pub supports_store_import: bool,
     /// Time for which a restarted engine must stay healthy before the restart counts as successful.

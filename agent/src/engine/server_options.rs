@@ -59,7 +59,7 @@ impl NodeServerOptions {
         let mut overridden = jetstream.keys_overridden_by(engine.jetstream);
         // A standby server must behave like the embedded server that it stands in for, which takes no options.
         if !EngineProperties::of(settings).reads_generated_config {
-            return Ok(Self { jetstream, overridden, ..Self::default() });
+            return Ok(Self { overridden, ..Self::default() });
         }
         let to_fault = |err: InvalidServerOptions| Fault::new(Reason::ServerOptions, err.to_string());
         let local_names = engine.options.secret_names();
@@ -119,6 +119,10 @@ impl NodeServerOptions {
 
 /// Returns the `jetstream` section that applies to the engine's next start.
 pub fn configured_jetstream_section(settings: &AgentSettings) -> JetStreamSection {
+    // A standby server syncs every message. `jetstream.sync` is the interval for the embedded server alone.
+    if EngineProperties::of(settings).has_standby_server {
+        return JetStreamSection::default();
+    }
     let config = std::fs::read_to_string(settings.runtime_dir.join(nats_server::CONFIG_FILE_NAME));
     settings.engine.jetstream.or(from_comment(JETSTREAM_COMMENT, &config.unwrap_or_default()))
 }

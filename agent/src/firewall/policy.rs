@@ -12,10 +12,13 @@ use ipnet::IpNet;
 use super::random_port::ClosedPortRange;
 use crate::config::{AgentSettings, AuxServerListenAddresses, FirewallAllowedSources};
 use crate::engine::EngineProperties;
+use crate::node::NodeAddresses;
 
 /// Maximum total number of additional peer addresses, beyond each node's primary address. The limit exists because
 /// anyone with access to the share can add addresses.
 const MAX_EXTRA_PEER_ADDRESSES: usize = 1024;
+/// Name of the rules for the route ports of the engine, the witness and the ingress server.
+pub(super) const ROUTES_RULE: &str = "routes";
 /// Name of the rule for the engine's monitoring port.
 const MONITORING_RULE: &str = "monitoring";
 /// Name of the rules for the ports on which servers accept clients.
@@ -47,6 +50,8 @@ pub struct FirewallPolicy {
     pub peers: BTreeSet<IpAddr>,
     /// Ports that are closed unless a rule covers them, because the engine may pick any of them.
     pub closed_range: Option<ClosedPortRange>,
+    /// The node's registered address, if routes to its other IPv6 addresses are rejected.
+    pub route_address: Option<IpAddr>,
 }
 
 impl FirewallPolicy {
@@ -75,7 +80,7 @@ impl FirewallPolicy {
         let ports = |list: &[SocketAddr]| list.iter().map(port).collect();
         let rules = [
             (
-                "routes",
+                ROUTES_RULE,
                 [listen.cluster, witness.cluster].iter().map(port).collect(),
                 PortAllowedSources::PeersAndNetworks(Vec::new()),
             ),
@@ -91,7 +96,21 @@ impl FirewallPolicy {
                 .map(|registry| peer_addresses(&registry.peer_set(&settings.forest, &settings.node)))
                 .unwrap_or_default(),
             closed_range: None,
+            route_address: None,
         }
+    }
+
+    /// Keeps routes on the network of the node's registered address, if the engine may advertise another one.
+    ///
+    /// NimsForest advertises the machine's first IPv6 address. Its peers pass that on to each other and dial it, so an
+    /// unencrypted route could bypass a tunnel. Servers that the agent configures advertise the registered address.
+    pub fn with_route_address(mut self, settings: &AgentSettings, addresses: Option<&NodeAddresses>) -> Self {
+        if !EngineProperties::of(settings).reads_generated_config {
+            // Behind IPv6 address translation, the proper routes arrive at an address that is unknown here.
+            let addresses = addresses.filter(|own| own.is_assigned || own.address.ip().is_ipv4());
+            self.route_address = addresses.map(|own| own.address.ip());
+        }
+        self
     }
 
     /// Closes the ports of `range` that no rule covers. Call this after all rules have been added.
@@ -137,7 +156,7 @@ impl FirewallPolicy {
             PortAllowedSources::PeersAndNetworks(from.iter().filter_map(network).collect())
         });
         let rules = [
-            ("routes", ingress.cluster.port(), PortAllowedSources::PeersAndNetworks(Vec::new())),
+            (ROUTES_RULE, ingress.cluster.port(), PortAllowedSources::PeersAndNetworks(Vec::new())),
             (CLIENTS_RULE, ingress.client.port(), sources.clone()),
         ];
         let listeners = clients.listeners.values().map(|port| (CLIENTS_RULE, *port, sources.clone()));

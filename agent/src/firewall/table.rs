@@ -9,7 +9,7 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use serde_json::{Value, json};
 
-use super::policy::{FirewallPolicy, FirewallPortRule, PortAllowedSources};
+use super::policy::{FirewallPolicy, FirewallPortRule, PortAllowedSources, ROUTES_RULE};
 use super::random_port::ClosedPortRange;
 use super::simulate::{NftRuleset, SimulatedPacket};
 
@@ -40,6 +40,7 @@ impl NftTable {
         }
         let from_loopback = match_expr("==", &json!({"meta": {"key": "iifname"}}), &json!("lo"));
         objects.push(rule(name, "input", "loopback", vec![from_loopback], "accept"));
+        objects.extend(render_route_address(name, policy));
         for port_rule in &policy.rules {
             objects.extend(render_port_rule(name, port_rule));
         }
@@ -136,6 +137,26 @@ fn peer_set(table: &str, name: &str, policy: &FirewallPolicy, v6: bool) -> Value
     json!({"set": set})
 }
 
+/// Returns the nftables rule that rejects routes from peers to any IPv6 address but the registered one.
+///
+/// It tests the destination, because a peer with several addresses may dial from any of them. The reset ends the attempt
+/// at once, and also closes a route that is older than the rule. Other hosts get no response, as on every address. ufw
+/// needs no such rule, because its accept does not override this table.
+fn render_route_address(table: &str, policy: &FirewallPolicy) -> Option<Value> {
+    let address = policy.route_address?;
+    let route_rules = policy.rules.iter().filter(|rule| rule.name == ROUTES_RULE);
+    let ports: BTreeSet<_> = route_rules.flat_map(|rule| &rule.ports).collect();
+    let mut statements = vec![
+        match_expr("==", &payload("tcp", "dport"), &json!({"set": ports})),
+        match_expr("==", &payload("ip6", "saddr"), &json!("@peers6")),
+    ];
+    if address.is_ipv6() {
+        statements.push(match_expr("!=", &payload("ip6", "daddr"), &json!(address)));
+    }
+    statements.push(json!({"reject": {"type": "tcp reset"}}));
+    Some(rule_of_statements(table, "input", "routes: registered address only", &statements))
+}
+
 /// Returns the nftables rules for one set of ports: accept the allowed sources, then drop the rest. Ports that are open
 /// to all get no rules.
 fn render_port_rule(table: &str, port_rule: &FirewallPortRule) -> Vec<Value> {
@@ -187,6 +208,10 @@ fn match_source_network(net: &IpNet) -> Value {
 
 fn rule(table: &str, chain: &str, comment: &str, mut expr: Vec<Value>, verdict: &str) -> Value {
     expr.push(json!({verdict: null}));
+    rule_of_statements(table, chain, comment, &expr)
+}
+
+fn rule_of_statements(table: &str, chain: &str, comment: &str, expr: &[Value]) -> Value {
     json!({"rule": {"family": TABLE_FAMILY, "table": table, "chain": chain, "comment": comment, "expr": expr}})
 }
 

@@ -16,6 +16,11 @@ use crate::fault::{Fault, format_chain};
 
 /// Timeout for one command. nft normally finishes within milliseconds, and ufw within half a second.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(15);
+/// Time after which a ufw command is killed. Until then it continues, even if its caller has given up.
+///
+/// ufw saves a rule before it loads it into the kernel. If it is killed in between, the rule looks present to ufw and
+/// to the agent, but has no effect until `ufw reload` (`findings/ufw-lists-a-rule-that-it-never-loaded.sh`).
+const UFW_KILL_TIMEOUT: Duration = Duration::from_secs(120);
 /// The file that records whether ufw is enabled.
 pub const UFW_CONF_PATH: &str = "/etc/ufw/ufw.conf";
 /// The files in which ufw stores its rules.
@@ -128,7 +133,12 @@ impl FirewallSystemOperations for SystemFirewallTools {
         command.env("LC_ALL", "C").kill_on_drop(true);
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         async move {
-            let result = tokio::time::timeout(COMMAND_TIMEOUT, run_with_input(command, input)).await;
+            let mut run = run_with_input(command, input).boxed();
+            if binary == "ufw" {
+                let task = tokio::spawn(tokio::time::timeout(UFW_KILL_TIMEOUT, run));
+                run = async { task.await?? }.boxed();
+            }
+            let result = tokio::time::timeout(COMMAND_TIMEOUT, run).await;
             let result =
                 result.map_err(|_| FirewallToolError::TimedOut { binary, args: joined_args.clone() })?;
             let output = result.map_err(|source| FirewallToolError::Run { path: file, source })?;
@@ -239,5 +249,26 @@ mod tests {
             SystemFirewallTools::new(None).run("nft", &["list"], String::new()).await.unwrap_err(),
         );
         assert_eq!((fault.reason, fault.message.as_str()), (Reason::NftMissing, "nft is not installed"));
+    }
+
+    #[tokio::test]
+    async fn ufw_finishes_its_change_after_the_caller_has_given_up() {
+        let dir = tempfile::tempdir().unwrap();
+        let script =
+            "#!/bin/sh\n: >$0.saved\nuntil [ -e $0.abandoned ]; do /bin/sleep 0.01; done\n: >$0.loaded\n";
+        forest_core::testing::write_script(&dir.path().join("ufw"), script);
+        let wait_for_file = async |name: &str| {
+            let poller = forest_core::wait::Poller::new(COMMAND_TIMEOUT, Duration::from_millis(10));
+            poller.until(|| std::future::ready(dir.path().join(name).metadata())).await.expect(name);
+        };
+        let tools = SystemFirewallTools::new(Some(dir.path().as_os_str()));
+
+        tokio::select! {
+            result = tools.run("ufw", &[], String::new()) => panic!("ufw ended early: {result:?}"),
+            () = wait_for_file("ufw.saved") => {}
+        }
+        std::fs::write(dir.path().join("ufw.abandoned"), "").unwrap();
+
+        wait_for_file("ufw.loaded").await;
     }
 }

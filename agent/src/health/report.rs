@@ -68,6 +68,11 @@ pub fn build_report(
         step: snapshot.step.to_owned(),
         engine: build_engine_report(snapshot, wall_clock),
         role: snapshot.role,
+        nimsforest_start: snapshot
+            .cluster
+            .nimsforest_start
+            .clone()
+            .filter(|_| snapshot.role == NimsforestRole::Active),
         oldest_held_message_seconds: snapshot
             .cluster
             .oldest_held_at
@@ -148,6 +153,9 @@ fn strip_private_fields(mut report: HealthReport) -> HealthReport {
     report.address = None;
     report.engine.log_tail.clear();
     report.engine.pid = None;
+    if let Some(error) = report.nimsforest_start.as_mut().and_then(|start| start.error.as_mut()) {
+        error.clear();
+    }
     if let Some(error) = report.backup.as_mut().and_then(|backup| backup.last_error.as_mut()) {
         error.message.clear();
     }

@@ -30,6 +30,7 @@ pub(crate) fn healthy_snapshot(now: Instant) -> NodeStatusSnapshot {
         network: ObservedNetwork {
             addresses: Some(NodeAddresses {
                 address: "fd00::2".parse().unwrap(),
+                is_assigned: true,
                 source_addresses: Arc::default(),
             }),
             ..ObservedNetwork::default()

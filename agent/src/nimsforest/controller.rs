@@ -17,11 +17,11 @@ use forest_jetstream::mover::{
     MoveStatus, ReplicaCountGoal, ReplicaGoals, ReplicaMover, ReplicaMoverOptions,
 };
 use forest_jetstream::system::{self, MetaGroup};
-use tokio::sync::watch;
+use tokio::sync::{mpsc, watch};
 use tokio::time::{sleep, timeout};
 
 use super::down_nodes::DownNodeDetector;
-use super::fence::{self, KILL_DELAY, nimsforest_pid, stop_nimsforest};
+use super::fence::{self, KILL_DELAY, STORE_CLOSE_TIMEOUT, nimsforest_pid, stop_nimsforest};
 use super::leader_announcement::run_leader_announcement;
 use super::lease::keeper::LeaderLeaseKeeper;
 use super::lease::stream::LeaderLeaseStreamClient;
@@ -35,6 +35,7 @@ use super::port_discovery::run_port_discovery;
 use super::shutdown::ShutdownHandover;
 use super::stop_preparation::NimsforestStopPreparation;
 use super::streams::{self, DECOMPOSER, HUMUS, NimsforestStreamAndConsumerState};
+use super::watchdog::run_watchdog;
 use crate::cluster::planned_restart::PlannedRestartCoordinator;
 use crate::config::AgentSettings;
 use crate::engine::EngineProperties;
@@ -56,8 +57,7 @@ const ACTION_TIMEOUT: Duration = Duration::from_secs(3);
 const MOVE_ROUND_TIMEOUT: Duration = Duration::from_secs(8);
 /// Time for which a scale-up may delay a start. It continues while NimsForest runs.
 const SCALE_UP_TIMEOUT: Duration = Duration::from_secs(30);
-/// Time that NimsForest gets to close its store if it will restart on this node.
-const STORE_CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// Maximum wait for meta leadership to move off a server that is about to stop.
 const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum wait for the witness of a leaving node to be replaced, which normally takes three seconds.
@@ -91,6 +91,8 @@ struct NimsforestFailoverController {
     mover: Option<ReplicaMover>,
     /// Time at which the present start of NimsForest first waited for replicas to move.
     move_awaited_since: Option<Duration>,
+    /// See [`FailoverInputs::has_scale_up_failed`].
+    has_scale_up_failed: bool,
     last_action: Option<NimsforestFailoverAction>,
 }
 
@@ -140,6 +142,7 @@ pub async fn run_failover_controller(
     role_tx: watch::Sender<NimsforestFailoverStatus>,
     shutdown: ShutdownHandover,
     restarts: PlannedRestartCoordinator,
+    events: mpsc::UnboundedSender<String>,
 ) {
     if !EngineProperties::of(&settings).has_standby_server {
         return;
@@ -149,6 +152,7 @@ pub async fn run_failover_controller(
     let fence = fence::run_fence(keeper.subscribe(), observed.clone(), supervisor_tx.clone());
     let port_discovery = run_port_discovery(&settings, observed.clone(), role_tx.clone());
     let announcement = run_leader_announcement(&settings, keeper.subscribe());
+    let watchdog = run_watchdog(&settings, observed.clone(), supervisor_tx.clone(), restarts.clone(), events);
     let handover = shutdown.supervise(keeper.subscribe(), observed.clone());
     let mut controller = NimsforestFailoverController {
         settings: Arc::clone(&settings),
@@ -159,6 +163,7 @@ pub async fn run_failover_controller(
         gatherer: restarts.gatherer().clone(),
         mover: None,
         move_awaited_since: None,
+        has_scale_up_failed: false,
         stop_preparation: NimsforestStopPreparation::new(restarts),
         cached_client: CachedNatsClient::default(),
         cached_system_client: CachedNatsClient::default(),
@@ -198,7 +203,7 @@ pub async fn run_failover_controller(
             }
         }
     };
-    tokio::join!(renewal, fence, port_discovery, announcement, handover, control_loop);
+    tokio::join!(renewal, fence, port_discovery, announcement, watchdog, handover, control_loop);
 }
 
 /// Waits until the engine's pid differs from `pid`.
@@ -224,7 +229,11 @@ fn running_process(settings: &AgentSettings, observed: &ObservedNodeState) -> Ru
 impl NimsforestFailoverController {
     /// Returns the delay before the next iteration, which ends no later than another node's lease.
     fn poll_delay(&self) -> Duration {
-        if self.role_tx.borrow().role == DesiredNimsforestRole::Preparing || self.shutdown.is_requested() {
+        let is_suspended =
+            self.last_action == Some(NimsforestFailoverAction::Wait(FailoverWaitReason::Suspended));
+        if (self.role_tx.borrow().role == DesiredNimsforestRole::Preparing && !is_suspended)
+            || self.shutdown.is_requested()
+        {
             return FAST_POLL_INTERVAL;
         }
         let (tracker, now) = (self.keeper.tracker(), SystemClock.boottime());
@@ -276,7 +285,7 @@ impl NimsforestFailoverController {
             LeaderLeaseState::HeldByOther(holder) => self.down_nodes.names().contains(holder),
             _ => false,
         };
-        let contents = match holds_lease || is_holder_down {
+        let contents = match holds_lease || nimsforest_running || is_holder_down {
             true => timeout(ACTION_TIMEOUT, streams::fetch_state(&nats, &streams::HOLDER_MANAGED_STREAMS))
                 .await
                 .ok()
@@ -299,8 +308,8 @@ impl NimsforestFailoverController {
             let _ = lease_stream.publish_promote_request("").await;
         }
         match &contents {
-            // Only the lease holder reports under-replicated streams.
-            _ if !holds_lease => {
+            // Only the active node reports under-replicated streams, also before it has acquired the first lease.
+            _ if !(holds_lease || nimsforest_running) || observed.share.suspends_nimsforest() => {
                 self.publish_under_replicated(&nodes.remaining, &NimsforestStreamAndConsumerState::default());
             }
             Some(contents) => self.publish_under_replicated(&nodes.remaining, contents),
@@ -442,6 +451,9 @@ impl NimsforestFailoverController {
             }
             return;
         }
+        let awaits_scale_up = self
+            .move_awaited_since
+            .is_none_or(|since| SystemClock.boottime().saturating_sub(since) < SCALE_UP_TIMEOUT);
         let action = next_failover_action(&FailoverInputs {
             local_node: self.settings.node.as_str(),
             nodes: &nodes.remaining,
@@ -460,13 +472,15 @@ impl NimsforestFailoverController {
             awaits_leader_transfer: self
                 .leader_transfer_since
                 .is_none_or(|since| SystemClock.boottime().saturating_sub(since) < LEADER_TRANSFER_TIMEOUT),
-            awaits_scale_up: self
-                .move_awaited_since
-                .is_none_or(|since| SystemClock.boottime().saturating_sub(since) < SCALE_UP_TIMEOUT),
+            awaits_scale_up,
+            has_scale_up_failed: self.has_scale_up_failed,
+            is_suspended: observed.share.suspends_nimsforest(),
             is_shutting_down: self.shutdown.is_requested(),
         });
-        if action == NimsforestFailoverAction::FinishShutdown {
-            self.shutdown.finish();
+        match action {
+            NimsforestFailoverAction::FinishShutdown => self.shutdown.finish(),
+            NimsforestFailoverAction::Start => self.has_scale_up_failed = !awaits_scale_up,
+            _ => {}
         }
         self.leader_transfer_since = match action {
             NimsforestFailoverAction::Wait(FailoverWaitReason::MetaLeaderTransfer) => {
@@ -478,7 +492,7 @@ impl NimsforestFailoverController {
                 .filter(|_| contents.is_none() || matches!(action, NimsforestFailoverAction::Stop(_))),
         };
         // Never remove replicas based on a registry that a previous run of the agent cached.
-        let is_stale = action == NimsforestFailoverAction::Stop(NimsforestStopReason::ReplicaRemoval)
+        let is_stale = action == NimsforestFailoverAction::Stop(NimsforestStopReason::ReplicaChange)
             && !observed.share.is_fresh(&self.settings);
         let action = if is_stale { NimsforestFailoverAction::Idle } else { action };
         let previous_role = self.role_tx.borrow().role;
@@ -489,7 +503,7 @@ impl NimsforestFailoverController {
         let action = self.defer_unprepared_stop(action, nodes, pid);
         let action = self.defer_start_for_witness(action, observed.share.cluster_record());
         let role = match (&action, process) {
-            (NimsforestFailoverAction::Stop(NimsforestStopReason::ReplicaRemoval), _) => {
+            (NimsforestFailoverAction::Stop(NimsforestStopReason::ReplicaChange), _) => {
                 DesiredNimsforestRole::Preparing
             }
             (NimsforestFailoverAction::Stop(_) | NimsforestFailoverAction::ReleaseLease(_), _) => {
@@ -519,14 +533,14 @@ impl NimsforestFailoverController {
             tracing::info!(?action, ?role, "next NimsForest failover action");
         }
         if let (NimsforestFailoverAction::Stop(cause), Some(pid)) = (&action, nimsforest_pid(observed))
-            && !matches!(cause, NimsforestStopReason::Switchover(_) | NimsforestStopReason::ReplicaRemoval)
+            && !matches!(cause, NimsforestStopReason::Switchover(_) | NimsforestStopReason::ReplicaChange)
         {
             stop_nimsforest(&self.supervisor_tx, pid, KILL_DELAY);
         }
         self.last_action = Some(action);
     }
 
-    /// Turns a stop for the removal of a node into a wait until the memory state has moved. The commands that request a
+    /// Turns a stop for a change of nodes into a wait until the memory state has moved. The commands that request a
     /// switchover move it themselves, and a shutdown has no time for it.
     fn defer_unprepared_stop(
         &mut self,
@@ -534,14 +548,14 @@ impl NimsforestFailoverController {
         nodes: &ForestMembers,
         pid: u32,
     ) -> NimsforestFailoverAction {
-        let is_for_removal = match &action {
-            NimsforestFailoverAction::Stop(NimsforestStopReason::ReplicaRemoval) => true,
+        let is_for_membership = match &action {
+            NimsforestFailoverAction::Stop(NimsforestStopReason::ReplicaChange) => true,
             NimsforestFailoverAction::Stop(NimsforestStopReason::Switchover(_)) => {
                 !nodes.remaining.contains(self.settings.node.as_str())
             }
             _ => false,
         };
-        if is_for_removal && !self.shutdown.is_requested() && !self.stop_preparation.poll(pid) {
+        if is_for_membership && !self.shutdown.is_requested() && !self.stop_preparation.poll(pid) {
             return NimsforestFailoverAction::Wait(FailoverWaitReason::MemoryStateMove);
         }
         action
@@ -633,12 +647,12 @@ impl NimsforestFailoverController {
     ) -> Result<(), NatsServerRequestError> {
         match action {
             NimsforestFailoverAction::Stop(
-                NimsforestStopReason::Switchover(_) | NimsforestStopReason::ReplicaRemoval,
+                NimsforestStopReason::Switchover(_) | NimsforestStopReason::ReplicaChange,
             ) => {
                 if let Some(pid) = nimsforest_pid(observed) {
                     // No other node is waiting for the lease, so the server gets more time to flush its state.
                     let restarts_here =
-                        *action == NimsforestFailoverAction::Stop(NimsforestStopReason::ReplicaRemoval);
+                        *action == NimsforestFailoverAction::Stop(NimsforestStopReason::ReplicaChange);
                     let kill_delay = if restarts_here { STORE_CLOSE_TIMEOUT } else { KILL_DELAY };
                     fence::stop_nimsforest_when_idle(
                         &self.supervisor_tx,

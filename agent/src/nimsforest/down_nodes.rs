@@ -83,7 +83,7 @@ impl DownNodeDetector {
                 continue;
             }
             if is_overdue_holder(node) {
-                close_routes(node, settings.listen.cluster.port()).await;
+                close_routes(node, settings).await;
             }
             self.presume_down(node.id.as_str());
         }
@@ -116,7 +116,7 @@ impl DownNodeDetector {
             if !*routes_closed && now.saturating_sub(*since) >= NOT_CURRENT_TIMEOUT {
                 // After a failure, the next attempt follows after the same timeout.
                 *since = now;
-                *routes_closed = close_routes(node, settings.listen.cluster.port()).await;
+                *routes_closed = close_routes(node, settings).await;
             }
         }
     }
@@ -129,8 +129,8 @@ async fn is_reachable(node: &RegisteredNode) -> bool {
 }
 
 /// Closes the routes to `node` and logs the result. Returns whether they are closed.
-async fn close_routes(node: &RegisteredNode, local_port: u16) -> bool {
-    let result = stale_routes::close_routes(node, local_port).await;
+async fn close_routes(node: &RegisteredNode, settings: &AgentSettings) -> bool {
+    let result = stale_routes::close_routes(node, settings).await;
     match &result {
         Ok(()) => tracing::info!(node = %node.id, "closed stale routes to unreachable node"),
         Err(err) => {

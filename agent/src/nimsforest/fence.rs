@@ -19,6 +19,8 @@ use crate::supervisor::ChildProcessControlRequest;
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Delay between SIGTERM and SIGKILL when NimsForest has lost its leader lease, shorter than the lease's safety margin.
 pub(super) const KILL_DELAY: Duration = Duration::from_secs(2);
+/// Time that NimsForest gets to close its store if it will restart on this node.
+pub(super) const STORE_CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Stops NimsForest whenever its leader lease expires. Runs indefinitely.
 ///

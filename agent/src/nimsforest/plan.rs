@@ -14,7 +14,7 @@
 //! - It never starts while another instance runs, or on a node that is not a current member of the meta group.
 //! - It starts only after its old consumers have been deleted and the standby server has transferred its leaderships.
 //! - Only the lease holder deletes consumers or changes replicas.
-//! - `RIVER` never loses a replica while it is being read.
+//! - No stream loses a replica while NimsForest runs, and the streams that it writes to gain none.
 //! - `decomposer` is never deleted, and no server is peer-removed.
 
 use std::collections::BTreeSet;
@@ -27,7 +27,7 @@ use forest_jetstream::system::MetaGroup;
 use crate::nimsforest::lease::stream::LEASE_STREAM;
 use crate::nimsforest::lease::{LEASE_TTL, LeaderLease, LeaderLeaseState};
 use crate::nimsforest::stream_status::StreamStatus;
-use crate::nimsforest::streams::{NIMSFOREST_STREAMS, NimsforestStreamAndConsumerState, RIVER};
+use crate::nimsforest::streams::{HUMUS, NIMSFOREST_STREAMS, NimsforestStreamAndConsumerState, RIVER, SOIL};
 
 /// Number of failed starts of NimsForest after which another node takes over.
 pub const MAX_FAILED_STARTS: u32 = 6;
@@ -80,6 +80,10 @@ pub struct FailoverInputs<'a> {
     pub awaits_leader_transfer: bool,
     /// Whether a start of NimsForest should still wait for its streams to be scaled up.
     pub awaits_scale_up: bool,
+    /// Whether NimsForest was last started without a scale-up that was due, so that another stop would not help.
+    pub has_scale_up_failed: bool,
+    /// Whether an operation on NimsForest's streams keeps it stopped.
+    pub is_suspended: bool,
     /// Whether this node's agent has been asked to stop.
     pub is_shutting_down: bool,
 }
@@ -135,6 +139,8 @@ pub enum FailoverWaitReason {
     /// The named holder of NimsForest's leader lease is unresponsive, and there is no automatic failover with fewer
     /// than three nodes.
     HolderUnresponsive(String),
+    /// An operation on NimsForest's streams keeps it stopped.
+    Suspended,
     /// The standby server on this node does not respond yet.
     StandbyStarting,
     /// This node is not a current member of the meta group, or the meta group has no leader.
@@ -166,8 +172,8 @@ pub enum NimsforestStopReason {
     LeaseHeldByOther(String),
     /// NimsForest is being moved, in a planned switchover, to the named node.
     Switchover(String),
-    /// A node is leaving or has left, so replicas must be removed. That is unsafe while NimsForest reads the streams.
-    ReplicaRemoval,
+    /// The replicas of its streams must change in a way that loses messages while NimsForest runs.
+    ReplicaChange,
 }
 
 /// Returns the next NimsForest failover action for this node.
@@ -191,7 +197,7 @@ pub fn next_failover_action(inputs: &FailoverInputs<'_>) -> NimsforestFailoverAc
         && current_peers(inputs).next().is_some();
     match action {
         NimsforestFailoverAction::Stop(
-            NimsforestStopReason::Switchover(_) | NimsforestStopReason::ReplicaRemoval,
+            NimsforestStopReason::Switchover(_) | NimsforestStopReason::ReplicaChange,
         ) if is_leader && inputs.awaits_leader_transfer => {
             NimsforestFailoverAction::Wait(FailoverWaitReason::MetaLeaderTransfer)
         }
@@ -401,12 +407,18 @@ fn plan_as_holder(inputs: &FailoverInputs<'_>) -> NimsforestFailoverAction {
         }
         (RunningEngineKind::Nimsforest, None) => plan_while_running(inputs),
         (RunningEngineKind::Standby, Some(successor)) => NimsforestFailoverAction::ReleaseLease(successor),
+        // The streams belong to the operation, unless a node waits for them to move before it leaves.
+        (RunningEngineKind::Standby, None) if inputs.is_suspended => {
+            let contents = inputs.contents.filter(|_| inputs.leaving_node.is_some());
+            let action = contents.and_then(|contents| move_misplaced_replicas(inputs, contents).err());
+            action.unwrap_or(NimsforestFailoverAction::Wait(FailoverWaitReason::Suspended))
+        }
         (RunningEngineKind::Standby, None) => plan_start(inputs).unwrap_or_else(|action| action),
     }
 }
 
-/// Returns the failover action while NimsForest is running. Its streams may be scaled up, but it must stop before they
-/// lose a replica.
+/// Returns the failover action while NimsForest is running. It must stop before a stream loses a replica, and
+/// before one that it writes to gains any.
 fn plan_while_running(inputs: &FailoverInputs<'_>) -> NimsforestFailoverAction {
     let Some(contents) = inputs.contents else { return NimsforestFailoverAction::Idle };
     let is_nimsforest_stream = |stream: &&StreamStatus| stream.name != LEASE_STREAM;
@@ -416,7 +428,7 @@ fn plan_while_running(inputs: &FailoverInputs<'_>) -> NimsforestFailoverAction {
         .filter(is_nimsforest_stream)
         .any(|stream| has_misplaced_replicas(inputs, stream))
     {
-        return NimsforestFailoverAction::Stop(NimsforestStopReason::ReplicaRemoval);
+        return NimsforestFailoverAction::Stop(NimsforestStopReason::ReplicaChange);
     }
     // No stream is scaled up while a node leaves, because a new replica could be placed on it.
     if inputs.nodes.len() < MIN_NODES_FOR_FAILOVER || inputs.leaving_node.is_some() {
@@ -425,15 +437,25 @@ fn plan_while_running(inputs: &FailoverInputs<'_>) -> NimsforestFailoverAction {
     if current_peers(inputs).count() + 1 < MIN_NODES_FOR_FAILOVER || has_witness(inputs) {
         return NimsforestFailoverAction::Idle;
     }
-    plan_scale_up(contents).unwrap_or(NimsforestFailoverAction::Idle)
+    // A scale-up drops the writes that arrive at that moment. Publishers repeat theirs, but NimsForest does not.
+    let must_stop = |goals: &ReplicaGoals| {
+        contents.decomposer.is_some() && [HUMUS, SOIL].iter().any(|name| goals.contains_key(*name))
+    };
+    match plan_scale_up(contents) {
+        Some(NimsforestFailoverAction::MoveReplicas(goals))
+            if must_stop(&goals) && !inputs.has_scale_up_failed =>
+        {
+            NimsforestFailoverAction::Stop(NimsforestStopReason::ReplicaChange)
+        }
+        action => action.unwrap_or(NimsforestFailoverAction::Idle),
+    }
 }
 
 /// Returns whether the stream has replicas that must be removed or moved. With fewer than three nodes, the only replica
 /// belongs on the active node. A leaving node must hold none.
 fn has_misplaced_replicas(inputs: &FailoverInputs<'_>, stream: &StreamStatus) -> bool {
     if inputs.nodes.len() < MIN_NODES_FOR_FAILOVER {
-        return stream.replicas > 1
-            || stream.leader.as_ref().is_some_and(|leader| leader != inputs.local_node);
+        return !stream.is_only_on(inputs.local_node);
     }
     inputs.leaving_node.is_some_and(|leaving_node| stream.has_replica_on(leaving_node))
 }
@@ -533,7 +555,8 @@ fn move_misplaced_replicas(
     if goals.is_empty() { Ok(()) } else { Err(NimsforestFailoverAction::MoveReplicas(goals)) }
 }
 
-fn single_replica_on(node: &str) -> ReplicaGoal {
+/// Returns the goal that leaves a stream with one replica, on `node`.
+pub(crate) fn single_replica_on(node: &str) -> ReplicaGoal {
     ReplicaGoal::with_count(ReplicaCountGoal::Exactly(1)).led_by(node)
 }
 
@@ -575,7 +598,7 @@ fn transfer_leaderships<'a>(
     let is_leader = |decomposer: &super::streams::NimsforestDecomposerConsumerState| {
         decomposer.leader.as_deref() == Some(inputs.local_node)
     };
-    let is_replicated = contents.stream(super::streams::HUMUS).is_some_and(|humus| humus.replicas > 1);
+    let is_replicated = contents.stream(HUMUS).is_some_and(|humus| humus.replicas > 1);
     if is_replicated && contents.decomposer.as_ref().is_some_and(is_leader) {
         return transfer(RaftGroupId::Decomposer);
     }

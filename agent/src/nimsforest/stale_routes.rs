@@ -7,18 +7,25 @@ use anyhow::{Context as _, ensure};
 use forest_core::registry::RegisteredNode;
 use tokio::time::timeout;
 
+use crate::config::AgentSettings;
+
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Closes the route connections between this host and `node`. `local_port` is the local cluster port.
+/// Closes the route connections between this host and `node`, including those of the ingress servers.
 ///
 /// # Errors
 /// Fails if `ss` cannot be run, exits with an error or leaves a connection open.
-pub(super) async fn close_routes(node: &RegisteredNode, local_port: u16) -> anyhow::Result<()> {
+pub(super) async fn close_routes(node: &RegisteredNode, settings: &AgentSettings) -> anyhow::Result<()> {
     // Without brackets, `ss` takes the end of an IPv6 address for a port.
     let ip = node.address.ip();
     let remote_ip = if ip.is_ipv6() { format!("[{ip}]") } else { ip.to_string() };
     let remote_port = node.ports.cluster;
-    let filter = format!("dst {remote_ip} and ( dport = :{remote_port} or sport = :{local_port} )");
+    let local_port = settings.listen.cluster.port();
+    let ingress_port = settings.ingress_listen().cluster.port();
+    let filter = format!(
+        "dst {remote_ip} and ( dport = :{remote_port} or sport = :{local_port} \
+         or dport = :{ingress_port} or sport = :{ingress_port} )"
+    );
     let established = format!("state established {filter}");
     let (before, _) = run_ss("-Htn", &established).await?;
     let (_, messages) = run_ss("-HtnK", &filter).await?;

@@ -1,4 +1,4 @@
-//! Moves memory streams and consumers off the active node before NimsForest stops for the removal of a node. The move
+//! Moves memory streams and consumers off the active node before NimsForest stops for a change of nodes. The move
 //! runs beside the failover controller, which must keep following the lease.
 
 use tokio::task::JoinSet;

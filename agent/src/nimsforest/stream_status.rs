@@ -37,6 +37,11 @@ impl From<StreamInfo> for StreamStatus {
 }
 
 impl StreamStatus {
+    /// Returns whether the stream has one replica, which is not known to be on another node than `node`.
+    pub fn is_only_on(&self, node: &str) -> bool {
+        self.replicas == 1 && self.leader.as_ref().is_none_or(|leader| leader == node)
+    }
+
     pub fn has_replica_on(&self, node: &str) -> bool {
         self.leader.as_deref() == Some(node) || self.followers.iter().any(|(other, _)| other == node)
     }

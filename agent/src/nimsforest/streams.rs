@@ -15,6 +15,7 @@ use forest_core::wait::Poller;
 use forest_jetstream::client::NatsClient;
 use forest_jetstream::error::{NatsApiErrorKind, NatsServerRequestError};
 use forest_jetstream::hedge::hedge_request;
+use forest_jetstream::sequence_gap::close_gap;
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
@@ -135,7 +136,22 @@ pub async fn fetch_observer_names(nats: &NatsClient) -> Result<Vec<String>, Nats
     Ok(names)
 }
 
-async fn fetch_decomposer(
+/// Returns the state of NimsForest's consumers on `RIVER`.
+pub(super) async fn fetch_observers(nats: &NatsClient) -> Result<Vec<ConsumerInfo>, NatsServerRequestError> {
+    let mut observers = Vec::new();
+    for name in fetch_observer_names(nats).await? {
+        let subject = format!("CONSUMER.INFO.{RIVER}.{name}");
+        let not_found = NatsApiErrorKind::ConsumerNotFound;
+        if let Some(response) =
+            request_optional(nats, &subject, &Value::Null, QUERY_TIMEOUT, not_found).await?
+        {
+            observers.push(nats.parse_response(&subject, response)?);
+        }
+    }
+    Ok(observers)
+}
+
+pub(super) async fn fetch_decomposer(
     nats: &NatsClient,
 ) -> Result<Option<NimsforestDecomposerConsumerState>, NatsServerRequestError> {
     let subject = format!("CONSUMER.INFO.{HUMUS}.{DECOMPOSER}");
@@ -199,6 +215,26 @@ pub async fn delete_observers(nats: &NatsClient) -> Result<Vec<String>, NatsServ
             Err(err) => poller.pause_or(err).await?,
         }
     }
+}
+
+/// Advances `HUMUS` if a power failure has left `decomposer` beyond its end, where it would skip new tasks.
+///
+/// # Errors
+/// Fails if a request keeps failing. The next call continues the work.
+pub async fn advance_humus_to_decomposer(nats: &NatsClient) -> Result<(), NatsServerRequestError> {
+    let Some(gap) = Box::pin(close_gap(nats, HUMUS, &[DECOMPOSER.to_owned()])).await? else { return Ok(()) };
+    let (from, to) = (gap.last_seq, gap.delivered_seq);
+    if let Some(obstacle) = gap.obstacle {
+        // Waiting would not remove the obstacle, so NimsForest starts, and the stream monitor reports the consumer.
+        tracing::warn!(
+            from,
+            to,
+            "{DECOMPOSER} will skip tasks: {HUMUS} cannot be advanced, because {obstacle}"
+        );
+    } else {
+        tracing::warn!(from, to, "{HUMUS} had lost its last messages, and was advanced to {DECOMPOSER}");
+    }
+    Ok(())
 }
 
 /// Creates NimsForest's streams with the configuration that it would use itself, and the holding stream, each with

@@ -38,6 +38,7 @@ pub use nimsforest::relay::{HeldMessageRelayHandle, NIMSFOREST_DRAIN_TIMEOUT};
 pub use nimsforest::role::{DesiredNimsforestRole, FailoverStatusReceiver, NimsforestFailoverStatus};
 pub use nimsforest::runs::{NimsforestApplicationProbeResult, NimsforestRunHistory};
 pub use nimsforest::startup::{NimsforestStartupState, parse_go_listen_address};
+pub use nimsforest::store_sync::StoreSyncStatus;
 pub use observed::{ObservedClusterMember, ObservedNodeState, ObservedStateUpdate};
 pub use probe_result::{
     ClientCounts, EngineProbeResult, MAX_PROBE_DURATION, NodeHealthProbeResult, ProberReport,

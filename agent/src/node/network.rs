@@ -40,6 +40,8 @@ impl ObservedNetwork {
 pub struct NodeAddresses {
     /// The address that the node advertises.
     pub address: NodeAddress,
+    /// Whether an interface is known to have that address. Otherwise, a router may translate it to another one.
+    pub is_assigned: bool,
     /// Other source addresses from which the node may connect, most important first.
     pub source_addresses: Arc<[NodeAddress]>,
 }

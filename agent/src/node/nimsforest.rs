@@ -4,6 +4,7 @@ pub(super) mod relay;
 pub(super) mod role;
 pub(super) mod runs;
 pub(super) mod startup;
+pub(super) mod store_sync;
 
 use std::net::SocketAddr;
 use std::time::Instant;
@@ -15,7 +16,7 @@ use crate::engine::EngineProperties;
 use crate::fault::Fault;
 use crate::node::{
     DesiredNimsforestRole, FailoverStatusReceiver, HeldMessageRelayHandle, NimsforestRunHistory,
-    NodeHealthProbeResult, ObservedEngine, ObservedShare,
+    NodeHealthProbeResult, ObservedEngine, ObservedShare, StoreSyncStatus,
 };
 
 /// The role and the runs of NimsForest on this node. Both stay empty on a node with another engine.
@@ -27,6 +28,8 @@ pub struct ObservedNimsforest {
     pub runs: NimsforestRunHistory,
     /// Handle of the task that releases held messages to NimsForest and drains it before a planned stop.
     pub relay: HeldMessageRelayHandle,
+    /// Status of the task that syncs NimsForest's store.
+    pub store_sync: StoreSyncStatus,
     /// Receiver of the reason why this standby node cannot accept webhooks.
     pub webhook_fault: Option<watch::Receiver<Option<Fault>>>,
 }

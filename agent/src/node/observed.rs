@@ -10,6 +10,7 @@ use forest_core::health::{CertificateReport, IngressServerReport};
 use forest_core::server_config::{ServerConfigProgress, ServerConfigState};
 
 use crate::atomic_file::FileIdentity;
+use crate::config::AgentSettings;
 use crate::fault::Fault;
 use crate::node::{
     ChildProcessName, NodeAddresses, NodeHealthProbeResult, ObservedChildProcess, ObservedCluster,
@@ -146,6 +147,14 @@ impl ObservedNodeState {
         Some(progress)
     }
 
+    /// Returns the interval at which the agent syncs the store, or `None` unless NimsForest is running.
+    #[must_use]
+    pub fn store_sync_interval(&self, settings: &AgentSettings) -> Option<Duration> {
+        self.nimsforest.runs.pid()?;
+        let signed = self.share.secrets.as_ref().map(|last_read| last_read.server_config.jetstream);
+        Some(settings.engine.jetstream.or(signed.unwrap_or_default()).embedded_sync_interval())
+    }
+
     /// Applies an update to the observed state.
     pub fn apply_update(&mut self, update: ObservedStateUpdate) {
         match update {
@@ -156,7 +165,15 @@ impl ObservedNodeState {
             }
             ObservedStateUpdate::ShareDirUnavailable => self.share.dir = None,
             ObservedStateUpdate::Registry(snapshot) => self.share.registry = Some(snapshot),
-            ObservedStateUpdate::Secrets(snapshot) => self.share.secrets = Some(snapshot),
+            ObservedStateUpdate::Secrets(snapshot) => {
+                let previous = self.share.secrets.replace(Arc::clone(&snapshot));
+                // Failures with other files or variables must neither delay a rollback nor be blamed on a fix.
+                if previous
+                    .is_some_and(|old| old.engine_files != snapshot.engine_files || old.env != snapshot.env)
+                {
+                    self.nimsforest.runs.failures = 0;
+                }
+            }
             ObservedStateUpdate::QuarantinedFiles(names) => self.share.quarantined_files = names.into(),
             ObservedStateUpdate::Binary(identity) => self.engine.binary_identity = Some(identity),
             ObservedStateUpdate::FirewallRules(count) => self.network.firewall_rules = count,

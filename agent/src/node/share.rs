@@ -8,6 +8,7 @@ use forest_core::cluster_record::{
     ClusterJoinSlot, ClusterRecordDocument, CredentialRotationProgress, ExternalClientSettings,
     SharedClusterRecord,
 };
+use forest_core::engine_files::EngineFiles;
 use forest_core::registry::{AcknowledgedLoss, PeerSet, Registry};
 use forest_core::secret::Secret;
 use forest_core::server_config::{ServerConfig, ServerConfigProgress, ServerConfigState};
@@ -67,6 +68,11 @@ impl ObservedShare {
         self.secrets.as_ref()?.secrets.record()
     }
 
+    /// Returns whether an operation on NimsForest's streams keeps it stopped.
+    pub(crate) fn suspends_nimsforest(&self) -> bool {
+        self.secrets.as_ref().is_some_and(|read| read.suspends_nimsforest)
+    }
+
     /// Returns the operator's options for this node's servers. Blocks, but writes nothing.
     pub(crate) fn server_options(&self, settings: &AgentSettings) -> Result<NodeServerOptions, Fault> {
         // No server of a cluster starts before the secrets have been read.
@@ -74,6 +80,11 @@ impl ObservedShare {
             || Ok(NodeServerOptions::default()),
             |read| NodeServerOptions::resolve(settings, &read.server_config, &read.env),
         )
+    }
+
+    /// Returns the files with which NimsForest is to start.
+    pub(crate) fn engine_files(&self) -> Arc<EngineFiles> {
+        self.secrets.as_ref().map(|read| Arc::clone(&read.engine_files)).unwrap_or_default()
     }
 
     /// Returns the progress of a server that has reached `state` with the signed document that was last read.
@@ -171,6 +182,8 @@ pub struct SecretsSnapshot {
     pub version: Option<SignedDocumentVersion>,
     /// Whether that document has an unfinished operation, although no command holds the operation lock.
     pub has_interrupted_operation: bool,
+    /// Whether an operation that a pinned key has signed keeps NimsForest stopped.
+    pub suspends_nimsforest: bool,
     /// The schedule of backups. There is none unless a pinned key has signed it.
     pub backup_schedule: Option<BackupSchedule>,
     /// The external users. There are none unless a pinned key has signed them.
@@ -179,6 +192,8 @@ pub struct SecretsSnapshot {
     pub monitoring_from: Vec<String>,
     /// The engine's variables, by name. There are none unless a pinned key has signed them.
     pub env: BTreeMap<String, Secret>,
+    /// NimsForest's files. There are none unless a pinned key has signed them.
+    pub engine_files: Arc<EngineFiles>,
     /// The configuration that is assigned to this node. It is empty unless a pinned key has signed it.
     pub server_config: ServerConfig,
     /// Describes what the node has found on the share and ignores.

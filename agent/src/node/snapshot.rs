@@ -10,7 +10,7 @@ use forest_core::clock_skew::ClockSkew;
 use forest_core::cluster_record::CredentialRotationProgress;
 use forest_core::health::{
     EngineLoad, HealthCheckName, HealthStatus, JetStreamUsageReport, LastEngineExit, NimsforestRole,
-    PerHealthCheck,
+    NimsforestStartResult, PerHealthCheck,
 };
 use forest_core::id::{ForestId, NodeId};
 use forest_core::reason::Reason;
@@ -100,6 +100,8 @@ pub struct ClusterStatusSnapshot {
     pub jetstream: Option<Arc<JetStreamUsageReport>>,
     /// Stage of the credential rotation that this node has applied, or `None` if it lags behind the secrets.
     pub rotation: Option<CredentialRotationProgress>,
+    /// The result of NimsForest's last start on this node.
+    pub nimsforest_start: Option<NimsforestStartResult>,
     /// Time at which the oldest message that waits for NimsForest was stored.
     pub oldest_held_at: Option<Instant>,
     /// Version of the signed document that this node follows.

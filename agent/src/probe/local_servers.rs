@@ -1,15 +1,18 @@
 //! Inspects the routes of all servers on this node, and counts the clients of the ingress server.
 //!
-//! The witness and the ingress server have no monitoring port, so they are asked through the system account.
+//! The witness and the ingress server are asked through the system account. NimsForest's server has no user in it, so the
+//! ingress servers of its forest have a monitoring port instead.
 
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use forest_core::nats_monitor::Routez;
+use forest_core::nats_monitor::{Connz, Routez};
 use forest_jetstream::client::{CachedNatsClient, NatsClient};
+use forest_jetstream::monitor::MonitoringClient;
 use forest_jetstream::system;
+use tokio::time::timeout;
 
-use crate::cluster::ingress::ingress_server_name;
+use crate::cluster::ingress::{ingress_monitor_address, ingress_server_name};
 use crate::cluster::membership::witness_assignment_for;
 use crate::cluster::route_mesh::RouteMesh;
 use crate::config::AgentSettings;
@@ -36,6 +39,7 @@ pub(super) async fn probe(
     settings: &AgentSettings,
     observed: &ObservedNodeState,
     client: &mut CachedNatsClient,
+    monitor: &MonitoringClient,
     engine: Option<&EngineProbeResult>,
 ) -> LocalServersProbeResult {
     let Some(engine_routes) = engine.and_then(|engine| engine.routez.as_ref().ok()) else {
@@ -55,11 +59,19 @@ pub(super) async fn probe(
         Some(sys) => client.get_or_connect(sys.address, Some(&sys.credentials), REQUEST_TIMEOUT).await.ok(),
         None => None,
     };
-    let (witness_routes, ingress_routes, ingress_clients) = tokio::join!(
-        list_routes(nats.as_ref(), witness_id),
-        list_routes(nats.as_ref(), ingress_id),
-        count_clients(nats.as_ref(), ingress_id),
-    );
+    let inspect_ingress = async {
+        match ingress_monitor_address(settings).filter(|_| ingress.is_some()) {
+            Some(address) => read_monitoring_port(monitor, address).await,
+            None => tokio::join!(
+                list_routes(nats.as_ref(), ingress_id),
+                list_connections(nats.as_ref(), ingress_id)
+            ),
+        }
+    };
+    let (witness_routes, (ingress_routes, connections)) =
+        tokio::join!(list_routes(nats.as_ref(), witness_id), inspect_ingress);
+    let ingress_clients =
+        connections.map(|connz| connz.count_except(|connection| connection.authorized_user.is_empty()));
 
     let mut unsolicited_targets = UnsolicitedRouteTargets::default();
     if let Some(own) = &observed.network.addresses {
@@ -89,8 +101,17 @@ async fn list_routes(nats: Option<&NatsClient>, server_id: Option<&str>) -> Opti
     system::fetch_routes(nats?, server_id?, REQUEST_TIMEOUT).await.ok()
 }
 
-async fn count_clients(nats: Option<&NatsClient>, server_id: Option<&str>) -> Option<u64> {
-    let connz =
-        system::fetch_newest_connections(nats?, server_id?, MAX_INSPECTED_CONNECTIONS, REQUEST_TIMEOUT).await;
-    Some(connz.ok()?.count_except(|connection| connection.authorized_user.is_empty()))
+async fn list_connections(nats: Option<&NatsClient>, server_id: Option<&str>) -> Option<Connz> {
+    system::fetch_newest_connections(nats?, server_id?, MAX_INSPECTED_CONNECTIONS, REQUEST_TIMEOUT).await.ok()
+}
+
+async fn read_monitoring_port(
+    monitor: &MonitoringClient,
+    address: SocketAddr,
+) -> (Option<Routez>, Option<Connz>) {
+    let read = async {
+        let routes = monitor.routez(address).await.ok();
+        (routes, monitor.newest_connections(address, MAX_INSPECTED_CONNECTIONS).await.ok())
+    };
+    timeout(REQUEST_TIMEOUT, read).await.unwrap_or_default()
 }

@@ -284,12 +284,16 @@ fn check_nats_jetstream(inputs: &HealthCheckInputs<'_>) -> HealthCheckResult {
             .filter(|fault| fault.reason != Reason::WitnessDown)
             .or_else(|| quorum_lost_fault(inputs)),
         None => leave_fault(inputs)
+            .or_else(|| inputs.observed.nimsforest.store_sync.fault(inputs.now))
             .or_else(|| step_fault(inputs, ReconcileStepName::StoreImport))
             .or_else(|| nimsforest::under_replicated_fault(&inputs.observed.nimsforest))
             .or_else(|| not_member_fault(inputs))
             .or_else(|| lagging_members_fault(&inputs.observed.cluster.view))
             .or_else(|| witness_fault(inputs))
-            .or_else(|| nimsforest::held_messages_fault(&inputs.observed.nimsforest, inputs.now)),
+            .or_else(|| {
+                nimsforest::held_messages_fault(&inputs.observed.nimsforest, inputs.now)
+                    .filter(|_| !inputs.observed.share.suspends_nimsforest())
+            }),
         Some(_) => None,
     };
     // Use the leader's member count, because a stale follower may still count removed members.

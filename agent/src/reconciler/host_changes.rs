@@ -14,7 +14,7 @@ use tokio::sync::Notify;
 use tokio::task::{JoinHandle, spawn_blocking};
 
 use crate::config::AgentSettings;
-use crate::engine::launch_options;
+use crate::engine;
 use crate::engine::store::META_GROUP_SUBDIR;
 use crate::file_events::FileChangeSubscriber;
 use crate::firewall::tools::UFW_CONF_PATH;
@@ -155,7 +155,7 @@ fn step_input_paths(settings: &AgentSettings) -> Vec<PathBuf> {
     let mut paths = vec![
         settings.state_dir.clone(),
         settings.runtime_dir.clone(),
-        launch_options::files_dir(settings),
+        engine::files::directory(settings),
         engine.data_dir.clone(),
         // This file changes only when the meta group's data is deleted. Its directory changes with every commit.
         engine.data_dir.join(META_GROUP_SUBDIR).join("meta.inf"),

@@ -3,7 +3,8 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use forest_core::health::{HealthStatus, NimsforestRole};
+use forest_core::health::{HealthStatus, JetStreamUsageReport, NimsforestRole};
+use forest_core::jetstream_config::JetStreamSyncPolicy;
 use forest_core::reason::Reason;
 use tokio::sync::watch;
 
@@ -128,10 +129,11 @@ impl NodeStatusPublisher {
                 leader: inputs.observed.cluster.view.reported_leader.clone(),
                 is_founder: is_founder(inputs),
                 runs_witness: inputs.observed.witness.pid.is_some(),
-                jetstream: inputs.probe.and_then(|probe| probe.jetstream.clone()),
+                jetstream: jetstream_usage(inputs),
                 rotation: inputs.observed.applied_rotation(),
                 server_config: inputs.observed.server_config_progress(),
                 ignores_spec: inputs.settings.operator.keys.is_empty(),
+                nimsforest_start: inputs.observed.nimsforest.runs.start_result(),
                 oldest_held_at: inputs.observed.nimsforest.relay.oldest_held_at(),
                 signed_document: inputs.observed.share.secrets.as_ref().and_then(|read| read.version.clone()),
                 has_interrupted_operation: inputs
@@ -217,6 +219,15 @@ fn nimsforest_role(inputs: &HealthCheckInputs<'_>) -> NimsforestRole {
         Some(_) => NimsforestRole::Standby,
         None => NimsforestRole::None,
     }
+}
+
+/// Returns the server's report about its store. The agent's sync interval replaces that of an embedded server.
+fn jetstream_usage(inputs: &HealthCheckInputs<'_>) -> Option<Arc<JetStreamUsageReport>> {
+    let mut usage = inputs.probe?.jetstream.clone()?;
+    if let Some(interval) = inputs.observed.store_sync_interval(inputs.settings) {
+        Arc::make_mut(&mut usage).sync = Some(JetStreamSyncPolicy::Interval(interval).into());
+    }
+    Some(usage)
 }
 
 /// Returns whether this node bootstrapped its cluster.

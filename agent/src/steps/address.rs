@@ -78,7 +78,8 @@ fn to_node_addresses(
     network: &HostNetwork,
     SelectedNodeAddress { address, explanation }: SelectedNodeAddress,
 ) -> (NodeAddresses, String) {
-    (NodeAddresses { address, source_addresses: source_addresses(network, address).into() }, explanation)
+    let source_addresses = source_addresses(network, address).into();
+    (NodeAddresses { address, is_assigned: network.has_address(address), source_addresses }, explanation)
 }
 
 /// Uses the configured address, even if the kernel cannot be queried or no interface has that address.
@@ -94,7 +95,7 @@ fn use_configured_address(address: NodeAddress, peers: Vec<IpAddr>) -> (NodeAddr
         }
         Err(err) => {
             tracing::debug!("{}", netlink_fault(&err));
-            (NodeAddresses { address, source_addresses: Arc::default() }, explanation)
+            (NodeAddresses { address, is_assigned: false, source_addresses: Arc::default() }, explanation)
         }
     }
 }

@@ -1,5 +1,5 @@
-//! Step `binaries`: ensures that the engine binary exists, can run on this machine and has the configured digest, and
-//! that the engine's files are in place. The step that starts the witness fetches its binary with the same code.
+//! Step `binaries`: ensures that the engine binary exists, can run on this machine and has the configured digest.
+//! The step that starts the witness fetches its binary with the same code.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -11,7 +11,6 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 
 use super::blocking::run_blocking;
-use super::engine_files::EngineExtraFilesSync;
 
 use crate::atomic_file::{FileIdentity, file_identity};
 use crate::config::{AgentSettings, BinaryDownloadUrlAndDigest};
@@ -31,9 +30,6 @@ pub struct BinaryDownloadStep {
     download: Option<BinaryDownloadUrlAndDigest>,
     /// The share's mount point, if the download source is on the share.
     share: Option<PathBuf>,
-    /// The extra files to copy for the engine. `None` when this reconcile step fetches another binary, such as the
-    /// witness's.
-    files: Option<EngineExtraFilesSync>,
     inspector: Arc<Mutex<BinaryInspector>>,
     copy_worker: Arc<IoWorker>,
 }
@@ -41,11 +37,7 @@ pub struct BinaryDownloadStep {
 impl BinaryDownloadStep {
     pub fn new(settings: &AgentSettings) -> Self {
         let engine = &settings.engine;
-        let files = EngineExtraFilesSync::new(settings);
-        Self {
-            files: Some(files),
-            ..Self::for_binary(settings, engine.binary.clone(), engine.download.clone())
-        }
+        Self::for_binary(settings, engine.binary.clone(), engine.download.clone())
     }
 
     /// Creates the reconcile step that installs the executable at `binary`, which is fetched from `download` if that is
@@ -63,7 +55,7 @@ impl BinaryDownloadStep {
             binary,
             download,
             share,
-            files: None,
+
             inspector: Arc::default(),
             copy_worker: Arc::new(IoWorker::new("binary-copy")),
         }
@@ -71,7 +63,7 @@ impl BinaryDownloadStep {
 
     /// Makes the binary download step assume that the share is mounted, for a dry run.
     pub fn assume_share_mounted(self) -> Self {
-        Self { share: None, files: self.files.map(EngineExtraFilesSync::assume_share_mounted), ..self }
+        Self { share: None, ..self }
     }
 }
 
@@ -93,15 +85,7 @@ impl BinaryDownloadStep {
             self.inspector.lock().unwrap_or_else(PoisonError::into_inner).inspect(&self.binary, sha256);
         let unavailable_share = self.share.as_ref().filter(|_| !is_share_available);
         let result = match state.fault(&self.binary) {
-            None => {
-                let files = self.files.as_ref().map_or(Ok(None), |files| files.compare(is_share_available));
-                files.map(|drift| {
-                    drift.map_or(
-                        ReconcileStepSyncStatus::InSync(self.binary.display().to_string()),
-                        ReconcileStepSyncStatus::Drifted,
-                    )
-                })
-            }
+            None => Ok(ReconcileStepSyncStatus::InSync(self.binary.display().to_string())),
             Some(fault) if let Some(share) = unavailable_share => {
                 Err(fault.with_remedy(share_unavailable_remedy(share)))
             }
@@ -140,20 +124,10 @@ impl ReconcileStep for BinaryDownloadStep {
             let blocking_step = step.clone();
             let (is_installed, download) =
                 run_blocking(move || Ok((blocking_step.is_installed(), blocking_step.download))).await?;
-            match (is_installed, download, step.files) {
-                (false, Some(download), _) => {
+            match (is_installed, download) {
+                (false, Some(download)) => {
                     download_binary(&step.copy_worker, download, step.binary.clone()).await?;
                     Ok(format!("downloaded {}", step.binary.display()))
-                }
-                (true, _, Some(files)) => {
-                    let summary = format!("copied the engine's files to {}", files.dir().display());
-                    let copy_result =
-                        step.copy_worker
-                            .run("copying the engine's files", COPY_TIMEOUT, move || files.sync());
-                    copy_result
-                        .await
-                        .map_err(|err| Fault::new(Reason::EngineFiles, format_chain(&err)))??;
-                    Ok(summary)
                 }
                 _ => Ok("no binary needs to be downloaded".to_owned()),
             }

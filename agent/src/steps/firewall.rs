@@ -55,7 +55,8 @@ impl FirewallReconcileStep {
             );
         }
         let registry = share.registry.as_ref().map(|last_read| &last_read.registry);
-        let policy = FirewallPolicy::for_node(&self.settings, registry, network.client_port);
+        let policy = FirewallPolicy::for_node(&self.settings, registry, network.client_port)
+            .with_route_address(&self.settings, network.addresses.as_ref());
         let monitoring_from = share.secrets.as_ref().map_or(&[][..], |last_read| &last_read.monitoring_from);
         let policy = policy.with_signed_monitoring_networks(&self.settings, monitoring_from);
         let clients = share.secrets.as_ref().map(|last_read| &last_read.clients);

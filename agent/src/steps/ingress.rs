@@ -117,7 +117,7 @@ enum IngressServerAction {
 }
 
 impl IngressServerReconcileStep {
-    /// Creates the reconcile step for the ingress server. `binary` is the same nats-server that the witness uses.
+    /// Creates the reconcile step for the ingress server. `binary` is the standby server's, or else the witness's.
     pub fn new(
         settings: Arc<AgentSettings>,
         binary: AuxiliaryServerBinary,
@@ -152,17 +152,15 @@ impl IngressServerReconcileStep {
         if clients.users.is_empty() {
             return Ok(DesiredIngressServer::Stopped("no external users are configured"));
         }
-        let engine = EngineProperties::of(&self.settings);
-        if !engine.supports_ingress {
-            let fault = ingress_fault(&format!(
-                "external users are configured, but a {} forest does not support external clients",
-                engine.display_name
-            ));
-            return Err(fault.with_remedy(
-                "remove the users with `morpheus user remove FOREST NAME`, and use \
-                     `morpheus connect FOREST` to connect over \
-                 ssh",
-            ));
+        // Without HELD, a message that asks for no acknowledgement would vanish. A restore is the exception: it brings the
+        // stream, but only after the users have been applied.
+        if EngineProperties::of(&self.settings).has_standby_server
+            && observed.ingress.pid.is_none()
+            && !observed.has_seen_holding_stream
+            && !observed.share.suspends_nimsforest()
+        {
+            return Err(ingress_fault("the ingress server starts once the holding stream HELD is available")
+                .with_remedy("wait for the active node to create it, and check `morpheus status FOREST`"));
         }
         if let (Some(fault), None) = (&observed.firewall_start_blocker, observed.ingress.pid) {
             return Err(fault.clone());
@@ -578,6 +576,7 @@ pub struct IngressStepInputs {
     ingress: ObservedChildProcess,
     /// The route addresses of the servers to which the ingress server has dialed no route.
     unsolicited_targets: BTreeSet<SocketAddr>,
+    has_seen_holding_stream: bool,
     /// Needed only to detect a duplicate node id.
     engine: ObservedEngine,
 }
@@ -592,6 +591,7 @@ impl ReconcileStep for IngressServerReconcileStep {
             share: observed.share.clone(),
             ingress: observed.ingress,
             unsolicited_targets: observed.cluster.view.unsolicited_targets.ingress.clone(),
+            has_seen_holding_stream: observed.nimsforest.relay.has_seen_stream(),
             engine: observed.engine,
         }
     }

@@ -5,7 +5,6 @@ mod address;
 mod binaries;
 mod blocking;
 mod engine;
-mod engine_files;
 mod firewall;
 mod ingress;
 mod leave;
@@ -124,6 +123,7 @@ fn build_steps(
     let standby_binary = program
         .standby_binary(settings, search_path)
         .map(|binary| AuxiliaryServerBinary::new(settings, binary));
+    let ingress_binary = standby_binary.as_ref().unwrap_or(&auxiliary_binary).clone();
     let stores = || (secrets_store.clone(), certificates.clone());
     let witness = QuorumWitnessReconcileStep::new(
         Arc::clone(settings),
@@ -135,7 +135,7 @@ fn build_steps(
     );
     let engine = EngineReconcileStep::new(
         Arc::clone(settings),
-        auxiliary_binary.clone(),
+        auxiliary_binary,
         standby_binary,
         stores(),
         supervisor_tx.clone(),
@@ -144,7 +144,7 @@ fn build_steps(
     .with_restart_coordinator(restarts);
     let ingress = IngressServerReconcileStep::new(
         Arc::clone(settings),
-        auxiliary_binary,
+        ingress_binary,
         stores(),
         supervisor_tx.clone(),
         versions,

@@ -95,6 +95,8 @@ impl StreamMonitor {
             let _ = self.events.send(message);
         }
         self.history.save();
+        // A suspended NimsForest is not expected to have consumers.
+        inventory.nimsforest_node.take_if(|_| self.gatherer.is_nimsforest_suspended());
         self.tracker.set_rollbacks(self.history.value.rollbacks.clone());
         let mut report = self.tracker.observe(&inventory, Instant::now());
         self.add_causes(&inventory, &mut report).await;

@@ -19,8 +19,6 @@ const INHERITED_ENV_VARS: [&str; 4] = ["PATH", "HOME", "TZ", "LANG"];
 pub struct OperatorChildProcessOptions {
     /// Environment variables as (name, value) pairs. The values are never displayed or interpreted as paths.
     pub env: Vec<(String, Secret)>,
-    /// Digests of the files that the child process reads at startup.
-    pub file_digests: Vec<forest_core::binary::Sha256>,
 }
 
 impl OperatorChildProcessOptions {
@@ -34,9 +32,6 @@ impl OperatorChildProcessOptions {
             sha.update(text.len().to_le_bytes());
             sha.update(text);
         }
-        // Separates the variables from the file digests: no string can have this length.
-        sha.update(usize::MAX.to_le_bytes());
-        self.file_digests.iter().for_each(|file_digest| sha.update(file_digest.0));
         Some(const_hex::encode(sha.finalize()))
     }
 }
@@ -169,11 +164,8 @@ pub fn inherited_env(vars: impl IntoIterator<Item = (OsString, OsString)>) -> Ve
 mod tests {
     use super::*;
 
-    fn launch_options(name: &str, value: &str, file_digest: u8) -> OperatorChildProcessOptions {
-        OperatorChildProcessOptions {
-            env: vec![(name.to_owned(), value.into())],
-            file_digests: vec![forest_core::binary::Sha256([file_digest; 32])],
-        }
+    fn launch_options(name: &str, value: &str) -> OperatorChildProcessOptions {
+        OperatorChildProcessOptions { env: vec![(name.to_owned(), value.into())] }
     }
 
     #[test]
@@ -184,9 +176,8 @@ mod tests {
             ChildCommand::new("/bin/a").args(["b", "c", "D"]).env("e", ""),
             base().cwd("/tmp"),
             base().env("F", ""),
-            base().with_launch_options(launch_options("F", "", 0)),
-            base().with_launch_options(launch_options("F", "g", 0)),
-            base().with_launch_options(launch_options("F", "g", 1)),
+            base().with_launch_options(launch_options("F", "")),
+            base().with_launch_options(launch_options("F", "g")),
             ChildCommand::new("/bin/A").args(["b", "c"]).env("D", "e"),
         ];
         assert_eq!(base().digest(), base().digest());
@@ -201,7 +192,7 @@ mod tests {
     fn debug_output_of_a_child_command_hides_environment_variable_values() {
         let command = ChildCommand::new("/bin/a")
             .env("TOKEN", "s3cret")
-            .with_launch_options(launch_options("KEY", "s3cret", 0));
+            .with_launch_options(launch_options("KEY", "s3cret"));
         let output = format!("{command:?}");
         assert!(output.contains("TOKEN") && output.contains("KEY") && !output.contains("s3cret"), "{output}");
     }

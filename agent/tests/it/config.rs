@@ -204,22 +204,15 @@ fn agent_config_rejects_unknown_server_kinds_and_invalid_download_urls_or_checks
 }
 
 #[test]
-fn agent_config_validates_server_env_args_and_files_without_showing_their_values() {
-    let digest = "a".repeat(64);
-    let file = |path: &str| format!("{{ path: {path}, source: /srv/x, sha256: {digest} }}");
+fn agent_config_validates_server_env_and_args_without_showing_their_values() {
     let text = format!(
         "{IDS}engine:\n  kind: nimsforest\n  env: {{ A: {CANARY}, B: 1 }}\n  env_file: /etc/morpheus/engine.env\n  \
-         secrets: [C]\n  args: [--x]\n  files: [{}, {}]\n",
-        file("forest.yaml"),
-        file("scripts/a.lua")
+         secrets: [C]\n  args: [--x]\n"
     );
     let settings = parse(&text).expect("valid");
     let options = &settings.engine.launch_options;
     assert_eq!(options.env, [("A".to_owned(), CANARY.into()), ("B".to_owned(), "1".into())]);
-    assert_eq!(
-        (&options.secrets[0], &options.args[0], options.files.len()),
-        (&"C".to_owned(), &"--x".to_owned(), 2)
-    );
+    assert_eq!((&options.secrets[0], &options.args[0]), (&"C".to_owned(), &"--x".to_owned()));
     assert!(!format!("{settings:?}").contains(CANARY));
 
     let error_for = |lines: &str| {
@@ -233,11 +226,6 @@ fn agent_config_validates_server_env_args_and_files_without_showing_their_values
     insta::assert_snapshot!(error_for("env: { A: [hunter2] }"), @"5:13: engine.env.A: is a list; expected a single value");
     insta::assert_snapshot!(error_for("env: hunter2"), @"5:8: engine.env: is a single value; expected a mapping of `NAME: value` lines");
     insta::assert_snapshot!(error_for("secrets: [A=hunter2]"), @"5:13: engine.secrets: is not a valid variable name: use letters, digits and _, and do not start with a digit; use a name like ANTHROPIC_API_KEY");
-    insta::assert_snapshot!(error_for(&format!("env: {{ FOREST_CONFIG: hunter2 }}\n  files: [{}]", file("forest.yaml"))), @"5:25: engine.env.FOREST_CONFIG: conflicts with engine.files, for which the agent sets this variable to the path of forest.yaml; remove the variable or engine.files");
-    insta::assert_snapshot!(error_for(&format!("files: [{}]", file("other.yaml"))), @"5:10: engine.files: the list does not include forest.yaml, which NimsForest needs to find the other files; add a file with `path: forest.yaml`; paths inside it are relative to its directory");
-    insta::assert_snapshot!(error_for(&format!("files: [{}]", file("../forest.yaml"))), @"5:19: engine.files.path: must be a relative path without `..`; use a path like scripts/parser.lua");
-    insta::assert_snapshot!(error_for(&format!("files: [{}, {}]", file("forest.yaml"), file("forest.yaml/x"))), @"5:132: engine.files.path: the path conflicts with that of another engine file; give each file a distinct path");
-    insta::assert_snapshot!(parse_error_with_ids(&format!("engine:\n  files: [{}]\n", file("forest.yaml"))), @"4:10: engine.files: extra files are not supported for nats-server, which reads only the configuration that the agent generates; remove engine.files, or set engine.kind to nimsforest");
     insta::assert_snapshot!(parse_error_with_ids("engine:\n  args: [-DV, --port, '7']\n"), @"4:9: engine.args: nats-server accepts only debug flags here, because the agent generates its configuration; use only -D, -V, -VV, -DV, -DVV, --debug, --trace");
     insta::assert_snapshot!(parse_error_with_ids(&format!("{SHARE}engine:\n  env_file: /mnt/forest/env\n")), @"7:13: engine.env_file: `/mnt/forest/env` is on the share, which every node can write to; use a path on a local disk");
 }

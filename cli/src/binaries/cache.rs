@@ -1,4 +1,4 @@
-//! This machine's copies of a forest's binaries and engine files. Every file passes through here on its way to a node,
+//! This machine's copies of a forest's binaries. Every file passes through here on its way to a node,
 //! so a forest outlives the build or download that its binaries came from.
 //!
 //! A copy is named after its digest and never changes. Forests and local nodes therefore share one through hard links.
@@ -19,7 +19,6 @@ use crate::environment::EnvironmentVariables;
 use crate::error::CliError;
 use crate::record::ForestRecord;
 use crate::record::artifacts::ShareArtifactRef;
-use crate::record::launch_options::EngineEnvAndFiles;
 use crate::transport::StagingArea;
 use crate::ui::progress::ProgressReporter;
 
@@ -52,23 +51,22 @@ impl ArtifactCache {
         }
         atomic_file::create_private_dir(&self.0)?;
         let target = self.path(artifact);
-        let forests =
-            self.0.parent().and_then(|parent| fs::read_dir(parent).ok()).into_iter().flatten().flatten();
-        let mut copies = forests.map(|forest| forest.path().join(&artifact.file));
-        if copies.any(|copy| artifact.matches_file(&copy) && fs::hard_link(copy, &target).is_ok()) {
+        if self.copies_of_all_forests(artifact).any(|copy| fs::hard_link(copy, &target).is_ok()) {
             return Ok(());
         }
         self.write_verified(artifact, contents).map_err(|err| CliError::local_io("write", &target, &err))
     }
 
+    /// Returns the intact copies of `artifact` in the caches of all forests on this machine.
+    pub(crate) fn copies_of_all_forests(&self, artifact: &ShareArtifactRef) -> impl Iterator<Item = PathBuf> {
+        let forests =
+            self.0.parent().and_then(|parent| fs::read_dir(parent).ok()).into_iter().flatten().flatten();
+        forests.map(|forest| forest.path().join(&artifact.file)).filter(|copy| artifact.matches_file(copy))
+    }
+
     /// Like [`Self::insert`] for the file at `source`. The copy shares its blocks if the file system supports that.
     pub(crate) fn insert_file(&self, artifact: &ShareArtifactRef, source: &Path) -> Result<(), CliError> {
         self.insert(artifact, File::open(source).map_err(|err| CliError::local_io("read", source, &err))?)
-    }
-
-    /// Stores the engine files that a command has read.
-    pub(crate) fn insert_engine_files(&self, inputs: &EngineEnvAndFiles) -> Result<(), CliError> {
-        inputs.contents.iter().try_for_each(|(artifact, bytes)| self.insert(artifact, bytes.as_slice()))
     }
 
     fn write_verified(&self, artifact: &ShareArtifactRef, mut contents: impl Read) -> io::Result<()> {
@@ -97,14 +95,14 @@ impl ArtifactCache {
             return Ok(());
         }
         let bytes = fs::read(self.path(artifact)).ok().filter(|bytes| artifact.matches(bytes)).map(Arc::new);
-        area.put(artifact, &bytes.ok_or_else(|| self.missing_error(artifact, &artifact.file))?, progress)
-            .await
+        area.put(artifact, &bytes.ok_or_else(|| self.missing_error(artifact))?, progress).await
     }
 
-    /// Returns the error for an artifact of which no copy is left. `name` is what the operator knows it as.
-    pub(crate) fn missing_error(&self, artifact: &ShareArtifactRef, name: &str) -> CliError {
+    /// Returns the error for an artifact of which no copy is left.
+    fn missing_error(&self, artifact: &ShareArtifactRef) -> CliError {
         let message = format!(
-            "found no intact copy of the forest's {name}; copy the file to {}, and run the command again",
+            "found no intact copy of the forest's {}; copy the file to {}, and run the command again",
+            artifact.file,
             self.path(artifact).display()
         );
         CliError::new(Reason::BinaryMissing, message)

@@ -22,7 +22,6 @@ use crate::execute::{ExecutionOptions, server_options};
 use crate::machines::dispatch::{self, CliCommandContext, ForestAccess, OpenedForest};
 use crate::machines::unmanaged;
 use crate::observe::state::ObservedForest;
-use crate::record::launch_options::EngineEnvAndFiles;
 use crate::ui::{CliCommandResult, format_node_list};
 
 /// Arguments of `morpheus apply`.
@@ -180,8 +179,8 @@ impl ApplyOperation<'_> {
         let mut spec = self.spec.clone();
         // Without the provider's list, every machine would seem to match the spec.
         change.executor.forest.nodes.hosts.as_ref().map_err(Clone::clone)?;
-        require_same_launch_options(change, &spec.engine)?;
         change.set_settings(spec.clone())?;
+        change.set_engine_files(&spec.engine)?;
         if let Some(files) = spec.clients.certificate.as_ref().filter(|files| !has_local_files(files)) {
             let note =
                 format!("{} does not exist, so the forest keeps its certificate", files.cert_file.display());
@@ -240,27 +239,4 @@ fn unconfirmed_nodes_error(observed: &ObservedForest, result: ChangeResult) -> O
         );
         CliError::new(Reason::OperatorKey, message)
     })
-}
-
-/// Refuses variables and files that the forest was not given, because nodes get them when they are installed.
-fn require_same_launch_options(change: &Change<'_>, engine: &EngineSpec) -> Result<(), CliError> {
-    let id = &change.observed.document.forest;
-    let args = EngineEnvAndFileArgs { files: engine.files.clone(), ..EngineEnvAndFileArgs::default() };
-    let files = EngineEnvAndFiles::read(&args, change.executor.cx.upload_guard())?.launch_options.files;
-    let problem = if let Some(name) =
-        engine.env.iter().find(|name| !change.observed.document.has_engine_variable(name))
-    {
-        format!("engine.env: forest {id} has no variable {name}; add it with `morpheus env {id} {name}`")
-    } else if let Some(file) =
-        files.iter().find(|file| !change.executor.forest.record.launch_options.files.contains(file))
-    {
-        format!(
-            "engine.files: {} is not what forest {id} was planted with, and the files of a forest cannot be \
-                 changed; restore the file, or remove the key",
-            file.path
-        )
-    } else {
-        return Ok(());
-    };
-    Err(CliError::new(Reason::NotSupported, format!("{problem}; nothing was changed")))
 }

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use clap::Args;
+use forest_core::binary::EngineKind;
 use forest_core::reason::Reason;
 use forest_core::secret::Secret;
 use forest_core::server_config::ServerConfig;
@@ -95,6 +96,10 @@ impl EngineEnvArgs {
                     "next: run `morpheus apply -f FILE` to roll the new value out to the server options"
                         .to_owned(),
                 );
+            } else if change.observed.engine_kind() == Some(EngineKind::Nimsforest) {
+                advice.insert(format!(
+                    "NimsForest gets the new values at its next start; run `morpheus restart {id}`"
+                ));
             } else {
                 passed.push(name.clone());
             }

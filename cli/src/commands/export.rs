@@ -1,9 +1,13 @@
 //! `morpheus export`: prints the spec of a forest, in the form that `morpheus apply` reads.
 
+use std::path::{Path, PathBuf};
+
 use clap::Args;
-use forest_core::binary::EngineKind;
+use forest_core::binary::{EngineKind, Sha256};
+use forest_core::engine_files::EngineFiles;
 use forest_core::reason::Reason;
 
+use crate::atomic_file;
 use crate::error::CliError;
 use crate::machines::dispatch::OpenedForest;
 use crate::observe::state::ObservedForest;
@@ -11,14 +15,21 @@ use crate::plan::members;
 use crate::ui::CliCommandResult;
 use forest_core::yaml::to_yaml;
 
+/// The directory next to an exported spec that holds NimsForest's files.
+const FILES_DIR: &str = "files";
+
 /// Arguments of `morpheus export`.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   morpheus export grove > grove.yaml
+  morpheus export grove --dir grove
   morpheus export grove --json")]
 pub struct ExportSpecArgs {
     /// Name of the forest; optional if there is a default (see `morpheus use`)
     pub forest: String,
+    /// Write the spec and NimsForest's files to this new or empty directory
+    #[arg(long, value_name = "DIR")]
+    pub dir: Option<PathBuf>,
 }
 
 impl ExportSpecArgs {
@@ -34,12 +45,50 @@ impl ExportSpecArgs {
             spec.engine.version =
                 running.or(spec.engine.version).or_else(|| registry.engine_version(&spec.name));
         }
+        spec.engine.env = observed.document.engine_variables().map(|(name, _)| name.clone()).collect();
+        let files = &observed.document.engine_files;
+        if self.dir.is_some() {
+            spec.engine.files = files.iter().map(|(path, _)| Path::new(FILES_DIR).join(path)).collect();
+        }
         let text = to_yaml(&spec).map_err(|err| {
             CliError::new(
                 Reason::ConfigInvalid,
                 format!("failed to write the spec as YAML: {err}; use --json"),
             )
         })?;
-        Ok(CliCommandResult::new(&spec, text.trim_end()))
+        let output = match &self.dir {
+            Some(dir) => write_export(dir, spec.name.as_str(), &text, files)?,
+            None => text + &list_as_comments(spec.name.as_str(), files),
+        };
+        Ok(CliCommandResult::new(&spec, output.trim_end()))
     }
+}
+
+/// Writes the text of the `spec` and the `files` to `dir`, and returns the output for people.
+fn write_export(dir: &Path, forest: &str, spec: &str, files: &EngineFiles) -> Result<String, CliError> {
+    // The directory of an earlier export may hold edits that have not been applied.
+    if dir.read_dir().is_ok_and(|mut entries| entries.next().is_some()) {
+        return Err(CliError::usage(format!(
+            "{} is not empty; pass a new directory with --dir",
+            dir.display()
+        )));
+    }
+    let spec_path = dir.join(format!("{forest}.yaml"));
+    let files = files.iter().map(|(path, text)| (dir.join(FILES_DIR).join(path), text));
+    for (path, text) in files.chain([(spec_path.clone(), spec)]) {
+        atomic_file::create_private_dir(path.parent().unwrap_or(dir))?;
+        atomic_file::replace(&path, text)?;
+    }
+    Ok(format!("exported forest {forest} to {}", spec_path.display()))
+}
+
+/// Returns YAML comments with the digest and the path of each file.
+fn list_as_comments(forest: &str, files: &EngineFiles) -> String {
+    if files.is_empty() {
+        return String::new();
+    }
+    let mut lines =
+        vec![format!("# The forest keeps these files, which `morpheus export {forest} --dir DIR` writes:")];
+    lines.extend(files.iter().map(|(path, text)| format!("#   {}  {path}", Sha256::digest(text))));
+    lines.join("\n")
 }

@@ -8,6 +8,7 @@
 use std::collections::BTreeSet;
 
 use clap::{Args, Subcommand};
+use forest_core::binary::Sha256;
 use forest_core::id::{ForestId, NodeId};
 use forest_core::reason::Reason;
 use forest_core::registry::Registry;
@@ -24,8 +25,7 @@ use crate::machines::discovery::LocatedForest;
 use crate::machines::dispatch::{self, CliCommandContext, ForestAccess, OpenedForest};
 use crate::plan::summary::{ChangeAction, PlanSummary};
 use crate::plan::task::Task;
-use crate::record::launch_options::StoredEngineLaunchOptions;
-use crate::record::{ForestRecord, deployment};
+use crate::record::ForestRecord;
 use crate::registry_client::RegistryClient;
 use crate::ui::CliCommandResult;
 
@@ -439,11 +439,9 @@ fn describe_recovery_from_scratch(document: Option<&ForestDocument>) -> String {
         "the users, variables and credentials will be discarded, and so will `clients`, `monitoring_from`, \
                     `backup` and `server` in the spec, except for the store key"
             .to_owned();
-    // A section that cannot be read is not used by any command either.
-    let launch_options: StoredEngineLaunchOptions = deployment::section(document).unwrap_or_default();
     let mut kept = dispatch::describe_signed_machines(document);
-    for file in &launch_options.files {
-        kept.push(format!("engine file {} with SHA-256 {}", file.path, file.artifact.sha256));
+    for (path, contents) in document.engine_files.iter() {
+        kept.push(format!("engine file {path} with SHA-256 {}", Sha256::digest(contents)));
     }
     if !kept.is_empty() {
         text.push_str("\nthe following will be signed again, so check that all of it is yours:");

@@ -97,7 +97,8 @@ pub struct PlantForestArgs {
     #[arg(long, value_name = "operator|open|closed", hide_possible_values = true)]
     pub monitoring: Option<MonitoringPortAccess>,
     /// When the servers sync messages to disk: always, before each acknowledgement (default), or at an interval
-    /// such as 2m, which is faster but can lose acknowledged messages in a power failure
+    /// such as 2m, which is faster but can lose acknowledged messages in a power failure. NimsForest takes only an
+    /// interval (default: 1s)
     #[arg(long, value_name = "always|DURATION")]
     pub sync: Option<JetStreamSyncPolicy>,
     /// Plant a local NimsForest although it accepts NATS clients from the whole network without a password
@@ -274,9 +275,9 @@ impl PlantForestArgs {
         let forest = &base.name;
         if self.sync.is_some_and(|requested| requested != base.jetstream.sync_policy()) {
             return Err(CliError::usage(format!(
-                "the unfinished plant of forest {forest} used --sync {}; resume without --sync, or tear the forest \
+                "the unfinished plant of forest {forest} used {}; resume without --sync, or tear the forest \
                  down and plant it again",
-                base.jetstream.sync_policy()
+                base.jetstream.sync.map_or_else(|| "no --sync".to_owned(), |sync| format!("--sync {sync}"))
             )));
         }
         if self.monitoring == Some(MonitoringPortAccess::Operator)

@@ -1,8 +1,11 @@
-//! `morpheus repair`: makes a forest match its signed document. It starts nodes that are down, deletes leftovers, and
-//! finishes or cancels interrupted commands.
+//! `morpheus repair`: makes a forest match its signed document. It starts nodes that are down, deletes leftovers,
+//! corrects consumers that are ahead of their streams, and finishes or cancels interrupted commands.
 
 use clap::Args;
+use forest_core::health::HealthStatus;
 use forest_core::reason::Reason;
+use forest_core::streams::StreamHealthReport;
+use forest_core::streams::sequence_gap::SequenceGap;
 
 use crate::args::{DataSafetyArgs, NodeBinaryAndMachineArgs, TimeoutArg};
 use crate::commands::change::{Change, ChangeResult};
@@ -60,18 +63,28 @@ impl RepairForestArgs {
             change.target.give_up(&[change.observed.resolve(name)?], &change.observed)?;
         }
         let is_complete = change.repair().await?;
+        let was_working = change.are_all_nodes_working();
+        if was_working || change.reports_consumer_ahead() {
+            change.correct_consumers().await;
+        }
         let mut report = change.run().await?;
         // The flags of a rescue were given for the rescue, so they must not approve another plan.
         let has_rescued = report.results.nodes.iter().any(|node| node.status == "removed");
-        if !is_complete
-            && !has_rescued
+        let may_continue = !has_rescued && report.is_approved() && report.error.is_none();
+        let has_unfinished = !is_complete
             && report.result == ChangeResult::Applied
-            && change.executor.document.unfinished_operations().next().is_some()
-        {
+            && change.executor.document.unfinished_operations().next().is_some();
+        // What a power failure has done to the consumers shows only once the nodes run again.
+        let gaps = if may_continue && !was_working { change.readable_gaps().await } else { Vec::new() };
+        if may_continue && (has_unfinished || !gaps.is_empty()) {
             cx.ui.print_info(&report.text);
             change = Change::open(provider, &record.id, cx, options).await?;
             change.repair().await?;
+            gaps.into_iter().for_each(|gap| change.target.close_gap(gap));
             let first = std::mem::replace(&mut report, change.run().await?);
+            if report.result == ChangeResult::Unchanged {
+                report.result = first.result;
+            }
             report.plan.changes.splice(0..0, first.plan.changes);
         }
         if let Some(rest) = change
@@ -107,6 +120,35 @@ impl Change<'_> {
         self.executor.inputs.unrepairable.clone_from(&drift.unrepairable);
         self.observed.drift = Some(drift);
         Ok(())
+    }
+
+    fn are_all_nodes_working(&self) -> bool {
+        self.observed.members().iter().all(|node| {
+            self.observed.node(node).report.as_ref().is_some_and(|report| report.status != HealthStatus::Fail)
+        })
+    }
+
+    /// Returns whether the agents have reported a consumer that is ahead of its stream, which takes them some seconds.
+    pub(super) fn reports_consumer_ahead(&self) -> bool {
+        let reports = self.observed.nodes.values().filter_map(|node| node.report.as_ref());
+        StreamHealthReport::select(reports).is_some_and(|(_, health)| {
+            health.problems.iter().any(|problem| problem.reason.known() == Some(Reason::ConsumerAhead))
+        })
+    }
+
+    /// Adds the correction of the consumers that are ahead of their streams.
+    pub(super) async fn correct_consumers(&mut self) {
+        for gap in self.readable_gaps().await {
+            self.target.close_gap(gap);
+        }
+    }
+
+    /// Streams that cannot be read must not prevent the repair that brings them back. Its last wait reads them again.
+    async fn readable_gaps(&self) -> Vec<SequenceGap> {
+        Box::pin(self.executor.find_sequence_gaps()).await.unwrap_or_else(|error| {
+            self.executor.cx.ui.print_info(&format!("could not check the consumers' positions: {error}"));
+            Vec::new()
+        })
     }
 
     /// Makes this change a repair. Returns `false` if it needs a second plan, after the nodes have been started.

@@ -152,7 +152,7 @@ impl BinaryInstall<'_> {
                -> Result<BinaryDownloadUrlAndDigest, CliError> {
             if !area.has(artifact).await? {
                 if !cache.contains(artifact) && !provider.machines.find_artifact(record, artifact).await? {
-                    return Err(missing_binary_error(record, role, artifact));
+                    return Err(missing_binary_error(record, role, artifact, &cache));
                 }
                 cache.stage(artifact, area, progress).await?;
             }

@@ -14,6 +14,7 @@ mod balance;
 pub(crate) mod binaries;
 mod data_guard;
 mod monitoring_access;
+mod nimsforest;
 mod operators;
 mod preflight;
 mod recovery;
@@ -23,6 +24,7 @@ mod restore;
 pub(crate) mod revoke;
 mod roll;
 pub mod rotation;
+mod sequence_gaps;
 pub(crate) mod server_options;
 mod settings;
 mod signing;
@@ -42,6 +44,7 @@ use crate::args::{DataSafetyArgs, NodeBinaryAndMachineArgs, TimeoutArg};
 use crate::binaries::server_download::NatsServerDownloader;
 use crate::error::CliError;
 use crate::execute::binaries::NewBinaries;
+use crate::execute::nimsforest::NimsforestGoal;
 use crate::execute::task::TaskResults;
 use crate::machines::MachineOrder;
 use crate::machines::discovery::LocatedForest;
@@ -51,7 +54,6 @@ use crate::observe::report::PerNodeCommandResult;
 use crate::observe::state::ObservedForest;
 use crate::plan::task::Task;
 use crate::plan::{self, NodeChange, NodeRemoval, Operation, Plan, RollingChange, Target, journal};
-use crate::record::launch_options::EngineEnvAndFiles;
 use crate::registry_client::RegistryClient;
 use crate::transport::hosts::ProviderReportedAddress;
 use crate::ui::interrupt::InterruptedCommandHint;
@@ -77,8 +79,6 @@ impl ExecutionOptions {
 pub(crate) struct LocalInputs<'a> {
     pub(crate) order: Option<Box<dyn MachineOrder + 'a>>,
     pub(crate) new_binaries: Option<NewBinaries>,
-    /// The variables and files for the engines of a new forest.
-    pub(crate) launch: EngineEnvAndFiles,
     /// The backup that the command line names. Its key may have come from a pipe, which can be read only once.
     pub(crate) backup: Option<Rc<OpenedBackup>>,
     /// The streams that the plan shows as replaced from a backup.
@@ -157,6 +157,7 @@ impl<'a> Executor<'a> {
     pub(crate) async fn execute(&mut self, plan: &Plan) -> Result<(), CliError> {
         self.announced = plan.summary.streams.clone().unwrap_or_default();
         self.stage_binaries(plan).await?;
+        let was_suspended = self.document.suspends_nimsforest();
         self.sign_target(plan).await?;
         let mut baseline = None;
         for operation in &plan.operations {
@@ -176,6 +177,13 @@ impl<'a> Executor<'a> {
             resume_command: format!("morpheus doctor {}", self.document.forest),
             undo_command: None,
         });
+        if (was_suspended || plan.operations.iter().any(nimsforest::may_restart_nimsforest))
+            && !self.document.suspends_nimsforest()
+        {
+            let progress = &mut self.cx.ui.progress();
+            let result = self.await_nimsforest(NimsforestGoal::Working, progress).await;
+            result.inspect_err(|error| self.record_error(error))?;
+        }
         // A stopped forest cannot be read, and a restore replaces streams on purpose.
         let prevents_comparison =
             |operation: &Operation| matches!(operation, Operation::Task(Task::Stop(_) | Task::Restore(_)));
@@ -188,6 +196,9 @@ impl<'a> Executor<'a> {
 
     async fn run(&mut self, operation: &Operation) -> Result<(), OperationError> {
         let progress = &mut self.cx.ui.progress();
+        if operation.suspends_nimsforest() {
+            self.await_nimsforest(NimsforestGoal::Suspended, progress).await?;
+        }
         match operation {
             Operation::ApplySettings { revoked_user, changes_ports } => {
                 self.apply_settings(revoked_user.as_deref(), *changes_ports, progress).await?;
@@ -248,6 +259,9 @@ impl<'a> Executor<'a> {
                 .filter(|_| !must_finish)
                 .map(|undo| format!(", or give up with `{undo}`"))
                 .unwrap_or_default();
+            if record.suspends_nimsforest && self.runs_nimsforest() {
+                error.message = format!("{error}\nNimsForest stays stopped until the operation has ended");
+            }
             error.message = format!("{error}\nnext: resume with `{}`{undo}", hint.resume_command);
         } else if let Operation::StartNodes(_) = operation {
             error.message =

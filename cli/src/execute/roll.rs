@@ -1,4 +1,4 @@
-//! The rolling loop, which restarts, upgrades and reconfigures nodes.
+//! The rolling loop, which restarts, upgrades and reconfigures nodes, and deploys NimsForest's files.
 //!
 //! ```text
 //! for each node:  open its gate ──► make the change ──► check the gate ──► wait until healthy ──► sign the stage
@@ -9,13 +9,14 @@
 //! checks against that state again. A rollback checks the gates only after the last node, because a stream that the
 //! change has stopped may need several nodes to be back.
 
+mod engine_files;
 mod turn;
 
 use std::time::Duration;
 
 use forest_core::id::NodeId;
 use forest_core::reason::Reason;
-use forest_core::rpc::RestartOptions;
+use forest_core::rpc::{Restart, RestartOptions};
 use futures::future::try_join_all;
 
 use crate::error::CliError;
@@ -85,6 +86,19 @@ impl Executor<'_> {
 
     pub(super) fn restart_timeout(&self) -> Duration {
         self.options.timeout.unwrap_or(self.forest.provider.restart_timeout())
+    }
+
+    async fn restart_engine(
+        &self,
+        node: &NodeId,
+        roll: &RollingChange,
+        progress: &mut ProgressReporter,
+    ) -> Result<(), CliError> {
+        if self.forest.provider.kind().is_none() {
+            let message = format!("{node} needs a restart; run `sudo forest-agent restart` on it");
+            return Err(CliError::new(Reason::EngineRestartNeeded, message));
+        }
+        self.forest.call(node, Restart(self.restart_options(roll)), progress).await.map(drop)
     }
 
     fn restart_options(&self, roll: &RollingChange) -> RestartOptions {

@@ -43,7 +43,8 @@ impl Executor<'_> {
             if target.membership != self.document.membership {
                 members::write_spec(&mut target, &self.forest.nodes.machines);
             }
-            let record = self.new_record(&plan.summary)?;
+            let suspends_nimsforest = plan.operations.iter().any(Operation::suspends_nimsforest);
+            let record = OperationRecord { suspends_nimsforest, ..self.new_record(&plan.summary)? };
             let mut hint = self.resume_hint(&record);
             // Cancelling any other operation takes nothing back.
             let is_reversible =
@@ -151,8 +152,13 @@ change(document);
         let is_billed = self.forest.provider.kind() == Some(MachineProviderKind::Hetzner);
         InterruptedCommandHint {
             notice: format!(
-                "the nodes of forest {forest} keep running{}",
-                if is_billed { " and are billed" } else { "" }
+                "the nodes of forest {forest} keep running{}{}",
+                if is_billed { " and are billed" } else { "" },
+                if record.suspends_nimsforest && self.runs_nimsforest() {
+                    ", but NimsForest stays stopped"
+                } else {
+                    ""
+                }
             ),
             resume_command: record.resume_command(forest.as_str()),
             undo_command: Some(match self.forest.record.status {
@@ -215,6 +221,7 @@ change(document);
             started_at: now,
             updated_at: now,
             accepts_data_loss: self.options.safety.accept_data_loss,
+            suspends_nimsforest: false,
             stage: String::new(),
             remaining: Vec::new(),
             error: None,

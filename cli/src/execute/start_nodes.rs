@@ -31,7 +31,7 @@ impl Executor<'_> {
         let record = self.forest.record.clone();
         let order = self.inputs.order.as_ref().ok_or_else(|| unmanaged_forest_error(&record.id))?;
         provider.http().trust_forest(self.share(), &record.id);
-        let created = order.create(&record, &start.nodes, &self.inputs.launch, progress).await?;
+        let created = order.create(&record, &start.nodes, progress).await?;
         let targets: Vec<NodeProbeAddress> = created.iter().map(|awaited| awaited.target.clone()).collect();
         let criteria = self.readiness_criteria(&start.nodes).await?;
         let waiter = self.forest.health_waiter(self.options.timeout.unwrap_or(provider.provision_timeout()));

@@ -84,6 +84,7 @@ impl Executor<'_> {
                 let values: Vec<_> = variables.map(|(name, value)| (name.clone(), value.clone())).collect();
                 self.results.tasks.lines.push(machines.set_env(&forest.record, &values, progress).await?);
             }
+            Task::AdvanceStream(gap) => self.advance_stream(gap, progress).await?,
             Task::PinOperators => forest.pin_operators(&self.document, progress).await?,
             Task::RotateSecrets(rotation) => self.rotate_secrets(*rotation, progress).await?,
             Task::RotateShareAccounts => {

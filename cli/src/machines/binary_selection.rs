@@ -55,12 +55,6 @@ impl BinarySelection<'_> {
             }
             None => NodeBinarySet::find(args, self.config, self.platform.clone(), self.downloader).await?,
         };
-        for file in &record.launch_options.files {
-            // A plant may bring the file along.
-            if !self.has_copy(&file.artifact, &cache).await? && is_planted {
-                return Err(cache.missing_error(&file.artifact, &file.path));
-            }
-        }
         let engine = set.local_engine(&cache);
         let is_other_engine =
             record.binaries.as_ref().is_none_or(|signed| signed.engine != set.binaries.engine);
@@ -101,7 +95,7 @@ impl BinarySelection<'_> {
                     artifact.file
                 )),
                 None if self.has_copy(artifact, cache).await? => {}
-                None => set.insert(self.search_by_digest(role, artifact).await?, ui),
+                None => set.insert(self.search_by_digest(role, artifact, cache).await?, ui),
             }
         }
         Ok(set)
@@ -116,6 +110,7 @@ impl BinarySelection<'_> {
         &self,
         role: NodeBinaryKind,
         artifact: &ShareArtifactRef,
+        cache: &ArtifactCache,
     ) -> Result<BinaryWithSource, CliError> {
         let mut paths =
             candidate_paths(role.program_name(), self.platform.architecture.name(), self.downloader.env);
@@ -127,21 +122,24 @@ impl BinarySelection<'_> {
         }
         let download =
             self.config.download.as_ref().filter(|download| download.sha256.to_string() == artifact.sha256);
-        let download = download.ok_or_else(|| missing_binary_error(self.record, role, artifact))?;
+        let download = download.ok_or_else(|| missing_binary_error(self.record, role, artifact, cache))?;
         Ok(BinaryWithSource::from_url(role, download, &self.platform))
     }
 }
 
-/// Returns the error for a signed binary of which no copy is left.
+/// Returns the error for a signed binary of which no copy is left. Only the cache works for every command, because
+/// some have no option for the binary.
 pub(crate) fn missing_binary_error(
     record: &ForestRecord,
     role: NodeBinaryKind,
     artifact: &ShareArtifactRef,
+    cache: &ArtifactCache,
 ) -> CliError {
     let message = format!(
-        "found no verified copy of {}, which forest {forest} runs; supply it with `morpheus repair {forest} {option} FILE`, or \
-         add that option to this command",
+        "found no verified copy of {}, which forest {forest} runs; copy the binary to {}, and run this command \
+         again; `morpheus repair {forest} {option} FILE` also supplies it to unfinished work",
         artifact.file,
+        cache.path(artifact).display(),
         option = role.cli_option(),
         forest = record.id
     );

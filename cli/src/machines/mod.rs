@@ -41,7 +41,7 @@ use crate::error::CliError;
 use crate::machines::discovery::OrphanedResource;
 use crate::machines::discovery::{LocatedForest, NodeDiscoveryResult};
 use crate::record::artifacts::{NodeBinaries, ShareArtifactRef};
-use crate::record::launch_options::{EngineEnvAndFiles, restart_instructions};
+use crate::record::launch_options::restart_instructions;
 use crate::record::{ForestLifecycleStatus, ForestRecord, deployment, tombstone_and_remove_entries};
 use crate::registry_client::RegistryClient;
 use crate::transport::Transport;
@@ -280,12 +280,11 @@ pub(crate) trait MachineOrder {
     }
 
     /// Creates whatever is missing of the machines of some or all of the order's nodes, and starts their agents.
-    /// `record` is the signed target, and `launch_inputs` has the contents of any new engine files.
+    /// `record` is the signed target.
     async fn create(
         &self,
         record: &ForestRecord,
         nodes: &[NodeId],
-        launch_inputs: &EngineEnvAndFiles,
         progress: &mut ProgressReporter,
     ) -> Result<Vec<NodeAwaitingReadiness>, CliError>;
 }

@@ -39,6 +39,7 @@ pub(crate) fn resumable(document: &ForestDocument) -> impl Iterator<Item = Opera
 /// Stores `operations` in `record`, which ends with `outcome` if there are none.
 fn set_remaining(record: &mut OperationRecord, operations: &[Operation], outcome: OperationOutcome) {
     record.remaining = operations.iter().map(|operation| json!(operation)).collect();
+    record.suspends_nimsforest = operations.iter().any(Operation::suspends_nimsforest);
     record.stage = operations.first().map(Operation::stage).unwrap_or_default();
     record.outcome = operations.is_empty().then_some(outcome);
 }

@@ -10,6 +10,7 @@
 //! new nodes start with what has proved to work. Removals cannot be undone, and come last.
 
 mod binaries;
+pub(crate) mod engine_files;
 pub(crate) mod journal;
 pub(crate) mod limits;
 pub(crate) mod members;
@@ -34,7 +35,7 @@ use crate::plan::summary::{ChangeAction, PlanSummary, PlannedChange};
 use crate::ui::format_node_list;
 
 pub(crate) use self::operation::{
-    BinaryRoles, BinaryUpgrade, NodeChange, NodeRemoval, NodeStart, Operation, RollingChange,
+    BinaryRoles, BinaryUpgrade, FileDeployment, NodeChange, NodeRemoval, NodeStart, Operation, RollingChange,
 };
 pub(crate) use self::target::Target;
 
@@ -122,6 +123,8 @@ impl Planner<'_> {
 
     fn upgrade_and_restart(&mut self) -> Result<(), CliError> {
         self.roll_binaries()?;
+        // New scripts may need the new binary. Its start loads them too, so they cause no second restart.
+        self.roll_engine_files()?;
         self.restart_engines()
     }
 

@@ -1,6 +1,7 @@
 //! The operations of a plan. Each can be repeated after an interruption at any point. They are stored in the operation
 //! record, so they hold no secret and nothing that only one of the operator's devices has.
 
+use forest_core::engine_files::EngineFiles;
 use forest_core::id::NodeId;
 
 use forest_core::version::NatsVersion;
@@ -61,6 +62,17 @@ pub(crate) enum NodeChange {
     },
     /// The node gets the signed binaries.
     Binaries(Box<BinaryUpgrade>),
+    /// NimsForest starts with the signed files and variables, on this node or on the one to which it switches over.
+    EngineFiles(FileDeployment),
+}
+
+/// What the rollback of a change to NimsForest's files and variables needs.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) struct FileDeployment {
+    /// The files from before the deployment.
+    pub(crate) previous_files: EngineFiles,
+    /// The names of the variables that the deployment adds.
+    pub(crate) added_variables: Vec<String>,
 }
 
 /// A change of binaries, with what a rollback needs.
@@ -113,6 +125,11 @@ impl Operation {
         }
     }
 
+    /// Returns whether NimsForest must be stopped until the operation has finished, if the forest has that engine.
+    pub(crate) fn suspends_nimsforest(&self) -> bool {
+        matches!(self, Self::Task(task) if task.changes_nimsforest_streams())
+    }
+
     /// Describes the operation as the stage of a command, such as `restarting grove-node-2`.
     pub(crate) fn stage(&self) -> String {
         let list = |nodes: &[NodeId]| node_names(nodes).join(", ");
@@ -124,6 +141,7 @@ impl Operation {
                     NodeChange::Restart => "restarting",
                     NodeChange::ServerConfig { .. } => "changing the server configuration of",
                     NodeChange::Binaries(_) => "upgrading",
+                    NodeChange::EngineFiles(_) => "deploying NimsForest's files on",
                 };
                 format!("{activity} {}", list(&roll.nodes))
             }

@@ -3,13 +3,14 @@
 use forest_core::id::NodeId;
 use forest_core::reason::Reason;
 use forest_core::signed_document::{ForestDocument, MemberState, OperationOutcome, OperationRecord};
+use forest_core::streams::sequence_gap::SequenceGap;
 use forest_core::time::rfc3339;
 
 use crate::error::CliError;
 use crate::machines::discovery::OrphanedResource;
 use crate::observe::state::ObservedForest;
 use crate::plan::summary::{ChangeAction, PlannedChange};
-use crate::plan::task::Task;
+use crate::plan::task::{Task, describe_gap_obstacle};
 use crate::plan::{NodeChange, Operation, Planner, RollingChange, Target, journal};
 use crate::sanitize;
 
@@ -58,6 +59,16 @@ impl Target {
         Ok(true)
     }
 
+    /// Adds the task that closes `gap`, in place of a resumed one, or a note if it cannot be closed.
+    pub(crate) fn close_gap(&mut self, gap: SequenceGap) {
+        if let Some(note) = describe_gap_obstacle(&gap) {
+            return self.summary.notes.push(note);
+        }
+        let task = Task::AdvanceStream(gap);
+        self.tasks.retain(|earlier| !task.supersedes(earlier));
+        self.tasks.push(task);
+    }
+
     /// Gives up all interrupted commands.
     ///
     /// # Errors
@@ -66,10 +77,13 @@ impl Target {
         for record in observed.document.unfinished_operations() {
             self.summary.changes.push(describe_record(ChangeAction::Cancel, record));
             for operation in journal::remaining(record)? {
-                // A thief chooses the "previous" binaries of a record too, and must not be able to make it permanent.
+                // A thief chooses the "previous" binaries and files too, and must not be able to make them permanent.
                 let is_foreign = !observed.document.vouches_for(record);
                 match operation {
-                    Operation::Roll(RollingChange { change: NodeChange::Binaries(_), .. }) if is_foreign => {}
+                    Operation::Roll(RollingChange {
+                        change: NodeChange::Binaries(_) | NodeChange::EngineFiles(_),
+                        ..
+                    }) if is_foreign => {}
                     _ if is_foreign => _ = self.undo(&operation, observed),
                     _ => self.undo(&operation, observed)?,
                 }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use forest_core::binary::EngineKind;
 use forest_core::health::HealthReport;
 use forest_core::id::NodeId;
 use forest_core::jetstream_config::JetStreamSection;
@@ -68,7 +69,11 @@ impl Planner<'_> {
         let mut engine_keys = BTreeSet::new();
         let mut ingress_keys = BTreeSet::new();
         for (node, report) in nodes.iter().filter_map(|node| Some((node, report(node)?))) {
-            let keys = |server| keys_that_need_restart(&document.server_config_of(node), desired, server);
+            let keys = |server| match document.spec.engine.kind {
+                // Its only setting is `jetstream.sync`, which the agent carries out itself.
+                Some(EngineKind::Nimsforest) => BTreeSet::new(),
+                _ => keys_that_need_restart(&document.server_config_of(node), desired, server),
+            };
             // An engine that is down gets the new configuration when its supervisor next starts it.
             if is_engine_running(report)
                 && (!keys(ConfiguredServer::Engine).is_empty() || awaits_restart(report))

@@ -20,7 +20,7 @@ impl Target {
     /// Takes the users and settings from `spec`. `certificate` holds the files that `clients.certificate` names.
     ///
     /// # Errors
-    /// Fails with `not_supported` if the engine cannot follow the spec.
+    /// Fails with `not_supported` if the spec names another kind of engine.
     pub(crate) fn set_settings(
         &mut self,
         mut spec: ForestSpec,
@@ -29,7 +29,7 @@ impl Target {
     ) -> Result<(), CliError> {
         let stored = self.document.spec.clone();
         spec.inherit_from(&stored);
-        require_supported(&spec, observed.engine_kind().or(spec.engine.kind))?;
+        require_same_engine(&spec, observed.engine_kind().or(spec.engine.kind))?;
         spec.clients.certificate = spec.clients.certificate.map(|files| files.without_directories());
         spec.engine = EngineSpec { version: stored.engine.version, ..spec.engine.without_local_inputs() };
         self.document.retain_users(|name| spec.users.contains_key(name));
@@ -123,29 +123,17 @@ pub(crate) fn has_loaded_clients(report: &HealthReport, document: &ForestDocumen
     report.ingress.as_ref().map(|ingress| &ingress.users_digest) == expected_digest.as_ref()
 }
 
-fn require_supported(spec: &ForestSpec, engine: Option<EngineKind>) -> Result<(), CliError> {
-    let forest = &spec.name;
-    let problem = match engine {
-        Some(kind) if spec.engine.kind.is_some_and(|requested| requested != kind) => {
-            format!(
-                "forest {forest} runs {}, and engine.kind cannot be changed; plant a new forest",
-                kind.as_str()
-            )
-        }
-        Some(EngineKind::Nimsforest)
-            if !spec.users.is_empty() || spec.clients.key_that_needs_ingress().is_some() =>
-        {
-            let tunnel = match spec.provider {
-                Some(_) => format!("morpheus connect {forest}"),
-                None => "ssh -N -L 4222:127.0.0.1:4222 USER@HOST".to_owned(),
-            };
-            format!(
-                "forest {forest} runs nimsforest, which does not accept external clients; use an SSH tunnel instead (`{tunnel}`)"
-            )
-        }
-        _ => return Ok(()),
+fn require_same_engine(spec: &ForestSpec, engine: Option<EngineKind>) -> Result<(), CliError> {
+    let Some(kind) = engine.filter(|kind| spec.engine.kind.is_some_and(|requested| requested != *kind))
+    else {
+        return Ok(());
     };
-    Err(CliError::new(Reason::NotSupported, format!("{problem}; nothing was changed")))
+    let message = format!(
+        "forest {} runs {}, and engine.kind cannot be changed; plant a new forest; nothing was changed",
+        spec.name,
+        kind.as_str()
+    );
+    Err(CliError::new(Reason::NotSupported, message))
 }
 
 pub(super) fn describe_difference(SpecDifference { key, before, after }: &SpecDifference) -> PlannedChange {

@@ -14,11 +14,12 @@ use crate::ui::table::render_table;
 pub(crate) enum ChangeAction {
     /// The forest is created, or its creation is finished.
     Plant,
-    /// A node, a user or a variable is added.
+    /// A node, a user, a variable or a file is added.
     Add,
-    /// A key of the spec is set, changed or reset to its default, or the value of a variable is changed or dropped.
+    /// A key of the spec is set, changed or reset to its default, or the value of a variable is changed or dropped. Also
+    /// used for a file.
     Change,
-    /// A node, a user, an operator, a backup or the forest is removed.
+    /// A node, a user, an operator, a file, a backup or the forest is removed.
     Remove,
     /// A new node takes over the replicas of this one, which is then removed. Also used for a stream, a CA or keys
     /// that are discarded for others.
@@ -74,8 +75,8 @@ impl ChangeAction {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
 pub(crate) struct PlannedChange {
     pub(crate) action: ChangeAction,
-    /// The ID of the forest or a node, a dotted key of the spec, a variable as `${NAME}`, or the servers that reload or
-    /// restart.
+    /// The ID of the forest or a node, a dotted key of the spec, a variable as `${NAME}`, the path of a file, or the
+    /// servers that reload or restart.
     pub(crate) subject: String,
     /// An explanation for people, which may change in any release.
     pub(crate) detail: String,

@@ -11,7 +11,7 @@ use crate::error::CliError;
 use crate::observe::state::ObservedForest;
 use crate::plan::summary::PlanSummary;
 use crate::plan::task::Task;
-use crate::plan::{BinaryUpgrade, NodeChange, NodeRemoval, Operation, journal};
+use crate::plan::{BinaryUpgrade, FileDeployment, NodeChange, NodeRemoval, Operation, journal};
 use crate::record::deployment;
 
 /// The input of the planner that comes from the operator.
@@ -25,6 +25,7 @@ pub(crate) struct Target {
     pub(crate) applies_settings: bool,
     pub(crate) rolls_server_config: bool,
     pub(super) upgrade: Option<BinaryUpgrade>,
+    pub(super) file_deployment: Option<FileDeployment>,
     /// The nodes whose engines are to restart.
     pub(crate) restarted: Vec<NodeId>,
     /// The joining members to create.
@@ -47,6 +48,7 @@ impl Target {
             applies_settings: false,
             rolls_server_config: false,
             upgrade: None,
+            file_deployment: None,
             restarted: Vec::new(),
             joining: Vec::new(),
             leaving: Vec::new(),
@@ -81,6 +83,7 @@ impl Target {
                 NodeChange::Restart => includes(&self.restarted, &roll.nodes, MemberState::Active),
                 NodeChange::ServerConfig { .. } => self.rolls_server_config,
                 NodeChange::Binaries(_) => self.upgrade.is_some(),
+                NodeChange::EngineFiles(_) => self.file_deployment.is_some(),
             },
             Operation::StartNodes(start) => includes(&self.joining, &start.joining, MemberState::Joining),
             Operation::RemoveNodes(removal) => includes(&self.leaving, &removal.nodes, MemberState::Leaving),
@@ -98,6 +101,7 @@ impl Target {
                 NodeChange::Restart => self.restarted.extend(roll.nodes),
                 NodeChange::ServerConfig { .. } => self.rolls_server_config = true,
                 NodeChange::Binaries(upgrade) => self.upgrade = Some(*upgrade),
+                NodeChange::EngineFiles(deployment) => self.file_deployment = Some(deployment),
             },
             Operation::StartNodes(start) => self.joining.extend(start.joining),
             Operation::RemoveNodes(removal) => {
@@ -157,6 +161,7 @@ impl Target {
         match operation {
             Operation::Roll(roll) => match &roll.change {
                 NodeChange::Restart => {}
+                NodeChange::EngineFiles(deployment) => self.undo_engine_files(deployment),
                 NodeChange::ServerConfig { .. } => {
                     self.set_server_config(self.document.committed_server_config());
                 }
@@ -185,6 +190,11 @@ impl Target {
             }
             Operation::Task(Task::Restore(_)) => {
                 let note = "a stream that the restore has deleted or left closed stays so until you restore it; check `morpheus streams FOREST`";
+                self.summary.notes.push(note.replace("FOREST", self.document.forest.as_str()));
+            }
+            Operation::Task(Task::AdvanceStream(_)) => {
+                let note =
+                    "consumers that the correction has paused stay so until you run `morpheus repair FOREST`";
                 self.summary.notes.push(note.replace("FOREST", self.document.forest.as_str()));
             }
             Operation::Task(task) => {

@@ -9,7 +9,8 @@ use forest_core::health::NimsforestRole;
 use forest_core::id::NodeId;
 use forest_core::reason::Reason;
 use forest_core::signed_document::ForestDocument;
-use forest_core::streams::{ServerOperation, format_name_list};
+use forest_core::streams::sequence_gap::SequenceGap;
+use forest_core::streams::{ServerOperation, format_name_list, selects_nimsforest_stream};
 use serde::{Deserialize, Serialize};
 
 use crate::error::CliError;
@@ -28,6 +29,8 @@ pub(crate) enum Task {
     Rebalance,
     /// Rebuilds the replicas of these streams that differ from an agreeing majority.
     RepairReplicas(Vec<String>),
+    /// Advances a stream to the consumers that are ahead of it.
+    AdvanceStream(SequenceGap),
     /// Has the nodes pass the signed variables with these names to their engines.
     PassVariables(Vec<String>),
     /// Pins the signed operator keys on every node.
@@ -129,6 +132,16 @@ impl Task {
         !matches!(self, Self::Stop(_))
     }
 
+    /// Returns whether the task may replace one of NimsForest's streams, or a replica of one.
+    pub(super) fn changes_nimsforest_streams(&self) -> bool {
+        match self {
+            Self::Restore(BackupRestore { streams, .. }) | Self::RepairReplicas(streams) => {
+                selects_nimsforest_stream(streams)
+            }
+            _ => false,
+        }
+    }
+
     /// See [`Operation::stage`].
     pub(super) fn stage(&self) -> String {
         match self {
@@ -138,6 +151,7 @@ impl Task {
                 format!("repairing the replicas of {}", sanitize::line(&format_name_list(streams)))
             }
             Self::PassVariables(_) => "passing variables to the nodes".to_owned(),
+            Self::AdvanceStream(gap) => format!("advancing {} to its consumers", sanitize::line(&gap.stream)),
             Self::PinOperators => "pinning the operator keys".to_owned(),
             Self::RotateSecrets(_) => "rotating the secrets".to_owned(),
             Self::RotateShareAccounts => "rotating the share accounts".to_owned(),
@@ -156,6 +170,7 @@ impl Task {
             (Self::Restore(own), Self::Restore(other)) => {
                 own.streams.is_empty() || !other.streams.is_empty() && includes(&own.streams, &other.streams)
             }
+            (Self::AdvanceStream(own), Self::AdvanceStream(other)) => own.stream == other.stream,
             (Self::LockOut(own), Self::LockOut(other)) => own.node == other.node,
             (Self::LockOut(_), Self::RotateSecrets(_)) => true,
             _ => std::mem::discriminant(self) == std::mem::discriminant(earlier),
@@ -181,7 +196,7 @@ impl Task {
             // The snapshots are checked before the first stream is touched.
             Self::Restore(restore) => restore.is_resumed || error.reason != Reason::BackupCorrupt,
             Self::PassVariables(_) => true,
-            Self::RotateShareAccounts => error.reason != Reason::NotSupported,
+            Self::RotateShareAccounts | Self::AdvanceStream(_) => error.reason != Reason::NotSupported,
             _ => false,
         }
     }
@@ -203,6 +218,16 @@ pub(crate) fn is_ca_used_by_clients(document: &ForestDocument) -> bool {
     !clients.users.is_empty() && clients.certificate.is_none()
 }
 
+/// Returns the message for a gap that cannot be closed, or `None` if it can.
+pub(crate) fn describe_gap_obstacle(gap: &SequenceGap) -> Option<String> {
+    Some(sanitize::line(&format!(
+        "{} cannot be advanced to {}, because {}; see \"Correct a consumer that is ahead\" in docs/streams.md",
+        gap.stream,
+        format_name_list(&gap.consumers),
+        gap.obstacle.as_ref()?
+    )))
+}
+
 impl Planner<'_> {
     /// Checks and describes the target's tasks. Those that a node plans are described when it has been asked.
     pub(super) fn add_tasks(&mut self) -> Result<(), CliError> {
@@ -212,6 +237,7 @@ impl Planner<'_> {
                 Task::Promote(node) => {
                     self.describe(ChangeAction::Promote, node.as_str(), "NimsForest switches over to it");
                 }
+                Task::AdvanceStream(gap) => self.describe_advance(gap),
                 Task::PinOperators => {
                     let keys = self.plan.document.pins().to_section().keys.join(", ");
                     self.describe(ChangeAction::Change, "operators", format!("every node pins {keys}"));
@@ -237,6 +263,15 @@ impl Planner<'_> {
                     self.describe(ChangeAction::Stop, "nodes", node_names(&*nodes).join(", "));
                 }
                 Task::Stop(_) | Task::Rebalance | Task::RepairReplicas(_) | Task::PassVariables(_) => {}
+            }
+            if task.changes_nimsforest_streams()
+                && self.observed.reports().any(|report| report.role != NimsforestRole::None)
+            {
+                self.describe(
+                    ChangeAction::Restart,
+                    "NimsForest",
+                    "it finishes its work, and stays stopped while its streams are changed",
+                );
             }
             self.plan.operations.push(Operation::Task(task));
         }
@@ -274,6 +309,21 @@ impl Planner<'_> {
                 format!("{node} does not respond; nothing was changed; run `morpheus doctor {forest}`");
             CliError::new(Reason::AgentUnreachable, message)
         })
+    }
+
+    fn describe_advance(&mut self, gap: &SequenceGap) {
+        let detail = if gap.consumers.is_empty() {
+            "an interrupted correction is finished, and its consumers resume".to_owned()
+        } else {
+            format!(
+                "advances from sequence {} to {}, so that {} will skip no more messages; its consumers pause \
+                 meanwhile, and what was skipped is not delivered",
+                gap.last_seq,
+                gap.delivered_seq,
+                sanitize::line(&format_name_list(&gap.consumers))
+            )
+        };
+        self.describe(ChangeAction::Change, format!("stream {}", sanitize::line(&gap.stream)), detail);
     }
 
     fn describe_rotation(&mut self, rotation: SecretRotation) {

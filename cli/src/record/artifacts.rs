@@ -29,7 +29,7 @@ pub struct NodeBinaries {
     pub witness: Option<ShareArtifactRef>,
 }
 
-/// A binary or engine file that is staged for nodes to fetch.
+/// A binary that is staged for nodes to fetch.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ShareArtifactRef {
     /// The artifact's file name in the cache and in the nodes' staging area.

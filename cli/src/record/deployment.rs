@@ -1,7 +1,7 @@
 //! The record of what morpheus has deployed to a forest. It is part of the signed document, so every operator's
 //! machine has it and no node can change it.
 //!
-//! The registry lists binaries and engine files too, but only so that unused files can be deleted from the share. If it
+//! The registry lists binaries too, but only so that unused files can be deleted from the share. If it
 //! selected them, an attacker on one node could make all others run arbitrary code as root.
 
 use forest_core::reason::Reason;

@@ -1,16 +1,14 @@
 //! The launch options of a forest's engines: environment variables and files.
 //!
-//! Variable values are stored in the forest's signed document, and files are stored next to its binaries. The forest record and
-//! the user data of new nodes contain only names and digests.
+//! The values and the files are stored in the forest's signed document. The user data of new nodes contains only names.
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::Read as _;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Component, Path, PathBuf};
-use std::sync::Arc;
 
-use forest_core::agent_yaml::{self, FOREST_YAML};
-use forest_core::binary::{BinaryDownloadUrlAndDigest, Sha256};
+use forest_core::engine_files::{EngineFiles, FOREST_YAML};
 use forest_core::env_var;
 use forest_core::secret::Secret;
 use serde::{Deserialize, Serialize};
@@ -19,7 +17,6 @@ use serde_json::Value;
 use crate::args;
 use crate::config::UploadGuard;
 use crate::error::CliError;
-use crate::record::artifacts::ShareArtifactRef;
 
 /// The sections of forest.yaml whose entries refer to a file, each with the key that holds its path.
 const FILE_REFERENCE_KEYS: [(&str, &str); 3] =
@@ -27,46 +24,12 @@ const FILE_REFERENCE_KEYS: [(&str, &str); 3] =
 /// Maximum size of a file passed with `--file` or `--env-file`, in bytes.
 const MAX_FILE_BYTES: usize = 4 << 20;
 
-/// The engines' launch options (environment variables and files) as stored in the forest record.
+/// The engines' launch options that are written to the agent.yaml of new nodes.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct StoredEngineLaunchOptions {
     /// The names of the engines' environment variables.
     pub secrets: Vec<String>,
-    /// The configuration files of NimsForest.
-    pub files: Vec<ShareEngineFileRef>,
-}
-
-/// A file that is delivered to the engines.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ShareEngineFileRef {
-    /// The engine file's destination path, relative to the directory that contains all the files.
-    pub path: String,
-    /// The name and SHA-256 digest under which the engine file is stored on the share.
-    #[serde(flatten)]
-    pub artifact: ShareArtifactRef,
-}
-
-impl StoredEngineLaunchOptions {
-    /// Returns whether the engines get no environment variables and no files.
-    #[must_use]
-    pub fn is_empty(&self) -> bool {
-        *self == Self::default()
-    }
-
-    /// Returns the `agent.yaml` entries for the engine's files, given the directory on the node that holds the
-    /// artifacts.
-    ///
-    /// # Errors
-    /// Returns a [`CliError`] if a recorded name or digest is invalid.
-    pub fn agent_yaml_files(&self, dir: &str) -> Result<Vec<agent_yaml::EngineFileEntry>, CliError> {
-        let file = |engine_file: &ShareEngineFileRef| {
-            let BinaryDownloadUrlAndDigest { sha256, .. } = engine_file.artifact.to_download(dir)?;
-            let source = format!("{dir}/{}", engine_file.artifact.file).into();
-            Ok(agent_yaml::EngineFileEntry { path: engine_file.path.clone().into(), source, sha256 })
-        };
-        self.files.iter().map(file).collect()
-    }
 }
 
 /// Returns instructions for making remote engines use changed environment variables.
@@ -88,19 +51,14 @@ pub fn restart_instructions(
     )
 }
 
-/// A file to store on the share: its name and digest, and its contents.
-pub type ArtifactContents = (ShareArtifactRef, Arc<Vec<u8>>);
-
 /// The engine environment variables and files that a command read from its arguments, including values and file
 /// contents.
 #[derive(Debug, Clone, Default)]
 pub struct EngineEnvAndFiles {
-    /// The variable names and file digests to store in the forest record.
-    pub launch_options: StoredEngineLaunchOptions,
     /// The names and values of the engines' environment variables.
     pub values: Vec<(String, Secret)>,
-    /// The contents of the files for the engines.
-    pub contents: Vec<ArtifactContents>,
+    /// NimsForest's files.
+    pub files: EngineFiles,
 }
 
 impl EngineEnvAndFiles {
@@ -110,13 +68,11 @@ impl EngineEnvAndFiles {
     /// Returns a [`CliError`] that names the missing or invalid input.
     pub fn read(args: &args::EngineEnvAndFileArgs, guard: UploadGuard<'_>) -> Result<Self, CliError> {
         let values = read_variables(&args.env, args.env_file.as_deref(), guard)?;
-        let secrets = values.iter().map(|(name, _)| name.clone()).collect();
-        let engine_files = read_engine_files(&args.files)?;
-        for (file, (_, bytes)) in &engine_files {
-            guard.check_file(&file.path, bytes)?;
+        let files = read_engine_files(&args.files)?;
+        for (path, text) in files.iter() {
+            guard.check_file(path, text.as_bytes())?;
         }
-        let (files, contents) = engine_files.into_iter().unzip();
-        Ok(Self { launch_options: StoredEngineLaunchOptions { secrets, files }, values, contents })
+        Ok(Self { values, files })
     }
 }
 
@@ -178,8 +134,8 @@ fn read_private_file(path: &Path) -> Result<Secret, CliError> {
 
 /// Reads NimsForest's configuration files, including those that forest.yaml refers to. Their paths are recorded below a
 /// common directory, so that each keeps its position relative to forest.yaml, which is how NimsForest finds it.
-fn read_engine_files(paths: &[PathBuf]) -> Result<Vec<(ShareEngineFileRef, ArtifactContents)>, CliError> {
-    let mut files: Vec<(PathBuf, Vec<u8>)> = Vec::new();
+fn read_engine_files(paths: &[PathBuf]) -> Result<EngineFiles, CliError> {
+    let mut files: Vec<(PathBuf, String)> = Vec::new();
     for path in paths {
         let absolute = std::path::absolute(path).map_err(|err| CliError::local_io("resolve", path, &err))?;
         files.push((normalize(&absolute), read_engine_file(path)?));
@@ -187,42 +143,34 @@ fn read_engine_files(paths: &[PathBuf]) -> Result<Vec<(ShareEngineFileRef, Artif
     let Some((forest_yaml, text)) = files.iter().find(|(path, _)| path.ends_with(FOREST_YAML)).cloned()
     else {
         let message =
-            "one --file must be forest.yaml, because NimsForest locates all other files relative to it";
-        return if files.is_empty() { Ok(Vec::new()) } else { Err(CliError::usage(message)) };
+            "one of the files must be forest.yaml, because NimsForest locates all other files relative to it";
+        return if files.is_empty() { Ok(EngineFiles::default()) } else { Err(CliError::usage(message)) };
     };
     let mut levels_up = 0;
-    for reference in find_file_references(&String::from_utf8_lossy(&text)) {
+    for reference in find_file_references(&text) {
         let path = normalize(&forest_yaml.with_file_name(&reference));
-        let bytes = read_engine_file(&path).map_err(|err| {
+        let text = read_engine_file(&path).map_err(|err| {
             CliError::usage(format!("{} refers to {}: {err}", forest_yaml.display(), reference.display()))
         })?;
-        files.push((path, bytes));
+        files.push((path, text));
         levels_up =
             levels_up.max(reference.components().filter(|part| *part == Component::ParentDir).count());
     }
     let mut parents = forest_yaml.ancestors().skip(1 + levels_up);
     let base =
         parents.find(|dir| files.iter().all(|(path, _)| path.starts_with(dir))).unwrap_or(Path::new("/"));
-    let mut engine_files: Vec<(ShareEngineFileRef, ArtifactContents)> = Vec::new();
-    for (path, bytes) in files {
+    let mut engine_files = BTreeMap::new();
+    for (path, text) in files {
         let relative_path = path.strip_prefix(base).ok().and_then(Path::to_str);
         let path = relative_path
             .ok_or_else(|| CliError::usage(format!("the path {} is not valid UTF-8", path.display())))?
             .to_owned();
-        let sha256 = Sha256::digest(&bytes);
-        let artifact = ShareArtifactRef {
-            file: format!("engine-file-{}", sha256.hex_prefix(8)),
-            sha256: sha256.to_string(),
-        };
-        if engine_files.iter().all(|(earlier, _)| earlier.path != path) {
-            engine_files
-                .push((ShareEngineFileRef { path, artifact: artifact.clone() }, (artifact, Arc::new(bytes))));
-        }
+        engine_files.insert(path, text);
     }
-    Ok(engine_files)
+    EngineFiles::try_from(engine_files).map_err(|err| CliError::usage(err.to_string()))
 }
 
-fn read_engine_file(path: &Path) -> Result<Vec<u8>, CliError> {
+fn read_engine_file(path: &Path) -> Result<String, CliError> {
     let mut bytes = Vec::new();
     let result =
         File::open(path).and_then(|file| file.take(MAX_FILE_BYTES as u64 + 1).read_to_end(&mut bytes));
@@ -230,7 +178,9 @@ fn read_engine_file(path: &Path) -> Result<Vec<u8>, CliError> {
     if bytes.len() > MAX_FILE_BYTES {
         return Err(CliError::usage(format!("{} is larger than 4 MiB", path.display())));
     }
-    Ok(bytes)
+    String::from_utf8(bytes).map_err(|_| {
+        CliError::usage(format!("{} is not UTF-8 text; convert it, or leave it out", path.display()))
+    })
 }
 
 /// Returns the relative paths of the scripts and prompts in a forest.yaml. An absolute path refers to the node's own
@@ -293,7 +243,7 @@ mod tests {
     }
 
     fn stored_paths(paths: &[PathBuf]) -> Vec<String> {
-        read_engine_files(paths).unwrap().into_iter().map(|(engine_file, _)| engine_file.path).collect()
+        read_engine_files(paths).unwrap().iter().map(|(path, _)| path.to_owned()).collect()
     }
 
     #[test]
@@ -313,7 +263,7 @@ mod tests {
 
         // The file keeps the name of the link, under which NimsForest looks for it.
         std::os::unix::fs::symlink(path_of("config/c.md"), &files[1]).unwrap();
-        let expected = ["config/forest.yaml", "scripts/a.lua", "config/c.md"];
+        let expected = ["config/c.md", "config/forest.yaml", "scripts/a.lua"];
         assert_eq!(stored_paths(&files[..1]), expected);
         assert_eq!(stored_paths(&files), expected);
     }
@@ -328,10 +278,7 @@ mod tests {
         }
         let yaml = path_of("conf/forest.yaml");
         let script = path_of("conf/scripts/a.lua");
-        let resolved = read_engine_files(&[script.clone(), yaml.clone()]).unwrap();
-        let paths: Vec<_> = resolved.iter().map(|(engine_file, _)| engine_file.path.as_str()).collect();
-        assert_eq!(paths, ["scripts/a.lua", "forest.yaml"]);
-        assert!(resolved.iter().all(|(engine_file, _)| engine_file.artifact.is_valid()));
+        assert_eq!(stored_paths(&[script.clone(), yaml.clone()]), ["forest.yaml", "scripts/a.lua"]);
         assert!(read_engine_files(&[script]).unwrap_err().message.contains("forest.yaml"));
         assert_eq!(stored_paths(&[yaml, path_of("other")]), ["conf/forest.yaml", "other"]);
         assert!(read_engine_files(&[]).unwrap().is_empty());

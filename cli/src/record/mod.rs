@@ -1,7 +1,7 @@
 //! The forest record: a view of the signed document's members, binaries and status, in the same form for all providers.
 //!
 //! The registry has a copy (`status`), which every node can write. It stands in only where no document can be verified,
-//! and never selects binaries or engine files.
+//! and never selects binaries.
 
 pub mod artifacts;
 pub(crate) mod deployment;
@@ -63,7 +63,7 @@ pub struct ForestRecord {
     /// The binaries that the nodes should run, if any are signed.
     #[serde(skip)]
     pub binaries: Option<NodeBinaries>,
-    /// The environment variables and files of the engines.
+    /// The names of the engines' environment variables.
     #[serde(skip)]
     pub launch_options: StoredEngineLaunchOptions,
     /// The time at which nodes were last added, according to the registry.
@@ -252,10 +252,9 @@ impl ForestRecord {
         self.binaries.as_ref().map(|binaries| binaries.engine_kind)
     }
 
-    /// Returns the signed binaries and engine files.
+    /// Returns the signed binaries.
     pub fn artifacts(&self) -> impl Iterator<Item = &ShareArtifactRef> {
-        let files = self.launch_options.files.iter().map(|file| &file.artifact);
-        self.binaries.iter().flat_map(NodeBinaries::all).chain(files)
+        self.binaries.iter().flat_map(NodeBinaries::all)
     }
 
     /// Returns whether the operator has signed a member of this name, whether or not it has a tombstone.

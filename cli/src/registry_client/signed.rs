@@ -470,6 +470,7 @@ fn keep_infrastructure(previous: &ForestDocument, next: &mut ForestDocument) {
     next.deployment.clone_from(&previous.deployment);
     next.deployment.remove(BINARIES_SECTION);
     next.membership.clone_from(&previous.membership);
+    next.engine_files.clone_from(&previous.engine_files);
     next.spec.provider = previous.spec.provider;
     next.spec.hetzner.clone_from(&previous.spec.hetzner);
     next.spec.engine.kind = previous.spec.engine.kind;

@@ -50,8 +50,8 @@ pub(crate) async fn stream_journals(
     while let Some(event) = events.recv().await {
         match event {
             JournalctlOutputEvent::Line(node, text) => {
-                let Some((time, text)) = parse_entry(&text) else { continue };
-                if !on_line(LogLine { node, source: "agent".to_owned(), time, text })? {
+                let Some(line) = parse_entry(node, &text) else { continue };
+                if !on_line(line)? {
                     return Ok(());
                 }
             }
@@ -77,8 +77,8 @@ pub(super) fn journalctl_args(query: LogQuery) -> Vec<String> {
     fixed.into_iter().chain(follow).map(str::to_owned).chain(since).chain(lines).collect()
 }
 
-/// Parses the timestamp and the message from a line of `journalctl --output=json`.
-fn parse_entry(text: &str) -> Option<(Option<Timestamp>, String)> {
+/// Parses a line of `journalctl --output=json`.
+fn parse_entry(node: NodeId, text: &str) -> Option<LogLine> {
     let value: Value = serde_json::from_str(text).ok()?;
     let micros = value.get("__REALTIME_TIMESTAMP").and_then(Value::as_str).and_then(|text| text.parse().ok());
     let time = micros.and_then(|micros| Timestamp::from_microsecond(micros).ok());
@@ -91,7 +91,9 @@ fn parse_entry(text: &str) -> Option<(Option<Timestamp>, String)> {
         }
         _ => return None,
     };
-    Some((time, message))
+    // A child's lines have an identifier such as `forest-engine`. Those of systemd are about the agent.
+    let source = value["SYSLOG_IDENTIFIER"].as_str().and_then(|name| name.strip_prefix("forest-"));
+    Some(LogLine { node, source: sanitize::line(source.unwrap_or("agent")), time, text: message })
 }
 
 async fn stream_node_journal(
@@ -148,12 +150,18 @@ mod tests {
     }
 
     #[test]
-    fn systemd_journal_json_lines_are_parsed_into_timestamp_and_message() {
+    fn systemd_journal_json_lines_are_parsed_into_source_timestamp_and_message() {
+        let parse_entry = |text| parse_entry("n1".parse().unwrap(), text);
         let line =
             r#"{"__REALTIME_TIMESTAMP":"1795377600000000","MESSAGE":"step share: mounted","_PID":"7"}"#;
-        let (time, text) = parse_entry(line).unwrap();
+        let LogLine { source, time, text, .. } = parse_entry(line).unwrap();
+        assert_eq!(source, "agent");
+        assert_eq!(
+            parse_entry(r#"{"MESSAGE":"","SYSLOG_IDENTIFIER":"forest-engine"}"#).unwrap().source,
+            "engine"
+        );
         assert_eq!((time, text.as_str()), ("2026-11-22T20:00:00Z".parse().ok(), "step share: mounted"));
-        assert_eq!(parse_entry(r#"{"MESSAGE":[104,255]}"#).unwrap().1, "h\u{fffd}");
+        assert_eq!(parse_entry(r#"{"MESSAGE":[104,255]}"#).unwrap().text, "h\u{fffd}");
         assert_eq!((parse_entry("-- No entries --"), parse_entry("{}")), (None, None));
     }
 }

@@ -35,11 +35,11 @@ pub(crate) trait Transport {
     /// Returns where the logs of the agent and its servers are read.
     fn log_source(&self, query: LogQuery) -> LogSource;
 
-    /// Returns the place from which the agent fetches binaries and engine files.
+    /// Returns the place from which the agent fetches binaries.
     fn staging_area(&self) -> &dyn StagingArea;
 }
 
-/// A directory from which agents fetch binaries and engine files. They check each file against its digest.
+/// A directory from which agents fetch binaries. They check each file against its digest.
 #[async_trait(?Send)]
 pub(crate) trait StagingArea {
     /// Returns the absolute path of the directory on a node.

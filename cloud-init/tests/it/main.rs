@@ -40,7 +40,7 @@ fn example_inputs() -> CloudInitInputs {
             download: Some(download("file:///mnt/forest/bin/forest")),
         },
         witness: Some(download("file:///mnt/forest/bin/nats-server")),
-        launch_options: forest_cloud_init::EngineSecretAndFileRefs::default(),
+        engine_secrets: Vec::new(),
         ssh_host_key: None,
     }
 }

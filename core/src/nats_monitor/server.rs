@@ -134,6 +134,11 @@ pub struct ConnzEntry {
     pub name: String,
     /// The client's user name or public nkey. It is empty before the login, and unless the request has set `auth`.
     pub authorized_user: String,
+
+    /// Number of messages that the client has been sent.
+    pub out_msgs: usize,
+    /// The subjects to which the client subscribes. The list is empty unless the request has set `subs`.
+    pub subscriptions_list: Vec<String>,
 }
 
 /// The `/routez` response.

@@ -171,6 +171,17 @@ pub struct VerifyStreams {
     pub accept_data_loss: bool,
 }
 
+/// Advances a stream to the consumers that are ahead of it. An obstacle is part of the result, and not an error.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct CloseSequenceGap {
+    /// The stream's name.
+    pub stream: String,
+    /// The consumers to compare with the stream.
+    pub consumers: Vec<String>,
+    /// Whether the gap is only reported.
+    pub dry_run: bool,
+}
+
 /// Writes a backup to the share.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct BackUpToShare {

@@ -34,6 +34,8 @@ pub struct OperationRecord {
     pub stage: String,
     /// The operations that remain, in order. Agents do not read them, so morpheus defines their format.
     pub remaining: Vec<Value>,
+    /// Whether a remaining operation changes NimsForest's streams, so that no node may run it.
+    pub suspends_nimsforest: bool,
     /// The error at which the command stopped, or `None` if it is running, was killed or has succeeded.
     pub error: Option<String>,
     /// The outcome of the operation, or `None` while it is unfinished.
@@ -77,6 +79,13 @@ impl ForestDocument {
     pub fn vouches_for(&self, record: &OperationRecord) -> bool {
         record.instance == self.instance
             && self.operators.iter().any(|key| key.to_string() == record.operator)
+    }
+
+    /// Returns whether an unfinished operation keeps NimsForest stopped. That outlasts a killed command, because
+    /// NimsForest must not work on streams that are half restored.
+    #[must_use]
+    pub fn suspends_nimsforest(&self) -> bool {
+        self.unfinished_operations().any(|record| record.suspends_nimsforest && self.vouches_for(record))
     }
 
     /// Appends `record`, and drops the oldest finished ones, because every node keeps reading the document.

@@ -12,7 +12,7 @@ use super::{is_default, list, networks, optional};
 use crate::yaml::{ConfigField, ConfigProblem, KeyCheckedYamlMapping};
 
 /// The ports that a node uses by default for its clients, routes, monitoring and health.
-const NODE_PORTS: [u16; 8] = [4222, 4223, 4224, 6222, 6223, 6224, 8222, 8223];
+const NODE_PORTS: [u16; 9] = [4222, 4223, 4224, 6222, 6223, 6224, 8222, 8223, 8224];
 /// The lowest port that the unprivileged user of the ingress server can listen on.
 const MIN_LISTENER_PORT: u16 = 1024;
 /// Maximum length of a host name, from RFC 1035.

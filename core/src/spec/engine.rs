@@ -34,11 +34,13 @@ pub struct EngineSpec {
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(extend("x-type" = "path"))]
     pub standby_binary: Option<PathBuf>,
-    /// Variables that the engines of a new forest get from your environment. Change them later with `morpheus env`.
+    /// Variables that the engines get from your environment, unless the forest has them already. Change a value with
+    /// `morpheus env`.
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(extend("x-type" = "list of names"))]
     pub env: Vec<String>,
-    /// NimsForest's forest.yaml, and any files that it does not refer to itself. They cannot be changed later.
+    /// NimsForest's forest.yaml, and any files that it does not refer to itself. A change is deployed with one restart.
+    /// Default: the current files.
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(extend("x-type" = "list of paths"))]
     pub files: Vec<PathBuf>,

@@ -51,7 +51,6 @@ fn spec_error_has_a_line_a_column_and_a_suggestion() {
         ("nodes: 3\nmachines: [a]", ":2:8: nodes: differs from the number of machines, which is 1"),
         ("engine: { version: 2.9.0 }", ":2:20: engine.version: is too old; use 2.12.0 or newer"),
         ("engine: { version: 2.15.1, binary: a }", ":2:20: engine.version: conflicts with engine.binary"),
-        ("engine: { kind: nimsforest }\nusers: { a: {} }", ":3:8: users: NimsForest does not accept"),
     ] {
         let error = ForestSpec::parse(&format!("name: grove\n{keys}")).unwrap_err().to_string();
         assert!(error.starts_with(expected), "{keys}: {error}");

@@ -2,6 +2,7 @@
 
 use super::{ClientProtocol, ForestSpec, MAX_NODES, MachineProviderKind};
 use crate::binary::EngineKind;
+use crate::jetstream_config::EMBEDDED_SERVER_RESTRICTION;
 use crate::yaml::{ConfigProblem, KeyCheckedYamlMapping};
 
 /// Returns the first contradiction in `spec`, at the position that its key has in the file's `root` mapping.
@@ -74,20 +75,7 @@ fn check_engine(spec: &ForestSpec, root: &KeyCheckedYamlMapping<'_>) -> Result<(
         ));
     }
     if let Some(key) = spec.jetstream.key_ignored_by_embedded_server() {
-        let message = "NimsForest's embedded server syncs every 2m and chooses its own limits";
-        return Err(root.problem(key, message, "remove the key, or use nats-server"));
-    }
-    if let Some(key) = spec.clients.key_that_needs_ingress() {
-        let remedy = "remove the key, or use nats-server";
-        return Err(root.problem(
-            &format!("clients.{key}"),
-            "NimsForest does not accept external clients",
-            remedy,
-        ));
-    }
-    if !spec.users.is_empty() {
-        let remedy = "remove the users, and connect with `morpheus connect FOREST`";
-        return Err(root.problem("users", "NimsForest does not accept external clients", remedy));
+        return Err(root.problem(key, EMBEDDED_SERVER_RESTRICTION, "remove the key, or use nats-server"));
     }
     Ok(())
 }

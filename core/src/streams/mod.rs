@@ -14,6 +14,7 @@ mod problems;
 pub mod replica_count;
 mod restart;
 pub mod restore;
+pub mod sequence_gap;
 mod table;
 #[cfg(test)]
 pub(crate) mod test_inventory;
@@ -57,6 +58,12 @@ pub const SOIL: &str = "KV_SOIL";
 pub const NIMSFOREST_STREAMS: [&str; 4] = [RIVER, HUMUS, SOIL, HELD];
 /// Minimum number of nodes for automatic failover of NimsForest.
 pub const MIN_NODES_FOR_FAILOVER: usize = 3;
+
+/// Returns whether a command's `--stream` options select one of [`NIMSFOREST_STREAMS`]. An empty list selects all streams.
+#[must_use]
+pub fn selects_nimsforest_stream(names: &[String]) -> bool {
+    names.is_empty() || names.iter().any(|name| NIMSFOREST_STREAMS.contains(&name.as_str()))
+}
 
 /// Returns whether `name` has the form that NimsForest uses for its consumers on [`RIVER`]: `observer-` followed by
 /// digits.

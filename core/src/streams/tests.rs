@@ -3,6 +3,7 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 
 use super::*;
+use crate::reason::Reason;
 
 /// Returns one server's report of the stream `ORDERS`, shortened from a response of nats-server 2.15.1.
 fn orders(replicas: usize, leader: &str, peers: &[(&str, bool)]) -> Value {
@@ -378,4 +379,16 @@ fn mirror_beyond_the_end_of_its_local_origin_is_reported() {
     };
     assert_eq!([100, 110].map(|last_seq| count(json!({"name": "IN"}), last_seq)), [0, 1]);
     assert_eq!(count(json!({"name": "IN", "external": {}}), 110), 0);
+}
+
+#[test]
+fn operator_is_not_advised_to_scale_a_stream_that_the_agents_have_scaled_down() {
+    let mut inventory = test_inventory::forest("+++", vec![with_consumers(RIVER, "+", Vec::new())]);
+    let has_advice = |inventory: &StreamInventory| {
+        let report = StreamProblemTracker::default().observe(inventory, Instant::now());
+        report.problems.iter().any(|problem| problem.reason.known() == Some(Reason::StreamNotFaultTolerant))
+    };
+    assert!(has_advice(&inventory));
+    inventory.nimsforest_node = Some("n1".to_owned());
+    assert!(!has_advice(&inventory));
 }

@@ -6,14 +6,15 @@
 
 mod bucket;
 mod ingress;
+mod login;
 mod mqtt;
 mod payments;
 mod stream;
+mod websocket;
 
 use std::time::{Duration, Instant};
 
-use serde::Deserialize;
-
+pub use self::login::ExternalLogin;
 use crate::client::BlockingJetStreamTestClient;
 use crate::wait::sleep_poll_intervals;
 
@@ -28,20 +29,6 @@ pub const RETAINED_STREAM: &str = "$MQTT_rmsgs";
 
 /// Maximum wait for one response or delivery. It is the usual request timeout of NATS clients.
 const STEP_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// The output of `morpheus user add --json` for an unrestricted user of a forest that accepts MQTT and leaf nodes.
-#[derive(Debug, Deserialize)]
-pub struct ExternalLogin {
-    user: String,
-    /// Comma-separated URLs.
-    servers: String,
-    /// Comma-separated URLs.
-    mqtt_servers: String,
-    ca_file: String,
-    key_file: String,
-    mqtt_password_file: String,
-    leaf_config_file: String,
-}
 
 /// Something that does not work for an application.
 #[derive(Debug)]

@@ -2,20 +2,17 @@
 //! because `make test` installs no system packages such as mosquitto.
 
 use std::io::{Read as _, Write as _};
-use std::net::TcpStream;
-use std::sync::Arc;
 
 use anyhow::{Context as _, ensure};
-use rustls::pki_types::pem::PemObject as _;
-use rustls::pki_types::{CertificateDer, ServerName};
-use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 
-use super::{ExternalLogin, STEP_TIMEOUT, repeat_step, unique_token};
+use super::login::TlsStream;
+use super::{ExternalLogin, repeat_step, unique_token};
 
 // The first byte of a packet holds its type and its flags.
 const CONNECT: u8 = 0x10;
 const CONNACK: u8 = 0x20;
 const PUBLISH_RETAINED: u8 = 0x31;
+const PUBLISH_QOS_1: u8 = 0x32;
 const PUBLISH_RETAINED_QOS_1: u8 = 0x33;
 const PUBACK: u8 = 0x40;
 const SUBSCRIBE: u8 = 0x82;
@@ -26,7 +23,7 @@ const PINGRESP: u8 = 0xd0;
 const CONNECT_HEADER: &[u8] = b"\0\x04MQTT\x04\xc2\0\0";
 /// Only one packet is in flight at a time, so all have the same identifier.
 const PACKET_ID: &[u8] = &[0, 1];
-/// The longest body whose length fits into one byte. The probe needs no longer one.
+/// The longest body whose length fits into one byte. The probe receives no longer one.
 const MAX_BODY_BYTES: u8 = 127;
 
 /// The topics that have a retained message. Each has itself as its payload.
@@ -38,12 +35,13 @@ pub(super) struct RetainedMessageRecord {
 impl RetainedMessageRecord {
     /// Retains a new message, and checks that a later subscriber on each node gets it and all earlier ones.
     pub(super) fn check(&mut self, login: &ExternalLogin) -> anyhow::Result<()> {
+        let urls = login.mqtt_servers.as_ref().context("MQTT is not enabled")?;
         let connect =
             |url| MqttClient::connect(url, login).with_context(|| format!("failed to log in at {url}"));
-        let mut clients = login.mqtt_servers.split(',').map(connect).collect::<anyhow::Result<Vec<_>>>()?;
+        let mut clients = urls.split(',').map(connect).collect::<anyhow::Result<Vec<_>>>()?;
         let new_topic = format!("probe/{}", unique_token());
         clients[0].retain(&new_topic)?;
-        for (client, url) in clients.iter_mut().zip(login.mqtt_servers.split(',')) {
+        for (client, url) in clients.iter_mut().zip(urls.split(',')) {
             for (age, topic) in
                 self.topics.iter().map(|topic| ("earlier", topic)).chain([("new", &new_topic)])
             {
@@ -57,25 +55,27 @@ impl RetainedMessageRecord {
     }
 }
 
-struct MqttClient(StreamOwned<ClientConnection, TcpStream>);
+impl ExternalLogin {
+    /// Publishes one message over MQTT at the last node, and waits for its acknowledgement.
+    ///
+    /// # Errors
+    /// Fails if the login is refused or the message is not acknowledged.
+    pub fn publish_over_mqtt(&self, subject: &str, payload: &str) -> anyhow::Result<()> {
+        let url = self.mqtt_servers.as_ref().and_then(|urls| urls.rsplit(',').next());
+        let mut client = MqttClient::connect(url.context("MQTT is not enabled")?, self)?;
+        client.send(PUBLISH_QOS_1, &[&encode(&subject.replace('.', "/"))?, PACKET_ID, payload.as_bytes()])?;
+        ensure!(client.receive()?.0 == PUBACK, "the message was not acknowledged");
+        Ok(())
+    }
+}
+
+struct MqttClient(TlsStream);
 
 impl MqttClient {
     fn connect(url: &str, login: &ExternalLogin) -> anyhow::Result<Self> {
-        let mut roots = RootCertStore::empty();
-        for certificate in CertificateDer::pem_file_iter(&login.ca_file)? {
-            roots.add(certificate?)?;
-        }
-        let config = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
-            .with_safe_default_protocol_versions()?
-            .with_root_certificates(roots)
-            .with_no_client_auth();
-        let socket = TcpStream::connect(url.split_once("://").context("the URL has no scheme")?.1)?;
-        socket.set_read_timeout(Some(STEP_TIMEOUT))?;
-        socket.set_nodelay(true)?;
-        let tls = ClientConnection::new(Arc::new(config), ServerName::from(socket.peer_addr()?.ip()))?;
-        let mut client = Self(StreamOwned::new(tls, socket));
-
-        let password = std::fs::read_to_string(&login.mqtt_password_file)?;
+        let mut client = Self(login.open_tls(url)?);
+        let password_file = login.mqtt_password_file.as_ref().context("the user has no MQTT password")?;
+        let password = std::fs::read_to_string(password_file)?;
         let identity = [encode(&unique_token())?, encode(&login.user)?, encode(password.trim())?].concat();
         client.send(CONNECT, &[CONNECT_HEADER, &identity])?;
         let response = client.receive()?;
@@ -107,9 +107,15 @@ impl MqttClient {
 
     fn send(&mut self, kind: u8, parts: &[&[u8]]) -> anyhow::Result<()> {
         let body = parts.concat();
-        let length = u8::try_from(body.len())?;
-        ensure!(length <= MAX_BODY_BYTES, "a packet of {length} bytes is too long for this client");
-        self.0.write_all(&[&[kind, length], &body[..]].concat())?;
+        // Each byte of the length has seven bits, and a flag that another byte follows.
+        let mut header = vec![kind];
+        let mut length = body.len();
+        while length > MAX_BODY_BYTES.into() {
+            header.push(u8::try_from(length & 0x7f)? | 0x80);
+            length >>= 7;
+        }
+        header.push(u8::try_from(length)?);
+        self.0.write_all(&[header, body].concat())?;
         Ok(self.0.flush()?)
     }
 

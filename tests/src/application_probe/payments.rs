@@ -1,12 +1,11 @@
 //! An application that sends payments to NimsForest. Each must pass through RIVER and HUMUS, and end as a task in
 //! KV_SOIL.
 
-use anyhow::{Context as _, ensure};
-use serde_json::{Value, json};
+use anyhow::ensure;
 
 use super::{ProbeFailure, repeat_step};
 use crate::client::BlockingJetStreamTestClient;
-use crate::nimsforest::{HumusTaskCounter, PAYMENT_SUBJECT, payment_message, payment_number};
+use crate::nimsforest::{HumusTaskCounter, PAYMENT_SUBJECT, payment_message, payments_in_soil};
 
 /// The numbers of the acknowledged payments.
 #[derive(Debug, Default)]
@@ -49,13 +48,4 @@ impl PaymentRecord {
         };
         ProbeFailure::from_result(stream, Err(err))
     }
-}
-
-/// Returns the numbers of the payments that have a task in KV_SOIL. A task's key contains its customer.
-fn payments_in_soil(client: &BlockingJetStreamTestClient) -> anyhow::Result<Vec<u64>> {
-    let request = json!({"subjects_filter": ">"});
-    let info: Value = client.run(async |js| js.request("STREAM.INFO.KV_SOIL", &request).await)?;
-    let state = info.get("state").with_context(|| format!("failed to list the keys: {info}"))?;
-    let subjects = state["subjects"].as_object().into_iter().flatten();
-    Ok(subjects.filter_map(|(subject, _)| payment_number(subject)).collect())
 }

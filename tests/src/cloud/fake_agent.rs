@@ -77,6 +77,7 @@ pub fn health_report(node: &str, ip: Ipv6Addr, step: &str, failing_checks: &[[&s
         "engine": {"kind": "nats-server", "version": "2.15.1", "pid": 4711, "restarts": 0, "last_exit": null,
             "last_crash": null, "log_tail": []},
         "server_config": null, "ignores_spec": false, "binaries": {"agent": null, "engine": null}, "gate": null,
+        "nimsforest_start": null,
         "rotation": null, "signed_document": null, "leader": null, "jetstream": null, "certificate": null, "ingress": null,
         "backup": null, "oldest_held_message_seconds": null, "remote_client_port": null,
         "checks": {},

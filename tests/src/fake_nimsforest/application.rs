@@ -33,8 +33,8 @@ pub(super) enum EmulatedTreeKind {
     Payment,
     /// The built-in tree for events that have a `type`.
     General,
-    /// A tree from `forest.yaml`. The fake runs no script, and publishes the payload unchanged on this subject.
-    Configured(String),
+    /// A tree from `forest.yaml`. It publishes the payload on this subject, with the fields that its script sets.
+    Configured(String, Vec<(String, Value)>),
 }
 
 /// The running application layer of the fake NimsForest.
@@ -155,7 +155,13 @@ impl FakeNimsforestApplication {
                 let subject = if event_type == "data.received" { event_type } else { "general.event" };
                 self.publish_leaf(subject, "general-tree", payload).await;
             }
-            (EmulatedTreeKind::Configured(subject), _) => self.publish_leaf(subject, "tree", payload).await,
+            (EmulatedTreeKind::Configured(subject, fields), _) => {
+                let mut output = payload.clone();
+                if let Some(object) = output.as_object_mut() {
+                    object.extend(fields.clone());
+                }
+                self.publish_leaf(subject, "tree", &output).await;
+            }
             (_, event_type) => log(&format!("[Tree] Ignoring an event of type {event_type:?}")),
         }
     }

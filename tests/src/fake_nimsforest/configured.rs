@@ -130,13 +130,16 @@ async fn start_trees(
 ) -> anyhow::Result<()> {
     for (name, tree) in &config.trees {
         let script = config_dir.join(&tree.script);
-        if let Err(err) = load_script(&script) {
-            let script = script.display();
-            log(&format!(
-                "[Forest] Warning: failed to create tree {name}: failed to load script {script}: {err}"
-            ));
-            continue;
-        }
+        let fields = match load_script(&script) {
+            Ok(fields) => fields,
+            Err(err) => {
+                let script = script.display();
+                log(&format!(
+                    "[Forest] Warning: failed to create tree {name}: failed to load script {script}: {err}"
+                ));
+                continue;
+            }
+        };
         let start_error = |err: &dyn std::fmt::Display| {
             anyhow!("failed to start tree {name}: {}", observer_error(&tree.watches, &err.to_string()))
         };
@@ -145,18 +148,23 @@ async fn start_trees(
             return Err(start_error(&"context deadline exceeded"));
         }
         application
-            .start_observer(&tree.watches, EmulatedTreeKind::Configured(tree.publishes.clone()))
+            .start_observer(&tree.watches, EmulatedTreeKind::Configured(tree.publishes.clone(), fields))
             .await
             .map_err(|err| start_error(&err))?;
     }
     Ok(())
 }
 
-/// Reads a Lua script. The fake has no interpreter, and takes unbalanced parentheses as a syntax error.
-fn load_script(path: &Path) -> anyhow::Result<()> {
+/// Reads a Lua script, and returns the fields that its lines of the form `input.NAME = NUMBER` set. The fake has no
+/// interpreter, and takes unbalanced parentheses as a syntax error.
+fn load_script(path: &Path) -> anyhow::Result<Vec<(String, Value)>> {
     let text = std::fs::read_to_string(path).map_err(|err| anyhow!("failed to read script: {err}"))?;
     anyhow::ensure!(text.matches('(').count() == text.matches(')').count(), "syntax error");
-    Ok(())
+    if text.starts_with("os.exit(1)") {
+        std::process::exit(1);
+    }
+    let assignments = text.lines().filter_map(|line| line.trim().strip_prefix("input.")?.split_once(" = "));
+    Ok(assignments.filter_map(|(name, value)| Some((name.to_owned(), value.parse().ok()?))).collect())
 }
 
 /// Starts the sources that publish to RIVER at an interval. Unless a tree watches their subject, RIVER is never empty.

@@ -76,14 +76,7 @@ impl SilentHostFailoverForest {
             self.forest.network.reconnect(host).expect("failed to reconnect the host");
             self.forest.nodes[host - 1].start_with_binary(&self.agent_binary);
         }
-        let active_host =
-            wait_until("every stream has three current replicas", || self.settled_active_host());
-        let options =
-            PaymentPublisherOptions { interval: PUBLISH_INTERVAL, ..PaymentPublisherOptions::default() };
-        let publisher =
-            NimsforestLoadPublisher::start_with(&self.forest.network, active_host % HOSTS.len() + 1, options);
-        wait_until("payments are acknowledged", || (publisher.acknowledged_count() >= 10).then_some(()));
-        sleep_random(RENEWAL_INTERVAL);
+        let (active_host, publisher) = self.publish_until_random_moment();
 
         let earlier_runs = self.forest.event_log().runs().len();
         self.forest.network.silence(active_host).expect("failed to silence the host");
@@ -118,6 +111,38 @@ impl SilentHostFailoverForest {
             first_operational_after: since_death(first_operational_at),
             survivor_operational_after: since_death(survivor_operational_at),
         }
+    }
+
+    /// Waits until the forest is whole, and kills only the NimsForest process while a client on another host publishes.
+    /// Returns the number of starts and the time until one of them was operational.
+    ///
+    /// # Panics
+    /// Panics if the forest does not recover.
+    pub fn kill_process(&mut self) -> (usize, Duration) {
+        let (active_host, publisher) = self.publish_until_random_moment();
+        let pid = self.forest.nodes[active_host - 1].engine_pid();
+        let earlier_runs = self.forest.event_log().runs().len();
+        let died_at = Timestamp::now().as_millisecond();
+        process::signal(pid, Signal::KILL);
+        let (starts, operational_at) = wait_until("NimsForest is operational again", || {
+            let runs = self.forest.event_log().runs().split_off(earlier_runs);
+            Some((runs.len(), runs.last()?.operational_at?))
+        });
+        self.payments.acknowledged.extend(publisher.stop().acknowledged);
+        (starts, Duration::from_millis(operational_at.abs_diff(died_at)))
+    }
+
+    /// Returns the active host of the whole forest, and a publisher that has been running on another one for a while.
+    fn publish_until_random_moment(&self) -> (usize, NimsforestLoadPublisher) {
+        let active_host =
+            wait_until("every stream has three current replicas", || self.settled_active_host());
+        let options =
+            PaymentPublisherOptions { interval: PUBLISH_INTERVAL, ..PaymentPublisherOptions::default() };
+        let publisher =
+            NimsforestLoadPublisher::start_with(&self.forest.network, active_host % HOSTS.len() + 1, options);
+        wait_until("payments are acknowledged", || (publisher.acknowledged_count() >= 10).then_some(()));
+        sleep_random(RENEWAL_INTERVAL);
+        (active_host, publisher)
     }
 
     /// Waits until every payment that was acknowledged so far has a task, unless a dying NimsForest had it in memory.

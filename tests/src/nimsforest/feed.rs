@@ -11,6 +11,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use serde_json::{Value, json};
 
+use crate::application_probe::ExternalLogin;
 use crate::http;
 use crate::netns::SimulatedHostsBridgeNetwork;
 use crate::wait::wait_until;
@@ -107,6 +108,28 @@ impl NimsforestLoadPublisher {
         n: usize,
         options: PaymentPublisherOptions,
     ) -> Self {
+        Self::spawn(network, n, options, None)
+    }
+
+    /// Starts publishing up to 20 payments per second on host `n`, through the ingress servers of `login`.
+    ///
+    /// # Panics
+    /// Panics if the host does not exist.
+    #[must_use]
+    pub fn start_external(network: &SimulatedHostsBridgeNetwork, n: usize, login: &ExternalLogin) -> Self {
+        let options = PaymentPublisherOptions {
+            interval: Duration::from_millis(50),
+            ..PaymentPublisherOptions::default()
+        };
+        Self::spawn(network, n, options, Some(login.clone()))
+    }
+
+    fn spawn(
+        network: &SimulatedHostsBridgeNetwork,
+        n: usize,
+        options: PaymentPublisherOptions,
+        login: Option<ExternalLogin>,
+    ) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let acknowledged_count = Arc::new(AtomicUsize::new(0));
         let stop_flag = Arc::clone(&stop);
@@ -115,7 +138,7 @@ impl NimsforestLoadPublisher {
         let thread = network.in_namespace(n, || {
             std::thread::spawn(move || {
                 let runtime = tokio::runtime::Runtime::new().expect("failed to create a tokio runtime");
-                runtime.block_on(publish_loop(options, &stop_flag, &counter))
+                runtime.block_on(publish_loop(options, login.as_ref(), &stop_flag, &counter))
             })
         });
         Self { stop, acknowledged_count, thread }
@@ -141,6 +164,7 @@ impl NimsforestLoadPublisher {
 #[expect(clippy::disallowed_methods, reason = "the delay limits the message rate")]
 async fn publish_loop(
     options: PaymentPublisherOptions,
+    login: Option<&ExternalLogin>,
     stop: &AtomicBool,
     count: &AtomicUsize,
 ) -> NimsforestTestPublisherStats {
@@ -160,7 +184,10 @@ async fn publish_loop(
                 break 'messages;
             }
             if connection.is_none() {
-                connection = connect(options.embedded_port).await;
+                connection = match login {
+                    Some(login) => login.connect().await.ok(),
+                    None => connect(options.embedded_port).await,
+                };
             }
             if let Some(client) = &connection
                 && try_publish(client, &headers, &message).await

@@ -25,8 +25,7 @@ pub use feed::{
     payment_message,
 };
 pub use record::{NimsforestEventLog, RecordedNimsforestProcessLifetime};
-pub use tasks::HumusTaskCounter;
-pub(crate) use tasks::payment_number;
+pub use tasks::{HumusTaskCounter, payments_in_flight, payments_in_soil};
 
 use crate::client::BlockingJetStreamTestClient;
 use crate::fake_nimsforest::real_program::EXEC_REAL_ARG;
@@ -230,7 +229,7 @@ impl NimsforestFixture {
     pub fn wait_until_no_payment_is_in_flight(&self, n: usize) {
         wait_for_value(
             "NimsForest has no payment in its queue",
-            || tasks::payments_in_flight(&engine_log(&self.nodes[n - 1])),
+            || payments_in_flight(&engine_log(&self.nodes[n - 1])),
             HashSet::is_empty,
         );
     }
@@ -273,8 +272,7 @@ impl NimsforestFixture {
     /// payments that a running nim had received and not yet written to HUMUS.
     #[track_caller]
     pub fn assert_only_payments_in_flight_lost(&self, n: usize, stats: &NimsforestTestPublisherStats) {
-        let in_flight =
-            || self.nodes.iter().flat_map(|node| tasks::payments_in_flight(&engine_log(node))).collect();
+        let in_flight = || self.nodes.iter().flat_map(|node| payments_in_flight(&engine_log(node))).collect();
         self.wait_for_tasks_except(n, &stats.acknowledged, in_flight);
         self.assert_no_overlaps();
     }

@@ -3,6 +3,7 @@
 
 use std::collections::{HashMap, HashSet};
 
+use anyhow::Context as _;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use futures::StreamExt as _;
@@ -56,6 +57,18 @@ impl HumusTaskCounter {
     }
 }
 
+/// Returns the numbers of the payments that have a task in KV_SOIL. A task's key contains its customer.
+///
+/// # Errors
+/// Fails if the stream does not respond.
+pub fn payments_in_soil(client: &BlockingJetStreamTestClient) -> anyhow::Result<HashSet<u64>> {
+    let request = json!({"subjects_filter": ">"});
+    let info: Value = client.run(async |js| js.request("STREAM.INFO.KV_SOIL", &request).await)?;
+    let state = info.get("state").with_context(|| format!("failed to list the keys: {info}"))?;
+    let subjects = state["subjects"].as_object().into_iter().flatten();
+    Ok(subjects.filter_map(|(subject, _)| payment_number(subject)).collect())
+}
+
 /// Returns the number of the payment for which a stored message is the task.
 fn task_payment(message: &Value) -> Option<u64> {
     let compost: Value = serde_json::from_slice(&BASE64.decode(message["data"].as_str()?).ok()?).ok()?;
@@ -63,7 +76,7 @@ fn task_payment(message: &Value) -> Option<u64> {
 }
 
 /// Returns the number in the first customer id in `text`.
-pub(crate) fn payment_number(text: &str) -> Option<u64> {
+fn payment_number(text: &str) -> Option<u64> {
     text.split_once(CUSTOMER_PREFIX)?
         .1
         .split(|character: char| !character.is_ascii_digit())
@@ -74,7 +87,8 @@ pub(crate) fn payment_number(text: &str) -> Option<u64> {
 
 /// Returns the payments that NimsForest held only in memory, according to a node's engine `log`: a tree passed them to
 /// a nim that was subscribed, and the nim never reported a task. No supervisor can save these from a kill.
-pub(super) fn payments_in_flight(log: &str) -> HashSet<u64> {
+#[must_use]
+pub fn payments_in_flight(log: &str) -> HashSet<u64> {
     let mut in_flight = HashSet::new();
     let mut is_subscribed = true;
     for line in log.lines() {

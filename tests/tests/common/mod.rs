@@ -18,3 +18,4 @@ pub(crate) mod ssh;
 pub(crate) mod status_page;
 pub(crate) mod store_import;
 pub(crate) mod streams;
+pub(crate) mod ufw;

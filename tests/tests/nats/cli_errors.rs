@@ -119,8 +119,9 @@ fn agent_check_command_reports_no_failure_on_a_node_that_starts_cleanly() {
     grove.wait_until_healthy();
     // Transient startup states are logged as warnings once they have lasted a minute.
     let is_slow = started_at.elapsed() > Duration::from_secs(60);
-    let warnings: Vec<String> =
-        grove.log().lines().filter(|line| line.contains(" WARN ")).map(str::to_owned).collect();
+    // nats-server warns at every start, and the agent forwards its lines at their own level.
+    let is_own_warning = |line: &&str| line.contains(" WARN ") && !line.contains(" [WRN] ");
+    let warnings: Vec<String> = grove.log().lines().filter(is_own_warning).map(str::to_owned).collect();
     assert!(is_slow || warnings.is_empty(), "a healthy start should log no warnings: {warnings:#?}");
     wait_for_value(
         "`check` reports no pending changes",

@@ -22,6 +22,7 @@ mod peer_remove;
 mod register;
 mod rogue;
 mod rpc;
+mod sequence_gap;
 mod snapshot_upload;
 mod state_format;
 mod store_import;

@@ -4,10 +4,8 @@ use std::path::Path;
 
 use forest_agent::testing::config::{AgentSettings, FirewallAllowedSources};
 use forest_cloud_init::{
-    AgentDownloadSource, CloudInitInputs, EngineInstallSource, EngineSecretAndFileRefs,
-    ShareSourceAndCredentials,
+    AgentDownloadSource, CloudInitInputs, EngineInstallSource, ShareSourceAndCredentials,
 };
-use forest_core::agent_yaml::EngineFileEntry;
 use forest_core::binary::{BinaryDownloadUrlAndDigest, EngineKind};
 use forest_core::secret::Secret;
 
@@ -37,14 +35,7 @@ fn config_from_user_data(username: &str) -> AgentSettings {
             download: Some(download("file:///mnt/forest/bin/forest")),
         },
         witness: Some(download("file:///mnt/forest/bin/nats-server")),
-        launch_options: EngineSecretAndFileRefs {
-            secrets: vec!["ANTHROPIC_API_KEY".to_owned()],
-            files: vec![EngineFileEntry {
-                path: "forest.yaml".into(),
-                source: "/mnt/forest/bin/engine-file-5891b5b522d5df08".into(),
-                sha256: DIGEST.parse().unwrap(),
-            }],
-        },
+        engine_secrets: vec!["ANTHROPIC_API_KEY".to_owned()],
         ssh_host_key: None,
     };
     let text = inputs.render().unwrap();
@@ -61,11 +52,7 @@ fn agent_parses_the_config_embedded_in_the_generated_cloud_init_user_data() {
     assert_eq!((share.host.as_str(), share.path.as_str()), ("u12345.your-storagebox.de", "backup/morpheus"));
     assert_eq!(share.password_file, Path::new("/etc/morpheus/storagebox.password"));
     assert_eq!(settings.engine.kind.as_str(), "nimsforest");
-    let launch_options = &settings.engine.launch_options;
-    assert_eq!(
-        (launch_options.secrets[0].as_str(), launch_options.files[0].path.as_path()),
-        ("ANTHROPIC_API_KEY", "forest.yaml".as_ref())
-    );
+    assert_eq!(settings.engine.launch_options.secrets, ["ANTHROPIC_API_KEY"]);
     assert_eq!(settings.engine.download.unwrap().url.as_str(), "file:///mnt/forest/bin/forest");
     assert_eq!(settings.witness.download.unwrap().url.as_str(), "file:///mnt/forest/bin/nats-server");
     assert_eq!(settings.registry, Path::new("/mnt/forest/registry.json"));

@@ -33,8 +33,9 @@ pub(super) fn prepare(settings: &AgentSettings) -> anyhow::Result<()> {
     }
     if let Some(ingress_user) = ServiceUser::lookup(Some(ingress_name))? {
         // Most forests have no external clients, so a binary in a home directory is reported only when it is needed.
-        let dirs =
-            ingress_user.inaccessible_ancestors(settings.witness.binary.as_ref().unwrap_or(&engine.binary));
+        let standby_binary = engine.server.as_ref().map(|server| &server.path);
+        let binary = standby_binary.or(settings.witness.binary.as_ref()).unwrap_or(&engine.binary);
+        let dirs = ingress_user.inaccessible_ancestors(binary);
         for dir in dirs.iter().filter(|dir| !super::unit::is_hidden_by_protect_home(dir)) {
             atomic_file::allow_traversal(dir)?;
         }

@@ -98,7 +98,7 @@ impl ControlOperation {
 
 /// Returns whether NimsForest is active and working on the reporting node. Warnings are ignored, except
 /// `nimsforest_runtime`.
-pub(super) fn is_nimsforest_active(report: &HealthReport) -> bool {
+fn is_nimsforest_active(report: &HealthReport) -> bool {
     let check = &report.checks[HealthCheckName::EngineProcess];
     let is_degraded = check.has_reason(Reason::NimsforestRuntime);
     report.role == NimsforestRole::Active && check.status != HealthStatus::Fail && !is_degraded

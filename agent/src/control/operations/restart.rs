@@ -150,7 +150,10 @@ impl ControlOperation {
             let starts = report.engine.restarts.saturating_sub(initial_restarts).max(pids.len() as u64 / 2);
             let keeps_failing =
                 starts >= MAX_ENGINE_STARTS && !report.checks[HealthCheckName::EngineProcess].is_settled();
-            if keeps_failing || !self.wait_for_snapshot(deadline).await {
+            // A script that did not load stays so until the next start.
+            let has_failed_start =
+                is_restarted && report.nimsforest_start.is_some_and(|start| start.error.is_some());
+            if has_failed_start || keeps_failing || !self.wait_for_snapshot(deadline).await {
                 break;
             }
         }

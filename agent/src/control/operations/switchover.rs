@@ -10,7 +10,6 @@ use forest_jetstream::client::NatsClient;
 use tokio::time::Instant;
 
 use super::ControlOperation;
-use super::promote::is_nimsforest_active;
 use crate::config::AgentSettings;
 use crate::nimsforest::lease::stream::{LeaderLeaseStreamClient, NimsforestSwitchoverRequest};
 use crate::nimsforest::streams::{self, HOLDER_MANAGED_STREAMS, NimsforestStreamAndConsumerState};
@@ -52,7 +51,7 @@ impl ControlOperation {
             if self.report().role == NimsforestRole::Active {
                 request.refresh().await;
                 self.wait_for_snapshot(deadline).await;
-            } else if self.is_active_on(&successor).await {
+            } else if self.has_start_ended_on(&successor).await {
                 return true;
             } else {
                 poller.pause().await;
@@ -66,9 +65,10 @@ impl ControlOperation {
         !is_still_active
     }
 
-    async fn is_active_on(&self, node: &str) -> bool {
+    /// Returns whether NimsForest works on `node` or has failed there. Waiting after a failure would delay a rollback.
+    async fn has_start_ended_on(&self, node: &str) -> bool {
         let health = self.daemon.forest_health.query_all_nodes().await.remove(node).flatten();
-        health.is_some_and(|health| is_nimsforest_active(&health.report))
+        health.is_some_and(|health| health.report.nimsforest_start.is_some())
     }
 }
 

@@ -8,7 +8,10 @@ use forest_core::cluster_record::{ExternalClientSettings, ExternalNatsUser, Nats
 use forest_core::spec::ClientProtocol;
 use forest_jetstream::mqtt;
 
-use super::{NatsClusterConfig, NatsConfigTextBuilder, quote, render_certificate, render_permissions};
+use super::{
+    IngressSubjectRules, NatsClusterConfig, NatsConfigTextBuilder, quote, render_certificate,
+    render_permissions,
+};
 use crate::engine::certificate::TlsFiles;
 
 /// The parts of the JetStream API that a client of the forest's account uses.
@@ -42,11 +45,6 @@ pub(super) fn render_listeners(
     if clients.accepts(ClientProtocol::LeafNodes) {
         // Without this option, the server keeps `$JS.API` from crossing a leaf node connection.
         text.value("default_js_domain", r#"{"$G": ""}"#);
-        text.block("mappings", |block| {
-            for (source, destination) in domain_mappings(cluster.name) {
-                block.value(&quote(source.as_bytes()), &quote(destination.as_bytes()));
-            }
-        });
     }
 }
 
@@ -63,7 +61,11 @@ pub(super) fn domain_mappings(domain: &str) -> impl Iterator<Item = (String, Str
 
 /// Renders the entry with which `user` logs in over MQTT, which cannot carry an nkey's signature. Returns `None` if the
 /// user has no such login.
-pub(super) fn render_mqtt_login(clients: &ExternalClientSettings, user: &ExternalNatsUser) -> Option<String> {
+pub(super) fn render_mqtt_login(
+    clients: &ExternalClientSettings,
+    user: &ExternalNatsUser,
+    rules: IngressSubjectRules,
+) -> Option<String> {
     let password_hash = clients.mqtt_password_hashes.get(&user.name)?;
     let mut user = user.clone();
     if let UserPermissions::Limited(lists) = &mut user.permissions {
@@ -76,6 +78,6 @@ pub(super) fn render_mqtt_login(clients: &ExternalClientSettings, user: &Externa
         r#"{{user: {}, password: {}, allowed_connection_types: ["MQTT", "MQTT_WS"]{}}}"#,
         quote(user.name.as_str().as_bytes()),
         quote(password_hash.as_bytes()),
-        render_permissions(&user)
+        render_permissions(&user, rules)
     ))
 }

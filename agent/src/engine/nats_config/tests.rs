@@ -1,7 +1,7 @@
 use std::ffi::OsStr;
 
 use forest_core::cluster_record::{
-    ClusterRecordDocument, SharedClusterRecord, SubjectAllowLists, UserPermissions,
+    ClusterRecordDocument, ExternalNatsUser, SharedClusterRecord, SubjectAllowLists, UserPermissions,
 };
 use forest_core::registry::SharedDocument;
 use proptest::prelude::*;
@@ -109,7 +109,7 @@ fn limited_user(name: &str, publish: &[&str], subscribe: &[&str], respond: &[&st
 fn responding_nats_user_gets_publish_permission_on_inboxes_instead_of_allow_responses() {
     let user = limited_user("clock", &["ticks"], &["time"], &["_INBOX", "_INBOX_shop"]);
     assert_eq!(
-        render_permissions(&user),
+        render_permissions(&user, IngressSubjectRules::default()),
         r#", permissions: {publish: {allow: ["ticks", "_INBOX.>", "_INBOX_shop.>"]}, subscribe: {allow: ["time", "_INBOX_clock.>"]}}"#
     );
 }
@@ -117,7 +117,7 @@ fn responding_nats_user_gets_publish_permission_on_inboxes_instead_of_allow_resp
 #[test]
 fn nats_user_with_empty_permission_lists_may_only_subscribe_to_its_own_inbox() {
     assert_eq!(
-        render_permissions(&limited_user("idle", &[], &[], &[])),
+        render_permissions(&limited_user("idle", &[], &[], &[]), IngressSubjectRules::default()),
         r#", permissions: {publish: {deny: [">"]}, subscribe: {allow: ["_INBOX_idle.>"]}}"#
     );
 }
@@ -137,7 +137,9 @@ fn nats_config_for_external_clients_lists_each_user_with_its_permissions() {
     };
     let clients = ExternalClientSettings { users: users.to_vec(), ..ExternalClientSettings::default() };
     let limits = IngressClientLimits { max_connections: 100, max_pending_bytes: 2 << 20 };
-    insta::assert_snapshot!(render(Path::new("/x"), NatsServerRole::Ingress { clients: &clients, tls: &tls, limits }, &[]), @r#"
+    let rules = IngressSubjectRules::default();
+    let role = NatsServerRole::Ingress { clients: &clients, tls: &tls, limits, rules, monitor: None };
+    insta::assert_snapshot!(render(Path::new("/x"), role, &[]), @r#"
     # written by forest-agent; changes are overwritten
     server_name: "grove-node-1"
     listen: "127.0.0.1:4222"

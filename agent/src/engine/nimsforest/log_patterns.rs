@@ -51,6 +51,20 @@ fn is_script_error(message: &str) -> bool {
         && message.split_once("] ").is_some_and(|(_, text)| text.starts_with("Error in process()"))
 }
 
+/// Returns whether `message` reports that none of the components in forest.yaml runs.
+fn is_runtime_failure(message: &str) -> bool {
+    message.starts_with(WARNING_PREFIX)
+        && (message.contains("runtime forest: ") || message.contains("runtime config: "))
+}
+
+/// Returns the first message in `lines` that reports that forest.yaml or one of its components was not loaded.
+pub fn find_load_error(lines: &[RetainedLogLine]) -> Option<String> {
+    let is_load_error =
+        |message: &str| is_runtime_failure(message) || message.starts_with(SKIPPED_COMPONENT_PREFIX);
+    let line = lines.iter().find(|line| is_load_error(message_of(&line.raw)))?;
+    Some(message_of(&line.redacted).trim_start_matches(WARNING_PREFIX).trim().to_owned())
+}
+
 fn is_undecodable(message: &str) -> bool {
     UNDECODABLE_PREFIXES.iter().any(|prefix| message.starts_with(prefix))
 }
@@ -131,7 +145,7 @@ pub(super) fn find_warning(retained_lines: &[RetainedLogLine]) -> Option<Fault> 
         find(
             Reason::NimsforestRuntime,
             "NimsForest is running, but the components in its forest.yaml failed to start",
-            &|message| is_marked(message, "runtime forest: ") || is_marked(message, "runtime config: "),
+            &is_runtime_failure,
         ),
         find(
             Reason::NimsforestUndecodableMessage,

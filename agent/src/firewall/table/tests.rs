@@ -1,11 +1,13 @@
 use std::collections::BTreeSet;
 
+use forest_core::cluster_record::ExternalClientSettings;
 use proptest::prelude::*;
 
 use super::super::policy::tests::{registry, settings};
 use super::super::simulate::{NftRuleset, PossibleFirewallVerdicts, SimulatedPacket};
 use super::*;
 use crate::config::AgentSettings;
+use crate::node::NodeAddresses;
 
 const TABLE_NAME: &str = "forest_agent_ab";
 
@@ -239,4 +241,26 @@ fn start_of_nimsforest_changes_no_rule_while_its_clients_are_local() {
         format_rules(&NftTable::from_policy(TABLE_NAME, &policy))
     };
     assert_eq!(rules(Some(40001)), rules(None));
+}
+
+#[test]
+fn nimsforest_node_rejects_routes_to_other_ipv6_addresses_unless_its_own_is_translated() {
+    let rejection = |kind: &str, address: &str, is_assigned| {
+        let settings = settings(&format!("engine: {{ kind: {kind} }}\n"));
+        let own =
+            NodeAddresses { address: address.parse().unwrap(), is_assigned, source_addresses: [].into() };
+        let policy = FirewallPolicy::for_node(&settings, None, None)
+            .with_route_address(&settings, Some(&own))
+            .with_ingress(settings.ingress_listen(), &ExternalClientSettings::default());
+        let rules = format_rules(&NftTable::from_policy(TABLE_NAME, &policy));
+        rules.iter().find_map(|rule| Some(rule.split_once("; reject")?.0.to_owned()))
+    };
+    let from_peers = "input: tcp dport == {set:[6222,6223,6224]}; ip6 saddr == @peers6";
+    assert_eq!(
+        rejection("nimsforest", "fd00::1", true).unwrap(),
+        format!("{from_peers}; ip6 daddr != fd00::1")
+    );
+    assert_eq!(rejection("nimsforest", "10.8.0.1", false).unwrap(), from_peers);
+    assert_eq!(rejection("nimsforest", "fd00::1", false), None);
+    assert_eq!(rejection("nats-server", "fd00::1", true), None);
 }

@@ -6,14 +6,13 @@
 
 use std::time::{Duration, Instant};
 
-use forest_core::nats_monitor::ConsumerInfo;
 use forest_jetstream::client::NatsClient;
 use forest_jetstream::error::NatsServerRequestError;
 use jiff::{SignedDuration, Timestamp};
 use serde_json::{Value, json};
 
 use super::request;
-use crate::nimsforest::streams::{self, HUMUS, RIVER};
+use crate::nimsforest::streams::{self, HUMUS, RIVER, fetch_observers};
 
 pub(super) const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
 /// Number of consecutive unchanged samples after which NimsForest is idle, which takes at least a second. Counting
@@ -94,15 +93,6 @@ pub(super) async fn resume_observers(nats: &NatsClient) -> Result<(), NatsServer
         }
     }
     Ok(())
-}
-
-async fn fetch_observers(nats: &NatsClient) -> Result<Vec<ConsumerInfo>, NatsServerRequestError> {
-    let mut observers = Vec::new();
-    for name in streams::fetch_observer_names(nats).await? {
-        let subject = format!("CONSUMER.INFO.{RIVER}.{name}");
-        observers.push(nats.parse_response(&subject, request(nats, &subject, &Value::Null).await?)?);
-    }
-    Ok(observers)
 }
 
 #[cfg(test)]

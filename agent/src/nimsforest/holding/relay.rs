@@ -195,7 +195,9 @@ impl HeldMessageRelay {
             Instant::now().checked_sub(age)
         });
         self.handle.set_oldest_held_at(oldest_at);
-        Ok(usize::try_from(info?.state.messages).unwrap_or(usize::MAX))
+        let held_count = info?.state.messages;
+        self.handle.record_stream_seen();
+        Ok(usize::try_from(held_count).unwrap_or(usize::MAX))
     }
 
     /// Moves held messages to `RIVER` for as long as `target` should receive them. A batch is never interrupted,

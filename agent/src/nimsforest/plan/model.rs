@@ -320,6 +320,8 @@ impl ForestPropertyTestModel {
             previous_holder_disconnected: node.disconnected_term == term,
             awaits_leader_transfer: true,
             awaits_scale_up: true,
+            has_scale_up_failed: false,
+            is_suspended: false,
             is_shutting_down: node.shutdown_deadline.is_some(),
         })
     }
@@ -397,6 +399,10 @@ impl ForestPropertyTestModel {
             assert!(
                 keeps_all || name == LEASE_STREAM || !river_is_read,
                 "{name} lost a replica while being read"
+            );
+            assert!(
+                ![HUMUS, SOIL].contains(&name) || !river_is_read,
+                "{name} was scaled while being written"
             );
             stream.replicas = count;
             stream.leader = Some(hosts.remove(0));

@@ -18,6 +18,8 @@ struct FailoverDecisionTestInputs {
     failed_starts: u32,
     previous_holder_disconnected: bool,
     awaits_leader_transfer: bool,
+    has_scale_up_failed: bool,
+    is_suspended: bool,
 }
 
 fn stream(name: &str, leader: &str, others: &[&str]) -> StreamStatus {
@@ -62,6 +64,8 @@ fn ready_scenario(count: usize) -> FailoverDecisionTestInputs {
         failed_starts: 0,
         previous_holder_disconnected: false,
         awaits_leader_transfer: true,
+        has_scale_up_failed: false,
+        is_suspended: false,
     }
 }
 
@@ -117,6 +121,8 @@ impl FailoverDecisionTestInputs {
             previous_holder_disconnected: self.previous_holder_disconnected,
             awaits_leader_transfer: self.awaits_leader_transfer,
             awaits_scale_up: true,
+            has_scale_up_failed: self.has_scale_up_failed,
+            is_suspended: self.is_suspended,
             is_shutting_down,
         })
     }
@@ -243,18 +249,18 @@ fn meta_leadership_moves_off_the_active_node_before_a_planned_nimsforest_stop() 
     );
     assert_eq!(
         led_by("n2").with_nimsforest_running().next_action(),
-        NimsforestFailoverAction::Stop(NimsforestStopReason::ReplicaRemoval)
+        NimsforestFailoverAction::Stop(NimsforestStopReason::ReplicaChange)
     );
     assert_eq!(
         led_by("n1")
             .with_nimsforest_running()
             .with(|scenario| scenario.awaits_leader_transfer = false)
             .next_action(),
-        NimsforestFailoverAction::Stop(NimsforestStopReason::ReplicaRemoval)
+        NimsforestFailoverAction::Stop(NimsforestStopReason::ReplicaChange)
     );
     assert_eq!(
         led_by("n1").with_nimsforest_running().down("n2").next_action(),
-        NimsforestFailoverAction::Stop(NimsforestStopReason::ReplicaRemoval),
+        NimsforestFailoverAction::Stop(NimsforestStopReason::ReplicaChange),
         "no other node can lead"
     );
     // Exactly one standby node takes meta leadership from the holder.
@@ -404,7 +410,7 @@ fn streams_scale_up_before_nimsforest_starts_and_down_only_while_it_is_stopped()
     let two = || ready_scenario(3).with_leaving_node("n3");
     assert_eq!(
         two().with_nimsforest_running().next_action(),
-        NimsforestFailoverAction::Stop(NimsforestStopReason::ReplicaRemoval)
+        NimsforestFailoverAction::Stop(NimsforestStopReason::ReplicaChange)
     );
     assert_eq!(
         two().next_action(),
@@ -427,7 +433,7 @@ fn replicas_move_off_a_leaving_fourth_node_only_while_nimsforest_is_stopped() {
     );
     assert_eq!(
         river("n2", &["n1", "n4"]).with_nimsforest_running().next_action(),
-        NimsforestFailoverAction::Stop(NimsforestStopReason::ReplicaRemoval)
+        NimsforestFailoverAction::Stop(NimsforestStopReason::ReplicaChange)
     );
     assert_eq!(river("n2", &["n1", "n4"]).next_action(), move_of(&[RIVER], &exactly(3).avoiding(["n4"])));
     assert_eq!(river("n4", &[]).next_action(), move_of(&[RIVER], &exactly(1).avoiding(["n4"])));
@@ -553,4 +559,24 @@ fn shutdown_releases_the_lease_only_after_nimsforest_has_exited_and_only_to_a_qu
     ] {
         assert_eq!(action, NimsforestFailoverAction::FinishShutdown);
     }
+}
+
+#[test]
+fn nimsforest_stops_once_for_the_scale_up_of_a_stream_that_it_writes_to() {
+    let grown = || ready_scenario(3).with(|scenario| scenario.contents.streams[2] = stream(HUMUS, "n1", &[]));
+    let stop = NimsforestFailoverAction::Stop(NimsforestStopReason::ReplicaChange);
+    assert_eq!(grown().with_nimsforest_running().next_action(), stop);
+    assert_eq!(grown().next_action(), move_of(&[HUMUS], &exactly(3)));
+    let failed = grown().with_nimsforest_running().with(|scenario| scenario.has_scale_up_failed = true);
+    assert_eq!(failed.next_action(), move_of(&[HUMUS], &exactly(3)));
+}
+
+#[test]
+fn suspended_holder_neither_starts_nimsforest_nor_creates_its_streams() {
+    let suspended = || ready_scenario(3).with(|scenario| scenario.is_suspended = true);
+    let wait = NimsforestFailoverAction::Wait(FailoverWaitReason::Suspended);
+    assert_eq!(suspended().next_action(), wait);
+    assert_eq!(suspended().with(|scenario| scenario.contents.streams.truncate(1)).next_action(), wait);
+    let shrinking = suspended().with_leaving_node("n3");
+    assert!(matches!(shrinking.next_action(), NimsforestFailoverAction::MoveReplicas(_)));
 }

@@ -200,7 +200,7 @@ async fn configured_address(
             Some(value.expose()).filter(|value| !value.is_empty())
         };
         let exists = |path: &str| settings.engine.data_dir.join(path).exists();
-        let has_config = !settings.engine.launch_options.files.is_empty()
+        let has_config = !share.engine_files().is_empty()
             || variable("FOREST_CONFIG").is_some()
             || DEFAULT_CONFIG_PATHS.into_iter().any(exists);
         has_config.then(|| variable(ADDRESS_VARIABLE).unwrap_or(DEFAULT_ADDRESS).to_owned())

@@ -16,6 +16,7 @@ struct HeldMessageRelayState {
     /// Pid of the last NimsForest process whose drain has ended.
     drained: Option<u32>,
     oldest_held_at: Option<Instant>,
+    has_seen_stream: bool,
 }
 
 impl HeldMessageRelayState {
@@ -70,6 +71,16 @@ impl HeldMessageRelayHandle {
     /// Sets the result of [`Self::oldest_held_at`].
     pub fn set_oldest_held_at(&self, stored_at: Option<Instant>) {
         self.0.send_modify(|state| state.oldest_held_at = stored_at);
+    }
+
+    /// Returns whether the holding stream has responded since the agent started.
+    pub fn has_seen_stream(&self) -> bool {
+        self.0.borrow().has_seen_stream
+    }
+
+    /// Records that the holding stream has responded.
+    pub fn record_stream_seen(&self) {
+        self.0.send_if_modified(|state| !std::mem::replace(&mut state.has_seen_stream, true));
     }
 
     async fn wait_until(&self, condition: impl FnMut(&HeldMessageRelayState) -> bool) {

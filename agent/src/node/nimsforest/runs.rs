@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use forest_core::health::LastEngineExit;
+use forest_core::health::{LastEngineExit, NimsforestStartResult};
 use forest_core::reason::Reason;
 use forest_jetstream::error::NatsServerRequestError;
 
@@ -19,6 +19,9 @@ const CRASH_LOOP_THRESHOLD: u32 = 3;
 const CRASH_LOOP_READY_DELAY: Duration = Duration::from_secs(10);
 /// Number of restarts if NimsForest's configured components fail to start. After that it keeps running without them.
 const MAX_PARTIAL_START_RETRIES: u32 = 3;
+/// Number of consecutive failed runs after which the start counts as failed, although it is still retried. Fewer occur on
+/// busy machines, and after one more the node hands NimsForest over.
+const FAILED_START_THRESHOLD: u32 = 5;
 const INITIAL_RESTART_DELAY: Duration = Duration::from_secs(1);
 const MAX_RESTART_DELAY: Duration = Duration::from_secs(60);
 
@@ -70,6 +73,18 @@ impl NimsforestRunHistory {
     pub fn serving_pid(&self) -> Option<u32> {
         let run = self.current.as_ref()?;
         (run.startup.operational && self.partial_start_to_retry().is_none()).then_some(run.pid)
+    }
+
+    /// Returns how the start has ended, or `None` while a process is starting or a retry is likely to help.
+    pub fn start_result(&self) -> Option<NimsforestStartResult> {
+        let error = match &self.current {
+            Some(run) if self.serving_pid().is_some() => run.startup.load_error.clone(),
+            None if self.failures >= FAILED_START_THRESHOLD => {
+                Some(self.last_exit.as_ref()?.1.message.clone())
+            }
+            _ => return None,
+        };
+        Some(NimsforestStartResult { error })
     }
 
     /// Returns the log line that reports a partial start, if the current process should be restarted because of it.

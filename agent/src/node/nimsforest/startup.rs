@@ -5,6 +5,7 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use crate::engine::nimsforest::log_patterns::{
     API_ADDRESS_PATTERN, API_ERROR_PREFIX, OPERATIONAL_PATTERN, WEBHOOK_ADDRESS_PREFIX, WEBHOOK_ERROR_PREFIX,
+    find_load_error,
 };
 use crate::supervisor::RetainedRunLog;
 
@@ -23,6 +24,8 @@ pub struct NimsforestStartupState {
     pub webhook_address: Option<SocketAddr>,
     /// The redacted log line that reports that the NimsForest runtime configured in `forest.yaml` failed to start.
     pub runtime_failure: Option<String>,
+    /// The first redacted message about a part of `forest.yaml` that does not run, such as a script with a syntax error.
+    pub load_error: Option<String>,
 }
 
 impl NimsforestStartupState {
@@ -45,6 +48,7 @@ impl NimsforestStartupState {
             operational: operational_at.is_some(),
             api_address: address(API_ADDRESS_PATTERN, API_ERROR_PREFIX),
             webhook_address: address(WEBHOOK_ADDRESS_PREFIX, WEBHOOK_ERROR_PREFIX),
+            load_error: find_load_error(lines),
             runtime_failure: line(RUNTIME_FAILURE_MARKER).map(|line| line.redacted.clone()),
         }
     }
@@ -81,6 +85,19 @@ mod tests {
         let startup = NimsforestStartupState::from_log(&log, false);
         assert!(startup.operational && startup.api_address.is_some());
         assert_eq!(startup.runtime_failure.as_deref(), Some("***"));
+    }
+
+    #[test]
+    fn only_a_failure_to_load_a_part_of_forest_yaml_is_a_load_error() {
+        for (line, is_load_error) in [
+            ("[Forest] Warning: failed to create tree orders: syntax error", true),
+            ("⚠️  Failed to load runtime config: failed to parse config YAML", true),
+            ("⚠️  Failed to create runtime forest: failed to create treehouse a", true),
+            ("⚠️  Failed to create AI brain: no AI API key found", false),
+            ("[Tree:orders] Error in process(): [Forest] Warning: from a client", false),
+        ] {
+            assert_eq!(parse(&[line, OPERATIONAL_PATTERN]).load_error.is_some(), is_load_error, "{line}");
+        }
     }
 
     #[test]

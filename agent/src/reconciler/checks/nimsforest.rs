@@ -37,6 +37,16 @@ pub(super) fn check_not_ready(inputs: &HealthCheckInputs<'_>) -> Option<HealthCh
             HealthCheckResult::from_fault(HealthStatus::Fail, &fault, observed_value, now).in_progress(),
         );
     }
+    if is_suspended(inputs, pid) {
+        let fault =
+            Fault::new(Reason::NimsforestSuspended, "NimsForest is stopped while its streams are changed");
+        return Some(HealthCheckResult::from_fault(
+            HealthStatus::Warn,
+            &fault.mark_public(),
+            observed_value,
+            now,
+        ));
+    }
     let engine_fault = failed_step_fault(inputs, ReconcileStepName::Engine)
         .filter(|fault| fault.reason != Reason::NimsforestPreparingStore);
     if let Some(fault) = engine_fault.or_else(|| repeated_failure_fault(&inputs.observed.nimsforest)) {
@@ -53,6 +63,14 @@ pub(super) fn check_not_ready(inputs: &HealthCheckInputs<'_>) -> Option<HealthCh
     let fault =
         Fault::new(Reason::NimsforestPreparingStore, message).with_public_message("NimsForest is starting");
     Some(HealthCheckResult::from_fault(HealthStatus::Fail, &fault, observed_value, now).in_progress())
+}
+
+/// Returns whether an operation may change NimsForest's streams: the standby server `pid` serves this node's replicas,
+/// and no start of NimsForest is under way that began before the suspension.
+fn is_suspended(inputs: &HealthCheckInputs<'_>, pid: u32) -> bool {
+    inputs.observed.share.suspends_nimsforest()
+        && inputs.observed.cluster.view.responding_pid == Some(pid)
+        && inputs.machine.record(ReconcileStepName::Engine).is_some_and(|step| !step.is_applying)
 }
 
 /// Explains an unreachable server if `listen.monitor` differs from NimsForest's fixed monitoring port.

@@ -10,6 +10,7 @@ use super::EngineReconcileStep;
 use super::decide::{EngineReconcileInputs, LaunchOptionsMatch, ObservedEngineState};
 use super::desired::{DesiredEngine, EngineRunSpec, NatsServerBinary, desired_engine};
 use super::server_options::engine_restart_fault;
+use crate::engine::files;
 use crate::engine::launch_digest::EngineLaunchConfigHash;
 use crate::engine::launch_spec::EngineOrWitnessLaunchSpec;
 use crate::engine::nats_server::NatsServerEngine;
@@ -98,7 +99,9 @@ impl EngineReconcileStep {
         let launch_match = match (pid, run.spec_for(observed.engine.running_program(settings))) {
             (Some(pid), Some(process_spec)) => {
                 let digest = EngineLaunchConfigHash::new(settings, &process_spec.command);
-                if digest.matches_process(pid)? {
+                let has_current_files = !observed.engine.is_application_process(pid)
+                    || files::are_installed(settings, &observed.share.engine_files());
+                if has_current_files && digest.matches_process(pid)? {
                     LaunchOptionsMatch::Matches(digest)
                 } else {
                     LaunchOptionsMatch::Differs

@@ -116,7 +116,12 @@ pub(super) fn desired_engine(
     let with_launch_options = |spec: EngineOrWitnessLaunchSpec| -> Result<EngineOrWitnessLaunchSpec, Fault> {
         let secrets = observed.share.secrets.as_ref().map(|last_read| &last_read.env);
         Ok(EngineOrWitnessLaunchSpec {
-            command: launch_options::apply_launch_options(spec.command, settings, secrets)?,
+            command: launch_options::apply_launch_options(
+                spec.command,
+                settings,
+                secrets,
+                &observed.share.engine_files(),
+            )?,
             ..spec
         })
     };

@@ -11,14 +11,17 @@ use forest_core::reason::Reason;
 use forest_core::wait::Poller;
 use forest_jetstream::client::NatsClient;
 use forest_jetstream::error::NatsServerRequestError;
+use forest_jetstream::mover::{ReplicaGoals, ReplicaMoverOptions};
 use forest_jetstream::system;
 use tokio::time::timeout;
 
 use super::EngineReconcileStep;
 use super::desired::EngineRunSpec;
+use crate::engine::files;
 use crate::engine::launch_spec::EngineOrWitnessLaunchSpec;
 use crate::engine::nimsforest::watched_subjects::watched_subjects;
 use crate::fault::Fault;
+use crate::nimsforest::plan::single_replica_on;
 use crate::nimsforest::{holding, streams};
 use crate::node::{
     DesiredNimsforestRole, NimsforestRunHistory, ObservedClusterMember, SystemAccountEndpoint,
@@ -119,7 +122,7 @@ impl EngineReconcileStep {
             DesiredNimsforestRole::Active(pid) => observed.engine.pid() == Some(pid),
             DesiredNimsforestRole::Founder | DesiredNimsforestRole::Standby => true,
         };
-        if observed.nimsforest.runs.pid().is_none() && !may_start {
+        if observed.nimsforest.runs.pid().is_none() && (!may_start || observed.share.suspends_nimsforest()) {
             return None;
         }
         let view = &observed.cluster.view;
@@ -141,6 +144,7 @@ impl EngineReconcileStep {
         nimsforest_spec: &EngineOrWitnessLaunchSpec,
         observed: &ObservedClusterMember,
     ) -> Result<String, Fault> {
+        self.install_files(observed).await?;
         let downgrade_guard = self.downgrade_guard.clone();
         let spec = nimsforest_spec.clone();
         let watched_subjects = run_blocking(move || {
@@ -161,6 +165,8 @@ impl EngineReconcileStep {
             NatsClient::connect(self.settings.listen.client, REQUEST_TIMEOUT).await.map_err(to_fault)?;
         let deleted_consumers = streams::delete_observers(&client).await.map_err(to_fault)?;
         wait_until_consumer_unbound(&client).await.map_err(to_fault)?;
+        self.move_streams_to_founder(observed, &client).await.map_err(to_fault)?;
+        streams::advance_humus_to_decomposer(&client).await.map_err(to_fault)?;
         let held_count = holding::set_backlog_aside(&client, self.settings.node.as_str(), &watched_subjects)
             .await
             .map_err(to_fault)?;
@@ -185,6 +191,37 @@ impl EngineReconcileStep {
             reason: reason.clone(),
         });
         Ok(reason)
+    }
+
+    /// Moves NimsForest's streams to this node in a forest without a leader lease, so that NimsForest does not depend
+    /// on the other node. A restore may have put them on either.
+    async fn move_streams_to_founder(
+        &self,
+        observed: &ObservedClusterMember,
+        client: &NatsClient,
+    ) -> Result<(), NatsServerRequestError> {
+        let is_founder_of_two = observed.nimsforest.failover_status.desired_role()
+            == DesiredNimsforestRole::Founder
+            && observed.share.peer_ids().next().is_some();
+        let Some(restarts) = self.restarts.as_ref().filter(|_| is_founder_of_two) else { return Ok(()) };
+        let contents = streams::fetch_state(client, &streams::NIMSFOREST_STREAMS).await?;
+        let node = self.settings.node.as_str();
+        let misplaced = contents.streams.into_iter().filter(|stream| !stream.is_only_on(node));
+        let goals: ReplicaGoals = misplaced.map(|stream| (stream.name, single_replica_on(node))).collect();
+        if goals.is_empty() {
+            return Ok(());
+        }
+        let mut mover = None;
+        let mover = restarts.gatherer().ensure_mover(&mut mover, ReplicaMoverOptions::default()).await?;
+        let result = mover.reach(&goals, |_, _| {}).await;
+        result.map_err(|err| NatsServerRequestError::new("the move of NimsForest's streams", err.to_string()))
+    }
+
+    /// Writes the signed files for the start of NimsForest that follows.
+    pub(super) async fn install_files(&self, observed: &ObservedClusterMember) -> Result<(), Fault> {
+        let settings = self.settings.clone();
+        let signed = observed.share.engine_files();
+        run_blocking(move || files::install(&settings, &signed)).await
     }
 
     /// Transfers meta leadership away from this node's server, so that the meta group keeps a leader during the switch.

@@ -127,8 +127,11 @@ impl FirewallFixture {
         let fake = Arc::new(FakeFirewall::default());
         let step = FirewallReconcileStep::new(Arc::new(settings(extra_yaml)), fake.clone());
         let mut observed = ObservedNodeState::default();
-        observed.network.addresses =
-            Some(NodeAddresses { address: "fd00::1".parse().unwrap(), source_addresses: Arc::default() });
+        observed.network.addresses = Some(NodeAddresses {
+            address: "fd00::1".parse().unwrap(),
+            is_assigned: true,
+            source_addresses: Arc::default(),
+        });
         Self { fake, step, observed }
     }
 

@@ -6,6 +6,7 @@
 
 mod file;
 mod filter;
+mod level;
 mod lines;
 mod rate_limit;
 mod routine;
@@ -19,6 +20,7 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc;
 
 use tokio::sync::{oneshot, watch};
+use tracing::Level;
 
 pub(super) use self::file::open_or_create;
 pub use self::filter::{ChildLogFilter, ChildLogLineRetentionClass, RetainedLogLine, RetainedRunLog};
@@ -26,6 +28,7 @@ pub(super) use self::thread::LogThread;
 pub use forest_core::redact::Redactor;
 
 use self::thread::{LogSyncOrCloseRequest, LogTailerThreadCommand};
+use crate::logging::CHILD_OUTPUT_TARGET;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct ChildProcessLogSummary {
@@ -40,10 +43,16 @@ pub(super) struct ChildProcessLogSummary {
 /// Callback that receives each line forwarded from a child process's log.
 pub(super) type LineSink = Box<dyn FnMut(&str) + Send>;
 
-/// Returns a sink that writes lines to the agent's log.
+/// Returns a sink that writes lines to the agent's log, each at its own level.
 pub(super) fn tracing_sink(child: &str) -> LineSink {
     let child = child.to_owned();
-    Box::new(move |line| tracing::info!(target: "engine", child, "{line}"))
+    // The level of a tracing event must be a constant.
+    Box::new(move |line| match level::line_level(line) {
+        Level::ERROR => tracing::error!(target: CHILD_OUTPUT_TARGET, child, "{line}"),
+        Level::WARN => tracing::warn!(target: CHILD_OUTPUT_TARGET, child, "{line}"),
+        Level::INFO => tracing::info!(target: CHILD_OUTPUT_TARGET, child, "{line}"),
+        _ => tracing::debug!(target: CHILD_OUTPUT_TARGET, child, "{line}"),
+    })
 }
 
 pub(super) fn path(state_dir: &Path, name: &str) -> PathBuf {

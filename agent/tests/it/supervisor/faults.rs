@@ -184,7 +184,7 @@ async fn configured_env_values_are_redacted_from_child_logs_in_one_off_and_regul
     let handle = fixture.supervise();
     let command_with_key = |value: &str| {
         let env = vec![("KEY".to_owned(), value.into())];
-        fixture.command().with_launch_options(OperatorChildProcessOptions { env, file_digests: Vec::new() })
+        fixture.command().with_launch_options(OperatorChildProcessOptions { env })
     };
     let run_once = |replace_pid, value| ChildProcessControlRequest::RunOnce {
         replace_pid,

@@ -1,17 +1,19 @@
 //! Recreates a lost forest from the signed document in its backup.
 //!
 //! Anyone who can write to the share can encrypt a document to the operators, so only its signature counts. The new forest
-//! gets the spec, the users' public keys and the secrets that the operator supplied. Its passwords and its CA are new,
-//! because the lost machines may be in other hands.
+//! gets the spec, the users' public keys, and the secrets and files that the operator supplied. Its passwords and its CA
+//! are new, because the lost machines may be in other hands.
 
 use std::path::PathBuf;
 
 use clap::Args;
+use forest_core::binary::EngineKind;
 use forest_core::reason::Reason;
 use forest_core::signed_document::{DocumentRejection, ForestDocument, OperatorPins, OperatorPublicKey};
 use forest_core::spec::MachineProviderKind;
 
 use crate::args::{EngineEnvAndFileArgs, NodeBinaryAndMachineArgs, TimeoutArg};
+use crate::binaries::cache::ArtifactCache;
 use crate::commands::backup::restore::{RestoreBackupArgs, RestoreOperation};
 use crate::commands::change::{Change, ChangeSource, NewForestInputs};
 use crate::commands::plant::load_config;
@@ -20,6 +22,7 @@ use crate::error::CliError;
 use crate::execute::ExecutionOptions;
 use crate::machines::dispatch::{self, CliCommandContext};
 use crate::observe::backup::OpenedBackup;
+use crate::record::deployment::{self, SignedBinaries};
 use crate::ui::CliCommandResult;
 
 /// The options of `morpheus backup restore` that apply only if the forest must be recreated.
@@ -32,7 +35,7 @@ pub struct RecreateForestArgs {
     /// The binaries, and machines instead of those in the spec
     #[command(flatten)]
     pub binaries: NodeBinaryAndMachineArgs,
-    /// Copy this file to the nodes for NimsForest, as with `plant`; repeatable
+    /// Give NimsForest this file as with `plant`, instead of the files in the backup; repeatable
     #[arg(long = "file", value_name = "FILE")]
     pub files: Vec<PathBuf>,
     /// Plant a local NimsForest although it accepts NATS clients from the whole network without a password
@@ -87,9 +90,41 @@ pub(super) async fn recreate_if_lost(
     let mut change = Change::open_or_create(provider, forest, cx, options).await?;
     // The machines follow from the backup, so the operator must confirm them.
     change.source = ChangeSource::File { prune: true };
+    if spec.engine.kind == Some(EngineKind::Nimsforest) && change.executor.is_new {
+        find_nimsforest(&mut change, &document)?;
+    }
     change.plant(spec, &inputs).await?;
     change.target.summary.notes.extend(recreation_notes(&document));
     restore.run_with(change).await.map(Some)
+}
+
+/// Selects this machine's copies of the binaries that the `lost` forest ran, unless the command line names an engine.
+///
+/// # Errors
+/// Fails with `binary_missing` if nothing supplies NimsForest, which cannot be downloaded as nats-server can.
+fn find_nimsforest(change: &mut Change<'_>, lost: &ForestDocument) -> Result<(), CliError> {
+    let cx = change.executor.cx;
+    let named = &mut change.executor.options.binaries;
+    if named.named_engine().is_some() {
+        return Ok(());
+    }
+    if let Some(signed) = deployment::section::<SignedBinaries>(lost)? {
+        let cache = ArtifactCache::of(&change.executor.forest.record, cx.env)?;
+        named.forest_binary = cache.copies_of_all_forests(&signed.engine).next();
+        if named.forest_binary.is_some() && named.standby_binary.is_none() {
+            named.standby_binary =
+                signed.witness.and_then(|server| cache.copies_of_all_forests(&server).next());
+        }
+    }
+    if named.forest_binary.is_some() || load_config(cx)?.engine.kind == Some(EngineKind::Nimsforest) {
+        return Ok(());
+    }
+    let message = format!(
+        "forest {} ran NimsForest, whose binary is neither in the backup nor cached on this machine; nothing was changed; \
+         add --forest-binary FILE",
+        lost.forest
+    );
+    Err(CliError::new(Reason::BinaryMissing, message))
 }
 
 fn read_verified_document(

@@ -5,10 +5,12 @@ use std::path::PathBuf;
 
 use forest_core::binary::EngineKind;
 use forest_core::cluster_record::ForestCredentials;
+use forest_core::engine_files::EngineFiles;
 use forest_core::id::ForestId;
+use forest_core::jetstream_config::EMBEDDED_SERVER_RESTRICTION;
 use forest_core::reason::Reason;
 use forest_core::signed_document::{ForestDocument, Membership, OperatorKey};
-use forest_core::spec::{ForestSpec, MachineProviderKind};
+use forest_core::spec::{EngineSpec, ForestSpec, MachineProviderKind};
 use forest_core::streams::InventoryCompleteness;
 use forest_core::version::NatsVersion;
 use serde_json::Value;
@@ -26,10 +28,10 @@ use crate::machines::Provider;
 use crate::machines::discovery::{LocatedForest, NodeDiscoveryResult};
 use crate::machines::dispatch::CliCommandContext;
 use crate::observe::state::ObservedForest;
-use crate::plan::BinaryRoles;
 use crate::plan::summary::{ChangeAction, PlannedChange};
+use crate::plan::{BinaryRoles, engine_files};
 use crate::record::deployment;
-use crate::record::launch_options::EngineEnvAndFiles;
+use crate::record::launch_options::{EngineEnvAndFiles, StoredEngineLaunchOptions};
 
 /// The error message for a local NimsForest forest whose open ports the operator has not accepted.
 const EXPOSURE_MESSAGE: &str = "NimsForest listens on all of this machine's addresses without a password, so anyone who can \
@@ -42,8 +44,8 @@ const EXPOSURE_MESSAGE: &str = "NimsForest listens on all of this machine's addr
 pub(crate) struct NewForestInputs<'a> {
     pub(crate) launch_options: EngineEnvAndFileArgs,
     pub(crate) accept_exposure: bool,
-    /// The verified document from the backup of a forest that is being recreated. It supplies the users' keys and the
-    /// secrets that the spec refers to.
+    /// The verified document from the backup of a forest that is being recreated. It supplies the users' keys, the
+    /// engine's files and the secrets that the spec refers to.
     pub(crate) lost: Option<&'a ForestDocument>,
 }
 
@@ -119,7 +121,7 @@ impl<'a> Change<'a> {
         spec.provider = self.executor.forest.provider.kind();
         let named = self.executor.options.binaries.named_engine();
         let mistake = named.and_then(|(engine, _)| {
-            check_engine(engine, &spec, &self.executor.inputs.launch, inputs.accept_exposure).err()
+            check_engine(engine, &spec, &self.target.document.engine_files, inputs.accept_exposure).err()
         });
 
         let document = &mut self.target.document;
@@ -131,7 +133,7 @@ impl<'a> Change<'a> {
             quote.map_err(|error| mistake.filter(|_| error.reason != Reason::BinaryKind).unwrap_or(error))?;
         let engine = quote.binaries.engine_kind;
         let local_engine = quote.local_engine.clone();
-        check_engine(engine, &spec, &self.executor.inputs.launch, inputs.accept_exposure)?;
+        check_engine(engine, &spec, &document.engine_files, inputs.accept_exposure)?;
         spec.engine.kind = Some(engine);
         document.spec.engine.version = spec.engine.version;
 
@@ -146,6 +148,9 @@ impl<'a> Change<'a> {
             engine.display_name()
         );
         summary.changes.push(PlannedChange::new(ChangeAction::Plant, id.as_str(), detail));
+        summary
+            .changes
+            .extend(engine_files::describe_changes(&EngineFiles::default(), &document.engine_files));
         let variables: BTreeSet<&String> = document.env.keys().chain(config.secrets.keys()).collect();
         summary.changes.extend(variables.into_iter().map(|name| PlannedChange::upload(name)));
         if !server_options::validate_locally(&config, local_engine.as_deref()).await? {
@@ -171,17 +176,48 @@ impl<'a> Change<'a> {
         let mut launch = EngineEnvAndFiles::read(&inputs.launch_options, guard)?;
         if let Some(lost) = inputs.lost {
             check_restored_variables(lost, guard)?;
-            for (name, value) in lost.engine_variables() {
-                launch.launch_options.secrets.push(name.clone());
-                launch.values.push((name.clone(), value.clone()));
+            launch.values.extend(lost.engine_variables().map(|(name, value)| (name.clone(), value.clone())));
+            if launch.files.is_empty() {
+                launch.files = engine_files::last_good(lost).previous_files;
+                launch.files.iter().try_for_each(|(path, text)| guard.check_file(path, text.as_bytes()))?;
             }
         }
         // A plant that is resumed without these options keeps the signed ones.
-        if !launch.launch_options.is_empty() {
-            self.target.document.env.extend(launch.values.iter().cloned());
-            deployment::set(&mut self.target.document, &launch.launch_options);
+        let document = &mut self.target.document;
+        if !launch.values.is_empty() {
+            let secrets = launch.values.iter().map(|(name, _)| name.clone()).collect();
+            deployment::set(document, &StoredEngineLaunchOptions { secrets });
+            document.env.extend(launch.values);
         }
-        self.executor.inputs.launch = launch;
+        if !launch.files.is_empty() {
+            document.engine_files = launch.files;
+        }
+        Ok(())
+    }
+
+    /// Reads the files that `engine` names and the variables that the forest lacks, and makes them the target.
+    ///
+    /// # Errors
+    /// Fails if one is missing or must not be uploaded, and with `not_supported` if the engine is not NimsForest.
+    pub(crate) fn set_engine_files(&mut self, engine: &EngineSpec) -> Result<(), CliError> {
+        let document = &self.observed.document;
+        let id = &document.forest;
+        let mut env = engine.env.clone();
+        env.retain(|name| !document.has_engine_variable(name));
+        if env.is_empty() && engine.files.is_empty() {
+            return Ok(());
+        }
+        if self.observed.engine_kind() != Some(EngineKind::Nimsforest) {
+            let problem = match env.first() {
+                Some(name) => format!(
+                    "engine.env: forest {id} has no variable {name}; add it with `morpheus env {id} {name}`"
+                ),
+                None => format!("engine.files: forest {id} does not run NimsForest; remove the key"),
+            };
+            return Err(CliError::new(Reason::NotSupported, format!("{problem}; nothing was changed")));
+        }
+        let args = EngineEnvAndFileArgs { env, env_file: None, files: engine.files.clone() };
+        self.target.set_engine_files(EngineEnvAndFiles::read(&args, self.executor.cx.upload_guard())?);
         Ok(())
     }
 
@@ -293,7 +329,7 @@ fn check_restored_variables(lost: &ForestDocument, guard: UploadGuard<'_>) -> Re
 fn check_engine(
     kind: EngineKind,
     spec: &ForestSpec,
-    launch_inputs: &EngineEnvAndFiles,
+    files: &EngineFiles,
     accept_exposure: bool,
 ) -> Result<(), CliError> {
     let is_nimsforest = kind == EngineKind::Nimsforest;
@@ -302,12 +338,12 @@ fn check_engine(
             "the forest's engine.kind is {}, but no such binary was named; set engine.binary",
             requested.as_str()
         )
-    } else if kind == EngineKind::NatsServer && !launch_inputs.contents.is_empty() {
+    } else if kind == EngineKind::NatsServer && !files.is_empty() {
         "--file applies only to NimsForest; nats-server reads no additional files".to_owned()
     } else if is_nimsforest && let Some(key) = spec.jetstream.key_ignored_by_embedded_server() {
         format!(
-            "{key} cannot be applied, because NimsForest's embedded server syncs every 2m and chooses its own \
-             limits; plant without --sync and without the `jetstream` section of config.yaml, or use nats-server"
+            "{key} cannot be applied, because {EMBEDDED_SERVER_RESTRICTION}; plant without --sync \
+             and without the `jetstream` section of config.yaml, or use nats-server"
         )
     } else if is_nimsforest && spec.provider == Some(MachineProviderKind::Local) && !accept_exposure {
         EXPOSURE_MESSAGE.to_owned()

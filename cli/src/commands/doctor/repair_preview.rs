@@ -77,6 +77,13 @@ async fn plan_within(change: &mut Change<'_>, limit: Duration) -> Result<Plan, C
         ));
     };
     inspected?;
+    if change.reports_consumer_ahead() && timeout(limit, change.correct_consumers()).await.is_err() {
+        change
+            .target
+            .summary
+            .notes
+            .push(format!("the consumers could not be checked in time; {longer_wait}"));
+    }
     timeout(limit, change.plan()).await.unwrap_or_else(|_| {
         let mut plan = plan::plan(&change.target, &change.observed)?;
         plan.summary.notes.push(format!("the plan's effects could not be checked in time; {longer_wait}"));

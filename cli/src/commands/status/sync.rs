@@ -32,7 +32,7 @@ fn describe<'a>(policies: impl Iterator<Item = (&'a str, &'a str)>, runs_nimsfor
             .collect(),
     };
     let meaning = if runs_nimsforest {
-        "NimsForest cannot be configured to sync always, so a power failure can lose acknowledged messages"
+        "a power failure can lose what NimsForest has stored since the last sync"
     } else if nodes_by_policy.keys().all(|policy| policy.parse() == Ok(JetStreamSyncPolicy::Always)) {
         "messages in file streams are on disk when they are acknowledged"
     } else {
@@ -57,6 +57,6 @@ mod tests {
             line(&[("a", "always"), ("b", "2m"), ("c", "always")], false).unwrap(),
             "sync: 2m on b; always on a, c (a power failure can lose acknowledged messages)"
         );
-        assert!(line(&[("a", "always")], true).unwrap().contains("NimsForest cannot be configured"));
+        assert!(line(&[("a", "always")], true).unwrap().contains("what NimsForest has stored"));
     }
 }

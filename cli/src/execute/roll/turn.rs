@@ -99,6 +99,7 @@ impl<'a> NodeTurn<'a> {
             match (&self.roll.change, &executor.forest.record.binaries) {
                 (NodeChange::Restart, _) => self.restart(executor, progress).await,
                 (NodeChange::ServerConfig { .. }, _) => self.load_server_config(executor, progress).await,
+                (NodeChange::EngineFiles(_), _) => executor.load_engine_files(self.roll, progress).await,
                 (NodeChange::Binaries(upgrade), Some(binaries)) => {
                     let install = executor.binary_install(self.roll, upgrade, binaries);
                     self.classify(executor, install.install(&executor.forest, self.node(), progress).await)
@@ -142,6 +143,7 @@ impl<'a> NodeTurn<'a> {
 
             NodeChange::ServerConfig { .. } => "has the new server configuration",
             NodeChange::Binaries(_) => "upgraded",
+            NodeChange::EngineFiles(_) => "deployed",
         };
         progress.finish(self.node().as_str(), result);
         Ok(())
@@ -156,14 +158,7 @@ impl<'a> NodeTurn<'a> {
         executor: &Executor<'_>,
         progress: &mut ProgressReporter,
     ) -> Result<(), OperationError> {
-        let node = self.node();
-        if executor.forest.provider.kind().is_none() {
-            let message = format!("{node} needs a restart; run `sudo forest-agent restart` on it");
-            return Err(CliError::new(Reason::EngineRestartNeeded, message).into());
-        }
-        let result =
-            executor.forest.call(node, rpc::Restart(executor.restart_options(self.roll)), progress).await;
-        self.classify(executor, result.map(drop)).await
+        self.classify(executor, executor.restart_engine(self.node(), self.roll, progress).await).await
     }
 
     /// Waits until the node has loaded the configuration that was last signed, and restarts its engine if necessary.
@@ -223,7 +218,7 @@ impl<'a> NodeTurn<'a> {
             });
         let is_harmful = match error.reason {
             Reason::GateFailed => true,
-            Reason::SshFailed | Reason::ReplicasBehind => false,
+            Reason::SshFailed | Reason::ReplicasBehind | Reason::EngineRestartNeeded => false,
             _ => !has_kept_running,
         };
         Err(if is_harmful { OperationError::Harmful(error) } else { OperationError::Interrupted(error) })

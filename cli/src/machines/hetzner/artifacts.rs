@@ -1,4 +1,4 @@
-//! The directory on the share from which cloud nodes fetch binaries and engine files. Nodes are directed only to files
+//! The directory on the share from which cloud nodes fetch binaries. Nodes are directed only to files
 //! whose digests an operator has signed.
 
 use std::sync::Arc;

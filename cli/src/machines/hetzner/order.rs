@@ -18,7 +18,6 @@ use crate::error::CliError;
 use crate::machines::NodeAwaitingReadiness;
 use crate::machines::{MachineOrder, MachineQuote};
 use crate::record::ForestRecord;
-use crate::record::launch_options::EngineEnvAndFiles;
 use crate::ui::progress::ProgressReporter;
 
 /// Timeout for creating servers. `--timeout` applies only to the phases after that.
@@ -41,13 +40,11 @@ impl MachineOrder for HetznerOrder<'_> {
         &self,
         record: &ForestRecord,
         nodes: &[NodeId],
-        launch_inputs: &EngineEnvAndFiles,
         progress: &mut ProgressReporter,
     ) -> Result<Vec<NodeAwaitingReadiness>, CliError> {
         let Self { provider, preflight, .. } = self;
         let binaries = &preflight.files.binaries;
         let cache = ArtifactCache::of(record, &provider.env)?;
-        cache.insert_engine_files(launch_inputs)?;
         preflight.files.store(&cache, progress).await?;
         for artifact in record.artifacts() {
             cache.stage(artifact, &provider.artifact_store, progress).await?;

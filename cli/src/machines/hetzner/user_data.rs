@@ -52,11 +52,6 @@ impl CloudInitDataInputs<'_> {
             location.url(&format!("{SHARE_BIN_DIR}/{}", binaries.agent.file)),
             &binaries.agent,
         )?;
-        let files = self.launch_options.agent_yaml_files(&mounted_bin_dir())?;
-        let launch_options = forest_cloud_init::EngineSecretAndFileRefs {
-            secrets: self.launch_options.secrets.clone(),
-            files,
-        };
         let data = CloudInitInputs {
             forest: self.forest.clone(),
             node: node.clone(),
@@ -72,7 +67,7 @@ impl CloudInitDataInputs<'_> {
                 download: Some(download_from_share(&binaries.engine)?),
             },
             witness: binaries.witness.as_ref().map(download_from_share).transpose()?,
-            launch_options,
+            engine_secrets: self.launch_options.secrets.clone(),
             ssh_host_key: Some(ssh_host_key),
         };
         data.render().map_err(|err| user_data_error(&err.to_string()))

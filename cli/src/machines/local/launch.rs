@@ -12,7 +12,6 @@ use forest_core::reason::Reason;
 use super::layout::LocalForestNodeDir;
 use crate::environment::EnvironmentVariables;
 use crate::error::CliError;
-use crate::record::launch_options::StoredEngineLaunchOptions;
 
 /// Environment variables that the agent must not inherit, because they would point it to a service manager or another
 /// configuration.
@@ -28,7 +27,7 @@ const DETACH_SUBCOMMAND: &str = "detach";
 /// # Errors
 /// Returns a [`CliError`] if the log cannot be opened or the process cannot be spawned.
 pub fn spawn_agent(
-    launch_options: &StoredEngineLaunchOptions,
+    engine_variables: &[String],
     node: &LocalForestNodeDir,
     env: &EnvironmentVariables,
 ) -> Result<Child, CliError> {
@@ -41,9 +40,8 @@ pub fn spawn_agent(
     let mut command = Command::new(std::env::current_exe().map_err(to_error)?);
     // Variables intended for morpheus or for the engines must not leak into the agent's environment.
     let reserved = env.reserved_names();
-    for name in EXCLUDED_ENV_VARS
-        .into_iter()
-        .chain(reserved.iter().chain(&launch_options.secrets).map(String::as_str))
+    for name in
+        EXCLUDED_ENV_VARS.into_iter().chain(reserved.iter().chain(engine_variables).map(String::as_str))
     {
         command.env_remove(name);
     }

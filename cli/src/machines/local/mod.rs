@@ -178,7 +178,9 @@ impl LocalForestProvider {
         for node in nodes {
             let dir = self.layout.node(&record.id, node);
             let agent = if stopped.contains(&node) {
-                Some((launch::spawn_agent(&record.launch_options, &dir, &self.env)?, dir.agent_log()))
+                let variables: Vec<String> =
+                    self.registry_client.read_signed(&record.id)?.env.into_keys().collect();
+                Some((launch::spawn_agent(&variables, &dir, &self.env)?, dir.agent_log()))
             } else {
                 None
             };

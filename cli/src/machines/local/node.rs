@@ -38,7 +38,6 @@ fn render_agent_yaml(
     cache: &ArtifactCache,
 ) -> Result<String, CliError> {
     let forest = &record.id;
-    let launch_options = &record.launch_options;
     let ip = probe_target(record, node)?.ip;
     let dir = layout.node(forest, node);
     let listen = |port: u16| Some((ip, port).into());
@@ -49,12 +48,11 @@ fn render_agent_yaml(
         data_dir: Some(dir.data()),
         ..EngineSection::new(binaries.engine_kind)
     };
-    let files = launch_options.agent_yaml_files(&cache.path_on_node())?;
     let config = AgentYaml {
         address: Some(ip),
         registry: Some(layout.registry()),
         poll_interval: Some("1s"),
-        engine: Some(engine.with_launch_options(&launch_options.secrets, &files)),
+        engine: Some(engine.with_secrets(&record.launch_options.secrets)),
         witness: binaries.witness.as_ref().map(|_| WitnessSection {
             binary: Some(dir.binary(NodeBinaryKind::Witness)),
             download: None,

@@ -38,7 +38,7 @@ use crate::record::ForestLifecycleStatus;
 use crate::record::ForestRecord;
 use crate::record::artifacts::{NodeBinaries, ShareArtifactRef};
 use crate::record::known_nodes;
-use crate::record::launch_options::{EngineEnvAndFiles, StoredEngineLaunchOptions};
+use crate::record::launch_options::StoredEngineLaunchOptions;
 use crate::record::{self, deployment};
 use crate::transport::hosts::ProviderReportedAddress;
 use crate::transport::hosts::ProviderReportedAddresses;
@@ -297,10 +297,7 @@ impl Machines for LocalForestProvider {
         let names: BTreeSet<String> = existing_names.iter().chain(new_names).cloned().collect();
         let has_no_new_names = names.len() == existing_names.len();
         if !has_no_new_names {
-            let launch_options = StoredEngineLaunchOptions {
-                secrets: names.into_iter().collect(),
-                ..record.launch_options.clone()
-            };
+            let launch_options = StoredEngineLaunchOptions { secrets: names.into_iter().collect() };
             let record = ForestRecord { launch_options, ..record.clone() };
             deployment::update(&self.registry_client, &record, |signed| {
                 *signed = record.launch_options.clone();
@@ -333,15 +330,10 @@ impl MachineOrder for LocalOrder<'_> {
         &self,
         record: &ForestRecord,
         nodes: &[NodeId],
-        launch_inputs: &EngineEnvAndFiles,
         progress: &mut ProgressReporter,
     ) -> Result<Vec<NodeAwaitingReadiness>, CliError> {
         let cache = ArtifactCache::of(record, &self.provider.env)?;
-        cache.insert_engine_files(launch_inputs)?;
         self.files.store(&cache, progress).await?;
-        if let Some(file) = record.launch_options.files.iter().find(|file| !cache.contains(&file.artifact)) {
-            return Err(cache.missing_error(&file.artifact, &file.path));
-        }
         self.provider.ensure_agents_started(record, nodes)
     }
 }

@@ -206,10 +206,7 @@ impl SshProvider {
         binaries: &NodeBinaries,
         launch_options: &StoredEngineLaunchOptions,
     ) -> Result<AgentYaml, CliError> {
-        let engine = EngineSection::new(binaries.engine_kind).with_launch_options(
-            &launch_options.secrets,
-            &launch_options.agent_yaml_files(REMOTE_ARTIFACT_DIR)?,
-        );
+        let engine = EngineSection::new(binaries.engine_kind).with_secrets(&launch_options.secrets);
         let download = Some(binaries.engine.to_download(REMOTE_ARTIFACT_DIR)?);
         let engine = EngineSection { download, data_dir: machine.data_dir.clone(), ..engine };
         let witness = binaries

@@ -32,7 +32,6 @@ use crate::record::ForestLifecycleStatus;
 use crate::record::ForestRecord;
 use crate::record::artifacts::NodeBinaries;
 use crate::record::deployment::{self};
-use crate::record::launch_options::EngineEnvAndFiles;
 use crate::transport::probe::NodeProbeAddress;
 use crate::ui::progress::ProgressReporter;
 
@@ -66,13 +65,11 @@ impl MachineOrder for SshOrder<'_> {
         &self,
         record: &ForestRecord,
         nodes: &[NodeId],
-        launch_inputs: &EngineEnvAndFiles,
         progress: &mut ProgressReporter,
     ) -> Result<Vec<NodeAwaitingReadiness>, CliError> {
         let provider = self.provider;
         let binaries = &self.files.binaries;
         let cache = ArtifactCache::of(record, &provider.env)?;
-        cache.insert_engine_files(launch_inputs)?;
         self.files.store(&cache, progress).await?;
         let operator = provider.registry_client.read_signed(&record.id)?.pins().to_section();
         let install = async |(node, plan): &(NodeId, Result<MachinePlan, CliError>)| {

@@ -1,4 +1,4 @@
-//! Runs programs on a machine over an open SSH connection, and moves binaries and engine files to it and from it.
+//! Runs programs on a machine over an open SSH connection, and moves binaries to it and from it.
 
 use std::process::Stdio;
 use std::sync::Arc;

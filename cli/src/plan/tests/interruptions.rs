@@ -8,11 +8,14 @@ use forest_core::binary::EngineKind;
 use forest_core::reason::Reason;
 use jiff::Timestamp;
 
-use super::model::{HARMFUL_ENGINE, ModelForest, Power, TargetEdit, apply, binaries, node, plan_edit, spec};
+use super::model::{
+    HARMFUL_ENGINE, HARMFUL_FILE, ModelForest, Power, TargetEdit, apply, binaries, node, plan_edit, spec,
+};
 use crate::error::CliError;
 use crate::observe::state::ObservedForest;
 use crate::plan::task::{BackupRestore, NodeLockout, SecretRotation, Task};
 use crate::plan::{BinaryRoles, Plan, Target};
+use crate::record::launch_options::EngineEnvAndFiles;
 
 const MAX_REPAIRS: usize = 3;
 
@@ -85,11 +88,33 @@ fn upgrade(agent: &'static str, engine: &'static str) -> impl TargetEdit {
     }
 }
 
+fn deploy(script: &'static str) -> impl TargetEdit {
+    move |target: &mut Target, _: &ObservedForest| {
+        let files = serde_json::from_value(serde_json::json!({"forest.yaml": script, script: ""})).unwrap();
+        target.set_engine_files(EngineEnvAndFiles { files, values: Vec::new() });
+        Ok(())
+    }
+}
+
+#[test]
+fn deployment_that_supersedes_an_interrupted_one_rolls_back_to_the_last_files_that_worked() {
+    let good = ModelForest::of(3).after(&deploy("good.lua"));
+    let plan = plan_edit(&good.observe(), &deploy("untested.lua")).unwrap();
+    let mut stages = good.stages(&plan, false).into_iter();
+    let killed = stages.find(|forest| forest.document.unfinished_operations().next().is_some()).unwrap();
+
+    let rolled_back = killed.after(&deploy(HARMFUL_FILE));
+
+    assert_eq!(rolled_back.document.engine_files, good.document.engine_files);
+    assert_eq!(plan_edit(&rolled_back.observe(), &deploy("good.lua")).unwrap().operations, []);
+}
+
 /// Returns the commands of which a cancellation takes back everything.
 fn reversible_commands() -> Vec<ModelCommand> {
     let three = &ModelForest::of(3);
     let one_dead = &three.clone().with_power(2, Power::Dead);
     let two_dead = &one_dead.clone().with_power(3, Power::Dead);
+    let deployed = &ModelForest::of(3).after(&deploy("old.lua"));
     vec![
         ModelCommand::new("plant", &ModelForest::empty(), &[1, 2, 3], apply("nodes: 3")),
         ModelCommand::new("grow", three, &[1, 2, 3, 4, 5], |target, _| target.add_members(2)),
@@ -109,6 +134,8 @@ fn reversible_commands() -> Vec<ModelCommand> {
         ModelCommand::new("upgrade", three, &[1, 2, 3], upgrade("new", "new")),
         ModelCommand::new("upgrade of the agent", three, &[1, 2, 3], upgrade("new", "old")),
         ModelCommand::new("harmful upgrade", three, &[1, 2, 3], upgrade("new", HARMFUL_ENGINE)),
+        ModelCommand::new("apply of files", deployed, &[1, 2, 3], deploy("new.lua")),
+        ModelCommand::new("apply of harmful files", deployed, &[1, 2, 3], deploy(HARMFUL_FILE)),
         ModelCommand::new("apply of options", three, &[1, 2, 3], apply("server: { max_subs: 9000 }")),
         ModelCommand::new("apply of harmful options", three, &[1, 2, 3], apply("server: { prof_port: 1 }")),
         ModelCommand::new(
@@ -179,6 +206,7 @@ fn other_commands() -> Vec<ModelCommand> {
     let tasks = [
         Task::Promote(node(2)),
         Task::Rebalance,
+        Task::AdvanceStream(<_>::default()),
         Task::RepairReplicas(vec!["orders".to_owned()]),
         Task::PassVariables(vec!["KEY".to_owned()]),
         Task::PinOperators,

@@ -9,7 +9,8 @@ use std::sync::LazyLock;
 
 use forest_core::binary::EngineKind;
 use forest_core::cluster_record::ForestCredentials;
-use forest_core::health::{GateState, HealthReport, JetStreamUsageReport, RunningBinaries};
+use forest_core::engine_files::EngineFiles;
+use forest_core::health::{GateState, HealthReport, JetStreamUsageReport, NimsforestRole, RunningBinaries};
 use forest_core::id::NodeId;
 use forest_core::server_config::{ServerConfig, ServerConfigProgress, ServerConfigState};
 use forest_core::signed_document::{
@@ -33,6 +34,8 @@ use crate::record::deployment::{self, SignedBinaries};
 pub(super) const HARMFUL_ENGINE: &str = "harmful";
 /// A node whose server has this option fails its gate.
 const HARMFUL_OPTION: &str = "prof_port";
+/// A script that does not load.
+pub(super) const HARMFUL_FILE: &str = "broken.lua";
 
 /// A command's edits of the target.
 pub(super) trait TargetEdit: Fn(&mut Target, &ObservedForest) -> Result<(), CliError> {}
@@ -98,6 +101,8 @@ pub(super) struct ModelNode {
 /// Everything that outlives morpheus.
 #[derive(Debug, Clone)]
 pub(super) struct ModelForest {
+    /// The files with which NimsForest runs.
+    loaded_files: EngineFiles,
     pub(super) document: ForestDocument,
     pub(super) nodes: BTreeMap<NodeId, ModelNode>,
     /// The nodes that have a tombstone.
@@ -122,6 +127,7 @@ impl ModelForest {
             departed: BTreeSet::new(),
             created: BTreeSet::new(),
             completed_work: BTreeSet::new(),
+            loaded_files: EngineFiles::default(),
         }
     }
 
@@ -180,6 +186,11 @@ impl ModelForest {
             },
             server_config: Some(ServerConfigProgress { counter: self.document.counter, state }),
             gate: *gate,
+            role: if !self.loaded_files.is_empty() && *id == node(1) {
+                NimsforestRole::Active
+            } else {
+                NimsforestRole::None
+            },
             jetstream: Some(JetStreamUsageReport::default()),
             ..PASSING.clone()
         }
@@ -233,6 +244,8 @@ impl ModelForest {
         assert_eq!(active, self.nodes.keys().cloned().collect());
         assert!(active.is_disjoint(&self.departed));
         assert!(self.document.server_rollout.is_finished());
+        assert_eq!(self.loaded_files, self.document.engine_files);
+        assert_eq!(self.loaded_files.get(HARMFUL_FILE), None);
         for (id, node) in &self.nodes {
             assert_eq!(node.binaries, self.signed_binaries(), "{id}");
             assert_eq!(node.config, self.document.committed_server_config(), "{id}");
@@ -326,6 +339,7 @@ impl ModelExecutor {
             started_at: Timestamp::UNIX_EPOCH,
             updated_at: Timestamp::UNIX_EPOCH,
             accepts_data_loss: self.accepts_data_loss,
+            suspends_nimsforest: false,
             stage: String::new(),
             remaining: Vec::new(),
             error: None,
@@ -347,6 +361,12 @@ impl ModelExecutor {
                 let config = self.forest.document.next_server_config_of(id);
                 self.step(|forest| forest.document.assign_server_config(id, &config));
                 self.step(|forest| forest.node_mut(id).config = config);
+            }
+            NodeChange::EngineFiles(_) => {
+                self.step(|forest| forest.loaded_files = forest.document.engine_files.clone());
+                if self.forest.loaded_files.get(HARMFUL_FILE).is_some() {
+                    return false;
+                }
             }
             NodeChange::Binaries(upgrade) => {
                 let signed = self.forest.signed_binaries();

@@ -96,10 +96,9 @@ fn plan_says_that_removing_the_schedule_stops_backups() {
 }
 
 #[test]
-fn nimsforest_forest_refuses_another_engine_and_users() {
-    for after in ["engine: { kind: nats-server }", "users: { shop: {} }", "clients: { mqtt: true }"] {
-        assert_eq!(changes("engine: { kind: nimsforest }", after), Err(Reason::NotSupported));
-    }
+fn nimsforest_forest_refuses_another_engine() {
+    let result = changes("engine: { kind: nimsforest }", "engine: { kind: nats-server }");
+    assert_eq!(result, Err(Reason::NotSupported));
 }
 
 proptest! {

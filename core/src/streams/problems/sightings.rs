@@ -7,8 +7,8 @@ use jiff::Timestamp;
 use crate::reason::Reason;
 use crate::streams::{
     BUILT_IN_SUBJECTS, DECOMPOSER, DataAvailability, HUMUS, InventoryCompleteness, InventoryConsumer,
-    InventoryStream, MQTT_RETAINED_STREAM, NodeStoreUsage, RIVER, ReplicaState, ReplicationState,
-    StreamInventory, is_mqtt_retained_feed, is_observer_name,
+    InventoryStream, MQTT_RETAINED_STREAM, NIMSFOREST_STREAMS, NodeStoreUsage, RIVER, ReplicaState,
+    ReplicationState, StreamInventory, is_mqtt_retained_feed, is_observer_name,
 };
 
 /// Number of streams that are named for a store that is filling up.
@@ -98,7 +98,10 @@ pub(super) fn find_problems(inventory: &StreamInventory) -> Vec<ProblemSighting>
         }
         let has_few_replicas =
             replication.desired_replicas.is_some_and(|count| count < FAULT_TOLERANT_REPLICAS);
-        if has_few_replicas && node_count >= FAULT_TOLERANT_REPLICAS {
+        // The agents scale these streams themselves, and report `nimsforest_under_replicated` until then.
+        let is_scaled_by_agents =
+            inventory.nimsforest_node.is_some() && NIMSFOREST_STREAMS.contains(&stream.name.as_str());
+        if has_few_replicas && node_count >= FAULT_TOLERANT_REPLICAS && !is_scaled_by_agents {
             found.push(sighting(Reason::StreamNotFaultTolerant, Vec::new()));
         }
         // The consumers of an unavailable stream are only a consequence.
@@ -160,8 +163,7 @@ fn position_problem(stream: &InventoryStream, consumer: &InventoryConsumer) -> O
     consumer.replication.leader.as_ref()?;
     let (settings, progress) = consumer.settings.zip(consumer.progress)?;
     let last_seq = stream.contents?.last_seq;
-    // A consumer that has delivered nothing may have been told to start at a future message.
-    let mut sighting = if progress.delivered_seq > last_seq && progress.deliveries > 0 {
+    let mut sighting = if progress.is_beyond(last_seq) {
         let detail = format!("it is at {}, but its stream ends at {last_seq}", progress.delivered_seq);
         consumer_sighting(Reason::ConsumerAhead, stream, consumer, Vec::new()).with_detail(detail)
     } else if progress.ack_pending >= settings.max_ack_pending?

@@ -13,7 +13,7 @@ use crate::common::schema::assert_matches_schema;
 pub(super) struct Scenario {
     pub(super) forest: ScenarioForest,
     pub(super) probe: ApplicationProbe,
-    /// The probe's login, and the nodes whose URLs it has. NimsForest admits no external clients.
+    /// The probe's login, and the nodes whose URLs it has. The rows for NimsForest add their own users.
     login: Option<(ExternalLogin, Vec<ScenarioNode>)>,
     expectation: Expectation,
 }

@@ -259,6 +259,27 @@ pub(super) fn rotate_the_passwords_and_the_ca(scenario: &mut Scenario) {
     scenario.forest.run_ok("rotate-secrets grove --switch-ca --timeout 5m");
 }
 
+pub(super) fn change_the_sync_interval(scenario: &mut Scenario) {
+    let forest = &scenario.forest;
+    let reports = || forest.nodes().into_iter().map(|node| forest.health(&node));
+    let engine_pids = || -> Vec<_> {
+        reports()
+            .map(|health| health["checks"]["engine:process"][0]["observedValue"].as_u64().unwrap())
+            .collect()
+    };
+    let pids_before = engine_pids();
+
+    forest
+        .apply("nodes: 3\nmachines: [root@m1, root@m2, root@m3]\njetstream: { sync: 250ms }")
+        .assert_exit_code(0);
+
+    assert_eq!(engine_pids(), pids_before, "no server should restart");
+    for health in reports() {
+        let expected = if health["role"] == "active" { "250ms" } else { "always" };
+        assert_eq!(health["jetstream"]["sync"], expected);
+    }
+}
+
 pub(super) fn promote_a_standby_node(scenario: &mut Scenario) {
     let forest = &scenario.forest;
     let standby = forest.nodes().into_iter().find(|node| forest.health(node)["role"] == "standby").unwrap();

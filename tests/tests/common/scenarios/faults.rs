@@ -11,7 +11,6 @@ use async_nats::jetstream::consumer::pull;
 use forest_tests::application_probe::{REPLICATED_STREAM, RETAINED_STREAM, SINGLE_STREAM};
 use forest_tests::client::{publish_with_retry, retry};
 use forest_tests::command::RunningCommand;
-use forest_tests::nimsforest::{PAYMENT_SUBJECT, payment_message};
 use forest_tests::process::signal;
 use forest_tests::wait::{sleep_before_fault, wait_for_value};
 use futures::StreamExt as _;
@@ -83,31 +82,6 @@ fn restore_drops_the_consumers_of(scenario: &mut Scenario, stream: &'static str)
     scenario.assert_agreement();
 }
 
-/// NimsForest's server does not sync each message, so a power loss can keep a consumer's position and lose the end of
-/// its stream. The row leaves the same files by putting earlier message blocks back.
-pub(super) fn power_loss_leaves_a_consumer_ahead(scenario: &mut Scenario) {
-    let node = scenario.forest.nodes().remove(0);
-    let blocks = scenario.forest.blocks_dir(&node, "HUMUS");
-    let synced = scenario.forest.home().join("synced-blocks");
-    copy_dir(&blocks, &synced);
-    scenario.forest.connect().run(async |js| {
-        for number in 1..=10 {
-            publish_with_retry(&js, PAYMENT_SUBJECT, &payment_message(number)).await;
-        }
-    });
-    // The probe's payment is behind the others, so the decomposer has handled them all afterwards.
-    scenario.assert_agreement();
-
-    // A clean stop ensures that the consumer's position is on disk.
-    scenario.forest.run_ok("stop grove");
-    replace_dir(&blocks, &synced);
-    let since = Instant::now();
-    scenario.forest.run_ok("start grove --timeout 5m");
-
-    scenario.assert_reported("consumer_ahead", "HUMUS > decomposer", since);
-    scenario.expect(Expectation::Broken("HUMUS"));
-}
-
 pub(super) fn old_disk_snapshot_rolls_a_stream_back(scenario: &mut Scenario) {
     let forest = &scenario.forest;
     let node = forest.leader_of(SINGLE_STREAM);
@@ -139,6 +113,20 @@ pub(super) fn old_disk_snapshot_rolls_a_stream_back(scenario: &mut Scenario) {
     scenario.forest.run_ok("doctor grove --acknowledge");
     scenario.probe.accept_loss_in_single_stream();
     scenario.expect(Expectation::Healthy);
+}
+
+/// The running agent keeps its settings and stays healthy, but every request to the node fails.
+pub(super) fn unreadable_streams_fail_a_repair(scenario: &mut Scenario) {
+    let forest = &scenario.forest;
+    let path = forest.state_dir(&forest.nodes()[0]).with_file_name("agent.yaml");
+    let config = fs::read_to_string(&path).unwrap();
+    fs::write(&path, format!("{config}\nunknown_key: true\n")).unwrap();
+    for command in ["repair grove", "start grove"] {
+        let report = forest.run(command).json();
+        assert_eq!(report["result"], "failed", "{report}");
+        assert!(report["error"].to_string().contains("their streams cannot be read"), "{report}");
+    }
+    fs::write(&path, config).unwrap();
 }
 
 /// The pauses are too short for an election, so the server keeps leading. The report must end when they do.
@@ -201,11 +189,11 @@ pub(super) fn kill_restore_while_it_replicates(forest: &ScenarioForest) {
     });
 }
 
-fn copy_dir(from: &Path, to: &Path) {
+pub(super) fn copy_dir(from: &Path, to: &Path) {
     assert!(Command::new("cp").arg("-a").arg(from).arg(to).status().unwrap().success());
 }
 
-fn replace_dir(dir: &Path, replacement: &Path) {
+pub(super) fn replace_dir(dir: &Path, replacement: &Path) {
     fs::remove_dir_all(dir).unwrap();
     fs::rename(replacement, dir).unwrap();
 }

@@ -30,11 +30,11 @@ pub(super) enum ScenarioHosts {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct ScenarioNode {
     pub(super) id: String,
-    ip: IpAddr,
+    pub(super) ip: IpAddr,
 }
 
 impl ScenarioNode {
-    fn number(&self) -> usize {
+    pub(super) fn number(&self) -> usize {
         self.id.strip_prefix("grove-node-").unwrap().parse().unwrap()
     }
 }
@@ -246,13 +246,13 @@ impl ScenarioForest {
 
     /// Boots the machines of the `killed` nodes, if they have any, and runs `morpheus repair`.
     #[track_caller]
-    pub(super) fn repair(&mut self, killed: &[ScenarioNode]) {
+    pub(super) fn repair(&mut self, killed: &[ScenarioNode]) -> Value {
         if let ScenarioHosts::Ssh(machines) = &mut self.hosts {
             for node in killed {
                 machines.power_on(node.number());
                 machines.wait_for_sshd(node.number());
             }
         }
-        self.run_ok("repair grove --timeout 5m");
+        self.run_ok("repair grove --timeout 5m")
     }
 }

@@ -30,7 +30,7 @@ const STAGE_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// The event at which a command is killed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum KillStage {
+pub(super) enum KillStage {
     /// The command has taken the forest's lock.
     Locked,
     /// It has signed its target.
@@ -214,7 +214,7 @@ fn kill_and_recover(scenario: &mut Scenario, cases: &[(&str, KillStage)]) {
 
 /// Starts `morpheus LINE`, and kills it at `stage`.
 #[track_caller]
-fn kill_at(forest: &ScenarioForest, line: &str, stage: KillStage) {
+pub(super) fn kill_at(forest: &ScenarioForest, line: &str, stage: KillStage) {
     println!("{} morpheus {line}, until {stage:?}", jiff::Timestamp::now());
     let has_reached_stage = watch_for(forest, stage);
     let mut command = RunningCommand::new(&mut forest.command(line));
@@ -268,7 +268,7 @@ fn watch_for(forest: &ScenarioForest, stage: KillStage) -> Box<dyn Fn() -> bool 
 
 /// Runs the first suggestion of `doctor` until it finds nothing, or the forest is gone.
 #[track_caller]
-fn follow_doctor(forest: &ScenarioForest) {
+pub(super) fn follow_doctor(forest: &ScenarioForest) {
     let is_unfinished =
         || document(forest).is_some_and(|document| document.unfinished_operations().next().is_some());
     let was_unfinished = is_unfinished();

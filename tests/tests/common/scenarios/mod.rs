@@ -8,11 +8,14 @@ mod agreement;
 mod balance;
 mod churn;
 mod commands;
+mod deploy;
+mod external;
 mod faults;
 mod forest;
 mod gate;
 mod interrupted;
 mod plans;
+mod power_loss;
 mod rescue;
 mod runner;
 
@@ -54,7 +57,18 @@ scenarios! {
     // Only one engine offers these commands.
     commands::add_and_remove_a_user:                nats_server(1) in Default;
     commands::rotate_the_passwords_and_the_ca:      nats_server(3) in Slow;
+    commands::change_the_sync_interval:             nimsforest(3) in Slow;
     commands::promote_a_standby_node:               nimsforest(3) in Slow;
+
+    deploy::deployments_lose_no_payment:            nimsforest(3) in Slow;
+    deploy::files_that_do_not_work_are_rolled_back: local_nimsforest(1) in Slow;
+    deploy::second_device_ends_killed_deployments:  nimsforest(3) in Slow;
+    deploy::backup_brings_the_application_back:     nimsforest(3) in Slow, local_nimsforest(1) in Slow;
+
+    external::external_payments_outlast_restarts:   nimsforest(3) in Slow;
+    external::every_protocol_passes_through_held:   nimsforest(1) in Slow;
+    external::ingress_server_waits_for_held:        nimsforest(3) in Slow;
+    external::revoke_restarts_the_ingress_servers:  nimsforest(3) in Slow;
 
     plans::shortcuts_plan_the_same_as_apply:        nats_server(3) in Slow;
     plans::replace_plans_the_same_as_apply:         nimsforest(1) in Slow;
@@ -83,9 +97,13 @@ scenarios! {
     faults::killed_restore_leaves_a_stream_closed:  nats_server(3) in Slow;
     faults::restore_drops_the_mqtt_consumers:       nats_server(3) in Slow;
     faults::restore_drops_the_river_consumers:      nimsforest(3) in Slow;
-    faults::power_loss_leaves_a_consumer_ahead:     local_nimsforest(1) in Slow;
     faults::old_disk_snapshot_rolls_a_stream_back:  nats_server(3) in Slow;
+    faults::unreadable_streams_fail_a_repair:       nats_server(1) in Slow;
     faults::frozen_leader_answers_late:             nats_server(3) in Slow;
+
+    power_loss::nimsforest_skips_no_task:           local_nimsforest(1) in Slow, nimsforest(3) in Slow;
+    power_loss::killed_agent_finishes_advancing:    local_nimsforest(1) in Slow;
+    power_loss::repair_corrects_a_consumer:         nats_server(3) in Slow;
 
     churn::ten_minutes_of_churn_raise_no_alarm:     nats_server(3) in Slow;
 }

@@ -1,5 +1,5 @@
-//! Launch options in the cloud. Values reach the engines through the forest's secrets, and files through the artifact
-//! store. Neither passes through the provider.
+//! Launch options in the cloud. Values and files reach the engines through the signed document.
+//! Neither passes through the provider.
 
 use std::fs;
 use std::path::Path;
@@ -52,8 +52,8 @@ fn server_env_values_and_files_reach_nodes_via_the_network_share_not_the_cloud_p
     let request_bodies: String =
         cloud.api.project().request_log.iter().map(|request| request.body.to_string()).collect();
     assert!(
-        request_bodies.contains("path: forest.yaml") && !request_bodies.contains("canary-of"),
-        "user data should have the file's path but no secret: {request_bodies}"
+        request_bodies.contains("- KEY") && !request_bodies.contains("canary-of"),
+        "user data should have the variable's name but no secret: {request_bodies}"
     );
     assert!(!cloud.registry().to_string().contains("canary-of"));
     let process_names = processes_with_secret();
@@ -92,7 +92,7 @@ fn file_that_was_injected_into_the_registry_is_not_deployed_to_new_nodes() {
 
 #[test]
 #[ignore = "slow: make test-slow"]
-fn new_cloud_nodes_get_nimsforest_and_its_files_without_options_whatever_the_registry_says() {
+fn new_cloud_nodes_get_nimsforest_without_options_whatever_the_registry_says() {
     let (cloud, cli) = healthy_cloud();
     fs::write(cli.path("forest.yaml"), FOREST_YAML).unwrap();
     let server = nats::oldest_supported().display().to_string();
@@ -121,8 +121,7 @@ fn new_cloud_nodes_get_nimsforest_and_its_files_without_options_whatever_the_reg
     let bodies: Vec<String> =
         cloud.api.project().request_log.iter().map(|request| request.body.to_string()).collect();
     let user_data = bodies.iter().find(|body| body.contains("node_id: grove-node-2")).unwrap();
-    for expected in [&planted["engine"]["sha256"], &planted["witness"]["sha256"], &json!("path: forest.yaml")]
-    {
+    for expected in [&planted["engine"]["sha256"], &planted["witness"]["sha256"]] {
         assert!(user_data.contains(expected.as_str().unwrap()), "{expected} is missing from {user_data}");
     }
 }

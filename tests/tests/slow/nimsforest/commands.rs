@@ -111,6 +111,7 @@ fn plant_doctor_grow_upgrade_promote_and_shrink_succeed_on_a_healthy_nimsforest_
     assert_eq!(read_registry(&machines)["forests"]["grove"]["members"].as_array().unwrap().len(), 3);
     let _ = run_morpheus(&machines, grow).assert_exit_code(0);
     assert_runs_binary(&machines, 4, "forest-1");
+    let _ = run_morpheus(&machines, "promote grove grove-node-4 --yes").assert_exit_code(0);
     let script = machines.disk_path(4, "var-lib/forest-agent/files/scripts/trees/orders.lua");
     assert_eq!(fs::read_to_string(script).unwrap(), SCRIPT);
 

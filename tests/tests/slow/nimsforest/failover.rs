@@ -74,5 +74,7 @@ pub(super) fn three_node_forest() -> (NimsforestFixture, usize) {
     HOSTS[1..].iter().for_each(|_| forest.start_node());
     wait_until_replicated(&forest, first);
     wait_for_meta_leadership_after_scale_up(&forest, first);
+    // NimsForest was stopped for the scale-up.
+    wait_for_active_host(&forest, &[first]);
     (forest, first)
 }

@@ -12,11 +12,13 @@ mod grow;
 mod health;
 mod killed;
 mod lifecycle;
+mod recovery;
 mod register;
 mod routes;
 mod scale;
 mod shrink_streams;
 mod silent;
+mod store_sync;
 mod verify;
 mod webdav;
 
@@ -74,6 +76,8 @@ fn run(names: &[String]) -> anyhow::Result<()> {
         ("killed", killed::run),
         ("silent", silent::run),
         ("failover", failover::run),
+        ("recovery", recovery::run),
+        ("store-sync", store_sync::run),
         ("register", register::run),
     ];
     if let Some(name) = names.iter().find(|name| benchmarks.iter().all(|(known, _)| known != name)) {

@@ -91,7 +91,7 @@ impl VmNetworkAndBinariesFixture {
                 download: Some(self.engine.download_from("file:///mnt/forest/bin/nats-server")),
             },
             witness: None,
-            launch_options: forest_cloud_init::EngineSecretAndFileRefs::default(),
+            engine_secrets: Vec::new(),
             ssh_host_key: None,
         }
     }
@@ -150,7 +150,7 @@ impl ExecutableWithChecksum {
 }
 
 /// Strips a binary's symbols, which cuts its transfer time to a third.
-fn strip(from: &Path, to: &Path) -> anyhow::Result<()> {
+pub(super) fn strip(from: &Path, to: &Path) -> anyhow::Result<()> {
     let status = Command::new("strip").arg("-o").arg(to).arg(from).status().context("failed to run strip")?;
     ensure!(status.success(), "strip {} failed: {status}", from.display());
     Ok(())

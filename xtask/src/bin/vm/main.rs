@@ -46,6 +46,7 @@ const SCENARIOS: &[Scenario] = &[
     ("packages", None, packages::run),
     ("ssh", None, ssh::run),
     ("cloud", None, cloud::run),
+    ("release", None, cloud::release::run),
 ];
 
 fn main() -> ExitCode {

@@ -76,7 +76,10 @@ fn boot_vm(fixture: &VmNetworkAndBinariesFixture) -> anyhow::Result<GuestVm> {
     Ok(guest)
 }
 
-fn connect_client(guest: &GuestVm) -> anyhow::Result<(impl Drop + use<>, BlockingJetStreamTestClient)> {
+/// Connects to the client port of `guest` through a tunnel, which stays open until the first value is dropped.
+pub(super) fn connect_client(
+    guest: &GuestVm,
+) -> anyhow::Result<(impl Drop + use<>, BlockingJetStreamTestClient)> {
     let tunnel = guest.forward_port(4222)?;
     Ok((tunnel, BlockingJetStreamTestClient::connect(&[SocketAddr::from((Ipv4Addr::LOCALHOST, 4222))])))
 }

@@ -63,6 +63,13 @@ fn check_unit(guest: &GuestVm) -> anyhow::Result<()> {
         journal.contains("\"_TRANSPORT\":\"journal\""),
         "the agent does not use structured journal logging: {journal}"
     );
+    for (identifier, text) in [
+        ("forest-agent", "child process started child=engine pid="),
+        ("forest-engine", "[INF] Starting nats-server"),
+    ] {
+        let journal = guest.sh(&format!("journalctl -t {identifier} -p info..info --no-pager"))?;
+        ensure!(journal.contains(text), "the journal of {identifier} lacks `{text}`: {journal}");
+    }
     let failed = guest.sh("systemctl --failed --plain --no-legend")?;
     ensure!(failed.is_empty(), "failed units: {failed}");
     Ok(())

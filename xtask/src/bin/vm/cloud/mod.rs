@@ -9,15 +9,16 @@
 //! first logins are refused. One VM is also rebooted while it waits.
 
 mod project;
+pub(super) mod release;
 
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use crate::machines::GuestVm;
 use crate::machines::lab::STORAGE_BOX_IP;
 use crate::machines::storage_box::{SUBACCOUNT_PORT, USER};
+use crate::machines::{GuestKernel, GuestVm};
 use anyhow::{Context, ensure};
 use forest_tests::fake_hetzner::{STORAGE_BOX_DOMAIN, StorageBoxSubaccountLogin, SubaccountDelays};
 use forest_tests::nats;
@@ -50,7 +51,7 @@ pub(super) fn run(
     fixture.lab.storage.reset()?;
     fs::remove_dir_all(fixture.lab.storage.forest_dir())?;
     override_name_resolution(fixture)?;
-    let mut project = FakeHetznerCloudProject::new(fixture)?;
+    let mut project = FakeHetznerCloudProject::new(fixture, GuestKernel::UserMode)?;
     init_and_plant(fixture, guests, &mut project)?;
     check_user_data(guests, &project)?;
     check_machines(fixture, guests)?;

@@ -11,7 +11,7 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::{Duration, Instant};
 
 use crate::machines::storage_box::{PASSWORD_FRAGMENT, SUBACCOUNT_PORT, USER};
-use crate::machines::{GuestVm, VmNetworkIdentity};
+use crate::machines::{GuestKernel, GuestVm, VmNetworkIdentity};
 use anyhow::{Context, bail, ensure};
 use forest_tests::executables::built_binary;
 use forest_tests::fake_hetzner::{
@@ -30,7 +30,7 @@ const DELETE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Vendor data that selects the lab's DNS server and disables the agent's firewall management before the agent starts,
 /// without changing the user data.
 ///
-/// The VM kernel does not support the nftables inet family, so an agent that manages the firewall would never become
+/// User-Mode Linux does not support the nftables inet family, so an agent that manages the firewall would never become
 /// healthy. The lab's image disables cloud-init's `ssh` module, which installs the host key from the user data.
 const VENDOR_DATA: &str = r#"#cloud-config
 cloud_init_modules: [bootcmd, write-files, mounts, set_hostname, update_etc_hosts, ssh]
@@ -68,6 +68,7 @@ pub(super) struct FakeHetznerCloudProject {
     pub(super) reboots_waiting_guest: bool,
     /// Every server that was created through the fake Hetzner API, as (id, request body).
     pub(super) created_servers: Vec<(u64, Value)>,
+    kernel: GuestKernel,
     requests: Receiver<VmCreateOrDeleteRequest>,
     home: PathBuf,
     certificate: PathBuf,
@@ -84,8 +85,8 @@ pub(super) struct MorpheusRunResult {
 }
 
 impl FakeHetznerCloudProject {
-    /// Creates an empty fake Hetzner Cloud project and a new CLI environment.
-    pub(super) fn new(fixture: &VmNetworkAndBinariesFixture) -> anyhow::Result<Self> {
+    /// Creates an empty fake Hetzner Cloud project whose servers run `kernel`, and a new CLI environment.
+    pub(super) fn new(fixture: &VmNetworkAndBinariesFixture, kernel: GuestKernel) -> anyhow::Result<Self> {
         // Add a route to the servers' networks, and a default route so that the CLI sees IPv6 connectivity.
         run_ip(&["-6", "route", "replace", &format!("{}/{PREFIX_LEN}", lab_address(0, 0)), "dev", "br0"])?;
         run_ip(&["-6", "route", "replace", "default", "dev", "br0"])?;
@@ -108,6 +109,7 @@ impl FakeHetznerCloudProject {
             dns,
             reboots_waiting_guest: false,
             created_servers: Vec::new(),
+            kernel,
             requests,
             home,
             certificate: fixture.lab.image().join("box.crt"),
@@ -221,8 +223,10 @@ impl FakeHetznerCloudProject {
             prefix_len: PREFIX_LEN,
         };
         let n = u8::try_from(self.created_servers.len() + 1)?;
-        let mut guest = fixture.lab.create_guest_with_host(n, host, text("user_data")?)?;
-        guest.set_vendor_data(VENDOR_DATA)?;
+        let mut guest = fixture.lab.create_guest_with_host(n, self.kernel, host, text("user_data")?)?;
+        if self.kernel == GuestKernel::UserMode {
+            guest.set_vendor_data(VENDOR_DATA)?;
+        }
         guest.power_on()?;
         Ok(guest)
     }

@@ -13,7 +13,7 @@ use rustix::process::{Pid, Signal};
 use serde_json::Value;
 
 use super::clock_tick::PeriodicVmSigalrmSender;
-use super::run;
+use super::{GuestKernel, run};
 use forest_tests::http;
 use forest_tests::wait::{sleep_poll_interval, sleep_poll_intervals, wait_until};
 
@@ -43,6 +43,7 @@ pub(crate) struct VmNetworkIdentity {
 #[derive(Debug)]
 pub(crate) struct GuestVm {
     number: u8,
+    kernel: GuestKernel,
     host: VmNetworkIdentity,
     dir: PathBuf,
     image: PathBuf,
@@ -53,6 +54,7 @@ pub(crate) struct GuestVm {
 impl GuestVm {
     pub(super) fn new(
         number: u8,
+        kernel: GuestKernel,
         host: VmNetworkIdentity,
         dir: &Path,
         image: &Path,
@@ -60,7 +62,7 @@ impl GuestVm {
     ) -> anyhow::Result<Self> {
         let dir = dir.to_owned();
         let image = image.to_owned();
-        let this = Self { number, host, dir, image, process: None, clock_ticker: None };
+        let this = Self { number, kernel, host, dir, image, process: None, clock_ticker: None };
         this.write_seed(user_data)?;
         Ok(this)
     }
@@ -74,8 +76,10 @@ impl GuestVm {
         fs::write(seed.join("meta-data"), format!("instance-id: {name}\nlocal-hostname: {name}\n"))?;
         // Without the `accept-ra` and `link-local` settings, networkd waits for a router that does not exist.
         let network = format!(
-            "version: 2\nethernets:\n  vec0:\n    addresses: [\"{}/{}\"]\n    accept-ra: false\n    link-local: []\n",
-            self.host.ip, self.host.prefix_len
+            "version: 2\nethernets:\n  {}:\n    addresses: [\"{}/{}\"]\n    accept-ra: false\n    link-local: []\n",
+            self.kernel.interface(),
+            self.host.ip,
+            self.host.prefix_len
         );
         fs::write(seed.join("network-config"), network)?;
         self.build_seed_iso()
@@ -115,43 +119,21 @@ impl GuestVm {
     /// Powers the VM on. Its disk keeps the contents from the previous run.
     ///
     /// # Errors
-    /// Fails if the VM is already on or User-Mode Linux cannot be started.
+    /// Fails if the VM is already on or its kernel cannot be started.
     pub(crate) fn power_on(&mut self) -> anyhow::Result<()> {
         ensure!(self.process.is_none(), "{} is already powered on", self.name());
-        let dir = self.dir.display();
-        let n = self.number;
         let console = File::create(self.console_file())?;
-        let child = Command::new("linux.uml")
-            .env("TMPDIR", &self.dir)
-            // Without this library, no VM starts on a CPU with AMX.
-            .env("LD_PRELOAD", self.image.join("xstate.so"))
-            .arg(format!("umid={}", self.name()))
-            .arg(format!("uml_dir={dir}"))
-            .arg("mem=384M")
-            .arg(format!("ubd0={dir}/disk.cow,{}/base.img", self.image.display()))
-            .arg(format!("ubd1r={dir}/seed.iso"))
-            .args(["root=/dev/ubda", "rw"])
-            .arg(format!(
-                "vec0:transport=tap,ifname=tap{n},mac=02:77:00:00:00:{:02x},depth=128,gro=1",
-                0x10 + n
-            ))
-            .args([
-                "con=null",
-                "con0=null,fd:1",
-                "console=tty0",
-                "net.ifnames=0",
-                "quiet",
-                "systemd.show_status=1",
-                // On a busy host, the VM's own units exceed the default timeout of 90 seconds.
-                "systemd.default_timeout_start_sec=600",
-            ])
+        let mut command = self.kernel.boot_command(self.number, &self.dir, &self.image)?;
+        let child = command
             .stdin(Stdio::null())
             .stdout(console.try_clone()?)
             .stderr(console)
             .process_group(0)
             .spawn()
-            .context("failed to start linux.uml")?;
-        self.clock_ticker = Some(PeriodicVmSigalrmSender::start(&child)?);
+            .with_context(|| format!("failed to start {}", command.get_program().display()))?;
+        if self.kernel == GuestKernel::UserMode {
+            self.clock_ticker = Some(PeriodicVmSigalrmSender::start(&child)?);
+        }
         self.process = Some(child);
         Ok(())
     }
@@ -171,6 +153,15 @@ impl GuestVm {
     /// # Errors
     /// Fails if the VM does not shut down.
     pub(crate) fn reboot(&mut self) -> anyhow::Result<()> {
+        self.shut_down()?;
+        self.power_on()
+    }
+
+    /// Shuts the VM down cleanly, and waits until it is off.
+    ///
+    /// # Errors
+    /// Fails if the VM does not shut down.
+    pub(crate) fn shut_down(&mut self) -> anyhow::Result<()> {
         // The shutdown cuts the ssh connection, so ignore the result.
         let _ = self.ssh("systemctl poweroff", "")?;
         let mut child = self.process.take().context("the VM is powered off")?;
@@ -182,7 +173,7 @@ impl GuestVm {
             }
             sleep_poll_interval();
         }
-        self.power_on()
+        Ok(())
     }
 
     /// Waits until cloud-init has finished, with or without errors.

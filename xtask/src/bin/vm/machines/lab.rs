@@ -8,7 +8,7 @@ use anyhow::{Context, ensure};
 
 use super::guest::VmNetworkIdentity;
 use super::storage_box::SimulatedHetznerStorageBox;
-use super::{GuestVm, run};
+use super::{GuestKernel, GuestVm, run};
 
 /// The host's address on the bridge, where the Storage Box listens. The image's `/etc/hosts` maps `box.test` to it.
 pub(crate) const STORAGE_BOX_IP: &str = "fd77::1";
@@ -56,18 +56,20 @@ impl VmTestEnvironment {
         let ip = Ipv6Addr::new(0xfd77, 0, 0, 0, 0, 0, 0, 0x10 + u16::from(n));
         self.create_guest_with_host(
             n,
+            GuestKernel::UserMode,
             VmNetworkIdentity { name: format!("vm{n}"), ip, prefix_len: 64 },
             user_data,
         )
     }
 
-    /// Creates VM `n` like [`Self::create_guest`], with the name and address in `host`.
+    /// Creates VM `n` like [`Self::create_guest`], with this `kernel` and the name and address in `host`.
     ///
     /// # Errors
     /// Fails if its network device or seed ISO cannot be created.
     pub(crate) fn create_guest_with_host(
         &self,
         n: u8,
+        kernel: GuestKernel,
         host: VmNetworkIdentity,
         user_data: &str,
     ) -> anyhow::Result<GuestVm> {
@@ -80,7 +82,7 @@ impl VmTestEnvironment {
         let dir = self.dir.join(format!("guest{n}"));
         let _ = fs::remove_dir_all(&dir);
         fs::create_dir_all(&dir).with_context(|| format!("failed to create {}", dir.display()))?;
-        GuestVm::new(n, host, &dir, &self.image, user_data)
+        GuestVm::new(n, kernel, host, &dir, &self.image, user_data)
     }
 
     /// Saves the consoles and journals of `guests` and the Storage Box's logs in a directory `name`, and returns its

@@ -4,7 +4,7 @@
 //! ```text
 //!   this process, in private namespaces (tools/vm.sh): network, mounts, processes
 //!     br0 fd77::1 ── Storage Box: Samba :445 and Apache's WebDAV :443 on one directory
-//!      ├─ tap1 ───── guest 1, fd77::11: User-Mode Linux, Debian 12, copy-on-write disk
+//!      ├─ tap1 ───── guest 1, fd77::11: Debian under User-Mode Linux or QEMU, with its own disk
 //!      └─ tap2 ───── guest 2, fd77::12
 //! ```
 //!
@@ -13,10 +13,12 @@
 
 mod clock_tick;
 pub(crate) mod guest;
+mod kernel;
 pub(crate) mod lab;
 pub(crate) mod storage_box;
 
 pub(crate) use guest::{GuestVm, VmNetworkIdentity};
+pub(crate) use kernel::GuestKernel;
 pub(crate) use lab::VmTestEnvironment;
 
 use std::process::{Command, Stdio};

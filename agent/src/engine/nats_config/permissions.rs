@@ -1,0 +1,93 @@
+//! Renders the permissions of external users.
+
+use forest_core::cluster_record::{ExternalNatsUser, InboxPrefix, NatsSubject};
+
+use super::quote;
+
+/// The rules that the forest's engine adds for all external users.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct IngressSubjectRules {
+    /// The source and destination of a mapping for the clients' messages. The source has the form `TOKEN.>`.
+    pub mapping: Option<(&'static str, &'static str)>,
+    /// The subjects that even an unrestricted user can neither publish nor subscribe to.
+    pub denied: &'static [&'static str],
+}
+
+impl IngressSubjectRules {
+    /// Returns the subjects to which the mapping turns those that match `filter`.
+    fn mapped_filter(self, filter: &str) -> Option<String> {
+        let (source, destination) = self.mapping?;
+        let (first, rest) = filter.split_once('.')?;
+        (first == "*" || source.strip_suffix(".>") == Some(first)).then(|| destination.replace('>', rest))
+    }
+
+    /// Returns the denied subjects, and the form that a leaf node's API requests have with a JetStream domain.
+    fn denied_subjects(self) -> Vec<String> {
+        let requests = self.denied.iter().filter_map(|subject| subject.strip_prefix("$JS.API."));
+        let with_domain = requests.map(|request| format!("$JS.*.API.{request}"));
+        self.denied.iter().copied().map(str::to_owned).chain(with_domain).collect()
+    }
+}
+
+/// Renders the `permissions` field of a user entry, or nothing if the user may do everything.
+///
+/// Never add `allow_responses`: it lets a user publish to the reply subject of any message that it receives, whatever
+/// its publish list says. Responders get explicit publish permissions on inbox prefixes instead.
+pub(super) fn render_permissions(user: &ExternalNatsUser, rules: IngressSubjectRules) -> String {
+    let denied = rules.denied_subjects();
+    let (publish, subscribe) = match user.permissions.allow_lists() {
+        None if denied.is_empty() => return String::new(),
+        None => {
+            let permission = format!("{{deny: {}}}", render_list(&denied));
+            (permission.clone(), permission)
+        }
+        Some(lists) => {
+            // The server checks a client's subject after the mapping, and a leaf node's before it
+            // (findings/nats-server-checks-permissions-after-a-mapping.sh).
+            let mapped = lists.publish.iter().filter_map(|subject| rules.mapped_filter(subject.as_str()));
+            let inboxes = lists.respond.iter().map(InboxPrefix::wildcard);
+            let publish = lists.publish.iter().map(NatsSubject::to_string).chain(mapped).chain(inboxes);
+            let subscribe =
+                lists.subscribe.iter().map(NatsSubject::to_string).chain([user.inbox().wildcard()]);
+            (allow_except(publish, &denied), allow_except(subscribe, &denied))
+        }
+    };
+    format!(", permissions: {{publish: {publish}, subscribe: {subscribe}}}")
+}
+
+/// Renders a permission that allows `subjects` and nothing else.
+pub(super) fn allow_only(subjects: impl Iterator<Item = String>) -> String {
+    allow_except(subjects, &[])
+}
+
+fn allow_except(subjects: impl Iterator<Item = String>, denied: &[String]) -> String {
+    let allowed: Vec<String> = subjects.collect();
+    if allowed.is_empty() {
+        // nats-server treats an empty allow list as no restriction.
+        "{deny: [\">\"]}".to_owned()
+    } else if denied.is_empty() {
+        format!("{{allow: {}}}", render_list(&allowed))
+    } else {
+        format!("{{allow: {}, deny: {}}}", render_list(&allowed), render_list(denied))
+    }
+}
+
+fn render_list(subjects: &[String]) -> String {
+    let quoted: Vec<String> = subjects.iter().map(|subject| quote(subject.as_bytes())).collect();
+    format!("[{}]", quoted.join(", "))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn publish_permission_follows_exactly_its_own_subjects_through_the_mapping() {
+        let rules = IngressSubjectRules { mapping: Some(("river.>", "held.river.>")), denied: &[] };
+        assert_eq!(rules.mapped_filter("river.chat.*").unwrap(), "held.river.chat.*");
+        assert_eq!(rules.mapped_filter("*.chat.>").unwrap(), "held.river.chat.>");
+        for unaffected in ["river", "rivers.chat", "*", ">"] {
+            assert_eq!(rules.mapped_filter(unaffected), None, "{unaffected}");
+        }
+    }
+}

@@ -1,0 +1,108 @@
+//! Observes NimsForest before and after an operation that touches its streams.
+//!
+//! ```text
+//! sign the record ──► the agent drains and stops it ──► act ──► sign the result ──► the agent starts it ──► it works
+//! ```
+//!
+//! morpheus sends no request for this. The agents follow the signed record, so a failover, a reboot or a killed command
+//! cannot start NimsForest in between.
+
+use std::time::Duration;
+
+use forest_core::binary::EngineKind;
+use forest_core::health::{HealthCheckName, HealthReport, HealthStatus, NimsforestRole};
+use forest_core::reason::Reason;
+use forest_core::wait::Poller;
+
+use crate::error::CliError;
+use crate::execute::Executor;
+use crate::plan::Operation;
+use crate::sanitize;
+use crate::ui::progress::ProgressReporter;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The state of NimsForest that a command waits for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum NimsforestGoal {
+    /// It has exited, and a standby server serves its node's replicas.
+    Suspended,
+    /// It is operational, and its streams need no scale-up, for which it would stop again.
+    Working,
+}
+
+impl NimsforestGoal {
+    /// Returns what is still missing, given the `reports` of the nodes that respond out of `node_count`.
+    fn obstacle<'a>(self, reports: &[&'a HealthReport], node_count: usize) -> Option<&'a str> {
+        let Some(active) = reports.iter().find(|report| report.role == NimsforestRole::Active) else {
+            return Some("no node that responds is active");
+        };
+        let engine = &active.checks[HealthCheckName::EngineProcess];
+        let jetstream = &active.checks[HealthCheckName::NatsJetstream];
+        let is_suspended = engine.has_reason(Reason::NimsforestSuspended);
+        if engine.status == HealthStatus::Fail || is_suspended != (self == Self::Suspended) {
+            return Some(&engine.output);
+        }
+        let awaits_scale_up =
+            reports.len() == node_count && jetstream.has_reason(Reason::NimsforestUnderReplicated);
+        (awaits_scale_up || active.leader.is_none()).then_some(&jetstream.output)
+    }
+}
+
+/// Returns whether the agents may restart NimsForest because of `operation`, which does not wait for that itself.
+pub(super) fn may_restart_nimsforest(operation: &Operation) -> bool {
+    match operation {
+        Operation::StartNodes(start) => !start.joining.is_empty(),
+        Operation::RemoveNodes(_) => true,
+        _ => operation.suspends_nimsforest(),
+    }
+}
+
+impl Executor<'_> {
+    /// Returns whether the signed spec names NimsForest as the engine.
+    pub(super) fn runs_nimsforest(&self) -> bool {
+        self.document.spec.engine.kind == Some(EngineKind::Nimsforest)
+    }
+
+    /// Waits until NimsForest has reached `goal`. Returns at once if the forest has another engine.
+    ///
+    /// # Errors
+    /// Fails with `not_healthy` after the timeout of a restart.
+    pub(super) async fn await_nimsforest(
+        &self,
+        goal: NimsforestGoal,
+        progress: &mut ProgressReporter,
+    ) -> Result<(), CliError> {
+        if self.document.spec.engine.kind == Some(EngineKind::NatsServer) {
+            return Ok(());
+        }
+        let (waiting, done, failure) = match goal {
+            NimsforestGoal::Suspended => (
+                "finishing its work",
+                "stopped",
+                "NimsForest has not stopped, so its streams were not changed",
+            ),
+            NimsforestGoal::Working => {
+                ("starting", "operational", "the changes were made, but NimsForest is not ready")
+            }
+        };
+        let poller = Poller::new(self.restart_timeout(), POLL_INTERVAL);
+        loop {
+            let probes = self.forest.provider.http().probe_all(&self.forest.nodes.targets).await;
+            let reports: Vec<_> =
+                probes.iter().flat_map(|probe| &probe.health).map(|health| &health.report).collect();
+            // The spec of a forest that was set up by hand names no engine.
+            let is_reported =
+                reports.iter().any(|report| report.engine.kind == EngineKind::Nimsforest.as_str());
+            let obstacle = goal.obstacle(&reports, probes.len());
+            let Some(obstacle) = obstacle.filter(|_| self.runs_nimsforest() || is_reported) else {
+                progress.finish_if_shown("NimsForest", done);
+                return Ok(());
+            };
+            progress.set_status("NimsForest", waiting);
+            let forest = &self.document.forest;
+            let message = format!("{failure}: {}; run `morpheus doctor {forest}`", sanitize::line(obstacle));
+            poller.pause_or(CliError::new(Reason::NotHealthy, message)).await?;
+        }
+    }
+}

@@ -1,0 +1,166 @@
+//! The change of the turn that deploys NimsForest's files. It follows NimsForest, which may move to any node meanwhile.
+
+use std::time::Duration;
+
+use forest_core::health::{HealthCheckName, HealthReport, NimsforestRole};
+use forest_core::id::NodeId;
+use forest_core::reason::Reason;
+use forest_core::server_config::ServerConfigState;
+use forest_core::wait::Poller;
+
+use crate::error::CliError;
+use crate::execute::{Executor, OperationError};
+use crate::observe::state::is_engine_running;
+use crate::plan::RollingChange;
+use crate::sanitize;
+use crate::ui::progress::{ProgressReporter, WaitKind};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// How far NimsForest is from running with the signed files and variables.
+#[derive(Debug, PartialEq, Eq)]
+enum DeploymentState {
+    /// This node has not read them yet, so a switchover to it would start the old ones.
+    Undelivered(NodeId),
+    /// NimsForest still runs with others on this node.
+    Outdated(NodeId),
+    /// No node that responds is active.
+    Moving,
+    /// NimsForest is starting on this node, whose health check has this output.
+    Starting(NodeId, String),
+    /// It has failed on this node, for this cause.
+    Failed(NodeId, String),
+    Operational(NodeId),
+}
+
+impl DeploymentState {
+    /// Evaluates the `reports` of the nodes that respond, for the signed document with this `counter`.
+    fn of(reports: &[(NodeId, HealthReport)], counter: u64, is_rollback: bool) -> Self {
+        let is_behind = |report: &HealthReport| {
+            report.ignores_spec || report.signed_document.as_ref().is_none_or(|read| read.counter < counter)
+        };
+        if let Some((node, _)) = reports.iter().find(|(_, report)| is_behind(report)) {
+            return Self::Undelivered(node.clone());
+        }
+        let active = reports.iter().find(|(_, report)| report.role == NimsforestRole::Active);
+        let Some((node, report)) = active.cloned() else { return Self::Moving };
+        // The engine's progress also covers its files and variables. Without it, the process may have the old ones.
+        let state =
+            report.server_config.filter(|loaded| loaded.counter >= counter).map(|loaded| loaded.state);
+        let is_running = is_engine_running(&report);
+        match (state, report.nimsforest_start.map(|start| start.error)) {
+            (Some(ServerConfigState::RestartNeeded), _) => Self::Outdated(node),
+            // The previous files may have had a broken script too, and a rollback has nothing better to offer.
+            (Some(_), Some(error)) if is_running && (error.is_none() || is_rollback) => {
+                Self::Operational(node)
+            }
+            (_, Some(Some(error))) if !is_rollback && (state.is_some() || !is_running) => {
+                Self::Failed(node, error)
+            }
+            _ => Self::Starting(node, report.checks[HealthCheckName::EngineProcess].output.clone()),
+        }
+    }
+}
+
+impl Executor<'_> {
+    /// Waits until NimsForest is operational with the signed files and variables. It is restarted only if it has others.
+    pub(super) async fn load_engine_files(
+        &self,
+        roll: &RollingChange,
+        progress: &mut ProgressReporter,
+    ) -> Result<(), OperationError> {
+        let mut poller = Poller::new(self.restart_timeout(), POLL_INTERVAL);
+        let mut restarted = Vec::new();
+        loop {
+            let timeout_error = match self.observe_deployment(roll).await {
+                DeploymentState::Operational(node) => {
+                    progress.finish(node.as_str(), "NimsForest is operational");
+                    return Ok(());
+                }
+                DeploymentState::Failed(node, cause) => return Err(failed_start_error(&node, &cause)),
+                DeploymentState::Outdated(node) if !restarted.contains(&node) => {
+                    self.restart_nimsforest(&node, roll, progress).await?;
+                    restarted.push(node);
+                    poller = Poller::new(self.restart_timeout(), POLL_INTERVAL);
+                    continue;
+                }
+                DeploymentState::Starting(node, cause) => {
+                    progress.set_wait(node.as_str(), WaitKind::Normal, &cause);
+                    failed_start_error(&node, &cause)
+                }
+                DeploymentState::Undelivered(node) | DeploymentState::Outdated(node) => {
+                    progress.set_status(node.as_str(), "loading the files");
+                    let message =
+                        format!("{node} has not loaded the signed files; run `morpheus doctor FOREST`");
+                    CliError::new(Reason::NotHealthy, message).into()
+                }
+                DeploymentState::Moving => {
+                    let message = "no node has started NimsForest; run `morpheus doctor FOREST`";
+                    OperationError::Harmful(CliError::new(Reason::NotHealthy, message))
+                }
+            };
+            poller.pause_or(timeout_error).await?;
+        }
+    }
+
+    async fn observe_deployment(&self, roll: &RollingChange) -> DeploymentState {
+        let responses = self.forest.nodes.targets.iter().zip(self.forest.health_reports().await);
+        let reports: Vec<_> =
+            responses.filter_map(|(target, report)| Some((target.node.clone(), report.ok()?))).collect();
+        DeploymentState::of(&reports, self.document.counter, roll.is_rollback)
+    }
+
+    async fn restart_nimsforest(
+        &self,
+        node: &NodeId,
+        roll: &RollingChange,
+        progress: &mut ProgressReporter,
+    ) -> Result<(), CliError> {
+        let Err(error) = self.restart_engine(node, roll, progress).await else { return Ok(()) };
+        // Once the old process is gone, the reports tell better than this node's agent whether the files are to blame.
+        match self.observe_deployment(roll).await {
+            DeploymentState::Outdated(_) => Err(error),
+            _ => Ok(()),
+        }
+    }
+}
+
+fn failed_start_error(node: &NodeId, cause: &str) -> OperationError {
+    let message = format!(
+        "NimsForest has not started completely on {node}: {}; see `morpheus logs FOREST {node}`",
+        sanitize::line(cause)
+    );
+    OperationError::Harmful(CliError::new(Reason::NimsforestRuntime, message))
+}
+
+#[cfg(test)]
+mod tests {
+    use forest_core::health::NimsforestStartResult;
+    use forest_core::server_config::ServerConfigProgress;
+    use forest_core::signed_document::SignedDocumentVersion;
+
+    use super::*;
+    use crate::observe::readiness::tests::passing_report;
+
+    #[test]
+    fn load_error_counts_only_for_a_process_that_is_known_to_have_the_new_files() {
+        use DeploymentState::{Failed, Operational, Outdated, Starting, Undelivered};
+        use ServerConfigState::{Applied, RestartNeeded};
+
+        let evaluate = |read, checked, state, is_rollback| {
+            let report = HealthReport {
+                role: NimsforestRole::Active,
+                signed_document: Some(SignedDocumentVersion { instance: String::new(), counter: read }),
+                server_config: Some(ServerConfigProgress { counter: checked, state }),
+                nimsforest_start: Some(NimsforestStartResult { error: Some("syntax error".to_owned()) }),
+                ..passing_report("ready")
+            };
+            DeploymentState::of(&[("grove-node-1".parse().unwrap(), report)], 2, is_rollback)
+        };
+        assert!(matches!(evaluate(1, 1, Applied, false), Undelivered(_)));
+        assert!(matches!(evaluate(2, 1, Applied, false), Starting(..)));
+        assert!(matches!(evaluate(2, 2, RestartNeeded, false), Outdated(_)));
+        assert!(matches!(evaluate(2, 2, Applied, false), Failed(..)));
+        assert!(matches!(evaluate(2, 2, Applied, true), Operational(_)));
+    }
+}

@@ -1,0 +1,70 @@
+//! Finds the consumers that are ahead of their streams, and has a node advance those streams.
+
+use forest_core::reason::Reason;
+use forest_core::rpc::CloseSequenceGap;
+use forest_core::streams::InventoryStream;
+use forest_core::streams::sequence_gap::{SequenceGap, filler_subject};
+
+use crate::error::CliError;
+use crate::execute::Executor;
+use crate::observe::streams::stream_inventory;
+use crate::plan::task::describe_gap_obstacle;
+use crate::sanitize;
+use crate::ui::progress::ProgressReporter;
+
+impl Executor<'_> {
+    /// Returns the gaps that the streams' leaders confirm. The inventory only selects the streams to ask about, because it
+    /// reads the servers at different moments.
+    ///
+    /// # Errors
+    /// Fails if the streams cannot be read.
+    pub(crate) async fn find_sequence_gaps(&self) -> Result<Vec<SequenceGap>, CliError> {
+        let forest = &self.forest;
+        let http = forest.provider.http();
+        let probes = http.probe_all(&forest.nodes.targets).await;
+        // A healthy forest needs no login in this way, unless its agents hide the streams from this machine.
+        let inventory = match stream_inventory(http, forest.record.id.as_str(), &probes).await {
+            Ok(inventory) => inventory,
+            Err(_) => forest.stream_inventory_from_node(&probes, self.cx.ui).await?,
+        };
+        let mut gaps = Vec::new();
+        for request in inventory.streams.iter().filter_map(query_if_suspect) {
+            let node = forest.select_working_node("check the consumers").await?;
+            gaps.extend(forest.query(&node, request, &mut ProgressReporter::silent()).await?);
+        }
+        Ok(gaps)
+    }
+
+    /// The node reads the positions again, so a plan that is out of date does no harm.
+    pub(super) async fn advance_stream(
+        &mut self,
+        planned: &SequenceGap,
+        progress: &mut ProgressReporter,
+    ) -> Result<(), CliError> {
+        let node = self.forest.select_working_node("correct the consumers").await?;
+        let SequenceGap { stream, consumers, .. } = planned.clone();
+        let request = CloseSequenceGap { stream, consumers, dry_run: false };
+        let Some(gap) = self.forest.call(&node, request, progress).await? else { return Ok(()) };
+        if let Some(message) = describe_gap_obstacle(&gap) {
+            return Err(CliError::new(Reason::NotSupported, message));
+        }
+        let line = format!("advanced {} to sequence {}", sanitize::line(&gap.stream), gap.delivered_seq);
+        self.results.tasks.lines.push(line);
+        Ok(())
+    }
+}
+
+fn query_if_suspect(stream: &InventoryStream) -> Option<CloseSequenceGap> {
+    let last_seq = stream.contents?.last_seq;
+    let ahead = stream
+        .consumers
+        .iter()
+        .filter(|consumer| consumer.progress.is_some_and(|progress| progress.is_beyond(last_seq)));
+    let consumers: Vec<_> = ahead.map(|consumer| consumer.name.clone()).collect();
+    let is_unfinished = stream.settings.as_ref()?.subjects.contains(&filler_subject(&stream.name));
+    (is_unfinished || !consumers.is_empty()).then(|| CloseSequenceGap {
+        stream: stream.name.clone(),
+        consumers,
+        dry_run: true,
+    })
+}

@@ -1,0 +1,117 @@
+//! Plans the deployment of NimsForest's files and of new variables.
+//!
+//! The signed document delivers them to all nodes, and every later start uses them. Only the active node therefore takes
+//! a turn, and the standby servers of the others keep running.
+
+use forest_core::binary::Sha256;
+use forest_core::engine_files::EngineFiles;
+use forest_core::health::{GateState, NimsforestRole};
+use forest_core::id::NodeId;
+use forest_core::reason::Reason;
+use forest_core::signed_document::ForestDocument;
+
+use crate::error::CliError;
+use crate::plan::summary::{ChangeAction, PlannedChange};
+use crate::plan::{FileDeployment, NodeChange, Operation, Planner, RollingChange, Target, journal};
+use crate::record::launch_options::EngineEnvAndFiles;
+
+impl Target {
+    /// Makes NimsForest run with the files of `inputs`, if there are any, and adds its variables, which must be new.
+    pub(crate) fn set_engine_files(&mut self, inputs: EngineEnvAndFiles) {
+        let mut deployment = last_good(&self.document);
+        deployment.added_variables.extend(inputs.values.iter().map(|(name, _)| name.clone()));
+        self.document.env.extend(inputs.values);
+        if !inputs.files.is_empty() {
+            self.document.engine_files = inputs.files;
+        }
+        self.file_deployment = Some(deployment);
+    }
+
+    pub(super) fn undo_engine_files(&mut self, deployment: &FileDeployment) {
+        self.document.engine_files.clone_from(&deployment.previous_files);
+        // The signed document marks an unset variable with an empty value.
+        self.document.env.extend(deployment.added_variables.iter().map(|name| (name.clone(), "".into())));
+        self.file_deployment = Some(FileDeployment { added_variables: Vec::new(), ..deployment.clone() });
+    }
+}
+
+impl Planner<'_> {
+    pub(super) fn roll_engine_files(&mut self) -> Result<(), CliError> {
+        let Self { target, observed, .. } = *self;
+        let Some(deployment) = &target.file_deployment else { return Ok(()) };
+        let wanted = &target.document.engine_files;
+        let is_rollback = *wanted == deployment.previous_files && deployment.added_variables.is_empty();
+        if is_rollback && unfinished(&observed.document).is_none() {
+            return Ok(());
+        }
+        if target.document.suspends_nimsforest() {
+            let message = "the files cannot be tested while an unfinished command keeps NimsForest stopped; nothing was changed; \
+                 run that command again, or give it up with `morpheus repair FOREST --cancel`";
+            return Err(CliError::new(Reason::NotHealthy, message));
+        }
+        let is_active = |node: &NodeId| {
+            observed.node(node).report.as_ref().is_some_and(|report| report.role == NimsforestRole::Active)
+        };
+        let mut restarted = self.order_turns(is_active, true)?;
+        if restarted.is_empty() {
+            // NimsForest is moving, or its node is silent. The turn follows it to wherever it starts.
+            let skips_silent_nodes = is_rollback && observed.reports().next().is_some();
+            restarted.extend(self.order_turns(|_| true, skips_silent_nodes)?.pop());
+        }
+        // An interrupted turn may have left its gate open on the node that NimsForest has moved away from.
+        let is_at_gate = |node: &NodeId| {
+            observed.node(node).report.as_ref().is_some_and(|report| report.gate == Some(GateState::Open))
+        };
+        let nodes = self.order_turns(|node| restarted.contains(node) || is_at_gate(node), true)?;
+        let changes = &mut self.plan.summary.changes;
+        changes.extend(describe_changes(&observed.document.engine_files, wanted));
+        let uploaded =
+            deployment.added_variables.iter().filter(|name| !observed.document.has_engine_variable(name));
+        changes.extend(uploaded.map(|name| PlannedChange::upload(name)));
+        let detail = match is_rollback {
+            true => "to load the previous files and variables",
+            false => "once, by a switchover if possible; it is rolled back if a script does not load",
+        };
+        self.describe(ChangeAction::Restart, "NimsForest", detail);
+        let change = NodeChange::EngineFiles(deployment.clone());
+        self.plan.operations.push(Operation::Roll(RollingChange { change, restarted, nodes, is_rollback }));
+        Ok(())
+    }
+}
+
+fn unfinished(document: &ForestDocument) -> Option<FileDeployment> {
+    journal::resumable(document).find_map(|operation| match operation {
+        Operation::Roll(RollingChange { change: NodeChange::EngineFiles(deployment), .. }) => {
+            Some(deployment)
+        }
+        _ => None,
+    })
+}
+
+/// Returns the way back to the last files and variables that worked. Those of an unfinished deployment may not.
+pub(crate) fn last_good(document: &ForestDocument) -> FileDeployment {
+    unfinished(document).unwrap_or_else(|| FileDeployment {
+        previous_files: document.engine_files.clone(),
+        added_variables: Vec::new(),
+    })
+}
+
+/// Returns a line for each file that is added, changed or removed.
+pub(crate) fn describe_changes(before: &EngineFiles, after: &EngineFiles) -> Vec<PlannedChange> {
+    let digest = |text: &str| Sha256::digest(text).hex_prefix(6);
+    let mut changes = Vec::new();
+    for (path, text) in after.iter().filter(|(path, text)| before.get(path) != Some(text)) {
+        let (action, digests) = match before.get(path) {
+            None => (ChangeAction::Add, digest(text)),
+            Some(old) => (ChangeAction::Change, format!("{} → {}", digest(old), digest(text))),
+        };
+        changes.push(PlannedChange::new(action, path, format!("SHA-256 {digests}")));
+    }
+    for (path, _) in before.iter().filter(|(path, _)| after.get(path).is_none()) {
+        // Dropping a script is an ordinary edit of forest.yaml, and `--prune` would also allow the removal of nodes.
+        let removal =
+            PlannedChange::new(ChangeAction::Remove, path, "neither forest.yaml nor the spec names it");
+        changes.push(PlannedChange { requires_prune: false, ..removal });
+    }
+    changes
+}

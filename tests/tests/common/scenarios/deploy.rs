@@ -1,0 +1,262 @@
+//! The steps of the rows that deploy NimsForest's files, and that bring them back from a backup.
+
+use std::fs;
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use forest_tests::cloud::CapturedCommandOutput;
+use forest_tests::cloud::cli_host::{run_command, stripped_agent_binary};
+use forest_tests::nimsforest::{NimsforestLoadPublisher, payments_in_soil};
+use forest_tests::wait::{wait_for_value, wait_until};
+use forest_tests::{nats, nimsforest};
+use futures::StreamExt as _;
+use serde_json::{Value, json};
+
+use super::agreement::Scenario;
+use super::forest::{ScenarioForest, ScenarioHosts, ScenarioNode};
+use super::interrupted::{KillStage, follow_doctor, kill_at};
+
+const FOREST_YAML_PATH: &str = "config/forest.yaml";
+const SCRIPT_PATH: &str = "scripts/orders.lua";
+const FOREST_YAML: &str = "trees:
+  orders: { watches: river.orders, publishes: order.placed, script: ../scripts/orders.lua }
+";
+const ENGINE_KEYS: &str = "engine: { kind: nimsforest, files: [app/config/forest.yaml] }";
+const USER_KEYS: &str = "users: { probe: { unrestricted: true } }";
+const BROKEN_SCRIPT: &str = "function process(input\n";
+/// Time after which an order that got no result is sent again.
+const ORDER_TIMEOUT: Duration = Duration::from_secs(5);
+
+pub(super) fn deployments_lose_no_payment(scenario: &mut Scenario) {
+    let forest = &scenario.forest;
+    deploy(forest, &script(1)).assert_exit_code(0);
+    assert_eq!(running_version(forest), 1);
+    let publisher = start_external_publisher(forest);
+
+    let pids = engine_pids(forest);
+    let changed = deploy(forest, &script(2)).assert_exit_code(0);
+    assert_eq!(changes(&changed), ["change scripts/orders.lua", "restart NimsForest"]);
+    assert_eq!(running_version(forest), 2);
+    assert!(
+        engine_pids(forest).iter().any(|pid| pids.contains(pid)),
+        "the third node should keep its server"
+    );
+
+    assert_rolled_back(deploy(forest, BROKEN_SCRIPT), "failed to create tree orders");
+    assert_eq!(running_version(forest), 2);
+
+    forest.run_ok(&format!("promote grove {}", last_standby(forest).id));
+    assert_eq!(running_version(forest), 2);
+    assert_all_payments_finish(forest, publisher);
+}
+
+pub(super) fn files_that_do_not_work_are_rolled_back(scenario: &mut Scenario) {
+    let forest = &scenario.forest;
+    deploy(forest, &script(1)).assert_exit_code(0);
+    assert_rolled_back(deploy(forest, "os.exit(1)\n"), "has not started");
+    assert_eq!(running_version(forest), 1);
+
+    let apply_with_token = || {
+        let keys = "engine: { kind: nimsforest, files: [app/config/forest.yaml], env: [TOKEN] }";
+        run_command(forest.apply_command(keys).env("TOKEN", "canary"))
+    };
+    let has_token = || {
+        fs::read_to_string(format!("/proc/{}/environ", engine_pids(forest)[0]))
+            .unwrap()
+            .contains("TOKEN=canary")
+    };
+    write_file(forest, FOREST_YAML_PATH, "trees: [");
+    assert_rolled_back(apply_with_token(), "Failed to load runtime config");
+    assert_eq!((running_version(forest), has_token()), (1, false));
+
+    write_file(forest, FOREST_YAML_PATH, &FOREST_YAML.replace("orders.lua", "renamed.lua"));
+    write_file(forest, "scripts/renamed.lua", &script(2));
+    assert_eq!(
+        changes(&apply_with_token().assert_exit_code(0)),
+        [
+            "change config/forest.yaml",
+            "add scripts/renamed.lua",
+            "remove scripts/orders.lua",
+            "add ${TOKEN}",
+            "restart NimsForest"
+        ]
+    );
+    assert_eq!((running_version(forest), has_token()), (2, true));
+
+    let exported = forest.run_ok("export grove --dir exported")["engine"].take();
+    assert_eq!(exported["files"], json!(["files/config/forest.yaml", "files/scripts/renamed.lua"]));
+    assert!(exported["env"].as_array().unwrap().contains(&json!("TOKEN")), "{exported}");
+    assert_eq!(forest.run_ok("apply -f exported/grove.yaml")["result"], "unchanged");
+    forest.run("export grove --dir exported").assert_exit_code(2);
+}
+
+/// The second device has the configuration and the keys, but neither the first one's state nor any version of the files.
+pub(super) fn second_device_ends_killed_deployments(scenario: &mut Scenario) {
+    let forest = &scenario.forest;
+    deploy(forest, &script(1)).assert_exit_code(0);
+    let kill_deployment = |script: &str| {
+        write_application(forest, script);
+        kill_at(forest, "apply -f spec.yaml", KillStage::Signed);
+        for dir in ["app", ".local/state"] {
+            fs::remove_dir_all(forest.home().join(dir)).unwrap();
+        }
+    };
+    kill_deployment(&script(2));
+    follow_doctor(forest);
+    assert_eq!(running_version(forest), 2);
+
+    kill_deployment(BROKEN_SCRIPT);
+    assert_rolled_back(forest.run("repair grove --timeout 5m"), "failed to create tree orders");
+    assert_eq!(running_version(forest), 2);
+
+    let pids = engine_pids(forest);
+    kill_deployment(&script(3));
+    forest.run_ok("repair grove --cancel");
+    assert_eq!(engine_pids(forest), pids, "files that were never loaded should need no restart");
+
+    forest.run_ok("grow grove --nodes 1 --machine root@m4 --timeout 5m");
+    forest.run_ok("promote grove grove-node-4");
+    assert_eq!(running_version(forest), 2);
+}
+
+pub(super) fn backup_brings_the_application_back(scenario: &mut Scenario) {
+    deploy(&scenario.forest, &script(1)).assert_exit_code(0);
+    scenario.forest.run_ok("backup create grove");
+    scenario.forest.run_ok("backup restore grove --from latest --overwrite --timeout 5m");
+    assert_eq!(running_version(&scenario.forest), 1);
+    scenario.assert_agreement();
+
+    // The streams are copied one after another while payments move through them.
+    let forest = &scenario.forest;
+    let is_local = matches!(forest.hosts, ScenarioHosts::Local(_));
+    let publisher = (!is_local).then(|| start_external_publisher(forest));
+    let count_before_backup = publisher.as_ref().map_or(0, wait_for_more_payments);
+    forest.run_ok("backup create grove");
+    let payments = publisher.map(|publisher| publisher.stop().acknowledged).unwrap_or_default();
+    // Unlike the loss of a forest, a teardown deletes the cached binaries. The local row gets them back below.
+    let [cache, kept_cache] = ["morpheus/artifacts", "kept-artifacts"].map(|dir| forest.home().join(dir));
+    if is_local {
+        fs::rename(&cache, &kept_cache).unwrap();
+    }
+    forest.run_ok(&format!("teardown grove {}", forest.if_ssh("--data")));
+    fs::remove_dir_all(forest.home().join("app")).unwrap();
+
+    let agent = format!("--agent-binary {}", stripped_agent_binary().display());
+    let restore = format!(
+        "backup restore grove --from latest --timeout 5m --accept-exposure {}",
+        forest.if_ssh(&agent)
+    );
+    let error = forest.run(&restore).json()["error"].take();
+    assert!(error["message"].as_str().unwrap().contains("--forest-binary"), "{error}");
+    let binaries = format!(
+        "--forest-binary {} --standby-binary {}",
+        nimsforest::binary().display(),
+        nats::oldest_supported().display()
+    );
+    if is_local {
+        fs::rename(&kept_cache, &cache).unwrap();
+    }
+    forest.run_ok(&format!("{restore} {}", forest.if_ssh(&binaries)));
+    assert_eq!(running_version(forest), 1);
+    wait_until_in_soil(forest, &payments[..count_before_backup]);
+}
+
+/// Returns a script that marks each order with `version`.
+fn script(version: u64) -> String {
+    format!("function process(input)\n  input.version = {version}\n  return input\nend\n")
+}
+
+fn write_file(forest: &ScenarioForest, path: &str, text: &str) {
+    let path = forest.home().join("app").join(path);
+    fs::create_dir_all(path.parent().unwrap()).unwrap();
+    fs::write(path, text).unwrap();
+}
+
+fn write_application(forest: &ScenarioForest, script: &str) {
+    write_file(forest, FOREST_YAML_PATH, FOREST_YAML);
+    write_file(forest, SCRIPT_PATH, script);
+}
+
+fn deploy(forest: &ScenarioForest, script: &str) -> CapturedCommandOutput {
+    println!("{} deploying {script:?}", jiff::Timestamp::now());
+    write_application(forest, script);
+    forest.apply(&format!("{ENGINE_KEYS}\n{}", forest.if_ssh(USER_KEYS)))
+}
+
+/// Returns the action and the subject of each line of the plan.
+fn changes(output: &CapturedCommandOutput) -> Vec<String> {
+    let line = |change: &Value| ["action", "subject"].map(|key| change[key].as_str().unwrap()).join(" ");
+    output.json()["changes"].as_array().unwrap().iter().map(line).collect()
+}
+
+#[track_caller]
+fn assert_rolled_back(output: CapturedCommandOutput, cause: &str) {
+    let message = output.assert_exit_code(1).json()["error"]["message"].to_string();
+    println!("{} {message}", jiff::Timestamp::now());
+    assert!(message.contains(cause) && message.contains("was rolled back"), "{message}");
+}
+
+fn engine_pids(forest: &ScenarioForest) -> Vec<u64> {
+    let status = forest.run("status grove").json();
+    status["nodes"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .map(|node| node["health"]["engine"]["pid"].as_u64().unwrap())
+        .collect()
+}
+
+fn last_standby(forest: &ScenarioForest) -> ScenarioNode {
+    forest.nodes().into_iter().rfind(|node| forest.health(node)["role"] == "standby").unwrap()
+}
+
+/// Sends an order through the tree, and returns the version of the script that has processed it.
+#[track_caller]
+fn running_version(forest: &ScenarioForest) -> u64 {
+    let client = forest.connect();
+    let order = json!({"subject": "river.orders", "data": BASE64.encode("{}")}).to_string();
+    wait_until("the tree has processed an order", || {
+        client.run(async |js| {
+            let mut leaves = js.client().subscribe("order.placed").await.ok()?;
+            js.publish("river.orders", order.clone().into()).await.ok()?.await.ok()?;
+            let leaf = tokio::time::timeout(ORDER_TIMEOUT, leaves.next()).await.ok()??;
+            serde_json::from_slice::<Value>(&leaf.payload).ok()?["data"]["version"].as_u64()
+        })
+    })
+}
+
+/// Starts sending payments from the operator's host through the ingress servers.
+fn start_external_publisher(forest: &ScenarioForest) -> NimsforestLoadPublisher {
+    let ScenarioHosts::Ssh(machines) = &forest.hosts else { panic!("this row needs ssh machines") };
+    let login = forest.run_ok("user add grove probe --no-test")["details"].take();
+    NimsforestLoadPublisher::start_external(&machines.network, 1, &serde_json::from_value(login).unwrap())
+}
+
+/// Waits until the forest has acknowledged further payments, and returns the total.
+fn wait_for_more_payments(publisher: &NimsforestLoadPublisher) -> usize {
+    let awaited = publisher.acknowledged_count() + 50;
+    wait_for_value("payments are acknowledged", || publisher.acknowledged_count(), |count| *count >= awaited)
+}
+
+#[track_caller]
+fn assert_all_payments_finish(forest: &ScenarioForest, publisher: NimsforestLoadPublisher) {
+    wait_for_more_payments(&publisher);
+    let stats = publisher.stop();
+    println!(
+        "{} payments were acknowledged, at most {:?} apart",
+        stats.acknowledged.len(),
+        stats.longest_gap
+    );
+    wait_until_in_soil(forest, &stats.acknowledged);
+}
+
+#[track_caller]
+fn wait_until_in_soil(forest: &ScenarioForest, payments: &[u64]) {
+    let client = forest.connect();
+    let count_missing = || {
+        let finished = payments_in_soil(&client).unwrap_or_default();
+        payments.iter().filter(|number| !finished.contains(number)).count()
+    };
+    wait_for_value("no payment lacks its task in KV_SOIL", count_missing, |missing| *missing == 0);
+}

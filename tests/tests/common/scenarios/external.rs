@@ -1,0 +1,224 @@
+//! External clients of a NimsForest forest. They run on the operator's host, which is not a node.
+
+use std::collections::HashSet;
+use std::fs;
+use std::net::SocketAddr;
+
+use forest_tests::application_probe::ExternalLogin;
+use forest_tests::client::BlockingJetStreamTestClient;
+use forest_tests::command::RunningCommand;
+use forest_tests::netns::{SimulatedHostsBridgeNetwork, TcpConnectOutcome};
+use forest_tests::nimsforest::{
+    NimsforestLoadPublisher, PAYMENT_SUBJECT, payment_message, payments_in_flight, payments_in_soil,
+};
+use forest_tests::wait::{wait_for_value, wait_until};
+use serde_json::{Value, json};
+
+use super::agreement::Scenario;
+use super::commands;
+use super::forest::{ScenarioForest, ScenarioHosts, ScenarioNode};
+
+const CLIENT_HOST: usize = 1;
+const SHOP_USER: &str = "shop --publish river.stripe.*";
+
+pub(super) fn external_payments_outlast_restarts(scenario: &mut Scenario) {
+    let forest = &scenario.forest;
+    assert_internals_are_out_of_reach(forest, &add_user(forest, "admin"));
+    let login = add_user(forest, SHOP_USER);
+
+    let payments = pay_during(forest, &login, || {
+        let count = |node: &ScenarioNode| forest.health(node)["load"]["external_connections"].as_u64();
+        let nodes = forest.nodes();
+        let total = || nodes.iter().map(count).sum::<Option<u64>>();
+        wait_for_value("every node counts its external clients", total, |total| *total == Some(1));
+        forest.run_ok(&format!("promote grove {} --timeout 5m", node_with_role(forest, "standby").id));
+    });
+    wait_for_soil(forest, &payments, &HashSet::new());
+    println!("switchover: all {} payments reached KV_SOIL", payments.len());
+
+    let active = node_with_role(forest, "active");
+    let engine_pid = || forest.health(&active)["engine"]["pid"].as_u64();
+    let payments = pay_during(forest, &login, || {
+        let pid = wait_until("NimsForest has a pid", engine_pid);
+        let ScenarioHosts::Ssh(machines) = &forest.hosts else { unreachable!() };
+        machines.run(active.number(), &format!("kill -9 {pid}")).assert_exit_code(0);
+        wait_until("the process is replaced", || engine_pid().filter(|new| *new != pid));
+        wait_until("the node is healthy", || (forest.health(&active)["status"] == "pass").then_some(()));
+    });
+    // Payments are processed in order, so only those of the killed process are in flight after the last one.
+    wait_for_soil(forest, &payments[payments.len() - 1..], &HashSet::new());
+    let lost = wait_for_soil(forest, &payments, &payments_in_flight(&read_log(forest, &active, "engine")));
+    println!("kill -9: {lost} of {} payments were lost in NimsForest's memory", payments.len());
+}
+
+pub(super) fn every_protocol_passes_through_held(scenario: &mut Scenario) {
+    let forest = &scenario.forest;
+    forest.apply("clients: { websocket: true, mqtt: true, leafnodes: true }").assert_exit_code(0);
+    pay_with_every_protocol(forest);
+    forest.run_ok("grow grove --nodes 1 --machine root@m2 --timeout 5m");
+    assert_eq!(forest.nodes().len(), 2);
+    pay_with_every_protocol(forest);
+}
+
+pub(super) fn ingress_server_waits_for_held(scenario: &mut Scenario) {
+    let forest = &mut scenario.forest;
+    let login = add_user(forest, SHOP_USER);
+    let first = node_with_role(forest, "standby");
+    let mut others = forest.nodes();
+    for node in &others {
+        forest.kill(node);
+    }
+    others.retain(|node| *node != first);
+
+    let ScenarioHosts::Ssh(machines) = &mut forest.hosts else { unreachable!() };
+    machines.power_on(first.number());
+    // Without a quorum, the standby server admits local clients only after a delay, and HELD has no leader.
+    drop(forest.connect_to(&first));
+    assert_eq!(network(forest).try_connect(CLIENT_HOST, (first.ip, 4224)), TcpConnectOutcome::Refused);
+
+    forest.repair(&others);
+    wait_for_soil(forest, &pay_during(forest, &login, || ()), &HashSet::new());
+}
+
+pub(super) fn revoke_restarts_the_ingress_servers(scenario: &mut Scenario) {
+    add_user(&scenario.forest, SHOP_USER);
+    commands::revoke_a_node(scenario);
+    let forest = &scenario.forest;
+    for node in forest.nodes() {
+        let starts = read_log(forest, &node, "ingress").matches("Starting nats-server").count();
+        assert!(starts > 1, "the ingress server of {} has kept its routes", node.id);
+    }
+    wait_for_soil(forest, &pay_during(forest, &add_user(forest, SHOP_USER), || ()), &HashSet::new());
+}
+
+/// Sends a payment in each way as a limited user, and asserts that HELD stores it and that it becomes a task.
+fn pay_with_every_protocol(forest: &ScenarioForest) {
+    let login = add_user(forest, SHOP_USER);
+    let held_sequence = || forest.stream_info("HELD")["state"]["last_seq"].as_u64().unwrap();
+    let pay = |protocol: &str, publish: &(dyn Fn(&str) -> anyhow::Result<()> + Sync)| {
+        let before = held_sequence();
+        let number = rand::random();
+        let attempt = || network(forest).in_namespace(CLIENT_HOST, || publish(&payment_message(number)));
+        wait_for_value(&format!("a payment is accepted over {protocol}"), attempt, Result::is_ok).unwrap();
+        wait_for_soil(forest, &[number], &HashSet::new());
+        assert!(held_sequence() > before, "a payment over {protocol} has bypassed HELD");
+    };
+    let request = async |client: async_nats::Client, payment: &str| {
+        let request = async_nats::Request::new().inbox("_INBOX_shop.payment".to_owned());
+        client.send_request(PAYMENT_SUBJECT, request.payload(payment.to_owned().into())).await?;
+        Ok(())
+    };
+    pay("TLS", &|payment| block_on(async { request(login.connect().await?, payment).await }));
+    pay("WebSocket", &|payment| login.publish_over_websocket(PAYMENT_SUBJECT, payment));
+    pay("MQTT", &|payment| login.publish_over_mqtt(PAYMENT_SUBJECT, payment));
+    let (_leaf, leaf_client) = connect_through_leaf(forest, &login, 4300);
+    pay("a leaf node", &|payment| leaf_client.run(|js| request(js.client(), payment)));
+
+    let publish_elsewhere = || login.publish_over_websocket("river.general.api", "{}");
+    let refusal = network(forest).in_namespace(CLIENT_HOST, publish_elsewhere).unwrap_err();
+    assert!(refusal.to_string().contains("Permissions Violation"), "{refusal}");
+
+    // The mappings of the JetStream domain must survive next to the one for HELD.
+    let (_leaf, admin) = connect_through_leaf(forest, &add_user(forest, "admin"), 4301);
+    wait_until("the forest's JetStream domain responds", || {
+        admin.run(async |js| js.client().request("$JS.grove.API.STREAM.INFO.HELD", "".into()).await.ok())
+    });
+}
+
+/// Asserts that an unrestricted user can neither find nor use NimsForest's own port and the agents' subjects.
+fn assert_internals_are_out_of_reach(forest: &ScenarioForest, login: &ExternalLogin) {
+    let forbidden = [
+        "FOREST_AGENTS.promote",
+        "_FOREST_AGENT.webhook",
+        "$JS.API.STREAM.INFO.FOREST_AGENTS",
+        "$JS.API.STREAM.MSG.GET.FOREST_AGENTS",
+    ];
+    network(forest).in_namespace(CLIENT_HOST, || {
+        block_on(async {
+            let client = login.connect().await.unwrap();
+            let _subscription = client.subscribe("FOREST_AGENTS.lease").await.unwrap();
+            for subject in forbidden {
+                client.publish(subject, "".into()).await.unwrap();
+            }
+            let jetstream = async_nats::jetstream::new(client.clone());
+            let _: Value = jetstream.request("STREAM.INFO.KV_SOIL", &json!({})).await.unwrap();
+            assert_eq!(client.server_info().connect_urls, [""; 0]);
+        });
+    });
+    let logs: String = forest.nodes().iter().map(|node| read_log(forest, node, "ingress")).collect();
+    for subject in forbidden.into_iter().chain(["FOREST_AGENTS.lease"]) {
+        assert!(
+            logs.lines().any(|line| line.contains("Violation") && line.contains(subject)),
+            "{subject}: {logs}"
+        );
+    }
+
+    let active = node_with_role(forest, "active");
+    let own_port = forest.connect_to(&active).run(async |js| js.client().server_info().port);
+    for port in [own_port, 6224, 8224] {
+        let outcome = network(forest).try_connect(CLIENT_HOST, SocketAddr::new(active.ip, port));
+        assert_ne!(outcome, TcpConnectOutcome::Open, "port {port}");
+    }
+}
+
+/// Publishes before, during and after `work`, and returns the numbers of the acknowledged payments.
+fn pay_during(forest: &ScenarioForest, login: &ExternalLogin, work: impl FnOnce()) -> Vec<u64> {
+    let publisher = NimsforestLoadPublisher::start_external(network(forest), CLIENT_HOST, login);
+    let wait_for_more = || {
+        let goal = publisher.acknowledged_count() + 20;
+        wait_for_value(
+            "payments are acknowledged",
+            || publisher.acknowledged_count(),
+            |count| *count >= goal,
+        );
+    };
+    wait_for_more();
+    work();
+    wait_for_more();
+    publisher.stop().acknowledged
+}
+
+/// Waits until each of `payments` has a task in `KV_SOIL` or is `excused`, and returns the number without a task.
+#[track_caller]
+fn wait_for_soil(forest: &ScenarioForest, payments: &[u64], excused: &HashSet<u64>) -> usize {
+    let client = forest.connect();
+    let payments: HashSet<u64> = payments.iter().copied().collect();
+    let missing = || &payments - &payments_in_soil(&client).unwrap_or_default();
+    wait_for_value("every payment has a task in KV_SOIL", missing, |missing| missing.is_subset(excused)).len()
+}
+
+/// Starts a leaf node on `port`, and returns the guard of its process and a client of it.
+fn connect_through_leaf(
+    forest: &ScenarioForest,
+    login: &ExternalLogin,
+    port: u16,
+) -> (RunningCommand, BlockingJetStreamTestClient) {
+    network(forest).in_namespace(CLIENT_HOST, || {
+        let (leaf, address) = login.start_leaf_node(port).unwrap();
+        (leaf, BlockingJetStreamTestClient::connect(&[address]))
+    })
+}
+
+fn add_user(forest: &ScenarioForest, arguments: &str) -> ExternalLogin {
+    serde_json::from_value(forest.run_ok(&format!("user add grove {arguments}"))["details"].take()).unwrap()
+}
+
+fn node_with_role(forest: &ScenarioForest, role: &str) -> ScenarioNode {
+    wait_until(&format!("a node is {role}"), || {
+        forest.nodes().into_iter().find(|node| forest.health(node)["role"] == role)
+    })
+}
+
+fn read_log(forest: &ScenarioForest, node: &ScenarioNode, server: &str) -> String {
+    fs::read_to_string(forest.state_dir(node).join(format!("log/{server}.log"))).unwrap()
+}
+
+fn network(forest: &ScenarioForest) -> &SimulatedHostsBridgeNetwork {
+    let ScenarioHosts::Ssh(machines) = &forest.hosts else { panic!("this row needs ssh machines") };
+    &machines.network
+}
+
+/// Runs `work` on a new runtime, whose threads are in the caller's network namespace.
+fn block_on<T>(work: impl Future<Output = T>) -> T {
+    tokio::runtime::Runtime::new().unwrap().block_on(work)
+}

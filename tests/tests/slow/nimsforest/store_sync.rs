@@ -1,0 +1,114 @@
+//! The agent syncs NimsForest's store, so a power failure loses only the last moments.
+
+use std::fs;
+use std::time::Duration;
+
+use forest_tests::loop_disk::Ext4LoopDisk;
+use forest_tests::nimsforest::{NimsforestFixture, NimsforestLoadPublisher};
+use forest_tests::process;
+use forest_tests::wait::{sleep_before_fault, wait_until};
+use rustix::process::Signal;
+
+const PAYMENTS: usize = 20;
+/// The age from which a task must survive. The kernel writes data on its own only after 30 s.
+const DURABLE_AGE: Duration = Duration::from_secs(2);
+const LONG_INTERVAL: &str = "jetstream: { sync: 1h }";
+
+/// A NimsForest node whose store has its own disk.
+struct NodeWithDisk {
+    /// Declared first, so that it is unmounted before the node's directory is deleted.
+    disk: Ext4LoopDisk,
+    forest: NimsforestFixture,
+}
+
+impl NodeWithDisk {
+    /// Starts the node with the agent.yaml lines `config`.
+    fn start(config: &str) -> Self {
+        let mut forest = NimsforestFixture::new(1);
+        let mut node = forest.next_node().config(config).prepare();
+        let disk = Ext4LoopDisk::new(&node.path("jetstream"));
+        node.start();
+        forest.nodes.push(node);
+        Self { disk, forest }
+    }
+
+    /// Publishes payments, and returns their numbers once each has a task.
+    fn finish_tasks(&self) -> Vec<u64> {
+        self.forest.nodes[0].wait_until_healthy();
+        let stats = NimsforestLoadPublisher::publish_backlog(&self.forest.network, 1, PAYMENTS, true);
+        self.forest.wait_for_tasks(1, &stats.acknowledged);
+        stats.acknowledged
+    }
+
+    /// Cuts the power, and returns the number of `payments` whose task is on the disk.
+    fn tasks_after_power_failure(&self, payments: &[u64]) -> usize {
+        let node = &self.forest.nodes[0];
+        self.disk.cut_power();
+        wait_until("all processes of the node have exited", || {
+            let processes = node.processes();
+            processes.iter().for_each(|(pid, _)| process::signal(*pid, Signal::KILL));
+            processes.is_empty().then_some(())
+        });
+        self.disk.restore_power();
+        let block =
+            fs::read(node.path("jetstream/jetstream/$G/streams/HUMUS/msgs/1.blk")).unwrap_or_default();
+        let block = String::from_utf8_lossy(&block);
+        payments.iter().filter(|number| block.contains(&format!("cus_{number}"))).count()
+    }
+}
+
+#[test]
+#[ignore = "slow: make test-slow"]
+fn power_failure_keeps_the_tasks_that_finished_two_seconds_earlier() {
+    let mut fixture = NodeWithDisk::start("");
+    let payments = fixture.finish_tasks();
+    assert_eq!(fixture.forest.nodes[0].health()["jetstream"]["sync"], "1s");
+    sleep_before_fault(DURABLE_AGE);
+
+    fixture.forest.nodes[0].signal(Signal::KILL);
+    fixture.forest.nodes[0].wait_for_exit();
+    assert_eq!(fixture.tasks_after_power_failure(&payments), PAYMENTS);
+
+    fs::remove_dir_all(fixture.forest.nodes[0].path("run")).unwrap();
+    fixture.forest.nodes[0].start();
+    fixture.finish_tasks();
+    fixture.forest.wait_for_tasks(1, &payments);
+}
+
+/// This also shows that the simulation discards unsynced data, and therefore that the other tests can fail.
+#[test]
+#[ignore = "slow: make test-slow"]
+fn long_sync_interval_keeps_only_the_tasks_of_a_nimsforest_that_has_exited() {
+    let fixture = NodeWithDisk::start(LONG_INTERVAL);
+    let earlier = fixture.finish_tasks();
+    process::signal(fixture.forest.nodes[0].engine_pid(), Signal::KILL);
+    wait_until("NimsForest is operational again", || (fixture.forest.operational_count() > 1).then_some(()));
+    let later = fixture.finish_tasks();
+    sleep_before_fault(DURABLE_AGE);
+
+    fixture.forest.nodes[0].signal(Signal::KILL);
+    assert_eq!(fixture.tasks_after_power_failure(&[earlier, later].concat()), PAYMENTS);
+}
+
+#[test]
+#[ignore = "slow: make test-slow"]
+fn stopped_agent_leaves_all_tasks_on_disk() {
+    let mut fixture = NodeWithDisk::start(LONG_INTERVAL);
+    let payments = fixture.finish_tasks();
+
+    assert_eq!(fixture.forest.nodes[0].stop(), Some(0));
+
+    assert_eq!(fixture.tasks_after_power_failure(&payments), PAYMENTS);
+}
+
+#[test]
+#[ignore = "slow: make test-slow"]
+fn failed_sync_is_reported_in_health() {
+    let fixture = NodeWithDisk::start("");
+    fixture.finish_tasks();
+
+    fixture.disk.cut_power();
+
+    let check = fixture.forest.nodes[0].wait_for_reason("nats:jetstream", "store_sync_failed");
+    assert!(check["output"].as_str().unwrap().contains("os error 5"), "{check}");
+}

@@ -404,8 +404,8 @@ reasons! {
          are kept until then";
     /// A sync of NimsForest's store has failed within the last minute, so recent messages may not be on disk.
     StoreSyncFailed = "store_sync_failed",
-        "check the disk of engine.data_dir with `df` and `journalctl -k`; with three or more nodes, move NimsForest with \
-         `morpheus promote FOREST NODE`";
+        "check the disk of engine.data_dir with `df` and `journalctl -k`; with three or more nodes, run \
+         `sudo forest-agent promote` on another one";
     /// A sync of NimsForest's store takes more than five seconds, so a power failure can lose more than `jetstream.sync`
     /// allows.
     StoreSyncSlow = "store_sync_slow",
@@ -426,8 +426,8 @@ reasons! {
 
     /// NimsForest is running, but components defined in its forest.yaml are missing or fail.
     NimsforestRuntime = "nimsforest_runtime",
-        "fix the reported error in forest.yaml or a file that it references, then run `morpheus restart FOREST` (on \
-         a single node, `sudo forest-agent restart`)";
+        "fix the reported error in forest.yaml or a file that it references, and deploy it with \
+         `morpheus apply -f FILE`; if the node has its own files, run `sudo forest-agent restart` there";
     /// Another process uses the port for NimsForest's webhooks or its management API.
     NimsforestPortTaken = "nimsforest_port_taken",
         "stop that process, or set NIMSFOREST_WEBHOOK_ADDR or NIMSFOREST_API to a free port, then run `morpheus \

@@ -46,7 +46,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const BATCH_SIZE: usize = 100;
 
 /// Returns the gap between `stream` and those of `consumers` that are ahead of it, or an empty gap if only an interrupted
-/// correction remains to be finished. It changes nothing, and takes two round trips if all is well.
+/// correction remains to be finished. It changes nothing, and takes two round trips if there is no gap.
 ///
 /// # Errors
 /// Fails if the stream or one of the consumers has no leader. One that does not exist is not an error.

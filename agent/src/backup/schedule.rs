@@ -188,8 +188,12 @@ impl BackupScheduler {
         tokio::task::spawn_blocking(read).await.ok()?
     }
 
-    /// Returns the number of connected nodes with a lower name, or `None` if this node cannot read the streams.
+    /// Returns the number of connected nodes with a lower name, or `None` if this node cannot take a backup now.
     fn rank(&self) -> Option<usize> {
+        // A backup of half-restored streams would count as good, and become `latest`.
+        if self.observed.borrow().share.suspends_nimsforest() {
+            return None;
+        }
         let snapshot = Arc::clone(&self.snapshots.borrow());
         let checks = &snapshot.checks;
         let peers = checks[HealthCheckName::PeersReachable].peers.iter().flatten();

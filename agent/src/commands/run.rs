@@ -220,14 +220,14 @@ async fn serve(
     );
     let (engine_pid_tx, engine_pid_rx) = watch::channel(None);
     let (probe_tx, probe_results) = mpsc::channel(4);
-    let proxy_errors = proxy.as_ref().map(NimsforestClientTcpProxy::listen_error);
+
     tasks.spawn(probe::run(
         Arc::clone(&settings),
         engine_pid_rx,
         children.engine.status(),
         observed_rx.clone(),
         probe_tx,
-        proxy_errors,
+        proxy.as_ref().map(NimsforestClientTcpProxy::listen_error),
         (streams.clone(), stream_health),
     ));
     let (_registry_watcher, registry_changes) =

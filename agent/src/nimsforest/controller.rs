@@ -229,11 +229,12 @@ fn running_process(settings: &AgentSettings, observed: &ObservedNodeState) -> Ru
 impl NimsforestFailoverController {
     /// Returns the delay before the next iteration, which ends no later than another node's lease.
     fn poll_delay(&self) -> Duration {
-        let is_suspended =
-            self.last_action == Some(NimsforestFailoverAction::Wait(FailoverWaitReason::Suspended));
-        if (self.role_tx.borrow().role == DesiredNimsforestRole::Preparing && !is_suspended)
-            || self.shutdown.is_requested()
-        {
+        let is_preparing = match &self.last_action {
+            Some(NimsforestFailoverAction::Wait(FailoverWaitReason::Suspended)) => false,
+            Some(NimsforestFailoverAction::Wait(FailoverWaitReason::StandbyStarting)) => true,
+            _ => self.role_tx.borrow().role == DesiredNimsforestRole::Preparing,
+        };
+        if is_preparing || self.shutdown.is_requested() {
             return FAST_POLL_INTERVAL;
         }
         let (tracker, now) = (self.keeper.tracker(), SystemClock.boottime());
@@ -388,7 +389,7 @@ impl NimsforestFailoverController {
     /// poll interval old, and older while the probes wait for a node that is down.
     async fn refresh_meta_group(&mut self, observed: &mut ObservedNodeState, tracker: &LeaderLeaseTracker) {
         let is_standby = running_process(&self.settings, observed) == RunningEngineKind::Standby;
-        let meta_group = if is_standby && !self.down_nodes.names().is_empty() {
+        let meta_group = if is_standby && (tracker.held().is_some() || !self.down_nodes.names().is_empty()) {
             self.fetch_meta_group(observed).await
         } else {
             self.fetch_meta_leader(observed, tracker).await

@@ -1,16 +1,15 @@
 //! The fence: stops NimsForest if its lease was not renewed in time, even while the [`super::controller`] is waiting on
 //! a request.
 
-use std::io;
 use std::time::Duration;
 
 use forest_core::registry::{Clock, SystemClock};
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use tokio::sync::watch;
 use tokio::time::sleep;
-use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::lease::LeaderLeaseTracker;
+use super::own_thread::run_on_own_thread;
 use crate::node::{ChildProcessName, DesiredRunSender, HeldMessageRelayHandle, ObservedNodeState};
 use crate::supervisor::ChildProcessControlRequest;
 
@@ -30,33 +29,10 @@ pub(super) async fn run_fence(
     observed: watch::Receiver<ObservedNodeState>,
     supervisor_tx: DesiredRunSender,
 ) {
-    match spawn_on_own_thread(enforce_lease_expiry(tracker.clone(), observed.clone(), supervisor_tx.clone()))
-    {
-        Ok(_stop_on_drop) => std::future::pending().await,
-        Err(err) => {
-            tracing::warn!(%err, "failed to start the fence's thread; running it on the main thread");
-            enforce_lease_expiry(tracker, observed, supervisor_tx).await;
-        }
-    }
-}
-
-/// Runs `task` with its own thread and timers until the returned guard is dropped.
-fn spawn_on_own_thread(task: impl Future<Output = ()> + Send + 'static) -> io::Result<DropGuard> {
-    let stop = CancellationToken::new();
-    let guard = stop.clone().drop_guard();
-    let (started_tx, started) = std::sync::mpsc::channel();
-    // The thread builds the runtime, because dropping one in the caller's async context would panic.
-    std::thread::Builder::new().name("fence".to_owned()).spawn(move || {
-        match tokio::runtime::Builder::new_current_thread().enable_time().build() {
-            Ok(runtime) => {
-                let _ = started_tx.send(Ok(()));
-                runtime.block_on(stop.run_until_cancelled(task));
-            }
-            Err(err) => drop(started_tx.send(Err(err))),
-        }
-    })?;
-    started.recv().map_err(io::Error::other)??;
-    Ok(guard)
+    run_on_own_thread("fence", || {
+        enforce_lease_expiry(tracker.clone(), observed.clone(), supervisor_tx.clone())
+    })
+    .await;
 }
 
 #[expect(clippy::disallowed_methods, reason = "the fence is a periodic task")]
@@ -120,24 +96,4 @@ pub(super) fn stop_nimsforest_when_idle(
         relay.drain(pid).await;
         stop_nimsforest(&supervisor_tx, pid, kill_delay);
     });
-}
-
-#[cfg(test)]
-mod tests {
-    use std::sync::mpsc::{self, RecvTimeoutError};
-
-    use super::*;
-
-    #[tokio::test]
-    async fn fence_timers_fire_while_the_main_thread_is_blocked_and_stop_with_the_guard() {
-        let (sender, receiver) = mpsc::channel();
-        let guard = spawn_on_own_thread(async move {
-            let timer = tokio::time::timeout(Duration::from_millis(1), std::future::pending::<()>()).await;
-            sender.send(timer.is_err()).unwrap();
-            std::future::pending::<()>().await;
-        });
-        assert_eq!(receiver.recv_timeout(Duration::from_secs(60)), Ok(true));
-        drop(guard);
-        assert_eq!(receiver.recv_timeout(Duration::from_secs(60)), Err(RecvTimeoutError::Disconnected));
-    }
 }

@@ -2,7 +2,7 @@
 //!
 //! One `syncfs` covers the messages, the consumers and the Raft logs, including new and renamed files. It also writes the
 //! data of other programs on that file system, so it is skipped while the store is unchanged. At most one call runs at a
-//! time, on a `disk-io` thread, and no other task waits for it.
+//! time, and no other task waits for it.
 
 use std::io;
 use std::path::Path;
@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use forest_core::reason::Reason;
 use tokio::sync::watch;
 
+use super::own_thread::run_on_own_thread;
 use crate::config::AgentSettings;
 use crate::engine::EngineProperties;
 use crate::engine::store::STORE_SUBDIR;
@@ -27,10 +28,14 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Syncs the store at every interval while NimsForest runs, and when it exits. The first sync is immediate, because
 /// NimsForest may have exited while no agent was running. Returns at once on a node with another engine.
-pub async fn run_store_sync(settings: Arc<AgentSettings>, mut observed: watch::Receiver<ObservedNodeState>) {
-    if EngineProperties::of(&settings).reads_generated_config {
-        return;
+pub async fn run_store_sync(settings: Arc<AgentSettings>, observed: watch::Receiver<ObservedNodeState>) {
+    if !EngineProperties::of(&settings).reads_generated_config {
+        // On the main thread of a saturated machine, the syncs began up to 3.4 s apart.
+        run_on_own_thread("store-sync", || sync_periodically(Arc::clone(&settings), observed.clone())).await;
     }
+}
+
+async fn sync_periodically(settings: Arc<AgentSettings>, mut observed: watch::Receiver<ObservedNodeState>) {
     let status = observed.borrow().nimsforest.store_sync.clone();
     let mut synced = SyncedStore::default();
     loop {

@@ -52,7 +52,7 @@ pub(super) async fn run_watchdog(
                     STORE_CLOSE_TIMEOUT,
                 );
             }
-            std::future::pending().await
+            std::future::pending::<()>().await;
         };
         tokio::select! {
             () = accompany => {}

@@ -167,10 +167,12 @@ impl ObservedNodeState {
             ObservedStateUpdate::Registry(snapshot) => self.share.registry = Some(snapshot),
             ObservedStateUpdate::Secrets(snapshot) => {
                 let previous = self.share.secrets.replace(Arc::clone(&snapshot));
-                // Failures with other files or variables must neither delay a rollback nor be blamed on a fix.
-                if previous
-                    .is_some_and(|old| old.engine_files != snapshot.engine_files || old.env != snapshot.env)
-                {
+                // Failures with other files, variables or streams must neither delay a rollback nor be blamed on a fix.
+                if previous.is_some_and(|old| {
+                    old.engine_files != snapshot.engine_files
+                        || old.env != snapshot.env
+                        || old.suspends_nimsforest
+                }) {
                     self.nimsforest.runs.failures = 0;
                 }
             }

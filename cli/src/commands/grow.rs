@@ -83,6 +83,10 @@ impl GrowForestArgs {
         if let Some(count) = self.nodes {
             return Ok(self.add_nodes(provider, id, count, cx).await?.into_result());
         }
+        if !self.binaries.machines.is_empty() && !self.auto {
+            let count = self.binaries.machines.len();
+            return Err(CliError::usage(format!("--machine alone adds no node; add --nodes {count}")));
+        }
         let mut load = self.probe_load(provider, id).await?;
         if self.auto {
             return self.grow_automatically(provider, record, load, cx).await;

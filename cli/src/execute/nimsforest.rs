@@ -12,11 +12,13 @@ use std::time::Duration;
 use forest_core::binary::EngineKind;
 use forest_core::health::{HealthCheckName, HealthReport, HealthStatus, NimsforestRole};
 use forest_core::reason::Reason;
+use forest_core::streams::NIMSFOREST_STREAMS;
 use forest_core::wait::Poller;
 
 use crate::error::CliError;
 use crate::execute::Executor;
 use crate::plan::Operation;
+use crate::plan::summary::PlanSummary;
 use crate::sanitize;
 use crate::ui::progress::ProgressReporter;
 
@@ -64,6 +66,46 @@ impl Executor<'_> {
         self.document.spec.engine.kind == Some(EngineKind::Nimsforest)
     }
 
+    /// Checks the streams on which NimsForest starts if the operation that has suspended it is given up. The agent
+    /// creates a missing one, after which nothing would show the loss.
+    ///
+    /// # Errors
+    /// Fails with `stream_closed` if one is half restored, and with `data_at_risk` if one is missing and the operator has
+    /// not accepted that.
+    pub(super) async fn check_early_resumption(&self, summary: &mut PlanSummary) -> Result<(), CliError> {
+        let inventory = self.read_streams().await.ok();
+        let settings =
+            |name| inventory.as_ref().and_then(|inventory| inventory.stream(name)?.settings.as_ref());
+        let forest = &self.document.forest;
+        // NimsForest would keep discarding its results, so no flag accepts this.
+        let is_closed = |name| settings(name).is_some_and(|settings| settings.restoring);
+        if let Some(name) = NIMSFOREST_STREAMS.into_iter().find(|name| is_closed(*name)) {
+            let message = format!(
+                "NimsForest cannot work while {name} is half restored; nothing was changed; finish the restore with \
+                 `morpheus repair {forest}`, or first delete the stream with `nats stream rm {name}`"
+            );
+            return Err(CliError::new(Reason::StreamClosed, message));
+        }
+        let damaged: Vec<_> =
+            NIMSFOREST_STREAMS.into_iter().filter(|name| settings(*name).is_none()).collect();
+        if damaged.is_empty() {
+            return Ok(());
+        }
+        let loss = format!(
+            "NimsForest would start although these streams are deleted or unreadable, and a deleted one would \
+             come back empty: {}",
+            damaged.join(", ")
+        );
+        if self.options.safety.accept_data_loss {
+            summary.notes.push(loss);
+            return Ok(());
+        }
+        let message = format!(
+            "{loss}; nothing was changed; finish the operation with `morpheus repair {forest}`, or add --accept-data-loss"
+        );
+        Err(CliError::new(Reason::DataAtRisk, message))
+    }
+
     /// Waits until NimsForest has reached `goal`. Returns at once if the forest has another engine.
     ///
     /// # Errors
@@ -92,10 +134,11 @@ impl Executor<'_> {
             let reports: Vec<_> =
                 probes.iter().flat_map(|probe| &probe.health).map(|health| &health.report).collect();
             // The spec of a forest that was set up by hand names no engine.
-            let is_reported =
-                reports.iter().any(|report| report.engine.kind == EngineKind::Nimsforest.as_str());
+            let is_nimsforest = reports.first().map_or(self.runs_nimsforest(), |report| {
+                report.engine.kind == EngineKind::Nimsforest.as_str()
+            });
             let obstacle = goal.obstacle(&reports, probes.len());
-            let Some(obstacle) = obstacle.filter(|_| self.runs_nimsforest() || is_reported) else {
+            let Some(obstacle) = obstacle.filter(|_| is_nimsforest) else {
                 progress.finish_if_shown("NimsForest", done);
                 return Ok(());
             };

@@ -63,6 +63,11 @@ summary.notes.push(note.to_owned());
                 summary.add_stream_effects(guard.plan());
             }
         }
+        let stays_suspended =
+            document.suspends_nimsforest() || operations.iter().any(Operation::suspends_nimsforest);
+        if self.runs_nimsforest() && self.document.suspends_nimsforest() && !stays_suspended {
+            self.check_early_resumption(summary).await?;
+        }
         // A server type that does not exist must fail now, and not when a node is next needed.
         if document.spec.hetzner != self.document.spec.hetzner {
             self.order_machines(document, &[], registry).await?;

@@ -9,8 +9,8 @@ use forest_core::reason::Reason;
 use forest_core::rpc::{self, UnlockedSnapshot};
 use forest_core::signed_document::ForestLifecycleStatus;
 use forest_core::size::format_bytes;
-use forest_core::streams::format_count;
 use forest_core::streams::restore::{PlannedStreamRestore, StreamRestoreAction};
+use forest_core::streams::{HELD, format_count};
 
 use crate::binaries::upgrade_check::node_server_version;
 use crate::error::CliError;
@@ -55,6 +55,15 @@ impl Executor<'_> {
             );
             message.extend(restore.is_resumed.then(|| self.restore_alternatives(restore)));
             return Err(CliError::new(Reason::RestoreRefused, message));
+        }
+        if self.keeps_holding_stream(restore, &backup)
+            && let Some(held) = backup.snapshots.iter().find(|snapshot| snapshot.stream.name == HELD)
+        {
+            summary.notes.push(format!(
+                "{HELD} is kept, so what clients publish once NimsForest has stopped is processed afterwards; only \
+                 --stream {HELD} restores its copy, which has {}",
+                format_count(held.stream.messages, "message")
+            ));
         }
         for stream in &plan.streams {
             let name = sanitize::line(&stream.name);
@@ -184,6 +193,12 @@ sanitize::line(&err.message)),
         )
     }
 
+    /// Returns whether the forest's own `HELD` stays. It has what publishers send while NimsForest is suspended.
+    fn keeps_holding_stream(&self, restore: &BackupRestore, backup: &OpenedBackup) -> bool {
+        let is_own_backup = self.document.instance == backup.manifest.backup.instance;
+        self.runs_nimsforest() && is_own_backup && restore.streams.is_empty()
+    }
+
     fn restore_request<'b>(
         &self,
         restore: &BackupRestore,
@@ -192,8 +207,11 @@ sanitize::line(&err.message)),
         let OpenedBackup { repository, snapshots, .. } = backup;
         let owner = repository.forest();
         let is_on_share = self.share().backups(owner).display_path("") == repository.display_path("");
+        let is_restored = |snapshot: &&UnlockedSnapshot| {
+            snapshot.stream.name != HELD || !self.keeps_holding_stream(restore, backup)
+        };
         let request = rpc::PlanRestore {
-            snapshots: snapshots.clone(),
+            snapshots: snapshots.iter().filter(is_restored).cloned().collect(),
             on_share_of: is_on_share.then(|| owner.clone()),
             overwrite: restore.overwrite,
             resume: restore.is_resumed,

@@ -3,6 +3,8 @@
 //! The signed document delivers them to all nodes, and every later start uses them. Only the active node therefore takes
 //! a turn, and the standby servers of the others keep running.
 
+use std::collections::BTreeSet;
+
 use forest_core::binary::Sha256;
 use forest_core::engine_files::EngineFiles;
 use forest_core::health::{GateState, NimsforestRole};
@@ -73,6 +75,7 @@ impl Planner<'_> {
             false => "once, by a switchover if possible; it is rolled back if a script does not load",
         };
         self.describe(ChangeAction::Restart, "NimsForest", detail);
+        self.plan.summary.notes.extend(describe_unset_variables(&target.document));
         let change = NodeChange::EngineFiles(deployment.clone());
         self.plan.operations.push(Operation::Roll(RollingChange { change, restarted, nodes, is_rollback }));
         Ok(())
@@ -114,4 +117,23 @@ pub(crate) fn describe_changes(before: &EngineFiles, after: &EngineFiles) -> Vec
         changes.push(PlannedChange { requires_prune: false, ..removal });
     }
     changes
+}
+
+/// Returns a note if forest.yaml refers to variables that the forest lacks. NimsForest takes them as empty, and then
+/// accepts webhooks without a signature.
+pub(crate) fn describe_unset_variables(document: &ForestDocument) -> Option<String> {
+    let files = &document.engine_files;
+    let lines = files.get(files.forest_yaml()?)?.lines().filter(|line| !line.trim_start().starts_with('#'));
+    let references = lines.flat_map(|line| line.split("${").skip(1));
+    let unset: BTreeSet<&str> = references
+        .filter_map(|reference| Some(reference.split_once('}')?.0))
+        .filter(|name| !document.has_engine_variable(name))
+        .collect();
+    (!unset.is_empty()).then(|| {
+        format!(
+            "forest.yaml refers to variables that are not set: {}; a webhook without its secret checks no signature; \
+             add them to engine.env or with --env",
+            Vec::from_iter(unset).join(", ")
+        )
+    })
 }

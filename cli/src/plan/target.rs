@@ -189,7 +189,7 @@ impl Target {
                 nodes.iter().for_each(|node| self.keep_member(node));
             }
             Operation::Task(Task::Restore(_)) => {
-                let note = "a stream that the restore has deleted or left closed stays so until you restore it; check `morpheus streams FOREST`";
+                let note = "a stream that the restore has deleted or left closed lacks its messages until you restore it; check `morpheus streams FOREST`";
                 self.summary.notes.push(note.replace("FOREST", self.document.forest.as_str()));
             }
             Operation::Task(Task::AdvanceStream(_)) => {

@@ -161,6 +161,7 @@ fn load_script(path: &Path) -> anyhow::Result<Vec<(String, Value)>> {
     let text = std::fs::read_to_string(path).map_err(|err| anyhow!("failed to read script: {err}"))?;
     anyhow::ensure!(text.matches('(').count() == text.matches(')').count(), "syntax error");
     if text.starts_with("os.exit(1)") {
+        #[expect(clippy::disallowed_methods, reason = "NimsForest exits as abruptly")]
         std::process::exit(1);
     }
     let assignments = text.lines().filter_map(|line| line.trim().strip_prefix("input.")?.split_once(" = "));

@@ -151,6 +151,7 @@ impl<'a> Change<'a> {
         summary
             .changes
             .extend(engine_files::describe_changes(&EngineFiles::default(), &document.engine_files));
+        summary.notes.extend(engine_files::describe_unset_variables(document));
         let variables: BTreeSet<&String> = document.env.keys().chain(config.secrets.keys()).collect();
         summary.changes.extend(variables.into_iter().map(|name| PlannedChange::upload(name)));
         if !server_options::validate_locally(&config, local_engine.as_deref()).await? {
@@ -204,6 +205,12 @@ impl<'a> Change<'a> {
         let id = &document.forest;
         let mut env = engine.env.clone();
         env.retain(|name| !document.has_engine_variable(name));
+        if engine.files.is_empty() && !document.engine_files.is_empty() {
+            self.executor
+                .cx
+                .ui
+                .print_info("the spec has no engine.files, so NimsForest keeps its current files");
+        }
         if env.is_empty() && engine.files.is_empty() {
             return Ok(());
         }

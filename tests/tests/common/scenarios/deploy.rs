@@ -162,6 +162,26 @@ pub(super) fn backup_brings_the_application_back(scenario: &mut Scenario) {
     wait_until_in_soil(forest, &payments[..count_before_backup]);
 }
 
+pub(super) fn killed_restore_keeps_nimsforest_stopped(scenario: &mut Scenario) {
+    let forest = &scenario.forest;
+    deploy(forest, &script(1)).assert_exit_code(0);
+    forest.run_ok("backup create grove");
+    kill_at(forest, "backup restore grove --from latest --overwrite", KillStage::Signed);
+    wait_until("NimsForest is suspended", || {
+        forest.run("status grove").json().to_string().contains("nimsforest_suspended").then_some(())
+    });
+    let publisher = start_external_publisher(forest);
+    wait_for_more_payments(&publisher);
+
+    // This is what a kill in the middle of the restore leaves.
+    forest.connect().run(async |jetstream| jetstream.delete_stream("KV_SOIL").await.unwrap());
+    let error = forest.run("repair grove --cancel").assert_exit_code(1).json()["error"].take();
+    assert!(error["message"].as_str().unwrap().contains("come back empty: KV_SOIL"), "{error}");
+
+    forest.run_ok("repair grove --timeout 5m");
+    wait_until_in_soil(forest, &publisher.stop().acknowledged);
+}
+
 /// Returns a script that marks each order with `version`.
 fn script(version: u64) -> String {
     format!("function process(input)\n  input.version = {version}\n  return input\nend\n")

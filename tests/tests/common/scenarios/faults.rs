@@ -59,27 +59,16 @@ pub(super) fn killed_restore_leaves_a_stream_closed(scenario: &mut Scenario) {
 }
 
 pub(super) fn restore_drops_the_mqtt_consumers(scenario: &mut Scenario) {
-    restore_drops_the_consumers_of(scenario, RETAINED_STREAM);
+    scenario.forest.run_ok("backup create grove");
+    scenario.forest.run_ok(RESTORE);
+    scenario.assert_reported("consumer_missing", RETAINED_STREAM, Instant::now());
+    scenario.expect(Expectation::Broken(RETAINED_STREAM));
+    scenario.assert_agreement();
 
     let without_mqtt = "name: grove\nusers: { probe: { unrestricted: true } }";
     scenario.forest.local().apply_expecting("applied", without_mqtt, &[]);
     scenario.forest.apply("").assert_exit_code(0);
     scenario.expect(Expectation::Healthy);
-}
-
-pub(super) fn restore_drops_the_river_consumers(scenario: &mut Scenario) {
-    restore_drops_the_consumers_of(scenario, "RIVER");
-
-    scenario.forest.run_ok("restart grove --timeout 5m");
-    scenario.expect(Expectation::Healthy);
-}
-
-fn restore_drops_the_consumers_of(scenario: &mut Scenario, stream: &'static str) {
-    scenario.forest.run_ok("backup create grove");
-    scenario.forest.run_ok(RESTORE);
-    scenario.assert_reported("consumer_missing", stream, Instant::now());
-    scenario.expect(Expectation::Broken(stream));
-    scenario.assert_agreement();
 }
 
 pub(super) fn old_disk_snapshot_rolls_a_stream_back(scenario: &mut Scenario) {

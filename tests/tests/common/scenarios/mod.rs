@@ -63,6 +63,7 @@ scenarios! {
     deploy::deployments_lose_no_payment:            nimsforest(3) in Slow;
     deploy::files_that_do_not_work_are_rolled_back: local_nimsforest(1) in Slow;
     deploy::second_device_ends_killed_deployments:  nimsforest(3) in Slow;
+    deploy::killed_restore_keeps_nimsforest_stopped: nimsforest(3) in Slow;
     deploy::backup_brings_the_application_back:     nimsforest(3) in Slow, local_nimsforest(1) in Slow;
 
     external::external_payments_outlast_restarts:   nimsforest(3) in Slow;
@@ -96,7 +97,6 @@ scenarios! {
     faults::limit_stops_a_consumer_replica:         nats_server(3) in Slow;
     faults::killed_restore_leaves_a_stream_closed:  nats_server(3) in Slow;
     faults::restore_drops_the_mqtt_consumers:       nats_server(3) in Slow;
-    faults::restore_drops_the_river_consumers:      nimsforest(3) in Slow;
     faults::old_disk_snapshot_rolls_a_stream_back:  nats_server(3) in Slow;
     faults::unreadable_streams_fail_a_repair:       nats_server(1) in Slow;
     faults::frozen_leader_answers_late:             nats_server(3) in Slow;

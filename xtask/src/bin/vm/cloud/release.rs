@@ -28,7 +28,7 @@ use crate::nimsforest::connect_client;
 /// A task that finished this long before a power failure must survive it (docs/durability.md).
 const DURABLE_AFTER: Duration = Duration::from_secs(2);
 /// An address of the host that is in neither the operator's /64 nor a node's.
-const STRANGER_IP: &str = "fd77:0:0:ffff::1";
+const UNTRUSTED_IP: &str = "fd77:0:0:ffff::1";
 /// The exit code of curl after a timeout.
 const CURL_TIMED_OUT: i32 = 28;
 
@@ -101,10 +101,10 @@ fn check_journal(guest: &GuestVm) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Checks that the operator reaches the monitoring port, and a stranger only the health port.
+/// Checks that the operator reaches the monitoring port, and an untrusted host only the health port.
 fn check_firewall(guest: &mut GuestVm) -> anyhow::Result<()> {
     // The kernel does not choose a deprecated address as the source of other connections.
-    machines::run("ip", &["addr", "replace", STRANGER_IP, "dev", "br0", "nodad", "preferred_lft", "0"])?;
+    machines::run("ip", &["addr", "replace", UNTRUSTED_IP, "dev", "br0", "nodad", "preferred_lft", "0"])?;
     let ip = guest.ip();
     let get = |source: &str, port: u64, path: &str| {
         let mut curl = Command::new("curl");
@@ -116,15 +116,18 @@ fn check_firewall(guest: &mut GuestVm) -> anyhow::Result<()> {
             serde_json::from_slice(&get(STORAGE_BOX_IP, 8222, "/varz")?.stdout).unwrap_or_default();
         Ok(varz["port"].as_u64())
     })?;
-    guest.wait_until("a stranger reaches the health port", |_| {
-        Ok(get(STRANGER_IP, 8223, "/health")?.status.success().then_some(()))
+    guest.wait_until("an untrusted host reaches the health port", |_| {
+        Ok(get(UNTRUSTED_IP, 8223, "/health")?.status.success().then_some(()))
     })?;
     let closed = [6222, 8222, client_port];
     for port in closed {
-        let status = get(STRANGER_IP, port, "/")?.status;
-        ensure!(status.code() == Some(CURL_TIMED_OUT), "port {port} responds to a stranger (curl: {status})");
+        let status = get(UNTRUSTED_IP, port, "/")?.status;
+        ensure!(
+            status.code() == Some(CURL_TIMED_OUT),
+            "port {port} responds to an untrusted host (curl: {status})"
+        );
     }
-    print_observation("ports that drop a stranger's packets", format!("{closed:?}"));
+    print_observation("ports that drop an untrusted host's packets", format!("{closed:?}"));
     Ok(())
 }
 

@@ -223,7 +223,8 @@ pub async fn delete_observers(nats: &NatsClient) -> Result<Vec<String>, NatsServ
 /// Fails if a request keeps failing. The next call continues the work.
 pub async fn advance_humus_to_decomposer(nats: &NatsClient) -> Result<(), NatsServerRequestError> {
     let Some(gap) = Box::pin(close_gap(nats, HUMUS, &[DECOMPOSER.to_owned()])).await? else { return Ok(()) };
-    let (from, to) = (gap.last_seq, gap.delivered_seq);
+    let from = gap.last_seq;
+    let to = gap.delivered_seq;
     if let Some(obstacle) = gap.obstacle {
         // Waiting would not remove the obstacle, so NimsForest starts, and the stream monitor reports the consumer.
         tracing::warn!(

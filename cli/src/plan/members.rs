@@ -2,10 +2,12 @@
 
 use std::collections::BTreeMap;
 
+use forest_core::binary::EngineKind;
 use forest_core::id::NodeId;
 use forest_core::reason::Reason;
 use forest_core::signed_document::{ForestDocument, Member, MemberState, Membership};
 use forest_core::spec::ForestSpec;
+use forest_core::streams::MIN_NODES_FOR_FAILOVER;
 
 use crate::args::nth_node_id;
 use crate::error::CliError;
@@ -215,6 +217,15 @@ impl Planner<'_> {
                 "to move existing streams to the new nodes, run `morpheus rebalance {}` afterwards",
                 target.document.forest
             ));
+        }
+        let node_count = observed.members().iter().filter(|node| !joining.contains(node)).count();
+        if observed.engine_kind() == Some(EngineKind::Nimsforest)
+            && (1..MIN_NODES_FOR_FAILOVER).contains(&node_count)
+            && node_count + joining.len() >= MIN_NODES_FOR_FAILOVER
+        {
+            self.note(
+                "NimsForest restarts once when the third node joins, to get three replicas of its streams",
+            );
         }
         // A provider limits the number of machines, so each further successor waits for the removal before its own.
         for later in successors

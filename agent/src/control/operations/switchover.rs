@@ -51,7 +51,7 @@ impl ControlOperation {
             if self.report().role == NimsforestRole::Active {
                 request.refresh().await;
                 self.wait_for_snapshot(deadline).await;
-            } else if self.has_start_ended_on(&successor).await {
+            } else if self.has_start_ended().await {
                 return true;
             } else {
                 poller.pause().await;
@@ -65,10 +65,11 @@ impl ControlOperation {
         !is_still_active
     }
 
-    /// Returns whether NimsForest works on `node` or has failed there. Waiting after a failure would delay a rollback.
-    async fn has_start_ended_on(&self, node: &str) -> bool {
-        let health = self.daemon.forest_health.query_all_nodes().await.remove(node).flatten();
-        health.is_some_and(|health| health.report.nimsforest_start.is_some())
+    /// Returns whether NimsForest works or has failed on any node, because the chosen successor may have died. Waiting
+    /// after a failure would delay a rollback.
+    async fn has_start_ended(&self) -> bool {
+        let nodes = self.daemon.forest_health.query_all_nodes().await;
+        nodes.values().flatten().any(|health| health.report.nimsforest_start.is_some())
     }
 }
 

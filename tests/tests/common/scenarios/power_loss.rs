@@ -178,7 +178,8 @@ fn bill_orders(forest: &ScenarioForest, count: u64) {
 }
 
 fn consumer_info(forest: &ScenarioForest, stream_and_name: &str) -> Value {
-    let (subject, body) = (format!("CONSUMER.INFO.{stream_and_name}"), json!({}));
+    let subject = format!("CONSUMER.INFO.{stream_and_name}");
+    let body = json!({});
     forest.connect().run(async |js| retry("read the consumer", || api(&js, &subject, &body)).await)
 }
 

@@ -210,7 +210,7 @@ fn forest_that_was_set_up_by_hand_follows_a_spec_and_rotates_its_credentials() {
 
 #[test]
 #[ignore = "slow: make test-slow"]
-fn user_is_refused_on_a_nimsforest_forest_that_was_set_up_by_hand() {
+fn user_is_added_to_a_nimsforest_forest_that_was_set_up_by_hand() {
     let mut forest = NimsforestFixture::new(1);
     forest.start_node();
     forest.wait_until_healthy(2);
@@ -226,8 +226,8 @@ fn user_is_refused_on_a_nimsforest_forest_that_was_set_up_by_hand() {
         assert!(forest.nodes[0].run(&pin).status.success());
         let is_pinned = |status: &Value| status["nodes"][0]["health"]["signed_document"].is_object();
         wait_for_value("the node follows the signed document", || run(&["status", "grove"]), is_pinned);
-        let refused = run(&["user", "add", "grove", "shop"]);
-        assert!(refused["error"]["message"].as_str().unwrap().contains("runs nimsforest"), "{refused:#}");
-        assert_eq!(run(&["user", "list", "grove"])["users"], json!([]));
+        let added = run(&["user", "add", "grove", "shop", "--publish", "river.>"]);
+        assert_eq!(added["result"], "applied", "{added:#}");
+        assert!(forest.nodes[0].health()["ingress"].is_object());
     });
 }

@@ -107,6 +107,8 @@ fn forest_grows_shrinks_to_one_node_and_grows_again_without_data_loss() {
     let first = wait_for_active_host(&forest, &[1]);
     HOSTS[1..].iter().for_each(|_| forest.start_node());
     wait_until_replicated(&forest, first);
+    // NimsForest was stopped for the scale-up, and its start moves memory streams.
+    wait_for_active_host(&forest, &[first]);
     let others: Vec<_> = HOSTS.into_iter().filter(|n| *n != first).collect();
     let leaving_host = others[0];
     let last = others[1];

@@ -177,7 +177,7 @@ impl<'a> Executor<'a> {
             resume_command: format!("morpheus doctor {}", self.document.forest),
             undo_command: None,
         });
-        if (was_suspended || plan.operations.iter().any(nimsforest::may_restart_nimsforest))
+        if (was_suspended || plan.operations.iter().any(|operation| self.may_restart_nimsforest(operation)))
             && !self.document.suspends_nimsforest()
         {
             let progress = &mut self.cx.ui.progress();

@@ -51,19 +51,22 @@ impl NimsforestGoal {
     }
 }
 
-/// Returns whether the agents may restart NimsForest because of `operation`, which does not wait for that itself.
-pub(super) fn may_restart_nimsforest(operation: &Operation) -> bool {
-    match operation {
-        Operation::StartNodes(start) => !start.joining.is_empty(),
-        Operation::RemoveNodes(_) => true,
-        _ => operation.suspends_nimsforest(),
-    }
-}
-
 impl Executor<'_> {
     /// Returns whether the signed spec names NimsForest as the engine.
     pub(super) fn runs_nimsforest(&self) -> bool {
         self.document.spec.engine.kind == Some(EngineKind::Nimsforest)
+    }
+
+    /// Returns whether the agents may restart NimsForest because of `operation`, which does not wait for that itself.
+    pub(super) fn may_restart_nimsforest(&self, operation: &Operation) -> bool {
+        match operation {
+            // The start of a whole forest includes that of NimsForest.
+            Operation::StartNodes(start) => {
+                !start.joining.is_empty() && start.nodes.len() < self.forest.record.members.len()
+            }
+            Operation::RemoveNodes(_) => true,
+            _ => operation.suspends_nimsforest(),
+        }
     }
 
     /// Checks the streams on which NimsForest starts if the operation that has suspended it is given up. The agent

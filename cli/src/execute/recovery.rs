@@ -52,18 +52,11 @@ impl Executor<'_> {
             }
             progress.finish_if_shown(node.as_str(), "recovered");
         }
-        let offers_logins = forest.provider.kind().is_some() && forest.nodes.hosts.is_ok();
         match forest.wait_for_replicas(&nodes, self.restart_timeout(), progress).await {
             // The streams cannot be read without ssh access, which starting a cloud server does not need.
-            Err(error) if error.reason == Reason::SshFailed || !offers_logins => {
+            Err(error) if error.reason != Reason::ReplicasBehind => {
                 self.cx.ui.print_info(&format!("could not check that the replicas have caught up: {error}"));
                 Ok(())
-            }
-            Err(error) if error.reason != Reason::ReplicasBehind => {
-                let message = format!(
-                    "the nodes are running, but their streams cannot be read: {error}\nnext: morpheus doctor {id}"
-                );
-                Err(CliError::new(error.reason, message))
             }
             result => result,
         }

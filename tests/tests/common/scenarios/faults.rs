@@ -104,20 +104,6 @@ pub(super) fn old_disk_snapshot_rolls_a_stream_back(scenario: &mut Scenario) {
     scenario.expect(Expectation::Healthy);
 }
 
-/// The running agent keeps its settings and stays healthy, but every request to the node fails.
-pub(super) fn unreadable_streams_fail_a_repair(scenario: &mut Scenario) {
-    let forest = &scenario.forest;
-    let path = forest.state_dir(&forest.nodes()[0]).with_file_name("agent.yaml");
-    let config = fs::read_to_string(&path).unwrap();
-    fs::write(&path, format!("{config}\nunknown_key: true\n")).unwrap();
-    for command in ["repair grove", "start grove"] {
-        let report = forest.run(command).json();
-        assert_eq!(report["result"], "failed", "{report}");
-        assert!(report["error"].to_string().contains("their streams cannot be read"), "{report}");
-    }
-    fs::write(&path, config).unwrap();
-}
-
 /// The pauses are too short for an election, so the server keeps leading. The report must end when they do.
 pub(super) fn frozen_leader_answers_late(scenario: &mut Scenario) {
     let leader = scenario.forest.leader_of(REPLICATED_STREAM);

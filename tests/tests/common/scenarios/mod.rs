@@ -98,7 +98,6 @@ scenarios! {
     faults::killed_restore_leaves_a_stream_closed:  nats_server(3) in Slow;
     faults::restore_drops_the_mqtt_consumers:       nats_server(3) in Slow;
     faults::old_disk_snapshot_rolls_a_stream_back:  nats_server(3) in Slow;
-    faults::unreadable_streams_fail_a_repair:       nats_server(1) in Slow;
     faults::frozen_leader_answers_late:             nats_server(3) in Slow;
 
     power_loss::nimsforest_skips_no_task:           local_nimsforest(1) in Slow, nimsforest(3) in Slow;

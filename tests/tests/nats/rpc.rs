@@ -159,7 +159,9 @@ fn engine_that_cannot_run_is_refused_and_one_that_exits_is_rolled_back() {
     let checks =
         format!(r#"case " $* " in *" -t "* | *" --version "*) exec {} "$@" ;; esac"#, engine.display());
     write_script(broken, &format!("#!/bin/sh\n{checks}\nexit 1\n"));
-    assert!(call(&node, &upgrade(None, broken, 5, false))["error"].is_object());
+    // The wait also covers the hashing of the binaries, which takes seconds on a busy machine.
+    let response = call(&node, &upgrade(None, broken, 60, false));
+    assert!(response["error"].to_string().contains("engine still unhealthy"), "{response}");
     wait_for_value(
         "the engine has crashed",
         || node.health(),

@@ -47,7 +47,6 @@ fn fuzz_cluster_record(bytes: &[u8]) {
     let Ok(document) = ClusterRecordDocument::parse(bytes) else { return };
     let (_, node) = ids();
     let now = jiff::Timestamp::UNIX_EPOCH;
-    assert_eq!(document.for_signed_forest().record().is_some(), document.record().is_some());
     for next in [document.assign_witness(&node), document.begin_leave(&node, now)] {
         // Every change must yield a valid record.
         assert!(next.is_none_or(|next| next.record().is_some()));

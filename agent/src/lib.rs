@@ -28,6 +28,7 @@ mod logging;
 mod network;
 mod nimsforest;
 mod node;
+mod node_key;
 mod poll_schedule;
 mod probe;
 mod reconciler;

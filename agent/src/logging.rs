@@ -57,7 +57,7 @@ pub fn init(env: &LoggingEnvVars) {
 /// Returns the default log filter.
 fn default_filter() -> Targets {
     let noisy_crates = ["async_nats", "hyper"].map(|target| (target, LevelFilter::WARN));
-    // The connector logs an error when a rotation retires its credentials. The agent reports failed connections itself.
+    // The connector logs an error when a server refuses it. The agent reports failed connections itself.
     Targets::new()
         .with_default(LevelFilter::INFO)
         .with_targets(noisy_crates)

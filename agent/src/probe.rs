@@ -258,7 +258,6 @@ impl NodeServerProber {
         self.stalls.record_probe(started_at.elapsed(), &self.monitor, settings.listen.monitor);
         view.briefly_behind = self.member_lag.briefly_behind(view.meta_group.as_ref(), Instant::now());
         view.foreign_routes = servers.foreign_routes;
-        view.unsolicited_targets = servers.unsolicited_targets;
         (engine, view, ClientCounts { local, external: servers.external_clients })
     }
 }

@@ -1,10 +1,13 @@
 //! Removal marker: records in `state_dir` that the node was removed on purpose, so that the agent knows this after a
 //! reboot even if the share is unavailable. A removed node also deletes its copies of the forest's credentials.
 
+use std::path::PathBuf;
+
 use forest_core::reason::Reason;
 use serde::{Deserialize, Serialize};
 
 use crate::config::AgentSettings;
+use crate::engine_dir::remove_path;
 use crate::fault::Fault;
 use crate::state_file::{AgentStateFile, AgentStateFileContents, StateFileKind};
 
@@ -38,20 +41,25 @@ impl RemovalMarker {
     }
 }
 
-/// The files in `state_dir` that hold the forest's passwords, CA key and variables.
-const CREDENTIAL_CACHE_FILES: [&str; 2] = ["secrets.json", "signed-document.json"];
-/// The server configurations in `runtime_dir`, which hold the route password.
-const SERVER_CONFIG_FILES: [&str; 4] =
-    ["nats-server.conf", "witness.conf", "ingress.conf", "admin-server.conf"];
+/// The beginnings of the names in `runtime_dir` that can hold server options or the key of a supplied certificate.
+const SERVER_FILE_PREFIXES: [&str; 4] = ["nats-server.conf", "witness.conf", "ingress.", "admin-server.conf"];
 
-/// Deletes a removed node's copies of the forest's credentials. A node that rejoins reads them from the share again.
+/// Deletes the files in which a removed node has the forest's secrets in plain text: NimsForest's files, and the servers'
+/// configurations and certificates. Its copy of the signed document is sealed.
 ///
 /// # Errors
 /// Fails with `state_dir` if a file cannot be deleted.
 pub fn delete_credentials(settings: &AgentSettings) -> Result<(), Fault> {
-    let caches = CREDENTIAL_CACHE_FILES.map(|name| settings.state_dir.join(name));
-    let configs = SERVER_CONFIG_FILES.map(|name| settings.runtime_dir.join(name));
-    caches.iter().chain(&configs).try_for_each(|path| match std::fs::remove_file(path) {
+    let holds_secrets = |path: &PathBuf| {
+        let name = path.file_name().unwrap_or_default().to_string_lossy();
+        SERVER_FILE_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
+    };
+    let runtime_files = std::fs::read_dir(&settings.runtime_dir).into_iter().flatten().flatten();
+    let mut paths = runtime_files
+        .map(|entry| entry.path())
+        .filter(holds_secrets)
+        .chain([settings.state_dir.join("files")]);
+    paths.try_for_each(|path| match remove_path(&path) {
         Err(err) if err.kind() != std::io::ErrorKind::NotFound => {
             Err(Fault::new(Reason::StateDir, format!("failed to delete {}: {err}", path.display())))
         }

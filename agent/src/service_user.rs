@@ -17,7 +17,8 @@ pub const INGRESS_USER_NAME: &str = "forest-ingress";
 
 /// Subdirectory that a server creates inside its configured store directory.
 const STORE_SUBDIR: &str = "jetstream";
-const PASSWD_PATH: &str = "/etc/passwd";
+/// The file that lists the local users.
+pub const PASSWD_PATH: &str = "/etc/passwd";
 
 /// A local user account, as listed in `/etc/passwd`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -36,9 +37,7 @@ impl ServiceUser {
     pub fn lookup(name: Option<&str>) -> Result<Option<Self>, Fault> {
         let Some(name) = name else { return Ok(None) };
         let fault = |message: String| Fault::new(Reason::EngineUser, message);
-        let passwd = std::fs::read_to_string(PASSWD_PATH)
-            .map_err(|err| fault(format!("cannot read {PASSWD_PATH}: {err}")))?;
-        let user = find_in_passwd(&passwd, name)
+        let user = find_in_passwd(&read_passwd()?, name)
             .ok_or_else(|| fault(format!("service user {name} does not exist in {PASSWD_PATH}")))?;
         let current_uid = rustix::process::geteuid().as_raw();
         match user.uid == current_uid {
@@ -107,8 +106,16 @@ impl ServiceUser {
     }
 }
 
+/// Returns the text of `/etc/passwd`, or fails with `engine_user`.
+pub fn read_passwd() -> Result<String, Fault> {
+    let bytes = std::fs::read(PASSWD_PATH)
+        .map_err(|err| Fault::new(Reason::EngineUser, format!("cannot read {PASSWD_PATH}: {err}")))?;
+    // Users choose their own full names, which need not be UTF-8.
+    Ok(String::from_utf8_lossy(&bytes).into_owned())
+}
+
 /// Finds the user `name` in the contents of `/etc/passwd`.
-fn find_in_passwd(passwd: &str, name: &str) -> Option<ServiceUser> {
+pub fn find_in_passwd(passwd: &str, name: &str) -> Option<ServiceUser> {
     passwd.lines().find_map(|line| {
         let fields: Vec<_> = line.split(':').collect();
         let [entry_name, _, uid, gid, _, home, ..] = fields[..] else { return None };

@@ -41,9 +41,6 @@ pub enum StateFileKind {
     /// The newest signed document that the node has accepted. If it is lost, the one on the share is verified against
     /// agent.yaml alone.
     SignedDocument,
-    /// Version of the signed document that a removed node deleted. If it is lost, the document on the share is verified
-    /// against agent.yaml alone.
-    DeletedDocumentVersion,
     /// Marker that this node was removed from its forest. If it is lost, the tombstone in the registry is used.
     RemovalMarker,
     /// Request for this node to leave the forest. If it is lost, the request is dropped.
@@ -66,12 +63,8 @@ pub enum StateFileKind {
     /// Digests of the operator's options that a server cannot reload, kept until reboot. If the file is lost, a server
     /// with such options needs a restart.
     LoadedServerOptions,
-    /// Route changes that the engine has yet to apply, kept until reboot. If the file is lost, the engine reloads its
-    /// routes once more.
-    PendingRoutes,
-    /// Credentials that the witness has loaded, kept until reboot. If the file is lost, the witness is assumed to use
-    /// the current ones.
-    WitnessCredentials,
+    /// Digest of the TLS files that a server has loaded, kept until reboot. If the file is lost, the server is reloaded.
+    LoadedTlsFiles,
 }
 
 impl StateFileKind {
@@ -85,7 +78,6 @@ impl StateFileKind {
             Self::NimsforestVersion => state_dir.join("nimsforest-version.json"),
             Self::Certificate => state_dir.join("certificate.json"),
             Self::SignedDocument => state_dir.join("signed-document.json"),
-            Self::DeletedDocumentVersion => state_dir.join("signed-document.version.json"),
             Self::RemovalMarker => state_dir.join("removed"),
             Self::LeaveRequest => state_dir.join("leave.json"),
             Self::RestartRequest => state_dir.join("restart.json"),
@@ -96,8 +88,7 @@ impl StateFileKind {
             Self::EngineBinary => runtime_dir.join("engine-binary.json"),
             Self::LaunchDigest => runtime_dir.join("launch-digest.json"),
             Self::LoadedServerOptions => runtime_dir.join("nats-server.options.json"),
-            Self::PendingRoutes => runtime_dir.join("pending-routes.json"),
-            Self::WitnessCredentials => runtime_dir.join("witness-credentials.json"),
+            Self::LoadedTlsFiles => runtime_dir.join("nats-server.tls.json"),
         }
     }
 }

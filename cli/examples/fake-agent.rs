@@ -12,11 +12,13 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, Stdio};
 
+use forest_core::node_key::{NODE_KEY_FILE, NodeKey};
 use forest_core::registry::{
     DocumentUpdateOptions, FsRegistryBackend, NodeLivenessResults, NodePorts, NodeRegistration,
     ProcessIdentity, Registry, RegistryTimeouts, SingleInstanceLock, SystemClock, register, update,
 };
 use forest_core::rpc;
+use forest_core::signed_document::{self, TrustedDocument};
 use forest_core::yaml::raw;
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 use serde_json::{Value, json};
@@ -137,7 +139,26 @@ fn register_node(config: &AgentConfigFile) -> AnyResult<()> {
         now: jiff::Timestamp::now(),
         probes: NodeLivenessResults::default(),
     };
-    let change = |registry: &Registry| register(registry, &registration).map(|change| change.registry);
+    let NodeRegistration { forest, node, now, .. } = &registration;
+    let key: NodeKey =
+        std::fs::read_to_string(Path::new(&config.string_at("state_dir")).join(NODE_KEY_FILE))?.parse()?;
+    let file = std::fs::read(path.with_file_name(signed_document::document_paths(forest).file))?;
+    let document = TrustedDocument::from_own_copy(serde_json::from_slice(&file)?)?;
+    if !document.content().admits(node, key.public_key()) {
+        return Err("the node was started before its key was admitted".into());
+    }
+    let change = |before: &Registry| {
+        register(before, &registration).map(|change| {
+            let after = change.registry.unwrap_or_else(|| before.clone()).with_signed_entry(
+                before,
+                document.content(),
+                node,
+                &key,
+                *now,
+            );
+            (after != *before).then_some(after)
+        })
+    };
     update(
         &backend,
         &SystemClock,
@@ -173,8 +194,8 @@ fn health_body(config: &AgentConfigFile, engine_pid: i32) -> Value {
         "server_config": null,
         "ignores_spec": false, "binaries": {"agent": null, "engine": null}, "gate": null,
         "nimsforest_start": null,
-        "rotation": null, "signed_document": null, "leader": null, "jetstream": null, "certificate": null, "ingress": null,
-        "backup": null, "oldest_held_message_seconds": null, "remote_client_port": null,
+        "applied_document": null, "admission": "closed", "signed_document": null, "leader": null, "jetstream": null, "certificate": null, "ingress": null,
+        "backup": null, "oldest_held_message_seconds": null, "remote_client_port": null, "local_users": null,
         "load": {"cpu_percent": null, "mem_mb": null, "connections": null, "external_connections": null},
         "forest_id": config.string_at("forest_id"), "node_id": node, "address": config.string_at("address"),
         "uptime_seconds": 1, "step": "ready",

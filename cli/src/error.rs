@@ -144,7 +144,6 @@ impl CliError {
             Reason::NotHealthy
             | Reason::ReplicasBehind
             | Reason::RevocationUnfinished
-            | Reason::RotationUnfinished
             | Reason::StreamDiverged => CliExitCode::Unhealthy,
             Reason::ConfigInvalid | Reason::ConfigUnreadable => CliExitCode::Config,
             _ => CliExitCode::Failed,

@@ -25,7 +25,7 @@ use forest_core::wait::Poller;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-pub(crate) use self::file::is_locked;
+pub(crate) use self::file::describe_lock_holder;
 use self::file::{LockFile, LockHolder, RenewalOutcome};
 use crate::environment::EnvironmentVariables;
 use crate::error::CliError;
@@ -52,6 +52,8 @@ pub(crate) enum LockPolicy {
     /// The command may be the response to an attacker who can forge or delete the lock. It gets a free lock at the start,
     /// takes a held one over once it is confirmed, and continues if it loses it.
     Emergency(&'static str),
+    /// Like `Emergency`, but the command does not touch the lock until it has done its most urgent work.
+    TakeOver(&'static str),
 }
 
 #[derive(Debug, Clone, Copy, Default)]
@@ -90,9 +92,10 @@ impl OperationLock {
     pub(crate) fn command(&self) -> &'static str {
         match self.policy {
             LockPolicy::Never => "",
-            LockPolicy::AtStart(command) | LockPolicy::OnDemand(command) | LockPolicy::Emergency(command) => {
-                command
-            }
+            LockPolicy::AtStart(command)
+            | LockPolicy::OnDemand(command)
+            | LockPolicy::Emergency(command)
+            | LockPolicy::TakeOver(command) => command,
         }
     }
 
@@ -108,7 +111,7 @@ impl OperationLock {
 
     /// Returns whether the command must run even if it cannot get or keep the lock.
     pub(crate) fn is_for_emergency(&self) -> bool {
-        matches!(self.policy, LockPolicy::Emergency(_))
+        matches!(self.policy, LockPolicy::Emergency(_) | LockPolicy::TakeOver(_))
     }
 
     /// Locks `forest` until the command ends, unless the command has the lock already or needs none.
@@ -195,8 +198,10 @@ impl OperationLock {
 
     /// Describes this command as the holder of a lock, or returns `None` if it has no need to lock `forest`.
     fn new_holder(&self, forest: &ForestId) -> Option<LockHolder> {
-        let (LockPolicy::AtStart(command) | LockPolicy::OnDemand(command) | LockPolicy::Emergency(command)) =
-            self.policy
+        let (LockPolicy::AtStart(command)
+        | LockPolicy::OnDemand(command)
+        | LockPolicy::Emergency(command)
+        | LockPolicy::TakeOver(command)) = self.policy
         else {
             return None;
         };

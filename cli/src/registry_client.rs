@@ -2,7 +2,9 @@
 //! update algorithm as every other writer.
 
 mod rebuild;
+pub(crate) mod revoked_keys;
 mod signed;
+mod verified;
 
 use std::path::Path;
 use std::str::FromStr as _;
@@ -10,20 +12,23 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use forest_core::backup::{BackupDirectory, BackupRepository, BackupStorage};
-use forest_core::cluster_record::{self, ClusterRecordDocument};
+use forest_core::cluster_record;
 use forest_core::id::ForestId;
 use forest_core::reason::Reason;
 use forest_core::registry::{
-    AcknowledgedLoss, Clock as _, DocumentReadError, DocumentUpdateError, DocumentUpdateOptions,
-    DocumentUpdateOutcome, FsRegistryBackend, ProcessIdentity, Registry, RegistryBackend,
-    RegistryBackendError, RegistryBackendErrorKind, RegistryTimeouts, RegistryUpdateQueue, SharedDocument,
-    SharedDocumentPaths, SystemClock, edit_forest, read, repair_from_last_good, update,
+    Clock as _, DocumentReadError, DocumentUpdateError, DocumentUpdateOptions, DocumentUpdateOutcome,
+    FsRegistryBackend, ProcessIdentity, Registry, RegistryBackend, RegistryBackendError,
+    RegistryBackendErrorKind, RegistryTimeouts, RegistryUpdateQueue, SharedDocument, SharedDocumentPaths,
+    SystemClock, edit_forest, read, repair_from_last_good, update,
 };
 use forest_core::signed_document;
 use serde_json::{Map, Value};
 
-pub(crate) use self::signed::BINARIES_SECTION;
 use self::signed::OperatorProfile;
+pub(crate) use self::signed::takeover;
+pub(crate) use self::signed::{
+    BINARIES_SECTION, admit_machine, admit_node, first_document, is_retired, require_closed,
+};
 use crate::atomic_file;
 use crate::config::RegistryConfig;
 use crate::error::{CliError, format_error_chain};
@@ -104,9 +109,9 @@ impl RegistryClient {
         })
     }
 
-    /// Reads the current registry. A missing file counts as an empty registry, unless a last good copy exists. A
-    /// missing directory is an error.
-    pub fn read(&self) -> Result<Registry, CliError> {
+    /// Reads the registry as any client of the share may have written it, for the names and descriptions of forests.
+    /// A missing file counts as an empty registry, unless a last good copy exists. A missing directory is an error.
+    pub fn read_unverified(&self) -> Result<Registry, CliError> {
         let current = match read(&*self.backend, &SystemClock, &RegistryTimeouts::default(), &self.files) {
             Ok(snapshot) => {
                 let repaired = repair_from_last_good(&*self.backend, &self.files, &snapshot.doc)
@@ -122,13 +127,13 @@ impl RegistryClient {
         Ok(self.repair_from_caches(&current).unwrap_or(current))
     }
 
-    /// Reads the registry for a command that may be the first to use the share. A WebDAV directory that does not exist
-    /// yet counts as an empty registry.
+    /// Like [`Self::read_unverified`], for a command that may be the first to use the share. A WebDAV directory that
+    /// does not exist yet counts as an empty registry.
     pub fn read_or_empty(&self) -> Result<Registry, CliError> {
         if self.webdav.is_some() && !self.directory_exists()? {
             return Ok(Registry::empty());
         }
-        self.read()
+        self.read_unverified()
     }
 
     /// Returns whether the share's directory exists.
@@ -175,14 +180,6 @@ impl RegistryClient {
         self.webdav.as_ref().is_some_and(|webdav| webdav.supports_if_match())
     }
 
-    /// Tells the nodes of `forest` that the operator knows of `loss`.
-    ///
-    /// # Errors
-    /// Fails like [`Self::update`].
-    pub fn acknowledge(&self, forest: &ForestId, loss: AcknowledgedLoss<'_>) -> Result<(), CliError> {
-        self.update(|registry| Ok(registry.with_acknowledgement(forest, loss, SystemClock.now())))
-    }
-
     /// Updates the registry, waiting up to two minutes for other writers.
     ///
     /// # Errors
@@ -196,33 +193,6 @@ impl RegistryClient {
             let repaired = self.repair_from_caches(current);
             Ok(change(repaired.as_ref().unwrap_or(current))?.or(repaired))
         })
-    }
-
-    /// Reads the cluster record of `forest`. Every node can write it, so use it only for the state of the membership.
-    ///
-    /// # Errors
-    /// Returns a [`CliError`] if they are missing or unreadable.
-    pub fn read_secrets(&self, forest: &ForestId) -> Result<ClusterRecordDocument, CliError> {
-        let files = cluster_record::document_paths(forest);
-        match read::<ClusterRecordDocument>(
-            &*self.backend,
-            &SystemClock,
-            &RegistryTimeouts::default(),
-            &files,
-        ) {
-            Ok(snapshot) => Ok(snapshot.doc),
-            Err(DocumentReadError::Unreadable(err)) => Err(backend_error(&err)),
-            Err(err) => {
-                let reason = match &err {
-                    DocumentReadError::Missing(_) => Reason::SecretsMissing,
-                    _ => err.reason(),
-                };
-                Err(CliError::new(
-                    reason,
-                    format!("{}: {}", self.backend.display_path(&files.file), format_error_chain(&err)),
-                ))
-            }
-        }
     }
 
     fn update_document<D: SharedDocument>(
@@ -261,7 +231,7 @@ impl RegistryClient {
             }
         }
         // The plant of another forest may be about to write to the directory, so it goes only with the last forest.
-        if self.read().is_ok_and(|registry| registry.forest_names() == [forest.as_str()]) {
+        if self.read_unverified().is_ok_and(|registry| registry.forest_names() == [forest.as_str()]) {
             let _ = self.backend.rmdir(cluster_record::RECORD_DIR);
         }
         Ok(())

@@ -11,12 +11,13 @@ use crate::script::{CURL_CONFIG_PATH, SCRIPT_PATH};
 use crate::{agent_yaml, curl, script};
 
 const AGENT_YAML_PATH: &str = "/etc/morpheus/agent.yaml";
+const NODE_KEY_PATH: &str = "/var/lib/forest-agent/node.key";
 const HEADER: &str =
     "#cloud-config\n# Installs and starts forest-agent, which sets up the rest of the node.\n";
 
 #[derive(Serialize)]
 struct CloudInitConfigDocument<'a> {
-    write_files: [CloudInitWriteFile<'a>; 4],
+    write_files: Vec<CloudInitFileEntry<'a>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     ssh_keys: Option<FlowMap<CloudInitSshHostKeys<'a>>>,
 }
@@ -28,38 +29,49 @@ struct CloudInitSshHostKeys<'a> {
 }
 
 #[derive(Serialize)]
-struct CloudInitWriteFile<'a> {
+struct CloudInitWriteFile<Content> {
     path: &'static str,
     permissions: DoubleQuoted<&'static str>,
-    content: CloudInitFileContent<'a>,
+    content: Content,
 }
 
-/// File content, always quoted or a block scalar. cloud-init uses YAML 1.1, which would parse a plain `yes` or
-/// `2026-11-22` as another type.
+/// An item of `write_files`. Its content is always quoted or a block scalar, because cloud-init uses YAML 1.1, which would
+/// parse a plain `yes` or `2026-11-22` as another type.
 #[derive(Serialize)]
 #[serde(untagged)]
-enum CloudInitFileContent<'a> {
-    Block(LitStr<'a>),
-    Quoted(DoubleQuoted<&'a str>),
+enum CloudInitFileEntry<'a> {
+    Block(CloudInitWriteFile<LitStr<'a>>),
+    Quoted(FlowMap<CloudInitWriteFile<DoubleQuoted<&'a str>>>),
 }
 
 /// Renders the cloud-init user data for `inputs`.
 pub(crate) fn render(inputs: &CloudInitInputs) -> Result<Secret, CloudInitRenderError> {
-    let file = |path, content| CloudInitWriteFile { path, permissions: DoubleQuoted("0600"), content };
-    let lines = |text| CloudInitFileContent::Block(LitStr(text));
+    let lines = |path, permissions, text| {
+        CloudInitFileEntry::Block(CloudInitWriteFile {
+            path,
+            permissions: DoubleQuoted(permissions),
+            content: LitStr(text),
+        })
+    };
+    let secret = |path, text| {
+        CloudInitFileEntry::Quoted(FlowMap(CloudInitWriteFile {
+            path,
+            permissions: DoubleQuoted("0600"),
+            content: DoubleQuoted(text),
+        }))
+    };
     let agent = agent_yaml::render(inputs)?;
     let curl = curl::render_config(inputs);
     let script = script::render(&inputs.agent.download);
+    let mut write_files = vec![
+        lines(AGENT_YAML_PATH, "0600", agent.as_str()),
+        secret(DEFAULT_SHARE_PASSWORD_FILE, inputs.share.password.expose()),
+        lines(CURL_CONFIG_PATH, "0600", curl.expose()),
+        lines(SCRIPT_PATH, "0700", &script),
+    ];
+    write_files.extend(inputs.node_key.as_ref().map(|key| secret(NODE_KEY_PATH, key.expose())));
     let config = CloudInitConfigDocument {
-        write_files: [
-            file(AGENT_YAML_PATH, lines(&agent)),
-            file(
-                DEFAULT_SHARE_PASSWORD_FILE,
-                CloudInitFileContent::Quoted(DoubleQuoted(inputs.share.password.expose())),
-            ),
-            file(CURL_CONFIG_PATH, lines(curl.expose())),
-            CloudInitWriteFile { permissions: DoubleQuoted("0700"), ..file(SCRIPT_PATH, lines(&script)) },
-        ],
+        write_files,
         ssh_keys: inputs
             .ssh_host_key
             .as_ref()

@@ -36,6 +36,8 @@ pub struct CloudInitInputs {
     pub engine_secrets: Vec<String>,
     /// The machine's private Ed25519 SSH host key in OpenSSH's format, or `None` if the machine generates its keys.
     pub ssh_host_key: Option<Secret>,
+    /// The content of the node's key file, or `None` if the agent creates its key.
+    pub node_key: Option<Secret>,
 }
 
 /// The CIFS share, as the agent mounts it.

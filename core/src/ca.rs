@@ -1,20 +1,28 @@
-//! A forest's certificate authority (CA) and the certificates with which its servers authenticate each other. Keys are
-//! ECDSA P-256, and everything is encoded as PEM.
+//! The certificates of a forest, encoded as PEM.
+//!
+//! ```text
+//!   root CA ──signs──► one intermediate CA per node ──signs──► that node's server certificates
+//!   (operators)        (the node's issuer key)                 (the node's route key)
+//! ```
+//!
+//! External clients trust the root. Routes trust the members' intermediates directly, and an intermediate has the same
+//! name and key under every root. Replacing the root therefore never separates two servers.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
 use jiff::{SignedDuration, Timestamp};
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
-    KeyUsagePurpose, SanType, date_time_ymd,
+    KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, PublicKeyData, SanType, SignatureAlgorithm, date_time_ymd,
 };
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
 
 use crate::binary::Sha256;
 use crate::clock_skew::ClockSkew;
 use crate::id::{ForestId, NodeId};
+use crate::node_key::{NodeKey, NodePublicKey};
 use crate::secret::Secret;
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
@@ -64,13 +72,18 @@ impl From<rcgen::Error> for CertificateError {
     }
 }
 
-/// A forest's CA. Every server of the forest accepts certificates signed with its key.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct CertificateAuthority {
-    /// The self-signed CA certificate, as PEM.
+/// A forest's root CA, with the intermediates that it has signed.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RootCa {
+    /// The self-signed certificate, as PEM.
     pub certificate: String,
-    /// The CA's private key, as PEM.
-    pub key: Secret,
+    /// The validity period of the root and of its intermediates.
+    pub validity: ValidityPeriod,
+    /// The certificate of each member's intermediate CA, as PEM.
+    pub(crate) intermediates: BTreeMap<NodeId, String>,
+    /// The private key as PEM. Only an operator can unseal it, and it is lost with the last operator key.
+    #[serde(skip)]
+    pub(crate) key: Option<Secret>,
 }
 
 /// A server's certificate with its key.
@@ -115,40 +128,81 @@ impl ValidityPeriod {
     }
 }
 
-impl CertificateAuthority {
-    /// Generates a CA for `forest`.
+impl RootCa {
+    /// Generates a root for `forest`, without intermediates.
     ///
     /// # Errors
     /// Fails if no randomness is available.
     pub fn generate(forest: &ForestId, now: Timestamp) -> Result<Self, CertificateError> {
         let key = KeyPair::generate()?;
-        let mut params = certificate_params(forest.as_str(), ValidityPeriod::new(now, CA_CERTIFICATE_TTL));
-        // A founder whose clock is ahead must not create a CA that stays invalid after its clock is corrected.
-        params.not_before = date_time_ymd(1970, 1, 1);
-        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
-        params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-        let certificate = params.self_signed(&key)?.pem();
-        Ok(Self { certificate, key: key.serialize_pem().into() })
+        let validity = ValidityPeriod::new(now, CA_CERTIFICATE_TTL);
+        let certificate = root_params(forest, &key, validity).self_signed(&key)?.pem();
+        Ok(Self {
+            certificate,
+            validity,
+            intermediates: BTreeMap::new(),
+            key: Some(key.serialize_pem().into()),
+        })
     }
 
-    /// Issues a certificate for the servers of `node`, valid for the node id and for `hosts`, each of which is a DNS
-    /// name or an IP address.
+    /// Returns the first 8 bytes of the SHA-256 of the certificate's PEM, in hexadecimal.
+    #[must_use]
+    pub fn fingerprint(&self) -> String {
+        Sha256::digest(&self.certificate).hex_prefix(8)
+    }
+
+    /// Returns whether the private key is available.
+    #[must_use]
+    pub fn has_key(&self) -> bool {
+        self.key.is_some()
+    }
+
+    /// Replaces the intermediate of `node` with one for `key`. A root whose key is lost only drops the previous one.
+    pub(crate) fn certify(
+        &mut self,
+        forest: &ForestId,
+        node: &NodeId,
+        key: &NodePublicKey,
+    ) -> Result<(), CertificateError> {
+        self.intermediates.remove(node);
+        let Some(root_key) = &self.key else { return Ok(()) };
+        let root_key = KeyPair::from_pem(root_key.expose())?;
+        let issuer = Issuer::new(root_params(forest, &root_key, self.validity), root_key);
+        let certificate =
+            intermediate_params(node, self.validity).signed_by(&IssuerPublicKey(key), &issuer)?;
+        self.intermediates.insert(node.clone(), certificate.pem());
+        Ok(())
+    }
+}
+
+struct IssuerPublicKey<'a>(&'a NodePublicKey);
+
+impl PublicKeyData for IssuerPublicKey<'_> {
+    fn der_bytes(&self) -> &[u8] {
+        self.0.issuer_point()
+    }
+
+    fn algorithm(&self) -> &'static SignatureAlgorithm {
+        &PKCS_ECDSA_P256_SHA256
+    }
+}
+
+impl NodeKey {
+    /// Issues a certificate for the route key, valid for the id of `node` and for `hosts`, each of which is a DNS name or
+    /// an IP address. Servers must present it together with the node's intermediate.
     ///
     /// # Errors
-    /// Fails if the CA's key is invalid.
-    pub fn issue(
+    /// Fails if a host is not a valid name.
+    pub fn issue_server_certificate(
         &self,
-        forest: &ForestId,
         node: &NodeId,
         hosts: &[String],
         now: Timestamp,
         lifetime: Duration,
     ) -> Result<ServerCertificate, CertificateError> {
         let validity = ValidityPeriod::new(now, lifetime);
-        // Signing needs only the name from the CA certificate.
-        let issuer =
-            Issuer::new(certificate_params(forest.as_str(), validity), KeyPair::from_pem(self.key.expose())?);
-        let key = KeyPair::generate()?;
+        // Signing needs only the name from the intermediate's certificate.
+        let issuer = Issuer::new(intermediate_params(node, validity), self.issuer_key());
         let mut params = certificate_params(node.as_str(), validity);
         params.subject_alt_names = vec![SanType::DnsName(node.as_str().try_into()?)];
         for host in hosts {
@@ -162,24 +216,59 @@ impl CertificateAuthority {
         params.extended_key_usages =
             vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
         params.use_authority_key_identifier_extension = true;
-        let certificate = params.signed_by(&key, &issuer)?.pem();
-        Ok(ServerCertificate { certificate, key: key.serialize_pem().into(), validity })
+        let certificate = params.signed_by(self.route_key(), &issuer)?.pem();
+        Ok(ServerCertificate { certificate, key: self.route_key_pem(), validity })
     }
 
-    /// Returns the CA's JSON form that is stored on the share.
-    pub(crate) fn to_json(&self) -> Value {
-        json!({"certificate": self.certificate, "key": self.key.expose()})
+    /// Returns a self-signed certificate for the identity key, for the agent's HTTP port. Callers compare its key with the
+    /// signed document, so its dates do not matter. Use it only with TLS 1.3, in which a peer cannot choose how the
+    /// signed text begins.
+    ///
+    /// # Errors
+    /// Fails if the certificate cannot be encoded.
+    pub fn issue_agent_certificate(
+        &self,
+        node: &NodeId,
+        now: Timestamp,
+    ) -> Result<ServerCertificate, CertificateError> {
+        let validity = ValidityPeriod::new(now, CA_CERTIFICATE_TTL);
+        let key = self.identity_key()?;
+        let mut params = certificate_params(node.as_str(), validity);
+        params.subject_alt_names = vec![SanType::DnsName(node.as_str().try_into()?)];
+        Ok(ServerCertificate {
+            certificate: params.self_signed(&key)?.pem(),
+            key: key.serialize_pem().into(),
+            validity,
+        })
     }
+}
 
-    /// Returns the first 8 bytes of the SHA-256 of the CA certificate's PEM, in hexadecimal.
-    #[must_use]
-    pub fn fingerprint(&self) -> String {
-        Sha256::digest(&self.certificate).hex_prefix(8)
-    }
+fn root_params(forest: &ForestId, key: &KeyPair, validity: ValidityPeriod) -> CertificateParams {
+    // A client's bundle has two roots during a rotation, and it looks them up by name.
+    let role = format!("root CA {}", Sha256::digest(key.der_bytes()).hex_prefix(4));
+    ca_params(forest.as_str(), &role, 1, validity)
+}
+
+fn intermediate_params(node: &NodeId, validity: ValidityPeriod) -> CertificateParams {
+    let mut params = ca_params(node.as_str(), "node CA", 0, validity);
+    params.use_authority_key_identifier_extension = true;
+    params
+}
+
+fn ca_params(name: &str, role: &str, max_path_len: u8, validity: ValidityPeriod) -> CertificateParams {
+    let mut params = certificate_params(name, validity);
+    params.distinguished_name.push(DnType::OrganizationalUnitName, role);
+    // A machine whose clock is ahead must not create a CA that stays invalid after its clock is corrected.
+    params.not_before = date_time_ymd(1970, 1, 1);
+    params.is_ca = IsCa::Ca(BasicConstraints::Constrained(max_path_len));
+    params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+    params
 }
 
 fn certificate_params(name: &str, validity: ValidityPeriod) -> CertificateParams {
     let mut params = CertificateParams::default();
+    // The default is derived from the key, which a renewal keeps, but RFC 5280 requires a unique number.
+    params.serial_number = Some(rand::random::<[u8; 16]>().to_vec().into());
     params.distinguished_name = rcgen::DistinguishedName::new();
     params.distinguished_name.push(DnType::CommonName, name);
     let to_date_time = |time: Timestamp| {
@@ -210,19 +299,19 @@ mod tests {
     }
 
     #[test]
-    fn ca_issues_certificates_and_debug_hides_private_keys() {
-        let forest = "grove".parse().unwrap();
+    fn renewal_keeps_the_route_key_and_debug_hides_private_keys() {
         let node = "grove-node-1".parse().unwrap();
         let now = Timestamp::from_second(1_790_000_000).unwrap();
-        let ca = CertificateAuthority::generate(&forest, now).unwrap();
-        let address = ["fd00::1".to_owned()];
-        let issued = ca.issue(&forest, &node, &address, now, DEFAULT_CERTIFICATE_TTL).unwrap();
-        assert!(issued.certificate.starts_with("-----BEGIN CERTIFICATE-----"));
-        assert!(issued.key.expose().contains("PRIVATE KEY"));
-        assert!(!format!("{ca:?}{issued:?}").contains("PRIVATE"));
-        let other = CertificateAuthority::generate(&forest, now).unwrap();
-        assert_ne!(ca.fingerprint(), other.fingerprint());
-        let broken = CertificateAuthority { key: "no key".into(), ..ca };
-        assert!(broken.issue(&forest, &node, &address, now, DEFAULT_CERTIFICATE_TTL).is_err());
+        let key = NodeKey::generate().unwrap();
+        let issue = || {
+            key.issue_server_certificate(&node, &["fd00::1".to_owned()], now, DEFAULT_CERTIFICATE_TTL)
+                .unwrap()
+        };
+        let (first, renewed) = (issue(), issue());
+        assert_ne!(first.certificate, renewed.certificate);
+        assert_eq!(first.key, renewed.key);
+        assert_ne!(first.key, key.issue_agent_certificate(&node, now).unwrap().key);
+        let root = RootCa::generate(&"grove".parse().unwrap(), now).unwrap();
+        assert!(!format!("{root:?}{first:?}").contains("PRIVATE"));
     }
 }

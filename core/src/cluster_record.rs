@@ -1,84 +1,44 @@
 //! The cluster record, `secrets/<forest_id>.json`: a forest's founder, its witness assignment and the other membership
 //! state that nodes write. It is updated with the same algorithm and under the same lease as the registry.
 //!
-//! The record grants no authority. A forest's credentials are in its [signed document](crate::signed_document). Only a
-//! forest without one keeps credentials here, which its founder generated and which never change.
+//! The record holds no secret. Its last writer signs it, and readers follow only a [`VerifiedClusterRecord`].
 //!
-//! Unknown keys are preserved. Neither `Debug` output nor errors contain passwords. [`LeavingNode`] records a node that
-//! is leaving, and [`ClusterJoinSlot`] the join slots.
+//! Unknown keys are preserved. [`LeavingNode`] records a node that is leaving, and [`ClusterJoinSlot`] the join slots.
 
 use std::fmt;
-use std::sync::LazyLock;
 
 use jiff::Timestamp;
 use serde_json::{Map, Value, json};
 
-use crate::ca::CertificateAuthority;
 use crate::id::{ForestId, NodeId};
 use crate::node_info::json_type_name;
 use crate::registry::document::check_size;
-use crate::registry::revision::{DocumentRevision, increment_revision};
 use crate::registry::{CorruptDocumentError, SharedDocument, SharedDocumentPaths};
-use crate::secret::{Secret, URL_SAFE_CHARS};
+use crate::secret::URL_SAFE_CHARS;
 use crate::time::rfc3339;
 
 pub use join_slots::{ClusterJoinSlot, may_join};
 pub use leave::{LeavingNode, NodeLeaveStage};
-pub use rotation::{
-    ActiveRouteAndSystemCredentials, CredentialRotation, CredentialRotationProgress, ForestCredentials,
-    TrustedCas,
-};
-pub use system_nkey::SystemAccountNkey;
+
 pub use users::{
     ExternalClientSettings, ExternalNatsUser, InboxPrefix, InvalidUserField, NatsSubject, NatsUserName,
     PublicNkey, SubjectAllowLists, UserPermissions, UserPermissionsListing,
 };
+pub use verify::{ClusterRecordProblem, VerifiedClusterRecord};
 
 mod bootstrap_pair;
 mod join_slots;
 mod leave;
-mod rebuild;
-pub mod rotation;
-mod system_nkey;
 mod users;
+mod verify;
 
-/// The directory of the cluster records (each forest's credentials and membership state), next to the registry.
+/// The directory of the cluster records (each forest's membership state), next to the registry.
 pub const RECORD_DIR: &str = "secrets";
-/// The key that is `true` if the forest's credentials are in its signed document.
-const SIGNED_KEY: &str = "signed";
-/// The keys that hold the credentials of a forest without a signed document.
-const CREDENTIAL_KEYS: [&str; 3] = ["route", "sys", "ca"];
-/// The keys of a signed document that never take effect in a cluster record.
-const OPERATOR_KEYS: [&str; 4] = ["rotation", "rotations", "clients", "env"];
-
-/// Stands in for credentials that are in the signed document. No other process knows these, so they admit nobody.
-static UNKNOWN_CREDENTIALS: LazyLock<ForestCredentials> = LazyLock::new(|| ForestCredentials::generate(None));
 
 /// Returns the paths of a forest's cluster record, relative to the registry's directory.
 #[must_use]
 pub fn document_paths(forest: &ForestId) -> SharedDocumentPaths {
     SharedDocumentPaths::new(&format!("{RECORD_DIR}/{forest}.json"))
-}
-
-/// A user name and password.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Credentials {
-    /// The user name.
-    pub user: String,
-    /// The password.
-    pub password: Secret,
-}
-
-impl Credentials {
-    /// Creates credentials for `user` with a random password.
-    #[must_use]
-    pub fn generate(user: &str) -> Self {
-        Self { user: user.to_owned(), password: Secret::generate() }
-    }
-
-    fn to_json(&self) -> Value {
-        json!({"user": self.user, "password": self.password.expose()})
-    }
 }
 
 /// The witness assignment: the node that runs the witness, and its server name.
@@ -101,7 +61,7 @@ impl QuorumWitnessAssignment {
     }
 }
 
-/// The typed content of the cluster record of a bootstrapped forest: its credentials and membership state on the share.
+/// The typed content of the cluster record of a bootstrapped forest: its membership state on the share.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SharedClusterRecord {
     /// The id of the founder, the node that bootstrapped the forest.
@@ -119,12 +79,9 @@ pub struct SharedClusterRecord {
     pub join_slots: Vec<ClusterJoinSlot>,
     /// The node that is leaving permanently. Only one node leaves at a time.
     pub leaving: Option<LeavingNode>,
-    /// The forest's credentials. In a forest with a signed document, they are meaningful only after
-    /// [`ClusterRecordDocument::with_signed_credentials`].
-    pub credentials: ForestCredentials,
 }
 
-/// The cluster record (a forest's credentials and membership state) as a file on the share. It has no typed content
+/// The cluster record (a forest's membership state) as a file on the share. It has no typed content
 /// until the forest is bootstrapped.
 #[derive(Clone, PartialEq)]
 pub struct ClusterRecordDocument {
@@ -145,60 +102,6 @@ impl ClusterRecordDocument {
         self.record.as_ref()
     }
 
-    /// Returns all passwords and keys in the cluster record, at any depth and including those under unknown keys.
-    #[must_use]
-    pub fn secret_values(&self) -> Vec<Secret> {
-        secret_values(&self.json)
-    }
-
-    /// Returns whether the record says that the forest's credentials are in its signed document.
-    #[must_use]
-    pub fn is_signed_forest(&self) -> bool {
-        is_signed_forest(&self.json)
-    }
-
-    /// Returns the keys that only a signed document may set. `is_signed` says whether the forest has one, in which case
-    /// they include the credentials.
-    #[must_use]
-    pub fn unsigned_keys(&self, is_signed: bool) -> Vec<&'static str> {
-        let keys = CREDENTIAL_KEYS.into_iter().filter(|_| is_signed).chain(OPERATOR_KEYS);
-        keys.filter(|key| self.json.get(*key).is_some_and(|value| !value.is_null())).collect()
-    }
-
-    /// Returns the record of a forest that has a signed document: marked as such, and without any
-    /// [unsigned key](Self::unsigned_keys).
-    #[must_use]
-    pub fn for_signed_forest(&self) -> Self {
-        let mut json = self.json.clone();
-        json.retain(|key, _| {
-            !CREDENTIAL_KEYS.contains(&key.as_str()) && !OPERATOR_KEYS.contains(&key.as_str())
-        });
-        json.insert(SIGNED_KEY.to_owned(), true.into());
-        Self { json, ..self.clone() }.with_signed_credentials(&UNKNOWN_CREDENTIALS)
-    }
-
-    /// Puts the signed document's credentials into the typed content. They are never rendered.
-    #[must_use]
-    pub fn with_signed_credentials(mut self, credentials: &ForestCredentials) -> Self {
-        if let Some(record) = &mut self.record {
-            record.credentials = credentials.clone();
-        }
-        self
-    }
-
-    /// Returns the record with the credentials of `earlier`, which is a record of a forest without a signed document.
-    #[must_use]
-    pub fn with_credentials_of(&self, earlier: &Self) -> Option<Self> {
-        let mut json = self.json.clone();
-        for key in CREDENTIAL_KEYS.into_iter().chain([SIGNED_KEY]) {
-            match earlier.json.get(key) {
-                Some(value) => _ = json.insert(key.to_owned(), value.clone()),
-                None => _ = json.shift_remove(key),
-            }
-        }
-        Self::from_json(json).ok()
-    }
-
     /// Records the bootstrap of the forest by `node`, which also runs the first witness. `node` must already have
     /// persisted `bootstrap_id` locally.
     ///
@@ -209,26 +112,16 @@ impl ClusterRecordDocument {
             return None;
         }
         let mut json = self.json.clone();
-        let sys = Credentials::generate("agent").to_json();
+
         for (key, value) in [
             ("founder", node.as_str().into()),
             ("bootstrapped_at", rfc3339(now).into()),
             ("bootstrap_id", bootstrap_id.into()),
             ("witness", witness_to_json(Some(&QuorumWitnessAssignment::new(node, 1)))),
             ("witness_epoch", 1.into()),
-            ("route", Credentials::generate("route").to_json()),
-            ("sys", sys),
         ] {
             json.insert(key.to_owned(), value);
         }
-        Self::from_json(json).ok()
-    }
-
-    /// Records the CA in the cluster record, so that the forest's servers use TLS on routes from their first start.
-    #[must_use]
-    pub fn with_ca(&self, ca: &CertificateAuthority) -> Option<Self> {
-        let mut json = self.json.clone();
-        json.insert("ca".to_owned(), ca.to_json());
         Self::from_json(json).ok()
     }
 
@@ -319,36 +212,13 @@ impl SharedDocument for ClusterRecordDocument {
         Self { json: Map::new(), record: None }
     }
 
-    fn with_next_revision(mut self, previous: &Self) -> Self {
-        increment_revision(&mut self.json, &previous.json);
+    /// The signed counter takes the place of a revision.
+    fn with_next_revision(self, _: &Self) -> Self {
         self
     }
 
-    /// Replaces the whole cluster record with `copy` if that is newer and has the same bootstrap id, or if the document
-    /// is not bootstrapped. Otherwise restores only a missing CA, which is removed only when the forest gets a signed
-    /// document.
-    fn repaired_from(&self, copy: &Self) -> Option<Self> {
-        let cached = copy.record()?;
-        let is_lost = match self.record() {
-            None => true,
-            Some(record) if record.bootstrap_id != cached.bootstrap_id => false,
-            Some(_) => {
-                match (DocumentRevision::from_json(&self.json), DocumentRevision::from_json(&copy.json)) {
-                    (Some(current), Some(cached)) => current.is_before(&cached),
-                    (current, cached) => current.is_none() && cached.is_some(),
-                }
-            }
-        };
-        let lacks_ca = |record: &SharedClusterRecord| {
-            record.bootstrap_id == cached.bootstrap_id && record.credentials.ca.is_none()
-        };
-        match &cached.credentials.ca {
-            _ if is_lost => Some(copy.clone()),
-            Some(ca) if !self.is_signed_forest() && !copy.is_signed_forest() && lacks_ca(self.record()?) => {
-                self.with_ca(ca)
-            }
-            _ => None,
-        }
+    fn repaired_from(&self, _: &Self) -> Option<Self> {
+        None
     }
 }
 
@@ -366,30 +236,6 @@ pub(crate) fn parse_object(bytes: &[u8]) -> Result<Map<String, Value>, CorruptDo
         )));
     };
     Ok(json)
-}
-
-/// Returns the passwords, keys and environment values in `json`, at any depth.
-pub(crate) fn secret_values(json: &Map<String, Value>) -> Vec<Secret> {
-    fn collect(value: &Value, is_secret: bool, secrets: &mut Vec<Secret>) {
-        match value {
-            // Each line of a PEM key is secret on its own.
-            Value::String(text) if is_secret => {
-                secrets.extend(text.lines().filter(|line| !line.starts_with("-----")).map(Secret::from));
-            }
-            Value::Array(items) => items.iter().for_each(|item| collect(item, is_secret, secrets)),
-            Value::Object(keys) => keys.iter().for_each(|(key, value)| {
-                collect(value, is_secret || ["password", "key"].contains(&key.as_str()), secrets);
-            }),
-            _ => {}
-        }
-    }
-    let mut secrets = Vec::new();
-    json.iter().for_each(|(key, value)| collect(value, key == "env", &mut secrets));
-    secrets
-}
-
-fn is_signed_forest(json: &Map<String, Value>) -> bool {
-    json.get(SIGNED_KEY) == Some(&Value::Bool(true))
 }
 
 fn witness_to_json(assignment: Option<&QuorumWitnessAssignment>) -> Value {
@@ -419,10 +265,6 @@ fn parse_record(json: &Map<String, Value>) -> Result<SharedClusterRecord, Corrup
             None | Some(Value::Null) => None,
             Some(leaving) => Some(LeavingNode::from_json(leaving)?),
         },
-        credentials: match is_signed_forest(json) {
-            true => UNKNOWN_CREDENTIALS.clone(),
-            false => ForestCredentials::parse_initial(json)?,
-        },
     })
 }
 
@@ -435,28 +277,6 @@ fn parse_witness(value: &Value) -> Result<QuorumWitnessAssignment, CorruptDocume
             .ok_or_else(|| CorruptDocumentError("witness.epoch must be a non-negative integer".to_owned()))?,
         retiring: value.get("retiring").and_then(Value::as_bool).unwrap_or_default(),
     })
-}
-
-fn parse_credentials(value: Option<&Value>, key_path: &str) -> Result<Credentials, CorruptDocumentError> {
-    let field =
-        |key: &str| parse_url_safe(value.and_then(|value| value.get(key)), &format!("{key_path}.{key}"));
-    Ok(Credentials { user: field("user")?, password: Secret::from(field("password")?) })
-}
-
-/// Parses an optional CA from the cluster record. `key_path` is its path in error messages.
-fn parse_ca(
-    value: Option<&Value>,
-    key_path: &str,
-) -> Result<Option<CertificateAuthority>, CorruptDocumentError> {
-    let Some(value) = value.filter(|value| !value.is_null()) else { return Ok(None) };
-    let field = |key: &str| {
-        let pem = value.get(key).and_then(Value::as_str).filter(|pem| pem.starts_with("-----BEGIN "));
-        pem.ok_or_else(|| CorruptDocumentError(format!("{key_path}.{key} must be a PEM string")))
-    };
-    Ok(Some(CertificateAuthority {
-        certificate: field("certificate")?.to_owned(),
-        key: field("key")?.into(),
-    }))
 }
 
 /// Parses a non-empty string that needs no escaping in a URL or a configuration file.

@@ -19,7 +19,6 @@ use serde::de::{DeserializeOwned, Error as _};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::Value;
 
-use crate::cluster_record::CredentialRotationProgress;
 use crate::id::{ForestId, NodeId};
 use crate::reason::{Reason, ReceivedReasonCode};
 use crate::server_config::ServerConfigProgress;
@@ -95,9 +94,9 @@ pub struct HealthReport {
     /// Version of the health report's format: `1`.
     #[schemars(extend("const" = "1"))]
     pub version: String,
-    /// Version of forest-agent.
+    /// Version of forest-agent. It is `null` for untrusted callers.
     #[serde(rename = "releaseId")]
-    pub release_id: String,
+    pub release_id: Option<String>,
     /// The node id again, under the key that the IETF health check draft defines.
     #[serde(rename = "serviceId")]
     pub service_id: String,
@@ -128,11 +127,13 @@ pub struct HealthReport {
     /// first.
     #[schemars(length(max = 60))]
     pub cpu_history: Vec<u16>,
-    /// The credential rotation stage that this node has completed. `null` while the node is behind the stage in the
-    /// signed document, and in NimsForest forests.
-    pub rotation: Option<CredentialRotationProgress>,
+    /// The version of the signed document whose members and certificates all of the node's servers and its firewall
+    /// have loaded, or `null` while they are changing.
+    pub applied_document: Option<SignedDocumentVersion>,
     /// The version of the signed document that this node follows, or `null` if it has accepted none.
     pub signed_document: Option<SignedDocumentVersion>,
+    /// Who may admit nodes according to that document, or `null` without one.
+    pub admission: Option<AdmissionPolicy>,
     /// The node's progress in applying that document's `server` and `jetstream` sections. `null` without a document, and
     /// until the engine's configuration has been written.
     pub server_config: Option<ServerConfigProgress>,
@@ -160,6 +161,8 @@ pub struct HealthReport {
     pub certificate: Option<CertificateReport>,
     /// The port of `listen.client`, or `null` if that is a loopback address, which other machines cannot reach.
     pub remote_client_port: Option<u16>,
+    /// The limit on local users that the firewall enforces. `null` if it enforces none, and for untrusted callers.
+    pub local_users: Option<LocalUsersReport>,
     /// The ingress server for external clients, or `null` if there is none.
     pub ingress: Option<IngressServerReport>,
     /// Informational notes for the operator. They indicate neither a fault nor pending work, and do not affect
@@ -167,6 +170,16 @@ pub struct HealthReport {
     pub notes: Vec<InformationalHealthNotice>,
     /// The results of the health checks, by key.
     pub checks: HealthChecks,
+}
+
+/// Who may admit nodes to a forest.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum AdmissionPolicy {
+    /// Every machine that can write to the share may admit itself.
+    Open,
+    /// Only an operator may admit a node.
+    Closed,
 }
 
 /// The state of a node's gate, which a change to the node must pass before the next node is changed.
@@ -187,13 +200,23 @@ pub struct NimsforestStartResult {
     pub error: Option<String>,
 }
 
-/// The SHA-256 digests of the binaries that a node runs, in hexadecimal. Each is `null` while it is unknown.
+/// The SHA-256 digests of the binaries that a node runs, in hexadecimal. Each is `null` while it is unknown, and for
+/// untrusted callers.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct RunningBinaries {
     /// The digest of forest-agent.
     pub agent: Option<String>,
     /// The digest of the running engine. On a standby node, and while the engine is down, that of the installed one.
     pub engine: Option<String>,
+}
+
+/// The spec's `clients.local_users`, as a node's firewall enforces it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct LocalUsersReport {
+    /// The users as the spec lists them.
+    pub listed: Vec<String>,
+    /// The listed users that have no access, because they do not exist on the node or run its ingress server.
+    pub without_access: Vec<String>,
 }
 
 /// Summary of a server certificate.
@@ -235,7 +258,7 @@ pub struct EngineProcessStatusReport {
     /// The engine kind: `nats-server` or `nimsforest`.
     #[schemars(extend("enum" = ["nats-server", "nimsforest"]))]
     pub kind: String,
-    /// The NATS server version reported by the monitoring port, or `null` while it is unknown.
+    /// The NATS server version reported by the monitoring port. `null` while it is unknown, and for untrusted callers.
     pub version: Option<String>,
     /// The engine's process id. `null` while the engine is not running, and for untrusted callers.
     pub pid: Option<u32>,

@@ -3,9 +3,17 @@
 //! Proxies, trust roots and redirects decide who can see or answer a request. A caller must therefore choose the first
 //! two, and a client follows no redirect unless its caller sets a policy. Clippy rejects other ways to create a client.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use reqwest::{Certificate, Client, ClientBuilder, Response, redirect};
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls13_signature};
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::server::ParsedCertificate;
+use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, PeerIncompatible, SignatureScheme};
+
+use crate::node_key::NodePublicKey;
 
 /// Whether a client sends its requests through a proxy.
 #[derive(Debug, Clone, Copy)]
@@ -36,6 +44,8 @@ pub enum TrustRoots {
     System,
     /// Only the given ones, such as a forest's own CA.
     Only(Vec<Certificate>),
+    /// None, because the server must be the agent that has this key. Its certificate's names and dates do not matter.
+    Node(NodePublicKey),
 }
 
 /// Returns a builder for a client that follows no redirects. It has no timeouts yet, so the caller must set them.
@@ -52,6 +62,66 @@ pub fn client_builder(proxy: ProxyPolicy, roots: TrustRoots) -> ClientBuilder {
         #[cfg(target_os = "linux")]
         TrustRoots::System => builder,
         TrustRoots::Only(certificates) => builder.tls_certs_only(certificates),
+        TrustRoots::Node(key) => match node_tls_config(&key) {
+            Ok(config) => builder.tls_backend_preconfigured(config),
+            // Without TLS 1.3 no agent can be identified, so the client trusts nobody.
+            Err(_) => builder.tls_certs_only([]),
+        },
+    }
+}
+
+fn node_tls_config(key: &NodePublicKey) -> Result<ClientConfig, rustls::Error> {
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let verifier =
+        NodeKeyVerifier { spki: key.identity_spki(), algorithms: provider.signature_verification_algorithms };
+    let config =
+        ClientConfig::builder_with_provider(provider).with_protocol_versions(&[&rustls::version::TLS13])?;
+    Ok(config.dangerous().with_custom_certificate_verifier(Arc::new(verifier)).with_no_client_auth())
+}
+
+/// Accepts a server that proves that it has a node's identity key. A chain would not identify the node, because every
+/// member's intermediate can sign any name.
+#[derive(Debug)]
+struct NodeKeyVerifier {
+    spki: Vec<u8>,
+    algorithms: WebPkiSupportedAlgorithms,
+}
+
+impl ServerCertVerifier for NodeKeyVerifier {
+    fn verify_server_cert(
+        &self,
+        certificate: &CertificateDer<'_>,
+        _: &[CertificateDer<'_>],
+        _: &ServerName<'_>,
+        _: &[u8],
+        _: UnixTime,
+    ) -> Result<ServerCertVerified, rustls::Error> {
+        if *ParsedCertificate::try_from(certificate)?.subject_public_key_info() != *self.spki {
+            return Err(CertificateError::ApplicationVerificationFailure.into());
+        }
+        Ok(ServerCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        _: &[u8],
+        _: &CertificateDer<'_>,
+        _: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        Err(PeerIncompatible::Tls12NotOffered.into())
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        verify_tls13_signature(message, certificate, signature, &self.algorithms)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        vec![SignatureScheme::ED25519]
     }
 }
 

@@ -122,6 +122,9 @@ reasons! {
     /// The registry or the cluster record has lost data: another program dropped keys that it does not know,
     /// or an old copy was restored.
     RegistryRolledBack = "registry_rolled_back", "wait for the agents to restore the missing data";
+    /// The registry or the cluster record holds something that no member has signed, or did so in the last minute. It is
+    /// ignored, and the agents remove it.
+    ShareTampered = "share_tampered", "find out who can write to the share, and change its password";
     /// The registry or the cluster record on the share has a format that this build cannot read. The file is
     /// left unchanged, and running servers continue.
     ShareFormat = "share_format", "upgrade forest-agent and morpheus to a version that reads this format";
@@ -275,10 +278,10 @@ reasons! {
          reports this, move nothing and copy the stores first, because that step would delete all streams";
 
     section "Cluster membership and access";
-    /// The cluster record, which holds the forest's secrets, is not available and has never been read.
+    /// The cluster record is not available and has never been read.
     SecretsMissing = "secrets_missing",
         "wait for the first node to create it, or restore access to the share";
-    /// The cluster record is missing from the share while other nodes still use its credentials.
+    /// The share has no valid cluster record, although the forest has been bootstrapped.
     SecretsLost = "secrets_lost",
         "start the agent on a node that has a cached copy, or restore secrets/FOREST.json";
     /// The share holds users, credentials or variables that no trusted operator key has signed. They are ignored.
@@ -296,6 +299,8 @@ reasons! {
     /// The forest's signed document is not on the share.
     DocumentMissing = "document_missing",
         "run `morpheus operator sign FOREST`, or `morpheus operator init FOREST` for nodes that were set up by hand";
+    /// The signed document does not list the node's key, so the node starts no server.
+    NotAdmitted = "not_admitted", "run `forest-agent key` on the node, and then the command that it prints";
     /// This machine has no operator key, or the forest does not list its key.
     OperatorKey = "operator_key",
         "copy secrets.operator_key from the machine that planted the forest, have an operator run `morpheus \
@@ -309,7 +314,7 @@ reasons! {
          that no machine has a store, tear down the forest and plant it again (manually: stop all agents; remove the forest's registry \
          entries, secrets/FOREST.json and secrets/.FOREST.last-good.json from the share; remove \
          registry.json, secrets.json, cluster.json, store.json and the witness's store witness/ from each \
-         state_dir)";
+         state_dir; create an empty file named bootstrap in one state_dir)";
     /// The store belongs to a previous forest with the same name.
     BootstrapMismatch = "bootstrap_mismatch",
         "back up its data, move engine.data_dir aside, then run `forest-agent restart --accept-empty-store`";
@@ -349,10 +354,6 @@ reasons! {
     DataRegression = "data_regression",
         "unless clients deleted that data meanwhile, check `morpheus streams FOREST` and the logs before the next \
          operation";
-    /// A credential rotation is waiting for nodes that have not completed its current stage.
-    RotationUnfinished = "rotation_unfinished",
-        "fix what `morpheus doctor FOREST` reports for the listed nodes, then run `morpheus rotate-secrets FOREST` \
-         again";
     /// A compromised node has not been locked out completely yet.
     RevocationUnfinished = "revocation_unfinished",
         "fix the reported problem, then run `morpheus revoke FOREST NODE` again";
@@ -543,8 +544,8 @@ reasons! {
     section "Backup storage and schedule";
     /// A file of a backup is missing or differs from what was written.
     BackupCorrupt = "backup_corrupt",
-        "use another backup, or select the intact streams with --stream; run `morpheus backup create FOREST --full` \
-         so that later backups do not reuse the file";
+        "use another backup, or select the intact streams with --stream; run `morpheus backup create FOREST` to \
+         copy the damaged ones again";
     /// A backup lacks streams that could not be copied. It holds all others.
     BackupIncomplete = "backup_incomplete", "run `morpheus doctor FOREST`, and then take another backup";
     /// The process that took, verified or restored a backup was stopped.
@@ -566,6 +567,13 @@ reasons! {
     /// A backup does not fit. Its unfinished files are removed, and earlier backups are unchanged.
     BackupTargetFull = "backup_target_full",
         "add space, or delete backups with `morpheus backup delete FOREST ID` and lower backup.keep";
+    /// A node that was revoked has taken the backup, so its content may be forged.
+    BackupRevoked = "backup_revoked",
+        "choose another one from `morpheus backup list FOREST`, or pass --accept-revoked if you accept that risk";
+    /// A manifest is not signed by a node of the forest, or was changed or renamed. It is ignored.
+    BackupUntrusted = "backup_untrusted",
+        "find out who changed the backups, and take a new one with `morpheus backup create FOREST`; to use a backup \
+         of another operator's earlier forest, ask them for their public key and pass it with --signer";
     /// The backup does not exist.
     BackupUnknown = "backup_unknown", "run `morpheus backup list FOREST`";
 
@@ -578,11 +586,11 @@ reasons! {
     PeerSourceMismatch = "peer_source_mismatch",
         "set `address` in agent.yaml to the address that the peers see; there is NAT between the two nodes";
     /// A peer is reachable, but no route to it is established.
-    PeerNoRoute = "peer_no_route", "check that both servers use the same cluster name and credentials";
+    PeerNoRoute = "peer_no_route", "check that both nodes report the same `applied_document`, and that their clocks agree";
     /// A server on this node has a route to a server that belongs to no member of the forest, and that can read all messages.
     RouteToNonMember = "route_to_non_member",
-        "stop that server if it is yours; otherwise the forest's credentials have leaked, so run `morpheus revoke \
-         FOREST NODE` for the node that they were taken from";
+        "stop that server if it is yours; otherwise compare its address with those of your machines, and see \
+         docs/revoke.md";
     /// The clocks of two machines differ. A large difference makes them reject each other's TLS certificates.
     ClockSkew = "clock_skew",
         "compare `date -u` on the machines, and run `sudo timedatectl set-ntp true` where it is wrong; the nodes \
@@ -590,7 +598,7 @@ reasons! {
     /// The routes between the nodes' servers are not encrypted. This is a note in /health, and no check warns
     /// about it.
     RoutesUnencrypted = "routes_unencrypted",
-        "a forest that runs NimsForest or was created with it cannot use TLS on routes: connect the nodes \
+        "a forest that runs NimsForest cannot use TLS on routes: connect the nodes \
          over WireGuard, or plant a new forest with nats-server and restore a backup into it";
     /// Some of this forest's registry entries are ignored, because they are invalid or exceed the maximum
     /// number of peers.
@@ -612,6 +620,9 @@ reasons! {
     FirewallNotPermitted = "firewall_not_permitted",
         "run the agent as root or with CAP_NET_ADMIN, or protect the ports with another firewall and set \
          firewall.manage to false";
+    /// The spec limits the local users, but the agent does not manage this node's firewall, so every user can connect.
+    LocalUsersUnenforced = "local_users_unenforced",
+        "set firewall.manage to true in agent.yaml, or remove clients.local_users from the spec";
     /// nft or ufw failed for another reason.
     FirewallFailed = "firewall_failed", "fix the reported error; the agent retries automatically";
 

@@ -1,5 +1,5 @@
 //! Redacts secrets from text. The agent and morpheus pass every log line that they show through a [`Redactor`], which
-//! knows the forest's secret values and also masks the passwords of URLs, including those of earlier rotations.
+//! knows the forest's secret values and also masks the passwords of URLs.
 
 use std::sync::{Arc, PoisonError, RwLock};
 

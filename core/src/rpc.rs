@@ -26,12 +26,13 @@ use serde::de::{DeserializeOwned, IgnoredAny};
 use serde::{Deserialize, Serialize};
 
 use crate::backup::BackupManifest;
+use crate::node_key::NodePublicKey;
 use crate::output::{
     CheckStateOutput, ClientListOutput, InstallOutput, LeaveOutput, PinOutput, PromoteOutput, RejoinOutput,
     RemountOutput, ReportedError, RestartOutput, SelfReportOutput, UninstallOutput,
 };
 use crate::server_config::CheckOptionsOutput;
-use crate::signed_document::SignedForestDocument;
+use crate::signed_document::{SignedDocumentVersion, SignedForestDocument};
 use crate::streams::restore::{RestorePlan, RestoreReport, SnapshotVerification, TransferProgress};
 use crate::streams::sequence_gap::SequenceGap;
 use crate::streams::verification::VerificationReport;
@@ -104,6 +105,9 @@ agent_requests! {
 
     "install/1": Install -> InstallOutput,
     "pin/1": Pin -> PinOutput,
+    "show_key/1": ShowKey -> NodePublicKey,
+    "deliver_document/1": DeliverDocument -> SignedDocumentVersion,
+    "export_secrets/1": ExportSecrets -> ExportedSecrets,
     "remount/1": Remount -> RemountOutput,
     "check_options/1": CheckOptions -> CheckOptionsOutput,
     "restart/1": Restart -> RestartOutput,

@@ -1,8 +1,8 @@
 //! The signed document, `secrets/<forest_id>.signed.json`: everything about a forest that only an operator may decide.
-//! The share carries it, but a client of the share cannot change it. The module is pure.
+//! The share carries it, but a client of the share can neither change it nor read its secrets. The module does no I/O.
 //!
 //! ```text
-//!   ForestDocument ──sign──► SignedForestDocument ──verify──► TrustedDocument ──content──► ForestDocument
+//!   ForestDocument ──sign──► SignedForestDocument ──verify──► TrustedDocument ──unseal, content──► ForestDocument
 //!                            (any file on the share)
 //! ```
 //!
@@ -10,9 +10,13 @@
 //! key has signed, that names this forest and this instance of it, and that is not older than one accepted before. The
 //! signature covers the compact JSON form of the `document` key, with the keys of every object sorted.
 
+mod acknowledgements;
+mod admission;
 mod key;
 mod membership;
 mod operation;
+mod sealing;
+mod statement;
 mod users;
 mod view_token;
 
@@ -24,19 +28,23 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
 use crate::agent_yaml::OperatorSection;
-use crate::ca::SuppliedCertificate;
-use crate::cluster_record::{self, ForestCredentials, NatsUserName, RECORD_DIR};
+use crate::ca::{RootCa, SuppliedCertificate};
+use crate::cluster_record::{self, NatsUserName, RECORD_DIR};
 use crate::engine_files::EngineFiles;
-use crate::id::ForestId;
+use crate::id::{ForestId, NodeId};
+use crate::node_key::NodePublicKey;
 use crate::reason::Reason;
 use crate::registry::{CorruptDocumentError, SharedDocument, SharedDocumentPaths};
 use crate::secret::Secret;
 use crate::server_config::ServerConfigRollout;
 use crate::spec::ForestSpec;
 
+pub use acknowledgements::AcknowledgedLoss;
+pub use admission::{AdmissionError, FormerMember};
 pub use key::{InvalidOperatorKey, OperatorKey, OperatorPublicKey};
 pub use membership::{ForestLifecycleStatus, Member, MemberState, Membership};
 pub use operation::{OperationOutcome, OperationRecord};
+pub use statement::{InvalidSignature, StatementAuthor, StatementKey, StatementKind, StatementSignature};
 pub use users::UserCredentials;
 pub use view_token::ViewTokenAudience;
 
@@ -98,15 +106,26 @@ pub struct ForestDocument {
     /// Distinguishes the forest from any other of the same name. The recovery from a lost key replaces it, which voids
     /// all earlier documents.
     pub instance: String,
+    /// The instance with which the forest began. Nodes sign their statements for it, so those outlast a recovery.
+    pub first_instance: String,
     /// The number of this version, from 1.
     pub counter: u64,
     /// The keys that the forest's nodes should pin.
     pub operators: Vec<OperatorPublicKey>,
-    /// The passwords, the CA, and any rotation of them.
-    pub credentials: ForestCredentials,
+    /// The signing key of an open forest, with which nodes admit themselves. Every client of the share can read it.
+    pub open_key: Option<OperatorKey>,
+    member_keys: BTreeMap<NodeId, NodePublicKey>,
+    former_members: Vec<FormerMember>,
+    /// The node that was admitted first, for as long as it has that key.
+    first_member: Option<NodeId>,
+    acknowledged: BTreeMap<String, u64>,
+    /// The root CA, with which external clients verify the servers.
+    pub root: RootCa,
+    /// A root that external clients are being given ahead of a rotation.
+    pub next_root: Option<RootCa>,
     /// The desired state of the forest.
     pub spec: ForestSpec,
-    /// The members, or `None` for a forest that was set up by hand, whose members are the nodes that have registered.
+    /// The members whose machines morpheus manages, or `None` for a forest that was set up by hand.
     pub membership: Option<Membership>,
     /// The records of the unfinished and the most recent operations, the oldest first.
     pub operations: Vec<OperationRecord>,
@@ -126,26 +145,29 @@ pub struct ForestDocument {
     pub deployment: BTreeMap<String, Value>,
     /// The keys that this version does not know. They are signed again unchanged.
     unknown_keys: Map<String, Value>,
+    is_sealed: bool,
 }
 
 impl ForestDocument {
-    /// Creates the first document of a forest, without users or variables.
+    /// Creates the first document of a forest, without members, users or variables.
     #[must_use]
-    pub fn new(
-        forest: ForestId,
-        instance: String,
-        operator: OperatorPublicKey,
-        credentials: ForestCredentials,
-    ) -> Self {
+    pub fn new(forest: ForestId, instance: String, operator: OperatorPublicKey, root: RootCa) -> Self {
         Self {
             spec: ForestSpec::new(forest.clone()),
             forest,
+            first_instance: instance.clone(),
             instance,
             counter: 1,
             membership: None,
             operations: Vec::new(),
             operators: vec![operator],
-            credentials,
+            open_key: None,
+            member_keys: BTreeMap::new(),
+            former_members: Vec::new(),
+            first_member: None,
+            acknowledged: BTreeMap::new(),
+            root,
+            next_root: None,
             user_credentials: BTreeMap::new(),
             supplied_certificate: None,
             env: BTreeMap::new(),
@@ -153,6 +175,7 @@ impl ForestDocument {
             server_rollout: ServerConfigRollout::default(),
             deployment: BTreeMap::new(),
             unknown_keys: Map::new(),
+            is_sealed: false,
         }
     }
 
@@ -191,20 +214,31 @@ impl ForestDocument {
         all.map(|(name, value)| (name.as_str(), value)).collect()
     }
 
-    /// Returns all passwords, private keys and values of variables.
+    /// Returns the values of variables and the lines of private keys, as far as they are unsealed.
     #[must_use]
     pub fn secret_values(&self) -> Vec<Secret> {
-        let mut secrets = cluster_record::secret_values(&self.to_json());
-        secrets.extend(self.server_rollout.secrets().map(|(_, value)| value.clone()));
-        secrets
+        let variables = self.env.iter().chain(self.server_rollout.secrets()).map(|(_, value)| value);
+        let keys = self
+            .roots()
+            .filter_map(|root| root.key.as_ref())
+            .chain(self.supplied_certificate.iter().map(|certificate| &certificate.key))
+            .chain(self.open_key.iter().map(OperatorKey::seed));
+        let lines = variables.chain(keys).flat_map(|secret| secret.expose().lines());
+        lines.filter(|line| !line.starts_with("-----")).map(Secret::from).collect()
     }
 
-    /// Signs the document.
+    /// Seals the secrets to the current members and operators, and signs the document.
     ///
     /// # Errors
-    /// Fails if readers could not parse the result, for example because two users have the same key.
+    /// Fails if the document is still sealed, because its secrets would be lost, or if readers could not parse the result,
+    /// for example because two users have the same key.
     pub fn sign(&self, key: &OperatorKey) -> Result<TrustedDocument, DocumentRejection> {
-        let document = Value::Object(self.to_json());
+        if self.is_sealed {
+            return Err(DocumentRejection::Sealed);
+        }
+        let parsed = Self::from_json(&self.to_json().into()).ok_or(DocumentRejection::Unreadable)?;
+        let content = Self { root: self.root.clone(), next_root: self.next_root.clone(), ..parsed };
+        let document = content.seal().ok_or(DocumentRejection::Unreadable)?;
         let signature = key.sign(&signed_bytes(&document)).ok_or(DocumentRejection::NotSigned)?;
         let json = [
             ("signer", key.public_key().to_string().into()),
@@ -212,7 +246,7 @@ impl ForestDocument {
             ("document", document),
         ];
         let json = json.into_iter().map(|(key, value)| (key.to_owned(), value)).collect();
-        TrustedDocument::from_own_copy(SignedForestDocument(json))
+        Ok(TrustedDocument { file: SignedForestDocument(json), content })
     }
 
     fn to_json(&self) -> Map<String, Value> {
@@ -223,7 +257,14 @@ impl ForestDocument {
             ("counter", json!(self.counter)),
             ("deployment", json!(self.deployment)),
             ("operators", self.operators.iter().map(ToString::to_string).collect()),
-            ("credentials", self.credentials.to_json()),
+            ("first_instance", json!(self.first_instance)),
+            ("open_key", json!(self.open_key.as_ref().map(|key| key.seed().expose()))),
+            ("member_keys", json!(self.member_keys)),
+            ("former_members", json!(self.former_members)),
+            ("first_member", json!(self.first_member)),
+            ("acknowledged", json!(self.acknowledged)),
+            ("root", json!(self.root)),
+            ("next_root", json!(self.next_root)),
             ("spec", json!(self.spec)),
             ("membership", json!(self.membership)),
             ("operations", json!(self.operations)),
@@ -251,7 +292,14 @@ impl ForestDocument {
             counter: take("counter")?.as_u64()?,
             deployment: serde_json::from_value(take("deployment")?).ok()?,
             operators: take("operators")?.as_array()?.iter().map(operator).collect::<Option<_>>()?,
-            credentials: ForestCredentials::from_json(take("credentials")?.as_object()?).ok()?,
+            first_instance: take("first_instance")?.as_str()?.to_owned(),
+            open_key: take("open_key")?.as_str().map(str::parse).transpose().ok()?,
+            member_keys: serde_json::from_value(take("member_keys")?).ok()?,
+            former_members: serde_json::from_value(take("former_members")?).ok()?,
+            first_member: serde_json::from_value(take("first_member")?).ok()?,
+            acknowledged: serde_json::from_value(take("acknowledged")?).ok()?,
+            root: serde_json::from_value(take("root")?).ok()?,
+            next_root: serde_json::from_value(take("next_root")?).ok()?,
             spec: serde_json::from_value(take("spec")?).ok()?,
             membership: serde_json::from_value(take("membership").unwrap_or_default()).ok()?,
             operations: serde_json::from_value(take("operations").unwrap_or(json!([]))).ok()?,
@@ -262,15 +310,21 @@ impl ForestDocument {
             env: take("env")?.as_object()?.iter().map(variable).collect::<Option<_>>()?,
             engine_files: serde_json::from_value(take("engine_files").unwrap_or(json!({}))).ok()?,
             unknown_keys: json,
+            is_sealed: false,
         })
         .filter(Self::has_valid_users)
     }
 }
 
 fn signed_bytes(document: &Value) -> Vec<u8> {
-    let mut document = document.clone();
-    document.sort_all_objects();
-    format!("{SIGNATURE_CONTEXT}{document}").into_bytes()
+    format!("{SIGNATURE_CONTEXT}{}", canonical_json(document)).into_bytes()
+}
+
+/// Returns the compact form of `json` with the keys of every object sorted, which survives any rewrite of a file.
+fn canonical_json(json: &Value) -> String {
+    let mut json = json.clone();
+    json.sort_all_objects();
+    json.to_string()
 }
 
 /// The reason why a file is not accepted as a forest's signed document. It contains no text that an attacker chose.
@@ -285,6 +339,9 @@ pub enum DocumentRejection {
     /// The signature is missing or does not match the content.
     #[error("it has no valid signature")]
     NotSigned,
+    /// The reader has no key that unseals the document's secrets.
+    #[error("its secrets are sealed to other keys")]
+    Sealed,
     /// The signer is not among the pinned keys.
     #[error("it names the signer {0}, which is not a trusted operator key")]
     UnknownSigner(OperatorPublicKey),
@@ -307,6 +364,7 @@ impl DocumentRejection {
     pub fn reason(&self) -> Reason {
         match self {
             Self::Missing => Reason::DocumentMissing,
+            Self::Sealed => Reason::OperatorKey,
             Self::Unreadable | Self::NotSigned | Self::UnknownSigner(_) => Reason::UnsignedChange,
             Self::OtherForest => Reason::DocumentForeign,
             Self::Outdated { .. } => Reason::DocumentOutdated,
@@ -333,7 +391,7 @@ impl SignedForestDocument {
     }
 
     /// Verifies the file as the document of `forest`. `accepted` is the newest document that the reader has accepted so
-    /// far. It is disregarded if `pins` name another instance.
+    /// far. It is disregarded if `pins` name another instance. The result is sealed, unless it is `accepted` itself.
     ///
     /// # Errors
     /// Returns the reason why the file must be ignored.
@@ -351,10 +409,12 @@ impl SignedForestDocument {
             return Err(DocumentRejection::NotSigned);
         }
         // Nodes read the same file many times, and its signature was checked when it was first accepted.
-        if accepted.is_none_or(|accepted| accepted.file != *self) && !self.is_signed_by(&signer) {
-            return Err(DocumentRejection::NotSigned);
-        }
-        let document = TrustedDocument::from_own_copy(self.clone())?;
+        let unchanged = accepted.filter(|accepted| accepted.file == *self);
+        let document = match unchanged {
+            Some(accepted) => accepted.clone(),
+            None if self.is_signed_by(&signer) => TrustedDocument::from_own_copy(self.clone())?,
+            None => return Err(DocumentRejection::NotSigned),
+        };
         let content = &document.content;
         let accepted = accepted.map(TrustedDocument::content);
         let instance = pins.instance.as_ref().or(accepted.map(|accepted| &accepted.instance));
@@ -362,7 +422,7 @@ impl SignedForestDocument {
             return Err(DocumentRejection::OtherForest);
         }
         let replaced =
-            accepted.filter(|accepted| accepted.instance == content.instance && *accepted != content);
+            accepted.filter(|accepted| accepted.instance == content.instance && unchanged.is_none());
         let known = replaced.map_or(0, |replaced| replaced.counter);
         if content.counter <= known || content.counter < pins.min_counter {
             return Err(DocumentRejection::Outdated {
@@ -371,6 +431,10 @@ impl SignedForestDocument {
             });
         }
         Ok(document)
+    }
+
+    fn part(&self, name: &str) -> Option<&Value> {
+        self.0.get("document")?.get(name)
     }
 
     fn is_signed_by(&self, signer: &OperatorPublicKey) -> bool {
@@ -412,13 +476,14 @@ pub struct TrustedDocument {
 
 impl TrustedDocument {
     /// Reads a file without verifying it. Use this only for a copy that was verified before it was stored where no
-    /// other machine can write.
+    /// other machine can write. The result is sealed.
     ///
     /// # Errors
     /// Fails if the content is invalid.
     pub fn from_own_copy(file: SignedForestDocument) -> Result<Self, DocumentRejection> {
-        let content = file.0.get("document").and_then(ForestDocument::from_json);
-        Ok(Self { content: content.ok_or(DocumentRejection::Unreadable)?, file })
+        let public =
+            file.part("public").and_then(ForestDocument::from_json).ok_or(DocumentRejection::Unreadable)?;
+        Ok(Self { content: ForestDocument { is_sealed: true, ..public }, file })
     }
 
     /// Returns the document as it is stored.

@@ -135,9 +135,6 @@ pub fn equivalent_for_unmanaged_forest(line: &str, forest: &str) -> Option<Adapt
         ["grow", ..] => (agent("install", &[]), "a new machine (see docs/node.md)"),
         ["shrink", _, node, ref options @ ..] => (agent("leave", options), node),
         ["replace", _, node, ..] => (agent("forget", &[node]), "another node"),
-        ["revoke", _, node] => {
-            (agent("forget", &[node, "--compromised"]), "another node (see docs/revoke.md first)")
-        }
         // Unlike `teardown`, `uninstall --data` would delete the streams without asking.
         ["teardown", ..] => (agent("uninstall", &[]), "every node"),
         ["upgrade", _, "--agent-binary", _] => {

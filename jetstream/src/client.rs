@@ -10,7 +10,8 @@ use async_nats::client::RequestErrorKind;
 use async_nats::connection::State;
 use async_nats::{Client, ConnectOptions, HeaderMap, Request};
 use bytes::Bytes;
-use forest_core::cluster_record::Credentials;
+use forest_core::node_key::NodeKey;
+use forest_core::secret::Secret;
 use forest_core::wait::Poller;
 use futures::StreamExt as _;
 use serde::de::DeserializeOwned;
@@ -64,14 +65,14 @@ impl NatsClient {
         Self::connect_as(addr, None, request_timeout).await
     }
 
-    /// Connects to the client port at `addr`, authenticating as the system account's `user` if one is given. Only a
+    /// Connects to the client port at `addr`, and logs in to the system account with the node key `user` if one is given. Only a
     /// signature is sent, because any local process can listen on the port while the server is down.
     ///
     /// # Errors
     /// Fails if the server cannot be reached within `request_timeout` or rejects the credentials.
     pub async fn connect_as(
         addr: SocketAddr,
-        user: Option<&Credentials>,
+        user: Option<&NodeKey>,
         request_timeout: Duration,
     ) -> Result<Self, NatsServerRequestError> {
         let options = login_options(addr, user);
@@ -85,10 +86,11 @@ impl NatsClient {
     /// Fails like [`Self::connect_as`].
     pub async fn connect_with_password(
         addr: SocketAddr,
-        Credentials { user, password }: &Credentials,
+        user: &str,
+        password: &Secret,
         request_timeout: Duration,
     ) -> Result<Self, NatsServerRequestError> {
-        let options = ConnectOptions::with_user_and_password(user.clone(), password.expose().to_owned());
+        let options = ConnectOptions::with_user_and_password(user.to_owned(), password.expose().to_owned());
         Self::connect_with_options(addr, options, request_timeout).await
     }
 
@@ -294,7 +296,7 @@ impl NatsClient {
 /// It is also replaced after a request times out, because a new connection restores interest that a route has lost.
 #[derive(Debug, Default)]
 pub struct CachedNatsClient {
-    cached: Option<(SocketAddr, Option<Credentials>, NatsClient)>,
+    cached: Option<(SocketAddr, Option<NodeKey>, NatsClient)>,
     /// Time of the last attempt to reconnect after a timeout.
     last_reconnect: Option<Instant>,
 }
@@ -302,7 +304,7 @@ pub struct CachedNatsClient {
 impl CachedNatsClient {
     async fn connect(
         addr: SocketAddr,
-        user: Option<&Credentials>,
+        user: Option<&NodeKey>,
         request_timeout: Duration,
     ) -> Result<NatsClient, NatsServerRequestError> {
         let options = login_options(addr, user).read_buffer_capacity(CACHED_READ_BUFFER_BYTES);
@@ -314,11 +316,6 @@ impl CachedNatsClient {
         self.cached.as_ref().map(|(_, _, nats)| nats).filter(|nats| nats.is_reliable())
     }
 
-    /// Drops the cached connection if it uses credentials other than `user`, because it would retry with them forever.
-    pub fn drop_if_credentials_differ(&mut self, user: &Credentials) {
-        self.cached.take_if(|(_, cached, _)| cached.as_ref() != Some(user));
-    }
-
     /// Returns a connection to the server at `addr`, authenticated as `user` if one is given.
     ///
     /// # Errors
@@ -326,7 +323,7 @@ impl CachedNatsClient {
     pub async fn get_or_connect(
         &mut self,
         addr: SocketAddr,
-        user: Option<&Credentials>,
+        user: Option<&NodeKey>,
         request_timeout: Duration,
     ) -> Result<NatsClient, NatsServerRequestError> {
         if let Some((_, _, nats)) =
@@ -355,7 +352,7 @@ impl CachedNatsClient {
     }
 }
 
-fn login_options(addr: SocketAddr, user: Option<&Credentials>) -> ConnectOptions {
+fn login_options(addr: SocketAddr, user: Option<&NodeKey>) -> ConnectOptions {
     user.map_or_else(ConnectOptions::new, |user| {
         ConnectOptions::with_nkey(user.system_nkey(addr.port()).seed.expose().to_owned())
     })
@@ -364,7 +361,7 @@ fn login_options(addr: SocketAddr, user: Option<&Credentials>) -> ConnectOptions
 /// Ends the task of async-nats that calls this, which frees its socket and buffers.
 ///
 /// async-nats 0.51 keeps reconnecting after the last client has been dropped, and has no way to cancel that. It would
-/// retry revoked credentials forever, or send requests long after their callers gave up. tokio catches the unwinding
+/// retry forever, or send requests long after their callers gave up. tokio catches the unwinding
 /// at the task's boundary, and no panic message is printed.
 fn end_connection_task() -> ! {
     std::panic::resume_unwind(Box::new("the NATS client was dropped"))
@@ -427,7 +424,7 @@ mod tests {
 
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let addr = listener.local_addr().unwrap();
-        let user = Credentials { user: "agent".to_owned(), password: "canary-secret".into() };
+        let user = NodeKey::generate().unwrap();
         let read_login = async {
             let (mut stream, _) = listener.accept().await.unwrap();
             stream.write_all(b"INFO {\"auth_required\":true,\"nonce\":\"abc\"}\r\n").await.unwrap();
@@ -439,6 +436,6 @@ mod tests {
 
         let nkey = user.system_nkey(addr.port());
         assert!(login.contains(&nkey.public_key), "{login}");
-        assert!(!login.contains("canary-secret") && !login.contains(nkey.seed.expose()), "{login}");
+        assert!(!login.contains(nkey.seed.expose()), "{login}");
     }
 }

@@ -12,6 +12,8 @@ use forest_core::testing::unique_registration;
 /// The forest id of the nodes in the concurrent registration test. It is separate so that other forests do not see
 /// them.
 pub const CONCURRENT_FOREST_ID: &str = "concurrent";
+/// The forest to which tests of concurrent updates add tombstones. It has no nodes, which would delete unsigned ones.
+pub const UPDATES_FOREST_ID: &str = "updates";
 
 /// Registers `count` nodes, named with `label` and a number, and returns the time until the last one was registered.
 ///

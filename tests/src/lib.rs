@@ -38,6 +38,8 @@ pub mod secret_scan;
 pub mod signed;
 pub mod silent_machine;
 pub mod ssh;
+pub mod statements;
+pub mod stolen_server;
 pub mod stream_contents;
 pub mod terminal;
 pub mod volume;

@@ -163,6 +163,22 @@ impl SimulatedHostsBridgeNetwork {
         }
     }
 
+    /// Returns the command that runs a bash `script` on host `n` as `user`, for at most two minutes.
+    #[must_use]
+    pub fn shell_as(&self, n: usize, user: &str, script: &str) -> Command {
+        let mut command = Command::new("ip");
+        command.args(["netns", "exec", &self.namespace(n), "setpriv", "--reuid", user]);
+        command.args(["timeout", "120", "bash", "-c", script]);
+        command
+    }
+
+    /// Returns whether `user` on host `n` can open a TCP connection to `port` of `host`.
+    #[must_use]
+    pub fn can_connect_as(&self, n: usize, user: &str, host: &str, port: u16) -> bool {
+        let output = self.shell_as(n, user, &format!("exec 3<>/dev/tcp/{host}/{port}")).output();
+        output.is_ok_and(|output| output.status.success())
+    }
+
     /// Opens a TCP listener on host `n`. The kernel completes connections even if they are never accepted.
     ///
     /// # Panics

@@ -415,7 +415,7 @@ impl Node {
     }
 
     /// Returns the first finding of `morpheus doctor`, or null if there is none. The CLI is configured with only the
-    /// registry.
+    /// registry and the operator key.
     fn first_doctor_finding(&self) -> Value {
         let config = self.path("morpheus.yaml");
         let text = format!("registry:\n  type: local\n  path: {}\n", self.registry.display());
@@ -423,6 +423,7 @@ impl Node {
         let mut morpheus = Command::new(built_binary("morpheus"));
         morpheus.args(["doctor", "grove", "--json", "--config"]).arg(config);
         morpheus.env("XDG_STATE_HOME", self.path("cli")).env("XDG_CONFIG_HOME", self.path("cli"));
+        morpheus.env("MORPHEUS_OPERATOR_KEY", crate::signed::OPERATOR_KEY.seed().expose());
         let stdout = morpheus.output().map(|output| output.stdout).unwrap_or_default();
         serde_json::from_slice::<Value>(&stdout).unwrap_or_default()["findings"][0].clone()
     }

@@ -4,13 +4,14 @@ use std::fs;
 use std::path::Path;
 use std::sync::LazyLock;
 
-use forest_core::ca::CertificateAuthority;
-use forest_core::cluster_record::{self, ClusterRecordDocument, ForestCredentials, SharedClusterRecord};
+use forest_core::ca::RootCa;
 use forest_core::id::ForestId;
+use forest_core::node_key::{NODE_KEY_FILE, NodeKey};
 use forest_core::registry::SharedDocument as _;
 use forest_core::signed_document::{
     self, ForestDocument, OperatorKey, SignedForestDocument, TrustedDocument,
 };
+use forest_core::yaml::raw;
 use jiff::Timestamp;
 
 /// The operator key of the simulated operator machines in this test process.
@@ -22,6 +23,7 @@ fn forest_id(forest: &str) -> ForestId {
 }
 
 /// Returns the content of a forest's signed document in the registry's directory `share`, without verifying it.
+/// It is unsealed if the forest is open, or if its operator is [`OPERATOR_KEY`] or the [local one](local_operator_key).
 ///
 /// # Panics
 /// Panics if the document is missing or invalid.
@@ -35,7 +37,20 @@ pub fn read_document(share: &Path, forest: &str) -> ForestDocument {
 pub fn try_read_document(share: &Path, forest: &str) -> Option<ForestDocument> {
     let path = share.join(signed_document::document_paths(&forest.parse().ok()?).file);
     let file = SignedForestDocument::parse(&fs::read(path).ok()?).ok()?;
-    Some(TrustedDocument::from_own_copy(file).ok()?.content().clone())
+    let sealed = TrustedDocument::from_own_copy(file).ok()?;
+    let keys = [sealed.content().open_key.clone(), local_operator_key(share), Some(OPERATOR_KEY.clone())];
+    let key = keys.into_iter().flatten().find(|key| sealed.content().operators.contains(key.public_key()));
+    Some(key.iter().fold(sealed, |document, key| document.unseal(key)).content().clone())
+}
+
+/// Returns the operator key that morpheus has created in the home directory of the local forests in `share`.
+#[must_use]
+pub fn local_operator_key(share: &Path) -> Option<OperatorKey> {
+    let home = share.parent()?.parent()?;
+    ["config/morpheus/config.yaml", ".morpheus/config.yaml", "config.yaml"].into_iter().find_map(|file| {
+        let config = raw::parse(&fs::read_to_string(home.join(file)).ok()?).ok()?;
+        config.find("secrets.operator_key")?.text()?.parse().ok()
+    })
 }
 
 /// Returns the names and digests of the binaries in a forest's signed document.
@@ -48,22 +63,38 @@ pub fn read_binaries(share: &Path, forest: &str) -> serde_json::Value {
 }
 
 /// Returns the stage of the newest unfinished operation in a forest's signed document, if there is one.
-#[must_use]
-pub fn unfinished_stage(share: &Path, forest: &str) -> Option<String> {
-    Some(try_read_document(share, forest)?.unfinished_operations().last()?.stage.clone())
-}
-
-/// Returns the cluster record of a signed forest, with the credentials of its signed document.
 ///
 /// # Panics
-/// Panics if either file is missing or invalid.
+/// Panics if the document cannot be unsealed.
 #[must_use]
-pub fn read_record(share: &Path, forest: &str) -> SharedClusterRecord {
-    let bytes = fs::read(share.join(cluster_record::document_paths(&forest_id(forest)).file));
-    let record = ClusterRecordDocument::parse(&bytes.expect("failed to read the cluster record"));
-    let record = record.expect("the cluster record is invalid");
-    let record = record.with_signed_credentials(&read_document(share, forest).credentials);
-    record.record().expect("the forest is not bootstrapped").clone()
+pub fn unfinished_stage(share: &Path, forest: &str) -> Option<String> {
+    let document = try_read_document(share, forest)?;
+    assert!(!document.is_sealed(), "no known key unseals the operations");
+    Some(document.unfinished_operations().last()?.stage.clone())
+}
+
+/// Returns the key of the node whose agent has `state_dir`.
+///
+/// # Panics
+/// Panics if the key is missing or invalid.
+#[must_use]
+pub fn read_node_key(state_dir: &Path) -> NodeKey {
+    let text = fs::read_to_string(state_dir.join(NODE_KEY_FILE)).expect("failed to read the node's key");
+    text.parse().expect("the node's key is invalid")
+}
+
+/// Admits `node` with the key in its `state_dir`, which is created if necessary, and returns that key.
+///
+/// # Panics
+/// Panics if the key cannot be written or admitted.
+pub fn admit(document: &mut ForestDocument, node: &str, state_dir: &Path) -> NodeKey {
+    if !state_dir.join(NODE_KEY_FILE).exists() {
+        let key = NodeKey::generate().expect("failed to generate a key");
+        write_private(&state_dir.join(NODE_KEY_FILE), key.to_secret().expose());
+    }
+    let key = read_node_key(state_dir);
+    document.admit(&node.parse().expect("invalid node id"), key.public_key()).expect("the key was refused");
+    key
 }
 
 /// Returns a first document for `forest`, whose operator is [`OPERATOR_KEY`].
@@ -73,14 +104,8 @@ pub fn read_record(share: &Path, forest: &str) -> SharedClusterRecord {
 #[must_use]
 pub fn new_document(forest: &str) -> ForestDocument {
     let forest = forest_id(forest);
-    let ca = CertificateAuthority::generate(&forest, Timestamp::now()).expect("failed to generate a CA");
-    let credentials = ForestCredentials::generate(Some(ca));
-    ForestDocument::new(
-        forest,
-        signed_document::generate_instance(),
-        OPERATOR_KEY.public_key().clone(),
-        credentials,
-    )
+    let root = RootCa::generate(&forest, Timestamp::now()).expect("failed to generate a CA");
+    ForestDocument::new(forest, signed_document::generate_instance(), OPERATOR_KEY.public_key().clone(), root)
 }
 
 /// Signs `document` with `key`, and atomically writes it to the registry's directory `share`.
@@ -88,10 +113,14 @@ pub fn new_document(forest: &str) -> ForestDocument {
 /// # Panics
 /// Panics if the file cannot be written.
 pub fn write_document(share: &Path, document: &ForestDocument, key: &OperatorKey) {
-    let dir = share.join(cluster_record::RECORD_DIR);
-    fs::create_dir_all(&dir).expect("failed to create the directory of the secrets");
-    let file = tempfile::NamedTempFile::new_in(dir).expect("failed to create a temporary file");
-    fs::write(&file, document.sign(key).expect("invalid document").file().render()).expect("failed to write");
     let path = share.join(signed_document::document_paths(&document.forest).file);
-    file.persist(path).expect("failed to replace the signed document");
+    write_private(&path, &document.sign(key).expect("invalid document").file().render());
+}
+
+fn write_private(path: &Path, text: &str) {
+    let dir = path.parent().expect("the path has no parent directory");
+    fs::create_dir_all(dir).expect("failed to create a directory");
+    let file = tempfile::NamedTempFile::new_in(dir).expect("failed to create a temporary file");
+    fs::write(&file, text).expect("failed to write");
+    file.persist(path).expect("failed to replace the file");
 }

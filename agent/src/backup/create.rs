@@ -1,13 +1,14 @@
-//! Takes a backup: copies each stream that has changed into encrypted files, and builds the manifest.
+//! Takes a backup: copies each stream that has changed into encrypted files, and signs the manifest.
 
 use std::io::{self, Write};
 use std::time::Duration;
 
 use forest_core::backup::{
     BackedUpStream, BackupError, BackupId, BackupIdentity, BackupManifest, BackupRecipient, BackupSummary,
-    DigestingWriter, EncryptingWriter, FileDigest, MANIFEST_FORMAT, OmittedStream, PendingBackup,
-    SnapshotFileKind, encrypt_writer, snapshot_file_path,
+    BackupTrust, DigestingWriter, EncryptingWriter, FileDigest, MANIFEST_FORMAT, OmittedStream,
+    PendingBackup, SnapshotFileKind, encrypt_writer, snapshot_file_path,
 };
+use forest_core::node_key::NodeKey;
 use forest_core::reason::Reason;
 use forest_core::registry::SharedDocument as _;
 use forest_core::signed_document::TrustedDocument;
@@ -30,11 +31,23 @@ const OTHER_BACKUP_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Creates or empties the file at a path of the repository. Flushing the writer completes the file.
 pub type FileCreator<'a> = &'a dyn Fn(&str) -> Result<Box<dyn Write + Send>, BackupError>;
 
+/// The place to which a backup is written.
+pub struct BackupDestination<'a> {
+    pub id: &'a BackupId,
+    /// This node's earlier snapshots in that place.
+    pub reusable: &'a [BackedUpStream],
+    /// Returns whether the files of one of those still have their digests.
+    pub is_intact: &'a dyn Fn(&BackedUpStream) -> bool,
+    pub create_file: FileCreator<'a>,
+    pub is_scheduled: bool,
+}
+
 /// The inputs of a backup, wherever it is stored.
 pub struct BackupRequest<'a> {
     pub settings: &'a AgentSettings,
     /// The document that this node follows. It names the keys, and is part of the backup.
     pub document: &'a TrustedDocument,
+    pub key: &'a NodeKey,
     /// The streams to back up, or none for all.
     pub streams: &'a [String],
     pub progress: ProgressCallback<'a>,
@@ -62,6 +75,7 @@ impl BackupRequest<'_> {
     /// Fails like [`Self::write_files`], and if the share is unavailable or another backup is running.
     pub async fn write_to_share(&self, mode: ShareBackupMode) -> Result<Option<BackupManifest>, Fault> {
         let content = self.document.content();
+        let trust = &BackupTrust::of(content);
         let repository = open_share_repository(self.settings, &self.settings.forest)?;
         let label = format!("a backup by {}", self.settings.node);
         let poller = Poller::new(OTHER_BACKUP_TIMEOUT, OTHER_BACKUP_POLL_INTERVAL);
@@ -77,7 +91,7 @@ impl BackupRequest<'_> {
         if mode == ShareBackupMode::Scheduled {
             // Another node may have finished a backup since the daemon read the share.
             let now = Timestamp::now();
-            let latest = repository.latest(&content.instance, now)?;
+            let latest = repository.latest(trust, &content.instance, now)?;
             if !schedule.is_some_and(|schedule| latest.time_until_due(schedule.every, now).is_zero()) {
                 return Ok(None);
             }
@@ -85,38 +99,38 @@ impl BackupRequest<'_> {
         let recipients: Vec<_> = BackupRecipient::all_of(content)?.iter().map(ToString::to_string).collect();
         let reusable = match mode {
             ShareBackupMode::Manual { full: true } => Vec::new(),
-            _ => pending.reusable_streams(&content.instance, &recipients)?,
+            _ => pending.reusable_streams(trust, &self.settings.node, &content.instance, &recipients)?,
         };
-        let mut manifest = self
-            .write_files(pending.id(), &reusable, &|path| Ok(Box::new(pending.create_file(path)?)))
-            .await?;
-        manifest.backup.scheduled = schedule.is_some();
-        pending.commit(&manifest)?;
+        let destination = BackupDestination {
+            id: pending.id(),
+            reusable: &reusable,
+            is_intact: &|stream| pending.is_intact(stream),
+            create_file: &|path| Ok(Box::new(pending.create_file(path)?)),
+            is_scheduled: schedule.is_some(),
+        };
+        let manifest = self.write_files(destination).await?;
+        pending.commit(&manifest, trust)?;
         if let Some(schedule) = schedule {
-            repository.apply_retention(&manifest.backup, schedule.keep).map_err(|err| {
+            repository.apply_retention(trust, &manifest.backup, schedule.keep).map_err(|err| {
                 Fault::new(err.reason, format!("took backup {}, but {err}", manifest.backup.id))
             })?;
         }
         Ok(Some(manifest))
     }
 
-    /// Writes the files of backup `id` and returns its manifest. A stream that cannot be copied is named in the manifest,
+    /// Writes the files of a backup and returns its manifest. A stream that cannot be copied is named in the manifest,
     /// so that it does not prevent the backup of all others.
     ///
     /// # Errors
     /// Fails if the streams cannot be listed, a requested stream does not exist, or a file cannot be written.
-    pub async fn write_files(
-        &self,
-        id: &BackupId,
-        reusable: &[BackedUpStream],
-        create_file: FileCreator<'_>,
-    ) -> Result<BackupManifest, Fault> {
+    pub async fn write_files(&self, destination: BackupDestination<'_>) -> Result<BackupManifest, Fault> {
+        let BackupDestination { id, reusable, is_intact, create_file, is_scheduled } = destination;
         let started_at = Timestamp::now();
         let recipients = BackupRecipient::all_of(self.document.content())?;
         let nats = data::connect(self.settings, Reason::SnapshotFailed).await?;
         let names = self.select_streams(&nats).await?;
-        let document = EncryptedFile { path: id.document_path(), recipients: &recipients, create_file }
-            .write(self.document.file().render().as_bytes())?;
+        let document = self.write_document(&id.document_path(), create_file)?;
+        let mut recopied = Vec::new();
         let mut streams = Vec::new();
         let mut skipped = Vec::new();
         let mut failed = Vec::new();
@@ -124,8 +138,11 @@ impl BackupRequest<'_> {
             if let Some(earlier) = reusable.iter().find(|earlier| earlier.name == name)
                 && snapshot::stream_fingerprint(&nats, &name).await.as_ref() == Some(&earlier.fingerprint)
             {
-                streams.push(earlier.clone());
-                continue;
+                if is_intact(earlier) {
+                    streams.push(earlier.clone());
+                    continue;
+                }
+                recopied.push(name.clone());
             }
             match self.copy_stream(&nats, id, index, &name, &recipients, create_file).await {
                 Ok(StreamCopyOutcome::Copied { stream, unavailable_consumers }) => {
@@ -148,17 +165,35 @@ impl BackupRequest<'_> {
             instance: self.document.content().instance.clone(),
             node_id: self.settings.node.to_string(),
             started_at,
-            scheduled: false,
+            scheduled: is_scheduled,
             filtered: !self.streams.is_empty(),
             streams: streams.len(),
             reused_streams: streams.iter().filter(|stream| stream.copied_by != *id).count(),
             messages: streams.iter().map(|stream| stream.messages).fold(0, u64::saturating_add),
             stored_bytes: streams.iter().map(|stream| stream.archive.bytes).sum(),
+            recopied,
             skipped,
             failed,
         };
         let recipients = recipients.iter().map(ToString::to_string).collect();
-        Ok(BackupManifest { format: MANIFEST_FORMAT, backup, recipients, document, streams })
+        let mut manifest = BackupManifest {
+            format: MANIFEST_FORMAT,
+            backup,
+            recipients,
+            document,
+            streams,
+            signature: None,
+        };
+        manifest.sign(self.document.content(), self.key);
+        Ok(manifest)
+    }
+
+    /// Stores the document as it was signed. Its secrets are already sealed to the backup's recipients.
+    fn write_document(&self, path: &str, create_file: FileCreator<'_>) -> Result<FileDigest, Fault> {
+        let mut file = DigestingWriter::new(create_file(path)?);
+        let written = file.write_all(self.document.file().render().as_bytes()).and_then(|()| file.flush());
+        written.map_err(|err| file_fault("write", path, &err))?;
+        Ok(file.finish().1)
     }
 
     /// Returns the names of the streams to back up, in the order in which they must be copied.

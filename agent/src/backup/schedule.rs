@@ -13,12 +13,12 @@ use std::process::Stdio;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use forest_core::backup::{BackupDirectory, BackupRepository, BackupSummary, LatestBackups};
+use forest_core::backup::{BackupDirectory, BackupRepository, BackupSummary, BackupTrust, LatestBackups};
 use forest_core::health::{HealthCheckName, HealthStatus};
 use forest_core::output::NodeBackupOutput;
 use forest_core::output::ReportedError;
 use forest_core::reason::Reason;
-use forest_core::registry::AcknowledgedLoss;
+use forest_core::signed_document::AcknowledgedLoss;
 use jiff::Timestamp;
 use tokio::io::AsyncReadExt as _;
 use tokio::process::Command;
@@ -62,15 +62,19 @@ struct ActiveSchedule {
     every: Duration,
     instance: String,
     acknowledgement: u64,
+    /// The backups of a node stop counting when it leaves, so another one may be due at once.
+    former_members: usize,
 }
 
 impl ActiveSchedule {
-    fn of(settings: &AgentSettings, observed: &ObservedNodeState) -> Option<Self> {
+    fn of(observed: &ObservedNodeState) -> Option<Self> {
         let secrets = observed.share.secrets.as_ref().filter(|_| observed.share.removed_at.is_none())?;
+        let document = secrets.document.content();
         Some(Self {
-            every: secrets.backup_schedule?.every,
-            instance: secrets.version.as_ref()?.instance.clone(),
-            acknowledgement: observed.share.acknowledgement(settings, AcknowledgedLoss::Backup),
+            every: document.spec.backup_schedule().filter(|_| document.open_key.is_none())?.every,
+            instance: document.instance.clone(),
+            former_members: document.former_members().len(),
+            acknowledgement: observed.share.acknowledgement(AcknowledgedLoss::Backup),
         })
     }
 }
@@ -90,12 +94,12 @@ impl BackupScheduler {
     pub async fn run(self) {
         let mut history = PersistedValue::load(AgentStateFile::new(&self.settings)).await;
         while !self.stop.is_cancelled() {
-            let schedule = ActiveSchedule::of(&self.settings, &self.observed.borrow());
+            let schedule = ActiveSchedule::of(&self.observed.borrow());
             match schedule {
                 Some(schedule) => {
                     self.follow(&schedule, &mut history).await;
                     // The time without a schedule must not make the first backup of the next one overdue.
-                    if ActiveSchedule::of(&self.settings, &self.observed.borrow()).is_none() {
+                    if ActiveSchedule::of(&self.observed.borrow()).is_none() {
                         history.value = BackupHistory::default();
                         history.save();
                     }
@@ -111,12 +115,8 @@ impl BackupScheduler {
     /// Returns when the schedule differs from `current` or the agent stops.
     async fn wait_for_change(&self, current: Option<&ActiveSchedule>) {
         let mut observed = self.observed.clone();
-        let change = async {
-            observed
-                .wait_for(|state| ActiveSchedule::of(&self.settings, state).as_ref() != current)
-                .await
-                .is_ok()
-        };
+        let change =
+            async { observed.wait_for(|state| ActiveSchedule::of(state).as_ref() != current).await.is_ok() };
         if self.stop.run_until_cancelled(change).await != Some(true) {
             self.stop.cancelled().await;
         }
@@ -176,12 +176,16 @@ impl BackupScheduler {
     /// that at most one thread is blocked.
     async fn read_latest(&self, schedule: &ActiveSchedule, previous: LatestBackups) -> Option<LatestBackups> {
         let share = self.observed.borrow().share.dir.clone()?;
+        let trust = BackupTrust::of(self.observed.borrow().share.secrets.as_ref()?.document.content());
         let forest = self.settings.forest.clone();
         let instance = schedule.instance.clone();
         let read = move || {
             let directory = BackupDirectory::new(share.as_fd().try_clone_to_owned().ok()?, share.path());
-            let latest =
-                BackupRepository::on_share(Arc::new(directory), &forest).latest(&instance, Timestamp::now());
+            let latest = BackupRepository::on_share(Arc::new(directory), &forest).latest(
+                &trust,
+                &instance,
+                Timestamp::now(),
+            );
             // If the repository stays unreadable, the next backup that is due reports the cause.
             Some(latest.unwrap_or(LatestBackups { is_uncertain: true, ..previous }))
         };
@@ -215,6 +219,11 @@ impl BackupScheduler {
             }),
         });
         // An event is lost only if the agent is stopping.
+        if let Some(warning) = output.backup.as_ref().and_then(BackupSummary::damage_warning) {
+            tracing::warn!("{warning}");
+            // Events are also shown to callers who may not see the names of streams.
+            let _ = self.events.send("a snapshot of an earlier backup is damaged or was replaced".to_owned());
+        }
         if let Some(backup) = output.backup.filter(BackupSummary::is_good) {
             tracing::info!(id = %backup.id, streams = backup.streams, "took a scheduled backup");
             let _ = self.events.send(format!("took the scheduled backup {}", backup.id));

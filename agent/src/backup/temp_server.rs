@@ -11,8 +11,8 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
-use forest_core::cluster_record::Credentials;
 use forest_core::reason::Reason;
+use forest_core::secret::Secret;
 use forest_core::wait::Poller;
 use forest_jetstream::client::NatsClient;
 use serde::Deserialize;
@@ -56,8 +56,8 @@ pub struct TempNatsServer {
     /// The server's `store_dir`, which also holds its configuration and its ports file.
     dir: Arc<EngineOwnedDir>,
     addr: SocketAddr,
-    /// The credentials of the global account. Each other account has a user of its own name with the same password.
-    credentials: Credentials,
+    /// The password of the global account. Each other account has a user of its own name with the same password.
+    password: Secret,
 }
 
 impl TempNatsServer {
@@ -69,8 +69,8 @@ impl TempNatsServer {
     /// last log lines if the server does not start listening.
     pub async fn start(options: TempServerOptions<'_>) -> Result<Self, Fault> {
         let TempServerOptions { name, binary, dir, log, accounts, user } = options;
-        let credentials = Credentials::generate(name);
-        let config = render_config(&credentials, dir.untrusted_path(), accounts);
+        let password = Secret::generate();
+        let config = render_config(name, &password, dir.untrusted_path(), accounts);
         let config_name = config_file_name(name);
         let prepare_dir = || {
             dir.create_file(&config_name)?.write_all(config.as_bytes())?;
@@ -93,7 +93,7 @@ impl TempNatsServer {
         }
         let child = command.spawn().map_err(|err| spawn_fault(binary, &err))?;
         let addr = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
-        let mut server = Self { child, log, dir, addr, credentials };
+        let mut server = Self { child, log, dir, addr, password };
         server.addr = server.wait_until_listening().await?;
         Ok(server)
     }
@@ -103,11 +103,11 @@ impl TempNatsServer {
     /// # Errors
     /// Fails with `engine_store` and the last log lines if the server does not accept the connection.
     pub async fn connect(&self, account: &str) -> Result<NatsClient, Fault> {
-        let credentials =
-            Credentials { user: account.to_owned(), password: self.credentials.password.clone() };
-        NatsClient::connect_with_password(self.addr, &credentials, CONNECT_TIMEOUT).await.map_err(|err| {
-            self.fault_with_log_tail(&format!("the temporary server did not accept a connection: {err}"))
-        })
+        NatsClient::connect_with_password(self.addr, account, &self.password, CONNECT_TIMEOUT).await.map_err(
+            |err| {
+                self.fault_with_log_tail(&format!("the temporary server did not accept a connection: {err}"))
+            },
+        )
     }
 
     /// Returns the number of messages that the only stream of `account` had before the server loaded its consumers.
@@ -213,10 +213,10 @@ fn describe_exit(status: ExitStatus) -> String {
     status.code().map_or_else(|| status.to_string(), |code| format!("code {code}"))
 }
 
-fn render_config(credentials: &Credentials, store: &Path, accounts: &[&str]) -> String {
+fn render_config(user: &str, password: &Secret, store: &Path, accounts: &[&str]) -> String {
     use std::os::unix::ffi::OsStrExt as _;
-    let user = quote(credentials.user.as_bytes());
-    let password = quote(credentials.password.expose().as_bytes());
+    let user = quote(user.as_bytes());
+    let password = quote(password.expose().as_bytes());
     let render_account = |account: &&str| {
         let name = quote(account.as_bytes());
         format!("  {name}: {{ jetstream: enabled, users: [{{ user: {name}, password: {password} }}] }}\n")

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use forest_core::address::NodeAddress;
-use forest_core::cluster_record::SharedClusterRecord;
+use forest_core::node_key::NodeKey;
 use forest_core::reason::Reason;
 use forest_core::wait::Poller;
 use forest_jetstream::client::{CachedNatsClient, NatsClient};
@@ -22,7 +22,7 @@ use crate::engine::nats_config::{
     NatsClusterConfig, NatsServerConfigInputs, NatsServerRole, StoreOptionsSource,
 };
 use crate::engine::nats_server;
-use crate::engine::routes::pooling::RoutePooling;
+use crate::engine::route_pooling::RoutePooling;
 use crate::fault::Fault;
 use crate::node::{ChildProcessName, DesiredRunSender};
 use crate::supervisor::ChildProcessControlRequest;
@@ -50,7 +50,7 @@ pub struct AdminServerClusterJoinInputs<'a> {
     /// Route addresses of the servers on all nodes.
     pub routes: &'a [SocketAddr],
     pub address: NodeAddress,
-    pub record: &'a SharedClusterRecord,
+    pub key: &'a NodeKey,
 }
 
 /// Guard that stops the temporary admin nats-server when dropped.
@@ -105,16 +105,14 @@ impl TempSystemAccountServerLauncher {
         loop {
             // Retry, because the server has no routes just after it starts and the request then has no responders.
             let addr = self.settings.witness_listen().client;
-            let error = match cached_client
-                .get_or_connect(addr, Some(target.record.active_credentials().sys), Duration::from_secs(1))
-                .await
-            {
-                Ok(nats) => match request(nats).await {
-                    Ok(()) => return Ok(()),
+            let error =
+                match cached_client.get_or_connect(addr, Some(target.key), Duration::from_secs(1)).await {
+                    Ok(nats) => match request(nats).await {
+                        Ok(()) => return Ok(()),
+                        Err(err) => err,
+                    },
                     Err(err) => err,
-                },
-                Err(err) => err,
-            };
+                };
             let message = format!("system account request through the admin server failed: {error}");
             poller.pause_or(Fault::new(Reason::WitnessDown, message)).await?;
         }
@@ -141,9 +139,8 @@ impl TempSystemAccountServerLauncher {
                 routes: target.routes,
                 expected_voters: 0,
                 pooling: RoutePooling::Pooled,
-                route_auth: None,
-                dial_credentials: &[],
-                system_user: target.record.active_credentials().sys,
+                auxiliary_routes: &[],
+                key: target.key,
                 tls: None,
             }),
         };

@@ -18,13 +18,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use forest_core::nats_monitor::Varz;
+use forest_core::server_config::ConfiguredServer;
 use forest_core::wait::Poller;
 use forest_jetstream::monitor::MonitoringClient;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::cluster::ingress::INGRESS_NAME_PREFIX;
-use crate::cluster::reload::reload_server;
+use crate::cluster::reload::ServerReloader;
 use crate::cluster::stale_raft_logs::RaftLogsAtStart;
 use crate::config::AgentSettings;
 use crate::engine::EngineProperties;
@@ -125,14 +126,13 @@ pub async fn run_client_gate(settings: Arc<AgentSettings>, mut observed: watch::
 
 /// Admits clients to the server `pid` once it has caught up with the meta group. The client gate may already be open.
 async fn open_when_caught_up(
-    settings: &AgentSettings,
+    settings: &Arc<AgentSettings>,
     pid: u32,
     observed: &watch::Receiver<ObservedNodeState>,
 ) {
     let Ok(monitor) = MonitoringClient::new(REQUEST_TIMEOUT) else { return };
     let gate = ClientAdmissionGate::new(settings);
     let addr = settings.listen.monitor;
-    let log = settings.state_dir.join("log/engine.log");
     let is_standby = EngineProperties::of(settings).has_standby_server;
     let raft_logs = is_standby.then(|| RaftLogsAtStart::list(&settings.engine.data_dir));
     let mut first_response_at = None;
@@ -160,7 +160,9 @@ async fn open_when_caught_up(
                         >= catch_up_timeout(peer_count, count_routed_peers(&monitor, addr, observed).await))
             {
                 let result = match gate.write_file(GATE_OPEN_CONFIG) {
-                    Ok(()) if !is_open => reload_server(pid, &log, Some(addr)).await,
+                    Ok(()) if !is_open => {
+                        ServerReloader::new(settings, ConfiguredServer::Engine, pid).reload().await
+                    }
                     result => result,
                 };
                 match result {

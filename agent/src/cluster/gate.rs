@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use forest_core::health::GateState;
 use forest_core::reason::Reason;
-use forest_core::registry::AcknowledgedLoss;
+use forest_core::signed_document::AcknowledgedLoss;
 use forest_core::streams::{
     DataSafetyPlan, GateBaseline, GateCheck, GateVerdict, ReplicaState, ReplicationState, StreamInventory,
     format_name_list,

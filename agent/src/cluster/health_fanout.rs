@@ -5,11 +5,9 @@
 //! unreachable, and one that is known to be down is not waited for.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use forest_core::cluster_record::Credentials;
 use forest_core::health::HealthCheckName;
 use forest_core::output::AgentEventsResponse;
 use forest_core::registry::RegisteredNode;
@@ -59,18 +57,10 @@ impl NatsHealthReportExchange {
     #[expect(clippy::disallowed_methods, reason = "the delay limits the rate of reconnects")]
     pub async fn serve_requests(self) {
         loop {
-            let user = self.credentials();
             if let Ok(nats) = self.system_client().await
                 && let Ok(mut requests) = nats.client().subscribe(self.subject()).await
             {
-                let mut observed = self.observed.clone();
-                // Reconnect when the credentials are rotated, because the old ones would be rejected forever.
-                let mut credentials_changed =
-                    pin!(observed.wait_for(|observed| system_credentials(&self.settings, observed) != user));
-                while let Some(request) = tokio::select! {
-                    request = requests.next() => request,
-                    _ = &mut credentials_changed => None,
-                } {
+                while let Some(request) = requests.next().await {
                     let Some(reply) = request.reply else { continue };
                     let body = encode_response(&self.local_health());
                     // The requester may have disconnected by now.
@@ -79,10 +69,6 @@ impl NatsHealthReportExchange {
             }
             tokio::time::sleep(RECONNECT_DELAY).await;
         }
-    }
-
-    fn credentials(&self) -> Option<Credentials> {
-        system_credentials(&self.settings, &self.observed.borrow())
     }
 
     fn local_health(&self) -> NodeHealth {
@@ -94,13 +80,13 @@ impl NatsHealthReportExchange {
 
     async fn system_client(&self) -> Result<NatsClient, NatsServerRequestError> {
         let sys = SystemAccountEndpoint::select(&self.settings, &self.observed.borrow().cluster_member());
-        let SystemAccountEndpoint { address, credentials, .. } = sys.ok_or_else(|| {
+        let SystemAccountEndpoint { address, key, .. } = sys.ok_or_else(|| {
             NatsServerRequestError::new(
                 "failed to connect to the system account",
                 "no local server accepts system requests yet",
             )
         })?;
-        self.cached_client.lock().await.get_or_connect(address, Some(&credentials), CONNECT_TIMEOUT).await
+        self.cached_client.lock().await.get_or_connect(address, Some(&key), CONNECT_TIMEOUT).await
     }
 
     /// Returns the ids of the peers whose latest probe meets `condition`.
@@ -139,15 +125,15 @@ impl NatsHealthReportExchange {
         } else {
             // Over HTTP, an agent responds even if its server is down.
             let silent = self.peers_where(PeerReachabilityResult::is_silent);
-            let queries = peers.filter(|node| !silent.contains(node.id.as_str())).map(query_over_http);
+            let document = self.observed.borrow().share.document.clone();
+            let queries = peers.filter(|node| !silent.contains(node.id.as_str())).filter_map(|node| {
+                let agent = client::AgentEndpoint::of_peer(&node, document.as_ref()?.content())?;
+                Some(query_over_http(node, agent))
+            });
             responses.extend(join_all(queries).await);
         }
         responses
     }
-}
-
-fn system_credentials(settings: &AgentSettings, observed: &ObservedNodeState) -> Option<Credentials> {
-    SystemAccountEndpoint::select(settings, &observed.cluster_member()).map(|endpoint| endpoint.credentials)
 }
 
 /// Serializes the health report with the recent events under the extra key `events`.
@@ -164,10 +150,9 @@ fn decode_response(body: &[u8]) -> Option<NodeHealth> {
 }
 
 /// Queries another node's agent over HTTP. A report with a different node id is discarded.
-async fn query_over_http(node: RegisteredNode) -> (String, Option<NodeHealth>) {
-    let requests = async {
-        tokio::join!(client::fetch_health(node.agent_addr()), client::fetch_events(node.agent_addr()))
-    };
+async fn query_over_http(node: RegisteredNode, agent: client::AgentEndpoint) -> (String, Option<NodeHealth>) {
+    let requests =
+        async { tokio::join!(client::fetch_health(agent.clone()), client::fetch_events(agent.clone())) };
     let (report, events) = match timeout(FANOUT_TIMEOUT, requests).await {
         Ok((report, events)) => (report.ok(), events.unwrap_or_default()),
         Err(_) => (None, Vec::new()),

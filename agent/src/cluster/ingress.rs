@@ -7,25 +7,22 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
 
 use forest_core::address::NodeAddress;
-use forest_core::cluster_record::{ExternalClientSettings, SharedClusterRecord};
+use forest_core::cluster_record::ExternalClientSettings;
 use forest_core::id::NodeId;
+use forest_core::node_key::NodeKey;
+use forest_core::server_config::ConfiguredServer;
 
 use crate::cluster::route_mesh::RouteMesh;
 use crate::config::AgentSettings;
-use crate::engine::certificate::TlsFiles;
 use crate::engine::launch_spec::EngineOrWitnessLaunchSpec;
 use crate::engine::nats_config::{
     IngressSubjectRules, NatsClusterConfig, NatsServerConfigInputs, NatsServerRole, StoreOptionsSource,
 };
-use crate::engine::routes::pooling::RoutePooling;
+use crate::engine::route_pooling::RoutePooling;
 use crate::engine::server_options::NodeServerOptions;
-use crate::engine::{EngineProperties, nats_server, routes};
+use crate::engine::tls_files::ServerTlsFiles;
+use crate::engine::{EngineProperties, nats_server, staged_config};
 
-/// Name of the configuration file, in `runtime_dir`, of the ingress nats-server for external clients.
-pub const CONFIG_FILE_NAME: &str = "ingress.conf";
-/// Names of the ingress server's copies of the TLS files. Its user cannot read those of the other servers.
-const CERT_FILE_NAME: &str = "ingress.pem";
-const CA_FILE_NAME: &str = "ingress.ca.pem";
 /// Name of the file with the operator's own certificate and key. Routes never use it.
 const SUPPLIED_CERT_FILE_NAME: &str = "ingress.supplied.pem";
 
@@ -51,7 +48,7 @@ pub const INGRESS_NAME_PREFIX: &str = "i-";
 pub struct IngressServerLaunchInputs<'a> {
     pub settings: &'a AgentSettings,
     pub binary: &'a Path,
-    pub record: &'a SharedClusterRecord,
+    pub key: &'a NodeKey,
     pub address: NodeAddress,
     /// Route addresses of the engines on all nodes.
     pub routes: &'a [SocketAddr],
@@ -60,32 +57,26 @@ pub struct IngressServerLaunchInputs<'a> {
     /// The route pooling that this agent has given the server before.
     pub pooling: Option<RoutePooling>,
     pub clients: &'a ExternalClientSettings,
-    pub tls: &'a TlsFiles,
 }
 
 impl IngressServerLaunchInputs<'_> {
     pub fn launch_spec(&self, options: &NodeServerOptions) -> EngineOrWitnessLaunchSpec {
-        let Self { settings, clients, tls, .. } = *self;
-        let tls = &tls.clone().with_file_names(CERT_FILE_NAME, CA_FILE_NAME);
-        let supplied_tls = clients
-            .certificate
-            .as_ref()
-            .map(|certificate| tls.clone().with_supplied_certificate(certificate, SUPPLIED_CERT_FILE_NAME));
-        let mut extra_files = tls.files();
-        extra_files.extend(supplied_tls.as_ref().map(|supplied| supplied.cert_and_key.clone()));
+        let Self { settings, clients, .. } = *self;
+        let tls = ServerTlsFiles::of_ingress(settings);
+        let supplied = clients.certificate.as_ref().map(|certificate| {
+            let pem = format!("{}\n{}", certificate.chain, certificate.key.expose());
+            (settings.runtime_dir.join(SUPPLIED_CERT_FILE_NAME), pem.into())
+        });
+        let auxiliary_routes = &self.mesh.auxiliary_addresses();
         let listen = settings.ingress_listen();
-        let credentials = self.record.active_credentials();
         let engine = EngineProperties::of(settings);
-        // Servers without route authorization ignore the password. The URLs still have it, because its replacement is
-        // what restarts this server after a revocation.
-        let dial = routes::engine_dial_credentials(self.record, true);
         let name = ingress_server_name(&settings.node);
-        let config_path = settings.runtime_dir.join(CONFIG_FILE_NAME);
+        let config_path = staged_config::config_path(settings, ConfiguredServer::Ingress);
         let config = NatsServerConfigInputs {
             name: &name,
             role: NatsServerRole::Ingress {
                 clients,
-                tls: supplied_tls.as_ref().unwrap_or(tls),
+                certificate: supplied.as_ref().map_or(&tls.cert_and_key, |(path, _)| path),
                 limits: settings.ingress.limits,
                 rules: IngressSubjectRules {
                     mapping: engine.subject_mapping,
@@ -103,17 +94,15 @@ impl IngressServerLaunchInputs<'_> {
                 routes: self.routes,
                 expected_voters: 0,
                 pooling: self.mesh.pooling_of(self.pooling, &config_path),
-                route_auth: engine.secures_routes.then_some(credentials.accept),
-                dial_credentials: &dial,
-                system_user: credentials.sys,
-                tls: engine.secures_routes.then_some(tls),
+                auxiliary_routes,
+                key: self.key,
+                tls: engine.secures_routes.then_some(&tls),
             }),
         };
         // The ingress server has no store and needs no writable directory.
         let command = nats_server::command(self.binary, &config_path, Path::new("/"));
         let command = command.run_as(settings.ingress.user.as_deref(), None);
-        let mut config = config.render_with(options);
-        config.add_routes(self.mesh.auxiliary_addresses(), &dial);
-        EngineOrWitnessLaunchSpec { command, config, config_path, extra_files }
+        let config = config.render_with(options);
+        EngineOrWitnessLaunchSpec { command, config, config_path, extra_files: Vec::from_iter(supplied) }
     }
 }

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use forest_core::cluster_record::ClusterRecordDocument;
+use forest_core::node_key::NodeKey;
 use forest_core::version::NatsVersion;
 use forest_core::wait::Poller;
 use forest_jetstream::api::node_tag;
@@ -38,20 +38,12 @@ pub enum LeaderTransferOutcome {
 /// again.
 pub async fn transfer_from_older_leader(
     settings: &AgentSettings,
-    document: Option<&ClusterRecordDocument>,
+    key: &NodeKey,
 ) -> Result<LeaderTransferOutcome, NatsServerRequestError> {
     if !EngineProperties::of(settings).has_system_user {
         return Ok(LeaderTransferOutcome::NotNeeded);
     }
-    let Some(record) = document.and_then(ClusterRecordDocument::record) else {
-        return Ok(LeaderTransferOutcome::NotNeeded);
-    };
-    let nats = NatsClient::connect_as(
-        settings.listen.client,
-        Some(record.active_credentials().sys),
-        REQUEST_TIMEOUT,
-    )
-    .await?;
+    let nats = NatsClient::connect_as(settings.listen.client, Some(key), REQUEST_TIMEOUT).await?;
     let local_node = settings.node.as_str();
     let local_version = server_version(&nats, local_node).await?;
     let poller = Poller::new(LEADER_TRANSFER_TIMEOUT, POLL_INTERVAL);

@@ -134,7 +134,7 @@ pub enum QuorumWitnessPlan {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ClusterJoinWaitReason {
-    /// The forest's credentials have never been read.
+    /// The cluster record has never been read.
     CredentialsMissing,
     /// The store was written by a standalone server.
     StandaloneStore,
@@ -157,7 +157,7 @@ impl ClusterJoinWaitReason {
         let (reason, message) = match self {
             Self::CredentialsMissing => (
                 Reason::SecretsMissing,
-                "the forest's credentials have not been read from the share and are not cached".to_owned(),
+                "the cluster record has not been read from the share and is not cached".to_owned(),
             ),
             Self::StandaloneStore => (
                 Reason::StandaloneStore,
@@ -585,35 +585,6 @@ fn plan_witness_retirement(
         QuorumWitnessPlan::Stop(assignment)
     } else {
         QuorumWitnessPlan::Unassign(assignment)
-    }
-}
-
-/// The action to take on the cluster record on the share.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ClusterRecordSetupAction {
-    /// Do nothing, because the cluster record exists on the share.
-    Nothing,
-    /// Restore the cluster record on the share from the local cache.
-    RestoreFromCache,
-    /// Bootstrap the forest by creating the cluster record (credentials and membership state) on the share.
-    Bootstrap,
-    /// Refuse to create a cluster record, because the one on the share is lost but other nodes use its credentials. New
-    /// credentials would split the forest.
-    Refuse,
-}
-
-/// Decides what to do about the cluster record, which holds the forest's credentials. `on_share` and `in_cache` say
-/// whether the share and the local cache have one. `has_other_nodes` says whether other nodes are registered.
-pub fn plan_cluster_record(
-    on_share: bool,
-    in_cache: bool,
-    has_other_nodes: bool,
-) -> ClusterRecordSetupAction {
-    match (on_share, in_cache, has_other_nodes) {
-        (true, _, _) => ClusterRecordSetupAction::Nothing,
-        (false, true, _) => ClusterRecordSetupAction::RestoreFromCache,
-        (false, false, false) => ClusterRecordSetupAction::Bootstrap,
-        (false, false, true) => ClusterRecordSetupAction::Refuse,
     }
 }
 

@@ -15,7 +15,7 @@
 //! - [`membership`] plans membership changes, and [`join_marker`] records how this node joined.
 //! - [`first_joins`] shortens the wait of the servers that join right after the bootstrap.
 //! - [`store_identity`] verifies that the store belongs to this node.
-//! - [`reload`] makes a running server load a new list of peers.
+//! - [`reload`] makes a running server load a new configuration, certificate or list of pins.
 //! - [`planned_restart`] moves memory streams before a restart, and [`gate`] checks the replicas afterwards.
 //! - [`restart_order`] decides when an engine may be restarted to recover its store.
 //! - [`health_fanout`] collects the health of all agents.

@@ -141,9 +141,9 @@ async fn query_system_account(
     leader_id: Option<&str>,
     request_timeout: Duration,
 ) -> (Option<MetaGroup>, Vec<String>) {
-    let SystemAccountEndpoint { address, credentials, witness } = endpoint;
+    let SystemAccountEndpoint { address, key, witness } = endpoint;
     let log_failure = |err| tracing::debug!(%err, "system account query failed");
-    let nats = match cached_client.get_or_connect(address, Some(&credentials), request_timeout).await {
+    let nats = match cached_client.get_or_connect(address, Some(&key), request_timeout).await {
         Ok(nats) => nats,
         Err(err) => {
             log_failure(err);

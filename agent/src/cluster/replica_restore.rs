@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use forest_core::cluster_record::NodeLeaveStage;
 use forest_core::health::HealthCheckName;
+use forest_core::signed_document::MemberState;
 use forest_core::spec::ClientProtocol;
 use forest_core::streams::{InventoryCompleteness, InventoryStream, ReplicationState, StreamInventory};
 use forest_core::wait::Poller;
@@ -205,11 +206,13 @@ impl ReplicaCountRestorer {
             let is_witness_eligible = record.witness.is_some() && !engine.has_placement_tags;
             !is_witness_eligible && record.leaving.is_none() && record.join_slots.is_empty()
         });
-        let replacements = share.registry.as_ref()?.registry.replacements(&self.settings.forest);
+        let members =
+            share.document.as_ref()?.content().membership.iter().flat_map(|membership| &membership.members);
+        let staying = members.filter(|member| member.state != MemberState::Leaving);
         Some(RestoreMembership {
             routed_peers: routed_peers(snapshot).cloned().collect(),
             may_grow,
-            replaced_nodes: replacements.into_keys().map(String::from).collect(),
+            replaced_nodes: staying.filter_map(|member| member.replaces.clone()).map(String::from).collect(),
             self_managed_streams: engine.self_managed_streams,
         })
     }

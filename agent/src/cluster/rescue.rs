@@ -5,7 +5,6 @@
 
 use std::time::Duration;
 
-use forest_core::cluster_record::SharedClusterRecord;
 use forest_core::reason::Reason;
 use forest_core::wait::Poller;
 use forest_jetstream::client::NatsClient;
@@ -28,10 +27,7 @@ const NORMAL_ELECTION_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
 
 /// Connects to the local server as the user of the system account.
-pub(super) async fn system_client(
-    settings: &AgentSettings,
-    record: &SharedClusterRecord,
-) -> Result<NatsClient, Fault> {
+pub(super) async fn system_client(settings: &AgentSettings) -> Result<NatsClient, Fault> {
     let engine = EngineProperties::of(settings);
     if !engine.has_system_user {
         let message =
@@ -39,7 +35,7 @@ pub(super) async fn system_client(
         return Err(Fault::new(Reason::NotSupported, message));
     }
     let addr = settings.listen.client;
-    NatsClient::connect_as(addr, Some(record.active_credentials().sys), REQUEST_TIMEOUT)
+    NatsClient::connect_as(addr, Some(&crate::node_key::load(settings)?), REQUEST_TIMEOUT)
         .await
         .map_err(|err| unreachable_fault(&err))
 }
@@ -51,12 +47,11 @@ pub(super) async fn system_client(
 /// Fails if the local server does not respond.
 pub async fn wait_for_meta_leader(
     settings: &AgentSettings,
-    record: &SharedClusterRecord,
     dead_nodes: &[String],
 ) -> Result<Option<String>, Fault> {
     poll_for_leader(async || {
         let leader = if EngineProperties::of(settings).has_system_user {
-            let nats = system_client(settings, record).await?;
+            let nats = system_client(settings).await?;
             system::fetch_meta_group(&nats, REQUEST_TIMEOUT)
                 .await
                 .map_err(|err| unreachable_fault(&err))?
@@ -76,14 +71,13 @@ pub async fn wait_for_meta_leader(
 /// Fails if the local server does not respond.
 pub async fn wait_for_lasting_meta_leader(
     settings: &AgentSettings,
-    record: &SharedClusterRecord,
     dead_nodes: &[String],
 ) -> Result<Option<String>, Fault> {
     if !EngineProperties::of(settings).has_system_user {
-        return wait_for_meta_leader(settings, record, dead_nodes).await;
+        return wait_for_meta_leader(settings, dead_nodes).await;
     }
     let query = async |needs_majority: bool| {
-        let nats = system_client(settings, record).await?;
+        let nats = system_client(settings).await?;
         let group =
             system::fetch_meta_group(&nats, REQUEST_TIMEOUT).await.map_err(|err| unreachable_fault(&err))?;
         let group = group.filter(|group| !needs_majority || has_majority_without(group, dead_nodes));
@@ -141,12 +135,8 @@ pub async fn is_lossless_quorum(settings: &AgentSettings, quorum_needed: u64) ->
 ///
 /// # Errors
 /// Fails if the server is older than 2.15, if it refuses, or if no leader is elected in time.
-pub async fn restore_quorum(
-    settings: &AgentSettings,
-    record: &SharedClusterRecord,
-    quorum_needed: u64,
-) -> Result<(), Fault> {
-    let nats = system_client(settings, record).await?;
+pub async fn restore_quorum(settings: &AgentSettings, quorum_needed: u64) -> Result<(), Fault> {
+    let nats = system_client(settings).await?;
     let subject = "$JS.API.META.RESCUE";
     let to_fault = |cause: String| Fault::new(Reason::QuorumLost, format!("{subject} failed: {cause}"));
     let response = nats

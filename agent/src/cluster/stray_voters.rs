@@ -36,7 +36,7 @@ pub async fn find(
     if !EngineProperties::of(settings).has_system_user {
         return Ok(Vec::new());
     }
-    let nats = system_client(settings, record).await?;
+    let nats = system_client(settings).await?;
     let group =
         system::fetch_meta_group(&nats, REQUEST_TIMEOUT).await.map_err(|err| unreachable_fault(&err))?;
     let witnesses = record.witness.iter().chain(record.leaving.iter().flat_map(|leaving| &leaving.witness));
@@ -54,15 +54,11 @@ fn is_stray(name: &str, known_ids: &BTreeSet<String>) -> bool {
 ///
 /// # Errors
 /// Fails if the local server does not respond, or if one of them is still a voter after the timeout.
-pub async fn remove(
-    settings: &AgentSettings,
-    record: &SharedClusterRecord,
-    voters: &[String],
-) -> Result<(), Fault> {
+pub async fn remove(settings: &AgentSettings, voters: &[String]) -> Result<(), Fault> {
     let remover = PeerRemover::default();
     let poller = Poller::new(REMOVAL_TIMEOUT, POLL_INTERVAL);
     for voter in voters {
-        let nats = system_client(settings, record).await?;
+        let nats = system_client(settings).await?;
         let id = system::voter_peer_id(voter);
         loop {
             let group = system::fetch_meta_group(&nats, REQUEST_TIMEOUT).await;

@@ -4,29 +4,28 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use forest_core::address::NodeAddress;
-use forest_core::cluster_record::SharedClusterRecord;
+use forest_core::node_key::NodeKey;
 use forest_core::reason::Reason;
+use forest_core::server_config::ConfiguredServer;
 
 use crate::atomic_file::{FileError, allow_traversal};
 use crate::config::AgentSettings;
 use crate::engine::EngineProperties;
-use crate::engine::certificate::TlsFiles;
 use crate::engine::launch_spec::EngineOrWitnessLaunchSpec;
 use crate::engine::nats_config::{
     NatsClusterConfig, NatsServerConfigInputs, NatsServerRole, StoreOptionsSource,
 };
-use crate::engine::routes::pooling::RoutePooling;
+use crate::engine::route_pooling::RoutePooling;
 use crate::engine::server_options::NodeServerOptions;
 use crate::engine::store::downgrade_guard::witness_stores_dir;
-use crate::engine::{nats_server, routes};
+use crate::engine::tls_files::ServerTlsFiles;
+use crate::engine::{nats_server, staged_config};
 use crate::engine_dir::{if_exists, remove_path};
 use crate::fault::{Fault, format_chain};
 
-pub mod loaded_config;
-
 /// Returns the path of the witness's configuration file.
 pub fn config_path(settings: &AgentSettings) -> PathBuf {
-    settings.runtime_dir.join("witness.conf")
+    staged_config::config_path(settings, ConfiguredServer::Witness)
 }
 
 /// Returns the store directory of the witness `name`.
@@ -34,21 +33,22 @@ pub fn store_dir(settings: &AgentSettings, name: &str) -> PathBuf {
     witness_stores_dir(settings).join(name)
 }
 
-/// Returns whether this node has a witness store, or a witness configuration, which contains the forest's credentials.
+/// Returns whether this node has a witness store, or a witness configuration, which may contain the store key.
 pub fn has_local_files(settings: &AgentSettings) -> bool {
     witness_stores_dir(settings).exists() || config_path(settings).exists()
 }
 
-/// Deletes all witness stores on this node. It also deletes the configuration, whose passwords would no longer be
-/// rotated. No witness may be running.
+/// Deletes all witness stores on this node, and the witness's configuration. No witness may be running.
 pub fn delete_stores(settings: &AgentSettings) -> Result<(), Fault> {
-    // Both deletions are attempted, so that a store that cannot be deleted does not keep the passwords on the machine.
-    let [config, stores] = [config_path(settings), witness_stores_dir(settings)].map(|path| {
-        if_exists(remove_path(&path)).map_err(|err| {
-            Fault::new(Reason::StateDir, format!("failed to delete {}: {err}", path.display()))
-        })
-    });
-    config.and(stores).map(drop)
+    // All deletions are attempted, so that a store that cannot be deleted does not keep its key on the machine.
+    let config = config_path(settings);
+    let [staged, config, stores] =
+        [staged_config::staged_path(&config), config, witness_stores_dir(settings)].map(|path| {
+            if_exists(remove_path(&path)).map_err(|err| {
+                Fault::new(Reason::StateDir, format!("failed to delete {}: {err}", path.display()))
+            })
+        });
+    staged.and(config).and(stores).map(drop)
 }
 
 /// Creates the store directory of the witness `name` before its first start.
@@ -70,23 +70,18 @@ pub struct QuorumWitnessLaunchInputs<'a> {
     pub settings: &'a AgentSettings,
     pub binary: &'a Path,
     pub name: &'a str,
-    pub record: &'a SharedClusterRecord,
+    pub key: &'a NodeKey,
     pub address: NodeAddress,
-    /// TLS material for encrypting the routes.
-    pub tls: Option<&'a TlsFiles>,
 }
 
 impl QuorumWitnessLaunchInputs<'_> {
-    /// Returns the witness's launch spec. Its routes require the forest's password if those of the engine do.
+    /// Returns the witness's launch spec. Its routes use TLS if those of the engine do.
     pub fn launch_spec(
         &self,
         routes: &[SocketAddr],
         options: &NodeServerOptions,
     ) -> EngineOrWitnessLaunchSpec {
-        let secures_routes = EngineProperties::of(self.settings).secures_routes;
-        let credentials = self.record.active_credentials();
-        let dial_credentials =
-            if secures_routes { routes::witness_dial_credentials(self.record) } else { Vec::new() };
+        let tls = ServerTlsFiles::of(self.settings, ConfiguredServer::Witness);
         let listen = self.settings.witness_listen();
         let store_dir = store_dir(self.settings, self.name);
         let config = NatsServerConfigInputs {
@@ -102,23 +97,21 @@ impl QuorumWitnessLaunchInputs<'_> {
                 routes,
                 expected_voters: 0,
                 pooling: RoutePooling::Pooled,
-                route_auth: secures_routes.then_some(credentials.accept),
-                dial_credentials: &dial_credentials,
-                system_user: credentials.sys,
-                tls: self.tls,
+                auxiliary_routes: &[],
+                key: self.key,
+                tls: tls.as_ref(),
             }),
         };
         let config_path = config_path(self.settings);
         let command = nats_server::command(self.binary, &config_path, &store_dir)
             .run_as(self.settings.engine.user.as_deref(), Some(&store_dir));
-        let extra_files = self.tls.map(TlsFiles::files).unwrap_or_default();
         EngineOrWitnessLaunchSpec {
             command,
             config: config
                 .render_with(options)
                 .with_subject_mapping(EngineProperties::of(self.settings).subject_mapping),
             config_path,
-            extra_files,
+            extra_files: Vec::new(),
         }
     }
 }

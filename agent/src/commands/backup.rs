@@ -4,7 +4,8 @@ use std::io;
 use std::process::ExitCode;
 
 use forest_core::backup::{
-    BackupDirectory, BackupError, BackupId, BackupManifest, BackupRecipient, BackupRepository, PendingBackup,
+    BackupDirectory, BackupError, BackupId, BackupManifest, BackupRecipient, BackupRepository, FileDigest,
+    PendingBackup,
 };
 use forest_core::output::{NodeBackupOutput, ReportedError};
 use forest_core::reason::Reason;
@@ -22,14 +23,14 @@ use tokio_util::sync::CancellationToken;
 use super::output::{print, print_diagnostic, print_json};
 use super::{AgentCliCommandError, CommandResult};
 use crate::backup::caller::RpcCaller;
-use crate::backup::create::{BackupRequest, ShareBackupMode};
+use crate::backup::create::{BackupDestination, BackupRequest, ShareBackupMode};
 use crate::backup::data;
 use crate::backup::open_share_repository;
 use crate::backup::source::EncryptedSnapshots;
 use crate::cli::{CommonArgs, CreateBackupArgs};
 use crate::config::AgentSettings;
 use crate::fault::Fault;
-use crate::steps;
+use crate::{node_key, steps};
 
 /// Runs `forest-agent backup create`.
 pub(super) fn create(
@@ -46,7 +47,9 @@ pub(super) fn create(
         ShareBackupMode::Manual { full: args.full }
     };
     let document = require_document(settings)?;
-    let request = BackupRequest { settings, document: &document, streams: &args.stream, progress: &|_| {} };
+    let key = &node_key::load(settings)?;
+    let request =
+        BackupRequest { settings, document: &document, key, streams: &args.stream, progress: &|_| {} };
     let manifest = run_cancellable(&cancel, request.write_to_share(mode))?;
     let backup = manifest.map(|manifest| manifest.backup);
     let error = backup.as_ref().and_then(|backup| Some(to_reported(&backup.incompleteness()?.into())));
@@ -55,6 +58,9 @@ pub(super) fn create(
         print_json(&output);
     } else if let Some(backup) = &output.backup {
         print(&format!("created backup {} ({})", backup.id, format_bytes(backup.stored_bytes)));
+        if let Some(warning) = backup.damage_warning() {
+            print(&warning);
+        }
         for stream in &backup.skipped {
             print(&format!("not in the backup: {stream}"));
         }
@@ -70,7 +76,9 @@ pub(super) fn to_share(
     caller: &RpcCaller,
 ) -> Result<BackupManifest, AgentCliCommandError> {
     let document = &require_document(settings)?;
-    let backup = BackupRequest { settings, document, streams: &request.streams, progress: &send_progress };
+    let key = &node_key::load(settings)?;
+    let backup =
+        BackupRequest { settings, document, key, streams: &request.streams, progress: &send_progress };
     let manifest = run_cancellable(
         &caller.cancel,
         backup.write_to_share(ShareBackupMode::Manual { full: request.full }),
@@ -84,11 +92,20 @@ pub(super) fn to_caller(
     caller: &RpcCaller,
 ) -> Result<BackupManifest, AgentCliCommandError> {
     let document = &require_document(settings)?;
+    let key = &node_key::load(settings)?;
     let recipients = BackupRecipient::all_of(document.content()).map_err(Fault::from)?;
     let recipients: Vec<_> = recipients.iter().map(ToString::to_string).collect();
     let reusable = if recipients == request.recipients { &request.reusable[..] } else { &[] };
-    let backup = BackupRequest { settings, document, streams: &request.streams, progress: &send_progress };
-    run_cancellable(&caller.cancel, backup.write_files(&request.id, reusable, &RpcCaller::create_file))
+    let backup =
+        BackupRequest { settings, document, key, streams: &request.streams, progress: &send_progress };
+    let destination = BackupDestination {
+        id: &request.id,
+        reusable,
+        is_intact: &|stream| !request.damaged.contains(&stream.name),
+        create_file: &RpcCaller::create_file,
+        is_scheduled: false,
+    };
+    run_cancellable(&caller.cancel, backup.write_files(destination))
 }
 
 pub(super) fn plan_restore(
@@ -100,8 +117,10 @@ pub(super) fn plan_restore(
     run_cancellable(&caller.cancel, async {
         let repository =
             on_share_of.as_ref().map(|forest| open_share_repository(settings, forest)).transpose()?;
-        let source =
-            EncryptedSnapshots { snapshots, open_file: &|path| open_file(repository.as_ref(), caller, path) };
+        let source = EncryptedSnapshots {
+            snapshots,
+            open_file: &|path, digest| open_file(repository.as_ref(), caller, path, digest),
+        };
         let records = source.read_records()?;
         let nats = data::connect(settings, Reason::RestoreRefused).await?;
         Ok(data::prepare_restore(settings, &nats, &records, *overwrite, *resume).await?.plan().clone())
@@ -119,8 +138,10 @@ pub(super) fn restore(
     let restore = async {
         let repository =
             on_share_of.as_ref().map(|forest| open_share_repository(settings, forest)).transpose()?;
-        let source =
-            EncryptedSnapshots { snapshots, open_file: &|path| open_file(repository.as_ref(), caller, path) };
+        let source = EncryptedSnapshots {
+            snapshots,
+            open_file: &|path, digest| open_file(repository.as_ref(), caller, path, digest),
+        };
         let records = source.read_records()?;
         let nats = until_cancelled(cancel, data::connect(settings, Reason::RestoreRefused)).await?;
         let restore =
@@ -152,13 +173,14 @@ pub(super) fn restore(
     Ok(block_on_with_signals(cancel, restore)?)
 }
 
-/// Opens a file of the repository on the share, or of the caller's if there is none.
+/// Opens a file of the repository on the share, or of the caller's if there is none. The caller checks its own digests.
 fn open_file(
     repository: Option<&BackupRepository<BackupDirectory>>,
     caller: &RpcCaller,
     path: &str,
+    digest: FileDigest,
 ) -> Result<Box<dyn io::Read + Send>, BackupError> {
-    repository.map_or_else(|| caller.open_file(path), |repository| repository.open(path))
+    repository.map_or_else(|| caller.open_file(path), |repository| repository.open_checked(path, digest))
 }
 
 fn send_progress(progress: &TransferProgress) {
@@ -171,7 +193,7 @@ pub(super) fn verify_snapshots(
     caller: &RpcCaller,
 ) -> Result<Vec<SnapshotVerification>, AgentCliCommandError> {
     let VerifySnapshots { snapshots, server_binary, scratch_dir } = request;
-    let source = &EncryptedSnapshots { snapshots, open_file: &|path| caller.open_file(path) };
+    let source = &EncryptedSnapshots { snapshots, open_file: &|path, _| caller.open_file(path) };
     let mut records = Vec::new();
     let mut results = Vec::new();
     for snapshot in source.snapshots {
@@ -192,19 +214,20 @@ pub(super) fn verify_snapshots(
 }
 
 fn has_backup_schedule(settings: &AgentSettings) -> bool {
-    steps::authorized_document(settings)
-        .is_some_and(|document| document.content().spec.backup_schedule().is_some())
+    require_document(settings).is_ok_and(|document| document.content().spec.backup_schedule().is_some())
 }
 
-/// Returns the signed document. It must come from a pinned key, because it decides who can read the backup.
+/// Returns the signed document, which decides who can read the backup. An open forest has no key that is secret.
 fn require_document(settings: &AgentSettings) -> Result<TrustedDocument, Fault> {
-    steps::authorized_document(settings).ok_or_else(|| {
-        Fault::new(
-            Reason::BackupKey,
-            "this node follows no signed document, so it has no key to encrypt a backup to",
-        )
-        .with_remedy("run with sudo, or pin an operator key as docs/operators.md describes")
-    })
+    steps::accepted_document(settings).filter(|document| document.content().open_key.is_none()).ok_or_else(
+        || {
+            Fault::new(
+                Reason::BackupKey,
+                "this node knows no operator, so it has no key to encrypt a backup to",
+            )
+            .with_remedy("run with sudo, or pin an operator key as docs/operators.md describes")
+        },
+    )
 }
 
 /// Runs `future` on this thread, and triggers `cancel` at a signal. The future blocks on files, so a worker thread serves

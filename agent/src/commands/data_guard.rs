@@ -2,7 +2,6 @@
 //! comparison afterwards. It only reads.
 
 use std::io::ErrorKind;
-use std::net::SocketAddr;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -17,8 +16,8 @@ use super::AgentCliCommandError;
 use super::output::{print, print_diagnostic, print_json, print_plan};
 use crate::config::AgentSettings;
 use crate::fault::Fault;
-use crate::health::client::{self, AgentRequestError};
-use crate::steps::RegistryCache;
+use crate::health::client::{self, AgentEndpoint, AgentRequestError};
+use crate::steps::{RegistryCache, accepted_document};
 
 /// Number of other agents that are asked for the inventory if the local one cannot list all streams.
 const MAX_PEERS_ASKED: usize = 3;
@@ -28,13 +27,13 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 pub(super) struct NodeDataGuard {
     guard: DataGuard,
     /// The health ports of the local agent and then its peers. A node that has left could not look them up.
-    agents: Vec<SocketAddr>,
+    agents: Vec<AgentEndpoint>,
 }
 
 impl NodeDataGuard {
     /// Reads the streams and plans `operation`. If they cannot be read, the plan says so.
     pub(super) async fn check(settings: &AgentSettings, operation: &ServerOperation) -> Self {
-        let mut agents = vec![client::local_address(settings.listen.health)];
+        let mut agents = vec![client::local_address(settings.listen.health).into()];
         agents.extend(peer_agents(settings, operation.nodes()));
         let guard = DataGuard::check(operation, async || read_streams(&agents).await).await;
         Self { guard, agents }
@@ -114,11 +113,15 @@ pub(super) fn require_no_regression(report: &DataSafetyReport) -> Result<(), Age
 }
 
 /// Returns the health ports of the other nodes in the cached registry, except those in `excluded`.
-fn peer_agents(settings: &AgentSettings, excluded: &[String]) -> Vec<SocketAddr> {
+fn peer_agents(settings: &AgentSettings, excluded: &[String]) -> Vec<AgentEndpoint> {
     let Some(registry) = RegistryCache::new(settings).registry() else { return Vec::new() };
     let peers = registry.peer_set(&settings.forest, &settings.node).peers.into_iter();
     let peers = peers.filter(|peer| excluded.iter().all(|node| node != peer.id.as_str()));
-    peers.take(MAX_PEERS_ASKED).map(|peer| peer.agent_addr()).collect()
+    let document = accepted_document(settings);
+    peers
+        .filter_map(|peer| AgentEndpoint::of_peer(&peer, document.as_ref()?.content()))
+        .take(MAX_PEERS_ASKED)
+        .collect()
 }
 
 /// The reason why no agent returned an inventory.
@@ -131,10 +134,10 @@ enum InventoryReadError {
 }
 
 /// Returns the first inventory of `agents` that lists every stream, or else the first response.
-async fn read_streams(agents: &[SocketAddr]) -> Result<StreamInventory, InventoryReadError> {
+async fn read_streams(agents: &[AgentEndpoint]) -> Result<StreamInventory, InventoryReadError> {
     let mut best = Err(InventoryReadError::NoAgent);
     for agent in agents {
-        match client::fetch_streams(*agent).await {
+        match client::fetch_streams(agent.clone()).await {
             Ok(inventory) if inventory.completeness != InventoryCompleteness::Unknown => {
                 return Ok(inventory);
             }

@@ -37,7 +37,7 @@ use crate::engine::EngineProperties;
 use crate::fault::Fault;
 use crate::health::client::{self, AgentClusterObserver};
 use crate::share::ShareDir;
-use crate::steps::{self, NodeRegistrar, SecretsStore};
+use crate::steps::{NodeRegistrar, SecretsStore};
 
 /// Interval between polls of the dead node's removal progress.
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
@@ -172,7 +172,7 @@ impl ForgetDeadNodeCommand<'_> {
     ) -> Result<ControlFlow<NodeDataGuard, ForgetDeadNodeOutput>, AgentCliCommandError> {
         let dir = self.registrar.open_dir().await.map_err(register::to_command_error)?;
         let (registry, record) = self.read_cluster_state(&dir).await?;
-        // A compromised node may have written its own tombstone and still be in the meta group.
+        // A revoked node counts as removed although it may still be in the meta group.
         nodes.retain(|node| self.compromised || !self.is_removed(node, &registry, &record));
         // An interrupted rescue may still have to scale the streams down.
         if nodes.is_empty() && !self.rescue {
@@ -193,17 +193,17 @@ impl ForgetDeadNodeCommand<'_> {
         // The daemon must be running, because it takes part in the removal.
         call_daemon(self.settings, ControlRequest::REPORT).await?;
         let quorum_needed = self.rescue_quorum(&registry).await;
-        let mut leader = rescue::wait_for_lasting_meta_leader(self.settings, &record, &self.names).await?;
+        let mut leader = rescue::wait_for_lasting_meta_leader(self.settings, &self.names).await?;
         // A compromised node can have taken the witness's vote as well as its own, which leaves exactly half of them.
         if leader.is_none()
             && self.compromised
             && !self.safety.dry_run
             && rescue::is_lossless_quorum(self.settings, quorum_needed).await
         {
-            if let Err(fault) = rescue::restore_quorum(self.settings, &record, quorum_needed).await {
+            if let Err(fault) = rescue::restore_quorum(self.settings, quorum_needed).await {
                 tracing::debug!(%fault, "failed to lower the quorum to the remaining nodes");
             }
-            leader = rescue::wait_for_meta_leader(self.settings, &record, &self.names).await?;
+            leader = rescue::wait_for_meta_leader(self.settings, &self.names).await?;
         }
         if leader.is_none() && !self.rescue && !self.safety.dry_run {
             let message = format!("cannot peer-remove {listed}: the meta group has no leader");
@@ -227,10 +227,10 @@ impl ForgetDeadNodeCommand<'_> {
         // The rescue comes first. If it fails, the node must remain a member so that the operator can bring it back.
         let rescued = leader.is_none();
         if rescued {
-            rescue::restore_quorum(self.settings, &record, quorum_needed).await?;
+            rescue::restore_quorum(self.settings, quorum_needed).await?;
             strays = self.find_stray_voters(&registry, &record).await?;
         }
-        stray_voters::remove(self.settings, &record, &strays).await?;
+        stray_voters::remove(self.settings, &strays).await?;
         let mut mover = None;
         if let Err(err) = self.prepare_streams(&mut mover).await
             && !self.safety.accept_data_loss
@@ -345,8 +345,7 @@ impl ForgetDeadNodeCommand<'_> {
         &self,
         dir: &ShareDir,
     ) -> Result<(Registry, SharedClusterRecord), AgentCliCommandError> {
-        let snapshot = self.registrar.read(dir).await?.0;
-        let registry = snapshot.map_err(|err| steps::read_fault(self.settings, &err))?.doc;
+        let registry = self.registrar.read_verified(dir).await?;
         let secrets = self.cluster_records.read_current(dir).await?;
         let record = secrets.record().cloned().ok_or_else(|| {
             Fault::new(
@@ -358,7 +357,7 @@ impl ForgetDeadNodeCommand<'_> {
     }
 
     fn registry_entry(&self, node: &NodeId, registry: &Registry) -> Option<RegistryNodeEntry> {
-        registry.entries(&self.settings.forest).into_iter().find(|entry| entry.id == node.as_str())
+        registry.entry(&self.settings.forest, node)
     }
 
     fn is_removed(&self, node: &NodeId, registry: &Registry, record: &SharedClusterRecord) -> bool {

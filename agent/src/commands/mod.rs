@@ -13,6 +13,7 @@ mod data_guard;
 mod forget;
 mod import_store;
 mod install;
+mod key;
 mod leave;
 mod mount;
 mod output;
@@ -235,6 +236,7 @@ fn run_one_shot(
         AgentCliSubcommand::Promote { wait, common } => {
             promote::run(settings, common, Promote { wait: *wait })
         }
+        AgentCliSubcommand::Key(common) => key::run(settings, common),
         AgentCliSubcommand::Pin { args, common } => pin::run(settings, common, args),
         AgentCliSubcommand::Remount(common) => remount::run(settings, common),
         AgentCliSubcommand::Leave { force, safety, common } => leave::run(settings, common, *force, *safety),

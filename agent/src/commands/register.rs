@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use forest_core::output::RegisterOutput;
 use forest_core::registry::{ComputedNodeRegistration, DocumentReadError, Registry, SharedDocument, diff};
+use jiff::Timestamp;
 use serde_json::Value;
 
 use super::output::{print, print_json};
@@ -13,7 +14,9 @@ use crate::atomic_file::create_trusted_dir;
 use crate::cli::CommonArgs;
 use crate::config::AgentSettings;
 use crate::fault::{Fault, SUDO_REMEDY};
-use crate::steps::{self, NodeAddressSelectionStep, NodeRegistrar, RegistryCache, SecretsStore};
+use crate::steps::{
+    self, NodeAddressSelectionStep, NodeRegistrar, RegistryCache, SecretsStore, SignedDocumentStore,
+};
 
 pub(super) fn run(
     settings: &Arc<AgentSettings>,
@@ -88,14 +91,17 @@ async fn register(
     let dir = registrar.open_dir().await.map_err(to_command_error)?;
     // This directory holds the lock that queues this host's registry writers.
     create_trusted_dir(&settings.runtime_dir)?;
-    let registry = registrar.read(&dir).await?.0.ok().map(|snapshot| snapshot.doc);
+    let registry = registrar.read_verified(&dir).await.ok();
     let (addresses, address_explanation) =
         NodeAddressSelectionStep::one_shot(settings, registry.as_ref()).resolve(registry.as_ref())?;
+    create_trusted_dir(&settings.state_dir)?;
+    registrar.follow(
+        &SignedDocumentStore::new(registrar.clone()).ensure_admitted(&dir).await.map_err(to_command_error)?,
+    );
     // Bootstrap the cluster record before the first entry is written, because any node that sees an entry relies on
     // that record.
-    create_trusted_dir(&settings.state_dir)?;
     let cluster_records = SecretsStore::new(registrar.clone());
-    if !cluster_records.is_bootstrapped(&dir).await {
+    if !cluster_records.read_current(&dir).await.is_ok_and(|current| current.record().is_some()) {
         cluster_records.ensure_bootstrapped(&dir).await?;
     }
     let registration =
@@ -114,13 +120,31 @@ async fn preview(
     settings: &Arc<AgentSettings>,
     registrar: &NodeRegistrar,
 ) -> Result<RegisterNodeOutput, AgentCliCommandError> {
-    let (before, bytes) = match registrar.find_dir().await.map_err(to_command_error)? {
-        Some(dir) => registry_or_empty(settings, registrar.read(&dir).await?.0)?,
+    let dir = registrar.find_dir().await.map_err(to_command_error)?;
+    let (file, bytes) = match &dir {
+        Some(dir) => registry_or_empty(settings, registrar.read(dir).await?.0)?,
         None => (<Registry as SharedDocument>::empty(), Vec::new()),
     };
+    let accepted = SignedDocumentStore::new(registrar.clone())
+        .preview(dir.as_deref())
+        .await
+        .map_err(to_command_error)?;
+    let view = file.verified(accepted.content(), None);
+    let before = &view.registry;
     let (addresses, address_explanation) =
-        NodeAddressSelectionStep::one_shot(settings, Some(&before)).resolve(Some(&before))?;
-    let (change, _) = registrar.plan(&before, &addresses).await?;
+        NodeAddressSelectionStep::one_shot(settings, Some(before)).resolve(Some(before))?;
+    let (mut change, _) = registrar.plan(before, &addresses).await?;
+    if let Some(changed) = change.registry.take() {
+        let signed = changed.with_signed_entry(
+            before,
+            accepted.content(),
+            &settings.node,
+            &accepted.key,
+            Timestamp::now(),
+        );
+        let after = change.registry.insert(view.to_file(signed));
+        change.entry = after.entry_json(&settings.forest, &settings.node).cloned().unwrap_or_default();
+    }
     Ok(preview_output(settings, &bytes, change, address_explanation))
 }
 

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use forest_core::output::{ReportedError, SelfReportOutput};
 use forest_core::reason::Reason;
 use forest_core::rpc::{self, AgentRequest, AnyAgentRequest, RpcMessage};
+use forest_core::signed_document::{SignedDocumentVersion, SignedForestDocument};
 use forest_core::streams::sequence_gap::SequenceGap;
 use forest_jetstream::sequence_gap::{close_gap, find_gap};
 
@@ -21,7 +22,7 @@ use crate::backup::data::connect;
 use crate::config::AgentSettings;
 use crate::control::{ControlReply, ControlRequest, unexpected_reply_fault};
 use crate::fault::Fault;
-use crate::steps;
+use crate::{node_key, steps};
 
 /// Serves the request on the standard input. Its error is sent to the caller, and is not printed as well.
 #[inline(never)] // The large futures of the requests must not become part of a stack frame of the daemon.
@@ -61,6 +62,13 @@ fn serve(config: &Path, environment: &ProcessEnv) -> Result<(), AgentCliCommandE
             request,
             Ok(steps::accepted_document(&*settings()?).map(|document| document.file().clone())),
         ),
+        Request::ShowKey(request) => {
+            reply(request, Ok(node_key::load_or_create(&*settings()?)?.public_key().clone()))
+        }
+        Request::DeliverDocument(request) => reply(request, deliver_document(&*settings()?, &request.0)),
+        Request::ExportSecrets(request) => {
+            reply(request, Ok(rpc::ExportedSecrets(steps::export_secrets(&*settings()?, &request.0)?)))
+        }
         Request::OpenGate(request) => {
             reply(request, forward(&*settings()?, ControlRequest::OpenGate(request.clone())).map(drop))
         }
@@ -115,6 +123,18 @@ fn reply<R: AgentRequest>(
 
 fn forward(settings: &AgentSettings, request: ControlRequest) -> Result<ControlReply, AgentCliCommandError> {
     Ok(block_on(call_daemon(settings, request))??)
+}
+
+fn deliver_document(
+    settings: &AgentSettings,
+    file: &SignedForestDocument,
+) -> Result<SignedDocumentVersion, AgentCliCommandError> {
+    let version = steps::deliver_document(settings, file)?;
+    match forward(settings, ControlRequest::Reconcile) {
+        // A stopped agent reads the document when it starts.
+        Err(err) if err.reason != Reason::NoAgent => Err(err),
+        _ => Ok(version),
+    }
 }
 
 fn close_sequence_gap(

@@ -9,6 +9,7 @@ use anyhow::{Context as _, anyhow};
 use forest_core::health::NimsforestRole;
 use forest_core::reason::Reason;
 use forest_core::registry::{SingleInstanceLock, SingleInstanceLockError};
+use forest_core::server_config::ConfiguredServer;
 use forest_core::wait::Poller;
 use futures::FutureExt;
 use tokio::sync::{Notify, mpsc, watch};
@@ -28,7 +29,7 @@ use crate::cluster::{client_gate, store_identity, witness};
 use crate::config::AgentSettings;
 use crate::control::{self, DaemonHandles};
 use crate::engine::EngineProperties;
-use crate::engine::server_options::record_options_hook;
+use crate::engine::staged_config;
 use crate::engine::version::BinaryVersionCache;
 use crate::engine::{diagnose, launch_options, store::downgrade_guard};
 use crate::event_log;
@@ -248,7 +249,7 @@ async fn serve(
         restarts.clone(),
         events,
     ));
-    let reconcile_requests = Arc::new(Notify::new());
+    let reconcile_requests = watch_peer_documents(&settings, &observed_rx, &snapshot_rx, &mut tasks);
     let control_task = tokio::spawn(control::serve(DaemonHandles {
         settings: Arc::clone(&settings),
         process_id: crate::instance_id::process_instance_id(),
@@ -291,6 +292,23 @@ async fn serve(
     }
     listener.close().await;
     Ok(shutdown_mode)
+}
+
+/// Starts the task that fetches signed documents from peers. Returns the channel on which it requests a reconcile pass.
+fn watch_peer_documents(
+    settings: &Arc<AgentSettings>,
+    observed_rx: &watch::Receiver<ObservedNodeState>,
+    snapshot_rx: &watch::Receiver<Arc<NodeStatusSnapshot>>,
+    tasks: &mut JoinSet<()>,
+) -> Arc<Notify> {
+    let requests = Arc::new(Notify::new());
+    tasks.spawn(steps::fetch_documents_from_peers(
+        Arc::clone(settings),
+        observed_rx.clone(),
+        snapshot_rx.clone(),
+        Arc::clone(&requests),
+    ));
+    requests
 }
 
 /// Starts the gate, and the exchange of health reports from which it learns about the other nodes' gates.
@@ -385,15 +403,23 @@ fn start_supervisors(
         let release = proxy.release_handle();
         engine_hook = engine_hook.preceded_by(move || release.release_blocking());
     }
-    let supervise = |name, hook: PreStartHook| {
-        let hook = hook.followed_by(record_options_hook(settings));
+    let supervise = |name, server, hook: PreStartHook| {
+        let hook = hook.followed_by(staged_config::pre_start_hook(settings, server));
         factory.supervise_with_hook(Some(hook), name, SupervisorLimits::default())
     };
     ChildSupervisors {
-        engine: supervise("engine", engine_hook),
-        witness: supervise("witness", downgrade_guard::witness_downgrade_hook(settings, versions)),
-        admin_server: supervise("admin-server", versions.supported_version_hook()),
-        ingress: supervise("ingress", versions.supported_version_hook()),
+        engine: supervise("engine", ConfiguredServer::Engine, engine_hook),
+        witness: supervise(
+            "witness",
+            ConfiguredServer::Witness,
+            downgrade_guard::witness_downgrade_hook(settings, versions),
+        ),
+        admin_server: factory.supervise_with_hook(
+            Some(versions.supported_version_hook()),
+            "admin-server",
+            SupervisorLimits::default(),
+        ),
+        ingress: supervise("ingress", ConfiguredServer::Ingress, versions.supported_version_hook()),
     }
 }
 
@@ -434,7 +460,6 @@ fn build_log_filter(settings: &AgentSettings) -> ChildLogFilter {
     let variables =
         launch_options::resolve_env(settings, secrets.as_ref().map(|cached| &cached.env)).unwrap_or_default();
     redactor.add_secrets(variables.iter().map(|(_, value)| value));
-    redactor.add_secrets(&secrets.map(|cached| cached.secrets.secret_values()).unwrap_or_default());
     let document = steps::accepted_document(settings);
     redactor.add_secrets(&document.map(|document| document.content().secret_values()).unwrap_or_default());
     ChildLogFilter { redactor, classify: diagnose::classify_line }
@@ -443,14 +468,15 @@ fn build_log_filter(settings: &AgentSettings) -> ChildLogFilter {
 /// Restores what a previous run cached from the share: the registry, the cluster secrets and the marker that says that
 /// this node was removed.
 fn restore_cached_share(settings: &AgentSettings, cache: &RegistryCache) -> ObservedShare {
-    ObservedShare {
+    let mut share = ObservedShare {
         registry: cache
             .registry()
             .map(|registry| Arc::new(RegistrySnapshot::new(settings, (*registry).clone(), None))),
-        secrets: steps::cached_secrets(settings).map(Arc::new),
         removed_at: cache.cached_removal_time().map(Into::into),
         ..ObservedShare::default()
-    }
+    };
+    steps::restore_cached_secrets(settings, &mut share);
+    share
 }
 
 fn initial_snapshot(
@@ -536,14 +562,12 @@ async fn run_version_command(executable: &Path) -> std::io::Result<std::process:
     }
 }
 
-/// Returns the TLS settings of the health port, which follow the CA in the observed state.
+/// Returns the TLS settings of the health port, which follow the node's key in the observed state.
 fn health_port_tls(
     settings: &Arc<AgentSettings>,
     observed: watch::Receiver<ObservedNodeState>,
 ) -> TlsAcceptorCache {
-    let current_issuer = move || {
-        let observed = observed.borrow();
-        Some(observed.share.cluster_record()?.trusted_cas()?.issuer.clone())
-    };
-    TlsAcceptorCache::new(Arc::clone(settings), current_issuer)
+    TlsAcceptorCache::new(settings.node.clone(), move || {
+        Some(observed.borrow().share.document.as_ref()?.key.clone())
+    })
 }

@@ -103,7 +103,7 @@ fn headline(report: &HealthReport) -> String {
         status_label(report.status),
         if report.step == "ready" { "ready".to_owned() } else { format!("at step {}", report.step) },
         report.address.as_deref().unwrap_or("unknown"),
-        report.release_id,
+        report.release_id.as_deref().unwrap_or("(unknown version)"),
         format_duration(report.uptime_seconds),
     )
 }

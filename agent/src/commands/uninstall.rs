@@ -1,5 +1,5 @@
 //! `forest-agent uninstall`: reverts the changes that `install` and the agent made to this machine. The node's data is
-//! kept for a later `install` unless `--data` is given, but the forest's credentials never are. If the command is
+//! kept for a later `install` unless `--data` is given, but its key and secrets never are. If the command is
 //! interrupted, it can be run again.
 
 use std::fs;
@@ -51,9 +51,10 @@ const STATE_DIR_FILES: &[&str] = &[
     "upgrade",
     "witness",
 ];
-/// The other files in `state_dir`, which hold secrets and are therefore always deleted. A server's log contains the
-/// route password, and whatever the engine printed of its variables.
-const SECRET_STATE_DIR_FILES: &[&str] = &["certificate", "files", "log", "secrets", "signed-document"];
+/// The other files in `state_dir`, which hold secrets and are therefore always deleted. A server's log contains
+/// whatever the engine printed of its variables.
+const SECRET_STATE_DIR_FILES: &[&str] =
+    &["certificate", "files", "log", "node", "secrets", "signed-document"];
 const RUNTIME_DIR_FILES: &[&str] = &[
     "admin-server",
     "children",
@@ -64,15 +65,12 @@ const RUNTIME_DIR_FILES: &[&str] = &[
     "launch-digest",
     "lease",
     "nats-server",
-    "pending-routes",
     "registry",
     "registry-queue-",
     "routes",
-    "routes-ca",
     "store-options",
     "store-import",
     "witness",
-    "witness-credentials",
 ];
 /// nats-server 2.12 creates `ocsp` next to its store, even if OCSP is not configured.
 const DATA_DIR_FILES: &[&str] = &["forest-store", "jetstream", "ocsp", "store-import"];
@@ -122,7 +120,7 @@ pub(super) fn run(
     if !delete_data {
         print(
             "the node's data was kept: `forest-agent install` reuses it, and `forest-agent uninstall \
-                 --data` deletes it",
+                 --data` deletes it; its key was deleted, so a closed forest must admit it again",
         );
     }
     Ok(ExitCode::SUCCESS)
@@ -172,7 +170,7 @@ pub(super) fn perform(
             let path = share.password_file.display();
             report.kept.push(path.to_string());
             print_diagnostic(&format!(
-                "note: the share's password in {path} gives access to the forest's credentials; delete it unless \
+                "note: the share's password in {path} gives write access to the forest's files; delete it unless \
                  this node will return"
             ));
         }

@@ -73,7 +73,9 @@ pub(super) fn run(
         let version = report.engine.version.as_deref().unwrap_or("(unknown version)");
         print(&format!(
             "{} is running forest-agent {} and {} {version}",
-            report.node_id, report.release_id, report.engine.kind
+            report.node_id,
+            report.release_id.as_deref().unwrap_or("(unknown version)"),
+            report.engine.kind
         ));
     }
     Ok(ExitCode::SUCCESS)

@@ -5,10 +5,10 @@ use std::path::{Path, PathBuf};
 
 use forest_core::reason::Reason;
 use forest_core::secret::Secret;
-use jiff::Timestamp;
 
 use crate::atomic_file::create_private_dir;
 use crate::engine::nats_config::RenderedNatsConfig;
+use crate::engine::staged_config::staged_path;
 use crate::fault::{Fault, format_chain};
 use crate::service_user::ServiceUser;
 use crate::supervisor::ChildCommand;
@@ -37,9 +37,11 @@ pub struct EngineOrWitnessLaunchSpec {
 
 impl EngineOrWitnessLaunchSpec {
     /// Returns whether all of the server's config files have the desired contents and are readable by the server's
-    /// user.
+    /// user. The configuration may still be staged.
     pub fn is_written(&self) -> bool {
-        self.has_contents(&self.config_path, &self.config.text())
+        let text = self.config.text();
+        let staged = staged_path(&self.config_path);
+        (self.has_contents(&staged, text) || !staged.exists() && self.has_contents(&self.config_path, text))
             && self.extra_files.iter().all(|(file, text)| self.has_contents(file, text.expose()))
     }
 
@@ -47,16 +49,27 @@ impl EngineOrWitnessLaunchSpec {
         is_written_for_user(self.command.user.as_deref(), file, text)
     }
 
-    /// Returns whether a [`DraftServerConfigFile`] exists, which means that the server may not have loaded the latest config yet.
-    pub fn has_draft(&self) -> bool {
-        draft_path(&self.config_path).exists()
+    /// Returns whether the server's latest process has loaded this configuration.
+    pub fn is_loaded(&self) -> bool {
+        !staged_path(&self.config_path).exists() && self.has_contents(&self.config_path, self.config.text())
     }
 
-    /// Returns when the config file last changed, according to its ctime.
-    pub fn written_at(&self) -> Option<Timestamp> {
-        let metadata = std::fs::metadata(&self.config_path).ok()?;
-        let nanos = i32::try_from(metadata.ctime_nsec()).ok()?;
-        Timestamp::new(metadata.ctime(), nanos).ok()
+    /// Returns whether this spec keeps the listen addresses and the user of the loaded configuration, as far as its file
+    /// still shows them. A reload can change neither.
+    pub fn keeps_listeners_and_user(&self) -> bool {
+        let Ok(loaded) = std::fs::read_to_string(&self.config_path) else { return true };
+        let mut listeners = loaded.lines().filter(|line| line.trim_start().starts_with("listen: "));
+        listeners.all(|line| self.config.text().contains(line))
+            && self.has_contents(&self.config_path, &loaded)
+    }
+
+    /// Writes the files like [`Self::write`], but [stages](super::staged_config) a configuration that has changed.
+    pub fn stage(&self) -> Result<(), Fault> {
+        self.write_extra_files()?;
+        if self.is_loaded() {
+            return Ok(());
+        }
+        self.write_if_changed(&staged_path(&self.config_path), self.config.text())
     }
 
     /// Writes the server's config files and creates their directory if necessary. The mode is 0600, or 0640 with the
@@ -66,15 +79,15 @@ impl EngineOrWitnessLaunchSpec {
     /// Fails with `state_dir` if a file cannot be written, and with `engine_user` if the user does not exist.
     pub fn write(&self) -> Result<(), Fault> {
         self.write_extra_files()?;
-        self.write_if_changed(&self.config_path, &self.config.text())
+        self.write_if_changed(&self.config_path, self.config.text())
     }
 
     /// Writes the config to a draft file next to the real one, so that it can be validated first. The additional files
     /// are written in place.
     pub fn write_draft(&self) -> Result<DraftServerConfigFile, Fault> {
         self.write_extra_files()?;
-        let draft = DraftServerConfigFile(draft_path(&self.config_path));
-        self.write_if_changed(&draft.0, &self.config.text())?;
+        let draft = DraftServerConfigFile(self.config_path.with_added_extension("new"));
+        self.write_if_changed(&draft.0, self.config.text())?;
         Ok(draft)
     }
 
@@ -115,10 +128,6 @@ pub fn write_for_user(user: Option<&str>, file: &Path, text: &str) -> Result<(),
         None => crate::atomic_file::write_atomic(file, text, 0o600),
     };
     result.map_err(|err| fault(&err))
-}
-
-fn draft_path(file: &Path) -> PathBuf {
-    file.with_added_extension("new")
 }
 
 /// A draft config file, which is deleted on drop.

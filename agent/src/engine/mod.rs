@@ -6,7 +6,7 @@
 //!
 //! - the binary ([`binary`], [`download`], [`version`]) and the generated configuration ([`nats_config`])
 //! - the kind of store on disk ([`store`]) and the downgrade guard ([`store::downgrade_guard`])
-//! - route credentials ([`routes`]) and the node's [`certificate`]
+//! - the node's [`certificate`], and the files that servers reload ([`tls_files`], [`staged_config`])
 //! - the diagnosis of exits ([`diagnose`], [`ports`])
 //!
 //! The supervisor runs the process, and the reconciler decides when. Nothing here deletes data or accesses the share.
@@ -27,9 +27,11 @@ pub mod nimsforest;
 pub mod ports;
 mod properties;
 pub mod restart_request;
-pub mod routes;
+pub mod route_pooling;
 pub mod server_options;
+pub mod staged_config;
 pub mod store;
+pub mod tls_files;
 pub mod version;
 
 use std::ffi::OsStr;
@@ -40,6 +42,7 @@ use forest_core::address::NodeAddress;
 use forest_core::binary::EngineKind;
 use forest_core::reason::Reason;
 use forest_core::registry::RegisteredNode;
+use forest_core::spec::ForestSpec;
 use forest_core::version::NatsVersion;
 
 use crate::config::{AgentSettings, BinaryPathAndDownloadSource};
@@ -57,6 +60,14 @@ pub fn configured_engine(settings: &AgentSettings) -> &'static dyn Engine {
         EngineKind::NatsServer => &nats_server::NatsServerEngine,
         EngineKind::Nimsforest => &nimsforest::NimsforestEngine,
     }
+}
+
+/// Returns the spec of a forest that this node founds without an operator. It names only the engine, which decides whether
+/// the plain registry entries of other tools count.
+pub fn open_forest_spec(settings: &AgentSettings) -> ForestSpec {
+    let mut spec = ForestSpec::new(settings.forest.clone());
+    spec.engine.kind = Some(settings.engine.kind);
+    spec
 }
 
 /// A program that provides a node's NATS server. Implementations have no state.

@@ -12,10 +12,11 @@ mod system_users;
 use std::fmt::Write as _;
 use std::net::{IpAddr, SocketAddr};
 use std::os::unix::ffi::OsStrExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
-use forest_core::cluster_record::{Credentials, ExternalClientSettings};
-use forest_core::secret::Secret;
+use forest_core::binary::Sha256;
+use forest_core::cluster_record::ExternalClientSettings;
+use forest_core::node_key::NodeKey;
 use forest_core::server_config::ResolvedServerOptions;
 pub(crate) use forest_core::server_config::quote;
 use forest_core::spec::ClientProtocol;
@@ -25,11 +26,11 @@ use forest_jetstream::api::node_tag;
 pub use self::permissions::IngressSubjectRules;
 use self::permissions::{allow_only, render_permissions};
 use crate::config::IngressClientLimits;
-use crate::engine::certificate::TlsFiles;
 use crate::engine::nats_server::CLIENT_GATE_FILE_NAME;
-use crate::engine::routes::pooling::{NO_POOL_OPTION, RoutePooling};
+use crate::engine::route_pooling::{NO_POOL_OPTION, RoutePooling};
 use crate::engine::server_options::NodeServerOptions;
 use crate::engine::store::options::JetStreamStoreOptions;
+use crate::engine::tls_files::ServerTlsFiles;
 
 /// Name of the file with the engine's sync policy and store limits, next to its configuration file.
 pub const STORE_OPTIONS_FILE_NAME: &str = "store-options.conf";
@@ -78,24 +79,15 @@ pub enum NatsServerRole<'a> {
     Witness,
     /// The admin server, which has no JetStream and only relays administrative requests.
     Admin,
-    /// The ingress server, which has no JetStream. It accepts only the external users in `clients` and presents the `tls`
-    /// certificate.
+    /// The ingress server, which has no JetStream. It accepts only the external users in `clients` and presents the
+    /// certificate in the file `certificate`.
     Ingress {
         clients: &'a ExternalClientSettings,
-        tls: &'a TlsFiles,
+        certificate: &'a Path,
         limits: IngressClientLimits,
         rules: IngressSubjectRules,
         monitor: Option<SocketAddr>,
     },
-}
-
-/// Credentials with which a server connects to its peers.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct RouteDialCredentials<'a> {
-    /// User and password for outgoing routes.
-    pub credentials: &'a Credentials,
-    /// Suffix of the route URL. A different suffix makes the server treat the URL as new.
-    pub url_suffix: &'static str,
 }
 
 /// Cluster settings of a server.
@@ -107,80 +99,47 @@ pub struct NatsClusterConfig<'a> {
     pub listen: SocketAddr,
     /// Route address that is advertised to peers.
     pub advertise: SocketAddr,
-    /// Route addresses of all servers in the forest, including this one.
+    /// Route addresses of the engines, including that of this node.
     pub routes: &'a [SocketAddr],
+    /// Route addresses of further servers to dial, which `expected_voters` does not count.
+    pub auxiliary_routes: &'a [SocketAddr],
     /// Minimum number of voters that the server should expect if its store is empty. The server derives that number
     /// from the number of route URLs.
     pub expected_voters: usize,
     /// The connections to each other server.
     pub pooling: RoutePooling,
-    /// Credentials required of incoming routes. With `None`, any route is accepted, as in NimsForest.
-    pub route_auth: Option<&'a Credentials>,
-    /// Credentials for outgoing routes, with one URL per entry and peer. If empty, routes connect anonymously.
-    pub dial_credentials: &'a [RouteDialCredentials<'a>],
-    /// Credentials of the system account user. The configuration gets only the public nkey derived from them.
-    pub system_user: &'a Credentials,
-    /// TLS files for routes, or `None` for unencrypted routes.
-    pub tls: Option<&'a TlsFiles>,
+    /// The node's key. The configuration gets only the public nkey for the system account that is derived from it.
+    pub key: &'a NodeKey,
+    /// TLS files for routes. With `None`, any route is accepted, as in NimsForest.
+    pub tls: Option<&'a ServerTlsFiles>,
 }
 
-/// A rendered nats-server configuration. The routes are kept separately, because a server handles each one individually
-/// on reload. The type has no `Debug`, because it contains passwords.
+/// A rendered nats-server configuration. The type has no `Debug`, because the operator's options may contain secrets.
 #[derive(Clone, PartialEq, Eq)]
-pub struct RenderedNatsConfig {
-    /// The nats-server config text before and after the route list.
-    pub(crate) without_routes: (String, String),
-    /// The routes, in the order in which the nats-server config lists them.
-    pub routes: Vec<RouteUrl>,
-}
-
-#[derive(Clone, PartialEq, Eq)]
-pub struct RouteUrl {
-    pub target: SocketAddr,
-    /// The route URL, including user and password.
-    pub url: String,
-}
+pub struct RenderedNatsConfig(String);
 
 impl RenderedNatsConfig {
-    /// Returns the full text of the config file.
-    pub fn text(&self) -> String {
-        let (before, after) = &self.without_routes;
-        let route = |route: &RouteUrl| format!("    {}\n", quote(route.url.as_bytes()));
-        [before.clone(), self.routes.iter().map(route).collect(), after.clone()].concat()
+    /// Returns the text of the config file.
+    pub fn text(&self) -> &str {
+        &self.0
     }
 
     /// Adds a mapping from the first subject to the second in the default account, if one is given.
-    pub fn with_subject_mapping(mut self, mapping: Option<(&str, &str)>) -> Self {
+    pub fn with_subject_mapping(self, mapping: Option<(&str, &str)>) -> Self {
         let mut text = NatsConfigTextBuilder::default();
         text.mappings(mapping);
-        self.without_routes.1.push_str(&text.text);
-        self
-    }
-
-    /// Adds routes to `targets`, which are servers other than engines. The config must have a cluster.
-    pub fn add_routes(
-        &mut self,
-        targets: impl IntoIterator<Item = SocketAddr>,
-        dial_credentials: &[RouteDialCredentials<'_>],
-    ) {
-        self.routes.extend(targets.into_iter().flat_map(|target| route_urls(target, dial_credentials)));
+        Self(self.0 + &text.text)
     }
 
     /// Returns the route pooling, or `None` for a standalone server.
     pub(crate) fn pooling(&self) -> Option<RoutePooling> {
-        RoutePooling::from_config(&self.without_routes.0)
-    }
-
-    /// Returns the text of the config file without the routes.
-    pub fn without_routes(&self) -> String {
-        [&*self.without_routes.0, &self.without_routes.1].concat()
+        RoutePooling::from_config(&self.0)
     }
 }
 
-/// Wraps a config text that has no routes.
 impl From<String> for RenderedNatsConfig {
     fn from(text: String) -> Self {
-        Self { without_routes: (text, String::new()), routes: Vec::new() }
+        Self(text)
     }
 }
 
@@ -220,13 +179,13 @@ impl NatsServerConfigInputs<'_> {
                     }
                 }
                 // NimsForest has no server tags, so `unique_tag` would make stream placement fail in its cluster.
-                if self.cluster.is_some_and(|cluster| cluster.route_auth.is_some()) {
+                if self.cluster.is_some_and(|cluster| cluster.tls.is_some()) {
                     block.value("unique_tag", &quote(NODE_TAG_PREFIX.as_bytes()));
                 }
             });
         }
         if let Some(cluster) = &self.cluster {
-            let is_ingress = if let NatsServerRole::Ingress { clients, tls, limits, rules, monitor } =
+            let is_ingress = if let NatsServerRole::Ingress { clients, certificate, limits, rules, monitor } =
                 self.role
             {
                 if let Some(monitor) = monitor {
@@ -234,15 +193,21 @@ impl NatsServerConfigInputs<'_> {
                 }
                 text.value("max_connections", &limits.max_connections.to_string());
                 text.value("max_pending", &limits.max_pending_bytes.to_string());
-                render_external_clients(&mut text, clients, tls, rules);
-                protocols::render_listeners(&mut text, clients, self.client_listen.ip(), tls, cluster);
+                render_external_clients(&mut text, clients, certificate, rules);
+                protocols::render_listeners(
+                    &mut text,
+                    clients,
+                    self.client_listen.ip(),
+                    certificate,
+                    cluster,
+                );
                 let domain = clients.accepts(ClientProtocol::LeafNodes).then_some(cluster.name);
                 let diversion =
                     rules.mapping.map(|(source, destination)| (source.into(), destination.into()));
                 text.mappings(domain.into_iter().flat_map(protocols::domain_mappings).chain(diversion));
                 true
             } else {
-                let nkey = cluster.system_user.system_nkey(self.client_listen.port());
+                let nkey = cluster.key.system_nkey(self.client_listen.port());
                 let sys = format!("[{{nkey: {}}}]", quote(nkey.public_key.as_bytes()));
                 text.block("accounts", |block| block.block("\"$SYS\"", |block| block.value("users", &sys)));
                 false
@@ -256,9 +221,7 @@ impl NatsServerConfigInputs<'_> {
                 cluster.render(block, self.client_listen.ip());
             });
         }
-        let after = text.text.split_off(text.routes_offset.unwrap_or(text.text.len()));
-        let routes = self.cluster.iter().flat_map(NatsClusterConfig::routes).collect();
-        RenderedNatsConfig { without_routes: (text.text, after), routes }
+        RenderedNatsConfig(text.text)
     }
 }
 
@@ -270,47 +233,25 @@ impl NatsClusterConfig<'_> {
         if self.pooling == RoutePooling::SingleConnection {
             block.line(NO_POOL_OPTION);
         }
-        if let Some(route) = self.route_auth {
-            block.value("authorization", &format!("{{{}, timeout: 2}}", render_credentials(route)));
+        if let Some(tls) = self.tls {
+            block.block("tls", |block| render_route_tls(block, tls));
         } else if client_ip.is_loopback() && !self.advertise.ip().is_loopback() {
             // Do not advertise a loopback address. NimsForest's clients would connect to whatever listens there on
             // their own host.
             block.value("no_advertise", "true");
         }
-        if let Some(tls) = self.tls {
-            block.block("tls", |block| render_route_tls(block, tls));
-        }
         block.line("routes: [");
-        block.routes_offset = Some(block.text.len());
-        block.line("]");
-    }
-
-    fn routes(&self) -> Vec<RouteUrl> {
-        let urls = |target: &SocketAddr| route_urls(*target, self.dial_credentials);
-        let mut routes: Vec<_> = self.routes.iter().flat_map(urls).collect();
         // Pad the list to the expected size with the server's own address. The server drops these routes once it
         // detects that they lead to itself.
-        let own_route = routes.iter().find(|route| route.target == self.advertise).cloned();
-        let numbered_copy = |(number, own_route): (usize, RouteUrl)| RouteUrl {
-            url: format!("{}/{number}", own_route.url),
-            ..own_route
-        };
-        let missing = self.expected_voters.saturating_sub(routes.len());
-        routes.extend(own_route.into_iter().cycle().take(missing).enumerate().map(numbered_copy));
-        routes
+        let padding = (0..self.expected_voters.saturating_sub(self.routes.len()))
+            .map(|number| format!("{}/{number}", self.advertise));
+        for target in
+            self.routes.iter().chain(self.auxiliary_routes).map(SocketAddr::to_string).chain(padding)
+        {
+            block.line(&format!("  \"nats://{target}\""));
+        }
+        block.line("]");
     }
-}
-
-/// Returns one URL for `target` per entry of `dial_credentials`, or one anonymous URL if there is no entry.
-fn route_urls(target: SocketAddr, dial_credentials: &[RouteDialCredentials<'_>]) -> Vec<RouteUrl> {
-    if dial_credentials.is_empty() {
-        return vec![RouteUrl { target, url: format!("nats://{target}") }];
-    }
-    let route = |dial: &RouteDialCredentials<'_>| {
-        let Credentials { user, password } = dial.credentials;
-        RouteUrl { target, url: format!("nats://{user}:{}@{target}{}", password.expose(), dial.url_suffix) }
-    };
-    dial_credentials.iter().map(route).collect()
 }
 
 /// Returns the lines of the `jetstream` block that set `options`.
@@ -322,23 +263,23 @@ pub fn store_option_lines(options: JetStreamStoreOptions) -> [String; 3] {
     ]
 }
 
-fn render_route_tls(block: &mut NatsConfigTextBuilder, tls: &TlsFiles) {
-    render_certificate(block, tls);
+fn render_route_tls(block: &mut NatsConfigTextBuilder, tls: &ServerTlsFiles) {
+    render_certificate(block, &tls.cert_and_key);
     block.value("ca_file", &quoted_path(&tls.ca_bundle));
     block.value("verify", "true");
+    // nats-server resolves every include against the directory of the configuration.
+    block.line(&format!("include {}", quote(tls.pins.file_name().unwrap_or_default().as_bytes())));
 }
 
-fn render_certificate(block: &mut NatsConfigTextBuilder, tls: &TlsFiles) {
-    // The digest makes the config text change with the certificate, which triggers a reload.
-    block.comment(&format!("certificate {}", tls.digest));
+fn render_certificate(block: &mut NatsConfigTextBuilder, certificate: &Path) {
     for key in ["cert_file", "key_file"] {
-        block.value(key, &quoted_path(&tls.cert_and_key));
+        block.value(key, &quoted_path(certificate));
     }
     // Allow a generous handshake timeout, because the other host may be busy.
     block.value("timeout", "5");
 }
 
-fn quoted_path((path, _): &(PathBuf, Secret)) -> String {
+fn quoted_path(path: &Path) -> String {
     quote(path.as_os_str().as_bytes())
 }
 
@@ -347,7 +288,7 @@ fn quoted_path((path, _): &(PathBuf, Secret)) -> String {
 fn render_external_clients(
     text: &mut NatsConfigTextBuilder,
     clients: &ExternalClientSettings,
-    tls: &TlsFiles,
+    certificate: &Path,
     rules: IngressSubjectRules,
 ) {
     let (system_users, users): (Vec<_>, Vec<_>) =
@@ -365,12 +306,11 @@ fn render_external_clients(
         }
         block.line("]");
     });
-    text.block("tls", |block| render_certificate(block, tls));
-}
-
-fn render_credentials(credentials: &Credentials) -> String {
-    let Credentials { user, password } = credentials;
-    format!("user: {}, password: {}", quote(user.as_bytes()), quote(password.expose().as_bytes()))
+    if let Some(supplied) = &clients.certificate {
+        // The digest makes the config text change with the certificate, which triggers a reload.
+        text.comment(&format!("certificate {}", Sha256::digest(&supplied.chain).hex_prefix(8)));
+    }
+    text.block("tls", |block| render_certificate(block, certificate));
 }
 
 /// Builder for the config text that indents nested blocks.
@@ -378,8 +318,6 @@ fn render_credentials(credentials: &Credentials) -> String {
 struct NatsConfigTextBuilder {
     text: String,
     depth: usize,
-    /// Byte offset in the config text at which the routes are inserted.
-    routes_offset: Option<usize>,
     /// The operator's options. They replace the agent's top-level values, and are added to its top-level blocks.
     operator_options: ResolvedServerOptions,
 }

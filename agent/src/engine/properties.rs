@@ -23,7 +23,7 @@ pub struct EngineProperties {
     pub has_standby_server: bool,
     /// Whether the server has a user in the system account. Without one, system requests need another local server.
     pub has_system_user: bool,
-    /// Whether routes can use a password and TLS. This applies to every server in the engine's cluster.
+    /// Whether routes can use TLS with pinned keys. This applies to every server in the engine's cluster.
     pub secures_routes: bool,
     /// Whether the server has placement tags, with which streams can be directed away from a node.
     pub has_placement_tags: bool,

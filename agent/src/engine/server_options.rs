@@ -20,10 +20,10 @@ use serde::de::DeserializeOwned;
 
 use crate::config::AgentSettings;
 use crate::engine::store::encryption;
-use crate::engine::{EngineProperties, launch_options, nats_server};
+use crate::engine::{EngineProperties, launch_options, nats_server, staged_config};
 use crate::fault::{Fault, format_chain};
 use crate::state_file::{AgentStateFile, AgentStateFileContents, StateFileKind};
-use crate::supervisor::{ChildCommand, PreStartHook};
+use crate::supervisor::ChildCommand;
 
 /// Starts the comment that holds a configuration's [`StartOnlyOptions`].
 const START_OPTIONS_COMMENT: &str = "# start-only options: ";
@@ -123,7 +123,7 @@ pub fn configured_jetstream_section(settings: &AgentSettings) -> JetStreamSectio
     if EngineProperties::of(settings).has_standby_server {
         return JetStreamSection::default();
     }
-    let config = std::fs::read_to_string(settings.runtime_dir.join(nats_server::CONFIG_FILE_NAME));
+    let config = staged_config::read_newest(&settings.runtime_dir.join(nats_server::CONFIG_FILE_NAME));
     settings.engine.jetstream.or(from_comment(JETSTREAM_COMMENT, &config.unwrap_or_default()))
 }
 
@@ -167,20 +167,6 @@ impl LoadedServerOptionsFile {
             Ok(())
         }
     }
-}
-
-/// Returns the hook that records the options with which a nats-server is about to start.
-pub fn record_options_hook(settings: &AgentSettings) -> PreStartHook {
-    let settings = settings.clone();
-    PreStartHook::new(move |command| {
-        let config_path = command.args.iter().skip_while(|arg| *arg != "-c").nth(1).map(Path::new);
-        let Some(path) = config_path.filter(|path| path.starts_with(&settings.runtime_dir)) else {
-            return Ok(());
-        };
-        // The server itself reports a configuration that cannot be read.
-        LoadedServerOptionsFile::new(&settings, path)
-            .record(&std::fs::read_to_string(path).unwrap_or_default())
-    })
 }
 
 #[cfg(test)]

@@ -9,6 +9,7 @@ use forest_core::registry::{PeerSet, Registry};
 use forest_core::spec::ANY_NETWORK;
 use ipnet::IpNet;
 
+use super::local_users::LocalUserPolicy;
 use super::random_port::ClosedPortRange;
 use crate::config::{AgentSettings, AuxServerListenAddresses, FirewallAllowedSources};
 use crate::engine::EngineProperties;
@@ -24,7 +25,7 @@ const MONITORING_RULE: &str = "monitoring";
 /// Name of the rules for the ports on which servers accept clients.
 pub(super) const CLIENTS_RULE: &str = "clients";
 
-/// The sources that may connect to a port. Loopback is always allowed.
+/// The sources that may connect to a port. Only the [`LocalUserPolicy`] limits loopback.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum PortAllowedSources {
     Any,
@@ -52,6 +53,12 @@ pub struct FirewallPolicy {
     pub closed_range: Option<ClosedPortRange>,
     /// The node's registered address, if routes to its other IPv6 addresses are rejected.
     pub route_address: Option<IpAddr>,
+    /// Whether outgoing traffic on routes is limited to the peers too, because the servers authenticate nobody.
+    pub restricts_outgoing_routes: bool,
+    /// The limit on this machine's own users, if any of them is rejected.
+    pub local_users: Option<LocalUserPolicy>,
+    /// Whether an installed limit on local users stays, because the node does not know the spec.
+    pub keeps_local_user_rules: bool,
 }
 
 impl FirewallPolicy {
@@ -97,6 +104,9 @@ impl FirewallPolicy {
                 .unwrap_or_default(),
             closed_range: None,
             route_address: None,
+            restricts_outgoing_routes: !EngineProperties::of(settings).secures_routes,
+            local_users: None,
+            keeps_local_user_rules: false,
         }
     }
 

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
+use std::net::IpAddr;
 use std::ops::RangeInclusive;
 use std::path::Path;
 
@@ -18,7 +19,7 @@ const PORT_RANGE_FILE: &str = "/proc/sys/net/ipv4/ip_local_port_range";
 /// The range that is closed if the kernel's range cannot be read.
 const UNPRIVILEGED_PORTS: RangeInclusive<u16> = 1024..=u16::MAX;
 
-/// A range of ports that accepts no connections from other machines.
+/// A range of ports that is closed to new connections.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClosedPortRange {
     pub ports: RangeInclusive<u16>,
@@ -27,13 +28,14 @@ pub struct ClosedPortRange {
 }
 
 impl ClosedPortRange {
-    /// Returns the range that contains any port that a NimsForest on the store `data_dir` may pick. This call blocks.
-    pub fn for_nimsforest(data_dir: &Path) -> Self {
+    /// Returns the range that contains any port that a NimsForest on the store `data_dir` may pick. Another program's
+    /// port is an exception if the address on which it listens `is_reachable`. This call blocks.
+    pub fn for_nimsforest(data_dir: &Path, is_reachable: fn(IpAddr) -> bool) -> Self {
         let text = std::fs::read_to_string(PORT_RANGE_FILE).unwrap_or_default();
         let range = parse_range(&text).unwrap_or(UNPRIVILEGED_PORTS);
         let listening = || -> BTreeSet<u16> {
-            let public = ports::listeners().filter(|(address, _)| !address.ip().is_loopback());
-            public.map(|(address, _)| address.port()).filter(|port| range.contains(port)).collect()
+            let reachable = ports::listeners().filter(|(address, _)| is_reachable(address.ip()));
+            reachable.map(|(address, _)| address.port()).filter(|port| range.contains(port)).collect()
         };
         let mut exceptions = listening();
         if !exceptions.is_empty() {
@@ -84,7 +86,7 @@ mod tests {
             .unwrap();
         // The environment of a process is briefly empty during its exec.
         let _ = (0..10_000).any(|_| !nimsforest_ports(store.path()).is_empty());
-        let closed = ClosedPortRange::for_nimsforest(store.path());
+        let closed = ClosedPortRange::for_nimsforest(store.path(), |_| true);
         engine.kill().unwrap();
         engine.wait().unwrap();
         assert!(closed.ports.contains(&own_port) && !closed.exceptions.contains(&own_port), "{closed:?}");

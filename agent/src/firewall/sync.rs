@@ -51,8 +51,9 @@ impl NftTableReadbackMismatch {
 pub struct FirewallDiff {
     desired: NftTable,
     observed: Option<NftTable>,
-    table_in_sync: bool,
-    /// Whether the installed table filters every restricted port, so that a server may start.
+    pub table_in_sync: bool,
+    /// Whether the installed table filters every restricted port and rejects the right local users, so that a server
+    /// may start.
     pub is_protected: bool,
     ufw: ufw::UfwPlan,
     ufw_rules: usize,
@@ -69,6 +70,12 @@ impl FirewallDiff {
     /// Returns the number of the agent's rules that exist in nftables and in an active ufw.
     pub fn rule_count(&self) -> usize {
         self.observed.as_ref().map_or(0, NftTable::rule_count) + self.ufw_rules
+    }
+
+    /// Returns the addresses that the installed table admits as peers, and the policy does not.
+    pub fn former_peers(&self) -> Vec<IpAddr> {
+        let installed = self.observed.as_ref().map(NftTable::peers).unwrap_or_default();
+        installed.difference(&self.desired.peers()).filter_map(|ip| ip.parse().ok()).collect()
     }
 
     /// Describes the changes that applying the firewall policy would make.
@@ -116,15 +123,20 @@ impl NftablesAndUfwRuleManager {
 
     /// Compares the machine's firewall rules with the rules that `policy` requires.
     pub async fn compare(&self, policy: &FirewallPolicy) -> Result<FirewallDiff, Fault> {
-        let desired = NftTable::from_policy(&self.tag, policy);
+        let mut desired = NftTable::from_policy(&self.tag, policy);
         let observed = self.read_table().await?;
+        if let Some(installed) = observed.as_ref().filter(|_| policy.keeps_local_user_rules) {
+            desired.keep_local_user_rules(installed);
+        }
         let mismatch = self.listing_mismatch();
         let confirmed =
             |actual: &NftTable| mismatch.as_ref().is_some_and(|mismatch| mismatch.confirms(&desired, actual));
         let same = |actual: &NftTable| *actual == desired || confirmed(actual);
         let table_in_sync = observed.as_ref().is_some_and(same);
-        let is_protected =
-            table_in_sync || observed.as_ref().is_some_and(|table| table.filters_restricted_ports(policy));
+        let is_protected = table_in_sync
+            || observed.as_ref().is_some_and(|table| {
+                table.filters_restricted_ports(policy) && table.rejects_same_local_users(&desired)
+            });
         let (ufw, ufw_rules, ufw_fault) = match self.read_ufw() {
             Ok((true, actual)) => (actual.plan(&ufw::desired_rules(policy)), actual.managed.len(), None),
             // An inactive ufw drops nothing. Its rules are compared again once it is active.

@@ -9,6 +9,7 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use serde_json::{Value, json};
 
+use super::local_users::{LocalUserPolicy, RejectedUsers};
 use super::policy::{FirewallPolicy, FirewallPortRule, PortAllowedSources, ROUTES_RULE};
 use super::random_port::ClosedPortRange;
 use super::simulate::{NftRuleset, SimulatedPacket};
@@ -19,6 +20,8 @@ pub const TABLE_FAMILY: &str = "inet";
 /// machine's user data, which contains secrets. Hetzner's IPv6 address is from cloud-init 25.3's `DataSourceHetzner`.
 const METADATA_ADDRESSES: [(&str, &str); 2] = [("ip", "169.254.169.254"), ("ip6", "fe80::a9fe:a9fe")];
 const METADATA_PORT: u16 = 80;
+/// The comment on the rules that limit this machine's own users.
+const LOCAL_USERS_RULE: &str = "local users";
 
 /// A complete nftables table in normalized form.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -41,6 +44,9 @@ impl NftTable {
         let from_loopback = match_expr("==", &json!({"meta": {"key": "iifname"}}), &json!("lo"));
         objects.push(rule(name, "input", "loopback", vec![from_loopback], "accept"));
         objects.extend(render_route_address(name, policy));
+        if policy.restricts_outgoing_routes {
+            objects.extend(render_outgoing_routes(name, policy));
+        }
         for port_rule in &policy.rules {
             objects.extend(render_port_rule(name, port_rule));
         }
@@ -56,7 +62,27 @@ impl NftTable {
             // Packets from containers and virtual machines on this host are forwarded and have no local user id.
             objects.push(rule(name, "forward", "metadata service: no containers or VMs", metadata, "drop"));
         }
+        objects.extend(policy.local_users.iter().flat_map(|users| render_local_users(name, users)));
         Self { name: name.to_owned(), objects: normalize_objects(objects) }
+    }
+
+    /// Replaces the rules for local users with those of `installed`, if it has any.
+    pub fn keep_local_user_rules(&mut self, installed: &Self) {
+        if installed.local_user_rules().next().is_some() {
+            self.objects.retain(|object| !is_local_user_rule(object));
+            // These rules are the last ones in the normalized order.
+            self.objects.extend(installed.local_user_rules().cloned());
+        }
+    }
+
+    /// Returns whether both tables reject the same local users. Only the first rule is compared, because the others
+    /// are written with it, and also change whenever a program listens on a random port.
+    pub fn rejects_same_local_users(&self, other: &Self) -> bool {
+        self.local_user_rules().next() == other.local_user_rules().next()
+    }
+
+    fn local_user_rules(&self) -> impl Iterator<Item = &Value> {
+        self.objects.iter().filter(|object| is_local_user_rule(object))
     }
 
     /// Parses the table `name` from the output of `nft -j list`. Returns `None` if the output has no such table.
@@ -144,10 +170,8 @@ fn peer_set(table: &str, name: &str, policy: &FirewallPolicy, v6: bool) -> Value
 /// needs no such rule, because its accept does not override this table.
 fn render_route_address(table: &str, policy: &FirewallPolicy) -> Option<Value> {
     let address = policy.route_address?;
-    let route_rules = policy.rules.iter().filter(|rule| rule.name == ROUTES_RULE);
-    let ports: BTreeSet<_> = route_rules.flat_map(|rule| &rule.ports).collect();
     let mut statements = vec![
-        match_expr("==", &payload("tcp", "dport"), &json!({"set": ports})),
+        match_expr("==", &payload("tcp", "dport"), &json!({"set": route_ports(policy)})),
         match_expr("==", &payload("ip6", "saddr"), &json!("@peers6")),
     ];
     if address.is_ipv6() {
@@ -155,6 +179,36 @@ fn render_route_address(table: &str, policy: &FirewallPolicy) -> Option<Value> {
     }
     statements.push(json!({"reject": {"type": "tcp reset"}}));
     Some(rule_of_statements(table, "input", "routes: registered address only", &statements))
+}
+
+/// Returns the nftables rules that reset a route as soon as a server sends anything on it to a host that is not a peer.
+///
+/// The input rules do not cover a route that this node has dialed, and NimsForest keeps dialing the nodes that it knew at
+/// its start. The reset goes to the local server, so the other host still gets no response.
+fn render_outgoing_routes(table: &str, policy: &FirewallPolicy) -> Vec<Value> {
+    let mut rules = Vec::new();
+    for (protocol, peers) in [("ip", "@peers4"), ("ip6", "@peers6")] {
+        for port in ["sport", "dport"] {
+            let statements = [
+                match_expr("!=", &json!({"meta": {"key": "oifname"}}), &json!("lo")),
+                match_expr("==", &payload("tcp", port), &json!({"set": route_ports(policy)})),
+                match_expr("!=", &payload(protocol, "daddr"), &json!(peers)),
+                json!({"reject": {"type": "tcp reset"}}),
+            ];
+            rules.push(rule_of_statements(table, "output", "routes: peers only", &statements));
+        }
+    }
+    rules
+}
+
+fn route_ports(policy: &FirewallPolicy) -> BTreeSet<u16> {
+    policy
+        .rules
+        .iter()
+        .filter(|rule| rule.name == ROUTES_RULE)
+        .flat_map(|rule| &rule.ports)
+        .copied()
+        .collect()
 }
 
 /// Returns the nftables rules for one set of ports: accept the allowed sources, then drop the rest. Ports that are open
@@ -193,6 +247,44 @@ fn render_closed_range(table: &str, range: &ClosedPortRange) -> Vec<Value> {
     let closing =
         [rule(vec![in_range(), has_flag("ack")], "accept"), rule(vec![in_range(), has_flag("syn")], "drop")];
     exceptions.into_iter().chain(closing).collect()
+}
+
+fn is_local_user_rule(object: &Value) -> bool {
+    object["rule"]["comment"] == LOCAL_USERS_RULE
+}
+
+/// Returns the nftables rules that reset the connections of rejected users. They must end the output chain, which is
+/// the only one in which a packet has an owner.
+fn render_local_users(table: &str, policy: &LocalUserPolicy) -> Vec<Value> {
+    let ports = |ports: Value| match_expr("==", &payload("tcp", "dport"), &ports);
+    // Packets to every address of this machine leave through the loopback interface.
+    let to_self = || match_expr("==", &json!({"meta": {"key": "oifname"}}), &json!("lo"));
+    let accept = |condition| rule(table, "output", LOCAL_USERS_RULE, vec![condition], "accept");
+    let reject = |users: &RejectedUsers, mut statements: Vec<Value>| {
+        let owner = json!({"meta": {"key": "skuid"}});
+        statements.push(match users {
+            RejectedUsers::Only(uid) => match_expr("==", &owner, &json!(uid)),
+            RejectedUsers::AllExcept(uids) => match_expr("!=", &owner, &json!({"set": uids})),
+        });
+        statements.push(json!({"reject": {"type": "tcp reset"}}));
+        rule_of_statements(table, "output", LOCAL_USERS_RULE, &statements)
+    };
+    let reject_clients = |port: Value| reject(&policy.rejected_clients, vec![to_self(), ports(port)]);
+
+    // These rules match every packet, so they also end connections that are already open.
+    let mut rules = vec![reject_clients(json!({"set": policy.client_ports}))];
+    rules.extend(policy.random_port.map(|port| reject_clients(json!(port))));
+    if let Some(users) = &policy.rejected_routes {
+        // The destination is not tested, because the peers accept routes from any user of this machine too.
+        rules.push(reject(users, vec![ports(json!({"set": policy.route_ports}))]));
+    }
+    if let Some(range) = &policy.random_range {
+        // The range is closed only to new connections, because the ports of unrelated clients are in it too.
+        rules.push(accept(match_expr("in", &payload("tcp", "flags"), &json!("ack"))));
+        rules.extend((!range.exceptions.is_empty()).then(|| accept(ports(json!({"set": range.exceptions})))));
+        rules.push(reject_clients(json!({"range": [range.ports.start(), range.ports.end()]})));
+    }
+    rules
 }
 
 fn match_source_network(net: &IpNet) -> Value {

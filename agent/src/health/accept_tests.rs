@@ -1,16 +1,13 @@
 use std::net::Ipv4Addr;
-use std::sync::Arc;
 
 use axum::routing::get;
-use forest_core::ca::CertificateAuthority;
 use forest_core::http::{self, ProxyPolicy, TrustRoots};
-use jiff::Timestamp;
+use forest_core::node_key::NodeKey;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
 use super::*;
-use crate::config::AgentSettings;
 
 /// A timeout that only a hung test reaches.
 const TEST_TIMEOUT: Duration = Duration::from_secs(60);
@@ -24,15 +21,15 @@ struct HealthPortTestServer {
 
 impl HealthPortTestServer {
     async fn new(max_total: usize, max_per_address: usize, timeouts: ConnTimeouts) -> Self {
-        Self::with_ca(max_total, max_per_address, timeouts, watch::channel(None).1).await
+        Self::with_key(max_total, max_per_address, timeouts, watch::channel(None).1).await
     }
 
-    /// Starts a test HTTP server for the node `n1`, which issues its certificate from `ca`.
-    async fn with_ca(
+    /// Starts a test HTTP server for the node `n1`, which presents `key`.
+    async fn with_key(
         max_total: usize,
         max_per_address: usize,
         timeouts: ConnTimeouts,
-        ca: watch::Receiver<Option<CertificateAuthority>>,
+        key: watch::Receiver<Option<NodeKey>>,
     ) -> Self {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
         let address = listener.local_addr().unwrap();
@@ -40,9 +37,7 @@ impl HealthPortTestServer {
             .route("/", get(async |ConnectInfo(from): ConnectInfo<SocketAddr>| from.to_string()));
         let limits =
             HealthListenerLimits { connections: ConnLimits { max_total, max_per_address }, timeouts };
-        let settings =
-            AgentSettings::parse("{forest_id: grove, node_id: n1}", "agent.yaml".as_ref()).unwrap();
-        let tls = TlsAcceptorCache::new(Arc::new(settings), move || ca.borrow().clone());
+        let tls = TlsAcceptorCache::new("n1".parse().unwrap(), move || key.borrow().clone());
         Self { address, task: tokio::spawn(accept(listener, app, tls, limits)) }
     }
 
@@ -92,26 +87,22 @@ async fn health_port_connection_serves_multiple_requests_and_exposes_the_client_
 }
 
 #[tokio::test]
-async fn health_port_serves_both_plain_http_and_tls_with_the_node_certificate() {
-    let (ca, ca_receiver) = watch::channel(None);
-    let forest = "grove".parse().unwrap();
-    let now = Timestamp::now();
-    let [forest_ca, foreign_ca] = [1, 2].map(|_| CertificateAuthority::generate(&forest, now).unwrap());
+async fn health_port_proves_the_nodes_identity_key_over_tls_and_also_serves_plain_http() {
+    let [first_key, second_key] = [(); 2].map(|()| NodeKey::generate().unwrap());
+    let (key, key_receiver) = watch::channel(None);
     let server =
-        HealthPortTestServer::with_ca(9, 9, connection_timeouts(TEST_TIMEOUT, TEST_TIMEOUT), ca_receiver)
+        HealthPortTestServer::with_key(9, 9, connection_timeouts(TEST_TIMEOUT, TEST_TIMEOUT), key_receiver)
             .await;
-    let get_with_ca = async |ca: &CertificateAuthority| {
-        let root = reqwest::Certificate::from_pem(ca.certificate.as_bytes()).unwrap();
-        let client = http::client_builder(ProxyPolicy::Direct, TrustRoots::Only(vec![root]))
-            .resolve("n1", server.address);
-        client.build().unwrap().get(format!("https://n1:{}/", server.address.port())).send().await
+    let get_from = async |key: &NodeKey| {
+        let client = http::client_builder(ProxyPolicy::Direct, TrustRoots::Node(key.public_key().clone()));
+        client.build().unwrap().get(format!("https://{}/", server.address)).send().await
     };
-    get_with_ca(&forest_ca).await.expect_err("TLS should fail before a certificate exists");
-    ca.send_replace(Some(forest_ca.clone()));
-    assert!(get_with_ca(&forest_ca).await.unwrap().text().await.unwrap().starts_with("127.0.0.1:"));
-    get_with_ca(&foreign_ca).await.expect_err("another forest's CA should reject the certificate");
-    ca.send_replace(Some(foreign_ca.clone()));
-    get_with_ca(&foreign_ca).await.expect("the certificate should follow a rotation of the CA");
+    get_from(&first_key).await.expect_err("TLS should fail before a key exists");
+    key.send_replace(Some(first_key.clone()));
+    assert!(get_from(&first_key).await.unwrap().text().await.unwrap().starts_with("127.0.0.1:"));
+    get_from(&second_key).await.expect_err("the node should not pass for another one");
+    key.send_replace(Some(second_key.clone()));
+    get_from(&second_key).await.expect("the certificate should follow a new key");
     assert!(
         send_request(&mut server.connect_from(7).await).await.contains("200"),
         "plain HTTP should still work"

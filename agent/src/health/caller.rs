@@ -35,8 +35,11 @@ impl HttpCaller {
         let (Some(token), Some(document)) = (&self.view_token, &cluster.signed_document) else {
             return false;
         };
-        let audience =
-            ViewTokenAudience { forest: &agent.forest, instance: &document.instance, node: &agent.node };
+        let audience = ViewTokenAudience {
+            forest: &agent.forest,
+            instance: &document.content().instance,
+            node: &agent.node,
+        };
         audience.accepts(token.expose(), &cluster.operator_keys, Timestamp::now())
     }
 }

@@ -7,8 +7,11 @@ use std::time::Duration;
 
 use forest_core::error::root_cause_message;
 use forest_core::health::HealthReport;
-use forest_core::http::{self, BodyReadError};
+use forest_core::http::{self, BodyReadError, ProxyPolicy, TrustRoots};
+use forest_core::node_key::NodePublicKey;
 use forest_core::output::{AgentEventLogEntry, AgentEventsResponse, AgentIdentity, ErrorOutput};
+use forest_core::registry::{MAX_DOCUMENT_BYTES, RegisteredNode};
+use forest_core::signed_document::{ForestDocument, SignedForestDocument};
 use forest_core::streams::StreamInventory;
 use forest_jetstream::error::NatsServerRequestError;
 use forest_jetstream::observer::ClusterObserver;
@@ -18,10 +21,40 @@ use futures::future::BoxFuture;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum response size in bytes. Any server could be listening at the address in a registry entry.
 const MAX_RESPONSE_BYTES: usize = 1 << 20;
+/// Timeout of a request for the signed document, which can have two megabytes.
+const DOCUMENT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout of a request for the stream inventory, which the agent gathers from all servers first.
 const STREAMS_TIMEOUT: Duration = Duration::from_secs(6);
 /// Maximum size of the stream inventory in bytes. It is requested only from the local agent and its peers.
 const MAX_STREAMS_BYTES: usize = 64 << 20;
+
+/// An agent's health port, and the key that the agent must have. A bare address converts to an endpoint without a key,
+/// which is for the local agent.
+#[derive(Debug, Clone)]
+pub struct AgentEndpoint {
+    address: SocketAddr,
+    key: Option<NodePublicKey>,
+}
+
+impl AgentEndpoint {
+    #[must_use]
+    pub fn member(address: SocketAddr, key: &NodePublicKey) -> Self {
+        Self { address, key: Some(key.clone()) }
+    }
+
+    /// Returns the endpoint of `peer`, or `None` if `document` does not list it.
+    #[must_use]
+    pub fn of_peer(peer: &RegisteredNode, document: &ForestDocument) -> Option<Self> {
+        let (_, key) = document.member_keys().iter().find(|(id, _)| id.as_str() == peer.id.as_str())?;
+        Some(Self::member(peer.agent_addr(), key))
+    }
+}
+
+impl From<SocketAddr> for AgentEndpoint {
+    fn from(address: SocketAddr) -> Self {
+        Self { address, key: None }
+    }
+}
 
 /// Error for a request that got no valid response from an agent. It includes the URL.
 #[derive(Debug, thiserror::Error)]
@@ -37,32 +70,46 @@ pub struct AgentRequestError {
 ///
 /// # Errors
 /// Returns [`AgentRequestError`] if no valid report arrives in time.
-pub async fn fetch_health(address: SocketAddr) -> Result<HealthReport, AgentRequestError> {
-    get(address, "health").await
+pub async fn fetch_health(address: impl Into<AgentEndpoint>) -> Result<HealthReport, AgentRequestError> {
+    get(&address.into(), "health").await
 }
 
 /// Returns the recent events of the agent at `address`, oldest first.
 ///
 /// # Errors
 /// Returns [`AgentRequestError`] if no agent responds in time.
-pub async fn fetch_events(address: SocketAddr) -> Result<Vec<AgentEventLogEntry>, AgentRequestError> {
-    get(address, "events").await.map(|response: AgentEventsResponse| response.events)
+pub async fn fetch_events(
+    address: impl Into<AgentEndpoint>,
+) -> Result<Vec<AgentEventLogEntry>, AgentRequestError> {
+    get(&address.into(), "events").await.map(|response: AgentEventsResponse| response.events)
 }
 
-/// Returns the identity of the agent at `address`.
+/// Returns the identity that the agent at `address` claims. Use it only to explain a fault or to refuse an action.
 ///
 /// # Errors
 /// Returns [`AgentRequestError`] if no agent responds in time.
 pub async fn fetch_identity(address: SocketAddr) -> Result<AgentIdentity, AgentRequestError> {
-    get(address, "livez").await
+    get(&address.into(), "livez").await
 }
 
 /// Returns the forest's stream inventory from the agent at `address`.
 ///
 /// # Errors
 /// Returns [`AgentRequestError`] if no inventory arrives in time.
-pub async fn fetch_streams(address: SocketAddr) -> Result<StreamInventory, AgentRequestError> {
-    get_once(address, "streams", STREAMS_TIMEOUT, MAX_STREAMS_BYTES).await
+pub async fn fetch_streams(address: impl Into<AgentEndpoint>) -> Result<StreamInventory, AgentRequestError> {
+    get_once(&address.into(), "streams", STREAMS_TIMEOUT, MAX_STREAMS_BYTES).await
+}
+
+/// Returns the unverified signed document of `agent`, if its counter exceeds `after`.
+///
+/// # Errors
+/// Returns [`AgentRequestError`] if the agent does not respond in time, or does not count this node as a peer.
+pub async fn fetch_newer_document(
+    agent: AgentEndpoint,
+    after: u64,
+) -> Result<Option<SignedForestDocument>, AgentRequestError> {
+    let max_bytes = usize::try_from(MAX_DOCUMENT_BYTES).unwrap_or(MAX_RESPONSE_BYTES);
+    get_once(&agent, &format!("document?after={after}"), DOCUMENT_TIMEOUT, max_bytes).await
 }
 
 /// The agent whose health port has this address. Commands see the servers through it.
@@ -102,7 +149,7 @@ fn can_bind(ip: Ipv6Addr) -> bool {
 /// Sends a GET request and retries once after a timeout. A stopped agent refuses the connection, whereas a busy one is
 /// only slow.
 async fn get<T: serde::de::DeserializeOwned>(
-    address: SocketAddr,
+    address: &AgentEndpoint,
     path: &str,
 ) -> Result<T, AgentRequestError> {
     match get_once(address, path, REQUEST_TIMEOUT, MAX_RESPONSE_BYTES).await {
@@ -112,18 +159,23 @@ async fn get<T: serde::de::DeserializeOwned>(
 }
 
 async fn get_once<T: serde::de::DeserializeOwned>(
-    address: SocketAddr,
+    address: &AgentEndpoint,
     path: &str,
     timeout: Duration,
     max_bytes: usize,
 ) -> Result<T, AgentRequestError> {
-    let url = format!("http://{address}/{path}");
+    let (scheme, roots) =
+        address.key.clone().map_or(("http", TrustRoots::Empty), |key| ("https", TrustRoots::Node(key)));
+    let url = format!("{scheme}://{}/{path}", address.address);
     let to_error = |err: &reqwest::Error| AgentRequestError {
         url: url.clone(),
         cause: root_cause(err, timeout),
         is_timeout: err.is_timeout(),
     };
-    let client = http::plain_client(timeout).map_err(|err| to_error(&err))?;
+    let client = http::client_builder(ProxyPolicy::Direct, roots)
+        .timeout(timeout)
+        .build()
+        .map_err(|err| to_error(&err))?;
     let response = client.get(&url).send().await.map_err(|err| to_error(&err))?;
     let foreign_response = |detail: String| AgentRequestError {
         url: url.clone(),

@@ -121,7 +121,7 @@ fn register_agent_metrics(registry: &mut Registry, report: &HealthReport) {
     let identity = NodeMetricLabels {
         forest_id: report.forest_id.clone(),
         node_id: report.node_id.clone(),
-        version: report.release_id.clone(),
+        version: report.release_id.clone().unwrap_or_default(),
         engine_kind: report.engine.kind.clone(),
         engine_version: report.engine.version.clone().unwrap_or_default(),
     };
@@ -329,9 +329,6 @@ fn register_host_metrics(registry: &mut Registry, report: &HealthReport) {
         help,
         not_after.map(|not_after| not_after.as_second() as f64),
     );
-    let stage = report.rotation.map(|progress| f64::from(progress.stage as u8));
-    let help = "Stage of the latest credential rotation on this node: 0 offered, 1 accepted, 2 done";
-    register_gauge(registry, "rotation_stage", help, stage);
 }
 
 fn observed_value(report: &HealthReport, check: HealthCheckName) -> Option<f64> {

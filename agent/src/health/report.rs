@@ -15,7 +15,7 @@ use forest_core::time::rfc3339;
 use jiff::{SignedDuration, Timestamp};
 use serde_json::Value;
 
-use crate::node::{HealthCheckMeasurement, MAX_PROBE_DURATION, NodeStatusSnapshot};
+use crate::node::{AcceptedDocument, HealthCheckMeasurement, MAX_PROBE_DURATION, NodeStatusSnapshot};
 
 /// Remaining validity below which a certificate is reported as expiring. Renewal is due a month before expiry, so by
 /// this point it has failed. For a lifetime shorter than the usual three months, the threshold is a sixth of the
@@ -31,7 +31,7 @@ const STALE_INTERVALS_THRESHOLD: u32 = 3;
 pub enum HttpCallerTrustLevel {
     /// The caller is this host, a peer or an operator, and sees the full health report.
     Trusted,
-    /// Any other caller. It sees no log lines, pids, paths or hosts, and only the names of the nodes.
+    /// Any other caller. It sees no versions, log lines, pids, paths or hosts, and only the names of the nodes.
     Untrusted,
 }
 
@@ -59,7 +59,7 @@ pub fn build_report(
     let report = HealthReport {
         status: checks.overall_status(),
         version: "1".to_owned(),
-        release_id: env!("CARGO_PKG_VERSION").to_owned(),
+        release_id: Some(env!("CARGO_PKG_VERSION").to_owned()),
         service_id: snapshot.agent.node.to_string(),
         forest_id: snapshot.agent.forest.to_string(),
         node_id: snapshot.agent.node.to_string(),
@@ -79,13 +79,18 @@ pub fn build_report(
             .map(|stored_at| now.saturating_duration_since(stored_at).as_secs()),
         load: snapshot.engine.load,
         cpu_history: snapshot.engine.cpu_history.peaks(),
-        rotation: snapshot.cluster.rotation,
-        signed_document: snapshot.cluster.signed_document.clone(),
+        applied_document: snapshot.cluster.applied_document.clone(),
+        signed_document: snapshot
+            .cluster
+            .signed_document
+            .as_ref()
+            .map(|accepted| accepted.content().version()),
+        admission: snapshot.cluster.signed_document.as_ref().map(AcceptedDocument::admission_policy),
         server_config: snapshot.cluster.server_config,
         ignores_spec: snapshot.cluster.ignores_spec,
         gate: snapshot.gate.borrow().as_ref().map(|record| record.state()),
         binaries: build_binaries(snapshot),
-        routes_encrypted: snapshot.network.routes_encrypted == Some(true),
+        routes_encrypted: snapshot.engine.properties.secures_routes,
         leader: snapshot.cluster.leader.clone(),
         founder: snapshot.cluster.is_founder,
         witness: snapshot.cluster.runs_witness,
@@ -93,6 +98,7 @@ pub fn build_report(
         backup: snapshot.backup.borrow().as_ref().map(|status| status.report(wall_clock)),
         certificate: snapshot.network.certificate.clone(),
         remote_client_port: (!client_listen.ip().is_loopback()).then_some(client_listen.port()),
+        local_users: snapshot.network.local_users.clone(),
         ingress: snapshot.network.ingress_endpoint.clone(),
         notes: build_notes(snapshot),
         checks,
@@ -114,21 +120,14 @@ fn build_binaries(snapshot: &NodeStatusSnapshot) -> RunningBinaries {
 }
 
 fn build_notes(snapshot: &NodeStatusSnapshot) -> Vec<InformationalHealthNotice> {
-    if snapshot.cluster.peer_ips.is_empty() {
+    let engine = snapshot.engine.properties;
+    if engine.secures_routes || snapshot.cluster.peer_ips.is_empty() {
         return Vec::new();
     }
-    let engine = snapshot.engine.properties;
-    let cause = if !engine.secures_routes {
-        format!(
-            "{} supports neither TLS nor a route password, so only the firewall protects them",
-            engine.display_name
-        )
-    } else if snapshot.network.routes_encrypted == Some(false) {
-        "they require a password, but the forest has no CA for TLS".to_owned()
-    } else {
-        return Vec::new();
-    };
-    let output = format!("the routes to other nodes are not encrypted; {cause}");
+    let output = format!(
+        "the routes to other nodes are not encrypted; {} does not support TLS, so only the firewall protects them",
+        engine.display_name
+    );
     vec![InformationalHealthNotice { reason: Reason::RoutesUnencrypted.into(), output }]
 }
 
@@ -147,9 +146,14 @@ pub fn redact_peer_report(report: HealthReport, trust: HttpCallerTrustLevel) -> 
     report
 }
 
-/// Removes log lines, pids, stream names and addresses from a health report. The node's own address is removed too,
-/// because it may be a private one that the caller did not use.
+/// Removes versions, log lines, pids, users, stream names and addresses from a health report. The node's own address is
+/// removed too, because it may be a private one that the caller did not use.
 fn strip_private_fields(mut report: HealthReport) -> HealthReport {
+    report.release_id = None;
+    report.engine.version = None;
+    // The digest of a published binary identifies its version.
+    report.binaries = RunningBinaries::default();
+    report.local_users = None;
     report.address = None;
     report.engine.log_tail.clear();
     report.engine.pid = None;

@@ -288,25 +288,12 @@ fn health_report_notes_unencrypted_cluster_routes_for_nats_server_and_nimsforest
     let now = Instant::now();
     let nats_server = NatsServerEngine.properties();
     let nimsforest = NimsforestEngine.properties();
-    let cases = [
-        (nats_server, Some(false), Some("the forest has no CA")),
-        (nats_server, Some(true), None),
-        // A stopped server has no routes, which says nothing about the forest's CA.
-        (nats_server, None, None),
-        (nimsforest, Some(false), Some("only the firewall protects them")),
-        (nimsforest, None, Some("only the firewall protects them")),
-    ];
-    for (engine, routes_encrypted, expected) in cases {
+    let cases = [(nats_server, None), (nimsforest, Some("only the firewall protects them"))];
+    for (engine, expected) in cases {
         let mut snapshot = healthy_snapshot(now);
-        snapshot.network.routes_encrypted = routes_encrypted;
         snapshot.engine.properties = engine;
         let notes = build_report(&snapshot, HttpCallerTrustLevel::Trusted, now, wall_clock()).notes;
-        assert_eq!(
-            notes.len(),
-            usize::from(expected.is_some()),
-            "{}, {routes_encrypted:?}: {notes:?}",
-            engine.name
-        );
+        assert_eq!(notes.len(), usize::from(expected.is_some()), "{}: {notes:?}", engine.name);
         if let Some(cause) = expected {
             assert_eq!(notes[0].reason.known(), Some(Reason::RoutesUnencrypted));
             assert!(notes[0].output.contains(cause), "{notes:?}");

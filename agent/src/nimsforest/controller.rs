@@ -402,7 +402,7 @@ impl NimsforestFailoverController {
 
     /// Fetches the meta group from its leader, through the standby server.
     async fn fetch_meta_group(&mut self, observed: &ObservedNodeState) -> Option<MetaGroup> {
-        let user = observed.share.cluster_record()?.active_credentials().sys;
+        let user = observed.share.node_key()?;
         let address = self.settings.listen.client;
         let sys =
             self.cached_system_client.get_or_connect(address, Some(user), CONNECT_TIMEOUT).await.ok()?;
@@ -675,14 +675,11 @@ impl NimsforestFailoverController {
                 nats.transfer_leadership(stream, None, target).await
             }
             NimsforestFailoverAction::TransferLeader(RaftGroupId::Meta, target) => {
-                let Some(record) = observed.share.cluster_record() else {
+                let Some(key) = observed.share.node_key() else {
                     return Ok(());
                 };
                 let addr = self.settings.listen.client;
-                let sys = self
-                    .cached_system_client
-                    .get_or_connect(addr, Some(record.active_credentials().sys), CONNECT_TIMEOUT)
-                    .await?;
+                let sys = self.cached_system_client.get_or_connect(addr, Some(key), CONNECT_TIMEOUT).await?;
                 sys.transfer_meta_leadership(target).await
             }
             _ => Ok(()),

@@ -130,7 +130,7 @@ async fn is_reachable(node: &RegisteredNode) -> bool {
 
 /// Closes the routes to `node` and logs the result. Returns whether they are closed.
 async fn close_routes(node: &RegisteredNode, settings: &AgentSettings) -> bool {
-    let result = stale_routes::close_routes(node, settings).await;
+    let result = stale_routes::close_routes(node.cluster_addr(), settings).await;
     match &result {
         Ok(()) => tracing::info!(node = %node.id, "closed stale routes to unreachable node"),
         Err(err) => {

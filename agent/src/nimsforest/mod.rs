@@ -24,7 +24,7 @@ pub mod plan;
 mod port_discovery;
 pub(crate) mod proxy;
 pub(crate) mod shutdown;
-mod stale_routes;
+pub mod stale_routes;
 mod startup_requests;
 mod stop_preparation;
 pub(crate) mod store_sync;

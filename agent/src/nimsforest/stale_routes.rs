@@ -1,30 +1,31 @@
-//! Closes this host's route connections to a node that is down, with `ss -K`.
+//! Closes this host's route connections to a node that is down or no longer a member, with `ss -K`.
 
 use std::collections::BTreeSet;
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
-use forest_core::registry::RegisteredNode;
 use tokio::time::timeout;
 
 use crate::config::AgentSettings;
 
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Closes the route connections between this host and `node`, including those of the ingress servers.
+/// Closes the route connections between this host and the one with the route address `node`, for all servers.
 ///
 /// # Errors
 /// Fails if `ss` cannot be run, exits with an error or leaves a connection open.
-pub(super) async fn close_routes(node: &RegisteredNode, settings: &AgentSettings) -> anyhow::Result<()> {
+pub async fn close_routes(node: SocketAddr, settings: &AgentSettings) -> anyhow::Result<()> {
     // Without brackets, `ss` takes the end of an IPv6 address for a port.
-    let ip = node.address.ip();
+    let ip = node.ip();
     let remote_ip = if ip.is_ipv6() { format!("[{ip}]") } else { ip.to_string() };
-    let remote_port = node.ports.cluster;
+    let remote_port = node.port();
     let local_port = settings.listen.cluster.port();
     let ingress_port = settings.ingress_listen().cluster.port();
+    let witness_port = settings.witness_listen().cluster.port();
     let filter = format!(
         "dst {remote_ip} and ( dport = :{remote_port} or sport = :{local_port} \
-         or dport = :{ingress_port} or sport = :{ingress_port} )"
+         or dport = :{ingress_port} or sport = :{ingress_port} or dport = :{witness_port} or sport = :{witness_port} )"
     );
     let established = format!("state established {filter}");
     let (before, _) = run_ss("-Htn", &established).await?;

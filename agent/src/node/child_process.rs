@@ -1,6 +1,5 @@
 //! The observed state of the agent's child processes.
 
-use forest_core::cluster_record::CredentialRotationProgress;
 use tokio::sync::mpsc;
 
 use crate::atomic_file::FileIdentity;
@@ -36,8 +35,6 @@ pub struct ObservedChildProcess {
     pub stopped: bool,
     /// The hang that the watchdog has detected. The ingress server has no watchdog.
     pub hang: Option<DetectedServerHang>,
-    /// Stage of the credential rotation that the server has applied. It is also set if the node needs no such server.
-    pub applied_rotation: Option<CredentialRotationProgress>,
 }
 
 impl ObservedChildProcess {
@@ -64,8 +61,7 @@ impl ObservedChildProcess {
 
 #[cfg(test)]
 impl ObservedChildProcess {
-    pub(crate) const RUNNING: Self =
-        Self { pid: Some(7), active: true, stopped: false, hang: None, applied_rotation: None };
+    pub(crate) const RUNNING: Self = Self { pid: Some(7), active: true, stopped: false, hang: None };
     pub(crate) const EXITED: Self = Self { pid: None, active: false, stopped: true, ..Self::RUNNING };
 }
 

@@ -2,16 +2,13 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use forest_core::registry::RegisteredNode;
 use forest_jetstream::system::MetaGroup;
 
 use crate::config::AgentSettings;
 use crate::node::{ClusterJoinSlotTracker, NodeHealthProbeResult, ObservedShare, ProbedClusterState};
-
-/// Minimum interval between probes that count towards a missing route. A server redials only once a second.
-const ROUTE_REDIAL_INTERVAL: Duration = Duration::from_millis(900);
 
 /// The cluster as this node's probes have seen it.
 #[derive(Debug, Clone, Default)]
@@ -26,9 +23,6 @@ pub struct ObservedCluster {
     pub join_slot_tracker: ClusterJoinSlotTracker,
     /// Number of consecutive probes in which the JetStream API was unreachable despite a meta leader.
     pub api_failures: u32,
-    /// Number of consecutive probes in which a route to a reachable peer was missing, and the time of the last one
-    /// counted.
-    pub missing_route_probes: Option<(u32, Instant)>,
     /// Whether this node's server has a route to every peer.
     pub has_all_routes: bool,
     /// Time since which every probe has found a route to a non-member.
@@ -43,10 +37,6 @@ impl ObservedCluster {
         self.join_slot_tracker = self.join_slot_tracker.updated(holders, probe.finished_at);
         self.api_failures = if probe.is_api_unreachable() { self.api_failures.saturating_add(1) } else { 0 };
         self.has_all_routes = probe.peers.iter().all(|peer| peer.has_route);
-        self.missing_route_probes = probe.has_missing_route().then(|| match self.missing_route_probes {
-            Some((count, at)) if probe.finished_at < at + ROUTE_REDIAL_INTERVAL => (count, at),
-            previous => (previous.map_or(1, |(count, _)| count.saturating_add(1)), probe.finished_at),
-        });
         let has_foreign_routes = !probe.view.foreign_routes.servers.is_empty();
         self.foreign_routes_since =
             has_foreign_routes.then(|| self.foreign_routes_since.unwrap_or(probe.finished_at));

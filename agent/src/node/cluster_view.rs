@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
-use forest_core::cluster_record::Credentials;
+use forest_core::node_key::NodeKey;
 use forest_core::version::NatsVersion;
 use forest_jetstream::system::MetaGroup;
 use jiff::Timestamp;
@@ -41,16 +41,6 @@ pub struct ProbedClusterState {
     pub witness_replicas: Vec<String>,
     /// The routes of this node's servers that lead to no member.
     pub foreign_routes: ForeignRoutes,
-    /// The servers to which this node's servers have dialed no route.
-    pub unsolicited_targets: UnsolicitedRouteTargets,
-}
-
-/// For the engine and the ingress server, the route addresses of the servers to which it has no route, or only one that
-/// the other end has dialed. A set is empty if the server's routes are unknown.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct UnsolicitedRouteTargets {
-    pub engine: BTreeSet<SocketAddr>,
-    pub ingress: BTreeSet<SocketAddr>,
 }
 
 /// Endpoint and credentials for system account requests.
@@ -58,8 +48,8 @@ pub struct UnsolicitedRouteTargets {
 pub struct SystemAccountEndpoint {
     /// Client address of the server to query.
     pub address: SocketAddr,
-    /// Credentials of the system account user.
-    pub credentials: Credentials,
+    /// The key with which the agent logs in.
+    pub key: NodeKey,
     /// Name of the witness, if system account requests go to it instead of the engine.
     pub witness: Option<String>,
 }
@@ -84,6 +74,6 @@ impl SystemAccountEndpoint {
         } else {
             return None;
         };
-        Some(Self { address, credentials: record.active_credentials().sys.clone(), witness })
+        Some(Self { address, key: observed.share.node_key()?.clone(), witness })
     }
 }

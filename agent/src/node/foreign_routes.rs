@@ -1,13 +1,14 @@
 //! Finds the routes that lead to no member of the forest. Pure.
 //!
-//! A server authenticates a route once, so an established route outlives the credentials that opened it. The other end
-//! chooses its own server name, so the address is compared too where that is possible.
+//! The pins, or the firewall in a NimsForest forest, should leave no such route, and this observes whether they did. The
+//! other end chooses its own server name, so the address is compared too where that is possible.
 
 use std::net::IpAddr;
 use std::time::Duration;
 
 use forest_core::nats_monitor::RoutezEntry;
 use forest_core::reason::Reason;
+use forest_core::signed_document::SignedDocumentVersion;
 use forest_core::streams::format_name_list;
 
 use crate::config::AgentSettings;
@@ -27,8 +28,8 @@ pub struct ForeignRoutes {
     pub servers: Vec<String>,
     /// Whether one of the servers has a name that no node has or had.
     has_unknown_name: bool,
-    /// Whether all of this node's servers have listed their routes.
-    pub is_complete: bool,
+    /// The document that had been applied before the probe, if all of this node's servers have listed their routes.
+    pub complete_for: Option<SignedDocumentVersion>,
 }
 
 impl ForeignRoutes {
@@ -43,6 +44,10 @@ impl ForeignRoutes {
         let peers = observed.share.peers();
         let mut members = peers.node_ids();
         members.insert(settings.node.to_string());
+        // A client of the share can hide a member's entry, which must not make that member look like an intruder.
+        let admitted =
+            observed.share.document.iter().flat_map(|document| document.content().member_keys().keys());
+        members.extend(admitted.map(ToString::to_string));
         let own = observed.network.addresses.iter().map(|own| (&own.address, &own.source_addresses[..]));
         let others = peers.peers.iter().map(|peer| (&peer.address, &peer.source_addresses[..]));
         let addresses = own.chain(others).flat_map(|(main, sources)| sources.iter().chain([main]));
@@ -53,7 +58,8 @@ impl ForeignRoutes {
         let is_removed = |name: &str| {
             name.parse().is_ok_and(|node| snapshot.registry.tombstone(&settings.forest, &node).is_some())
         };
-        let mut found = Self { is_complete, ..Self::default() };
+        let mut found =
+            Self { complete_for: observed.applied_document().filter(|_| is_complete), ..Self::default() };
         for route in routes {
             let has_member_name = possible_hosts(&route.remote_name).any(|node| members.contains(node));
             if !has_member_name

@@ -8,6 +8,7 @@ mod child_process;
 mod cluster;
 mod cluster_view;
 mod cpu_history;
+mod document;
 mod events;
 mod foreign_routes;
 mod gate;
@@ -25,8 +26,9 @@ mod step_stats;
 pub use backup::{BackupHistory, ScheduledBackupStatus};
 pub use child_process::{ChildProcessName, DesiredRunSender, ObservedChildProcess, ObservedEngine};
 pub use cluster::ObservedCluster;
-pub use cluster_view::{ProbedClusterState, SystemAccountEndpoint, UnsolicitedRouteTargets};
+pub use cluster_view::{ProbedClusterState, SystemAccountEndpoint};
 pub use cpu_history::CpuHistory;
+pub use document::AcceptedDocument;
 pub use events::AgentEventLog;
 pub use foreign_routes::ForeignRoutes;
 pub use gate::{GateFailure, GateRecord, PendingGate};
@@ -43,7 +45,7 @@ pub use observed::{ObservedClusterMember, ObservedNodeState, ObservedStateUpdate
 pub use probe_result::{
     ClientCounts, EngineProbeResult, MAX_PROBE_DURATION, NodeHealthProbeResult, ProberReport,
 };
-pub use share::{ObservedShare, RegistrySnapshot, SecretsSnapshot};
+pub use share::{ClusterRecordSnapshot, ObservedShare, RegistrySnapshot, SecretsSnapshot};
 pub use snapshot::{
     AgentInstanceInfo, BinaryDigests, CheckResults, ClientProxyTarget, ClusterStatusSnapshot,
     EngineStatusSnapshot, HealthCheckMeasurement, HealthCheckResult, NodeStatusSnapshot, PeerOutage,

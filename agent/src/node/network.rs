@@ -3,7 +3,8 @@
 use std::sync::Arc;
 
 use forest_core::address::NodeAddress;
-use forest_core::health::{CertificateReport, IngressServerReport};
+use forest_core::health::{CertificateReport, IngressServerReport, LocalUsersReport};
+use forest_core::signed_document::SignedDocumentVersion;
 
 use crate::fault::Fault;
 
@@ -19,10 +20,14 @@ pub struct ObservedNetwork {
     /// Number of the agent's firewall rules that are installed. It is `None` if none are desired or they could not be
     /// read.
     pub firewall_rules: Option<u64>,
+    /// The limit on local users that the firewall enforces.
+    pub local_users: Option<LocalUsersReport>,
     /// The reason why no server may start: the firewall is managed, but does not filter the forest's ports.
     pub firewall_start_blocker: Option<Fault>,
-    /// Whether the engine's routes use TLS, or `None` if no running engine has been checked.
-    pub routes_encrypted: Option<bool>,
+    /// The version of the signed document whose certificates and pins all running servers have loaded.
+    pub certificates_document: Option<SignedDocumentVersion>,
+    /// The version of the signed document whose members the firewall admits. It is also set if that is not managed.
+    pub firewall_document: Option<SignedDocumentVersion>,
     /// Details of this node's certificate.
     pub certificate: Option<CertificateReport>,
 }

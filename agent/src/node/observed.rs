@@ -5,16 +5,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use forest_core::address::NodeAddress;
-use forest_core::cluster_record::CredentialRotationProgress;
-use forest_core::health::{CertificateReport, IngressServerReport};
+use forest_core::health::{CertificateReport, IngressServerReport, LocalUsersReport};
 use forest_core::server_config::{ServerConfigProgress, ServerConfigState};
+use forest_core::signed_document::SignedDocumentVersion;
 
 use crate::atomic_file::FileIdentity;
 use crate::config::AgentSettings;
 use crate::fault::Fault;
 use crate::node::{
-    ChildProcessName, NodeAddresses, NodeHealthProbeResult, ObservedChildProcess, ObservedCluster,
-    ObservedEngine, ObservedNetwork, ObservedNimsforest, ObservedShare, RegistrySnapshot, SecretsSnapshot,
+    AcceptedDocument, ClusterRecordSnapshot, NodeAddresses, NodeHealthProbeResult, ObservedChildProcess,
+    ObservedCluster, ObservedEngine, ObservedNetwork, ObservedNimsforest, ObservedShare, RegistrySnapshot,
 };
 use crate::share::ShareDir;
 
@@ -77,24 +77,30 @@ pub enum ObservedStateUpdate {
     ShareDirUnavailable,
     /// A valid registry was read.
     Registry(Arc<RegistrySnapshot>),
-    /// The forest's secrets were read and are valid.
-    Secrets(Arc<SecretsSnapshot>),
+    /// The node follows this signed document.
+    Document(AcceptedDocument),
+    /// A valid cluster record was read.
+    ClusterRecord(ClusterRecordSnapshot),
     /// Names of the quarantined corrupt registry files that currently exist.
     QuarantinedFiles(Vec<String>),
+    /// A recent forgery in the registry or the cluster record.
+    Tampering(Option<Fault>),
     /// Current file identity of the engine binary.
     Binary(FileIdentity),
     /// Number of the agent's firewall rules that are installed.
     FirewallRules(Option<u64>),
+    /// The limit on local users that the firewall enforces.
+    LocalUsers(Option<LocalUsersReport>),
     /// The reason why no server may start, or `None` if the forest's ports are filtered or the firewall is not managed.
     FirewallStartBlocker(Option<Fault>),
-    /// Whether the engine's routes use TLS, or `None` if no engine is running.
-    RoutesEncrypted(Option<bool>),
     /// Endpoint for external clients.
     Ingress(Option<IngressServerReport>),
     /// Details of this node's certificate.
     Certificate(Option<CertificateReport>),
-    /// Stage of the credential rotation that a child process has applied.
-    RotationApplied(ChildProcessName, Option<CredentialRotationProgress>),
+    /// The version of the signed document whose certificates and pins the servers have loaded.
+    CertificatesApplied(Option<SignedDocumentVersion>),
+    /// The version of the signed document whose members the firewall admits.
+    FirewallApplied(Option<SignedDocumentVersion>),
     /// The progress of the engine and the witness in applying the signed server configuration.
     EngineConfig(Option<ServerConfigProgress>),
     /// The progress of the ingress server in applying the signed server configuration.
@@ -126,15 +132,24 @@ impl ObservedNodeState {
         self.cluster.merge_probe(probe, &self.share) || has_port_changed
     }
 
-    /// Returns the current stage of the credential rotation if all of this node's servers and its cached secrets have
-    /// reached it.
+    /// Returns the version of the signed document if the servers and the firewall enforce it, also after a reboot.
     #[must_use]
-    pub fn applied_rotation(&self) -> Option<CredentialRotationProgress> {
-        let is_cached = self.share.secrets.as_ref().is_some_and(|snapshot| snapshot.is_cached);
-        let servers = [self.engine.process, self.witness, self.ingress];
-        self.share.rotation_progress().filter(|progress| {
-            is_cached && servers.iter().all(|server| server.applied_rotation == Some(*progress))
-        })
+    pub fn applied_document(&self) -> Option<SignedDocumentVersion> {
+        let version = self.share.admitted().filter(|document| document.is_cached)?.content().version();
+        let applied = [&self.network.certificates_document, &self.network.firewall_document];
+        applied.iter().all(|applied| applied.as_ref() == Some(&version)).then_some(version)
+    }
+
+    /// Returns the non-members to which a server has a route. An empty list means that every server has listed its routes
+    /// since the current document was applied.
+    #[must_use]
+    pub fn foreign_routes(&self) -> Option<Vec<String>> {
+        let view = &self.cluster.view;
+        let routes = &view.foreign_routes;
+        let is_current = routes.complete_for.is_some()
+            && routes.complete_for == self.applied_document()
+            && view.responding_pid == self.engine.pid();
+        (is_current || !routes.servers.is_empty()).then(|| routes.servers.clone())
     }
 
     /// Returns the progress of all of this node's servers in applying the signed server configuration.
@@ -164,11 +179,14 @@ impl ObservedNodeState {
                 self.share.latency = latency;
             }
             ObservedStateUpdate::ShareDirUnavailable => self.share.dir = None,
-            ObservedStateUpdate::Registry(snapshot) => self.share.registry = Some(snapshot),
-            ObservedStateUpdate::Secrets(snapshot) => {
-                let previous = self.share.secrets.replace(Arc::clone(&snapshot));
+            ObservedStateUpdate::Registry(snapshot) => self.share.set_registry(snapshot),
+            ObservedStateUpdate::Tampering(fault) => self.share.tampering = fault,
+            ObservedStateUpdate::ClusterRecord(record) => self.share.set_record(record),
+            ObservedStateUpdate::Document(document) => {
+                let previous = self.share.secrets.take();
+                self.share.set_document(document);
                 // Failures with other files, variables or streams must neither delay a rollback nor be blamed on a fix.
-                if previous.is_some_and(|old| {
+                if previous.zip(self.share.secrets.as_ref()).is_some_and(|(old, snapshot)| {
                     old.engine_files != snapshot.engine_files
                         || old.env != snapshot.env
                         || old.suspends_nimsforest
@@ -178,24 +196,20 @@ impl ObservedNodeState {
             }
             ObservedStateUpdate::QuarantinedFiles(names) => self.share.quarantined_files = names.into(),
             ObservedStateUpdate::Binary(identity) => self.engine.binary_identity = Some(identity),
+            ObservedStateUpdate::LocalUsers(report) => self.network.local_users = report,
             ObservedStateUpdate::FirewallRules(count) => self.network.firewall_rules = count,
             ObservedStateUpdate::FirewallStartBlocker(fault) => self.network.firewall_start_blocker = fault,
-            ObservedStateUpdate::RoutesEncrypted(encrypted) => self.network.routes_encrypted = encrypted,
             ObservedStateUpdate::Ingress(ingress) => self.network.ingress_endpoint = ingress,
             ObservedStateUpdate::Certificate(certificate) => self.network.certificate = certificate,
-            ObservedStateUpdate::RotationApplied(child, progress) => match child {
-                ChildProcessName::Engine => self.engine.process.applied_rotation = progress,
-                ChildProcessName::Witness => self.witness.applied_rotation = progress,
-                ChildProcessName::Ingress => self.ingress.applied_rotation = progress,
-                ChildProcessName::AdminServer => {}
-            },
+            ObservedStateUpdate::CertificatesApplied(version) => self.network.certificates_document = version,
+            ObservedStateUpdate::FirewallApplied(version) => self.network.firewall_document = version,
             ObservedStateUpdate::EngineConfig(progress) => {
                 self.engine_config = progress;
                 self.written_config_counter =
                     progress.map(|progress| progress.counter).or(self.written_config_counter);
             }
             ObservedStateUpdate::IngressConfig(progress) => self.ingress_config = progress,
-            ObservedStateUpdate::Removed(removed_at) => self.share.removed_at = removed_at.map(Into::into),
+            ObservedStateUpdate::Removed(removed_at) => self.share.set_removed_at(removed_at.map(Into::into)),
         }
     }
 }

@@ -5,19 +5,21 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use forest_core::cluster_record::{
-    ClusterJoinSlot, ClusterRecordDocument, CredentialRotationProgress, ExternalClientSettings,
-    SharedClusterRecord,
+    ClusterJoinSlot, ClusterRecordDocument, ExternalClientSettings, SharedClusterRecord,
 };
 use forest_core::engine_files::EngineFiles;
-use forest_core::registry::{AcknowledgedLoss, PeerSet, Registry};
+use forest_core::node_key::NodeKey;
+use forest_core::registry::{PeerSet, Registry};
 use forest_core::secret::Secret;
 use forest_core::server_config::{ServerConfig, ServerConfigProgress, ServerConfigState};
-use forest_core::signed_document::SignedDocumentVersion;
-use forest_core::spec::BackupSchedule;
+use forest_core::signed_document::{
+    AcknowledgedLoss, ForestDocument, SignedDocumentVersion, TrustedDocument,
+};
 
 use crate::config::AgentSettings;
 use crate::engine::server_options::NodeServerOptions;
 use crate::fault::Fault;
+use crate::node::AcceptedDocument;
 use crate::share::ShareDir;
 
 /// Limit on the number of witness names to generate, because the witness count is written by other nodes.
@@ -25,6 +27,8 @@ const MAX_WITNESS_NAMES: usize = 10_000;
 /// Data from the share is stale once it is older than this many poll intervals plus a fixed slack.
 const MAX_FRESH_POLL_INTERVALS: u32 = 3;
 const FRESHNESS_MARGIN: Duration = Duration::from_secs(5);
+/// Takes the place of the time in "removed at …", because the signed document records none.
+const REMOVED_BY_OPERATOR: &str = "an operator's request";
 
 /// The share and its contents. The contents remain known while the share is unavailable.
 #[derive(Debug, Clone, Default)]
@@ -35,17 +39,71 @@ pub struct ObservedShare {
     pub latency: Option<Duration>,
     /// The last valid registry, read from the share or cached by a previous run.
     pub registry: Option<Arc<RegistrySnapshot>>,
-    /// The forest's secrets, read from the share or cached by a previous run.
+    /// The signed document that the node follows, even if it is no member.
+    pub document: Option<AcceptedDocument>,
+    /// The last valid cluster record, read from the share or cached by a previous run.
+    pub record: Option<Arc<ClusterRecordSnapshot>>,
+    /// What follows from those two. It is `None` unless the document admits the node, and no server starts without it.
     pub secrets: Option<Arc<SecretsSnapshot>>,
     /// Time at which an idle node last confirmed that the registry and the secrets are as it has read them.
     pub confirmed_at: Option<Instant>,
     /// Names of the quarantined corrupt registry files next to the registry.
     pub quarantined_files: Arc<[String]>,
+    /// Describes a recent forgery in the registry or the cluster record.
+    pub tampering: Option<Fault>,
     /// Time at which this node was removed from the registry on purpose.
     pub removed_at: Option<Arc<str>>,
 }
 
 impl ObservedShare {
+    /// Returns the signed document if it admits this node.
+    #[must_use]
+    pub fn admitted(&self) -> Option<&AcceptedDocument> {
+        self.document.as_ref().filter(|document| document.is_admitted())
+    }
+
+    /// Puts a signed document into effect.
+    pub fn set_document(&mut self, document: AcceptedDocument) {
+        self.document = Some(document);
+        self.drop_former_members();
+        let tombstone = self.removed_at.take().filter(|time| **time != *REMOVED_BY_OPERATOR);
+        self.set_removed_at(tombstone);
+        self.derive_secrets();
+    }
+
+    /// Puts a verified registry into effect.
+    pub fn set_registry(&mut self, registry: Arc<RegistrySnapshot>) {
+        self.registry = Some(registry);
+        self.drop_former_members();
+    }
+
+    /// A document that was delivered directly must take a revoked node out of the peers even without the share.
+    fn drop_former_members(&mut self) {
+        if let (Some(document), Some(read)) = (&self.document, &mut self.registry)
+            && let Some(registry) = read.registry.without_former_members(document.content())
+        {
+            let peers = Arc::new(registry.peer_set(&document.content().forest, &document.node));
+            *read = Arc::new(RegistrySnapshot { registry, read_at: read.read_at, peers });
+        }
+    }
+
+    /// Puts a verified cluster record into effect.
+    pub fn set_record(&mut self, record: ClusterRecordSnapshot) {
+        self.record = Some(Arc::new(record));
+        self.derive_secrets();
+    }
+
+    /// Records the time in this node's `tombstone`. A node that an operator has removed needs none.
+    pub fn set_removed_at(&mut self, tombstone: Option<Arc<str>>) {
+        let is_retired = self.document.as_ref().is_some_and(AcceptedDocument::is_removed_by_operator);
+        self.removed_at = tombstone.or_else(|| is_retired.then(|| REMOVED_BY_OPERATOR.into()));
+    }
+
+    fn derive_secrets(&mut self) {
+        let sources = self.admitted().zip(self.record.as_deref());
+        self.secrets = sources.map(|(document, record)| Arc::new(SecretsSnapshot::new(document, record)));
+    }
+
     /// Returns whether both the registry and the cluster record were read recently.
     #[must_use]
     pub fn is_fresh(&self, settings: &AgentSettings) -> bool {
@@ -66,6 +124,16 @@ impl ObservedShare {
     #[must_use]
     pub fn cluster_record(&self) -> Option<&SharedClusterRecord> {
         self.secrets.as_ref()?.secrets.record()
+    }
+
+    /// Returns the node's key while the node is a member.
+    pub(crate) fn node_key(&self) -> Option<&NodeKey> {
+        Some(&self.admitted()?.key)
+    }
+
+    /// Returns the version of the signed document that is in effect.
+    pub(crate) fn document_version(&self) -> Option<SignedDocumentVersion> {
+        Some(self.document.as_ref()?.content().version())
     }
 
     /// Returns whether an operation on NimsForest's streams keeps it stopped.
@@ -98,9 +166,9 @@ impl ObservedShare {
         self.registry.as_ref().map(|snapshot| Arc::clone(&snapshot.peers)).unwrap_or_default()
     }
 
-    /// Returns the counter of the operator's last acknowledgement of `loss` in the last valid registry.
-    pub(crate) fn acknowledgement(&self, settings: &AgentSettings, loss: AcknowledgedLoss<'_>) -> u64 {
-        self.registry.as_ref().map_or(0, |read| read.registry.acknowledgement(&settings.forest, loss))
+    /// Returns the counter of the operator's last acknowledgement of `loss`.
+    pub(crate) fn acknowledgement(&self, loss: AcknowledgedLoss) -> u64 {
+        self.document.as_ref().map_or(0, |document| document.content().acknowledgement(loss))
     }
 
     /// Returns the ids of the other nodes in the last valid registry.
@@ -108,17 +176,14 @@ impl ObservedShare {
         self.registry.iter().flat_map(|snapshot| &snapshot.peers.peers).map(|peer| peer.id.as_str())
     }
 
-    /// Returns the nodes that the forest was planted with and that have not been removed, registered or not.
+    /// Returns the nodes that morpheus has planted and that have not been removed, registered or not.
     pub(crate) fn planted_nodes(&self, settings: &AgentSettings) -> BTreeSet<String> {
-        let Some(RegistrySnapshot { registry, .. }) = self.registry.as_deref() else {
-            return BTreeSet::new();
-        };
-        let founders = registry.founders(&settings.forest).into_iter();
-        founders
-            .filter(|node| {
-                node.parse().is_ok_and(|node| registry.tombstone(&settings.forest, &node).is_none())
-            })
-            .map(str::to_owned)
+        let membership = self.document.as_ref().and_then(|document| document.content().membership.as_ref());
+        let (Some(membership), Some(read)) = (membership, &self.registry) else { return BTreeSet::new() };
+        let nodes = membership.ids().into_iter();
+        nodes
+            .filter(|node| read.registry.tombstone(&settings.forest, node).is_none())
+            .map(String::from)
             .collect()
     }
 
@@ -145,15 +210,9 @@ impl ObservedShare {
         let record = self.cluster_record();
         record.map_or(&[], |record| &record.join_slots)
     }
-
-    /// Returns the stage of the credential rotation from the secrets that were last read.
-    #[must_use]
-    pub fn rotation_progress(&self) -> Option<CredentialRotationProgress> {
-        Some(self.cluster_record()?.rotation_progress())
-    }
 }
 
-/// A successfully parsed registry.
+/// A verified registry.
 #[derive(Debug, Clone)]
 pub struct RegistrySnapshot {
     /// The registry's contents.
@@ -173,10 +232,22 @@ impl RegistrySnapshot {
     }
 }
 
+/// A verified cluster record.
+#[derive(Debug, Clone)]
+pub struct ClusterRecordSnapshot {
+    pub record: ClusterRecordDocument,
+    /// Time at which the record was read from the share, or `None` for the cached copy in `state_dir`.
+    pub read_at: Option<Instant>,
+}
+
 /// The cluster record and the signed document, as far as this node trusts them.
 #[derive(Debug, Clone)]
 pub struct SecretsSnapshot {
-    /// The cluster record, with the credentials that are in effect.
+    /// The node's key.
+    pub key: NodeKey,
+    /// The unsealed document, which admits that key.
+    pub document: Arc<TrustedDocument>,
+    /// The cluster record.
     pub secrets: ClusterRecordDocument,
     /// The version of the signed document that is in effect.
     pub version: Option<SignedDocumentVersion>,
@@ -184,8 +255,6 @@ pub struct SecretsSnapshot {
     pub has_interrupted_operation: bool,
     /// Whether an operation that a pinned key has signed keeps NimsForest stopped.
     pub suspends_nimsforest: bool,
-    /// The schedule of backups. There is none unless a pinned key has signed it.
-    pub backup_schedule: Option<BackupSchedule>,
     /// The external users. There are none unless a pinned key has signed them.
     pub clients: ExternalClientSettings,
     /// The networks that may reach the monitoring port. There are none unless a pinned key has signed them.
@@ -200,6 +269,29 @@ pub struct SecretsSnapshot {
     pub ignored_change: Option<Fault>,
     /// Time at which the forest's secrets were read from the share, or `None` for the cached copy in `state_dir`.
     pub read_at: Option<Instant>,
-    /// Whether the cached copies in `state_dir` are up to date.
-    pub is_cached: bool,
+}
+
+impl SecretsSnapshot {
+    fn new(accepted: &AcceptedDocument, record: &ClusterRecordSnapshot) -> Self {
+        let authorized = accepted.is_pinned.then(|| accepted.content());
+        Self {
+            key: accepted.key.clone(),
+            document: Arc::clone(&accepted.document),
+            secrets: record.record.clone(),
+            version: Some(accepted.content().version()),
+            has_interrupted_operation: accepted.has_interrupted_operation,
+            suspends_nimsforest: authorized.is_some_and(ForestDocument::suspends_nimsforest),
+            clients: authorized.map(ForestDocument::clients).unwrap_or_default(),
+            monitoring_from: authorized
+                .and_then(|content| content.spec.monitoring_from.clone())
+                .unwrap_or_default(),
+            env: authorized.map(|content| content.env.clone()).unwrap_or_default(),
+            engine_files: authorized.map(|content| content.engine_files.clone().into()).unwrap_or_default(),
+            server_config: authorized
+                .map(|content| content.server_config_of(&accepted.node))
+                .unwrap_or_default(),
+            ignored_change: accepted.ignored_change.clone(),
+            read_at: record.read_at,
+        }
+    }
 }

@@ -7,7 +7,6 @@ use std::time::{Duration, Instant};
 
 use forest_core::binary::Sha256;
 use forest_core::clock_skew::ClockSkew;
-use forest_core::cluster_record::CredentialRotationProgress;
 use forest_core::health::{
     EngineLoad, HealthCheckName, HealthStatus, JetStreamUsageReport, LastEngineExit, NimsforestRole,
     NimsforestStartResult, PerHealthCheck,
@@ -21,7 +20,8 @@ use tokio::sync::watch;
 use crate::engine::EngineProperties;
 use crate::fault::Fault;
 use crate::node::{
-    AgentEventLog, CpuHistory, ObservedNetwork, PendingGate, ReconcileStatsByStep, ScheduledBackupStatus,
+    AcceptedDocument, AgentEventLog, CpuHistory, ObservedNetwork, PendingGate, ReconcileStatsByStep,
+    ScheduledBackupStatus,
 };
 
 /// A published state of the node. Cloning is cheap, because large fields are shared.
@@ -86,7 +86,7 @@ pub struct AgentInstanceInfo {
 pub struct ClusterStatusSnapshot {
     /// Addresses of the peers, which may see more detail than untrusted callers.
     pub peer_ips: Arc<[IpAddr]>,
-    /// The pinned operator keys, whose holders see as much as the peers.
+    /// The pinned operator keys or the key of an open forest, whose holders see as much as the peers.
     pub operator_keys: Vec<OperatorPublicKey>,
     /// The unreachable peers by node id, each with the time at which it was first found so.
     pub unreachable_since: BTreeMap<String, Instant>,
@@ -98,14 +98,14 @@ pub struct ClusterStatusSnapshot {
     pub runs_witness: bool,
     /// JetStream usage on this node.
     pub jetstream: Option<Arc<JetStreamUsageReport>>,
-    /// Stage of the credential rotation that this node has applied, or `None` if it lags behind the secrets.
-    pub rotation: Option<CredentialRotationProgress>,
+    /// The version of the signed document that the servers and the firewall enforce.
+    pub applied_document: Option<SignedDocumentVersion>,
     /// The result of NimsForest's last start on this node.
     pub nimsforest_start: Option<NimsforestStartResult>,
     /// Time at which the oldest message that waits for NimsForest was stored.
     pub oldest_held_at: Option<Instant>,
-    /// Version of the signed document that this node follows.
-    pub signed_document: Option<SignedDocumentVersion>,
+    /// The signed document that this node follows.
+    pub signed_document: Option<AcceptedDocument>,
     /// Whether that document has an unfinished operation, although no command holds the operation lock.
     pub has_interrupted_operation: bool,
     /// The progress in applying that document's server configuration.

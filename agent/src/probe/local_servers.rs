@@ -14,11 +14,8 @@ use tokio::time::timeout;
 
 use crate::cluster::ingress::{ingress_monitor_address, ingress_server_name};
 use crate::cluster::membership::witness_assignment_for;
-use crate::cluster::route_mesh::RouteMesh;
 use crate::config::AgentSettings;
-use crate::node::{
-    EngineProbeResult, ForeignRoutes, ObservedNodeState, SystemAccountEndpoint, UnsolicitedRouteTargets,
-};
+use crate::node::{EngineProbeResult, ForeignRoutes, ObservedNodeState, SystemAccountEndpoint};
 
 /// Timeout for a request to a server on this node. It is short, because a hung server must not delay the probe.
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
@@ -29,7 +26,6 @@ const MAX_INSPECTED_CONNECTIONS: usize = 16;
 #[derive(Default)]
 pub(super) struct LocalServersProbeResult {
     pub(super) foreign_routes: ForeignRoutes,
-    pub(super) unsolicited_targets: UnsolicitedRouteTargets,
     /// Number of clients of the ingress server, or `None` if it is unknown.
     pub(super) external_clients: Option<u64>,
 }
@@ -51,14 +47,14 @@ pub(super) async fn probe(
     let ingress = observed.ingress.pid.map(|_| ingress_server_name(&settings.node));
     let witness_id = witness.as_ref().and_then(|name| engine_routes.server_id(name));
     let ingress_id = ingress.as_ref().and_then(|name| engine_routes.server_id(name));
-    // Without a meta group the engine may be starting, and a connection attempt would only delay the probe.
-    let should_ask = observed.cluster.view.meta_group.is_some() && witness_id.or(ingress_id).is_some();
-    let nats = match SystemAccountEndpoint::select(settings, &observed.cluster_member())
-        .filter(|_| should_ask)
-    {
-        Some(sys) => client.get_or_connect(sys.address, Some(&sys.credentials), REQUEST_TIMEOUT).await.ok(),
-        None => None,
-    };
+    // While the client gate is closed, a connection attempt would only delay the probe.
+    let should_ask =
+        engine.is_some_and(|engine| engine.round_trip.is_ok()) && witness_id.or(ingress_id).is_some();
+    let nats =
+        match SystemAccountEndpoint::select(settings, &observed.cluster_member()).filter(|_| should_ask) {
+            Some(sys) => client.get_or_connect(sys.address, Some(&sys.key), REQUEST_TIMEOUT).await.ok(),
+            None => None,
+        };
     let inspect_ingress = async {
         match ingress_monitor_address(settings).filter(|_| ingress.is_some()) {
             Some(address) => read_monitoring_port(monitor, address).await,
@@ -73,26 +69,12 @@ pub(super) async fn probe(
     let ingress_clients =
         connections.map(|connz| connz.count_except(|connection| connection.authorized_user.is_empty()));
 
-    let mut unsolicited_targets = UnsolicitedRouteTargets::default();
-    if let Some(own) = &observed.network.addresses {
-        let mesh = RouteMesh::new(settings, own.address, &observed.share);
-        unsolicited_targets.engine = mesh.unsolicited_targets(settings.node.as_str(), engine_routes);
-        if let (Some(name), Some(routez)) = (&ingress, &ingress_routes) {
-            unsolicited_targets.ingress = mesh.unsolicited_targets(name, routez);
-        } else if ingress.is_some() && ingress_id.is_none() {
-            // The ingress server cannot be asked about its other routes until the one to this engine is back.
-            unsolicited_targets
-                .ingress
-                .insert(SocketAddr::new(own.address.ip(), settings.listen.cluster.port()));
-        }
-    }
     let is_complete =
         witness.is_some() == witness_routes.is_some() && ingress.is_some() == ingress_routes.is_some();
     let servers = [Some(engine_routes), witness_routes.as_ref(), ingress_routes.as_ref()];
     let routes = servers.into_iter().flatten().flat_map(|routez| &routez.routes);
     LocalServersProbeResult {
         foreign_routes: ForeignRoutes::find(settings, observed, routes, is_complete),
-        unsolicited_targets,
         external_clients: if ingress.is_some() { ingress_clients } else { Some(0) },
     }
 }

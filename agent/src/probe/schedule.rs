@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use forest_core::cluster_record::SharedClusterRecord;
 use forest_core::registry::PeerSet;
+use forest_core::signed_document::SignedDocumentVersion;
 
 use crate::node::{NodeHealthProbeResult, ObservedNodeState};
 
@@ -22,24 +23,31 @@ const WAITING_PAUSE_PER_PEER: Duration = Duration::from_millis(20);
 const OBSERVING_PAUSE_PER_PEER: Duration = Duration::from_millis(30);
 const MAX_PROBE_PAUSE: Duration = Duration::from_secs(1);
 
-/// The cluster record, peers and server pids. Any change to them triggers a health probe.
+/// The cluster record, peers, applied document and server pids. Any change to them triggers a health probe.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct ClusterMembershipFingerprint {
     record: Option<SharedClusterRecord>,
     nodes: Arc<PeerSet>,
+    applied_document: Option<SignedDocumentVersion>,
     server_pids: [Option<u32>; 2],
 }
 
 impl ClusterMembershipFingerprint {
     pub(super) fn from_observed(observed: &ObservedNodeState) -> Self {
         let server_pids = [observed.engine.pid(), observed.witness.pid];
-        Self { record: observed.share.cluster_record().cloned(), nodes: observed.share.peers(), server_pids }
+        Self {
+            record: observed.share.cluster_record().cloned(),
+            nodes: observed.share.peers(),
+            applied_document: observed.applied_document(),
+            server_pids,
+        }
     }
 
-    /// Returns whether `observed` has this fingerprint, without copying anything.
+    /// Returns whether `observed` has this fingerprint, without copying the record.
     pub(super) fn matches(&self, observed: &ObservedNodeState) -> bool {
         self.server_pids == [observed.engine.pid(), observed.witness.pid]
             && self.record.as_ref() == observed.share.cluster_record()
+            && self.applied_document == observed.applied_document()
             && self.nodes == observed.share.peers()
     }
 

@@ -153,6 +153,9 @@ fn engine_process_fault(inputs: &HealthCheckInputs<'_>) -> Option<Fault> {
             .or_else(dependency_fault)
             .or_else(warning);
     }
+    if let Some(fault) = admission_fault(inputs) {
+        return Some(fault);
+    }
     if let Some(removed_at) = &inputs.observed.share.removed_at {
         return Some(removal_marker::removed_fault(inputs.settings, removed_at));
     }
@@ -171,6 +174,27 @@ fn engine_process_fault(inputs: &HealthCheckInputs<'_>) -> Option<Fault> {
         .or_else(|| fault_from_step(ReconcileStepName::Engine).map(|fault| underlying_fault(inputs, &fault)))
         .or_else(|| failed_step_fault(inputs, ReconcileStepName::NodeInfo))
         .or_else(|| fault_from_step(ReconcileStepName::Address))
+}
+
+/// Returns the reason why the node is no member of its forest, unless that is only a problem of the share.
+fn admission_fault(inputs: &HealthCheckInputs<'_>) -> Option<Fault> {
+    use Reason::{
+        DocumentForeign, DocumentMissing, DocumentOutdated, IdConflict, NotAdmitted, Removed, SecretsLost,
+        StateDir, UnsignedChange,
+    };
+    let reasons = [
+        NotAdmitted,
+        Removed,
+        IdConflict,
+        StateDir,
+        SecretsLost,
+        UnsignedChange,
+        DocumentMissing,
+        DocumentOutdated,
+        DocumentForeign,
+    ];
+    let fault = failed_step_fault(inputs, ReconcileStepName::Document)?;
+    (inputs.observed.share.admitted().is_none() && reasons.contains(&fault.reason)).then_some(fault)
 }
 
 /// Returns the fault of a hung engine. If something prevents its restart, that is reported instead.
@@ -221,6 +245,7 @@ fn check_nats_server(inputs: &HealthCheckInputs<'_>) -> HealthCheckResult {
             )
         }
         _ => slow_server_warning(inputs, &base_result)
+            .or_else(|| certificates_warning(inputs, &base_result))
             .or_else(|| ingress_warning(inputs, &base_result))
             .unwrap_or(base_result),
     }
@@ -240,6 +265,23 @@ fn slow_server_warning(
         &fault,
         base_result.observed_value,
         probe.finished_at,
+    ))
+}
+
+/// Returns a warning if the server is healthy but may have an outdated certificate or outdated pins.
+fn certificates_warning(
+    inputs: &HealthCheckInputs<'_>,
+    base_result: &HealthCheckResult,
+) -> Option<HealthCheckResult> {
+    let step = ReconcileStepName::Certificates;
+    if base_result.status != HealthStatus::Pass || inputs.machine.record(step)?.is_converging() {
+        return None;
+    }
+    Some(HealthCheckResult::from_fault(
+        HealthStatus::Warn,
+        &step_fault(inputs, step)?,
+        base_result.observed_value,
+        inputs.now,
     ))
 }
 
@@ -545,9 +587,13 @@ fn check_registry(inputs: &HealthCheckInputs<'_>) -> HealthCheckResult {
         return HealthCheckResult::starting();
     };
     let at = record.checked_at.unwrap_or(inputs.now);
+    if let Some(fault) = admission_fault(inputs) {
+        return HealthCheckResult::from_fault(HealthStatus::Warn, &fault, observed_value, at);
+    }
     // It is reported first, because whoever made the change could also cause the other faults in order to hide it.
-    if let Some(fault) = inputs.observed.share.secrets.as_ref().and_then(|read| read.ignored_change.as_ref())
-    {
+    let ignored_document =
+        inputs.observed.share.secrets.as_ref().and_then(|read| read.ignored_change.as_ref());
+    if let Some(fault) = ignored_document.or(inputs.observed.share.tampering.as_ref()) {
         return HealthCheckResult::from_fault(HealthStatus::Warn, fault, observed_value, at);
     }
     match &record.state {
@@ -569,7 +615,9 @@ fn check_registry(inputs: &HealthCheckInputs<'_>) -> HealthCheckResult {
                 at,
             )
         }
-        ReconcileStepState::InSync(detail) => match step_fault(inputs, ReconcileStepName::Secrets) {
+        ReconcileStepState::InSync(detail) => match failed_step_fault(inputs, ReconcileStepName::Document)
+            .or_else(|| step_fault(inputs, ReconcileStepName::Secrets))
+        {
             Some(fault) => HealthCheckResult::from_fault(HealthStatus::Warn, &fault, observed_value, at),
             None => HealthCheckResult::pass(observed_value, detail.clone(), at),
         },
@@ -593,7 +641,8 @@ fn check_registry(inputs: &HealthCheckInputs<'_>) -> HealthCheckResult {
 /// Otherwise returns `fault`.
 fn underlying_fault(inputs: &HealthCheckInputs<'_>, fault: &Fault) -> Fault {
     let cause = match fault.reason {
-        Reason::SecretsMissing => failed_step_fault(inputs, ReconcileStepName::Secrets),
+        Reason::SecretsMissing => failed_step_fault(inputs, ReconcileStepName::Document)
+            .or_else(|| failed_step_fault(inputs, ReconcileStepName::Secrets)),
         Reason::FirewallDrifted => {
             failed_step_fault(inputs, ReconcileStepName::Firewall).as_ref().map(unprotected_start_fault)
         }

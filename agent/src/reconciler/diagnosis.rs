@@ -116,7 +116,7 @@ fn diagnose(program: &dyn Engine, status: &ChildProcessStatus) -> Option<Fault> 
     });
     if status.crash_loop && fault.reason == Reason::EngineExited {
         let message = format!("the engine is crash-looping and restarts with backoff; {}", fault.message);
-        let public = fault.public_override.unwrap_or(fault.message);
+        let public = fault.public_message();
         let public = format!("the engine is crash-looping and restarts with backoff; {public}");
         return Some(Fault::new(Reason::EngineCrashLoop, message).with_public_message(public));
     }

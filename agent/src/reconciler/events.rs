@@ -13,7 +13,7 @@ mod tests;
 use std::collections::BTreeSet;
 use std::time::Instant;
 
-use forest_core::cluster_record::{CredentialRotationProgress, LeavingNode};
+use forest_core::cluster_record::LeavingNode;
 use forest_core::health::{HealthCheckName, HealthStatus};
 use forest_core::reason::Reason;
 
@@ -61,10 +61,6 @@ pub(super) struct NodeEventInputs<'a> {
     /// The nodes that hold a join slot.
     joining: Vec<&'a str>,
     leaving: Option<&'a LeavingNode>,
-    /// The rotation stage that the operator has requested.
-    rotation: Option<CredentialRotationProgress>,
-    /// The rotation stage that this node has completed.
-    applied_rotation: Option<CredentialRotationProgress>,
     /// The counter of the signed document, which every change by an operator increases.
     document_counter: Option<u64>,
 }
@@ -90,8 +86,6 @@ impl<'a> NodeEventInputs<'a> {
             peers: share.peer_ids().collect(),
             joining: share.join_slots().iter().map(|slot| slot.node.as_str()).collect(),
             leaving: share.cluster_record().and_then(|record| record.leaving.as_ref()),
-            rotation: share.rotation_progress(),
-            applied_rotation: observed.applied_rotation(),
             document_counter: share.secrets.as_ref().and_then(|read| Some(read.version.as_ref()?.counter)),
         }
     }

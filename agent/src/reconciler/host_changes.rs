@@ -19,6 +19,7 @@ use crate::engine::store::META_GROUP_SUBDIR;
 use crate::file_events::FileChangeSubscriber;
 use crate::firewall::tools::UFW_CONF_PATH;
 use crate::reconciler::kernel_events::{self, HostChange, KernelEventStream};
+use crate::service_user::PASSWD_PATH;
 
 /// Time for which passes continue after a change. It exceeds the 15 s for which the node waits for a lost address.
 const SETTLE_DELAY: Duration = Duration::from_secs(20);
@@ -151,7 +152,9 @@ fn step_input_paths(settings: &AgentSettings) -> Vec<PathBuf> {
     let mut files = vec![settings.node_info.clone(), engine.binary.clone()];
     files.extend(settings.witness.configured_binary().map(|binary| binary.path));
     files.extend(engine.launch_options.env_file.clone());
-    files.extend(settings.firewall.manage.then(|| PathBuf::from(UFW_CONF_PATH)));
+    if settings.firewall.manage {
+        files.extend([UFW_CONF_PATH, PASSWD_PATH].map(PathBuf::from));
+    }
     let mut paths = vec![
         settings.state_dir.clone(),
         settings.runtime_dir.clone(),

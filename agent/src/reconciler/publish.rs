@@ -124,18 +124,21 @@ impl NodeStatusPublisher {
             checks,
             cluster: ClusterStatusSnapshot {
                 peer_ips: peer_addresses(&inputs.observed.share.peers()).into_iter().collect(),
-                operator_keys: inputs.settings.operator.keys.clone(),
+                operator_keys: match &inputs.observed.share.document {
+                    Some(document) if document.is_open() => document.content().operators.clone(),
+                    _ => inputs.settings.operator.keys.clone(),
+                },
                 unreachable_since,
                 leader: inputs.observed.cluster.view.reported_leader.clone(),
                 is_founder: is_founder(inputs),
                 runs_witness: inputs.observed.witness.pid.is_some(),
                 jetstream: jetstream_usage(inputs),
-                rotation: inputs.observed.applied_rotation(),
+                applied_document: inputs.observed.applied_document(),
                 server_config: inputs.observed.server_config_progress(),
                 ignores_spec: inputs.settings.operator.keys.is_empty(),
                 nimsforest_start: inputs.observed.nimsforest.runs.start_result(),
                 oldest_held_at: inputs.observed.nimsforest.relay.oldest_held_at(),
-                signed_document: inputs.observed.share.secrets.as_ref().and_then(|read| read.version.clone()),
+                signed_document: inputs.observed.share.document.clone(),
                 has_interrupted_operation: inputs
                     .observed
                     .share

@@ -172,8 +172,14 @@ impl ReconcileStepRunner {
     fn cached_check(&self, name: ReconcileStepName) -> Option<ReconcileStepCheckOutcome> {
         let record = self.machine.record(name).filter(|_| self.share_access == ShareAccess::Skip)?;
         let ReconcileStepState::InSync(detail) = &record.state else { return None };
-        matches!(name, ReconcileStepName::Share | ReconcileStepName::Secrets | ReconcileStepName::Registry)
-            .then(|| Ok(ReconcileStepSyncStatus::InSync(detail.clone())).into())
+        matches!(
+            name,
+            ReconcileStepName::Share
+                | ReconcileStepName::Document
+                | ReconcileStepName::Secrets
+                | ReconcileStepName::Registry
+        )
+        .then(|| Ok(ReconcileStepSyncStatus::InSync(detail.clone())).into())
     }
 }
 

@@ -29,6 +29,9 @@ use crate::steps::{OrderedSteps, ReconcileStepCheckOutcome, ReconcileStepName, R
 use crate::supervisor::ChildProcessControlRequest;
 use crate::systemd::SystemdNotifier;
 
+/// The steps that lock a revoked node out. They do not wait for a pass, which may hang on the share.
+const LOCKOUT_STEPS: [ReconcileStepName; 2] = [ReconcileStepName::Certificates, ReconcileStepName::Firewall];
+
 /// The channels on which the rest of the agent notifies the reconciler.
 pub struct ReconcilerInbox {
     /// Probe results from the prober.
@@ -139,6 +142,9 @@ impl Reconciler {
                             self.children.ingress.retry_now();
                         }
                         self.steps.record_apply(name, result, &self.observed);
+                        if LOCKOUT_STEPS.contains(&name) && self.observed.applied_document().is_none() {
+                            self.steps.request_check(name, &self.observed);
+                        }
                     }
                 },
                 Some(result) = self.diagnoser.next_finished() => {
@@ -157,7 +163,11 @@ impl Reconciler {
                     skip_publish = true;
                 }
                 () = self.peer_changes.wait_until_due() => self.reconcile_now(),
-                () = inbox.reconcile_requests.notified() => self.reconcile_now(),
+                () = inbox.reconcile_requests.notified() => {
+                    // The request may announce a signed document, and a pass may hang on the share.
+                    self.steps.request_check(ReconcileStepName::Document, &self.observed);
+                    self.reconcile_now();
+                }
                 Some(report) = inbox.probe_results.recv() => match report {
                     ProberReport::Finished(probe) => self.handle_probe(*probe),
                     ProberReport::LostPeers(peers) => {
@@ -288,6 +298,7 @@ impl Reconciler {
         let binary = self.observed.engine.binary_identity;
         let config_counter = self.observed.written_config_counter;
         let addresses = self.observed.network.addresses.clone();
+        let document = self.observed.share.document_version();
         let were_ports_filtered = self.observed.network.firewall_start_blocker.is_none();
         for update in outcome.updates {
             self.observed.apply_update(update);
@@ -295,6 +306,12 @@ impl Reconciler {
         if were_ports_filtered && self.observed.network.firewall_start_blocker.is_some() {
             // Earlier failures, such as those of ufw, are no reason to leave the ports open.
             self.steps.reset_backoff(ReconcileStepName::Firewall);
+        }
+        if document.is_some() && self.observed.share.document_version() != document {
+            for step in LOCKOUT_STEPS {
+                self.steps.reset_backoff(step);
+                self.steps.request_check(step, &self.observed);
+            }
         }
         if self.observed.network.addresses != addresses {
             // The node's registry entry must be updated.

@@ -4,11 +4,9 @@ use super::*;
 use crate::cluster::join_marker::MetaGroupJoinProgress;
 use crate::cluster::leave::request::NodeLeaveRequest;
 use crate::cluster::store_identity::ExpectedStoreIdentity;
-use crate::cluster::witness::loaded_config::LoadedQuorumWitnessConfig;
 use crate::engine::launch_digest;
 use crate::engine::nimsforest::standby::ReportedEmbeddedNatsVersion;
 use crate::engine::restart_request::EngineRestartRequest;
-use crate::engine::routes::pending::EngineWithOutdatedRoutes;
 use crate::engine::store::downgrade_guard::StoreWriterVersions;
 use crate::engine::store::options::MemoryStreamDemand;
 use crate::removal_marker::{NodeRemovedMarkerFile, RemovalMarker};
@@ -83,13 +81,9 @@ fn agent_state_files_round_trip_through_the_json_of_the_current_format_version()
         "engine-binary.json",
         &format!(r#"{{"pid":750,"sha256":"{}"}}"#, "0f".repeat(32)),
     );
-    assert_round_trip::<EngineWithOutdatedRoutes>(
-        "pending-routes.json",
-        r#"{"pid":750,"digest":"07f1c2397b27cc73"}"#,
-    );
-    assert_round_trip::<LoadedQuorumWitnessConfig>(
-        "witness-credentials.json",
-        r#"{"digest":"bf49678599c3ad34","stale_pid":null}"#,
+    assert_round_trip::<crate::engine::tls_files::TlsFilesDigest>(
+        "nats-server.tls.json",
+        r#"{"sha256":"07f1"}"#,
     );
 }
 

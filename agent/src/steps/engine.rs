@@ -14,11 +14,8 @@ use super::server_binary::AuxiliaryServerBinary;
 use crate::cluster::join_marker::JoinMarkerFile;
 use crate::cluster::planned_restart::PlannedRestartCoordinator;
 use crate::config::AgentSettings;
-use crate::engine::certificate::NodeCertificateIssuer;
 use crate::engine::nimsforest::standby::EmbeddedNatsVersionResolver;
 use crate::engine::restart_request::RestartRequestFile;
-use crate::engine::routes::pending::PendingRoutesFile;
-use crate::engine::routes::tls_state::routes_use_tls;
 use crate::engine::store::downgrade_guard::StoreDowngradeGuard;
 use crate::engine::store::encryption;
 use crate::engine::version::BinaryVersionCache;
@@ -53,7 +50,6 @@ pub struct EngineReconcileStep {
     standby_binary: Option<AuxiliaryServerBinary>,
     embedded_version: EmbeddedNatsVersionResolver,
     secrets_store: SecretsStore,
-    certificates: NodeCertificateIssuer,
     supervisor_tx: DesiredRunSender,
     downgrade_guard: StoreDowngradeGuard,
     versions: BinaryVersionCache,
@@ -67,7 +63,7 @@ impl EngineReconcileStep {
         settings: Arc<AgentSettings>,
         witness_binary: AuxiliaryServerBinary,
         standby_binary: Option<AuxiliaryServerBinary>,
-        (secrets_store, certificates): (SecretsStore, NodeCertificateIssuer),
+        secrets_store: SecretsStore,
         supervisor_tx: DesiredRunSender,
         versions: &BinaryVersionCache,
     ) -> Self {
@@ -80,7 +76,6 @@ impl EngineReconcileStep {
             standby_binary,
             embedded_version,
             secrets_store,
-            certificates,
             supervisor_tx,
             downgrade_guard,
             versions,
@@ -120,7 +115,7 @@ impl EngineReconcileStep {
         let desired = id_conflict
             .map_or_else(|| self.desired_state(observed), |fault| Ok(DesiredEngine::IdConflict(fault)))?;
         let inputs = self.collect_inputs(observed, &desired)?;
-        let (decision, updates) = decide(&inputs, &desired, &mut self.state());
+        let (decision, updates) = decide(&inputs, &desired, &self.state());
         Ok((desired, decision, updates))
     }
 
@@ -130,17 +125,14 @@ impl EngineReconcileStep {
         let snapshot = observed.clone();
         let store = RunningEngineStore::observe(&self.settings, &observed);
         let comparison = run_blocking(move || {
-            // Read this first, because the next configuration does not apply to the running server yet.
-            let routes_encrypted = snapshot.engine.pid().map(|_| routes_use_tls(&step.settings));
             let restart_needed =
                 store.and_then(|store| store.restart_needed_fault(&step.settings)).or_else(|| {
                     snapshot.witness.pid.and_then(|_| server_options::witness_restart_fault(&step.settings))
                 });
-            Ok((routes_encrypted, restart_needed, step.compare(&snapshot, id_conflict)))
+            Ok((restart_needed, step.compare(&snapshot, id_conflict)))
         })
         .await;
-        let (routes_encrypted, restart_needed, comparison) =
-            comparison.unwrap_or_else(|fault| (None, None, Err(fault)));
+        let (restart_needed, comparison) = comparison.unwrap_or_else(|fault| (None, Err(fault)));
         let (result, updates) = comparison.map_or_else(
             |fault| (Err(fault), Vec::new()),
             |(_, decision, updates)| (decision.into(), updates),
@@ -148,21 +140,14 @@ impl EngineReconcileStep {
         let is_responding =
             observed.engine.pid().is_some() && observed.cluster.view.responding_pid == observed.engine.pid();
         let is_config_loaded = is_responding && matches!(result, Ok(ReconcileStepSyncStatus::InSync(_)));
-        let rotation_progress = is_config_loaded.then(|| observed.share.rotation_progress()).flatten();
-        // Report changed store options last, so that they hold up neither a reload nor a credential rotation.
+        // Report changed store options last, so that they do not hold up a reload.
         let result = match restart_needed.filter(|_| is_config_loaded) {
             Some(fault) => Err(fault),
             None => result,
         };
-        let certificate = ObservedStateUpdate::Certificate(self.certificates.report());
         let config_state = server_options::config_state(&result, is_responding);
         let config_progress = config_state.and_then(|state| observed.share.server_config_progress(state));
-        let observed_updates = vec![
-            ObservedStateUpdate::EngineConfig(config_progress),
-            ObservedStateUpdate::RotationApplied(ChildProcessName::Engine, rotation_progress),
-            ObservedStateUpdate::RoutesEncrypted(routes_encrypted),
-            certificate,
-        ];
+        let observed_updates = vec![ObservedStateUpdate::EngineConfig(config_progress)];
         let outcome = ReconcileStepCheckOutcome::new(result, observed_updates);
         outcome.with_persist(move || {
             updates.into_iter().try_for_each(|update| self.persist(update))?;
@@ -182,14 +167,10 @@ impl EngineReconcileStep {
     fn persist(&self, update: EngineFactToPersist) -> Result<(), Fault> {
         let settings = &*self.settings;
         match update {
-            EngineFactToPersist::Certificate => self.certificates.persist(),
             EngineFactToPersist::JoinPhase(bootstrap_id, phase) => {
                 JoinMarkerFile::new(settings).write_phase(&bootstrap_id, phase)
             }
             EngineFactToPersist::LaunchDigest(pid, digest) => digest.record(pid),
-            EngineFactToPersist::PendingRoutes(pid, config) => {
-                PendingRoutesFile::new(settings).record(pid, &config)
-            }
             EngineFactToPersist::RestartCompleted => RestartRequestFile::new(settings).remove(),
             EngineFactToPersist::Version(version) => self.downgrade_guard.record_running(version),
             EngineFactToPersist::EmbeddedVersion(version) => self.embedded_version.record_reported(version),

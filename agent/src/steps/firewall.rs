@@ -3,7 +3,7 @@
 //! While the agent manages the firewall and the forest's ports are not filtered, this step blocks the start of every
 //! server. Running servers are left alone.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -15,11 +15,14 @@ use futures::future::BoxFuture;
 use crate::config::AgentSettings;
 use crate::engine::EngineProperties;
 use crate::fault::Fault;
+use crate::firewall::local_users::LocalUserPolicy;
 use crate::firewall::policy::FirewallPolicy;
 use crate::firewall::random_port::ClosedPortRange;
 use crate::firewall::sync::NftablesAndUfwRuleManager;
 use crate::firewall::tools::FirewallSystemOperations;
+use crate::nimsforest::stale_routes::close_routes;
 use crate::node::{ObservedNetwork, ObservedNodeState, ObservedShare, ObservedStateUpdate};
+use crate::service_user::read_passwd;
 use crate::steps::blocking::run_blocking;
 use crate::steps::{ReconcileStep, ReconcileStepCheckOutcome, ReconcileStepSyncStatus};
 
@@ -34,7 +37,7 @@ pub struct FirewallReconcileStep {
 
 /// The desired firewall state.
 enum DesiredFirewall {
-    Rules(FirewallPolicy),
+    Rules(Box<FirewallPolicy>),
     /// The agent should have no firewall rules, for this reason.
     NoRules(&'static str),
 }
@@ -60,19 +63,40 @@ impl FirewallReconcileStep {
         let monitoring_from = share.secrets.as_ref().map_or(&[][..], |last_read| &last_read.monitoring_from);
         let policy = policy.with_signed_monitoring_networks(&self.settings, monitoring_from);
         let clients = share.secrets.as_ref().map(|last_read| &last_read.clients);
-        DesiredFirewall::Rules(match clients.filter(|clients| !clients.users.is_empty()) {
+        DesiredFirewall::Rules(Box::new(match clients.filter(|clients| !clients.users.is_empty()) {
             Some(clients) => policy.with_ingress(self.settings.ingress_listen(), clients),
             None => policy,
-        })
+        }))
     }
 
-    /// Adds the range from which the engine picks its client port to `policy`, unless that port is fixed.
-    async fn cover_random_port(&self, policy: FirewallPolicy) -> Result<FirewallPolicy, Fault> {
-        if EngineProperties::of(&self.settings).has_fixed_client_port {
-            return Ok(policy);
-        }
-        let data_dir = self.settings.engine.data_dir.clone();
-        run_blocking(move || Ok(policy.with_closed_range(ClosedPortRange::for_nimsforest(&data_dir)))).await
+    /// Adds the parts of `policy` that depend on this machine: its users, and the range from which the engine picks its
+    /// client port unless that is fixed.
+    async fn add_host_state(
+        &self,
+        mut policy: FirewallPolicy,
+        network: &ObservedNetwork,
+        share: &ObservedShare,
+    ) -> Result<FirewallPolicy, Fault> {
+        let settings = Arc::clone(&self.settings);
+        let listed = listed_local_users(share).cloned();
+        let engine_port = network.client_port;
+        policy.keeps_local_user_rules = share.admitted().is_none();
+        run_blocking(move || {
+            if listed.is_some() || settings.ingress.user.is_some() {
+                let agent_uid = rustix::process::geteuid().as_raw();
+                policy.local_users =
+                    LocalUserPolicy::new(&settings, listed.as_deref(), &read_passwd()?, agent_uid);
+            }
+            if EngineProperties::of(&settings).has_fixed_client_port {
+                return Ok(policy);
+            }
+            let store = &settings.engine.data_dir;
+            policy.local_users = policy.local_users.map(|users| {
+                users.with_random_port(ClosedPortRange::for_nimsforest(store, |_| true), engine_port)
+            });
+            Ok(policy.with_closed_range(ClosedPortRange::for_nimsforest(store, |ip| !ip.is_loopback())))
+        })
+        .await
     }
 
     async fn run_check(self, network: ObservedNetwork, share: ObservedShare) -> ReconcileStepCheckOutcome {
@@ -80,15 +104,22 @@ impl FirewallReconcileStep {
             DesiredFirewall::Rules(policy) => {
                 self.rules_absent.store(false, Ordering::Relaxed);
                 let own_ip = network.address().map(NodeAddress::ip);
-                match self.cover_random_port(policy).await {
-                    Ok(policy) => self.check_rules(&policy, own_ip).await,
-                    Err(fault) => ReconcileStepCheckOutcome::new(Err(fault), Vec::new()),
+                match self.add_host_state(*policy, &network, &share).await {
+                    Ok(policy) => self.check_rules(&policy, own_ip, &share).await,
+                    Err(fault) => failed_check(fault),
                 }
             }
-            DesiredFirewall::NoRules(cause) => ReconcileStepCheckOutcome::new(
-                self.check_no_rules(cause).await,
-                vec![ObservedStateUpdate::FirewallRules(None), start_blocker(None)],
-            ),
+            DesiredFirewall::NoRules(cause) => {
+                let mut result = self.check_no_rules(cause).await;
+                let needs_rules = share.removed_at.is_none() && listed_local_users(&share).is_some();
+                if needs_rules && matches!(result, Ok(ReconcileStepSyncStatus::InSync(_))) {
+                    let message = "clients.local_users has no effect, because firewall.manage is false";
+                    result = Err(Fault::new(Reason::LocalUsersUnenforced, message));
+                }
+                let mut updates = updates_without_rules(None);
+                updates.push(ObservedStateUpdate::FirewallApplied(share.document_version()));
+                ReconcileStepCheckOutcome::new(result, updates)
+            }
         }
     }
 
@@ -96,20 +127,25 @@ impl FirewallReconcileStep {
         &self,
         policy: &FirewallPolicy,
         own_ip: Option<IpAddr>,
+        share: &ObservedShare,
     ) -> ReconcileStepCheckOutcome {
         let comparison = match self.sync.compare(policy).await {
             Ok(comparison) => comparison,
-            Err(fault) => {
-                let updates = vec![ObservedStateUpdate::FirewallRules(None), start_blocker(Some(&fault))];
-                return ReconcileStepCheckOutcome::new(Err(fault), updates);
-            }
+            Err(fault) => return failed_check(fault),
         };
         let rule_count = ObservedStateUpdate::FirewallRules(u64::try_from(comparison.rule_count()).ok());
+        let applied = share.document_version().filter(|_| comparison.table_in_sync);
+        let mut updates = vec![rule_count, ObservedStateUpdate::FirewallApplied(applied)];
+        let local_users = policy.local_users.as_ref().and_then(|users| users.report.clone());
+        // A limit that the spec no longer has is reported until its rules are gone.
+        if comparison.is_protected || local_users.is_some() {
+            updates.push(ObservedStateUpdate::LocalUsers(local_users.filter(|_| comparison.is_protected)));
+        }
         if !comparison.is_in_sync() {
             let fault = Fault::new(Reason::FirewallDrifted, comparison.describe_changes(self.sync.tag()));
             // Hide the message from untrusted callers, because it contains the addresses of other nodes.
             let fault = fault.with_public_message(Reason::FirewallDrifted.meaning().trim());
-            let updates = vec![rule_count, start_blocker((!comparison.is_protected).then_some(&fault))];
+            updates.push(start_blocker((!comparison.is_protected).then_some(&fault)));
             return ReconcileStepCheckOutcome::new(Ok(ReconcileStepSyncStatus::Drifted(fault)), updates);
         }
         let status = format!("{} firewall rules installed as {}", comparison.rule_count(), self.sync.tag());
@@ -117,7 +153,7 @@ impl FirewallReconcileStep {
             Some(fault) => Err(fault),
             None => self.sync.check_conflicts(policy, own_ip).await,
         };
-        let updates = vec![rule_count, start_blocker(None)];
+        updates.push(start_blocker(None));
         ReconcileStepCheckOutcome::new(result.map(|()| ReconcileStepSyncStatus::InSync(status)), updates)
     }
 
@@ -144,15 +180,53 @@ impl FirewallReconcileStep {
         }
     }
 
+    async fn apply_rules(&self, policy: &FirewallPolicy) -> Result<String, Fault> {
+        if !policy.restricts_outgoing_routes {
+            return self.sync.apply(policy).await;
+        }
+        let former_peers = self.sync.compare(policy).await?.former_peers();
+        let result = self.sync.apply(policy).await;
+        // The rules reset an idle route only at its next ping, which can be 30 s away.
+        for ip in former_peers {
+            if let Err(err) =
+                close_routes(SocketAddr::new(ip, self.settings.listen.cluster.port()), &self.settings).await
+            {
+                tracing::debug!(%ip, "failed to close the routes to a former peer: {err:#}");
+            }
+        }
+        result
+    }
+
     async fn run_apply(self, network: ObservedNetwork, share: ObservedShare) -> Result<String, Fault> {
         match self.desired_state(&network, &share) {
-            DesiredFirewall::Rules(policy) => self.sync.apply(&self.cover_random_port(policy).await?).await,
+            DesiredFirewall::Rules(policy) => {
+                self.apply_rules(&self.add_host_state(*policy, &network, &share).await?).await
+            }
             DesiredFirewall::NoRules(_) => {
                 self.sync.remove_rules().await?;
                 Ok(format!("removed the firewall rules installed as {}", self.sync.tag()))
             }
         }
     }
+}
+
+/// Returns `clients.local_users`, if a pinned key has signed it.
+fn listed_local_users(share: &ObservedShare) -> Option<&Vec<String>> {
+    share.admitted().filter(|document| document.is_pinned)?.content().spec.clients.local_users.as_ref()
+}
+
+fn failed_check(fault: Fault) -> ReconcileStepCheckOutcome {
+    let updates = updates_without_rules(Some(&fault));
+    ReconcileStepCheckOutcome::new(Err(fault), updates)
+}
+
+/// Returns the updates for a node that has no rules, or cannot check them because of `fault`.
+fn updates_without_rules(fault: Option<&Fault>) -> Vec<ObservedStateUpdate> {
+    vec![
+        ObservedStateUpdate::FirewallRules(None),
+        ObservedStateUpdate::LocalUsers(None),
+        start_blocker(fault),
+    ]
 }
 
 /// Returns the update that blocks the start of servers because of `cause`, or allows it if there is none.

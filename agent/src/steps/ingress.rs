@@ -2,45 +2,39 @@
 
 mod listeners;
 mod restart;
-mod route_urls;
 
-use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{Read as _, Seek as _, SeekFrom};
-use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use forest_core::cluster_record::ExternalClientSettings;
-use forest_core::cluster_record::rotation::CredentialRotationStage;
 use forest_core::health::IngressServerReport;
 use forest_core::reason::Reason;
-use forest_core::server_config::ServerConfigState;
+use forest_core::server_config::{ConfiguredServer, ServerConfigState};
 use forest_core::time::rfc3339;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 
 use self::restart::PendingIngressRestart;
-use self::route_urls::LoadedRouteUrls;
 use super::blocking::run_blocking;
 use super::secrets::SecretsStore;
 use super::server_binary::AuxiliaryServerBinary;
 use crate::cluster;
 use crate::cluster::ingress::IngressServerLaunchInputs;
 use crate::cluster::inputs::route_addresses;
-use crate::cluster::reload::reload_server;
+use crate::cluster::reload::ServerReloader;
 use crate::cluster::route_mesh::RouteMesh;
 use crate::config::AgentSettings;
 use crate::engine::EngineProperties;
-use crate::engine::certificate::NodeCertificateIssuer;
 use crate::engine::launch_spec::EngineOrWitnessLaunchSpec;
-use crate::engine::nats_config::RenderedNatsConfig;
+use crate::engine::nats_server;
 use crate::engine::nats_server::NatsServerEngine;
 use crate::engine::nimsforest::client_port;
+use crate::engine::route_pooling::RoutePooling;
 use crate::engine::server_options::LoadedServerOptionsFile;
 use crate::engine::version::{BinaryVersionCache, runs_different_binary};
-use crate::engine::{nats_server, routes};
 use crate::fault::Fault;
 use crate::node::{
     ChildProcessName, DesiredRunSender, NodeAddresses, ObservedChildProcess, ObservedEngine,
@@ -56,7 +50,6 @@ pub struct IngressServerReconcileStep {
     settings: Arc<AgentSettings>,
     binary: AuxiliaryServerBinary,
     secrets_store: SecretsStore,
-    certificates: NodeCertificateIssuer,
     supervisor_tx: DesiredRunSender,
     versions: BinaryVersionCache,
     state: Arc<Mutex<IngressServerReconcileState>>,
@@ -64,8 +57,6 @@ pub struct IngressServerReconcileStep {
 
 /// Timeout for the ingress server's `INFO` greeting. It takes milliseconds on a healthy machine.
 const GREETING_TIMEOUT: Duration = Duration::from_secs(2);
-/// Time within which all other servers have dialed a new ingress server. They retry once a second.
-const PEER_DIAL_DELAY: Duration = Duration::from_secs(2);
 /// Number of bytes at the end of the ingress server's log that are searched for the last error.
 const LOG_TAIL_BYTES: u64 = 8192;
 
@@ -73,17 +64,13 @@ const LOG_TAIL_BYTES: u64 = 8192;
 #[derive(Default)]
 struct IngressServerReconcileState {
     last_request: Option<ChildProcessControlRequest>,
-    /// The configuration that the running ingress server has loaded, or that it will load at its start.
-    loaded_config: Option<RenderedNatsConfig>,
-    /// The client settings from which `loaded_config` was rendered.
+    /// The route pooling that this agent has given the server.
+    pooling: Option<RoutePooling>,
+    /// The client settings that the running server has loaded, or that it will load at its start.
     loaded_clients: Option<ExternalClientSettings>,
     /// Pid of an unresponsive ingress server, and the time of its first failed probe.
     unresponsive_since: Option<(u32, Instant)>,
-    /// The difference between `loaded_config` and the route URLs that the running server uses.
-    route_urls: LoadedRouteUrls,
     pending_restart: Option<PendingIngressRestart>,
-    /// Pid of the ingress server, and the time of its first successful probe.
-    responding_since: Option<(u32, Instant)>,
 }
 
 /// The way to apply a new configuration to the running ingress server.
@@ -91,11 +78,11 @@ struct IngressServerReconcileState {
 enum ServerConfigUpdateMethod {
     /// No update is needed, because the ingress server already has the configuration or none is running.
     None,
-    /// Reload this configuration, which keeps the URLs of the open routes.
-    Reload(RenderedNatsConfig),
+    /// Reload the server.
+    Reload,
     /// Wait for this node's turn, drain the server and restart it.
     Restart,
-    /// Restart the server without waiting or draining, because it is hung or its credentials were revoked.
+    /// Restart the server without waiting or draining, because it is hung.
     RestartNow,
 }
 
@@ -121,13 +108,13 @@ impl IngressServerReconcileStep {
     pub fn new(
         settings: Arc<AgentSettings>,
         binary: AuxiliaryServerBinary,
-        (secrets_store, certificates): (SecretsStore, NodeCertificateIssuer),
+        secrets_store: SecretsStore,
         supervisor_tx: DesiredRunSender,
         versions: &BinaryVersionCache,
     ) -> Self {
         let versions = versions.clone();
         let state = Arc::default();
-        Self { settings, binary, secrets_store, certificates, supervisor_tx, versions, state }
+        Self { settings, binary, secrets_store, supervisor_tx, versions, state }
     }
 
     fn state(&self) -> MutexGuard<'_, IngressServerReconcileState> {
@@ -165,35 +152,23 @@ impl IngressServerReconcileStep {
         if let (Some(fault), None) = (&observed.firewall_start_blocker, observed.ingress.pid) {
             return Err(fault.clone());
         }
-        let (Some(record), Some(addresses)) = (last_read.secrets.record(), observed.addresses.clone()) else {
+        let (Some(_), Some(addresses)) = (last_read.secrets.record(), observed.addresses.clone()) else {
             return Err(ingress_fault(
                 "cannot start the ingress server: the forest is not bootstrapped yet, or the node's \
                  address is unknown",
             ));
         };
-        let Some(tls) = self.certificates.for_clients(
-            record,
-            addresses.address,
-            &addresses.source_addresses,
-            &clients.hostnames,
-        )?
-        else {
-            return Err(ingress_fault(
-                "cannot start the ingress server: the forest has no CA to issue its TLS certificate",
-            ));
-        };
         listeners::omit_blocked(&self.settings, &mut clients);
-        let pooling = self.state().loaded_config.as_ref().and_then(RenderedNatsConfig::pooling);
+        let pooling = self.state().pooling;
         let inputs = IngressServerLaunchInputs {
             settings: &self.settings,
             binary: &self.binary.path.clone()?,
-            record,
+            key: &last_read.key,
             address: addresses.address,
             routes: &route_addresses(&self.settings, Some(addresses.address), &observed.share.peers().peers),
             mesh: &RouteMesh::new(&self.settings, addresses.address, &observed.share),
             pooling,
             clients: &clients,
-            tls: &tls,
         };
         Ok(DesiredIngressServer::Run(
             Box::new(inputs.launch_spec(&observed.share.server_options(&self.settings)?)),
@@ -248,43 +223,24 @@ impl IngressServerReconcileStep {
         let binary = &spec.command.binary;
         self.versions.require_supported(binary, &NatsServerEngine)?;
         let Some(pid) = observed.ingress.pid else { return Ok(ServerConfigUpdateMethod::None) };
-        let (unresponsive, is_first_check, loaded) = {
-            let state = self.state();
-            (state.unresponsive_since, state.last_request.is_none(), state.loaded_config.clone())
-        };
+        let unresponsive = self.state().unresponsive_since;
         let hang_timeout = self.settings.hung_after;
         let is_hung = |(unresponsive_pid, since): (u32, Instant)| {
             unresponsive_pid == pid && !hang_timeout.is_zero() && since.elapsed() >= hang_timeout
         };
-        // After a revocation, only a restart closes the routes of the compromised node.
-        let is_revoked = loaded
-            .as_ref()
-            .is_some_and(|loaded| *loaded != spec.config && !routes::shares_password(loaded, &spec.config));
-        if is_revoked || unresponsive.is_some_and(is_hung) {
+        if unresponsive.is_some_and(is_hung) {
             return Ok(ServerConfigUpdateMethod::RestartNow);
         }
         if runs_different_binary(pid, binary) || self.has_unreloadable_options(spec) {
             return Ok(ServerConfigUpdateMethod::Restart);
         }
-        // A server started by a previous agent run has loaded the file, unless a leftover draft shows that the agent
-        // died during a reload.
-        let loaded_by_previous_agent = is_first_check && spec.is_written() && !spec.has_draft();
-        let reload_if_needed = |file: &RenderedNatsConfig| {
-            let config = self.state().route_urls.config_to_reload(
-                pid,
-                file,
-                &spec.config,
-                &observed.unsolicited_targets,
-            );
-            config.map_or(ServerConfigUpdateMethod::None, ServerConfigUpdateMethod::Reload)
-        };
-        if loaded_by_previous_agent || loaded.as_ref() == Some(&spec.config) {
-            return Ok(reload_if_needed(&spec.config));
+        if spec.is_loaded() {
+            return Ok(ServerConfigUpdateMethod::None);
         }
-        if self.state().loaded_clients.as_ref().is_some_and(|loaded| loaded.requires_restart_for(clients)) {
-            return Ok(ServerConfigUpdateMethod::Restart);
-        }
-        Ok(loaded.map_or(ServerConfigUpdateMethod::Restart, |loaded| reload_if_needed(&loaded)))
+        // The listeners and users that a previous agent gave the server are unknown.
+        let can_reload =
+            self.state().loaded_clients.as_ref().is_some_and(|loaded| !loaded.requires_restart_for(clients));
+        Ok(if can_reload { ServerConfigUpdateMethod::Reload } else { ServerConfigUpdateMethod::Restart })
     }
 
     /// Records whether a restart is pending, and returns whether it must wait for other nodes.
@@ -296,15 +252,10 @@ impl IngressServerReconcileStep {
         state.pending_restart.is_some_and(|pending| !pending.has_turn)
     }
 
-    /// Returns whether the server is so new that a change of the password would close routes to it ([`RouteMesh`]).
-    fn waits_for_peers_to_dial(&self) -> bool {
-        self.state().responding_since.is_some_and(|(_, since)| since.elapsed() < PEER_DIAL_DELAY)
-    }
-
     /// Returns whether `spec` changes any of the operator's options that the latest process cannot reload.
     fn has_unreloadable_options(&self, spec: &EngineOrWitnessLaunchSpec) -> bool {
         let loaded = LoadedServerOptionsFile::new(&self.settings, &spec.config_path);
-        !loaded.changes_to(&spec.config.without_routes()).is_empty()
+        !loaded.changes_to(spec.config.text()).is_empty()
     }
 
     async fn run_check(self, observed: IngressStepInputs) -> ReconcileStepCheckOutcome {
@@ -347,18 +298,11 @@ impl IngressServerReconcileStep {
             Ok((_, decision)) => (decision.into(), None),
             Err(fault) => (Err(fault), None),
         };
-        let rotation_progress = observed
-            .share
-            .rotation_progress()
-            .filter(|_| matches!(result, Ok(ReconcileStepSyncStatus::InSync(_))))
-            .filter(|progress| {
-                progress.stage != CredentialRotationStage::Offered || !self.waits_for_peers_to_dial()
-            });
         let config_progress = observed
             .share
             .server_config_progress(ServerConfigState::Applied)
             .filter(|_| matches!(result, Ok(ReconcileStepSyncStatus::InSync(_))));
-        // This comes last, because a blocked port must not hold up a rotation.
+        // This comes last, because a blocked port must not hold up a rollout.
         let result = match (result, blocked_listener) {
             (Ok(ReconcileStepSyncStatus::InSync(_)), Some(listener)) => {
                 Err(listeners::blocked_port_fault(listener))
@@ -367,11 +311,7 @@ impl IngressServerReconcileStep {
         };
         ReconcileStepCheckOutcome::new(
             result,
-            vec![
-                ObservedStateUpdate::Ingress(report),
-                ObservedStateUpdate::IngressConfig(config_progress),
-                ObservedStateUpdate::RotationApplied(ChildProcessName::Ingress, rotation_progress),
-            ],
+            vec![ObservedStateUpdate::Ingress(report), ObservedStateUpdate::IngressConfig(config_progress)],
         )
     }
 
@@ -389,9 +329,6 @@ impl IngressServerReconcileStep {
         };
         state.unresponsive_since = child.pid.filter(|_| !is_responding).map(since);
         if is_responding {
-            if state.responding_since.map(|(pid, _)| pid) != child.pid {
-                state.responding_since = child.pid.map(|pid| (pid, Instant::now()));
-            }
             return Ok(());
         }
         let log = self.settings.state_dir.join("log/ingress.log");
@@ -456,24 +393,23 @@ impl IngressServerReconcileStep {
         let snapshot = observed.clone();
         let method =
             run_blocking(move || step.update_method(&blocking_spec, &blocking_clients, &snapshot)).await?;
-        let step = self.clone();
         let spec_to_write = spec.clone();
-        let draft = run_blocking(move || {
-            step.certificates.persist()?;
-            spec_to_write.write_draft()
-        })
-        .await?;
+        let draft = run_blocking(move || spec_to_write.write_draft()).await?;
         nats_server::check_config(&spec.command, draft.path()).await.map_err(|fault| {
             observed.share.server_options(&self.settings).unwrap_or_default().redact(fault)
         })?;
         let spec_to_write = spec.clone();
-        run_blocking(move || spec_to_write.write()).await?;
+        run_blocking(move || {
+            drop(draft);
+            spec_to_write.stage()
+        })
+        .await?;
         self.request_run(ChildProcessControlRequest::Run(spec.command.clone()));
         match (method, observed.ingress.pid) {
-            (ServerConfigUpdateMethod::Reload(config), Some(pid)) => {
-                self.reload(pid, config, &spec).await?;
-                LoadedServerOptionsFile::new(&self.settings, &spec.config_path)
-                    .record(&spec.config.without_routes())?;
+            (ServerConfigUpdateMethod::Reload, Some(pid)) => {
+                ServerReloader::new(&self.settings, ConfiguredServer::Ingress, pid)
+                    .load_staged_config(spec.clone())
+                    .await?;
             }
             (ServerConfigUpdateMethod::Restart, Some(pid)) => {
                 // The clients of a single node have nowhere to go, so a drain would only prolong their outage.
@@ -481,34 +417,11 @@ impl IngressServerReconcileStep {
                 self.restart(pid, has_peers).await;
             }
             (ServerConfigUpdateMethod::RestartNow, Some(pid)) => self.restart(pid, false).await,
-            (ServerConfigUpdateMethod::None, Some(pid)) => {
-                let file = self.state().loaded_config.clone();
-                self.state().route_urls.record_skipped_reload(pid, file);
-            }
             _ => {}
         }
-        // Delete the draft last. If the agent dies before this, the leftover draft marks the update as incomplete.
-        drop(draft);
-        self.state().loaded_config = Some(spec.config);
+        self.state().pooling = spec.config.pooling();
         self.state().loaded_clients = Some(clients.clone());
         Ok(format!("configured the ingress server for {}", format_user_count(clients.users.len())))
-    }
-
-    /// Reloads the server `pid` with `config`, and then writes the configuration in `spec` for its next start.
-    async fn reload(
-        &self,
-        pid: u32,
-        config: RenderedNatsConfig,
-        spec: &EngineOrWitnessLaunchSpec,
-    ) -> Result<(), Fault> {
-        let transitional = EngineOrWitnessLaunchSpec { config: config.clone(), ..spec.clone() };
-        run_blocking(move || transitional.write()).await?;
-        let result = reload_server(pid, &self.settings.state_dir.join("log/ingress.log"), None).await;
-        let spec = spec.clone();
-        run_blocking(move || spec.write()).await?;
-        result?;
-        self.state().route_urls = LoadedRouteUrls::Known(pid, config);
-        Ok(())
     }
 }
 
@@ -574,8 +487,6 @@ pub struct IngressStepInputs {
     addresses: Option<NodeAddresses>,
     share: ObservedShare,
     ingress: ObservedChildProcess,
-    /// The route addresses of the servers to which the ingress server has dialed no route.
-    unsolicited_targets: BTreeSet<SocketAddr>,
     has_seen_holding_stream: bool,
     /// Needed only to detect a duplicate node id.
     engine: ObservedEngine,
@@ -590,7 +501,6 @@ impl ReconcileStep for IngressServerReconcileStep {
             addresses: observed.network.addresses.clone(),
             share: observed.share.clone(),
             ingress: observed.ingress,
-            unsolicited_targets: observed.cluster.view.unsolicited_targets.ingress.clone(),
             has_seen_holding_stream: observed.nimsforest.relay.has_seen_stream(),
             engine: observed.engine,
         }

@@ -7,6 +7,7 @@ use forest_core::cluster_record::{ClusterRecordDocument, NodeLeaveStage, SharedC
 use forest_core::id::NodeId;
 use forest_core::reason::Reason;
 use forest_core::registry;
+use forest_core::signed_document::StatementKey;
 use forest_jetstream::client::CachedNatsClient;
 use forest_jetstream::error::NatsServerRequestError;
 use forest_jetstream::peer_remove::PeerRemover;
@@ -28,7 +29,9 @@ use crate::cluster::store_identity::NodeStoreIdentityChecker;
 use crate::config::AgentSettings;
 use crate::engine::EngineProperties;
 use crate::fault::Fault;
-use crate::node::{ObservedClusterMember, ObservedNodeState, ObservedShare, SystemAccountEndpoint};
+use crate::node::{
+    AcceptedDocument, ObservedClusterMember, ObservedNodeState, ObservedShare, SystemAccountEndpoint,
+};
 use crate::share::ShareDir;
 use crate::steps::{ReconcileStep, ReconcileStepCheckOutcome, ReconcileStepSyncStatus};
 use crate::stream_inventory::StreamInventoryGatherer;
@@ -230,7 +233,7 @@ impl NodeLeaveReconcileStep {
                 Ok("recorded that this node's engine has stopped".to_owned())
             }
             NodeLeaveAction::PeerRemove(name) => {
-                let SystemAccountEndpoint { address, credentials, .. } =
+                let SystemAccountEndpoint { address, key, .. } =
                     SystemAccountEndpoint::select(&self.settings, &observed).ok_or_else(|| {
                         Fault::new(Reason::SecretsMissing, "no local server accepts system account requests")
                     })?;
@@ -239,7 +242,7 @@ impl NodeLeaveReconcileStep {
                     .client
                     .lock()
                     .await
-                    .get_or_connect(address, Some(&credentials), META_REQUEST_TIMEOUT)
+                    .get_or_connect(address, Some(&key), META_REQUEST_TIMEOUT)
                     .await
                     .map_err(to_fault)?;
                 let leader = observed.cluster.view.meta_group.as_ref().map_or("", |group| &group.leader);
@@ -247,10 +250,11 @@ impl NodeLeaveReconcileStep {
                 Ok(format!("peer-removed {name} from the meta group"))
             }
             NodeLeaveAction::WriteTombstone(departed) => {
-                let forest = self.settings.forest.clone();
                 let id = parse_node_id(&departed)?;
-                let remove_entry =
-                    move |registry: &_| registry::remove_node(registry, &forest, &id, Timestamp::now());
+                let remove_entry = move |registry: &_, accepted: &AcceptedDocument| {
+                    let key = StatementKey::Node(&accepted.key);
+                    registry::remove_node(registry, accepted.content(), key, &id, Timestamp::now())
+                };
                 self.registrar.apply_change(share_dir(&observed.share)?, remove_entry).await?;
                 Ok(format!("removed {departed} from the registry"))
             }
@@ -452,14 +456,6 @@ impl ReconcileStep for NodeLeaveReconcileStep {
 
     fn check(&self, observed: ObservedClusterMember) -> BoxFuture<'static, ReconcileStepCheckOutcome> {
         let step = self.clone();
-        if let Some(endpoint) = SystemAccountEndpoint::select(&self.settings, &observed) {
-            if let Ok(mut client) = self.client.try_lock() {
-                client.drop_if_credentials_differ(&endpoint.credentials);
-            }
-            if let Ok(mut evacuator) = self.evacuator.try_lock() {
-                evacuator.drop_if_credentials_differ(&endpoint.credentials);
-            }
-        }
         run_blocking(move || step.compare(&observed)).map(ReconcileStepCheckOutcome::from).boxed()
     }
 

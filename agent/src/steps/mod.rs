@@ -4,6 +4,8 @@
 mod address;
 mod binaries;
 mod blocking;
+mod certificates;
+mod document;
 mod engine;
 mod firewall;
 mod ingress;
@@ -21,21 +23,25 @@ use std::ffi::OsStr;
 use std::path::Path;
 use std::sync::Arc;
 
+use forest_core::cluster_record::VerifiedClusterRecord;
 use forest_core::registry::RegistryTimeouts;
 use sha2::{Digest, Sha256};
 
 use crate::cluster::planned_restart::PlannedRestartCoordinator;
 use crate::config::AgentSettings;
-use crate::engine::certificate::NodeCertificateIssuer;
 use crate::engine::configured_engine;
 use crate::engine::version::BinaryVersionCache;
 use crate::firewall::tools::SystemFirewallTools;
-use crate::node::DesiredRunSender;
+use crate::node::{ClusterRecordSnapshot, DesiredRunSender, ObservedShare, SecretsSnapshot};
 use crate::stream_inventory::StreamInventoryGatherer;
 
 pub use address::NodeAddressSelectionStep;
 pub use binaries::BinaryDownloadStep;
 pub use blocking::{DiskThreadQuota, ensure_dir_creatable, run_blocking};
+pub use document::{
+    SignedDocumentStore, accepted_document, authorized_document, deliver_document, export_secrets,
+    fetch_documents_from_peers, stored_document,
+};
 pub use engine::EngineReconcileStep;
 pub use firewall::{
     FirewallReconcileStep, initial_firewall_start_blocker, remove_rules as remove_firewall_rules,
@@ -47,10 +53,7 @@ pub use local_files::{DataDirReconcileStep, NodeInfoFileReconcileStep};
 pub use registry::cache::RegistryCache;
 pub use registry::queue_lock::lock_path as queue_lock_path;
 pub use registry::{NodeRegistrar, RegistryEntryReconcileStep, read_fault};
-pub use secrets::{
-    SecretsReconcileStep, SecretsStore, accepted_document, authorized_document, cached_secrets,
-    newest_known_version,
-};
+pub use secrets::{SecretsReconcileStep, SecretsStore};
 pub use server_binary::AuxiliaryServerBinary;
 pub use step::{
     ErasedReconcileStep, ReconcileDecision, ReconcileStep, ReconcileStepCheckOutcome, ReconcileStepName,
@@ -116,7 +119,6 @@ fn build_steps(
     let ReconcileStepDeps { timeouts, registry_cache, search_path, versions, share_socket } = deps;
     let registrar = NodeRegistrar::new(Arc::clone(settings), timeouts);
     let secrets_store = SecretsStore::new(registrar.clone());
-    let certificates = NodeCertificateIssuer::new(Arc::clone(settings));
     let program = configured_engine(settings);
     let auxiliary_binary =
         AuxiliaryServerBinary::new(settings, program.witness_binary(settings, search_path));
@@ -124,11 +126,10 @@ fn build_steps(
         .standby_binary(settings, search_path)
         .map(|binary| AuxiliaryServerBinary::new(settings, binary));
     let ingress_binary = standby_binary.as_ref().unwrap_or(&auxiliary_binary).clone();
-    let stores = || (secrets_store.clone(), certificates.clone());
     let witness = QuorumWitnessReconcileStep::new(
         Arc::clone(settings),
         auxiliary_binary.clone(),
-        stores(),
+        secrets_store.clone(),
         supervisor_tx.clone(),
         versions,
         streams.clone(),
@@ -137,7 +138,7 @@ fn build_steps(
         Arc::clone(settings),
         auxiliary_binary,
         standby_binary,
-        stores(),
+        secrets_store.clone(),
         supervisor_tx.clone(),
         versions,
     )
@@ -145,7 +146,7 @@ fn build_steps(
     let ingress = IngressServerReconcileStep::new(
         Arc::clone(settings),
         ingress_binary,
-        stores(),
+        secrets_store.clone(),
         supervisor_tx.clone(),
         versions,
     );
@@ -164,12 +165,17 @@ fn build_steps(
         ),
         (ReconcileStepName::DataDir, Arc::new(DataDirReconcileStep::new(settings))),
         (ReconcileStepName::Binaries, Arc::new(binaries)),
+        (ReconcileStepName::Document, Arc::new(SignedDocumentStore::new(registrar.clone()))),
         (ReconcileStepName::Secrets, Arc::new(SecretsReconcileStep::new(secrets_store))),
         (
             ReconcileStepName::Registry,
             Arc::new(RegistryEntryReconcileStep::new(registrar.clone(), registry_cache)),
         ),
         (ReconcileStepName::Firewall, Arc::new(firewall)),
+        (
+            ReconcileStepName::Certificates,
+            Arc::new(certificates::CertificatesReconcileStep::new(Arc::clone(settings))),
+        ),
         (ReconcileStepName::Leave, Arc::new(leave)),
         (ReconcileStepName::StoreImport, Arc::new(StoreImportReconcileStep::new(settings))),
         (ReconcileStepName::Witness, Arc::new(witness)),
@@ -177,6 +183,27 @@ fn build_steps(
         (ReconcileStepName::Ingress, Arc::new(ingress)),
     ];
     (steps, registrar)
+}
+
+/// Adds the signed document and the cluster record that a previous run has cached to `share`. Blocks.
+pub fn restore_cached_secrets(settings: &AgentSettings, share: &mut ObservedShare) {
+    if let Some(document) = stored_document(settings) {
+        share.set_document(document);
+    }
+    if let Some(document) = &share.document
+        && let Some(cached) = registry::cache::read_cached_record(&settings.state_dir)
+        && let Some(VerifiedClusterRecord { record, .. }) =
+            VerifiedClusterRecord::from_own_copy(&cached, document.content())
+    {
+        share.set_record(ClusterRecordSnapshot { record, read_at: None });
+    }
+}
+
+/// Returns what was last in effect, or `None` unless the node is a member of a bootstrapped forest. Blocks.
+pub fn cached_secrets(settings: &AgentSettings) -> Option<SecretsSnapshot> {
+    let mut share = ObservedShare::default();
+    restore_cached_secrets(settings, &mut share);
+    share.secrets.map(Arc::unwrap_or_clone)
 }
 
 /// Returns a digest of the machine id and `state_dir` that distinguishes installations with the same node id.

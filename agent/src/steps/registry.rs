@@ -2,8 +2,8 @@
 
 pub(super) mod cache;
 pub(super) mod queue_lock;
+pub(super) mod verified;
 
-use std::convert::Infallible;
 use std::os::fd::AsFd;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -15,26 +15,29 @@ use forest_core::registry::{
     self, ComputedNodeRegistration, DocumentReadError, DocumentSnapshot, DocumentUpdateError,
     DocumentUpdateOptions, DocumentUpdateOutcome, FsRegistryBackend, NodeLivenessResults, NodePorts,
     NodeRegistration, ProcessIdentity, RegistrationError, Registry, RegistryEntryAction, RegistryNodeEntry,
-    RegistryTimeouts, RegistryUpdateQueue, SharedDocumentPaths, SystemClock, register,
+    RegistryTimeouts, RegistryUpdateQueue, SharedDocument as _, SharedDocumentPaths, SystemClock,
+    VerifiedRegistry, register,
 };
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use jiff::Timestamp;
 use serde_json::Value;
 
-use super::registry::cache::RegistryCache;
-use super::secrets::read_cached_record;
+use super::registry::cache::{RegistryCache, read_cached_record};
 use super::share::hung_fault;
 use crate::cluster::leave::removal_delay::NodeRemovalDelay;
 use crate::config::AgentSettings;
 use crate::engine::store::downgrade_guard;
 use crate::fault::{Fault, SUDO_REMEDY, format_chain};
-use crate::node::{NodeAddresses, ObservedNodeState, ObservedShare, ObservedStateUpdate, RegistrySnapshot};
+use crate::node::{
+    AcceptedDocument, NodeAddresses, ObservedNodeState, ObservedShare, ObservedStateUpdate, RegistrySnapshot,
+};
 use crate::removal_marker;
 use crate::share::ShareDir;
 use crate::share::io_worker::IoWorker;
 use crate::steps::{ReconcileStep, ReconcileStepCheckOutcome, ReconcileStepSyncStatus};
 use duplicate_id::DuplicateNodeIdDetector;
+use verified::{VerifiedShareState, no_document_fault};
 
 mod conflicts;
 mod duplicate_id;
@@ -60,6 +63,7 @@ pub struct NodeRegistrar {
     duplicate_detector: Arc<Mutex<DuplicateNodeIdDetector>>,
     /// Whether this node's registry entry has been in sync at any time since this process started.
     was_in_sync: Arc<AtomicBool>,
+    verified: Arc<Mutex<VerifiedShareState>>,
 }
 
 /// The result of registering this node in the registry.
@@ -90,6 +94,7 @@ impl NodeRegistrar {
             update_worker,
             duplicate_detector,
             was_in_sync,
+            verified: Arc::default(),
         }
     }
 
@@ -109,7 +114,7 @@ impl NodeRegistrar {
         Ok(FsRegistryBackend::new(fd, dir.path(), Some(Arc::clone(&self.queue))))
     }
 
-    /// Reads the registry and lists the quarantined corrupt copies next to it.
+    /// Reads the registry without verifying it, and lists the quarantined corrupt copies next to it.
     ///
     /// # Errors
     /// Fails with `registry_hung` on a timeout, or if the directory cannot be opened. Read errors are in the inner
@@ -183,20 +188,35 @@ impl NodeRegistrar {
         Err(probe_limit_fault())
     }
 
-    /// Repairs a corrupt registry without registering. Used before the forest's secrets are known.
+    /// Repairs a corrupt registry without registering. Used before the cluster record is known.
     async fn repair(&self, dir: &ShareDir) -> Result<String, Fault> {
-        let outcome = self.apply_change(dir, |_| None).await?;
+        let outcome = self.update_unverified(dir, |_| Ok(None)).await?;
         Ok(repair_summary(&outcome).unwrap_or_else(|| "the registry is unchanged".to_owned()))
     }
 
-    /// Applies `change` to the registry under its write lease. A missing registry is not created.
+    /// Applies `change` to the verified registry under its write lease, and signs this node's entry if it changes. A
+    /// missing registry is not created.
     ///
     /// # Errors
     /// Fails if the update fails or times out. No data is lost in that case.
     pub async fn apply_change(
         &self,
         dir: &ShareDir,
-        change: impl Fn(&Registry) -> Option<Registry> + Send + 'static,
+        change: impl Fn(&Registry, &AcceptedDocument) -> Option<Registry> + Send + 'static,
+    ) -> Result<(), Fault> {
+        let mut verifier = self.verifier(dir).await?;
+        let change = move |file: &Registry| {
+            let view = verifier.verify_registry(file);
+            verifier.require_writable()?;
+            Ok(verifier.sign_registry(&view, change(&view.registry, &verifier.document)))
+        };
+        self.update_unverified(dir, change).await.map(drop)
+    }
+
+    async fn update_unverified(
+        &self,
+        dir: &ShareDir,
+        change: impl FnMut(&Registry) -> Result<Option<Registry>, Fault> + Send + 'static,
     ) -> Result<DocumentUpdateOutcome, Fault> {
         let backend = self.backend(dir)?;
         let timeouts = self.timeouts.clone();
@@ -204,14 +224,13 @@ impl NodeRegistrar {
         let owner = ProcessIdentity::current(&format!("forest-agent {}", self.settings.node));
         let operation = format!("updating {}", self.settings.registry.display());
         let job_timeout = timeouts.overall + timeouts.overall / 2;
-        let job = move || {
-            registry::update(&backend, &SystemClock, &owner, &timeouts, &options, |registry: &Registry| {
-                Ok::<_, Infallible>(change(registry))
-            })
-        };
+        let job = move || registry::update(&backend, &SystemClock, &owner, &timeouts, &options, change);
         let result =
             self.update_worker.run(&operation, job_timeout, job).await.map_err(|err| hung_fault(&err))?;
-        result.map_err(|err| Fault::new(err.reason().unwrap_or(Reason::RegistryWrite), format_chain(&err)))
+        result.map_err(|err| match err {
+            DocumentUpdateError::Change(fault) => fault,
+            err => Fault::new(err.reason().unwrap_or(Reason::RegistryWrite), format_chain(&err)),
+        })
     }
 
     /// Makes one attempt to write this node's registry entry. The inner `Err` lists conflicting entries that must be
@@ -222,6 +241,8 @@ impl NodeRegistrar {
         registration: NodeRegistration,
         cached: Option<Arc<Registry>>,
     ) -> Result<Result<AppliedNodeRegistration, Vec<RegistryNodeEntry>>, Fault> {
+        let mut verifier = self.verifier(dir).await?;
+        verifier.require_writable()?;
         let backend = self.backend(dir)?;
         let timeouts = self.timeouts.clone();
         let files = self.files();
@@ -232,20 +253,25 @@ impl NodeRegistrar {
         let job_timeout = 2 * timeouts.overall + 4 * timeouts.stale_after;
         let job = move || {
             let mut action = RegistryEntryAction::None;
-            let mut entry = Value::Null;
+            let mut latest = Registry::empty();
             let create_missing = settings.share.is_none()
                 || (cached.is_some() && is_forest_directory(&backend, &settings, &timeouts));
             let options =
-                DocumentUpdateOptions { create_missing, files, intent: Some(registration.to_intent()) };
-            let change = |registry: &Registry| {
-                let change = register(registry, &registration)?;
+                DocumentUpdateOptions { create_missing, files, intent: verifier.intent(&registration) };
+            let change = |file: &Registry| {
+                let view = verifier.verify_registry(file);
+                let change = register(&view.registry, &registration)?;
                 // Keep the earlier action if a retry finds nothing to do, because the change was then made by or for
                 // this update.
                 if change.action != RegistryEntryAction::None || action == RegistryEntryAction::None {
                     action = change.action;
                 }
-                entry = change.entry;
-                Ok(change.registry)
+                // Verification may have found a newer document.
+                let next = verifier
+                    .sign_registry(&view, change.registry)
+                    .filter(|_| verifier.require_writable().is_ok());
+                latest = next.clone().unwrap_or(view.registry);
+                Ok(next)
             };
             let cached = cached.as_deref();
             let outcome = registry::update_with_cache(
@@ -257,6 +283,8 @@ impl NodeRegistrar {
                 cached,
                 change,
             )?;
+            let latest = verifier.remember_registry(&latest);
+            let entry = latest.entry_json(&settings.forest, &settings.node).cloned().unwrap_or_default();
             let was_repaired =
                 action == RegistryEntryAction::None && outcome != DocumentUpdateOutcome::Unchanged;
             let repair = repair_summary(&outcome).or_else(|| {
@@ -294,7 +322,7 @@ impl NodeRegistrar {
     }
 }
 
-/// Returns whether the registry directory has the same bootstrap id as this node's cached secrets, which proves that it
+/// Returns whether the registry directory has the same bootstrap id as this node's cached record, which proves that it
 /// is the forest's.
 fn is_forest_directory(
     backend: &FsRegistryBackend,
@@ -409,6 +437,13 @@ async fn check_registry(
         ))
         .into();
     };
+    let verifier = match &share.document {
+        Some(document) => {
+            registrar.follow(document);
+            registrar.verifier(dir).await
+        }
+        None => Err(no_document_fault()),
+    };
     let (snapshot, corrupt_copies) = match registrar.read(dir).await {
         Ok(read_result) => read_result,
         Err(fault) => return Err(fault).into(),
@@ -416,11 +451,11 @@ async fn check_registry(
     let mut updates = vec![ObservedStateUpdate::QuarantinedFiles(corrupt_copies)];
     let snapshot = match snapshot {
         Ok(snapshot) => snapshot,
-        // The forest's secrets are written before a new registry is created.
+        // The cluster record is written before a new registry is created.
         Err(DocumentReadError::Missing(_))
             if share.secrets.is_none() && registrar.settings.share.is_none() =>
         {
-            let message = "waiting for the forest's secrets before creating the registry";
+            let message = "waiting for the cluster record before creating the registry";
             return ReconcileStepCheckOutcome::new(Err(Fault::new(Reason::SecretsMissing, message)), updates);
         }
         Err(err) => {
@@ -432,52 +467,104 @@ async fn check_registry(
             return ReconcileStepCheckOutcome::new(result, updates);
         }
     };
-    let DocumentSnapshot { doc, bytes, .. } = snapshot;
-    // A registry that has lost data is neither acted on as it is nor cached.
-    let repaired = cache.registry_with_own_entry().and_then(|cached| doc.repaired_from(&cached));
-    let has_lost_data = repaired.is_some();
-    let registry = repaired.unwrap_or_else(|| {
-        cache.update(doc.clone());
-        doc
-    });
-    let tombstone = registry.tombstone(&registrar.settings.forest, &registrar.settings.node);
-    let removed_at = cache.removal_time(tombstone.clone()).await;
-    let last_read = RegistrySnapshot::new(&registrar.settings, registry.clone(), Some(Instant::now()));
-    updates.push(ObservedStateUpdate::Registry(Arc::new(last_read)));
-    updates.push(ObservedStateUpdate::Removed(removed_at.clone()));
-    let result = match removed_at {
-        Some(since) => Err(removal_marker::removed_fault(&registrar.settings, &since)),
-        None if has_lost_data && share.secrets.is_some() => {
-            let path = registrar.settings.registry.display();
-            let message = format!(
-                "{path} has lost data: another program dropped keys it does not know, or an old copy was \
-                 restored"
-            );
-            Ok(ReconcileStepSyncStatus::Drifted(Fault::new(Reason::RegistryRolledBack, message)))
-        }
-        None => check_entry(&registrar, &registry, &addresses, share.secrets.is_some()).await,
+    // This restores what is not signed, such as the records of the forests.
+    let repaired = cache.registry_with_own_entry().and_then(|cached| snapshot.doc.repaired_from(&cached));
+    let has_lost_keys = repaired.is_some();
+    let verify = move || {
+        let mut verifier = verifier?;
+        let mut view = verifier.verify_registry(&repaired.unwrap_or(snapshot.doc));
+        view.has_lost_data |= has_lost_keys;
+        view.registry = verifier.remember_registry(&view.registry);
+        Ok((view, verifier))
     };
+    let (view, verifier) = match registrar.run_verification(&registrar.files().file, verify).await {
+        Ok(Ok(verified)) => verified,
+        Ok(Err(fault)) | Err(fault) => return ReconcileStepCheckOutcome::new(Err(fault), updates),
+    };
+    let settings = &registrar.settings;
+    let registry = &view.registry;
+    cache.update(registry.clone());
+    let tombstone = registry.tombstone(&settings.forest, &settings.node);
+    // A former member without a signed tombstone is back as soon as it is admitted again.
+    let tombstone = tombstone.filter(|_| registry.has_signed_tombstone(&settings.forest, &settings.node));
+    let removed_at = cache.removal_time(tombstone.clone()).await;
+    // The plain entries of an open forest stay in the file, so they are reported for exactly as long as they exist.
+    let tampering = tampering_fault(settings, &view);
+    let removed_forgery = tampering.clone().filter(|_| view.needs_repair());
+    updates.extend([
+        ObservedStateUpdate::Registry(Arc::new(RegistrySnapshot::new(
+            settings,
+            registry.clone(),
+            Some(Instant::now()),
+        ))),
+        ObservedStateUpdate::Removed(removed_at.clone()),
+        ObservedStateUpdate::Tampering(registrar.track_tampering(removed_forgery)),
+    ]);
+    let identity = verifier.document.key.public_key().identity();
+    let result = match removed_at {
+        Some(since) => Err(removal_marker::removed_fault(settings, &since)),
+        None if share.admitted().is_none() => Err(no_document_fault()),
+        None if view.needs_repair() && share.secrets.is_some() => {
+            Ok(ReconcileStepSyncStatus::Drifted(repair_fault(settings, &view)))
+        }
+        None => check_entry(&registrar, registry, &addresses, identity, share.secrets.is_some()).await,
+    };
+    let result = result.and_then(|status| match (status, tampering) {
+        (ReconcileStepSyncStatus::InSync(_), Some(fault)) => Err(fault.with_remedy(PLAIN_ENTRY_REMEDY)),
+        (status @ ReconcileStepSyncStatus::InSync(_), None) => Ok(status),
+        (status, _) => verifier.require_writable().map(|()| status),
+    });
     ReconcileStepCheckOutcome::new(result, updates).with_persist(move || {
-        cache.persist((!has_lost_data).then_some(&bytes), tombstone.as_deref());
+        cache.persist(view.registry.render().as_bytes(), tombstone.as_deref());
         Ok(Vec::new())
     })
 }
 
-/// Checks this node's entry in `registry`. `is_bootstrapped` says whether the forest's secrets exist.
+/// Remedy for an entry that another tool has written in an open forest.
+const PLAIN_ENTRY_REMEDY: &str = "run forest-agent on that node, or delete its entry from the registry";
+
+fn tampering_fault(settings: &AgentSettings, view: &VerifiedRegistry) -> Option<Fault> {
+    (!view.tampering.is_empty()).then(|| {
+        let path = settings.registry.display();
+        let message = format!("ignored what no member has signed in {path}: {}", view.tampering.join(", "));
+        Fault::new(Reason::ShareTampered, message)
+    })
+}
+
+fn repair_fault(settings: &AgentSettings, view: &VerifiedRegistry) -> Fault {
+    let path = settings.registry.display();
+    tampering_fault(settings, view).unwrap_or_else(|| {
+        if view.has_lost_data {
+            let message = format!("{path} has lost data: something was deleted, or an old copy was restored");
+            return Fault::new(Reason::RegistryRolledBack, message);
+        }
+        Fault::new(Reason::EntryDrifted, format!("{path} has entries or tombstones that no longer apply"))
+    })
+}
+
+/// Checks this node's entry in `registry`, which its key `identity` must have signed.
 async fn check_entry(
     registrar: &NodeRegistrar,
     registry: &Registry,
     addresses: &NodeAddresses,
+    identity: &str,
     is_bootstrapped: bool,
 ) -> Result<ReconcileStepSyncStatus, Fault> {
     let settings = &registrar.settings;
     let step_check = match registrar.plan(registry, addresses).await {
-        // Bootstrap first, because other nodes that see an entry assume that the forest's secrets exist.
+        // Bootstrap first, because other nodes that see an entry assume that the cluster record exists.
         Ok((change, _)) if change.action == RegistryEntryAction::Add && !is_bootstrapped => {
-            let message = "waiting for the forest's secrets before registering this node";
+            let message = "waiting for the cluster record before registering this node";
             return Err(Fault::new(Reason::SecretsMissing, message));
         }
-        Ok((change, _)) => {
+        Ok((mut change, _)) => {
+            let signature =
+                registry.entry(&settings.forest, &settings.node).and_then(|entry| entry.signature());
+            if change.action == RegistryEntryAction::None
+                && signature.is_none_or(|signature| signature.signer() != identity)
+            {
+                change.action = RegistryEntryAction::Update;
+            }
             registrar.was_in_sync.fetch_or(change.action == RegistryEntryAction::None, Ordering::Relaxed);
             check_from_change(settings, registry, &change)
         }

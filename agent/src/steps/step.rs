@@ -19,12 +19,16 @@ pub enum ReconcileStepName {
     DataDir,
     /// Reconcile step: the engine binary is installed.
     Binaries,
+    /// Reconcile step: the node has a key, and follows a signed document that admits it.
+    Document,
     /// Reconcile step: the forest is bootstrapped and its secrets exist.
     Secrets,
     /// Reconcile step: this node's registry entry is up to date.
     Registry,
     /// Reconcile step: the node's firewall allows exactly the intended sources.
     Firewall,
+    /// Reconcile step: the servers have the node's certificate and the pins of the current members.
+    Certificates,
     /// Reconcile step: no node is leaving the forest, or its departure is making progress.
     Leave,
     /// Reconcile step: no import of an existing JetStream store is in progress.
@@ -38,15 +42,17 @@ pub enum ReconcileStepName {
 }
 
 impl ReconcileStepName {
-    pub const ALL: [Self; 13] = [
+    pub const ALL: [Self; 15] = [
         Self::Address,
         Self::Share,
         Self::NodeInfo,
         Self::DataDir,
         Self::Binaries,
+        Self::Document,
         Self::Secrets,
         Self::Registry,
         Self::Firewall,
+        Self::Certificates,
         Self::Leave,
         Self::StoreImport,
         Self::Witness,
@@ -62,9 +68,11 @@ impl ReconcileStepName {
             Self::NodeInfo => "node_info",
             Self::DataDir => "data_dir",
             Self::Binaries => "binaries",
+            Self::Document => "document",
             Self::Secrets => "secrets",
             Self::Registry => "registry",
             Self::Firewall => "firewall",
+            Self::Certificates => "certificates",
             Self::Leave => "leave",
             Self::StoreImport => "store_import",
             Self::Witness => "witness",
@@ -85,7 +93,9 @@ impl ReconcileStepName {
             | Self::NodeInfo
             | Self::DataDir
             | Self::Binaries
+            | Self::Document
             | Self::Firewall
+            | Self::Certificates
             | Self::Leave
             | Self::StoreImport => &[],
             Self::Secrets => &[Self::Share],

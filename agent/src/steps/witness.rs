@@ -7,6 +7,7 @@ use std::time::Instant;
 
 use forest_core::cluster_record::{ClusterRecordDocument, QuorumWitnessAssignment};
 use forest_core::reason::Reason;
+use forest_core::server_config::ConfiguredServer;
 use forest_jetstream::client::CachedNatsClient;
 use forest_jetstream::peer_remove::PeerRemover;
 use futures::FutureExt;
@@ -18,24 +19,23 @@ use super::secrets::SecretsStore;
 use super::server_binary::AuxiliaryServerBinary;
 use crate::cluster::admin_server::TempSystemAccountServerLauncher;
 use crate::cluster::inputs::MembershipPlanWithInputs;
-use crate::cluster::membership::{QuorumWitnessPlan, witness_assignment_for};
-use crate::cluster::reload::reload_server;
+use crate::cluster::membership::QuorumWitnessPlan;
+use crate::cluster::reload::ServerReloader;
 use crate::cluster::start_order::wait_for_route_port;
 use crate::cluster::witness;
-use crate::cluster::witness::loaded_config::{LoadedWitnessConfigFile, sha256_of};
 use crate::cluster::witness_replicas;
 use crate::config::AgentSettings;
-use crate::engine::certificate::NodeCertificateIssuer;
 use crate::engine::configured_engine;
 use crate::engine::launch_spec::EngineOrWitnessLaunchSpec;
+use crate::engine::nats_server;
 use crate::engine::restart_request::RestartRequestFile;
+use crate::engine::server_options::LoadedServerOptionsFile;
 use crate::engine::version::BinaryVersionCache;
-use crate::engine::{nats_server, routes};
 use crate::fault::Fault;
 use crate::nimsforest::streams::HOLDER_MANAGED_STREAMS;
 use crate::node::{
     ChildProcessName, DesiredNimsforestRole, DesiredRunSender, ObservedClusterMember, ObservedNodeState,
-    ObservedShare, ObservedStateUpdate, SystemAccountEndpoint,
+    ObservedShare,
 };
 use crate::steps::{ReconcileDecision, ReconcileStep, ReconcileStepCheckOutcome, ReconcileStepSyncStatus};
 use crate::stream_inventory::StreamInventoryGatherer;
@@ -54,7 +54,6 @@ pub struct QuorumWitnessReconcileStep {
     settings: Arc<AgentSettings>,
     binary: AuxiliaryServerBinary,
     secrets_store: SecretsStore,
-    certificates: NodeCertificateIssuer,
     supervisor_tx: DesiredRunSender,
     admin_server: TempSystemAccountServerLauncher,
     versions: BinaryVersionCache,
@@ -70,8 +69,6 @@ pub struct QuorumWitnessReconcileStep {
 struct QuorumWitnessCheckResult {
     membership: Option<MembershipPlanWithInputs>,
     decision: ReconcileDecision<QuorumWitnessAction>,
-    /// Whether the local witness has loaded its credentials, or there is definitely no local witness.
-    has_loaded_credentials: bool,
 }
 
 impl QuorumWitnessReconcileStep {
@@ -80,7 +77,7 @@ impl QuorumWitnessReconcileStep {
     pub fn new(
         settings: Arc<AgentSettings>,
         binary: AuxiliaryServerBinary,
-        (secrets_store, certificates): (SecretsStore, NodeCertificateIssuer),
+        secrets_store: SecretsStore,
         supervisor_tx: DesiredRunSender,
         versions: &BinaryVersionCache,
         streams: Option<StreamInventoryGatherer>,
@@ -98,7 +95,6 @@ impl QuorumWitnessReconcileStep {
             settings,
             binary,
             secrets_store,
-            certificates,
             supervisor_tx,
             admin_server,
             versions,
@@ -130,18 +126,10 @@ impl QuorumWitnessReconcileStep {
         };
         if observed.share.removed_at.is_some() {
             let decision = decide_absent(&actual, "the node was removed from the forest");
-            return Ok(QuorumWitnessCheckResult {
-                membership: None,
-                decision,
-                has_loaded_credentials: false,
-            });
+            return Ok(QuorumWitnessCheckResult { membership: None, decision });
         }
         let membership = MembershipPlanWithInputs::collect(&self.settings, observed)?;
         let plan = &membership.plan.witness;
-        let has_loaded_credentials = match plan {
-            QuorumWitnessPlan::Run(_) => observed.witness.pid.is_some(),
-            plan => *plan == QuorumWitnessPlan::Absent,
-        };
         let decision = if membership.is_permanently_standalone(&self.settings) {
             decide_absent(&actual, "a standalone server needs no witness")
         } else {
@@ -153,7 +141,7 @@ impl QuorumWitnessReconcileStep {
             }
             decide(plan, &actual)
         };
-        Ok(QuorumWitnessCheckResult { membership: Some(membership), decision, has_loaded_credentials })
+        Ok(QuorumWitnessCheckResult { membership: Some(membership), decision })
     }
 
     /// Collects the actual state that matters for running the witness `assignment`.
@@ -174,8 +162,7 @@ impl QuorumWitnessReconcileStep {
         if membership.will_bootstrap() && observed.engine.pid().is_none() && !observed.witness.active {
             self.check_version_compatible()?;
         }
-        let (spec, digest) = self.launch_spec(membership, observed, assignment)?;
-        let is_recorded = LoadedWitnessConfigFile::new(&self.settings).has_digest(&digest);
+        let spec = self.launch_spec(membership, observed, assignment)?;
         let is_requested = self.last_request() == Some(ChildProcessControlRequest::Run(spec.command.clone()));
         Ok(QuorumWitnessLaunchFacts {
             binary_problem: None,
@@ -183,19 +170,20 @@ impl QuorumWitnessReconcileStep {
             // different one.
             is_other_witness: observed.witness.active
                 && !witness::store_dir(&self.settings, &assignment.name).exists(),
-            is_prepared: spec.is_written() && is_requested && is_recorded,
+            is_prepared: spec.is_written() && is_requested,
+            reload_pid: observed.witness.pid.filter(|_| !spec.is_loaded() && self.is_reloadable(&spec)),
             restart_pid: self.pid_needing_restart(observed),
         })
     }
 
-    /// Returns the witness's launch spec and a digest of its credentials and certificate.
+    /// Returns the witness's launch spec.
     fn launch_spec(
         &self,
         membership: &MembershipPlanWithInputs,
         observed: &ObservedClusterMember,
         assignment: &QuorumWitnessAssignment,
-    ) -> Result<(EngineOrWitnessLaunchSpec, String), Fault> {
-        let (Some(record), Some(address)) = (&membership.record, observed.address()) else {
+    ) -> Result<EngineOrWitnessLaunchSpec, Fault> {
+        let (Some(key), Some(address)) = (observed.share.node_key(), observed.address()) else {
             return Err(Fault::new(
                 Reason::SecretsMissing,
                 "the forest's secrets or the node's address are no longer available",
@@ -203,15 +191,20 @@ impl QuorumWitnessReconcileStep {
         };
         let binary = self.binary.path.clone()?;
         let settings = &*self.settings;
-        let tls = self.certificates.current(record, address)?;
-        let name = &assignment.name;
-        let credentials = record.active_credentials();
-        let tls = tls.as_ref();
-        let inputs =
-            witness::QuorumWitnessLaunchInputs { settings, binary: &binary, name, record, address, tls };
-        let spec = inputs.launch_spec(&membership.routes, &observed.share.server_options(settings)?);
-        let certificate = tls.map(|tls| tls.digest.as_str()).unwrap_or_default();
-        Ok((spec, routes::credentials_digest(credentials.accept, credentials.sys) + certificate))
+        let inputs = witness::QuorumWitnessLaunchInputs {
+            settings,
+            binary: &binary,
+            name: &assignment.name,
+            key,
+            address,
+        };
+        Ok(inputs.launch_spec(&membership.routes, &observed.share.server_options(settings)?))
+    }
+
+    /// Returns whether the running witness would accept `spec` in a reload. Otherwise it waits for the engine's restart.
+    fn is_reloadable(&self, spec: &EngineOrWitnessLaunchSpec) -> bool {
+        let options = LoadedServerOptionsFile::new(&self.settings, &spec.config_path);
+        options.changes_to(spec.config.text()).is_empty() && spec.keeps_listeners_and_user()
     }
 
     /// Checks that the witness's version can form a meta group with the engine.
@@ -222,15 +215,10 @@ impl QuorumWitnessReconcileStep {
 
     /// Returns the witness's pid if it must be restarted, which is the case if:
     ///
-    /// - it was started with previous credentials,
     /// - it is hung, so that stopping it cannot affect the quorum, or
     /// - the operator requested a restart and the new engine is healthy. Until then the witness is needed for the
     ///   quorum.
     fn pid_needing_restart(&self, observed: &ObservedClusterMember) -> Option<u32> {
-        let stale_pid = LoadedWitnessConfigFile::new(&self.settings).stale_pid();
-        if stale_pid.is_some() && stale_pid == observed.witness.pid {
-            return stale_pid;
-        }
         if let Some(hang) = observed.witness.current_hang() {
             return Some(hang.pid);
         }
@@ -269,8 +257,12 @@ impl QuorumWitnessReconcileStep {
                 run_blocking(move || witness::delete_stores(&settings)).await?;
                 Ok("deleted the stores of this node's previous witnesses".to_owned())
             }
-            (QuorumWitnessAction::Restart(pid), _) if self.try_reload_certificate(&observed, pid).await => {
-                Ok(format!("the witness (pid {pid}) reloaded its certificate"))
+            (QuorumWitnessAction::Reload(assignment, pid), Some(membership)) => {
+                let spec = self.launch_spec(&membership, &observed, &assignment)?;
+                ServerReloader::new(&self.settings, ConfiguredServer::Witness, pid)
+                    .load_staged_config(spec)
+                    .await?;
+                Ok(format!("reloaded the configuration of the witness (pid {pid})"))
             }
             (QuorumWitnessAction::Restart(pid), _) => {
                 // This is a one-off request, so it is not remembered as the desired state.
@@ -312,42 +304,12 @@ impl QuorumWitnessReconcileStep {
             (QuorumWitnessAction::SendMetaRequest(request, name), Some(membership)) => {
                 self.send_meta_request(&membership, &observed, request, &name).await
             }
-            (QuorumWitnessAction::Run(_) | QuorumWitnessAction::SendMetaRequest(..), None) => {
-                Ok("the witness needs no change".to_owned())
-            }
-        }
-    }
-
-    /// Tries to apply a new certificate by a reload, which closes no routes and causes no election. Returns `false` if
-    /// the witness must be restarted instead, as for a new password.
-    ///
-    /// The witness must be current in the meta group, because the signal kills a server that is still starting.
-    async fn try_reload_certificate(&self, observed: &ObservedClusterMember, pid: u32) -> bool {
-        let loaded_config = LoadedWitnessConfigFile::new(&self.settings);
-        let record = observed.share.cluster_record();
-        let assignment =
-            record.and_then(|record| witness_assignment_for(record, self.settings.node.as_str()));
-        let is_current_member = |assignment: &QuorumWitnessAssignment| {
-            observed
-                .cluster
-                .view
-                .meta_group
-                .as_ref()
-                .is_some_and(|group| group.has_current_member(&assignment.name))
-        };
-        if loaded_config.pid_needing_reload() != Some(pid) || !assignment.is_some_and(is_current_member) {
-            return false;
-        }
-        let log = self.settings.state_dir.join("log/witness.log");
-        match reload_server(pid, &log, None)
-            .await
-            .and_then(|()| loaded_config.record_reload(&witness::config_path(&self.settings)))
-        {
-            Ok(()) => true,
-            Err(fault) => {
-                tracing::info!(%fault, "failed to reload the witness's certificate; restarting the witness");
-                false
-            }
+            (
+                QuorumWitnessAction::Run(_)
+                | QuorumWitnessAction::Reload(..)
+                | QuorumWitnessAction::SendMetaRequest(..),
+                None,
+            ) => Ok("the witness needs no change".to_owned()),
         }
     }
 
@@ -363,36 +325,25 @@ impl QuorumWitnessReconcileStep {
         assignment: &QuorumWitnessAssignment,
     ) -> Result<String, Fault> {
         self.binary.download_if_needed(&observed.share).await?;
-        let (spec, digest) = self.launch_spec(membership, observed, assignment)?;
+        let spec = self.launch_spec(membership, observed, assignment)?;
         let settings = Arc::clone(&self.settings);
         let name = assignment.name.clone();
         let spec_to_write = spec.clone();
-        let running = observed.witness;
-        run_blocking(move || {
-            let loaded_config = LoadedWitnessConfigFile::new(&settings);
-            if running.active && running.pid.is_none() && loaded_config.has_different_digest(&digest) {
-                // Wait for the pid, because it would be unclear which credentials a starting process has loaded.
-                return Err(Fault::new(
-                    Reason::WitnessDown,
-                    "waiting for the witness to start before updating its credentials",
-                ));
-            }
+        let draft = run_blocking(move || {
             witness::create_store(&settings, &name)?;
-            let previous_digest = sha256_of(&spec_to_write.config_path);
-            spec_to_write.write()?;
-            loaded_config.record_digest(&digest, running.pid)?;
-            loaded_config.record_start_config(
-                if running.active { previous_digest } else { sha256_of(&spec_to_write.config_path) },
-                running.active,
-            )
+            spec_to_write.write_draft()
         })
         .await?;
-        nats_server::check_config(&spec.command, &spec.config_path).await?;
+        nats_server::check_config(&spec.command, draft.path()).await?;
+        let spec_to_write = spec.clone();
+        run_blocking(move || {
+            drop(draft);
+            spec_to_write.stage()
+        })
+        .await?;
         if !observed.witness.active {
             wait_for_route_port(self.settings.listen.cluster).await;
         }
-        // A running witness is not reloaded. It discovers peers through the local engine and reads this file at its
-        // next start.
         self.request_run(ChildProcessControlRequest::Run(spec.command));
         Ok(format!("running witness {}", assignment.name))
     }
@@ -460,11 +411,6 @@ impl ReconcileStep for QuorumWitnessReconcileStep {
 
     fn check(&self, observed: ObservedClusterMember) -> BoxFuture<'static, ReconcileStepCheckOutcome> {
         let step = self.clone();
-        if let (Some(endpoint), Ok(mut client)) =
-            (SystemAccountEndpoint::select(&self.settings, &observed), self.client.try_lock())
-        {
-            client.drop_if_credentials_differ(&endpoint.credentials);
-        }
         async move {
             if let Some(fault) = step.secrets_store.id_conflict(&observed).await {
                 // A cloned machine must not run the witness either.
@@ -473,21 +419,7 @@ impl ReconcileStep for QuorumWitnessReconcileStep {
                 return if is_stopped { Err(fault) } else { Ok(ReconcileStepSyncStatus::Drifted(fault)) }
                     .into();
             }
-            let progress = observed.share.rotation_progress();
-            let comparison = run_blocking(move || step.compare(&observed)).await;
-            let (result, has_loaded_credentials) = comparison.map_or_else(
-                |fault| (Err(fault), false),
-                |QuorumWitnessCheckResult { decision, has_loaded_credentials, .. }| {
-                    (decision.into(), has_loaded_credentials)
-                },
-            );
-            let rotation_progress = progress.filter(|_| {
-                has_loaded_credentials && matches!(result, Ok(ReconcileStepSyncStatus::InSync(_)))
-            });
-            ReconcileStepCheckOutcome::new(
-                result,
-                vec![ObservedStateUpdate::RotationApplied(ChildProcessName::Witness, rotation_progress)],
-            )
+            run_blocking(move || Result::from(step.compare(&observed)?.decision)).await.into()
         }
         .boxed()
     }

@@ -233,8 +233,8 @@ impl StreamInventoryGatherer {
     pub async fn connect_system(&self) -> Result<Option<NatsClient>, NatsServerRequestError> {
         let endpoint =
             SystemAccountEndpoint::select(&self.settings, &self.observed.borrow().cluster_member());
-        let Some(SystemAccountEndpoint { address, credentials, .. }) = endpoint else { return Ok(None) };
-        NatsClient::connect_as(address, Some(&credentials), PHASE_TIMEOUT).await.map(Some)
+        let Some(SystemAccountEndpoint { address, key, .. }) = endpoint else { return Ok(None) };
+        NatsClient::connect_as(address, Some(&key), PHASE_TIMEOUT).await.map(Some)
     }
 
     /// Returns the mover in `slot`. If there is none, connects one with `options`, and with the system account if the

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use forest_core::registry::AcknowledgedLoss;
+use forest_core::signed_document::AcknowledgedLoss;
 use forest_core::streams::{StreamHistory, StreamHistoryEvidence, StreamInventory};
 use forest_jetstream::error::NatsApiErrorKind;
 use jiff::Timestamp;
@@ -26,8 +26,8 @@ impl StreamInventoryGatherer {
     }
 
     /// Returns the counter of the operator's last acknowledgement of `loss`.
-    pub fn acknowledgement(&self, loss: AcknowledgedLoss<'_>) -> u64 {
-        self.observed.borrow().share.acknowledgement(&self.settings, loss)
+    pub fn acknowledgement(&self, loss: AcknowledgedLoss) -> u64 {
+        self.observed.borrow().share.acknowledgement(loss)
     }
 
     /// Adds `inventory` to the history, and returns a message for each rollback that it confirms.
@@ -53,7 +53,7 @@ impl StreamInventoryGatherer {
         let Some(snapshot) = self.observed.borrow().share.registry.clone() else { return BTreeMap::new() };
         let forest = &self.settings.forest;
         let generations = snapshot.registry.entries(forest).into_iter().map(|entry| {
-            let emptied = snapshot.registry.acknowledgement(forest, AcknowledgedLoss::Store(&entry.id));
+            let emptied = entry.store_reset_at().unwrap_or_default();
             (entry.id.clone(), format!("{}/{emptied}", entry.instance().unwrap_or_default()))
         });
         generations.collect()

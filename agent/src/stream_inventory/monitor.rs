@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use forest_core::health::{HealthCheckName, HealthStatus};
-use forest_core::registry::AcknowledgedLoss;
+use forest_core::signed_document::AcknowledgedLoss;
 use forest_core::streams::{
     InventoryCompleteness, StreamHealthReport, StreamHistory, StreamInventory, StreamProblem,
     StreamProblemTracker,

@@ -270,7 +270,8 @@ mod tests {
             );
             path
         };
-        let registry = r#"{"forests": {"grove": {"engine_version": "2.15.1"}, "wood": {}}}"#;
+        let registry =
+            r#"{"nodes": {"grove": [{"id": "n1", "metadata": {"engine_version": "2.15.1"}}], "wood": []}}"#;
         let registry = Registry::parse(registry.as_bytes()).unwrap();
         let grove = "grove".parse().unwrap();
         let wood = "wood".parse().unwrap();

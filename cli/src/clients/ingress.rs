@@ -54,7 +54,7 @@ impl LocatedForest<'_> {
             return Ok(Default::default());
         }
         // Update the CA even if no node responds, because the old certificate may no longer be valid.
-        keyring.write_ca(&document.credentials.client_ca_bundle())?;
+        keyring.write_ca(&document.client_ca_bundle())?;
         keyring.write_supplied_ca(&clients)?;
         let endpoints = self.wait_for_endpoints(&clients.hostnames).await?;
         let urls = endpoints.nats_urls().join(",");

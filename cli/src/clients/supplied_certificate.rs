@@ -142,20 +142,30 @@ fn verify(
 
 #[cfg(test)]
 mod tests {
-    use forest_core::ca::{CertificateAuthority, DEFAULT_CERTIFICATE_TTL};
+    use forest_core::ca::DEFAULT_CERTIFICATE_TTL;
+    use forest_core::node_key::NodeKey;
+    use forest_core::signed_document::OperatorKey;
 
     use super::*;
+    use crate::registry_client::first_document;
 
     /// Writes a CA, and one file with a certificate for nats.example.org and its key. Returns a spec that uses them.
     fn write_files(dir: &Path, issued_at: Timestamp) -> ClientsSpec {
         let issuer = "company".parse().unwrap();
         let hostnames = vec!["nats.example.org".to_owned()];
-        let ca = CertificateAuthority::generate(&issuer, issued_at).unwrap();
-        let issued = ca
-            .issue(&issuer, &"nats".parse().unwrap(), &hostnames, issued_at, DEFAULT_CERTIFICATE_TTL)
-            .unwrap();
-        fs::write(dir.join("both.pem"), issued.certificate + issued.key.expose()).unwrap();
-        fs::write(dir.join("ca.pem"), ca.certificate + ca.key.expose()).unwrap();
+        let node = "nats".parse().unwrap();
+        let key = NodeKey::generate().unwrap();
+        let mut company = first_document(&issuer, String::new(), &OperatorKey::generate().unwrap()).unwrap();
+        company.admit(&node, key.public_key()).unwrap();
+        let issued =
+            key.issue_server_certificate(&node, &hostnames, issued_at, DEFAULT_CERTIFICATE_TTL).unwrap();
+        let other_key = NodeKey::generate().unwrap().route_key_pem();
+        fs::write(
+            dir.join("both.pem"),
+            issued.certificate + &company.route_ca_bundle() + issued.key.expose(),
+        )
+        .unwrap();
+        fs::write(dir.join("ca.pem"), company.client_ca_bundle() + other_key.expose()).unwrap();
         let files = CertificateFilesSpec {
             cert_file: dir.join("both.pem"),
             key_file: dir.join("both.pem"),

@@ -106,7 +106,7 @@ fn ingress_urls(document: &ForestDocument, probes: &[NodeProbeResult]) -> Vec<Cl
     let clients = document.clients();
     let ca_pem = match &clients.certificate {
         Some(supplied) => supplied.ca.clone(),
-        None => Some(document.credentials.client_ca_bundle()),
+        None => Some(document.client_ca_bundle()),
     };
     let tls = tls_connector(ca_pem.as_deref());
     let allowed_sources: Option<Vec<IpNet>> =

@@ -22,6 +22,7 @@ use crate::execute::{ExecutionOptions, server_options};
 use crate::machines::dispatch::{self, CliCommandContext, ForestAccess, OpenedForest};
 use crate::machines::unmanaged;
 use crate::observe::state::ObservedForest;
+use crate::plan::settings::enforces_local_users;
 use crate::ui::{CliCommandResult, format_node_list};
 
 /// Arguments of `morpheus apply`.
@@ -117,7 +118,7 @@ impl ApplyOperation<'_> {
         cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
         if opened.provider.kind().is_none() {
-            unmanaged::require_no_machine_keys(&self.spec, &opened.registry)?;
+            unmanaged::require_no_machine_keys(&self.spec, opened.record.members.len())?;
         }
         self.apply(Change::open(&opened.provider, &opened.record.id, cx, self.options()).await?).await
     }
@@ -208,7 +209,12 @@ impl ApplyOperation<'_> {
                 ));
             }
         }
-        if report.plan.changes.iter().any(|change| change.subject.starts_with("clients.")) {
+        if report
+            .plan
+            .changes
+            .iter()
+            .any(|change| change.subject.starts_with("clients.") && change.subject != "clients.local_users")
+        {
             report.add_line(&format!(
                 "clients:  `morpheus user add {forest} NAME` prints and tests the URLs for a user"
             ));
@@ -230,6 +236,18 @@ fn unconfirmed_nodes_error(observed: &ObservedForest, result: ChangeResult) -> O
             format_node_list(&silent)
         );
         return Some(CliError::new(Reason::NotHealthy, message));
+    }
+    let mut unenforced = observed.members();
+    unenforced.retain(|node| {
+        let report = observed.node(node).report.as_ref().filter(|report| !report.ignores_spec);
+        report.is_some_and(|report| !enforces_local_users(report, &observed.document.spec))
+    });
+    if result == ChangeResult::Unchanged && !unenforced.is_empty() {
+        let message = format!(
+            "there is nothing to change, but clients.local_users is not enforced on {}; run `morpheus doctor {forest}`",
+            format_node_list(&unenforced)
+        );
+        return Some(CliError::new(Reason::LocalUsersUnenforced, message));
     }
     (result != ChangeResult::Planned && !unpinned.is_empty()).then(|| {
         let message = format!(

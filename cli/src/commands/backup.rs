@@ -48,7 +48,7 @@ pub(super) async fn run(
         BackupCommand::List(args) => (&args.forest, list::run(args, cx)),
         BackupCommand::Verify(args) => (&args.forest, verify::run(args, cx).await),
         BackupCommand::Restore(args) => (&args.forest, restore::run(args, cx).await),
-        BackupCommand::Delete(args) => (&args.forest, delete::run(args, cx)),
+        BackupCommand::Delete(args) => (&args.forest, delete::run(args, cx).await),
         BackupCommand::Key(args) => return key::run(args, cx),
     };
     // Remedies name the forest with a placeholder.

@@ -9,6 +9,7 @@ use forest_core::output::ReportedError;
 use forest_core::reason::Reason;
 use forest_core::registry::Registry;
 use forest_core::signed_document::MemberState;
+use forest_core::spec::MachineProviderKind;
 use forest_core::streams::DataSafetyReport;
 use futures::FutureExt as _;
 use schemars::JsonSchema;
@@ -21,9 +22,10 @@ use crate::machines::Provider;
 use crate::machines::cost::MonthlyCost;
 use crate::machines::discovery::LocatedForest;
 use crate::machines::dispatch::CliCommandContext;
-use crate::observe::state::ObservedForest;
+use crate::observe::state::{ObservedForest, is_listed_by_peers};
 use crate::plan::summary::{ChangeAction, PlanSummary};
 use crate::plan::{self, Operation, Plan, Target, limits};
+use crate::registry_client::require_closed;
 use crate::ui::table::render_table;
 use crate::ui::{CliCommandResult, Ui, print_stderr};
 
@@ -95,19 +97,33 @@ impl<'a> Change<'a> {
     /// Observes the existing forest `id`.
     ///
     /// # Errors
-    /// Fails if the forest is being torn down, or if no signed document can be verified.
+    /// Fails if the forest is being torn down, if it is open, or if no signed document can be verified and unsealed.
     pub(super) async fn open(
         provider: &'a Provider,
         id: &ForestId,
         cx: &'a CliCommandContext<'a>,
         options: ExecutionOptions,
     ) -> Result<Self, CliError> {
-        let registry = provider.registry_client().read()?;
+        let change = Self::open_without_key(provider, id, cx, options).await?;
+        require_closed(&change.observed.document)?;
+        provider.registry_client().require_unsealed(&change.observed.document)?;
+        Ok(change)
+    }
+
+    /// Like [`Self::open`], for a command that signs nothing, and whose plan depends on nothing that is sealed.
+    pub(super) async fn open_without_key(
+        provider: &'a Provider,
+        id: &ForestId,
+        cx: &'a CliCommandContext<'a>,
+        options: ExecutionOptions,
+    ) -> Result<Self, CliError> {
+        let mut registry = provider.registry_client().read(id)?;
         let mut forest = LocatedForest::locate_live(provider, id).await?;
         let located_by = provider.registry_client().read_signed(id).ok().map(|document| document.version());
         let mut observed = ObservedForest::read(&forest, &registry).boxed_local().await?;
         // The nodes had a newer document than the share, and it may name other members.
         if located_by != Some(observed.document.version()) {
+            registry = provider.registry_client().read(id)?;
             forest = LocatedForest::locate_live(provider, id).await?;
             observed = ObservedForest::read(&forest, &registry).boxed_local().await?;
         }
@@ -118,6 +134,19 @@ impl<'a> Change<'a> {
             if member.state != MemberState::Active && !node.is_registered && node.report.is_none() {
                 forest.nodes.targets.retain(|target| target.node != member.id);
                 forest.nodes.absent.retain(|absent| absent.node_id != member.id.as_str());
+            }
+        }
+        for node in observed.hand_made_nodes().filter(|node| !observed.node(node).is_registered) {
+            if !is_listed_by_peers(node, observed.reports()) {
+                // The same holds for a node that is set up by hand, between its admission and its first start.
+                forest.nodes.absent.retain(|absent| absent.node_id != node.as_str());
+            } else if provider.kind() == Some(MachineProviderKind::Hetzner) {
+                let reason = Reason::RegistryRolledBack;
+                let message = format!(
+                    "the registry has lost the entry of {node}, without which the cloud firewall would block it; {}",
+                    reason.remedy()
+                );
+                return Err(CliError::new(reason, message));
             }
         }
         Ok(Self::new(Executor::new(cx, forest, observed.document.clone(), options), registry, observed))

@@ -122,7 +122,7 @@ fn matching_candidates(
 /// Returns all forests with their nodes, from the local registry and from the configured one if it responds in time.
 fn known_forests(env: &EnvironmentVariables) -> Vec<(String, Vec<String>)> {
     let local = layout(env).ok().filter(|layout| layout.registry().exists());
-    let local = local.and_then(|layout| open_registry(&layout).ok()?.read().ok());
+    let local = local.and_then(|layout| open_registry(&layout).ok()?.read_unverified().ok());
     let (sender, receiver) = mpsc::channel();
     let env = env.clone();
     // After a timeout the thread is abandoned, and it stops when the process exits.
@@ -133,7 +133,7 @@ fn known_forests(env: &EnvironmentVariables) -> Vec<(String, Vec<String>)> {
 
 fn read_configured_registry(env: &EnvironmentVariables) -> Option<Registry> {
     let path = locate_config(None, env).path?;
-    RegistryClient::open_configured(registry::load(&path, env).ok()??).ok()?.read().ok()
+    RegistryClient::open_configured(registry::load(&path, env).ok()??).ok()?.read_unverified().ok()
 }
 
 fn forests_with_nodes(registry: &Registry) -> Vec<(String, Vec<String>)> {

@@ -30,11 +30,13 @@ use crate::execute::acknowledge::acknowledge_losses;
 use crate::execute::{ExecutionOptions, Executor};
 use crate::machines::discovery::LocatedForest;
 use crate::machines::dispatch::{CliCommandContext, OpenedForest};
+use crate::observe::backup::find_rejected_manifest;
 use crate::observe::doctor::remedies::{add_operations, member_findings};
 use crate::observe::doctor::{DoctorFinding, ObservedForestState, backup_health, describe_last_backup};
 use crate::observe::logs::read_redactor;
 use crate::observe::logs::stream_redacted_logs;
 use crate::observe::operations::UnfinishedOperation;
+use crate::observe::share::AuditedForest;
 use crate::observe::state::ObservedForest;
 use crate::observe::streams::reported_stream_health;
 use crate::record;
@@ -90,11 +92,14 @@ impl DoctorArgs {
         cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
         let provider = &opened.provider;
-        let forest = opened.locate().await;
-        if forest.record.status == record::ForestLifecycleStatus::Removing {
+        if self.acknowledge {
+            acknowledge_losses(&opened.locate().await, cx.ui).await?;
+        }
+        let AuditedForest { forest, registry, probes, audit } = AuditedForest::read(&opened).await?;
+        if forest.record.status == record::ForestLifecycleStatus::Removing && !audit.is_view_doubtful {
             let name = &forest.record.id;
             let message = format!("forest {name} is partly torn down");
-            let next = format!("run `morpheus teardown {name}` to finish");
+            let next = forest.teardown_advice(&probes);
             let error = CliError::new(Reason::NotHealthy, format!("{message}; {next}"));
             let reason = Some(Reason::OperationInterrupted.into());
             let finding =
@@ -102,18 +107,6 @@ impl DoctorArgs {
             let repair = RepairPreview::none("a teardown cannot be taken back");
             return Ok(self.build_output(&[finding], &[], Vec::new(), &[], repair).with_error(Some(error)));
         }
-        if self.acknowledge {
-            let targets = &forest.nodes.targets;
-            acknowledge_losses(
-                provider.registry_client(),
-                &forest.record.id,
-                provider.http(),
-                targets,
-                cx.ui,
-            )
-            .await?;
-        }
-        let probes = provider.http().probe_for_display(&forest.nodes.targets).await;
         let stream_problems = reported_stream_health(&probes).unwrap_or_default().problems;
         let urls =
             check_client_urls(provider.http(), provider.registry_client(), &forest.record.id, &probes).await;
@@ -122,18 +115,13 @@ impl DoctorArgs {
             forest: forest.record.id.as_str(),
             probes: &probes,
             absent: &forest.nodes.absent,
-            orphans: if is_managed { &forest.nodes.orphans } else { &[] },
+            orphans: &forest.nodes.orphans,
             stream_problems: &stream_problems,
             client_url_findings: &urls.findings,
             provider_error: forest.nodes.hosts.as_ref().err(),
             now: Timestamp::now(),
         }
         .findings();
-        if !is_managed {
-            let remedy = "correct or delete that entry in registry.json (see docs/registry.md)";
-            findings
-                .extend(forest.nodes.orphans.iter().map(|orphan| DoctorFinding::for_orphan(orphan, remedy)));
-        }
         if forest.record.status == record::ForestLifecycleStatus::Active
             && let Some(shutdown) = forest.nodes.shutdown
         {
@@ -144,13 +132,14 @@ impl DoctorArgs {
             }
         }
         let share = provider.registry_client();
+        findings.extend(find_rejected_manifest(share, &forest.record.id));
         let bundle = match &self.bundle {
             Some(path) => {
                 Some((path, bundle_redactor(share, &forest.record.id)?, collect_logs(&forest, &probes).await))
             }
             None => None,
         };
-        let operations = UnfinishedOperation::read(share, &forest.record.id, cx.env);
+        let operations = UnfinishedOperation::read(share, &forest.record.id, cx.env, cx.ui);
         add_operations(&mut findings, &operations);
         let repair = if !is_managed {
             RepairPreview::none("morpheus does not manage the machines of this forest")
@@ -160,15 +149,23 @@ impl DoctorArgs {
             }
             RepairPreview::none("another command is changing the forest")
         } else {
-            preview_repair(forest, opened.registry.clone(), &mut findings, &probes, cx).await
+            let preview = preview_repair(forest, registry, &mut findings, &probes, cx).await;
+            if audit.is_view_doubtful {
+                RepairPreview::none("the share and the nodes disagree about the forest")
+            } else if findings.is_empty() && !audit.findings.is_empty() {
+                RepairPreview::none("only files on the share are affected")
+            } else {
+                preview
+            }
         };
+        audit.merge_into(&mut findings);
         if let Some((path, redactor, logs)) = bundle {
             self.write_bundle(path, &findings, &probes, provider.http(), logs, &redactor).await?;
         }
         Ok(self.build_output(
             &findings,
             &stream_problems,
-            collect_notes(urls.notes, &operations, &probes),
+            collect_notes([audit.notes, urls.notes].concat(), &operations, &probes),
             &probes,
             repair,
         ))

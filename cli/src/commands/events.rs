@@ -13,7 +13,7 @@ use crate::error::CliError;
 use crate::machines::dispatch::OpenedForest;
 use crate::sanitize;
 use crate::transport::logs::parse_since;
-use crate::ui::{CliCommandResult, suggestions};
+use crate::ui::{CliCommandResult, Ui, suggestions};
 
 /// Arguments of `morpheus events`.
 #[derive(Debug, Args)]
@@ -52,10 +52,13 @@ fn parse_since_flag(text: &str) -> Result<Timestamp, CliError> {
 }
 
 impl EventsArgs {
-    pub(super) async fn run(&self, opened: OpenedForest) -> Result<CliCommandResult, CliError> {
+    pub(super) async fn run(&self, opened: OpenedForest, ui: &Ui) -> Result<CliCommandResult, CliError> {
         let provider = &opened.provider;
         let forest = opened.locate().await;
-        let document = provider.registry_client().read_signed(&forest.record.id).ok();
+        let document = provider.registry_client().read_unsealed(&forest.record.id);
+        if let Err(error) = &document {
+            ui.print_info(&format!("note: the operators' commands are not listed: {error}"));
+        }
         let targets = &forest.nodes.targets;
         let responses = provider.http().events_of_all(targets).await;
         let mut entries = Vec::new();

@@ -37,6 +37,7 @@ impl ExportSpecArgs {
         let registry = &opened.registry;
         let forest = opened.locate().await;
         let mut observed = ObservedForest::read(&forest, registry).await?;
+        forest.provider.registry_client().require_unsealed(&observed.document)?;
         members::write_spec(&mut observed.document, &forest.nodes.machines);
         let mut spec = observed.document.spec.clone();
         // A node can also be upgraded through its own agent, which cannot sign the spec.

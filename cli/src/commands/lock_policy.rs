@@ -4,7 +4,7 @@ use super::Command;
 use super::backup::BackupCommand;
 use super::operator::{ForestOperatorCommand, OperatorCommand};
 
-use crate::operation_lock::LockPolicy::{self, AtStart, Emergency, Never, OnDemand};
+use crate::operation_lock::LockPolicy::{self, AtStart, Emergency, Never, OnDemand, TakeOver};
 
 impl Command {
     /// Returns when this command takes the lock of its forest.
@@ -17,8 +17,9 @@ impl Command {
             // Without --nodes, the command usually just reports the load.
             Self::Grow(args) if args.nodes.is_none() && !args.dry_run => OnDemand("grow"),
             Self::Revoke(args) if args.safety.dry_run => Never,
-            // It takes the lock over, after the compromised node has lost its access to the share.
-            Self::Revoke(_) => OnDemand("revoke"),
+            // It takes the lock over, after it has closed the routes.
+            Self::Revoke(_) => TakeOver("revoke"),
+            Self::Admit(args) => unless(args.dry_run, "admit"),
             Self::Apply(args) => unless(args.dry_run, "apply"),
             Self::Grow(args) => unless(args.dry_run, "grow"),
             Self::Rebalance(args) => unless(args.dry_run, "rebalance"),
@@ -29,7 +30,7 @@ impl Command {
             Self::Start(args) => unless(args.safety.dry_run, "start"),
             Self::Replace(args) => unless(args.safety.dry_run, "replace"),
             Self::Upgrade(args) => unless(args.safety.dry_run, "upgrade"),
-            Self::RotateSecrets(args) => unless(args.safety.dry_run, "rotate-secrets"),
+            Self::RotateSecrets(args) => unless(args.dry_run, "rotate-secrets"),
             Self::Env(args) => unless(args.only_lists() || args.dry_run, "env"),
             Self::Verify(args) => unless(!args.repair || args.dry_run, "verify --repair"),
             Self::User(command) => unless(command.is_read_only(), "user"),

@@ -1,5 +1,6 @@
 //! The subcommands of morpheus. Each has its own file, which also defines its arguments.
 
+mod admit;
 mod apply;
 mod backup;
 mod change;
@@ -83,6 +84,8 @@ pub enum Command {
     Export(export::ExportSpecArgs),
     /// Show the load of a forest, or add nodes
     Grow(grow::GrowForestArgs),
+    /// Admit a node that was set up by hand, or that has lost its key
+    Admit(admit::AdmitNodeArgs),
     /// Even out the stream replicas and the leaders among the nodes of a forest
     Rebalance(rebalance::RebalanceForestArgs),
     /// Restart stopped agents, recreate missing machines and clean up leftovers
@@ -99,9 +102,9 @@ pub enum Command {
     Env(env::EngineEnvArgs),
     /// Switch NimsForest over to a standby node
     Promote(promote::PromoteStandbyNodeArgs),
-    /// Rotate the route and system account passwords of a forest without disrupting clients
+    /// Rotate the root CA of a forest, or the share accounts of its nodes
     RotateSecrets(rotate::RotateSecretsArgs),
-    /// Lock a compromised node out: cut it off, remove it, replace all credentials and restart the servers
+    /// Lock a compromised node out: revoke its key, close its routes and remove it
     Revoke(revoke::RevokeNodeArgs),
     /// Stop a local forest, and keep its data on disk
     Stop(stop::StopForestArgs),
@@ -180,6 +183,7 @@ pub(crate) async fn run(
         Command::Apply(args) => apply::run(&args, cx).boxed_local().await,
         Command::Export(args) => cx.with_forest(&args.forest, Sign, |forest| args.run(forest)).await,
         Command::Grow(args) => cx.with_forest(&args.forest, Observe, |forest| args.run(forest, cx)).await,
+        Command::Admit(args) => cx.with_forest(&args.forest, Sign, |forest| args.run(forest, cx)).await,
         Command::Rebalance(args) => cx.with_forest(&args.forest, Manage, |forest| args.run(forest, cx)).await,
         Command::Repair(args) => cx.with_forest(&args.forest, Sign, |forest| args.run(forest, cx)).await,
         Command::Upgrade(args) if !args.selects_a_binary() => {
@@ -194,7 +198,7 @@ pub(crate) async fn run(
         }
         Command::Revoke(args) => revoke::run(&args, cx).boxed_local().await,
         Command::Env(args) => cx.with_forest(&args.forest, Sign, |forest| args.run(forest, cx)).await,
-        Command::Shrink(args) => cx.with_forest(&args.forest, Manage, |forest| args.run(forest, cx)).await,
+        Command::Shrink(args) => cx.with_forest(&args.forest, Sign, |forest| args.run(forest, cx)).await,
         Command::Replace(args) => cx.with_forest(&args.forest, Manage, |forest| args.run(forest, cx)).await,
         Command::Teardown(args) => cx.with_forest(&args.forest, Manage, |forest| args.run(forest, cx)).await,
         Command::Stop(args) => cx.with_forest(&args.forest, Manage, |forest| args.run(forest, cx)).await,
@@ -209,7 +213,7 @@ pub(crate) async fn run(
         Command::Watch(args) => cx.with_forest(&args.forest, Observe, |forest| args.run(forest, cx)).await,
         Command::Open(args) => cx.with_forest(&args.forest, Observe, |forest| args.run(forest, cx)).await,
         Command::Doctor(args) => cx.with_forest(&args.forest, Observe, |forest| args.run(forest, cx)).await,
-        Command::Events(args) => cx.with_forest(&args.forest, Observe, |forest| args.run(forest)).await,
+        Command::Events(args) => cx.with_forest(&args.forest, Observe, |forest| args.run(forest, ui)).await,
         Command::Logs(args) => cx.with_forest(&args.forest, Manage, |forest| args.run(forest, cx)).await,
         Command::Promote(args) => cx.with_forest(&args.forest, Manage, |forest| args.run(forest, cx)).await,
         Command::Connect(args) => cx.with_forest(&args.forest, Manage, |forest| args.run(forest, cx)).await,

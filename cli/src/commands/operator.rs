@@ -5,28 +5,27 @@
 //!
 //! The subcommands establish the trust that a `Change` takes for granted, so they describe their plans themselves.
 
-use std::collections::BTreeSet;
+mod init;
+mod recover;
 
 use clap::{Args, Subcommand};
-use forest_core::binary::Sha256;
 use forest_core::id::{ForestId, NodeId};
-use forest_core::reason::Reason;
-use forest_core::registry::Registry;
-use forest_core::registry::SharedDocument as _;
-use forest_core::signed_document::{DocumentRejection, ForestDocument, OperatorKey, OperatorPublicKey};
+use forest_core::signed_document::{ForestDocument, OperatorKey, OperatorPublicKey};
 use schemars::JsonSchema;
 use serde::Serialize;
 
+use self::recover::Recovery;
 use crate::commands::change::ChangeReport;
+use crate::commands::revoke::exposure::{self, ExposedSecret, FormerInsider};
 use crate::config::operator_key;
 use crate::error::CliError;
+use crate::execute::signing::DocumentDestination;
 use crate::execute::{ExecutionOptions, Executor};
-use crate::machines::discovery::LocatedForest;
 use crate::machines::dispatch::{self, CliCommandContext, ForestAccess, OpenedForest};
 use crate::plan::summary::{ChangeAction, PlanSummary};
 use crate::plan::task::Task;
-use crate::record::ForestRecord;
-use crate::registry_client::RegistryClient;
+use crate::registry_client::require_closed;
+use crate::registry_client::takeover::discard_next_root;
 use crate::ui::CliCommandResult;
 
 /// Arguments of `morpheus operator`.
@@ -49,13 +48,16 @@ pub enum OperatorCommand {
     /// Print this machine's public operator key, and create the key if there is none
     #[command(after_help = "Examples:\n  morpheus operator key")]
     Key,
-    /// Create the signed document of a forest whose nodes are set up by hand
+    /// Close an open forest, or create the signed document for nodes that you will set up by hand
     ///
-    /// The document has new passwords and a new CA. A node switches to them when it pins the key.
+    /// The document has a new root CA and the members that you confirm. The forest is closed once every node pins the key.
     #[command(after_help = "Examples:\n  morpheus operator init grove")]
     Init {
         /// Name of the forest
         forest: ForestId,
+        /// Revoke this member of the open forest instead of admitting it; repeatable
+        #[arg(long, value_name = "NODE")]
+        without: Vec<NodeId>,
     },
     #[command(flatten)]
     Forest(ForestOperatorCommand),
@@ -70,7 +72,7 @@ pub enum ForestOperatorCommand {
         /// Name of the forest
         forest: String,
     },
-    /// Let another key sign, and pin it on every node
+    /// Let another key sign and read the secrets, and pin it on every node
     #[command(
         after_help = "Examples:\n  morpheus operator add grove ODLVVGABQKYQVN6VJP7NHSLEA45A5YLS6PNKMIZFV4BBU2HXA5IRVH7S"
     )]
@@ -100,7 +102,7 @@ pub enum ForestOperatorCommand {
         /// Public key of that operator; get it from the operator, or from `forest-agent pin` on a node
         key: OperatorPublicKey,
     },
-    /// Sign and publish the newest valid document again, and discard unsigned changes on the share
+    /// Sign and publish the newest valid document again
     #[command(after_help = "Examples:\n  morpheus operator sign grove")]
     Sign {
         /// Name of the forest
@@ -111,7 +113,7 @@ pub enum ForestOperatorCommand {
     Recover {
         /// Name of the forest
         forest: String,
-        /// Discard users, variables and most of the spec, and replace the passwords and the CA
+        /// Discard users, variables and most of the spec, replace the root CA, and ask the machines for their keys
         #[arg(long)]
         from_scratch: bool,
     },
@@ -136,6 +138,10 @@ pub(super) struct OperatorListOutput {
     counter: u64,
     /// The command that pins these keys, to run as root on each node that was set up by hand.
     pin_command: String,
+    /// After `operator init`, the members that have not confirmed that they pin the key.
+    unpinned: Vec<NodeId>,
+    /// After `operator remove`, the secrets that the former operator could read.
+    exposed: Vec<ExposedSecret>,
 }
 
 /// Returns this machine's operator key, and tells the operator if it had to be created.
@@ -160,59 +166,20 @@ pub(super) async fn run(
             let key = ensure_key(cx).await?.public_key().to_string();
             Ok(CliCommandResult::new(&OperatorKeyOutput { key: key.clone() }, key))
         }
-        OperatorCommand::Init { forest } => init(forest, dry_run, cx).await,
+        OperatorCommand::Init { forest, without } => init::run(forest, without, dry_run, cx).await,
         OperatorCommand::Forest(command) => {
-            let invocation = &OperatorInvocation { command, dry_run };
             // Any node can write the forest record, so it counts only if no provider knows the forest.
             match dispatch::try_open_from_machines(command.forest(), cx).await? {
-                Some(forest) => invocation.run(forest, cx).await,
+                Some(forest) => command.run(forest, dry_run, cx).await,
                 None => {
                     cx.with_forest(command.forest(), ForestAccess::Observe, |forest| {
-                        invocation.run(forest, cx)
+                        command.run(forest, dry_run, cx)
                     })
                     .await
                 }
             }
         }
     }
-}
-
-async fn init(
-    forest: &ForestId,
-    dry_run: bool,
-    cx: &CliCommandContext<'_>,
-) -> Result<CliCommandResult, CliError> {
-    let registry_client = require_registry(cx)?;
-    let registry = registry_client.read_or_empty()?;
-    if dispatch::forest_members(&registry, forest).is_some() {
-        let message =
-            format!("morpheus planted {forest} and has signed it; see `morpheus operator list {forest}`");
-        return Err(CliError::new(Reason::NameTaken, message));
-    }
-    let mut summary = PlanSummary::default();
-    if registry_client.read_signed(forest).is_err() {
-        summary.add(ChangeAction::Add, "the signed document", "with new passwords and a new CA");
-    }
-    let report = ChangeReport::propose(forest, summary, dry_run, cx.ui);
-    if !report.is_approved() {
-        return Ok(report.into_result());
-    }
-    ensure_key(cx).await?;
-    registry_client.create_directories(&[])?;
-    // Nodes on a share wait for the registry to exist.
-    registry_client.update(|current| Ok((*current == Registry::empty()).then(|| current.clone())))?;
-    let has_nodes = !registry.entries(forest).is_empty();
-    let may_create = |rejection: &DocumentRejection| !has_nodes || *rejection == DocumentRejection::Missing;
-    let document = registry_client.ensure_signed(forest, None, may_create)?;
-    registry_client.remove_unsigned_changes(forest)?;
-    Ok(report.with_output(list_operators(&document, true, cx)))
-}
-
-fn require_registry(cx: &CliCommandContext<'_>) -> Result<RegistryClient, CliError> {
-    dispatch::open_configured_registry(cx)?.ok_or_else(|| {
-        let message = "no registry is configured; run `morpheus init`, and set `registry` to the one that the nodes use";
-        CliError::new(Reason::ConfigInvalid, message)
-    })
 }
 
 impl ForestOperatorCommand {
@@ -239,7 +206,7 @@ impl ForestOperatorCommand {
     ) -> Result<PlanSummary, CliError> {
         let mut summary = PlanSummary::default();
         match self {
-            Self::List { .. } => {}
+            Self::List { .. } | Self::Recover { .. } => {}
             Self::Trust { key, .. } => summary.add(
                 ChangeAction::Add,
                 key.to_string(),
@@ -248,10 +215,14 @@ impl ForestOperatorCommand {
             Self::Sign { .. } => summary.add(
                 ChangeAction::Change,
                 "the signed document",
-                "it is signed again, and unsigned changes are discarded",
+                "it is signed again, and replaces the share's copy",
             ),
             Self::Add { key, .. } => {
-                summary.add(ChangeAction::Add, key.to_string(), "it may sign, and every node pins it");
+                summary.add(
+                    ChangeAction::Add,
+                    key.to_string(),
+                    "it may sign and read all secrets, and every node pins it",
+                );
             }
             Self::Remove { forest, key } => {
                 // The nodes would reject the document that removes its own signer.
@@ -268,192 +239,138 @@ impl ForestOperatorCommand {
                 }
                 summary.add(ChangeAction::Remove, key.to_string(), "no node accepts its signature any more");
             }
-            Self::Recover { from_scratch, .. } => {
-                summary.add(
-                    ChangeAction::Replace,
-                    "operators",
-                    "this machine's key will replace all operator keys",
-                );
-                summary.notes.extend(from_scratch.then(|| describe_recovery_from_scratch(document)));
-            }
         }
         Ok(summary)
     }
 
-    fn edit_keys(&self, document: &mut ForestDocument) {
+    fn edit_keys(&self, document: &mut ForestDocument) -> Result<(), CliError> {
         match self {
             Self::Add { key, .. } if !document.operators.contains(key) => {
-                document.operators.push(key.clone());
+                document.operators.push(key.clone())
             }
-            Self::Remove { key, .. } => document.operators.retain(|operator| operator != key),
+            Self::Remove { key, .. } if document.operators.contains(key) => {
+                document.operators.retain(|operator| operator != key);
+                // The operator knows the key of a prepared root too.
+                discard_next_root(document)?;
+            }
             _ => {}
         }
-    }
-
-    /// Does the part of the command that needs only the share, and returns the resulting document.
-    async fn apply(
-        &self,
-        share: &RegistryClient,
-        record: &ForestRecord,
-        cx: &CliCommandContext<'_>,
-    ) -> Result<ForestDocument, CliError> {
-        let forest = &record.id;
-        let document = match self {
-            Self::List { .. } => return share.read_signed(forest),
-            Self::Trust { key, .. } => return share.trust_signed(forest, key),
-            Self::Sign { .. } => share.sign_again(forest)?,
-            Self::Add { .. } | Self::Remove { .. } => share.update_signed(forest, |document| {
-                self.edit_keys(document);
-                Ok(())
-            })?,
-            Self::Recover { from_scratch, .. } => {
-                ensure_key(cx).await?;
-                share.take_over_signed(forest, *from_scratch)?;
-                share.update_signed(forest, |document| {
-                    // The members were lost with the previous document.
-                    if document.membership.is_none() && record.provider_kind().is_some() {
-                        record.write_identity(document);
-                        record.write_members(document);
-                    }
-                    Ok(())
-                })?
-            }
-        };
-        match share.remove_unsigned_changes(forest) {
-            Err(err) if !self.changes_keys() => Err(err),
-            // Any node can write the cluster record, so it must not keep new keys from being pinned.
-            _ => Ok(document),
-        }
-    }
-}
-
-/// One run of a subcommand for a forest that exists.
-struct OperatorInvocation<'a> {
-    command: &'a ForestOperatorCommand,
-    dry_run: bool,
-}
-
-impl OperatorInvocation<'_> {
-    /// Has the plan confirmed. A response to a stolen key then takes the lock, which the thief may hold.
-    async fn propose(
-        &self,
-        share: &RegistryClient,
-        forest: &ForestId,
-        cx: &CliCommandContext<'_>,
-    ) -> Result<ChangeReport, CliError> {
-        let summary = self.command.describe(share.read_signed(forest).ok().as_ref(), cx)?;
-        let report = ChangeReport::propose(forest, summary, self.dry_run, cx.ui);
-        if report.is_approved() && cx.lock.is_for_emergency() {
-            cx.take_over_lock(share, forest).await;
-        }
-        Ok(report)
-    }
-
-    async fn run_without_nodes(
-        &self,
-        share: &RegistryClient,
-        record: &ForestRecord,
-        cx: &CliCommandContext<'_>,
-    ) -> Result<CliCommandResult, CliError> {
-        if let ForestOperatorCommand::List { .. } = self.command {
-            return Ok(list_operators(&share.read_signed(&record.id)?, false, cx));
-        }
-        let report = self.propose(share, &record.id, cx).await?;
-        if !report.is_approved() {
-            return Ok(report.into_result());
-        }
-        let document = self.command.apply(share, record, cx).await?;
-        Ok(report.with_output(list_operators(&document, self.command.changes_keys(), cx)))
+        Ok(())
     }
 
     async fn run(
         &self,
         opened: OpenedForest,
+        dry_run: bool,
         cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
-        use ForestOperatorCommand::{List, Recover, Sign, Trust};
-
-        let OpenedForest { provider, registry, record } = &opened;
-        let command = self.command;
+        let OpenedForest { provider, record, .. } = &opened;
         let id = &record.id;
         let share = provider.registry_client();
-        if provider.kind().is_none() || matches!(command, List { .. } | Trust { .. }) {
-            return self.run_without_nodes(share, record, cx).await;
+        if let Self::List { .. } = self {
+            return Ok(OperatorListOutput::new(&share.read_signed(id)?).into_result(&[], cx));
         }
-        // The registry can add nodes, but it cannot hide any.
-        let recorded = dispatch::forest_members(registry, id).unwrap_or_default();
-        let nodes: BTreeSet<&NodeId> = record.members.iter().chain(&recorded).collect();
-        if nodes.is_empty() {
-            let message =
-                format!("found no nodes of forest {id}; check `morpheus status {id}`; nothing was changed");
-            return Err(CliError::new(Reason::AgentUnreachable, message));
+        let forest = opened.locate().await;
+        let is_managed = provider.kind().is_some();
+        let mut recovery = None;
+        match self {
+            Self::Recover { from_scratch, .. } => {
+                // The SSH inventory is lost with the document, which must not prevent its replacement.
+                if let Ok(document) = share.read_signed(id) {
+                    require_closed(&document)?;
+                    forest.nodes.hosts.as_ref().map_err(Clone::clone)?;
+                }
+                recovery = Some(Recovery::gather(&forest, *from_scratch).await?);
+            }
+            _ if !is_managed || matches!(self, Self::Trust { .. }) => {}
+            _ if dry_run => _ = forest.read_newest_document().await?,
+            _ => {
+                forest.nodes.hosts.as_ref().map_err(Clone::clone)?;
+                forest.refresh_signed_document().await?;
+            }
         }
-        let all_nodes = ForestRecord { members: nodes.iter().copied().cloned().collect(), ..record.clone() };
-        let forest = LocatedForest::locate(provider, registry, all_nodes).await;
-        // The SSH inventory is lost with the document, which must not prevent its replacement.
-        if !matches!(command, Recover { from_scratch: true, .. }) || share.read_signed(id).is_ok() {
-            forest.nodes.hosts.as_ref().map_err(Clone::clone)?;
-        }
-        match command {
-            Recover { from_scratch: true, .. } => {}
-            Recover { .. } => forest.check_document_for_recovery(&nodes).await?,
-            _ if self.dry_run => _ = forest.read_newest_document().await?,
-            _ => forest.refresh_signed_document().await?,
-        }
-        let report = self.propose(share, id, cx).await?;
+        let summary = match &recovery {
+            Some(recovery) => recovery.describe(record),
+            None => self.describe(share.read_signed(id).ok().as_ref(), cx)?,
+        };
+        let report = ChangeReport::propose(id, summary, dry_run, cx.ui);
         if !report.is_approved() {
             return Ok(report.into_result());
         }
-        let result = match command {
-            Sign { .. } => forest.wait_until_accepted(&command.apply(share, record, cx).await?).await,
+        // The thief of a key may hold the lock.
+        if cx.lock.is_for_emergency() {
+            cx.take_over_lock(share, id).await;
+        }
+        let mut result = Ok(());
+        match (self, recovery) {
             // A recovery has no record, because no other device could verify it.
-            Recover { .. } => {
-                forest.pin_operators(&command.apply(share, record, cx).await?, &mut cx.ui.progress()).await
+            (_, Some(recovery)) => {
+                let document =
+                    share.publish_new_instance(&recovery.into_document(record, &ensure_key(cx).await?)?)?;
+                if is_managed {
+                    result = forest.pin_operators(&document, &mut cx.ui.progress()).await;
+                }
             }
-            _ => {
+            (Self::Trust { key, .. }, _) => _ = share.trust_signed(id, key)?,
+            (Self::Sign { .. }, _) => {
+                let document = share.sign_again(id)?;
+                if is_managed {
+                    result = forest.wait_until_accepted(&document).await;
+                }
+            }
+            _ if is_managed => {
                 let mut executor =
                     Executor::new(cx, forest, share.read_signed(id)?, ExecutionOptions::default());
-                executor.begin_urgent_task(&Task::PinOperators, &report.plan, |document| {
-                    command.edit_keys(document);
-                })?;
-                let result = executor.forest.pin_operators(&executor.document, &mut cx.ui.progress()).await;
-                executor.end_urgent_task(result)
+                let edit = |document: &mut ForestDocument| self.edit_keys(document);
+                executor.begin_urgent_task(
+                    &Task::PinOperators,
+                    &report.plan,
+                    DocumentDestination::Share,
+                    edit,
+                )?;
+                let pinned = executor.forest.pin_operators(&executor.document, &mut cx.ui.progress()).await;
+                result = executor.end_urgent_task(pinned);
             }
-        };
-        let has_other_nodes = registry.entries(id).iter().any(|entry| !record.is_signed_member(&entry.id));
-        let needs_pinning = command.changes_keys() && (has_other_nodes || result.is_err());
-        Ok(report
-            .with_output(list_operators(&share.read_signed(id)?, needs_pinning, cx).with_error(result.err())))
+            _ => _ = share.update_signed(id, |document| self.edit_keys(document))?,
+        }
+        let document = share.read_signed(id)?;
+        let has_pinned_all = is_managed
+            && result.is_ok()
+            && document.member_keys().keys().all(|node| record.members.contains(node));
+        Ok(report.with_output(self.summarize(&document, has_pinned_all, cx).with_error(result.err())))
     }
-}
 
-/// Returns the note for `recover --from-scratch`: what it discards of `document`, and what it signs again
-/// although the thief of a key may have changed it.
-fn describe_recovery_from_scratch(document: Option<&ForestDocument>) -> String {
-    let Some(document) = document else {
-        return "no document can be verified, so the spec, users, variables, credentials and any store key will be \
-                discarded"
-            .to_owned();
-    };
-    let mut text =
-        "the users, variables and credentials will be discarded, and so will `clients`, `monitoring_from`, \
-                    `backup` and `server` in the spec, except for the store key"
-            .to_owned();
-    let mut kept = dispatch::describe_signed_machines(document);
-    for (path, contents) in document.engine_files.iter() {
-        kept.push(format!("engine file {path} with SHA-256 {}", Sha256::digest(contents)));
+    /// Returns the operators of the resulting `document`, with what is left to do.
+    fn summarize(
+        &self,
+        document: &ForestDocument,
+        has_pinned_all: bool,
+        cx: &CliCommandContext<'_>,
+    ) -> CliCommandResult {
+        let mut output = OperatorListOutput::new(document);
+        let mut lines = Vec::new();
+        if self.changes_keys() && !has_pinned_all {
+            lines.push(format!(
+                "next:     run as root on each node that morpheus did not update: {}",
+                output.pin_command
+            ));
+        }
+        match self {
+            Self::Remove { .. } => {
+                output.exposed = exposure::list(document, FormerInsider::Operator);
+                lines.push(exposure::render("the former operator", &output.exposed));
+            }
+            Self::Recover { forest, from_scratch: false } => lines.push(format!(
+                "next:     a new root CA is prepared; continue its rotation with `morpheus rotate-secrets {forest} --ca`"
+            )),
+            _ => {}
+        }
+        output.into_result(&lines, cx)
     }
-    if !kept.is_empty() {
-        text.push_str("\nthe following will be signed again, so check that all of it is yours:");
-    }
-    for line in kept {
-        text.push_str(&format!("\n  {}", line.escape_debug()));
-    }
-    text
 }
 
 /// Returns the command with which an operator pins the keys of `document` on a node by hand.
-fn pin_command(document: &ForestDocument) -> String {
+pub(super) fn pin_command(document: &ForestDocument) -> String {
     let keys: Vec<_> = document.operators.iter().map(|key| format!("--key={key}")).collect();
     format!(
         "forest-agent pin {} --instance={} --min-counter={}",
@@ -463,31 +380,29 @@ fn pin_command(document: &ForestDocument) -> String {
     )
 }
 
-/// Lists the operators of `document`. `needs_pinning` says whether the operator must pin them on some nodes.
-fn list_operators(
-    document: &ForestDocument,
-    needs_pinning: bool,
-
-    cx: &CliCommandContext<'_>,
-) -> CliCommandResult {
-    let output = OperatorListOutput {
-        forest_id: document.forest.to_string(),
-        keys: document.pins().to_section().keys,
-        instance: document.instance.clone(),
-        counter: document.counter,
-        pin_command: pin_command(document),
-    };
-    // The keys of a local forest can be listed without a valid configuration.
-    let own_key =
-        operator_key::load(cx.config_path, cx.env).ok().flatten().map(|key| key.public_key().to_string());
-    let mark = |key: &String| if own_key.as_ref() == Some(key) { " (this machine)" } else { "" };
-    let mut text: String = output.keys.iter().flat_map(|key| ["operator: ", key, mark(key), "\n"]).collect();
-    text.push_str(&format!("instance: {}\nversion:  {}", output.instance, output.counter));
-    if needs_pinning {
-        text.push_str(&format!(
-            "\nnext:     run as root on each node that morpheus did not update: {}",
-            output.pin_command
-        ));
+impl OperatorListOutput {
+    fn new(document: &ForestDocument) -> Self {
+        Self {
+            forest_id: document.forest.to_string(),
+            keys: document.pins().to_section().keys,
+            instance: document.instance.clone(),
+            counter: document.counter,
+            pin_command: pin_command(document),
+            unpinned: Vec::new(),
+            exposed: Vec::new(),
+        }
     }
-    CliCommandResult::new(&output, text)
+
+    /// Returns the result, whose text ends with `lines`.
+    fn into_result(self, lines: &[String], cx: &CliCommandContext<'_>) -> CliCommandResult {
+        // The keys of a local forest can be listed without a valid configuration.
+        let own_key =
+            operator_key::load(cx.config_path, cx.env).ok().flatten().map(|key| key.public_key().to_string());
+        let mark = |key: &String| if own_key.as_ref() == Some(key) { " (this machine)" } else { "" };
+        let mut text: String =
+            self.keys.iter().flat_map(|key| ["operator: ", key, mark(key), "\n"]).collect();
+        text.push_str(&format!("instance: {}\nversion:  {}", self.instance, self.counter));
+        text.extend(lines.iter().flat_map(|line| ["\n", line]));
+        CliCommandResult::new(&self, text)
+    }
 }

@@ -1,15 +1,20 @@
 //! `morpheus repair`: makes a forest match its signed document. It starts nodes that are down, deletes leftovers,
-//! corrects consumers that are ahead of their streams, and finishes or cancels interrupted commands.
+//! admits machines again that have lost their keys, corrects consumers that are ahead of their streams, and
+//! finishes or cancels interrupted commands.
 
 use clap::Args;
 use forest_core::health::HealthStatus;
+use forest_core::id::NodeId;
 use forest_core::reason::Reason;
+use forest_core::rpc::ShowKey;
 use forest_core::streams::StreamHealthReport;
 use forest_core::streams::sequence_gap::SequenceGap;
+use futures::future::join_all;
 
 use crate::args::{DataSafetyArgs, NodeBinaryAndMachineArgs, TimeoutArg};
 use crate::commands::change::{Change, ChangeResult};
 use crate::observe::doctor::remedies::member_findings;
+use crate::observe::state::is_working_member;
 
 use crate::error::CliError;
 use crate::execute::binaries::NewBinaries;
@@ -116,7 +121,42 @@ impl Change<'_> {
     /// Has the provider find the nodes that are down and the leftovers, which the plan then repairs.
     pub(super) async fn inspect_machines(&mut self) -> Result<(), CliError> {
         let Executor { forest, options, .. } = &self.executor;
-        let drift = forest.provider.machines.inspect(forest, &options.binaries).await?;
+        let mut drift = forest.provider.machines.inspect(forest, &options.binaries).await?;
+        if let Some(node) =
+            forest.unknown_machines().next().filter(|_| self.observed.reports().next().is_none())
+        {
+            drift.leftovers.clear();
+            drift.without_store.clear();
+            drift.notes = vec![format!(
+                "no machine is deleted or created until a node confirms the signed document, which does not know {node}"
+            )];
+        }
+        // Only machines with a sign of life are asked, because a login to any other would time out.
+        let ask_for_key = async |node: &NodeId| {
+            let is_suspect = match &self.observed.node(node).report {
+                _ if drift.stopped.contains(node) => !drift.powered_off.contains(node),
+                Some(report) => !is_working_member(report),
+                None if drift.without_store.contains(node) => false,
+                None if forest.provider.is_local() => true,
+                None => {
+                    let health = forest.provider.http().health(&forest.target_or_machine(node).ok()?).await;
+                    health.is_err_and(|error| error.is_unauthenticated_response())
+                }
+            };
+            if !is_suspect {
+                return None;
+            }
+            Some((node.clone(), forest.query_machine(node, ShowKey).await.ok()?))
+        };
+        let keys = join_all(
+            forest
+                .record
+                .present_members()
+                .filter(|node| forest.nodes.machines.contains_key(node))
+                .map(&ask_for_key),
+        )
+        .await;
+        drift.keys = keys.into_iter().flatten().collect();
         self.executor.inputs.unrepairable.clone_from(&drift.unrepairable);
         self.observed.drift = Some(drift);
         Ok(())
@@ -153,6 +193,8 @@ impl Change<'_> {
 
     /// Makes this change a repair. Returns `false` if it needs a second plan, after the nodes have been started.
     pub(super) async fn repair(&mut self) -> Result<bool, CliError> {
+        // A repair that cannot see an unfinished rescue would start the nodes that it has given up.
+        self.executor.forest.provider.registry_client().require_unsealed(&self.observed.document)?;
         self.inspect_machines().await?;
         let Executor { forest, options, inputs, cx, .. } = &mut self.executor;
         let agent = options.binaries.agent_binary.as_deref();

@@ -1,48 +1,48 @@
-//! `morpheus rotate-secrets`: rotates a forest's internal passwords, its CA, or the share accounts of its nodes.
+//! `morpheus rotate-secrets`: rotates a forest's root CA, or the share accounts of its nodes.
 //!
 //! A client rejects a certificate from a CA that it does not know. If there are external clients, `--ca` therefore only
 //! publishes a bundle with both CAs, and `--switch-ca` changes the servers' certificates once the clients have it.
 
-use clap::Args;
+use clap::{ArgGroup, Args};
 
-use crate::args::{DataSafetyArgs, TimeoutArg};
+use crate::args::TimeoutArg;
 use crate::commands::change::Change;
 use crate::error::CliError;
 use crate::execute::ExecutionOptions;
-use crate::execute::rotation::generate_ca;
 use crate::machines::dispatch::{CliCommandContext, OpenedForest};
-use crate::plan::Target;
 use crate::plan::summary::ChangeAction;
-use crate::plan::task::{SecretRotation, Task, is_ca_used_by_clients};
+use crate::plan::task::{Task, is_ca_used_by_clients};
+use crate::plan::{Operation, Target, journal};
+use crate::registry_client::takeover::prepare_next_root;
 use crate::ui::CliCommandResult;
 
 /// Arguments of `morpheus rotate-secrets`.
-#[derive(Debug, Args)]
+#[derive(Debug, Default, Args)]
+#[command(group = ArgGroup::new("secret").required(true).args(["ca", "switch_ca", "share"]))]
 #[command(after_help = "Examples:
-  morpheus rotate-secrets grove
   morpheus rotate-secrets grove --ca
   morpheus rotate-secrets grove --switch-ca")]
 pub struct RotateSecretsArgs {
     /// Name of the forest; optional if there is a default (see `morpheus use`)
     pub forest: String,
-    /// Also replace the certificate authority (CA); if external clients use it, only publish a bundle with both CAs
+    /// Replace the root certificate authority (CA); if external clients use it, only publish a bundle with both CAs
     #[arg(long)]
     pub ca: bool,
     /// With --ca: do not reuse a CA that an earlier run has published, because its key may have leaked
-    #[arg(long, requires = "ca")]
+    #[arg(long, conflicts_with_all = ["switch_ca", "share"])]
     pub discard_prepared: bool,
     /// Switch to the CA that --ca has published, once every external client has the bundle
-    #[arg(long, conflicts_with_all = ["ca", "share"])]
+    #[arg(long)]
     pub switch_ca: bool,
-    /// Rotate the share credentials instead: give each node a new Storage Box account and revoke its old one
-    #[arg(long, conflicts_with_all = ["ca", "limit"])]
+    /// Give each node a new Storage Box account and revoke its old one
+    #[arg(long, conflicts_with = "limit")]
     pub share: bool,
-    /// How long to wait until every node has completed the credential rotation
+    /// How long to wait until the nodes have switched to the new CA
     #[command(flatten)]
     pub timeout: TimeoutArg,
-    /// Options of the safety check
-    #[command(flatten)]
-    pub safety: DataSafetyArgs,
+    /// Show the plan, and change nothing
+    #[arg(long)]
+    pub dry_run: bool,
 }
 
 impl RotateSecretsArgs {
@@ -53,26 +53,30 @@ impl RotateSecretsArgs {
     ) -> Result<CliCommandResult, CliError> {
         let id = &opened.record.id;
         let options =
-            ExecutionOptions { safety: self.safety, timeout: self.timeout, ..ExecutionOptions::default() };
+            ExecutionOptions { timeout: self.timeout, ..ExecutionOptions::with_dry_run(self.dry_run) };
         let mut change = Change::open(&opened.provider, id, cx, options).await?;
         let Target { document, summary, tasks, .. } = &mut change.target;
-        if self.discard_prepared && document.credentials.prepared_ca.take().is_some() {
+        if self.discard_prepared && document.next_root.take().is_some() {
             summary.add(ChangeAction::Change, "the prepared CA", "it is discarded");
         }
-        let is_switching = SecretRotation::unfinished(document)
-            .is_some_and(|rotation| rotation.replaces_ca && rotation.has_begun(&document.credentials));
-        if self.ca && !is_switching && is_ca_used_by_clients(document) {
+        if self.ca && is_ca_used_by_clients(document) {
             return prepare_ca(change).await;
         }
-        if self.switch_ca && !is_switching && document.credentials.prepared_ca.is_none() {
+        if self.ca && document.next_root.is_none() {
+            prepare_next_root(document)?;
+        }
+        let is_resumed =
+            journal::resumable(document).any(|operation| operation == Operation::Task(Task::SwitchRoot));
+        if self.share {
+            tasks.push(Task::RotateShareAccounts);
+        } else if document.next_root.is_some() || is_resumed {
+            document.switch_root();
+            tasks.push(Task::SwitchRoot);
+        } else {
             return Err(CliError::usage(format!(
                 "forest {id} has no prepared CA to switch to; run `morpheus rotate-secrets {id} --ca` first"
             )));
         }
-        tasks.push(match self.share {
-            true => Task::RotateShareAccounts,
-            false => Task::RotateSecrets(SecretRotation::next(document, self.ca || self.switch_ca)),
-        });
         Ok(change.run().await?.with_details(&change.executor.results.tasks.ca_bundle))
     }
 }
@@ -82,10 +86,10 @@ async fn prepare_ca(mut change: Change<'_>) -> Result<CliCommandResult, CliError
     let Target { document, summary, .. } = &mut change.target;
     let forest = document.forest.clone();
     // Some clients may already have the bundle from an earlier run.
-    let outcome = if document.credentials.prepared_ca.is_some() {
+    let outcome = if document.next_root.is_some() {
         format!("kept the CA that was prepared for forest {forest} earlier (--discard-prepared replaces it)")
     } else {
-        document.credentials.prepared_ca = Some(generate_ca(&forest)?);
+        prepare_next_root(document)?;
         summary.add(ChangeAction::Add, "a new CA", "it is only added to the clients' bundle");
         format!("prepared a new CA for forest {forest}")
     };
@@ -95,7 +99,7 @@ async fn prepare_ca(mut change: Change<'_>) -> Result<CliCommandResult, CliError
     }
     let bundle = change.executor.write_ca_bundle()?;
     report.text = format!(
-        "{outcome}; the servers still use the current CA and passwords\n\
+        "{outcome}; the servers still use the current CA\n\
          bundle:   {} (both CAs)\n\
          next:     give the bundle to every external client and restart the client, then run \
          `morpheus rotate-secrets {forest} --switch-ca`",

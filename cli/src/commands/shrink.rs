@@ -1,7 +1,6 @@
 //! `morpheus shrink`: permanently removes nodes from a forest.
 
 use clap::Args;
-use forest_core::id::NodeId;
 
 use crate::args::DataSafetyArgs;
 use crate::commands::change::Change;
@@ -19,7 +18,7 @@ use crate::ui::CliCommandResult;
 pub struct ShrinkForestArgs {
     /// Name of the forest
     pub forest: String,
-    /// Nodes to remove, one at a time
+    /// Nodes to remove, one at a time; one that was set up by hand must have left, and only has its key retired
     #[arg(required = true, value_name = "NODE")]
     pub nodes: Vec<String>,
     /// Remove the nodes even if they are dead; losing data or the quorum also requires --accept-data-loss
@@ -38,9 +37,17 @@ impl ShrinkForestArgs {
     ) -> Result<CliCommandResult, CliError> {
         let options = ExecutionOptions { safety: self.safety, ..ExecutionOptions::default() };
         let mut change = Change::open(&opened.provider, &opened.record.id, cx, options).await?;
-        let nodes: Vec<NodeId> =
-            self.nodes.iter().map(|name| change.observed.resolve(name)).collect::<Result<_, _>>()?;
-        change.target.remove_members(&nodes, self.force, &change.observed)?;
+        let Change { target, observed, .. } = &mut change;
+        let mut managed = Vec::new();
+        for name in &self.nodes {
+            match observed.hand_made_nodes().find(|node| node.as_str() == name) {
+                Some(node) => target.retire_key(node, self.force, observed)?,
+                None => managed.push(observed.resolve(name)?),
+            }
+        }
+        if !managed.is_empty() {
+            target.remove_members(&managed, self.force, observed)?;
+        }
         Ok(change.run().await?.into_result())
     }
 }

@@ -41,7 +41,7 @@ impl StartForestArgs {
         )?;
         let options =
             ExecutionOptions { safety: self.safety, timeout: self.timeout, ..ExecutionOptions::default() };
-        let mut change = Change::open(provider, id, cx, options).await?;
+        let mut change = Change::open_without_key(provider, id, cx, options).await?;
         change.inspect_machines().await?;
         if let Some(drift) = &mut change.observed.drift {
             drift.leftovers.clear();

@@ -19,6 +19,7 @@ use crate::machines::shutdown::ForestShutdown;
 use crate::observe::liveness;
 use crate::observe::operations::UnfinishedOperation;
 use crate::observe::report::{self, StatusReport};
+use crate::observe::share::AuditedForest;
 use crate::observe::streams::{reported_stream_health, stream_inventory};
 use crate::record;
 use crate::sanitize;
@@ -71,7 +72,7 @@ impl StatusArgs {
         cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
         let provider = &opened.provider;
-        let forest = opened.locate().await;
+        let AuditedForest { forest, probes, audit, .. } = AuditedForest::read(&opened).await?;
         let name = forest.record.id.as_str();
         let has_no_drift = forest.nodes.orphans.is_empty()
             && forest
@@ -79,7 +80,6 @@ impl StatusArgs {
                 .members
                 .iter()
                 .all(|node| forest.nodes.hosts.is_err() || forest.host(node).is_ok());
-        let probes = provider.http().probe_for_display(&forest.nodes.targets).await;
         let stream_health = reported_stream_health(&probes);
         let details = match cx.ui.is_wide() {
             true => {
@@ -91,9 +91,9 @@ impl StatusArgs {
             stream_health.as_ref().map(StreamHealthReport::forest_status) == Some(HealthStatus::Warn);
         let is_managed = provider.kind().is_some();
         let advice = match has_no_drift {
-            _ if !is_managed => format!("run `morpheus doctor {name}`"),
+            _ if !is_managed || audit.is_view_doubtful => format!("run `morpheus doctor {name}`"),
             _ if forest.record.status == record::ForestLifecycleStatus::Removing => {
-                format!("the forest is partly torn down; run `morpheus teardown {name}` to finish")
+                format!("the forest is partly torn down; {}", forest.teardown_advice(&probes))
             }
             true => match probes.iter().find(|probe| probe.health.is_err()) {
                 Some(NodeProbeResult { target, .. }) => liveness::remedy(name, target.node.as_str(), &probes),
@@ -116,7 +116,9 @@ impl StatusArgs {
             provider.registry_client(),
             &forest.record.id,
             cx.env,
+            cx.ui,
         ));
+        let report = report.with_share(audit);
         let is_active = forest.record.status == record::ForestLifecycleStatus::Active;
         if is_active
             && headline.nodes_up == 0
@@ -198,6 +200,7 @@ fn render_status(
         text.push_str("\nwarn: more streams may be affected, because the meta leader did not list them");
     }
     text.extend(probes.iter().filter_map(|probe| format_recent_crash(probe, name)));
+    text.extend(report.share.findings.iter().map(|finding| format!("\nwarn: {}", finding.message)));
     for orphan in &report.orphans {
         text.push_str(&format!("\norphaned: {} {}", orphan.kind, sanitize::line(&orphan.id)));
     }
@@ -210,7 +213,7 @@ fn render_status(
     if let Some(encryption) = encryption_summary(probes) {
         text.push_str(&format!("\n{encryption}"));
     }
-    for note in collect_notes(probes) {
+    for note in report.share.notes.iter().chain(&collect_notes(probes)) {
         text.push_str(&format!("\nnote: {note}"));
     }
     text.push_str(client_hint);

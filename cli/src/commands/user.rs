@@ -5,7 +5,7 @@
 
 mod connection;
 pub(super) mod output;
-mod permissions;
+pub(super) mod permissions;
 
 use std::net::IpAddr;
 

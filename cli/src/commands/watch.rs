@@ -50,7 +50,7 @@ struct DashboardDataSource<'a> {
 
 impl DashboardDataSource<'_> {
     async fn locate(&self) -> Option<LocatedForest<'_>> {
-        let registry = self.provider.registry_client().read().ok()?;
+        let registry = self.provider.registry_client().read(&self.forest).ok()?;
         let record = ForestRecord::read(self.provider.registry_client(), &registry, &self.forest).ok()??;
         Some(LocatedForest::locate(self.provider, &registry, record).await)
     }

@@ -3,39 +3,36 @@
 use std::time::Duration;
 
 use forest_core::health::GateState;
-use forest_core::id::ForestId;
 use forest_core::reason::Reason;
-use forest_core::registry::AcknowledgedLoss;
+use forest_core::signed_document::AcknowledgedLoss;
 use forest_core::wait::Poller;
 
 use crate::error::CliError;
-use crate::registry_client::RegistryClient;
+use crate::machines::discovery::LocatedForest;
 use crate::sanitize;
-use crate::transport::probe::{NodeProbeAddress, NodeProbeHttpClient, NodeProbeResult};
+use crate::transport::probe::NodeProbeResult;
 use crate::ui::Ui;
 
-/// Time that the nodes get to read the registry and their streams again.
+/// Time that the nodes get to read the signed document and their streams again.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Acknowledges every loss that a node of `forest` reports now, and prints each one.
 ///
 /// # Errors
-/// Fails if the registry cannot be updated, or if a node still reports a loss after a minute.
-pub(crate) async fn acknowledge_losses(
-    share: &RegistryClient,
-    forest: &ForestId,
-    http: &NodeProbeHttpClient,
-    targets: &[NodeProbeAddress],
-    ui: &Ui,
-) -> Result<(), CliError> {
+/// Fails if the document cannot be signed, or if a node still reports a loss after a minute.
+pub(crate) async fn acknowledge_losses(forest: &LocatedForest<'_>, ui: &Ui) -> Result<(), CliError> {
+    let id = &forest.record.id;
+    let http = forest.provider.http();
+    let targets = &forest.nodes.targets;
     let losses = reported_losses(&http.probe_for_display(targets).await);
     if losses.is_empty() {
         ui.print_info("none of the nodes that respond reports a loss, so nothing was acknowledged");
         return Ok(());
     }
+    forest.refresh_signed_document().await?;
     for (loss, description) in losses {
-        share.acknowledge(forest, loss)?;
+        forest.provider.registry_client().acknowledge(id, loss)?;
         ui.print_info(&format!("acknowledged: {}", sanitize::line(&description)));
     }
     let is_cleared = || async { reported_losses(&http.probe_for_display(targets).await).is_empty() };
@@ -44,13 +41,13 @@ pub(crate) async fn acknowledge_losses(
     }
     let message = format!(
         "the acknowledgement is stored, but a node has not applied it, for which it needs the share and a meta \
-         leader; run `morpheus doctor {forest}`"
+         leader; run `morpheus doctor {id}`"
     );
     Err(CliError::new(Reason::NotHealthy, message))
 }
 
 /// Returns the distinct losses that the nodes report, each with its description.
-fn reported_losses(probes: &[NodeProbeResult]) -> Vec<(AcknowledgedLoss<'static>, String)> {
+fn reported_losses(probes: &[NodeProbeResult]) -> Vec<(AcknowledgedLoss, String)> {
     let mut losses = Vec::new();
     for health in probes.iter().filter_map(|probe| probe.health.as_ref().ok()) {
         let streams = health.report.jetstream.iter().filter_map(|usage| usage.stream_health.as_ref());

@@ -26,7 +26,7 @@ impl Executor<'_> {
             Operation::StartNodes(start) if !start.emptied.is_empty() => {
                 Some(ServerOperation::Recreate { nodes: node_names(&start.emptied) })
             }
-            Operation::RemoveNodes(removal) => Some(self.removal_of_servers(removal)?),
+            Operation::RemoveNodes(removal) => Some(self.removal_of_servers(removal).await?),
             Operation::Rescue(lost) => Some(ServerOperation::Remove { nodes: node_names(lost) }),
             Operation::Task(task) => task.server_operation(),
             _ => None,
@@ -35,7 +35,7 @@ impl Executor<'_> {
         Ok(Some(DataGuard::check(&on_servers, async || self.read_streams().await).await))
     }
 
-    fn removal_of_servers(
+    async fn removal_of_servers(
         &self,
         NodeRemoval { nodes, force, successor }: &NodeRemoval,
     ) -> Result<ServerOperation, CliError> {
@@ -45,11 +45,11 @@ impl Executor<'_> {
         {
             return Ok(ServerOperation::Replace { node: node.to_string() });
         }
-        let registry = self.share().read()?;
-        let entries = registry.entries(&record.id);
+        let registry = self.share().read(&record.id)?;
+        let registered = self.forest.registered_among(nodes, &registry).await;
         // A node that has left has no data, but only its agent can confirm that, and `force` does without it.
         let may_have_data = |node: &&NodeId| {
-            entries.iter().any(|entry| entry.id == node.as_str())
+            registered.contains(node)
                 || (*force
                     && registry.tombstone(&record.id, node).is_some()
                     && self.forest.host(node).is_ok())

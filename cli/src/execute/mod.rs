@@ -13,6 +13,7 @@ pub(crate) mod acknowledge;
 mod balance;
 pub(crate) mod binaries;
 mod data_guard;
+mod delivery;
 mod monitoring_access;
 mod nimsforest;
 mod operators;
@@ -21,13 +22,13 @@ mod recovery;
 mod remove_nodes;
 mod replacement;
 mod restore;
-pub(crate) mod revoke;
+mod revoke;
 mod roll;
-pub mod rotation;
+mod rotation;
 mod sequence_gaps;
 pub(crate) mod server_options;
 mod settings;
-mod signing;
+pub(crate) mod signing;
 mod start_nodes;
 pub(crate) mod task;
 pub mod teardown;
@@ -200,16 +201,24 @@ impl<'a> Executor<'a> {
             self.await_nimsforest(NimsforestGoal::Suspended, progress).await?;
         }
         match operation {
-            Operation::ApplySettings { revoked_user, changes_ports } => {
-                self.apply_settings(revoked_user.as_deref(), *changes_ports, progress).await?;
+            Operation::ApplySettings { revoked_user, changes_ports, changes_local_users } => {
+                self.apply_settings(revoked_user.as_deref(), *changes_ports, *changes_local_users, progress)
+                    .await?;
             }
             Operation::Roll(roll) => self.roll(roll, progress).await?,
             Operation::StartNodes(start) => self.start_nodes(start, progress).await?,
             Operation::RemoveNodes(removal) => self.remove_nodes(removal, progress).await?,
             Operation::Rescue(lost) => self.rescue(lost, progress).await?,
             Operation::Task(task) => self.run_task(task, progress).await?,
+            Operation::DeliverDocument { nodes, must_apply } => {
+                self.offer_document(nodes).await;
+                if *must_apply {
+                    self.await_applied_document(nodes, progress).await?;
+                }
+            }
             Operation::CleanUp(leftovers) => {
                 self.forest.provider.machines.reconcile(&self.forest.record, leftovers).await?;
+                self.share().clean_registry(&self.forest.record.id)?;
             }
             Operation::AwaitRecovery => self.await_recovery(progress).await?,
         }
@@ -253,7 +262,8 @@ impl<'a> Executor<'a> {
         }
         if let Some(record) = self.document.unfinished_operations().last().filter(|_| self.has_record) {
             let hint = self.resume_hint(record);
-            let must_finish = matches!(operation, Operation::Task(task) if task.obstacle_to_cancelling(&self.document).is_some());
+            let must_finish =
+                matches!(operation, Operation::Task(task) if task.obstacle_to_cancelling().is_some());
             let undo = hint
                 .undo_command
                 .filter(|_| !must_finish)
@@ -272,7 +282,7 @@ impl<'a> Executor<'a> {
 
     /// Plans and runs the reverse of the running `operation`, as `repair --cancel` would.
     async fn undo(&mut self, operation: &Operation, outcome: OperationOutcome) -> Result<(), CliError> {
-        let registry = self.share().read()?;
+        let registry = self.share().read(&self.forest.record.id)?;
         let observed = ObservedForest::read(&self.forest, &registry).await?;
         let mut target = Target::new(&observed);
         target.undo_failed(operation, outcome, &observed)?;

@@ -25,8 +25,9 @@ impl LocatedForest<'_> {
         document: &ForestDocument,
         progress: &mut ProgressReporter,
     ) -> Result<(), CliError> {
-        // The document may have another CA, and a forged tombstone must not hide a node, so they are located again.
-        let registry = self.provider.registry_client().read().unwrap_or_else(|_| Registry::empty());
+        // The document may list other keys, and a node that has left still pins keys, so they are located again.
+        let registry =
+            self.provider.registry_client().read(&self.record.id).unwrap_or_else(|_| Registry::empty());
         let forest =
             LocatedForest::locate(self.provider, &registry, self.record.clone().with_tombstoned_members())
                 .await;

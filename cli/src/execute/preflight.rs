@@ -57,7 +57,10 @@ summary.notes.push(note.to_owned());
                 Operation::RemoveNodes(removal) => self.check_removal(removal, registry).await?,
                 Operation::Rescue(lost) => _ = self.find_rescuer(lost).await?,
                 Operation::Task(task) => self.check_task(task, summary).await?,
-                Operation::ApplySettings { .. } | Operation::CleanUp(_) | Operation::AwaitRecovery => {}
+                Operation::ApplySettings { .. }
+                | Operation::DeliverDocument { .. }
+                | Operation::CleanUp(_)
+                | Operation::AwaitRecovery => {}
             }
             if let Some(guard) = self.guard_data(operation).await? {
                 summary.add_stream_effects(guard.plan());

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use forest_core::health::HealthStatus;
 use forest_core::reason::Reason;
 use forest_core::signed_document::MemberState;
 use forest_core::wait::Poller;
@@ -11,6 +10,7 @@ use crate::clients::ingress::refresh_client_contexts;
 use crate::error::CliError;
 use crate::execute::Executor;
 use crate::observe::report::{describe_unhealthy_node, reports_transient_problem};
+use crate::observe::state::is_working_member;
 use crate::plan::Operation;
 use crate::transport::health_text::describe_root_cause;
 use crate::ui::progress::ProgressReporter;
@@ -39,8 +39,8 @@ impl Executor<'_> {
         let poller = Poller::new(self.options.timeout.unwrap_or(RECOVERY_TIMEOUT), POLL_INTERVAL);
         for node in &nodes {
             loop {
-                let message = match forest.provider.http().health(&forest.target(node.as_str())?).await {
-                    Ok(health) if health.report.status != HealthStatus::Fail => break,
+                let message = match forest.provider.http().health(&forest.target_or_machine(node)?).await {
+                    Ok(health) if is_working_member(&health.report) => break,
                     Ok(health) => format!(
                         "{node} is still unhealthy although its machine and agent are running: {}\nnext: morpheus logs {id} {node}",
                         describe_root_cause(&health.report)

@@ -1,8 +1,8 @@
-//! Removes nodes one at a time. Each leaves through its own agent, then loses its machine, and only then stops being a
-//! member.
+//! Removes nodes one at a time. Each leaves through its own agent, has its key retired, loses its machine, and only then
+//! stops being a member.
 //!
-//! Any node can forge tombstones and entries for another. An existing machine is therefore never destroyed on the
-//! evidence of the registry alone: its own agent must confirm that it has been evacuated, or the removal must be forced.
+//! An existing machine is never destroyed on the evidence of the registry alone, in which any member can sign a tombstone
+//! for another. Its own agent must confirm that it has been evacuated, or the removal must be forced.
 
 use std::time::Duration;
 
@@ -10,13 +10,13 @@ use forest_core::id::NodeId;
 use forest_core::reason::Reason;
 use forest_core::registry::Registry;
 use forest_core::rpc;
-use jiff::Timestamp;
 
 use crate::error::CliError;
 use crate::execute::{Executor, replacement};
 use crate::observe::liveness::NodeLiveness;
 use crate::plan::rescue::answering_node_error;
 use crate::plan::{NodeRemoval, Operation, journal};
+use crate::registry_client::is_retired;
 use crate::ui::progress::ProgressReporter;
 
 /// Default wait for the replicas of a replaced node to be rebuilt.
@@ -91,7 +91,7 @@ impl Executor<'_> {
         let answers = |node: &&NodeId| {
             matches!(
                 NodeLiveness::of(node.as_str(), &probes),
-                NodeLiveness::ClockSkewed | NodeLiveness::Responding | NodeLiveness::ServerOnly
+                NodeLiveness::Responding | NodeLiveness::ServerOnly
             )
         };
         if let Some(node) = lost.iter().find(answers) {
@@ -112,13 +112,15 @@ impl Executor<'_> {
     ) -> Result<(), CliError> {
         let survivor = self.find_rescuer(lost).await?;
         let id = &self.forest.record.id;
-        let registry = self.share().read()?;
-        let has_joined = |node: &&NodeId| {
-            registry.tombstone(id, node).is_some()
-                || registry.entries(id).iter().any(|entry| entry.id == node.as_str())
-        };
+        let registry = self.share().read(id)?;
+        let mut nodes = Vec::new();
+        for node in lost {
+            if registry.tombstone(id, node).is_some() || self.has_entry(node)? {
+                nodes.push(node.clone());
+            }
+        }
         let request = rpc::Forget {
-            nodes: lost.iter().filter(has_joined).cloned().collect(),
+            nodes,
             accept_data_loss: self.options.safety.accept_data_loss,
             rescue: true,
             compromised: false,
@@ -134,23 +136,32 @@ impl Executor<'_> {
         Ok(())
     }
 
+    /// Returns whether `node` has registered, and may therefore be a peer. The entry of a node that was admitted again is
+    /// not verified until it has started with its new key, which a dead one never does.
+    fn has_entry(&self, node: &NodeId) -> Result<bool, CliError> {
+        let id = &self.forest.record.id;
+        let has_new_key = self.document.former_members().iter().any(|former| former.id == *node);
+        let registry = if has_new_key { self.share().read_unverified()? } else { self.share().read(id)? };
+        Ok(registry.entries(id).iter().any(|entry| entry.id == node.as_str()))
+    }
+
     async fn remove_node(
-        &self,
+        &mut self,
         node: &NodeId,
         force: bool,
         progress: &mut ProgressReporter,
     ) -> Result<(), CliError> {
-        let record = &self.forest.record;
+        let record = &self.forest.record.clone();
         let hosts = self.forest.nodes.hosts.as_ref().map_err(Clone::clone)?;
-        let is_registered =
-            self.share().read()?.entries(&record.id).iter().any(|entry| entry.id == node.as_str());
-        if is_registered || !force && hosts.get(node).is_some() {
+        let registry = self.share().read(&record.id)?;
+        let is_registered = self.has_entry(node)?
+            || !self.forest.registered_among(std::slice::from_ref(node), &registry).await.is_empty();
+        if !is_retired(&self.document, node) && (is_registered || !force && hosts.get(node).is_some()) {
             self.leave(node, force, progress).await?;
         }
-        // Write the tombstone before destroying the machine, so that a node that is still booting cannot register.
-        self.share().update(|registry| {
-            Ok(forest_core::registry::remove_node(registry, &record.id, node, Timestamp::now()))
-        })?;
+        // The key goes before the machine, so that a node that is still booting cannot register.
+        self.sign(|document| document.retire(node))?;
+        self.share().clean_registry(&record.id)?;
         progress.set_status(node.as_str(), "removing the node");
         self.forest.provider.machines.destroy(record, node).await
     }
@@ -168,7 +179,7 @@ impl Executor<'_> {
             Ok(output) if force || output.evacuated => return Ok(()),
             Ok(_) => {
                 let message = format!(
-                    "{node} is marked as removed in the registry, which any node can write, but its agent does not \
+                    "{node} is marked as removed in the registry, but its agent does not \
                      confirm that its streams were evacuated; the machine was kept; pass --force to remove it anyway"
                 );
                 return Err(CliError::new(Reason::LeaveStreams, message));

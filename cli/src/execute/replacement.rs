@@ -10,7 +10,8 @@ use forest_core::wait::Poller;
 use crate::error::CliError;
 use crate::machines::discovery::LocatedForest;
 use crate::observe::liveness::{self, NodeLiveness};
-use crate::transport::probe::{NodeProbeAddress, NodeProbeResult};
+use crate::observe::state::reports_meta_leader;
+use crate::transport::probe::NodeProbeResult;
 
 /// Maximum wait for a meta leader, and for the peers to notice the death of a node. An election takes up to nine seconds.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(30);
@@ -45,12 +46,8 @@ fn find_lost_quorum(forest: &str, probes: &[NodeProbeResult]) -> Option<CliError
     (!probes.iter().any(has_meta_leader)).then(|| CliError::new(Reason::QuorumLost, message))
 }
 
-/// Returns whether the node reports a meta leader that responds. A lost quorum is only a warning in its health checks.
 fn has_meta_leader(probe: &NodeProbeResult) -> bool {
-    probe.health.as_ref().is_ok_and(|health| {
-        let jetstream = &health.report.checks[HealthCheckName::NatsJetstream];
-        health.report.leader.is_some() && !jetstream.has_reason(Reason::JetstreamApiUnreachable)
-    })
+    probe.health.as_ref().is_ok_and(|health| reports_meta_leader(&health.report))
 }
 
 /// Returns whether the node's agent responds and reports a working server.
@@ -64,8 +61,7 @@ pub(super) fn is_serving(probe: &NodeProbeResult) -> bool {
 /// # Errors
 /// Fails if the registry cannot be read, or if the node's state remains unclear.
 pub(super) async fn is_dead(forest: &LocatedForest<'_>, node: &NodeId) -> Result<bool, CliError> {
-    let machine = forest.host(node).map(|host| NodeProbeAddress::with_default_ports(node.clone(), host.ip()));
-    let mut targets: Vec<_> = forest.target(node.as_str()).or(machine).into_iter().collect();
+    let mut targets: Vec<_> = forest.target_or_machine(node).into_iter().collect();
     let http = forest.provider.http();
     // This gives an agent that is only slow or restarting the time to respond.
     http.filter_unreachable(targets.clone()).await;
@@ -98,7 +94,7 @@ enum NodeMembership {
 
 impl NodeMembership {
     fn read(forest: &LocatedForest<'_>, node: &NodeId) -> Result<Self, CliError> {
-        let registry = forest.provider.registry_client().read()?;
+        let registry = forest.provider.registry_client().read(&forest.record.id)?;
         if registry.tombstone(&forest.record.id, node).is_some() {
             return Ok(Self::Removed);
         }
@@ -131,14 +127,12 @@ fn needs_forced_removal(
         {
             return Ok(true);
         }
-        // Any node can forge the tombstone that stops a server, so the agent of a removed node must confirm its leave.
+        // The tombstone may be a replayed one, so the agent of a removed node must confirm its leave.
         _ if membership == NodeMembership::Removed => return Ok(false),
         _ if own_probe.is_some_and(|probe| probe.health.is_ok()) => {
             return Ok(!own_probe.is_some_and(is_serving));
         }
-        NodeLiveness::Responding | NodeLiveness::ClockSkewed => {
-            "its agent responds, but without a verified report"
-        }
+        NodeLiveness::Responding => "its agent responds, but without a verified report",
         NodeLiveness::ServerOnly | NodeLiveness::SeenByPeers => {
             "its NATS server seems to be running, but its agent, which moves the replicas, does not respond"
         }

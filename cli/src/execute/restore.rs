@@ -15,7 +15,7 @@ use forest_core::streams::{HELD, format_count};
 use crate::binaries::upgrade_check::node_server_version;
 use crate::error::CliError;
 use crate::execute::Executor;
-use crate::observe::backup::{BackupContentArgs, OpenedBackup};
+use crate::observe::backup::{BackupContentArgs, BackupSignerArg, OpenedBackup};
 use crate::plan::summary::{ChangeAction, PlanSummary};
 use crate::plan::task::BackupRestore;
 use crate::sanitize;
@@ -33,7 +33,13 @@ impl Executor<'_> {
         summary: &mut PlanSummary,
     ) -> Result<(), CliError> {
         let backup = self.open_backup(restore)?;
+        if !restore.accept_revoked {
+            // Since the backup was opened, the nodes may have supplied a document that the share withheld.
+            backup.require_not_revoked_in(&self.document)?;
+        }
         summary.notes.push(format!("the streams come from backup {}", restore.reference));
+        summary.notes.extend(backup.author_note());
+        summary.notes.extend(backup.ignored.iter().map(|err| sanitize::line(&err.message)));
         if self.forest.record.status == ForestLifecycleStatus::Provisioning {
             for UnlockedSnapshot { stream, .. } in &backup.snapshots {
                 summary.add(
@@ -165,7 +171,12 @@ sanitize::line(&err.message)),
         }
         // On another device, the operator key may do instead of the file.
         let identity = restore.identity.clone().filter(|path| path.is_file());
-        let content = BackupContentArgs { stream: restore.streams.clone(), identity };
+        let content = BackupContentArgs {
+            stream: restore.streams.clone(),
+            identity,
+            signer: BackupSignerArg { key: restore.signer.clone() },
+            accept_revoked: restore.accept_revoked,
+        };
         OpenedBackup::open(&self.document.forest, &restore.reference, &content, self.cx).map(Rc::new).map_err(
             |error| {
                 let message = format!(
@@ -186,6 +197,8 @@ sanitize::line(&err.message)),
         words.extend(
             restore.identity.iter().map(|path| format!("--identity {}", quote(&path.to_string_lossy()))),
         );
+        words.extend(restore.signer.iter().map(|key| format!("--signer {key}")));
+        words.extend(restore.accept_revoked.then(|| "--accept-revoked".to_owned()));
         words.extend(restore.overwrite.then(|| "--overwrite".to_owned()));
         format!(
             "\nnext: adapt and run `{}`, or give up with `morpheus repair {forest} --cancel`",

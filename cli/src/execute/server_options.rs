@@ -110,7 +110,7 @@ pub(crate) async fn validate_locally(config: &ServerConfig, binary: Option<&Path
 
 #[cfg(test)]
 mod tests {
-    use forest_core::cluster_record::ForestCredentials;
+    use forest_core::ca::RootCa;
     use forest_core::signed_document::OperatorKey;
 
     use super::*;
@@ -118,9 +118,8 @@ mod tests {
 
     fn document_with_two_secrets() -> ForestDocument {
         let operator = OperatorKey::generate().unwrap().public_key().clone();
-        let credentials = ForestCredentials::generate(None);
-        let mut document =
-            ForestDocument::new("grove".parse().unwrap(), "a".to_owned(), operator, credentials);
+        let root = RootCa::generate(&"grove".parse().unwrap(), jiff::Timestamp::now()).unwrap();
+        let mut document = ForestDocument::new("grove".parse().unwrap(), "a".to_owned(), operator, root);
         document.env = [("A".to_owned(), "first".into()), ("B".to_owned(), "second".into())].into();
         document
     }

@@ -10,7 +10,7 @@ use crate::error::CliError;
 use crate::execute::Executor;
 use crate::machines::discovery::LocatedForest;
 use crate::observe::startup_phase::classify_wait;
-use crate::plan::settings::has_loaded_clients;
+use crate::plan::settings::{enforces_local_users, has_loaded_clients};
 use crate::transport::health_text::describe_worst_check;
 use crate::ui::progress::ProgressReporter;
 
@@ -28,9 +28,11 @@ impl Executor<'_> {
         &self,
         revoked: Option<&str>,
         changes_ports: bool,
+        changes_local_users: bool,
         progress: &mut ProgressReporter,
     ) -> Result<(), CliError> {
-        let problem = wait_for_nodes(&self.forest, &self.document, revoked, progress).await;
+        let problem =
+            wait_for_nodes(&self.forest, &self.document, revoked, changes_local_users, progress).await;
         // A node that does not confirm must not keep a network that was removed from being locked out.
         if changes_ports {
             self.forest.provider.machines.reconcile(&self.forest.record, &[]).await?;
@@ -41,17 +43,21 @@ impl Executor<'_> {
 
 /// Waits until every node has read `document` and applied its list of users, and returns the failure if one has not.
 ///
-/// An unreachable node applies the list when it comes back. That is reported as a failure only if no node responds, or
-/// if the user `revoked` may have lost access or permissions.
+/// An unreachable node applies the list when it comes back. That is reported as a failure only if no node responds, if
+/// the user `revoked` may have lost access or permissions, or if the document `changes_local_users`.
 async fn wait_for_nodes(
     forest: &LocatedForest<'_>,
     document: &ForestDocument,
     revoked: Option<&str>,
+    changes_local_users: bool,
     progress: &mut ProgressReporter,
 ) -> Option<CliError> {
     let restarts: Duration = forest.nodes.targets.iter().map(|_| RESTART_TIMEOUT_PER_NODE).sum();
     let poller = Poller::new(USER_RELOAD_TIMEOUT + restarts, POLL_INTERVAL);
+    let needs_all_nodes =
+        revoked.is_some() || changes_local_users && document.spec.clients.local_users.is_some();
     loop {
+        let mut without_access = Vec::new();
         let mut pending = Vec::new();
         let mut unreachable = Vec::new();
         let mut last_error = String::new();
@@ -66,20 +72,32 @@ async fn wait_for_nodes(
             };
             let is_behind =
                 report.signed_document.as_ref().is_some_and(|read| read.counter < document.counter);
-            if is_behind || !has_loaded_clients(&report, document) {
+            let awaits_firewall =
+                changes_local_users && !report.ignores_spec && !enforces_local_users(&report, &document.spec);
+            if is_behind || awaits_firewall || !has_loaded_clients(&report, document) {
                 pending.push(format!("{}: {}", target.node, describe_worst_check(&report)));
                 progress.set_status(target.node.as_str(), "applying the change");
                 let (kind, cause) = classify_wait(Ok(&report), &describe_worst_check(&report));
                 progress.set_wait(target.node.as_str(), kind, &cause);
             } else {
                 progress.end_wait(target.node.as_str());
+                let users = report
+                    .local_users
+                    .filter(|users| changes_local_users && !users.without_access.is_empty());
+                without_access.extend(users.map(|users| (&target.node, users.without_access.join(", "))));
             }
         }
         let any_reachable = unreachable.len() < forest.nodes.targets.len();
-        if pending.is_empty() && (unreachable.is_empty() || revoked.is_none() && any_reachable) {
+        if pending.is_empty() && (unreachable.is_empty() || !needs_all_nodes && any_reachable) {
             let nodes = forest.nodes.targets.iter().map(|target| target.node.to_string());
             for node in nodes.filter(|node| !unreachable.contains(node)) {
                 progress.finish_if_shown(&node, "change applied");
+            }
+            for (node, users) in without_access {
+                let note = format!(
+                    "local users without access, because they do not exist or run the ingress server: {users}"
+                );
+                progress.print_line(node.as_str(), &note);
             }
             return None;
         }
@@ -90,6 +108,9 @@ async fn wait_for_nodes(
                 Some(user) => format!(
                     "the agent on {nodes} is unreachable, so user {user} may keep its previous access \
                      there"
+                ),
+                None if needs_all_nodes => format!(
+                    "the agent on {nodes} is unreachable, so clients.local_users may not be enforced there"
                 ),
                 None => format!(
                     "all agents of forest {id} are unreachable: {last_error}; the change is saved and takes \

@@ -19,6 +19,14 @@ use crate::{record, sanitize};
 /// Maximum length of an error in the operation record, in characters. Every node keeps reading the document.
 const MAX_RECORDED_ERROR_LEN: usize = 500;
 
+/// The place to which a newly signed document is written.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum DocumentDestination {
+    Share,
+    /// Only this machine's copy, so that nothing on the share can hold the command up.
+    OwnCopy,
+}
+
 impl Executor<'_> {
     /// Signs the plan's document together with the operation record. A plan that only starts nodes needs neither, and
     /// therefore no operator key.
@@ -32,7 +40,7 @@ impl Executor<'_> {
             self.create_document().await?;
             target.counter = self.document.counter;
             target.operators.clone_from(&self.document.operators);
-            target.credentials.clone_from(&self.document.credentials);
+            target.root.clone_from(&self.document.root);
         } else {
             // A successor of a replayed document would bring back the users and operators that were removed since.
             self.forest.refresh_signed_document().await?;
@@ -76,24 +84,32 @@ impl Executor<'_> {
     }
 
     /// Signs `edit` and the record of `task`, for a command that responds to an attack. Unlike [`Self::sign_target`], it
-    /// needs no registry, and a concurrent change does not make it fail. [`Self::end_urgent_task`] must follow.
+    /// needs no registry, and a concurrent change does not make it fail. Repeating it keeps the record, unless another
+    /// command has replaced that. [`Self::end_urgent_task`] must follow.
     pub(crate) fn begin_urgent_task(
         &mut self,
         task: &Task,
         summary: &PlanSummary,
-        edit: impl Fn(&mut ForestDocument),
+        destination: DocumentDestination,
+        edit: impl Fn(&mut ForestDocument) -> Result<(), CliError>,
     ) -> Result<(), CliError> {
         let record = self.new_record(summary)?;
-        self.document = self.share().update_signed(&self.document.forest, |document| {
-            edit(document);
+        let change = |document: &mut ForestDocument| {
+            edit(document)?;
+            if self.has_record && document.operations == self.document.operations {
+                document.operations.pop();
+            }
             journal::take_over(
                 document,
                 |operation| matches!(operation, Operation::Task(earlier) if task.supersedes(earlier)),
             );
-            let record = OperationRecord { instance: document.instance.clone(), ..record.clone() };
-            journal::begin(document, record, &[Operation::Task(task.clone())]);
+            journal::begin(document, record.clone(), &[Operation::Task(task.clone())]);
             Ok(())
-        })?;
+        };
+        self.document = match destination {
+            DocumentDestination::Share => self.share().update_signed(&self.document.forest, change)?,
+            DocumentDestination::OwnCopy => self.share().update_own_copy(&self.document.forest, change)?,
+        };
         self.has_record = true;
         self.cx
             .ui
@@ -169,7 +185,7 @@ change(document);
         }
     }
 
-    fn publish_status(&mut self) -> Result<(), CliError> {
+    pub(super) fn publish_status(&mut self) -> Result<(), CliError> {
         if self.document.membership.is_none() {
             return Ok(());
         }
@@ -178,7 +194,7 @@ change(document);
         record::publish_status(self.share(), &self.forest.record, &self.document, location)
     }
 
-    /// Locks a new forest and publishes its credentials. The forest exists only once the registry names it, so an
+    /// Locks a new forest and publishes its root CA. The forest exists only once the registry names it, so an
     /// interruption before that leaves nothing to resume.
     async fn create_document(&mut self) -> Result<(), CliError> {
         let id = &self.forest.record.id;

@@ -30,8 +30,9 @@ impl Executor<'_> {
         let provider = self.forest.provider;
         let record = self.forest.record.clone();
         let order = self.inputs.order.as_ref().ok_or_else(|| unmanaged_forest_error(&record.id))?;
-        provider.http().trust_forest(self.share(), &record.id);
         let created = order.create(&record, &start.nodes, progress).await?;
+        // The provider has admitted new keys.
+        provider.http().trust_forest(self.share(), &record.id);
         let targets: Vec<NodeProbeAddress> = created.iter().map(|awaited| awaited.target.clone()).collect();
         let criteria = self.readiness_criteria(&start.nodes).await?;
         let waiter = self.forest.health_waiter(self.options.timeout.unwrap_or(provider.provision_timeout()));
@@ -64,7 +65,7 @@ impl Executor<'_> {
     /// Returns what `nodes` must see. They need not reach peers that are down, nor know those that are not registered.
     async fn readiness_criteria(&self, nodes: &[NodeId]) -> Result<NodeReadinessCriteria, CliError> {
         let LocatedForest { provider, record, nodes: located } = &self.forest;
-        let entries = self.share().read()?.entries(&record.id);
+        let entries = self.share().read(&record.id)?.entries(&record.id);
         let others = entries
             .iter()
             .filter_map(NodeProbeAddress::from_entry)

@@ -45,7 +45,6 @@ impl Executor<'_> {
         summary: &mut PlanSummary,
     ) -> Result<(), CliError> {
         match task {
-            Task::RotateSecrets(rotation) => self.check_rotation(*rotation).await,
             Task::RotateShareAccounts
                 if self.forest.provider.kind() != Some(MachineProviderKind::Hetzner) =>
             {
@@ -86,7 +85,7 @@ impl Executor<'_> {
             }
             Task::AdvanceStream(gap) => self.advance_stream(gap, progress).await?,
             Task::PinOperators => forest.pin_operators(&self.document, progress).await?,
-            Task::RotateSecrets(rotation) => self.rotate_secrets(*rotation, progress).await?,
+            Task::SwitchRoot => self.await_new_root(progress).await?,
             Task::RotateShareAccounts => {
                 let mut outcomes = Vec::new();
                 // An unreachable node must not block the others.
@@ -97,7 +96,7 @@ impl Executor<'_> {
                 self.results.add_outcomes(outcomes, "pass")?;
             }
             Task::Restore(restore) => self.restore(restore, progress).await?,
-            Task::LockOut(lockout) => self.resume_lockout(lockout, progress).await?,
+            Task::LockOut(node) => self.resume_lockout(node, progress).await?,
             Task::Stop(_) => {
                 progress.set_status(forest.record.id.as_str(), "stopping");
                 let outcomes = machines.stop_all(&forest.record).await;

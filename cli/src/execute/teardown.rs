@@ -1,5 +1,5 @@
-//! Tears a forest down. It signs the status `removing`, writes tombstones, and then removes machines, entries, secrets
-//! and binaries. The registry's record goes last, so that an interrupted teardown can be found and run again.
+//! Tears a forest down. It signs the status `removing`, after which no node writes to the share, and then removes
+//! machines, secrets and binaries. The registry goes last, so that an interrupted teardown can be found and run again.
 //!
 //! Machines cost money, so a teardown needs no operator key, no verifiable document and no room on the share. That is
 //! why its status, and not an operation record, says that it is unfinished.
@@ -30,19 +30,15 @@ pub async fn teardown(
         }
         deployment::require_same_forest(document, record)
     });
-    if let Err(error) = signed {
+    if let Err(error) = &signed {
         tracing::info!(%error, "failed to sign the start of the teardown");
     }
-    let marked = share.update(|registry| Ok(record::mark_removing(registry, record, Timestamp::now())));
-    let is_full = marked.as_ref().is_err_and(|error| error.reason == Reason::RegistryFull);
-    if !is_full {
+    let marked = share.update(|registry| Ok(record::mark_removing(registry, forest, Timestamp::now())));
+    if !marked.as_ref().is_err_and(|error| error.reason == Reason::RegistryFull) {
         marked?;
     }
-    destroy_all(&share.read()?).await?;
-    if is_full {
-        share.delete_secrets(forest)?;
-    }
-    share.update(|registry| Ok(record::clear_entries(registry, forest, Timestamp::now())))?;
+    // Without a document, only the entries tell which machines would be left running.
+    destroy_all(&if signed.is_ok() { share.read(forest)? } else { share.read_unverified()? }).await?;
     share.delete_secrets(forest)?;
     share.update(|registry| {
         let next = remove_forest(registry, forest, Timestamp::now());

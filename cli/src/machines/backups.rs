@@ -35,7 +35,10 @@ pub(crate) fn find_backup_share(
         let repository = local.registry_client.backups(forest);
         let is_match = match id {
             Some(id) => repository.ids()?.contains(id),
-            None => local.registry_client.read().is_ok_and(|registry| registry.forest(forest).is_some()),
+            None => local
+                .registry_client
+                .read_unverified()
+                .is_ok_and(|registry| registry.forest(forest).is_some()),
         };
         if is_match {
             return Ok(local.registry_client);

@@ -27,10 +27,10 @@ use crate::ui::suggestions;
 /// Maximum time for a request that only reads, including the ssh connection.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// A leftover server, directory or registry entry that belongs to no node.
+/// A leftover server or directory that belongs to no node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct OrphanedResource {
-    #[schemars(extend("enum" = ["entry", "directory", "server"]))]
+    #[schemars(extend("enum" = [ "directory", "server"]))]
     pub kind: &'static str,
     pub id: String,
 }
@@ -50,7 +50,7 @@ pub(crate) struct NodeDiscoveryResult {
     pub(crate) targets: Vec<NodeProbeAddress>,
     /// Nodes without a known address.
     pub(crate) absent: Vec<NodeWithoutAddress>,
-    /// Leftover servers, directories or registry entries that belong to no node.
+    /// Leftover servers or directories that belong to no node.
     pub(crate) orphans: Vec<OrphanedResource>,
     /// The nodes' machines, or the reason that the provider could not list them.
     pub(crate) hosts: Result<ProviderReportedAddresses, CliError>,
@@ -76,13 +76,6 @@ impl Default for NodeDiscoveryResult {
     }
 }
 
-/// Returns the forest's registry entries that belong to no member.
-pub(crate) fn orphaned_entries(registry: &Registry, record: &ForestRecord) -> Vec<OrphanedResource> {
-    let ids = registry.entries(&record.id).into_iter().map(|entry| entry.id);
-    let orphans = ids.filter(|id| record.members.iter().all(|member| member.as_str() != id));
-    orphans.map(|id| OrphanedResource { kind: "entry", id }).collect()
-}
-
 /// A forest together with its provider and the addresses of its nodes.
 pub(crate) struct LocatedForest<'a> {
     pub(crate) provider: &'a Provider,
@@ -93,17 +86,14 @@ pub(crate) struct LocatedForest<'a> {
 impl<'a> LocatedForest<'a> {
     /// Finds the addresses of a forest's nodes through its provider.
     pub(crate) async fn locate(provider: &'a Provider, registry: &Registry, record: ForestRecord) -> Self {
-        match provider.machines.allows_unsigned_forest() {
-            true => provider.http().trust_unmanaged_forest(provider.registry_client().clone(), &record.id),
-            false => provider.http().trust_forest(provider.registry_client(), &record.id),
-        }
+        provider.http().trust_forest(provider.registry_client(), &record.id);
         let nodes = provider.machines.list(registry, &record).await;
         Self { provider, record, nodes }
     }
 
     /// Reads the forest's current record and locates its nodes. Fails if the forest is being torn down.
     pub(crate) async fn locate_live(provider: &'a Provider, forest: &ForestId) -> Result<Self, CliError> {
-        let registry = provider.registry_client().read()?;
+        let registry = provider.registry_client().read(forest)?;
         let record = ForestRecord::require_live(provider.registry_client(), &registry, forest)?;
         Ok(Self::locate(provider, &registry, record).await)
     }
@@ -138,6 +128,14 @@ impl<'a> LocatedForest<'a> {
                 Err(CliError::new(Reason::AgentUnreachable, message))
             }
         }
+    }
+
+    /// Like [`Self::target`], but a node without an entry, such as one with a new key, is probed at its machine.
+    pub(crate) fn target_or_machine(&self, node: &NodeId) -> Result<NodeProbeAddress, CliError> {
+        self.target(node.as_str()).or_else(|error| {
+            let host = self.host(node).map_err(|_| error)?;
+            Ok(NodeProbeAddress::with_default_ports(node.clone(), host.ip()))
+        })
     }
 
     /// Returns the machine of a node.
@@ -203,7 +201,28 @@ impl<'a> LocatedForest<'a> {
         request: R,
         progress: &mut ProgressReporter,
     ) -> Result<R::Output, CliError> {
-        tokio::time::timeout(QUERY_TIMEOUT, self.call(node, request, progress)).await.unwrap_or_else(|_| {
+        self.with_query_timeout(node, self.call(node, request, progress)).await
+    }
+
+    /// Like [`Self::query`], for a short request that needs no running agent.
+    pub(crate) async fn query_machine<R: AgentRequest>(
+        &self,
+        node: &NodeId,
+        request: R,
+    ) -> Result<R::Output, CliError> {
+        let send = async {
+            let command = self.access(node).await?.rpc_command();
+            call(command, node.as_str(), request, RpcFileAccess::None, &mut ProgressReporter::silent()).await
+        };
+        self.with_query_timeout(node, send).await
+    }
+
+    async fn with_query_timeout<T>(
+        &self,
+        node: &NodeId,
+        request: impl Future<Output = Result<T, CliError>>,
+    ) -> Result<T, CliError> {
+        tokio::time::timeout(QUERY_TIMEOUT, request).await.unwrap_or_else(|_| {
             let message = format!(
                 "a request to forest-agent on {node} timed out after {} s; run `morpheus logs {} {node}`",
                 QUERY_TIMEOUT.as_secs(),

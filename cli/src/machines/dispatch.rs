@@ -58,12 +58,12 @@ impl CliCommandContext<'_> {
         share: &RegistryClient,
         forest: Option<&ForestId>,
     ) -> Result<Registry, CliError> {
-        let registry = share.read()?;
-        let forest = forest.filter(|id| registry.forest(id).is_some() || !registry.entries(id).is_empty());
-        match forest {
-            Some(forest) if self.lock_at_start(share, forest).await? => share.read(),
-            _ => Ok(registry),
+        let Some(forest) = forest else { return share.read_unverified() };
+        let registry = share.read(forest)?;
+        if registry.forest(forest).is_some() && self.lock_at_start(share, forest).await? {
+            return share.read(forest);
         }
+        Ok(registry)
     }
 
     /// Locks `forest` if the command's policy says so, and returns whether it does.
@@ -94,7 +94,7 @@ impl CliCommandContext<'_> {
             return Ok(registry);
         }
         self.lock.acquire(share, forest).await?;
-        share.read_or_empty()
+        share.read(forest)
     }
 
     /// Locks `forest` whoever holds it. This cannot fail, because nothing that an attacker has left on the share may
@@ -255,7 +255,7 @@ pub(crate) fn unmanaged_forest_error(forest: &ForestId) -> CliError {
 
 /// Opens the forest `name`, and returns how its processes ended if it is local and none is running. The configured
 /// registry is consulted only if there is no local forest of that name.
-async fn open_forest(
+pub(crate) async fn open_forest(
     name: &str,
     access: ForestAccess,
     cx: &CliCommandContext<'_>,
@@ -288,12 +288,19 @@ async fn open_forest(
                 Some(MachineProviderKind::Hetzner) => HetznerProvider::open(cx.config_path, cx.env)?.into(),
                 Some(MachineProviderKind::Local) | None => {
                     cx.ui.set_forest_reach(ForestReach::Unmanaged);
-                    return Ok((unmanaged::open(registry_client, registry, id, access, cx.env)?, None));
+                    return Ok((unmanaged::open(registry_client, registry, record, access, cx.env)?, None));
                 }
             };
             cx.ui.set_forest_reach(ForestReach::Remote);
             provider.http().trust_forest(provider.registry_client(), id);
             return Ok((OpenedForest { provider, registry, record }, None));
+        }
+        if id.is_some_and(|id| registry_client.read_signed(&id).is_ok()) {
+            let message = format!(
+                "forest {name} has a signed document, but is not in the registry; if it has running nodes, a client of the \
+                 share has deleted their entries, and they restore them within a minute; run `morpheus list` to check"
+            );
+            return Err(CliError::new(Reason::ForestUnknown, message));
         }
         known_names.extend(registry.forest_names());
     }
@@ -321,7 +328,7 @@ fn explain_shutdown(
 /// record has the provider's machines as its members, and the signed settings.
 ///
 /// # Errors
-/// Returns a [`CliError`] if no provider has machines of that forest.
+/// Returns a [`CliError`] if the forest is unknown, or if morpheus has planted it and cannot list its machines.
 pub(crate) async fn open_from_machines(
     name: &str,
     cx: &CliCommandContext<'_>,
@@ -329,21 +336,9 @@ pub(crate) async fn open_from_machines(
     if let Some(forest) = try_open_from_machines(name, cx).await? {
         return Ok(forest);
     }
-    let mut known_names = local_forest_names(cx.env).unwrap_or_default();
-    let Ok(id) = name.parse::<ForestId>() else {
-        return Err(CliError::not_found(Reason::ForestUnknown, name, &known_names));
-    };
-    let registry =
-        open_configured_registry(cx)?.and_then(|client| client.read().ok()).unwrap_or_else(Registry::empty);
-    if registry.forest(&id).is_none() && registry.entries(&id).is_empty() {
-        known_names.extend(registry.forest_names());
-        return Err(CliError::not_found(Reason::ForestUnknown, name, &known_names));
-    }
-    let message = format!(
-        "found no machines of forest {id}, neither in a verified signed document nor with the configured API token; \
-         run the command on a machine that has worked with the forest, or see docs/revoke.md"
-    );
-    Err(CliError::new(Reason::NotSupported, message))
+    let (forest, _) = open_forest(name, ForestAccess::Observe, cx).await?;
+    forest.locate().await.nodes.hosts?;
+    Ok(forest)
 }
 
 /// Like [`open_from_machines`], but returns `None` if no provider has machines of the forest.
@@ -355,8 +350,8 @@ pub(crate) async fn try_open_from_machines(
     cx: &CliCommandContext<'_>,
 ) -> Result<Option<OpenedForest>, CliError> {
     cx.ui.set_forest(name);
-    let read = |client: &RegistryClient| client.read().unwrap_or_else(|_| Registry::empty());
     let Ok(id) = name.parse::<ForestId>() else { return Ok(None) };
+    let read = |client: &RegistryClient| client.read(&id).unwrap_or_else(|_| Registry::empty());
     if let Some(local) = open_local_provider(cx.config_path, cx.env)?
         && !local.nodes_with_directory(&id).is_empty()
     {
@@ -450,7 +445,7 @@ pub(crate) fn list_forests(
 ) -> Result<(Vec<ForestListing>, Option<CliError>), CliError> {
     let local = open_local_provider(cx.config_path, cx.env)?;
     let mut forests = match &local {
-        Some(local) => summarize_forests(&local.registry_client.read()?),
+        Some(local) => summarize_forests(&local.registry_client.read_unverified()?),
         None => Vec::new(),
     };
     for (forest, local) in forests.iter_mut().zip(local.iter().cycle()) {
@@ -459,7 +454,9 @@ pub(crate) fn list_forests(
         forest.running = Some(nodes.iter().filter(|node| local.is_agent_running(&id, node)).count());
         forest.shutdown = local.detect_shutdown(&id);
     }
-    match open_configured_registry(cx).and_then(|client| client.map(|client| client.read()).transpose()) {
+    match open_configured_registry(cx)
+        .and_then(|client| client.map(|client| client.read_unverified()).transpose())
+    {
         Ok(registry) => forests.extend(registry.iter().flat_map(summarize_forests)),
         Err(error) if local.is_none() => return Err(error),
         Err(error) => return Ok((forests, Some(error))),
@@ -480,7 +477,7 @@ pub(crate) fn find_forest(
             .then(|| summarize_forest(registry, id))
     };
     if let Some(local) = open_local_provider(cx.config_path, cx.env)?
-        && let Some(forest) = find(&local.registry_client.read()?)
+        && let Some(forest) = find(&local.registry_client.read_unverified()?)
     {
         return Ok(Some(forest));
     }
@@ -525,7 +522,8 @@ pub(crate) fn sole_local_forest(env: &EnvironmentVariables) -> Option<String> {
 
 /// Returns the names of the local forests.
 pub(crate) fn local_forest_names(env: &EnvironmentVariables) -> Result<Vec<String>, CliError> {
-    let registry = open_local_provider(None, env)?.map(|local| local.registry_client.read()).transpose()?;
+    let registry =
+        open_local_provider(None, env)?.map(|local| local.registry_client.read_unverified()).transpose()?;
     Ok(registry.map(|registry| registry.forest_names()).unwrap_or_default())
 }
 
@@ -549,5 +547,5 @@ pub(crate) fn open_configured_registry(
         return Ok(None);
     };
     let registry_client = registry::load(&path, cx.env)?.map(RegistryClient::open_configured).transpose()?;
-    Ok(registry_client.map(|client| client.with_operator(Some(&path), cx.env)))
+    Ok(registry_client.map(|client| client.with_operator(Some(&path), cx.env).accepting_open_forests()))
 }

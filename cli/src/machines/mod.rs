@@ -16,18 +16,19 @@ pub mod shutdown;
 pub mod ssh;
 pub(crate) mod unmanaged;
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::process::Child;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use forest_core::id::{ForestId, NodeId};
+use forest_core::node_key::{NodeKey, NodePublicKey};
 use forest_core::reason::Reason;
 use forest_core::registry::Registry;
 use forest_core::secret::Secret;
 use forest_core::signed_document::ForestDocument;
 use forest_core::spec::MachineProviderKind;
-use jiff::Timestamp;
 
 use self::cost::MonthlyCost;
 use self::dispatch::unmanaged_forest_error;
@@ -42,7 +43,7 @@ use crate::machines::discovery::OrphanedResource;
 use crate::machines::discovery::{LocatedForest, NodeDiscoveryResult};
 use crate::record::artifacts::{NodeBinaries, ShareArtifactRef};
 use crate::record::launch_options::restart_instructions;
-use crate::record::{ForestLifecycleStatus, ForestRecord, deployment, tombstone_and_remove_entries};
+use crate::record::{ForestLifecycleStatus, ForestRecord, deployment};
 use crate::registry_client::RegistryClient;
 use crate::transport::Transport;
 use crate::transport::probe::{NodeProbeAddress, NodeProbeHttpClient};
@@ -113,7 +114,7 @@ impl Provider {
         let share = &self.registry_client;
         match self.kind {
             // The bootstrap of an earlier forest of this name cannot be resumed.
-            Some(MachineProviderKind::Local) if share.read()?.forest(forest).is_none() => {
+            Some(MachineProviderKind::Local) if share.read_unverified()?.forest(forest).is_none() => {
                 share.delete_secrets(forest)
             }
             Some(MachineProviderKind::Hetzner) => {
@@ -139,11 +140,6 @@ pub(crate) trait Machines {
     /// Returns a forest without members that has a new provisioning ID and, if it is local, a network. Nothing is written.
     fn new_record(&self, _: &Registry, forest: &ForestId) -> Result<ForestRecord, CliError> {
         Err(unmanaged_forest_error(forest))
-    }
-
-    /// Returns whether the nodes may be verified with their founder's CA if the forest has no signed document.
-    fn allows_unsigned_forest(&self) -> bool {
-        false
     }
 
     /// Finds the machines and addresses of a forest, without logging in.
@@ -280,7 +276,7 @@ pub(crate) trait MachineOrder {
     }
 
     /// Creates whatever is missing of the machines of some or all of the order's nodes, and starts their agents.
-    /// `record` is the signed target.
+    /// Their keys are [admitted](RegistryClient::admit) first. `record` is the signed target.
     async fn create(
         &self,
         record: &ForestRecord,
@@ -317,17 +313,11 @@ impl OrphanedResource {
     }
 }
 
-/// Replaces the registry entries among `leftovers` with tombstones.
-fn remove_leftover_entries(
-    share: &RegistryClient,
-    forest: &ForestId,
-    leftovers: &[OrphanedResource],
-) -> Result<(), CliError> {
-    let nodes = OrphanedResource::nodes(leftovers, "entry");
-    if nodes.is_empty() {
-        return Ok(());
-    }
-    share.update(|registry| Ok(tombstone_and_remove_entries(registry, forest, &nodes, Timestamp::now())))
+/// Generates the key of a node whose machine cannot be asked for one before its agent starts.
+fn generate_node_key() -> Result<NodeKey, CliError> {
+    let message =
+        "failed to generate a node's key, because no randomness is available; run this command again";
+    NodeKey::generate().map_err(|_| CliError::new(Reason::LocalState, message))
 }
 
 /// Returns the advice for a member whose machine is off or does not answer.
@@ -381,6 +371,10 @@ impl MachineQuote {
 pub(crate) struct MachineDrift {
     /// The members that an order starts or repairs, and that keep their stores.
     pub(crate) stopped: Vec<NodeId>,
+    /// Those of them whose machines are off.
+    pub(crate) powered_off: Vec<NodeId>,
+    /// The keys on the machines of the members that do not work, as far as they could be asked.
+    pub(crate) keys: BTreeMap<NodeId, NodePublicKey>,
     /// The members that an order would start with an empty store.
     pub(crate) without_store: Vec<NodeId>,
     /// The resources of non-members that are safe to delete.

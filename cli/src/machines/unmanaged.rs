@@ -13,8 +13,8 @@ use super::dispatch::{ForestAccess, OpenedForest, unmanaged_forest_error};
 use super::{Machines, Provider};
 use crate::environment::EnvironmentVariables;
 use crate::error::CliError;
+use crate::machines::discovery::NodeDiscoveryResult;
 use crate::machines::discovery::NodeWithoutAddress;
-use crate::machines::discovery::{NodeDiscoveryResult, OrphanedResource};
 use crate::record::ForestRecord;
 use crate::registry_client::RegistryClient;
 use crate::transport::probe::{NodeProbeAddress, NodeProbeHttpClient};
@@ -27,20 +27,17 @@ use crate::ui::{CliCommandResult, Ui};
 pub(super) fn open(
     registry_client: RegistryClient,
     registry: Registry,
-    forest: &ForestId,
+    record: ForestRecord,
     access: ForestAccess,
     env: &EnvironmentVariables,
 ) -> Result<OpenedForest, CliError> {
-    let record = match access {
-        ForestAccess::Observe => ForestRecord::unmanaged(&registry, forest),
-        ForestAccess::Sign => {
-            require_signed_document(&registry_client, forest)?;
-            ForestRecord::require_live(&registry_client, &registry, forest)?
-        }
-        ForestAccess::Manage => return Err(unmanaged_forest_error(forest)),
-    };
+    match access {
+        ForestAccess::Observe => {}
+        ForestAccess::Sign => require_signed_document(&registry_client, &record.id)?,
+        ForestAccess::Manage => return Err(unmanaged_forest_error(&record.id)),
+    }
     let provider = Provider {
-        machines: Box::new(UnmanagedMachines { access }),
+        machines: Box::new(UnmanagedMachines),
         image: String::new(),
         env: env.clone(),
         kind: None,
@@ -78,8 +75,7 @@ pub(super) fn explain_missing_pins(result: &Result<CliCommandResult, CliError>, 
 ///
 /// # Errors
 /// Fails with `not_supported` and the name of the first such key.
-pub(crate) fn require_no_machine_keys(spec: &ForestSpec, registry: &Registry) -> Result<(), CliError> {
-    let node_count = ForestRecord::unmanaged(registry, &spec.name).members.len();
+pub(crate) fn require_no_machine_keys(spec: &ForestSpec, node_count: usize) -> Result<(), CliError> {
     let keys = [
         ("provider", spec.provider.is_some()),
         ("nodes", spec.nodes.is_some_and(|nodes| usize::from(nodes) != node_count)),
@@ -94,22 +90,11 @@ pub(crate) fn require_no_machine_keys(spec: &ForestSpec, registry: &Registry) ->
 }
 
 /// Machines that are known only by the addresses that their nodes have registered.
-struct UnmanagedMachines {
-    access: ForestAccess,
-}
+struct UnmanagedMachines;
 
 #[async_trait(?Send)]
 impl Machines for UnmanagedMachines {
-    fn allows_unsigned_forest(&self) -> bool {
-        self.access == ForestAccess::Observe
-    }
-
     async fn list(&self, registry: &Registry, record: &ForestRecord) -> NodeDiscoveryResult {
-        // A report shows every entry, whereas a change must reach exactly the members.
-        if self.access == ForestAccess::Observe {
-            let (targets, orphans) = targets_from_entries(registry, &record.id);
-            return NodeDiscoveryResult { targets, orphans, ..NodeDiscoveryResult::default() };
-        }
         let entries = registry.entries(&record.id);
         let mut targets = Vec::new();
         let mut absent = Vec::new();
@@ -118,39 +103,10 @@ impl Machines for UnmanagedMachines {
                 Some(target) => targets.push(target),
                 None => absent.push(NodeWithoutAddress {
                     node_id: node.to_string(),
-                    error: "the node's registry entry has no valid address".to_owned(),
+                    error: "the node has not registered a valid address".to_owned(),
                 }),
             }
         }
         NodeDiscoveryResult { targets, absent, ..NodeDiscoveryResult::default() }
-    }
-}
-
-/// Returns the addresses to probe for the nodes of a forest from its registry entries alone. Entries with an invalid ID
-/// or address are returned as orphans.
-fn targets_from_entries(
-    registry: &Registry,
-    forest: &ForestId,
-) -> (Vec<NodeProbeAddress>, Vec<OrphanedResource>) {
-    let entries = registry.entries(forest);
-    let invalid = entries.iter().filter(|entry| NodeProbeAddress::from_entry(entry).is_none());
-    let invalid = invalid.map(|entry| OrphanedResource { kind: "entry", id: entry.id.clone() });
-    (entries.iter().filter_map(NodeProbeAddress::from_entry).collect(), invalid.collect())
-}
-
-#[cfg(test)]
-mod tests {
-    use forest_core::registry::SharedDocument as _;
-
-    use super::*;
-
-    #[test]
-    fn status_probes_nodes_listed_in_the_registry_and_reports_invalid_ones_as_orphans() {
-        let text = r#"{"nodes":{"grove":[
-            {"id":"grove-node-1","ip":"fd00::1","metadata":{"health_port":"9"}},{"id":"x","ip":"nowhere"}]}}"#;
-        let registry = Registry::parse(text.as_bytes()).unwrap();
-        let (targets, orphans) = targets_from_entries(&registry, &"grove".parse().unwrap());
-        assert_eq!((targets.len(), targets[0].health_port, targets[0].monitor_port), (1, 9, 8222));
-        assert_eq!(orphans, [OrphanedResource { kind: "entry", id: "x".to_owned() }]);
     }
 }

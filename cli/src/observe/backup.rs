@@ -1,16 +1,19 @@
-//! Resolves `--from` to a backup, and decrypts the keys of its snapshots.
+//! Resolves `--from` to a verified backup, and decrypts the keys of its snapshots.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use clap::Args;
 use forest_core::backup::{
-    BackupDirectory, BackupError, BackupId, BackupIdentity, BackupManifest, BackupRepository, BackupStorage,
+    BackupAuthor, BackupDirectory, BackupError, BackupId, BackupIdentity, BackupManifest, BackupRepository,
+    BackupStorage, BackupTrust, VerifiedBackup,
 };
+use forest_core::health::HealthStatus;
 use forest_core::id::ForestId;
 use forest_core::reason::Reason;
 use forest_core::rpc::UnlockedSnapshot;
 use forest_core::secret::Secret;
+use forest_core::signed_document::{ForestDocument, OperatorPublicKey, StatementAuthor, TrustedDocument};
 use forest_core::version::{MIN_SUPPORTED_VERSION, NatsVersion};
 use jiff::Timestamp;
 
@@ -18,11 +21,15 @@ use crate::config::operator_key;
 use crate::error::CliError;
 use crate::machines::backups::find_backup_share;
 use crate::machines::dispatch::CliCommandContext;
+use crate::observe::doctor::DoctorFinding;
+use crate::registry_client::{RegistryClient, revoked_keys};
 use crate::sanitize;
 
 /// The name that selects the newest backup.
 pub(crate) const LATEST: &str = "latest";
 const MAX_IDENTITY_FILE_BYTES: usize = 64 << 10;
+/// Maximum number of manifests that `doctor` reads.
+const MAX_CHECKED_MANIFESTS: usize = 20;
 
 /// The options of the commands that read the contents of a backup.
 #[derive(Debug, Args)]
@@ -33,14 +40,32 @@ pub struct BackupContentArgs {
     /// Decrypt with the age key in this file instead of your operator key
     #[arg(long, value_name = "FILE")]
     pub identity: Option<PathBuf>,
+    /// Another operator to trust
+    #[command(flatten)]
+    pub signer: BackupSignerArg,
+    /// Use the backup even if a revoked node has taken it, and may have forged it; no other option implies this
+    #[arg(long)]
+    pub accept_revoked: bool,
+}
+
+/// The option that names another operator whose backups are trusted.
+#[derive(Debug, Args)]
+pub struct BackupSignerArg {
+    /// Also trust backups whose spec this public operator key has signed (default: you and the forest's operators)
+    #[arg(long = "signer", value_name = "KEY")]
+    pub key: Option<OperatorPublicKey>,
 }
 
 /// A backup that the operator is able to read.
 pub(crate) struct OpenedBackup {
     pub(crate) repository: BackupRepository,
     pub(crate) manifest: BackupManifest,
+    author: BackupAuthor,
+    pub(crate) trust: BackupTrust,
+    /// The reasons why `latest` has passed over newer manifests.
+    pub(crate) ignored: Vec<BackupError>,
     /// The operator's long-term keys, which must not be part of a request.
-    pub(crate) identities: Vec<BackupIdentity>,
+    identities: Vec<BackupIdentity>,
     /// The selected streams.
     pub(crate) snapshots: Vec<UnlockedSnapshot>,
     /// The value of `--from` that selects this backup even after newer ones were taken.
@@ -60,11 +85,16 @@ impl OpenedBackup {
             Some((owner, id)) => (find_backup_share(owner, id.as_ref(), cx)?.backups(owner), id.clone()),
             None => open_path(forest, Path::new(from))?,
         };
-        let manifest = match id {
-            Some(id) => require_backup(&repository, &id).and_then(|()| repository.manifest(&id))?,
-            None => find_latest(&repository, &content.stream)?,
+        let trust = load_trust(&repository, content.signer.key.as_ref(), cx)?;
+        let mut ignored = Vec::new();
+        let VerifiedBackup { manifest, author } = match id {
+            Some(id) => require_backup(&repository, &id).and_then(|()| repository.verified(&id, &trust))?,
+            None => find_latest(&repository, &trust, &content.stream, &mut ignored)?,
         };
         let id = &manifest.backup.id;
+        if author == BackupAuthor::Revoked && !content.accept_revoked {
+            return Err(revoked_error(&manifest));
+        }
         if let Some(missing) = content.stream.iter().find(|name| !has_stream(&manifest, name)) {
             let names: Vec<_> = manifest.streams.iter().map(|stream| stream.name.as_str()).collect();
             let message = format!("backup {id} has no stream {missing}; it has: {}", names.join(", "));
@@ -85,7 +115,37 @@ impl OpenedBackup {
             Some((owner, _)) => format!("{owner}/{id}"),
             None => repository.display_path(&id.manifest_path()),
         };
-        Ok(Self { repository, manifest, identities, snapshots, reference })
+        Ok(Self { repository, manifest, author, trust, ignored, identities, snapshots, reference })
+    }
+
+    /// Fails if `document` has revoked the node that took the backup.
+    pub(crate) fn require_not_revoked_in(&self, document: &ForestDocument) -> Result<(), CliError> {
+        match self.manifest.signature.as_ref().and_then(|signature| document.claimed_author(signature)) {
+            Some(StatementAuthor::Revoked(_)) => Err(revoked_error(&self.manifest)),
+            _ => Ok(()),
+        }
+    }
+
+    /// Names the node that took the backup, unless it is a member.
+    pub(crate) fn author_note(&self) -> Option<String> {
+        let standing = match self.author {
+            BackupAuthor::Member => return None,
+            BackupAuthor::FormerMember => "a former member",
+            BackupAuthor::Revoked => "which was revoked and may have forged it",
+        };
+        Some(format!("the backup was taken by {}, {standing}", self.manifest.backup.node_id))
+    }
+
+    /// Unseals the backup's document. Fails with `backup_key` rather than return it without its secrets.
+    pub(crate) fn unseal(&self, sealed: TrustedDocument) -> Result<ForestDocument, CliError> {
+        let document = self.identities.iter().fold(sealed, |document, key| document.unseal(key));
+        if document.content().is_sealed() {
+            let id = &self.manifest.backup.id;
+            let message =
+                format!("the variables, files and server options in backup {id} are sealed to other keys");
+            return Err(BackupError::new(Reason::BackupKey, message).into());
+        }
+        Ok(document.content().clone())
     }
 
     /// Returns the version of the newest nats-server that made one of the selected snapshots.
@@ -94,6 +154,57 @@ impl OpenedBackup {
             self.snapshots.iter().filter_map(|snapshot| snapshot.stream.server_version.parse().ok());
         versions.fold(MIN_SUPPORTED_VERSION, NatsVersion::max)
     }
+}
+
+fn revoked_error(manifest: &BackupManifest) -> CliError {
+    let id = &manifest.backup.id;
+    let node = &manifest.backup.node_id;
+    let message = format!("backup {id} may be forged whatever its date, because its node {node} was revoked");
+    BackupError::new(Reason::BackupRevoked, message).into()
+}
+
+/// Collects what this machine knows about the forest of `repository`, which may no longer exist.
+pub(crate) fn load_trust(
+    repository: &BackupRepository,
+    signer: Option<&OperatorPublicKey>,
+    cx: &CliCommandContext<'_>,
+) -> Result<BackupTrust, CliError> {
+    let forest = repository.forest();
+    // A backup in a directory must stay usable without a share.
+    let current = find_backup_share(forest, None, cx).and_then(|share| share.read_signed(forest));
+    let mut trust = current.as_ref().map(BackupTrust::of).unwrap_or_default();
+    trust.operators.extend(operator_key::load(cx.config_path, cx.env)?.map(|key| key.public_key().clone()));
+    trust.operators.extend(signer.cloned());
+    trust.revoked_keys.extend(revoked_keys::read(cx.env)?);
+    repository.learn_revocations(&mut trust)?;
+    Ok(trust)
+}
+
+/// Reports a forged or damaged manifest on the share that is newer than the last backup by a member.
+pub(crate) fn find_rejected_manifest(share: &RegistryClient, forest: &ForestId) -> Option<DoctorFinding> {
+    let repository = share.backups(forest);
+    let ids = repository.ids().ok().filter(|ids| !ids.is_empty())?;
+    let document = share.read_signed(forest).ok().filter(|document| document.open_key.is_none())?;
+    let trust = BackupTrust::of(&document);
+    for id in ids.iter().take(MAX_CHECKED_MANIFESTS) {
+        match repository.verified(id, &trust) {
+            Ok(found) if found.author == BackupAuthor::Member => break,
+            // Retention may have deleted the backup since the listing.
+            Err(err) if require_backup(&repository, id).is_ok() => {
+                return Some(DoctorFinding {
+                    status: HealthStatus::Warn,
+                    nodes: Vec::new(),
+                    reason: Some(err.reason.into()),
+                    message: sanitize::line(&err.message),
+                    next: format!(
+                        "find out who changed the share; `morpheus backup list {forest}` shows the usable backups"
+                    ),
+                });
+            }
+            _ => {}
+        }
+    }
+    None
 }
 
 /// Parses `ID`, `latest`, `FOREST/ID` or `FOREST/latest`. Anything else is a path.
@@ -163,33 +274,65 @@ pub(crate) fn require_backup(repository: &BackupRepository, id: &BackupId) -> Re
 
 /// Returns the newest backup that has all `streams`, or without such a selection the newest that covers the whole forest.
 /// An empty backup is the last resort, because a forest that was planted again takes one before it is restored.
-fn find_latest(repository: &BackupRepository, streams: &[String]) -> Result<BackupManifest, CliError> {
-    let mut newest = None;
+///
+/// Forged and damaged manifests are added to `ignored`. The key of a node that has left can sign any date, so the
+/// operator must choose between its backup and an earlier one by a member.
+fn find_latest(
+    repository: &BackupRepository,
+    trust: &BackupTrust,
+    streams: &[String],
+    ignored: &mut Vec<BackupError>,
+) -> Result<VerifiedBackup, CliError> {
+    let mut by_non_member: Option<VerifiedBackup> = None;
+    let mut last_resort: Option<VerifiedBackup> = None;
     for id in repository.ids()? {
-        let manifest = repository.manifest(&id)?;
+        let found = match repository.verified(&id, trust) {
+            Ok(found) => found,
+            Err(_) if by_non_member.is_some() => continue,
+            Err(err) if err.is_rejection() => {
+                ignored.push(err);
+                continue;
+            }
+            Err(err) => return Err(err.into()),
+        };
+        let manifest = &found.manifest;
         let is_suitable = match streams {
             [] => !manifest.backup.filtered && !manifest.streams.is_empty(),
-            _ => streams.iter().all(|name| has_stream(&manifest, name)),
+            _ => streams.iter().all(|name| has_stream(manifest, name)),
         };
-        if is_suitable && !manifest.backup.is_in_future(Timestamp::now()) {
-            return Ok(manifest);
-        }
-        if newest
-            .as_ref()
-            .is_none_or(|newest: &BackupManifest| newest.streams.is_empty() && !manifest.streams.is_empty())
-        {
-            newest = Some(manifest);
+        if !is_suitable || manifest.backup.is_in_future(Timestamp::now()) {
+            if last_resort
+                .as_ref()
+                .is_none_or(|newer| newer.manifest.streams.is_empty() && !manifest.streams.is_empty())
+            {
+                last_resort = Some(found);
+            }
+        } else if found.author == BackupAuthor::Member {
+            let Some(newer) = by_non_member else { return Ok(found) };
+            return Err(CliError::usage(format!(
+                "the latest backup {} is by {}, which is no longer a member, and the latest by a member is {id}; pass one \
+                 of them with --from",
+                newer.manifest.backup.id, newer.manifest.backup.node_id
+            )));
+        } else {
+            by_non_member.get_or_insert(found);
         }
     }
-    newest.ok_or_else(|| {
-        let message = format!(
-            "there are no backups in {}; pass a directory of backups with --from, or take one with \
+    // An empty backup must not stand in for one that only needs `--signer`.
+    by_non_member
+        .or(last_resort.filter(|found| ignored.is_empty() || !found.manifest.streams.is_empty()))
+        .ok_or_else(|| {
+            if let Some(err) = ignored.first() {
+                return err.clone().into();
+            }
+            let message = format!(
+                "there are no backups in {}; pass a directory of backups with --from, or take one with \
              `morpheus backup create {}`",
-            repository.display_path(""),
-            repository.forest()
-        );
-        CliError::new(Reason::BackupUnknown, message)
-    })
+                repository.display_path(""),
+                repository.forest()
+            );
+            CliError::new(Reason::BackupUnknown, message)
+        })
 }
 
 fn has_stream(manifest: &BackupManifest, name: &str) -> bool {

@@ -23,7 +23,7 @@ use crate::machines::discovery::OrphanedResource;
 use crate::observe::liveness::{self, NodeLiveness};
 use crate::sanitize;
 use crate::transport::health_text::clock_skew_check;
-use crate::transport::probe::{NodeProbeError, NodeProbeResult};
+use crate::transport::probe::NodeProbeResult;
 use crate::ui::suggestions;
 
 /// Tolerated lag of a node's clock in seconds. It is measured by the timestamps of the health checks, which are always
@@ -49,7 +49,7 @@ pub struct ObservedForestState<'a> {
     pub probes: &'a [NodeProbeResult],
     /// Nodes without a known address.
     pub absent: &'a [NodeWithoutAddress],
-    /// Leftover servers, directories or registry entries that belong to no node.
+    /// Leftover servers or directories that belong to no node.
     pub orphans: &'a [OrphanedResource],
     /// The lasting problems of the streams, consumers and stores.
     pub stream_problems: &'a [StreamProblem],
@@ -390,16 +390,10 @@ impl ObservedForestState<'_> {
 
     /// Returns the skew of a node's clock against this machine's, if the node responds and they differ.
     fn clock_skew(&self, probe: &NodeProbeResult) -> Option<ClockSkew> {
-        match &probe.health {
-            Err(NodeProbeError::ClockSkew(skew)) => Some(*skew),
-            Err(_) => None,
-            Ok(health) => {
-                let checks = health.report.checks.iter();
-                let latest = checks.iter().map(|(_, check)| check.time.as_str()).max()?;
-                ClockSkew::between(latest, self.now)
-                    .filter(|skew| !(-MAX_CLOCK_BEHIND_SECS..0).contains(&skew.0.as_secs()))
-            }
-        }
+        let checks = probe.health.as_ref().ok()?.report.checks.iter();
+        let latest = checks.iter().map(|(_, check)| check.time.as_str()).max()?;
+        ClockSkew::between(latest, self.now)
+            .filter(|skew| !(-MAX_CLOCK_BEHIND_SECS..0).contains(&skew.0.as_secs()))
     }
 
     /// Reports the nodes whose clocks differ from this machine's. If all nodes agree with each other, it blames this
@@ -409,11 +403,9 @@ impl ObservedForestState<'_> {
             self.probes.iter().filter_map(|probe| Some((probe, self.clock_skew(probe)?))).collect();
         let (_, skew) = *skewed.first()?;
         let is_local_clock_wrong = skewed.len() > 1
-            && skewed.len()
-                >= self.reports().count() + skewed.iter().filter(|(probe, _)| probe.health.is_err()).count()
+            && skewed.len() == self.reports().count()
             && skewed.iter().all(|(_, other)| (other.0 - skew.0).as_secs().abs() <= MAX_CLOCK_BEHIND_SECS);
-        let breaks_tls = skewed.iter().any(|(probe, _)| probe.health.is_err())
-            || self.reports().any(|report| clock_skew_check(report).is_some());
+        let breaks_tls = self.reports().any(|report| clock_skew_check(report).is_some());
         let (nodes, message) = match is_local_clock_wrong {
             true => (
                 Vec::new(),
@@ -442,7 +434,7 @@ impl ObservedForestState<'_> {
         let forest = self.forest;
         let agents = self.skew_finding(
             "versions of forest-agent",
-            |report| Some(report.release_id.clone()),
+            |report| report.release_id.clone(),
             format!("run `morpheus upgrade {forest} --agent-binary FILE`"),
         );
         let kinds = self.skew_finding(

@@ -5,7 +5,6 @@
 //! confirm that it is down.
 
 use forest_core::health::HealthCheckName;
-use forest_core::reason::Reason;
 
 use crate::observe::report::unreachable_node_remedy;
 use crate::transport::probe::{NodeProbeError, NodeProbeResult};
@@ -13,8 +12,6 @@ use crate::transport::probe::{NodeProbeError, NodeProbeResult};
 /// What is known about a node whose health report could not be fetched.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NodeLiveness {
-    /// The agent responds, but its clock or this machine's is wrong.
-    ClockSkewed,
     /// Something responds at the agent's address, but not with the node's health report.
     Responding,
     /// The node's NATS server responds, although its agent does not.
@@ -32,7 +29,6 @@ impl NodeLiveness {
     pub fn of(node: &str, probes: &[NodeProbeResult]) -> Self {
         let own_probe = probes.iter().find(|probe| probe.target.node.as_str() == node);
         match own_probe.map(|probe| (&probe.health, probe.varz.is_ok())) {
-            Some((Err(NodeProbeError::ClockSkew(_)), _)) => return Self::ClockSkewed,
             Some((
                 Ok(_)
                 | Err(
@@ -62,7 +58,6 @@ impl NodeLiveness {
 /// Returns the next step for `node`, whose health report could not be fetched. `probes` covers the whole forest.
 pub fn remedy(forest: &str, node: &str, probes: &[NodeProbeResult]) -> String {
     match NodeLiveness::of(node, probes) {
-        NodeLiveness::ClockSkewed => Reason::ClockSkew.remedy().to_owned(),
         NodeLiveness::Responding => format!("{node} responds, so check `morpheus logs {forest} {node}`"),
         NodeLiveness::ServerOnly => format!("run `morpheus repair {forest}`"),
         NodeLiveness::SeenByPeers => format!(

@@ -3,7 +3,6 @@
 use std::time::Instant;
 
 use forest_core::id::{ForestId, NodeId};
-use forest_core::reason::Reason;
 use forest_core::redact::Redactor;
 use futures::future::join_all;
 
@@ -13,10 +12,10 @@ use crate::registry_client::RegistryClient;
 use crate::transport::logs::{LogLine, LogQuery, LogSource, MAX_SECRETS_AGE};
 use crate::transport::{journal, log_files};
 
-/// Returns a redactor for all passwords, keys and variables of a forest.
+/// Returns a redactor for the keys and variables of a forest.
 ///
 /// # Errors
-/// Fails if the forest has secrets and they cannot be read.
+/// Fails if the signed document cannot be verified or unsealed.
 pub(crate) fn read_redactor(
     registry_client: &RegistryClient,
     forest: &ForestId,
@@ -31,16 +30,7 @@ fn add_current_secrets(
     registry_client: &RegistryClient,
     forest: &ForestId,
 ) -> Result<(), CliError> {
-    match (registry_client.read_signed(forest), registry_client.read_secrets(forest)) {
-        (Ok(document), _) => redactor.add_secrets(&document.secret_values()),
-        (Err(err), _) if err.reason != Reason::DocumentMissing => return Err(err),
-        (Err(err), Ok(record)) if record.is_signed_forest() => return Err(err),
-        // A forest that was set up by hand without a key has its credentials in the cluster record.
-        (Err(_), Ok(record)) => redactor.add_secrets(&record.secret_values()),
-        // The forest was never bootstrapped, so there are no secrets to redact.
-        (Err(_), Err(err)) if err.reason == Reason::SecretsMissing => {}
-        (Err(_), Err(err)) => return Err(err),
-    }
+    redactor.add_secrets(&registry_client.read_unsealed(forest)?.secret_values());
     Ok(())
 }
 

@@ -7,9 +7,10 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 use crate::environment::EnvironmentVariables;
-use crate::operation_lock::is_locked;
+use crate::operation_lock::describe_lock_holder;
 use crate::registry_client::RegistryClient;
 use crate::sanitize;
+use crate::ui::Ui;
 
 /// A command that has begun to change the forest, and has not finished.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
@@ -25,14 +26,25 @@ pub struct UnfinishedOperation {
 }
 
 impl UnfinishedOperation {
-    /// Reads the operations of `forest`, the oldest first. There are none unless its document can be verified.
-    pub(crate) fn read(share: &RegistryClient, forest: &ForestId, env: &EnvironmentVariables) -> Vec<Self> {
+    /// Reads the operations of `forest`, the oldest first. There are none unless its document can be verified, and a
+    /// note is printed if they are sealed.
+    pub(crate) fn read(
+        share: &RegistryClient,
+        forest: &ForestId,
+        env: &EnvironmentVariables,
+        ui: &Ui,
+    ) -> Vec<Self> {
         let Ok(document) = share.read_signed(forest) else { return Vec::new() };
+        if document.is_sealed() {
+            ui.print_info(
+                "note: unfinished operations are not shown, because only an operator's key unseals them",
+            );
+        }
         if document.unfinished_operations().next().is_none() {
             return Vec::new();
         }
         // The command may have finished and released its lock since the document was read.
-        let running = is_locked(share, forest, env.state_dir().ok().as_deref())
+        let running = describe_lock_holder(share, forest, env.state_dir().ok().as_deref()).is_some()
             || share.read_signed(forest).is_ok_and(|newest| newest.version() != document.version());
         Self::list(&document, running)
     }

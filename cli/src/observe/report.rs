@@ -14,6 +14,7 @@ use serde_json::Value;
 
 use crate::machines::discovery::{NodeWithoutAddress, OrphanedResource};
 use crate::observe::operations::UnfinishedOperation;
+use crate::observe::share::ShareAudit;
 use crate::record::node_number;
 use crate::transport::health_text::describe_root_cause;
 use crate::transport::probe::NodeProbeResult;
@@ -33,8 +34,10 @@ pub struct StatusReport {
     #[schemars(inner(pattern("^nats://")))]
     pub client_urls: Vec<String>,
     pub nodes: Vec<StatusCommandNodeEntry>,
-    /// Leftover servers, directories or registry entries that belong to no node.
+    /// Leftover servers or directories that belong to no node.
     pub orphans: Vec<OrphanedResource>,
+    /// The state of the forest's files on the share. A finding makes the status at least `warn`.
+    pub share: ShareAudit,
     /// The commands that have not finished. One that is not running makes the status at least `warn`.
     pub operations: Vec<UnfinishedOperation>,
     /// The problems of the streams, consumers and stores. Omitted if no node reports on them.
@@ -184,6 +187,7 @@ pub fn status_report(
         client_urls: client_urls(probes),
         nodes: probes.iter().map(node).collect(),
         orphans,
+        share: ShareAudit::default(),
         operations: Vec::new(),
         stream_health: None,
     }
@@ -339,6 +343,15 @@ impl StatusReport {
         }
         self.operations = operations;
         self
+    }
+
+    /// Adds the audit of the share to the finished `status` report, which may worsen the overall status.
+    pub fn with_share(mut self, share: ShareAudit) -> Self {
+        self.status = share.findings.iter().map(|finding| finding.status).fold(self.status, Ord::max);
+        self.operations
+            .iter_mut()
+            .for_each(|operation| share.withhold_destructive_advice(&mut operation.next));
+        Self { share, ..self }
     }
 
     /// Adds the health of the streams to the finished `status` report, which may worsen the overall status.

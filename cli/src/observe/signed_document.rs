@@ -10,18 +10,23 @@ use std::time::Duration;
 use forest_core::health::HealthReport;
 use forest_core::id::NodeId;
 use forest_core::reason::Reason;
-use forest_core::rpc::ExportDocument;
+use forest_core::rpc::{self, ExportDocument};
 use forest_core::signed_document::{
     DocumentRejection, ForestDocument, SignedDocumentVersion, SignedForestDocument, TrustedDocument,
 };
+use futures::StreamExt as _;
 use futures::future::join_all;
+use futures::stream::FuturesUnordered;
 
 use crate::error::CliError;
 use crate::machines::discovery::LocatedForest;
+use crate::record::node_number;
 use crate::ui::progress::ProgressReporter;
 
 /// Maximum wait for a node's copy of the document.
 const EXPORT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time for which an urgent command waits for the next copy, once it has one.
+const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// What a node's `/health` says about its signed document, compared with this machine's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -51,34 +56,36 @@ impl NodeDocumentState {
 }
 
 /// Returns whether a node that `reported` this version follows `wanted` or a successor.
-fn confirms(reported: Option<&SignedDocumentVersion>, wanted: &SignedDocumentVersion) -> bool {
+pub(crate) fn confirms(reported: Option<&SignedDocumentVersion>, wanted: &SignedDocumentVersion) -> bool {
     reported
         .is_some_and(|reported| reported.instance == wanted.instance && reported.counter >= wanted.counter)
 }
 
 /// Returns the content of a node's own copy. It is not verified, so it may only be compared with a verified document.
-fn exported_content(file: SignedForestDocument) -> Option<ForestDocument> {
+pub(super) fn exported_content(file: SignedForestDocument) -> Option<ForestDocument> {
     TrustedDocument::from_own_copy(file).ok().map(|document| document.content().clone())
 }
 
-/// Returns whether most of the nodes' documents have the content of `own`. The fields that a recovery replaces are not
-/// compared, so that an interrupted recovery can be run again.
+/// Returns whether most of the nodes' documents have the public content of `own`. The fields that a recovery replaces are
+/// not compared, so that an interrupted recovery can be run again.
 fn most_have_content(own: &ForestDocument, of_nodes: Vec<ForestDocument>) -> bool {
     let total = of_nodes.len();
-    let recovered = of_nodes.into_iter().map(|mut document| {
+    // A newer version may differ in its secrets alone.
+    let is_not_newer =
+        |document: &ForestDocument| document.instance != own.instance || document.counter <= own.counter;
+    let recovered = of_nodes.into_iter().filter(is_not_newer).map(|mut document| {
         document.instance.clone_from(&own.instance);
         document.counter = own.counter;
         document.operators.clone_from(&own.operators);
-        // No command waits until the nodes have seen its record end, and a recovery resumes none of them.
-        document.operations.clone_from(&own.operations);
+        document.next_root.clone_from(&own.next_root);
         document
     });
     recovered.filter(|document| document == own).count() * 2 > total
 }
 
 impl LocatedForest<'_> {
-    /// Fetches any newer signed document from the nodes, publishes the newest one on the share, and tries to remove
-    /// unsigned changes from the cluster record. It needs no operator key.
+    /// Fetches any newer signed document from the nodes, and publishes the newest one on the share. It needs no
+    /// operator key.
     ///
     /// # Errors
     /// Returns a [`CliError`] if no document can be verified, if most nodes follow one that this machine cannot verify,
@@ -88,7 +95,7 @@ impl LocatedForest<'_> {
         let unverified = self.import_signed_documents().await?;
         if let Some(rejection) = unverified
             .first()
-            .filter(|_| unverified.len() * 2 > self.nodes.targets.len() + self.unregistered_members().count())
+            .filter(|_| unverified.len() * 2 > self.nodes.targets.len() + self.unprobed_nodes().count())
         {
             let message = format!(
                 "most nodes of {id} follow a signed document that this machine cannot accept, because {rejection}; \
@@ -100,16 +107,11 @@ impl LocatedForest<'_> {
             return Err(CliError::new(Reason::OperatorKey, message));
         }
         let registry_client = self.provider.registry_client();
-        registry_client.update_signed(id, |_| Ok(()))?;
-        // Nodes ignore these changes, so a record that was padded until it cannot be written must not stop the command.
-        if let Err(err) = registry_client.remove_unsigned_changes(id) {
-            tracing::warn!(error = err.message.as_str(), "failed to remove unsigned changes from the share");
-        }
-        Ok(())
+        registry_client.update_signed(id, |_| Ok(())).map(drop)
     }
 
     /// Returns the newest verified document, and the reports of the nodes that respond. It writes nothing to the share,
-    /// and runs no command on a node unless one reports a newer document.
+    /// and runs no command on a node without a sign of a newer document.
     ///
     /// # Errors
     /// Returns a [`CliError`] if no document can be verified.
@@ -122,7 +124,7 @@ impl LocatedForest<'_> {
             NodeDocumentState::compare(own.as_ref(), report.signed_document.as_ref())
                 == NodeDocumentState::Newer
         };
-        if reports.iter().any(is_ahead) {
+        if reports.iter().any(is_ahead) || reports.is_empty() && self.unknown_machines().next().is_some() {
             self.import_signed_documents().await?;
             document = registry_client.read_signed(&self.record.id);
         }
@@ -144,8 +146,8 @@ impl LocatedForest<'_> {
             })
         });
         let states: Vec<_> =
-            states.chain(self.unregistered_members().map(|_| NodeDocumentState::Unknown)).collect();
-        let nodes = self.nodes.targets.iter().map(|target| &target.node).chain(self.unregistered_members());
+            states.chain(self.unprobed_nodes().map(|_| NodeDocumentState::Unknown)).collect();
+        let nodes = self.nodes.targets.iter().map(|target| &target.node).chain(self.unprobed_nodes());
         let wanted = nodes.zip(&states).filter(|(_, state)| state.needs_fetch(&states));
         let files = join_all(wanted.clone().map(|(node, _)| self.export_document(node))).await;
         // A replayed document may predate the SSH inventory, and must not be signed just because no node can be asked.
@@ -161,12 +163,50 @@ impl LocatedForest<'_> {
         Ok(unverified)
     }
 
-    /// Returns the members that have a machine but cannot be probed. A client of the share may have deleted their entries.
-    fn unregistered_members(&self) -> impl Iterator<Item = &NodeId> + Clone {
-        self.record
-            .members
-            .iter()
-            .filter(|node| self.host(node).is_ok() && self.target(node.as_str()).is_err())
+    /// Sends the newest verified document to the machines of `nodes`, concurrently and without waiting for the share.
+    /// A node has succeeded once it has stored that version or a later one.
+    pub(crate) async fn deliver_document(&self, nodes: &[NodeId]) -> Vec<(NodeId, Result<(), CliError>)> {
+        let newest = self.provider.registry_client().read_last_verified(&self.record.id);
+        let deliver = async |node: &NodeId| {
+            let newest = newest.as_ref().map_err(Clone::clone)?;
+            let request = rpc::DeliverDocument(newest.file().clone());
+            let stored = self.query_machine(node, request).await?;
+            let message =
+                format!("{node} follows another signed document; run `morpheus doctor {}`", self.record.id);
+            let is_stored = confirms(Some(&stored), &newest.content().version());
+            is_stored.then_some(()).ok_or(CliError::new(Reason::DocumentForeign, message))
+        };
+        nodes.iter().cloned().zip(join_all(nodes.iter().map(&deliver)).await).collect()
+    }
+
+    /// Like [`Self::import_signed_documents`], but does not wait for slow nodes, because members pass newer documents on
+    /// to each other. Returns whether this machine's copy has changed.
+    pub(crate) async fn import_from_fastest_nodes(&self) -> Result<bool, CliError> {
+        let id = &self.record.id;
+        let share = self.provider.registry_client();
+        let version = || share.read_signed(id).ok().map(|document| document.version());
+        let before = version();
+        let mut exports: FuturesUnordered<_> =
+            self.record.members.iter().map(|node| self.export_document(node)).collect();
+        let mut timeout = EXPORT_TIMEOUT;
+        while let Ok(Some(file)) = tokio::time::timeout(timeout, exports.next()).await {
+            if let Some(file) = file {
+                _ = share.import_signed(id, &file)?;
+                timeout = STRAGGLER_TIMEOUT;
+            }
+        }
+        Ok(version() != before)
+    }
+
+    /// Returns the nodes that have a machine but are not probed. A replayed document may not know them yet.
+    fn unprobed_nodes(&self) -> impl Iterator<Item = &NodeId> + Clone {
+        let nodes = self.record.members.iter().chain(self.unknown_machines());
+        nodes.filter(|node| self.host(node).is_ok() && self.target(node.as_str()).is_err())
+    }
+
+    /// Returns the machines with names that this machine's document has not given out yet.
+    pub(crate) fn unknown_machines(&self) -> impl Iterator<Item = &NodeId> + Clone {
+        self.nodes.machines.keys().filter(|node| node_number(node.as_str()) >= Some(self.record.next_node))
     }
 
     /// Fetches the documents of `nodes`, and checks that a recovery would sign the content that they already follow.
@@ -186,13 +226,14 @@ impl LocatedForest<'_> {
             _ = registry_client.import_signed(id, &file)?;
             of_nodes.extend(exported_content(file));
         }
-        if most_have_content(&registry_client.read_signed(id)?, of_nodes) {
+        let sealed = exported_content(registry_client.read_trusted(id)?.file().clone());
+        if sealed.is_some_and(|own| most_have_content(&own, of_nodes)) {
             return Ok(());
         }
         let message = format!(
             "the nodes of {id} do not confirm the content of this machine's signed document, which may be a \
              replayed one; make sure that they are reachable, run `sudo forest-agent pin` on a node to see its keys, \
-             then `morpheus operator trust {id} KEY`, or discard all users, variables and credentials with \
+             then `morpheus operator trust {id} KEY`, or discard all users and variables with \
              `morpheus operator recover {id} --from-scratch`; nothing was changed"
         );
         Err(CliError::new(Reason::OperatorKey, message))
@@ -221,7 +262,8 @@ impl LocatedForest<'_> {
         }
     }
 
-    async fn export_document(&self, node: &NodeId) -> Option<SignedForestDocument> {
+    /// Returns the unverified copy of `node`, or `None` if it has none or does not respond.
+    pub(crate) async fn export_document(&self, node: &NodeId) -> Option<SignedForestDocument> {
         let mut progress = ProgressReporter::silent();
         let export = self.call(node, ExportDocument, &mut progress);
         tokio::time::timeout(EXPORT_TIMEOUT, export).await.ok()?.ok()?
@@ -230,7 +272,7 @@ impl LocatedForest<'_> {
 
 #[cfg(test)]
 mod tests {
-    use forest_core::cluster_record::ForestCredentials;
+    use forest_core::ca::RootCa;
     use forest_core::signed_document::OperatorKey;
 
     use super::NodeDocumentState::{Newer, NotNewer, Unknown};
@@ -239,14 +281,17 @@ mod tests {
     #[test]
     fn recovery_signs_only_the_content_that_most_nodes_follow() {
         let key = || OperatorKey::generate().unwrap().public_key().clone();
-        let credentials = ForestCredentials::generate(None);
-        let own = ForestDocument::new("grove".parse().unwrap(), "a".to_owned(), key(), credentials);
+        let root = RootCa::generate(&"grove".parse().unwrap(), jiff::Timestamp::now()).unwrap();
+        let own = ForestDocument::new("grove".parse().unwrap(), "a".to_owned(), key(), root);
         let mut same = own.clone();
         same.instance = "b".to_owned();
         same.counter = 7;
         same.operators = vec![key()];
         let mut other = own.clone();
-        other.env.insert("TOKEN".to_owned(), "1".into());
+        other.spec.nodes = Some(5);
+        let mut newer = own.clone();
+        newer.counter += 1;
+        assert!(!most_have_content(&own, vec![newer]));
         assert!(most_have_content(&own, vec![same.clone(), same.clone(), other.clone()]));
         assert!(!most_have_content(&own, vec![same, other]));
         assert!(!most_have_content(&own, Vec::new()));

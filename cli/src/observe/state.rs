@@ -6,6 +6,7 @@ use std::sync::LazyLock;
 use forest_core::binary::EngineKind;
 use forest_core::health::{HealthCheckName, HealthReport, HealthStatus};
 use forest_core::id::NodeId;
+use forest_core::node_key::NodePublicKey;
 use forest_core::reason::Reason;
 use forest_core::registry::Registry;
 use forest_core::signed_document::{ForestDocument, Membership};
@@ -38,7 +39,7 @@ pub(crate) struct ObservedNode {
     pub(crate) is_protected: bool,
     /// Whether the node has an entry in the registry. One that has never had one has no data.
     pub(crate) is_registered: bool,
-    /// Whether the node has begun to leave, or has left. Any node can forge this, so it never justifies deleting data.
+    /// Whether the node has begun to leave, or has left. This may be a replay, so it never justifies deleting data.
     pub(crate) is_departing: bool,
     /// Whether the cluster record assigns the witness to the node, which then has two votes.
     pub(crate) hosts_witness: bool,
@@ -71,7 +72,8 @@ impl ObservedForest {
         let id = &forest.record.id;
         let entries = registry.entries(id);
         let mut departing = removed_nodes(registry, id);
-        let cluster = forest.provider.registry_client().read_secrets(id).ok();
+        let cluster =
+            forest.provider.registry_client().read_cluster_record(id).ok().map(|verified| verified.record);
         let leaving = cluster.as_ref().and_then(|cluster| cluster.record()?.leaving.as_ref());
         departing.extend(leaving.and_then(|leaving| leaving.node.parse().ok()));
         let witness = cluster.as_ref().and_then(|cluster| cluster.record()?.witness.as_ref());
@@ -84,7 +86,9 @@ impl ObservedForest {
             report: reports.iter().find(|report| report.node_id == node.as_str()).cloned(),
         };
         let names = forest.record.members.iter().chain(forest.nodes.machines.keys()).chain(&departing);
-        Self { nodes: names.map(|node| (node.clone(), observe(node))).collect(), ..Self::new(document) }
+        let names = names.chain(document.member_keys().keys());
+        let nodes = names.map(|node| (node.clone(), observe(node))).collect();
+        Self { nodes, ..Self::new(document) }
     }
 
     /// Returns what is known about `node`, which is nothing if it is yet to be created.
@@ -105,9 +109,26 @@ impl ObservedForest {
     /// Returns the members that have not left through their own agents.
     pub(crate) fn members(&self) -> Vec<NodeId> {
         let signed = self.document.membership.as_ref().map(Membership::ids);
-        let mut members = signed.unwrap_or_else(|| self.nodes.keys().cloned().collect());
+        let has_started =
+            |node: &&NodeId| self.node(node).is_registered || is_listed_by_peers(node, self.reports());
+        let mut members = signed.unwrap_or_else(|| self.nodes.keys().filter(has_started).cloned().collect());
         members.retain(|node| !self.node(node).is_departing || self.node(node).report.is_some());
         members
+    }
+
+    /// Returns the machines on which an inspection has found another key than the listed one.
+    pub(crate) fn unlisted_keys(&self) -> impl Iterator<Item = (&NodeId, &NodePublicKey)> {
+        let found = self.drift.iter().flat_map(|drift| &drift.keys);
+        found.filter(|(node, key)| self.document.member_keys().get(node).is_some_and(|listed| listed != *key))
+    }
+
+    /// Returns the admitted nodes whose machines morpheus does not manage.
+    pub(crate) fn hand_made_nodes(&self) -> impl Iterator<Item = &NodeId> {
+        let managed = self.document.membership.as_ref().map(Membership::ids).unwrap_or_default();
+        self.document
+            .member_keys()
+            .keys()
+            .filter(move |node| !managed.contains(node) && self.node(node).machine.is_none())
     }
 
     /// Returns the reports of the nodes that respond.
@@ -125,6 +146,31 @@ impl ObservedForest {
     pub(crate) fn server_versions(&self) -> BTreeSet<NatsVersion> {
         self.reports().filter_map(|report| report.engine.version.as_ref()?.parse().ok()).collect()
     }
+}
+
+/// Returns whether most of the other nodes' `reports` list `node` as a peer. Agents remember the newest statement about
+/// each node, so this outweighs an entry that was deleted from the share, or a tombstone that was replayed.
+pub(crate) fn is_listed_by_peers<'a>(
+    node: &NodeId,
+    reports: impl IntoIterator<Item = &'a HealthReport>,
+) -> bool {
+    let others = reports.into_iter().filter(|report| report.node_id != node.as_str());
+    let lists = others.filter_map(|report| report.checks[HealthCheckName::PeersReachable].peers.as_ref());
+    let (listing, omitting): (Vec<_>, Vec<_>) =
+        lists.partition(|peers| peers.iter().any(|peer| peer.node_id == node.as_str()));
+    listing.len() > omitting.len()
+}
+
+/// Returns whether the node reports a meta leader that responds. A lost quorum is only a warning in its health checks.
+pub(crate) fn reports_meta_leader(report: &HealthReport) -> bool {
+    report.leader.is_some()
+        && !report.checks[HealthCheckName::NatsJetstream].has_reason(Reason::JetstreamApiUnreachable)
+}
+
+/// Returns whether no check fails and the node's key is admitted. A node that loses its key while its engine runs only warns.
+pub(crate) fn is_working_member(report: &HealthReport) -> bool {
+    report.status != HealthStatus::Fail
+        && !report.checks[HealthCheckName::RegistryEntry].has_reason(Reason::NotAdmitted)
 }
 
 pub(crate) fn is_engine_running(report: &HealthReport) -> bool {

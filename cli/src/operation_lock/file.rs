@@ -233,23 +233,30 @@ impl Drop for LockFile {
     }
 }
 
-/// Returns whether a command holds the lock of `forest`. It writes nothing. A holder that ran on this machine, with
+/// Describes the command that holds the lock of `forest`. It writes nothing. A holder that ran on this machine, with
 /// this `state_dir`, stops counting as soon as it has exited, and any other when its lock expires.
-pub(crate) fn is_locked(share: &RegistryClient, forest: &ForestId, state_dir: Option<&Path>) -> bool {
-    let has_exited = |holder: LockHolder| match state_dir
+pub(crate) fn describe_lock_holder(
+    share: &RegistryClient,
+    forest: &ForestId,
+    state_dir: Option<&Path>,
+) -> Option<String> {
+    let has_exited = |holder: &LockHolder| match state_dir
         .and_then(|dir| File::open(holder.liveness_path(dir)).ok())
     {
         #[expect(clippy::disallowed_methods, reason = "the file is on this machine, and not on the share")]
         Some(file) => rustix::fs::flock(file, rustix::fs::FlockOperation::NonBlockingLockShared).is_ok(),
         None => holder.process.has_exited(&ProcessIdentity::current("morpheus")),
     };
-    let is_held = |name: &String| match share.backend().read(name) {
+    let describe = |name: &String| match share.backend().read(name) {
         // An incomplete file keeps no command from taking the lock.
-        Ok((bytes, _)) => serde_json::from_slice(&bytes).is_ok_and(|holder| !has_exited(holder)),
+        Ok((bytes, _)) => serde_json::from_slice(&bytes)
+            .ok()
+            .filter(|holder| !has_exited(holder))
+            .map(|holder| holder.to_string()),
         // The holder has just renewed it.
-        Err(err) => err.kind == RegistryBackendErrorKind::NotFound,
+        Err(err) => (err.kind == RegistryBackendErrorKind::NotFound).then(|| "another command".to_owned()),
     };
-    unexpired_files(share.backend(), forest).is_ok_and(|names| names.iter().any(is_held))
+    unexpired_files(share.backend(), forest).ok()?.iter().find_map(describe)
 }
 
 fn unused_name(forest: &ForestId) -> String {

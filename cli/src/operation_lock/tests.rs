@@ -46,6 +46,10 @@ impl LockFixture {
     }
 }
 
+fn is_locked(share: &RegistryClient, forest: &ForestId, state_dir: Option<&std::path::Path>) -> bool {
+    describe_lock_holder(share, forest, state_dir).is_some()
+}
+
 #[tokio::test]
 async fn second_operator_sees_the_holder_until_the_lock_is_released() {
     let fixture = LockFixture::new();

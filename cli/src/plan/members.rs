@@ -32,9 +32,15 @@ impl Target {
         self.document.membership.as_ref()?.successor_of(node).cloned()
     }
 
-    fn admit(&mut self, replaces: Option<NodeId>) -> Result<(), CliError> {
+    fn add_member(&mut self, replaces: Option<NodeId>) -> Result<(), CliError> {
         let forest = self.document.forest.clone();
+        let former = self.document.former_members().iter().map(|former| &former.id);
+        let taken: Vec<NodeId> = self.document.member_keys().keys().chain(former).cloned().collect();
         let membership = self.membership()?;
+        // A node that was set up by hand may have such a name.
+        while nth_node_id(&forest, membership.next_node).is_some_and(|id| taken.contains(&id)) {
+            membership.next_node += 1;
+        }
         let id = nth_node_id(&forest, membership.next_node).ok_or_else(|| {
             CliError::new(
                 Reason::NotSupported,
@@ -66,7 +72,7 @@ impl Target {
     /// Adds `count` members. Those that an earlier command left joining count towards that number.
     pub(crate) fn add_members(&mut self, count: usize) -> Result<(), CliError> {
         self.joining = self.members_in(MemberState::Joining);
-        (self.joining.len()..count).try_for_each(|_| self.admit(None))
+        (self.joining.len()..count).try_for_each(|_| self.add_member(None))
     }
 
     /// Removes `nodes`, which may also be machines of non-members. With `force`, they may be dead.
@@ -104,7 +110,7 @@ impl Target {
     pub(crate) fn replace_member(&mut self, old: &NodeId, observed: &ObservedForest) -> Result<(), CliError> {
         match self.successor_of(old) {
             Some(new) => self.joining.push(new),
-            None if self.state_of(old).is_some() => self.admit(Some(old.clone()))?,
+            None if self.state_of(old).is_some() => self.add_member(Some(old.clone()))?,
             None => {
                 return Err(CliError::not_found(
                     Reason::NodeUnknown,
@@ -117,7 +123,7 @@ impl Target {
     }
 
     /// Adds, replaces and removes members so that the forest has the machines of `spec`. Members that have left through
-    /// their own agents are replaced only with `prune`, because any node can claim that of another.
+    /// their own agents are replaced only with `prune`, because that deletes their machines.
     ///
     /// # Errors
     /// Fails with `not_supported` if the spec changes an option of a machine that is already a node.
@@ -169,7 +175,7 @@ impl Target {
         let mut replaced =
             dropped.iter().filter(|node| is_outdated(node) && membership.successor_of(node).is_none());
         for _ in kept.len()..count {
-            self.admit(replaced.next().cloned())?;
+            self.add_member(replaced.next().cloned())?;
         }
         self.remove_members(&dropped, force, observed)
     }

@@ -9,6 +9,7 @@
 //! Settings come first, so that a revoked user loses access at once. Changes that can be rolled back come next, so that
 //! new nodes start with what has proved to work. Removals cannot be undone, and come last.
 
+mod admission;
 mod binaries;
 pub(crate) mod engine_files;
 pub(crate) mod journal;
@@ -70,6 +71,8 @@ pub(crate) fn plan(target: &Target, observed: &ObservedForest) -> Result<Plan, C
     let inherited = journal::take_over(&mut document, |operation| target.covers(operation));
     let plan = Plan { document, operations: Vec::new(), summary: target.summary.clone() };
     let mut planner = Planner { target, observed, inherited, plan };
+    planner.apply_keys();
+    planner.repair_keys();
     planner.clean_up();
     planner.rescue()?;
     planner.apply_settings();

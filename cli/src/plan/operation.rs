@@ -22,6 +22,8 @@ pub(crate) enum Operation {
         revoked_user: Option<String>,
         /// Whether the provider's firewall is affected. A change of users alone needs no access to the provider.
         changes_ports: bool,
+        /// Whether `clients.local_users` changes, which every node must confirm.
+        changes_local_users: bool,
     },
     Roll(RollingChange),
     StartNodes(NodeStart),
@@ -30,6 +32,13 @@ pub(crate) enum Operation {
     Rescue(Vec<NodeId>),
     /// Work that the spec does not describe.
     Task(Task),
+    /// Sends the signed document to those of these nodes whose machines morpheus can reach. The others read the share.
+    #[serde(skip)]
+    DeliverDocument {
+        nodes: Vec<NodeId>,
+        /// Whether each node that responds must confirm that its servers follow the document.
+        must_apply: bool,
+    },
     /// Deletes these resources of non-members, and restores the provider's firewall.
     #[serde(skip)]
     CleanUp(Vec<OrphanedResource>),
@@ -121,7 +130,7 @@ impl Operation {
             Self::ApplySettings { .. } | Self::Roll(_) | Self::RemoveNodes(_) | Self::Rescue(_) => true,
             Self::StartNodes(start) => !start.joining.is_empty(),
             Self::Task(task) => task.is_recorded(),
-            Self::CleanUp(_) | Self::AwaitRecovery => false,
+            Self::DeliverDocument { .. } | Self::CleanUp(_) | Self::AwaitRecovery => false,
         }
     }
 
@@ -149,6 +158,9 @@ impl Operation {
             Self::RemoveNodes(removal) => format!("removing {}", list(&removal.nodes)),
             Self::Rescue(lost) => format!("restoring the quorum without {}", list(lost)),
             Self::Task(task) => task.stage(),
+            Self::DeliverDocument { nodes, .. } => {
+                format!("delivering the signed document to {}", list(nodes))
+            }
             Self::CleanUp(_) => "deleting leftovers".to_owned(),
             Self::AwaitRecovery => "waiting for the nodes to recover".to_owned(),
         }

@@ -120,14 +120,14 @@ impl Planner<'_> {
     pub(super) fn clean_up(&mut self) {
         let Some(drift) = &self.observed.drift else { return };
         let mut leftovers = drift.leftovers.clone();
-        // Only the registry says that such a member has left, so its machine stays until the operator removes it.
+        // The tombstone of such a member may be a replay, so its machine stays until the operator removes it.
         leftovers.retain(|leftover| {
             leftover.id.parse().ok().and_then(|node| self.target.state_of(&node)).is_none()
         });
         // A lockout gives up its machine itself, without logging in, and only once any loss of data has been accepted.
         for operation in journal::resumable(&self.observed.document) {
-            if let Operation::Task(Task::LockOut(lockout)) = operation {
-                leftovers.retain(|leftover| leftover.id != lockout.node.as_str());
+            if let Operation::Task(Task::LockOut(node)) = operation {
+                leftovers.retain(|leftover| leftover.id != node.as_str());
             }
         }
         for OrphanedResource { kind, id } in &leftovers {

@@ -2,16 +2,17 @@
 
 use forest_core::binary::EngineKind;
 use forest_core::ca::SuppliedCertificate;
-use forest_core::health::HealthReport;
+use forest_core::health::{HealthCheckName, HealthReport, HealthStatus};
 use forest_core::reason::Reason;
 use forest_core::signed_document::ForestDocument;
-use forest_core::spec::{EngineSpec, ForestSpec, SpecDifference};
+use forest_core::spec::{EngineSpec, ForestSpec, MachineProviderKind, SpecDifference};
 use serde_json::Value;
 
 use crate::error::CliError;
 use crate::observe::state::ObservedForest;
 use crate::plan::summary::{ChangeAction, PlannedChange};
 use crate::plan::{Operation, Planner, Target};
+use crate::ui::format_node_list;
 
 /// The keys of a spec that a plan shows as changes to the forest or its nodes.
 const NODE_KEYS: [&str; 5] = ["nodes", "machines", "provider", "engine.kind", "engine.version"];
@@ -20,7 +21,8 @@ impl Target {
     /// Takes the users and settings from `spec`. `certificate` holds the files that `clients.certificate` names.
     ///
     /// # Errors
-    /// Fails with `not_supported` if the spec names another kind of engine.
+    /// Fails with `not_supported` if the spec names another kind of engine, and with `local_users_unenforced` if it has
+    /// a new `clients.local_users` that a node cannot enforce.
     pub(crate) fn set_settings(
         &mut self,
         mut spec: ForestSpec,
@@ -30,6 +32,9 @@ impl Target {
         let stored = self.document.spec.clone();
         spec.inherit_from(&stored);
         require_same_engine(&spec, observed.engine_kind().or(spec.engine.kind))?;
+        if spec.clients.local_users.is_some() && spec.clients.local_users != stored.clients.local_users {
+            require_managed_firewalls(&spec, observed)?;
+        }
         spec.clients.certificate = spec.clients.certificate.map(|files| files.without_directories());
         spec.engine = EngineSpec { version: stored.engine.version, ..spec.engine.without_local_inputs() };
         self.document.retain_users(|name| spec.users.contains_key(name));
@@ -51,6 +56,13 @@ impl Planner<'_> {
         let mut differences = before.differences(after);
         differences.retain(|difference| !NODE_KEYS.contains(&difference.key.as_str()));
         self.plan.summary.changes.extend(differences.iter().map(describe_difference));
+        let mut changes_local_users = before.clients.local_users != after.clients.local_users;
+        if changes_local_users && after.clients.local_users.is_some() {
+            self.note(
+                "on the nodes, Unix users outside clients.local_users lose their access and their open connections; \
+                 `morpheus connect` works only if its ssh user is root or listed",
+            );
+        }
         if !self.target.is_planting() {
             self.describe_ingress();
         } else if after.users.is_empty() {
@@ -63,14 +75,24 @@ impl Planner<'_> {
             before.clients != after.clients || before.monitoring_from != after.monitoring_from;
         let mut is_needed = !self.plan.summary.changes.is_empty();
         for earlier in &self.inherited {
-            if let Operation::ApplySettings { revoked_user: user, changes_ports: ports } = earlier {
+            if let Operation::ApplySettings {
+                revoked_user: user,
+                changes_ports: ports,
+                changes_local_users: local_users,
+            } = earlier
+            {
                 revoked_user = revoked_user.or(user.clone());
                 changes_ports |= ports;
+                changes_local_users |= local_users;
                 is_needed = true;
             }
         }
         if is_needed {
-            self.plan.operations.push(Operation::ApplySettings { revoked_user, changes_ports });
+            self.plan.operations.push(Operation::ApplySettings {
+                revoked_user,
+                changes_ports,
+                changes_local_users,
+            });
         }
     }
 
@@ -123,6 +145,36 @@ pub(crate) fn has_loaded_clients(report: &HealthReport, document: &ForestDocumen
     report.ingress.as_ref().map(|ingress| &ingress.users_digest) == expected_digest.as_ref()
 }
 
+/// Returns whether the firewall of the node that sent `report` enforces the `clients.local_users` of `spec`.
+pub(crate) fn enforces_local_users(report: &HealthReport, spec: &ForestSpec) -> bool {
+    report.local_users.as_ref().map(|users| &users.listed) == spec.clients.local_users.as_ref()
+}
+
+fn require_managed_firewalls(spec: &ForestSpec, observed: &ObservedForest) -> Result<(), CliError> {
+    let is_unmanaged = |report: &&HealthReport| {
+        let check = &report.checks[HealthCheckName::FirewallRules];
+        check.has_reason(Reason::LocalUsersUnenforced)
+            || check.status == HealthStatus::Pass && check.observed_value.is_null()
+    };
+    // A node that has left has no rules either.
+    let reports =
+        observed.nodes.values().filter(|node| !node.is_departing).filter_map(|node| node.report.as_ref());
+    let nodes: Vec<_> = reports.filter(is_unmanaged).map(|report| &report.node_id).collect();
+    let cause = if spec.provider == Some(MachineProviderKind::Local) {
+        "a local forest has no firewall; remove the key".to_owned()
+    } else if nodes.is_empty() {
+        return Ok(());
+    } else {
+        format!(
+            "the firewall of {} is not managed; {}",
+            format_node_list(&nodes),
+            Reason::LocalUsersUnenforced.remedy()
+        )
+    };
+    let message = format!("clients.local_users cannot be enforced, because {cause}; nothing was changed");
+    Err(CliError::new(Reason::LocalUsersUnenforced, message))
+}
+
 fn require_same_engine(spec: &ForestSpec, engine: Option<EngineKind>) -> Result<(), CliError> {
     let Some(kind) = engine.filter(|kind| spec.engine.kind.is_some_and(|requested| requested != *kind))
     else {
@@ -137,8 +189,11 @@ fn require_same_engine(spec: &ForestSpec, engine: Option<EngineKind>) -> Result<
 }
 
 pub(super) fn describe_difference(SpecDifference { key, before, after }: &SpecDifference) -> PlannedChange {
-    // The interval has no default: without it, the forest takes no backups.
-    let unset = if key == "backup.every" { "(no scheduled backups)" } else { "(default)" };
+    let unset = match key.as_str() {
+        "backup.every" => "(no scheduled backups)",
+        "clients.local_users" => "(every user)",
+        _ => "(default)",
+    };
     let text = |value: Option<&Value>| value.map_or_else(|| unset.to_owned(), format_value);
     match (key.starts_with("users."), before.as_ref(), after.as_ref()) {
         (true, None, after) => PlannedChange::new(ChangeAction::Add, key, text(after)),

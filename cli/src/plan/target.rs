@@ -23,6 +23,8 @@ pub(crate) struct Target {
     pub(crate) summary: PlanSummary,
     /// Whether the nodes must confirm that they follow the document.
     pub(crate) applies_settings: bool,
+    /// Whether the nodes must confirm that they follow the members' keys.
+    pub(super) applies_keys: bool,
     pub(crate) rolls_server_config: bool,
     pub(super) upgrade: Option<BinaryUpgrade>,
     pub(super) file_deployment: Option<FileDeployment>,
@@ -46,6 +48,7 @@ impl Target {
             document: observed.document.clone(),
             summary: PlanSummary::default(),
             applies_settings: false,
+            applies_keys: false,
             rolls_server_config: false,
             upgrade: None,
             file_deployment: None,
@@ -89,7 +92,7 @@ impl Target {
             Operation::RemoveNodes(removal) => includes(&self.leaving, &removal.nodes, MemberState::Leaving),
             Operation::Rescue(lost) => includes(&self.lost, lost, MemberState::Leaving),
             Operation::Task(earlier) => self.tasks.iter().any(|task| task.supersedes(earlier)),
-            Operation::CleanUp(_) | Operation::AwaitRecovery => true,
+            Operation::DeliverDocument { .. } | Operation::CleanUp(_) | Operation::AwaitRecovery => true,
         }
     }
 
@@ -110,7 +113,7 @@ impl Target {
             }
             Operation::Rescue(lost) => self.lost.extend(lost),
             Operation::Task(task) => self.tasks.push(task),
-            Operation::CleanUp(_) | Operation::AwaitRecovery => {}
+            Operation::DeliverDocument { .. } | Operation::CleanUp(_) | Operation::AwaitRecovery => {}
         }
     }
 
@@ -198,9 +201,12 @@ impl Target {
                 self.summary.notes.push(note.replace("FOREST", self.document.forest.as_str()));
             }
             Operation::Task(task) => {
-                task.obstacle_to_cancelling(&self.document).map(refusal).map_or(Ok(()), Err)?;
+                task.obstacle_to_cancelling().map(refusal).map_or(Ok(()), Err)?;
             }
-            Operation::ApplySettings { .. } | Operation::CleanUp(_) | Operation::AwaitRecovery => {}
+            Operation::ApplySettings { .. }
+            | Operation::DeliverDocument { .. }
+            | Operation::CleanUp(_)
+            | Operation::AwaitRecovery => {}
         }
         Ok(())
     }

@@ -4,11 +4,11 @@ use std::path::PathBuf;
 
 use forest_core::backup::BackupId;
 use forest_core::binary::EngineKind;
-use forest_core::cluster_record::ForestCredentials;
 use forest_core::health::NimsforestRole;
 use forest_core::id::NodeId;
 use forest_core::reason::Reason;
 use forest_core::signed_document::ForestDocument;
+use forest_core::signed_document::OperatorPublicKey;
 use forest_core::streams::sequence_gap::SequenceGap;
 use forest_core::streams::{ServerOperation, format_name_list, selects_nimsforest_stream};
 use serde::{Deserialize, Serialize};
@@ -35,53 +35,15 @@ pub(crate) enum Task {
     PassVariables(Vec<String>),
     /// Pins the signed operator keys on every node.
     PinOperators,
-    RotateSecrets(SecretRotation),
+    /// Waits until the servers present certificates under the root CA that the target has switched to.
+    SwitchRoot,
     /// Gives each node a new account for the share.
     RotateShareAccounts,
     Restore(BackupRestore),
-    LockOut(NodeLockout),
+    /// Removes this node, whose key the signed document has revoked.
+    LockOut(NodeId),
     /// Stops these nodes, which are all that a local forest has.
     Stop(Vec<NodeId>),
-}
-
-/// A rotation of the forest's passwords.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct SecretRotation {
-    /// The number of the rotation. It tells a later command whether the rotation has begun, so that it runs only once.
-    pub(crate) epoch: u64,
-    /// Whether the CA is replaced too, with the prepared one if there is one.
-    pub(crate) replaces_ca: bool,
-}
-
-impl SecretRotation {
-    /// Returns the rotation that is planned or running, if it does what is asked, and otherwise the next one.
-    pub(crate) fn next(document: &ForestDocument, replaces_ca: bool) -> Self {
-        let epoch = document.credentials.rotation_progress().epoch.saturating_add(1);
-        let suitable = Self::unfinished(document).filter(|rotation| rotation.replaces_ca || !replaces_ca);
-        suitable.unwrap_or(Self { epoch, replaces_ca })
-    }
-
-    /// Returns the rotation that an earlier command has left unfinished.
-    pub(crate) fn unfinished(document: &ForestDocument) -> Option<Self> {
-        let credentials = &document.credentials;
-        let recorded = journal::resumable(document).find_map(|operation| match operation {
-            Operation::Task(Task::RotateSecrets(rotation))
-                if credentials.is_rotating || !rotation.has_begun(credentials) =>
-            {
-                Some(rotation)
-            }
-            _ => None,
-        });
-        // A rotation outlives its record in a recovery.
-        recorded.or(credentials.is_rotating.then(|| Self {
-            epoch: credentials.rotation_progress().epoch,
-            replaces_ca: credentials.rotation.as_ref().is_some_and(|rotation| rotation.ca.is_some()),
-        }))
-    }
-
-    pub(crate) fn has_begun(self, credentials: &ForestCredentials) -> bool {
-        credentials.rotation_progress().epoch >= self.epoch
-    }
 }
 
 /// The restore of streams from one backup.
@@ -94,36 +56,19 @@ pub(crate) struct BackupRestore {
     pub(crate) streams: Vec<String>,
     /// The file with the key on the machine that began the restore, or `None` for the operator key.
     pub(crate) identity: Option<PathBuf>,
+    /// The value of `--signer`.
+    pub(crate) signer: Option<OperatorPublicKey>,
+    /// Whether the operator has consented to a backup by a revoked node.
+    pub(crate) accept_revoked: bool,
     pub(crate) overwrite: bool,
     /// Whether the streams stay that an interrupted run has restored. The planner decides this.
     pub(crate) is_resumed: bool,
 }
 
-/// The removal of a compromised node whose access to the share has ended.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct NodeLockout {
-    pub(crate) node: NodeId,
-    /// The nodes that morpheus does not manage and that the operator vouches for.
-    pub(crate) kept: Vec<NodeId>,
-}
-
-impl NodeLockout {
-    /// Returns the lines of the plan. `others` are the remaining members.
-    pub(crate) fn describe(&self, others: &[NodeId]) -> Vec<PlannedChange> {
-        let node = &self.node;
-        let ca = format!(
-            "at once, because {node} knows its key: external clients that use it are locked out until they get the new ca.pem"
-        );
-        vec![
-            PlannedChange::new(
-                ChangeAction::Remove,
-                node.as_str(),
-                "permanently, and so is any server that is neither a member nor kept",
-            ),
-            PlannedChange::new(ChangeAction::Replace, "the CA", ca),
-            PlannedChange::new(ChangeAction::Restart, "engines", node_names(others).join(", ")),
-        ]
-    }
+/// Returns the line of the plan that revokes `node`.
+pub(crate) fn describe_lockout(node: &NodeId) -> PlannedChange {
+    let detail = "permanently: its key is revoked, and any voter that is no member is removed with it";
+    PlannedChange::new(ChangeAction::Remove, node.as_str(), detail)
 }
 
 impl Task {
@@ -153,10 +98,10 @@ impl Task {
             Self::PassVariables(_) => "passing variables to the nodes".to_owned(),
             Self::AdvanceStream(gap) => format!("advancing {} to its consumers", sanitize::line(&gap.stream)),
             Self::PinOperators => "pinning the operator keys".to_owned(),
-            Self::RotateSecrets(_) => "rotating the secrets".to_owned(),
+            Self::SwitchRoot => "switching to the new root CA".to_owned(),
             Self::RotateShareAccounts => "rotating the share accounts".to_owned(),
             Self::Restore(restore) => format!("restoring backup {}", restore.backup),
-            Self::LockOut(lockout) => format!("locking out {}", lockout.node),
+            Self::LockOut(node) => format!("locking out {node}"),
             Self::Stop(_) => "stopping the forest".to_owned(),
         }
     }
@@ -171,20 +116,16 @@ impl Task {
                 own.streams.is_empty() || !other.streams.is_empty() && includes(&own.streams, &other.streams)
             }
             (Self::AdvanceStream(own), Self::AdvanceStream(other)) => own.stream == other.stream,
-            (Self::LockOut(own), Self::LockOut(other)) => own.node == other.node,
-            (Self::LockOut(_), Self::RotateSecrets(_)) => true,
+            (Self::LockOut(own), Self::LockOut(other)) => own == other,
             _ => std::mem::discriminant(self) == std::mem::discriminant(earlier),
         }
     }
 
     /// Returns why the task must not be given up at this point, or `None` if that is safe.
-    pub(crate) fn obstacle_to_cancelling(&self, document: &ForestDocument) -> Option<String> {
+    pub(crate) fn obstacle_to_cancelling(&self) -> Option<String> {
         match self {
-            Self::RotateSecrets(_) if document.credentials.is_rotating => {
-                Some("the old credentials would stay valid".to_owned())
-            }
             Self::PinOperators => Some("some nodes may still trust their previous keys".to_owned()),
-            Self::LockOut(lockout) => Some(format!("{} may still have access", lockout.node)),
+            Self::LockOut(node) => Some(format!("{node} may still have access")),
             _ => None,
         }
     }
@@ -195,7 +136,7 @@ impl Task {
         match self {
             // The snapshots are checked before the first stream is touched.
             Self::Restore(restore) => restore.is_resumed || error.reason != Reason::BackupCorrupt,
-            Self::PassVariables(_) => true,
+            Self::PassVariables(_) | Self::SwitchRoot => true,
             Self::RotateShareAccounts | Self::AdvanceStream(_) => error.reason != Reason::NotSupported,
             _ => false,
         }
@@ -205,7 +146,7 @@ impl Task {
     pub(crate) fn server_operation(&self) -> Option<ServerOperation> {
         match self {
             // No server stops, so no effects are announced, and every loss counts as a regression.
-            Self::Rebalance | Self::RotateSecrets(_) => Some(ServerOperation::Restart { nodes: Vec::new() }),
+            Self::Rebalance => Some(ServerOperation::Restart { nodes: Vec::new() }),
             Self::Stop(nodes) => Some(ServerOperation::Stop { nodes: node_names(nodes) }),
             _ => None,
         }
@@ -242,7 +183,7 @@ impl Planner<'_> {
                     let keys = self.plan.document.pins().to_section().keys.join(", ");
                     self.describe(ChangeAction::Change, "operators", format!("every node pins {keys}"));
                 }
-                Task::RotateSecrets(rotation) => self.describe_rotation(*rotation),
+                Task::SwitchRoot => self.describe_root_switch(),
                 Task::RotateShareAccounts => {
                     self.describe(
                         ChangeAction::Rotate,
@@ -256,8 +197,8 @@ impl Planner<'_> {
                         matches!(operation, Operation::Task(Task::Restore(earlier)) if earlier.backup == restore.backup)
                     });
                 }
-                Task::LockOut(lockout) => {
-                    self.plan.summary.changes.extend(lockout.describe(&self.observed.members()));
+                Task::LockOut(node) => {
+                    self.plan.summary.changes.push(describe_lockout(node));
                 }
                 Task::Stop(nodes) if !nodes.is_empty() => {
                     self.describe(ChangeAction::Stop, "nodes", node_names(&*nodes).join(", "));
@@ -326,24 +267,15 @@ impl Planner<'_> {
         self.describe(ChangeAction::Change, format!("stream {}", sanitize::line(&gap.stream)), detail);
     }
 
-    fn describe_rotation(&mut self, rotation: SecretRotation) {
+    fn describe_root_switch(&mut self) {
         let document = &self.target.document;
-        self.describe(
-            ChangeAction::Rotate,
-            "passwords",
-            "of the routes and the system account; no engine restarts",
-        );
-        if !rotation.replaces_ca {
-            return;
+        if document.root == self.observed.document.root || !is_ca_used_by_clients(document) {
+            return self.describe(ChangeAction::Rotate, "the root CA", "the servers get new certificates");
         }
-        if rotation.has_begun(&document.credentials) || !is_ca_used_by_clients(document) {
-            return self.describe(ChangeAction::Rotate, "the CA", "the servers get new certificates");
-        }
-        let prepared = document.credentials.prepared_ca.as_ref();
         let detail = format!(
             "with {}; an external client that has not loaded the bundle will be locked out when it next connects",
-            prepared.map_or_else(|| "a new one".to_owned(), |ca| format!("the CA {}", ca.fingerprint()))
+            document.root.fingerprint()
         );
-        self.describe(ChangeAction::Replace, "the CA", detail);
+        self.describe(ChangeAction::Replace, "the root CA", detail);
     }
 }

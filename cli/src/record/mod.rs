@@ -11,6 +11,7 @@ mod status;
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
 use forest_core::binary::EngineKind;
@@ -26,10 +27,7 @@ use serde::{Deserialize, Serialize};
 
 use self::deployment::{ProvisioningId, SignedBinaries};
 use self::loopback::LoopbackNetwork;
-pub use self::status::{
-    clear_entries, known_nodes, listed_artifacts, mark_removing, publish_status, release_old_artifacts,
-    tombstone_and_remove_entries,
-};
+pub use self::status::{known_nodes, listed_artifacts, mark_removing, publish_status, release_old_artifacts};
 use crate::error::CliError;
 use crate::record::artifacts::{NodeBinaries, ShareArtifactRef, is_safe_file_name};
 use crate::record::launch_options::StoredEngineLaunchOptions;
@@ -57,7 +55,7 @@ pub struct ForestRecord {
     /// The joining members, which have never been seen healthy.
     #[serde(default)]
     pub pending: Vec<NodeId>,
-    /// The signed members that have a tombstone. Any node can write one, so it never justifies deleting a machine.
+    /// The signed members that have a tombstone. It may be a replayed one, so it never justifies deleting a machine.
     #[serde(skip)]
     pub tombstoned: Vec<NodeId>,
     /// The binaries that the nodes should run, if any are signed.
@@ -90,9 +88,8 @@ impl ForestRecord {
         }
     }
 
-    /// Returns the view of the forest's verified document, or else the registry's copy, or else the nodes that have
-    /// registered. Returns `None` if the registry has no trace of the forest, because this machine's copy of the
-    /// document outlives a teardown from another machine.
+    /// Returns the view of the forest's verified document, or else the registry's copy. Returns `None` if the registry
+    /// has no trace of the forest, because this machine's copy of the document outlives a teardown from another machine.
     ///
     /// # Errors
     /// Fails with `share_format` if the verified document has an invalid section.
@@ -105,13 +102,30 @@ impl ForestRecord {
             return Ok(None);
         }
         let copy = Self::from_registry(registry, forest);
-        // Another machine may have planted a new forest of this name, whose document this machine cannot verify.
-        let is_current = |signed: &Self| {
-            copy.as_ref().is_none_or(|copy| copy.provisioning_id == signed.provisioning_id)
-                || share.offers_verified_document(forest)
+        let Ok(document) = share.read_signed(forest) else {
+            return Ok(Some(copy.unwrap_or_else(|| Self::unmanaged(forest, Vec::new()))));
         };
-        let signed = Self::read_with_status(share, registry, forest)?.filter(is_current);
-        Ok(Some(signed.or(copy).unwrap_or_else(|| Self::unmanaged(registry, forest))))
+        let Some(signed) = Self::planted(&document, registry)? else {
+            // An open NimsForest forest also has nodes that other tools have registered.
+            let registered = registry.entries(forest).into_iter().filter_map(|entry| entry.id.parse().ok());
+            let nodes: BTreeSet<NodeId> = document.member_keys().keys().cloned().chain(registered).collect();
+            let present = nodes.into_iter().filter(|node| registry.tombstone(forest, node).is_none());
+            return Ok(Some(Self::unmanaged(forest, present.collect())));
+        };
+        // Another machine may have planted a new forest of this name, whose document this machine cannot verify.
+        let is_other_forest = |copy: &Self| {
+            copy.provisioning_id != signed.provisioning_id && share.check_offered_document(forest).is_err()
+        };
+        Ok(Some(copy.filter(is_other_forest).unwrap_or(signed)))
+    }
+
+    /// Returns the verified document of this forest. It fails if the record is only the registry's copy.
+    pub(crate) fn document(&self, share: &RegistryClient) -> Result<ForestDocument, CliError> {
+        let document = share.read_signed(&self.id)?;
+        if document.membership.is_some() {
+            deployment::require_same_forest(&document, self)?;
+        }
+        Ok(document)
     }
 
     /// Returns the view of the forest's verified document alone, or `None` if no such document has members.
@@ -119,26 +133,22 @@ impl ForestRecord {
     /// # Errors
     /// Fails like [`Self::read`].
     pub fn read_signed(share: &RegistryClient, forest: &ForestId) -> Result<Option<Self>, CliError> {
-        Self::read_with_status(share, &Registry::empty(), forest)
+        share.read_signed(forest).map_or(Ok(None), |document| Self::planted(&document, &Registry::empty()))
     }
 
-    fn read_with_status(
-        share: &RegistryClient,
-        registry: &Registry,
-        forest: &ForestId,
-    ) -> Result<Option<Self>, CliError> {
-        let Ok(document) = share.read_signed(forest) else { return Ok(None) };
-        let (Some(id), Some(_)) = (deployment::provisioning_id(&document), &document.membership) else {
+    fn planted(document: &ForestDocument, registry: &Registry) -> Result<Option<Self>, CliError> {
+        let forest = &document.forest;
+        let (Some(id), Some(_)) = (deployment::provisioning_id(document), &document.membership) else {
             return Ok(None);
         };
         let identity = Self {
             provisioning_id: id.to_owned(),
-            network: deployment::section(&document)?,
+            network: deployment::section(document)?,
             tombstoned: removed_nodes(registry, forest),
             grown_at: Self::from_registry(registry, forest).and_then(|copy| copy.grown_at),
-            ..Self::new(forest, deployment::section(&document)?)
+            ..Self::new(forest, deployment::section(document)?)
         };
-        identity.with_document(&document).map(Some)
+        identity.with_document(document).map(Some)
     }
 
     /// Reads the record of a forest that is not being torn down.
@@ -152,7 +162,8 @@ impl ForestRecord {
     ) -> Result<Self, CliError> {
         match Self::read(share, registry, forest)? {
             Some(record) if record.status != ForestLifecycleStatus::Removing => Ok(record),
-            Some(_) => {
+            Some(record) => {
+                record.document(share)?;
                 let message = format!(
                     "forest {forest} is partly torn down; run `morpheus teardown {forest}` to finish"
                 );
@@ -162,11 +173,8 @@ impl ForestRecord {
         }
     }
 
-    /// Returns a forest whose members are the nodes that have registered.
-    pub fn unmanaged(registry: &Registry, forest: &ForestId) -> Self {
-        let mut nodes = status::registered_nodes(registry, forest);
-        nodes.retain(|node| registry.tombstone(forest, node).is_none());
-        Self { provisioning_id: "none".to_owned(), ..Self::new(forest, None) }.with_members(nodes)
+    fn unmanaged(forest: &ForestId, members: Vec<NodeId>) -> Self {
+        Self { provisioning_id: "none".to_owned(), ..Self::new(forest, None) }.with_members(members)
     }
 
     /// Returns the view of `document`, which need not be signed. A document without members changes nothing.
@@ -210,7 +218,7 @@ impl ForestRecord {
         Self { status: ForestLifecycleStatus::Active, next_node, members, pending: Vec::new(), ..self }
     }
 
-    /// Returns this forest with all of its signed members, for work from which a forged tombstone must not hide a node.
+    /// Returns this forest with all of its signed members, for work that also concerns those that have left.
     #[must_use]
     pub fn with_tombstoned_members(mut self) -> Self {
         self.tombstoned.retain(|node| !self.members.contains(node));

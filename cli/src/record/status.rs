@@ -1,29 +1,23 @@
-//! The registry's copy of a forest record. Agents, the Go tool and `morpheus list` read it, but no plan depends on it.
+//! The registry's copy of a forest record. The Go tool and `morpheus list` read it, but no plan depends on it.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use forest_core::id::{ForestId, NodeId};
 use forest_core::reason::Reason;
-use forest_core::registry::{Registry, add_tombstone, edit_forest, remove_entry};
-use forest_core::signed_document::{ForestDocument, Member, MemberState};
+use forest_core::registry::{Registry, edit_forest};
+use forest_core::signed_document::{ForestDocument, Member};
 use forest_core::time::rfc3339;
 use jiff::Timestamp;
 use serde::Deserialize as _;
 use serde_json::{Map, Value, json};
 
-use super::{ForestLifecycleStatus, ForestRecord, node_number, removed_nodes, size_name};
+use super::{ForestLifecycleStatus, ForestRecord, size_name};
 use crate::error::CliError;
 use crate::record::artifacts::is_safe_file_name;
 use crate::registry_client::RegistryClient;
 
 /// The key that lists the files which a forest's nodes use or may roll back to, so that no other forest deletes them.
 const ARTIFACTS_KEY: &str = "artifacts";
-/// The keys that only describe a forest.
-const DESCRIPTIVE_KEYS: [&str; 4] = ["location", "size", "created_at", "engine_version"];
-/// Maximum length of the value of a descriptive key that survives a rebuild, in bytes.
-const MAX_DESCRIPTION_BYTES: usize = 64;
-/// Maximum number of tombstones that survive a rebuild.
-const MAX_REMOVED_NODES: usize = 1000;
 
 impl ForestRecord {
     /// Returns the registry's copy, which has no binaries and no launch options, or `None` if there is no valid one.
@@ -36,13 +30,7 @@ impl ForestRecord {
                 *member = id;
             }
         }
-        let mut record = Self::deserialize(Value::Object(stored)).ok()?;
-        // During a teardown every member has a tombstone, but the members are still needed for the report.
-        if record.status != ForestLifecycleStatus::Removing {
-            let is_member = |node: &NodeId| registry.tombstone(forest, node).is_none();
-            record.members.retain(is_member);
-            record.pending.retain(is_member);
-        }
+        let record = Self::deserialize(Value::Object(stored)).ok()?;
         // The ID becomes part of paths and commands.
         is_safe_file_name(&record.provisioning_id).then_some(record)
     }
@@ -51,39 +39,6 @@ impl ForestRecord {
     pub fn all(registry: &Registry) -> impl Iterator<Item = Self> {
         let forests = registry.forest_names().into_iter().filter_map(|name| name.parse::<ForestId>().ok());
         forests.filter_map(|forest| Self::from_registry(registry, &forest))
-    }
-
-    /// Returns the registry in which the forest has exactly this record and these `entries`. The nodes in `removed` get
-    /// a tombstone. A node that has an entry, or whose name is still to be given out, loses its tombstone.
-    pub fn replace_in(
-        &self,
-        registry: &Registry,
-        entries: &[Value],
-        removed: &[NodeId],
-        now: Timestamp,
-    ) -> Registry {
-        let highest_removed = removed.iter().filter_map(|node| node_number(node.as_str())).max();
-        let next_node = self.next_node.max(highest_removed.map_or(0, |number| number.saturating_add(1)));
-        let is_past_member = |node: &NodeId| {
-            entries.iter().all(|entry| entry["id"] != node.as_str())
-                && node_number(node.as_str()).is_none_or(|number| number < next_node)
-        };
-        let earlier = removed_nodes(registry, &self.id).into_iter().filter(is_past_member);
-        let tombstones = earlier.take(MAX_REMOVED_NODES).chain(removed.iter().cloned()).map(|node| {
-            let since = registry.tombstone(&self.id, &node).and_then(|since| since.parse().ok());
-            (node.to_string(), Value::from(rfc3339(since.unwrap_or(now))))
-        });
-        let mut stored = Map::from_iter([("id".to_owned(), self.id.as_str().into())]);
-        for key in DESCRIPTIVE_KEYS {
-            let text = registry.forest(&self.id).and_then(|previous| previous.get(key)?.as_str());
-            stored.extend(
-                text.filter(|text| text.len() <= MAX_DESCRIPTION_BYTES)
-                    .map(|text| (key.to_owned(), text.into())),
-            );
-        }
-        Self { next_node, ..self.clone() }.write_into(&mut stored, Vec::new());
-        stored.insert("removed".to_owned(), Value::Object(tombstones.collect()));
-        registry.with_forest_replaced(&self.id, stored, entries.to_vec(), now)
     }
 
     /// Writes the copy into a forest's `stored` keys. The files in `kept_artifacts` stay listed beside the signed ones.
@@ -117,7 +72,7 @@ pub fn publish_status(
     let change =
         |registry: &Registry| with_status(registry, &record, &membership.members, location, Timestamp::now());
     // An update takes the write lease even if it changes nothing.
-    if share.read().is_ok_and(|registry| change(&registry).is_none()) {
+    if share.read_unverified().is_ok_and(|registry| change(&registry).is_none()) {
         return Ok(());
     }
     share.update(|registry| {
@@ -147,9 +102,6 @@ fn with_status(
         let has_grown = members.iter().filter(is_addition).any(|member| !copy.members.contains(&member.id));
         if has_grown { Some(now) } else { copy.grown_at }
     });
-    let staying = members.iter().filter(|member| member.state != MemberState::Leaving);
-    let replaced: BTreeMap<&NodeId, &NodeId> =
-        staying.filter_map(|member| Some((member.replaces.as_ref()?, &member.id))).collect();
     edit_forest(registry, &record.id, now, |stored| {
         if let Some(location) = location {
             stored.entry("location").or_insert_with(|| location.into());
@@ -158,13 +110,6 @@ fn with_status(
             .entry("size")
             .or_insert_with(|| size_name(u8::try_from(members.len()).unwrap_or(u8::MAX)).into());
         stored.entry("created_at").or_insert_with(|| rfc3339(now).into());
-        if record.status == ForestLifecycleStatus::Provisioning {
-            // If enough founders start together, they can bootstrap without a witness.
-            stored.entry("founders").or_insert_with(|| json!(record.members));
-        }
-        if !replaced.is_empty() || stored.contains_key("replaced") {
-            stored.insert("replaced".to_owned(), json!(replaced));
-        }
         ForestRecord { grown_at, ..record.clone() }
             .write_into(stored, listed_artifacts(registry, &record.id));
     })
@@ -182,15 +127,12 @@ pub fn release_old_artifacts(registry: &Registry, record: &ForestRecord, now: Ti
     edit_forest(registry, &record.id, now, |stored| record.write_into(stored, Vec::new()))
 }
 
-/// Marks the forest as being torn down, and adds a tombstone for every node so that none can register again.
-pub fn mark_removing(registry: &Registry, record: &ForestRecord, now: Timestamp) -> Option<Registry> {
-    let forest = &record.id;
+/// Marks the registry's copy of the forest as being torn down.
+pub fn mark_removing(registry: &Registry, forest: &ForestId, now: Timestamp) -> Option<Registry> {
     registry.forest(forest)?;
-    let removing = edit_forest(registry, forest, now, |stored| {
+    edit_forest(registry, forest, now, |stored| {
         stored.insert("status".to_owned(), json!(ForestLifecycleStatus::Removing));
-    });
-    let nodes = known_nodes(registry, record).into_iter().map(|(node, _)| node);
-    apply_to_each_node(registry, removing, nodes, |registry, node| add_tombstone(registry, forest, node, now))
+    })
 }
 
 /// Returns every node that is a member or has a registry entry, with its address or an empty string.
@@ -208,44 +150,4 @@ pub fn known_nodes(registry: &Registry, record: &ForestRecord) -> Vec<(NodeId, S
     let mut nodes = record.members.clone();
     nodes.extend(registered.filter(|node| !record.members.contains(node)));
     nodes.into_iter().map(|node| (node.clone(), address(&node))).collect()
-}
-
-/// Removes the registry entries of `nodes` and adds tombstones, so that they cannot register again.
-pub fn tombstone_and_remove_entries(
-    registry: &Registry,
-    forest: &ForestId,
-    nodes: &[NodeId],
-    now: Timestamp,
-) -> Option<Registry> {
-    let tombstoned = apply_to_each_node(registry, None, nodes.iter().cloned(), |registry, node| {
-        add_tombstone(registry, forest, node, now)
-    });
-    apply_to_each_node(registry, tombstoned, nodes.iter().cloned(), |registry, node| {
-        remove_entry(registry, forest, node, now)
-    })
-}
-
-/// Removes all node entries of the forest from the registry, but keeps the forest record.
-pub fn clear_entries(registry: &Registry, forest: &ForestId, now: Timestamp) -> Option<Registry> {
-    apply_to_each_node(registry, None, registered_nodes(registry, forest), |registry, node| {
-        remove_entry(registry, forest, node, now)
-    })
-}
-
-/// Returns the nodes that have a registry entry.
-pub(super) fn registered_nodes(registry: &Registry, forest: &ForestId) -> Vec<NodeId> {
-    registry.entries(forest).into_iter().filter_map(|entry| entry.id.parse().ok()).collect()
-}
-
-/// Applies `change` to each node in turn. Returns the last changed registry, or `initial` if nothing changed.
-fn apply_to_each_node(
-    registry: &Registry,
-    initial: Option<Registry>,
-    nodes: impl IntoIterator<Item = NodeId>,
-    change: impl Fn(&Registry, &NodeId) -> Option<Registry>,
-) -> Option<Registry> {
-    nodes.into_iter().fold(initial, |changed, node| {
-        let next = change(changed.as_ref().unwrap_or(registry), &node);
-        next.or(changed)
-    })
 }

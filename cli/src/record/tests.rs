@@ -1,13 +1,15 @@
 use std::fs;
 
-use forest_core::registry::edit_forest;
-use forest_core::signed_document::{Member, Membership, OperatorKey};
+use forest_core::node_key::NodeKey;
+use forest_core::registry::{add_signed_tombstone, add_tombstone, edit_forest};
+use forest_core::signed_document::{Member, Membership, OperatorKey, StatementKey};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use super::*;
 use crate::config::RegistryConfig;
 use crate::environment::EnvironmentVariables;
+use crate::registry_client::takeover::{fresh_instance, keep_infrastructure};
 
 const NOW: Timestamp = Timestamp::UNIX_EPOCH;
 
@@ -85,7 +87,7 @@ impl TestShare {
     }
 
     fn registry(&self) -> Registry {
-        self.client().read().unwrap()
+        self.client().read(&self.identity.id).unwrap()
     }
 
     /// Returns the registry with these keys of the forest replaced.
@@ -139,11 +141,24 @@ fn document_of_another_forest_or_with_a_path_as_a_file_name_is_refused() {
 }
 
 #[test]
-fn tombstone_hides_an_active_member_but_not_a_leaving_one() {
+fn only_a_signed_tombstone_hides_an_active_member_but_not_a_leaving_one() {
     let share = TestShare::new();
-    let registry =
-        tombstone_and_remove_entries(&share.registry(), &share.identity.id, &[node(2)], NOW).unwrap();
-    let record = share.read(&registry);
+    let id = &share.identity.id;
+    let key = NodeKey::generate().unwrap();
+    let document = share.sign(|document| document.admit(&node(2), key.public_key()).unwrap());
+    share.client().update(|registry| Ok(add_tombstone(registry, id, &node(2), NOW))).unwrap();
+    assert_eq!(share.read(&share.registry()).members, [node(1), node(2)]);
+    assert_eq!(removed_nodes(&share.client_without_trust().read(id).unwrap(), id), []);
+    share.client().clean_registry(id).unwrap();
+    assert_eq!(removed_nodes(&share.client().read_unverified().unwrap(), id), []);
+
+    share
+        .client()
+        .update(|registry| {
+            Ok(add_signed_tombstone(registry, &document, StatementKey::Node(&key), &node(2), NOW))
+        })
+        .unwrap();
+    let record = share.read(&share.registry());
     assert_eq!(record.members, [node(1)]);
     assert!(record.is_signed_member("grove-node-2"));
     let document = share.sign(|document| membership(document).set_state(&node(2), MemberState::Leaving));
@@ -151,17 +166,15 @@ fn tombstone_hides_an_active_member_but_not_a_leaving_one() {
 }
 
 #[test]
-fn published_status_has_what_agents_read_and_is_written_only_when_it_changes() {
+fn published_status_describes_the_forest_and_is_written_only_when_it_changes() {
     let share = TestShare::new();
     let id = &share.identity.id;
     share.sign(|document| join(document, 3, Some(node(1))));
-    assert_eq!(share.registry().replacements(id), [(node(1), node(3))].into());
     assert_eq!(share.read(&share.registry()).grown_at, None, "a replacement is no growth");
     share.sign(|document| join(document, 4, None));
     let registry = share.registry();
     assert!(share.read(&registry).grown_at.is_some());
     let stored = registry.forest(id).unwrap();
-    assert_eq!(stored["founders"], json!([node(1), node(2)]));
     assert_eq!(
         ["provider", "location", "size", "status"].map(|key| &stored[key]),
         ["local", "localhost", "custom", "active"]
@@ -195,27 +208,22 @@ fn new_forest_is_not_published_with_the_network_of_another() {
 fn recovery_from_scratch_keeps_the_members_and_discards_the_binaries() {
     let share = TestShare::new();
     let before = share.read(&share.registry());
-    share.client().take_over_signed(&before.id, true).unwrap();
+    let client = share.client();
+    let mut next = fresh_instance(&before.id, None, [], &client.require_key(&before.id).unwrap()).unwrap();
+    keep_infrastructure(&client.read_signed(&before.id).unwrap(), &mut next);
+    client.publish_new_instance(&next).unwrap();
     let after = ForestRecord::read_signed(&share.client(), &before.id).unwrap();
     assert_eq!(after, Some(ForestRecord { binaries: None, ..before }));
 }
 
 #[test]
-fn rebuilt_registry_keeps_only_descriptions_and_the_tombstones_of_past_members() {
+fn forged_copy_does_not_make_a_hand_made_forest_a_planted_one() {
     let share = TestShare::new();
-    let record = share.read(&share.registry()).with_members(vec![node(3), node(2)]);
-    let forged = share.forged(&json!({
-        "members": ["canary"], "artifacts": ["canary"], "next_node": u64::MAX, "size": "medium", "canary": 1,
-        "removed": {"grove-node-1": "x", "grove-node-2": "x", "grove-node-9": "x"},
-    }));
-    let entries = [2, 3].map(|n| json!({"id": node(n), "ip": "192.0.2.1"}));
-
-    let rebuilt = record.replace_in(&forged, &entries, &[node(4)], NOW);
-
-    assert_eq!(removed_nodes(&rebuilt, &record.id), [node(1), node(4)]);
-    assert!(!rebuilt.render().contains("canary") && rebuilt.render().contains("medium"));
-    assert_eq!(
-        ForestRecord::from_registry(&rebuilt, &record.id),
-        Some(ForestRecord { next_node: 5, binaries: None, ..record })
-    );
+    share.sign(|document| {
+        document.membership = None;
+        document.admit(&node(7), NodeKey::generate().unwrap().public_key()).unwrap();
+    });
+    let record = share.read(&share.forged(&json!({"status": "removing"})));
+    assert_eq!((record.provider_kind(), record.status), (None, ForestLifecycleStatus::Active));
+    assert_eq!(record.members, [node(7)]);
 }

@@ -1,12 +1,10 @@
 //! Access to a share on which an attacker may have changed any file. Only `morpheus revoke` uses it.
 
-use std::collections::BTreeSet;
-
 use forest_core::cluster_record::{self, ClusterRecordDocument, RECORD_DIR};
 use forest_core::id::ForestId;
 use forest_core::reason::Reason;
 use forest_core::registry::rebuild::{clear_update_obstacles, quarantine_unusable};
-use forest_core::registry::{DocumentUpdateOptions, Registry, SharedDocument, SharedDocumentPaths};
+use forest_core::registry::{Registry, SharedDocument, SharedDocumentPaths};
 use forest_core::signed_document::{self, SignedForestDocument};
 
 use super::{RegistryClient, backend_error};
@@ -33,34 +31,7 @@ impl RegistryClient {
             }
             result => result?,
         }
-        self.read()
-    }
-
-    /// Returns the forests other than `forest` that are in the registry or have secrets on the share.
-    pub fn other_forests(&self, registry: &Registry, forest: &ForestId) -> Result<Vec<ForestId>, CliError> {
-        let files = self.backend.list(RECORD_DIR).map_err(|err| backend_error(&err))?;
-        let stems = files.iter().filter_map(|file| Some(file.split_once('.')?.0.to_owned()));
-        let names: BTreeSet<String> = stems.chain(registry.forest_names()).collect();
-        Ok(names.iter().filter_map(|name| name.parse().ok()).filter(|other| other != forest).collect())
-    }
-
-    /// Replaces the forest's cluster record, and then the registry, with what the two functions make of them.
-    pub fn rebuild_forest(
-        &self,
-        forest: &ForestId,
-        rebuild_registry: impl Fn(&Registry) -> Registry,
-        rebuild_record: impl Fn(&ClusterRecordDocument) -> Result<ClusterRecordDocument, CliError>,
-    ) -> Result<(), CliError> {
-        let files = cluster_record::document_paths(forest);
-        let options = DocumentUpdateOptions { create_missing: true, files, intent: None };
-        self.update_document(&options, |record| rebuild_record(record).map(Some))?;
-        // A registry that is padded to the size limit has no room for the result.
-        self.quarantine(&self.files, |bytes| {
-            Registry::parse(bytes).is_ok_and(|registry| {
-                Registry::parse(rebuild_registry(&registry).render().as_bytes()).is_ok()
-            })
-        })?;
-        self.update(|registry| Ok(Some(rebuild_registry(registry))))
+        self.read(forest)
     }
 
     fn quarantine(

@@ -4,21 +4,30 @@
 //! and trusts its own key and the operators that this copy lists. Every change starts from the newest verified
 //! document, so nothing that another client of the share wrote is ever signed, and no content of the file can keep an
 //! operator from replacing it.
+//!
+//! Any client of the share can sign the document of an open forest. morpheus therefore only reads such a document, and
+//! keeps no copy of it. A forest of which this machine has a copy is closed, whatever the share holds.
+
+pub(crate) mod takeover;
 
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
 
 use forest_core::binary::Sha256;
-use forest_core::ca::CertificateAuthority;
-use forest_core::cluster_record::{self, ClusterRecordDocument, ForestCredentials};
-use forest_core::id::ForestId;
+use forest_core::ca::RootCa;
+use forest_core::cluster_record;
+use forest_core::id::{ForestId, NodeId};
+use forest_core::node_key::NodePublicKey;
 use forest_core::reason::Reason;
 use forest_core::registry::{
     DocumentReadError, DocumentUpdateOptions, RegistryBackendErrorKind, RegistryTimeouts,
     SharedDocument as _, SystemClock, read,
 };
 use forest_core::signed_document::{
-    self, DocumentRejection, ForestDocument, OperatorKey, OperatorPins, OperatorPublicKey,
-    SignedForestDocument, TrustedDocument,
+    self, AcknowledgedLoss, AdmissionError, DocumentRejection, ForestDocument, ForestLifecycleStatus,
+    OperatorKey, OperatorPins, OperatorPublicKey, SignedForestDocument, TrustedDocument,
 };
 use jiff::Timestamp;
 
@@ -41,6 +50,11 @@ pub(super) struct OperatorProfile {
     /// The value of `--config`.
     config_path: Option<PathBuf>,
     env: Option<EnvironmentVariables>,
+    accepts_open_forests: bool,
+    /// Whether the last read of a document on the share failed.
+    was_damaged: Arc<AtomicBool>,
+    /// The document that was last unsealed, because a command reads the same file many times.
+    last_unsealed: Arc<Mutex<Option<TrustedDocument>>>,
 }
 
 /// The newest verified document, or the reason why there is none.
@@ -54,16 +68,30 @@ impl RegistryClient {
             operator: OperatorProfile {
                 config_path: config_path.map(Path::to_owned),
                 env: Some(env.clone()),
+                ..OperatorProfile::default()
             },
             ..self
         }
     }
 
-    /// Returns the newest verified document of `forest`, from the share or from this machine's copy.
+    /// Lets the client read open forests too. No provider's client does, because a planted forest is never open.
+    #[must_use]
+    pub(crate) fn accepting_open_forests(mut self) -> Self {
+        self.operator.accepts_open_forests = true;
+        self
+    }
+
+    /// Returns the newest verified document of `forest`, from the share or from this machine's copy. It stays
+    /// [sealed](ForestDocument::is_sealed) unless this machine has an operator's key.
     ///
     /// # Errors
     /// Returns a [`CliError`] if this machine has no copy and cannot verify the share's.
     pub fn read_signed(&self, forest: &ForestId) -> Result<ForestDocument, CliError> {
+        Ok(self.read_trusted(forest)?.content().clone())
+    }
+
+    /// Like [`Self::read_signed`], but returns the file too.
+    pub(crate) fn read_trusted(&self, forest: &ForestId) -> Result<TrustedDocument, CliError> {
         let newest = match self.read_offered(forest) {
             Ok(offered) => {
                 self.newest(forest, offered, None)?.map_err(|err| self.untrusted_error(forest, &err))?
@@ -73,13 +101,71 @@ impl RegistryClient {
         if let Err(err) = self.save_own_copy(&newest) {
             tracing::warn!(error = err.message.as_str(), "failed to keep a copy of the signed document");
         }
-        Ok(newest.content().clone())
+        Ok(newest)
     }
 
-    /// Returns whether the share itself has a document of `forest` that this machine accepts.
-    pub(crate) fn offers_verified_document(&self, forest: &ForestId) -> bool {
-        let Ok(Ok(file)) = self.read_offered(forest) else { return false };
-        matches!(self.verify(forest, &file, self.read_own_copy(forest).as_ref(), None), Ok(Ok(_)))
+    /// Returns the newest document that this machine has read or signed. The share is asked only if there is no copy.
+    pub(crate) fn read_last_verified(&self, forest: &ForestId) -> Result<TrustedDocument, CliError> {
+        match self.read_sealed_copy(forest) {
+            Some(copy) => Ok(copy),
+            None => self
+                .newest(forest, self.read_offered(forest)?, None)?
+                .map_err(|err| self.untrusted_error(forest, &err)),
+        }
+    }
+
+    /// Like [`Self::read_signed`], but fails with `operator_key` if the document stays sealed.
+    pub(crate) fn read_unsealed(&self, forest: &ForestId) -> Result<ForestDocument, CliError> {
+        let document = self.read_signed(forest)?;
+        self.require_unsealed(&document).map(|()| document)
+    }
+
+    /// Fails with `operator_key`, or with the error in this machine's key, if the secrets of `document` are missing.
+    pub(crate) fn require_unsealed(&self, document: &ForestDocument) -> Result<(), CliError> {
+        if !document.is_sealed() {
+            return Ok(());
+        }
+        let forest = &document.forest;
+        let cause = match self.own_key()? {
+            Some(key) => {
+                format!("this machine's key {} is not an operator key of {forest}", key.public_key())
+            }
+            None => "this machine has no operator key".to_owned(),
+        };
+        Err(key_error(
+            forest,
+            &format!("{cause}, so the forest's variables, options and operations are sealed"),
+        ))
+    }
+
+    /// Admits the `keys` of managed members in one signature. Every provider calls it before it starts their agents.
+    ///
+    /// # Errors
+    /// Fails like [`Self::update_signed`], if a key is refused, or if another command has removed one of the nodes.
+    pub(crate) fn admit(
+        &self,
+        forest: &ForestId,
+        keys: &[(NodeId, NodePublicKey)],
+    ) -> Result<ForestDocument, CliError> {
+        let current = self.read_signed(forest)?;
+        if keys.iter().all(|(node, key)| current.admits(node, key)) {
+            return Ok(current);
+        }
+        self.require_unsealed(&current)?;
+        self.update_signed(forest, |document| {
+            keys.iter().try_for_each(|(node, key)| admit_machine(document, node, key))
+        })
+    }
+
+    /// Checks that the share itself has a document of `forest` that this machine accepts.
+    pub(crate) fn check_offered_document(&self, forest: &ForestId) -> Result<(), CliError> {
+        // The copy is read first, so that a concurrent change on this machine does not look like a replay.
+        let copy = self.read_sealed_copy(forest);
+        let verified = match self.read_offered(forest)? {
+            Ok(file) => self.verify(forest, &file, copy.as_ref(), None)?,
+            Err(rejection) => Err(rejection),
+        };
+        verified.map(drop).map_err(|rejection| self.untrusted_error(forest, &rejection))
     }
 
     /// Applies `change` to the newest verified document, and signs and publishes the result with the next counter. If
@@ -113,7 +199,7 @@ impl RegistryClient {
     }
 
     /// Returns the document of `forest`, which must be of `instance` if that is given. If there is none and
-    /// `may_create` accepts the reason, a first document with new credentials is published.
+    /// `may_create` accepts the reason, a first document with a new root CA is published.
     ///
     /// # Errors
     /// Fails like [`Self::update_signed`].
@@ -134,35 +220,6 @@ impl RegistryClient {
         })
     }
 
-    /// Publishes a new instance of the document, whose only operator is this machine. It has the content of the newest
-    /// verified document, or with `from_scratch` only new credentials and what describes the machines and their stores.
-    /// Nodes ignore it until root pins it on them.
-    ///
-    /// # Errors
-    /// Fails like [`Self::update_signed`], except that the key need not be an operator's.
-    pub fn take_over_signed(
-        &self,
-        forest: &ForestId,
-        from_scratch: bool,
-    ) -> Result<ForestDocument, CliError> {
-        let key = self.require_key(forest)?;
-        self.publish(forest, None, &mut |newest| {
-            let instance = signed_document::generate_instance();
-            if from_scratch {
-                let mut next = first_document(forest, instance, &key)?;
-                if let Ok(newest) = newest {
-                    keep_infrastructure(newest.content(), &mut next);
-                }
-                return sign(&next, &key);
-            }
-            let mut next = newest.map_err(|err| self.untrusted_error(forest, &err))?.content().clone();
-            next.instance = instance;
-            next.counter = 1;
-            next.operators = vec![key.public_key().clone()];
-            sign(&next, &key)
-        })
-    }
-
     /// Verifies the share's document with `key`, and makes it this machine's copy even if that is of another instance.
     ///
     /// # Errors
@@ -178,7 +235,7 @@ impl RegistryClient {
                 instance: Some(file.verify(forest, &pins, None)?.content().instance.clone()),
                 ..pins
             };
-            file.verify(forest, &pins, self.read_own_copy(forest).as_ref())
+            file.verify(forest, &pins, self.read_sealed_copy(forest).as_ref())
         });
         let verified = verified.map_err(|rejection| {
             let message = format!(
@@ -187,8 +244,9 @@ impl RegistryClient {
             );
             CliError::new(rejection.reason(), message)
         })?;
+        require_closed(verified.content())?;
         self.save_own_copy(&verified)?;
-        Ok(verified.content().clone())
+        Ok(self.unseal(verified).content().clone())
     }
 
     /// Makes `file`, which came from a node, this machine's copy if it is verified and not older.
@@ -201,29 +259,29 @@ impl RegistryClient {
         forest: &ForestId,
         file: &SignedForestDocument,
     ) -> Result<Result<(), DocumentRejection>, CliError> {
-        match self.verify(forest, file, self.read_own_copy(forest).as_ref(), None)? {
+        match self.verify(forest, file, self.read_sealed_copy(forest).as_ref(), None)? {
             Ok(verified) => self.save_own_copy(&verified).map(Ok),
             Err(rejection) => Ok(Err(rejection)),
         }
     }
 
-    /// Removes from the cluster record of `forest` whatever only the signed document may set.
+    /// Signs that the operator knows of `loss`. The document of an open forest is signed with its own key, which
+    /// discloses nothing, because no secret is added.
     ///
     /// # Errors
-    /// Returns a [`CliError`] if the record needs a change and cannot be written. Nodes repair an unreadable record.
-    pub fn remove_unsigned_changes(&self, forest: &ForestId) -> Result<(), CliError> {
-        let cleaned = |record: &ClusterRecordDocument| {
-            let cleaned = record.for_signed_forest();
-            (record.record().is_some() && cleaned != *record).then_some(cleaned)
-        };
-        if self.read_secrets(forest).ok().as_ref().and_then(cleaned).is_none() {
-            return Ok(());
-        }
-        let options = DocumentUpdateOptions {
-            files: cluster_record::document_paths(forest),
-            ..DocumentUpdateOptions::default()
-        };
-        self.update_document(&options, |record: &ClusterRecordDocument| Ok(cleaned(record)))
+    /// Fails like [`Self::update_signed`].
+    pub(crate) fn acknowledge(&self, forest: &ForestId, loss: AcknowledgedLoss) -> Result<(), CliError> {
+        let published = self.publish(forest, None, &mut |newest| {
+            let newest = newest.map_err(|err| self.untrusted_error(forest, &err))?;
+            let mut next = newest.content().clone();
+            next.acknowledge(loss, Timestamp::now());
+            let Some(key) = &newest.content().open_key else {
+                return self.sign_successor(newest.content(), next);
+            };
+            next.counter = next.counter.saturating_add(1);
+            next.sign(key).map_err(|err| self.untrusted_error(forest, &err))
+        });
+        published.map(drop)
     }
 
     /// Replaces the share's document with what `decide` makes of the newest verified one, under the write lease.
@@ -259,7 +317,7 @@ impl RegistryClient {
             Ok((shared != published.file()).then(|| published.file().clone()))
         })?;
         self.save_own_copy(&published)?;
-        Ok(published.content().clone())
+        Ok(self.unseal(published).content().clone())
     }
 
     /// Warns if the share's file is not a valid successor of `copy`. Replacing the file ends the nodes' own warnings, so
@@ -270,6 +328,10 @@ impl RegistryClient {
         copy: &TrustedDocument,
     ) {
         let forest = &copy.content().forest;
+        // A revocation reaches this machine's copy before the share, and its operator knows of the attacker.
+        if copy.content().unfinished_operations().any(|record| record.command == "revoke") {
+            return;
+        }
         let rejection = match offered {
             Ok(file) => self.verify(forest, file, Some(copy), None).ok().and_then(Result::err),
             Err(rejection) => Some(rejection.clone()),
@@ -300,8 +362,15 @@ impl RegistryClient {
         forest: &ForestId,
     ) -> Result<Result<SignedForestDocument, DocumentRejection>, CliError> {
         let files = signed_document::document_paths(forest);
-        match read::<SignedForestDocument>(&*self.backend, &SystemClock, &RegistryTimeouts::default(), &files)
-        {
+        let mut timeouts = RegistryTimeouts::default();
+        // A command reads the file many times, so an attacker could delay it by damaging the file. Only the first read
+        // waits to see whether the file was merely being replaced.
+        if self.operator.was_damaged.load(Ordering::Relaxed) {
+            timeouts.torn_read = Duration::ZERO;
+        }
+        let result = read::<SignedForestDocument>(&*self.backend, &SystemClock, &timeouts, &files);
+        self.operator.was_damaged.store(result.is_err(), Ordering::Relaxed);
+        match result {
             Ok(snapshot) => Ok(Ok(snapshot.doc)),
             Err(DocumentReadError::Missing(_)) => Ok(Err(DocumentRejection::Missing)),
             Err(DocumentReadError::Unreadable(err)) if err.reason() != Reason::ShareFormat => {
@@ -323,7 +392,25 @@ impl RegistryClient {
             Ok(file) => self.verify(forest, &file, copy.as_ref(), instance)?,
             Err(rejection) => Err(rejection),
         };
-        Ok(verified.or_else(|rejection| copy.ok_or(rejection)))
+        Ok(verified.or_else(|rejection| copy.ok_or(rejection)).map(|newest| self.unseal(newest)))
+    }
+
+    /// Returns `document` with its secrets if this machine can read them, and otherwise as it is.
+    fn unseal(&self, mut document: TrustedDocument) -> TrustedDocument {
+        let mut last = self.operator.last_unsealed.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(last) = last.as_ref().filter(|last| last.file() == document.file()) {
+            return last.clone();
+        }
+        // A local forest can be observed without a valid configuration. `require_unsealed` reports that error.
+        if document.content().is_sealed()
+            && let Some(key) = document.content().open_key.clone().or_else(|| self.own_key().ok()?)
+        {
+            document = document.unseal(&key);
+        }
+        if !document.content().is_sealed() {
+            *last = Some(document.clone());
+        }
+        document
     }
 
     fn verify(
@@ -333,6 +420,13 @@ impl RegistryClient {
         copy: Option<&TrustedDocument>,
         instance: Option<&str>,
     ) -> Result<VerifiedOrRejected, CliError> {
+        if self.operator.accepts_open_forests
+            && instance.is_none()
+            && copy.is_none()
+            && let Some(open) = verify_open(forest, file)
+        {
+            return Ok(Ok(open));
+        }
         let mut keys = copy.map(|copy| copy.content().operators.clone()).unwrap_or_default();
         // A local forest works without a valid configuration, so the key is loaded only if it is needed.
         if file.signer().is_some_and(|signer| !keys.contains(&signer)) {
@@ -348,14 +442,14 @@ impl RegistryClient {
         mut next: ForestDocument,
     ) -> Result<TrustedDocument, CliError> {
         let forest = &current.forest;
+        require_closed(current)?;
         let key = self.require_key(forest)?;
         if !current.operators.contains(key.public_key()) {
             let problem =
                 format!("this machine's key {} is not an operator key of {forest}", key.public_key());
             return Err(key_error(forest, &problem));
         }
-        // A change raises the counter itself to supersede a version that this machine has never seen.
-        next.counter = current.counter.max(next.counter).checked_add(1).ok_or_else(|| {
+        next.counter = current.counter.checked_add(1).ok_or_else(|| {
             let message = format!(
                 "the signed document of {forest} has the highest possible counter, so an operator key was misused; \
                  run `morpheus operator recover {forest}` with a new key"
@@ -367,7 +461,7 @@ impl RegistryClient {
 
     /// Returns this machine's operator key, if it has one. Fails if the configured key is invalid.
     pub(crate) fn own_key(&self) -> Result<Option<OperatorKey>, CliError> {
-        let OperatorProfile { config_path, env } = &self.operator;
+        let OperatorProfile { config_path, env, .. } = &self.operator;
         env.as_ref().map_or(Ok(None), |env| operator_key::load(config_path.as_deref(), env))
     }
 
@@ -405,6 +499,10 @@ impl RegistryClient {
     }
 
     fn read_own_copy(&self, forest: &ForestId) -> Option<TrustedDocument> {
+        self.read_sealed_copy(forest).map(|copy| self.unseal(copy))
+    }
+
+    fn read_sealed_copy(&self, forest: &ForestId) -> Option<TrustedDocument> {
         let bytes = std::fs::read(self.own_copy_path(forest)?).ok()?;
         TrustedDocument::from_own_copy(SignedForestDocument::parse(&bytes).ok()?).ok()
     }
@@ -414,19 +512,22 @@ impl RegistryClient {
         forest: &ForestId,
         instance: Option<&str>,
     ) -> Option<TrustedDocument> {
-        self.read_own_copy(forest).filter(|copy| instance.is_none_or(|id| copy.content().instance == id))
+        self.read_sealed_copy(forest).filter(|copy| instance.is_none_or(|id| copy.content().instance == id))
     }
 
     fn save_own_copy(&self, document: &TrustedDocument) -> Result<(), CliError> {
         let new = document.content();
+        if let Some(env) = &self.operator.env {
+            super::revoked_keys::remember(new, env)?;
+        }
         // Another command may have stored a newer document since this one read the share.
         let is_current = |copy: TrustedDocument| {
-            copy == *document
+            copy.file() == document.file()
                 || copy.content().instance == new.instance && copy.content().counter > new.counter
         };
-        let path = self
-            .own_copy_path(&new.forest)
-            .filter(|_| !self.read_own_copy(&new.forest).is_some_and(is_current));
+        let path = self.own_copy_path(&new.forest).filter(|_| {
+            new.open_key.is_none() && !self.read_sealed_copy(&new.forest).is_some_and(is_current)
+        });
         let Some(path) = path else { return Ok(()) };
         path.parent().map_or(Ok(()), atomic_file::create_private_dir)?;
         atomic_file::replace(&path, &document.file().render())
@@ -438,23 +539,90 @@ impl RegistryClient {
     }
 }
 
-/// Returns a document with new passwords and a new CA.
-fn first_document(
+/// Returns the content of `file` if it is that of an open forest. Anyone can have signed it, so it must not name machines
+/// to log in to or binaries to run.
+fn verify_open(forest: &ForestId, file: &SignedForestDocument) -> Option<TrustedDocument> {
+    let pins = OperatorPins { keys: vec![file.signer()?], ..OperatorPins::default() };
+    let document = file.verify(forest, &pins, None).ok()?;
+    let ForestDocument { open_key, membership, deployment, .. } = document.content();
+    let is_open = pins.keys.contains(open_key.as_ref()?.public_key());
+    (is_open && membership.is_none() && deployment.is_empty()).then_some(document)
+}
+
+/// Returns whether an operator has retired or revoked the key of `node`, and has admitted no other.
+pub(crate) fn is_retired(document: &ForestDocument, node: &NodeId) -> bool {
+    !document.member_keys().contains_key(node)
+        && document.former_members().iter().any(|former| former.id == *node)
+}
+
+/// Admits the `key` of a machine that morpheus manages.
+///
+/// # Errors
+/// Fails if the key is refused, and with `torn_down` if the node has been removed or revoked.
+pub(crate) fn admit_machine(
+    document: &mut ForestDocument,
+    node: &NodeId,
+    key: &NodePublicKey,
+) -> Result<(), CliError> {
+    let is_listed = document.membership.as_ref().is_some_and(|membership| {
+        membership.status != ForestLifecycleStatus::Removing && membership.state_of(node).is_some()
+    });
+    if !is_listed || is_retired(document, node) {
+        let message = format!(
+            "cannot admit {node}, because another command has removed it; run `morpheus doctor {}`",
+            document.forest
+        );
+        return Err(CliError::new(Reason::TornDown, message));
+    }
+    admit_node(document, node, key)
+}
+
+/// Like [`ForestDocument::admit`], with an error that names the next step.
+pub(crate) fn admit_node(
+    document: &mut ForestDocument,
+    node: &NodeId,
+    key: &NodePublicKey,
+) -> Result<(), CliError> {
+    document.admit(node, key).map_err(|cause| {
+        let next = match cause {
+            AdmissionError::Revoked(_) => "install the machine again, which gives it a new key".to_owned(),
+            AdmissionError::InUse(_) => format!(
+                "check the name, or delete node.key from the state directory of {node} if it was copied there"
+            ),
+            AdmissionError::NoRootKey | AdmissionError::Certificate(_) => {
+                format!("run `morpheus doctor {}` with an operator's key", document.forest)
+            }
+        };
+        CliError::new(Reason::NotAdmitted, format!("cannot admit {node}, because {cause}; {next}"))
+    })
+}
+
+/// Fails with `not_supported` for an open forest, in which every client of the share could read what is sealed.
+pub(crate) fn require_closed(document: &ForestDocument) -> Result<(), CliError> {
+    if document.open_key.is_none() {
+        return Ok(());
+    }
+    let message = format!(
+        "forest {0} is open: it has no operator, and its nodes admit themselves; run `morpheus operator init {0}`, and \
+         pin its key on every node",
+        document.forest
+    );
+    Err(CliError::new(Reason::NotSupported, message))
+}
+
+/// Returns a document with a new root CA.
+pub(crate) fn first_document(
     forest: &ForestId,
     instance: String,
     key: &OperatorKey,
 ) -> Result<ForestDocument, CliError> {
-    let ca = CertificateAuthority::generate(forest, Timestamp::now())
+    let root = RootCa::generate(forest, Timestamp::now())
         .map_err(|err| CliError::new(Reason::SecretsMissing, err.to_string()))?;
-    Ok(ForestDocument::new(
-        forest.clone(),
-        instance,
-        key.public_key().clone(),
-        ForestCredentials::generate(Some(ca)),
-    ))
+    Ok(ForestDocument::new(forest.clone(), instance, key.public_key().clone(), root))
 }
 
 fn sign(document: &ForestDocument, key: &OperatorKey) -> Result<TrustedDocument, CliError> {
+    require_closed(document)?;
     document.sign(key).map_err(|_| {
         let message = format!(
             "internal error: the changed document of {} is invalid; nothing was changed",
@@ -462,19 +630,6 @@ fn sign(document: &ForestDocument, key: &OperatorKey) -> Result<TrustedDocument,
         );
         CliError::new(Reason::RegistryWrite, message)
     })
-}
-
-/// Copies what a recovery from scratch keeps. Everything that lets a client in or sends data out is left behind.
-fn keep_infrastructure(previous: &ForestDocument, next: &mut ForestDocument) {
-    // Without the SSH inventory, the new key could not be pinned on the nodes.
-    next.deployment.clone_from(&previous.deployment);
-    next.deployment.remove(BINARIES_SECTION);
-    next.membership.clone_from(&previous.membership);
-    next.engine_files.clone_from(&previous.engine_files);
-    next.spec.provider = previous.spec.provider;
-    next.spec.hetzner.clone_from(&previous.spec.hetzner);
-    next.spec.engine.kind = previous.spec.engine.kind;
-    next.keep_store_settings_of(previous);
 }
 
 fn key_error(forest: &ForestId, problem: &str) -> CliError {

@@ -1,7 +1,7 @@
 //! Probes nodes over HTTP: the agent's `/health` and the engine's `/varz`. All nodes are probed concurrently, with
 //! short timeouts and never through a proxy.
 //!
-//! A successful response from an agent is authenticated: it came over TLS with a certificate from the forest's CA,
+//! A successful response from an agent is authenticated: it came over TLS with the key that the document lists,
 //! through ssh, or over loopback. The engine's monitoring port has no TLS, so its responses are only displayed.
 //!
 //! An agent trusts requests through ssh and over loopback. Those over TLS carry a view token, so that it trusts them too.
@@ -15,7 +15,6 @@ use std::pin::pin;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use forest_core::clock_skew::{ClockSkew, is_validity_period_error};
 use forest_core::error::root_cause_message;
 use forest_core::health::{
     EngineLoad, HealthCheckName, HealthReport, HealthStatus, NimsforestRole, NodeObservation,
@@ -23,8 +22,8 @@ use forest_core::health::{
 use forest_core::http::{self, BodyReadError, ProxyPolicy, TrustRoots};
 use forest_core::id::{ForestId, NodeId};
 use forest_core::nats_monitor::Varz;
+use forest_core::node_key::NodePublicKey;
 use forest_core::output::{AgentEventLogEntry, AgentEventsResponse, AgentIdentity};
-use forest_core::reason::Reason;
 use forest_core::registry::RegistryNodeEntry;
 use forest_core::registry::model::{HEALTH_PORT, MONITOR_PORT};
 use forest_core::secret::Secret;
@@ -32,9 +31,7 @@ use forest_core::streams::StreamInventory;
 use forest_core::wait::Poller;
 use futures::FutureExt as _;
 use futures::future::join_all;
-use jiff::Timestamp;
-use reqwest::header::{HOST, HeaderMap, HeaderValue};
-use reqwest::{Certificate, Client, ClientBuilder, RequestBuilder, Response, StatusCode};
+use reqwest::{Client, ClientBuilder, RequestBuilder, Response, StatusCode};
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -130,9 +127,7 @@ pub enum NodeProbeError {
     DifferentNode { url: String, node: String },
     #[error("the agent is running, but the TLS connection to {url} failed: {cause}")]
     TlsRejected { url: String, cause: String },
-    #[error("the agent is running, but TLS fails because its clock is {0} this machine's")]
-    ClockSkew(ClockSkew),
-    /// The agent has not read the forest's secrets yet. `is_fault` is set unless that is a normal part of its startup.
+    /// The agent does not accept TLS yet. `is_fault` is set unless that is a normal part of its startup.
     #[error("the agent has no certificate yet; its unauthenticated report says: {problem}")]
     NoCertificate { problem: String, is_fault: bool },
 }
@@ -140,7 +135,7 @@ pub enum NodeProbeError {
 impl NodeProbeError {
     /// Returns whether the node's agent seems to be running, although it could not be authenticated.
     pub fn is_unauthenticated_response(&self) -> bool {
-        matches!(self, Self::TlsRejected { .. } | Self::ClockSkew(_) | Self::NoCertificate { .. })
+        matches!(self, Self::TlsRejected { .. } | Self::NoCertificate { .. })
     }
 }
 
@@ -254,15 +249,11 @@ impl NodeEventStream {
     }
 }
 
-/// The cache key of a TLS client: the node, its address and the trusted CA certificates.
-type TlsClientKey = (NodeId, SocketAddr, Arc<str>);
-
 #[derive(Debug, Clone)]
 pub struct NodeProbeHttpClient {
     plain_client: Client,
-    /// One TLS client per node and address, because each certificate is issued for the node's name instead of its
-    /// address.
-    tls_clients: Arc<Mutex<Vec<(TlsClientKey, Client)>>>,
+    /// One TLS client for each key that an agent must have.
+    tls_clients: Arc<Mutex<Vec<(NodePublicKey, Client)>>>,
     trust: ForestTrustCache,
     tunnels: route::NodeTunnels,
 }
@@ -277,22 +268,17 @@ async fn explain_tls_failure(
     let (NodeProbeError::Transport { url, cause } | NodeProbeError::TlsSetup { url, cause }) = &error else {
         return error;
     };
-    let is_ca_unknown = matches!(error, NodeProbeError::TlsSetup { .. });
-    if !url.starts_with("https:") || (!is_ca_unknown && cause.starts_with("Connection refused")) {
+    let is_key_unknown = matches!(error, NodeProbeError::TlsSetup { .. });
+    if !url.starts_with("https:") || (!is_key_unknown && cause.starts_with("Connection refused")) {
         return error;
     }
-    let identity = match http.get_unauthenticated::<AgentIdentity>(target, "livez").await {
-        Ok(identity) if identity.node_id == target.node.as_str() => identity,
-        Err(unreachable) if is_ca_unknown => return unreachable,
+    match http.get_unauthenticated::<AgentIdentity>(target, "livez").await {
+        Ok(identity) if identity.node_id == target.node.as_str() => {}
+        Err(unreachable) if is_key_unknown => return unreachable,
         _ => return error,
-    };
-    if let Some(skew) = ClockSkew::between(&identity.time, Timestamp::now())
-        && is_validity_period_error(cause)
-    {
-        return NodeProbeError::ClockSkew(skew);
     }
     // An agent without a certificate closes the connection, whereas rustls names a certificate that it rejects.
-    if !is_ca_unknown
+    if !is_key_unknown
         && !cause.contains("certificate")
         && let Ok(report) = http.get_unauthenticated::<HealthReport>(target, "health").await
         && report.step != "ready"
@@ -300,7 +286,9 @@ async fn explain_tls_failure(
         let problem = describe_root_cause(&report);
         return NodeProbeError::NoCertificate { problem, is_fault: describe_fault(&report).is_some() };
     }
-    NodeProbeError::TlsRejected { url: url.clone(), cause: cause.clone() }
+    let is_other_key = cause.contains("ApplicationVerificationFailure");
+    let cause = if is_other_key { "the signed document lists another key for this node" } else { cause };
+    NodeProbeError::TlsRejected { url: url.clone(), cause: cause.to_owned() }
 }
 
 impl NodeProbeHttpClient {
@@ -312,24 +300,11 @@ impl NodeProbeHttpClient {
         Ok(Self { plain_client, tls_clients: Arc::default(), trust, tunnels: route::NodeTunnels::default() })
     }
 
-    /// Makes the client verify agents with the CA in the signed document of `forest`.
+    /// Makes the client identify agents by their keys in the signed document of `forest`.
     pub(crate) fn trust_forest(&self, registry_client: &RegistryClient, forest: &ForestId) {
         let registry_client = registry_client.clone();
         let forest = forest.clone();
         self.trust.set_source(move || ForestTrust::read(&registry_client, &forest));
-    }
-
-    /// Like [`Self::trust_forest`], for a forest that was set up by hand. Such a forest may have no signed document,
-    /// and its nodes then use the CA that its founder created.
-    pub(crate) fn trust_unmanaged_forest(&self, registry_client: RegistryClient, forest: &ForestId) {
-        let forest = forest.clone();
-        self.trust.set_source(move || match ForestTrust::read(&registry_client, &forest) {
-            Err(err) if err.reason == Reason::DocumentMissing => {
-                let secrets = registry_client.read_secrets(&forest)?;
-                ForestTrust::anonymous(&secrets.record().ok_or(err)?.credentials)
-            }
-            trust => trust,
-        });
     }
 
     fn prepare_plain_request(&self, address: SocketAddr, path: &str) -> NodeProbeHttpRequest {
@@ -362,32 +337,36 @@ impl NodeProbeHttpClient {
         if port != target.health_port || target.ip.is_loopback() {
             return Ok(self.prepare_plain_request(address, path));
         }
-        let url = format!("https://{}:{port}/{path}", target.node);
-        let display_url = format!("https://{address}/{path}");
-        let trust = self.trust.get().await.map_err(|err| NodeProbeError::TlsSetup {
-            url: display_url.clone(),
-            cause: format!("the forest's CA is unknown: {}", err.message),
-        })?;
-        let view_token = trust.view_token(&target.node);
-        let cache_key = (target.node.clone(), address, Arc::clone(&trust.ca_pem));
-        let mut tls_clients = self.tls_clients.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some((_, client)) = tls_clients.iter().find(|(key, _)| *key == cache_key) {
-            return Ok(NodeProbeHttpRequest { client: client.clone(), url, display_url, view_token });
+        let url = format!("https://{address}/{path}");
+        let setup_error = |cause: String| NodeProbeError::TlsSetup { url: url.clone(), cause };
+        let trust = self
+            .trust
+            .get()
+            .await
+            .map_err(|err| setup_error(format!("the forest's members are unknown: {}", err.message)))?;
+        let key = trust
+            .document
+            .member_keys()
+            .get(&target.node)
+            .ok_or_else(|| setup_error("the signed document lists no key for this node".to_owned()))?;
+        let client = self.tls_client(key).map_err(|err| setup_error(root_cause_message(&err)))?;
+        Ok(NodeProbeHttpRequest {
+            client,
+            display_url: url.clone(),
+            url,
+            view_token: trust.view_token(&target.node),
+        })
+    }
+
+    /// Returns the client that accepts only the agent with `key`.
+    fn tls_client(&self, key: &NodePublicKey) -> reqwest::Result<Client> {
+        let mut clients = self.tls_clients.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some((_, client)) = clients.iter().find(|(other, _)| other == key) {
+            return Ok(client.clone());
         }
-        let tls_error = |err: reqwest::Error| NodeProbeError::TlsSetup {
-            url: display_url.clone(),
-            cause: root_cause_message(&err),
-        };
-        let roots = Certificate::from_pem_bundle(trust.ca_pem.as_bytes()).map_err(tls_error)?;
-        // The agent takes a name in the `Host` header for DNS rebinding, and would then not trust a caller on a node.
-        let host = HeaderValue::from_str(&address.to_string()).ok().map(|host| (HOST, host));
-        let client = client_builder(TrustRoots::Only(roots))
-            .default_headers(host.into_iter().collect::<HeaderMap>())
-            .resolve(target.node.as_str(), address)
-            .build()
-            .map_err(tls_error)?;
-        tls_clients.push((cache_key, client.clone()));
-        Ok(NodeProbeHttpRequest { client, url, display_url, view_token })
+        let client = client_builder(TrustRoots::Node(key.clone())).build()?;
+        clients.push((key.clone(), client.clone()));
+        Ok(client)
     }
 
     /// Probes the agents and engines of all nodes concurrently, and gives each the full timeout. Commands that only
@@ -546,7 +525,7 @@ fn client_builder(roots: TrustRoots) -> ClientBuilder {
 struct NodeProbeHttpRequest {
     client: Client,
     url: String,
-    /// The request URL to show in messages, which has the IP address instead of the node name.
+    /// The request URL to show in messages, which has the node's address instead of that of a tunnel.
     display_url: String,
     /// The proof that an operator sends the request. Only a request over TLS has one.
     view_token: Option<Secret>,

@@ -104,7 +104,7 @@ fn killed_teardown_is_completed_by_running_it_again() {
         wait_until("the command reaches the stage at which it is killed", || match stage {
             0 => true,
             1 => {
-                home.registry()["forests"]["grove"]["removed"].is_object()
+                home.registry()["forests"]["grove"]["status"] == "removing"
                     || home.registry()["forests"].get("grove").is_none()
             }
             2 => home.agent_pids("grove").len() < 3,

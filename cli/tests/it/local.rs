@@ -334,3 +334,22 @@ fn plant_and_env_pass_no_credential_of_morpheus_to_a_node() {
         assert!(stderr.contains("cannot upload") && !stderr.contains(token), "{stderr}");
     }
 }
+
+#[test]
+fn machine_without_an_operator_key_observes_and_tears_down_but_never_takes_sealed_fields_for_empty() {
+    let home = TempHome::new();
+    home.run_plant(&["--name", "grove"]).assert_exit_code(0);
+    std::fs::remove_file(home.path().join(".config/morpheus/config.yaml")).unwrap();
+
+    for command in ["export", "env", "repair", "restart"] {
+        let refused = home.run(&[command, "grove", "--json"]).json();
+        assert_eq!(refused["error"]["reason"], "operator_key", "{command}: {refused:#}");
+    }
+    for command in ["status", "logs"] {
+        let output = home.run(&[command, "grove"]).assert_exit_code(0);
+        assert!(output.stderr.contains("seal"), "{output:?}");
+    }
+    home.run(&["list"]).assert_exit_code(0);
+    home.run(&["teardown", "grove", "--yes"]).assert_exit_code(0);
+    home.assert_forest_removed("grove");
+}

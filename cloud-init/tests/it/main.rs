@@ -42,6 +42,7 @@ fn example_inputs() -> CloudInitInputs {
         witness: Some(download("file:///mnt/forest/bin/nats-server")),
         engine_secrets: Vec::new(),
         ssh_host_key: None,
+        node_key: None,
     }
 }
 

@@ -2,6 +2,7 @@
 
 use forest_cloud_init::{AgentDownloadSource, CloudInitInputs, EngineInstallSource};
 use forest_core::binary::EngineKind;
+use forest_core::node_key::NodeKey;
 use forest_core::secret::Secret;
 
 use super::{download, example_inputs, render};
@@ -28,7 +29,8 @@ fn cloud_init_user_data_with_minimal_options_matches_its_snapshot() {
 fn cloud_init_user_data_stays_within_40_lines_and_3_kib() {
     // A host key has this size and these line breaks.
     let host_key = Secret::from(format!("{}\n", "k".repeat(56)).repeat(7));
-    let text = render(&CloudInitInputs { ssh_host_key: Some(host_key), ..example_inputs() });
+    let node_key = Some(NodeKey::generate().unwrap().to_secret());
+    let text = render(&CloudInitInputs { ssh_host_key: Some(host_key), node_key, ..example_inputs() });
     assert!(text.contains("\nssh_keys: {ed25519_private: \"kkk"), "{text}");
     assert!(text.lines().count() <= 40, "{} lines", text.lines().count());
     assert!(text.len() <= 3 * 1024, "{} bytes", text.len());

@@ -1,8 +1,6 @@
 //! The encryption of backups with [age](https://age-encryption.org/v1).
 //!
-//! Every operator key doubles as an age key, so operators have no second secret to keep, and the signed document already
-//! says who may read a backup. The Ed25519 key is converted to X25519, as age itself does for SSH keys
-//! (<https://eprint.iacr.org/2021/509> analyses this joint use).
+//! Every operator key [doubles as an age key](crate::seal), so the signed document already says who may read a backup.
 //!
 //! Each snapshot is also encrypted to a random key of its own, which the manifest holds in encrypted form. For a restore,
 //! morpheus decrypts that key and gives it to a node, which can then read this snapshot and no other.
@@ -18,20 +16,16 @@ use std::str::FromStr;
 
 use age::secrecy::ExposeSecret as _;
 use age::x25519;
-use bech32::{Bech32, Hrp};
-use curve25519_dalek::edwards::CompressedEdwardsY;
+
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
-use sha2::{Digest as _, Sha512};
-use zeroize::Zeroizing;
 
 use super::{BackedUpStream, BackupError, BackupId};
 use crate::id::ForestId;
 use crate::reason::Reason;
+use crate::seal::{self, UnsealingKey};
 use crate::secret::Secret;
 use crate::signed_document::{ForestDocument, OperatorKey, OperatorPublicKey};
 
-const RECIPIENT_PREFIX: Hrp = Hrp::parse_unchecked("age");
-const IDENTITY_PREFIX: Hrp = Hrp::parse_unchecked("age-secret-key-");
 /// Maximum size of a snapshot's key together with the text that binds it to the snapshot.
 const MAX_BOUND_KEY_BYTES: usize = 4096;
 
@@ -53,12 +47,8 @@ impl BackupRecipient {
     }
 
     fn of_operator(key: &OperatorPublicKey) -> Result<Self, BackupError> {
-        let convert = || {
-            let (_, bytes) = nkeys::from_public_key(&key.to_string()).ok()?;
-            let point = CompressedEdwardsY(bytes).decompress().filter(|point| !point.is_small_order())?;
-            bech32::encode::<Bech32>(RECIPIENT_PREFIX, point.to_montgomery().as_bytes()).ok()
-        };
-        convert().ok_or_else(|| key_error(format!("operator key {key} is not a valid Ed25519 key")))?.parse()
+        let recipient = key.to_bytes().and_then(seal::recipient_of).map(Self);
+        recipient.ok_or_else(|| key_error(format!("operator key {key} is not a valid Ed25519 key")))
     }
 }
 
@@ -94,13 +84,7 @@ impl BackupIdentity {
     /// # Errors
     /// Fails with `backup_key` if the key cannot be converted.
     pub fn of_operator(key: &OperatorKey) -> Result<Self, BackupError> {
-        let convert = || {
-            let seed = Zeroizing::new(nkeys::decode_seed(key.seed().expose()).ok()?.1);
-            // The first half of the seed's hash is the secret scalar (RFC 8032, section 5.1.5).
-            let hash: Zeroizing<[u8; 64]> = Zeroizing::new(Sha512::digest(seed.as_slice()).into());
-            bech32::encode_upper::<Bech32>(IDENTITY_PREFIX, &hash[..32]).ok().map(Secret::from)
-        };
-        convert().ok_or_else(|| key_error("failed to convert the operator key"))?.expose().parse()
+        key.age_identity().ok_or_else(|| key_error("failed to convert the operator key"))?.expose().parse()
     }
 
     /// Returns the public key.
@@ -155,6 +139,12 @@ impl BackupIdentity {
 /// manifest, and would receive it decrypted at the next restore.
 fn key_binding(forest: &ForestId, backup: &BackupId, stream: &str) -> String {
     format!("# snapshot key of {forest} {backup} {stream}\n")
+}
+
+impl UnsealingKey for BackupIdentity {
+    fn age_identity(&self) -> Option<Secret> {
+        Some(self.to_secret())
+    }
 }
 
 impl FromStr for BackupIdentity {

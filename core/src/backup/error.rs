@@ -26,6 +26,12 @@ impl BackupError {
         Self::new(Reason::BackupCorrupt, format!("{path} is damaged: {cause}"))
     }
 
+    /// Returns whether a file is certainly forged, damaged or missing, and not just unreadable for the moment.
+    #[must_use]
+    pub fn is_rejection(&self) -> bool {
+        matches!(self.reason, Reason::BackupUntrusted | Reason::BackupCorrupt)
+    }
+
     /// Converts the failure of `operation`, a verb, on `path`. An error that wraps a [`BackupError`] is unwrapped.
     #[must_use]
     pub fn io(operation: &str, path: &str, err: &io::Error) -> Self {

@@ -16,9 +16,11 @@ use super::BackupError;
 use crate::binary::Sha256;
 use crate::id::ForestId;
 use crate::reason::Reason;
+use crate::signed_document::StatementSignature;
 use crate::time::Rfc3339Schema;
 
-/// The version of the repository's layout and of the manifest.
+/// The version of the repository's layout and of the manifest. The signature covers the fields in their order, so any
+/// change to them needs a new version.
 pub const MANIFEST_FORMAT: u32 = 1;
 /// The directory of everything but the manifests, relative to the repository.
 pub(super) const DATA_DIR: &str = "data";
@@ -48,7 +50,7 @@ impl BackupId {
     /// Returns the path of the backup's copy of the signed document, relative to the repository.
     #[must_use]
     pub fn document_path(&self) -> String {
-        format!("{}/document.json.age", self.data_dir())
+        format!("{}/document.json", self.data_dir())
     }
 
     pub(super) fn marker_path(&self) -> String {
@@ -98,10 +100,12 @@ pub struct BackupManifest {
     pub backup: BackupSummary,
     /// The public age keys that can read the backup.
     pub recipients: Vec<String>,
-    /// The encrypted copy of the signed document.
+    /// The copy of the signed document.
     pub document: FileDigest,
     /// The streams, in the order in which they were copied.
     pub streams: Vec<BackedUpStream>,
+    /// The signature of the node that took the backup, which covers all other fields.
+    pub signature: Option<StatementSignature>,
 }
 
 /// The description of a backup.
@@ -126,6 +130,8 @@ pub struct BackupSummary {
     pub streams: usize,
     /// Number of those that had not changed, and whose snapshot is that of an earlier backup.
     pub reused_streams: usize,
+    /// Unchanged streams that were copied again, because their earlier snapshot was damaged or replaced.
+    pub recopied: Vec<String>,
     /// Number of messages in all streams.
     pub messages: u64,
     /// Size of all snapshots in bytes, including reused ones.
@@ -147,6 +153,15 @@ impl BackupSummary {
     #[must_use]
     pub fn is_in_future(&self, now: Timestamp) -> bool {
         now.duration_until(self.started_at) > MAX_CLOCK_SKEW
+    }
+
+    /// Returns the warning about the [recopied](Self::recopied) streams, if there are any.
+    #[must_use]
+    pub fn damage_warning(&self) -> Option<String> {
+        let streams = self.recopied.join(", ");
+        (!streams.is_empty()).then(|| {
+            format!("copied {streams} again, because the earlier snapshot is damaged or was replaced")
+        })
     }
 
     /// Returns the error that names the streams that could not be copied, if there are any.
@@ -258,7 +273,7 @@ fn snapshot_dir(backup: &BackupId, index: usize, stream: &str) -> String {
 pub struct FileDigest {
     /// Size in bytes.
     pub bytes: u64,
-    /// Digest of the encrypted content.
+    /// Digest of the stored content.
     pub sha256: Sha256,
 }
 

@@ -3,12 +3,12 @@
 //! ```text
 //!   FOREST/ID.json                      the manifest; a backup exists once this file does
 //!          ID.running                   marks a backup in progress, and is renamed to its manifest
-//!          data/ID/document.json.age    the signed document, which holds the spec
+//!          data/ID/document.json        the signed document, with the spec and the sealed secrets
 //!          data/ID/N-STREAM/            one snapshot, to which later manifests may refer too
 //! ```
 //!
 //! Every node can write to the share, so no content of a repository grants authority: paths are built from validated
-//! parts, links are not followed, and a spec counts only with an operator's signature. All I/O here blocks. The agent
+//! parts, links are not followed, and a manifest counts only with a node's signature. All I/O here blocks. The agent
 //! produces and consumes the contents of snapshots.
 
 mod directory;
@@ -20,6 +20,7 @@ mod repository;
 mod retention;
 #[cfg(test)]
 mod tests;
+mod trust;
 
 pub use directory::{BackupDirectory, ReserveKeepingFile};
 pub use encryption::{BackupIdentity, BackupRecipient, EncryptingWriter, decrypt_reader, encrypt_writer};
@@ -30,6 +31,7 @@ pub use manifest::{
 };
 pub use pending::PendingBackup;
 pub use repository::{BackupRepository, BackupStorage, LatestBackups};
+pub use trust::{BackupAuthor, BackupTrust, VerifiedBackup};
 
 /// The directory of all forests' repositories, relative to the registry's directory.
 pub const SHARE_BACKUP_DIR: &str = "backups";

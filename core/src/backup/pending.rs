@@ -18,9 +18,10 @@ use rustix::fs::OFlags;
 
 use super::repository::MAX_MANIFEST_BYTES;
 use super::{
-    BackedUpStream, BackupDirectory, BackupError, BackupId, BackupManifest, BackupRepository, FileDigest,
-    ReserveKeepingFile,
+    BackedUpStream, BackupAuthor, BackupDirectory, BackupError, BackupId, BackupManifest, BackupRepository,
+    BackupTrust, FileDigest, ReserveKeepingFile,
 };
+use crate::id::NodeId;
 use crate::reason::Reason;
 use crate::registry::ProcessIdentity;
 
@@ -148,18 +149,25 @@ impl<'a> PendingBackup<'a> {
         self.metadata(path).is_ok_and(|metadata| metadata.len() == digest.bytes)
     }
 
-    /// Returns the newest snapshot of each stream of `instance`, if it is encrypted to exactly these `recipients` and its
-    /// files have their recorded sizes.
+    /// Returns the newest snapshot that the member `node` has taken of each stream of `instance`, if it is encrypted to
+    /// exactly these `recipients`. It may be reused if it [is intact](Self::is_intact).
+    ///
+    /// A node never signs the snapshot of another, because that would still be trusted after the other's revocation.
     ///
     /// # Errors
     /// Fails with `backup_storage` if the repository cannot be listed.
     pub fn reusable_streams(
         &self,
+        trust: &BackupTrust,
+        node: &NodeId,
         instance: &str,
         recipients: &[String],
     ) -> Result<Vec<BackedUpStream>, BackupError> {
         let earlier = self.repository.ids()?.into_iter().filter(|id| *id < self.id);
-        let manifests = earlier.filter_map(|id| self.repository.manifest(&id).ok());
+        let manifests = earlier
+            .filter_map(|id| self.repository.verified(&id, trust).ok())
+            .filter(|old| old.author == BackupAuthor::Member && old.manifest.backup.node_id == node.as_str())
+            .map(|old| old.manifest);
         let mut newest = BTreeMap::new();
         for manifest in
             manifests.filter(|old| old.backup.instance == instance && old.recipients == recipients)
@@ -171,10 +179,17 @@ impl<'a> PendingBackup<'a> {
                 break;
             }
         }
-        let is_intact = |stream: &BackedUpStream| {
-            stream.files().iter().all(|(path, digest)| self.is_present(path, *digest))
-        };
-        Ok(newest.into_values().filter(is_intact).collect())
+        Ok(newest.into_values().collect())
+    }
+
+    /// Reads all files of a snapshot, and returns whether they have their digests. Sizes and times would not do, because
+    /// a client of the share can set them.
+    #[must_use]
+    pub fn is_intact(&self, stream: &BackedUpStream) -> bool {
+        stream
+            .files()
+            .iter()
+            .all(|(path, digest)| self.repository.copy_checked(path, *digest, io::sink()).is_ok())
     }
 
     /// Creates or empties a file of this backup. `path` is relative to the repository, and may come from a node.
@@ -187,8 +202,9 @@ impl<'a> PendingBackup<'a> {
                 && name.chars().all(|c| c.is_ascii_alphanumeric() || "._-".contains(c))
         };
         let relative = path.strip_prefix(&format!("{}/", self.id.data_dir()));
-        if !relative
-            .is_some_and(|relative| relative.splitn(2, '/').all(is_plain) && relative.ends_with(".age"))
+        if path != self.id.document_path()
+            && !relative
+                .is_some_and(|relative| relative.splitn(2, '/').all(is_plain) && relative.ends_with(".age"))
         {
             let message = format!(
                 "refused to write {}, which is not a file of backup {}",
@@ -207,8 +223,8 @@ impl<'a> PendingBackup<'a> {
     ///
     /// # Errors
     /// Fails if a file is missing or has another size than `manifest` says, if another writer has taken over, or if the
-    /// manifest cannot be written.
-    pub fn commit(mut self, manifest: &BackupManifest) -> Result<(), BackupError> {
+    /// manifest is not properly signed or cannot be written.
+    pub fn commit(mut self, manifest: &BackupManifest, trust: &BackupTrust) -> Result<(), BackupError> {
         let repository = self.repository;
         let marker = self.id.marker_path();
         self.metadata(&marker).map_err(|err| self.commit_error(&err))?;
@@ -222,6 +238,7 @@ impl<'a> PendingBackup<'a> {
                 ));
             }
         }
+        repository.author_of(manifest, trust)?;
         self.remove_unfinished_snapshots(manifest)?;
         self.stop_heartbeat();
         self.write_to_marker(manifest).map_err(|err| self.commit_error(&err))?;

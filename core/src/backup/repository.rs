@@ -6,17 +6,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::Timestamp;
-use serde::Deserialize;
 use serde::de::DeserializeOwned;
+use sha2::Digest as _;
 
 use super::{
-    BackupError, BackupId, BackupIdentity, BackupManifest, BackupSummary, DigestingWriter, FileDigest,
-    MANIFEST_FORMAT, SHARE_BACKUP_DIR, decrypt_reader,
+    BackupAuthor, BackupError, BackupId, BackupManifest, BackupSummary, BackupTrust, FileDigest,
+    MANIFEST_FORMAT, SHARE_BACKUP_DIR, VerifiedBackup,
 };
+use crate::binary::Sha256;
 use crate::id::ForestId;
 use crate::reason::Reason;
-use crate::registry::{MAX_DOCUMENT_BYTES, SharedDocument as _};
-use crate::signed_document::SignedForestDocument;
 
 /// Maximum size of a manifest, which is enough for about 15,000 streams.
 pub(super) const MAX_MANIFEST_BYTES: u64 = 32 << 20;
@@ -64,7 +63,7 @@ pub struct LatestBackups {
     pub good: Option<Timestamp>,
     /// The last backup that was meant to, even if it failed to copy some.
     pub attempted: Option<Timestamp>,
-    /// Whether a later backup was passed over, because its manifest is unreadable or its time is in the future.
+    /// Whether a later backup was passed over, because it is unreadable, its time is in the future or its node has left.
     pub is_uncertain: bool,
 }
 
@@ -162,11 +161,8 @@ impl<S: BackupStorage + ?Sized> BackupRepository<S> {
         serde_json::from_reader(reader).map_err(|err| self.io_error("read", path, &err.into()))
     }
 
-    /// Reads a backup's manifest.
-    ///
-    /// # Errors
-    /// Fails if the manifest is unreadable, damaged, of an unknown format, or that of another backup.
-    pub fn manifest(&self, id: &BackupId) -> Result<BackupManifest, BackupError> {
+    /// Reads a manifest that anyone may have written.
+    pub(super) fn unverified_manifest(&self, id: &BackupId) -> Result<BackupManifest, BackupError> {
         let manifest: BackupManifest = self.read_json(&id.manifest_path())?;
         self.check_header(id, manifest.format, &manifest.backup)?;
         // A restore releases the key of every entry, so a node must not be able to list a stream's whole history.
@@ -181,19 +177,11 @@ impl<S: BackupStorage + ?Sized> BackupRepository<S> {
         Ok(manifest)
     }
 
-    /// Reads a backup's description, without keeping the list of its streams in memory.
-    ///
-    /// # Errors
-    /// Fails like [`Self::manifest`].
-    pub fn summary(&self, id: &BackupId) -> Result<BackupSummary, BackupError> {
-        #[derive(Deserialize)]
-        struct ManifestHeader {
-            format: u32,
-            backup: BackupSummary,
-        }
-        let header: ManifestHeader = self.read_json(&id.manifest_path())?;
-        self.check_header(id, header.format, &header.backup)?;
-        Ok(header.backup)
+    /// Reads a backup for the schedule or for retention, for which a manifest that was put back after its backup was
+    /// deleted must not count.
+    pub(super) fn existing(&self, id: &BackupId, trust: &BackupTrust) -> Result<VerifiedBackup, BackupError> {
+        let backup = self.verified(id, trust)?;
+        self.open(&id.document_path()).map(|_| backup)
     }
 
     pub(super) fn check_header(
@@ -209,26 +197,37 @@ impl<S: BackupStorage + ?Sized> BackupRepository<S> {
             return Err(BackupError::new(Reason::ShareFormat, message));
         }
         if backup.id != *id || backup.forest_id != self.forest {
-            return Err(BackupError::corrupt(
-                &path,
-                format!("it describes backup {}/{}", backup.forest_id, backup.id),
-            ));
+            return Err(
+                self.untrusted(id, &format!("it describes backup {}/{}", backup.forest_id, backup.id))
+            );
         }
         Ok(())
     }
 
-    /// Finds the most recent backups of this `instance` of the forest. Unreadable manifests do not count.
+    /// Finds the most recent backups of this `instance` of the forest. Only those of current members count.
     ///
     /// # Errors
     /// Fails like [`Self::ids`].
-    pub fn latest(&self, instance: &str, now: Timestamp) -> Result<LatestBackups, BackupError> {
+    pub fn latest(
+        &self,
+        trust: &BackupTrust,
+        instance: &str,
+        now: Timestamp,
+    ) -> Result<LatestBackups, BackupError> {
         let mut latest = LatestBackups::default();
         for id in self.ids()? {
-            let Some(backup) = self.summary(&id).ok().filter(|backup| !backup.is_in_future(now)) else {
-                latest.is_uncertain = true;
-                continue;
+            let (backup, author) = match self.existing(&id, trust) {
+                Ok(VerifiedBackup { manifest, author }) => (manifest.backup, author),
+                Err(err) => {
+                    latest.is_uncertain |= !err.is_rejection();
+                    continue;
+                }
             };
             if backup.instance != instance || backup.filtered {
+                continue;
+            }
+            if author != BackupAuthor::Member || backup.is_in_future(now) {
+                latest.is_uncertain = true;
                 continue;
             }
             latest.attempted.get_or_insert(backup.started_at);
@@ -248,38 +247,48 @@ impl<S: BackupStorage + ?Sized> BackupRepository<S> {
         &self,
         path: &str,
         expected: FileDigest,
-        output: impl Write,
+        mut output: impl Write,
     ) -> Result<(), BackupError> {
-        let input = self.open(path)?.take(expected.bytes.saturating_add(1));
-        let mut output = DigestingWriter::new(output);
-        io::copy(&mut BufReader::with_capacity(COPY_BUFFER_BYTES, input), &mut output)
-            .map_err(|err| self.io_error("read", path, &err))?;
-        if output.finish().1 != expected {
-            return Err(BackupError::corrupt(
-                &self.display_path(path),
-                "its digest differs from the manifest's",
-            ));
-        }
-        Ok(())
+        let mut input = BufReader::with_capacity(COPY_BUFFER_BYTES, self.open_checked(path, expected)?);
+        io::copy(&mut input, &mut output).map(drop).map_err(|err| self.io_error("read", path, &err))
     }
 
-    /// Decrypts a backup's copy of the signed document. Its content is available only by verifying its signature.
+    /// Opens a file. If it differs from the `expected` digest, the reader fails instead of returning its last bytes.
     ///
     /// # Errors
-    /// Fails with `backup_key` if none of `identities` fits, and with `backup_corrupt` if the file is damaged.
-    pub fn read_document(
+    /// Fails like [`Self::open`].
+    pub fn open_checked(
         &self,
-        id: &BackupId,
-        identities: &[BackupIdentity],
-    ) -> Result<SignedForestDocument, BackupError> {
-        let path = id.document_path();
-        let name = self.display_path(&path);
-        let mut text = zeroize::Zeroizing::new(Vec::new());
-        decrypt_reader(identities, self.open(&path)?, &name)?
-            .take(MAX_DOCUMENT_BYTES)
-            .read_to_end(&mut text)
-            .map_err(|err| BackupError::io("read", &name, &err))?;
-        SignedForestDocument::parse(&text)
-            .map_err(|_| BackupError::corrupt(&name, "it is not a signed document"))
+        path: &str,
+        expected: FileDigest,
+    ) -> Result<Box<dyn Read + Send>, BackupError> {
+        Ok(Box::new(DigestCheckingReader {
+            input: self.open(path)?,
+            path: self.display_path(path),
+            expected,
+            hasher: sha2::Sha256::new(),
+            bytes: 0,
+        }))
+    }
+}
+
+struct DigestCheckingReader {
+    input: Box<dyn Read + Send>,
+    path: String,
+    expected: FileDigest,
+    hasher: sha2::Sha256,
+    bytes: u64,
+}
+
+impl Read for DigestCheckingReader {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let length = self.input.read(buffer)?;
+        self.hasher.update(&buffer[..length]);
+        self.bytes += length as u64;
+        let is_at_end = self.bytes >= self.expected.bytes || (length == 0 && !buffer.is_empty());
+        if is_at_end && Sha256(self.hasher.clone().finalize().into()) != self.expected.sha256 {
+            return Err(BackupError::corrupt(&self.path, "its digest differs from the manifest's").into());
+        }
+        Ok(length)
     }
 }

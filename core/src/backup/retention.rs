@@ -5,19 +5,37 @@ use std::collections::BTreeSet;
 use std::io;
 
 use super::manifest::DATA_DIR;
-use super::{BackedUpStream, BackupError, BackupId, BackupRepository, BackupStorage, BackupSummary};
+use super::{
+    BackedUpStream, BackupAuthor, BackupError, BackupId, BackupRepository, BackupStorage, BackupSummary,
+    BackupTrust,
+};
 
 /// Returns the scheduled backups of `instance` that are neither among its newest `keep` nor among its newest `keep` good
-/// ones. `backups` are ordered newest first.
+/// ones. `backups` are ordered newest first. Those of nodes that are no longer members expire, but displace no other.
 ///
 /// Other instances are left alone, so that a forest that was planted again, and is still empty, cannot displace the
 /// backups of the one that was lost.
-pub(super) fn expired_backups(backups: &[BackupSummary], instance: &str, keep: usize) -> Vec<BackupId> {
-    let keep = keep.max(1);
-    let scheduled = backups.iter().filter(|backup| backup.scheduled && backup.instance == instance);
-    let good: BTreeSet<_> =
-        scheduled.clone().filter(|backup| backup.is_good()).take(keep).map(|backup| &backup.id).collect();
-    scheduled.skip(keep).map(|backup| &backup.id).filter(|id| !good.contains(id)).cloned().collect()
+pub(super) fn expired_backups(
+    backups: &[(BackupSummary, BackupAuthor)],
+    instance: &str,
+    keep: usize,
+) -> Vec<BackupId> {
+    let mut expired = Vec::new();
+    let mut newer = 0;
+    let mut newer_good = 0;
+    for (backup, author) in
+        backups.iter().filter(|(backup, _)| backup.scheduled && backup.instance == instance)
+    {
+        let successors = if backup.is_good() { newer_good } else { newer };
+        if successors >= keep.max(1) {
+            expired.push(backup.id.clone());
+        }
+        if *author == BackupAuthor::Member {
+            newer += 1;
+            newer_good += usize::from(backup.is_good());
+        }
+    }
+    expired
 }
 
 impl<S: BackupStorage + ?Sized> BackupRepository<S> {
@@ -26,13 +44,19 @@ impl<S: BackupStorage + ?Sized> BackupRepository<S> {
     ///
     /// # Errors
     /// Fails with `backup_storage` if a file cannot be listed or removed.
-    pub fn apply_retention(&self, newest: &BackupSummary, keep: usize) -> Result<Vec<BackupId>, BackupError> {
+    pub fn apply_retention(
+        &self,
+        trust: &BackupTrust,
+        newest: &BackupSummary,
+        keep: usize,
+    ) -> Result<Vec<BackupId>, BackupError> {
         // A restore that began during the backup may be reading one that is about to expire.
         if !self.list_ids("", ".running")?.is_empty() {
             return Ok(Vec::new());
         }
         let ids = self.ids()?.into_iter().filter(|id| *id <= newest.id);
-        let backups: Vec<_> = ids.filter_map(|id| self.summary(&id).ok()).collect();
+        let backups = ids.filter_map(|id| self.existing(&id, trust).ok());
+        let backups: Vec<_> = backups.map(|backup| (backup.manifest.backup, backup.author)).collect();
         let expired = expired_backups(&backups, &newest.instance, keep);
         if !expired.is_empty() {
             self.delete(&expired)?;
@@ -66,7 +90,8 @@ impl<S: BackupStorage + ?Sized> BackupRepository<S> {
             if candidates.is_empty() {
                 break;
             }
-            match self.manifest(id) {
+            // A manifest that this machine cannot verify may be genuine, and here it can only preserve data.
+            match self.unverified_manifest(id) {
                 Ok(manifest) => used_dirs.extend(manifest.streams.iter().map(BackedUpStream::dir)),
                 // An unreadable manifest may refer to the data of any earlier backup.
                 Err(_) => candidates.retain(|candidate| candidate > id),

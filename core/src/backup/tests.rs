@@ -1,7 +1,7 @@
 use std::fs;
 use std::io::{self, Read as _, Write as _};
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::{Duration, SystemTime};
 
 use jiff::Timestamp;
@@ -9,10 +9,28 @@ use proptest::prelude::*;
 
 use super::retention::expired_backups;
 use super::*;
-use crate::cluster_record::ForestCredentials;
-use crate::id::ForestId;
+use crate::ca::RootCa;
+use crate::id::{ForestId, NodeId};
+use crate::node_key::NodeKey;
 use crate::reason::Reason;
+use crate::registry::SharedDocument as _;
 use crate::signed_document::{ForestDocument, OperatorKey};
+
+static OPERATOR: LazyLock<OperatorKey> = LazyLock::new(|| OperatorKey::generate().unwrap());
+static NODE_KEYS: LazyLock<[NodeKey; 2]> = LazyLock::new(|| [(); 2].map(|()| NodeKey::generate().unwrap()));
+static DOCUMENT: LazyLock<ForestDocument> = LazyLock::new(|| {
+    let root = RootCa::generate(&forest(), time(0)).unwrap();
+    let mut document = ForestDocument::new(forest(), "first".to_owned(), OPERATOR.public_key().clone(), root);
+    for (number, key) in (1..).zip(&*NODE_KEYS) {
+        document.admit(&node(number), key.public_key()).unwrap();
+    }
+    document
+});
+static TRUST: LazyLock<BackupTrust> = LazyLock::new(|| BackupTrust::of(&DOCUMENT));
+
+fn node(number: usize) -> NodeId {
+    format!("n{number}").parse().unwrap()
+}
 
 fn forest() -> ForestId {
     "grove".parse().unwrap()
@@ -41,6 +59,7 @@ fn summary(hour: i64) -> BackupSummary {
         filtered: false,
         streams: 2,
         reused_streams: 0,
+        recopied: Vec::new(),
         messages: 2,
         stored_bytes: 0,
         skipped: Vec::new(),
@@ -48,16 +67,25 @@ fn summary(hour: i64) -> BackupSummary {
     }
 }
 
-fn write_file(pending: &PendingBackup<'_>, path: &str) -> FileDigest {
+fn write_file(pending: &PendingBackup<'_>, path: &str, content: &str) -> FileDigest {
     let mut file = DigestingWriter::new(pending.create_file(path).unwrap());
-    file.write_all(path.as_bytes()).unwrap();
+    file.write_all(content.as_bytes()).unwrap();
     file.finish().1
 }
 
 /// Writes the files of a backup that copies the stream `BUSY`, and reuses `IDLE` if it can.
 fn write_files(pending: &PendingBackup<'_>, hour: i64) -> BackupManifest {
+    write_files_as(pending, hour, 1, &DOCUMENT)
+}
+
+fn write_files_as(
+    pending: &PendingBackup<'_>,
+    hour: i64,
+    author: usize,
+    document: &ForestDocument,
+) -> BackupManifest {
     let copy = |index, name: &str| {
-        let file = |kind| write_file(pending, &snapshot_file_path(pending.id(), index, name, kind));
+        let file = |kind| write_file(pending, &snapshot_file_path(pending.id(), index, name, kind), name);
         BackedUpStream {
             name: name.to_owned(),
             copied_by: pending.id().clone(),
@@ -72,22 +100,29 @@ fn write_files(pending: &PendingBackup<'_>, hour: i64) -> BackupManifest {
             record: file(SnapshotFileKind::Record),
         }
     };
-    let idle =
-        pending.reusable_streams("first", &[]).unwrap().into_iter().find(|stream| stream.name == "IDLE");
-    BackupManifest {
+    let idle = pending
+        .reusable_streams(&TRUST, &node(author), "first", &[])
+        .unwrap()
+        .into_iter()
+        .find(|stream| stream.name == "IDLE");
+    let stored = document.sign(&OPERATOR).unwrap().file().render();
+    let mut manifest = BackupManifest {
         format: MANIFEST_FORMAT,
-        backup: summary(hour),
+        backup: BackupSummary { node_id: node(author).to_string(), ..summary(hour) },
         recipients: Vec::new(),
-        document: write_file(pending, &pending.id().document_path()),
+        document: write_file(pending, &pending.id().document_path(), &stored),
         streams: vec![copy(0, "BUSY"), idle.unwrap_or_else(|| copy(1, "IDLE"))],
-    }
+        signature: None,
+    };
+    manifest.sign(document, &NODE_KEYS[author - 1]);
+    manifest
 }
 
 fn back_up(repository: &BackupRepository<BackupDirectory>, hour: i64) -> BackupManifest {
     let pending = PendingBackup::begin(repository, id(hour), "test").unwrap();
     let manifest = write_files(&pending, hour);
     assert!(!repository.ids().unwrap().contains(&id(hour)), "the backup is visible before its commit");
-    pending.commit(&manifest).unwrap();
+    pending.commit(&manifest, &TRUST).unwrap();
     manifest
 }
 
@@ -102,7 +137,7 @@ fn retention_keeps_a_reused_snapshot_until_its_last_backup_is_deleted() {
     let [first, _, third] = [1, 2, 3].map(|hour| back_up(&repository, hour));
     assert_eq!(third.streams[1].copied_by, id(1));
 
-    assert_eq!(repository.apply_retention(&third.backup, 1).unwrap(), [id(2), id(1)]);
+    assert_eq!(repository.apply_retention(&TRUST, &third.backup, 1).unwrap(), [id(2), id(1)]);
     assert!(third.streams.iter().all(|stream| is_intact(&repository, stream)));
     assert!(!is_intact(&repository, &first.streams[0]));
 
@@ -118,11 +153,11 @@ fn deletion_keeps_data_that_a_running_backup_or_an_unreadable_manifest_may_need(
     let pending = PendingBackup::begin(&repository, id(2), "test").unwrap();
     let second = write_files(&pending, 2);
     repository.delete(&[id(1)]).unwrap();
-    pending.commit(&second).unwrap();
+    pending.commit(&second, &TRUST).unwrap();
 
     fs::write(repository.display_path(&id(2).manifest_path()), "{").unwrap();
     repository.delete(&[]).unwrap();
-    assert_eq!(repository.manifest(&id(2)).unwrap_err().reason, Reason::BackupCorrupt);
+    assert_eq!(repository.verified(&id(2), &TRUST).unwrap_err().reason, Reason::BackupCorrupt);
     assert!(second.streams.iter().all(|stream| is_intact(&repository, stream)));
 }
 
@@ -138,27 +173,29 @@ fn stalled_backup_blocks_others_until_it_expires_and_then_cannot_commit() {
     marker.set_modified(SystemTime::now() - Duration::from_mins(2)).unwrap();
     back_up(&repository, 3);
     assert_eq!(repository.list("data").unwrap(), [id(3).to_string()]);
-    assert_eq!(stalled.commit(&manifest).unwrap_err().reason, Reason::BackupRunning);
+    assert_eq!(stalled.commit(&manifest, &TRUST).unwrap_err().reason, Reason::BackupRunning);
     assert_eq!(repository.ids().unwrap(), [id(3)]);
 }
 
 #[test]
-fn snapshot_is_not_reused_if_it_is_truncated_or_for_other_keys_or_another_instance() {
+fn snapshot_is_not_reused_if_it_was_replaced_or_for_other_keys_another_instance_or_another_node() {
     let dir = tempfile::tempdir().unwrap();
     let repository = repository(dir.path());
     let first = back_up(&repository, 1);
-    fs::write(repository.display_path(&first.streams[1].path(SnapshotFileKind::Archive)), "").unwrap();
+    fs::write(repository.display_path(&first.streams[1].path(SnapshotFileKind::Archive)), "FAKE").unwrap();
     let pending = PendingBackup::begin(&repository, id(2), "test").unwrap();
-    assert_eq!(pending.reusable_streams("first", &[]).unwrap(), first.streams[..1]);
-    assert!(pending.reusable_streams("first", &["age1new".to_owned()]).unwrap().is_empty());
-    assert!(pending.reusable_streams("second", &[]).unwrap().is_empty());
+    assert_eq!(pending.reusable_streams(&TRUST, &node(1), "first", &[]).unwrap(), first.streams);
+    assert!(pending.is_intact(&first.streams[0]) && !pending.is_intact(&first.streams[1]));
+    assert!(pending.reusable_streams(&TRUST, &node(2), "first", &[]).unwrap().is_empty());
+    assert!(pending.reusable_streams(&TRUST, &node(1), "first", &["age1new".to_owned()]).unwrap().is_empty());
+    assert!(pending.reusable_streams(&TRUST, &node(1), "second", &[]).unwrap().is_empty());
 }
 
 #[test]
 fn backup_writes_only_its_own_files_and_its_cleanup_follows_no_link() {
     let dir = tempfile::tempdir().unwrap();
     let outside = tempfile::tempdir().unwrap();
-    let victim = outside.path().join("document.json.age");
+    let victim = outside.path().join("document.json");
     fs::write(&victim, "kept").unwrap();
     let repository = repository(dir.path());
     back_up(&repository, 1);
@@ -177,10 +214,10 @@ fn backup_from_the_future_neither_suspends_the_schedule_nor_displaces_others() {
     let dir = tempfile::tempdir().unwrap();
     let repository = repository(dir.path());
     let [_, current] = [1000, 1].map(|hour| back_up(&repository, hour));
-    let latest = repository.latest("first", time(3)).unwrap();
+    let latest = repository.latest(&TRUST, "first", time(3)).unwrap();
     assert_eq!(latest.good, Some(time(1)));
     assert_eq!(latest.time_until_due(Duration::from_hours(6), time(3)), Duration::from_hours(4));
-    assert!(repository.apply_retention(&current.backup, 1).unwrap().is_empty());
+    assert!(repository.apply_retention(&TRUST, &current.backup, 1).unwrap().is_empty());
 }
 
 #[test]
@@ -198,9 +235,9 @@ fn retention_waits_for_a_restore() {
     let repository = repository(dir.path());
     let [_, second] = [1, 2].map(|hour| back_up(&repository, hour));
     let marker = PendingBackup::hold(&repository, id(3), "restore").unwrap();
-    assert!(repository.apply_retention(&second.backup, 1).unwrap().is_empty());
+    assert!(repository.apply_retention(&TRUST, &second.backup, 1).unwrap().is_empty());
     drop(marker);
-    assert_eq!(repository.apply_retention(&second.backup, 1).unwrap(), [id(1)]);
+    assert_eq!(repository.apply_retention(&TRUST, &second.backup, 1).unwrap(), [id(1)]);
 }
 
 #[test]
@@ -210,19 +247,14 @@ fn manifest_with_two_snapshots_of_one_stream_is_rejected() {
     let [first, mut second] = [1, 2].map(|hour| back_up(&repository, hour));
     second.streams.push(first.streams[0].clone());
     fs::write(repository.display_path(&id(2).manifest_path()), serde_json::to_vec(&second).unwrap()).unwrap();
-    assert_eq!(repository.manifest(&id(2)).unwrap_err().reason, Reason::BackupCorrupt);
+    assert_eq!(repository.verified(&id(2), &TRUST).unwrap_err().reason, Reason::BackupCorrupt);
 }
 
 #[test]
 fn every_operator_and_nobody_else_can_decrypt() {
     let [first, second, other] = [(); 3].map(|()| OperatorKey::generate().unwrap());
-    let mut document = ForestDocument::new(
-        forest(),
-        String::new(),
-        first.public_key().clone(),
-        ForestCredentials::generate(None),
-    );
-    document.operators.push(second.public_key().clone());
+    let mut document = DOCUMENT.clone();
+    document.operators = vec![first.public_key().clone(), second.public_key().clone()];
     let mut writer = encrypt_writer(&BackupRecipient::all_of(&document).unwrap(), Vec::new()).unwrap();
     writer.write_all(b"orders").unwrap();
     let file = writer.finish().unwrap();
@@ -255,6 +287,110 @@ fn snapshot_key_is_not_released_for_another_forest_or_stream() {
     assert!(BackupIdentity::of_snapshot(&forest(), &stream, &operator).is_err());
 }
 
+#[test]
+fn forged_renamed_and_replayed_manifests_count_for_neither_the_schedule_nor_retention() {
+    let dir = tempfile::tempdir().unwrap();
+    let repository = repository(dir.path());
+    let [genuine, target] = [1, 2].map(|hour| back_up(&repository, hour));
+    let store = |manifest: &BackupManifest| {
+        fs::write(repository.display_path(&id(2).manifest_path()), serde_json::to_vec(manifest).unwrap())
+            .unwrap();
+        let latest = repository.latest(&TRUST, "first", time(3)).unwrap();
+        assert_eq!(
+            latest,
+            LatestBackups { good: Some(time(1)), attempted: Some(time(1)), is_uncertain: false }
+        );
+        assert!(repository.apply_retention(&TRUST, &summary(3), 1).unwrap().is_empty());
+    };
+    let mut other_forest = DOCUMENT.clone();
+    other_forest.first_instance = "other".to_owned();
+    let forgeries: [&dyn Fn(&mut BackupManifest); 8] = [
+        &|manifest| manifest.signature = None,
+        &|manifest| manifest.sign(&DOCUMENT, &NodeKey::generate().unwrap()),
+        &|manifest| manifest.sign(&DOCUMENT, &NODE_KEYS[1]),
+        &|manifest| manifest.sign(&other_forest, &NODE_KEYS[0]),
+        &|manifest| manifest.streams[0].archive = genuine.streams[1].archive,
+        &|manifest| manifest.document = genuine.document,
+        &|manifest| *manifest = genuine.clone(),
+        &|manifest| *manifest = BackupManifest { backup: summary(2), ..genuine.clone() },
+    ];
+    for forge in forgeries {
+        let mut forged = target.clone();
+        forge(&mut forged);
+        store(&forged);
+        assert_eq!(repository.verified(&id(2), &TRUST).unwrap_err().reason, Reason::BackupUntrusted);
+        let pending = PendingBackup::begin(&repository, id(3), "test").unwrap();
+        assert_eq!(pending.reusable_streams(&TRUST, &node(1), "first", &[]).unwrap(), genuine.streams);
+    }
+
+    repository.delete(&[id(2)]).unwrap();
+    store(&target);
+}
+
+#[test]
+fn backups_of_a_node_that_left_are_verified_but_neither_reused_nor_counted() {
+    let dir = tempfile::tempdir().unwrap();
+    let repository = repository(dir.path());
+    let [_, second] = [1, 2].map(|hour| back_up(&repository, hour));
+    // A recovery has replaced the instance and the operator, and a new machine has the node's name.
+    let mut document = DOCUMENT.clone();
+    document.instance = "recovered".to_owned();
+    document.operators.clear();
+    document.admit(&node(1), NodeKey::generate().unwrap().public_key()).unwrap();
+    let retired = BackupTrust::of(&document);
+    document.revoke(&node(1));
+
+    for (trust, author) in
+        [(retired, BackupAuthor::FormerMember), (BackupTrust::of(&document), BackupAuthor::Revoked)]
+    {
+        assert_eq!(repository.verified(&id(2), &trust).unwrap().author, author);
+        assert_eq!(repository.latest(&trust, "first", time(3)).unwrap().good, None);
+        assert!(repository.apply_retention(&trust, &second.backup, 1).unwrap().is_empty());
+        let pending = PendingBackup::begin(&repository, id(3), "test").unwrap();
+        assert!(pending.reusable_streams(&trust, &node(1), "first", &[]).unwrap().is_empty());
+    }
+}
+
+#[test]
+fn backup_of_a_lost_forest_needs_its_operators_key_and_any_other_backup_reveals_a_revocation() {
+    let dir = tempfile::tempdir().unwrap();
+    let repository = repository(dir.path());
+    let mut document = DOCUMENT.clone();
+    document.revoke(&node(1));
+    let pending = PendingBackup::begin(&repository, id(1), "test").unwrap();
+    let manifest = write_files_as(&pending, 1, 2, &document);
+    pending.commit(&manifest, &TRUST).unwrap();
+    back_up(&repository, 2);
+    let author = |trust: &BackupTrust| repository.verified(&id(2), trust).map(|found| found.author);
+
+    document.open_key = Some(OPERATOR.clone());
+    let mut trust = BackupTrust::of(&document);
+    assert_eq!(author(&trust).unwrap_err().reason, Reason::BackupUntrusted);
+    trust.operators.push(OPERATOR.public_key().clone());
+    assert_eq!(author(&trust), Ok(BackupAuthor::FormerMember));
+    repository.learn_revocations(&mut trust).unwrap();
+    assert_eq!(author(&trust), Ok(BackupAuthor::Revoked));
+}
+
+#[test]
+fn recovery_key_unseals_the_variables_in_a_backup_but_not_the_root_key() {
+    let dir = tempfile::tempdir().unwrap();
+    let repository = repository(dir.path());
+    let recovery_key = BackupIdentity::generate();
+    let mut document = DOCUMENT.clone();
+    document.env.insert("TOKEN".to_owned(), "sealed-canary".into());
+    document.spec.backup.get_or_insert_default().recipients.push(recovery_key.recipient().to_string());
+    let pending = PendingBackup::begin(&repository, id(1), "test").unwrap();
+    let stored =
+        repository.read_document(&write_files_as(&pending, 1, 1, &document), &TRUST).unwrap().unwrap();
+
+    assert!(!stored.file().render().contains("sealed-canary"));
+    assert!(stored.clone().unseal(&BackupIdentity::generate()).content().is_sealed());
+    let unsealed = stored.unseal(&recovery_key);
+    assert_eq!(unsealed.content().env, document.env);
+    assert!(!unsealed.content().root.has_key());
+}
+
 proptest! {
     #[test]
     fn retention_bounds_scheduled_backups_and_never_expires_the_last_good_one(
@@ -268,7 +404,8 @@ proptest! {
             instance: if is_own { "first" } else { "lost" }.to_owned(),
             ..summary(100 - age)
         }).collect();
-        let expired = expired_backups(&backups, "first", keep);
+        let by_members: Vec<_> = backups.iter().map(|backup| (backup.clone(), BackupAuthor::Member)).collect();
+        let expired = expired_backups(&by_members, "first", keep);
 
         let (managed, others): (Vec<_>, Vec<_>) =
             backups.iter().partition(|backup| backup.scheduled && backup.instance == "first");

@@ -171,8 +171,6 @@ pub struct RoutezEntry {
     pub remote_name: String,
     /// The IP address of the connection's other end.
     pub ip: String,
-    /// Whether this server has dialed the peer. It is `true` at both ends if both have.
-    pub did_solicit: bool,
     /// The route's round-trip time in Go's duration format, such as `1.234ms`.
     pub rtt: String,
     /// Number of messages that this server has received on the route.

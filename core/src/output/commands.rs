@@ -11,7 +11,7 @@ use serde_json::Value;
 
 use super::ReportedError;
 use crate::backup::BackupSummary;
-use crate::cluster_record::CredentialRotationProgress;
+
 use crate::health::HealthReport;
 use crate::id::{ForestId, NodeId};
 use crate::reason::ReceivedReasonCode;
@@ -266,6 +266,17 @@ pub enum RejoinOutcome {
     Member,
 }
 
+/// The public key of a node.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct NodeKeyOutput {
+    /// The node id.
+    pub node_id: NodeId,
+    /// The key, as `morpheus admit` takes it.
+    pub key: String,
+    /// A digest of the key, for people to compare.
+    pub fingerprint: String,
+}
+
 /// The operator keys that a node pins.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct PinOutput {
@@ -288,21 +299,16 @@ pub struct NodeBackupOutput {
     pub error: Option<ReportedError>,
 }
 
-/// A description of a node and its servers by the node itself. `morpheus revoke` rebuilds the share from it.
+/// A description of a node and its servers by the node itself. `morpheus revoke` verifies its result with it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SelfReportOutput {
-    /// The registry entry that the node would write into an empty registry.
-    pub entry: Value,
-    /// The bootstrap id of the forest that the node's store belongs to, or `null` if it never joined one.
-    pub bootstrap_id: Option<String>,
     /// Whether the node was removed and has no store, as after `forest-agent leave`.
     pub has_left: bool,
-    /// The credentials that all of the node's servers have loaded, or `null` while they are changing.
-    pub rotation: Option<CredentialRotationProgress>,
-    /// The newest version of the signed document that the node knows of, even if it has deleted its copy.
-    pub signed_document: Option<SignedDocumentVersion>,
-    /// The operator keys that the node pins.
-    pub operator_keys: Vec<String>,
+    /// Whether the node has stopped its servers because it was removed, whether or not it still has a store.
+    pub is_removed: bool,
+    /// The version of the signed document whose members and certificates all of the node's servers and its firewall
+    /// have loaded, or `null` while they are changing.
+    pub applied_document: Option<SignedDocumentVersion>,
     /// The server names of the meta group's members. Empty if there is no meta leader.
     pub voters: Vec<String>,
     /// The routes of the node's servers that lead to no member, or `null` if there are none so far but a server has not
@@ -387,7 +393,7 @@ impl From<&HealthReport> for UpgradeOutput {
     fn from(report: &HealthReport) -> Self {
         Self {
             node_id: report.node_id.clone(),
-            agent: report.release_id.clone(),
+            agent: report.release_id.clone().unwrap_or_default(),
             version: report.engine.version.clone(),
             pid: report.engine.pid,
             error: (),

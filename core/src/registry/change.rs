@@ -1,4 +1,4 @@
-//! The result type of a registration, and the pure functions that remove entries and add or remove tombstones.
+//! The result type of a registration, and the pure functions that remove entries and add tombstones.
 
 use jiff::Timestamp;
 use serde_json::Value;
@@ -76,8 +76,8 @@ pub fn remove_entry(
     Some(next)
 }
 
-/// Returns the registry with a tombstone for the node, or `None` if it already has one. An existing tombstone keeps its
-/// time.
+/// Returns the registry with an unsigned tombstone for the node, or `None` if it already has one. Agents ignore it, so
+/// this only serves to test updates.
 #[must_use]
 pub fn add_tombstone(
     registry: &Registry,
@@ -90,40 +90,6 @@ pub fn add_tombstone(
     }
     let mut next = registry.clone();
     ensure_object(next.forest_mut(forest), "removed").insert(node.as_str().to_owned(), rfc3339(now).into());
-    next.touch(now);
-    Some(next)
-}
-
-/// Returns the registry with a tombstone for the node and without its entry, or `None` if nothing changes.
-#[must_use]
-pub fn remove_node(
-    registry: &Registry,
-    forest: &ForestId,
-    node: &NodeId,
-    now: Timestamp,
-) -> Option<Registry> {
-    let with_tombstone = add_tombstone(registry, forest, node, now);
-    let without_entry = remove_entry(with_tombstone.as_ref().unwrap_or(registry), forest, node, now);
-    without_entry.or(with_tombstone)
-}
-
-/// Returns the registry without the node's tombstone, so that the node can register again. Returns `None` if there is
-/// no tombstone.
-#[must_use]
-pub fn remove_tombstone(
-    registry: &Registry,
-    forest: &ForestId,
-    node: &NodeId,
-    now: Timestamp,
-) -> Option<Registry> {
-    registry.tombstone(forest, node)?;
-    let mut next = registry.clone();
-    let record = next.forest_mut(forest);
-    let tombstones = ensure_object(record, "removed");
-    tombstones.shift_remove(node.as_str());
-    if tombstones.is_empty() {
-        record.shift_remove("removed");
-    }
     next.touch(now);
     Some(next)
 }

@@ -13,14 +13,6 @@ impl Registry {
         let forests = self.root().get("forests").and_then(Value::as_object);
         forests.into_iter().flatten().map(|(name, _)| name.clone()).collect()
     }
-
-    /// Returns the unvalidated ids of the nodes that were planted with the forest. Empty if the forest's registry
-    /// record does not list them.
-    #[must_use]
-    pub fn founders(&self, forest: &ForestId) -> Vec<&str> {
-        let founders = self.forest(forest).and_then(|record| record.get("founders")?.as_array());
-        founders.into_iter().flatten().filter_map(Value::as_str).collect()
-    }
 }
 
 /// Applies `edit` to the forest's record in the registry, first creating a record with only an `id` if there is none.

@@ -126,6 +126,17 @@ impl fmt::Display for RegistryLeaseHolder {
     }
 }
 
+/// Returns the holder of the registry lease if it has been held for longer than any update needs. It writes nothing, so
+/// it has to compare the share's clock with this machine's.
+pub fn overdue_lease_holder(backend: &dyn RegistryBackend, clock: &dyn Clock) -> Option<RegistryLeaseHolder> {
+    let name = backend.list(LEASE_DIR).ok()?.into_iter().max_by_key(|name| is_nonce(name))?;
+    let path = format!("{LEASE_DIR}/{name}");
+    let age = clock.now().duration_since(backend.modified(&path).ok()?).unsigned_abs();
+    let read_holder =
+        || backend.read(&path).map(|(bytes, _)| RegistryLeaseHolder::parse(&bytes)).unwrap_or_default();
+    (age > RegistryTimeouts::default().lease_hold).then(read_holder)
+}
+
 /// A registry lease that this process holds, unless another updater has broken it since.
 pub(super) struct HeldRegistryWriteLease<'a> {
     cx: RegistryUpdateContext<'a>,

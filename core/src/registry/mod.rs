@@ -3,6 +3,7 @@
 //!
 //! - [`model`] represents the file. [`register()`], [`change`] and [`forests`] are pure changes to it, and [`diff`]
 //!   displays them.
+//! - [`Registry::verified`] reduces the file to what the members of a forest have signed. Only that may be acted on.
 //! - [`source_addresses`] determines the source addresses from which a node is accepted.
 //! - [`backend`] defines the storage backend trait, and [`fs`] implements it for a file system. The WebDAV backend is
 //!   in morpheus, because this crate has no HTTP.
@@ -13,7 +14,6 @@
 //! Only the file system backend, safe file opening, file locks, process identity and the clock access the operating
 //! system. Every file on the share is opened through [`safe_open`].
 
-mod acknowledgements;
 pub mod backend;
 pub mod change;
 mod cleanup;
@@ -35,20 +35,19 @@ pub mod read;
 pub mod rebuild;
 pub mod register;
 mod repair;
-pub(crate) mod revision;
+mod revision;
 pub mod safe_open;
 pub mod source_addresses;
+pub(crate) mod statements;
 mod timeouts;
 pub mod update;
+mod verify;
 
-pub use acknowledgements::AcknowledgedLoss;
 pub use backend::{
     DirectoryStorage, FileReplacePrecondition, FileVersionTag, MAX_DOCUMENT_BYTES, RegistryBackend,
     RegistryBackendError, RegistryBackendErrorKind, RegistryBackendOp, ReplaceFileRequest,
 };
-pub use change::{
-    ComputedNodeRegistration, RegistryEntryAction, add_tombstone, remove_entry, remove_node, remove_tombstone,
-};
+pub use change::{ComputedNodeRegistration, RegistryEntryAction, add_tombstone, remove_entry};
 pub use clock::{Clock, SystemClock};
 pub use document::{CorruptDocumentError, SharedDocument, SharedDocumentPaths};
 pub use flock::{
@@ -56,7 +55,7 @@ pub use flock::{
 };
 pub use forests::{edit_forest, remove_forest};
 pub use fs::FsRegistryBackend;
-pub use lease::RegistryLeaseHolder;
+pub use lease::{RegistryLeaseHolder, overdue_lease_holder};
 pub use model::{Registry, RegistryNodeEntry};
 pub use owner::ProcessIdentity;
 pub use peers::{PeerSet, RegisteredNode, SkippedRegistryEntries};
@@ -68,7 +67,9 @@ pub use register::{
     NodeLivenessResults, NodePorts, NodeRegistration, RegistrationError, record_clone_address, register,
 };
 pub use source_addresses::MAX_SOURCE_ADDRESSES;
+pub use statements::{add_signed_tombstone, remove_node};
 pub use timeouts::RegistryTimeouts;
 pub use update::{
     DocumentUpdateError, DocumentUpdateOptions, DocumentUpdateOutcome, update, update_with_cache,
 };
+pub use verify::VerifiedRegistry;

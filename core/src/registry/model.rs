@@ -26,7 +26,7 @@ pub const MONITOR_PORT: u16 = 8222;
 /// Default port of the agent's HTTP server.
 pub const HEALTH_PORT: u16 = 8223;
 
-/// Key of the nats-server version, in a registry entry's metadata and in a forest record.
+/// Key of the nats-server version in a registry entry's metadata.
 pub(super) const ENGINE_VERSION_KEY: &str = "engine_version";
 /// Registry metadata key for the engine version that the operator accepted for a downgrade.
 pub(super) const ENGINE_ACCEPTED_KEY: &str = "engine_accepted";
@@ -100,7 +100,7 @@ impl RegistryNodeEntry {
         port.map_or(default, NonZeroU16::get)
     }
 
-    fn from_json(forest: &str, value: &Value) -> Self {
+    pub(super) fn from_json(forest: &str, value: &Value) -> Self {
         let text = |key: &str| value.get(key).and_then(Value::as_str).map(str::to_owned);
         let metadata = value.get("metadata").and_then(Value::as_object);
         Self {
@@ -127,9 +127,24 @@ impl Registry {
     /// Returns the registry's node entries of a forest in file order. Empty for an unknown forest.
     #[must_use]
     pub fn entries(&self, forest: &ForestId) -> Vec<RegistryNodeEntry> {
-        let list = self.0.get("nodes").and_then(|nodes| nodes.get(forest.as_str()));
-        let list = list.and_then(Value::as_array);
-        list.into_iter().flatten().map(|value| RegistryNodeEntry::from_json(forest.as_str(), value)).collect()
+        self.entry_values(forest).map(|value| RegistryNodeEntry::from_json(forest.as_str(), value)).collect()
+    }
+
+    /// Returns the first entry of `node`.
+    #[must_use]
+    pub fn entry(&self, forest: &ForestId, node: &NodeId) -> Option<RegistryNodeEntry> {
+        Some(RegistryNodeEntry::from_json(forest.as_str(), self.entry_json(forest, node)?))
+    }
+
+    /// Returns the first entry of `node` as it is stored.
+    #[must_use]
+    pub fn entry_json(&self, forest: &ForestId, node: &NodeId) -> Option<&Value> {
+        self.entry_values(forest).find(|entry| entry["id"] == node.as_str())
+    }
+
+    pub(super) fn entry_values(&self, forest: &ForestId) -> std::slice::Iter<'_, Value> {
+        let list = self.0.get("nodes").and_then(|nodes| nodes.get(forest.as_str())?.as_array());
+        list.map(|list| list.iter()).unwrap_or_default()
     }
 
     /// Returns the ids of all nodes of all forests, including those with a tombstone.
@@ -151,7 +166,7 @@ impl Registry {
     /// Returns the highest engine version of the forest's nodes, as recorded by their agents.
     #[must_use]
     pub fn engine_version(&self, forest: &ForestId) -> Option<NatsVersion> {
-        self.forest(forest)?.get(ENGINE_VERSION_KEY)?.as_str()?.parse().ok()
+        self.entries(forest).iter().filter_map(RegistryNodeEntry::min_engine_version).max()
     }
 
     /// Returns the time at which the node was deliberately removed, as written (RFC 3339), or `None` if it has no
@@ -163,18 +178,6 @@ impl Registry {
             Value::String(since) => Some(since.clone()),
             other => Some(other.to_string()),
         }
-    }
-
-    /// Returns each node that `morpheus replace` has replaced or is replacing, with its successor. A replacement whose
-    /// successor has been removed is omitted.
-    #[must_use]
-    pub fn replacements(&self, forest: &ForestId) -> BTreeMap<NodeId, NodeId> {
-        let stored = self.forest(forest).and_then(|record| record.get("replaced")?.as_object());
-        let parse = |(old, new): (&String, &Value)| -> Option<(NodeId, NodeId)> {
-            Some((old.parse().ok()?, new.as_str()?.parse().ok()?))
-        };
-        let pairs = stored.into_iter().flatten().filter_map(parse);
-        pairs.filter(|(old, new)| old != new && self.tombstone(forest, new).is_none()).collect()
     }
 
     /// Returns the forest's list of node entries in the registry, creating it if necessary.

@@ -1,10 +1,7 @@
 //! Makes a share usable again after an attacker has had write access to it.
 //!
 //! An ordinary update preserves what it does not understand, and stops at what it cannot read. The functions here do
-//! neither, so they are only for a caller that knows the right content. No document is deleted: it is moved aside.
-
-use jiff::Timestamp;
-use serde_json::{Map, Value};
+//! neither, so they are only for the response to an attack. No document is deleted: it is moved aside.
 
 use super::backend::{RegistryBackend, RegistryBackendError, RegistryBackendErrorKind, ignore_not_found};
 use super::cleanup::remove_recursively;
@@ -12,29 +9,6 @@ use super::document::SharedDocumentPaths;
 use super::format::check_format_version;
 use super::group_commit::INTENT_PREFIX;
 use super::lease::{LEASE_DIR, is_nonce, new_nonce};
-use super::model::Registry;
-use super::revision::start_new_lineage;
-use crate::id::ForestId;
-
-impl Registry {
-    /// Returns the registry with exactly this `record` and these node `entries` for the forest. Agents do not repair
-    /// the result from their caches, which may hold forged data.
-    #[must_use]
-    pub fn with_forest_replaced(
-        &self,
-        forest: &ForestId,
-        record: Map<String, Value>,
-        entries: Vec<Value>,
-        now: Timestamp,
-    ) -> Self {
-        let mut next = self.clone();
-        *next.forest_mut(forest) = record;
-        *next.nodes_mut(forest) = entries;
-        start_new_lineage(next.root_mut());
-        next.touch(now);
-        next
-    }
-}
 
 /// Removes the queued registrations, which the next update would apply. Moves aside those that cannot be removed, a lease
 /// that no updater can have written, and anything other than a directory that is in the place of `directory`.
@@ -106,29 +80,8 @@ fn is_unreadable<T>(result: Result<T, RegistryBackendError>) -> Result<bool, Reg
 mod tests {
     use std::fs;
 
-    use serde_json::json;
-
     use super::*;
-    use crate::registry::{FsRegistryBackend, SharedDocument as _};
-
-    #[test]
-    fn replaced_forest_is_not_repaired_from_a_cache_with_a_forged_revision() {
-        let parse = |value: Value| Registry::parse(value.to_string().as_bytes()).unwrap();
-        let forged_cache = parse(json!({
-            "revision": "a.900",
-            "forests": {"grove": {"removed": {"n1": "now"}}},
-            "nodes": {"grove": [{"id": "ghost"}]},
-        }));
-        let shared = parse(json!({"revision": "a.2", "forests": {"elm": {"size": "small"}}}));
-        assert!(shared.repaired_from(&forged_cache).is_some());
-
-        let grove = "grove".parse().unwrap();
-        let replaced = shared
-            .with_forest_replaced(&grove, Map::new(), vec![json!({"id": "n1"})], Timestamp::UNIX_EPOCH)
-            .with_next_revision(&shared);
-        assert_eq!(replaced.repaired_from(&forged_cache), None);
-        assert_eq!(replaced.forest_names(), ["elm", "grove"]);
-    }
+    use crate::registry::{FsRegistryBackend, Registry, SharedDocument as _};
 
     #[test]
     fn files_that_block_updates_are_moved_aside_and_usable_ones_stay() {

@@ -12,14 +12,18 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use super::change::{ComputedNodeRegistration, RegistryEntryAction, build_change};
+use super::document::SharedDocument as _;
 use super::model::{
     CLONE_ADDRESS_KEY, CLUSTER_PORT, ENGINE_ACCEPTED_KEY, ENGINE_VERSION_KEY, HEALTH_PORT, MONITOR_PORT,
     Registry, RegistryNodeEntry, ensure_object,
 };
 use super::source_addresses;
+use super::statements::SIGNATURE_KEY;
 use crate::address::NodeAddress;
 use crate::id::{ForestId, NodeId};
+use crate::node_key::NodeKey;
 use crate::reason::Reason;
+use crate::signed_document::{ForestDocument, StatementSignature};
 use crate::time::rfc3339;
 use crate::version::NatsVersion;
 
@@ -73,10 +77,41 @@ impl Default for NodePorts {
 
 impl NodeRegistration {
     /// Serializes the registration as an intent: a queued change that a waiting node leaves for the registry's lease
-    /// holder to apply.
+    /// holder to apply. The entry will be unsigned.
     #[must_use]
     pub fn to_intent(&self) -> String {
         serde_json::to_string(self).unwrap_or_default()
+    }
+
+    /// Like [`Self::to_intent`], with the signature of the entry that this registration adds if the node has none.
+    #[must_use]
+    pub fn to_signed_intent(&self, document: &ForestDocument, key: &NodeKey) -> Option<String> {
+        let empty = Registry::empty();
+        let signed = register(&empty, self)
+            .ok()?
+            .registry?
+            .with_signed_entry(&empty, document, &self.node, key, self.now);
+        let signature = signed.entry(&self.forest, &self.node)?.signature();
+        serde_json::to_string(&RegistrationIntent { registration: self.clone(), signature }).ok()
+    }
+}
+
+/// A queued registration. The lease holder may belong to another forest, so only readers verify the signature.
+#[derive(Serialize, Deserialize)]
+pub(super) struct RegistrationIntent {
+    #[serde(flatten)]
+    registration: NodeRegistration,
+    signature: Option<StatementSignature>,
+}
+
+impl RegistrationIntent {
+    /// Returns the registry with the node's entry, or `None` if nothing changes or only the node can decide.
+    pub(super) fn apply(&self, registry: &Registry) -> Option<Registry> {
+        let NodeRegistration { forest, node, .. } = &self.registration;
+        let change = register(registry, &self.registration).ok()?;
+        let Some(signature) = &self.signature else { return change.registry };
+        let added = change.registry.filter(|_| change.action == RegistryEntryAction::Add)?;
+        Some(added.with_metadata(forest, node, SIGNATURE_KEY, signature.to_string()))
     }
 }
 
@@ -191,7 +226,7 @@ pub fn register(
         .collect();
     let mut index = 0..;
     list.retain(|_| !index.next().is_some_and(is_replaced));
-    record_engine_version(&mut next, &registration.forest);
+
     Ok(build_change(
         registry,
         next,
@@ -199,15 +234,6 @@ pub fn register(
         classify_change(own_index.is_some(), replaced_ids),
         entry,
     ))
-}
-
-/// Stores the highest engine version of the forest's nodes in the forest record, if there is one. A command that adds a
-/// node can then read the version without querying the nodes.
-fn record_engine_version(registry: &mut Registry, forest: &ForestId) {
-    let newest = registry.entries(forest).iter().filter_map(RegistryNodeEntry::min_engine_version).max();
-    if let Some(newest) = newest.filter(|_| registry.forest(forest).is_some()) {
-        registry.forest_mut(forest).insert(ENGINE_VERSION_KEY.to_owned(), newest.to_string().into());
-    }
 }
 
 fn classify_change(has_entry: bool, replaced_ids: Vec<String>) -> RegistryEntryAction {

@@ -46,11 +46,6 @@ pub(crate) fn increment_revision(next: &mut Map<String, Value>, previous: &Map<S
     next.insert(REVISION_KEY.to_owned(), format!("{}.{}", revision.lineage, revision.count).into());
 }
 
-/// Gives a shared document a lineage of its own, so that no cached copy counts as newer and is merged back into it.
-pub(crate) fn start_new_lineage(root: &mut Map<String, Value>) {
-    root.insert(REVISION_KEY.to_owned(), format!("{:08x}.1", rand::random::<u32>()).into());
-}
-
 /// Derives the id of a shared document's history (lineage) from its initial content, which is unique because it
 /// contains times, addresses and instance ids.
 fn new_lineage(root: &Map<String, Value>) -> String {

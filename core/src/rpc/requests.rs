@@ -10,7 +10,7 @@ use crate::binary::BinaryDownloadUrlAndDigest;
 use crate::id::{ForestId, NodeId};
 use crate::secret::{self, Secret};
 use crate::server_config::ServerConfig;
-use crate::signed_document::OperatorPins;
+use crate::signed_document::{OperatorPins, SignedForestDocument};
 use crate::streams::DataSafetyPlan;
 
 /// The options for restarting a node's engine.
@@ -54,9 +54,26 @@ pub struct CheckState {
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub struct ListStreams;
 
-/// Returns the signed document that the node follows, if it has accepted one. It contains the forest's secrets.
+/// Returns the signed document that the node follows, if it has accepted one. Its secrets are sealed.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub struct ExportDocument;
+
+/// Returns the node's public key, and creates the key if there is none. It needs no running agent.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub struct ShowKey;
+
+/// Makes the node verify a signed document and follow it. It needs neither the share nor a running agent. The result is
+/// the version that the node then has, which may be a later one.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct DeliverDocument(pub SignedForestDocument);
+
+/// Unseals the members' secrets in a document with the node's key, for an operator who has lost their own.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct ExportSecrets(pub SignedForestDocument);
+
+/// The text for [`crate::signed_document::TrustedDocument::with_exported_secrets`].
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct ExportedSecrets(#[serde(with = "secret::exposed")] pub Secret);
 
 /// Records the state of the node's replicas before a change.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -198,7 +215,9 @@ pub struct BackUpToCaller {
     pub streams: Vec<String>,
     /// The id of the backup that the caller has begun.
     pub id: BackupId,
-    /// The snapshots that the caller already has.
+    /// The streams in `reusable` whose files no longer have their digests.
+    pub damaged: Vec<String>,
+    /// The snapshots by this node that the caller already has.
     pub reusable: Vec<BackedUpStream>,
     /// The public keys to which those are encrypted. They are not reused if the node knows of other keys.
     pub recipients: Vec<String>,

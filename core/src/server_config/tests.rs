@@ -1,5 +1,5 @@
 use super::*;
-use crate::cluster_record::ForestCredentials;
+use crate::ca::RootCa;
 use crate::signed_document::OperatorKey;
 use crate::spec::ForestSpec;
 
@@ -80,8 +80,8 @@ fn limits_that_lock_the_agent_out_or_contradict_each_other_are_refused() {
 #[test]
 fn unused_secret_is_dropped_only_when_the_rollout_is_committed_and_an_engine_variable_is_kept() {
     let operator = OperatorKey::generate().unwrap().public_key().clone();
-    let credentials = ForestCredentials::generate(None);
-    let mut document = ForestDocument::new("grove".parse().unwrap(), "a".to_owned(), operator, credentials);
+    let root = RootCa::generate(&"grove".parse().unwrap(), jiff::Timestamp::now()).unwrap();
+    let mut document = ForestDocument::new("grove".parse().unwrap(), "a".to_owned(), operator, root);
     document.env.insert("BOTH".to_owned(), "canary".into());
     let old = config("{ server_tags: ['${BOTH}', '${OPTION}'] }", "canary");
     document.commit_server_config(&old);
@@ -97,9 +97,9 @@ fn unused_secret_is_dropped_only_when_the_rollout_is_committed_and_an_engine_var
 #[test]
 fn rollout_reaches_only_assigned_nodes_and_a_rollback_keeps_encryption() {
     let key = OperatorKey::generate().unwrap();
-    let credentials = ForestCredentials::generate(None);
+    let root = RootCa::generate(&"grove".parse().unwrap(), jiff::Timestamp::now()).unwrap();
     let mut document =
-        ForestDocument::new("grove".parse().unwrap(), "a".to_owned(), key.public_key().clone(), credentials);
+        ForestDocument::new("grove".parse().unwrap(), "a".to_owned(), key.public_key().clone(), root);
     let first: NodeId = "grove-node-1".parse().unwrap();
     let second: NodeId = "grove-node-2".parse().unwrap();
     let old = config("{ debug: true }", "");

@@ -5,7 +5,9 @@ use std::str::FromStr;
 
 use nkeys::{KeyPair, KeyPairType};
 use serde::{Deserialize, Serialize};
+use zeroize::Zeroizing;
 
+use crate::seal::{self, UnsealingKey};
 use crate::secret::Secret;
 
 /// Error returned for text that is not an operator key. It never contains the text, which may be a seed.
@@ -25,6 +27,10 @@ pub enum InvalidOperatorKey {
 pub struct OperatorPublicKey(String);
 
 impl OperatorPublicKey {
+    pub(crate) fn to_bytes(&self) -> Option<[u8; 32]> {
+        Some(nkeys::from_public_key(&self.0).ok()?.1)
+    }
+
     pub(super) fn has_signed(&self, message: &[u8], signature: &[u8]) -> bool {
         KeyPair::from_public_key(&self.0).is_ok_and(|key| key.verify(message, signature).is_ok())
     }
@@ -54,7 +60,7 @@ impl fmt::Display for OperatorPublicKey {
 }
 
 /// The private key of an operator. It never leaves the operator's machine, and `Debug` shows only the public key.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OperatorKey {
     seed: Secret,
     public_key: OperatorPublicKey,
@@ -85,6 +91,12 @@ impl OperatorKey {
 
     pub(super) fn sign(&self, message: &[u8]) -> Option<Vec<u8>> {
         KeyPair::from_seed(self.seed.expose()).and_then(|pair| pair.sign(message)).ok()
+    }
+}
+
+impl UnsealingKey for OperatorKey {
+    fn age_identity(&self) -> Option<Secret> {
+        seal::identity_of(&Zeroizing::new(nkeys::decode_seed(self.seed.expose()).ok()?.1))
     }
 }
 

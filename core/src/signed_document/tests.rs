@@ -1,4 +1,7 @@
+use jiff::Timestamp;
+
 use super::*;
+use crate::node_key::NodeKey;
 
 fn grove() -> ForestId {
     "grove".parse().unwrap()
@@ -7,9 +10,8 @@ fn grove() -> ForestId {
 /// Returns an operator's key, and version 5 of a document that lists it.
 fn key_and_document() -> (OperatorKey, ForestDocument) {
     let key = OperatorKey::generate().unwrap();
-    let credentials = ForestCredentials::generate(None);
-    let mut document =
-        ForestDocument::new(grove(), "first".to_owned(), key.public_key().clone(), credentials);
+    let root = RootCa::generate(&grove(), Timestamp::now()).unwrap();
+    let mut document = ForestDocument::new(grove(), "first".to_owned(), key.public_key().clone(), root);
     document.counter = 5;
     document.env.insert("TOKEN".to_owned(), "s3cret".into());
     (key, document)
@@ -25,10 +27,10 @@ fn signed_document_survives_the_share_with_its_unknown_keys_and_debug_hides_its_
     document.unknown_keys.insert("future".to_owned(), json!({"nodes": 3}));
     let text = document.sign(&key).unwrap().file().render();
     let file = SignedForestDocument::parse(text.as_bytes()).unwrap();
-    let verified = file.verify(&grove(), &document.pins(), None).unwrap();
+    let verified = file.verify(&grove(), &document.pins(), None).unwrap().unseal(&key);
     assert_eq!(*verified.content(), document);
     let secrets = document.secret_values();
-    assert_eq!(secrets.len(), 3);
+    assert!(secrets.contains(&"s3cret".into()));
     let debug_output = format!("{verified:?} {key:?}");
     assert!(secrets.iter().chain([key.seed()]).all(|secret| !debug_output.contains(secret.expose())));
 }
@@ -39,14 +41,13 @@ fn change_to_any_part_of_a_signed_document_is_rejected() {
     let signed = document.sign(&key).unwrap();
     for pointer in [
         "/signature",
-        "/document/counter",
-        "/document/operators",
-        "/document/credentials/route/password",
-        "/document/credentials/ca",
-        "/document/credentials/rotation",
-        "/document/spec/name",
-        "/document/user_credentials",
-        "/document/env/TOKEN",
+        "/document/public/counter",
+        "/document/public/operators",
+        "/document/public/member_keys",
+        "/document/public/root",
+        "/document/public/spec/name",
+        "/document/secrets/age",
+        "/document/root_keys/age",
     ] {
         let mut json = json!(signed.file());
         *json.pointer_mut(pointer).unwrap() = "canary".into();
@@ -143,4 +144,87 @@ fn document_is_signed_only_if_every_user_has_a_key_of_its_own() {
     document.user_credentials.insert(shop, credentials());
     assert_eq!(*document.sign(&key).unwrap().content(), document);
     assert_eq!(document.clients().users.len(), 2);
+}
+
+fn admit(document: &mut ForestDocument, node: &str) -> (NodeId, NodeKey) {
+    let (node, key) = (node.parse().unwrap(), NodeKey::generate().unwrap());
+    document.admit(&node, key.public_key()).unwrap();
+    (node, key)
+}
+
+/// Returns `document` as a client of the share reads it.
+fn published(document: &ForestDocument, key: &OperatorKey) -> TrustedDocument {
+    document.sign(key).unwrap().file().verify(&grove(), &key_only(key), None).unwrap()
+}
+
+#[test]
+fn members_unseal_the_secrets_and_only_operators_the_root_key() {
+    let (operator, mut document) = key_and_document();
+    let (_, member) = admit(&mut document, "a");
+    let (node, revoked) = admit(&mut document, "b");
+    document.revoke(&node);
+    document.prepare_next_root(Timestamp::now()).unwrap();
+    let sealed = published(&document, &operator);
+    let text = sealed.file().render();
+    assert!(document.secret_values().iter().all(|secret| !text.contains(secret.expose())));
+
+    assert_eq!(*sealed.clone().unseal(&operator).content(), document);
+    assert_eq!(sealed.clone().unseal(&member).content().secret_values(), ["s3cret".into()]);
+    let for_revoked = sealed.unseal(&revoked);
+    assert_eq!(for_revoked.content().secret_values(), []);
+    assert_eq!(for_revoked.content().sign(&operator), Err(DocumentRejection::Sealed));
+}
+
+#[test]
+fn sealed_part_cannot_be_unsealed_in_another_document() {
+    let (operator, document) = key_and_document();
+    let mut file = document.sign(&operator).unwrap().file().clone();
+    file.0["document"]["public"]["operators"] = json!([OperatorKey::generate().unwrap().public_key()]);
+    let copied = TrustedDocument::from_own_copy(file).unwrap();
+    assert_eq!(copied.export_secrets(&operator), None);
+    assert_eq!(copied.unseal(&operator).content().secret_values(), []);
+}
+
+#[test]
+fn secrets_from_a_node_are_accepted_only_as_they_were_signed() {
+    let (operator, mut document) = key_and_document();
+    let (_, member) = admit(&mut document, "a");
+    let sealed = published(&document, &operator);
+    let exported = sealed.export_secrets(&member).unwrap();
+    let altered = exported.expose().replace("s3cret", "canary").into();
+    assert!(sealed.clone().with_exported_secrets(&altered).content().is_sealed());
+    assert_eq!(sealed.with_exported_secrets(&exported).content().env, document.env);
+}
+
+#[test]
+fn key_of_another_member_or_of_a_revoked_node_is_not_admitted() {
+    let (_, mut document) = key_and_document();
+    let (node, key) = admit(&mut document, "a");
+    let other = "b".parse().unwrap();
+    assert_eq!(document.admit(&other, key.public_key()), Err(AdmissionError::InUse(node.clone())));
+    document.revoke(&node);
+    assert_eq!(document.admit(&other, key.public_key()), Err(AdmissionError::Revoked(node)));
+    assert_eq!(document.route_ca_bundle(), "");
+}
+
+#[test]
+fn statement_is_valid_only_for_its_content_kind_counter_and_forest() {
+    let (_, mut document) = key_and_document();
+    let (node, key) = admit(&mut document, "a");
+    let (kind, content) = (StatementKind::RegistryEntry, json!({"ip": "192.0.2.1"}));
+    let signature = document.sign_statement(StatementKey::Node(&key), kind, 7, &content);
+    let author = |document: &ForestDocument| document.statement_author(kind, &content, &signature);
+    assert_eq!(author(&document), Some(StatementAuthor::Member(node.clone())));
+
+    let mut later: StatementSignature = signature.to_string().parse().unwrap();
+    later.counter += 1;
+    assert_eq!(document.statement_author(kind, &content, &later), None);
+    assert_eq!(document.statement_author(kind, &json!("canary"), &signature), None);
+    assert_eq!(document.statement_author(StatementKind::Tombstone, &content, &signature), None);
+    assert_eq!(author(&ForestDocument { first_instance: "other".to_owned(), ..document.clone() }), None);
+
+    document.retire(&node);
+    assert_eq!(author(&document), Some(StatementAuthor::FormerMember(node.clone())));
+    document.revoke(&node);
+    assert_eq!(author(&document), Some(StatementAuthor::Revoked(node)));
 }

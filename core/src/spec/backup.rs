@@ -26,7 +26,7 @@ pub struct BackupSpec {
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(range(min = 1, max = 1000))]
     pub keep: Option<usize>,
-    /// Public keys from `age-keygen` that can read the backups, in addition to the forest's operator keys.
+    /// Public keys from `age-keygen` that can read the backups and the forest's variables, in addition to its operator keys.
     #[serde(default, skip_serializing_if = "is_default")]
     pub recipients: Vec<String>,
 }

@@ -1,4 +1,5 @@
-//! The `clients` section of the forest spec: the names, the certificate and the protocols of the ingress servers.
+//! The `clients` section of the forest spec: the names, the certificate and the protocols of the ingress servers, and
+//! the Unix users that may connect on a node.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -20,7 +21,7 @@ const MAX_HOST_NAME_LEN: usize = 253;
 /// Maximum length of one label of a host name, from RFC 1035.
 const MAX_LABEL_LEN: usize = 63;
 
-/// How clients outside the forest connect.
+/// How clients connect.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(deny_unknown_fields)]
 pub struct ClientsSpec {
@@ -47,6 +48,11 @@ pub struct ClientsSpec {
     /// Your own certificate for `hostnames`. Default: certificates from the forest's CA.
     #[serde(default, skip_serializing_if = "is_default")]
     pub certificate: Option<CertificateFilesSpec>,
+    /// Names or numeric IDs of the Unix users that may connect without a password on a node, besides root and the
+    /// engine's user. The ingress server's user never may. Default: every other user.
+    #[serde(default, skip_serializing_if = "is_default")]
+    #[schemars(extend("x-type" = "list of Unix users", "items" = {"type": ["string", "integer"]}))]
+    pub local_users: Option<Vec<String>>,
 }
 
 /// The PEM files of the certificate that external clients see. Paths are relative to the spec file.
@@ -185,6 +191,7 @@ impl ClientsSpec {
             mqtt: listener("mqtt")?,
             leafnodes: listener("leafnodes")?,
             certificate: certificate.transpose()?,
+            local_users: optional(table, "local_users", |field| field.parse_list(parse_unix_user))?,
         };
         if let Some(field) = table.get("certificate").filter(|_| spec.hostnames.is_empty()) {
             return Err(field.problem("needs `clients.hostnames`", "list the names that clients connect to"));
@@ -233,6 +240,20 @@ fn parse_pem_path(field: &ConfigField<'_>) -> Result<PathBuf, ConfigProblem> {
         return Err(field.problem("contains PEM text", "save the text in a file, and write the file's path"));
     }
     Ok(text.into())
+}
+
+fn parse_unix_user(field: &ConfigField<'_>) -> Result<String, ConfigProblem> {
+    let text = field.text()?;
+    // The lists of networks accept this word, but here it would lock everybody out.
+    if text == networks::ANY_NETWORK {
+        return Err(field.problem("is not a user", "remove `local_users` to allow every user"));
+    }
+    if text.is_empty() || !text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_-.".contains(&byte)) {
+        return Err(
+            field.problem("is not a valid user", "write a name from /etc/passwd or a numeric user ID")
+        );
+    }
+    Ok(text.to_owned())
 }
 
 /// Parses a DNS name or an IP address, and returns its canonical spelling.
@@ -284,9 +305,20 @@ mod tests {
     }
 
     #[test]
+    fn empty_list_of_local_users_is_stored_because_it_differs_from_no_list() {
+        assert_eq!(json!(parse("local_users: []").unwrap()), json!({"local_users": []}));
+        assert_eq!(
+            json!(parse("local_users: [app, 1001]").unwrap()),
+            json!({"local_users": ["app", "1001"]})
+        );
+    }
+
+    #[test]
     fn unusable_ports_names_and_certificates_are_rejected() {
         for (section, expected) in [
             ("websocket: 443", "unprivileged port"),
+            ("local_users: ['a b']", "not a valid user"),
+            ("local_users: [any]", "to allow every user"),
             ("mqtt: 4224", "already uses port 4224"),
             ("websocket: 8883, mqtt: true", "already uses port 8883"),
             ("hostnames: ['example.org:4224']", "neither a host name"),

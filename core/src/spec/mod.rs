@@ -81,7 +81,7 @@ pub struct ForestSpec {
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(extend("x-type" = "map of options"))]
     pub server: ServerOptions,
-    /// How clients outside the forest connect.
+    /// How clients connect.
     #[serde(default, skip_serializing_if = "is_default")]
     pub clients: ClientsSpec,
     /// The users of external clients, by name.

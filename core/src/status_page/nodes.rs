@@ -116,7 +116,7 @@ impl<'a> NodeRow<'a> {
         html! {
             dl .facts {
                 dt { "nats-server" } dd { (report.engine.version.as_deref().unwrap_or(MISSING_VALUE)) }
-                dt { "forest-agent" } dd { (report.release_id) ", running for " (format_duration(report.uptime_seconds)) }
+                dt { "forest-agent" } dd { @if let Some(version) = &report.release_id { (version) ", " } "running for " (format_duration(report.uptime_seconds)) }
                 @if let Some(usage) = &report.jetstream { dt { "File store" } dd { (usage.format_storage_usage()) } }
                 @if let Some(certificate) = &report.certificate { dt { "Certificate" } dd { "valid until " (certificate.not_after) } }
                 @if !round_trips.is_empty() {

@@ -15,4 +15,5 @@ mod instance;
 mod interleaving;
 mod killed;
 mod registration;
+mod statements;
 mod text;

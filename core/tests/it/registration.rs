@@ -150,7 +150,7 @@ fn registry_tracks_the_highest_nats_version_among_the_nodes_of_a_cluster() {
     );
     // Only the CLI creates forest records.
     let unknown = register(&Registry::empty(), &newer).unwrap().registry.unwrap();
-    assert_eq!((unknown.engine_version(&grove()), unknown.forest(&grove())), (None, None));
+    assert_eq!(unknown.forest(&grove()), None);
 }
 
 #[test]

@@ -23,7 +23,7 @@ use forest_core::registry::{
     Clock as _, DocumentUpdateOptions, FsRegistryBackend, ProcessIdentity, Registry, RegistryTimeouts,
     RegistryUpdateQueue, SystemClock, add_tombstone, update,
 };
-use forest_tests::concurrent_register::register_concurrently;
+use forest_tests::concurrent_register::{UPDATES_FOREST_ID, register_concurrently};
 use forest_tests::readers::{RegistryReadStats, read_once};
 
 /// Delay between retries of a failed registry update, and between registry reads.
@@ -62,12 +62,13 @@ fn run_updates(config: &str, label: &str, count: &str) -> anyhow::Result<()> {
     let dir = settings.registry.parent().context("the registry path has no parent directory")?;
     let queue = Arc::new(RegistryUpdateQueue::new(queue_lock_path(&settings)));
     let owner = ProcessIdentity::current(label);
+    let forest = UPDATES_FOREST_ID.parse()?;
     let mut failures = 0;
     for number in 0..count.parse::<u32>()? {
         let node = format!("{label}-{number}").parse()?;
         loop {
             let change = |registry: &Registry| {
-                Ok::<_, Infallible>(add_tombstone(registry, &settings.forest, &node, SystemClock.now()))
+                Ok::<_, Infallible>(add_tombstone(registry, &forest, &node, SystemClock.now()))
             };
             // Reopen the directory on every attempt, because the agent may have remounted the share.
             let backend = FsRegistryBackend::open(dir, Some(Arc::clone(&queue)));

@@ -1,15 +1,14 @@
 //! A fake agent and engine that serve canned `/health` and `/varz` responses. Like a real agent, it accepts TLS with
-//! a certificate from the forest's CA.
+//! the key in its user data.
 
 use std::io::{self, BufRead as _, BufReader, Read, Write};
 use std::net::{IpAddr, Ipv6Addr, TcpListener, TcpStream};
-use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use forest_core::ca::DEFAULT_CERTIFICATE_TTL;
+use forest_core::node_key::NodeKey;
 use jiff::Timestamp;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -78,8 +77,8 @@ pub fn health_report(node: &str, ip: Ipv6Addr, step: &str, failing_checks: &[[&s
             "last_crash": null, "log_tail": []},
         "server_config": null, "ignores_spec": false, "binaries": {"agent": null, "engine": null}, "gate": null,
         "nimsforest_start": null,
-        "rotation": null, "signed_document": null, "leader": null, "jetstream": null, "certificate": null, "ingress": null,
-        "backup": null, "oldest_held_message_seconds": null, "remote_client_port": null,
+        "applied_document": null, "admission": "closed", "signed_document": null, "leader": null, "jetstream": null, "certificate": null, "ingress": null,
+        "backup": null, "oldest_held_message_seconds": null, "remote_client_port": null, "local_users": null,
         "checks": {},
     });
     let keys = [
@@ -119,13 +118,13 @@ impl FakeAgent {
         ip: Ipv6Addr,
         node: &str,
         responses: &FakeAgentResponses,
-        share: &Path,
+        key: Option<&NodeKey>,
     ) -> Self {
         let server = Arc::new(FakeAgentHttpServer {
             node: node.to_owned(),
             report: (responses.build_health)(node, ip),
             responses: responses.clone(),
-            tls: tls_config(share, node).filter(|_| responses.accepts_tls),
+            tls: key.and_then(|key| tls_config(key, node)).filter(|_| responses.accepts_tls),
         });
         let stop = Arc::new(AtomicBool::new(false));
         let threads = [8223, 8222].map(|port| {
@@ -147,13 +146,8 @@ impl Drop for FakeAgent {
     }
 }
 
-/// Issues a certificate for `node`. Returns `None` if its forest has been torn down in the meantime.
-fn tls_config(share: &Path, node: &str) -> Option<Arc<ServerConfig>> {
-    let forest = node.rsplit_once("-node-")?.0;
-    let ca = crate::signed::try_read_document(share, forest)?.credentials.ca?;
-    let issued = ca
-        .issue(&forest.parse().ok()?, &node.parse().ok()?, &[], Timestamp::now(), DEFAULT_CERTIFICATE_TTL)
-        .ok()?;
+fn tls_config(key: &NodeKey, node: &str) -> Option<Arc<ServerConfig>> {
+    let issued = key.issue_agent_certificate(&node.parse().ok()?, Timestamp::now()).ok()?;
     let certificate = CertificateDer::from_pem_slice(issued.certificate.as_bytes()).ok()?;
     let key = PrivateKeyDer::from_pem_slice(issued.key.expose().as_bytes()).ok()?;
     let provider = Arc::new(rustls::crypto::ring::default_provider());

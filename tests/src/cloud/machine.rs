@@ -12,6 +12,7 @@ use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
+use forest_core::node_key::{NODE_KEY_FILE, NodeKey};
 use serde::Deserialize;
 use tempfile::TempDir;
 
@@ -32,6 +33,12 @@ struct CloudInitFileEntry {
     path: String,
     permissions: String,
     content: String,
+}
+
+/// Returns the node's key in `user_data`, if that has one.
+pub(super) fn node_key_in(user_data: &str) -> Option<NodeKey> {
+    let config: CloudInitUserData = serde_saphyr::from_str(user_data).ok()?;
+    config.write_files.iter().find(|file| file.path.ends_with(NODE_KEY_FILE))?.content.parse().ok()
 }
 
 /// A running simulated machine.

@@ -17,6 +17,9 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
+use forest_core::node_key::NodeKey;
+use forest_core::registry::{Registry, SharedDocument as _};
+use jiff::Timestamp;
 use serde_json::{Value, json};
 
 pub use cli_host::{CapturedCommandOutput, OperatorMachineFixture};
@@ -213,6 +216,44 @@ impl SimulatedCloud {
                 }
             }
         });
+        self.sign_entries(forest);
+    }
+
+    /// Signs each registry entry of `forest` with the key of its node.
+    ///
+    /// # Panics
+    /// Panics like [`Self::node_key`] and [`Self::edit_registry`].
+    pub fn sign_entries(&self, forest: &str) {
+        let document = crate::signed::read_document(&self.share_dir(), forest);
+        self.replace_registry(|registry| {
+            document.member_keys().keys().fold(registry, |registry, node| {
+                let key = self.node_key(node.as_str());
+                registry.with_signed_entry(&Registry::empty(), &document, node, &key, Timestamp::now())
+            })
+        });
+    }
+
+    /// Returns the key in the newest user data that was sent for `node`.
+    ///
+    /// # Panics
+    /// Panics if there is none.
+    #[must_use]
+    pub fn node_key(&self, node: &str) -> NodeKey {
+        let project = self.api.project();
+        let mut sent = project.request_log.iter().filter_map(|request| request.body["user_data"].as_str());
+        let user_data = sent.rfind(|text| text.contains(&format!("node_id: {node}\n")));
+        user_data.and_then(machine::node_key_in).expect("no user data has a key for the node")
+    }
+
+    /// Like [`Self::edit_registry`], for a change to the parsed registry.
+    ///
+    /// # Panics
+    /// Panics if the registry is invalid or cannot be written.
+    pub fn replace_registry(&self, change: impl FnOnce(Registry) -> Registry) {
+        self.edit_registry(|json| {
+            let registry = Registry::parse(json.to_string().as_bytes()).expect("the registry is invalid");
+            *json = serde_json::from_str(&change(registry).render()).expect("the registry is not JSON");
+        });
     }
 
     /// Edits the registry file directly, without taking its write lease.
@@ -338,8 +379,14 @@ impl SimulatedCloudMachinePool {
         let running = match backing {
             CloudServerSimulationMode::NeverBoots => RunningServerSimulation::NeverBoots,
             CloudServerSimulationMode::FakeAgent(responses) => {
-                let agent =
-                    fake_agent::FakeAgent::start(&self.network, host, ip, &name, &responses, &self.share);
+                let agent = fake_agent::FakeAgent::start(
+                    &self.network,
+                    host,
+                    ip,
+                    &name,
+                    &responses,
+                    machine::node_key_in(&user_data).as_ref(),
+                );
                 RunningServerSimulation::FakeAgent { _agent: agent }
             }
             CloudServerSimulationMode::Machine => RunningServerSimulation::Machine(SimulatedMachine::boot(

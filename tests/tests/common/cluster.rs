@@ -120,24 +120,17 @@ impl TestForest {
         });
     }
 
-    /// Starts a nats-server called `name` that has the forest's credentials but is not managed by an agent.
+    /// Starts a nats-server called `name` that has the first node's route key but is not managed by an agent.
     pub(crate) fn start_unmanaged_server(&self, name: &str) -> Child {
-        let record = self.cluster_record_json();
         let dir = self.share.path().join(name);
         let ip = self.nodes[0].ip;
-        let login = |key: &str| {
-            let part = |part: &str| record[key][part].as_str().unwrap().to_owned();
-            (part("user"), part("password"))
-        };
-        let ((route, password), (sys, secret)) = (login("route"), login("sys"));
-        let routes = self.nodes.iter().map(|node| format!("\"nats://{route}:{password}@{}:6222\"", node.ip));
+        let routes = self.nodes.iter().map(|node| format!("\"nats://{}:6222\"", node.ip));
         let config = format!(
             "server_name: {name}\nlisten: \"{ip}:4225\"\njetstream {{ store_dir: \"{store}\", max_mem: 1M, \
-             max_file: 1M, unique_tag: \"node:\" }}\naccounts {{ $SYS: {{ users: [{{ user: {sys}, password: \
-             \"{secret}\" }}] }} }}\ncluster {{ name: grove, listen: \"{ip}:6225\", advertise: \"{ip}:6225\", authorization {{ user: {route}, \
-             password: \"{password}\", timeout: 2 }}, {tls}, routes: [{routes}] }}\n",
+             max_file: 1M, unique_tag: \"node:\" }}\n\
+             cluster {{ name: grove, listen: \"{ip}:6225\", advertise: \"{ip}:6225\", {tls}, routes: [{routes}] }}\n",
             store = dir.display(),
-            tls = rogue_server::trusted_tls_config(&self.cluster_record(), ip.into(), self.share.path()),
+            tls = rogue_server::tls_block(&self.nodes[0].path("run")),
             routes = routes.collect::<Vec<_>>().join(", "),
         );
         let file = self.share.path().join("server.conf");

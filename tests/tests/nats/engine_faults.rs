@@ -7,6 +7,7 @@ use std::net::TcpListener;
 use forest_tests::nats;
 use forest_tests::node::{Node, node_builder};
 use forest_tests::process;
+use forest_tests::statements;
 use forest_tests::wait::{wait_for_value, wait_until};
 use rustix::process::Signal;
 
@@ -69,24 +70,17 @@ fn engine_that_ignores_sigterm_is_reported_and_killed() {
     wait_until("the engine is running", || log_tail(&node).contains("ignoring-sigterm").then_some(()));
     let pid = node.engine_pid();
     // Removing the node makes the agent stop the engine while the agent itself keeps running.
-    let registry = wait_until("the node's registry entry is written", || {
+    wait_until("the node's registry entry is written", || {
         fs::read_to_string(&node.registry).ok().filter(|text| text.contains("grove-node-1"))
     });
-    let mut json: serde_json::Value = serde_json::from_str(&registry).unwrap();
-    json["forests"]["grove"]["removed"]["grove-node-1"] = "2026-11-22T20:16:55Z".into();
-    fs::write(&node.registry, json.to_string()).unwrap();
+    statements::add_tombstone(&node.registry, "grove-node-1");
     node.wait_for_reason("engine:process", "engine_ignores_term");
     wait_until("the engine is killed", || (!process::is_running(pid)).then_some(()));
     node.wait_for_reason("engine:process", "removed");
-    // Undo the removal.
-    json["forests"]["grove"].as_object_mut().unwrap().remove("removed");
-    fs::write(&node.registry, json.to_string()).unwrap();
-    let marker = node.path("state/removed");
-    fs::remove_file(&marker).unwrap();
+    let rejoined = node.run(&["rejoin", "--keep-store"]);
+    assert!(rejoined.status.success(), "{rejoined:?}");
     // Wait until the script has installed its trap. Before that, SIGTERM would stop it immediately.
     wait_until("a new engine runs and ignores SIGTERM", || {
-        // If the agent read the registry just before the change, it may write the removal marker again.
-        let _ = fs::remove_file(&marker);
         let pid = node.health()["engine"]["pid"].as_u64()?;
         let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
         let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:"))?;

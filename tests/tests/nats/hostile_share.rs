@@ -8,6 +8,7 @@ use std::os::unix::net::UnixListener;
 use std::path::Path;
 
 use forest_tests::node::{Node, node_builder};
+use forest_tests::statements;
 use forest_tests::wait::wait_for_value;
 use forest_tests::{nats, process};
 use rustix::fs::{CWD, FileType, Mode, makedev, mknodat};
@@ -129,10 +130,9 @@ fn nats_server_restarts_from_cached_state_while_registry_and_secrets_files_are_f
     assert_eq!(grove.stop(), Some(0));
 }
 
-/// The engine gets at most 255 routes, and none for a registry entry without a valid port.
 #[test]
 #[ignore = "needs nats-server: make test"]
-fn nats_routes_are_capped_when_the_registry_lists_thousands_of_nodes() {
+fn thousands_of_unsigned_entries_are_reported_and_get_no_route() {
     let (mut grove, engine) = healthy_node();
     // This node is never started, so nothing listens on its address.
     let other = node_builder("other", &nats::server()).prepare();
@@ -140,27 +140,21 @@ fn nats_routes_are_capped_when_the_registry_lists_thousands_of_nodes() {
     let mut registry: Value = serde_json::from_slice(&good).unwrap();
     let entry = |id: String, port: usize| json!({"id": id, "ip": other.ip.to_string(), "metadata": {"cluster_port": port.to_string()}});
     let entries = registry["nodes"]["grove"].as_array_mut().unwrap();
-    entries.push(entry("portless".to_owned(), 0));
     entries.extend((1..=3000).map(|n| entry(format!("x-{n}"), 10_000 + n)));
     fs::write(&grove.registry, registry.to_string()).unwrap();
-    let check = wait_for_value(
-        "the peers:reachable check lists the ignored entries",
-        || grove.check("peers:reachable"),
-        |check| {
-            let output = check["output"].as_str().unwrap_or_default();
-            output.contains("portless (invalid cluster_port), x-256 (too many peers)")
-        },
+    let check = grove.wait_for_reason("registry:entry", "share_tampered");
+    assert!(check["output"].as_str().unwrap().contains("the entry of x-1,"), "{check:#}");
+    // This route shows that the configuration was rendered from the same file.
+    statements::add_member(&grove.registry, "grove-node-2", "127.0.0.9");
+    let config = wait_for_value(
+        "the engine has a route to the member",
+        || fs::read_to_string(grove.path("run/nats-server.conf")).unwrap(),
+        |config| config.contains("127.0.0.9:"),
     );
-    assert!(check["peers"].as_array().unwrap().len() <= 255, "{check:#}");
-    let routes = || {
-        let config = fs::read_to_string(grove.path("run/nats-server.conf")).unwrap_or_default();
-        config.matches(&format!("{}:", other.ip)).count()
-    };
-    wait_for_value("the engine's config contains routes to the new entries", routes, |routes| *routes > 0);
-    assert!(routes() <= 255, "{} routes", routes());
+    assert!(!config.contains(&format!("{}:", other.ip)), "{config}");
 
     fs::write(&grove.registry, &good).unwrap();
-    wait_for_value("the routes are removed from the engine's config", routes, |routes| *routes == 0);
+    statements::add_tombstone(&grove.registry, "grove-node-2");
     grove.wait_until_healthy();
     assert_eq!(grove.engine_pid(), engine);
     assert_eq!(grove.stop(), Some(0));

@@ -45,6 +45,7 @@ fn node_with_env() -> Node {
     let config = config.replace("/replaced/env", &env.display().to_string());
     write_private(&grove, "agent.yaml", &config.replace("/replaced", &server.display().to_string()));
     write_private(&grove, "engine.env", &format!("# a comment\nFILE=\"{ENV_FILE_CANARY}\"\n"));
+    signed::admit(&mut document, "grove-node-1", &grove.path("state"));
     // morpheus writes this file before the first node starts.
     signed::write_document(&grove.path("share"), &document, &signed::OPERATOR_KEY);
     grove

@@ -9,6 +9,7 @@ use std::time::Duration;
 use forest_tests::child_guard::EXIT_TIMEOUT;
 use forest_tests::command;
 use forest_tests::node::{agent_binary, node_builder};
+use forest_tests::statements;
 use forest_tests::wait::{sleep_before_fault, wait_for_value, wait_until};
 use forest_tests::{executables, http, nats, process};
 use rustix::process::Signal;
@@ -322,9 +323,7 @@ fn removed_node_stops_its_nats_server_even_if_an_earlier_reconcile_step_fails() 
     fs::create_dir(grove.path("node-info.json")).unwrap();
     let check = grove.wait_for_reason("engine:process", "node_info_write");
     assert_eq!(check["status"], "warn", "the engine should keep running");
-    let mut json: Value = serde_json::from_str(&fs::read_to_string(&grove.registry).unwrap()).unwrap();
-    json["forests"]["grove"]["removed"]["grove-node-1"] = "2026-11-22T20:16:55Z".into();
-    fs::write(&grove.registry, json.to_string()).unwrap();
+    statements::add_tombstone(&grove.registry, "grove-node-1");
     let check = grove.wait_for_reason("engine:process", "removed");
     let output = check["output"].as_str().unwrap();
     assert!(output.contains("forest-agent rejoin"), "{output}");

@@ -1,25 +1,12 @@
 //! Files written by morpheus and the agents have safe permissions, regardless of the caller's umask.
 
-use std::fs;
 use std::io::Write as _;
 use std::process::{Command, Stdio};
 
 use forest_tests::node::built_binary;
 use forest_tests::process::{self, signal};
-use forest_tests::{command, executables, nats, permissions};
+use forest_tests::{command, executables, nats, permissions, signed};
 use rustix::process::Signal;
-use serde_json::Value;
-
-/// Returns all passwords in `secrets`, recursively.
-fn passwords(secrets: &Value) -> Vec<String> {
-    match secrets {
-        Value::Object(fields) => {
-            let own = fields.get("password").and_then(Value::as_str).map(str::to_owned);
-            own.into_iter().chain(fields.values().flat_map(passwords)).collect()
-        }
-        _ => Vec::new(),
-    }
-}
 
 #[test]
 #[ignore = "needs nats-server: make test"]
@@ -56,12 +43,13 @@ fn written_files_have_safe_permissions_regardless_of_umask() {
             "--timeout",
             "10m",
         ]);
-        run_ok(&["rotate-secrets", "grove", "--yes", "--timeout", "10m"]);
+        run_ok(&["rotate-secrets", "grove", "--ca", "--yes", "--timeout", "10m"]);
 
-        let secrets = fs::read(home.path().join("state/morpheus/local/secrets/grove.signed.json")).unwrap();
-        let mut secrets = passwords(&serde_json::from_slice(&secrets).unwrap());
-        assert!(secrets.len() >= 2, "{}", secrets.len());
-        secrets.push("t0ken-of-the-cli".to_owned());
+        let node = home.path().join("state/morpheus/local/forests/grove/grove-node-1");
+        let key = signed::read_node_key(&node.join("state"));
+        let (key_file, pem) = (key.to_secret(), key.route_key_pem());
+        let secrets = key_file.expose().split('.').chain(pem.expose().lines().nth(1));
+        let secrets: Vec<_> = secrets.chain(["t0ken-of-the-cli"]).map(str::to_owned).collect();
         let count = permissions::assert_safe_permissions(home.path(), &secrets);
         assert!(count > 40, "{count}");
         run_ok(&["teardown", "grove", "--yes"]);

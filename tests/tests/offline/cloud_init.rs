@@ -37,6 +37,7 @@ fn config_from_user_data(username: &str) -> AgentSettings {
         witness: Some(download("file:///mnt/forest/bin/nats-server")),
         engine_secrets: vec!["ANTHROPIC_API_KEY".to_owned()],
         ssh_host_key: None,
+        node_key: None,
     };
     let text = inputs.render().unwrap();
     let lines = text.expose().lines().skip_while(|line| *line != "- path: /etc/morpheus/agent.yaml");

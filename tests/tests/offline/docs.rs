@@ -84,6 +84,7 @@ fn docs_table_of_contents_lists_every_markdown_page() {
 fn every_promise_of_the_threat_model_names_a_test_that_exists() {
     let sources: Vec<String> =
         files().iter().filter(|file| file.ends_with(".rs")).map(|file| read(file)).collect();
+    let scenarios = read("tests/tests/common/scenarios/mod.rs");
     let page = read("docs/security.md");
     let tables = page.split("| Promise | Tests |\n| --- | --- |\n").skip(1);
     let rows: Vec<&str> =
@@ -94,7 +95,11 @@ fn every_promise_of_the_threat_model_names_a_test_that_exists() {
         let names: Vec<&str> = cell.split('`').skip(1).step_by(2).collect();
         assert!(!names.is_empty(), "this promise names no test: {row}");
         for name in names {
-            assert!(sources.iter().any(|source| defines_test(source, name)), "there is no test named {name}");
+            let exists = match name.strip_prefix("scenarios::") {
+                Some(scenario) => scenarios.contains(&format!("::{scenario}: ")),
+                None => sources.iter().any(|source| defines_test(source, name)),
+            };
+            assert!(exists, "there is no test named {name}");
         }
     }
 }

@@ -59,7 +59,9 @@ fn take_literal(source: &mut &str) -> String {
 /// Replaces a placeholder or a format argument with a value that is valid in its place.
 fn sample_argument(word: &str) -> String {
     match word {
-        "KEY" => forest_core::signed_document::OperatorKey::generate().unwrap().public_key().to_string(),
+        "KEY" | "{signer}" => {
+            forest_core::signed_document::OperatorKey::generate().unwrap().public_key().to_string()
+        }
         "ID" => "20261227-060000-123".to_owned(),
         "URL" => "https://example.com/binary".to_owned(),
         "HEX" => "0".repeat(64),
@@ -107,6 +109,7 @@ fn every_suggested_command_is_accepted_by_its_parser() {
 #[test]
 fn every_suggestion_that_needs_a_machine_has_an_equivalent_for_a_forest_set_up_by_hand() {
     let need_no_machine = [
+        "admit",
         "apply",
         "backup delete",
         "backup list",
@@ -118,6 +121,7 @@ fn every_suggestion_that_needs_a_machine_has_an_equivalent_for_a_forest_set_up_b
         "export",
         "open",
         "operator",
+        "revoke",
         "rotate-secrets",
         "status",
         "use",

@@ -72,14 +72,11 @@ fn wrong_clock_of_the_operators_machine_is_named_as_the_cause() {
 
     let with_fake_clock =
         |command: &str| run_command(cli.command(&[command, "grove"]).envs(fake_clock::environment(&clock)));
-    for (offset, local, remote) in
-        [("-3d", "3 days behind", "3 days ahead of"), ("+100d", "100 days ahead", "100 days behind")]
-    {
+    for (offset, local) in [("-3d", "3 days behind"), ("+100d", "100 days ahead")] {
         fs::write(&clock, offset).unwrap();
         assert_names_clock(&with_fake_clock("doctor"), &format!("this machine's clock is {local}"));
-        for command in ["status", "grow"] {
-            assert_names_clock(&with_fake_clock(command), remote);
-        }
+        // Agents are identified by their keys, whatever the dates.
+        assert_eq!(with_fake_clock("status").code, Some(0));
     }
 }
 

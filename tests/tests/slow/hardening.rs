@@ -14,6 +14,7 @@ use forest_tests::executables::{copy_executable, write_script};
 use forest_tests::nats;
 use forest_tests::node::{Node, built_binary, node_builder};
 use forest_tests::secret_scan::files_containing;
+use forest_tests::signed::{read_document, read_node_key};
 use forest_tests::wait::wait_until;
 use futures::StreamExt as _;
 use rustix::process::{Pid, Resource, Rlimit, prlimit};
@@ -32,12 +33,6 @@ fn give_to_unprivileged_user(path: &Path) {
     for entry in fs::read_dir(path).into_iter().flatten() {
         give_to_unprivileged_user(&entry.unwrap().path());
     }
-}
-
-/// Returns the route password in the server configuration at `path`.
-fn route_password(path: &Path) -> String {
-    let config = fs::read_to_string(path).unwrap();
-    config.split_once("password: \"").unwrap().1.split_once('"').unwrap().0.to_owned()
 }
 
 /// Starts a healthy node with a one-replica stream `orders` that holds one message.
@@ -155,8 +150,9 @@ fn engine_is_restarted_if_only_its_stream_confirms_a_write_error() {
 #[ignore = "slow: make test-slow"]
 fn support_bundle_of_an_unmanaged_forest_is_redacted() {
     let (mut node, client) = node_with_stream();
-    let password = route_password(&node.path("run/nats-server.conf"));
-    let description = Some(format!("canary {password}"));
+    let key = read_document(&node.path("share"), "grove").open_key.unwrap();
+    let seed = key.seed().expose();
+    let description = Some(format!("canary {seed}"));
     client.run(async |jetstream| {
         let config = Config { name: "leaky".to_owned(), description, ..Config::default() };
         create_stream_with_retry(&jetstream, config).await;
@@ -171,7 +167,7 @@ fn support_bundle_of_an_unmanaged_forest_is_redacted() {
 
     let bundle =
         fs::read_to_string(node.path("bundle.json")).unwrap_or_else(|err| panic!("{err}: {output:?}"));
-    assert!(bundle.contains("canary ***") && !bundle.contains(&password), "{bundle}");
+    assert!(bundle.contains("canary ***") && !bundle.contains(seed), "{bundle}");
     assert_eq!(node.stop(), Some(0));
 }
 
@@ -181,8 +177,8 @@ fn machines_keep_their_data_but_no_credentials_after_shrink_and_teardown() {
     let machines = machines_with_share(2);
     let mut plant = plant_command(&machines, "plant ssh root@m1 root@m2 --name grove --env API_KEY --yes");
     let _ = run_command(plant.env("API_KEY", "variable-canary")).assert_exit_code(0);
-    let password = route_password(&machines.disk_path(1, "run/forest-agent/nats-server.conf"));
-    let secrets = [password.as_str(), "PRIVATE KEY", "variable-canary", "share-canary"];
+    let key = read_node_key(&machines.disk_path(1, "var-lib/forest-agent")).to_secret();
+    let secrets = ["PRIVATE KEY", "variable-canary", "share-canary"];
     let files_with = |n, texts: &[&str]| {
         ["var-lib", "run", "etc/morpheus"]
             .map(|dir| files_containing(&machines.disk_path(n, dir), texts))
@@ -208,6 +204,7 @@ fn machines_keep_their_data_but_no_credentials_after_shrink_and_teardown() {
     let _ = machines.run(1, &format!("umount {obstacle}")).assert_exit_code(0);
     let _ = run_morpheus(&machines, "teardown grove --yes").assert_exit_code(0);
     assert_eq!(files_with(1, &secrets), [""; 0]);
+    assert_eq!(files_with(1, &[key.expose()]), [""; 0]);
     assert!(machines.disk_path(1, "var-lib/nimsforest/jetstream/jetstream").exists());
 }
 

@@ -74,7 +74,7 @@ fn run_every_command(home: &Path, new_machines: [&str; 3], run: impl Fn(&str) ->
     succeed("user add grove shop --publish orders");
     assert!(succeed("user show grove shop").contains("orders"));
     for line in [
-        "rotate-secrets grove --yes",
+        "rotate-secrets grove --ca --yes",
         "user remove grove shop --yes",
         "backup create grove",
         "backup restore grove --from latest --yes",
@@ -105,11 +105,7 @@ fn every_command_works_on_an_ssh_forest_without_local_state_aliases_or_host_keys
     run_every_command(&home, new_machines, |line| run_morpheus(&machines, line));
 
     machines.kill(3);
-    for line in [
-        "logs grove grove-node-2",
-        "revoke grove grove-node-3 --share-access-ended --yes",
-        "teardown grove --yes",
-    ] {
+    for line in ["logs grove grove-node-2", "revoke grove grove-node-3 --yes", "teardown grove --yes"] {
         clear_home(&home);
         run_morpheus(&machines, line).assert_exit_code(0);
     }
@@ -166,6 +162,8 @@ fn second_machine_refuses_a_changed_host_key_and_a_document_from_before_the_inve
 
     let mut replayed = signed::read_document(&machines.path("share"), "grove");
     replayed.counter = 1;
+    // The node would replace an older document of its own instance at once.
+    replayed.instance = "earlier".to_owned();
     replayed.deployment.clear();
     signed::write_document(&machines.path("share"), &replayed, &signed::OPERATOR_KEY);
     clear_home(machines.home.path());
@@ -190,10 +188,7 @@ fn lock_is_renewed_while_its_command_waits_and_revoke_stops_that_command() {
     run_morpheus(&machines, "restart grove --dry-run").assert_exit_code(0);
 
     machines.kill(3);
-    let revoke = RunningCommand::new(&mut morpheus_command(
-        &machines,
-        "revoke grove grove-node-3 --share-access-ended --yes",
-    ));
+    let revoke = RunningCommand::new(&mut morpheus_command(&machines, "revoke grove grove-node-3 --yes"));
     teardown.wait_for_text("has lost the forest's operation lock");
     assert_eq!(teardown.wait_with_output().0.code(), Some(1));
     let revoked = wait_for_output(revoke).assert_exit_code(0);

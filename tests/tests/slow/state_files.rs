@@ -9,11 +9,12 @@ use std::path::PathBuf;
 use async_nats::jetstream::stream;
 use forest_core::registry::{
     DocumentUpdateOptions, DocumentUpdateOutcome, FsRegistryBackend, ProcessIdentity, Registry,
-    RegistryTimeouts, SystemClock, add_tombstone, edit_forest, update,
+    RegistryTimeouts, SystemClock, edit_forest, update,
 };
 use forest_core::time::rfc3339;
 use forest_tests::client::{BlockingJetStreamTestClient, create_stream_with_retry};
 use forest_tests::node::{Node, node_builder};
+use forest_tests::statements;
 use forest_tests::wait::{wait_for_value, wait_until};
 use forest_tests::{http, nats};
 use jiff::Timestamp;
@@ -38,6 +39,7 @@ const DAMAGE_CASES: &[(&[&str], ExpectedDamagedFileRecovery)] = &[
     (&["jetstream/forest-store.json"], Restored),
     (&["state/registry.json"], Restored),
     (&["state/secrets.json"], Restored),
+    (&["state/signed-document.json"], Restored),
     (&["state/format.json"], Tolerated),
     (&["state/instance"], Tolerated),
     (&["state/removed"], Tolerated),
@@ -52,15 +54,18 @@ const DAMAGE_CASES: &[(&[&str], ExpectedDamagedFileRecovery)] = &[
     (&["run/store-options.conf"], Restored),
     (&["run/client-gate.conf"], Tolerated),
     (&["run/witness.conf"], Restored),
-    (&["run/witness-credentials.json"], Restored),
-    (&["run/launch-digest.json", "run/engine-binary.json"], Restored),
-    (&["run/pending-routes.json"], Tolerated),
+    (&["run/nats-server.tls.json", "run/witness.tls.json"], Restored),
+    (&["run/routes.pem", "run/routes.ca.pem", "run/routes.pins.conf"], Restored),
+    (&["run/launch-digest.json"], Restored),
+    (&["run/engine-binary.json"], Tolerated),
     (&["run/children.json"], Tolerated),
     (&["node-info.json"], Restored),
     (&["share/registry.json"], Restored),
     (&["share/registry.json", "share/.registry.last-good.json"], Restored),
     (&["share/secrets/grove.json"], Restored),
     (&["share/secrets/grove.json", "share/secrets/.grove.last-good.json"], Restored),
+    (&["share/secrets/grove.signed.json"], Restored),
+    (&["share/secrets/grove.signed.json", "share/secrets/.grove.signed.last-good.json"], Restored),
 ];
 
 /// Returns a file's damaged contents, given its current (`now`) and older (`before`) contents. `None` deletes the file.
@@ -151,13 +156,13 @@ impl StateFileCorruptionFixture {
     /// message.
     fn advance_state(&mut self) {
         let grove = "grove".parse().unwrap();
-        let removed_node = "grove-node-3".parse().unwrap();
+        statements::add_tombstone(&self.grove.registry, "grove-node-3");
         let change = |registry: &Registry| {
             let edited = edit_forest(registry, &grove, Timestamp::now(), |record| {
                 record.insert("created_at".to_owned(), "then".into());
                 record.insert("next_node".to_owned(), 4.into());
             });
-            Ok::<_, Infallible>(add_tombstone(&edited.unwrap(), &grove, &removed_node, Timestamp::now()))
+            Ok::<_, Infallible>(edited)
         };
         let backend = FsRegistryBackend::open(&self.grove.path("share"), None).unwrap();
         let owner = ProcessIdentity::current("cli");
@@ -324,13 +329,10 @@ fn joining_node_reports_lost_secrets_when_the_shared_cluster_secrets_file_is_mis
 fn node_marked_as_removed_is_not_a_route_peer_even_if_the_registry_lists_it_again() {
     let mut grove = node_builder("grove-node-1", &nats::server()).start();
     grove.wait_until_healthy();
-    let mut registry: Value = serde_json::from_slice(&fs::read(&grove.registry).unwrap()).unwrap();
-    registry["forests"]["grove"]["removed"]["grove-node-2"] = "2026-11-22T20:16:55Z".into();
-    let entry = json!({"id": "grove-node-2", "ip": "127.9.9.9", "forest_id": "grove"});
-    registry["nodes"]["grove"].as_array_mut().unwrap().push(entry);
-    fs::write(&grove.registry, registry.to_string()).unwrap();
+    statements::add_member(&grove.registry, "grove-node-2", "127.9.9.9");
+    statements::add_tombstone(&grove.registry, "grove-node-2");
     wait_until("the node has cached the edited registry", || {
-        fs::read_to_string(grove.path("state/registry.json")).ok()?.contains("127.9.9.9").then_some(())
+        fs::read_to_string(grove.path("state/registry.json")).ok()?.contains("tombstones").then_some(())
     });
     let since = rfc3339(Timestamp::now());
     let check = wait_for_value(

@@ -54,7 +54,6 @@ pub(super) async fn run(
         ],
         vec!["grow", &forest, "--nodes", "1"],
         vec!["replace", &forest, &first_node],
-        vec!["rotate-secrets", &forest],
         vec!["rotate-secrets", &forest, "--ca"],
     ];
     if !skip_share_rotation {

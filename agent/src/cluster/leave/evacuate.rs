@@ -13,7 +13,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use forest_core::cluster_record::Credentials;
 use forest_core::reason::Reason;
 use forest_core::streams::{InventoryCompleteness, InventoryStream, StreamInventory, format_name_list};
 use forest_core::wait::Poller;
@@ -258,12 +257,6 @@ impl StreamEvacuator {
             .ok_or_else(|| leave_fault("waiting for a meta leader"))
     }
 
-    /// Drops the cached NATS connection if its credentials are outdated. See
-    /// [`CachedNatsClient::drop_if_credentials_differ`].
-    pub fn drop_if_credentials_differ(&mut self, sys: &Credentials) {
-        self.cached_client.drop_if_credentials_differ(sys);
-    }
-
     async fn meta_group(
         &mut self,
         settings: &AgentSettings,
@@ -281,12 +274,10 @@ impl StreamEvacuator {
         settings: &AgentSettings,
         observed: &ObservedClusterMember,
     ) -> Result<NatsClient, Fault> {
-        let SystemAccountEndpoint { address, credentials, .. } =
-            SystemAccountEndpoint::select(settings, observed).ok_or_else(|| {
-                Fault::new(Reason::SecretsMissing, "no local server accepts system requests")
-            })?;
+        let SystemAccountEndpoint { address, key, .. } = SystemAccountEndpoint::select(settings, observed)
+            .ok_or_else(|| Fault::new(Reason::SecretsMissing, "no local server accepts system requests"))?;
         self.cached_client
-            .get_or_connect(address, Some(&credentials), REQUEST_TIMEOUT)
+            .get_or_connect(address, Some(&key), REQUEST_TIMEOUT)
             .await
             .map_err(|err| leave_fault(err.to_string()))
     }

@@ -133,8 +133,8 @@ impl ForestPropertyTestModel {
         if let (true, Some((document, entries))) = (fresh, &mut self.share) {
             let has_other_nodes = entries.iter().any(|entry| entry != id);
             let cached = node.cache.as_ref().is_some_and(|(cached, _)| cached.record().is_some());
-            match plan_cluster_record(document.record().is_some(), cached, has_other_nodes) {
-                ClusterRecordSetupAction::Bootstrap => {
+            match (document.record().is_some(), cached, has_other_nodes) {
+                (false, false, false) => {
                     node.marker = Some(MetaGroupJoinProgress {
                         bootstrap_id: format!("f-{id}"),
                         phase: MetaGroupJoinPhase::Bootstrapping,
@@ -148,8 +148,8 @@ impl ForestPropertyTestModel {
                     }
                     self.founders.insert(id.to_owned());
                 }
-                ClusterRecordSetupAction::RestoreFromCache => *document = node.cache.clone().unwrap().0,
-                ClusterRecordSetupAction::Nothing | ClusterRecordSetupAction::Refuse => {}
+                (false, true, _) => *document = node.cache.clone().unwrap().0,
+                (true, _, _) | (false, false, true) => {}
             }
             entries.insert(id.to_owned());
             node.registered = true;

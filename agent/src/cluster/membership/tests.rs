@@ -421,13 +421,6 @@ fn orphaned_quorum_witness_is_peer_removed_only_by_the_meta_leaders_node() {
     );
 }
 
-#[test]
-fn lost_shared_cluster_state_file_is_not_regenerated_while_other_nodes_exist() {
-    assert_eq!(plan_cluster_record(false, false, true), ClusterRecordSetupAction::Refuse);
-    assert_eq!(plan_cluster_record(false, true, true), ClusterRecordSetupAction::RestoreFromCache);
-    assert_eq!(plan_cluster_record(false, false, false), ClusterRecordSetupAction::Bootstrap);
-}
-
 fn scenarios() -> impl Strategy<Value = MembershipPlannerTestInputs> {
     let phases = prop_oneof![
         Just(MetaGroupJoinPhase::Bootstrapping),

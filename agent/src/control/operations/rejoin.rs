@@ -1,16 +1,14 @@
 //! `Rejoin`: brings back a node that left its forest or was removed from it. It joins like a new node, with an empty
 //! store, because the meta group no longer knows the old one. The old store is moved aside and kept.
 //!
-//! A node whose removal was forged is still in the meta group, so it keeps its store instead.
+//! A node whose tombstone a compromised member signed is still in the meta group, so it keeps its store instead.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use forest_core::health::HealthCheckName;
 use forest_core::reason::Reason;
-use forest_core::registry::{Registry, remove_tombstone};
 use jiff::Timestamp;
-use serde_json::Value;
 use tokio::time::Instant;
 
 use super::{ControlOperation, STATUS_REMEDY};
@@ -21,7 +19,7 @@ use crate::control::protocol::{ControlReply, ControlRequest};
 use crate::fault::Fault;
 use crate::removal_marker::RemovalMarker;
 use crate::share::ShareDir;
-use crate::steps::{SecretsStore, read_fault};
+use crate::steps::{SecretsStore, SignedDocumentStore};
 
 /// Overall timeout of `rejoin`. It allows for the engine's lame duck period and for the few seconds between the agent's
 /// registry reads.
@@ -35,13 +33,15 @@ impl ControlOperation {
         let settings = Arc::clone(&self.daemon.settings);
         let registrar = self.daemon.registrar.clone();
         let dir = registrar.open_dir().await?;
-        let registry = registrar.read(&dir).await?.0.map_err(|err| read_fault(&settings, &err))?.doc;
+        let registry = registrar.read_verified(&dir).await?;
         let forest = settings.forest.clone();
         let node = settings.node.clone();
         if registry.tombstone(&forest, &node).is_none() && !self.has_removal_marker().await? {
             return Ok(ControlReply::Rejoined { was_removed: is_resumed });
         }
-        if is_tearing_down(&settings, &registry) {
+        let document = SignedDocumentStore::new(registrar.clone()).readmit(&dir).await?;
+        registrar.follow(&document);
+        if document.content().is_being_removed() {
             let message = format!("cannot rejoin: forest {forest} is being torn down");
             return Err(Fault::new(Reason::Removed, message).with_remedy("plant a new forest"));
         }
@@ -52,7 +52,9 @@ impl ControlOperation {
             self.run_blocking(|settings| NodeStoreIdentityChecker::new(settings).retire_store()).await?;
         }
         registrar
-            .apply_change(&dir, move |registry| remove_tombstone(registry, &forest, &node, Timestamp::now()))
+            .apply_change(&dir, move |registry, _| {
+                Some(registry.clone().with_rejoined(&forest, &node, Timestamp::now()))
+            })
             .await?;
         loop {
             // Check every time, because a pass that read the old registry may write the marker again.
@@ -105,7 +107,7 @@ impl ControlOperation {
     }
 }
 
-/// Ends a leave in progress, which a forged cluster record may have started.
+/// Ends a leave in progress, which a compromised member may have started.
 fn cancel_leave(settings: &AgentSettings) -> Result<(), Fault> {
     let file = LeaveRequestFile::new(settings);
     let Some(request) = file.read().filter(|request| request.state == NodeLeaveStatus::Requested) else {
@@ -118,10 +120,4 @@ fn cancel_leave(settings: &AgentSettings) -> Result<(), Fault> {
         message,
         ..request
     })
-}
-
-/// Returns whether the whole forest is being torn down.
-fn is_tearing_down(settings: &AgentSettings, registry: &Registry) -> bool {
-    let status = registry.forest(&settings.forest).and_then(|record| record.get("status"));
-    status.and_then(Value::as_str) == Some("removing")
 }

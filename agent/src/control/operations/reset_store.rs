@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use forest_core::health::{HealthCheckName, HealthReport};
 use forest_core::reason::Reason;
-use forest_core::registry::{AcknowledgedLoss, Registry};
+use forest_core::registry::Registry;
 use forest_core::wait::Poller;
 use forest_jetstream::monitor::MonitoringClient;
 use jiff::Timestamp;
@@ -80,9 +80,8 @@ impl ControlOperation {
     async fn announce_store_loss(&self) -> bool {
         let Some(share) = self.daemon.observed.borrow().share.dir.clone() else { return false };
         let settings = self.daemon.settings.clone();
-        let change = move |registry: &Registry| {
-            let loss = AcknowledgedLoss::Store(settings.node.as_str());
-            registry.with_acknowledgement(&settings.forest, loss, Timestamp::now())
+        let change = move |registry: &Registry, _: &_| {
+            Some(registry.clone().with_store_reset(&settings.forest, &settings.node, Timestamp::now()))
         };
         self.daemon.registrar.apply_change(&share, change).await.is_ok()
     }

@@ -20,7 +20,6 @@ use crate::engine::store::downgrade_guard::StoreDowngradeGuard;
 use crate::engine::version::BinaryVersionCache;
 use crate::fault::Fault;
 use crate::removal_marker::{RemovalMarker, removed_fault};
-use crate::steps;
 
 /// Number of starts after which an engine that is still unhealthy counts as failed. Waiting for the timeout instead would
 /// keep the node down, because a rollback can begin only when this request has ended.
@@ -169,10 +168,8 @@ impl ControlOperation {
     /// Moves meta leadership off an older server, so that an upgraded one leads while versions are mixed. A failed
     /// transfer is only reported.
     async fn move_leadership_to_newest(&mut self) -> Result<(), Fault> {
-        let secrets = self
-            .run_blocking(|settings| Ok(steps::cached_secrets(settings).map(|cached| cached.secrets)))
-            .await?;
-        match leader_transfer::transfer_from_older_leader(&self.daemon.settings, secrets.as_ref()).await {
+        let Some(key) = self.daemon.observed.borrow().share.node_key().cloned() else { return Ok(()) };
+        match leader_transfer::transfer_from_older_leader(&self.daemon.settings, &key).await {
             Ok(LeaderTransferOutcome::NotNeeded) => {}
             Ok(LeaderTransferOutcome::TransferredFrom(old_leader)) => {
                 self.note(format!(

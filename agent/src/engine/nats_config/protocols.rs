@@ -3,6 +3,7 @@
 //! No listener has an `authorization` block of its own, so the server's users and their permissions apply to all.
 
 use std::net::{IpAddr, SocketAddr};
+use std::path::Path;
 
 use forest_core::cluster_record::{ExternalClientSettings, ExternalNatsUser, NatsSubject, UserPermissions};
 use forest_core::spec::ClientProtocol;
@@ -12,7 +13,6 @@ use super::{
     IngressSubjectRules, NatsClusterConfig, NatsConfigTextBuilder, quote, render_certificate,
     render_permissions,
 };
-use crate::engine::certificate::TlsFiles;
 
 /// The parts of the JetStream API that a client of the forest's account uses.
 const JETSTREAM_API_SUBJECTS: [&str; 4] = ["INFO", "STREAM.>", "CONSUMER.>", "DIRECT.>"];
@@ -24,7 +24,7 @@ pub(super) fn render_listeners(
     text: &mut NatsConfigTextBuilder,
     clients: &ExternalClientSettings,
     host: IpAddr,
-    tls: &TlsFiles,
+    certificate: &Path,
     cluster: &NatsClusterConfig<'_>,
 ) {
     for (protocol, port) in &clients.listeners {
@@ -39,7 +39,7 @@ pub(super) fn render_listeners(
                 // Behind NAT, the addresses that the server knows are not those that a leaf node can reach.
                 ClientProtocol::LeafNodes => block.value("no_advertise", "true"),
             }
-            block.block("tls", |block| render_certificate(block, tls));
+            block.block("tls", |block| render_certificate(block, certificate));
         });
     }
     if clients.accepts(ClientProtocol::LeafNodes) {

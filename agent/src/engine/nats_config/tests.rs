@@ -1,21 +1,15 @@
 use std::ffi::OsStr;
 
-use forest_core::cluster_record::{
-    ClusterRecordDocument, ExternalNatsUser, SharedClusterRecord, SubjectAllowLists, UserPermissions,
-};
-use forest_core::registry::SharedDocument;
+use forest_core::cluster_record::{ExternalNatsUser, SubjectAllowLists, UserPermissions};
+use forest_core::server_config::ConfiguredServer;
 use proptest::prelude::*;
 
 use super::*;
 
-fn record() -> SharedClusterRecord {
-    let text = r#"{"founder":"n1","bootstrap_id":"f","route":{"user":"route","password":"r0ute"},
-                   "sys":{"user":"agent","password":"s-ys"}}"#;
-    ClusterRecordDocument::parse(text.as_bytes()).unwrap().record().unwrap().clone()
-}
-
 fn render(store_dir: &Path, role: NatsServerRole<'_>, routes: &[SocketAddr]) -> String {
-    let record = record();
+    let key = NodeKey::generate().unwrap();
+    let mut settings = crate::state_file::tests::settings(Path::new("/x"));
+    settings.runtime_dir = "/run".into();
     NatsServerConfigInputs {
         name: "grove-node-1",
         role,
@@ -29,17 +23,14 @@ fn render(store_dir: &Path, role: NatsServerRole<'_>, routes: &[SocketAddr]) -> 
             routes,
             expected_voters: 0,
             pooling: RoutePooling::Pooled,
-            route_auth: Some(&record.credentials.route),
-            dial_credentials: &[RouteDialCredentials {
-                credentials: &record.credentials.route,
-                url_suffix: "",
-            }],
-            system_user: &record.credentials.sys,
-            tls: None,
+            auxiliary_routes: &[],
+            key: &key,
+            tls: ServerTlsFiles::of(&settings, ConfiguredServer::Engine).as_ref(),
         }),
     }
     .render()
     .text()
+    .replace(&key.system_nkey(4222).public_key, "SYSTEM_NKEY")
 }
 
 fn engine_role() -> NatsServerRole<'static> {
@@ -68,17 +59,24 @@ fn rendered_nats_server_config_matches_the_snapshot() {
     }
     accounts {
       "$SYS" {
-        users: [{nkey: "UCF2QCMPSZ6UBI4BEH2AXEVVGEHKHGOC42ZDF6G3FEWG2IUKWHC64CFU"}]
+        users: [{nkey: "SYSTEM_NKEY"}]
       }
     }
     cluster {
       name: "grove"
       listen: "[::]:6222"
       advertise: "[fd00::2]:6222"
-      authorization: {user: "route", password: "r0ute", timeout: 2}
+      tls {
+        cert_file: "/run/routes.pem"
+        key_file: "/run/routes.pem"
+        timeout: 5
+        ca_file: "/run/routes.ca.pem"
+        verify: true
+        include "routes.pins.conf"
+      }
       routes: [
-        "nats://route:r0ute@[fd00::2]:6222"
-        "nats://route:r0ute@10.0.0.3:6222"
+        "nats://[fd00::2]:6222"
+        "nats://10.0.0.3:6222"
       ]
     }
     "#);
@@ -129,16 +127,11 @@ fn nats_config_for_external_clients_lists_each_user_with_its_permissions() {
         limited_user("shop", &["orders.>"], &[], &[]),
         limited_user("screen", &[], &["news.*"], &[]),
     ];
-    let file = |name: &str| (PathBuf::from(name), Secret::from(String::new()));
-    let tls = TlsFiles {
-        cert_and_key: file("/run/routes.pem"),
-        ca_bundle: file("/run/ca.pem"),
-        digest: "c0ffee".to_owned(),
-    };
+    let certificate = Path::new("/run/routes.pem");
     let clients = ExternalClientSettings { users: users.to_vec(), ..ExternalClientSettings::default() };
     let limits = IngressClientLimits { max_connections: 100, max_pending_bytes: 2 << 20 };
     let rules = IngressSubjectRules::default();
-    let role = NatsServerRole::Ingress { clients: &clients, tls: &tls, limits, rules, monitor: None };
+    let role = NatsServerRole::Ingress { clients: &clients, certificate, limits, rules, monitor: None };
     insta::assert_snapshot!(render(Path::new("/x"), role, &[]), @r#"
     # written by forest-agent; changes are overwritten
     server_name: "grove-node-1"
@@ -159,7 +152,6 @@ fn nats_config_for_external_clients_lists_each_user_with_its_permissions() {
       ]
     }
     tls {
-      # certificate c0ffee
       cert_file: "/run/routes.pem"
       key_file: "/run/routes.pem"
       timeout: 5
@@ -169,7 +161,14 @@ fn nats_config_for_external_clients_lists_each_user_with_its_permissions() {
       name: "grove"
       listen: "[::]:6222"
       advertise: "[fd00::2]:6222"
-      authorization: {user: "route", password: "r0ute", timeout: 2}
+      tls {
+        cert_file: "/run/routes.pem"
+        key_file: "/run/routes.pem"
+        timeout: 5
+        ca_file: "/run/routes.ca.pem"
+        verify: true
+        include "routes.pins.conf"
+      }
       routes: [
       ]
     }
@@ -178,7 +177,7 @@ fn nats_config_for_external_clients_lists_each_user_with_its_permissions() {
 
 #[test]
 fn loopback_client_port_is_not_advertised_in_a_nimsforest_cluster() {
-    let record = record();
+    let key = NodeKey::generate().unwrap();
     let render = |client: &str, ip: &str| {
         let cluster = NatsClusterConfig {
             name: "grove",
@@ -187,9 +186,8 @@ fn loopback_client_port_is_not_advertised_in_a_nimsforest_cluster() {
             routes: &[],
             expected_voters: 0,
             pooling: RoutePooling::Pooled,
-            route_auth: None,
-            dial_credentials: &[],
-            system_user: &record.credentials.sys,
+            auxiliary_routes: &[],
+            key: &key,
             tls: None,
         };
         let store_options = StoreOptionsSource::WITHOUT_STREAMS;
@@ -205,6 +203,7 @@ fn loopback_client_port_is_not_advertised_in_a_nimsforest_cluster() {
         }
         .render()
         .text()
+        .to_owned()
     };
     let has_no_advertise = |client, ip| render(client, ip).contains("no_advertise: true");
     assert!(has_no_advertise("127.0.0.1:4222", "fd00::2"));

@@ -253,7 +253,8 @@ fn nimsforest_node_rejects_routes_to_other_ipv6_addresses_unless_its_own_is_tran
             .with_route_address(&settings, Some(&own))
             .with_ingress(settings.ingress_listen(), &ExternalClientSettings::default());
         let rules = format_rules(&NftTable::from_policy(TABLE_NAME, &policy));
-        rules.iter().find_map(|rule| Some(rule.split_once("; reject")?.0.to_owned()))
+        let mut incoming = rules.iter().filter(|rule| rule.starts_with("input"));
+        incoming.find_map(|rule| Some(rule.split_once("; reject")?.0.to_owned()))
     };
     let from_peers = "input: tcp dport == {set:[6222,6223,6224]}; ip6 saddr == @peers6";
     assert_eq!(

@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use forest_core::cluster_record::NodeLeaveStage;
-use forest_core::cluster_record::rotation::CredentialRotationStage;
 
 use super::NodeEventInputs;
 use crate::node::PeerReachabilityResult;
@@ -107,7 +106,6 @@ impl ForestActivityTracker {
         let last_change = self.last_progress.max(self.engine_changed_at);
         !self.has_been_ready
             || inputs.leaving.is_some()
-            || inputs.rotation.is_some_and(|rotation| rotation.stage != CredentialRotationStage::Done)
             || last_change.is_some_and(|time| now.saturating_duration_since(time) < SETTLING_TIME)
     }
 

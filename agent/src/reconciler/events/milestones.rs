@@ -5,8 +5,6 @@
 
 use std::collections::BTreeSet;
 
-use forest_core::cluster_record::CredentialRotationProgress;
-use forest_core::cluster_record::rotation::CredentialRotationStage;
 use forest_core::health::HealthStatus;
 
 use super::{NodeEvent, NodeEventInputs};
@@ -21,7 +19,6 @@ pub(super) struct MilestoneTracker {
     is_leaving: bool,
     is_removed: bool,
     peers: BTreeSet<String>,
-    applied_rotation: Option<CredentialRotationProgress>,
 }
 
 impl MilestoneTracker {
@@ -46,13 +43,6 @@ impl MilestoneTracker {
                 reason: None,
                 message: message.to_owned(),
             });
-        }
-        if let Some(rotation) = inputs.applied_rotation
-            && self.applied_rotation.replace(rotation).is_some_and(|previous| previous != rotation)
-            && rotation.stage == CredentialRotationStage::Done
-        {
-            let message = format!("completed credential rotation {}", rotation.epoch);
-            events.push(NodeEvent::info("rotated", message));
         }
         events
     }

@@ -3,7 +3,6 @@
 use std::path::Path;
 use std::time::Instant;
 
-use forest_core::cluster_record::rotation::CredentialRotationStage;
 use forest_jetstream::quirks::needs_client_gate;
 
 use super::EngineReconcileStep;
@@ -12,28 +11,16 @@ use super::desired::{DesiredEngine, EngineRunSpec, NatsServerBinary, desired_eng
 use super::server_options::engine_restart_fault;
 use crate::engine::files;
 use crate::engine::launch_digest::EngineLaunchConfigHash;
-use crate::engine::launch_spec::EngineOrWitnessLaunchSpec;
 use crate::engine::nats_server::NatsServerEngine;
-use crate::engine::routes::pending::PendingRoutesFile;
 use crate::fault::Fault;
-use crate::node::{ObservedCluster, ObservedClusterMember};
+use crate::node::ObservedClusterMember;
 
 /// Consecutive failed JetStream API probes before the agent acts. A single failure may be a leader election.
 const API_FAILURE_THRESHOLD: u32 = 2;
-/// Consecutive probes without a route to a peer before the route counts as missing. Fewer may only mean that a node has
-/// just started.
-const MISSING_ROUTE_THRESHOLD: u32 = 3;
 
 impl EngineReconcileStep {
     /// Returns the engine's desired state.
     pub(super) fn desired_state(&self, observed: &ObservedClusterMember) -> Result<DesiredEngine, Fault> {
-        let record = observed.share.cluster_record();
-        let is_rotation_accepted = record
-            .is_some_and(|record| record.rotation_progress().stage == CredentialRotationStage::Accepted);
-        let new_password_only = self.state().uses_new_route_password(
-            observed.engine.pid().filter(|_| is_rotation_accepted),
-            has_all_routes(&observed.cluster),
-        );
         let binary = self.nats_server_binary(observed);
         let options = observed.share.server_options(&self.settings);
         let pooling = self.state().requested_spec().and_then(|spec| spec.config.pooling());
@@ -46,7 +33,7 @@ impl EngineReconcileStep {
             }),
             (Err(fault), _) | (_, Err(fault)) => Err(fault.clone()),
         };
-        desired_engine(&self.settings, server, observed, new_password_only, &self.certificates)
+        desired_engine(&self.settings, server, observed)
     }
 
     /// Returns whether the engine needs the client gate, a config include that can lock clients out. The running
@@ -76,9 +63,6 @@ impl EngineReconcileStep {
             child: observed.engine.process,
             server_pid: responding_pid.filter(|_| runs_server),
             version: view.version.filter(|_| responding_pid.is_some()),
-            config_loaded_at: view.config_loaded_at,
-            all_routes_up: has_all_routes(&observed.cluster),
-            unsolicited_targets: view.unsolicited_targets.engine.clone(),
             is_api_unreachable: observed.cluster.api_failures >= API_FAILURE_THRESHOLD,
             actual: if let DesiredEngine::Run(run) = desired {
                 self.actual_state(run, observed)?
@@ -110,15 +94,10 @@ impl EngineReconcileStep {
             _ => LaunchOptionsMatch::NoLaunchSpec,
         };
         let (restart, is_restart_complete) = self.pending_restart(observed)?;
-        let written_at = |spec: &EngineOrWitnessLaunchSpec| spec.written_at().filter(|_| spec.is_written());
-        let previous = self.state().requested_spec().filter(|previous| previous != spec);
         Ok(ObservedEngineState {
             service_user_error: spec.command.service_user().err(),
-            config_written_at: written_at(spec),
-            previous_config: previous
-                .and_then(|previous| Some((previous.config.clone(), written_at(&previous)?))),
-            has_pending_routes: pid
-                .is_some_and(|pid| PendingRoutesFile::new(settings).is_recorded(pid, &spec.config)),
+            is_config_written: spec.is_written(),
+            is_config_loaded: spec.is_loaded(),
             launch_match,
             unreloadable_change: engine_restart_fault(settings, spec),
             start_blocker: pid
@@ -128,9 +107,4 @@ impl EngineReconcileStep {
             swap: self.swap_inputs(observed, run),
         })
     }
-}
-
-/// Returns whether the engine has a route to every reachable node.
-fn has_all_routes(cluster: &ObservedCluster) -> bool {
-    cluster.missing_route_probes.is_none_or(|(failed_probes, _)| failed_probes < MISSING_ROUTE_THRESHOLD)
 }

@@ -4,21 +4,19 @@ use std::time::Instant;
 
 use forest_core::cluster_record::ClusterRecordDocument;
 use forest_core::reason::Reason;
+use forest_core::server_config::ConfiguredServer;
 
 use super::EngineReconcileStep;
-use super::decide::{EngineProcessAction, EngineRunOrStopRequest, FILE_TIMESTAMP_TOLERANCE};
+use super::decide::{EngineProcessAction, EngineRunOrStopRequest};
 use super::desired::{DesiredEngine, EngineRunSpec};
 use super::store_options::RunningEngineStore;
 use crate::cluster::client_gate::ClientAdmissionGate;
 use crate::cluster::join_marker::JoinMarkerFile;
 use crate::cluster::membership::complete_join;
-use crate::cluster::reload::reload_server;
+use crate::cluster::reload::ServerReloader;
 use crate::cluster::start_order::wait_for_route_port;
-use crate::engine::launch_spec::{DraftServerConfigFile, EngineOrWitnessLaunchSpec};
-use crate::engine::nats_config::RenderedNatsConfig;
+use crate::engine::launch_spec::DraftServerConfigFile;
 use crate::engine::nats_server::NatsServerEngine;
-use crate::engine::routes::pending::PendingRoutesFile;
-use crate::engine::server_options::LoadedServerOptionsFile;
 use crate::engine::store::options_file::StoreOptionsFile;
 use crate::engine::{lame_duck, nats_server};
 use crate::fault::Fault;
@@ -136,8 +134,7 @@ impl EngineReconcileStep {
         self.secrets_store.update(dir, move |secrets| Ok(change(secrets))).await
     }
 
-    /// Validates and writes the engine's configuration, requests a run from the supervisor, and then performs `action`.
-    #[expect(clippy::disallowed_methods, reason = "the delay separates two timestamps")]
+    /// Validates and stages the engine's configuration, requests a run from the supervisor, and then performs `action`.
     async fn configure_and_run(
         &self,
         run: EngineRunSpec,
@@ -154,15 +151,11 @@ impl EngineReconcileStep {
         let spec_to_write = spec.clone();
         run_blocking(move || {
             drop(draft);
-            spec_to_write.write()
+            spec_to_write.stage()
         })
         .await?;
-        if observed.engine.pid().is_none() {
-            // Make the start time clearly later than the file's timestamp, so that no reload is needed afterwards.
-            tokio::time::sleep(FILE_TIMESTAMP_TOLERANCE.unsigned_abs()).await;
-            if let Some(founder) = run.start_after {
-                wait_for_route_port(founder).await;
-            }
+        if let (None, Some(founder)) = (observed.engine.pid(), run.start_after) {
+            wait_for_route_port(founder).await;
         }
         self.state().record_request(EngineRunOrStopRequest::Run(Box::new(spec.clone())));
         self.request_run(ChildProcessControlRequest::Run(spec.command.clone()));
@@ -170,8 +163,11 @@ impl EngineReconcileStep {
             EngineProcessAction::KeepRunning => {
                 Ok(format!("running the engine with config {}", spec.config_path.display()))
             }
-            EngineProcessAction::Reload(pid, config) => {
-                self.reload_config(pid, config, spec).await?;
+            EngineProcessAction::Reload(pid) => {
+                self.state().record_reload_signal(Instant::now());
+                ServerReloader::new(&self.settings, ConfiguredServer::Engine, pid)
+                    .load_staged_config(spec)
+                    .await?;
                 Ok(format!("reloaded the configuration of the engine (pid {pid})"))
             }
             EngineProcessAction::Restart(restart) => self.restart(observed, restart).await,
@@ -211,37 +207,9 @@ impl EngineReconcileStep {
             store.persist(&self.settings)?;
         }
         StoreOptionsFile::new(&self.settings).ensure_exists()?;
-        self.certificates.persist()?;
         // The configuration may include the client gate file, so it must exist.
         ClientAdmissionGate::new(&self.settings).ensure_file()?;
         let draft = run.server_spec.write_draft()?;
         Ok((run, draft))
-    }
-
-    /// Reloads the server `pid` with `config`, and then writes the configuration in `spec` for its next start.
-    async fn reload_config(
-        &self,
-        pid: u32,
-        config: RenderedNatsConfig,
-        spec: EngineOrWitnessLaunchSpec,
-    ) -> Result<(), Fault> {
-        let transitional = EngineOrWitnessLaunchSpec { config: config.clone(), ..spec.clone() };
-        let pending_routes = PendingRoutesFile::new(&self.settings);
-        run_blocking(move || {
-            // The pending-routes record refers to the previously loaded configuration.
-            pending_routes.remove()?;
-            transitional.write()
-        })
-        .await?;
-        self.state().record_reload_signal(Instant::now());
-        let log = self.settings.state_dir.join("log/engine.log");
-        let reload_result = reload_server(pid, &log, Some(self.settings.listen.monitor)).await;
-        let loaded_options = LoadedServerOptionsFile::new(&self.settings, &spec.config_path);
-        run_blocking(move || spec.write()).await?;
-        reload_result?;
-        let loaded_text = config.without_routes();
-        run_blocking(move || loaded_options.record(&loaded_text)).await?;
-        self.state().record_loaded_config(pid, config);
-        Ok(())
     }
 }

@@ -108,7 +108,6 @@ mod tests {
 
     use super::*;
     use crate::config::{AgentSettings, BinaryPathAndDownloadSource};
-    use crate::engine::certificate::NodeCertificateIssuer;
     use crate::engine::version::BinaryVersionCache;
     use crate::node::{ObservedChildProcess, ProbedClusterState};
     use crate::steps::{AuxiliaryServerBinary, NodeRegistrar, SecretsStore};
@@ -133,12 +132,12 @@ mod tests {
         );
         let registrar = NodeRegistrar::new(Arc::clone(&settings), Default::default());
         let supervisor_tx = tokio::sync::mpsc::unbounded_channel().0;
-        let stores = (SecretsStore::new(registrar), NodeCertificateIssuer::new(Arc::clone(&settings)));
+        let secrets_store = SecretsStore::new(registrar);
         let step = EngineReconcileStep::new(
             settings,
             server.clone(),
             Some(server),
-            stores,
+            secrets_store,
             supervisor_tx,
             &BinaryVersionCache::default(),
         );

@@ -1,16 +1,12 @@
 //! Decides the next action for the engine from the desired state, the actual state and the previous actions. Pure.
 //!
 //! A server is reloaded only after it has responded, because the signal kills a server that is still starting. It is
-//! not reloaded if it is known to have the configuration already, or only to change the URLs of established routes
-//! ([`routes`]).
+//! not reloaded if it is known to have the configuration already.
 
-use std::collections::BTreeSet;
-use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use forest_core::reason::Reason;
 use forest_core::version::NatsVersion;
-use jiff::{SignedDuration, Timestamp};
 
 use super::desired::{DesiredEngine, EngineRunSpec};
 use super::restart::PendingEngineRestart;
@@ -19,14 +15,10 @@ use crate::cluster::join_marker::MetaGroupJoinPhase;
 use crate::cluster::restart_order;
 use crate::engine::launch_digest::EngineLaunchConfigHash;
 use crate::engine::launch_spec::EngineOrWitnessLaunchSpec;
-use crate::engine::nats_config::RenderedNatsConfig;
-use crate::engine::routes;
 use crate::fault::Fault;
 use crate::node::ObservedChildProcess;
 use crate::steps::ReconcileDecision;
 
-/// Allowance for file timestamps, which lag behind the clock by a few milliseconds.
-pub(super) const FILE_TIMESTAMP_TOLERANCE: SignedDuration = SignedDuration::from_millis(50);
 /// Minimum delay before another reload for an unreachable JetStream API. It lets the next probes show whether the last
 /// reload helped.
 const MIN_RELOAD_INTERVAL: Duration = Duration::from_secs(10);
@@ -35,12 +27,8 @@ const MIN_RELOAD_INTERVAL: Duration = Duration::from_secs(10);
 #[derive(Clone, Default)]
 pub(super) struct EngineReconcileState {
     last_request: Option<EngineRunOrStopRequest>,
-    /// The engine's pid and configuration of the last confirmed configuration load.
-    loaded_config: Option<(u32, RenderedNatsConfig)>,
     /// Time of the last reload signal sent to the engine.
     last_reload_at: Option<Instant>,
-    /// Pid of the server whose routes were switched to the new password.
-    new_password_pid: Option<u32>,
     /// Pid and time of the last request to switch between NimsForest and the standby server.
     last_replacement: Option<(u32, Instant)>,
 }
@@ -78,28 +66,9 @@ impl EngineReconcileState {
         self.last_reload_at = Some(now);
     }
 
-    /// Records that the server `pid` has loaded `config`.
-    pub(super) fn record_loaded_config(&mut self, pid: u32, config: RenderedNatsConfig) {
-        self.loaded_config = Some((pid, config));
-    }
-
     /// Records a request to replace the engine process `pid`, switching between NimsForest and the standby server.
     pub(super) fn record_replacement(&mut self, pid: u32, now: Instant) {
         self.last_replacement = Some((pid, now));
-    }
-
-    /// Returns whether the server has been missing a route since the old route password was revoked. It then lists only
-    /// the new password until it exits or the rotation ends. `pid` is the running server, or `None` outside that stage
-    /// of a rotation.
-    pub(super) fn uses_new_route_password(&mut self, pid: Option<u32>, all_routes_up: bool) -> bool {
-        if self.new_password_pid != pid || pid.is_none() {
-            self.new_password_pid = pid.filter(|_| !all_routes_up);
-        }
-        self.new_password_pid.is_some()
-    }
-
-    fn loaded_config(&self, pid: u32) -> Option<&RenderedNatsConfig> {
-        self.loaded_config.as_ref().filter(|(process, _)| *process == pid).map(|(_, config)| config)
     }
 }
 
@@ -110,12 +79,6 @@ pub(super) struct EngineReconcileInputs<'a> {
     pub(super) server_pid: Option<u32>,
     /// The NATS version of the responding engine process.
     pub(super) version: Option<NatsVersion>,
-    /// The time of the last configuration load, as reported by the server.
-    pub(super) config_loaded_at: Option<Timestamp>,
-    /// Whether the server has a route to every reachable node.
-    pub(super) all_routes_up: bool,
-    /// The route addresses of the servers to which the server has dialed no route.
-    pub(super) unsolicited_targets: BTreeSet<SocketAddr>,
     /// Whether the server follows a meta leader but its JetStream API is unreachable.
     pub(super) is_api_unreachable: bool,
     /// Further observed state that matters only if the engine should run.
@@ -140,12 +103,10 @@ pub(super) enum LaunchOptionsMatch {
 pub(super) struct ObservedEngineState<'a> {
     /// The error if the system user that the engine runs as cannot be used.
     pub(super) service_user_error: Option<Fault>,
-    /// Time at which the engine's desired configuration was written, or `None` if the file differs from it.
-    pub(super) config_written_at: Option<Timestamp>,
-    /// The previous engine configuration that this agent wrote and its write time, if the file still holds it.
-    pub(super) previous_config: Option<(RenderedNatsConfig, Timestamp)>,
-    /// Whether the engine process is recorded as having loaded the whole configuration except the routes.
-    pub(super) has_pending_routes: bool,
+    /// Whether the engine would start with the desired configuration.
+    pub(super) is_config_written: bool,
+    /// Whether the latest nats-server process has loaded the desired configuration.
+    pub(super) is_config_loaded: bool,
     pub(super) launch_match: LaunchOptionsMatch,
     /// Describes the operator's options that have changed and that only a restart can apply.
     pub(super) unreloadable_change: Option<Fault>,
@@ -165,8 +126,8 @@ pub(super) struct ObservedEngineState<'a> {
 pub(super) enum EngineProcessAction {
     /// Leave the engine process running.
     KeepRunning,
-    /// Reload the server with this configuration, which is chosen so that no established route is closed.
-    Reload(u32, RenderedNatsConfig),
+    /// Make this server load the staged configuration.
+    Reload(u32),
     /// Restart the engine process.
     Restart(PendingEngineRestart),
     /// Prepare the store through this standby server, and then replace the server with NimsForest.
@@ -177,14 +138,10 @@ pub(super) enum EngineProcessAction {
 
 /// A fact about the engine to persist for later runs of the agent.
 pub(super) enum EngineFactToPersist {
-    /// Persist the engine's TLS certificate.
-    Certificate,
     /// Persist the id of the forest's bootstrap and how far this node has got in joining the meta group.
     JoinPhase(String, MetaGroupJoinPhase),
     /// Persist the engine's pid and a hash of the launch options that it was started with.
     LaunchDigest(u32, EngineLaunchConfigHash),
-    /// Persist that the engine process has loaded all of this configuration except the routes.
-    PendingRoutes(u32, RenderedNatsConfig),
     /// Persist the version of the server that writes to the store.
     Version(NatsVersion),
     /// Persist the version of the server that the engine embeds, which its standby server must match.
@@ -196,7 +153,7 @@ pub(super) enum EngineFactToPersist {
 pub(super) fn decide(
     inputs: &EngineReconcileInputs<'_>,
     desired: &DesiredEngine,
-    state: &mut EngineReconcileState,
+    state: &EngineReconcileState,
 ) -> (ReconcileDecision<EngineProcessAction>, Vec<EngineFactToPersist>) {
     let child = inputs.child;
     let drifted = |reason, message: &str| {
@@ -243,7 +200,7 @@ pub(super) fn decide(
 fn decide_run(
     inputs: &EngineReconcileInputs<'_>,
     run: &EngineRunSpec,
-    state: &mut EngineReconcileState,
+    state: &EngineReconcileState,
     updates: &mut Vec<EngineFactToPersist>,
 ) -> ReconcileDecision<EngineProcessAction> {
     let actual = &inputs.actual;
@@ -256,7 +213,7 @@ fn decide_run(
     } else if let Some(fault) = &actual.service_user_error {
         // Report this for a running engine too, so that it is not stopped in favour of one that cannot start.
         return ReconcileDecision::Waiting(fault.clone());
-    } else if !is_requested || actual.config_written_at.is_none() || inputs.child.stopped {
+    } else if !is_requested || !actual.is_config_written || inputs.child.stopped {
         // `stopped` means that the reconciler stopped the engine while the node was marked as removed.
         "the engine is not running with the current configuration yet"
     } else if matches!(
@@ -267,8 +224,7 @@ fn decide_run(
     } else if !run.expired_grants.is_empty() {
         "the join slots of nodes that have not joined must be withdrawn"
     } else {
-        // Persist these again in case their files were lost.
-        updates.push(EngineFactToPersist::Certificate);
+        // Persist this again in case its file was lost.
         updates.extend(
             run.join_marker
                 .iter()
@@ -288,7 +244,7 @@ fn decide_run(
 fn decide_process(
     inputs: &EngineReconcileInputs<'_>,
     run: &EngineRunSpec,
-    state: &mut EngineReconcileState,
+    state: &EngineReconcileState,
     updates: &mut Vec<EngineFactToPersist>,
 ) -> ReconcileDecision<EngineProcessAction> {
     let actual = &inputs.actual;
@@ -321,9 +277,7 @@ fn decide_process(
             return ReconcileDecision::Waiting(fault.clone());
         }
     }
-    if let Some(reload_decision) =
-        inputs.server_pid.and_then(|pid| decide_reload(inputs, spec, pid, state, updates))
-    {
+    if let Some(reload_decision) = inputs.server_pid.and_then(|pid| decide_reload(inputs, pid, state)) {
         return reload_decision;
     }
     if let (Some(pid), Some(fault)) = (inputs.child.pid, &actual.start_blocker) {
@@ -370,12 +324,10 @@ fn restart_needed_fault(pid: u32) -> Fault {
 /// Returns a reload decision if the server `pid` needs one.
 fn decide_reload(
     inputs: &EngineReconcileInputs<'_>,
-    spec: &EngineOrWitnessLaunchSpec,
     pid: u32,
-    state: &mut EngineReconcileState,
-    updates: &mut Vec<EngineFactToPersist>,
+    state: &EngineReconcileState,
 ) -> Option<ReconcileDecision<EngineProcessAction>> {
-    let fault = if is_config_stale(inputs, spec, pid, state, updates) {
+    let fault = if !inputs.actual.is_config_loaded {
         Fault::new(Reason::EngineReloadUnconfirmed, "the engine has not reloaded its new configuration yet")
     } else if needs_reload_for_api(inputs, state) {
         let message = "the JetStream API is unreachable from the engine although there is a meta leader; the engine \
@@ -384,45 +336,7 @@ fn decide_reload(
     } else {
         return None;
     };
-    let config = state.loaded_config(pid).map_or_else(
-        || spec.config.clone(),
-        |loaded| {
-            let in_use = routes::without_unused_urls(loaded, &spec.config, &inputs.unsolicited_targets);
-            routes::transitional_config(&in_use, &spec.config, inputs.all_routes_up)
-        },
-    );
-    Some(ReconcileDecision::Pending(fault, EngineProcessAction::Reload(pid, config)))
-}
-
-/// Returns whether the server may not have loaded the required parts of its configuration.
-fn is_config_stale(
-    inputs: &EngineReconcileInputs<'_>,
-    spec: &EngineOrWitnessLaunchSpec,
-    pid: u32,
-    state: &mut EngineReconcileState,
-    updates: &mut Vec<EngineFactToPersist>,
-) -> bool {
-    if state.loaded_config(pid).is_none() {
-        if inputs.all_routes_up && inputs.actual.has_pending_routes {
-            return false;
-        }
-        // Compare timestamps only until the loaded configuration is known, because the clock may be adjusted later.
-        let current = inputs.actual.config_written_at.map(|written_at| (&spec.config, written_at));
-        let previous =
-            inputs.actual.previous_config.as_ref().map(|(config, written_at)| (config, *written_at));
-        let was_loaded = |(_, written_at): &(&RenderedNatsConfig, Timestamp)| {
-            inputs.config_loaded_at.is_some_and(|loaded| loaded >= *written_at + FILE_TIMESTAMP_TOLERANCE)
-        };
-        state.loaded_config =
-            current.or(previous).filter(was_loaded).map(|(config, _)| (pid, config.clone()));
-    }
-    let Some(loaded) = state.loaded_config(pid) else { return true };
-    let in_use = routes::without_unused_urls(loaded, &spec.config, &inputs.unsolicited_targets);
-    let needs_reload = routes::needs_reload(&in_use, &spec.config, inputs.all_routes_up);
-    if !needs_reload && *loaded != spec.config {
-        updates.push(EngineFactToPersist::PendingRoutes(pid, spec.config.clone()));
-    }
-    needs_reload
+    Some(ReconcileDecision::Pending(fault, EngineProcessAction::Reload(pid)))
 }
 
 /// Returns whether the server needs a reload because its JetStream API cannot reach the meta leader that it follows.

@@ -5,21 +5,23 @@ use std::path::Path;
 
 use forest_core::address::NodeAddress;
 use forest_core::cluster_record::{NodeLeaveStage, SharedClusterRecord};
+use forest_core::node_key::NodeKey;
 use forest_core::reason::Reason;
+use forest_core::server_config::ConfiguredServer;
 
 use crate::cluster::inputs::MembershipPlanWithInputs;
 use crate::cluster::join_marker::MetaGroupJoinPhase;
 use crate::cluster::membership::{ClusterJoinWaitReason, NextClusterJoinAction, expected_voter_count};
 use crate::cluster::route_mesh::RouteMesh;
 use crate::config::AgentSettings;
-use crate::engine::certificate::{NodeCertificateIssuer, TlsFiles};
 use crate::engine::launch_spec::{EngineOrWitnessLaunchSpec, SingleNodeClusterPortMode};
 use crate::engine::nats_config::{
     NatsClusterConfig, NatsServerConfigInputs, NatsServerRole, StoreOptionsSource,
 };
-use crate::engine::routes::pooling::RoutePooling;
+use crate::engine::route_pooling::RoutePooling;
 use crate::engine::server_options::NodeServerOptions;
-use crate::engine::{Engine, EngineProperties, configured_engine, launch_options, nats_server, routes};
+use crate::engine::tls_files::ServerTlsFiles;
+use crate::engine::{Engine, EngineProperties, configured_engine, launch_options, nats_server};
 use crate::fault::Fault;
 use crate::node::{ObservedClusterMember, ObservedShare};
 
@@ -92,8 +94,6 @@ pub(super) fn desired_engine(
     settings: &AgentSettings,
     server: Result<NatsServerBinary<'_>, Fault>,
     observed: &ObservedClusterMember,
-    new_password_only: bool,
-    certificates: &NodeCertificateIssuer,
 ) -> Result<DesiredEngine, Fault> {
     if let Some(since) = &observed.share.removed_at {
         return Ok(DesiredEngine::Stop(format!("the node was removed from the forest at {since}")));
@@ -105,6 +105,9 @@ pub(super) fn desired_engine(
         let message = "the registry has not been read yet and is not cached; starting the engine now could create \
              an isolated node";
         return Err(Fault::new(Reason::EngineWaitsForRegistry, message));
+    }
+    if observed.share.admitted().is_none() {
+        return Err(Fault::new(Reason::SecretsMissing, "no signed document admits this node yet"));
     }
     let Some(address) = observed.address() else {
         return Err(Fault::new(Reason::AddressNone, "the node's address is not known yet"));
@@ -157,7 +160,7 @@ pub(super) fn desired_engine(
         };
         return Ok(DesiredEngine::Run(Box::new(run)));
     }
-    match (&membership.plan.engine, &membership.record) {
+    match (&membership.plan.engine, membership.record.as_ref().zip(observed.share.node_key())) {
         (NextClusterJoinAction::Wait(ClusterJoinWaitReason::StandaloneStore), _)
             if engine.properties().may_run_standalone =>
         {
@@ -179,11 +182,10 @@ pub(super) fn desired_engine(
         (NextClusterJoinAction::Run, None) => {
             Ok(DesiredEngine::DoNotStart(ClusterJoinWaitReason::CredentialsMissing.to_fault()))
         }
-        (NextClusterJoinAction::Run, Some(record)) => {
+        (NextClusterJoinAction::Run, Some((record, key))) => {
             let join_marker = membership.plan.phase.map(|phase| (record.bootstrap_id.clone(), phase));
-            let tls = certificates.current(record, address)?;
             let mesh = &RouteMesh::new(settings, address, &observed.share);
-            let routes = RouteConfigInputs { address, new_password_only, tls: tls.as_ref(), mesh };
+            let routes = RouteConfigInputs { address, key, mesh };
             let spec = member_spec(settings, server, &membership, record, routes);
             // The launch options apply to the engine only, and not to a standby server.
             let is_engine = !engine.properties().has_standby_server;
@@ -217,28 +219,23 @@ fn leaving_since(settings: &AgentSettings, share: &ObservedShare) -> Option<Stri
 /// The inputs for a cluster member's route configuration.
 struct RouteConfigInputs<'a> {
     address: NodeAddress,
-    /// Whether route URLs carry only the new password of a rotation. See [`routes::engine_dial_credentials`].
-    new_password_only: bool,
-    tls: Option<&'a TlsFiles>,
+    key: &'a NodeKey,
     mesh: &'a RouteMesh,
 }
 
-/// Returns the launch spec of a cluster member. Its routes have no password if the engine cannot send one.
+/// Returns the launch spec of a cluster member.
 fn member_spec(
     settings: &AgentSettings,
     server: NatsServerBinary<'_>,
     membership: &MembershipPlanWithInputs,
     record: &SharedClusterRecord,
-    RouteConfigInputs { address, new_password_only, tls, mesh }: RouteConfigInputs<'_>,
+    RouteConfigInputs { address, key, mesh }: RouteConfigInputs<'_>,
 ) -> EngineOrWitnessLaunchSpec {
-    let credentials = record.active_credentials();
     let listen = settings.listen;
-    let requires_route_auth = EngineProperties::of(settings).secures_routes;
-    let dial_credentials = if requires_route_auth {
-        routes::engine_dial_credentials(record, new_password_only)
-    } else {
-        Vec::new()
-    };
+    let tls = ServerTlsFiles::of(settings, ConfiguredServer::Engine);
+    // A server that starts on an empty store expects a voter for each URL, and ingress servers do not vote.
+    let dials_ingress = !membership.has_empty_store() && !membership.plan.is_bootstrapping;
+    let auxiliary_routes = if dials_ingress { mesh.ingress_addresses() } else { Vec::new() };
     let accepts_streams =
         record.leaving.as_ref().is_none_or(|leaving| leaving.node != settings.node.as_str());
     let cluster = NatsClusterConfig {
@@ -248,17 +245,11 @@ fn member_spec(
         routes: &membership.routes,
         expected_voters: membership.plan.expected_voters.unwrap_or_default(),
         pooling: mesh.pooling_of(server.pooling, &settings.runtime_dir.join(nats_server::CONFIG_FILE_NAME)),
-        route_auth: requires_route_auth.then_some(credentials.accept),
-        dial_credentials: &dial_credentials,
-        system_user: credentials.sys,
-        tls,
+        auxiliary_routes: &auxiliary_routes,
+        key,
+        tls: tls.as_ref(),
     };
-    let mut spec = server_launch_spec(settings, server, accepts_streams, Some(cluster));
-    // A server that starts on an empty store expects a voter for each URL, and ingress servers do not vote.
-    if !membership.has_empty_store() && !membership.plan.is_bootstrapping {
-        spec.config.add_routes(mesh.ingress_addresses(), &dial_credentials);
-    }
-    spec
+    server_launch_spec(settings, server, accepts_streams, Some(cluster))
 }
 
 fn server_launch_spec(
@@ -280,8 +271,7 @@ fn server_launch_spec(
     let config_path = settings.runtime_dir.join(nats_server::CONFIG_FILE_NAME);
     let command = nats_server::command(binary, &config_path, &engine.data_dir)
         .run_as(engine.user.as_deref(), Some(&engine.data_dir));
-    let extra_files = cluster.and_then(|cluster| cluster.tls).map(TlsFiles::files).unwrap_or_default();
     let config =
         config.render_with(options).with_subject_mapping(EngineProperties::of(settings).subject_mapping);
-    EngineOrWitnessLaunchSpec { command, config_path, config, extra_files }
+    EngineOrWitnessLaunchSpec { command, config_path, config, extra_files: Vec::new() }
 }

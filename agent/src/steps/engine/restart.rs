@@ -16,9 +16,10 @@ use super::EngineReconcileStep;
 use super::server_options::witness_restart_fault;
 use crate::cluster::inputs::MembershipPlanWithInputs;
 use crate::cluster::restart_order::{RollingRestartAction, RollingRestartInputs, next_restart_action};
-use crate::cluster::witness::{self, loaded_config::LoadedWitnessConfigFile};
+use crate::cluster::witness;
 use crate::engine::lame_duck;
 use crate::engine::restart_request::{EngineRestartRequest, RestartRequestFile};
+use crate::engine::staged_config::staged_path;
 use crate::engine::version::runs_different_binary;
 use crate::engine_dir::EngineOwnedDir;
 use crate::fault::Fault;
@@ -152,8 +153,7 @@ impl EngineReconcileStep {
             binary.is_ok_and(|binary| !runs_different_binary(pid, binary))
                 && std::fs::metadata(format!("/proc/{pid}")).is_ok_and(|process| process.uid() == user)
                 && witness_restart_fault(&self.settings).is_none()
-                && LoadedWitnessConfigFile::new(&self.settings)
-                    .is_current(pid, &witness::config_path(&self.settings))
+                && !staged_path(&witness::config_path(&self.settings)).exists()
         };
         observed.witness.pid.filter(|pid| !is_current(*pid))
     }

@@ -9,6 +9,7 @@ use crate::cluster::witness;
 use crate::config::AgentSettings;
 use crate::engine::launch_spec::EngineOrWitnessLaunchSpec;
 use crate::engine::server_options::LoadedServerOptionsFile;
+use crate::engine::staged_config;
 use crate::fault::Fault;
 use crate::steps::ReconcileStepSyncStatus;
 
@@ -18,13 +19,13 @@ pub(super) fn engine_restart_fault(
     spec: &EngineOrWitnessLaunchSpec,
 ) -> Option<Fault> {
     let loaded = LoadedServerOptionsFile::new(settings, &spec.config_path);
-    restart_fault("the engine", &loaded.changes_to(&spec.config.without_routes()))
+    restart_fault("the engine", &loaded.changes_to(spec.config.text()))
 }
 
 /// Returns the fault to report if the running witness has outdated options. A restart of the engine restarts it too.
 pub(super) fn witness_restart_fault(settings: &AgentSettings) -> Option<Fault> {
     let path = witness::config_path(settings);
-    let config = std::fs::read_to_string(&path).ok()?;
+    let config = staged_config::read_newest(&path)?;
     restart_fault("the witness", &LoadedServerOptionsFile::new(settings, &path).changes_to(&config))
 }
 

@@ -228,13 +228,13 @@ impl EngineReconcileStep {
     /// If that fails, the next process waits for an election.
     async fn transfer_meta_leadership(&self, observed: &ObservedClusterMember) {
         let own_name = self.settings.node.as_str();
-        let Some(SystemAccountEndpoint { address, credentials, witness: Some(_) }) =
+        let Some(SystemAccountEndpoint { address, key, witness: Some(_) }) =
             SystemAccountEndpoint::select(&self.settings, observed)
         else {
             return;
         };
         let transfer = async {
-            let client = NatsClient::connect_as(address, Some(&credentials), REQUEST_TIMEOUT).await?;
+            let client = NatsClient::connect_as(address, Some(&key), REQUEST_TIMEOUT).await?;
             let poller = Poller::without_timeout(POLL_INTERVAL);
             while system::fetch_meta_group(&client, REQUEST_TIMEOUT)
                 .await?

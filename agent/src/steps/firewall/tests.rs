@@ -329,3 +329,19 @@ fn servers_may_start_before_the_first_check_only_if_the_firewall_is_not_managed(
     assert!(initial_firewall_start_blocker(&settings("")).is_some());
     assert_eq!(initial_firewall_start_blocker(&settings("firewall: { manage: false }\n")), None);
 }
+
+#[tokio::test]
+async fn limit_on_local_users_precedes_every_server_and_stays_while_the_spec_is_unknown() {
+    let mut fixture = FirewallFixture::new("");
+    fixture.converge().await.unwrap();
+    let FirewallReconcileStep { settings, sync, .. } = fixture.step.clone();
+    let mut limited = FirewallPolicy::for_node(&settings, None, None);
+    limited.local_users = LocalUserPolicy::new(&settings, Some(&[]), "", 0);
+    assert!(!sync.compare(&limited).await.unwrap().is_protected);
+    sync.apply(&limited).await.unwrap();
+
+    fixture.set_registry_nodes(&[("grove-node-2", "fd00::2")]);
+    fixture.converge().await.unwrap();
+
+    assert!(sync.compare(&limited).await.unwrap().is_protected);
+}

@@ -4,12 +4,13 @@
 use std::net::SocketAddr;
 
 use forest_core::cluster_record::ExternalClientSettings;
+use forest_core::server_config::ConfiguredServer;
 use forest_core::spec::ClientProtocol;
 
 use super::ingress_fault;
-use crate::cluster::ingress::CONFIG_FILE_NAME;
 use crate::config::AgentSettings;
 use crate::engine::ports::{self, PortOwner};
+use crate::engine::staged_config;
 use crate::fault::Fault;
 use crate::node::ObservedShare;
 
@@ -21,7 +22,7 @@ pub(super) fn omit_blocked(settings: &AgentSettings, clients: &mut ExternalClien
     let client = settings.ingress_listen().client;
     // The server opens its client port last, so it then has all of its ports. That spares the search for their owners.
     let is_serving = ports::listeners().any(|(address, _)| address == client);
-    let config_path = settings.runtime_dir.join(CONFIG_FILE_NAME);
+    let config_path = staged_config::config_path(settings, ConfiguredServer::Ingress);
     let is_ingress_server = |owner: PortOwner| match owner {
         PortOwner::Process { pid, .. } => procfs::process::Process::new(pid.cast_signed())
             .and_then(|process| process.cmdline())
@@ -37,7 +38,7 @@ pub(super) fn omit_blocked(settings: &AgentSettings, clients: &mut ExternalClien
 /// Returns whether the ingress server's configuration file has a listener on `port`.
 pub(super) fn is_in_config_file(settings: &AgentSettings, port: u16) -> bool {
     let address = SocketAddr::new(settings.ingress_listen().client.ip(), port);
-    std::fs::read_to_string(settings.runtime_dir.join(CONFIG_FILE_NAME))
+    std::fs::read_to_string(staged_config::config_path(settings, ConfiguredServer::Ingress))
         .is_ok_and(|config| config.contains(&format!("listen: \"{address}\"")))
 }
 

@@ -7,13 +7,12 @@
 use std::time::{Duration, Instant};
 
 use forest_core::cluster_record::ExternalClientSettings;
-use forest_core::registry::RegisteredNode;
 use forest_core::wait::Poller;
 use futures::future::join_all;
 
 use super::IngressServerReconcileStep;
 use crate::engine::lame_duck;
-use crate::health::client::fetch_health;
+use crate::health::client::{AgentEndpoint, fetch_health};
 use crate::node::{ChildProcessName, ObservedShare};
 use crate::supervisor::ChildProcessControlRequest;
 
@@ -47,7 +46,10 @@ impl IngressServerReconcileStep {
             peers.peers.iter().filter(|peer| peer.id.as_str() < self.settings.node.as_str()).collect();
         let timeout = PER_NODE_TURN_TIMEOUT * u32::try_from(preceding.len()).unwrap_or(u32::MAX);
         let digest = clients.digest();
-        let queries: Vec<_> = preceding.into_iter().map(|peer| is_restarting(peer, &digest)).collect();
+        let agents = preceding
+            .into_iter()
+            .filter_map(|peer| AgentEndpoint::of_peer(peer, share.admitted()?.content()));
+        let queries: Vec<_> = agents.map(|peer| is_restarting(peer, &digest)).collect();
         let has_turn = pending.since.elapsed() >= timeout || !join_all(queries).await.contains(&true);
         self.state().pending_restart = Some(PendingIngressRestart { has_turn, ..pending });
         has_turn
@@ -68,8 +70,8 @@ impl IngressServerReconcileStep {
 }
 
 /// Returns whether `peer` has yet to serve the client settings with this `digest`. A peer that is down restarts nothing.
-async fn is_restarting(peer: &RegisteredNode, digest: &str) -> bool {
-    match tokio::time::timeout(PEER_HEALTH_TIMEOUT, fetch_health(peer.agent_addr())).await {
+async fn is_restarting(peer: AgentEndpoint, digest: &str) -> bool {
+    match tokio::time::timeout(PEER_HEALTH_TIMEOUT, fetch_health(peer)).await {
         Ok(Ok(report)) => report.ingress.is_none_or(|ingress| ingress.users_digest != digest),
         Ok(Err(_)) => false,
         // The peer may only be busy.

@@ -1,9 +1,10 @@
-//! The registry cache: persists the last good registry and this node's removal across reboots. Data that the shared
-//! registry has lost is restored from it.
+//! Persists the verified registry, the verified cluster record and this node's removal across reboots. What the share
+//! has lost is restored from them.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
+use forest_core::cluster_record::ClusterRecordDocument;
 use forest_core::id::{ForestId, NodeId};
 use forest_core::registry::{Registry, SharedDocument};
 
@@ -12,6 +13,28 @@ use crate::config::AgentSettings;
 use crate::fault::format_chain;
 use crate::removal_marker::RemovalMarker;
 use crate::steps::run_blocking;
+
+/// Name of the cached cluster record in `state_dir`.
+const RECORD_CACHE_FILE: &str = "secrets.json";
+
+/// Returns the cached cluster record as it was signed.
+pub(in crate::steps) fn read_cached_record(state_dir: &Path) -> Option<ClusterRecordDocument> {
+    let cached =
+        ClusterRecordDocument::parse(&std::fs::read(state_dir.join(RECORD_CACHE_FILE)).ok()?).ok()?;
+    cached.record().is_some().then_some(cached)
+}
+
+/// Caches the verified cluster record. Blocks.
+pub(in crate::steps) fn cache_record(state_dir: &Path, record: &ClusterRecordDocument) {
+    if read_cached_record(state_dir).as_ref() != Some(record)
+        && let Err(err) = write_atomic(&state_dir.join(RECORD_CACHE_FILE), record.render().as_bytes(), 0o600)
+    {
+        tracing::warn!(
+            "failed to cache the cluster record, so the node cannot boot without the share: {}",
+            format_chain(&err)
+        );
+    }
+}
 
 /// The local copy of the registry, and the marker file that says this node was removed. Both are in `state_dir`.
 #[derive(Debug, Clone)]
@@ -67,7 +90,9 @@ impl RegistryCache {
     /// Returns when this node was removed from the forest, according to the local removal marker file or the cached
     /// registry.
     pub fn cached_removal_time(&self) -> Option<String> {
-        self.marker.removed_at().or_else(|| self.registry()?.tombstone(&self.forest, &self.node))
+        let registry =
+            self.registry().filter(|registry| registry.has_signed_tombstone(&self.forest, &self.node));
+        self.marker.removed_at().or_else(|| registry?.tombstone(&self.forest, &self.node))
     }
 
     /// Returns when this node was removed from the forest, according to its registry `tombstone` or else the local
@@ -86,11 +111,11 @@ impl RegistryCache {
     }
 
     /// Persists the registry's text and the time of this node's removal. Blocks.
-    pub(crate) fn persist(&self, text: Option<&[u8]>, removed_at: Option<&str>) {
+    pub(crate) fn persist(&self, text: &[u8], removed_at: Option<&str>) {
         // Compare with the file itself, because it may have been changed or deleted.
-        let changed_text =
-            text.filter(|text| !std::fs::read(&self.registry).is_ok_and(|on_disk| on_disk == *text));
-        if let Some(text) = changed_text {
+        let has_changed = !std::fs::read(&self.registry).is_ok_and(|on_disk| on_disk == text);
+        // A client of the share can pad the registry until the copy would be too large to read back.
+        if has_changed && Registry::parse(text).is_ok() {
             let write_error = write_atomic(&self.registry, text, 0o600).err().map(|err| format_chain(&err));
             let mut state = self.state();
             if let Some(write_error) = write_error.as_ref().filter(|_| state.last_write_error != write_error)

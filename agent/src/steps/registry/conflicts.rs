@@ -29,9 +29,8 @@ impl NodeRegistrar {
     /// detects the conflict.
     pub(super) async fn report_clone(&self, dir: &ShareDir, addresses: &NodeAddresses) -> Result<(), Fault> {
         let registration = self.registration(addresses, NodeLivenessResults::default());
-        self.apply_change(dir, move |registry| registry::record_clone_address(registry, &registration))
+        self.apply_change(dir, move |registry, _| registry::record_clone_address(registry, &registration))
             .await
-            .map(drop)
     }
 
     /// Returns an `id_conflict` fault if another live machine holds this node's registry entry. No server may run here

@@ -29,11 +29,12 @@ pub(super) struct QuorumWitnessLaunchFacts {
     pub(super) binary_problem: Option<Fault>,
     /// Whether the running process is a witness with a different name.
     pub(super) is_other_witness: bool,
-    /// Whether the witness's configuration is written with the current credentials and the supervisor has been asked to
-    /// run it.
+    /// Whether the witness's configuration is written and the supervisor has been asked to run it.
     pub(super) is_prepared: bool,
     /// Pid of a witness process that must be restarted.
     pub(super) restart_pid: Option<u32>,
+    /// Pid of a witness process that can reload its staged configuration.
+    pub(super) reload_pid: Option<u32>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -44,8 +45,10 @@ pub(super) enum QuorumWitnessAction {
     DeleteStores,
     /// Run the witness with the current configuration.
     Run(QuorumWitnessAssignment),
-    /// Restart this witness process, or reload it if only the certificate changed.
+    /// Restart this witness process.
     Restart(u32),
+    /// Make this witness process load its staged configuration.
+    Reload(QuorumWitnessAssignment, u32),
     /// Move all stream replicas off the named witness.
     MoveReplicas(String),
     /// Assign the witness to this node.
@@ -171,6 +174,12 @@ fn decide_run(
     if let Some(pid) = run.restart_pid {
         return pending(format!("witness {name} needs a restart"), QuorumWitnessAction::Restart(pid));
     }
+    if let Some(pid) = run.reload_pid {
+        return pending(
+            format!("witness {name} needs a reload"),
+            QuorumWitnessAction::Reload(assignment.clone(), pid),
+        );
+    }
     if !actual.streams_on_witness.is_empty() {
         let streams = actual.streams_on_witness.join(", ");
         let message =
@@ -254,6 +263,7 @@ mod tests {
     fn quorum_witness_is_configured_before_it_is_restarted_or_its_streams_are_moved() {
         let fault = Fault::new(Reason::DownloadFailed, "not found");
         let run_state = QuorumWitnessLaunchFacts {
+            reload_pid: None,
             binary_problem: Some(fault),
             is_other_witness: true,
             is_prepared: false,

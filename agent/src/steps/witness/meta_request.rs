@@ -43,12 +43,12 @@ impl QuorumWitnessReconcileStep {
         let send = |client: NatsClient| {
             request.send(client, name.to_owned(), cluster_state.clone(), self.remover.clone()).boxed()
         };
-        let via = if let Some(SystemAccountEndpoint { address, credentials, .. }) =
+        let via = if let Some(SystemAccountEndpoint { address, key, .. }) =
             SystemAccountEndpoint::select(&self.settings, observed)
         {
             let mut cached_client = self.client.lock().await;
             let client = cached_client
-                .get_or_connect(address, Some(&credentials), META_REQUEST_TIMEOUT)
+                .get_or_connect(address, Some(&key), META_REQUEST_TIMEOUT)
                 .await
                 .map_err(to_fault)?;
             send(client).await.map_err(to_fault)?;
@@ -77,11 +77,11 @@ impl QuorumWitnessReconcileStep {
         observed: &'a ObservedClusterMember,
     ) -> Result<AdminServerClusterJoinInputs<'a>, Fault> {
         let cluster = observed.cluster.view.cluster_name.as_str();
-        match (&membership.record, observed.address()) {
-            (Some(record), Some(address))
+        match (observed.share.node_key(), observed.address()) {
+            (Some(key), Some(address))
                 if !EngineProperties::of(&self.settings).has_system_user && !cluster.is_empty() =>
             {
-                Ok(AdminServerClusterJoinInputs { cluster, routes: &membership.routes, address, record })
+                Ok(AdminServerClusterJoinInputs { cluster, routes: &membership.routes, address, key })
             }
             _ => Err(Fault::new(Reason::SecretsMissing, "no local server accepts system account requests")),
         }

@@ -4,7 +4,7 @@
 use crate::log_line::strip_message;
 
 /// The beginnings of routine messages. Routes that close for any other reason, such as a stale connection, are not routine.
-const ROUTINE_MESSAGES: [&str; 16] = [
+const ROUTINE_MESSAGES: [&str; 17] = [
     "Route connection created",
     "Router connection closed: Duplicate Route",
     "Router connection closed: Client Closed",
@@ -18,6 +18,7 @@ const ROUTINE_MESSAGES: [&str; 16] = [
     "JetStream has not established contact with a meta leader",
     "Trapped \"hangup\" signal",
     "Reloaded: accounts",
+    "Reloaded: tls",
     "Reloaded: authorization",
     "Reloaded: cluster",
     "Reloaded server configuration",

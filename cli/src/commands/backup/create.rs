@@ -6,10 +6,10 @@ use std::sync::Arc;
 
 use clap::Args;
 use forest_core::backup::{
-    BackupDirectory, BackupId, BackupManifest, BackupRecipient, BackupRepository, BackupSummary,
+    BackupDirectory, BackupId, BackupManifest, BackupRecipient, BackupRepository, BackupSummary, BackupTrust,
     PendingBackup,
 };
-use forest_core::id::ForestId;
+use forest_core::id::{ForestId, NodeId};
 use forest_core::output::ReportedError;
 use forest_core::rpc::{AgentRequest, BackUpToCaller, BackUpToShare};
 use forest_core::size::format_bytes;
@@ -23,6 +23,7 @@ use crate::config::operator_key;
 use crate::error::CliError;
 use crate::machines::discovery::LocatedForest;
 use crate::machines::dispatch::{CliCommandContext, OpenedForest};
+use crate::sanitize;
 use crate::transport::rpc::RpcFileAccess;
 use crate::ui::interrupt::InterruptedCommandHint;
 use crate::ui::table::render_table;
@@ -77,11 +78,12 @@ impl CreateBackupArgs {
         cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
         let forest = opened.locate().await;
+        let node = forest.select_working_node("take a backup").await?;
         let (manifest, path) = match &self.to {
-            Some(dir) => self.create_in_directory(&forest, dir, cx.ui).await?,
+            Some(dir) => self.create_in_directory(&forest, &node, dir, cx.ui).await?,
             None => {
                 let request = BackUpToShare { streams: self.stream.clone(), full: self.full };
-                let manifest = run_on_node(&forest, request, RpcFileAccess::None, cx.ui).await?;
+                let manifest = run_on_node(&forest, &node, request, RpcFileAccess::None, cx.ui).await?;
                 let path = opened
                     .provider
                     .registry_client()
@@ -97,6 +99,7 @@ impl CreateBackupArgs {
     async fn create_in_directory(
         &self,
         forest: &LocatedForest<'_>,
+        node: &NodeId,
         dir: &Path,
         ui: &Ui,
     ) -> Result<(BackupManifest, String), CliError> {
@@ -108,29 +111,36 @@ impl CreateBackupArgs {
         let id = BackupId::at(Timestamp::now());
         let path = repository.display_path(&id.manifest_path());
         let pending = PendingBackup::begin(&repository, id.clone(), "a backup by morpheus")?;
-        let reusable =
-            if self.full { Vec::new() } else { pending.reusable_streams(&document.instance, &recipients)? };
-        let request = BackUpToCaller { streams: self.stream.clone(), id, reusable, recipients };
-        let manifest = run_on_node(forest, request, RpcFileAccess::Write(&pending), ui).await?;
-        pending.commit(&manifest)?;
+        let trust = &BackupTrust::of(&document);
+        let mut reusable = if self.full {
+            Vec::new()
+        } else {
+            pending.reusable_streams(trust, node, &document.instance, &recipients)?
+        };
+        reusable.retain(|stream| self.stream.is_empty() || self.stream.contains(&stream.name));
+        let damaged = reusable.iter().filter(|stream| !pending.is_intact(stream));
+        let damaged = damaged.map(|stream| stream.name.clone()).collect();
+        let request = BackUpToCaller { streams: self.stream.clone(), id, damaged, reusable, recipients };
+        let manifest = run_on_node(forest, node, request, RpcFileAccess::Write(&pending), ui).await?;
+        pending.commit(&manifest, trust)?;
         Ok((manifest, path))
     }
 }
 
 async fn run_on_node(
     forest: &LocatedForest<'_>,
+    node: &NodeId,
     request: impl AgentRequest<Output = BackupManifest>,
     files: RpcFileAccess<'_>,
     ui: &Ui,
 ) -> Result<BackupManifest, CliError> {
-    let node = forest.select_working_node("take a backup").await?;
     let mut progress = ui.progress();
     progress.set_resume_hint(InterruptedCommandHint {
         notice: "the unfinished backup is discarded, and earlier backups are unchanged".to_owned(),
         resume_command: progress.resume_command(&[]),
         undo_command: None,
     });
-    forest.call_with_files(&node, request, files, &mut progress).await
+    forest.call_with_files(node, request, files, &mut progress).await
 }
 
 fn build_output(manifest: &BackupManifest, path: &str, cx: &CliCommandContext<'_>) -> CliCommandResult {
@@ -158,6 +168,7 @@ fn build_output(manifest: &BackupManifest, path: &str, cx: &CliCommandContext<'_
     }
     lines.push(format!("\npath:     {path}"));
     lines.push(format!("note:     {}", operator_key::backup_key_notice(cx.config_path, cx.env)));
+    lines.extend(backup.damage_warning().map(|warning| format!("warning:  {}", sanitize::line(&warning))));
     lines.extend(omission_lines(backup));
     let error = backup.incompleteness().map(CliError::from);
     let output =

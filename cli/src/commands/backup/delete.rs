@@ -3,15 +3,15 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use forest_core::backup::BackupId;
+use forest_core::backup::{BackupAuthor, BackupId};
 use forest_core::id::ForestId;
-use forest_core::registry::AcknowledgedLoss;
+use forest_core::signed_document::AcknowledgedLoss;
 
 use crate::commands::change::ChangeReport;
 use crate::error::CliError;
 use crate::machines::backups::find_backup_share;
-use crate::machines::dispatch::CliCommandContext;
-use crate::observe::backup::{open_repository, require_backup};
+use crate::machines::dispatch::{CliCommandContext, ForestAccess, open_forest};
+use crate::observe::backup::{load_trust, open_repository, require_backup};
 use crate::plan::summary::{ChangeAction, PlanSummary};
 use crate::ui::{CliCommandResult, pluralize};
 
@@ -33,7 +33,7 @@ pub struct DeleteBackupsArgs {
     pub dry_run: bool,
 }
 
-pub(super) fn run(
+pub(super) async fn run(
     args: &DeleteBackupsArgs,
     cx: &CliCommandContext<'_>,
 ) -> Result<CliCommandResult, CliError> {
@@ -51,14 +51,22 @@ pub(super) fn run(
     if !report.is_approved() {
         return Ok(report.into_result());
     }
-    let is_good = |id: &BackupId| repository.summary(id).is_ok_and(|backup| backup.is_good());
+    let trust = load_trust(&repository, None, cx)?;
+    let is_good = |id: &BackupId| {
+        repository
+            .verified(id, &trust)
+            .is_ok_and(|found| found.author == BackupAuthor::Member && found.manifest.backup.is_good())
+    };
     let includes_last_good =
         repository.ids()?.into_iter().find(is_good).is_some_and(|id| args.ids.contains(&id));
     repository.delete(&args.ids)?;
     // The nodes remember the last good backup on the share, and would report it as lost.
     if includes_last_good && args.from.is_none() {
         let share = find_backup_share(&args.forest, None, cx)?;
-        if share.read_or_empty().is_ok_and(|registry| !registry.entries(&args.forest).is_empty()) {
+        if share.read(&args.forest).is_ok_and(|registry| !registry.entries(&args.forest).is_empty()) {
+            let (opened, _) = open_forest(args.forest.as_str(), ForestAccess::Observe, cx).await?;
+            // A successor of a replayed document would take back the changes since.
+            opened.locate().await.refresh_signed_document().await?;
             share.acknowledge(&args.forest, AcknowledgedLoss::Backup)?;
         }
     }

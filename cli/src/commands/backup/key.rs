@@ -48,7 +48,8 @@ pub(super) fn run(
     write().map_err(|err| CliError::local_io("create", &args.to, &err))?;
     let path = args.to.display().to_string();
     let text = format!(
-        "wrote the key to {path}; it is another form of your operator key, so keep it just as secret"
+        "wrote the key to {path}; it also unseals the variables and the root CA key of each of your forests, so keep \
+         it as secret as your operator key"
     );
     Ok(CliCommandResult::new(&BackupKeyOutput { path, recipient }, text))
 }

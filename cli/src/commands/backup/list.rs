@@ -1,9 +1,9 @@
-//! `morpheus backup list`. It reads only the manifests, so it needs neither a key nor a node.
+//! `morpheus backup list`. It verifies the manifests, but decrypts nothing and needs no node.
 
 use std::path::PathBuf;
 
 use clap::Args;
-use forest_core::backup::{BackupId, BackupSummary};
+use forest_core::backup::{BackupAuthor, BackupId, BackupSummary};
 use forest_core::id::ForestId;
 use forest_core::reason::Reason;
 use forest_core::size::format_bytes;
@@ -14,7 +14,7 @@ use serde::Serialize;
 
 use crate::error::CliError;
 use crate::machines::dispatch::{CliCommandContext, list_forests};
-use crate::observe::backup::open_repository;
+use crate::observe::backup::{BackupSignerArg, load_trust, open_repository};
 use crate::sanitize;
 use crate::ui::table::render_table;
 use crate::ui::{CliCommandResult, pluralize};
@@ -30,6 +30,9 @@ pub struct ListBackupsArgs {
     /// List the backups in this directory (default: on the share)
     #[arg(long, value_name = "DIR")]
     pub from: Option<PathBuf>,
+    /// Another operator to trust
+    #[command(flatten)]
+    pub signer: BackupSignerArg,
 }
 
 /// The backups of a forest.
@@ -40,10 +43,12 @@ pub(in crate::commands) struct BackupListOutput<'a> {
     path: String,
     /// The backups, newest first.
     backups: Vec<BackupSummary>,
+    /// The backups by nodes that were revoked. Using one requires `--accept-revoked`.
+    revoked: Vec<BackupSummary>,
     unreadable: Vec<UnreadableBackup>,
 }
 
-/// A backup whose manifest cannot be read.
+/// A backup whose manifest cannot be read or verified.
 #[derive(Debug, Serialize, JsonSchema)]
 struct UnreadableBackup {
     id: BackupId,
@@ -53,17 +58,20 @@ struct UnreadableBackup {
 
 pub(super) fn run(args: &ListBackupsArgs, cx: &CliCommandContext<'_>) -> Result<CliCommandResult, CliError> {
     let repository = open_repository(&args.forest, args.from.as_deref(), cx)?;
+    let trust = load_trust(&repository, args.signer.key.as_ref(), cx)?;
+    let mut revoked = Vec::new();
     let mut backups = Vec::new();
     let mut unreadable = Vec::new();
     for id in repository.ids()? {
-        match repository.summary(&id) {
-            Ok(backup) => backups.push(backup),
+        match repository.verified(&id, &trust) {
+            Ok(found) if found.author == BackupAuthor::Revoked => revoked.push(found.manifest.backup),
+            Ok(found) => backups.push(found.manifest.backup),
             // Retention may have deleted the backup since the listing.
             Err(_) if !repository.ids()?.contains(&id) => {}
             Err(err) => unreadable.push(UnreadableBackup { id, problem: sanitize::line(&err.message) }),
         }
     }
-    if backups.is_empty() && unreadable.is_empty() && args.from.is_none() {
+    if backups.is_empty() && revoked.is_empty() && unreadable.is_empty() && args.from.is_none() {
         require_known_forest(&args.forest, cx)?;
     }
     let path = repository.display_path("");
@@ -72,9 +80,12 @@ pub(super) fn run(args: &ListBackupsArgs, cx: &CliCommandContext<'_>) -> Result<
         let header = ["id", "age", "kind", "streams", "messages", "size", "contents"];
         lines.push(render_table(&header, backups.iter().map(table_row)));
     }
+    lines.extend(revoked.iter().map(|BackupSummary { id, node_id, .. }| {
+        format!("warning:  backup {id} is by the revoked node {node_id}, and requires --accept-revoked")
+    }));
     lines.extend(unreadable.iter().map(|backup| format!("warning:  {}", backup.problem)));
     Ok(CliCommandResult::new(
-        &BackupListOutput { forest_id: &args.forest, path, backups, unreadable },
+        &BackupListOutput { forest_id: &args.forest, path, backups, revoked, unreadable },
         lines.join("\n"),
     ))
 }

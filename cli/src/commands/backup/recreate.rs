@@ -1,15 +1,15 @@
 //! Recreates a lost forest from the signed document in its backup.
 //!
-//! Anyone who can write to the share can encrypt a document to the operators, so only its signature counts. The new forest
-//! gets the spec, the users' public keys, and the secrets and files that the operator supplied. Its passwords and its CA
-//! are new, because the lost machines may be in other hands.
+//! The node that took the backup could have stored any document, so an operator's signature is required too. The new
+//! forest gets the spec, the users' public keys, and the secrets and files that the operator supplied. It gets neither
+//! the members' keys nor the CA, because the lost machines may be in other hands.
 
 use std::path::PathBuf;
 
 use clap::Args;
 use forest_core::binary::EngineKind;
 use forest_core::reason::Reason;
-use forest_core::signed_document::{DocumentRejection, ForestDocument, OperatorPins, OperatorPublicKey};
+use forest_core::signed_document::{DocumentRejection, ForestDocument};
 use forest_core::spec::MachineProviderKind;
 
 use crate::args::{EngineEnvAndFileArgs, NodeBinaryAndMachineArgs, TimeoutArg};
@@ -17,7 +17,6 @@ use crate::binaries::cache::ArtifactCache;
 use crate::commands::backup::restore::{RestoreBackupArgs, RestoreOperation};
 use crate::commands::change::{Change, ChangeSource, NewForestInputs};
 use crate::commands::plant::load_config;
-use crate::config::operator_key;
 use crate::error::CliError;
 use crate::execute::ExecutionOptions;
 use crate::machines::dispatch::{self, CliCommandContext};
@@ -29,9 +28,6 @@ use crate::ui::CliCommandResult;
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Options for recreating a lost forest")]
 pub struct RecreateForestArgs {
-    /// Trust the backup's spec if this public operator key has signed it (default: only your own key)
-    #[arg(long, value_name = "KEY")]
-    pub signer: Option<OperatorPublicKey>,
     /// The binaries, and machines instead of those in the spec
     #[command(flatten)]
     pub binaries: NodeBinaryAndMachineArgs,
@@ -60,7 +56,7 @@ pub(super) async fn recreate_if_lost(
     {
         return Ok(None);
     }
-    let document = read_verified_document(args, backup, cx)?;
+    let document = read_unsealed_document(backup)?;
     let Some(kind) = document.spec.provider else {
         return Err(dispatch::unmanaged_forest_error(&args.forest));
     };
@@ -127,17 +123,9 @@ fn find_nimsforest(change: &mut Change<'_>, lost: &ForestDocument) -> Result<(),
     Err(CliError::new(Reason::BinaryMissing, message))
 }
 
-fn read_verified_document(
-    args: &RestoreBackupArgs,
-    backup: &OpenedBackup,
-    cx: &CliCommandContext<'_>,
-) -> Result<ForestDocument, CliError> {
+fn read_unsealed_document(backup: &OpenedBackup) -> Result<ForestDocument, CliError> {
     let summary = &backup.manifest.backup;
-    let own_key = operator_key::load(cx.config_path, cx.env)?.map(|key| key.public_key().clone());
-    let keys = own_key.into_iter().chain(args.recreate.signer.clone()).collect();
-    let pins = OperatorPins { keys, instance: Some(summary.instance.clone()), min_counter: 0 };
-    let file = backup.repository.read_document(&summary.id, &backup.identities)?;
-    let document = file.verify(&args.forest, &pins, None).map_err(|rejection| {
+    let sealed = backup.repository.read_document(&backup.manifest, &backup.trust)?.map_err(|rejection| {
         let advice = match rejection {
             DocumentRejection::UnknownSigner(_) => {
                 "if you know from another source that this key was an operator's, pass it with --signer"
@@ -146,9 +134,9 @@ fn read_verified_document(
         };
         let message =
             format!("cannot trust the spec in backup {}, because {rejection}; {advice}", summary.id);
-        CliError::new(Reason::UnsignedChange, message)
+        CliError::new(Reason::BackupUntrusted, message)
     })?;
-    Ok(document.content().clone())
+    backup.unseal(sealed)
 }
 
 fn recreation_notes(document: &ForestDocument) -> Vec<String> {

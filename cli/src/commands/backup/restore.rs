@@ -108,6 +108,8 @@ impl RestoreOperation<'_> {
             streams: content.stream.clone(),
             // The record is JSON, which has no room for other paths.
             identity: identity.filter(|path| path.to_str().is_some()),
+            signer: content.signer.key.clone(),
+            accept_revoked: content.accept_revoked,
             overwrite: self.args.overwrite,
             is_resumed: false,
         }));

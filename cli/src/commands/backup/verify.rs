@@ -11,7 +11,7 @@ use forest_core::output::ReportedError;
 use forest_core::platform::{self, OperatingSystem};
 use forest_core::reason::Reason;
 use forest_core::rpc::{SUBCOMMAND, VerifySnapshots};
-use forest_core::signed_document::{OperatorPins, OperatorPublicKey};
+use forest_core::signed_document::{DocumentRejection, OperatorPublicKey};
 use forest_core::streams::restore::SnapshotVerification;
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -22,7 +22,6 @@ use crate::atomic_file;
 use crate::binaries::binary_search::search_local_binary;
 use crate::binaries::set::resolve_file;
 use crate::commands::plant::load_config;
-use crate::config::operator_key;
 use crate::error::CliError;
 use crate::machines::backups::find_server_for_snapshots;
 use crate::machines::dispatch::CliCommandContext;
@@ -67,7 +66,7 @@ pub(in crate::commands) struct BackupVerifyOutput<'a> {
     streams: &'a [SnapshotVerification],
     /// Whether the streams were restored. If not, only checksums were compared, and the counts are the manifest's.
     restored: bool,
-    /// The key that has signed the backup's spec, or `null` if it is this machine's operator key.
+    /// The key that has signed the backup's spec, or `null` if this machine trusts it.
     other_signer: Option<String>,
     /// The reason why the backup is not sound, or `null` if it is.
     error: Option<ReportedError>,
@@ -87,9 +86,7 @@ pub(super) async fn run(
     }
     let backup = OpenedBackup::open(&args.forest, &args.from, &args.content, cx)?;
     let OpenedBackup { repository, manifest, .. } = &backup;
-    let id = &manifest.backup.id;
-    repository.copy_checked(&id.document_path(), manifest.document, io::sink())?;
-    let other_signer = check_signature(&backup, cx)?;
+    let other_signer = check_document(&backup)?;
     let mut results = if args.checksums_only || backup.snapshots.is_empty() {
         backup.snapshots.iter().map(|snapshot| compare_checksums(repository, &snapshot.stream)).collect()
     } else {
@@ -103,7 +100,7 @@ pub(super) async fn run(
             repository.copy_checked(&stream.path(SnapshotFileKind::Metadata), stream.metadata, io::sink());
         result.problem = check.err().map(|err| err.message);
     }
-    Ok(args.build_output(&manifest.backup, &results, other_signer.as_ref()))
+    Ok(args.build_output(&backup, &results, other_signer.as_ref()))
 }
 
 /// Compares the files that a restore of `stream` would read with their digests.
@@ -120,23 +117,17 @@ fn compare_checksums(repository: &BackupRepository, stream: &BackedUpStream) -> 
     }
 }
 
-/// Checks the signature of the backup's spec. Returns its signer if that is not this machine's operator key.
-fn check_signature(
-    backup: &OpenedBackup,
-    cx: &CliCommandContext<'_>,
-) -> Result<Option<OperatorPublicKey>, CliError> {
-    let BackupSummary { id, forest_id, instance, .. } = &backup.manifest.backup;
-    let file = backup.repository.read_document(id, &backup.identities)?;
-    let pins = OperatorPins {
-        keys: file.signer().into_iter().collect(),
-        instance: Some(instance.clone()),
-        min_counter: 0,
-    };
-    file.verify(forest_id, &pins, None).map_err(|rejection| {
-        BackupError::corrupt(&backup.repository.display_path(&id.document_path()), rejection)
-    })?;
-    let own_key = operator_key::load(cx.config_path, cx.env)?;
-    Ok(file.signer().filter(|signer| own_key.is_none_or(|key| key.public_key() != signer)))
+/// Checks that the backup's document could recreate the forest. Returns its signer if that would need `--signer`.
+fn check_document(backup: &OpenedBackup) -> Result<Option<OperatorPublicKey>, CliError> {
+    let OpenedBackup { repository, manifest, trust, .. } = backup;
+    match repository.read_document(manifest, trust)? {
+        Ok(sealed) => backup.unseal(sealed).map(|_| None),
+        Err(DocumentRejection::UnknownSigner(key)) => Ok(Some(key)),
+        Err(rejection) => {
+            let path = repository.display_path(&manifest.backup.id.document_path());
+            Err(BackupError::corrupt(&path, rejection).into())
+        }
+    }
 }
 
 impl VerifyBackupArgs {
@@ -172,10 +163,11 @@ impl VerifyBackupArgs {
 
     fn build_output(
         &self,
-        backup: &BackupSummary,
+        opened: &OpenedBackup,
         streams: &[SnapshotVerification],
         other_signer: Option<&OperatorPublicKey>,
     ) -> CliCommandResult {
+        let backup = &opened.manifest.backup;
         let id = &backup.id;
         let damaged: Vec<_> = streams
             .iter()
@@ -189,7 +181,8 @@ impl VerifyBackupArgs {
                 format!("these streams of backup {id} failed the verification: {}", damaged.join(", "));
             Some(BackupError::new(Reason::BackupCorrupt, message))
         };
-        let error = error.map(CliError::from);
+        // A check of `latest` must not pass because an older backup is sound.
+        let error = error.or_else(|| opened.ignored.first().cloned()).map(CliError::from);
         let rows = streams.iter().map(|stream| {
             let result = stream.problem.clone().unwrap_or_else(|| "ok".to_owned());
             vec![stream.name.clone(), stream.messages.to_string(), stream.consumers.to_string(), result]
@@ -205,12 +198,13 @@ impl VerifyBackupArgs {
         if !streams.is_empty() {
             lines.push(render_table(&["stream", "messages", "consumers", "result"], rows));
         }
+        lines.extend(opened.author_note().map(|note| format!("note:     {note}")));
         lines.extend(omission_lines(backup));
         let other_signer = other_signer.map(ToString::to_string);
         lines.extend(other_signer.iter().map(|key| {
             format!(
-                "warning:  the spec is signed by {key}, and not by you; if that is not an operator's key, the backup is \
-                 forged, and otherwise you need --signer to recreate the forest"
+                "warning:  the spec names the signer {key}, which is not a current operator key, so it was not checked; \
+                 you need --signer to check it or to recreate the forest"
             )
         }));
         let output = BackupVerifyOutput {

@@ -4,12 +4,11 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use forest_core::binary::EngineKind;
-use forest_core::cluster_record::ForestCredentials;
 use forest_core::engine_files::EngineFiles;
 use forest_core::id::ForestId;
 use forest_core::jetstream_config::EMBEDDED_SERVER_RESTRICTION;
 use forest_core::reason::Reason;
-use forest_core::signed_document::{ForestDocument, Membership, OperatorKey};
+use forest_core::signed_document::{ForestDocument, Membership};
 use forest_core::spec::{EngineSpec, ForestSpec, MachineProviderKind};
 use forest_core::streams::InventoryCompleteness;
 use forest_core::version::NatsVersion;
@@ -20,7 +19,7 @@ use crate::binaries::engine_binary::{StandbyServerRequirement, find_or_download_
 use crate::binaries::upgrade_check::{self, PreUpgradeForestState};
 use crate::clients::supplied_certificate::load_supplied_certificate;
 use crate::commands::change::Change;
-use crate::config::UploadGuard;
+use crate::config::{UploadGuard, operator_key};
 use crate::error::CliError;
 use crate::execute::binaries::NewBinaries;
 use crate::execute::{ExecutionOptions, Executor, server_options};
@@ -32,6 +31,7 @@ use crate::plan::summary::{ChangeAction, PlannedChange};
 use crate::plan::{BinaryRoles, engine_files};
 use crate::record::deployment;
 use crate::record::launch_options::{EngineEnvAndFiles, StoredEngineLaunchOptions};
+use crate::registry_client::first_document;
 
 /// The error message for a local NimsForest forest whose open ports the operator has not accepted.
 const EXPOSURE_MESSAGE: &str = "NimsForest listens on all of this machine's addresses without a password, so anyone who can \
@@ -77,16 +77,8 @@ impl<'a> Change<'a> {
             return Self::open(provider, id, cx, options).await;
         }
         let record = provider.machines.new_record(&registry, id)?;
-        // A dry run creates no operator key, so the key and the credentials are replaced when the document is signed.
-        let key =
-            OperatorKey::generate().map_err(|err| CliError::new(Reason::OperatorKey, err.to_string()))?;
-        let operator = key.public_key().clone();
-        let mut document = ForestDocument::new(
-            id.clone(),
-            record.provisioning_id.clone(),
-            operator,
-            ForestCredentials::generate(None),
-        );
+        // A dry run creates no operator key, so the key and the root CA are replaced when the document is signed.
+        let mut document = first_document(id, record.provisioning_id.clone(), &operator_key::generate()?)?;
         document.membership = Some(Membership::default());
         record.write_identity(&mut document);
         let forest = LocatedForest { provider, record, nodes: NodeDiscoveryResult::default() };

@@ -8,8 +8,9 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use forest_core::backup::{BackupId, BackupRepository, BackupSummary};
+use forest_core::backup::{BackupAuthor, BackupId, BackupSummary, BackupTrust};
 use forest_core::health::HealthStatus;
+use forest_core::id::ForestId;
 use forest_core::id::NodeId;
 use forest_core::output::{AgentEventLogEntry, ClientListOutput};
 use forest_core::reason::Reason;
@@ -90,6 +91,8 @@ pub(super) struct RecentBackups {
     /// The backups, newest first.
     pub(super) readable: Vec<BackupSummary>,
     pub(super) unreadable: Vec<(BackupId, CliError)>,
+    /// Number of revoked keys when the backups were verified.
+    pub(super) revoked_keys: usize,
 }
 
 /// Whether a refresh may have been refused a login. Repeating that quickly can get this machine banned.
@@ -290,7 +293,8 @@ impl<'a> PageDataCollector<'a> {
     }
 
     async fn refresh_members_and_users(&self) -> Result<(), CliError> {
-        let registry = self.read_share(RegistryClient::read).await?;
+        let id = self.source().record.id.clone();
+        let registry = self.read_share(move |share| share.read(&id)).await?;
         let provider = self.source().provider;
         let forest = self.source().record.id.clone();
         let record = ForestRecord::require_live(provider.registry_client(), &registry, &forest)?;
@@ -308,8 +312,8 @@ impl<'a> PageDataCollector<'a> {
     async fn list_backups(&self) -> Result<RecentBackups, CliError> {
         let forest = self.source().record.id.clone();
         let previous = self.snapshots.borrow().backups.clone();
-        let known = previous.and_then(|reading| reading.result.ok()).unwrap_or_default().readable;
-        self.read_share(move |share| read_recent_backups(&share.backups(&forest), &known)).await
+        let known = previous.and_then(|reading| reading.result.ok()).unwrap_or_default();
+        self.read_share(move |share| read_recent_backups(share, &forest, &known)).await
     }
 
     /// Runs `read` on another thread, because the share can block for any length of time.
@@ -322,17 +326,32 @@ impl<'a> PageDataCollector<'a> {
     }
 }
 
-/// Lists the newest backups. A manifest never changes, so those in `known` are not downloaded again.
+/// Lists the newest backups. Those in `known` are downloaded and verified again only after a revocation.
 fn read_recent_backups(
-    repository: &BackupRepository,
-    known: &[BackupSummary],
+    share: &RegistryClient,
+    forest: &ForestId,
+    known: &RecentBackups,
 ) -> Result<RecentBackups, CliError> {
+    let repository = share.backups(forest);
     let ids = repository.ids()?;
-    let mut backups = RecentBackups { total: ids.len(), ..RecentBackups::default() };
+    if ids.is_empty() {
+        return Ok(RecentBackups::default());
+    }
+    let trust = BackupTrust::of(&share.read_signed(forest)?);
+    let revoked_keys = trust.revoked_keys.len();
+    let mut backups = RecentBackups { total: ids.len(), revoked_keys, ..RecentBackups::default() };
     for id in ids.into_iter().take(MAX_BACKUPS) {
-        let cached = known.iter().find(|backup| backup.id == id).cloned();
-        match cached.map_or_else(|| repository.summary(&id), Ok) {
-            Ok(backup) => backups.readable.push(backup),
+        if known.revoked_keys == revoked_keys
+            && let Some(cached) = known.readable.iter().find(|backup| backup.id == id)
+        {
+            backups.readable.push(cached.clone());
+            continue;
+        }
+        match repository.verified(&id, &trust) {
+            Ok(found) if found.author == BackupAuthor::Revoked => {
+                backups.unreadable.push((id, CliError::new(Reason::BackupRevoked, "its node was revoked")));
+            }
+            Ok(found) => backups.readable.push(found.manifest.backup),
             Err(error) => backups.unreadable.push((id, error.into())),
         }
     }

@@ -296,7 +296,7 @@ fn render_backups(
         }
         @for failure in failures { (messages.render_notice(StatusTone::Warn, &failure)) }
         (render_table(&BACKUP_COLUMNS, backups.readable.iter().map(|backup| backup_cells(backup, now))))
-        @for (id, error) in &backups.unreadable { (messages.render_notice(StatusTone::Warn, &format!("Backup {id} cannot be read: {error}"))) }
+        @for (id, error) in &backups.unreadable { (messages.render_notice(StatusTone::Warn, &format!("Backup {id} is not usable: {error}"))) }
         @if backups.total == 0 {
             p .empty { (messages.render("The share has no backup. To create one, run `morpheus backup create FOREST`")) }
         } @else if backups.total > backups.readable.len() + backups.unreadable.len() {

@@ -47,7 +47,7 @@ fn node_row(probe: &NodeProbeResult, leader: Option<&str>) -> Vec<String> {
     vec![
         probe.target.node.to_string(),
         or_dash((!roles.is_empty()).then(|| roles.join(", "))),
-        or_dash(report.map(|report| &report.release_id)),
+        or_dash(report.and_then(|report| report.release_id.as_ref())),
         or_dash(report.and_then(|report| report.engine.version.clone()).or(server_version)),
         or_dash(load.cpu_percent.map(|cpu| format!("{cpu:.1}"))),
         or_dash(load.mem_mb.map(|memory| format!("{memory:.1}"))),

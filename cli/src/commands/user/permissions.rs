@@ -172,7 +172,7 @@ fn find_by_first_token<'a>(subjects: &'a [NatsSubject], tokens: &[&str]) -> Opti
 }
 
 /// Returns the shell command that creates `user` with its current permissions.
-pub(super) fn add_command(forest: &ForestId, user: &ExternalNatsUser) -> String {
+pub(in crate::commands) fn add_command(forest: &ForestId, user: &ExternalNatsUser) -> String {
     let mut args = vec![format!("morpheus user add {forest} {}", user.name)];
     // Subjects come from the share, which nodes can write, so they are quoted before an operator pastes them.
     let flag = |name: &str, value: &str| format!("--{name}={}", shell_quote::quote(value));

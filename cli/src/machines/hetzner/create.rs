@@ -40,10 +40,15 @@ pub struct NodeUserDataAndSubaccount {
     pub account: Option<u64>,
     /// The label that publishes the SSH host key in the user data.
     pub host_key_label: Option<(String, String)>,
+    /// The label that names the node's key in the user data.
+    pub node_key_label: Option<(String, String)>,
 }
 
 /// Source of the user data for new servers. It is called immediately before each attempt to create a server.
 pub trait CloudInitUserDataGenerator {
+    /// Admits the keys in the user data of `nodes`, in place of any that they have had.
+    fn admit(&self, nodes: &[&NodeId]) -> Result<(), CliError>;
+
     fn user_data_for<'a>(
         &'a self,
         node: &'a NodeId,
@@ -51,12 +56,22 @@ pub trait CloudInitUserDataGenerator {
 }
 
 impl<F: Fn(&NodeId) -> Secret> CloudInitUserDataGenerator for F {
+    /// Does nothing, because such user data has no key.
+    fn admit(&self, _: &[&NodeId]) -> Result<(), CliError> {
+        Ok(())
+    }
+
     fn user_data_for<'a>(
         &'a self,
         node: &'a NodeId,
     ) -> LocalBoxFuture<'a, Result<NodeUserDataAndSubaccount, CliError>> {
-        ready(Ok(NodeUserDataAndSubaccount { user_data: self(node), account: None, host_key_label: None }))
-            .boxed_local()
+        ready(Ok(NodeUserDataAndSubaccount {
+            user_data: self(node),
+            account: None,
+            host_key_label: None,
+            node_key_label: None,
+        }))
+        .boxed_local()
     }
 }
 
@@ -89,22 +104,25 @@ impl CloudServerCreation<'_> {
     ///
     /// # Errors
     /// Returns a [`CliError`] if creation fails. The resources created so far remain, and the next command resumes from
-    /// there. If the nodes are no longer wanted, their resources are deleted.
+    /// there. If the nodes are no longer wanted, the resources that this command has created are deleted.
     pub async fn run(
         &self,
         timeout: Duration,
         progress: &mut ProgressReporter,
     ) -> Result<Vec<CloudServer>, CliError> {
-        let result = self.create_missing(timeout, progress).await;
+        let inventory = CloudInventory::fetch(self.api, &self.desired.forest_labels).await?;
+        let earlier: Vec<u64> = inventory.servers.iter().map(|server| server.id).collect();
+        let result = self.create_missing(inventory, timeout, progress).await;
         match (self.check_membership)() {
             Ok(NewNodesConcurrentRemovalStatus::AllMembers) => result,
-            Ok(membership) => Err(self.roll_back(&membership, timeout).await),
+            Ok(membership) => Err(self.roll_back(&membership, &earlier, timeout).await),
             Err(read_error) => result.and(Err(read_error)),
         }
     }
 
     async fn create_missing(
         &self,
+        mut inventory: CloudInventory,
         timeout: Duration,
         progress: &mut ProgressReporter,
     ) -> Result<Vec<CloudServer>, CliError> {
@@ -112,7 +130,6 @@ impl CloudServerCreation<'_> {
         let mut confirmed_types = BTreeSet::new();
         let mut deadline = Instant::now() + timeout;
         loop {
-            let inventory = CloudInventory::fetch(self.api, &self.desired.forest_labels).await?;
             let steps = plan::next_steps(self.desired, self.offers.len(), &inventory, &failed_attempts)?;
             if steps.is_empty() {
                 let server_for =
@@ -143,6 +160,7 @@ impl CloudServerCreation<'_> {
             let user_data = self.build_user_data(&steps).await?;
             let rules = self.desired.firewall.rules(&inventory.servers);
             self.run_round(&steps, &user_data, &rules, &mut failed_attempts, remaining).await?;
+            inventory = CloudInventory::fetch(self.api, &self.desired.forest_labels).await?;
         }
     }
 
@@ -155,7 +173,7 @@ impl CloudServerCreation<'_> {
         ordered.find(|offer| offer.costs_much_more_than(&self.offers[0]))
     }
 
-    /// Builds the cloud-init user data for the servers that the given plan steps create.
+    /// Admits the keys and builds the cloud-init user data of the servers that the given plan steps create.
     async fn build_user_data(
         &self,
         steps: &[ServerCreationStep],
@@ -164,6 +182,10 @@ impl CloudServerCreation<'_> {
             ServerCreationStep::CreateServer { node, .. } => Some(node),
             _ => None,
         });
+        let nodes: Vec<&NodeId> = nodes.collect();
+        if !nodes.is_empty() {
+            self.user_data_source.admit(&nodes)?;
+        }
         let mut user_data = BTreeMap::new();
         // This is sequential because a Storage Box creates one account at a time.
         for node in nodes {
@@ -174,17 +196,15 @@ impl CloudServerCreation<'_> {
 
     /// Deletes the Hetzner resources of nodes that another command removed during their creation, and returns the error
     /// to report.
-    async fn roll_back(&self, membership: &NewNodesConcurrentRemovalStatus, timeout: Duration) -> CliError {
+    async fn roll_back(
+        &self,
+        membership: &NewNodesConcurrentRemovalStatus,
+        earlier: &[u64],
+        timeout: Duration,
+    ) -> CliError {
         let forest_labels = &self.desired.forest_labels;
         let failure = removed_concurrently_error(forest_labels, membership);
-        let delete_result = match membership {
-            NewNodesConcurrentRemovalStatus::AllMembers => Ok(()),
-            NewNodesConcurrentRemovalStatus::ForestRemoved => self.roll_back_forest(timeout).await,
-            NewNodesConcurrentRemovalStatus::NodesRemoved(nodes) => {
-                self.roll_back_servers(nodes, timeout).await.map_err(CliError::from)
-            }
-        };
-        let Err(err) = delete_result else { return failure };
+        let Err(err) = self.delete_new_resources(membership, earlier, timeout).await else { return failure };
         let message = format!(
             "{}; failed to delete the resources that this command created: {}; delete the resources \
              labelled instance={} in the Hetzner console",
@@ -193,18 +213,26 @@ impl CloudServerCreation<'_> {
         CliError::new(failure.reason, message)
     }
 
-    async fn roll_back_forest(&self, timeout: Duration) -> Result<(), CliError> {
-        destroy_resources(self.api, &self.desired.forest_labels, timeout).await?;
-        Ok(delete_unused_ssh_keys(self.api).await?)
-    }
-
-    async fn roll_back_servers(&self, nodes: &[NodeId], timeout: Duration) -> Result<(), HetznerApiError> {
-        let inventory = CloudInventory::fetch(self.api, &self.desired.forest_labels)
-            .await?
-            .owned_by(&self.desired.forest_labels);
-        let is_removed = |server: &&CloudServer| nodes.iter().any(|node| node.as_str() == server.name);
-        let servers: Vec<u64> = inventory.servers.iter().filter(is_removed).map(|server| server.id).collect();
-        delete_servers(self.api, &servers, timeout).await
+    /// Deletes the unwanted resources except the `earlier` servers, which may hold data. A client of the share can
+    /// feign a teardown by deleting files, whereas a real one deletes those servers itself.
+    async fn delete_new_resources(
+        &self,
+        membership: &NewNodesConcurrentRemovalStatus,
+        earlier: &[u64],
+        timeout: Duration,
+    ) -> Result<(), CliError> {
+        let forest_labels = &self.desired.forest_labels;
+        let servers = CloudInventory::fetch(self.api, forest_labels).await?.owned_by(forest_labels).servers;
+        let (kept, mut new): (Vec<_>, Vec<_>) =
+            servers.iter().partition(|server| earlier.contains(&server.id));
+        if let NewNodesConcurrentRemovalStatus::NodesRemoved(nodes) = membership {
+            new.retain(|server| nodes.iter().any(|node| node.as_str() == server.name));
+        } else if kept.is_empty() {
+            destroy_resources(self.api, forest_labels, timeout).await?;
+            return Ok(delete_unused_ssh_keys(self.api).await?);
+        }
+        let ids: Vec<u64> = new.iter().map(|server| server.id).collect();
+        Ok(delete_servers(self.api, &ids, timeout).await?)
     }
 
     /// Runs server creation steps concurrently and waits for their asynchronous Hetzner actions. Recoverable failures
@@ -314,6 +342,7 @@ impl CloudServerCreation<'_> {
             user_data.account.map(|account| (accounts::ACCOUNT_LABEL.to_owned(), account.to_string())),
         );
         labels.extend(user_data.host_key_label.clone());
+        labels.extend(user_data.node_key_label.clone());
         let (firewalls, group, keys) = match step {
             ServerCreationStep::CreateServer { firewall, group, key, .. } => {
                 (vec![CloudFirewallRef { firewall: *firewall }], Some(*group), key.iter().copied().collect())

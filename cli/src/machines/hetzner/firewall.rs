@@ -37,7 +37,7 @@ pub struct CloudFirewallPolicy {
     pub client_networks: Option<Vec<String>>,
     /// The port of each additional protocol that external clients may use.
     pub client_listeners: BTreeMap<ClientProtocol, u16>,
-    /// Addresses of the nodes that registered themselves and are not servers of the forest.
+    /// Addresses of the members that were set up by hand, as they have signed them.
     pub other_peers: Vec<String>,
 }
 
@@ -55,7 +55,7 @@ impl CloudFirewallPolicy {
             document => document
                 .map(|document| (document.clients(), document.spec.monitoring_from.unwrap_or_default()))?,
         };
-        let entries = registry_client.read()?.entries(&record.id).into_iter();
+        let entries = registry_client.read(&record.id)?.entries(&record.id).into_iter();
         let others = entries.filter(|entry| record.members.iter().all(|node| node.as_str() != entry.id));
         let addresses = others.filter_map(|entry| NodeProbeAddress::from_entry(&entry));
         let other_peers = addresses.map(|address| address.ip.to_string()).collect();

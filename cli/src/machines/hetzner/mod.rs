@@ -29,6 +29,7 @@ mod instance;
 pub mod inventory;
 pub mod labels;
 mod node_accounts;
+mod node_keys;
 pub mod offers;
 mod order;
 mod pending_passwords;

@@ -1,6 +1,9 @@
 //! Gives each new machine its user data and, where possible, its own Storage Box subaccount. Also replaces and deletes
 //! those accounts.
 
+use forest_core::node_key::NodeKey;
+use std::collections::BTreeMap;
+
 use forest_core::id::NodeId;
 use forest_core::output::RemountOutput;
 use forest_core::reason::Reason;
@@ -18,6 +21,7 @@ use super::create::{CloudInitUserDataGenerator, NodeUserDataAndSubaccount};
 use super::destroy::destroy_forest;
 use super::host_key::GeneratedSshHostKey;
 use super::labels::ForestCloudLabels;
+use super::node_keys::NODE_KEY_LABEL;
 use super::pending_passwords::{PendingSubaccountPasswords, SubaccountDelivery};
 use super::provider::SERVER_DELETE_TIMEOUT;
 use super::user_data::CloudInitDataInputs;
@@ -32,11 +36,19 @@ use crate::ui::progress::ProgressReporter;
 pub(super) struct CloudInitDataBuilder<'a> {
     pub(super) provider: &'a HetznerProvider,
     pub(super) inputs: CloudInitDataInputs<'a>,
+    /// The key of each node. Every attempt to create its server uses the same one.
+    pub(super) keys: &'a BTreeMap<NodeId, NodeKey>,
     pub(super) accounts: Option<&'a StorageBoxSubaccountManager>,
     pub(super) forest_labels: ForestCloudLabels,
 }
 
 impl CloudInitUserDataGenerator for CloudInitDataBuilder<'_> {
+    fn admit(&self, nodes: &[&NodeId]) -> Result<(), CliError> {
+        let keys: Vec<_> =
+            nodes.iter().map(|&node| (node.clone(), self.keys[node].public_key().clone())).collect();
+        self.provider.registry_client.admit(self.inputs.forest, &keys).map(drop)
+    }
+
     fn user_data_for<'a>(
         &'a self,
         node: &'a NodeId,
@@ -44,16 +56,34 @@ impl CloudInitUserDataGenerator for CloudInitDataBuilder<'_> {
         let future = async move {
             let GeneratedSshHostKey { private_key, label } = GeneratedSshHostKey::generate()?;
             let host_key_label = Some(label);
+            let key = &self.keys[node];
+            let node_key_label = Some((NODE_KEY_LABEL.to_owned(), key.public_key().fingerprint()));
             let Some(accounts) = self.accounts else {
-                let user_data =
-                    self.inputs.render(node, &self.provider.share, &self.provider.location, private_key)?;
-                return Ok(NodeUserDataAndSubaccount { user_data, account: None, host_key_label });
+                let user_data = self.inputs.render(
+                    node,
+                    &self.provider.share,
+                    &self.provider.location,
+                    private_key,
+                    key.to_secret(),
+                )?;
+                return Ok(NodeUserDataAndSubaccount {
+                    user_data,
+                    account: None,
+                    host_key_label,
+                    node_key_label,
+                });
             };
             let password = PendingSubaccountPasswords::new(&self.provider.env, &self.forest_labels)?
                 .load_or_generate(node, SubaccountDelivery::UserData)?;
             let account = accounts.ensure_node_account(&self.forest_labels, node, &password).await?;
-            let user_data = self.inputs.render(node, &account.share, &account.location, private_key)?;
-            Ok(NodeUserDataAndSubaccount { user_data, account: Some(account.id), host_key_label })
+            let user_data =
+                self.inputs.render(node, &account.share, &account.location, private_key, key.to_secret())?;
+            Ok(NodeUserDataAndSubaccount {
+                user_data,
+                account: Some(account.id),
+                host_key_label,
+                node_key_label,
+            })
         };
         future.boxed_local()
     }

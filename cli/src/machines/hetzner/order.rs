@@ -1,5 +1,6 @@
 //! Creates, rebuilds or starts the servers of nodes that have passed the preflight checks.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -16,7 +17,7 @@ use super::user_data::CloudInitDataInputs;
 use crate::binaries::cache::ArtifactCache;
 use crate::error::CliError;
 use crate::machines::NodeAwaitingReadiness;
-use crate::machines::{MachineOrder, MachineQuote};
+use crate::machines::{MachineOrder, MachineQuote, generate_node_key};
 use crate::record::ForestRecord;
 use crate::ui::progress::ProgressReporter;
 
@@ -55,14 +56,18 @@ impl MachineOrder for HetznerOrder<'_> {
             binaries,
             launch_options: &record.launch_options,
         };
-        // Detect invalid user data before any server is created.
+        let mut keys = BTreeMap::new();
         for node in nodes {
+            let key = generate_node_key()?;
+            // Detect invalid user data before any server is created.
             inputs.render(
                 node,
                 &provider.share,
                 &provider.location,
                 GeneratedSshHostKey::generate()?.private_key,
+                key.to_secret(),
             )?;
+            keys.insert(node.clone(), key);
         }
         let accounts = preflight.accounts.as_ref();
         let previous_accounts = match accounts {
@@ -77,6 +82,7 @@ impl MachineOrder for HetznerOrder<'_> {
             user_data_source: &CloudInitDataBuilder {
                 provider,
                 inputs,
+                keys: &keys,
                 accounts,
                 forest_labels: forest_labels.clone(),
             },
@@ -105,6 +111,7 @@ impl MachineOrder for HetznerOrder<'_> {
             })?;
         }
         let servers = result?;
+        provider.admit_late_servers(record, &servers, &keys).await?;
         provider.start_agents(record, nodes).await?;
         Ok(servers
             .iter()

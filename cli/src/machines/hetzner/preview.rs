@@ -39,7 +39,10 @@ pub(super) fn render(
     let (share, location) = example.unwrap_or_else(configured_account);
     let mut node_user_data = Vec::new();
     for node in nodes {
-        node_user_data.push((node, inputs.render(node, &share, &location, MASK.into())?.expose().to_owned()));
+        node_user_data.push((
+            node,
+            inputs.render(node, &share, &location, MASK.into(), MASK.into())?.expose().to_owned(),
+        ));
     }
     let offer = &preflight.offers[0];
     let servers = node_user_data.iter().map(|(node, text)| PlannedCloudServer {

@@ -25,7 +25,7 @@ use crate::machines::NodeOutcome;
 use crate::machines::cost::MonthlyCost;
 use crate::machines::discovery::NodeWithoutAddress;
 use crate::machines::discovery::OrphanedResource;
-use crate::machines::discovery::{LocatedForest, NodeDiscoveryResult, orphaned_entries};
+use crate::machines::discovery::{LocatedForest, NodeDiscoveryResult};
 use crate::machines::{
     MachineDrift, MachineOrder, MachineQuote, MachineTeardownOptions, Machines, NodeMachine, Provider,
 };
@@ -84,6 +84,10 @@ impl Machines for HetznerProvider {
             let entry = NodeProbeAddress::from_entries(&entries, node);
             match (entry, hosts.as_ref().map(|hosts| hosts.get(node))) {
                 (Some(target), Ok(Some(host))) => targets.push(NodeProbeAddress { ip: host.ip(), ..target }),
+                // A client of the share must not be able to hide a node by deleting its entry.
+                (None, Ok(Some(host))) if !record.is_pending(node) => {
+                    targets.push(NodeProbeAddress::with_default_ports(node.clone(), host.ip()));
+                }
                 // The self-reported address is used only for health queries.
                 (Some(target), Err(_)) => targets.push(target),
                 (_, host) => absent.push(absent_node(node, host.ok())),
@@ -109,7 +113,6 @@ impl Machines for HetznerProvider {
                 .machines
                 .extend(node.map(|node| (node, NodeMachine::Cloud(server.server_type.name.clone()))));
         }
-        result.orphans.extend(orphaned_entries(registry, record));
         result
     }
 
@@ -245,11 +248,6 @@ impl Machines for HetznerProvider {
         node: &NodeId,
     ) -> Result<Option<String>, CliError> {
         self.cut_off(record, node).await
-    }
-
-    async fn discard_machine(&self, record: &ForestRecord, node: &NodeId) -> Result<(), CliError> {
-        self.record_revocation(record, node).await?;
-        self.destroy(record, node).await
     }
 
     async fn find_artifact(&self, _: &ForestRecord, artifact: &ShareArtifactRef) -> Result<bool, CliError> {

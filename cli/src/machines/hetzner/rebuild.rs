@@ -17,6 +17,7 @@ use super::context::HetznerProvider;
 use super::create::CloudInitUserDataGenerator;
 use super::host_key::is_host_key_label;
 use super::hosts::probe_target;
+use super::node_keys::NODE_KEY_LABEL;
 use crate::error::CliError;
 use crate::record::ForestRecord;
 use crate::sanitize;
@@ -115,9 +116,12 @@ impl HetznerProvider {
             // Label first. If the response to the rebuild is lost, the account that the machine uses must not look
             // unused, and ssh must accept the machine whether or not it was rebuilt.
             let mut labels = server.labels.clone();
+            labels.remove(NODE_KEY_LABEL);
             labels.extend(inputs.account.map(|account| (ACCOUNT_LABEL.to_owned(), account.to_string())));
             labels.extend(inputs.host_key_label.clone());
             api.set_labels(server.id, &labels).await?;
+            // If the rebuild does not happen, the next repair asks the machine for its key or rebuilds it.
+            user_data_source.admit(&[&node])?;
             let action = api.rebuild_server(server.id, image, &inputs.user_data).await?;
             let finished = api.wait_for_actions([action], REBUILD_TIMEOUT).await?;
             if let Some(failure) = finished.values().find_map(HetznerAction::failure) {

@@ -1,4 +1,4 @@
-//! Detects and repairs drift between a forest's member list, its servers and its nodes' registry entries. They can
+//! Detects and repairs drift between a forest's member list and its servers. They can
 //! diverge after an interrupted command or a manual change in the Hetzner console.
 
 use forest_core::id::NodeId;
@@ -13,7 +13,7 @@ use super::rebuild::ServerCondition;
 use crate::error::CliError;
 use crate::machines::discovery::LocatedForest;
 use crate::machines::discovery::OrphanedResource;
-use crate::machines::{MachineDrift, remove_leftover_entries, silent_machine_advice};
+use crate::machines::{MachineDrift, silent_machine_advice};
 use crate::record::ForestRecord;
 use crate::transport::probe::NodeProbeAddress;
 
@@ -22,7 +22,7 @@ impl HetznerProvider {
     pub(super) async fn find_drift(&self, forest: &LocatedForest<'_>) -> Result<MachineDrift, CliError> {
         forest.nodes.hosts.as_ref().map_err(Clone::clone)?;
         let record = &forest.record;
-        let registry = self.registry_client.read()?;
+        let registry = self.registry_client.read(&record.id)?;
         let examine = async |node: &NodeId| match self.located_server(record, node) {
             Some(server) => self.examine_server(&registry, record, &server).await,
             None => ServerCondition::WithoutStore,
@@ -35,7 +35,7 @@ impl HetznerProvider {
                 ServerCondition::Working => {}
                 ServerCondition::WithoutStore => drift.without_store.push(node.clone()),
                 ServerCondition::AgentStopped => drift.stopped.push(node.clone()),
-                ServerCondition::PoweredOff => {
+                ServerCondition::PoweredOff => {drift.powered_off.push(node.clone());
                     drift.stopped.push(node.clone());
                     drift.notes.push(format!("the server of {node} is off; let `morpheus repair {}` {advice}", record.id));
                 }
@@ -49,7 +49,7 @@ impl HetznerProvider {
         Ok(drift)
     }
 
-    /// Returns the servers and entries of nodes that are not signed members. A node whose agent responds keeps both,
+    /// Returns the servers of nodes that are not signed members. A node whose agent responds keeps its server,
     /// because the share may have replayed a document from before it was added.
     async fn find_leftovers(&self, forest: &LocatedForest<'_>) -> MachineDrift {
         let record = &forest.record;
@@ -84,7 +84,6 @@ impl HetznerProvider {
         let (unwanted, kept): (Vec<_>, Vec<_>) = servers.iter().partition(is_leftover);
         let unwanted: Vec<u64> = unwanted.iter().map(|server| server.id).collect();
         delete_servers(self.api()?, &unwanted, SERVER_DELETE_TIMEOUT).await?;
-        remove_leftover_entries(&self.registry_client, &record.id, leftovers)?;
         self.update_firewall(record).await.map_err(|err| {
             let context = "the Hetzner firewall was not updated (rerun the command to retry)";
             CliError::new(err.reason, format!("{context}: {}", err.message))

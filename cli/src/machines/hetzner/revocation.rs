@@ -1,12 +1,9 @@
 //! Cuts a compromised cloud server off. Everything here comes from the Hetzner API or from the signed document, and
 //! nothing from what a node can write.
 
-use std::collections::BTreeSet;
-
 use forest_core::id::{ForestId, NodeId};
 use forest_core::registry::Registry;
 use forest_core::spec::MachineProviderKind;
-use serde::{Deserialize, Serialize};
 
 use super::accounts::ACCOUNT_LABEL;
 use super::api::types::{CloudServer, CloudServerStatus, HetznerAction};
@@ -16,21 +13,12 @@ use super::labels::ForestCloudLabels;
 use super::provider::SERVER_DELETE_TIMEOUT;
 use crate::error::CliError;
 use crate::record::ForestRecord;
-use crate::record::deployment::{self, DeploymentSection};
 
 /// What the operator must do about a node that has no server in the forest.
-const NO_SERVER_INSTRUCTIONS: &str = "It is not one of the forest's cloud servers. Power its machine off or disconnect it. \
+const NO_SERVER_INSTRUCTIONS: &str = "It has no cloud server in the forest. If it still has a machine, power that off. \
     Unless morpheus created a subaccount for it, change the password of the account with which it mounted the share, set \
     it with `morpheus config set registry.password` if this machine uses the account, and run `sudo forest-agent remount` on \
     the other nodes that use it.";
-
-/// The nodes whose servers `revoke` has deleted, after their access to the share had ended.
-#[derive(Default, PartialEq, Serialize, Deserialize)]
-struct RevokedNodes(BTreeSet<NodeId>);
-
-impl DeploymentSection for RevokedNodes {
-    const KEY: &'static str = "revoked_nodes";
-}
 
 impl HetznerProvider {
     /// Returns the record that the labels of the forest's servers imply, or `None` if it has no servers.
@@ -81,10 +69,7 @@ impl HetznerProvider {
         }
         account_result?;
         let Some(server) = server else {
-            // Neither the node's name nor a tombstone proves that an earlier run deleted its server.
-            let revoked = deployment::read::<RevokedNodes>(&self.registry_client, record);
-            let is_revoked = revoked.is_ok_and(|revoked| revoked.0.contains(node));
-            return Ok((!is_revoked).then(|| NO_SERVER_INSTRUCTIONS.to_owned()));
+            return Ok(Some(NO_SERVER_INSTRUCTIONS.to_owned()));
         };
         if server.labels.contains_key(ACCOUNT_LABEL) && self.accounts().await?.is_some() {
             return Ok(None);
@@ -95,20 +80,5 @@ impl HetznerProvider {
              uses the account, and run `sudo forest-agent remount` on the other nodes that use it.",
             self.share.username
         )))
-    }
-
-    /// Signs that the node's access has ended, so that this is still known once its server is gone.
-    pub(super) async fn record_revocation(
-        &self,
-        record: &ForestRecord,
-        node: &NodeId,
-    ) -> Result<(), CliError> {
-        let servers = self.api()?.servers(&record.forest_labels().forest_selector()).await?;
-        if servers.iter().any(|server| server.name == node.as_str()) {
-            deployment::update(&self.registry_client, record, |revoked: &mut RevokedNodes| {
-                revoked.0.insert(node.clone());
-            })?;
-        }
-        Ok(())
     }
 }

@@ -60,7 +60,11 @@ impl CloudServerProvisioner<'_> {
         let CloudServerTemplate { offers, confirm_price, user_data_source, ipv4, .. } = *template;
         let check_membership = || {
             Ok(record::membership_status(
-                ForestRecord::read(self.registry_client, &self.registry_client.read()?, &record.id)?,
+                ForestRecord::read(
+                    self.registry_client,
+                    &self.registry_client.read(&record.id)?,
+                    &record.id,
+                )?,
                 &desired.forest_labels,
                 &desired.nodes,
             ))

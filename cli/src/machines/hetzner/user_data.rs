@@ -36,7 +36,7 @@ pub struct CloudInitDataInputs<'a> {
 
 impl CloudInitDataInputs<'_> {
     /// Renders the user data for a node that mounts `share` and downloads the agent from the WebDAV directory at
-    /// `location`. The result contains the share's password and the private `ssh_host_key`.
+    /// `location`. The result contains the share's password and both private keys.
     ///
     /// # Errors
     /// Returns a [`CliError`] if a value is not valid in user data.
@@ -46,6 +46,7 @@ impl CloudInitDataInputs<'_> {
         share: &SmbShare,
         location: &WebDavRegistryUrl,
         ssh_host_key: Secret,
+        node_key: Secret,
     ) -> Result<Secret, CliError> {
         let binaries = self.binaries;
         let agent = download_with_digest(
@@ -69,6 +70,7 @@ impl CloudInitDataInputs<'_> {
             witness: binaries.witness.as_ref().map(download_from_share).transpose()?,
             engine_secrets: self.launch_options.secrets.clone(),
             ssh_host_key: Some(ssh_host_key),
+            node_key: Some(node_key),
         };
         data.render().map_err(|err| user_data_error(&err.to_string()))
     }

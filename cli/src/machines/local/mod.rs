@@ -143,16 +143,6 @@ impl LocalForestProvider {
         })
     }
 
-    fn write_node_config(&self, record: &ForestRecord, node: &NodeId) -> Result<(), CliError> {
-        node::write_node_config(
-            &self.layout,
-            record,
-            node,
-            &self.registry_client.read_signed(&record.id)?.pins(),
-            &ArtifactCache::of(record, &self.env)?,
-        )
-    }
-
     /// Starts the agents of those `nodes` that have none running. All configurations are written first, because starting
     /// agents compete for the CPU and the disk, and each late registration makes the running servers reload.
     fn ensure_agents_started(
@@ -171,15 +161,21 @@ impl LocalForestProvider {
                 !stopped.contains(&node),
             )?;
         }
-        for node in &stopped {
-            self.write_node_config(record, node)?;
+        let mut keys = Vec::new();
+        for node in stopped.iter().copied() {
+            keys.push((node.clone(), node::ensure_key(&self.layout.node(&record.id, node))?));
         }
+        let document = self.registry_client.admit(&record.id, &keys)?;
+        for node in &stopped {
+            node::write_node_config(&self.layout, record, node, &document.pins(), &cache)?;
+        }
+        // A sealed document has only the names in the launch options.
+        let variables: Vec<String> =
+            document.env.keys().chain(&record.launch_options.secrets).cloned().collect();
         let mut awaited = Vec::new();
         for node in nodes {
             let dir = self.layout.node(&record.id, node);
             let agent = if stopped.contains(&node) {
-                let variables: Vec<String> =
-                    self.registry_client.read_signed(&record.id)?.env.into_keys().collect();
                 Some((launch::spawn_agent(&variables, &dir, &self.env)?, dir.agent_log()))
             } else {
                 None
@@ -191,7 +187,8 @@ impl LocalForestProvider {
 
     /// Rewrites the configuration of a running node and waits until its agent has reloaded it. Its servers keep running.
     async fn reconfigure_node(&self, record: &ForestRecord, node: &NodeId) -> Result<(), CliError> {
-        self.write_node_config(record, node)?;
+        let pins = self.registry_client.read_signed(&record.id)?.pins();
+        node::write_node_config(&self.layout, record, node, &pins, &ArtifactCache::of(record, &self.env)?)?;
         let dir = self.layout.node(&record.id, node);
         let requested_at = Instant::now();
         for agent in process::find_agents(&dir) {

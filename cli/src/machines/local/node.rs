@@ -1,7 +1,8 @@
-//! Creates a local node's directory and agent configuration.
+//! Creates a local node's directory, key and agent configuration.
 
 use forest_core::agent_yaml::{AgentYaml, EngineSection, FirewallSection, ListenSection, WitnessSection};
 use forest_core::id::NodeId;
+use forest_core::node_key::{NODE_KEY_FILE, NodeKey, NodePublicKey};
 use forest_core::reason::Reason;
 use forest_core::signed_document::OperatorPins;
 use std::fs;
@@ -12,9 +13,29 @@ use crate::atomic_file;
 use crate::binaries::cache::ArtifactCache;
 use crate::error::CliError;
 use crate::machines::binary_selection::unsigned_binaries_error;
+use crate::machines::generate_node_key;
 use crate::record::ForestRecord;
 use crate::record::artifacts::{NodeBinaries, NodeBinaryKind};
 use crate::transport::StagingArea as _;
+
+/// Returns the key in the node's state directory. A missing one is created, and is on disk before it is admitted.
+pub(super) fn ensure_key(dir: &LocalForestNodeDir) -> Result<NodePublicKey, CliError> {
+    let path = dir.state().join(NODE_KEY_FILE);
+    let key = match fs::read_to_string(&path) {
+        Ok(text) => text.parse::<NodeKey>().map_err(|err| {
+            let message = format!("{} is {err}; delete it, and run `morpheus repair FOREST`", path.display());
+            CliError::new(Reason::LocalState, message)
+        })?,
+        Err(err) if err.kind() == std::io::ErrorKind::NotFound => {
+            let key = generate_node_key()?;
+            atomic_file::create_private_dir(&dir.state())?;
+            atomic_file::replace(&path, key.to_secret().expose())?;
+            key
+        }
+        Err(err) => return Err(CliError::local_io("read", &path, &err)),
+    };
+    Ok(key.public_key().clone())
+}
 
 /// Creates the directory of `node` and writes its agent's configuration. The function is idempotent.
 pub(super) fn write_node_config(

@@ -28,11 +28,10 @@ use crate::machines::NodeAwaitingReadiness;
 use crate::machines::NodeOutcome;
 use crate::machines::binary_selection::BinarySelection;
 use crate::machines::discovery::OrphanedResource;
-use crate::machines::discovery::{LocatedForest, NodeDiscoveryResult, orphaned_entries};
+use crate::machines::discovery::{LocatedForest, NodeDiscoveryResult};
 use crate::machines::shutdown::ForestShutdown;
 use crate::machines::{
     MachineDrift, MachineOrder, MachineQuote, MachineTeardownOptions, Machines, NodeMachine, Provider,
-    remove_leftover_entries,
 };
 use crate::record::ForestLifecycleStatus;
 use crate::record::ForestRecord;
@@ -72,11 +71,11 @@ impl Machines for LocalForestProvider {
     async fn list(&self, registry: &Registry, record: &ForestRecord) -> NodeDiscoveryResult {
         let entries = registry.entries(&record.id);
         let directories = self.nodes_with_directory(&record.id);
-        let mut orphans = orphaned_entries(registry, record);
+
         let orphaned_directories = directories.iter().filter(|node| !record.members.contains(node));
-        orphans.extend(
-            orphaned_directories.map(|id| OrphanedResource { kind: "directory", id: id.to_string() }),
-        );
+        let orphans = orphaned_directories
+            .map(|id| OrphanedResource { kind: "directory", id: id.to_string() })
+            .collect();
         // A node that has left counts as gone even if its agent is still running.
         let has_left = |node: &NodeId| {
             registry.tombstone(&record.id, node).is_some()
@@ -119,12 +118,9 @@ impl Machines for LocalForestProvider {
                 drift.stopped.push(node.clone());
             }
         }
-        let removed = record::removed_nodes(&self.registry_client.read()?, &record.id);
         for orphan in forest.nodes.orphans.iter().filter(|orphan| !record.is_signed_member(&orphan.id)) {
             let Ok(node) = orphan.id.parse() else { continue };
-            // Any other entry belongs to a node that was started by hand.
-            let is_ours = forest.nodes.machines.contains_key(&node) || removed.contains(&node);
-            if is_ours && !self.has_running_process(&record.id, &node) {
+            if !self.has_running_process(&record.id, &node) {
                 drift.leftovers.push(orphan.clone());
             }
         }
@@ -135,7 +131,7 @@ impl Machines for LocalForestProvider {
         for node in OrphanedResource::nodes(leftovers, "directory") {
             self.remove_node(&record.id, &node).await?;
         }
-        remove_leftover_entries(&self.registry_client, &record.id, leftovers)
+        Ok(())
     }
 
     async fn order<'a>(

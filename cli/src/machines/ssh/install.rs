@@ -2,8 +2,9 @@
 
 use forest_core::agent_yaml::{AgentYaml, DEFAULT_SHARE_PASSWORD_FILE, EngineSection, ShareSection};
 use forest_core::id::NodeId;
+use forest_core::node_key::NodePublicKey;
 use forest_core::reason::Reason;
-use forest_core::rpc::{AgentRequest, CheckState, Install, SUBCOMMAND, Uninstall};
+use forest_core::rpc::{AgentRequest, CheckState, Install, SUBCOMMAND, ShowKey, Uninstall};
 
 use super::connection::SshConnection;
 use super::inventory::SshMachine;
@@ -80,7 +81,7 @@ const DELETE_FILES_SCRIPT: &str = r#"status=0
 agent=/usr/local/bin/forest-agent config=/etc/morpheus/agent.yaml
 state=/var/lib/forest-agent run=/run/forest-agent
 rm -rf /etc/morpheus/storagebox.password "$state"/secrets.* "$state"/signed-document.* "$state"/certificate.* \
-    "$state/files" "$state/log" /opt/nimsforest/binaries || status=1
+    "$state"/node.* "$state/files" "$state/log" /opt/nimsforest/binaries || status=1
 [ ! -d "$run" ] || find "$run" -mindepth 1 -maxdepth 1 ! -name 'children*' -exec rm -rf {} + || status=1
 [ $status = 0 ] || exit 1
 [ "$1" != keep-agent ] || exit 0
@@ -116,6 +117,11 @@ impl SshConnection {
 }
 
 impl MachinePlan {
+    /// Enables and starts the installed agent.
+    pub(super) async fn start_agent(&self) -> Result<(), CliError> {
+        self.connection.call(AGENT_PATH, Install).await.map(drop)
+    }
+
     /// Writes agent.yaml unless it has this text already, and restarts a running agent.
     pub(super) async fn write_config(&self, text: &str) -> Result<(), CliError> {
         if self.facts.config.as_ref().is_some_and(|installed| installed.text == text) {
@@ -154,13 +160,14 @@ impl SshProvider {
         Ok(())
     }
 
-    /// Installs the uploaded `agent` with the agent.yaml `config` on a prepared machine, and starts it.
+    /// Installs the uploaded `agent` with the agent.yaml `config` on a prepared machine, without starting it.
+    /// Returns the node's public key. The private one is created there and never leaves the machine.
     pub(super) async fn install(
         &self,
         plan: &MachinePlan,
         config: &str,
         agent: &ShareArtifactRef,
-    ) -> Result<(), CliError> {
+    ) -> Result<NodePublicKey, CliError> {
         let connection = &plan.connection;
         let agent = format!("{REMOTE_ARTIFACT_DIR}/{}", agent.file);
         connection.check_state(&agent).await?;
@@ -175,7 +182,7 @@ impl SshProvider {
         }
         plan.write_config(config).await?;
         connection.run_script(INSTALL_AGENT_SCRIPT, &[&agent], b"").await?;
-        connection.call(AGENT_PATH, Install).await.map(drop)
+        connection.call(AGENT_PATH, ShowKey).await
     }
 
     /// Uninstalls a node from its machine. With `delete_data`, also deletes its data.

@@ -23,7 +23,7 @@ use crate::binaries::server_download::NatsServerDownloader;
 use crate::error::CliError;
 use crate::machines::NodeOutcome;
 use crate::machines::discovery::NodeWithoutAddress;
-use crate::machines::discovery::{LocatedForest, NodeDiscoveryResult, orphaned_entries};
+use crate::machines::discovery::{LocatedForest, NodeDiscoveryResult};
 use crate::machines::{MachineDrift, MachineOrder, MachineTeardownOptions, Machines, NodeMachine, Provider};
 use crate::record::ForestRecord;
 use crate::record::artifacts::ShareArtifactRef;
@@ -121,14 +121,7 @@ impl Machines for SshProvider {
                 }
             }
         }
-        NodeDiscoveryResult {
-            targets,
-            absent,
-            orphans: orphaned_entries(registry, record),
-            hosts,
-            machines,
-            ..NodeDiscoveryResult::default()
-        }
+        NodeDiscoveryResult { targets, absent, hosts, machines, ..NodeDiscoveryResult::default() }
     }
 
     /// Uninstalls a node. An unreachable machine is skipped, because the node's tombstone keeps it from starting an

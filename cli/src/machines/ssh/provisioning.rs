@@ -76,25 +76,30 @@ impl MachineOrder for SshOrder<'_> {
             let plan = plan.as_ref().map_err(Clone::clone)?;
             let config = provider.render_config(record, (node, plan), binaries, operator.clone())?;
             if plan.is_running {
-                return plan.write_config(&config).await;
+                return plan.write_config(&config).await.map(|()| None);
             }
             provider.prepare_machine(record, plan, &cache).await?;
             // This is recorded before the node can create a store, so that no later run moves that store aside.
             provider.update_inventory(record, |machines| {
                 machines.insert(node.clone(), SshMachine { is_installed: true, ..plan.machine.clone() });
             })?;
-            provider.install(plan, &config, &binaries.agent).await
+            Ok(Some((node.clone(), provider.install(plan, &config, &binaries.agent).await?)))
         };
         for node in nodes {
             progress.set_status(node.as_str(), "installing the agent");
         }
         // A machine that fails does not keep the others from being installed.
         let results = join_all(self.plans.iter().filter(|(node, _)| nodes.contains(node)).map(install)).await;
-        let errors: Vec<CliError> = results.into_iter().filter_map(Result::err).collect();
+        let keys: Vec<_> = results.iter().flatten().flatten().cloned().collect();
+        provider.registry_client.admit(&record.id, &keys)?;
+        let admitted = self.plans.iter().filter(|(node, _)| keys.iter().any(|(other, _)| other == node));
+        let started = join_all(admitted.flat_map(|(_, plan)| plan).map(MachinePlan::start_agent)).await;
+        let mut errors: Vec<CliError> = results.into_iter().filter_map(Result::err).collect();
+        errors.extend(started.into_iter().filter_map(Result::err));
         if let Some(error) = combine_errors(&errors) {
             return Err(error);
         }
-        let listed = provider.list(&provider.registry_client.read()?, record).await;
+        let listed = provider.list(&provider.registry_client.read(&record.id)?, record).await;
         listed.hosts?;
         let targets = listed.targets.into_iter().filter(|target| nodes.contains(&target.node));
         Ok(targets.map(|target| NodeAwaitingReadiness { target, agent: None }).collect())
@@ -163,7 +168,7 @@ impl SshProvider {
         record: &ForestRecord,
         named: &[String],
     ) -> Result<MachineDrift, CliError> {
-        let running = self.find_running_nodes(&self.registry_client.read()?, record, true).await?;
+        let running = self.find_running_nodes(&self.registry_client.read(&record.id)?, record, true).await?;
         let scope =
             SurveyScope { record: Some(record), is_repair: true, new_nodes: 0, named, running: &running };
         let survey = self.survey(&scope).await?;

@@ -8,7 +8,7 @@ use forest_core::signed_document::{Member, MemberState};
 use crate::observe::doctor::DoctorFinding;
 use crate::observe::liveness::NodeLiveness;
 use crate::observe::operations::UnfinishedOperation;
-use crate::observe::state::{ObservedForest, node_names};
+use crate::observe::state::{ObservedForest, is_listed_by_peers, node_names, reports_meta_leader};
 use crate::transport::probe::NodeProbeResult;
 
 /// The text by which a remedy suggests a repair.
@@ -39,7 +39,7 @@ pub(crate) fn member_findings(observed: &ObservedForest) -> Vec<DoctorFinding> {
         let node = observed.node(id);
         let shrink = format!("run `morpheus shrink {forest} {id}`; add --force if its agent no longer runs");
         let (problem, next) = match state {
-            _ if node.is_departing && !node.is_registered => {
+            _ if node.is_departing && !node.is_registered && !is_listed_by_peers(id, observed.reports()) => {
                 ("has left the forest, but is still a signed member", shrink)
             }
             MemberState::Leaving => ("is to be removed, but no command is removing it", shrink),
@@ -55,7 +55,13 @@ pub(crate) fn member_findings(observed: &ObservedForest) -> Vec<DoctorFinding> {
         })
     };
     let membership = document.membership.iter().filter(|_| document.unfinished_operations().next().is_none());
-    membership.flat_map(|membership| &membership.members).filter_map(finding).collect()
+    // The nodes of an open forest retire such keys themselves.
+    let departed = observed.hand_made_nodes().filter(|id| {
+        document.open_key.is_none() && observed.node(id).is_departing && !observed.node(id).is_registered
+    });
+    let departed = departed
+        .filter_map(|id| finding(&Member { id: id.clone(), state: MemberState::Active, replaces: None }));
+    membership.flat_map(|membership| &membership.members).filter_map(finding).chain(departed).collect()
 }
 
 /// Replaces the advice to repair what the provider cannot repair, and puts first what blocks everything else.
@@ -69,7 +75,8 @@ pub(crate) fn fit_to_repair(
 ) {
     let Some(drift) = &observed.drift else { return };
     let forest = observed.document.forest.as_str();
-    let lost_quorum = observed.lost_quorum();
+    // The count of votes depends on the cluster record, which may have been deleted or replayed.
+    let lost_quorum = observed.lost_quorum().filter(|_| !observed.reports().any(reports_meta_leader));
     let emptied = drift.without_store.iter().filter(|_| lost_quorum.is_none());
     let started = node_names(drift.stopped.iter().chain(emptied));
     for finding in findings.iter_mut().filter(|finding| finding.suggests_repair()) {
@@ -118,6 +125,31 @@ pub(crate) fn fit_to_repair(
         };
         findings.insert(0, finding);
     }
+    explain_lost_keys(findings, observed);
+}
+
+/// Replaces the findings about each machine that has lost its key, because they are all consequences of that.
+fn explain_lost_keys(findings: &mut Vec<DoctorFinding>, observed: &ObservedForest) {
+    let nodes = node_names(observed.unlisted_keys().map(|(node, _)| node));
+    if nodes.is_empty() {
+        return;
+    }
+    // Such a node gives no verified report, but it is not lost.
+    findings.retain(|finding| !finding.has_reason(Reason::QuorumLost));
+    findings
+        .retain(|finding| finding.nodes.is_empty() || finding.nodes.iter().any(|node| !nodes.contains(node)));
+    let finding = DoctorFinding {
+        status: HealthStatus::Fail,
+        nodes,
+        reason: Some(Reason::NotAdmitted.into()),
+        message: "the machine has lost the key that the signed document lists, so it starts no server"
+            .to_owned(),
+        next: format!(
+            "run `morpheus repair {}`, which admits its new key and keeps its store",
+            observed.document.forest
+        ),
+    };
+    findings.insert(0, finding);
 }
 
 /// Returns the next step for a node that does not respond, and that the provider cannot start.

@@ -310,7 +310,7 @@ fn doctor_command_groups_nodes_with_the_same_problem_into_one_finding() {
 fn doctor_command_reports_clock_skew_and_mixed_agent_versions() {
     assert_eq!(findings(&[1, 2, 3].map(healthy_probe)), []);
     let mut probes = [1, 2].map(healthy_probe);
-    report_mut(&mut probes[1]).release_id = "0.2.0".to_owned();
+    report_mut(&mut probes[1]).release_id = Some("0.2.0".to_owned());
     for name in HealthCheckName::ALL {
         report_mut(&mut probes[0]).checks[name].time = "2026-11-22T21:16:55Z".to_owned();
     }
@@ -328,16 +328,18 @@ fn doctor_command_reports_clock_skew_and_mixed_agent_versions() {
 
 #[test]
 fn doctor_command_blames_the_clock_that_differs_from_all_others() {
-    let skewed = || Err(NodeProbeError::ClockSkew(ClockSkew(jiff::SignedDuration::from_hours(72))));
+    let skew = |probe: &mut NodeProbeResult| {
+        report_mut(probe).checks[NatsServer].time = "2026-11-25T20:16:55Z".to_owned();
+    };
     let mut probes = [1, 2, 3].map(healthy_probe);
-    probes[2].health = skewed();
+    skew(&mut probes[2]);
     set_check(&mut probes[0], HealthCheckName::PeersReachable, Warn, Reason::ClockSkew);
     set_check(&mut probes[0], NatsJetstream, Warn, Reason::MemberNotCurrent);
     let [finding] = &findings(&probes)[..] else { panic!("{:#?}", findings(&probes)) };
     assert_eq!((finding.status, &finding.nodes[..]), (Fail, &["grove-node-3".to_owned()][..]));
     assert!(finding.message.starts_with("the clock is 3 days ahead of this machine's"), "{finding:?}");
 
-    probes.iter_mut().for_each(|probe| probe.health = skewed());
+    probes.iter_mut().for_each(skew);
     let [finding] = &findings(&probes)[..] else { panic!("{:#?}", findings(&probes)) };
     assert!(finding.message.starts_with("this machine's clock is 3 days behind"), "{finding:?}");
 }

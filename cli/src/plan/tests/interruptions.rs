@@ -13,7 +13,7 @@ use super::model::{
 };
 use crate::error::CliError;
 use crate::observe::state::ObservedForest;
-use crate::plan::task::{BackupRestore, NodeLockout, SecretRotation, Task};
+use crate::plan::task::{BackupRestore, Task};
 use crate::plan::{BinaryRoles, Plan, Target};
 use crate::record::launch_options::EngineEnvAndFiles;
 
@@ -200,6 +200,8 @@ fn other_commands() -> Vec<ModelCommand> {
         reference: String::new(),
         streams: Vec::new(),
         identity: None,
+        signer: None,
+        accept_revoked: false,
         overwrite: true,
         is_resumed: false,
     };
@@ -210,10 +212,10 @@ fn other_commands() -> Vec<ModelCommand> {
         Task::RepairReplicas(vec!["orders".to_owned()]),
         Task::PassVariables(vec!["KEY".to_owned()]),
         Task::PinOperators,
-        Task::RotateSecrets(SecretRotation::next(&three.document, false)),
+        Task::SwitchRoot,
         Task::RotateShareAccounts,
         Task::Restore(restore),
-        Task::LockOut(NodeLockout { node: node(9), kept: Vec::new() }),
+        Task::LockOut(node(9)),
         Task::Stop(three.observe().members()),
     ];
     commands.extend(tasks.map(|task| {
@@ -234,8 +236,7 @@ fn all_commands() -> impl Iterator<Item = ModelCommand> {
 /// Returns all that must not depend on where a command was killed.
 fn outcome(forest: &ModelForest) -> impl PartialEq + Debug {
     let ModelForest { document, nodes, created, completed_work, .. } = forest;
-    let rotation = (document.credentials.rotation_progress(), document.credentials.is_rotating);
-    (&document.membership, &document.spec, rotation, nodes, created, completed_work)
+    (&document.membership, &document.spec, nodes, created, completed_work)
 }
 
 /// Returns the stages of `repair --cancel`. There are none if it is refused, or if nothing is unfinished.
@@ -313,7 +314,6 @@ fn cancellation_leaves_nothing_half_done_and_removes_no_earlier_member() {
         command.at_each_stage(|killed, _| {
             for forest in cancel(killed) {
                 let result = command.follow_suggestions(&forest);
-                assert!(!result.document.credentials.is_rotating);
                 assert_eq!(result.created, killed.created);
                 assert!(
                     command
@@ -346,6 +346,8 @@ fn restore_is_refused_unless_it_takes_over_all_of_an_interrupted_one() {
             reference: String::new(),
             streams: streams.iter().map(ToString::to_string).collect(),
             identity: None,
+            signer: None,
+            accept_revoked: false,
             overwrite: true,
             is_resumed: false,
         });

@@ -8,10 +8,10 @@ use std::slice;
 use std::sync::LazyLock;
 
 use forest_core::binary::EngineKind;
-use forest_core::cluster_record::ForestCredentials;
 use forest_core::engine_files::EngineFiles;
 use forest_core::health::{GateState, HealthReport, JetStreamUsageReport, NimsforestRole, RunningBinaries};
 use forest_core::id::NodeId;
+use forest_core::node_key::{NodeKey, NodePublicKey};
 use forest_core::server_config::{ServerConfig, ServerConfigProgress, ServerConfigState};
 use forest_core::signed_document::{
     ForestDocument, MemberState, Membership, OperationOutcome, OperationRecord, OperatorKey,
@@ -29,6 +29,7 @@ use crate::plan::{
 };
 use crate::record::artifacts::{NodeBinaries, ShareArtifactRef};
 use crate::record::deployment::{self, SignedBinaries};
+use crate::registry_client::{admit_machine, first_document};
 
 /// A node whose engine has this digest fails its gate.
 pub(super) const HARMFUL_ENGINE: &str = "harmful";
@@ -44,6 +45,10 @@ impl<F: Fn(&mut Target, &ObservedForest) -> Result<(), CliError>> TargetEdit for
 
 pub(super) fn node(number: usize) -> NodeId {
     format!("grove-node-{number}").parse().unwrap()
+}
+
+pub(super) fn new_key() -> NodePublicKey {
+    NodeKey::generate().unwrap().public_key().clone()
 }
 
 pub(super) fn spec(keys: &str) -> ForestSpec {
@@ -116,9 +121,8 @@ pub(super) struct ModelForest {
 impl ModelForest {
     /// Returns a forest that is yet to be planted.
     pub(super) fn empty() -> Self {
-        let operator = OperatorKey::generate().unwrap().public_key().clone();
         let mut document =
-            ForestDocument::new(spec("").name, "a".to_owned(), operator, ForestCredentials::generate(None));
+            first_document(&spec("").name, "a".to_owned(), &OperatorKey::generate().unwrap()).unwrap();
         document.membership = Some(Membership::default());
         deployment::set(&mut document, &Some(binaries("old", "old")));
         Self {
@@ -243,6 +247,7 @@ impl ModelForest {
         assert_eq!(active.len(), self.membership().members.len(), "{:?}", self.membership());
         assert_eq!(active, self.nodes.keys().cloned().collect());
         assert!(active.is_disjoint(&self.departed));
+        assert!(active.iter().eq(self.document.member_keys().keys()), "exactly the members are admitted");
         assert!(self.document.server_rollout.is_finished());
         assert_eq!(self.loaded_files, self.document.engine_files);
         assert_eq!(self.loaded_files.get(HARMFUL_FILE), None);
@@ -295,7 +300,7 @@ impl ModelExecutor {
 
                 Operation::Rescue(lost) => lost.iter().for_each(|id| self.remove_node(id)),
                 Operation::Task(task) => self.run_task(task),
-                Operation::CleanUp(_) | Operation::AwaitRecovery => {}
+                Operation::DeliverDocument { .. } | Operation::CleanUp(_) | Operation::AwaitRecovery => {}
             }
             if operation.is_recorded() {
                 self.step(|forest| journal::complete_operation(&mut forest.document, operation));
@@ -409,6 +414,7 @@ impl ModelExecutor {
             assert!(!self.forest.departed.contains(id), "{id} has left, and cannot start");
             let config = self.forest.document.server_config_of(id);
             if !self.forest.nodes.contains_key(id) {
+                self.step(|forest| admit_machine(&mut forest.document, id, &new_key()).unwrap());
                 assert!(self.forest.created.insert(id.clone()), "{id} is created twice");
                 let server_type = self.forest.document.spec.hetzner.server_type.as_deref().unwrap_or("old");
                 let node = ModelNode {
@@ -457,21 +463,13 @@ impl ModelExecutor {
         if let Some(node) = self.forest.nodes.get(id).cloned() {
             let left = ModelNode { power: Power::Stopped, is_registered: false, ..node };
             self.step(|forest| forest.nodes.insert(id.clone(), left));
-            self.step(|forest| forest.nodes.remove(id));
         }
+        self.step(|forest| forest.document.retire(id));
+        self.step(|forest| forest.nodes.remove(id));
     }
 
     fn run_task(&mut self, task: &Task) {
         match task {
-            Task::RotateSecrets(rotation) => loop {
-                let credentials = &self.forest.document.credentials;
-                let next = match credentials.is_rotating {
-                    true => credentials.advance_rotation(credentials.rotation_progress()),
-                    false if rotation.has_begun(credentials) => return,
-                    false => credentials.begin_rotation(None),
-                };
-                self.step(|forest| forest.document.credentials = next.unwrap());
-            },
             Task::Stop(nodes) => {
                 nodes.iter().for_each(|id| self.step(|forest| forest.node_mut(id).power = Power::Stopped));
             }

@@ -31,6 +31,13 @@ fn spec_without_nodes_or_a_server_type_changes_no_node() {
 }
 
 #[test]
+fn local_forest_refuses_a_limit_on_local_users_and_a_plan_shows_its_removal() {
+    let limit = "clients: { local_users: [shop] }";
+    assert_eq!(changes("provider: local", limit).unwrap_err(), Reason::LocalUsersUnenforced);
+    assert_eq!(changes(limit, "").unwrap()[0].detail, "[shop] → (every user)");
+}
+
+#[test]
 fn fewer_nodes_remove_unreachable_ones_and_then_the_newest() {
     assert_eq!(stages(&ModelForest::of(10).with_power(2, Power::Dead), "nodes: 8"), "removing 2, 10");
 }

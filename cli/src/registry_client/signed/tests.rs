@@ -63,7 +63,7 @@ fn operator_publishes_the_next_version_whatever_an_attacker_did_to_the_file_and_
     forged.env.insert("CANARY".to_owned(), "1".into());
     forged.counter = u64::MAX;
     let mut edited: Value = serde_json::from_str(&replayed).unwrap();
-    edited["document"]["counter"] = u64::MAX.into();
+    edited["document"]["public"]["counter"] = u64::MAX.into();
     let signed = |document: &ForestDocument, key| document.sign(key).unwrap().file().render();
     let attacker = OperatorKey::generate().unwrap();
     let by_attacker = signed(&forged, &attacker);
@@ -97,7 +97,11 @@ fn machine_without_a_copy_neither_uses_nor_replaces_a_document_of_an_unknown_sig
     let share = SignedShare::new();
     let colleague = machine(share.dir.path(), "colleague", &OperatorKey::generate().unwrap());
     assert_eq!(set_variable(&colleague, "A").unwrap_err().reason, Reason::UnsignedChange);
-    assert_eq!(colleague.trust_signed(&grove(), share.key.public_key()).unwrap(), share.first);
+    assert_eq!(
+        colleague.trust_signed(&grove(), share.key.public_key()).unwrap().version(),
+        share.first.version()
+    );
+    assert_eq!(colleague.read_unsealed(&grove()).unwrap_err().reason, Reason::OperatorKey);
     assert_eq!(set_variable(&colleague, "A").unwrap_err().reason, Reason::OperatorKey);
     assert_eq!(share.machine("phone").read_signed(&grove()).unwrap(), share.first);
 }
@@ -121,19 +125,9 @@ fn new_forest_does_not_inherit_the_document_of_an_earlier_one_with_the_same_name
     let laptop = share.machine("laptop");
     assert_eq!(laptop.ensure_signed(&grove(), Some("first"), |_| true).unwrap(), share.first);
     let second = laptop.ensure_signed(&grove(), Some("second"), |_| true).unwrap();
-    assert_ne!(second.credentials, share.first.credentials);
+    assert_ne!(second.root, share.first.root);
     laptop.delete_secrets(&grove()).unwrap();
     assert_eq!(laptop.read_signed(&grove()).unwrap_err().reason, Reason::DocumentMissing);
-}
-
-#[test]
-fn recovery_keeps_the_content_under_a_new_instance_whose_only_operator_is_the_new_key() {
-    let share = SignedShare::new();
-    let new_key = OperatorKey::generate().unwrap();
-    let recovered = machine(share.dir.path(), "laptop", &new_key).take_over_signed(&grove(), false).unwrap();
-    assert_eq!(recovered.credentials, share.first.credentials);
-    assert_eq!(recovered.operators, [new_key.public_key().clone()]);
-    assert_ne!(recovered.instance, share.first.instance);
 }
 
 #[test]
@@ -154,8 +148,40 @@ fn recovery_from_scratch_keeps_the_store_key_and_no_other_option_or_secret() {
     };
     laptop.update_signed(&grove(), configure).unwrap();
 
-    let recovered = laptop.take_over_signed(&grove(), true).unwrap();
+    let mut recovered =
+        takeover::fresh_instance(&grove(), None, [], &OperatorKey::generate().unwrap()).unwrap();
+    takeover::keep_infrastructure(&laptop.read_signed(&grove()).unwrap(), &mut recovered);
     assert_eq!(recovered.committed_server_config(), config("{ jetstream: { key: '${KEY}' } }"));
     assert_eq!(recovered.variables().into_keys().collect::<Vec<_>>(), ["KEY"]);
-    assert_ne!(recovered.credentials, share.first.credentials);
+    assert_ne!(recovered.root, share.first.root);
+}
+
+#[test]
+fn open_document_is_only_read_and_never_for_a_forest_that_is_planted_or_known_as_closed() {
+    let share = SignedShare::new();
+    let open_key = OperatorKey::generate().unwrap();
+    let mut open = first_document(&grove(), "first".to_owned(), &open_key).unwrap();
+    open.open_key = Some(open_key.clone());
+    open.counter = 9;
+    let offer = |document: &ForestDocument| {
+        fs::write(share.file(), document.sign(&open_key).unwrap().file().render()).unwrap();
+    };
+    offer(&open);
+
+    let phone = share.machine("phone").accepting_open_forests();
+    assert_eq!(phone.read_signed(&grove()).unwrap(), open);
+    assert_eq!(set_variable(&phone, "CANARY").unwrap_err().reason, Reason::NotSupported);
+
+    let client_of_a_provider = share.machine("phone");
+    assert_eq!(client_of_a_provider.read_signed(&grove()).unwrap_err().reason, Reason::UnsignedChange);
+    let laptop = share.machine("laptop").accepting_open_forests();
+    assert_eq!(
+        laptop.trust_signed(&grove(), open_key.public_key()).unwrap_err().reason,
+        Reason::NotSupported
+    );
+    assert_eq!(laptop.read_signed(&grove()).unwrap(), share.first);
+
+    open.deployment.insert(BINARIES_SECTION.to_owned(), "canary".into());
+    offer(&open);
+    assert_eq!(phone.read_signed(&grove()).unwrap_err().reason, Reason::UnsignedChange);
 }

@@ -1,5 +1,4 @@
-//! The CA certificates with which morpheus verifies the agents of a forest, and the key with which it identifies itself
-//! to them.
+//! The keys by which morpheus identifies the agents of a forest, and the key with which it identifies itself to them.
 //!
 //! They are read when the first request needs them. If they cannot be read, that request fails: nothing that a node
 //! writes, and no failure, makes morpheus accept a response without TLS.
@@ -8,7 +7,6 @@ use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use forest_core::cluster_record::ForestCredentials;
 use forest_core::id::{ForestId, NodeId};
 use forest_core::reason::Reason;
 use forest_core::secret::Secret;
@@ -24,40 +22,27 @@ const MIN_RELOAD_INTERVAL: Duration = Duration::from_secs(2);
 /// The means by which morpheus and the agents of one forest authenticate each other.
 #[derive(Debug)]
 pub(super) struct ForestTrust {
-    /// The trusted CA certificates as PEM.
-    pub(super) ca_pem: Arc<str>,
-    operator: Option<OperatorIdentity>,
-}
-
-#[derive(Debug)]
-struct OperatorIdentity {
-    key: OperatorKey,
-    forest: ForestId,
-    instance: String,
+    /// The document that lists the agents' keys.
+    pub(super) document: ForestDocument,
+    operator_key: Option<OperatorKey>,
 }
 
 impl ForestTrust {
-    /// Reads the CA from the signed document of `forest`, and this machine's operator key if it has one. Blocks.
+    /// Reads the signed document of `forest`, and this machine's operator key if it has one. Blocks.
     pub(super) fn read(registry_client: &RegistryClient, forest: &ForestId) -> Result<Self, CliError> {
-        let ForestDocument { credentials, instance, .. } = registry_client.read_signed(forest)?;
-        let operator =
-            registry_client.own_key()?.map(|key| OperatorIdentity { key, forest: forest.clone(), instance });
-        Ok(Self { operator, ..Self::anonymous(&credentials)? })
-    }
-
-    /// Trusts the CA of `credentials` without identifying this machine. Fails if they have no CA.
-    pub(super) fn anonymous(credentials: &ForestCredentials) -> Result<Self, CliError> {
-        let missing = || CliError::new(Reason::SecretsMissing, "the forest has none");
-        Ok(Self {
-            ca_pem: credentials.trusted_cas().ok_or_else(missing)?.certificates().into(),
-            operator: None,
-        })
+        let document = registry_client.read_signed(forest)?;
+        // The author of an open document chose its instance, and must not get a token that a closed forest accepts.
+        let operator_key = match &document.open_key {
+            Some(key) => Some(key.clone()),
+            None => registry_client.own_key()?,
+        };
+        Ok(Self { document, operator_key })
     }
 
     /// Returns a new view token for `node`, or `None` without an operator key.
     pub(super) fn view_token(&self, node: &NodeId) -> Option<Secret> {
-        let OperatorIdentity { key, forest, instance } = self.operator.as_ref()?;
-        ViewTokenAudience { forest, instance, node }.issue(key, Timestamp::now())
+        let ForestDocument { forest, instance, .. } = &self.document;
+        ViewTokenAudience { forest, instance, node }.issue(self.operator_key.as_ref()?, Timestamp::now())
     }
 }
 
@@ -74,7 +59,7 @@ struct ForestTrustSource {
 }
 
 impl ForestTrustCache {
-    /// Discards the copy, and takes the certificates from the blocking function `read` from now on.
+    /// Discards the copy, and takes the keys from the blocking function `read` from now on.
     pub(super) fn set_source(
         &self,
         read: impl Fn() -> Result<ForestTrust, CliError> + Send + Sync + 'static,
@@ -83,12 +68,12 @@ impl ForestTrustCache {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(source);
     }
 
-    /// Returns the certificates. A failed read is repeated after [`MIN_RELOAD_INTERVAL`].
+    /// Returns the keys. A failed read is repeated after [`MIN_RELOAD_INTERVAL`].
     pub(super) async fn get(&self) -> TrustReadResult {
         self.get_not_older_than(Duration::MAX).await
     }
 
-    /// Reads the certificates again, because the CA may have been rotated.
+    /// Reads the keys again, because a node may have been admitted.
     pub(super) async fn reload(&self) -> TrustReadResult {
         self.get_not_older_than(MIN_RELOAD_INTERVAL).await
     }
@@ -125,7 +110,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn failed_read_of_the_ca_is_repeated_after_the_reload_interval() {
+    async fn failed_read_of_the_keys_is_repeated_after_the_reload_interval() {
         let cache = ForestTrustCache::default();
         let reads = AtomicU32::new(1);
         cache.set_source(move || {

@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use crate::registry::document::{CorruptDocumentError, SharedDocument, check_size};
 use crate::registry::model::{Registry, type_mismatch, validate};
-use crate::registry::register::{NodeRegistration, register};
+use crate::registry::register::RegistrationIntent;
 use crate::registry::revision::increment_revision;
 
 impl SharedDocument for Registry {
@@ -44,11 +44,11 @@ impl SharedDocument for Registry {
         self.lacks_revision()
     }
 
-    /// Applies a serialized [`NodeRegistration`] that a waiting node has queued. A registration that fails, or needs
+    /// Applies a registration that a waiting node has queued. A registration that fails, or needs
     /// liveness probes of conflicting nodes, is left to the node itself.
     fn with_intent(&self, intent: &[u8]) -> Result<Option<Self>, CorruptDocumentError> {
-        let registration: NodeRegistration = serde_json::from_slice(intent)
+        let intent: RegistrationIntent = serde_json::from_slice(intent)
             .map_err(|err| CorruptDocumentError(format!("invalid queued node registration: {err}")))?;
-        Ok(register(self, &registration).ok().and_then(|change| change.registry))
+        Ok(intent.apply(self))
     }
 }

@@ -136,8 +136,14 @@ fn create_consumer_on(forest: &ScenarioForest, node: &ScenarioNode, mut config: 
 pub(super) fn revoke_a_node(scenario: &mut Scenario) {
     let forest = &mut scenario.forest;
     let node = expendable_node(forest);
+    let engine_pids = |forest: &ScenarioForest| -> Vec<_> {
+        forest.nodes().iter().map(|node| forest.health(node)["engine"]["pid"].take()).collect()
+    };
+    let before = engine_pids(forest);
     forest.kill(&node);
-    forest.run_ok(&format!("revoke grove {} --share-access-ended --timeout 5m", node.id));
+    forest.run_ok(&format!("revoke grove {} --timeout 5m", node.id));
+    // NimsForest restarts whenever it has to drop replicas.
+    assert!(forest.runs_nimsforest || engine_pids(forest).iter().all(|pid| before.contains(pid)));
     assert!(!forest.nodes().contains(&node));
 }
 
@@ -252,9 +258,7 @@ pub(super) fn add_and_remove_a_user(scenario: &mut Scenario) {
     forest.run_ok("user remove grove shop");
 }
 
-pub(super) fn rotate_the_passwords_and_the_ca(scenario: &mut Scenario) {
-    scenario.forest.run_ok("rotate-secrets grove --timeout 5m");
-    scenario.assert_agreement();
+pub(super) fn rotate_the_root_ca(scenario: &mut Scenario) {
     scenario.forest.run_ok("rotate-secrets grove --ca --timeout 5m");
     scenario.forest.run_ok("rotate-secrets grove --switch-ca --timeout 5m");
 }

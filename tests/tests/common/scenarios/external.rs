@@ -80,13 +80,13 @@ pub(super) fn ingress_server_waits_for_held(scenario: &mut Scenario) {
     wait_for_soil(forest, &pay_during(forest, &login, || ()), &HashSet::new());
 }
 
-pub(super) fn revoke_restarts_the_ingress_servers(scenario: &mut Scenario) {
+pub(super) fn revoke_restarts_no_ingress_server(scenario: &mut Scenario) {
     add_user(&scenario.forest, SHOP_USER);
     commands::revoke_a_node(scenario);
     let forest = &scenario.forest;
     for node in forest.nodes() {
         let starts = read_log(forest, &node, "ingress").matches("Starting nats-server").count();
-        assert!(starts > 1, "the ingress server of {} has kept its routes", node.id);
+        assert_eq!(starts, 1, "the ingress server of {} was restarted", node.id);
     }
     wait_for_soil(forest, &pay_during(forest, &add_user(forest, SHOP_USER), || ()), &HashSet::new());
 }

@@ -101,16 +101,17 @@ pub(super) fn killed_changes_of_credentials(scenario: &mut Scenario) {
             (&format!("operator add grove {key}"), Locked),
             (&format!("operator add grove {key}"), SignedOrDone),
             (&format!("operator remove grove {key}"), SignedOrDone),
-            ("rotate-secrets grove", Signed),
-            ("rotate-secrets grove", SignedAgain),
+            ("rotate-secrets grove --ca", SignedOrDone),
         ],
     );
-    kill_at(&scenario.forest, "rotate-secrets grove", Signed);
-    kill_at(&scenario.forest, "repair grove", Signed);
-    kill_and_recover(scenario, &[("repair grove", SignedAgain)]);
+    // The killed command may not have written the bundle that the probe needs.
+    scenario.forest.run_ok("rotate-secrets grove --ca");
+    let prepared = document(&scenario.forest).unwrap().next_root;
+    kill_at(&scenario.forest, "rotate-secrets grove --switch-ca", Signed);
+    kill_and_recover(scenario, &[("repair grove", SignedOrDone)]);
 
-    let ForestDocument { credentials, spec, operators, .. } = document(&scenario.forest).unwrap();
-    assert_eq!((credentials.rotation_progress().epoch, credentials.is_rotating), (3, false));
+    let ForestDocument { root, spec, operators, .. } = document(&scenario.forest).unwrap();
+    assert_eq!(Some(root), prepared);
     assert_eq!((spec.users.len(), operators.len()), (1, 1));
 
     // Even a finished `env` leaves the restart of the engines to the operator.
@@ -142,11 +143,11 @@ pub(super) fn killed_changes_of_streams(scenario: &mut Scenario) {
 }
 
 pub(super) fn killed_revocations(scenario: &mut Scenario) {
-    for stage in [Signed, EngineStopped] {
+    for stage in [Signed, SignedAgain] {
         let forest = &mut scenario.forest;
         let node = expendable_node(forest);
         forest.kill(&node);
-        kill_at(forest, &format!("revoke grove {} --share-access-ended", node.id), stage);
+        kill_at(forest, &format!("revoke grove {}", node.id), stage);
         follow_doctor(forest);
         assert!(!forest.nodes().contains(&node));
         scenario.assert_agreement();

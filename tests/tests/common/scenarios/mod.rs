@@ -13,6 +13,7 @@ mod external;
 mod faults;
 mod forest;
 mod gate;
+mod hostile_share;
 mod interrupted;
 mod plans;
 mod power_loss;
@@ -56,7 +57,7 @@ scenarios! {
 
     // Only one engine offers these commands.
     commands::add_and_remove_a_user:                nats_server(1) in Default;
-    commands::rotate_the_passwords_and_the_ca:      nats_server(3) in Slow;
+    commands::rotate_the_root_ca:                   nats_server(3) in Slow;
     commands::change_the_sync_interval:             nimsforest(3) in Slow;
     commands::promote_a_standby_node:               nimsforest(3) in Slow;
 
@@ -69,7 +70,7 @@ scenarios! {
     external::external_payments_outlast_restarts:   nimsforest(3) in Slow;
     external::every_protocol_passes_through_held:   nimsforest(1) in Slow;
     external::ingress_server_waits_for_held:        nimsforest(3) in Slow;
-    external::revoke_restarts_the_ingress_servers:  nimsforest(3) in Slow;
+    external::revoke_restarts_no_ingress_server:    nimsforest(3) in Slow;
 
     plans::shortcuts_plan_the_same_as_apply:        nats_server(3) in Slow;
     plans::replace_plans_the_same_as_apply:         nimsforest(1) in Slow;
@@ -99,6 +100,9 @@ scenarios! {
     faults::restore_drops_the_mqtt_consumers:       nats_server(3) in Slow;
     faults::old_disk_snapshot_rolls_a_stream_back:  nats_server(3) in Slow;
     faults::frozen_leader_answers_late:             nats_server(3) in Slow;
+
+    hostile_share::forgeries_change_nothing:        nats_server(3) in Slow;
+    hostile_share::replays_and_deletions_only_delay: nats_server(3) in Slow;
 
     power_loss::nimsforest_skips_no_task:           local_nimsforest(1) in Slow, nimsforest(3) in Slow;
     power_loss::killed_agent_finishes_advancing:    local_nimsforest(1) in Slow;

@@ -42,7 +42,7 @@ fn write_config(fixture: &EngineFixture, store: &Path) -> PathBuf {
         cluster: None,
     };
     let path = fixture.path(CONFIG_FILE_NAME);
-    write(&path, &config.render().text());
+    write(&path, config.render().text());
     path
 }
 

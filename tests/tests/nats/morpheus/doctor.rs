@@ -6,6 +6,7 @@ use std::io::Write as _;
 use std::net::TcpStream;
 use std::os::unix::fs::PermissionsExt as _;
 
+use forest_tests::command::run_with_timeout;
 use forest_tests::process::signal;
 use forest_tests::terminal::PtySession;
 use forest_tests::wait::wait_for_value;
@@ -31,8 +32,11 @@ fn wait_for_findings(cli: &LocalForestCliFixture, count: usize) -> Vec<Value> {
 #[test]
 #[ignore = "needs nats-server: make test"]
 fn doctor_command_reports_the_root_cause_and_redacts_secrets_in_the_support_bundle() {
+    const VARIABLE: &str = "value-of-a-variable";
     let cli = LocalForestCliFixture::new();
-    cli.run_ok(&["plant", "local", "medium", "--name", "grove"]);
+    let mut plant = cli.command(&["plant", "local", "medium", "--name", "grove", "--env", "TOKEN"]);
+    let output = run_with_timeout(plant.env("TOKEN", VARIABLE));
+    assert!(output.status.success(), "{output:?}");
     assert_eq!(wait_for_findings(&cli, 0), [Value::Null; 0]);
 
     let pids_of = |node: &str| {
@@ -59,23 +63,15 @@ fn doctor_command_reports_the_root_cause_and_redacts_secrets_in_the_support_bund
             && text.contains("; all streams available\n")
     });
 
-    // Simulate a log into which the passwords have leaked.
-    let local = cli.state.path().join("morpheus/local");
-    let secrets: Value =
-        serde_json::from_slice(&fs::read(local.join("secrets/grove.signed.json")).unwrap()).unwrap();
-    let passwords =
-        ["route", "sys"].map(|user| secrets["document"]["credentials"][user]["password"].as_str().unwrap());
-    let log = local.join("forests/grove/grove-node-1/agent.log");
+    // Simulate a log into which the variable has leaked.
+    let log = cli.share_dir().join("forests/grove/grove-node-1/agent.log");
     let mut log = fs::File::options().append(true).open(log).unwrap();
-    passwords
-        .iter()
-        .for_each(|password| writeln!(log, "{}  INFO canary {password}", Timestamp::now()).unwrap());
-
+    writeln!(log, "{}  INFO canary {VARIABLE}", Timestamp::now()).unwrap();
     writeln!(log, "{}  INFO route nats://route:earlier-canary@127.0.0.1:1", Timestamp::now()).unwrap();
 
     let logs =
         String::from_utf8(cli.command(&["logs", "grove", "grove-node-1"]).output().unwrap().stdout).unwrap();
-    assert_eq!(logs.matches("canary ***").count(), passwords.len(), "{logs}");
+    assert_eq!(logs.matches("canary ***").count(), 1, "{logs}");
     assert!(logs.contains("nats://route:***@127.0.0.1:1"), "{logs}");
 
     let path = cli.state.path().join("bundle.json");
@@ -87,8 +83,8 @@ fn doctor_command_reports_the_root_cause_and_redacts_secrets_in_the_support_bund
     let bundle: Value = serde_json::from_str(&text).unwrap();
     assert_eq!(bundle["nodes"].as_array().unwrap().len(), 3);
     assert!(bundle["logs"].as_array().unwrap().len() > 20, "{text}");
-    assert_eq!(text.matches("canary ***").count(), passwords.len());
-    assert!(passwords.iter().all(|password| !text.contains(password)));
+    assert_eq!(text.matches("canary ***").count(), 1);
+    assert!(!text.contains(VARIABLE));
     // An existing bundle file is not overwritten.
     assert_eq!(cli.run(&args).1["error"]["reason"], "local_state");
     assert_eq!(fs::read_to_string(&path).unwrap(), text);
@@ -130,7 +126,13 @@ fn doctor_names_each_client_url_at_which_no_handshake_completes() {
 
     // A server at its connection limit still accepts TCP connections, and still serves its agent.
     let address = cli.addresses("grove", 4222)[0];
-    let connections: Vec<_> = (0..64).map(|_| TcpStream::connect(address).unwrap()).collect();
+    let connect = |_| {
+        let mut connection = TcpStream::connect(address).unwrap();
+        // Without a login, the server would free the slot after two seconds. It refuses those above the limit.
+        let _ = connection.write_all(b"CONNECT {}\r\n");
+        connection
+    };
+    let connections: Vec<_> = (0..64).map(connect).collect();
     wait_for_failures(&[format!("nats://{address}: the handshake failed")]);
     drop(connections);
 
@@ -153,6 +155,8 @@ fn forest_without_nodes_is_not_healthy() {
     fs::write(&registry, r#"{"forests": {"grove": {"status": "active"}}, "nodes": {"grove": []}}"#).unwrap();
     let config = cli.config_path();
     fs::write(&config, format!("registry: {{ type: local, path: {} }}", registry.display())).unwrap();
+
+    cli.run_ok(&["operator", "init", "grove", "--config", &config]);
 
     let (code, doctor) = cli.run(&["doctor", "grove", "--config", &config]);
     assert_eq!(

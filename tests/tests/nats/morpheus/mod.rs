@@ -6,6 +6,7 @@ mod doctor;
 mod lifecycle;
 mod operator;
 mod quiet;
+mod sealed_share;
 mod server_options;
 mod streams;
 mod unsupported;

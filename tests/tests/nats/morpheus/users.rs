@@ -223,8 +223,6 @@ fn external_clients_need_their_key_and_are_limited_to_their_permissions() {
         wait_until("all three ingress servers are running again", || {
             (ingress_pids(&cli).len() == 3).then_some(())
         });
-        cli.run_ok(&["rotate-secrets", "grove"]);
-        publish(&client, "orders.new").await;
 
         // An agent restart does not restart the ingress server.
         let before = ingress_pids(&cli);

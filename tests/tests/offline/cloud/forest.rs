@@ -72,12 +72,12 @@ impl TempShare {
     }
 
     fn plan(&self) -> Option<ForestRecord> {
-        ForestRecord::read(&self.client, &self.client.read().unwrap(), &forest_id()).unwrap()
+        ForestRecord::read(&self.client, &self.client.read(&forest_id()).unwrap(), &forest_id()).unwrap()
     }
 
     #[track_caller]
     fn assert_empty(&self) {
-        let registry = self.client.read().unwrap();
+        let registry = self.client.read_unverified().unwrap();
         assert_eq!((registry.forest(&forest_id()), registry.entries(&forest_id()).len()), (None, 0));
         assert!(!self.cluster_record_path().exists());
     }
@@ -306,4 +306,26 @@ async fn teardown_cleans_up_after_the_cloud_api_token_expired_during_cluster_cre
     teardown(&fake, &share).await.unwrap();
     assert_no_resources(&fake);
     share.assert_empty();
+}
+
+#[tokio::test]
+async fn deleting_the_registry_while_a_server_is_created_deletes_no_existing_server() {
+    let fake = FakeHetzner::start();
+    let share = TempShare::new();
+    let offers = server_offers().await;
+    plant(&fake, &share, &offers, "one").await.unwrap();
+    let before = fake.project().resources("servers");
+    let deletion = async {
+        while fake.project().resources("servers").len() < 3 {
+            tokio::task::yield_now().await;
+        }
+        for name in ["registry.json", ".registry.last-good.json"] {
+            std::fs::remove_file(share.dir.path().join(name)).unwrap();
+        }
+    };
+
+    let (grown, ()) = tokio::join!(grow(&fake, &share, &offers, 1), deletion);
+
+    assert_eq!(grown.unwrap_err().reason, Reason::TornDown);
+    assert_eq!(fake.project().resources("servers"), before);
 }

@@ -116,7 +116,7 @@ fn backup_that_would_use_the_reserve_fails_and_doctor_reports_it_until_there_is_
 
 #[test]
 #[ignore = "slow: make test-slow"]
-fn verify_finds_damage_in_every_kind_of_file_and_a_full_backup_replaces_it() {
+fn verify_finds_damage_in_every_kind_of_file_and_the_next_backup_replaces_it() {
     let (cli, client) = plant_with_one_order();
     add_large_messages(&client, "orders", 1, 4);
     let dir = cli.state.path().join("copies");
@@ -140,7 +140,7 @@ fn verify_finds_damage_in_every_kind_of_file_and_a_full_backup_replaces_it() {
     flip_bit(&snapshot_file(&created, "orders", SnapshotFileKind::Archive));
     assert_failure(cli.run(&["backup", "restore", "grove", "--from", dir, "--overwrite"]), "backup_corrupt");
     assert_eq!(stored_message_count(&client, "orders"), 5);
-    cli.run_ok(&["backup", "create", "grove", "--to", dir, "--full"]);
+    assert_eq!(cli.run_ok(&["backup", "create", "grove", "--to", dir])["backup"]["recopied"][0], "orders");
     cli.run_ok(&verify);
 }
 

@@ -4,9 +4,12 @@ mod faults;
 mod recreate;
 mod remote;
 mod schedule;
+mod tampering;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
+use forest_core::backup::FileDigest;
+use forest_core::binary::Sha256;
 use serde_json::Value;
 
 use crate::common::cli_host::LocalForestCliFixture;
@@ -19,4 +22,15 @@ fn listed_backups(cli: &LocalForestCliFixture) -> Vec<Value> {
 /// Returns the directory of those backups, which need not exist yet.
 fn repository_path(cli: &LocalForestCliFixture) -> PathBuf {
     cli.run_ok(&["backup", "list", "grove"])["path"].as_str().unwrap().into()
+}
+
+/// Returns the directory of the local forests' registry.
+fn share_path(cli: &LocalForestCliFixture) -> PathBuf {
+    repository_path(cli).ancestors().nth(2).unwrap().to_owned()
+}
+
+/// Replaces a file of a backup, and returns its new digest.
+fn replace_file(path: &Path, content: &[u8]) -> FileDigest {
+    std::fs::write(path, content).unwrap();
+    FileDigest { bytes: content.len() as u64, sha256: Sha256::digest(content) }
 }

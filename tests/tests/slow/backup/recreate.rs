@@ -1,16 +1,17 @@
-//! A lost forest comes back from a backup and the operator's configuration alone, and never from a forged spec.
+//! A lost forest comes back from a backup and a recovery key alone, and never from a forged spec.
 
 use std::fs;
-use std::io::Write as _;
 
-use forest_core::backup::{BackupRecipient, encrypt_writer};
-use forest_core::cluster_record::ForestCredentials;
+use forest_core::backup::BackupIdentity;
 use forest_core::registry::SharedDocument as _;
-use forest_core::signed_document::{ForestDocument, OperatorKey};
+use forest_core::signed_document::OperatorKey;
 use forest_tests::client::BlockingJetStreamTestClient;
 use forest_tests::command::run_with_timeout;
+use forest_tests::secret_scan::files_containing;
+use forest_tests::signed;
 use serde_json::{Value, json};
 
+use super::{replace_file, share_path};
 use crate::common::backup::{add_message, assert_failure, read_manifest, stored_message_count};
 use crate::common::cli_host::LocalForestCliFixture;
 
@@ -18,29 +19,23 @@ const SPEC: &str = "name: grove
 engine: { env: [API_TOKEN] }
 server: { max_payload: 2MB, jetstream: { key: '${STORE_KEY}' } }
 users: { shop: { publish: [orders.>] } }
-backup: { every: 6h }";
+backup: { every: 6h, recipients: [RECOVERY_KEY] }";
 
-/// Returns a document that a client of the share has signed with its own key and encrypted to the operators.
-fn forged_document(created: &Value) -> Vec<u8> {
-    let (_, manifest) = read_manifest(created);
-    let key = OperatorKey::generate().unwrap();
-    let document = ForestDocument::new(
-        manifest.backup.forest_id,
-        manifest.backup.instance,
-        key.public_key().clone(),
-        ForestCredentials::generate(None),
-    );
-    let recipients: Vec<BackupRecipient> =
-        manifest.recipients.iter().map(|key| key.parse().unwrap()).collect();
-    let mut file = encrypt_writer(&recipients, Vec::new()).unwrap();
-    file.write_all(document.sign(&key).unwrap().file().render().as_bytes()).unwrap();
-    file.finish().unwrap()
-}
-
-fn signed_content(cli: &LocalForestCliFixture) -> Value {
-    let repository = super::repository_path(cli);
-    let file = repository.ancestors().nth(2).unwrap().join("secrets/grove.signed.json");
-    serde_json::from_slice::<Value>(&fs::read(file).unwrap()).unwrap()["document"].take()
+/// Adds a later backup whose operator and node are an attacker's, and returns the path of its manifest.
+fn add_forged_backup(created: &Value) -> String {
+    let (repository, mut manifest) = read_manifest(created);
+    let mut document = signed::new_document("grove");
+    let node_key = signed::admit(&mut document, "grove-node-1", tempfile::tempdir().unwrap().path());
+    let file = document.sign(&OperatorKey::generate().unwrap()).unwrap().file().render();
+    manifest.backup.id = "29990101-000000-000".parse().unwrap();
+    manifest.backup.instance.clone_from(&document.instance);
+    let document_path = repository.join(manifest.backup.id.document_path());
+    fs::create_dir(document_path.parent().unwrap()).unwrap();
+    manifest.document = replace_file(&document_path, file.as_bytes());
+    manifest.sign(&document, &node_key);
+    let path = repository.join(manifest.backup.id.manifest_path());
+    fs::write(&path, serde_json::to_vec(&manifest).unwrap()).unwrap();
+    path.display().to_string()
 }
 
 #[test]
@@ -48,14 +43,19 @@ fn signed_content(cli: &LocalForestCliFixture) -> Value {
 fn lost_forest_is_recreated_on_another_machine_only_from_a_spec_that_its_operator_signed() {
     let lost = LocalForestCliFixture::new();
     let secrets = [("API_TOKEN", "token-of-the-test"), ("STORE_KEY", "key-of-the-test")];
-    let applied = run_with_timeout(lost.apply_command(SPEC, &[]).envs(secrets));
+    let recovery_key = BackupIdentity::generate();
+    let spec = SPEC.replace("RECOVERY_KEY", &recovery_key.recipient().to_string());
+    let applied = run_with_timeout(lost.apply_command(&spec, &[]).envs(secrets));
     assert!(applied.status.success(), "{applied:?}");
     add_message(&BlockingJetStreamTestClient::connect(&lost.addresses("grove", 4222)), "orders", 1, "first");
     let dir = tempfile::tempdir().unwrap();
     let from = dir.path().to_str().unwrap();
     let created = lost.run_ok(&["backup", "create", "grove", "--to", from]);
-    let before = signed_content(&lost);
-    let config = fs::read(lost.run_ok(&["config", "path"])["path"].as_str().unwrap()).unwrap();
+    let before = signed::read_document(&share_path(&lost), "grove");
+    assert_eq!(
+        files_containing(dir.path(), &["token-of-the-test", "key-of-the-test", "PRIVATE KEY"]),
+        [""; 0]
+    );
     lost.run_ok(&["backup", "create", "grove"]);
     lost.run_ok(&["teardown", "grove"]);
     let seed_path = lost.state.path().join("config/morpheus/clients/grove/shop.nk");
@@ -63,27 +63,25 @@ fn lost_forest_is_recreated_on_another_machine_only_from_a_spec_that_its_operato
     drop(lost);
 
     let cli = LocalForestCliFixture::new();
-    let restore = [
-        "backup",
-        "restore",
-        "grove",
-        "--from",
-        from,
-        "--timeout",
-        "5m",
+    cli.run_ok(&["operator", "key"]);
+    let identity = cli.state.path().join("recovery.key");
+    fs::write(&identity, recovery_key.to_secret().expose()).unwrap();
+    let signer = before.operators[0].to_string();
+    let mut restore = vec!["backup", "restore", "grove", "--from", from, "--timeout", "5m"];
+    assert_failure(cli.run(&restore), "backup_untrusted");
+    restore.extend(["--signer", &signer]);
+    assert_failure(cli.run(&restore), "backup_key");
+    restore.extend([
+        "--identity",
+        identity.to_str().unwrap(),
         "--engine-binary",
         cli.engine.to_str().unwrap(),
-    ];
-    cli.run_ok(&["operator", "key"]);
-    assert_failure(cli.run(&restore), "backup_key");
-    fs::write(cli.run_ok(&["config", "path"])["path"].as_str().unwrap(), config).unwrap();
+    ]);
 
-    let (repository, manifest) = read_manifest(&created);
-    let document_path = repository.join(manifest.backup.id.document_path());
-    let genuine = fs::read(&document_path).unwrap();
-    fs::write(&document_path, forged_document(&created)).unwrap();
-    assert_failure(cli.run(&restore), "unsigned_change");
-    fs::write(&document_path, genuine).unwrap();
+    let forged = add_forged_backup(&created);
+    let from_forged: Vec<_> =
+        restore.iter().map(|&word| if word == from { forged.as_str() } else { word }).collect();
+    assert_failure(cli.run(&from_forged), "backup_untrusted");
     let older_server = forest_tests::nats::oldest_supported();
     let with_older_server = [&restore[..restore.len() - 1], &[older_server.to_str().unwrap()]].concat();
     if older_server != cli.engine {
@@ -92,24 +90,19 @@ fn lost_forest_is_recreated_on_another_machine_only_from_a_spec_that_its_operato
     cli.run_ok(&[&restore[..], &["--dry-run"]].concat());
     assert_eq!(cli.run_ok(&["list"])["forests"], json!([]));
 
-    cli.run_ok(&restore);
-    assert_eq!(
-        stored_message_count(&BlockingJetStreamTestClient::connect(&cli.addresses("grove", 4222)), "orders"),
-        1
-    );
-    let after = signed_content(&cli);
-    assert_eq!(
-        after["operations"].as_array().unwrap().len(),
-        1,
-        "the plant and the restore should share a record"
-    );
-    for key in ["spec", "user_credentials", "env"] {
-        assert!(
-            before[key].is_object() && after[key] == before[key],
-            "{key}: {} and {}",
-            before[key],
-            after[key]
-        );
+    assert_eq!(cli.run_ok(&restore)["details"]["backup"], created["backup"]);
+    let after = signed::read_document(&share_path(&cli), "grove");
+    assert_eq!(after.operations.len(), 1, "the plant and the restore should share a record");
+    assert_eq!(after.spec, before.spec);
+    assert_eq!(after.user_credentials, before.user_credentials);
+    for (name, value) in secrets {
+        assert_eq!(after.variables()[name].expose(), value);
     }
-    assert_ne!(after["credentials"], before["credentials"]);
+    assert_ne!(after.root.certificate, before.root.certificate);
+    assert_ne!(after.member_keys(), before.member_keys());
+    assert_eq!(after.former_members(), []);
+
+    let client = BlockingJetStreamTestClient::connect(&cli.addresses("grove", 4222));
+    add_message(&client, "orders", 1, "second");
+    assert_eq!(stored_message_count(&client, "orders"), 2);
 }

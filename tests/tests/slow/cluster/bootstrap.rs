@@ -5,26 +5,35 @@ use std::net::TcpListener;
 use std::path::Path;
 use std::time::Duration;
 
+use forest_core::signed_document::{Member, MemberState, Membership};
 use forest_tests::client::{BlockingJetStreamTestClient, create_stream_with_retry};
 use forest_tests::nats;
 use forest_tests::node::node_builder;
+use forest_tests::signed::{self, OPERATOR_KEY};
 use forest_tests::wait::{sleep_before_fault, wait_until};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use rustix::process::Signal;
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use crate::common::chaos::{ChaosKillTarget, kill_and_restart, run_rounds};
 use crate::common::cluster::TestForest;
 use crate::common::streams::replicated_stream_config;
 
-/// Creates a forest whose registry announces three founders (nodes that bootstrap the cluster), as morpheus would, and
+/// Creates a forest whose open document announces three joining nodes, as a planted one would, and
 /// starts `started_nodes` of them.
 fn forest_with_announced_founders(server: &Path, started_nodes: usize) -> TestForest {
     let mut forest = TestForest::new(server);
-    let founders = [1, 2, 3].map(|n| format!("grove-node-{n}"));
-    fs::create_dir_all(forest.registry().parent().unwrap()).unwrap();
-    fs::write(forest.registry(), json!({"forests": {"grove": {"founders": founders}}}).to_string()).unwrap();
+    let member = |n| Member {
+        id: format!("grove-node-{n}").parse().unwrap(),
+        state: MemberState::Joining,
+        replaces: None,
+    };
+    let mut document = signed::new_document("grove");
+    document.open_key = Some(OPERATOR_KEY.clone());
+    document.membership =
+        Some(Membership { members: (1..=3).map(member).collect(), ..Membership::default() });
+    signed::write_document(forest.registry().parent().unwrap(), &document, &OPERATOR_KEY);
     for _ in 0..started_nodes {
         forest.start_node();
     }

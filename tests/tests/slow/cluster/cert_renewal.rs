@@ -1,4 +1,4 @@
-//! Certificate renewal with a one-minute lifetime, and with a clock that is off by 23 hours. No route may be closed.
+//! Certificate renewal with a one-minute lifetime, and with shifted clocks. No route may be closed.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -14,6 +14,7 @@ use forest_tests::{fake_clock, http, nats, process};
 use rustix::process::Signal;
 
 use crate::common::cluster::TestForest;
+use crate::common::streams::create_orders_stream;
 
 /// Publish acknowledgement timeout, generous enough for any machine. Disconnections are detected by comparing routes
 /// instead.
@@ -84,7 +85,8 @@ fn short_lived_certificates_are_renewed_under_load_without_closing_routes() {
 
 /// Starts a node whose agent reads its clock offset from the file `clock`.
 fn node_with_fake_clock(forest: &TestForest, clock: &Path) -> Node {
-    let node = node_builder("grove-node-2", &forest.server).registry(forest.registry());
+    let node = node_builder(&format!("grove-node-{}", forest.nodes.len() + 1), &forest.server)
+        .registry(forest.registry());
     fake_clock::environment(clock).iter().fold(node, |node, (name, value)| node.env(name, value)).start()
 }
 
@@ -114,5 +116,47 @@ fn node_keeps_its_routes_when_the_agent_clock_is_off_by_23_hours() {
         process::signal(forest.nodes[1].engine_pid(), Signal::KILL);
         forest.wait_until_healthy();
     }
+    forest.stop();
+}
+
+/// The agents begin in the past, because the clock of nats-server cannot be shifted.
+#[test]
+#[ignore = "slow: make test-slow"]
+fn certificates_are_renewed_after_61_days_without_an_operator_and_with_the_same_pins() {
+    let mut forest = TestForest::new(&nats::server());
+    let clock = forest.share.path().join("clock");
+    fs::write(&clock, "-61d").unwrap();
+    for _ in 0..3 {
+        let node = node_with_fake_clock(&forest, &clock);
+        forest.nodes.push(node);
+    }
+    forest.wait_until_healthy();
+    let pins_and_document = |node: &Node| {
+        ["run/routes.pins.conf", "state/signed-document.json"]
+            .map(|file| fs::read_to_string(node.path(file)).unwrap())
+    };
+    let remaining_days = |node: &Node| {
+        let varz = http::get((node.ip, 8222).into(), "/varz").unwrap().json();
+        let not_after: jiff::Timestamp =
+            varz["cluster"]["tls_cert_not_after"].as_str().unwrap().parse().unwrap();
+        not_after.duration_since(jiff::Timestamp::now()).as_hours() / 24
+    };
+    assert!(forest.nodes.iter().all(|node| remaining_days(node) == 28));
+    let before: Vec<_> = forest.nodes.iter().map(pins_and_document).collect();
+    let routes_before = routes(&forest);
+
+    fs::write(&clock, "+0").unwrap();
+
+    for (node, before) in forest.nodes.iter().zip(before) {
+        wait_for_value("the server has a new certificate", || remaining_days(node), |days| *days == 89);
+        assert_eq!(pins_and_document(node), before);
+    }
+    assert!(routes(&forest).is_superset(&routes_before), "a route was closed");
+    // Only a new route uses the new certificates.
+    let pid = forest.nodes[1].engine_pid();
+    process::signal(pid, Signal::KILL);
+    forest.wait_until_restarted(&[(1, pid)]);
+    forest.wait_until_healthy();
+    create_orders_stream(&BlockingJetStreamTestClient::connect(&forest.client_addresses()));
     forest.stop();
 }

@@ -6,6 +6,7 @@ use async_nats::jetstream::stream;
 use forest_tests::client::{BackgroundPublisher, BlockingJetStreamTestClient, create_stream_with_retry};
 use forest_tests::hangfs::HangingFuseFilesystem;
 use forest_tests::node::{Node, node_builder};
+use forest_tests::statements;
 use forest_tests::stream_contents::stored_numbers;
 use forest_tests::wait::{wait_for_value, wait_until};
 use forest_tests::{nats, process};
@@ -21,16 +22,10 @@ fn agent_applies_a_registry_change_without_waiting_for_the_poll_interval() {
     // The poll interval is much longer than the test's timeout.
     let mut node = node_builder("grove-node-1", &nats::server()).poll_interval("10m").start();
     node.wait_until_healthy();
-    let text = fs::read_to_string(&node.registry).unwrap();
-    let mut registry: Value = serde_json::from_str(&text).unwrap();
-    let peer = serde_json::json!({"id": "grove-node-2", "ip": "127.0.0.9", "forest_id": "grove"});
-    registry["nodes"]["grove"].as_array_mut().unwrap().push(peer);
-    let new = node.registry.with_extension("new");
-    fs::write(&new, registry.to_string()).unwrap();
-    fs::rename(&new, &node.registry).unwrap();
+    statements::add_member(&node.registry, "grove-node-2", "127.0.0.9");
     wait_until("the engine's config has a route to the new peer", || {
         let config = fs::read_to_string(node.path("run/nats-server.conf")).unwrap();
-        config.contains("@127.0.0.9:6222").then_some(())
+        config.contains("127.0.0.9:6222").then_some(())
     });
     assert_eq!(node.stop(), Some(0));
 }

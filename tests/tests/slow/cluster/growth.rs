@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use async_nats::jetstream::context::CreateStreamErrorKind;
 use async_nats::jetstream::{consumer, stream};
-use forest_core::cluster_record::Credentials;
 use forest_jetstream::client::NatsClient;
 use forest_jetstream::system;
 use forest_tests::client::{
     BackgroundConsumer, BackgroundPublisher, BlockingJetStreamTestClient, create_stream_with_retry,
 };
 use forest_tests::nats;
+use forest_tests::signed::read_node_key;
 use forest_tests::stream_contents::stored_numbers;
 use forest_tests::wait::wait_until;
 
@@ -127,9 +127,7 @@ fn stream_replicas_are_never_placed_on_the_quorum_witness_server() {
 
 /// Transfers meta leadership to the server of `node`.
 fn transfer_meta_leadership(forest: &TestForest, node: &str) {
-    let record = forest.cluster_record_json()["sys"].clone();
-    let text = |key: &str| record[key].as_str().unwrap().to_owned();
-    let sys = Credentials { user: text("user"), password: text("password").into() };
+    let sys = read_node_key(&forest.nodes.last().unwrap().path("state"));
     let address = forest.nodes.last().unwrap().client_address();
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let request_timeout = Duration::from_secs(5);

@@ -1,5 +1,6 @@
 //! Forests of several agents, driven without morpheus.
 
+mod admission;
 mod bootstrap;
 mod cert_renewal;
 mod chaos;

@@ -24,8 +24,8 @@ use serde_json::{Value, json};
 use crate::common::cloud::{cloud_with_backing, healthy_cloud};
 
 /// Every path that the agent's port serves.
-const AGENT_PATHS: [&str; 8] =
-    ["/", "/health", "/livez", "/readyz", "/events", "/forest", "/streams", "/metrics"];
+const AGENT_PATHS: [&str; 9] =
+    ["/", "/health", "/livez", "/readyz", "/events", "/forest", "/streams", "/metrics", "/document"];
 
 /// An ssh that runs the real one against a real sshd, which has the host key in `$HOME/host_key`.
 const SSH_TO_REAL_SSHD: &str = r#"#!/bin/sh
@@ -100,7 +100,7 @@ fn default_forest_reveals_no_stream_name_subject_or_node_address_to_an_outside_h
     assert_eq!(other_monitoring_sources(&cloud), ["2001:db8:f0e5::/64"]);
 
     let outside = cloud.add_outside_host();
-    let ca = signed::read_document(&cloud.share_dir(), "grove").credentials.ca.unwrap().certificate;
+    let ca = signed::read_document(&cloud.share_dir(), "grove").root.certificate;
     for server @ (host, ip) in &servers {
         let listeners = network.run(*host, &["ss", "-Hltn"]).unwrap();
         let port = |line: &str| line.split_whitespace().nth(3)?.rsplit(':').next()?.parse::<u16>().ok();
@@ -114,9 +114,15 @@ fn default_forest_reveals_no_stream_name_subject_or_node_address_to_an_outside_h
             assert_eq!(leaks(&body), [""; 0], "{path}: {body}");
         }
         let livez: Value = serde_json::from_str(&get(outside, (*ip, 8223).into(), "/livez")).unwrap();
-        let node = ServerName::try_from(livez["node_id"].as_str().unwrap().to_owned()).unwrap();
+        let node = livez["node_id"].as_str().unwrap();
         let connect = |port: u16| network.in_namespace(outside, || TcpStream::connect((*ip, port))).unwrap();
-        let certificate = fetch_certificate(connect(8223), &ca, node);
+        // The agent's certificate is self-signed, so any other of its name and key verifies it.
+        let own = cloud
+            .node_key(node)
+            .issue_agent_certificate(&node.parse().unwrap(), jiff::Timestamp::now())
+            .unwrap();
+        let certificate =
+            fetch_certificate(connect(8223), &own.certificate, node.to_owned().try_into().unwrap());
         assert!(!all_addresses.iter().any(|address| lists_address(&certificate, *address)));
 
         let ingress = connect(4224);
@@ -227,9 +233,9 @@ fn agent_that_responds_only_without_tls_is_never_believed() {
         assert_eq!((&report["cpu_high"], &report["added"]), (&json!(false), &json!([])), "{report:#}");
     };
     assert_not_believed(&cli, "TLS connection");
-    // A machine that has never seen the forest has no copy of its CA.
+    // A machine that has never seen the forest knows no key.
     fs::remove_dir_all(cloud.share_dir().join("secrets")).unwrap();
-    assert_not_believed(&cloud.cli_host(), "CA is unknown");
+    assert_not_believed(&cloud.cli_host(), "grove-node-1");
 }
 
 #[test]

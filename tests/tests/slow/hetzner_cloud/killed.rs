@@ -7,9 +7,9 @@ use forest_tests::cloud::cli_host::{run_command, wait_for_output};
 use forest_tests::cloud::{CloudServerSimulationMode, OperatorMachineFixture, SimulatedCloud};
 use forest_tests::command::RunningCommand;
 use forest_tests::fake_hetzner::{ApiFaultInjectionRule, InjectedApiFault};
-use forest_tests::nats;
 use forest_tests::process::signal;
 use forest_tests::wait::{WAIT_TIMEOUT, sleep_poll_interval, wait_until};
+use forest_tests::{nats, signed};
 use rustix::process::Signal;
 
 use crate::common::cloud::{assert_exact_resources, assert_no_leftovers, cloud_with_backing, healthy_cloud};
@@ -128,4 +128,36 @@ fn ctrl_c_during_cluster_creation_keeps_cloud_servers_and_prints_how_to_resume_o
     assert_eq!(cloud.api.project().resources("servers").len(), 2);
     run_command(&mut teardown(&cli)).assert_exit_code(0);
     assert_no_leftovers(&cloud);
+}
+
+#[test]
+#[ignore = "slow: make test-slow"]
+fn server_that_a_killed_command_creates_late_is_admitted_with_the_key_that_it_has() {
+    let (cloud, cli) = healthy_cloud();
+    let start = |fault| {
+        cloud.api.inject(ApiFaultInjectionRule::on("POST", "/servers", fault));
+        RunningCommand::new(
+            &mut cli.plant_command(&nats::server(), &["small", "--name", "grove", "--timeout", "60"]),
+        )
+    };
+    let is_admitted = |key| {
+        signed::read_document(&cloud.share_dir(), "grove").admits(&"grove-node-1".parse().unwrap(), key)
+    };
+    let mut killed = start(InjectedApiFault::HangAfterExecuting);
+    wait_until("the server runs", || (cloud.host_count() == 1).then_some(()));
+    killed.kill();
+    let first_key = cloud.node_key("grove-node-1");
+    assert!(is_admitted(first_key.public_key()));
+
+    // The server appears only after the second command has decided to create it.
+    let hidden = std::mem::take(cloud.api.project().table("servers"));
+    let resumed = start(InjectedApiFault::Hold);
+    wait_until("another key is sent", || (cloud.node_key("grove-node-1") != first_key).then_some(()));
+    assert!(!is_admitted(first_key.public_key()));
+    *cloud.api.project().table("servers") = hidden;
+    cloud.api.project().fault_rules.clear();
+
+    wait_for_output(resumed).assert_exit_code(0);
+    assert!(is_admitted(first_key.public_key()));
+    assert_exact_resources(&cloud, 1);
 }

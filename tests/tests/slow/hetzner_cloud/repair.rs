@@ -6,7 +6,10 @@ use forest_tests::cloud::{
 };
 use forest_tests::command::RunningCommand;
 use forest_tests::fake_hetzner::{ApiFaultInjectionRule, InjectedApiFault};
-use forest_tests::nats;
+use forest_tests::process::signal;
+use forest_tests::wait::wait_for_value;
+use forest_tests::{nats, signed};
+use rustix::process::Signal;
 use serde_json::json;
 
 use crate::common::cloud::{assert_exact_resources, healthy_cloud, reported_node_ids};
@@ -22,7 +25,7 @@ fn plant_forest(nodes: &str) -> (SimulatedCloud, OperatorMachineFixture) {
 
 #[test]
 #[ignore = "slow: make test-slow"]
-fn repair_recreates_missing_cloud_servers_and_removes_orphaned_servers_and_registry_entries() {
+fn repair_recreates_missing_cloud_servers_and_removes_orphaned_servers_and_forged_entries() {
     let (cloud, cli) = plant_forest("3");
     cli.run(&["status", "grove"]).assert_exit_code(0);
     cloud.delete_out_of_band("grove-node-2");
@@ -33,10 +36,8 @@ fn repair_recreates_missing_cloud_servers_and_removes_orphaned_servers_and_regis
     });
     let status = cli.run(&["status", "grove", "--json"]).assert_exit_code(4).json();
     assert_matches_schema("status", &status);
-    assert_eq!(
-        status["orphans"],
-        json!([{"kind": "server", "id": "grove-node-9"}, {"kind": "entry", "id": "grove-node-8"}])
-    );
+    assert_eq!(status["orphans"], json!([{"kind": "server", "id": "grove-node-9"}]));
+    assert_eq!(status["share"]["findings"][0]["reason"], "share_tampered", "{status:#}");
     // The fake agents list no streams, so what was on the missing server is unknown.
     let refused = cli.run(&["repair", "grove", "--yes", "--json"]).assert_exit_code(1).json();
     assert_eq!(refused["error"]["reason"], "data_at_risk", "{refused:#}");
@@ -55,7 +56,13 @@ fn repair_recreates_missing_cloud_servers_and_removes_orphaned_servers_and_regis
     cli.run(&["status", "grove"]).assert_exit_code(0);
     let entries = &cloud.registry()["nodes"]["grove"];
     assert_eq!(entries.as_array().unwrap().len(), 3, "{entries}");
-    assert!(cloud.registry()["forests"]["grove"]["removed"]["grove-node-8"].is_string());
+    let is_admitted = cloud
+        .api
+        .project()
+        .request_log
+        .iter()
+        .any(|request| request.body.to_string().contains("2001:db8::8/"));
+    assert!(!is_admitted, "the cloud firewall has admitted the forged entry");
     let second_repair = cli.run(&["repair", "grove", "--json"]).assert_exit_code(0).json();
     assert_eq!(second_repair["result"], "unchanged");
 }
@@ -162,4 +169,24 @@ fn concurrent_autoscaling_commands_add_only_one_node() {
     let both = [&cli, &other].map(|cli| RunningCommand::new(&mut cli.command(&["grow", "grove", "--auto"])));
     let _ = both.map(|command| wait_for_output(command).assert_exit_code(0));
     assert_exact_resources(&cloud, 2);
+}
+
+#[test]
+#[ignore = "slow: make test-slow"]
+fn agent_with_an_unlisted_key_is_not_believed_until_repair_has_asked_its_machine_over_ssh() {
+    let (cloud, cli) = healthy_cloud();
+    cloud.set_backing(CloudServerSimulationMode::Machine);
+    run_command(&mut cli.plant_command(&nats::server(), &["small", "--name", "grove"])).assert_exit_code(0);
+    cloud.grant_ssh_access(&cli);
+    let status = || cli.run(&["status", "grove"]);
+
+    cloud.for_each_machine(|machine| {
+        std::fs::remove_file(machine.disk_dir().join("var-lib/forest-agent/node.key")).unwrap();
+        signal(machine.pid(), Signal::HUP);
+    });
+    wait_for_value("the new key is refused", status, |status| status.stdout.contains("lists another key"));
+    cli.run(&["repair", "grove", "--yes", "--timeout", "5m"]).assert_exit_code(0);
+
+    wait_for_value("the forest is healthy", status, |status| status.code == Some(0));
+    assert_eq!(signed::read_document(&cloud.share_dir(), "grove").former_members().len(), 1);
 }

@@ -11,11 +11,9 @@ use std::time::Duration;
 use async_nats::jetstream::{self, stream};
 use async_nats::{Client, ConnectError, ConnectOptions, Event};
 use forest_tests::client::{BlockingJetStreamTestClient, create_stream_with_retry};
-use forest_tests::process::signal;
 use forest_tests::wait::{WAIT_TIMEOUT, wait_for_value, wait_until};
 use forest_tests::{command, http};
 use futures::StreamExt as _;
-use rustix::process::Signal;
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 use tokio::time::{interval, timeout};
@@ -146,24 +144,6 @@ async fn publish_steadily(
 
 #[test]
 #[ignore = "slow: make test-slow"]
-fn no_external_publish_fails_during_a_rotation_even_if_servers_have_restarted_since_the_last_one() {
-    let forest = ForestWithUser::plant("medium", &[]);
-    let cli = &forest.cli;
-    cli.wait_for_members("grove");
-    forest.create_stream();
-    forest.run_under_load(&["rotate-secrets", "grove"]);
-    forest.run_under_load(&["rotate-secrets", "grove"]);
-
-    // The other servers still have URLs with the first password for these two.
-    let (ingress, _) = cli.processes().into_iter().find(|(_, line)| line.contains("ingress.conf")).unwrap();
-    signal(ingress, Signal::KILL);
-    cli.run_ok(&["restart", "grove", "grove-node-2"]);
-    cli.wait_until_healthy("grove", 3);
-    forest.run_under_load(&["rotate-secrets", "grove"]);
-}
-
-#[test]
-#[ignore = "slow: make test-slow"]
 fn ca_is_switched_only_after_a_bundle_with_both_cas_was_published_and_the_switch_was_confirmed() {
     let forest = ForestWithUser::plant("small", &[]);
     let cli = &forest.cli;
@@ -182,9 +162,8 @@ fn ca_is_switched_only_after_a_bundle_with_both_cas_was_published_and_the_switch
     let bundle = read_published();
     assert_ne!(bundle, discarded_bundle);
 
-    // Neither a repetition, a plain rotation nor an unconfirmed switch changes the CA or the bundle.
+    // Neither a repetition nor an unconfirmed switch changes the CA or the bundle.
     cli.run_ok(&["rotate-secrets", "grove", "--ca"]);
-    forest.run_under_load(&["rotate-secrets", "grove"]);
     let unconfirmed = command::run_with_timeout(&mut cli.raw_command(&switch));
     assert!(!unconfirmed.status.success());
     assert!(String::from_utf8_lossy(&unconfirmed.stderr).contains("locked out"), "{unconfirmed:?}");

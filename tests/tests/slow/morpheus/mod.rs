@@ -1,5 +1,6 @@
 //! morpheus with real agents and real nats-servers.
 
+mod admission;
 mod apply;
 mod backup_data;
 mod binary_cache;

@@ -3,18 +3,17 @@
 
 use std::fs;
 
-use forest_core::cluster_record::{ExternalNatsUser, UserPermissions};
+use forest_core::node_key::{NodeKey, NodePublicKey};
 use forest_core::signed_document::OperatorKey;
 use forest_tests::nimsforest::NimsforestFixture;
 use forest_tests::node::node_builder;
+use forest_tests::secret_scan::files_containing;
 use forest_tests::wait::{wait_for_value, wait_until};
 use forest_tests::{command, nats, signed};
 use serde_json::{Value, json};
 
 use crate::common::cli_host::LocalForestCliFixture;
 use crate::common::schema::assert_matches_schema;
-
-const USER_KEY: &str = "UDXU4RCSJNZOIQHZNWXHXORDPRTGNJAHAHFRGZNEEJCPQTT2M7NLCNF4";
 
 impl LocalForestCliFixture {
     /// Runs morpheus as the operator who has `key`, and returns its JSON output.
@@ -24,8 +23,8 @@ impl LocalForestCliFixture {
         serde_json::from_slice(&output.stdout).unwrap()
     }
 
-    /// Waits until the check `registry:entry` of every node has `reason`, and returns the health reports.
-    fn wait_for_registry_reason(&self, reason: &Value) -> Vec<Value> {
+    /// Waits until the check `registry:entry` of every node has `reason`.
+    fn wait_for_registry_reason(&self, reason: &Value) {
         let reports = || {
             let nodes = self.run(&["status", "grove"]).1["nodes"].as_array().unwrap().clone();
             nodes.iter().map(|node| node["health"].clone()).collect::<Vec<_>>()
@@ -33,7 +32,7 @@ impl LocalForestCliFixture {
         let has_reason = |health: &Value| health["checks"]["registry:entry"][0]["reason"] == *reason;
         wait_for_value(&format!("every node reports {reason}"), reports, |reports| {
             reports.iter().all(has_reason)
-        })
+        });
     }
 
     fn user_names(&self) -> Vec<Value> {
@@ -57,7 +56,9 @@ fn replayed_or_deleted_document_does_not_bring_back_a_removed_user() {
     wait_until("the node restores the document", || (fs::read(&file).ok()? == current).then_some(()));
 
     fs::write(&file, &replayed).unwrap();
-    assert_eq!(cli.wait_for_registry_reason(&json!("document_outdated"))[0]["ingress"], Value::Null);
+    wait_until("the node replaces the replayed document", || {
+        (fs::read(&file).ok()? == current).then_some(())
+    });
     assert_eq!(cli.user_names(), [""; 0]);
 
     // A machine that has never seen the newer document gets it from the nodes before it signs or adds a node.
@@ -76,10 +77,19 @@ fn replayed_or_deleted_document_does_not_bring_back_a_removed_user() {
 fn operator_keys_can_be_added_and_removed_and_root_access_replaces_a_lost_one() {
     let cli = LocalForestCliFixture::new();
     cli.run_ok(&["plant", "local", "small", "--name", "grove"]);
-    let engines = cli.engine_pids();
     let first = cli.run_ok(&["operator", "key"]);
     assert_matches_schema("operator-key", &first);
-    let [second, third] = [2, 3].map(|_| OperatorKey::generate().unwrap());
+    let second = OperatorKey::generate().unwrap();
+    let third = signed::OPERATOR_KEY.clone();
+    let document = || signed::read_document(&cli.share_dir(), "grove");
+    let set_variable = || {
+        let output =
+            command::run_with_timeout(cli.command(&["env", "grove", "TOKEN"]).env("TOKEN", "canary"));
+        assert!(output.status.success(), "{output:?}");
+    };
+    set_variable();
+    cli.run_ok(&["restart", "grove"]);
+    let engines = cli.engine_pids();
     let second_public = second.public_key().to_string();
     let add_user = |key, name| cli.run_as(key, &["user", "add", "grove", name])["error"]["reason"].clone();
     assert_eq!(add_user(&second, "app"), "operator_key");
@@ -89,9 +99,11 @@ fn operator_keys_can_be_added_and_removed_and_root_access_replaces_a_lost_one() 
     assert_eq!(added["details"]["keys"], json!([first["key"], second_public]));
     assert_eq!(add_user(&second, "app"), Value::Null);
 
-    cli.run_ok(&["operator", "remove", "grove", &second_public]);
+    let removed = cli.run_ok(&["operator", "remove", "grove", &second_public]);
+    assert!(removed["details"]["exposed"].to_string().contains("morpheus env grove TOKEN"), "{removed:#}");
+    assert_eq!(cli.run_as(&second, &["env", "grove"])["error"]["reason"], "operator_key");
     assert_eq!(add_user(&second, "shop"), "operator_key");
-    let mut by_removed_key = signed::read_document(&cli.share_dir(), "grove");
+    let mut by_removed_key = document();
     by_removed_key.counter += 1;
     signed::write_document(&cli.share_dir(), &by_removed_key, &second);
     cli.wait_for_registry_reason(&json!("unsigned_change"));
@@ -99,6 +111,7 @@ fn operator_keys_can_be_added_and_removed_and_root_access_replaces_a_lost_one() 
     cli.wait_for_registry_reason(&Value::Null);
 
     // The machine with the first key is lost.
+    let before = document();
     for dir in ["config", "morpheus/documents"] {
         fs::remove_dir_all(cli.state.path().join(dir)).unwrap();
     }
@@ -111,56 +124,32 @@ fn operator_keys_can_be_added_and_removed_and_root_access_replaces_a_lost_one() 
     );
     assert_eq!(add_user(&third, "shop"), Value::Null);
     assert_eq!(cli.user_names(), ["app", "shop"]);
+    let after = document();
+    assert_eq!(after.env["TOKEN"].expose(), "canary");
+    assert_eq!((&after.first_instance, after.member_keys()), (&before.first_instance, before.member_keys()));
+    assert_eq!(cli.run_as(&third, &["rotate-secrets", "grove", "--switch-ca"])["error"], Value::Null);
+    assert!(!after.root.has_key() && document().root.has_key());
     cli.assert_engines_not_restarted(&engines);
 
-    let old = cli.record().credentials;
-    assert_eq!(cli.run_as(&third, &["operator", "recover", "grove", "--from-scratch"])["error"], Value::Null);
+    // A thief of the key admits a node of their own, and knows the key of the root.
+    let mut by_thief = document();
+    by_thief.counter += 1;
+    by_thief.admit(&"canary".parse().unwrap(), NodeKey::generate().unwrap().public_key()).unwrap();
+    signed::write_document(&cli.share_dir(), &by_thief, &third);
+    cli.run_ok(&["operator", "recover", "grove", "--from-scratch"]);
     assert_eq!(cli.user_names(), [""; 0]);
-    assert_ne!(cli.record().credentials.ca, old.ca);
+    assert_eq!(document().member_keys(), before.member_keys());
+    assert_ne!(document().root.certificate, by_thief.root.certificate);
+    assert!(document().env.is_empty());
+    set_variable();
     cli.wait_until_healthy("grove", 1);
+    cli.run_ok(&["user", "add", "grove", "new"]);
     cli.run_ok(&["teardown", "grove"]);
 }
 
 #[test]
 #[ignore = "slow: make test-slow"]
-fn nodes_that_were_set_up_by_hand_run_without_a_key_and_accept_users_once_they_pin_one() {
-    let cli = LocalForestCliFixture::new();
-    let first = node_builder("grove-node-1", &nats::server()).start();
-    first.wait_until_healthy();
-    let share = first.path("share");
-    let config = cli.config_path();
-    fs::write(&config, format!("registry:\n  type: local\n  path: {}\n", first.registry.display())).unwrap();
-
-    let initialized = cli.run_as(&signed::OPERATOR_KEY, &["operator", "init", "grove", "--config", &config]);
-    first.wait_for_reason("registry:entry", "unsigned_change");
-    let pin: Vec<&str> = initialized["details"]["pin_command"].as_str().unwrap().split(' ').skip(1).collect();
-    let pinned = first.run(&[&pin[..], &["--json"]].concat());
-    assert_matches_schema("pin", &serde_json::from_slice(&pinned.stdout).unwrap());
-    let mut document = signed::read_document(&share, "grove");
-    let ca = document.credentials.ca.as_ref().unwrap().fingerprint();
-    let uses_signed_ca =
-        |health: &Value| health["status"] == "pass" && health["certificate"]["ca_fingerprint"] == ca;
-    wait_for_value("the first node uses the signed CA", || first.health(), uses_signed_ca);
-
-    let keyless = node_builder("grove-node-2", &nats::server()).registry(&first.registry).start();
-    wait_for_value("the node without a key has joined", || keyless.health(), uses_signed_ca);
-    document.counter += 1;
-    document.set_user(ExternalNatsUser {
-        name: "app".parse().unwrap(),
-        key: USER_KEY.parse().unwrap(),
-        permissions: UserPermissions::Unrestricted,
-    });
-    signed::write_document(&share, &document, &signed::OPERATOR_KEY);
-    wait_until("the first node accepts the user", || first.health()["ingress"].is_object().then_some(()));
-    let has_document =
-        |health: &Value| health["signed_document"]["counter"] == 2 && health["status"] == "pass";
-    wait_for_value("the node without a key has the document", || keyless.health(), has_document);
-    assert!(!keyless.path("run/ingress.conf").exists() && first.path("run/ingress.conf").exists());
-}
-
-#[test]
-#[ignore = "slow: make test-slow"]
-fn forest_that_was_set_up_by_hand_follows_a_spec_and_rotates_its_credentials() {
+fn open_forest_is_closed_once_all_nodes_pin_the_key_and_then_follows_a_spec_and_revokes_a_node() {
     let cli = LocalForestCliFixture::new();
     let first = node_builder("grove-node-1", &nats::server()).start();
     first.wait_until_healthy();
@@ -177,13 +166,29 @@ fn forest_that_was_set_up_by_hand_follows_a_spec_and_rotates_its_credentials() {
     };
     let refused = run(&["user", "add", "grove", "shop"]);
     assert!(refused["error"]["message"].as_str().unwrap().contains("operator init grove"), "{refused:#}");
-    let initialized = run(&["operator", "init", "grove"]);
+    let share = first.path("share");
+    let open = signed::read_document(&share, "grove");
+    let engine_pids = || nodes.map(|node| node.health()["engine"]["pid"].take());
+    let engines = engine_pids();
+    let init = || run(&["operator", "init", "grove"]);
+
+    let initialized = init();
+    let is_shown = |key: &NodePublicKey| initialized["changes"].to_string().contains(&key.fingerprint());
+    assert!(open.member_keys().values().all(is_shown), "{initialized:#}");
     let pin: Vec<&str> = initialized["details"]["pin_command"].as_str().unwrap().split(' ').skip(1).collect();
-    assert!(first.run(&pin).status.success());
-    let names_second_node = |output: &Value| output["error"].to_string().contains("the node grove-node-2,");
-    wait_for_value("apply reports the node without a key", || apply(""), names_second_node);
-    assert!(second.run(&pin).status.success());
-    wait_for_value("the node has the key", || second.health(), |health| health["ignores_spec"] == false);
+    for (node, remaining) in nodes.into_iter().zip([json!(["grove-node-2"]), json!([])]) {
+        let pinned = node.run(&[&pin[..], &["--json"]].concat());
+        assert_matches_schema("pin", &serde_json::from_slice(&pinned.stdout).unwrap());
+        wait_for_value("the command names the nodes that remain", init, |output| {
+            output["details"]["unpinned"] == remaining
+        });
+    }
+    let old_root = open.root.certificate.lines().nth(1).unwrap();
+    assert_eq!(
+        files_containing(&share, &[open.open_key.as_ref().unwrap().seed().expose(), old_root]),
+        [""; 0]
+    );
+    assert_eq!(engine_pids(), engines);
     wait_for_value(
         "the forest is healthy",
         || run(&["status", "grove"]),
@@ -200,17 +205,24 @@ fn forest_that_was_set_up_by_hand_follows_a_spec_and_rotates_its_credentials() {
     assert_eq!(run(&["user", "add", "grove", "app"])["details"]["user"], "app");
     assert_eq!(run(&["export", "grove"])["users"].as_object().unwrap().len(), 2);
 
-    assert_eq!(run(&["rotate-secrets", "grove"])["error"], Value::Null);
-    let password = signed::read_document(&first.path("share"), "grove").credentials.route.password;
-    for node in nodes {
-        assert_eq!(node.health()["rotation"]["epoch"], 1);
-        assert!(fs::read_to_string(node.path("run/ingress.conf")).unwrap().contains(password.expose()));
+    for step in ["--ca", "--switch-ca"] {
+        assert_eq!(run(&["rotate-secrets", "grove", step])["error"], Value::Null);
     }
+    let root = signed::read_document(&share, "grove").root.fingerprint();
+    assert!(nodes.iter().all(|node| node.health()["certificate"]["ca_fingerprint"] == root));
+
+    let revoked = run(&["revoke", "grove", "grove-node-2"]);
+    assert_eq!(revoked["error"], Value::Null);
+    assert!(revoked["details"]["next_steps"].to_string().contains("forget grove-node-2 --compromised"));
+    let forgotten = first.run(&["forget", "grove-node-2", "--compromised"]);
+    assert!(forgotten.status.success(), "{forgotten:?}");
+    first.wait_until_healthy();
+    assert_eq!(run(&["user", "add", "grove", "late"])["error"], Value::Null);
 }
 
 #[test]
 #[ignore = "slow: make test-slow"]
-fn user_is_added_to_a_nimsforest_forest_that_was_set_up_by_hand() {
+fn nimsforest_forest_that_was_set_up_by_hand_gets_a_user_and_a_new_root() {
     let mut forest = NimsforestFixture::new(1);
     forest.start_node();
     forest.wait_until_healthy(2);
@@ -224,10 +236,15 @@ fn user_is_added_to_a_nimsforest_forest_that_was_set_up_by_hand() {
         let pin: Vec<&str> =
             initialized["details"]["pin_command"].as_str().unwrap().split(' ').skip(1).collect();
         assert!(forest.nodes[0].run(&pin).status.success());
-        let is_pinned = |status: &Value| status["nodes"][0]["health"]["signed_document"].is_object();
+        let is_pinned = |status: &Value| status["nodes"][0]["health"]["ignores_spec"] == false;
         wait_for_value("the node follows the signed document", || run(&["status", "grove"]), is_pinned);
         let added = run(&["user", "add", "grove", "shop", "--publish", "river.>"]);
         assert_eq!(added["result"], "applied", "{added:#}");
         assert!(forest.nodes[0].health()["ingress"].is_object());
+        for step in ["--ca", "--switch-ca"] {
+            assert_eq!(run(&["rotate-secrets", "grove", step])["error"], Value::Null);
+        }
+        // This logs in, and trusts only the new root.
+        assert_eq!(run(&["user", "add", "grove", "shop"])["error"], Value::Null);
     });
 }

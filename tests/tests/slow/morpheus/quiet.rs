@@ -22,12 +22,10 @@ fn grow_rotation_and_shrink_report_no_problem_but_a_dead_node_does() {
     let count_phase = |phase: &str| lines.iter().filter(|line| line.ends_with(phase)).count();
     assert_eq!(count_phase("change applied"), count_phase("applying the change").max(1), "{lines:#?}");
     run_quietly(&cli, &["grow", "grove", "--nodes", "1", "--timeout", "5m"]);
-    run_quietly(&cli, &["rotate-secrets", "grove", "--timeout", "5m"]);
+    run_quietly(&cli, &["rotate-secrets", "grove", "--ca", "--timeout", "5m"]);
     run_quietly(&cli, &["shrink", "grove", "grove-node-1"]);
 
-    for message in
-        ["the node is ready", "completed credential rotation 1", "removed from the registry: grove-node-1"]
-    {
+    for message in ["the node is ready", "removed from the registry: grove-node-1"] {
         wait_for_value(
             &format!("each node has recorded `{message}` once"),
             || events_without_problems(&cli, planted_at),

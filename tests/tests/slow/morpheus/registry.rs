@@ -36,7 +36,7 @@ fn deleted_registry_is_restored_from_node_caches_and_recreating_the_cluster_keep
     let credentials = || {
         let text: Value = serde_json::from_slice(&fs::read(&secrets).unwrap()).unwrap();
         let signed = forest_tests::signed::read_document(&cli.state.path().join("morpheus/local"), "grove");
-        (text["bootstrap_id"].clone(), signed.credentials)
+        (text["bootstrap_id"].clone(), signed.root)
     };
     let credentials_before = credentials();
     cli.registry_files().iter().for_each(|file| fs::remove_file(file).unwrap());
@@ -78,7 +78,7 @@ fn rolled_back_registry_does_not_bring_back_a_removed_node() {
     cli.wait_until_healthy("grove", 2);
     // If the repair had nothing to do, the agents correct the record instead, so wait for it.
     let is_repaired = |record: &Value| record["members"].as_array().is_some_and(|members| members.len() == 2);
-    let record = wait_for_value("the forest record is repaired", || cli.forest_record(), is_repaired);
-    assert!(record["removed"]["grove-node-3"].is_string(), "{record:#}");
+    wait_for_value("the forest record is repaired", || cli.forest_record(), is_repaired);
+    assert_eq!(cli.wait_for_members("grove"), numbered_node_ids("grove", 1..=2));
     cli.run_ok(&["teardown", "grove"]);
 }

@@ -6,7 +6,6 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use forest_agent::testing::supervisor::ChildCommand;
-use forest_core::cluster_record::Credentials;
 use forest_core::streams::{AssignedStreams, StreamInventory, StreamServerResponses};
 use forest_jetstream::client::NatsClient;
 use forest_jetstream::error::NatsServerRequestError;
@@ -52,10 +51,11 @@ impl PlainCluster {
             servers.push(ChildGuard::start(&command, &store.with_extension("log")).unwrap());
         }
         let address = SocketAddr::from((ips[0], 4222));
-        let user = Credentials { user: "agent".to_owned(), password: "sys".into() };
+        let password = "sys".into();
         let nats = retry("connect", || NatsClient::connect(address, WAIT_TIMEOUT)).await;
         let system =
-            retry("log in", || NatsClient::connect_with_password(address, &user, WAIT_TIMEOUT)).await;
+            retry("log in", || NatsClient::connect_with_password(address, "agent", &password, WAIT_TIMEOUT))
+                .await;
         let elect = || async {
             let group = system::fetch_meta_group(&system, WAIT_TIMEOUT).await?;
             system.transfer_meta_leadership("n1").await?;

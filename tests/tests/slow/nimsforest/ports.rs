@@ -8,8 +8,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use forest_tests::netns::{SimulatedHostsBridgeNetwork, TcpConnectOutcome};
 use forest_tests::nimsforest::{self, NimsforestFixture};
+use forest_tests::signed::{self, OPERATOR_KEY};
 use forest_tests::wait::wait_until;
-use forest_tests::{command, nats, process};
+use forest_tests::{command, nats, process, statements};
 use rustix::process::Signal;
 
 use crate::common::cli_host::LocalForestCliFixture;
@@ -139,6 +140,49 @@ fn random_port_of_a_node_that_admits_remote_clients_opens_only_once_nimsforest_i
         let outcome = network.try_connect(OUTSIDE_HOST, (network.address(NODE_HOST), port));
         (port >= FIRST_EPHEMERAL_PORT && outcome == TcpConnectOutcome::Open).then_some(())
     });
+}
+
+#[test]
+#[ignore = "slow: make test-slow"]
+fn unlisted_local_user_reaches_neither_nimsforests_client_ports_nor_a_route_port() {
+    let forest = NimsforestFixture::new(2);
+    let network = &forest.network;
+    let other_program = network.listen(NODE_HOST, (Ipv6Addr::LOCALHOST, 0));
+    let _remote_route = network.listen(OUTSIDE_HOST, (Ipv6Addr::UNSPECIFIED, 6222));
+    let config =
+        format!("operator: {{ keys: [{}] }}\ningress: {{ user: nobody }}", OPERATOR_KEY.public_key());
+    let mut node = forest.next_node().firewall(FIREWALL).config(&config).prepare();
+    let mut document = signed::new_document("grove");
+    document.spec.clients.local_users = Some(vec!["daemon".to_owned()]);
+    signed::admit(&mut document, "grove-node-1", &node.path("state"));
+    signed::write_document(node.registry.parent().unwrap(), &document, &OPERATOR_KEY);
+
+    node.start();
+
+    let access = |host: &str, port: u16| {
+        ["4711", "nobody", "daemon"].map(|user| network.can_connect_as(NODE_HOST, user, host, port))
+    };
+    let random_port = wait_until("NimsForest listens", || {
+        network
+            .in_namespace(NODE_HOST, wildcard_listen_ports)
+            .pop_last()
+            .filter(|port| *port >= FIRST_EPHEMERAL_PORT)
+    });
+    assert_eq!(access("127.0.0.1", random_port), [false, false, true], "during the start");
+    wait_until("NimsForest is operational", || (forest.operational_count() > 0).then_some(()));
+    node.wait_until_healthy();
+    for port in [4222, random_port] {
+        assert_eq!(access("127.0.0.1", port), [false, false, true], "{port}");
+    }
+    let peer = network.address(OUTSIDE_HOST).to_string();
+    statements::add_member(&node.registry, "grove-node-2", &peer);
+    wait_until("root reaches the peer", || {
+        network.can_connect_as(NODE_HOST, "root", &peer, 6222).then_some(())
+    });
+    for host in [NODE_HOST, OUTSIDE_HOST] {
+        assert_eq!(access(&network.address(host).to_string(), 6222), [false, true, true], "host {host}");
+    }
+    assert_eq!(access("::1", other_program.local_addr().unwrap().port()), [true; 3]);
 }
 
 #[test]

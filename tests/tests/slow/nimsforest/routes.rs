@@ -1,9 +1,12 @@
-//! NimsForest advertises its machine's first IPv6 address, but its routes must stay on the configured network.
+//! NimsForest advertises its machine's first IPv6 address, but its routes must stay on the configured network, and
+//! among the members.
 
-use std::net::SocketAddr;
+use std::io::Write as _;
+use std::net::{SocketAddr, TcpStream};
 
 use forest_tests::netns::TcpConnectOutcome;
 use forest_tests::nimsforest::{NimsforestFixture, NimsforestLoadPublisher, engine_log};
+use forest_tests::statements;
 use forest_tests::wait::wait_until;
 
 use super::failover::{HOSTS, wait_for_active_host, wait_until_replicated};
@@ -72,4 +75,39 @@ fn routes_stay_on_the_configured_network_across_switchovers() {
         );
     }
     forest.wait_until_healthy(HOSTS.len());
+}
+
+#[test]
+#[ignore = "slow: make test-slow"]
+fn firewall_cuts_the_routes_of_a_former_member_in_both_directions_without_a_restart() {
+    let mut forest = NimsforestFixture::new(2);
+    let node = forest.next_node().firewall("{ manage: true }").start();
+    forest.nodes.push(node);
+    forest.wait_until_healthy(2);
+    let node = &forest.nodes[0];
+    let network = &forest.network;
+    let pid = node.engine_pid();
+    let route_port = |n| SocketAddr::from((network.address(n), 6222));
+    let _peer = network.listen(2, route_port(2));
+    statements::add_member(&node.registry, "grove-node-2", &network.address(2).to_string());
+    wait_until("the member is admitted", || {
+        (network.try_connect(2, route_port(1)) == TcpConnectOutcome::Open).then_some(())
+    });
+    let mut outgoing = network.in_namespace(1, || TcpStream::connect(route_port(2))).unwrap();
+    let mut incoming = network.in_namespace(2, || TcpStream::connect(route_port(1))).unwrap();
+    incoming
+        .write_all(
+            b"CONNECT {\"cluster\":\"grove\"}\r\nINFO {\"server_id\":\"canary\",\"cluster\":\"grove\"}\r\n",
+        )
+        .unwrap();
+    assert_ne!(public_routes(&forest, 1), []);
+
+    statements::add_tombstone(&node.registry, "grove-node-2");
+
+    wait_until("the dialed connection is reset", || outgoing.write_all(b"canary").err());
+    wait_until("the accepted connection is closed", || public_routes(&forest, 1).is_empty().then_some(()));
+    assert_ne!(network.try_connect(1, route_port(2)), TcpConnectOutcome::Open);
+    assert_eq!(network.try_connect(2, route_port(1)), TcpConnectOutcome::Dropped);
+    assert_eq!(node.engine_pid(), pid);
+    forest.assert_no_messages_lost(1, &NimsforestLoadPublisher::publish_backlog(network, 1, 10, true));
 }

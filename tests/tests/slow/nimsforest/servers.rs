@@ -13,7 +13,6 @@ use forest_agent::testing::nimsforest::streams::{
     self, DECOMPOSER, HUMUS, NIMSFOREST_STREAMS, NimsforestStreamAndConsumerState, RIVER,
 };
 use forest_agent::testing::supervisor::ChildCommand;
-use forest_core::cluster_record::Credentials;
 use forest_core::registry::{Clock, SystemClock};
 use forest_core::wait::Poller;
 use forest_jetstream::client::NatsClient;
@@ -75,11 +74,16 @@ impl TestCluster {
     }
 
     async fn system_client(&self) -> NatsClient {
-        let user = Credentials { user: "agent".to_owned(), password: "sys".to_owned().into() };
+        let password = "sys".into();
         until("the system account accepts connections", async || {
-            NatsClient::connect_with_password(self.client_address(1), &user, Duration::from_secs(2))
-                .await
-                .ok()
+            NatsClient::connect_with_password(
+                self.client_address(1),
+                "agent",
+                &password,
+                Duration::from_secs(2),
+            )
+            .await
+            .ok()
         })
         .await
     }

@@ -4,12 +4,12 @@ use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::{fs, io, thread};
 
 use async_nats::jetstream::stream;
-use forest_core::ca::{CertificateAuthority, DEFAULT_CERTIFICATE_TTL};
+use forest_core::ca::DEFAULT_CERTIFICATE_TTL;
 use forest_tests::client::{
     BlockingJetStreamTestClient, create_stream_with_retry, get_stream_with_retry, publish_with_retry,
 };
 use forest_tests::wait::wait_for_value;
-use forest_tests::{http, nats};
+use forest_tests::{http, nats, signed};
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
@@ -275,14 +275,16 @@ fn clients_connect_through_nat_with_the_certificate_of_the_forest_and_then_with_
         );
     }
 
-    let company = "company".parse().unwrap();
-    let ca = CertificateAuthority::generate(&company, Timestamp::now()).unwrap();
+    let mut company = signed::new_document("company");
+    let key = signed::admit(&mut company, "localhost", &cli.state.path().join("company"));
+    let name = "localhost".parse().unwrap();
+    let (intermediate, ca) = company.intermediate_of(&name).unwrap();
     let file = |name: &str| cli.state.path().join(name);
     let write_certificate = |lifetime| {
-        let name = "localhost".parse().unwrap();
-        let issued =
-            ca.issue(&company, &name, std::slice::from_ref(&public), Timestamp::now(), lifetime).unwrap();
-        fs::write(file("own.pem"), issued.certificate + issued.key.expose()).unwrap();
+        let issued = key
+            .issue_server_certificate(&name, std::slice::from_ref(&public), Timestamp::now(), lifetime)
+            .unwrap();
+        fs::write(file("own.pem"), issued.certificate + intermediate + issued.key.expose()).unwrap();
     };
     fs::write(file("company.pem"), &ca.certificate).unwrap();
     write_certificate(DEFAULT_CERTIFICATE_TTL / 30);

@@ -1,63 +1,38 @@
-//! A local forest has no firewall, so only the credentials and the restarts keep the attacker out.
+//! A local forest has no firewall, so only the pinned certificates keep the attacker out.
 
 use std::fs;
-use std::net::SocketAddr;
+use std::path::PathBuf;
 use std::time::Duration;
 
-use async_nats::ConnectOptions;
 use async_nats::jetstream::stream;
+use forest_tests::application_probe::ExternalLogin;
 use forest_tests::client::{BackgroundPublisher, BlockingJetStreamTestClient, create_stream_with_retry};
 use forest_tests::command::run_with_timeout;
-use forest_tests::http;
+use forest_tests::process::{processes_using, signal};
+use forest_tests::stolen_server::{StolenServer, routed_servers};
 use forest_tests::wait::{wait_for_value, wait_until};
+use forest_tests::{http, signed};
+use rustix::process::Signal;
 use serde_json::{Value, json};
-use tokio::runtime::Runtime;
 
-use super::attacker::{
-    AttackedShare, CLUSTER_RECORD, FORGED_NODE, REGISTRY, RogueCredentials, RogueServer, SIGNED_DOCUMENT,
-};
+use super::attacker::{AttackedShare, FORGED_NODE, SIGNED_DOCUMENT};
 use crate::common::cli_host::LocalForestCliFixture;
 use crate::common::schema::assert_matches_schema;
 use crate::common::streams::{assert_none_lost, create_orders_stream, orders_message_count};
 
 const REVOKE: [&str; 3] = ["revoke", "grove", "grove-node-3"];
+const SURVIVORS: [&str; 2] = ["grove-node-1", "grove-node-2"];
 
 fn three_node_forest() -> (LocalForestCliFixture, AttackedShare) {
     let cli = LocalForestCliFixture::new();
-    let mut plant = cli.command(&["plant", "local", "medium", "--name", "grove", "--env", "API_KEY"]);
-    let planted = run_with_timeout(plant.env("API_KEY", "secret-value"));
-    assert!(planted.status.success(), "{planted:?}");
+    cli.run_ok(&["plant", "local", "medium", "--name", "grove"]);
     cli.wait_for_members("grove");
-    let share = AttackedShare(cli.state.path().join("morpheus/local"));
+    let share = AttackedShare(cli.share_dir());
     (cli, share)
 }
 
-/// Returns a value of the `nats` CLI context of `user`.
-fn context_value(cli: &LocalForestCliFixture, user: &str, key: &str) -> String {
-    let path = cli.state.path().join(format!("config/nats/context/grove.{user}.json"));
-    serde_json::from_slice::<Value>(&fs::read(path).unwrap()).unwrap()[key].as_str().unwrap().to_owned()
-}
-
-/// Adds a user, and returns the seed of its nkey.
-fn add_user(cli: &LocalForestCliFixture, user: &str) -> String {
-    cli.run_ok(&["user", "add", "grove", user]);
-    fs::read_to_string(context_value(cli, user, "nkey")).unwrap().trim().to_owned()
-}
-
-/// Returns whether the server at `address` accepts the nkey `seed`. `ca` is the file of the CA that it must present.
-fn accepts_nkey(address: SocketAddr, seed: &str, ca: Option<&str>) -> bool {
-    let runtime = Runtime::new().unwrap();
-    wait_until(&format!("{address} accepts or rejects the key"), || {
-        let options = ConnectOptions::with_nkey(seed.to_owned());
-        let options = match ca {
-            Some(ca) => options.add_root_certificates(ca.into()).require_tls(true),
-            None => options,
-        };
-        match runtime.block_on(options.connect(address.to_string())) {
-            Ok(_) => Some(true),
-            Err(err) => err.to_string().contains("authorization violation").then_some(false),
-        }
-    })
+fn node_dir(cli: &LocalForestCliFixture, number: u8) -> PathBuf {
+    cli.share_dir().join(format!("forests/grove/grove-node-{number}"))
 }
 
 fn wait_for_more_acknowledgements(publisher: &BackgroundPublisher) {
@@ -67,101 +42,107 @@ fn wait_for_more_acknowledgements(publisher: &BackgroundPublisher) {
     });
 }
 
-/// Adds a user with the nkey in `attacker`, gives that key to the user `app` too, and changes a variable. It does so both
-/// in the signed document and in the cluster record.
-fn forge_operator_changes(share: &AttackedShare, attacker: &Value) {
-    let clients = json!({"users": {"app": attacker, "canary": attacker}, "from": []});
-    share.edit(SIGNED_DOCUMENT, |file| {
-        file["document"]["user_credentials"] = clients["users"].clone();
-        file["document"]["spec"]["users"]["canary"] = json!({"unrestricted": true});
-        file["document"]["env"]["API_KEY"] = "canary".into();
-        file["document"]["credentials"]["route"]["password"] = "canary".into();
-        file["document"]["counter"] = u64::MAX.into();
-    });
-    share.edit(CLUSTER_RECORD, |record| {
-        record["clients"] = clients;
-        record["env"] = json!({"API_KEY": "canary"});
-        let credentials = json!({"user": "canary", "password": "canary"});
-        record["rotation"] =
-            json!({"epoch": 9, "stage": "accepted", "route": credentials, "sys": credentials});
-    });
-}
-
 #[test]
 #[ignore = "slow: make test-slow"]
-fn revoke_locks_out_an_attacker_who_rewrote_the_share_and_no_acknowledged_message_is_lost() {
+fn revoke_closes_the_routes_while_the_share_is_locked_and_replayed_and_restarts_no_other_server() {
     let (cli, share) = three_node_forest();
-    fs::write(share.0.join("secrets/elm.signed.json"), "{}").unwrap();
-    let app_seed = add_user(&cli, "app");
-    // A removed user provides a key pair that the forest does not know.
-    let attacker_seed = add_user(&cli, "spare");
-    let attacker_user = share.read(SIGNED_DOCUMENT)["document"]["user_credentials"]["spare"].clone();
-    cli.run_ok(&["user", "remove", "grove", "spare"]);
-    let [clients, ingresses, engine_routes, ingress_routes] =
-        [4222, 4224, 6222, 6224].map(|port| cli.addresses("grove", port)[..2].to_vec());
-    let route_ports = [engine_routes, ingress_routes].concat();
-    create_orders_stream(&BlockingJetStreamTestClient::connect(&clients));
+    cli.run_ok(&["user", "add", "grove", "app"]);
+    cli.run_ok(&["user", "add", "grove", "former"]);
+    let replayed = share.read(SIGNED_DOCUMENT);
+    cli.run_ok(&["user", "remove", "grove", "former"]);
+    let [clients, engine_routes, ingress_routes] =
+        [4222, 6222, 6224].map(|port| cli.addresses("grove", port));
+    let clients = &clients[..2];
+    create_orders_stream(&BlockingJetStreamTestClient::connect(clients));
     let publisher =
-        BackgroundPublisher::start_with_timeout(clients.clone(), "orders.new", Duration::from_secs(5));
+        BackgroundPublisher::start_with_timeout(clients.to_vec(), "orders.new", Duration::from_secs(5));
     wait_for_more_acknowledgements(&publisher);
+    let mut servers = [1, 2].map(|number| processes_using(&node_dir(&cli, number))).concat();
+    servers.retain(|(_, line)| line.contains("nats-server.conf") || line.contains("ingress.conf"));
+    assert_eq!(servers.len(), 4, "{servers:?}");
 
-    // The attacker opens routes, reads a stream through them, and rewrites the share.
-    let stolen = share.credentials();
-    let stolen_system_seed = stolen.sys.system_nkey(4222).seed;
-    assert!(accepts_nkey(clients[0], stolen_system_seed.expose(), None));
-    // Any of the three engines may lead the stream, and requests travel over one route only.
-    let all_route_ports = [6222, 6224].map(|port| cli.addresses("grove", port)).concat();
-    let rogue = RogueServer::start(FORGED_NODE, 200, &RogueCredentials::from(&stolen), &all_route_ports);
-    wait_for_value(
-        "the rogue server is routed to all engines and ingress servers",
-        || rogue.peers(),
-        |peers| peers.len() >= all_route_ports.len(),
+    let stolen = StolenServer::start(
+        &node_dir(&cli, 3),
+        FORGED_NODE,
+        &[&engine_routes[..], &ingress_routes].concat(),
+        false,
     );
-    assert!(orders_message_count(&BlockingJetStreamTestClient::connect(&[(rogue.ip, 4222).into()])) > 0);
-    forge_operator_changes(&share, &attacker_user);
-    share.forge_membership("grove-node-2", &rogue.ip.to_string());
-    wait_until("a file takes the place of the lease", || {
-        fs::write(share.0.join(".registry.lease"), "canary").ok()
-    });
-    wait_until("the forged tombstone has stopped the second engine", || {
-        http::get((clients[1].ip(), 8222).into(), "/varz").is_err().then_some(())
-    });
-    wait_for_more_acknowledgements(&publisher);
+    assert!(orders_message_count(&BlockingJetStreamTestClient::connect(&[(stolen.ip, 4222).into()])) > 0);
+    let lease = share.hold_lease();
+    share.replay(&replayed);
+    share.forge_membership("grove-node-2", &stolen.ip.to_string());
+    // This is now the machine of an operator who has never seen the removal of the user.
+    fs::remove_dir_all(cli.state.path().join("morpheus/documents")).unwrap();
 
-    let result = cli.run_ok(&REVOKE)["details"].take();
-    assert_matches_schema("revoke", &result);
-    assert_eq!(result["unknown_nodes"], json!([FORGED_NODE]));
-    assert_eq!(
-        (&result["exposed_variables"], &result["exposed_forests"]),
-        (&json!(["API_KEY"]), &json!(["elm"]))
+    let command = cli.start(&REVOKE);
+    stolen.assert_refused_by(&[&engine_routes[..2], &ingress_routes[..2]].concat());
+    assert!(
+        share.read(SIGNED_DOCUMENT) == replayed,
+        "the routes should close before the share can be written"
     );
-    share.assert_rebuilt(&["grove-node-1", "grove-node-2"]);
+    fs::remove_dir_all(lease).unwrap();
+    let output = command.wait_with_output();
+    assert!(output.status.success(), "{output:?}");
 
-    // No connection and no credential of the attacker's works, even together with the other half of the new ones.
-    assert_eq!(rogue.peers(), [""; 0]);
-    drop(rogue);
-    let new = share.credentials();
-    let [old_ca, new_ca] = [&stolen, &new].map(|credentials| credentials.ca.as_ref().unwrap());
-    for (route, issuer) in [(&stolen.route, new_ca), (&new.route, old_ca)] {
-        let credentials = RogueCredentials { route, issuer, trusted: new_ca };
-        RogueServer::start("second-attempt", 201, &credentials, &route_ports).assert_refused_by(&route_ports);
-    }
-    let ca = context_value(&cli, "app", "ca");
-    for (client, ingress) in clients.iter().zip(ingresses) {
-        assert!(!accepts_nkey(*client, stolen_system_seed.expose(), None));
-        assert!(!accepts_nkey(ingress, &attacker_seed, Some(&ca)));
-        assert!(accepts_nkey(ingress, &app_seed, Some(&ca)));
-    }
-
+    share.assert_members(&SURVIVORS);
+    assert_eq!(signed::read_document(&share.0, "grove").spec.users.len(), 1);
+    assert!(servers.iter().all(|server| cli.processes().contains(server)), "a server was restarted");
     wait_for_more_acknowledgements(&publisher);
-    assert_none_lost(&BlockingJetStreamTestClient::connect(&clients), &publisher.stop().acknowledged);
+    assert_none_lost(&BlockingJetStreamTestClient::connect(clients), &publisher.stop().acknowledged);
     cli.run_ok(&["grow", "grove", "--nodes", "1"]);
     assert_eq!(cli.wait_for_members("grove"), ["grove-node-1", "grove-node-2", "grove-node-4"]);
 }
 
 #[test]
 #[ignore = "slow: make test-slow"]
-fn revoke_replaces_the_credentials_but_keeps_the_only_copy_of_a_stream_until_the_loss_is_accepted() {
+fn revoking_a_former_member_lists_commands_that_replace_the_root_and_the_mqtt_password() {
+    let cli = LocalForestCliFixture::new();
+    let spec = "name: grove\nnodes: 2\nclients: { mqtt: true }\nusers: { sensor: { unrestricted: true } }\n\
+                server: { jetstream: { key: '${STORE_KEY}' }, server_metadata: { rack: '${RACK}' } }";
+    let applied = run_with_timeout(
+        cli.apply_command(spec, &[]).env("STORE_KEY", "canary-key").env("RACK", "canary-rack"),
+    );
+    assert!(applied.status.success(), "{applied:?}");
+    cli.run_ok(&["rotate-secrets", "grove", "--ca"]);
+    let seen = signed::read_document(&cli.share_dir(), "grove");
+    cli.run_ok(&["shrink", "grove", "grove-node-2"]);
+    let new_login = cli.run_ok(&["user", "add", "grove", "sensor"])["details"].take();
+    let mut old_login = new_login.clone();
+    let stolen_password = cli.state.path().join("stolen-password");
+    fs::copy(new_login["mqtt_password_file"].as_str().unwrap(), &stolen_password).unwrap();
+    old_login["mqtt_password_file"] = json!(stolen_password);
+    let publish = |login: &Value| {
+        serde_json::from_value::<ExternalLogin>(login.clone()).unwrap().publish_over_mqtt("site.a", "1")
+    };
+    wait_until("the stolen password works", || publish(&old_login).ok());
+
+    let details = cli.run_ok(&["revoke", "grove", "grove-node-2"])["details"].take();
+
+    assert_matches_schema("revoke", &details);
+    let commands_for = |name: &str| {
+        let found = details["exposed"].as_array().unwrap().iter().find(|exposed| exposed["secret"] == name);
+        found.map(|exposed| exposed["commands"].as_array().unwrap().clone())
+    };
+    assert_eq!((commands_for("store key"), commands_for("variable STORE_KEY")), (Some(Vec::new()), None));
+    assert_eq!(commands_for("variable RACK").unwrap()[0], "morpheus env grove RACK");
+    for command in ["key of its intermediate CA", "MQTT password of user sensor"]
+        .map(|name| commands_for(name).unwrap())
+        .concat()
+    {
+        cli.run_ok(&command.as_str().unwrap().split(' ').skip(1).collect::<Vec<_>>());
+    }
+    let document = signed::read_document(&cli.share_dir(), "grove");
+    assert!(document.former_members()[0].is_revoked);
+    assert!(!seen.client_ca_bundle().contains(&document.root.certificate));
+    wait_until("the new password works", || publish(&new_login).ok());
+    // The return code 5 means "not authorized".
+    let refusal = publish(&old_login).unwrap_err().to_string();
+    assert!(refusal.contains("[0, 5]"), "{refusal}");
+}
+
+#[test]
+#[ignore = "slow: make test-slow"]
+fn revoke_removes_the_key_but_keeps_the_only_copy_of_a_stream_until_the_loss_is_accepted() {
     let (cli, share) = three_node_forest();
     let placement =
         stream::Placement { tags: vec!["node:grove-node-3".to_owned()], ..stream::Placement::default() };
@@ -169,97 +150,71 @@ fn revoke_replaces_the_credentials_but_keeps_the_only_copy_of_a_stream_until_the
         stream::Config { name: "single".to_owned(), placement: Some(placement), ..stream::Config::default() };
     BlockingJetStreamTestClient::connect(&cli.addresses("grove", 4222))
         .run(async |jetstream| drop(create_stream_with_retry(&jetstream, config).await));
-    let stolen = share.credentials();
-    let store = share.0.join("forests/grove/grove-node-3/data");
+    let key_count = || signed::read_document(&share.0, "grove").member_keys().len();
+    let store = node_dir(&cli, 3).join("data");
 
     assert_eq!(cli.run(&["revoke", "grove", "grove-node-7"]).0, Some(3));
     assert_matches_schema("change", &cli.run_ok(&[&REVOKE[..], &["--dry-run"]].concat()));
-    assert_eq!(share.credentials(), stolen);
+    assert_eq!(key_count(), 3);
 
     let (code, refused) = cli.run(&REVOKE);
     assert_eq!((code, &refused["error"]["reason"]), (Some(1), &json!("data_at_risk")), "{refused:#}");
-    assert!(store.exists() && share.credentials().ca != stolen.ca);
+    assert!(store.exists() && key_count() == 2);
 
     assert_eq!(cli.run(&["repair", "grove"]).1["error"]["reason"], "data_at_risk");
     assert!(store.exists(), "repair should not take the node's directory for a leftover");
     cli.run_ok(&["repair", "grove", "--accept-data-loss"]);
     assert!(!store.exists());
-    share.assert_rebuilt(&["grove-node-1", "grove-node-2"]);
+    share.assert_members(&SURVIVORS);
 }
 
 #[test]
 #[ignore = "slow: make test-slow"]
-fn revoke_restores_the_quorum_if_the_attacker_has_taken_half_of_the_votes() {
+fn silent_member_does_not_keep_the_others_routes_open_and_a_killed_revocation_can_be_repeated() {
     let (cli, share) = three_node_forest();
-    let monitor = cli.addresses("grove", 8222)[0];
-    share.edit(REGISTRY, |registry| {
-        registry["forests"]["grove"]["removed"] = json!({"grove-node-2": "2026-01-01T00:00:00Z"});
-    });
-    // Without the second node, one of the others starts a witness. The attacker makes sure that it is the third.
-    wait_until("the witness of the third node has a vote", || {
-        if share.read(CLUSTER_RECORD)["witness"]["node"] != "grove-node-3" {
-            share.edit(CLUSTER_RECORD, |record| {
-                record["witness"] = json!({"node": "grove-node-3", "name": "w-grove-node-3-7", "epoch": 7});
-                record["witness_epoch"] = 7.into();
-            });
-        }
-        (http::get(monitor, "/jsz").ok()?.json()["meta_cluster"]["cluster_size"] == 4).then_some(())
-    });
-
-    cli.run_ok(&REVOKE);
-    cli.wait_until_healthy("grove", 2);
-}
-
-#[test]
-#[ignore = "slow: make test-slow"]
-fn revoke_signs_no_user_of_a_replayed_document_after_the_nodes_have_deleted_theirs() {
-    let (cli, share) = three_node_forest();
-    add_user(&cli, "former");
-    let replayed = share.read(SIGNED_DOCUMENT);
-    cli.run_ok(&["user", "remove", "grove", "former"]);
-    let lost_counter = forest_tests::signed::read_document(&share.0, "grove").counter;
-    let monitors = cli.addresses("grove", 8222);
-    share.edit(REGISTRY, |registry| {
-        let since = "2026-01-01T00:00:00Z";
-        registry["forests"]["grove"]["removed"] = json!({"grove-node-1": since, "grove-node-2": since});
-    });
-    wait_until("the forged tombstones have stopped both engines", || {
-        monitors[..2].iter().all(|monitor| http::get(*monitor, "/varz").is_err()).then_some(())
-    });
-    share.replay(&replayed);
-    // This is now the machine of an operator who has never seen the removal of the user.
-    fs::remove_dir_all(cli.state.path().join("morpheus/documents")).unwrap();
-
-    let result = cli.run_ok(&REVOKE);
-
-    let document = forest_tests::signed::read_document(&share.0, "grove");
-    assert!(document.spec.users.is_empty() && document.counter > lost_counter);
-    assert!(result["details"]["next_steps"].to_string().contains("former"), "{result:#}");
-    cli.wait_until_healthy("grove", 2);
-}
-
-#[test]
-#[ignore = "slow: make test-slow"]
-fn revoke_removes_a_voter_whose_name_is_not_a_node_id() {
-    let (cli, share) = three_node_forest();
-    let monitor = cli.addresses("grove", 8222)[0];
-    let wait_for_voters = |count: u64| {
-        wait_until(&format!("the meta group has {count} voters"), || {
-            (http::get(monitor, "/jsz").ok()?.json()["meta_cluster"]["cluster_size"] == count).then_some(())
-        });
-    };
-    let stolen = share.credentials();
     let routes = cli.addresses("grove", 6222);
-    let rogue =
-        RogueServer::start_with_jetstream("Canary_1", 200, &RogueCredentials::from(&stolen), &routes, true);
-    wait_for_voters(4);
-    drop(rogue);
+    let stolen = StolenServer::start(&node_dir(&cli, 3), FORGED_NODE, &routes, false);
+    let (agent, _) = processes_using(&node_dir(&cli, 1))
+        .into_iter()
+        .find(|(_, line)| line.contains("agent.yaml"))
+        .unwrap();
+    signal(agent, Signal::STOP);
+    fs::write(share.0.join(SIGNED_DOCUMENT), "{").unwrap();
 
+    let mut command = cli.start(&REVOKE);
+
+    wait_until("only the silent member has a route", || {
+        routed_servers(stolen.ip).filter(|servers| *servers == ["grove-node-1"])
+    });
+    let _ = command.kill();
+    signal(agent, Signal::CONT);
     cli.run_ok(&REVOKE);
-
+    stolen.assert_refused_by(&routes[..2]);
     cli.wait_until_healthy("grove", 2);
-    // These are the two nodes and their witness.
-    wait_for_voters(3);
+}
+
+#[test]
+#[ignore = "slow: make test-slow"]
+fn revoke_restores_the_quorum_and_removes_a_voter_with_which_the_attacker_has_half_of_the_votes() {
+    // The agent removes a voter whose name is not a node ID, and morpheus any other.
+    for name in ["Canary_1", "extra-voter"] {
+        let (cli, _) = three_node_forest();
+        let monitor = cli.addresses("grove", 8222)[0];
+        let wait_for_voters = |count: u64| {
+            wait_until(&format!("the meta group has {count} voters"), || {
+                (http::get(monitor, "/jsz").ok()?.json()["meta_cluster"]["cluster_size"] == count)
+                    .then_some(())
+            });
+        };
+        let _stolen = StolenServer::start(&node_dir(&cli, 3), name, &cli.addresses("grove", 6222), true);
+        wait_for_voters(4);
+
+        cli.run_ok(&REVOKE);
+
+        cli.wait_until_healthy("grove", 2);
+        // These are the two nodes and their witness.
+        wait_for_voters(3);
+    }
 }
 
 #[test]
@@ -267,9 +222,7 @@ fn revoke_removes_a_voter_whose_name_is_not_a_node_id() {
 fn health_check_reports_a_route_to_a_non_member_until_it_closes() {
     let cli = LocalForestCliFixture::new();
     cli.run_ok(&["plant", "local", "small", "--name", "grove"]);
-    let stolen = AttackedShare(cli.state.path().join("morpheus/local")).credentials();
-    let rogue =
-        RogueServer::start("canary", 200, &RogueCredentials::from(&stolen), &cli.addresses("grove", 6222));
+    let stolen = StolenServer::start(&node_dir(&cli, 1), "canary", &cli.addresses("grove", 6222), false);
 
     let peers_check =
         || cli.run(&["status", "grove"]).1["nodes"][0]["health"]["checks"]["peers:reachable"][0].clone();
@@ -277,6 +230,6 @@ fn health_check_reports_a_route_to_a_non_member_until_it_closes() {
         check["reason"] == "route_to_non_member"
     });
     assert!(check["output"].as_str().unwrap().contains("canary at 127."), "{check:#}");
-    drop(rogue);
+    drop(stolen);
     wait_for_value("the warning ends", peers_check, |check| check["status"] == "pass");
 }

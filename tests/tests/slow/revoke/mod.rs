@@ -1,5 +1,5 @@
 //! `morpheus revoke` against an attacker who has root on one node. The attacker only writes harmless marker values, and
-//! uses the credentials that every node has.
+//! uses that node's route key.
 
 mod attacker;
 mod local;

@@ -35,59 +35,47 @@ fn revoke_deletes_the_share_account_and_the_cloud_server_although_the_forest_rec
     let share = AttackedShare(cloud.share_dir());
     share.forge_membership("grove-node-2", "2001:db8:f0e5:ffff::1");
     share.edit(REGISTRY, |registry| registry["forests"]["grove"]["network"] = "canary".into());
-    share.forge_settings();
     share.obstruct_updates();
 
-    // morpheus cannot end the access of a node that is not one of its servers.
-    let refused = cli.run(&["revoke", "grove", FORGED_NODE, "--yes", "--json"]).assert_exit_code(2).json();
-    assert_eq!(refused["error"]["reason"], "confirmation_needed");
+    cli.run(&["revoke", "grove", FORGED_NODE, "--yes"]).assert_exit_code(3);
     cli.run(&["revoke", "grove", "grove-node-3", "--yes"]).assert_exit_code(0);
 
     assert_eq!(read_share(), "401");
     assert_eq!(Vec::from_iter(cloud.api.project().names("servers")), SURVIVORS);
-    share.assert_rebuilt(&SURVIVORS);
+    share.assert_members(&SURVIVORS);
     assert_eq!(reported_node_ids(&healthy_status().json()), SURVIVORS);
-    let firewall = cloud.api.project().resources("firewalls").remove(0);
-    let monitoring =
-        firewall["rules"].as_array().unwrap().iter().find(|rule| rule["port"] == "8222").unwrap();
-    assert!(!monitoring.to_string().contains("::/0"), "{monitoring}");
 
     // The command can be repeated although the server is gone.
     cli.run(&["revoke", "grove", "grove-node-3", "--yes"]).assert_exit_code(0);
 }
 
-/// The operator confirms without having disconnected the machine, so its server keeps running and its routes are open.
 #[test]
 #[ignore = "slow: make test-slow"]
-fn revoke_waits_for_the_operator_to_end_share_access_and_removes_a_node_that_still_runs() {
+fn revoke_removes_a_node_that_still_runs_and_reaches_the_share_and_offers_to_rotate_the_root() {
     let machines = machines_with_share(3);
     let _ = run_plant(&machines, "plant ssh root@m1 root@m2 root@m3 --name grove --json --yes")
         .assert_exit_code(0);
     let _ = retry_until_success(&machines, "status grove");
     let share = AttackedShare(machines.path("share"));
-    let stolen = share.credentials();
+    let root = || forest_tests::signed::read_document(&share.0, "grove").root.fingerprint();
+    let old_root = root();
     // A frozen agent reads nothing from the share, and does not stop its server.
     let _ = machines.run(3, "kill -STOP $(pgrep -x forest-agent)").assert_exit_code(0);
     share.forge_membership("grove-node-2", "192.0.2.99");
-    share.forge_settings();
     share.obstruct_updates();
-
-    let refused =
-        run_morpheus(&machines, "revoke grove grove-node-3 --yes --json").assert_exit_code(2).json();
-    assert_eq!(refused["error"]["reason"], "confirmation_needed");
-    assert_eq!(share.credentials(), stolen);
 
     let mut revoke = PtySession::start(&mut morpheus_command(&machines, "revoke grove grove-node-3"));
     for (prompt, answer) in
-        [("type grove to confirm", "grove"), ("Have you done this?", "y"), (FORGED_NODE, "grove")]
+        [("type grove to confirm", "grove"), ("Start that now?", "y"), ("apply this plan?", "y")]
     {
         revoke.wait_for_text(prompt);
         revoke.type_line(answer);
     }
     let (status, output) = revoke.wait_with_output();
-    assert!(status.success() && output.contains("every route leads to a member"), "{output}");
+    assert!(status.success() && output.contains("while it reaches the share"), "{output}");
+    assert_ne!(root(), old_root);
 
-    share.assert_rebuilt(&SURVIVORS);
+    share.assert_members(&SURVIVORS);
     let _ = machines.run(3, "pgrep -f nats-server.conf").assert_exit_code(0);
     assert_eq!(reported_node_ids(&retry_until_success(&machines, "status grove --json").json()), SURVIVORS);
 }
@@ -120,20 +108,15 @@ fn revoke_locks_the_active_nimsforest_node_out_with_the_firewall() {
         addresses.map(connect).filter(|output| output.code == Some(0)).count()
     };
     assert_eq!(reachable_route_ports(), 2);
-    let launch_options =
-        || forest_tests::signed::read_document(&share.0, "grove").deployment["launch_options"].clone();
-    let planted_options = launch_options();
     // NimsForest keeps running, and keeps dialing the other nodes.
     let _ = machines.run(machine, "kill -STOP $(pgrep -x forest-agent)").assert_exit_code(0);
     share.replay(&replayed);
-    share.forge_settings();
     share.obstruct_updates();
 
-    let revoke = format!("revoke grove grove-node-{machine} --share-access-ended --yes --json");
+    let revoke = format!("revoke grove grove-node-{machine} --yes --json");
     let _ = run_morpheus(&machines, &revoke).assert_exit_code(0);
 
-    share.assert_rebuilt(&survivors.iter().map(|node| node["node_id"].as_str().unwrap()).collect::<Vec<_>>());
-    assert_eq!(launch_options(), planted_options);
+    share.assert_members(&survivors.iter().map(|node| node["node_id"].as_str().unwrap()).collect::<Vec<_>>());
     assert_eq!(reachable_route_ports(), 0);
     let status = retry_until_success(&machines, "status grove --json").json();
     assert!(

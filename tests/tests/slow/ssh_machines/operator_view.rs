@@ -57,8 +57,8 @@ fn operator_gets_the_full_view_without_ssh_until_its_key_is_removed() {
     // Live events arrive on a connection of their own.
     let watch = PtySession::start(&mut command("watch grove --json"));
     watch.wait_for_text("grove-node-1");
-    let _ = run("rotate-secrets grove --yes").assert_exit_code(0);
-    watch.wait_for_text("completed credential rotation");
+    let _ = run("restart grove --yes").assert_exit_code(0);
+    watch.wait_for_text("ready after a restart of its engine");
     drop(watch);
 
     // The key is trusted, and not the computer.

@@ -4,16 +4,41 @@ use std::fs;
 
 use forest_tests::http;
 use forest_tests::netns::TcpConnectOutcome;
-use forest_tests::node::built_binary;
-use forest_tests::wait::wait_for_value;
+use forest_tests::node::{Node, built_binary};
+use forest_tests::wait::{wait_for_value, wait_until};
 use serde_json::Value;
 
 use super::FirewallFixture;
 use crate::common::schema::assert_matches_schema;
 
+/// Asserts that no header or body tells host 2 the versions and digests that the node's own host sees.
+fn assert_versions_are_hidden(fixture: &FirewallFixture, node: &Node) {
+    let versions: Vec<String> = wait_until("the node knows its versions", || {
+        let health = node.health();
+        let keys = ["/releaseId", "/engine/version", "/binaries/agent", "/binaries/engine"];
+        keys.iter().map(|key| Some(health.pointer(key)?.as_str()?.to_owned())).collect()
+    });
+    for path in [
+        "/",
+        "/health",
+        "/livez",
+        "/readyz",
+        "/events",
+        "/forest",
+        "/streams",
+        "/metrics",
+        "/document",
+        "/other",
+    ] {
+        let response = fixture.network.in_namespace(2, || http::get(fixture.address(1, 8223), path)).unwrap();
+        let text = response.head + &response.body;
+        assert_eq!(versions.iter().find(|version| text.contains(*version)), None, "{path}: {text}");
+    }
+}
+
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn firewalled_monitoring_port_hides_details_but_the_grow_command_still_gets_load_metrics() {
+fn firewalled_monitoring_port_hides_details_and_versions_but_the_grow_command_still_gets_load_metrics() {
     let fixture = FirewallFixture::new(2);
     fs::write(fixture.registry(), r#"{"version": 1, "forests": {"grove": {"id": "grove"}}, "nodes": {}}"#)
         .unwrap();
@@ -41,6 +66,8 @@ fn firewalled_monitoring_port_hides_details_but_the_grow_command_still_gets_load
         fixture.network.in_namespace(2, || http::get(fixture.address(1, 8223), "/metrics")).unwrap().body;
     assert!(metrics.contains("forest_agent_engine_up 1") && !metrics.contains("engine_pid"), "{metrics}");
 
+    assert_versions_are_hidden(&fixture, &grove);
+
     let config = fixture.share.path().join("config.yaml");
     fs::write(&config, format!("registry: {{ type: local, path: {} }}\n", fixture.registry().display()))
         .unwrap();
@@ -58,5 +85,9 @@ fn firewalled_monitoring_port_hides_details_but_the_grow_command_still_gets_load
     let node = &grown["nodes"][0];
     assert!(node["mem_mb"].as_f64() > Some(1.0) && node["connections"].is_u64(), "{grown:#}");
     assert!(node["cpu_percent"].is_number() && node["error"].is_null(), "{grown:#}");
+    // morpheus identifies itself with the key of the open forest.
+    let status =
+        fixture.network.run(2, &[&morpheus, "status", "grove", "--json", "--config", &config]).unwrap();
+    assert!(status.contains(forest_tests::nats::NEWEST_VERSION), "{status}");
     assert_eq!(grove.stop(), Some(0));
 }

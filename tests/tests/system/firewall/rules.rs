@@ -4,6 +4,7 @@ use std::fs;
 use std::net::Ipv6Addr;
 
 use forest_tests::netns::TcpConnectOutcome;
+use forest_tests::statements;
 use forest_tests::wait::{wait_for_value, wait_until};
 use serde_json::{Value, json};
 
@@ -182,10 +183,7 @@ fn agent_check_reports_pending_firewall_rule_changes_without_applying_them() {
     let applied_rules = fixture.ruleset();
     assert_eq!(step(&node)["status"], "ok", "the rules should persist after the agent stops");
 
-    let mut registry: Value = serde_json::from_slice(&fs::read(fixture.registry()).unwrap()).unwrap();
-    let entry = json!({"id": "grove-node-9", "ip": "fd5a::9", "forest_id": "grove"});
-    registry["nodes"]["grove"].as_array_mut().unwrap().push(entry);
-    fs::write(fixture.registry(), registry.to_string()).unwrap();
+    statements::add_member(&fixture.registry(), "grove-node-9", "fd5a::9");
     let observed = step(&node);
     assert_eq!(
         (&observed["status"], &observed["detail"]),

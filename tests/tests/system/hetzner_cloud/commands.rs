@@ -106,6 +106,7 @@ fn cloud_dry_run_shows_servers_prices_and_cloud_init_data_and_creates_nothing() 
     // The real user data equals the dry run's, except for the credentials.
     run_command(&mut cli.plant_command(&nats::server(), &["medium", "--name", "grove"])).assert_exit_code(0);
     let account = cloud.subaccount("grove-node-2");
+    let node_key = cloud.node_key("grove-node-2").to_secret();
     let project = cloud.api.project();
     let created = project
         .request_log
@@ -116,6 +117,7 @@ fn cloud_dry_run_shows_servers_prices_and_cloud_init_data_and_creates_nothing() 
     let document = forest_tests::signed::read_document(&cloud.share_dir(), "grove");
     let redacted = created
         .replace(host_key, "********")
+        .replace(node_key.expose(), "********")
         .replace(&document.operators[0].to_string(), "OPERATOR_KEY")
         .replace(&document.instance, "INSTANCE");
     // A dry run cannot know which version of the signed document the node will pin.

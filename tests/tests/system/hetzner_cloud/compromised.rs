@@ -4,6 +4,8 @@
 use std::fs;
 use std::path::PathBuf;
 
+use forest_core::registry::remove_node;
+use forest_core::signed_document::StatementKey;
 use forest_tests::cloud::cli_host::run_command;
 use forest_tests::cloud::{
     CapturedCommandOutput, CloudServerSimulationMode, FakeAgentResponses, OperatorMachineFixture,
@@ -115,15 +117,18 @@ fn repair_keeps_a_cloud_server_missing_from_the_registry_even_if_its_agent_is_do
     assert_eq!(cloud.registry()["forests"]["grove"]["members"], json!(["grove-node-1", "grove-node-2"]));
 }
 
-/// An attacker can forge a tombstone (a registry entry for a removed node). The named node then stops, but its server
+/// A compromised member can sign a tombstone for another node. The named node then stops, but its server
 /// may hold the only replica of some data.
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
 fn forged_node_removal_in_the_registry_does_not_get_the_cloud_server_deleted() {
     let (cloud, cli) = plant_nodes("2");
-    cloud.edit_registry(|registry| {
-        registry["forests"]["grove"]["removed"] = json!({"grove-node-2": "2026-11-22T20:16:55Z"});
-        registry["nodes"]["grove"].as_array_mut().unwrap().pop();
+    let document = forest_tests::signed::read_document(&cloud.share_dir(), "grove");
+    let stolen_key = cloud.node_key("grove-node-1");
+    cloud.replace_registry(|registry| {
+        let victim = "grove-node-2".parse().unwrap();
+        remove_node(&registry, &document, StatementKey::Node(&stolen_key), &victim, jiff::Timestamp::now())
+            .unwrap()
     });
     let shrink = |extra_args: &[&str]| {
         cli.run(&[&["shrink", "grove", "grove-node-2", "--yes", "--json"], extra_args].concat())
@@ -161,6 +166,7 @@ fn ssh_uses_the_ip_from_the_cloud_api_not_the_registry_and_disables_agent_and_x1
     let entries = || cloud.registry()["nodes"]["grove"].clone();
     let real = entries()[1]["ip"].as_str().unwrap().to_owned();
     cloud.edit_registry(|registry| registry["nodes"]["grove"][1]["ip"] = attacker_ip.into());
+    cloud.sign_entries("grove");
     cli.run(&["logs", "grove", "grove-node-2"]).assert_exit_code(0);
     let command =
         cli.run(&["connect", "grove", "grove-node-2", "--json"]).assert_exit_code(0).json()["command"]

@@ -119,7 +119,7 @@ impl BackupMeasurements {
             ratio(&self.bare_restore, &self.restore)
         );
         println!(
-            "  time of a backup without changes {:.3} (target: at most 0.05), peak RSS {} MB (target: under 64)",
+            "  time of a backup without changes {:.3} (it reads the snapshot back), peak RSS {} MB (target: under 64)",
             ratio(&self.unchanged_backup, &self.backup),
             self.peak_memory_bytes / 1_000_000
         );

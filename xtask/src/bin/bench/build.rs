@@ -113,7 +113,7 @@ impl BenchmarkCliSandbox {
         Ok(started_at.elapsed())
     }
 
-    fn node_dir(&self, forest: &str, node: &str) -> PathBuf {
+    pub(crate) fn node_dir(&self, forest: &str, node: &str) -> PathBuf {
         self.state_dir.path().join("morpheus/local/forests").join(forest).join(node)
     }
 

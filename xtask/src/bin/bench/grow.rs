@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, ensure};
 use forest_tests::cloud::health_report;
 use forest_tests::node::built_binary;
+use forest_tests::{signed, statements};
 use morpheus::testing::forest::probe::{NodeProbeAddress, NodeProbeHttpClient};
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -40,13 +41,15 @@ pub(crate) fn run() -> anyhow::Result<()> {
         }
     }
     let dir = tempfile::tempdir()?;
-    let entries: Vec<Value> = (1..=NODES)
-        .map(
-            |n| json!({"id": node_name(n), "ip": node_address(network, n).to_string(), "forest_id": "grove"}),
-        )
-        .collect();
-    let registry = json!({"version": 1, "forests": {"grove": {"id": "grove"}}, "nodes": {"grove": entries}});
-    std::fs::write(dir.path().join("registry.json"), registry.to_string())?;
+    let registry = dir.path().join("registry.json");
+    std::fs::write(
+        &registry,
+        json!({"version": 1, "forests": {"grove": {"id": "grove"}}, "nodes": {}}).to_string(),
+    )?;
+    signed::write_document(dir.path(), &signed::new_document("grove"), &signed::OPERATOR_KEY);
+    for n in 1..=NODES {
+        statements::add_member(&registry, &node_name(n), &node_address(network, n).to_string());
+    }
     let config = format!("registry: {{ type: local, path: {}/registry.json }}\n", dir.path().display());
     std::fs::write(dir.path().join("config.yaml"), config)?;
 
@@ -57,6 +60,7 @@ pub(crate) fn run() -> anyhow::Result<()> {
         let mut command = Command::new(built_binary("morpheus"));
         command.args(["grow", "grove", "--json", "--config", "config.yaml"]);
         command.current_dir(dir.path()).env_clear().env("HOME", dir.path());
+        command.env("MORPHEUS_OPERATOR_KEY", signed::OPERATOR_KEY.seed().expose());
         let output = command.output()?;
         concurrent.push(started_at.elapsed());
         let report: Value =

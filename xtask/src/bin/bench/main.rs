@@ -14,6 +14,7 @@ mod killed;
 mod lifecycle;
 mod recovery;
 mod register;
+mod revoke;
 mod routes;
 mod scale;
 mod shrink_streams;
@@ -70,6 +71,7 @@ fn run(names: &[String]) -> anyhow::Result<()> {
         ("routes", routes::run),
         ("grow", grow::run),
         ("lifecycle", lifecycle::run),
+        ("revoke", revoke::run),
         ("shrink-streams", shrink_streams::run),
         ("verify", verify::run),
         ("backup", backup::run),

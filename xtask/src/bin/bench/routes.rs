@@ -7,9 +7,9 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
-use forest_core::ca::{CertificateAuthority, DEFAULT_CERTIFICATE_TTL};
+use forest_core::node_key::NodeKey;
 use forest_tests::wait::wait_until;
-use forest_tests::{http, nats, rogue_server};
+use forest_tests::{http, nats, rogue_server, signed};
 use futures::StreamExt as _;
 use jiff::Timestamp;
 
@@ -28,8 +28,10 @@ pub(crate) fn run() -> anyhow::Result<()> {
     let mut encrypted = Vec::new();
     for _ in 0..PAIRS {
         unencrypted.push(measure_route(&server, None)?);
-        let ca = CertificateAuthority::generate(&"grove".parse()?, Timestamp::now())?;
-        encrypted.push(measure_route(&server, Some(&ca))?);
+        let key = NodeKey::generate()?;
+        let mut document = signed::new_document("grove");
+        document.admit(&"bench".parse()?, key.public_key())?;
+        encrypted.push(measure_route(&server, Some((&key, &document.route_ca_bundle())))?);
     }
     for (label, mut samples) in [("unencrypted", unencrypted), ("encrypted", encrypted)] {
         samples.sort();
@@ -51,11 +53,11 @@ impl Drop for ServerProcess {
 }
 
 /// Sends all benchmark messages over a route. Returns the duration and the sending server's memory in bytes.
-fn measure_route(server: &Path, ca: Option<&CertificateAuthority>) -> anyhow::Result<(Duration, u64)> {
+fn measure_route(server: &Path, key_and_ca: Option<(&NodeKey, &str)>) -> anyhow::Result<(Duration, u64)> {
     let dir = tempfile::tempdir()?;
     let mut servers = Vec::new();
     for (ip, peer_ip) in [(SERVER_IPS[0], SERVER_IPS[1]), (SERVER_IPS[1], SERVER_IPS[0])] {
-        let config = write_server_config(&dir.path().join(ip.to_string()), ip, peer_ip, ca)?;
+        let config = write_server_config(&dir.path().join(ip.to_string()), ip, peer_ip, key_and_ca)?;
         servers
             .push(ServerProcess(Command::new(server).arg("-c").arg(config).stderr(Stdio::null()).spawn()?));
     }
@@ -76,12 +78,11 @@ fn write_server_config(
     dir: &Path,
     ip: Ipv4Addr,
     peer_ip: Ipv4Addr,
-    ca: Option<&CertificateAuthority>,
+    key_and_ca: Option<(&NodeKey, &str)>,
 ) -> anyhow::Result<PathBuf> {
     std::fs::create_dir(dir)?;
-    let tls = ca.map_or_else(String::new, |ca| {
-        let certificate =
-            rogue_server::issue_certificate(ca, ip.into(), Timestamp::now(), DEFAULT_CERTIFICATE_TTL);
+    let tls = key_and_ca.map_or_else(String::new, |(key, ca)| {
+        let certificate = rogue_server::issue_certificate(key, "bench", ip.into(), Timestamp::now());
         format!("{}\n", rogue_server::tls_config(&certificate, ca, dir))
     });
     let text = format!(

@@ -93,6 +93,7 @@ impl VmNetworkAndBinariesFixture {
             witness: None,
             engine_secrets: Vec::new(),
             ssh_host_key: None,
+            node_key: None,
         }
     }
 

@@ -20,7 +20,7 @@ use forest_core::registry::{
     SharedDocument as _, SystemClock, add_tombstone, update,
 };
 use forest_core::secret::Secret;
-use forest_tests::concurrent_register::CONCURRENT_FOREST_ID;
+use forest_tests::concurrent_register::{CONCURRENT_FOREST_ID, UPDATES_FOREST_ID};
 use forest_tests::readers::{RegistryReadStats, read_once};
 use forest_tests::wait::sleep_before_fault;
 use morpheus::testing::webdav::{WebDavBackend, WebDavClient, WebDavCredentials, WebDavRegistryUrl};
@@ -237,7 +237,7 @@ fn lease_holder(lease: &std::path::Path) -> Option<String> {
 fn check_no_update_lost(fixture: &VmNetworkAndBinariesFixture, names: &[String]) -> anyhow::Result<()> {
     let text = std::fs::read(fixture.lab.storage.forest_dir().join("registry.json"))?;
     let registry = Registry::parse(&text)?;
-    let forest = FOREST.parse()?;
+    let forest = UPDATES_FOREST_ID.parse()?;
     let mut lost = Vec::new();
     for name in names {
         if registry.tombstone(&forest, &name.parse()?).is_none() {
@@ -245,11 +245,8 @@ fn check_no_update_lost(fixture: &VmNetworkAndBinariesFixture, names: &[String])
         }
     }
     ensure!(lost.is_empty(), "lost {} of {} acknowledged updates: {lost:?}", lost.len(), names.len());
-    ensure!(
-        registry.entries(&forest).len() == 2,
-        "expected two node entries: {:?}",
-        registry.entries(&forest)
-    );
+    let entries = registry.entries(&FOREST.parse()?);
+    ensure!(entries.len() == 2, "expected two node entries: {entries:?}");
     print_observation("updates lost", format!("0 of {}", names.len()));
     Ok(())
 }
@@ -301,7 +298,7 @@ impl BackgroundRegistryTestWriter {
         let label = name.to_owned();
         let thread = std::thread::spawn(move || {
             let owner = ProcessIdentity::current(&label);
-            let forest = FOREST.parse()?;
+            let forest = UPDATES_FOREST_ID.parse()?;
             let mut outcome = RegistryWriterResult::default();
             while outcome.names.len() < UPDATES {
                 let marker = format!("{label}-{}", outcome.names.len());

@@ -1,0 +1,29 @@
+//! `forest-agent key`: shows the node's public key, and creates the key if there is none.
+
+use std::process::ExitCode;
+
+use forest_core::output::NodeKeyOutput;
+
+use super::CommandResult;
+use super::output::{print, print_json};
+use crate::cli::CommonArgs;
+use crate::config::AgentSettings;
+use crate::{node_key, steps};
+
+pub(super) fn run(settings: &AgentSettings, common: &CommonArgs) -> CommandResult {
+    let key = node_key::load_or_create(settings)?;
+    let key = key.public_key();
+    let fingerprint = key.fingerprint();
+    if common.json {
+        print_json(&NodeKeyOutput { node_id: settings.node.clone(), key: key.to_string(), fingerprint });
+    } else if steps::stored_document(settings).is_some_and(|accepted| accepted.is_admitted()) {
+        let AgentSettings { node, forest, .. } = settings;
+        print(&format!("key: {key}\nfingerprint: {fingerprint}\n{node} is a member of forest {forest}"));
+    } else {
+        let command = node_key::admit_command(settings, key);
+        print(&format!(
+            "fingerprint: {fingerprint}\nan operator admits this node to a closed forest with:\n{command}"
+        ));
+    }
+    Ok(ExitCode::SUCCESS)
+}

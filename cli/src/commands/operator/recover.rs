@@ -1,0 +1,170 @@
+//! `morpheus operator recover`: builds a new instance of the document from what root can learn on the nodes.
+
+use std::collections::BTreeMap;
+
+use forest_core::binary::Sha256;
+use forest_core::id::NodeId;
+use forest_core::node_key::NodePublicKey;
+use forest_core::reason::Reason;
+use forest_core::rpc::{ExportSecrets, ShowKey};
+use forest_core::signed_document::{ForestDocument, OperatorKey, TrustedDocument};
+use futures::future::join_all;
+
+use crate::error::CliError;
+use crate::machines::discovery::LocatedForest;
+use crate::machines::dispatch;
+use crate::plan::summary::{ChangeAction, PlanSummary};
+use crate::record::ForestRecord;
+use crate::registry_client::takeover::{fresh_instance, keep_infrastructure, recovered_instance};
+use crate::ui::progress::ProgressReporter;
+
+/// The inputs of a recovery. They are gathered before the confirmation, so that exactly what was shown is signed.
+pub(super) struct Recovery {
+    /// The newest verified document. Only a recovery from scratch accepts a sealed one, or none.
+    previous: Option<ForestDocument>,
+    /// The keys that the machines report, if the recovery is from scratch.
+    machine_keys: Option<BTreeMap<NodeId, NodePublicKey>>,
+    first_instance: Option<String>,
+}
+
+impl Recovery {
+    /// Asks the machines of `forest`.
+    ///
+    /// # Errors
+    /// Unless the recovery is `from_scratch`, fails if the nodes do not confirm the document or give up its secrets.
+    pub(super) async fn gather(forest: &LocatedForest<'_>, from_scratch: bool) -> Result<Self, CliError> {
+        let id = &forest.record.id;
+        let members = &forest.record.members;
+        if !from_scratch {
+            if forest.provider.kind().is_some() {
+                forest.check_document_for_recovery(&members.iter().collect()).await?;
+            }
+            let previous = read_through_nodes(forest).await?;
+            if previous.is_sealed() {
+                let message = format!(
+                    "the secrets of {id} are sealed to other keys, and morpheus could get them from no node; nothing was \
+                     changed; restore a node that it manages, or discard them with `morpheus operator recover {id} --from-scratch`"
+                );
+                return Err(CliError::new(Reason::OperatorKey, message));
+            }
+            return Ok(Self { previous: Some(previous), machine_keys: None, first_instance: None });
+        }
+        let show_key = async |node: &NodeId| {
+            Some((node.clone(), forest.query(node, ShowKey, &mut ProgressReporter::silent()).await.ok()?))
+        };
+        let keys: BTreeMap<_, _> =
+            join_all(members.iter().map(show_key)).await.into_iter().flatten().collect();
+        let previous = read_through_nodes(forest).await.ok();
+        let mut first_instance = previous.as_ref().map(|previous| previous.first_instance.clone());
+        if first_instance.is_none() {
+            let files = join_all(keys.keys().map(|node| forest.export_document(node))).await;
+            let of_node = files.into_iter().find_map(|file| TrustedDocument::from_own_copy(file?).ok());
+            first_instance = of_node
+                .map(|document| document.content().first_instance.clone())
+                .or_else(|| forest.provider.registry_client().claimed_first_instance(id));
+        }
+        Ok(Self { previous, machine_keys: Some(keys), first_instance })
+    }
+
+    /// Returns the plan. One from scratch shows all that is signed again although a thief may have changed it.
+    pub(super) fn describe(&self, record: &ForestRecord) -> PlanSummary {
+        let mut summary = PlanSummary::default();
+        summary.add(ChangeAction::Replace, "operators", "this machine's key will replace all operator keys");
+        let Some(keys) = &self.machine_keys else {
+            summary.add(ChangeAction::Add, "a new root CA", "it is only added to the clients' bundle");
+            return summary;
+        };
+        summary.add(ChangeAction::Replace, "the root CA", "at once");
+        let former = self.previous.iter().flat_map(ForestDocument::former_members);
+        for (node, key) in keys {
+            let was_revoked = former.clone().any(|former| former.is_revoked && former.id == *node);
+            let warning = if was_revoked {
+                "; it was revoked, so power it off first unless the thief did that"
+            } else {
+                ""
+            };
+            summary.add(
+                ChangeAction::Add,
+                node.as_str(),
+                format!("its machine has the key {}{warning}", key.fingerprint()),
+            );
+        }
+        let listed = self.previous.iter().flat_map(|previous| previous.member_keys().keys());
+        let known = listed.filter(|node| !record.members.contains(node)).chain(&record.members);
+        for node in known.filter(|node| !keys.contains_key(*node)) {
+            let detail = format!(
+                "no machine confirms its key; if it is yours, run `morpheus admit {} {node} KEY` afterwards",
+                record.id
+            );
+            summary.add(ChangeAction::Remove, node.as_str(), detail);
+        }
+        summary.notes.push(describe_discarded(self.previous.as_ref()));
+        summary
+    }
+
+    /// Returns the new instance, whose only operator is `key`.
+    pub(super) fn into_document(
+        self,
+        record: &ForestRecord,
+        key: &OperatorKey,
+    ) -> Result<ForestDocument, CliError> {
+        if let (Some(previous), None) = (&self.previous, &self.machine_keys) {
+            return recovered_instance(previous, key);
+        }
+        let mut next =
+            fresh_instance(&record.id, self.first_instance, self.machine_keys.iter().flatten(), key)?;
+        if let Some(previous) = &self.previous {
+            keep_infrastructure(previous, &mut next);
+        }
+        // The list of machines was lost with the previous document.
+        if next.membership.is_none() && record.provider_kind().is_some() {
+            record.write_identity(&mut next);
+            record.write_members(&mut next);
+        }
+        Ok(next)
+    }
+}
+
+/// Returns the newest verified document, unsealed by this machine's key or else by the first node that can.
+async fn read_through_nodes(forest: &LocatedForest<'_>) -> Result<ForestDocument, CliError> {
+    let mut document = forest.provider.registry_client().read_trusted(&forest.record.id)?;
+    for node in &forest.record.members {
+        if !document.content().is_sealed() {
+            break;
+        }
+        match forest
+            .query(node, ExportSecrets(document.file().clone()), &mut ProgressReporter::silent())
+            .await
+        {
+            Ok(secrets) => document = document.with_exported_secrets(&secrets.0),
+            Err(error) => tracing::info!(%node, %error, "failed to get the secrets from the node"),
+        }
+    }
+    Ok(document.content().clone())
+}
+
+/// Returns the note on what a recovery from scratch discards of `document`, and what it keeps.
+fn describe_discarded(document: Option<&ForestDocument>) -> String {
+    let Some(document) = document else {
+        return "no document can be verified, so the spec, users, variables and any store key will be discarded".to_owned();
+    };
+    let mut text = format!(
+        "the users and variables will be discarded, and so will `clients`, `monitoring_from`, `backup` and `server` in the spec{}",
+        if document.is_sealed() {
+            "; no node has supplied the secrets, so any store key and NimsForest's files are discarded too"
+        } else {
+            ", except for the store key"
+        }
+    );
+    let mut kept = dispatch::describe_signed_machines(document);
+    for (path, contents) in document.engine_files.iter() {
+        kept.push(format!("engine file {path} with SHA-256 {}", Sha256::digest(contents)));
+    }
+    if !kept.is_empty() {
+        text.push_str("\nthe following will be signed again, so check that all of it is yours:");
+    }
+    for line in kept {
+        text.push_str(&format!("\n  {}", line.escape_debug()));
+    }
+    text
+}

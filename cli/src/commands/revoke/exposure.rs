@@ -1,0 +1,120 @@
+//! Lists the secrets that a revoked node or a removed operator could read, and how each is replaced. Pure.
+
+use std::collections::BTreeSet;
+
+use forest_core::server_config::ServerConfig;
+use forest_core::signed_document::ForestDocument;
+use forest_core::spec::ClientProtocol;
+use schemars::JsonSchema;
+use serde::Serialize;
+
+use crate::commands::user::permissions::add_command;
+use crate::plan::task::is_ca_used_by_clients;
+
+/// A secret that someone who is no longer trusted may know.
+#[derive(Debug, Serialize, JsonSchema)]
+pub(in crate::commands) struct ExposedSecret {
+    /// The secret's name, such as `variable API_KEY`.
+    secret: String,
+    /// The consequence, and what to do besides the commands.
+    advice: String,
+    /// The commands that replace the secret, in order. There are none if no command can.
+    commands: Vec<String>,
+}
+
+/// The kind of party that is no longer trusted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::commands) enum FormerInsider {
+    Node,
+    Operator,
+}
+
+/// Returns what `insider` could read of the forest that `document` describes.
+pub(in crate::commands) fn list(document: &ForestDocument, insider: FormerInsider) -> Vec<ExposedSecret> {
+    let forest = &document.forest;
+    let mut exposed = Vec::new();
+    let mut add = |secret: &str, advice: &str, commands: &[&str]| {
+        let commands = commands.iter().map(ToString::to_string).collect();
+        exposed.push(ExposedSecret { secret: secret.to_owned(), advice: advice.to_owned(), commands });
+    };
+    let apply = "morpheus apply -f FILE";
+
+    let ca_key =
+        if insider == FormerInsider::Node { "key of its intermediate CA" } else { "key of the root CA" };
+    let risk = "Its holder can pose as the forest to clients until the root is rotated.";
+    let prepare = format!("morpheus rotate-secrets {forest} --ca");
+    if is_ca_used_by_clients(document) {
+        let advice = format!("{risk} Give the clients the new ca.pem after each command.");
+        add(ca_key, &advice, &[&prepare, &format!("morpheus rotate-secrets {forest} --switch-ca")]);
+    } else {
+        add(ca_key, risk, &[&prepare]);
+    }
+    if document.supplied_certificate.is_some() {
+        add(
+            "key of clients.certificate",
+            "Get a certificate for a new key, and have the old one revoked.",
+            &[apply],
+        );
+    }
+
+    let clients = document.clients();
+    for user in &clients.users {
+        // An nkey signs a challenge, so a node never sees its seed. A password is sent as it is.
+        let (kind, advice) = match insider {
+            FormerInsider::Operator => {
+                ("key", "The operator has it if they added the user or were given it.")
+            }
+            FormerInsider::Node if clients.admits(user, ClientProtocol::Mqtt) => {
+                ("MQTT password", "Nodes see it at login. The user gets a new nkey too.")
+            }
+            FormerInsider::Node => continue,
+        };
+        let remove = format!("morpheus user remove {forest} {}", user.name);
+        add(&format!("{kind} of user {}", user.name), advice, &[&remove, &add_command(forest, user)]);
+    }
+
+    // A rollback to no options keeps exactly the encryption settings.
+    let encryption =
+        document.server_configs().map(|config| ServerConfig::default().rolled_back_from(&config));
+    let store_keys: BTreeSet<String> = encryption.flat_map(|config| config.secrets.into_keys()).collect();
+    let restart = format!("morpheus restart {forest}");
+    for name in document.variables().into_keys().filter(|name| !store_keys.contains(*name)) {
+        let activate = if document.server_rollout.uses(name) { apply } else { &restart };
+        let advice = "Change it where it was issued, and export the new value.";
+        add(&format!("variable {name}"), advice, &[&format!("morpheus env {forest} {name}"), activate]);
+    }
+    if document.engine_files.iter().next().is_some() {
+        add("NimsForest's files", "Change any secret in them.", &[apply]);
+    }
+    if !document.store_encryption_digests().is_empty() {
+        add(
+            "store key",
+            "No command can replace it. Restore a backup into a new forest with another key.",
+            &[],
+        );
+    }
+    let data = if insider == FormerInsider::Node {
+        "messages and the node's files"
+    } else {
+        "messages and existing backups"
+    };
+    add(data, "No command can replace them. Change any secret that they contain.", &[]);
+    if insider == FormerInsider::Operator {
+        add(
+            "logins to the machines, the share and the cloud",
+            "No command can replace them. End them where they were issued.",
+            &[],
+        );
+    }
+    exposed
+}
+
+/// Returns the list for people. `name` is that of the node or the operator.
+pub(in crate::commands) fn render(name: &str, exposed: &[ExposedSecret]) -> String {
+    let mut lines = vec![format!("{name} could have seen:")];
+    for ExposedSecret { secret, advice, commands } in exposed {
+        lines.push(format!("  - {secret}: {advice}"));
+        lines.extend(commands.iter().map(|command| format!("      {command}")));
+    }
+    lines.join("\n")
+}

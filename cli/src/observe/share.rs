@@ -1,0 +1,383 @@
+//! Compares the share with what the nodes report, for `status` and `doctor`.
+//!
+//! Signatures expose a forgery, but not a deleted or replayed file. The nodes remember the newest version of each, so a
+//! report takes their document if it can. While they still contradict this machine's view, it advises nothing that
+//! removes a node or data.
+
+use forest_core::cluster_record::ClusterRecordProblem;
+use forest_core::health::{AdmissionPolicy, HealthReport, HealthStatus};
+use forest_core::id::NodeId;
+use forest_core::reason::Reason;
+use forest_core::registry::{Registry, SystemClock, overdue_lease_holder};
+use forest_core::signed_document::{ForestDocument, ForestLifecycleStatus, SignedDocumentVersion};
+use futures::future::join_all;
+use schemars::JsonSchema;
+use serde::Serialize;
+
+use crate::error::CliError;
+use crate::machines::discovery::LocatedForest;
+use crate::machines::dispatch::OpenedForest;
+use crate::observe::doctor::DoctorFinding;
+use crate::observe::signed_document::{confirms, exported_content};
+use crate::observe::state::{is_listed_by_peers, node_names};
+use crate::operation_lock::describe_lock_holder;
+use crate::record::ForestRecord;
+use crate::sanitize;
+use crate::transport::probe::{NodeProbeError, NodeProbeResult};
+
+/// The parts of a remedy by which it removes a node or data.
+const DESTRUCTIVE_ADVICE: [&str; 9] = [
+    "morpheus teardown",
+    "morpheus replace",
+    "morpheus shrink",
+    "morpheus revoke",
+    "forest-agent forget",
+    "--prune",
+    "--accept-data-loss",
+    "--from-scratch",
+    "--overwrite",
+];
+
+/// Who can admit nodes to a forest that was set up by hand.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum ForestAdmission {
+    /// Every client of the share can.
+    Open,
+    /// The forest has an operator, but not every node confirms that it pins the key.
+    PartlyPinned,
+    /// Only an operator can.
+    Closed,
+}
+
+/// The state of a forest's files on the share.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, JsonSchema)]
+pub struct ShareAudit {
+    /// The files that are forged, missing or outdated.
+    pub findings: Vec<DoctorFinding>,
+    /// The locks that delay changes, and the meaning of `admission`, for people.
+    pub notes: Vec<String>,
+    /// Who can admit nodes. It is `null` for a planted forest, which is always closed, and without a verified document.
+    pub admission: Option<ForestAdmission>,
+    /// Whether this machine's view of the members may be wrong.
+    #[serde(skip)]
+    pub(crate) is_view_doubtful: bool,
+}
+
+/// A forest as a report sees it.
+pub(crate) struct AuditedForest<'a> {
+    pub(crate) forest: LocatedForest<'a>,
+    pub(crate) registry: Registry,
+    pub(crate) probes: Vec<NodeProbeResult>,
+    pub(crate) audit: ShareAudit,
+}
+
+impl<'a> AuditedForest<'a> {
+    /// Probes the nodes and audits the share, to which it writes nothing.
+    ///
+    /// # Errors
+    /// Fails if the share is not accessible.
+    pub(crate) async fn read(opened: &'a OpenedForest) -> Result<Self, CliError> {
+        let provider = &opened.provider;
+        let share = provider.registry_client();
+        let id = &opened.record.id;
+        let mut forest = opened.locate().await;
+        let mut probes = provider.http().probe_for_display(&forest.nodes.targets).await;
+        let is_confirmed = forest.record.document(share).is_ok_and(|document| {
+            !may_have_other_members(&forest, &probes)
+                && reported_versions(&probes).all(|version| confirms(Some(&document.version()), &version))
+        });
+        if !is_confirmed && provider.kind().is_some() {
+            forest.import_signed_documents().await?;
+        }
+        // A node may also have restored the document on the share since the forest was opened.
+        let registry = share.read(id)?;
+        if let Some(record) = ForestRecord::read(share, &registry, id)?
+            && (!is_confirmed || record != forest.record)
+        {
+            forest = LocatedForest::locate(provider, &registry, record).await;
+            probes = provider.http().probe_for_display(&forest.nodes.targets).await;
+        }
+        let audit = ShareAudit::read(&forest, &registry, &probes).await?;
+        Ok(Self { forest, registry, probes, audit })
+    }
+}
+
+impl ShareAudit {
+    async fn read(
+        forest: &LocatedForest<'_>,
+        registry: &Registry,
+        probes: &[NodeProbeResult],
+    ) -> Result<Self, CliError> {
+        let share = forest.provider.registry_client();
+        let id = &forest.record.id;
+        let mut audit = Self { notes: describe_locks(forest), ..Self::default() };
+        let document = match forest.record.document(share) {
+            Ok(document) => document,
+            Err(error) => {
+                audit.add_error(&error);
+                audit.is_view_doubtful = true;
+                if forest.record.status == ForestLifecycleStatus::Removing {
+                    audit.notes.push("the registry says that the forest is being removed, which any client of the share can write".to_owned());
+                }
+                return Ok(audit);
+            }
+        };
+        if is_contradicted(&document, forest, probes).await {
+            let message =
+                "the nodes do not confirm this machine's signed document, which may be a replayed one";
+            let next =
+                format!("run `morpheus operator sign {id}` on the machine that last changed the forest");
+            audit.add(Reason::DocumentOutdated, message, &next);
+            audit.is_view_doubtful = true;
+        } else if let Err(error) = share.check_offered_document(id) {
+            audit.add_error(&error);
+        }
+        // The forest may have been opened with a forged copy of its record, and therefore with the wrong provider.
+        audit.is_view_doubtful |= document.membership.is_none() && forest.provider.kind().is_some();
+        audit.check_statements(forest, &document, registry, probes)?;
+        if document.membership.is_none() {
+            audit.describe_admission(&document, &forest.record.members, probes);
+        }
+        Ok(audit)
+    }
+
+    fn check_statements(
+        &mut self,
+        forest: &LocatedForest<'_>,
+        document: &ForestDocument,
+        registry: &Registry,
+        probes: &[NodeProbeResult],
+    ) -> Result<(), CliError> {
+        let share = forest.provider.registry_client();
+        let id = &document.forest;
+        let mut forged = share.verify_registry(&share.read_unverified()?, id)?.tampering;
+        if share
+            .read_cluster_record(id)
+            .is_ok_and(|record| record.problem == Some(ClusterRecordProblem::Forged))
+        {
+            forged.push("the cluster record".to_owned());
+        }
+        if !forged.is_empty() {
+            let message = format!(
+                "the share was tampered with; ignoring what no member has signed: {}",
+                forged.join(", ")
+            );
+            self.add(Reason::ShareTampered, &message, Reason::ShareTampered.remedy());
+        }
+        let is_hidden = |node: &&NodeId| {
+            (!has_entry(registry, &forest.record, node) || registry.tombstone(id, node).is_some())
+                && is_listed_by_peers(node, reports(probes))
+        };
+        let hidden = node_names(document.member_keys().keys().filter(is_hidden));
+        if !hidden.is_empty() {
+            let message =
+                format!("the registry no longer lists {}, but the nodes still do", hidden.join(", "));
+            self.add(Reason::RegistryRolledBack, &message, Reason::RegistryRolledBack.remedy());
+            self.is_view_doubtful = true;
+        }
+        Ok(())
+    }
+
+    fn describe_admission(
+        &mut self,
+        document: &ForestDocument,
+        members: &[NodeId],
+        probes: &[NodeProbeResult],
+    ) {
+        let id = &document.forest;
+        let is_pinned = |node: &NodeId| {
+            reports(probes).any(|report| {
+                report.node_id == node.as_str() && report.admission == Some(AdmissionPolicy::Closed)
+            })
+        };
+        let unpinned = node_names(members.iter().filter(|node| !is_pinned(node))).join(", ");
+        let (admission, note) = if document.open_key.is_some() {
+            (
+                ForestAdmission::Open,
+                format!(
+                    "open: every client of the share can add nodes; `morpheus operator init {id}` closes it"
+                ),
+            )
+        } else if unpinned.is_empty() {
+            (ForestAdmission::Closed, "closed: every node pins an operator key".to_owned())
+        } else {
+            (
+                ForestAdmission::PartlyPinned,
+                format!(
+                    "partly pinned: no operator key is confirmed on {unpinned}; see the pin_command of `morpheus operator \
+                     list {id} --json`"
+                ),
+            )
+        };
+        self.admission = Some(admission);
+        self.notes.push(format!("the forest is {note}"));
+    }
+
+    /// Replaces the remedy `next` if it is destructive and may follow from what a client of the share has done.
+    pub(crate) fn withhold_destructive_advice(&self, next: &mut String) {
+        let harmless = match self.admission {
+            _ if self.is_view_doubtful => "remove nothing until the share and the nodes agree again",
+            // On a machine without a copy, an attacker can pass any forest off as an open one with nodes of their own.
+            Some(ForestAdmission::Open) => {
+                "run `sudo forest-agent check` on the nodes, and see docs/troubleshooting.md"
+            }
+            _ => return,
+        };
+        if DESTRUCTIVE_ADVICE.iter().any(|part| next.contains(part)) {
+            harmless.clone_into(next);
+        }
+    }
+
+    /// Adds the findings to those of `doctor`, first if the others may be their consequences.
+    pub(crate) fn merge_into(&self, findings: &mut Vec<DoctorFinding>) {
+        findings.iter_mut().for_each(|finding| self.withhold_destructive_advice(&mut finding.next));
+        let mut own = self.findings.clone();
+        own.retain(|finding| findings.iter().all(|other| other.reason != finding.reason));
+        let position = if self.is_view_doubtful { 0 } else { findings.len() };
+        findings.splice(position..position, own);
+    }
+
+    fn add_error(&mut self, error: &CliError) {
+        let (message, next) =
+            error.message.rsplit_once("; ").unwrap_or((&error.message, error.reason.remedy()));
+        self.add(error.reason, message, next);
+    }
+
+    fn add(&mut self, reason: Reason, message: &str, next: &str) {
+        self.findings.push(DoctorFinding {
+            status: HealthStatus::Warn,
+            nodes: Vec::new(),
+            reason: Some(reason.into()),
+            message: sanitize::line(message),
+            next: next.to_owned(),
+        });
+    }
+}
+
+impl LocatedForest<'_> {
+    /// Returns the next step for a forest whose document says that it is being torn down. Unless a node confirms that,
+    /// the share may have replayed the last document of an earlier forest of this name, which had other machines.
+    pub(crate) fn teardown_advice(&self, probes: &[NodeProbeResult]) -> String {
+        if self.provider.is_local() || reports(probes).next().is_some() {
+            return format!("run `morpheus teardown {}` to finish", self.record.id);
+        }
+        "no node confirms this; if an operator did begin to remove the forest, let them run that command again".to_owned()
+    }
+
+    /// Returns those of `nodes` that have an entry in `registry`, or whose peers remember one that was deleted.
+    pub(crate) async fn registered_among(&self, nodes: &[NodeId], registry: &Registry) -> Vec<NodeId> {
+        let (mut registered, mut others): (Vec<_>, Vec<_>) =
+            nodes.iter().cloned().partition(|node| has_entry(registry, &self.record, node));
+        others.retain(|node| registry.tombstone(&self.record.id, node).is_none());
+        if !others.is_empty() {
+            let probes = self.provider.http().probe_all(&self.nodes.targets).await;
+            registered.extend(others.into_iter().filter(|node| is_listed_by_peers(node, reports(&probes))));
+        }
+        registered
+    }
+}
+
+/// Returns whether at least half of the nodes follow a later document than `document`, or that of another forest. A
+/// compromised node alone must not silence the advice to remove it.
+async fn is_contradicted(
+    document: &ForestDocument,
+    forest: &LocatedForest<'_>,
+    probes: &[NodeProbeResult],
+) -> bool {
+    let mut versions: Vec<_> = reported_versions(probes).collect();
+    if may_have_other_members(forest, probes) {
+        // The nodes may merely have lost their keys, so their machines are asked.
+        let files = join_all(forest.nodes.machines.keys().map(|node| forest.export_document(node))).await;
+        versions.extend(files.into_iter().flatten().filter_map(exported_content).map(|copy| copy.version()));
+        if versions.is_empty() {
+            return forest.unknown_machines().next().is_some()
+                || probes.iter().any(|probe| probe.varz.is_ok());
+        }
+    }
+    let later = versions.iter().filter(|version| !confirms(Some(&document.version()), version)).count();
+    later > 0 && later * 2 >= versions.len()
+}
+
+/// Returns whether no known member responds, although there are other machines, or agents with other keys.
+fn may_have_other_members(forest: &LocatedForest<'_>, probes: &[NodeProbeResult]) -> bool {
+    let has_unknown_key = |probe: &NodeProbeResult| {
+        probe.health.as_ref().is_err_and(NodeProbeError::is_unauthenticated_response)
+    };
+    reports(probes).next().is_none()
+        && (probes.iter().any(has_unknown_key) || forest.unknown_machines().next().is_some())
+}
+
+/// Returns the versions that the nodes follow, except the open document that an unpinned node keeps after `operator init`.
+fn reported_versions(probes: &[NodeProbeResult]) -> impl Iterator<Item = SignedDocumentVersion> {
+    let pinned = reports(probes).filter(|report| report.admission != Some(AdmissionPolicy::Open));
+    pinned.filter_map(|report| report.signed_document.clone())
+}
+
+fn describe_locks(forest: &LocatedForest<'_>) -> Vec<String> {
+    let share = forest.provider.registry_client();
+    let state_dir = forest.provider.env.state_dir().ok();
+    let holders = [
+        ("the operation lock", describe_lock_holder(share, &forest.record.id, state_dir.as_deref())),
+        (
+            "the registry lease",
+            overdue_lease_holder(share.backend(), &SystemClock)
+                .map(|holder| format!("{:.120}", holder.to_string())),
+        ),
+    ];
+    let describe = |(lock, holder): (&str, Option<String>)| {
+        Some(format!("changes must wait, because {lock} is held by {}", holder?))
+    };
+    holders.into_iter().filter_map(describe).collect()
+}
+
+fn has_entry(registry: &Registry, record: &ForestRecord, node: &NodeId) -> bool {
+    registry.entries(&record.id).iter().any(|entry| entry.id == node.as_str())
+}
+
+fn reports(probes: &[NodeProbeResult]) -> impl Iterator<Item = &HealthReport> {
+    probes.iter().flat_map(|probe| &probe.health).map(|health| &health.report)
+}
+
+#[cfg(test)]
+mod tests {
+    use forest_core::signed_document::OperatorKey;
+
+    use super::*;
+    use crate::observe::doctor::tests::{healthy_probe, report_mut};
+    use crate::observe::report::unreachable_node_remedy;
+    use crate::registry_client::first_document;
+
+    #[test]
+    fn hand_made_forest_is_closed_only_if_every_node_confirms_its_pin() {
+        let key = OperatorKey::generate().unwrap();
+        let mut document = first_document(&"grove".parse().unwrap(), "i".to_owned(), &key).unwrap();
+        let mut probes = [1, 2].map(healthy_probe);
+        let members = probes.clone().map(|probe| probe.target.node);
+        let admission = |document: &ForestDocument, probes: &[NodeProbeResult]| {
+            let mut audit = ShareAudit::default();
+            audit.describe_admission(document, &members, probes);
+            audit.admission.unwrap()
+        };
+        report_mut(&mut probes[0]).admission = Some(AdmissionPolicy::Closed);
+        report_mut(&mut probes[1]).admission = Some(AdmissionPolicy::Open);
+        assert_eq!(admission(&document, &probes), ForestAdmission::PartlyPinned);
+        report_mut(&mut probes[1]).admission = Some(AdmissionPolicy::Closed);
+        assert_eq!(admission(&document, &probes), ForestAdmission::Closed);
+        assert_eq!(admission(&document, &probes[..1]), ForestAdmission::PartlyPinned);
+        document.open_key = Some(key);
+        assert_eq!(admission(&document, &probes), ForestAdmission::Open);
+    }
+
+    #[test]
+    fn replacement_is_advised_neither_from_a_doubtful_view_nor_in_an_open_forest() {
+        let is_advised = |audit: ShareAudit| {
+            let mut next = unreachable_node_remedy("grove", "grove-node-1");
+            audit.withhold_destructive_advice(&mut next);
+            next.contains("replace")
+        };
+        assert!(is_advised(ShareAudit::default()));
+        assert!(!is_advised(ShareAudit { is_view_doubtful: true, ..ShareAudit::default() }));
+        assert!(!is_advised(ShareAudit { admission: Some(ForestAdmission::Open), ..ShareAudit::default() }));
+    }
+}

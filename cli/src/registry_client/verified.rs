@@ -1,0 +1,80 @@
+//! The one place where morpheus verifies what nodes write to the share: entries, tombstones and the cluster record.
+//!
+//! morpheus signs none of them, and remembers none. A statement may therefore be missing or replayed, and only the nodes
+//! can tell (`observe::share`).
+
+use forest_core::cluster_record::{self, ClusterRecordDocument, VerifiedClusterRecord};
+use forest_core::id::ForestId;
+use forest_core::registry::{
+    DocumentReadError, Registry, RegistryTimeouts, SharedDocument as _, SystemClock, VerifiedRegistry,
+    edit_forest, read, remove_forest,
+};
+use jiff::Timestamp;
+
+use super::{RegistryClient, backend_error};
+use crate::error::CliError;
+
+impl RegistryClient {
+    /// Reads the registry with only those entries and tombstones of `forest` that its members have signed. It has none
+    /// if this machine cannot verify the forest's document.
+    ///
+    /// # Errors
+    /// Fails like [`Self::read_unverified`].
+    pub fn read(&self, forest: &ForestId) -> Result<Registry, CliError> {
+        let file = self.read_unverified()?;
+        if file.forest(forest).is_none() && file.entries(forest).is_empty() {
+            return Ok(file);
+        }
+        let registry = match self.verify_registry(&file, forest) {
+            Ok(view) => view.registry,
+            Err(_) => without_statements(&file, forest),
+        };
+        // A forest stays known even if none of its entries counts.
+        Ok(edit_forest(&registry, forest, Timestamp::now(), |_| ()).unwrap_or(registry))
+    }
+
+    /// Verifies `file` with the newest document, which is read after it and therefore knows every honest writer.
+    ///
+    /// # Errors
+    /// Fails like [`Self::read_signed`].
+    pub(crate) fn verify_registry(
+        &self,
+        file: &Registry,
+        forest: &ForestId,
+    ) -> Result<VerifiedRegistry, CliError> {
+        Ok(file.verified(&self.read_signed(forest)?, None))
+    }
+
+    /// Deletes the entries and tombstones of `forest` that every reader ignores: forged ones and former members' entries.
+    ///
+    /// # Errors
+    /// Fails like [`Self::read_signed`] and [`Self::update`].
+    pub(crate) fn clean_registry(&self, forest: &ForestId) -> Result<(), CliError> {
+        let clean = |file: &Registry| self.verify_registry(file, forest).map(|view| view.repaired());
+        // An update takes the write lease even if it changes nothing.
+        clean(&self.read_unverified()?)?.map_or(Ok(()), |_| self.update(clean))
+    }
+
+    /// Reads the cluster record of `forest`. It is empty if the file is missing, damaged or not signed by a member.
+    ///
+    /// # Errors
+    /// Fails if the share is not accessible, and like [`Self::read_signed`].
+    pub(crate) fn read_cluster_record(&self, forest: &ForestId) -> Result<VerifiedClusterRecord, CliError> {
+        let files = cluster_record::document_paths(forest);
+        let file = match read(&*self.backend, &SystemClock, &RegistryTimeouts::default(), &files) {
+            Ok(snapshot) => snapshot.doc,
+            Err(DocumentReadError::Unreadable(err)) => return Err(backend_error(&err)),
+            Err(_) => ClusterRecordDocument::empty(),
+        };
+        Ok(file.verified(&self.read_signed(forest)?, None))
+    }
+}
+
+/// Returns `file` without the entries and tombstones of `forest`.
+fn without_statements(file: &Registry, forest: &ForestId) -> Registry {
+    let now = Timestamp::now();
+    let others = remove_forest(file, forest, now).unwrap_or_else(|| file.clone());
+    let mut description = file.forest(forest).cloned().unwrap_or_default();
+    description.shift_remove("removed");
+    edit_forest(&others, forest, now, |stored| stored.extend(description)).unwrap_or(others)
+}

@@ -1,0 +1,60 @@
+//! Encrypts secrets with [age](https://age-encryption.org/v1) to the keys of operators and nodes.
+//!
+//! Every signing key doubles as an age key, so nobody has a second secret to keep. The Ed25519 key is converted to
+//! X25519, as age itself does for SSH keys (<https://eprint.iacr.org/2021/509> analyses this joint use).
+#![expect(
+    deprecated,
+    reason = "age prefers post-quantum keys, which cannot be derived from an Ed25519 public key"
+)]
+
+use std::io::Write as _;
+
+use age::x25519;
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use bech32::{Bech32, Hrp};
+use curve25519_dalek::edwards::CompressedEdwardsY;
+use sha2::{Digest as _, Sha512};
+use zeroize::Zeroizing;
+
+use crate::secret::Secret;
+
+const RECIPIENT_PREFIX: Hrp = Hrp::parse_unchecked("age");
+const IDENTITY_PREFIX: Hrp = Hrp::parse_unchecked("age-secret-key-");
+
+/// A private key to which secrets can be sealed.
+pub trait UnsealingKey {
+    /// Returns the key as a line of an age identity file, or `None` if it cannot be converted.
+    fn age_identity(&self) -> Option<Secret>;
+}
+
+/// Converts an Ed25519 public key. Returns `None` if it is not a usable point of the curve.
+pub(crate) fn recipient_of(public_key: [u8; 32]) -> Option<x25519::Recipient> {
+    let point = CompressedEdwardsY(public_key).decompress().filter(|point| !point.is_small_order())?;
+    bech32::encode::<Bech32>(RECIPIENT_PREFIX, point.to_montgomery().as_bytes()).ok()?.parse().ok()
+}
+
+/// Converts the seed of an Ed25519 key to a line of an age identity file.
+pub(crate) fn identity_of(seed: &[u8; 32]) -> Option<Secret> {
+    // The first half of the seed's hash is the secret scalar (RFC 8032, section 5.1.5).
+    let hash: Zeroizing<[u8; 64]> = Zeroizing::new(Sha512::digest(seed).into());
+    bech32::encode_upper::<Bech32>(IDENTITY_PREFIX, &hash[..32]).ok().map(Secret::from)
+}
+
+/// Returns an age file in base64 that each of the Ed25519 `public_keys` and of the `age_keys` can read, or `None` if one
+/// is unusable.
+pub(crate) fn seal(text: &Secret, public_keys: &[[u8; 32]], age_keys: &[String]) -> Option<String> {
+    let converted = public_keys.iter().copied().map(recipient_of);
+    let recipients: Vec<_> =
+        converted.chain(age_keys.iter().map(|key| key.parse().ok())).collect::<Option<_>>()?;
+    let recipients = recipients.iter().map(|recipient| recipient as &dyn age::Recipient);
+    let mut writer = age::Encryptor::with_recipients(recipients).ok()?.wrap_output(Vec::new()).ok()?;
+    writer.write_all(text.expose().as_bytes()).ok()?;
+    Some(BASE64_STANDARD.encode(writer.finish().ok()?))
+}
+
+/// Reverses [`seal`]. Returns `None` if the file is damaged or sealed to other keys.
+pub(crate) fn unseal(sealed: &str, key: &dyn UnsealingKey) -> Option<Secret> {
+    let identity: x25519::Identity = key.age_identity()?.expose().parse().ok()?;
+    let text = age::decrypt(&identity, &BASE64_STANDARD.decode(sealed).ok()?).ok()?;
+    String::from_utf8(text).ok().map(Secret::from)
+}

@@ -1,0 +1,198 @@
+//! The keys of a forest's members, and the certificates that follow from them.
+//!
+//! ```text
+//!   (unknown) ──admit──► member ──retire──► former member ──revoke──► revoked
+//!                          ▲──────admit──────────┘
+//! ```
+
+use std::collections::BTreeMap;
+
+use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
+
+use super::{ForestDocument, ForestLifecycleStatus, MemberState};
+use crate::ca::{CertificateError, RootCa};
+use crate::id::NodeId;
+use crate::node_key::NodePublicKey;
+
+/// A key that was a member's. It is kept so that the node's backups can still be verified.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FormerMember {
+    /// The node's name, which a member may have again with another key.
+    pub id: NodeId,
+    /// The node's key.
+    pub key: NodePublicKey,
+    /// Whether the operator has declared the key compromised.
+    pub is_revoked: bool,
+}
+
+/// The reason why a key cannot be admitted.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum AdmissionError {
+    /// The key was revoked as that of this node.
+    #[error("the key was revoked together with node {0}")]
+    Revoked(NodeId),
+    /// This other member has the key.
+    #[error("node {0} already has that key")]
+    InUse(NodeId),
+    /// No root can sign the node's intermediate.
+    #[error("the key of the forest's root CA is not available")]
+    NoRootKey,
+    /// The intermediate could not be generated.
+    #[error(transparent)]
+    Certificate(#[from] CertificateError),
+}
+
+impl ForestDocument {
+    /// Returns the key of every member, including those that were set up by hand.
+    #[must_use]
+    pub fn member_keys(&self) -> &BTreeMap<NodeId, NodePublicKey> {
+        &self.member_keys
+    }
+
+    /// Returns the keys that are no longer admitted, the oldest first.
+    #[must_use]
+    pub fn former_members(&self) -> &[FormerMember] {
+        &self.former_members
+    }
+
+    /// Returns the [identity keys](NodePublicKey::identity) of the revoked nodes.
+    pub fn revoked_identities(&self) -> impl Iterator<Item = &str> {
+        self.former_members.iter().filter(|former| former.is_revoked).map(|former| former.key.identity())
+    }
+
+    /// Returns whether `node` is a member with exactly this `key`.
+    #[must_use]
+    pub fn admits(&self, node: &NodeId, key: &NodePublicKey) -> bool {
+        self.member_keys.get(node) == Some(key)
+    }
+
+    /// Returns the key with which `node` signs its registry entry. In an open forest a former member keeps its last key,
+    /// because only a tombstone keeps it from admitting itself again.
+    #[must_use]
+    pub fn current_key(&self, node: &str) -> Option<&NodePublicKey> {
+        let former = self.former_members.iter().rev().filter(|_| self.open_key.is_some());
+        let mut keys = self.member_keys.iter().chain(former.map(|former| (&former.id, &former.key)));
+        keys.find(|(id, _)| id.as_str() == node).map(|(_, key)| key)
+    }
+
+    /// Returns whether `node` may bootstrap the meta group if it finds no cluster record. In a closed forest at most one
+    /// node may, because a client of the share can hide the record and the entries from a new node.
+    #[must_use]
+    pub fn may_bootstrap(&self, node: &NodeId) -> bool {
+        if self.open_key.is_some() {
+            return true;
+        }
+        let is_only_member = self.member_keys.keys().eq([node]);
+        let Some(membership) = &self.membership else {
+            return is_only_member || self.first_member.as_ref() == Some(node);
+        };
+        if membership.status != ForestLifecycleStatus::Provisioning {
+            return is_only_member;
+        }
+        membership.in_state(MemberState::Active).is_empty()
+            && membership.in_state(MemberState::Joining).first() == Some(node)
+    }
+
+    /// Returns whether the forest is being torn down, so that nodes must not restore what is deleted from the share.
+    #[must_use]
+    pub fn is_being_removed(&self) -> bool {
+        self.membership
+            .as_ref()
+            .is_some_and(|membership| membership.status == ForestLifecycleStatus::Removing)
+    }
+
+    /// Makes `node` a member with `key`, and retires any other key that it had. Repeating it changes nothing.
+    ///
+    /// # Errors
+    /// Fails if the key is revoked or another member's, or if no intermediate can be signed.
+    pub fn admit(&mut self, node: &NodeId, key: &NodePublicKey) -> Result<(), AdmissionError> {
+        if self.admits(node, key) {
+            return Ok(());
+        }
+        if let Some(revoked) =
+            self.former_members.iter().find(|former| former.is_revoked && former.key.overlaps(key))
+        {
+            return Err(AdmissionError::Revoked(revoked.id.clone()));
+        }
+        if let Some((other, _)) =
+            self.member_keys.iter().find(|(id, other)| *id != node && other.overlaps(key))
+        {
+            return Err(AdmissionError::InUse(other.clone()));
+        }
+        if !self.roots().any(RootCa::has_key) {
+            return Err(AdmissionError::NoRootKey);
+        }
+        if self.member_keys.is_empty() && self.former_members.is_empty() {
+            self.first_member = Some(node.clone());
+        }
+        self.retire(node);
+        self.former_members.retain(|former| former.key.identity() != key.identity());
+        self.member_keys.insert(node.clone(), key.clone());
+        let forest = self.forest.clone();
+        Ok(self.roots_mut().try_for_each(|root| root.certify(&forest, node, key))?)
+    }
+
+    /// Makes `node` a former member, if it is a member.
+    pub fn retire(&mut self, node: &NodeId) {
+        let Some(key) = self.member_keys.remove(node) else { return };
+        self.first_member.take_if(|first| first == node);
+        self.former_members.push(FormerMember { id: node.clone(), key, is_revoked: false });
+        for root in self.roots_mut() {
+            root.intermediates.remove(node);
+        }
+    }
+
+    /// Retires `node`, and marks every key that it has had as compromised.
+    pub fn revoke(&mut self, node: &NodeId) {
+        self.retire(node);
+        for former in self.former_members.iter_mut().filter(|former| former.id == *node) {
+            former.is_revoked = true;
+        }
+    }
+
+    /// Generates the [next root](Self::next_root) with an intermediate for every member, in place of any prepared one.
+    ///
+    /// # Errors
+    /// Fails if no randomness is available.
+    pub fn prepare_next_root(&mut self, now: Timestamp) -> Result<(), CertificateError> {
+        let mut root = RootCa::generate(&self.forest, now)?;
+        self.member_keys.iter().try_for_each(|(node, key)| root.certify(&self.forest, node, key))?;
+        self.next_root = Some(root);
+        Ok(())
+    }
+
+    /// Replaces the root with the next one, if that is prepared.
+    pub fn switch_root(&mut self) {
+        if let Some(next) = self.next_root.take() {
+            self.root = next;
+        }
+    }
+
+    /// Returns the intermediate that the servers of `node` present, with its root. That is the next root only for a node
+    /// that was admitted after the key of the current one was lost.
+    #[must_use]
+    pub fn intermediate_of(&self, node: &NodeId) -> Option<(&str, &RootCa)> {
+        self.roots().find_map(|root| Some((root.intermediates.get(node)?.as_str(), root)))
+    }
+
+    /// Returns the concatenated PEM certificates that routes trust: the intermediates of the members.
+    #[must_use]
+    pub fn route_ca_bundle(&self) -> String {
+        self.member_keys.keys().filter_map(|node| Some(self.intermediate_of(node)?.0)).collect()
+    }
+
+    /// Returns the concatenated PEM certificates that external clients should trust: the root and a prepared one.
+    #[must_use]
+    pub fn client_ca_bundle(&self) -> String {
+        self.roots().map(|root| root.certificate.as_str()).collect()
+    }
+
+    pub(super) fn roots(&self) -> impl Iterator<Item = &RootCa> {
+        [&self.root].into_iter().chain(&self.next_root)
+    }
+
+    pub(super) fn roots_mut(&mut self) -> impl Iterator<Item = &mut RootCa> {
+        [&mut self.root].into_iter().chain(&mut self.next_root)
+    }
+}

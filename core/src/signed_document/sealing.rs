@@ -1,0 +1,145 @@
+//! Splits a document into the part that any client of the share can read, and two sealed parts.
+//!
+//! | Key of `document` | Sealed to | Content |
+//! | --- | --- | --- |
+//! | `public` | | The document without its secrets |
+//! | `secrets` | Members, operators and `backup.recipients` | The true value of each key that has lost something in `public` |
+//! | `root_keys` | Operators | The private keys of the root and of a prepared one |
+
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value, json};
+
+use super::{ForestDocument, OperatorPublicKey, TrustedDocument, canonical_json};
+use crate::binary::Sha256;
+use crate::engine_files::EngineFiles;
+use crate::node_key::NodePublicKey;
+use crate::seal::{self, UnsealingKey};
+use crate::secret::Secret;
+use crate::server_config::ServerConfigRollout;
+use crate::spec::ServerOptions;
+
+/// The text inside a sealed part.
+#[derive(Serialize, Deserialize)]
+struct Envelope {
+    /// The digest of the public part. Without it, an attacker could copy the part into a document of their own, and an
+    /// operator who changed that one would seal the content to the attacker.
+    public_sha256: String,
+    /// Keeps the published digest of this text from confirming a guess at a secret.
+    salt: String,
+    content: Value,
+}
+
+impl ForestDocument {
+    /// Returns whether the secrets are missing, because no key has unsealed them. They are the variables, the server
+    /// options, NimsForest's files, the supplied certificate's key, the hashes of passwords, and the operation records,
+    /// which can quote any of those.
+    #[must_use]
+    pub fn is_sealed(&self) -> bool {
+        self.is_sealed
+    }
+
+    fn without_secrets(&self) -> Self {
+        let mut public = self.clone();
+        public.env.clear();
+        public.operations.clear();
+        public.unknown_keys.clear();
+        public.spec.server = ServerOptions::default();
+        public.server_rollout = ServerConfigRollout::default();
+        public.engine_files = EngineFiles::default();
+        if let Some(certificate) = &mut public.supplied_certificate {
+            certificate.key = "".into();
+        }
+        for user in public.user_credentials.values_mut() {
+            user.mqtt_password_hash = None;
+        }
+        public
+    }
+
+    /// Returns the value of the file's `document` key, or `None` if a key is unusable.
+    pub(super) fn seal(&self) -> Option<Value> {
+        let public = Value::Object(self.without_secrets().to_json());
+        let public_sha256 = digest(&canonical_json(&public));
+        let seal_part = |content: Value, readers: &[[u8; 32]], age_keys: &[String]| {
+            let salt = Secret::generate().expose().to_owned();
+            let text = Secret::from(
+                json!(Envelope { public_sha256: public_sha256.clone(), salt, content }).to_string(),
+            );
+            Some(json!({"sha256": digest(text.expose()), "age": seal::seal(&text, readers, age_keys)?}))
+        };
+
+        let mut readers: Vec<_> =
+            self.operators.iter().map(OperatorPublicKey::to_bytes).collect::<Option<_>>()?;
+        let root_keys = self.roots().map(|root| root.key.as_ref().map(Secret::expose));
+        let root_keys = seal_part(root_keys.collect(), &readers, &[])?;
+
+        readers.extend(self.member_keys.values().map(NodePublicKey::identity_bytes));
+        let secrets = self.to_json().into_iter().filter(|(key, value)| public.get(key) != Some(value));
+        // A recovery key must be able to recreate the forest from the copy of this document in a backup.
+        let recovery_keys = self.spec.backup.as_ref().map_or(&[][..], |backup| &backup.recipients);
+        let secrets = seal_part(secrets.collect(), &readers, recovery_keys)?;
+        Some(json!({"public": public, "secrets": secrets, "root_keys": root_keys}))
+    }
+}
+
+impl TrustedDocument {
+    /// Returns the document with everything that `key` can read. It [stays sealed](ForestDocument::is_sealed) unless the
+    /// key is a member's or an operator's.
+    #[must_use]
+    pub fn unseal(mut self, key: &dyn UnsealingKey) -> Self {
+        if self.content.is_sealed
+            && let Some(secrets) = self.export_secrets(key)
+        {
+            self = self.with_exported_secrets(&secrets);
+        }
+        let root_keys =
+            self.decrypt("root_keys", key).and_then(|text| self.open_envelope("root_keys", &text));
+        if let Some(Value::Array(root_keys)) = root_keys {
+            for (root, key) in self.content.roots_mut().zip(root_keys) {
+                root.key = key.as_str().map(Secret::from);
+            }
+        }
+        self
+    }
+
+    /// Returns the members' secrets in plain text, for an operator who has lost their key.
+    #[must_use]
+    pub fn export_secrets(&self, key: &dyn UnsealingKey) -> Option<Secret> {
+        self.decrypt("secrets", key).filter(|text| self.open_envelope("secrets", text).is_some())
+    }
+
+    /// Unseals the document with the result of [`Self::export_secrets`]. The signature covers a digest of that text, so
+    /// the document stays sealed if the node that sent it has changed anything.
+    #[must_use]
+    pub fn with_exported_secrets(self, text: &Secret) -> Self {
+        let unseal = || {
+            let secrets: Map<String, Value> =
+                serde_json::from_value(self.open_envelope("secrets", text)?).ok()?;
+            let mut json = self.file.part("public")?.as_object()?.clone();
+            json.extend(secrets);
+            let content = ForestDocument::from_json(&json.into())?;
+            // Verification has seen only the public part, so the secrets must not contradict it.
+            let is_consistent =
+                content.without_secrets().to_json() == self.content.without_secrets().to_json();
+            is_consistent.then_some(content)
+        };
+        match self.content.is_sealed.then(unseal).flatten() {
+            Some(content) => Self { content, ..self },
+            None => self,
+        }
+    }
+
+    fn decrypt(&self, part: &str, key: &dyn UnsealingKey) -> Option<Secret> {
+        seal::unseal(self.file.part(part)?.get("age")?.as_str()?, key)
+    }
+
+    fn open_envelope(&self, part: &str, text: &Secret) -> Option<Value> {
+        let envelope: Envelope = serde_json::from_str(text.expose()).ok()?;
+        let is_signed = *self.file.part(part)?.get("sha256")? == digest(text.expose());
+        let belongs_here = envelope.public_sha256 == digest(&canonical_json(self.file.part("public")?));
+        (is_signed && belongs_here).then_some(envelope.content)
+    }
+}
+
+fn digest(text: &str) -> String {
+    Sha256::digest(text).to_string()
+}

@@ -307,7 +307,8 @@ mod tests {
             key.issue_server_certificate(&node, &["fd00::1".to_owned()], now, DEFAULT_CERTIFICATE_TTL)
                 .unwrap()
         };
-        let (first, renewed) = (issue(), issue());
+        let first = issue();
+        let renewed = issue();
         assert_ne!(first.certificate, renewed.certificate);
         assert_eq!(first.key, renewed.key);
         assert_ne!(first.key, key.issue_agent_certificate(&node, now).unwrap().key);

@@ -64,7 +64,7 @@ pub fn client_builder(proxy: ProxyPolicy, roots: TrustRoots) -> ClientBuilder {
         TrustRoots::Only(certificates) => builder.tls_certs_only(certificates),
         TrustRoots::Node(key) => match node_tls_config(&key) {
             Ok(config) => builder.tls_backend_preconfigured(config),
-            // Without TLS 1.3 no agent can be identified, so the client trusts nobody.
+            // Without TLS 1.3 no agent can be identified, so the client trusts no server.
             Err(_) => builder.tls_certs_only([]),
         },
     }

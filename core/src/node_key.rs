@@ -246,7 +246,8 @@ impl FromStr for NodeKey {
             let (route, issuer) = rest.split_once('.')?;
             let identity = nkeys::KeyPair::from_seed(seed).ok()?;
             let seed = Zeroizing::new(nkeys::decode_seed(seed).ok()?.1);
-            let (route, issuer) = (ecdsa_key(route)?, ecdsa_key(issuer)?);
+            let route = ecdsa_key(route)?;
+            let issuer = ecdsa_key(issuer)?;
             let route_pin = Sha256::digest(route.subject_public_key_info());
             let public_key =
                 NodePublicKey::from_parts(&identity.public_key(), &route_pin, issuer.der_bytes())?;
@@ -283,7 +284,8 @@ mod tests {
     #[test]
     fn node_keys_survive_as_text_and_a_truncated_or_private_key_is_no_public_key() {
         let key = NodeKey::generate().unwrap();
-        let (private, public) = (key.to_secret(), key.public_key().to_string());
+        let private = key.to_secret();
+        let public = key.public_key().to_string();
         assert_eq!(format!("{}\n", private.expose()).parse(), Ok(key.clone()));
         assert_eq!(public.parse().as_ref(), Ok(key.public_key()));
         for text in [&public[..public.len() - 1], &public[1..], private.expose(), ""] {

@@ -1,6 +1,6 @@
 //! Encrypts secrets with [age](https://age-encryption.org/v1) to the keys of operators and nodes.
 //!
-//! Every signing key doubles as an age key, so nobody has a second secret to keep. The Ed25519 key is converted to
+//! Every signing key doubles as an age key, so there is no second secret to keep. The Ed25519 key is converted to
 //! X25519, as age itself does for SSH keys (<https://eprint.iacr.org/2021/509> analyses this joint use).
 #![expect(
     deprecated,

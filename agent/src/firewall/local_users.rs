@@ -39,7 +39,7 @@ pub struct LocalUserPolicy {
 }
 
 impl LocalUserPolicy {
-    /// Returns the policy for the `listed` users of the spec, or `None` if it rejects nobody. `passwd` is the text of
+    /// Returns the policy for the `listed` users of the spec, or `None` if it rejects no user. `passwd` is the text of
     /// `/etc/passwd`.
     pub fn new(
         settings: &AgentSettings,

@@ -53,7 +53,7 @@ pub struct FirewallPolicy {
     pub closed_range: Option<ClosedPortRange>,
     /// The node's registered address, if routes to its other IPv6 addresses are rejected.
     pub route_address: Option<IpAddr>,
-    /// Whether outgoing traffic on routes is limited to the peers too, because the servers authenticate nobody.
+    /// Whether outgoing traffic on routes is limited to the peers too, because routes have no authentication.
     pub restricts_outgoing_routes: bool,
     /// The limit on this machine's own users, if any of them is rejected.
     pub local_users: Option<LocalUserPolicy>,

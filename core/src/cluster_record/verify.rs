@@ -176,7 +176,7 @@ impl ClusterRecordDocument {
                 };
                 if is_outdated { reject(ClusterRecordProblem::Outdated) } else { accept() }
             }
-            // If all nodes have lost their keys and caches, nobody else can sign the record again. Its successor starts
+            // If all nodes have lost their keys and caches, no other key can sign the record again. Its successor starts
             // with the lowest counter, so a member that still has a copy overrules it.
             Some(StatementAuthor::FormerMember(node))
                 if known.is_none()

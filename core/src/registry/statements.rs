@@ -141,7 +141,7 @@ impl Registry {
         next.with_metadata(forest, node, GENERATION_KEY, generation.to_string())
     }
 
-    /// Returns whether `node` has a tombstone that somebody has signed, as opposed to only being a former member.
+    /// Returns whether `node` has a signed tombstone, as opposed to only being a former member.
     #[must_use]
     pub fn has_signed_tombstone(&self, forest: &ForestId, node: &NodeId) -> bool {
         self.signed_tombstone(forest, node).is_some()

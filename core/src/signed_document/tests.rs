@@ -147,7 +147,8 @@ fn document_is_signed_only_if_every_user_has_a_key_of_its_own() {
 }
 
 fn admit(document: &mut ForestDocument, node: &str) -> (NodeId, NodeKey) {
-    let (node, key) = (node.parse().unwrap(), NodeKey::generate().unwrap());
+    let node = node.parse().unwrap();
+    let key = NodeKey::generate().unwrap();
     document.admit(&node, key.public_key()).unwrap();
     (node, key)
 }
@@ -211,7 +212,8 @@ fn key_of_another_member_or_of_a_revoked_node_is_not_admitted() {
 fn statement_is_valid_only_for_its_content_kind_counter_and_forest() {
     let (_, mut document) = key_and_document();
     let (node, key) = admit(&mut document, "a");
-    let (kind, content) = (StatementKind::RegistryEntry, json!({"ip": "192.0.2.1"}));
+    let kind = StatementKind::RegistryEntry;
+    let content = json!({"ip": "192.0.2.1"});
     let signature = document.sign_statement(StatementKey::Node(&key), kind, 7, &content);
     let author = |document: &ForestDocument| document.statement_author(kind, &content, &signature);
     assert_eq!(author(&document), Some(StatementAuthor::Member(node.clone())));

@@ -47,7 +47,8 @@ fn written_files_have_safe_permissions_regardless_of_umask() {
 
         let node = home.path().join("state/morpheus/local/forests/grove/grove-node-1");
         let key = signed::read_node_key(&node.join("state"));
-        let (key_file, pem) = (key.to_secret(), key.route_key_pem());
+        let key_file = key.to_secret();
+        let pem = key.route_key_pem();
         let secrets = key_file.expose().split('.').chain(pem.expose().lines().nth(1));
         let secrets: Vec<_> = secrets.chain(["t0ken-of-the-cli"]).map(str::to_owned).collect();
         let count = permissions::assert_safe_permissions(home.path(), &secrets);

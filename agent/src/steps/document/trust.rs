@@ -36,7 +36,7 @@ pub(super) fn accept(
     Ok(unchanged.cloned().unwrap_or_else(|| AcceptedDocument::new(settings, key.clone(), document)))
 }
 
-/// Checks that `file` is an undamaged document of this forest, whoever has signed it.
+/// Checks that `file` is an undamaged document of this forest, regardless of its signer.
 pub(super) fn verify_integrity(
     settings: &AgentSettings,
     file: &SignedForestDocument,

@@ -18,8 +18,8 @@ use crate::share::ShareDir;
 use crate::steps::share::hung_fault;
 use crate::steps::{run_blocking, stored_document};
 
-/// Time for which a forgery is still reported after it was last seen. The agents remove it at once, so that nobody would
-/// otherwise see the warning.
+/// Time for which a forgery is still reported after it was last seen. The agents remove it at once, so the warning would
+/// otherwise go unnoticed.
 const TAMPERING_REPORT_TTL: Duration = Duration::from_secs(60);
 
 /// What this process has verified so far.

@@ -27,7 +27,7 @@ impl RegistryClient {
         Ok(signed.content().clone())
     }
 
-    /// Returns the first instance that the share's document names, whoever has signed it. The value grants nothing.
+    /// Returns the first instance that the share's document names, regardless of its signer. The value grants nothing.
     pub(crate) fn claimed_first_instance(&self, forest: &ForestId) -> Option<String> {
         let unverified = TrustedDocument::from_own_copy(self.read_offered(forest).ok()?.ok()?).ok()?;
         Some(unverified.content().first_instance.clone())

@@ -145,7 +145,7 @@ fn node_with_a_damaged_key_starts_no_server_until_its_new_key_is_admitted() {
     let mut document = signed::new_document("grove");
     start_member(&mut forest, &mut document, "");
     forest.wait_until_healthy();
-    assert_eq!(forest.nodes[0].get("/document").unwrap().code, 403, "a node without peers serves nobody");
+    assert_eq!(forest.nodes[0].get("/document").unwrap().code, 403, "only peers get the document");
     forest.stop();
     fs::write(forest.nodes[0].path("state/node.key"), "canary").unwrap();
     forest.nodes[0].start();

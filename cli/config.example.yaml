@@ -52,6 +52,6 @@ machine:
 # jetstream: { sync: always, max_file_store: 75%, max_memory_store: 1GiB }
 
 # The `secrets` section has two keys.
-# operator_key: signs the users and credentials of your forests. morpheus creates it. Keep a copy in a safe place.
+# operator_key: signs your forests' documents and unseals their secrets. morpheus creates it. Keep a copy in a safe place.
 # hetzner_api_token: the API token of the Hetzner Cloud project (console.hetzner.cloud, the project, Security, API
 # tokens, Read & Write). Order of precedence: the HCLOUD_TOKEN variable, this setting, the HETZNER_API_TOKEN variable.

@@ -79,6 +79,8 @@ pub struct RootCa {
     pub certificate: String,
     /// The validity period of the root and of its intermediates.
     pub validity: ValidityPeriod,
+    /// Whether a revoked node or a removed operator can still issue certificates under this root.
+    pub is_exposed: bool,
     /// The certificate of each member's intermediate CA, as PEM.
     pub(crate) intermediates: BTreeMap<NodeId, String>,
     /// The private key as PEM. Only an operator can unseal it, and it is lost with the last operator key.
@@ -138,6 +140,7 @@ impl RootCa {
         let validity = ValidityPeriod::new(now, CA_CERTIFICATE_TTL);
         let certificate = root_params(forest, &key, validity).self_signed(&key)?.pem();
         Ok(Self {
+            is_exposed: false,
             certificate,
             validity,
             intermediates: BTreeMap::new(),

@@ -284,7 +284,11 @@ reasons! {
     /// The share has no valid cluster record, although the forest has been bootstrapped.
     SecretsLost = "secrets_lost",
         "start the agent on a node that has a cached copy, or restore secrets/FOREST.json";
-    /// The share holds users, credentials or variables that no trusted operator key has signed. They are ignored.
+    /// The node does not pin the operator keys of the closed forest on its share.
+    OperatorUnpinned = "operator_unpinned",
+        "if you are closing the forest, run `morpheus operator init FOREST` again, and then its pin command on each \
+         node; otherwise a client of the share is compromised (docs/operators.md)";
+    /// The share holds a document that no trusted operator key has signed. It is ignored.
     UnsignedChange = "unsigned_change",
         "run `morpheus operator sign FOREST` to restore the signed document; if no operator made the change, a \
          client of the share is compromised (docs/operators.md)";
@@ -300,7 +304,10 @@ reasons! {
     DocumentMissing = "document_missing",
         "run `morpheus operator sign FOREST`, or `morpheus operator init FOREST` for nodes that were set up by hand";
     /// The signed document does not list the node's key, so the node starts no server.
-    NotAdmitted = "not_admitted", "run `forest-agent key` on the node, and then the command that it prints";
+    NotAdmitted = "not_admitted", "run `forest-agent key`, and then the command that it prints";
+    /// A node presents the prepared root CA, because it joined after the key of the current one was lost.
+    RotationUnfinished = "rotation_unfinished",
+        "run `morpheus rotate-secrets FOREST --ca`, give its bundle to the clients, and finish the rotation";
     /// This machine has no operator key, or the forest does not list its key.
     OperatorKey = "operator_key",
         "copy secrets.operator_key from the machine that planted the forest, have an operator run `morpheus \

@@ -185,33 +185,34 @@ impl NatsServerConfigInputs<'_> {
             });
         }
         if let Some(cluster) = &self.cluster {
-            let is_ingress = if let NatsServerRole::Ingress { clients, certificate, limits, rules, monitor } =
-                self.role
-            {
-                if let Some(monitor) = monitor {
-                    text.value("http", &quote(monitor.to_string().as_bytes()));
-                }
-                text.value("max_connections", &limits.max_connections.to_string());
-                text.value("max_pending", &limits.max_pending_bytes.to_string());
-                render_external_clients(&mut text, clients, certificate, rules);
-                protocols::render_listeners(
-                    &mut text,
-                    clients,
-                    self.client_listen.ip(),
-                    certificate,
-                    cluster,
-                );
-                let domain = clients.accepts(ClientProtocol::LeafNodes).then_some(cluster.name);
-                let diversion =
-                    rules.mapping.map(|(source, destination)| (source.into(), destination.into()));
-                text.mappings(domain.into_iter().flat_map(protocols::domain_mappings).chain(diversion));
-                true
-            } else {
-                let nkey = cluster.key.system_nkey(self.client_listen.port());
-                let sys = format!("[{{nkey: {}}}]", quote(nkey.public_key.as_bytes()));
-                text.block("accounts", |block| block.block("\"$SYS\"", |block| block.value("users", &sys)));
-                false
-            };
+            let is_ingress =
+                if let NatsServerRole::Ingress { clients, certificate, limits, rules, monitor } = self.role {
+                    if let Some(monitor) = monitor {
+                        text.value("http", &quote(monitor.to_string().as_bytes()));
+                    }
+                    text.value("max_connections", &limits.max_connections.to_string());
+                    text.value("max_pending", &limits.max_pending_bytes.to_string());
+                    render_external_clients(&mut text, clients, certificate, rules);
+                    protocols::render_listeners(
+                        &mut text,
+                        clients,
+                        self.client_listen.ip(),
+                        certificate,
+                        cluster,
+                    );
+                    let domain = clients.accepts(ClientProtocol::LeafNodes).then_some(cluster.name);
+                    let diversion =
+                        rules.mapping.map(|(source, destination)| (source.into(), destination.into()));
+                    text.mappings(domain.into_iter().flat_map(protocols::domain_mappings).chain(diversion));
+                    true
+                } else {
+                    let login = match cluster.tls {
+                        Some(tls) => include_directive(&tls.login),
+                        None => system_users_option(cluster.key, self.client_listen.port()),
+                    };
+                    text.block("accounts", |block| block.block("\"$SYS\"", |block| block.line(&login)));
+                    false
+                };
             text.block("cluster", |block| {
                 if is_ingress {
                     // Do not advertise client URLs. The other servers' clients cannot log in here, and external clients
@@ -267,8 +268,17 @@ fn render_route_tls(block: &mut NatsConfigTextBuilder, tls: &ServerTlsFiles) {
     render_certificate(block, &tls.cert_and_key);
     block.value("ca_file", &quoted_path(&tls.ca_bundle));
     block.value("verify", "true");
-    // nats-server resolves every include against the directory of the configuration.
-    block.line(&format!("include {}", quote(tls.pins.file_name().unwrap_or_default().as_bytes())));
+    block.line(&include_directive(&tls.pins));
+}
+
+/// Returns the line that includes `path`. nats-server resolves it against the directory of the configuration.
+fn include_directive(path: &Path) -> String {
+    format!("include {}", quote(path.file_name().unwrap_or_default().as_bytes()))
+}
+
+/// Returns the option that admits the agent to the system account of the server whose client port is `port`.
+pub fn system_users_option(key: &NodeKey, port: u16) -> String {
+    format!("users: [{{nkey: {}}}]", quote(key.system_nkey(port).public_key.as_bytes()))
 }
 
 fn render_certificate(block: &mut NatsConfigTextBuilder, certificate: &Path) {

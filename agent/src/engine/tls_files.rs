@@ -1,5 +1,5 @@
-//! The files in `runtime_dir` with a server's certificate and the members that it accepts on routes. A configuration only
-//! names them, so they can change while it stays the same. Only the step `certificates` writes them.
+//! The files in `runtime_dir` with a server's certificate, the members that it accepts on routes, and the agent's login. A
+//! configuration only names them, so they can change while it waits for a restart. Only the step `certificates` writes them.
 //!
 //! Measured on 2.15.1 and 2.12.8, with three servers, a stream with three replicas and ten reloads per version that added
 //! or removed a fourth server's pin:
@@ -14,13 +14,14 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use forest_core::binary::Sha256;
-use forest_core::node_key::NodePublicKey;
+use forest_core::node_key::{NodeKey, NodePublicKey};
 use forest_core::secret::Secret;
 use forest_core::server_config::ConfiguredServer;
 use serde::{Deserialize, Serialize};
 
 use crate::config::AgentSettings;
 use crate::engine::launch_spec::{is_written_for_user, write_for_user};
+use crate::engine::nats_config::system_users_option;
 use crate::engine::{EngineProperties, staged_config};
 use crate::fault::Fault;
 use crate::state_file::{AgentStateFile, AgentStateFileContents, StateFileKind};
@@ -51,6 +52,8 @@ pub struct ServerTlsContents {
     /// The members' intermediates, as PEM.
     pub ca_bundle: String,
     pub pins: RoutePins,
+    /// The key from which the agent's logins are derived.
+    pub key: NodeKey,
 }
 
 /// A digest of all TLS files of one server.
@@ -76,6 +79,9 @@ pub struct ServerTlsFiles {
     pub ca_bundle: PathBuf,
     /// The include file that sets `pinned_certs`.
     pub pins: PathBuf,
+    /// The include file with the agent's login to the system account. The ingress server has none.
+    pub login: PathBuf,
+    login_port: Option<u16>,
     secures_routes: bool,
     user: Option<String>,
     loaded: AgentStateFile<TlsFilesDigest>,
@@ -100,25 +106,33 @@ impl ServerTlsFiles {
             ConfiguredServer::Ingress => ("ingress", &settings.ingress.user),
         };
         let path = |extension| settings.runtime_dir.join(stem).with_extension(extension);
-        let record_path = staged_config::config_path(settings, server).with_extension("tls.json");
+        let config_path = staged_config::config_path(settings, server);
         Self {
             cert_and_key: path("pem"),
             ca_bundle: path("ca.pem"),
             pins: path("pins.conf"),
+            login: config_path.with_extension("login.conf"),
+            login_port: match server {
+                ConfiguredServer::Engine => Some(settings.listen.client.port()),
+                ConfiguredServer::Witness => Some(settings.witness_listen().client.port()),
+                ConfiguredServer::Ingress => None,
+            },
             secures_routes: EngineProperties::of(settings).secures_routes,
             user: user.clone(),
-            loaded: AgentStateFile::new(settings).with_path(record_path),
+            loaded: AgentStateFile::new(settings).with_path(config_path.with_extension("tls.json")),
         }
     }
 
     fn paths(&self) -> impl Iterator<Item = &PathBuf> {
         let route_files = [&self.ca_bundle, &self.pins].into_iter().filter(|_| self.secures_routes);
-        [&self.cert_and_key].into_iter().chain(route_files)
+        [&self.cert_and_key].into_iter().chain(route_files).chain(self.login_port.map(|_| &self.login))
     }
 
     fn render(&self, contents: &ServerTlsContents) -> impl Iterator<Item = (&PathBuf, String)> {
         let pins = format!("pinned_certs: {:#}\n", serde_json::json!(contents.pins.0));
-        self.paths().zip([contents.cert_and_key.expose().to_owned(), contents.ca_bundle.clone(), pins])
+        let login = self.login_port.map(|port| system_users_option(&contents.key, port) + "\n");
+        let texts = [contents.cert_and_key.expose().to_owned(), contents.ca_bundle.clone(), pins];
+        self.paths().zip(texts.into_iter().chain(login))
     }
 
     /// Writes the files that differ from `contents`.
@@ -158,8 +172,6 @@ impl ServerTlsFiles {
 
 #[cfg(test)]
 mod tests {
-    use forest_core::node_key::NodeKey;
-
     use super::*;
 
     #[test]
@@ -168,7 +180,8 @@ mod tests {
         let files = ServerTlsFiles::of_ingress(&crate::state_file::tests::settings(dir.path()));
         let key = NodeKey::generate().unwrap();
         let pins = RoutePins::new(key.public_key(), []);
-        let contents = ServerTlsContents { cert_and_key: "a".into(), ca_bundle: "b".into(), pins };
+        let contents =
+            ServerTlsContents { cert_and_key: "a".into(), ca_bundle: "b".into(), pins, key: key.clone() };
         files.write(&contents).unwrap();
         let expected = format!("pinned_certs: [\n  \"{}\"\n]\n", key.public_key().route_pin());
         assert_eq!(std::fs::read_to_string(&files.pins).unwrap(), expected);

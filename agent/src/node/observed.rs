@@ -80,7 +80,7 @@ pub enum ObservedStateUpdate {
     /// The node follows this signed document.
     Document(AcceptedDocument),
     /// A valid cluster record was read.
-    ClusterRecord(ClusterRecordSnapshot),
+    ClusterRecord(Box<ClusterRecordSnapshot>),
     /// Names of the quarantined corrupt registry files that currently exist.
     QuarantinedFiles(Vec<String>),
     /// A recent forgery in the registry or the cluster record.
@@ -181,7 +181,7 @@ impl ObservedNodeState {
             ObservedStateUpdate::ShareDirUnavailable => self.share.dir = None,
             ObservedStateUpdate::Registry(snapshot) => self.share.set_registry(snapshot),
             ObservedStateUpdate::Tampering(fault) => self.share.tampering = fault,
-            ObservedStateUpdate::ClusterRecord(record) => self.share.set_record(record),
+            ObservedStateUpdate::ClusterRecord(record) => self.share.set_record(*record),
             ObservedStateUpdate::Document(document) => {
                 let previous = self.share.secrets.take();
                 self.share.set_document(document);

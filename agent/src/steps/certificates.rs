@@ -102,6 +102,7 @@ impl CertificatesReconcileStep {
             ca_bundle: document.route_ca_bundle(),
             pins: RoutePins::new(admitted.key.public_key(), document.member_keys().values())
                 .with_recheck(state.remaining_rechecks(revoked_keys, Instant::now())),
+            key: admitted.key.clone(),
         };
 
         let mut files = Vec::new();

@@ -466,16 +466,11 @@ fn pending(message: &str) -> ReconcileStepSyncStatus {
 
 fn rejection_fault(settings: &AgentSettings, rejection: &DocumentRejection) -> Fault {
     let path = signed_document::document_paths(&settings.forest).file;
-    let fault =
-        Fault::new(rejection.reason(), format!("ignoring the signed document {path}, because {rejection}"));
-    match rejection {
-        DocumentRejection::UnknownSigner(signer) if settings.operator.keys.is_empty() => fault.with_remedy(format!(
-            "if `morpheus operator init {}` has printed that key, run `forest-agent pin --key {signer}` on this node; \
-             otherwise a client of the share is compromised (docs/operators.md)",
-            settings.forest
-        )),
-        _ => fault,
-    }
+    let reason = match rejection {
+        DocumentRejection::UnknownSigner(_) if settings.operator.keys.is_empty() => Reason::OperatorUnpinned,
+        _ => rejection.reason(),
+    };
+    Fault::new(reason, format!("ignoring the signed document {path}, because {rejection}"))
 }
 
 fn not_admitted_fault(settings: &AgentSettings, accepted: &AcceptedDocument) -> Fault {
@@ -489,9 +484,7 @@ fn not_admitted_fault(settings: &AgentSettings, accepted: &AcceptedDocument) -> 
         )
         .with_remedy("reinstall this machine before it joins a forest again"),
         Some(_) => Fault::new(Reason::Removed, format!("{node} was removed from forest {forest}"))
-            .with_remedy(format!(
-                "to add it again, run `{command}`, and then `forest-agent rejoin` on the node"
-            )),
+            .with_remedy(format!("to add it again, run `{command}`, and then `forest-agent rejoin`")),
         None => {
             let fingerprint = key.fingerprint();
             Fault::new(

@@ -129,13 +129,14 @@ impl IngressServerReconcileStep {
 
     /// Computes the ingress server's desired state from the observed state. Blocks, but writes nothing.
     fn desired_state(&self, observed: &IngressStepInputs) -> Result<DesiredIngressServer, Fault> {
+        // This comes first, because a node whose key is retired can no longer read the secrets.
+        if observed.share.removed_at.is_some() {
+            return Ok(DesiredIngressServer::Stopped("the node was removed from the forest"));
+        }
         let Some(last_read) = &observed.share.secrets else {
             return Ok(DesiredIngressServer::Unknown);
         };
         let mut clients = last_read.clients.clone();
-        if observed.share.removed_at.is_some() {
-            return Ok(DesiredIngressServer::Stopped("the node was removed from the forest"));
-        }
         if clients.users.is_empty() {
             return Ok(DesiredIngressServer::Stopped("no external users are configured"));
         }

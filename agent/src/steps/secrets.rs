@@ -250,7 +250,7 @@ impl SecretsStore {
         if view.record.record().is_some() {
             let read_at = view.problem.is_none().then(Instant::now);
             let snapshot = ClusterRecordSnapshot { record: view.record.clone(), read_at };
-            updates.push(ObservedStateUpdate::ClusterRecord(snapshot));
+            updates.push(ObservedStateUpdate::ClusterRecord(Box::new(snapshot)));
         }
         Ok(ReconcileStepCheckOutcome::new(status, updates).with_persist(move || {
             if let Some(signed) = view.signed() {

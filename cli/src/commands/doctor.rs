@@ -32,6 +32,7 @@ use crate::machines::discovery::LocatedForest;
 use crate::machines::dispatch::{CliCommandContext, OpenedForest};
 use crate::observe::backup::find_rejected_manifest;
 use crate::observe::doctor::remedies::{add_operations, member_findings};
+use crate::observe::doctor::root_ca::{next_root_finding, rotation_note};
 use crate::observe::doctor::{DoctorFinding, ObservedForestState, backup_health, describe_last_backup};
 use crate::observe::logs::read_redactor;
 use crate::observe::logs::stream_redacted_logs;
@@ -133,6 +134,10 @@ impl DoctorArgs {
         }
         let share = provider.registry_client();
         findings.extend(find_rejected_manifest(share, &forest.record.id));
+        let document = share.read_signed(&forest.record.id).ok();
+        findings.extend(document.as_ref().and_then(next_root_finding));
+        let notes =
+            [audit.notes.clone(), urls.notes, Vec::from_iter(document.as_ref().and_then(rotation_note))];
         let bundle = match &self.bundle {
             Some(path) => {
                 Some((path, bundle_redactor(share, &forest.record.id)?, collect_logs(&forest, &probes).await))
@@ -165,7 +170,7 @@ impl DoctorArgs {
         Ok(self.build_output(
             &findings,
             &stream_problems,
-            collect_notes([audit.notes, urls.notes].concat(), &operations, &probes),
+            collect_notes(notes.concat(), &operations, &probes),
             &probes,
             repair,
         ))

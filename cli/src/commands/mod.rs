@@ -143,7 +143,7 @@ pub enum Command {
     /// Manage the users of external clients, which connect with TLS and an nkey
     #[command(subcommand)]
     User(user::UserCommand),
-    /// Manage the operator keys, which sign a forest's users and credentials
+    /// Manage the operator keys, which sign a forest's members and settings, and unseal its secrets
     Operator(operator::OperatorArgs),
     /// Check this machine's setup for remote forests, and suggest fixes
     Check(check::CheckSetupArgs),

@@ -15,6 +15,7 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 use self::recover::Recovery;
+use crate::clients::ingress::refresh_client_contexts;
 use crate::commands::change::ChangeReport;
 use crate::commands::revoke::exposure::{self, ExposedSecret, FormerInsider};
 use crate::config::operator_key;
@@ -25,8 +26,11 @@ use crate::machines::dispatch::{self, CliCommandContext, ForestAccess, OpenedFor
 use crate::plan::summary::{ChangeAction, PlanSummary};
 use crate::plan::task::Task;
 use crate::registry_client::require_closed;
-use crate::registry_client::takeover::discard_next_root;
+use crate::registry_client::takeover::mark_roots_exposed;
 use crate::ui::CliCommandResult;
+
+/// The note of a plan that takes members from a document that an attacker may have signed.
+const COMPARE_FINGERPRINTS: &str = "compare each fingerprint with `sudo forest-agent key` on its node, and pass --without NODE for any other";
 
 /// Arguments of `morpheus operator`.
 #[derive(Debug, Args)]
@@ -116,6 +120,9 @@ pub enum ForestOperatorCommand {
         /// Discard users, variables and most of the spec, replace the root CA, and ask the machines for their keys
         #[arg(long)]
         from_scratch: bool,
+        /// Revoke this member of a forest that was set up by hand instead of keeping it; repeatable
+        #[arg(long, value_name = "NODE", requires = "from_scratch")]
+        without: Vec<NodeId>,
     },
 }
 
@@ -237,7 +244,11 @@ impl ForestOperatorCommand {
                         "{key} was not listed as an operator of {forest}, so the list is unchanged"
                     ));
                 }
-                summary.add(ChangeAction::Remove, key.to_string(), "no node accepts its signature any more");
+                summary.add(
+                    ChangeAction::Remove,
+                    key.to_string(),
+                    "it can read no new secret, and the nodes stop pinning it",
+                );
             }
         }
         Ok(summary)
@@ -246,12 +257,11 @@ impl ForestOperatorCommand {
     fn edit_keys(&self, document: &mut ForestDocument) -> Result<(), CliError> {
         match self {
             Self::Add { key, .. } if !document.operators.contains(key) => {
-                document.operators.push(key.clone())
+                document.operators.push(key.clone());
             }
             Self::Remove { key, .. } if document.operators.contains(key) => {
                 document.operators.retain(|operator| operator != key);
-                // The operator knows the key of a prepared root too.
-                discard_next_root(document)?;
+                mark_roots_exposed(document)?;
             }
             _ => {}
         }
@@ -274,13 +284,13 @@ impl ForestOperatorCommand {
         let is_managed = provider.kind().is_some();
         let mut recovery = None;
         match self {
-            Self::Recover { from_scratch, .. } => {
+            Self::Recover { from_scratch, without, .. } => {
                 // The SSH inventory is lost with the document, which must not prevent its replacement.
                 if let Ok(document) = share.read_signed(id) {
                     require_closed(&document)?;
                     forest.nodes.hosts.as_ref().map_err(Clone::clone)?;
                 }
-                recovery = Some(Recovery::gather(&forest, *from_scratch).await?);
+                recovery = Some(Recovery::gather(&forest, *from_scratch, without).await?);
             }
             _ if !is_managed || matches!(self, Self::Trust { .. }) => {}
             _ if dry_run => _ = forest.read_newest_document().await?,
@@ -311,7 +321,9 @@ impl ForestOperatorCommand {
                     result = forest.pin_operators(&document, &mut cx.ui.progress()).await;
                 }
             }
-            (Self::Trust { key, .. }, _) => _ = share.trust_signed(id, key)?,
+            (Self::Trust { key, .. }, _) => {
+                _ = share.trust_signed(id, key, forest.confirmed_instance().await)?;
+            }
             (Self::Sign { .. }, _) => {
                 let document = share.sign_again(id)?;
                 if is_managed {
@@ -334,6 +346,9 @@ impl ForestOperatorCommand {
             _ => _ = share.update_signed(id, |document| self.edit_keys(document))?,
         }
         let document = share.read_signed(id)?;
+        if self.changes_keys() {
+            refresh_client_contexts(provider, id, cx.env, cx.ui).await;
+        }
         let has_pinned_all = is_managed
             && result.is_ok()
             && document.member_keys().keys().all(|node| record.members.contains(node));
@@ -356,11 +371,14 @@ impl ForestOperatorCommand {
             ));
         }
         match self {
+            Self::Add { forest, .. } => lines.push(format!(
+                "next:     the new operator runs `morpheus operator trust {forest} KEY` with this machine's key"
+            )),
             Self::Remove { .. } => {
                 output.exposed = exposure::list(document, FormerInsider::Operator);
                 lines.push(exposure::render("the former operator", &output.exposed));
             }
-            Self::Recover { forest, from_scratch: false } => lines.push(format!(
+            Self::Recover { forest, from_scratch: false, .. } => lines.push(format!(
                 "next:     a new root CA is prepared; continue its rotation with `morpheus rotate-secrets {forest} --ca`"
             )),
             _ => {}

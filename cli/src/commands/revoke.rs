@@ -104,7 +104,8 @@ pub(super) async fn run(
     let mut next_steps = executor.results.tasks.lines;
     next_steps.push(format!("Restoring a backup that {node} has made needs --accept-revoked, so run `morpheus backup create {id}`."));
     if report.has_succeeded() && record.members.contains(node) {
-        next_steps.push(format!("To replace {node}, run `morpheus grow {id} --nodes 1`."));
+        next_steps
+            .push(format!("Replace {node} before you restart anything: run `morpheus grow {id} --nodes 1`."));
     }
     next_steps.iter().for_each(|step| report.add_line(&format!("next:     {step}")));
     if report.has_succeeded() && cx.ui.can_prompt() {

@@ -3,7 +3,7 @@
 //! The text is edited line by line, and the result is parsed again to verify the edit. A file in a style that this
 //! module does not understand is therefore rejected rather than corrupted.
 
-use forest_core::yaml::raw::{self, YamlNode};
+use forest_core::yaml::raw::{self, YamlKey, YamlNode, YamlValue};
 
 /// Returns the YAML text with the dotted key `name` set to `value`, or `None` if the file's style cannot be edited.
 pub fn set(text: &str, name: &str, value: &str) -> Option<String> {
@@ -65,14 +65,21 @@ fn scalar_len(text: &str) -> usize {
 /// must be the key's own parent.
 fn insert_key(text: &str, root: Option<&YamlNode>, name: &str, value: &str) -> Option<String> {
     let parts: Vec<&str> = name.split('.').collect();
-    let depth = (1..parts.len())
+    let mut depth = (1..parts.len())
         .rev()
         .find(|depth| root.is_some_and(|root| is_nonempty_mapping(root, &parts[..*depth])))
         .unwrap_or(0);
     let mut lines: Vec<String> = text.lines().map(str::to_owned).collect();
-    let (insert_line, indent) = match depth {
-        0 => (lines.len(), 0),
-        _ => first_key_position(root?, &parts[..depth])?,
+    let empty_section =
+        root.and_then(|root| empty_key(root, &parts[..=depth])).filter(|_| depth + 1 < parts.len());
+    let (insert_line, indent) = match (empty_section, depth) {
+        (Some(key), _) => {
+            depth += 1;
+            key_position(key).map(|(line, indent)| (line + 1, indent + 2))?
+        }
+        (None, 0) => (lines.len(), 0),
+        // New keys go before the mapping's first one.
+        (None, _) => key_position(&root?.find(&parts[..depth].join("."))?.entries().first()?.0)?,
     };
     if let ([key], Some(line)) = (&parts[depth..], lines.get_mut(insert_line))
         && let Some((start, _)) = line.char_indices().nth(indent)
@@ -99,8 +106,15 @@ fn is_nonempty_mapping(root: &YamlNode, path: &[&str]) -> bool {
     root.find(&path.join(".")).is_some_and(|node| !node.entries().is_empty())
 }
 
-/// Returns the line and indentation of a YAML mapping's first key. New keys are inserted before it.
-fn first_key_position(root: &YamlNode, path: &[&str]) -> Option<(usize, usize)> {
-    let (key, _) = root.find(&path.join("."))?.entries().first()?;
+/// Returns the key at `path` if it has no value, as is the case after the last key of a section was deleted.
+fn empty_key<'a>(root: &'a YamlNode, path: &[&str]) -> Option<&'a YamlKey> {
+    let (name, parents) = path.split_last()?;
+    let parent = parents.iter().try_fold(root, |node, part| node.find(part))?;
+    let (key, value) = parent.entries().iter().find(|(key, _)| key.name == *name)?;
+    matches!(value.kind, YamlValue::Empty).then_some(key)
+}
+
+/// Returns the zero-based line and the indentation of `key`.
+fn key_position(key: &YamlKey) -> Option<(usize, usize)> {
     Some((usize::try_from(key.position.line - 1).ok()?, usize::try_from(key.position.column - 1).ok()?))
 }

@@ -114,6 +114,7 @@ fn setting_a_config_value_preserves_the_rest_of_the_yaml_file() {
     let added = set("machine.ssh.key_name", "me");
     assert_eq!(added, text.replace("machine:\n", "machine:\n  ssh:\n    key_name: \"me\"\n"));
     assert_eq!(set("engine.kind", "nimsforest"), format!("{text}engine:\n  kind: \"nimsforest\"\n"));
+    assert_eq!(edit::set("secrets:\na: b\n", "secrets.key", "x").unwrap(), "secrets:\n  key: \"x\"\na: b\n");
     assert_eq!(edit::set("", "engine.kind", "x").unwrap(), "engine:\n  kind: \"x\"\n");
 }
 

@@ -23,7 +23,7 @@ use crate::observe::members::{APPLY_TIMEOUT, MemberGap, await_members, require_a
 use crate::plan::members;
 use crate::plan::summary::PlanSummary;
 use crate::plan::task::Task;
-use crate::registry_client::takeover::discard_next_root;
+use crate::registry_client::takeover::mark_roots_exposed;
 use crate::sanitize;
 use crate::ui::progress::ProgressReporter;
 
@@ -37,9 +37,8 @@ impl Executor<'_> {
         let revoke = |document: &mut ForestDocument| {
             let former_members = document.former_members().to_vec();
             document.revoke(node);
-            // The node may have an intermediate under a prepared root too.
             if document.former_members() != former_members {
-                discard_next_root(document)?;
+                mark_roots_exposed(document)?;
             }
             if let Some(membership) = &mut document.membership {
                 membership.remove(node);
@@ -108,7 +107,7 @@ impl Executor<'_> {
         members.retain(|member| !gaps.contains_key(member));
         if self.forest.provider.kind().is_none() {
             self.results.tasks.lines.push(format!(
-                "{node} still has a vote. Run `sudo forest-agent forget {node} --compromised` on another node."
+                "{node} keeps its vote until you run `sudo forest-agent forget {node} --compromised` on another node."
             ));
             return require_no_gaps(&gaps);
         }
@@ -222,7 +221,10 @@ fn require_no_gaps(gaps: &BTreeMap<NodeId, MemberGap>) -> Result<(), CliError> {
         return Ok(());
     }
     let causes: Vec<_> = gaps.iter().map(|(node, gap)| format!("{node}: {gap}")).collect();
-    let message = format!("these members do not confirm the lockout: {}", causes.join("; "));
+    let message = format!(
+        "these members do not confirm the lockout: {}; `morpheus doctor FOREST` shows why",
+        causes.join("; ")
+    );
     Err(CliError::new(Reason::RevocationUnfinished, sanitize::line(&message)))
 }
 

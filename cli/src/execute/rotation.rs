@@ -7,9 +7,9 @@ use forest_core::reason::Reason;
 use crate::clients::keyring::ClientCredentialStore;
 use crate::error::CliError;
 use crate::execute::Executor;
+use crate::observe::doctor::root_ca::is_ca_used_by_clients;
 use crate::observe::members::{APPLY_TIMEOUT, MemberGap, await_members};
 use crate::observe::report::ClientCaBundleReport;
-use crate::plan::task::is_ca_used_by_clients;
 use crate::ui::progress::ProgressReporter;
 
 impl Executor<'_> {

@@ -180,7 +180,7 @@ pub(crate) fn load_trust(
     Ok(trust)
 }
 
-/// Reports a forged or damaged manifest on the share that is newer than the last backup by a member.
+/// Reports a forged or damaged manifest on the share that is newer than the last usable backup.
 pub(crate) fn find_rejected_manifest(share: &RegistryClient, forest: &ForestId) -> Option<DoctorFinding> {
     let repository = share.backups(forest);
     let ids = repository.ids().ok().filter(|ids| !ids.is_empty())?;
@@ -188,7 +188,7 @@ pub(crate) fn find_rejected_manifest(share: &RegistryClient, forest: &ForestId) 
     let trust = BackupTrust::of(&document);
     for id in ids.iter().take(MAX_CHECKED_MANIFESTS) {
         match repository.verified(id, &trust) {
-            Ok(found) if found.author == BackupAuthor::Member => break,
+            Ok(found) if found.author != BackupAuthor::Revoked => break,
             // Retention may have deleted the backup since the listing.
             Err(err) if require_backup(&repository, id).is_ok() => {
                 return Some(DoctorFinding {

@@ -2,6 +2,7 @@
 //! reports root causes instead of their consequences. This module does no I/O.
 
 pub(crate) mod remedies;
+pub(crate) mod root_ca;
 
 use forest_core::binary::EngineKind;
 use forest_core::clock_skew::ClockSkew;

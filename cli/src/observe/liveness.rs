@@ -57,7 +57,14 @@ impl NodeLiveness {
 
 /// Returns the next step for `node`, whose health report could not be fetched. `probes` covers the whole forest.
 pub fn remedy(forest: &str, node: &str, probes: &[NodeProbeResult]) -> String {
+    let has_other_key = |probe: &NodeProbeResult| {
+        probe.target.node.as_str() == node && matches!(probe.health, Err(NodeProbeError::TlsRejected { .. }))
+    };
     match NodeLiveness::of(node, probes) {
+        NodeLiveness::Responding if probes.iter().any(has_other_key) => format!(
+            "if {node} has lost its key, run `sudo forest-agent key` there, and then the command that it prints; \
+             otherwise check `morpheus logs {forest} {node}`"
+        ),
         NodeLiveness::Responding => format!("{node} responds, so check `morpheus logs {forest} {node}`"),
         NodeLiveness::ServerOnly => format!("run `morpheus repair {forest}`"),
         NodeLiveness::SeenByPeers => format!(

@@ -26,7 +26,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// The reason why a member has not confirmed a change.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum MemberGap {
-    /// The member does not respond.
+    /// The member does not respond, or has lost its key.
     #[error(transparent)]
     Silent(#[from] CliError),
     /// The member responds, and this is still missing.
@@ -101,6 +101,14 @@ impl LocatedForest<'_> {
         node: &NodeId,
         wanted: &SignedDocumentVersion,
     ) -> Result<(), MemberGap> {
-        require_applied(self.member_health(node).await?.applied_document.as_ref(), wanted)
+        let report = self.member_health(node).await?;
+        // Waiting would not help such a node.
+        if report.checks.iter().into_iter().any(|(_, check)| check.has_reason(Reason::NotAdmitted))
+            && confirms(report.signed_document.as_ref(), wanted)
+        {
+            let message = format!("its key is not admitted; run `sudo forest-agent key` on {node}");
+            return Err(CliError::new(Reason::NotAdmitted, message).into());
+        }
+        require_applied(report.applied_document.as_ref(), wanted)
     }
 }

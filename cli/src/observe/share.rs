@@ -136,6 +136,7 @@ impl ShareAudit {
         // The forest may have been opened with a forged copy of its record, and therefore with the wrong provider.
         audit.is_view_doubtful |= document.membership.is_none() && forest.provider.kind().is_some();
         audit.check_statements(forest, &document, registry, probes)?;
+        audit.check_pins(&document, forest, probes);
         if document.membership.is_none() {
             audit.describe_admission(&document, &forest.record.members, probes);
         }
@@ -179,6 +180,30 @@ impl ShareAudit {
         Ok(())
     }
 
+    /// Reports the nodes on which only their administrator can update the pins.
+    fn check_pins(
+        &mut self,
+        document: &ForestDocument,
+        forest: &LocatedForest<'_>,
+        probes: &[NodeProbeResult],
+    ) {
+        let is_stale =
+            |probe: &&NodeProbeResult| probe.health.as_ref().is_ok_and(|health| health.report.has_stale_pins);
+        let stale = probes.iter().filter(is_stale).map(|probe| &probe.target.node);
+        let nodes = node_names(stale.filter(|node| !forest.nodes.machines.contains_key(*node)));
+        if !nodes.is_empty() {
+            self.findings.push(DoctorFinding {
+                status: HealthStatus::Warn,
+                nodes,
+                reason: Some(Reason::OperatorUnpinned.into()),
+                message: "the node does not pin exactly the forest's operator keys, so it ignores an operator or trusts a \
+                          removed one"
+                    .to_owned(),
+                next: format!("run the pin_command of `morpheus operator list {} --json` on it", document.forest),
+            });
+        }
+    }
+
     fn describe_admission(
         &mut self,
         document: &ForestDocument,
@@ -188,7 +213,9 @@ impl ShareAudit {
         let id = &document.forest;
         let is_pinned = |node: &NodeId| {
             reports(probes).any(|report| {
-                report.node_id == node.as_str() && report.admission == Some(AdmissionPolicy::Closed)
+                report.node_id == node.as_str()
+                    && report.admission == Some(AdmissionPolicy::Closed)
+                    && !report.ignores_spec
             })
         };
         let unpinned = node_names(members.iter().filter(|node| !is_pinned(node))).join(", ");
@@ -365,6 +392,8 @@ mod tests {
         report_mut(&mut probes[1]).admission = Some(AdmissionPolicy::Closed);
         assert_eq!(admission(&document, &probes), ForestAdmission::Closed);
         assert_eq!(admission(&document, &probes[..1]), ForestAdmission::PartlyPinned);
+        report_mut(&mut probes[1]).ignores_spec = true;
+        assert_eq!(admission(&document, &probes), ForestAdmission::PartlyPinned);
         document.open_key = Some(key);
         assert_eq!(admission(&document, &probes), ForestAdmission::Open);
     }

@@ -239,6 +239,16 @@ impl LocatedForest<'_> {
         Err(CliError::new(Reason::OperatorKey, message))
     }
 
+    /// Returns the instance of this machine's document if most members still follow it. No other instance can then be
+    /// the current one, whatever the share holds.
+    pub(crate) async fn confirmed_instance(&self) -> Option<String> {
+        let instance = self.provider.registry_client().read_signed(&self.record.id).ok()?.instance;
+        let members = &self.record.members;
+        let wanted = SignedDocumentVersion { instance, counter: 0 };
+        let unconfirmed = self.unconfirmed_nodes(members.iter().collect(), &wanted).await;
+        (unconfirmed.len() * 2 < members.len()).then_some(wanted.instance)
+    }
+
     /// Returns those of `nodes` that do not confirm that they follow the version `wanted` or a successor.
     pub(crate) async fn unconfirmed_nodes<'n>(
         &self,

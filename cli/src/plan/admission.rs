@@ -6,6 +6,7 @@ use forest_core::node_key::NodePublicKey;
 use forest_core::reason::Reason;
 
 use crate::error::CliError;
+use crate::observe::doctor::root_ca::is_ca_used_by_clients;
 use crate::observe::state::{ObservedForest, ObservedNode, is_working_member};
 use crate::plan::summary::{ChangeAction, PlannedChange};
 use crate::plan::{Operation, Planner, Target};
@@ -42,7 +43,21 @@ impl Target {
             ),
         };
         self.summary.changes.push(PlannedChange::new(action, node.as_str(), detail));
+        self.note_lost_root_key();
         admit_node(&mut self.document, node, key)
+    }
+
+    /// Warns if a new key can only be certified by the prepared root, as is the case after a recovery.
+    pub(super) fn note_lost_root_key(&mut self) {
+        let Self { document, summary, .. } = self;
+        let note = format!(
+            "clients reject new nodes until they have the bundle of `morpheus rotate-secrets {} --ca`, because the key \
+             of the current root CA was lost",
+            document.forest
+        );
+        if !document.root.has_key() && is_ca_used_by_clients(document) && !summary.notes.contains(&note) {
+            summary.notes.push(note);
+        }
     }
 
     /// Retires the key of a node that was set up by hand. It must have left, or with `force` have no registry entry.

@@ -50,6 +50,7 @@ impl Target {
         membership.next_node += 1;
         membership.members.push(Member { id: id.clone(), state: MemberState::Joining, replaces });
         self.joining.push(id);
+        self.note_lost_root_key();
         Ok(())
     }
 

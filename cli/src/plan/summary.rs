@@ -98,7 +98,11 @@ impl PlannedChange {
 
     /// Creates the change that uploads the value of the variable `name`.
     pub(crate) fn upload(name: &str) -> Self {
-        Self::of_variable(ChangeAction::Add, name, "its value is uploaded to the share and to every node")
+        Self::of_variable(
+            ChangeAction::Add,
+            name,
+            "its value is uploaded, sealed to the nodes and the operators",
+        )
     }
 }
 

@@ -7,13 +7,13 @@ use forest_core::binary::EngineKind;
 use forest_core::health::NimsforestRole;
 use forest_core::id::NodeId;
 use forest_core::reason::Reason;
-use forest_core::signed_document::ForestDocument;
 use forest_core::signed_document::OperatorPublicKey;
 use forest_core::streams::sequence_gap::SequenceGap;
 use forest_core::streams::{ServerOperation, format_name_list, selects_nimsforest_stream};
 use serde::{Deserialize, Serialize};
 
 use crate::error::CliError;
+use crate::observe::doctor::root_ca::is_ca_used_by_clients;
 use crate::observe::state::node_names;
 use crate::plan::summary::{ChangeAction, PlannedChange};
 use crate::plan::{Operation, Planner, journal};
@@ -151,12 +151,6 @@ impl Task {
             _ => None,
         }
     }
-}
-
-/// Returns whether external clients verify the servers with the forest's CA.
-pub(crate) fn is_ca_used_by_clients(document: &ForestDocument) -> bool {
-    let clients = document.clients();
-    !clients.users.is_empty() && clients.certificate.is_none()
 }
 
 /// Returns the message for a gap that cannot be closed, or `None` if it can.

@@ -130,7 +130,7 @@ pub(crate) fn require_same_forest(document: &ForestDocument, record: &ForestReco
     let message = format!(
         "this machine's signed document and the registry describe different forests named {forest}; if the forest was \
          planted again from another machine, run `morpheus operator trust {forest} KEY` with the key that `morpheus \
-         operator key` prints there"
+         operator key` prints there; otherwise run `morpheus operator sign {forest}`"
     );
     Err(CliError::new(Reason::DocumentForeign, message))
 }

@@ -220,7 +220,8 @@ impl RegistryClient {
         })
     }
 
-    /// Verifies the share's document with `key`, and makes it this machine's copy even if that is of another instance.
+    /// Verifies the share's document with `key`, and makes it this machine's copy. It may be of another instance, unless
+    /// the nodes have a `confirmed_instance`.
     ///
     /// # Errors
     /// Returns a [`CliError`] if `key` has not signed the document, or the document is older than the copy.
@@ -228,8 +229,9 @@ impl RegistryClient {
         &self,
         forest: &ForestId,
         key: &OperatorPublicKey,
+        confirmed_instance: Option<String>,
     ) -> Result<ForestDocument, CliError> {
-        let pins = OperatorPins { keys: vec![key.clone()], ..OperatorPins::default() };
+        let pins = OperatorPins { keys: vec![key.clone()], instance: confirmed_instance, min_counter: 0 };
         let verified = self.read_offered(forest)?.and_then(|file| {
             let pins = OperatorPins {
                 instance: Some(file.verify(forest, &pins, None)?.content().instance.clone()),
@@ -238,10 +240,16 @@ impl RegistryClient {
             file.verify(forest, &pins, self.read_sealed_copy(forest).as_ref())
         });
         let verified = verified.map_err(|rejection| {
-            let message = format!(
-                "cannot trust the signed document of {forest}, because {rejection}; run `sudo forest-agent pin` on a node \
-                 to see the forest's operator keys"
-            );
+            let advice = match rejection {
+                DocumentRejection::OtherForest => {
+                    format!(
+                        "the nodes do not follow it, so run `morpheus operator sign {forest}` to replace it"
+                    )
+                }
+                _ => "run `sudo forest-agent pin` on a node to see the forest's operator keys".to_owned(),
+            };
+            let message =
+                format!("cannot trust the signed document of {forest}, because {rejection}; {advice}");
             CliError::new(rejection.reason(), message)
         })?;
         require_closed(verified.content())?;
@@ -329,6 +337,7 @@ impl RegistryClient {
     ) {
         let forest = &copy.content().forest;
         // A revocation reaches this machine's copy before the share, and its operator knows of the attacker.
+        let copy = &self.unseal(copy.clone());
         if copy.content().unfinished_operations().any(|record| record.command == "revoke") {
             return;
         }

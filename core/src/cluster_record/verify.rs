@@ -49,10 +49,13 @@ pub struct VerifiedClusterRecord {
 
 impl VerifiedClusterRecord {
     /// Reads a copy of [`Self::signed`] that was stored where no other machine can write. Returns `None` if it belongs
-    /// to another forest.
+    /// to another forest. Its signer need not be listed any more: a recovery can forget a member, and a node that then
+    /// dropped its copy could bootstrap the forest again.
     #[must_use]
     pub fn from_own_copy(copy: &ClusterRecordDocument, document: &ForestDocument) -> Option<Self> {
-        copy.author(document).map(|_| Self::following(copy, document, None))
+        document
+            .is_signed_for_forest(StatementKind::ClusterRecord, &copy.content(), &copy.signature()?)
+            .then(|| Self::following(copy, document, None))
     }
 
     /// Returns the version to keep for [`Self::from_own_copy`], if there is one.
@@ -128,6 +131,7 @@ impl VerifiedClusterRecord {
     ) -> Self {
         let record = match signed.claimed_author(document) {
             Some(StatementAuthor::Revoked(_)) => signed.without_claims(document),
+            None if signed.record().is_some() => signed.without_claims(document),
             _ => signed.clone(),
         };
         let needs_signature = !signed.has_current_signature(document);

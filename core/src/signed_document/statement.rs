@@ -94,13 +94,19 @@ impl ForestDocument {
         content: &Value,
         signature: &StatementSignature,
     ) -> Option<StatementAuthor> {
-        let author = self.claimed_author(signature)?;
+        self.claimed_author(signature).filter(|_| self.is_signed_for_forest(kind, content, signature))
+    }
+
+    /// Returns whether `signature` is valid for `content` and this forest. Its key may be any key at all.
+    pub(crate) fn is_signed_for_forest(
+        &self,
+        kind: StatementKind,
+        content: &Value,
+        signature: &StatementSignature,
+    ) -> bool {
         let message = self.statement_bytes(kind, signature.counter, content);
-        nkeys::KeyPair::from_public_key(&signature.signer)
-            .ok()?
-            .verify(&message, &signature.signature)
-            .ok()?;
-        Some(author)
+        let key = nkeys::KeyPair::from_public_key(&signature.signer);
+        key.is_ok_and(|key| key.verify(&message, &signature.signature).is_ok())
     }
 
     /// Returns the owner of the key that `signature` names. Use this only for a signature that was verified before.

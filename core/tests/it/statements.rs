@@ -288,6 +288,24 @@ fn cluster_record_of_a_former_member_counts_only_if_it_was_seen_before() {
 }
 
 #[test]
+fn own_copy_of_the_cluster_record_outlasts_a_recovery_that_forgets_its_signer() {
+    let forest = SignedForest::new();
+    let copy = forest.change(&forest.record(), "c", |record| record.begin_leave(&id("c"), NOW));
+    let ForestDocument { operators, root, .. } = forest.document.clone();
+    let mut recovered = ForestDocument::new(grove(), "second".to_owned(), operators[0].clone(), root);
+    recovered.admit(&id("a"), forest.keys["a"].public_key()).unwrap();
+    assert_eq!(VerifiedClusterRecord::from_own_copy(&copy, &recovered), None, "it is another forest");
+
+    recovered.first_instance = "first".to_owned();
+    let known = VerifiedClusterRecord::from_own_copy(&copy, &recovered).unwrap();
+    let repaired = copy.verified(&recovered, Some(&known)).repaired(&recovered, forest.key("a")).unwrap();
+    let view = repaired.verified(&recovered, None);
+    let record = view.record.record().unwrap();
+    assert_eq!((view.problem, &record.bootstrap_id), (None, &copy.record().unwrap().bootstrap_id));
+    assert_eq!(record.leaving, None);
+}
+
+#[test]
 fn at_most_one_node_of_a_closed_forest_may_bootstrap() {
     let mut document = SignedForest::new().document;
     let founders = |document: &ForestDocument| NODES.map(|name| document.may_bootstrap(&id(name)));

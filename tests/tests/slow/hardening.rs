@@ -187,9 +187,8 @@ fn machines_keep_their_data_but_no_credentials_after_shrink_and_teardown() {
     for n in [1, 2] {
         // The share of these machines is a directory, so `plant` has written no password for it.
         fs::write(machines.disk_path(n, "etc/morpheus/storagebox.password"), "share-canary").unwrap();
-        for secret in secrets {
-            assert_ne!(files_with(n, &[secret]), [""; 0], "{secret}");
-        }
+        // A member has the variable only in the sealed document.
+        assert_eq!(secrets.map(|secret| files_with(n, &[secret]).is_empty()), [false, true, false]);
     }
 
     let _ = run_morpheus(&machines, "shrink grove grove-node-2 --yes").assert_exit_code(0);

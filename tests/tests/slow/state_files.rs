@@ -56,6 +56,7 @@ const DAMAGE_CASES: &[(&[&str], ExpectedDamagedFileRecovery)] = &[
     (&["run/witness.conf"], Restored),
     (&["run/nats-server.tls.json", "run/witness.tls.json"], Restored),
     (&["run/routes.pem", "run/routes.ca.pem", "run/routes.pins.conf"], Restored),
+    (&["run/nats-server.login.conf", "run/witness.login.conf"], Restored),
     (&["run/launch-digest.json"], Restored),
     (&["run/engine-binary.json"], Tolerated),
     (&["run/children.json"], Tolerated),

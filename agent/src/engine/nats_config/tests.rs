@@ -30,7 +30,7 @@ fn render(store_dir: &Path, role: NatsServerRole<'_>, routes: &[SocketAddr]) -> 
     }
     .render()
     .text()
-    .replace(&key.system_nkey(4222).public_key, "SYSTEM_NKEY")
+    .to_owned()
 }
 
 fn engine_role() -> NatsServerRole<'static> {
@@ -59,7 +59,7 @@ fn rendered_nats_server_config_matches_the_snapshot() {
     }
     accounts {
       "$SYS" {
-        users: [{nkey: "SYSTEM_NKEY"}]
+        include "nats-server.login.conf"
       }
     }
     cluster {

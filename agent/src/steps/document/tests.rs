@@ -115,7 +115,7 @@ fn node_without_a_pin_joins_a_closed_forest_but_accepts_no_variables_other_signe
     assert!(node.accepted().is_admitted() && authorized_document(&node.settings).is_none());
     let open = SimulatedNode::new("n2").join(&SignedForestDocument::empty());
     for file in [SimulatedOperator::admitting(&node).sign(2), open] {
-        assert_eq!(node.offer(&file), Err(Reason::UnsignedChange));
+        assert_eq!(node.offer(&file), Err(Reason::OperatorUnpinned));
     }
     assert!(
         !node
@@ -145,15 +145,14 @@ fn pinned_node_rejects_an_open_document_even_if_it_pins_the_open_key() {
 }
 
 #[test]
-fn node_of_an_open_forest_neither_follows_nor_replaces_a_closed_document_and_reports_the_pin_command() {
+fn node_of_an_open_forest_neither_follows_nor_replaces_a_closed_document_and_asks_for_a_pin() {
     let node = SimulatedNode::new("n1");
     node.join(&SignedForestDocument::empty());
     let operator = SimulatedOperator::admitting(&node);
     let store = node.store();
     let comparison = store.compare(node.key.clone(), Some(node.accepted()), Ok(operator.sign(1)));
     assert!(comparison.admitted(&node.settings).unwrap().is_open());
-    let command = format!("forest-agent pin --key {}", operator.key.public_key());
-    assert!(comparison.ignored_change(&node.settings).unwrap().remedy().contains(&command));
+    assert_eq!(comparison.ignored_change(&node.settings).unwrap().reason, Reason::OperatorUnpinned);
     assert_eq!(node.change().apply(&node.settings, &operator.sign(1)), Ok(None));
     assert!(
         !store.compare(node.key.clone(), Some(node.accepted()), Err(DocumentRejection::Missing)).may_sign

@@ -107,7 +107,9 @@ pub(super) fn desired_engine(
         return Err(Fault::new(Reason::EngineWaitsForRegistry, message));
     }
     if observed.share.admitted().is_none() {
-        return Err(Fault::new(Reason::SecretsMissing, "no signed document admits this node yet"));
+        let reason =
+            if observed.share.document.is_some() { Reason::NotAdmitted } else { Reason::SecretsMissing };
+        return Err(Fault::new(reason, "no signed document admits this node yet"));
     }
     let Some(address) = observed.address() else {
         return Err(Fault::new(Reason::AddressNone, "the node's address is not known yet"));

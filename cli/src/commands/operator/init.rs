@@ -10,7 +10,7 @@ use forest_core::registry::{Registry, edit_forest};
 use forest_core::signed_document::ForestDocument;
 use futures::future::join_all;
 
-use super::{OperatorListOutput, ensure_key};
+use super::{COMPARE_FINGERPRINTS, OperatorListOutput, ensure_key};
 use crate::commands::change::ChangeReport;
 use crate::error::CliError;
 use crate::machines::dispatch::{self, CliCommandContext};
@@ -116,8 +116,7 @@ fn describe(
         summary.add(action, node.as_str(), format!("its key has the fingerprint {}", key.fingerprint()));
     }
     if !members.is_empty() {
-        let note = "compare each fingerprint with `sudo forest-agent key` on its node, and pass --without NODE for any other";
-        summary.notes.push(note.to_owned());
+        summary.notes.push(COMPARE_FINGERPRINTS.to_owned());
     }
     for entry in
         registry.entries(forest).iter().filter(|entry| members.keys().all(|node| node.as_str() != entry.id))

@@ -10,9 +10,11 @@ use forest_core::rpc::{ExportSecrets, ShowKey};
 use forest_core::signed_document::{ForestDocument, OperatorKey, TrustedDocument};
 use futures::future::join_all;
 
+use super::COMPARE_FINGERPRINTS;
 use crate::error::CliError;
 use crate::machines::discovery::LocatedForest;
 use crate::machines::dispatch;
+use crate::observe::state::node_names;
 use crate::plan::summary::{ChangeAction, PlanSummary};
 use crate::record::ForestRecord;
 use crate::registry_client::takeover::{fresh_instance, keep_infrastructure, recovered_instance};
@@ -22,17 +24,21 @@ use crate::ui::progress::ProgressReporter;
 pub(super) struct Recovery {
     /// The newest verified document. Only a recovery from scratch accepts a sealed one, or none.
     previous: Option<ForestDocument>,
-    /// The keys that the machines report, if the recovery is from scratch.
+    /// The members' keys, if the recovery is from scratch. The machines report them, or else the operator confirms them.
     machine_keys: Option<BTreeMap<NodeId, NodePublicKey>>,
     first_instance: Option<String>,
 }
 
 impl Recovery {
-    /// Asks the machines of `forest`.
+    /// Asks the machines of `forest`. The members in `without` are revoked, which is only for a forest that has none.
     ///
     /// # Errors
     /// Unless the recovery is `from_scratch`, fails if the nodes do not confirm the document or give up its secrets.
-    pub(super) async fn gather(forest: &LocatedForest<'_>, from_scratch: bool) -> Result<Self, CliError> {
+    pub(super) async fn gather(
+        forest: &LocatedForest<'_>,
+        from_scratch: bool,
+        without: &[NodeId],
+    ) -> Result<Self, CliError> {
         let id = &forest.record.id;
         let members = &forest.record.members;
         if !from_scratch {
@@ -52,9 +58,28 @@ impl Recovery {
         let show_key = async |node: &NodeId| {
             Some((node.clone(), forest.query(node, ShowKey, &mut ProgressReporter::silent()).await.ok()?))
         };
-        let keys: BTreeMap<_, _> =
+        let mut keys: BTreeMap<_, _> =
             join_all(members.iter().map(show_key)).await.into_iter().flatten().collect();
-        let previous = read_through_nodes(forest).await.ok();
+        let mut previous = read_through_nodes(forest).await.ok();
+        match previous.as_mut().filter(|_| forest.provider.kind().is_none()) {
+            // Admitting these nodes again one by one would cut the cluster in two.
+            Some(previous) => {
+                for node in without {
+                    if !previous.member_keys().contains_key(node) {
+                        let members = node_names(previous.member_keys().keys());
+                        return Err(CliError::not_found(Reason::NodeUnknown, node.as_str(), &members));
+                    }
+                    previous.revoke(node);
+                }
+                keys.clone_from(previous.member_keys());
+            }
+            None if !without.is_empty() => {
+                return Err(CliError::usage(
+                    "--without is for the listed members of a forest that was set up by hand; run the command without it",
+                ));
+            }
+            None => {}
+        }
         let mut first_instance = previous.as_ref().map(|previous| previous.first_instance.clone());
         if first_instance.is_none() {
             let files = join_all(keys.keys().map(|node| forest.export_document(node))).await;
@@ -86,17 +111,20 @@ impl Recovery {
             summary.add(
                 ChangeAction::Add,
                 node.as_str(),
-                format!("its machine has the key {}{warning}", key.fingerprint()),
+                format!("its key has the fingerprint {}{warning}", key.fingerprint()),
             );
         }
         let listed = self.previous.iter().flat_map(|previous| previous.member_keys().keys());
         let known = listed.filter(|node| !record.members.contains(node)).chain(&record.members);
         for node in known.filter(|node| !keys.contains_key(*node)) {
             let detail = format!(
-                "no machine confirms its key; if it is yours, run `morpheus admit {} {node} KEY` afterwards",
+                "its key is not confirmed; if the node is yours, run `morpheus admit {} {node} KEY` afterwards",
                 record.id
             );
             summary.add(ChangeAction::Remove, node.as_str(), detail);
+        }
+        if record.provider_kind().is_none() && !keys.is_empty() {
+            summary.notes.push(COMPARE_FINGERPRINTS.to_owned());
         }
         summary.notes.push(describe_discarded(self.previous.as_ref()));
         summary
@@ -146,7 +174,8 @@ async fn read_through_nodes(forest: &LocatedForest<'_>) -> Result<ForestDocument
 /// Returns the note on what a recovery from scratch discards of `document`, and what it keeps.
 fn describe_discarded(document: Option<&ForestDocument>) -> String {
     let Some(document) = document else {
-        return "no document can be verified, so the spec, users, variables and any store key will be discarded".to_owned();
+        return "no document can be verified, so the spec, users, variables and any store key will be discarded; \
+                to keep more, run `morpheus operator trust FOREST KEY` with the lost key first".to_owned();
     };
     let mut text = format!(
         "the users and variables will be discarded, and so will `clients`, `monitoring_from`, `backup` and `server` in the spec{}",

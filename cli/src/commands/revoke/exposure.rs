@@ -9,7 +9,7 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 use crate::commands::user::permissions::add_command;
-use crate::plan::task::is_ca_used_by_clients;
+use crate::observe::doctor::root_ca::is_ca_used_by_clients;
 
 /// A secret that someone who is no longer trusted may know.
 #[derive(Debug, Serialize, JsonSchema)]

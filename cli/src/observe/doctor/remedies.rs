@@ -142,7 +142,7 @@ fn explain_lost_keys(findings: &mut Vec<DoctorFinding>, observed: &ObservedFores
         status: HealthStatus::Fail,
         nodes,
         reason: Some(Reason::NotAdmitted.into()),
-        message: "the machine has lost the key that the signed document lists, so it starts no server"
+        message: "the machine has lost the key that the signed document lists, so it cannot start a server or follow changes"
             .to_owned(),
         next: format!(
             "run `morpheus repair {}`, which admits its new key and keeps its store",

@@ -119,8 +119,10 @@ pub(crate) fn prepare_next_root(document: &mut ForestDocument) -> Result<(), Cli
         .map_err(|err| CliError::new(Reason::SecretsMissing, err.to_string()))
 }
 
-/// Drops a prepared root. If the current root has lost its key, another one is prepared, because joins need one.
-pub(crate) fn discard_next_root(document: &mut ForestDocument) -> Result<(), CliError> {
+/// Records that a revoked node or a removed operator can sign under the roots, and therefore drops a prepared one. If the
+/// current root has lost its key, another one is prepared, because joins need one.
+pub(crate) fn mark_roots_exposed(document: &mut ForestDocument) -> Result<(), CliError> {
+    document.root.is_exposed = true;
     document.next_root = None;
     if document.root.has_key() { Ok(()) } else { prepare_next_root(document) }
 }

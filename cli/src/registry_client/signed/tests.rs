@@ -98,7 +98,7 @@ fn machine_without_a_copy_neither_uses_nor_replaces_a_document_of_an_unknown_sig
     let colleague = machine(share.dir.path(), "colleague", &OperatorKey::generate().unwrap());
     assert_eq!(set_variable(&colleague, "A").unwrap_err().reason, Reason::UnsignedChange);
     assert_eq!(
-        colleague.trust_signed(&grove(), share.key.public_key()).unwrap().version(),
+        colleague.trust_signed(&grove(), share.key.public_key(), None).unwrap().version(),
         share.first.version()
     );
     assert_eq!(colleague.read_unsealed(&grove()).unwrap_err().reason, Reason::OperatorKey);
@@ -176,7 +176,7 @@ fn open_document_is_only_read_and_never_for_a_forest_that_is_planted_or_known_as
     assert_eq!(client_of_a_provider.read_signed(&grove()).unwrap_err().reason, Reason::UnsignedChange);
     let laptop = share.machine("laptop").accepting_open_forests();
     assert_eq!(
-        laptop.trust_signed(&grove(), open_key.public_key()).unwrap_err().reason,
+        laptop.trust_signed(&grove(), open_key.public_key(), None).unwrap_err().reason,
         Reason::NotSupported
     );
     assert_eq!(laptop.read_signed(&grove()).unwrap(), share.first);

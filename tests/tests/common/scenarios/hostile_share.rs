@@ -119,6 +119,8 @@ pub(super) fn replays_and_deletions_only_delay(scenario: &mut Scenario) {
     }
     signed::write_document(&share, &predecessor, &signed::local_operator_key(&share).unwrap());
     attacker.assert_harmless_reports("document_foreign");
+    let trust = format!("operator trust grove {}", current.operators[0]);
+    assert_eq!(forest.run(&trust).json()["error"]["reason"], "document_foreign");
     delete_own_copy(forest);
     attacker.assert_harmless_reports("document_outdated");
 

@@ -5,6 +5,7 @@ use std::fs;
 use forest_tests::client::{
     BlockingJetStreamTestClient, create_stream_with_retry, get_stream_with_retry, publish_with_retry,
 };
+use forest_tests::command::run_with_timeout;
 use forest_tests::node::{Node, node_builder};
 use forest_tests::wait::wait_for_value;
 use forest_tests::{nats, signed};
@@ -42,6 +43,30 @@ fn repair_admits_a_machine_again_that_has_lost_its_key_and_shrink_retires_that_k
     let document = signed::read_document(&cli.share_dir(), "grove");
     let retired: Vec<_> = document.former_members().iter().map(|former| &former.key).collect();
     assert_eq!(retired, [lost_key.public_key(), new_key.public_key()]);
+    assert_second_message_is_stored(&connect());
+}
+
+#[test]
+#[ignore = "slow: make test-slow"]
+fn agent_logs_in_with_its_new_key_while_its_engine_waits_for_a_restart() {
+    let cli = LocalForestCliFixture::new();
+    cli.run_ok(&["plant", "local", "small", "--name", "grove"]);
+    let connect = || BlockingJetStreamTestClient::connect(&cli.addresses("grove", 4222));
+    connect().run(async |js| {
+        create_stream_with_retry(&js, replicated_stream_config("ORDERS", 1)).await;
+        publish_with_retry(&js, "ORDERS.new", "before").await;
+    });
+    let output = run_with_timeout(cli.command(&["env", "grove", "TOKEN"]).env("TOKEN", "canary"));
+    assert!(output.status.success(), "{output:?}");
+    let first_reason = || cli.run(&["doctor", "grove"]).1["findings"][0]["reason"].take();
+    wait_for_value("a restart is pending", first_reason, |reason| reason == "engine_restart_needed");
+
+    fs::remove_file(cli.share_dir().join("forests/grove/grove-node-1/state/node.key")).unwrap();
+    wait_for_value("doctor names the key", first_reason, |reason| reason == "not_admitted");
+    cli.run_ok(&["repair", "grove"]);
+
+    // The restart is refused unless the agent can read the streams.
+    cli.run_ok(&["restart", "grove"]);
     assert_second_message_is_stored(&connect());
 }
 

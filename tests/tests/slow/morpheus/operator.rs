@@ -127,7 +127,14 @@ fn operator_keys_can_be_added_and_removed_and_root_access_replaces_a_lost_one() 
     let after = document();
     assert_eq!(after.env["TOKEN"].expose(), "canary");
     assert_eq!((&after.first_instance, after.member_keys()), (&before.first_instance, before.member_keys()));
+    let grown = cli.run_as(&third, &["grow", "grove", "--nodes", "1"]);
+    assert!(grown["notes"].to_string().contains("reject new nodes"), "{grown:#}");
+    let doctor = cli.run_as(&third, &["doctor", "grove"]);
+    assert!(doctor["findings"].to_string().contains("rotation_unfinished"), "{doctor:#}");
+    assert!(doctor["notes"].to_string().contains("a removed operator can pose"), "{doctor:#}");
     assert_eq!(cli.run_as(&third, &["rotate-secrets", "grove", "--switch-ca"])["error"], Value::Null);
+    assert_eq!(cli.run_as(&third, &["doctor", "grove"])["notes"], json!([]));
+    assert_eq!(cli.run_as(&third, &["shrink", "grove", "grove-node-2"])["error"], Value::Null);
     assert!(!after.root.has_key() && document().root.has_key());
     cli.assert_engines_not_restarted(&engines);
 
@@ -211,13 +218,65 @@ fn open_forest_is_closed_once_all_nodes_pin_the_key_and_then_follows_a_spec_and_
     let root = signed::read_document(&share, "grove").root.fingerprint();
     assert!(nodes.iter().all(|node| node.health()["certificate"]["ca_fingerprint"] == root));
 
-    let revoked = run(&["revoke", "grove", "grove-node-2"]);
-    assert_eq!(revoked["error"], Value::Null);
+    let mut revoke = cli.command(&["revoke", "grove", "grove-node-2", "--config", &config]);
+    let output =
+        command::run_with_timeout(revoke.env("MORPHEUS_OPERATOR_KEY", signed::OPERATOR_KEY.seed().expose()));
+    assert!(
+        output.status.success() && !String::from_utf8_lossy(&output.stderr).contains("warning"),
+        "{output:?}"
+    );
+    let revoked: Value = serde_json::from_slice(&output.stdout).unwrap();
     assert!(revoked["details"]["next_steps"].to_string().contains("forget grove-node-2 --compromised"));
     let forgotten = first.run(&["forget", "grove-node-2", "--compromised"]);
     assert!(forgotten.status.success(), "{forgotten:?}");
     first.wait_until_healthy();
+    wait_until("the revoked node has stopped all of its servers", || {
+        (!second.processes().iter().any(|(_, command)| command.contains("nats-server"))).then_some(())
+    });
     assert_eq!(run(&["user", "add", "grove", "late"])["error"], Value::Null);
+}
+
+#[test]
+#[ignore = "slow: make test-slow"]
+fn hand_made_forest_keeps_its_members_and_its_bootstrap_in_a_recovery_and_reports_stale_pins() {
+    let cli = LocalForestCliFixture::new();
+    let first = node_builder("grove-node-1", &nats::server()).start();
+    first.wait_until_healthy();
+    let second = node_builder("grove-node-2", &nats::server()).registry(&first.registry).start();
+    second.wait_until_healthy();
+    let config = cli.config_path();
+    fs::write(&config, format!("registry:\n  type: local\n  path: {}\n", first.registry.display())).unwrap();
+    let run_as = |key, args: &[&str]| cli.run_as(key, &[args, &["--config", &config]].concat());
+    let pin_all = |output: Value| {
+        let pin: Vec<&str> = output["details"]["pin_command"].as_str().unwrap().split(' ').skip(1).collect();
+        assert!([&first, &second].iter().all(|node| node.run(&pin).status.success()));
+    };
+    let [lost, removed, new] = [(); 3].map(|()| OperatorKey::generate().unwrap());
+    let wait_for_findings = |key, reasons: Value| {
+        let found = || {
+            let findings = run_as(key, &["doctor", "grove"])["findings"].take();
+            findings.as_array().unwrap().iter().map(|finding| finding["reason"].clone()).collect::<Value>()
+        };
+        wait_for_value(&format!("doctor reports {reasons}"), found, |found| *found == reasons);
+    };
+    pin_all(run_as(&lost, &["operator", "init", "grove"]));
+    let removed = removed.public_key().to_string();
+    pin_all(run_as(&lost, &["operator", "add", "grove", &removed]));
+    let removal = run_as(&lost, &["operator", "remove", "grove", &removed]);
+    wait_for_findings(&lost, json!(["operator_unpinned"]));
+    pin_all(removal);
+    wait_for_findings(&lost, json!([]));
+
+    let record = || fs::read(first.path("share/secrets/grove.json")).unwrap();
+    let bootstrap_id = || serde_json::from_slice::<Value>(&record()).unwrap()["bootstrap_id"].take();
+    let before = bootstrap_id();
+    pin_all(run_as(&new, &["operator", "recover", "grove", "--from-scratch"]));
+
+    wait_for_findings(&new, json!([]));
+    assert_eq!(run_as(&new, &["status", "grove"])["nodes"].as_array().unwrap().len(), 2);
+    assert_eq!(bootstrap_id(), before);
+    // The command tests the new user's login on every node.
+    assert_eq!(run_as(&new, &["user", "add", "grove", "app"])["error"], Value::Null);
 }
 
 #[test]

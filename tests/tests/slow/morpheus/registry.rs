@@ -79,6 +79,7 @@ fn rolled_back_registry_does_not_bring_back_a_removed_node() {
     // If the repair had nothing to do, the agents correct the record instead, so wait for it.
     let is_repaired = |record: &Value| record["members"].as_array().is_some_and(|members| members.len() == 2);
     wait_for_value("the forest record is repaired", || cli.forest_record(), is_repaired);
-    assert_eq!(cli.wait_for_members("grove"), numbered_node_ids("grove", 1..=2));
+    assert!(!cli.forest_record()["members"].to_string().contains("grove-node-3"));
+    cli.wait_until_healthy("grove", 2);
     cli.run_ok(&["teardown", "grove"]);
 }

@@ -112,5 +112,11 @@ fn unusable_machine_is_refused_with_the_cause_and_a_dry_run_changes_nothing() {
     assert_eq!(read_registry(&machines)["forests"]["grove"]["members"].as_array().unwrap().len(), 1);
     assert_uninstalled(&machines, 2);
     let _ = run_plant(&machines, &grow).assert_exit_code(0);
-    assert_eq!(plan["machines"][0]["agent_yaml"], read_agent_yaml(&machines, 2), "{plan:#}");
+    // The real run signs its target first, which raises the counter.
+    let without_counter = |text: &str| {
+        let (before, rest) = text.split_once("min_counter: ").unwrap();
+        format!("{before}{}", rest.trim_start_matches(|c: char| c.is_ascii_digit()))
+    };
+    let planned = plan["machines"][0]["agent_yaml"].as_str().unwrap();
+    assert_eq!(without_counter(planned), without_counter(&read_agent_yaml(&machines, 2)));
 }

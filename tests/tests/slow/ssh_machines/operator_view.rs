@@ -66,7 +66,7 @@ fn operator_gets_the_full_view_without_ssh_until_its_key_is_removed() {
         |path| machines.network.in_namespace(1, || http::get((address, 8223).into(), path)).unwrap();
     assert_eq!(anonymous("/streams").code, 403);
     assert_eq!(anonymous("/events").json()["events"][0]["message"], "");
-    let _ = retry_until_success(&machines, &format!("operator remove grove {}", key.public_key()));
+    let _ = retry_until_success(&machines, &format!("operator remove grove {} --yes", key.public_key()));
     let _ = retry_until_success(&machines, "status grove");
     assert_eq!(first_message(), "");
     assert_eq!(run("streams grove --json").json()["error"]["reason"], "streams_hidden");

@@ -1,4 +1,5 @@
-//! Measures how soon `morpheus revoke` closes the routes of a node whose attacker keeps a server running.
+//! Measures how soon `morpheus revoke` closes the routes of a node whose attacker keeps a server running. It also
+//! reports the time of the plant, which includes creating and admitting the keys.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
@@ -9,20 +10,23 @@ use forest_tests::wait::wait_until;
 use crate::build::{BenchmarkCliSandbox, builds_to_compare};
 use crate::print_latency_row;
 
-const ROUNDS: usize = 5;
+const ROUNDS: usize = 7;
 const REVOKED_NODE: &str = "grove-node-3";
 const STOLEN_SERVER: &str = "canary";
 
 pub(crate) fn run() -> anyhow::Result<()> {
     println!("== revoke one of three nodes ({ROUNDS} alternating rounds)");
     let builds = builds_to_compare();
-    let mut times = vec![(Vec::new(), Vec::new()); builds.len()];
+    let mut times = vec![(Vec::new(), (Vec::new(), Vec::new())); builds.len()];
     for _ in 0..ROUNDS {
-        for (build, times) in builds.iter().zip(&mut times) {
-            times.extend([time_revocation(&build.new_cli_env()?)?]);
+        for (build, (planted, revoked)) in builds.iter().zip(&mut times) {
+            let cli = build.new_cli_env()?;
+            planted.push(cli.time_plant("grove", 3)?);
+            revoked.extend([time_revocation(&cli)?]);
         }
     }
-    for (build, (closed, ended)) in builds.iter().zip(&mut times) {
+    for (build, (planted, (closed, ended))) in builds.iter().zip(&mut times) {
+        print_latency_row(&format!("planting the three nodes: {}", build.name), planted);
         print_latency_row(&format!("until all routes to the node are closed: {}", build.name), closed);
         print_latency_row(&format!("until the command ends: {}", build.name), ended);
     }
@@ -31,7 +35,6 @@ pub(crate) fn run() -> anyhow::Result<()> {
 
 /// Returns the times from the command's start until the routes are closed, and until it ends.
 fn time_revocation(cli: &BenchmarkCliSandbox) -> anyhow::Result<(Duration, Duration)> {
-    cli.time_plant("grove", 3)?;
     let addresses = wait_until("the forest is healthy", || cli.node_addresses("grove").ok());
     let targets: Vec<_> = addresses.iter().map(|ip| SocketAddr::new(*ip, 6222)).collect();
     let stolen = StolenServer::start(&cli.node_dir("grove", REVOKED_NODE), STOLEN_SERVER, &targets, false);

@@ -4,6 +4,8 @@
 //! Environment variables inject faults. `FAKE_WARN` names a node on which one check never passes, and `FAKE_EXIT` names
 //! a node whose agent exits immediately. `FAKE_CPU` sets the CPU load that every engine reports. If the file
 //! `stale-reports` in the node's state directory holds a number, that many health reports have a warning.
+// The health report has more keys than `json!` can expand by default.
+#![recursion_limit = "256"]
 
 use std::error::Error;
 use std::io::{BufRead, BufReader, Write};
@@ -192,7 +194,8 @@ fn health_body(config: &AgentConfigFile, engine_pid: i32) -> Value {
         "status": if is_unhealthy { "warn" } else { "pass" }, "version": "1", "releaseId": "0", "serviceId": node,
         "role": "none", "cpu_history": [], "routes_encrypted": false, "founder": false, "witness": false, "notes": [],
         "server_config": null,
-        "ignores_spec": false, "binaries": {"agent": null, "engine": null}, "gate": null,
+        "ignores_spec": false, "has_stale_pins": false,
+        "binaries": {"agent": null, "engine": null}, "gate": null,
         "nimsforest_start": null,
         "applied_document": null, "admission": "closed", "signed_document": null, "leader": null, "jetstream": null, "certificate": null, "ingress": null,
         "backup": null, "oldest_held_message_seconds": null, "remote_client_port": null, "local_users": null,

@@ -13,7 +13,6 @@ use forest_tests::cloud::{CloudServerSimulationMode, OperatorMachineFixture, Sim
 use forest_tests::fake_hetzner::TOKEN;
 use forest_tests::wait::{sleep_poll_interval, wait_for_value, wait_until};
 use forest_tests::{executables, fake_nimsforest, nats, nimsforest};
-use serde_json::Value;
 
 use crate::common::cloud::{assert_no_leftovers, cloud_with_backing, reported_node_ids};
 use crate::common::schema::assert_matches_schema;
@@ -221,13 +220,8 @@ fn is_secret_in_any_argv() -> bool {
 }
 
 /// Asserts that the API token is on no disk, that the share's password is only in the two files per machine that need
-/// it, and that files with the forest's credentials are accessible only to their owner.
+/// it, and that the nodes' keys are only on the machines, in files that are accessible only to their owner.
 fn assert_secrets_do_not_leak(cloud: &SimulatedCloud, cli: &OperatorMachineFixture) {
-    let record: Value =
-        serde_json::from_slice(&fs::read(cloud.share_dir().join("secrets/grove.signed.json")).unwrap())
-            .unwrap();
-    let passwords = ["route", "sys"]
-        .map(|user| record["document"]["credentials"][user]["password"].as_str().unwrap().to_owned());
     let mut disks = vec![cli.home.path().to_owned(), cloud.share_dir()];
     cloud.for_each_machine(|machine| {
         assert!(
@@ -237,8 +231,17 @@ fn assert_secrets_do_not_leak(cloud: &SimulatedCloud, cli: &OperatorMachineFixtu
         );
         disks.push(machine.disk_dir().to_owned());
     });
+    let paths: Vec<_> = disks.iter().flat_map(|disk| files(disk)).collect();
+    let key_files = paths.iter().filter(|path| path.ends_with("node.key"));
+    let keys: Vec<_> =
+        key_files.map(|path| forest_tests::signed::read_node_key(path.parent().unwrap())).collect();
+    let mut key_texts = Vec::new();
+    for key in &keys {
+        key_texts.extend(key.to_secret().expose().split('.').map(str::to_owned));
+        key_texts.extend(key.route_key_pem().expose().lines().nth(1).map(str::to_owned));
+    }
     let mut secret_files = 0;
-    for path in disks.iter().flat_map(|disk| files(disk)) {
+    for path in paths {
         let Ok(text) = fs::read(&path) else { continue };
         assert!(!contains_secret(&text, TOKEN), "{} contains the API token", path.display());
         let allowed = path.ends_with("etc/morpheus/storagebox.password") || path.ends_with("agent.curl");
@@ -247,17 +250,19 @@ fn assert_secrets_do_not_leak(cloud: &SimulatedCloud, cli: &OperatorMachineFixtu
             "{} contains the share's password",
             path.display()
         );
-        // morpheus writes the signed document over WebDAV, which cannot set a mode.
-        let has_servers_mode =
-            path.starts_with(cloud.share_dir()) && file_name(&path).contains("grove.signed");
-        if allowed || (!has_servers_mode && passwords.iter().any(|secret| contains_secret(&text, secret))) {
+        // The binaries are large, and hold no key.
+        if allowed || text.len() < 1 << 20 && key_texts.iter().any(|secret| contains_secret(&text, secret)) {
+            assert!(disks[2..].iter().any(|disk| path.starts_with(disk)), "{} has a key", path.display());
             let mode = path.metadata().unwrap().permissions().mode() & 0o777;
             assert_eq!(mode & 0o177, 0, "{} is 0{mode:o}", path.display());
             assert!(!path.to_string_lossy().contains("console"), "{}", path.display());
             secret_files += 1;
         }
     }
-    assert!(secret_files > 5 * 3, "the scan found only {secret_files} files with secrets");
+    assert!(
+        keys.len() >= 3 && secret_files >= 3 * keys.len(),
+        "the scan found only {secret_files} files with secrets"
+    );
 }
 
 /// Returns all files under `dir`, skipping those that disappear during the walk.

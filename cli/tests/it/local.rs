@@ -316,7 +316,7 @@ fn plant_and_env_pass_no_credential_of_morpheus_to_a_node() {
     let planted = run_command(home.plant_command(&["--name", "grove", "--env", "API_KEY"]).envs(variables))
         .assert_exit_code(0);
     assert!(
-        planted.stderr.lines().any(|line| line.contains("API_KEY") && line.contains("to every node")),
+        planted.stderr.lines().any(|line| line.contains("API_KEY") && line.contains("sealed to the nodes")),
         "{planted:?}"
     );
     let inherited =

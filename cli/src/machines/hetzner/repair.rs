@@ -35,7 +35,8 @@ impl HetznerProvider {
                 ServerCondition::Working => {}
                 ServerCondition::WithoutStore => drift.without_store.push(node.clone()),
                 ServerCondition::AgentStopped => drift.stopped.push(node.clone()),
-                ServerCondition::PoweredOff => {drift.powered_off.push(node.clone());
+                ServerCondition::PoweredOff => {
+                    drift.powered_off.push(node.clone());
                     drift.stopped.push(node.clone());
                     drift.notes.push(format!("the server of {node} is off; let `morpheus repair {}` {advice}", record.id));
                 }

@@ -100,28 +100,29 @@ fn repair_rebuilds_a_server_whose_first_boot_failed_only_if_it_reports_no_store(
     let rebuilds =
         || cloud.api.project().count_requests("POST", &format!("/servers/{}/actions/rebuild", server_ids[0]));
 
-    let without_ssh = cli.run(&["repair", "grove"]).assert_exit_code(4);
+    let without_ssh = cli.run(&["repair", "grove", "--timeout", "1"]).assert_exit_code(4);
     assert!(without_ssh.stderr.contains("not rebuilt, because it may hold a store"), "{without_ssh:?}");
 
     cloud.grant_ssh_access(&cli);
     let store = disk.join("var-lib/nimsforest/jetstream");
     fs::create_dir_all(&store).unwrap();
     fs::write(store.join("1.blk"), "messages").unwrap();
-    let with_store = cli.run(&["repair", "grove"]).assert_exit_code(4);
-    assert!(with_store.stderr.contains("not rebuilt, because it holds a store"), "{with_store:?}");
+    // The repair tries to start the agent of such a server instead, which fails without systemd.
+    cli.run(&["repair", "grove", "--timeout", "1"]).assert_exit_code(1);
+    assert_eq!(rebuilds(), 0);
     fs::remove_file(store.join("1.blk")).unwrap();
 
     // The agent's record of its store is all that remains of a volume that is not mounted.
     let store_record = disk.join("var-lib/forest-agent/store.json");
     fs::create_dir_all(store_record.parent().unwrap()).unwrap();
     fs::write(&store_record, "{}").unwrap();
-    let unmounted = cli.run(&["repair", "grove"]).assert_exit_code(4);
-    assert!(unmounted.stderr.contains("not rebuilt, because it holds a store"), "{unmounted:?}");
+    cli.run(&["repair", "grove", "--timeout", "1"]).assert_exit_code(1);
+    assert_eq!(rebuilds(), 0);
     fs::remove_file(&store_record).unwrap();
 
     let config = disk.join("etc/morpheus/agent.yaml");
     fs::rename(&config, disk.join("agent.yaml")).unwrap();
-    let in_rescue = cli.run(&["repair", "grove"]).assert_exit_code(4);
+    let in_rescue = cli.run(&["repair", "grove", "--timeout", "1"]).assert_exit_code(4);
     assert!(in_rescue.stderr.contains("may be running a rescue system"), "{in_rescue:?}");
     fs::rename(disk.join("agent.yaml"), &config).unwrap();
     assert_eq!(rebuilds(), 0);

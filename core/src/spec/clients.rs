@@ -244,7 +244,7 @@ fn parse_pem_path(field: &ConfigField<'_>) -> Result<PathBuf, ConfigProblem> {
 
 fn parse_unix_user(field: &ConfigField<'_>) -> Result<String, ConfigProblem> {
     let text = field.text()?;
-    // The lists of networks accept this word, but here it would lock everybody out.
+    // The lists of networks accept this word, but here it would reject every user.
     if text == networks::ANY_NETWORK {
         return Err(field.problem("is not a user", "remove `local_users` to allow every user"));
     }

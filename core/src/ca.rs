@@ -57,8 +57,20 @@ pub struct SuppliedCertificate {
     pub key: Secret,
     /// The issuing CA as PEM, or `None` if operating systems trust it.
     pub ca: Option<String>,
+    /// Time from which the certificate is valid.
+    #[serde(default)]
+    pub not_before: Option<Timestamp>,
     /// Time at which the certificate expires.
     pub not_after: Timestamp,
+}
+
+impl SuppliedCertificate {
+    /// Returns the time at which the last third of the certificate's life begins.
+    #[must_use]
+    pub fn renewal_time(&self) -> Timestamp {
+        let lifetime = self.not_after.duration_since(self.not_before.unwrap_or(self.not_after));
+        self.not_after.checked_sub(lifetime / 3).unwrap_or(self.not_after)
+    }
 }
 
 /// Error returned when a certificate cannot be generated.

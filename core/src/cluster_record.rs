@@ -22,7 +22,7 @@ pub use leave::{LeavingNode, NodeLeaveStage};
 
 pub use users::{
     ExternalClientSettings, ExternalNatsUser, InboxPrefix, InvalidUserField, NatsSubject, NatsUserName,
-    PublicNkey, SubjectAllowLists, UserPermissions, UserPermissionsListing,
+    PublicNkey,
 };
 pub use verify::{ClusterRecordProblem, VerifiedClusterRecord};
 
@@ -34,6 +34,7 @@ mod verify;
 
 /// The directory of the cluster records (each forest's membership state), next to the registry.
 pub const RECORD_DIR: &str = "secrets";
+const NAMED_ACCOUNTS_KEY: &str = "named_accounts";
 
 /// Returns the paths of a forest's cluster record, relative to the registry's directory.
 #[must_use]
@@ -70,6 +71,9 @@ pub struct SharedClusterRecord {
     pub bootstrap_id: String,
     /// The time of the forest's bootstrap, by the founder's clock.
     pub bootstrapped_at: Option<Timestamp>,
+    /// Whether clients are in the named default account, beside which others can exist. Otherwise they are in `$G`. The
+    /// founder decides this once, because streams cannot follow their account to another name.
+    pub has_named_accounts: bool,
     /// Whether the founder and a second node (the bootstrap peer) have yet to form the meta group. See
     /// [`Self::bootstrap_peer`].
     pub is_pair_bootstrap: bool,
@@ -122,6 +126,14 @@ impl ClusterRecordDocument {
         ] {
             json.insert(key.to_owned(), value);
         }
+        Self::from_json(json).ok()
+    }
+
+    /// Returns this record of a forest that is being bootstrapped, with its clients in the named default account.
+    #[must_use]
+    pub fn with_named_accounts(&self) -> Option<Self> {
+        let mut json = self.json.clone();
+        json.insert(NAMED_ACCOUNTS_KEY.to_owned(), true.into());
         Self::from_json(json).ok()
     }
 
@@ -258,6 +270,7 @@ fn parse_record(json: &Map<String, Value>) -> Result<SharedClusterRecord, Corrup
         founder: parse_url_safe(json.get("founder"), "founder")?,
         bootstrap_id: parse_url_safe(json.get("bootstrap_id"), "bootstrap_id")?,
         bootstrapped_at: json.get("bootstrapped_at").and_then(|time| time.as_str()?.parse().ok()),
+        has_named_accounts: json.get(NAMED_ACCOUNTS_KEY).and_then(Value::as_bool).unwrap_or_default(),
         is_pair_bootstrap: bootstrap_pair::is_pair_bootstrap(json),
         witness,
         join_slots,

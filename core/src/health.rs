@@ -244,6 +244,8 @@ pub struct IngressServerReport {
     pub users_digest: String,
     /// Time at which the certificate of `clients.certificate` expires, in RFC 3339 format, or `null` without one.
     pub supplied_certificate_not_after: Option<String>,
+    /// Time at which the last third of that certificate's life begins, and the agent starts to warn.
+    pub supplied_certificate_renewal: Option<String>,
 }
 
 /// An informational note in the health report about a permanent property of the node.

@@ -62,7 +62,7 @@ pub fn client_builder(proxy: ProxyPolicy, roots: TrustRoots) -> ClientBuilder {
         #[cfg(target_os = "linux")]
         TrustRoots::System => builder,
         TrustRoots::Only(certificates) => builder.tls_certs_only(certificates),
-        TrustRoots::Node(key) => match node_tls_config(&key) {
+        TrustRoots::Node(key) => match public_key_tls_config(key.identity_spki()) {
             Ok(config) => builder.tls_backend_preconfigured(config),
             // Without TLS 1.3 no agent can be identified, so the client trusts no server.
             Err(_) => builder.tls_certs_only([]),
@@ -70,24 +70,31 @@ pub fn client_builder(proxy: ProxyPolicy, roots: TrustRoots) -> ClientBuilder {
     }
 }
 
-fn node_tls_config(key: &NodePublicKey) -> Result<ClientConfig, rustls::Error> {
+/// Returns the TLS configuration of a client that accepts only a server with the key of `certificate`.
+///
+/// # Errors
+/// Fails if the certificate cannot be parsed.
+pub fn pinned_tls_config(certificate: &CertificateDer<'_>) -> Result<ClientConfig, rustls::Error> {
+    public_key_tls_config(ParsedCertificate::try_from(certificate)?.subject_public_key_info().to_vec())
+}
+
+fn public_key_tls_config(spki: Vec<u8>) -> Result<ClientConfig, rustls::Error> {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let verifier =
-        NodeKeyVerifier { spki: key.identity_spki(), algorithms: provider.signature_verification_algorithms };
+    let verifier = PublicKeyVerifier { spki, algorithms: provider.signature_verification_algorithms };
     let config =
         ClientConfig::builder_with_provider(provider).with_protocol_versions(&[&rustls::version::TLS13])?;
     Ok(config.dangerous().with_custom_certificate_verifier(Arc::new(verifier)).with_no_client_auth())
 }
 
-/// Accepts a server that proves that it has a node's identity key. A chain would not identify the node, because every
+/// Accepts a server that proves that it has a certain key. A chain would not identify a node, because every
 /// member's intermediate can sign any name.
 #[derive(Debug)]
-struct NodeKeyVerifier {
+struct PublicKeyVerifier {
     spki: Vec<u8>,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
-impl ServerCertVerifier for NodeKeyVerifier {
+impl ServerCertVerifier for PublicKeyVerifier {
     fn verify_server_cert(
         &self,
         certificate: &CertificateDer<'_>,
@@ -121,7 +128,7 @@ impl ServerCertVerifier for NodeKeyVerifier {
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        vec![SignatureScheme::ED25519]
+        self.algorithms.supported_schemes()
     }
 }
 

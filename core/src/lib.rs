@@ -7,6 +7,7 @@
 // Lets the `config_sections!` macro name this crate in a serde attribute, where `$crate` is not expanded.
 extern crate self as forest_core;
 
+pub mod account;
 pub mod address;
 pub mod agent_yaml;
 pub mod backup;
@@ -46,6 +47,7 @@ pub mod spec;
 pub mod status_page;
 pub mod storage_box;
 pub mod streams;
+pub mod subjects;
 pub mod suggest;
 pub mod suggested_command;
 #[doc(hidden)]

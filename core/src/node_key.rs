@@ -20,6 +20,7 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 use zeroize::Zeroizing;
 
+use crate::account::SYSTEM_ACCOUNT;
 use crate::seal::{self, UnsealingKey};
 use crate::secret::Secret;
 
@@ -165,9 +166,9 @@ struct KeyMaterial {
     public_key: NodePublicKey,
 }
 
-/// The nkey with which an agent logs in to the system account of one of its servers.
+/// The nkey with which an agent logs in to an account of one of its servers.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct SystemAccountNkey {
+pub struct AccountNkey {
     /// The public key, which starts with `U`.
     pub public_key: String,
     /// The seed, which starts with `SU`.
@@ -197,19 +198,25 @@ impl NodeKey {
         &self.0.public_key
     }
 
-    /// Derives the system account's nkey for this node's server whose client port is `port`.
+    /// Derives the agent's nkey for `account` on this node's server whose client port is `port`.
     ///
     /// A login signs a nonce that the server chooses, so it must not use the identity key itself. Each port has its own
     /// key, because a process that occupies the port of a stopped engine could pass on a nonce of the witness.
     #[must_use]
-    pub fn system_nkey(&self, port: u16) -> SystemAccountNkey {
-        let hasher = Sha256::new_with_prefix("forest system account nkey").chain_update(port.to_be_bytes());
+    pub fn account_nkey(&self, account: &str, port: u16) -> AccountNkey {
+        let purpose = if account == SYSTEM_ACCOUNT {
+            "system account".to_owned()
+        } else {
+            format!("account {account}")
+        };
+        let hasher =
+            Sha256::new_with_prefix(format!("forest {purpose} nkey")).chain_update(port.to_be_bytes());
         let digest = hasher.chain_update(self.0.seed.as_slice()).finalize();
         // Any 32 bytes are a valid Ed25519 seed, so neither call fails. A server would reject an empty key.
         let keys = nkeys::KeyPair::new_from_raw(KeyPairType::User, digest.into())
             .and_then(|pair| Ok((pair.public_key(), pair.seed()?)));
         let (public_key, seed) = keys.unwrap_or_default();
-        SystemAccountNkey { public_key, seed: seed.into() }
+        AccountNkey { public_key, seed: seed.into() }
     }
 
     /// Returns the route key as PEM, which is all that the servers get.
@@ -296,10 +303,11 @@ mod tests {
     }
 
     #[test]
-    fn system_account_key_differs_by_node_and_port() {
+    fn account_key_differs_by_node_account_and_port() {
         let [key, other] = [(); 2].map(|()| NodeKey::generate().unwrap());
-        assert_eq!(key.system_nkey(4222), key.system_nkey(4222));
-        assert_ne!(key.system_nkey(4222), key.system_nkey(4223));
-        assert_ne!(key.system_nkey(4222), other.system_nkey(4222));
+        assert_ne!(key.account_nkey(SYSTEM_ACCOUNT, 4222), key.account_nkey("staging", 4222));
+        assert_eq!(key.account_nkey(SYSTEM_ACCOUNT, 4222), key.account_nkey(SYSTEM_ACCOUNT, 4222));
+        assert_ne!(key.account_nkey(SYSTEM_ACCOUNT, 4222), key.account_nkey(SYSTEM_ACCOUNT, 4223));
+        assert_ne!(key.account_nkey(SYSTEM_ACCOUNT, 4222), other.account_nkey(SYSTEM_ACCOUNT, 4222));
     }
 }

@@ -357,6 +357,13 @@ reasons! {
         "see the plan with --dry-run; remove the cause, or pass --accept-data-loss to accept the listed losses";
     /// A new limit is below what existing streams or consumers need.
     LimitTooLow = "limit_too_low", "raise the limit in the spec, or first change or delete what exceeds it";
+    /// A declared stream or consumer differs from the existing one in a way that cannot be changed.
+    DeclarationRefused = "declaration_refused",
+        "keep the current value, which `morpheus export FOREST --streams` shows, or declare another name";
+    /// A declared stream or consumer could not be read, created, changed or reached.
+    DeclarationFailed = "declaration_failed", "correct the spec or check `morpheus streams FOREST`, then apply it again";
+    /// `apply --check` found that the forest differs from the spec.
+    SpecDrift = "spec_drift", "run `morpheus apply -f FILE`, or update the file from `morpheus export FOREST`";
     /// After an operation, a stream or a consumer is worse off than its plan announced.
     DataRegression = "data_regression",
         "unless clients deleted that data meanwhile, check `morpheus streams FOREST` and the logs before the next \

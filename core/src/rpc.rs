@@ -33,6 +33,8 @@ use crate::output::{
 };
 use crate::server_config::CheckOptionsOutput;
 use crate::signed_document::{SignedDocumentVersion, SignedForestDocument};
+use crate::spec::ForestSpec;
+use crate::streams::declared::DeclarationPlan;
 use crate::streams::restore::{RestorePlan, RestoreReport, SnapshotVerification, TransferProgress};
 use crate::streams::sequence_gap::SequenceGap;
 use crate::streams::verification::VerificationReport;
@@ -120,6 +122,10 @@ agent_requests! {
     "rebalance/1": Rebalance -> BalancePlan,
     "verify_streams/1": VerifyStreams -> VerificationReport,
     "close_sequence_gap/1": CloseSequenceGap -> Option<SequenceGap>,
+    "plan_declarations/1": PlanDeclarations -> DeclarationPlan,
+    "apply_declarations/1": ApplyDeclarations -> (),
+    "await_declared_streams/1": AwaitDeclaredStreams -> (),
+    "export_declarations/1": ExportDeclarations -> ForestSpec,
     "back_up_to_share/1": BackUpToShare -> BackupManifest,
     "back_up_to_caller/1": BackUpToCaller -> BackupManifest,
     "plan_restore/1": PlanRestore -> RestorePlan,

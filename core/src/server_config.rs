@@ -23,11 +23,11 @@ use crate::id::NodeId;
 use crate::jetstream_config::JetStreamSection;
 use crate::secret::Secret;
 use crate::signed_document::ForestDocument;
-use crate::spec::ServerOptions;
+use crate::spec::{ForestSpec, ServerOptions};
 
-pub use resolved::{InvalidServerOptions, ResolvedServerOptions, StartOnlyOptions};
+pub use resolved::{DEFAULT_MAX_PENDING, InvalidServerOptions, ResolvedServerOptions, StartOnlyOptions};
 pub use scope::ConfiguredServer;
-pub use syntax::{describe_rejection, mask_secrets, quote};
+pub use syntax::{describe_rejection, mask_secrets, quote, render_entry};
 
 /// The options of the `jetstream` block that decide how a store is encrypted.
 const ENCRYPTION_OPTIONS: [&str; 2] = ["key", "cipher"];
@@ -51,6 +51,16 @@ impl ServerConfig {
     /// Fails like [`ResolvedServerOptions::new`].
     pub fn resolve(&self) -> Result<ResolvedServerOptions, InvalidServerOptions> {
         ResolvedServerOptions::new(&self.options, &self.secrets)
+    }
+
+    /// Returns this configuration with the accounts of `spec` among its options. It is only meant to be checked, because
+    /// the agents render the accounts themselves.
+    #[must_use]
+    pub fn with_accounts_of(mut self, spec: &ForestSpec) -> Self {
+        self.options
+            .0
+            .extend(spec.account_options().map(|accounts| ("accounts".to_owned(), accounts.into())));
+        self
     }
 
     /// Returns the configuration for a node that returns from `failed` to this one. If `failed` has enabled encryption,

@@ -20,7 +20,7 @@ mod statement;
 mod users;
 mod view_token;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use schemars::JsonSchema;
@@ -112,6 +112,8 @@ pub struct ForestDocument {
     pub counter: u64,
     /// The keys that the forest's nodes should pin.
     pub operators: Vec<OperatorPublicKey>,
+    /// The keys that have been removed from `operators`. An outdated spec file must not make morpheus trust them.
+    pub former_operators: Vec<OperatorPublicKey>,
     /// The signing key of an open forest, with which nodes admit themselves. Every client of the share can read it.
     pub open_key: Option<OperatorKey>,
     member_keys: BTreeMap<NodeId, NodePublicKey>,
@@ -125,6 +127,9 @@ pub struct ForestDocument {
     pub next_root: Option<RootCa>,
     /// The desired state of the forest.
     pub spec: ForestSpec,
+    /// The accounts that the spec once had. The servers keep them without users, because a server that loses an account
+    /// fails its health check while that has streams, and cannot get it back by a reload (measured with 2.15.1).
+    pub retired_accounts: BTreeSet<String>,
     /// The members whose machines morpheus manages, or `None` for a forest that was set up by hand.
     pub membership: Option<Membership>,
     /// The records of the unfinished and the most recent operations, the oldest first.
@@ -161,6 +166,8 @@ impl ForestDocument {
             membership: None,
             operations: Vec::new(),
             operators: vec![operator],
+            former_operators: Vec::new(),
+            retired_accounts: BTreeSet::new(),
             open_key: None,
             member_keys: BTreeMap::new(),
             former_members: Vec::new(),
@@ -257,6 +264,8 @@ impl ForestDocument {
             ("counter", json!(self.counter)),
             ("deployment", json!(self.deployment)),
             ("operators", self.operators.iter().map(ToString::to_string).collect()),
+            ("former_operators", self.former_operators.iter().map(ToString::to_string).collect()),
+            ("retired_accounts", json!(self.retired_accounts)),
             ("first_instance", json!(self.first_instance)),
             ("open_key", json!(self.open_key.as_ref().map(|key| key.seed().expose()))),
             ("member_keys", json!(self.member_keys)),
@@ -281,17 +290,27 @@ impl ForestDocument {
             .collect()
     }
 
+    /// Replaces the operators, and remembers those that are no longer listed.
+    pub fn set_operators(&mut self, operators: Vec<OperatorPublicKey>) {
+        self.former_operators.extend(std::mem::replace(&mut self.operators, operators));
+        self.former_operators.retain(|key| !self.operators.contains(key));
+    }
+
     fn from_json(json: &Value) -> Option<Self> {
         let mut json = json.as_object()?.clone();
         let mut take = |key: &str| json.shift_remove(key);
-        let operator = |key: &Value| key.as_str()?.parse::<OperatorPublicKey>().ok();
+        let operators = |keys: Value| {
+            keys.as_array()?.iter().map(|key| key.as_str()?.parse().ok()).collect::<Option<_>>()
+        };
         let variable = |(name, value): (&String, &Value)| Some((name.clone(), Secret::from(value.as_str()?)));
         Some(Self {
             forest: take("forest")?.as_str()?.parse().ok()?,
             instance: take("instance")?.as_str()?.to_owned(),
             counter: take("counter")?.as_u64()?,
             deployment: serde_json::from_value(take("deployment")?).ok()?,
-            operators: take("operators")?.as_array()?.iter().map(operator).collect::<Option<_>>()?,
+            operators: operators(take("operators")?)?,
+            former_operators: operators(take("former_operators").unwrap_or(json!([])))?,
+            retired_accounts: serde_json::from_value(take("retired_accounts").unwrap_or(json!([]))).ok()?,
             first_instance: take("first_instance")?.as_str()?.to_owned(),
             open_key: take("open_key")?.as_str().map(str::parse).transpose().ok()?,
             member_keys: serde_json::from_value(take("member_keys")?).ok()?,

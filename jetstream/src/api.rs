@@ -1,9 +1,14 @@
-//! JetStream API requests that read and reconfigure the streams and consumers of the connection's account.
+//! JetStream API requests that read and reconfigure the streams and consumers.
+//!
+//! A method that takes the name of a stream accepts a [qualified one](forest_core::account).
 
 use std::time::Duration;
 
+use forest_core::account::qualify;
 use forest_core::nats_monitor::{ConsumerConfig, ConsumerInfo, JetStreamListPage, StreamConfig, StreamInfo};
 use forest_core::streams::NODE_TAG_PREFIX;
+use forest_core::streams::replica_count::ReplicaSetting;
+use futures::future::try_join_all;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
@@ -29,8 +34,10 @@ impl NatsClient {
     /// # Errors
     /// Fails with `StreamNotFound`, or with a timeout while the stream has no leader.
     pub async fn stream_info(&self, stream: &str) -> Result<StreamInfo, NatsServerRequestError> {
-        let subject = format!("STREAM.INFO.{stream}");
-        self.parse_response(&subject, self.jetstream_request(&subject, &Value::Null).await?)
+        self.parse_response(
+            "STREAM.INFO",
+            self.stream_request("STREAM.INFO", stream, None, &Value::Null).await?,
+        )
     }
 
     /// Returns the leader's report on a `consumer` of `stream`.
@@ -42,8 +49,8 @@ impl NatsClient {
         stream: &str,
         consumer: &str,
     ) -> Result<ConsumerInfo, NatsServerRequestError> {
-        let subject = format!("CONSUMER.INFO.{stream}.{consumer}");
-        self.parse_response(&subject, self.jetstream_request(&subject, &Value::Null).await?)
+        let response = self.stream_request("CONSUMER.INFO", stream, Some(consumer), &Value::Null).await?;
+        self.parse_response("CONSUMER.INFO", response)
     }
 
     /// Applies `edit` to the present configuration of `stream`. The replica count, its journal and the placement stay as
@@ -61,14 +68,47 @@ impl NatsClient {
         edit(&mut config);
         config.set_replica_setting(present.replica_setting());
         config.placement = present.placement;
-        self.send_stream_config(&config).await
+        self.send_stream_config(stream, &config).await
+    }
+
+    /// Gives `stream` the configuration `config`, except for the placement. The replica count only goes into the journal,
+    /// from which the [mover](crate::mover) reaches it.
+    pub(crate) async fn replace_stream_config(
+        &self,
+        stream: &str,
+        mut config: StreamConfig,
+    ) -> Result<(), NatsServerRequestError> {
+        let present = hedge_request(|| self.stream_info(stream)).await?.config;
+        config.set_replica_setting(ReplicaSetting::new(
+            present.num_replicas,
+            config.replica_setting().desired_for_stream(),
+        ));
+        config.placement = present.placement;
+        self.send_stream_config(stream, &config).await
+    }
+
+    /// Does the same for a consumer.
+    pub(crate) async fn replace_consumer_config(
+        &self,
+        stream: &str,
+        consumer: &str,
+        mut config: ConsumerConfig,
+    ) -> Result<(), NatsServerRequestError> {
+        let present = hedge_request(|| self.consumer_info(stream, consumer)).await?.config;
+        let ReplicaSetting { count, journal } = config.replica_setting();
+        config.set_replica_setting(ReplicaSetting::new(
+            present.num_replicas,
+            journal.map_or(count, |journal| journal.desired),
+        ));
+        self.send_consumer_config(stream, consumer, config).await
     }
 
     pub(crate) async fn send_stream_config(
         &self,
+        stream: &str,
         config: &StreamConfig,
     ) -> Result<(), NatsServerRequestError> {
-        self.jetstream_request(&format!("STREAM.UPDATE.{}", config.name), &json!(config)).await.map(drop)
+        self.stream_request("STREAM.UPDATE", stream, None, &json!(config)).await.map(drop)
     }
 
     /// Updates a consumer. It never creates one.
@@ -82,8 +122,9 @@ impl NatsClient {
         if config.durable_name.is_none() {
             config.name = Some(consumer.to_owned());
         }
+        let (nats, stream) = self.resolve(stream).await?;
         let request = json!({"stream_name": stream, "config": config, "action": "update"});
-        self.jetstream_request(&format!("CONSUMER.CREATE.{stream}.{consumer}"), &request).await.map(drop)
+        nats.jetstream_request(&format!("CONSUMER.CREATE.{stream}.{consumer}"), &request).await.map(drop)
     }
 
     /// Checks that the JetStream API responds, including the part that the meta leader serves.
@@ -120,11 +161,12 @@ impl NatsClient {
         consumer: Option<&str>,
         node: &str,
     ) -> Result<(), NatsServerRequestError> {
+        let (nats, stream) = self.resolve(stream).await?;
         let subject = match consumer {
             Some(consumer) => format!("CONSUMER.LEADER.STEPDOWN.{stream}.{consumer}"),
             None => format!("STREAM.LEADER.STEPDOWN.{stream}"),
         };
-        self.step_down(&subject, node).await
+        nats.step_down(&subject, node).await
     }
 
     /// Asks the meta leader to hand over to `node` unless that leads already. This needs the system account.
@@ -142,12 +184,21 @@ impl NatsClient {
         }
     }
 
-    /// Returns the names of all streams known to the meta group.
+    /// Returns the qualified names of all streams known to the meta group, in the accounts that this client reaches.
     ///
     /// # Errors
     /// Fails if a request is refused or times out.
     pub async fn stream_names(&self) -> Result<Vec<String>, NatsServerRequestError> {
-        hedge_request(|| self.fetch_all_pages("STREAM.NAMES")).await
+        let list = async |account: &str| {
+            let nats = self.in_account(account).await?;
+            let names: Vec<String> = hedge_request(|| nats.fetch_all_pages("STREAM.NAMES")).await?;
+            Ok(names.iter().map(|name| qualify(account, name)).collect::<Vec<_>>())
+        };
+        let mut lists = Vec::new();
+        for account in self.accounts() {
+            lists.push(list(account));
+        }
+        try_join_all(lists).await.map(|lists| lists.concat())
     }
 
     /// Fetches every page of a paginated JetStream API list and returns the items.
@@ -167,7 +218,23 @@ impl NatsClient {
         }
     }
 
-    /// Sends one request to `$JS.API.<subject>`. A null `body` is sent as an empty payload.
+    /// Sends one request to `$JS.API.<verb>.<stream>`, followed by the name of `consumer` if there is one.
+    ///
+    /// # Errors
+    /// Fails if the request is refused or times out.
+    pub async fn stream_request(
+        &self,
+        verb: &str,
+        stream: &str,
+        consumer: Option<&str>,
+        body: &Value,
+    ) -> Result<Value, NatsServerRequestError> {
+        let (nats, stream) = self.resolve(stream).await?;
+        let consumer = consumer.map(|name| format!(".{name}")).unwrap_or_default();
+        nats.jetstream_request(&format!("{verb}.{stream}{consumer}"), body).await
+    }
+
+    /// Sends one request to `$JS.API.<subject>` in this client's own account. A null `body` is sent as an empty payload.
     ///
     /// # Errors
     /// Fails if a request is refused or times out.

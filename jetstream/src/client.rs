@@ -10,6 +10,7 @@ use async_nats::client::RequestErrorKind;
 use async_nats::connection::State;
 use async_nats::{Client, ConnectOptions, HeaderMap, Request};
 use bytes::Bytes;
+use forest_core::account::SYSTEM_ACCOUNT;
 use forest_core::node_key::NodeKey;
 use forest_core::secret::Secret;
 use forest_core::wait::Poller;
@@ -18,6 +19,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::time::timeout;
 
+use crate::accounts::OtherAccounts;
 use crate::error::{NatsApiError, NatsRequestErrorCause, NatsServerRequestError};
 use crate::monitor::dial_address;
 
@@ -42,6 +44,7 @@ pub struct NatsClient {
     _owners: Arc<()>,
     /// Set when a request has timed out.
     had_timeout: Arc<AtomicBool>,
+    pub(crate) other_accounts: OtherAccounts,
 }
 
 /// The result of [`NatsClient::round_trip`].
@@ -94,6 +97,20 @@ impl NatsClient {
         Self::connect_with_options(addr, options, request_timeout).await
     }
 
+    /// Opens another connection to the same server, and logs in to `account` with the node's `key`.
+    pub(crate) async fn connect_again(
+        &self,
+        key: &NodeKey,
+        account: &str,
+        request_timeout: Duration,
+    ) -> Result<Self, NatsServerRequestError> {
+        let options = nkey_options(key, account, self.addr);
+        let mut client = Self::connect_with_options(self.addr, options, request_timeout).await?;
+        // The owner of this client replaces it after a timeout, and must then replace the other connection too.
+        client.had_timeout = Arc::clone(&self.had_timeout);
+        Ok(client)
+    }
+
     async fn connect_with_options(
         addr: SocketAddr,
         options: ConnectOptions,
@@ -120,7 +137,13 @@ impl NatsClient {
         // Unboxed, this large future would be part of every task that may connect, even while it is connected.
         let connecting = Box::pin(options.connect(format!("nats://{addr}")));
         match timeout(request_timeout, connecting).await {
-            Ok(Ok(client)) => Ok(Self { client, addr, _owners: owners, had_timeout: Arc::default() }),
+            Ok(Ok(client)) => Ok(Self {
+                client,
+                addr,
+                _owners: owners,
+                had_timeout: Arc::default(),
+                other_accounts: OtherAccounts::default(),
+            }),
             Ok(Err(err)) => Err(connect_error(addr, NatsRequestErrorCause::other(err))),
             Err(_) => Err(connect_error(addr, NatsRequestErrorCause::TimedOut(request_timeout))),
         }
@@ -133,7 +156,11 @@ impl NatsClient {
 
     /// Returns whether the connection is up and no request on it has timed out.
     pub fn is_reliable(&self) -> bool {
-        self.client.connection_state() == State::Connected && !self.had_timeout.load(Ordering::Relaxed)
+        self.is_connected() && !self.had_timeout.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn is_connected(&self) -> bool {
+        self.client.connection_state() == State::Connected
     }
 
     /// Measures a round trip by sending a message to this client through the server.
@@ -329,7 +356,7 @@ impl CachedNatsClient {
         if let Some((_, _, nats)) =
             self.cached.as_mut().filter(|cached| (cached.0, cached.1.as_ref()) == (addr, user))
         {
-            if nats.client.connection_state() != State::Connected {
+            if !nats.is_connected() {
                 return Err(connect_error(nats.addr, "not connected; reconnecting"));
             }
             let may_reconnect = self
@@ -353,9 +380,11 @@ impl CachedNatsClient {
 }
 
 fn login_options(addr: SocketAddr, user: Option<&NodeKey>) -> ConnectOptions {
-    user.map_or_else(ConnectOptions::new, |user| {
-        ConnectOptions::with_nkey(user.system_nkey(addr.port()).seed.expose().to_owned())
-    })
+    user.map_or_else(ConnectOptions::new, |user| nkey_options(user, SYSTEM_ACCOUNT, addr))
+}
+
+fn nkey_options(key: &NodeKey, account: &str, addr: SocketAddr) -> ConnectOptions {
+    ConnectOptions::with_nkey(key.account_nkey(account, addr.port()).seed.expose().to_owned())
 }
 
 /// Ends the task of async-nats that calls this, which frees its socket and buffers.
@@ -434,7 +463,7 @@ mod tests {
         let (login, _) =
             tokio::join!(read_login, NatsClient::connect_as(addr, Some(&user), Duration::from_secs(60)));
 
-        let nkey = user.system_nkey(addr.port());
+        let nkey = user.account_nkey(SYSTEM_ACCOUNT, addr.port());
         assert!(login.contains(&nkey.public_key), "{login}");
         assert!(!login.contains(nkey.seed.expose()), "{login}");
     }

@@ -1,11 +1,13 @@
 //! Operations on JetStream that keep messages and consumer positions, on every supported nats-server version.
 //!
 //! The crate knows nothing about the registry, providers or the daemon. Every operation takes a [`client::NatsClient`]
-//! that is connected to the account of its streams, and one that checks replicas also takes an
+//! that [reaches the accounts](accounts) of its streams, and one that checks replicas also takes an
 //! [`observer::ClusterObserver`]. Only the [`mover`] changes a replica count or a placement.
 
+pub mod accounts;
 pub mod api;
 pub mod client;
+pub mod declared;
 pub mod error;
 pub mod hedge;
 pub mod liveness;

@@ -29,7 +29,7 @@ const ROUTEZ_PATH: &str = "/routez";
 const JSZ_STREAMS_WITH_CONFIG_PATH: &str = "/jsz?accounts=true&streams=true&config=true";
 const JSZ_CONSUMERS_PATH: &str = "/jsz?accounts=true&streams=true&consumers=true&config=true&raft=true";
 const JSZ_RAFT_GROUPS_PATH: &str = "/jsz?accounts=true&streams=true&raft=true";
-const RAFTZ_PATH: &str = "/raftz?acc=%24G";
+const RAFTZ_PATH: &str = "/raftz";
 const HEALTHZ_DETAILS_PATH: &str = "/healthz?details=true";
 /// Maximum size in bytes of a `/jsz` response with consumers. Each stream and each consumer takes about 1 kB.
 const MAX_CONSUMERS_RESPONSE_BYTES: usize = 32 << 20;
@@ -239,8 +239,8 @@ impl MonitoringClient {
     ///
     /// # Errors
     /// Fails if the server does not respond in time.
-    pub async fn raftz(&self, addr: SocketAddr) -> Result<Raftz, NatsServerRequestError> {
-        self.get_json(addr, RAFTZ_PATH).await
+    pub async fn raftz(&self, addr: SocketAddr, account: &str) -> Result<Raftz, NatsServerRequestError> {
+        self.get_json(addr, &format!("{RAFTZ_PATH}?acc={account}")).await
     }
 
     /// Fetches `/connz` with the 256 oldest connections from the server at `addr`.
@@ -278,7 +278,7 @@ impl MonitoringClient {
     ) -> Result<T, NatsServerRequestError> {
         let url = format!("http://{}{path}", dial_address(addr));
         let max_bytes = match path {
-            JSZ_CONSUMERS_PATH | RAFTZ_PATH => MAX_CONSUMERS_RESPONSE_BYTES,
+            _ if path == JSZ_CONSUMERS_PATH || path.starts_with(RAFTZ_PATH) => MAX_CONSUMERS_RESPONSE_BYTES,
             CONNZ_PATH | ROUTEZ_PATH | JSZ_STREAMS_WITH_CONFIG_PATH | HEALTHZ_DETAILS_PATH => {
                 MAX_LOCAL_RESPONSE_BYTES
             }

@@ -5,6 +5,7 @@
 //! replica on any node, and is never created again. After the loss of that node, the server silently stops serving new
 //! retained messages (`findings/nats-server-loses-track-of-retained-mqtt-messages.sh`).
 
+use forest_core::account::unqualified;
 use forest_core::nats_monitor::{ConsumerConfig, ConsumerInfo};
 use forest_core::streams::{MQTT_RETAINED_STREAM, is_mqtt_retained_feed};
 use serde_json::json;
@@ -15,7 +16,7 @@ use crate::error::NatsServerRequestError;
 /// The smallest number of replicas that survives the loss of a node.
 const REPLICATED_COUNT: usize = 3;
 /// The prefix of the names of MQTT's streams.
-pub const STREAM_PREFIX: &str = "$MQTT_";
+const STREAM_PREFIX: &str = "$MQTT_";
 /// Ends the name of the durable consumer that replaces a feed.
 const DURABLE_FEED_SUFFIX: &str = "_durable";
 
@@ -25,6 +26,11 @@ pub fn stream_replicas(nodes: usize) -> usize {
     if nodes >= REPLICATED_COUNT { REPLICATED_COUNT } else { 1 }
 }
 
+/// Returns whether the stream with the qualified `name` holds the state of MQTT clients. Each account has its own.
+pub fn is_mqtt_stream(name: &str) -> bool {
+    unqualified(name).starts_with(STREAM_PREFIX)
+}
+
 impl NatsClient {
     /// Returns whether one of MQTT's streams has too few replicas for a forest of `nodes` nodes.
     ///
@@ -32,7 +38,7 @@ impl NatsClient {
     /// Fails if a request times out, as during an election.
     pub async fn lacks_mqtt_replicas(&self, nodes: usize) -> Result<bool, NatsServerRequestError> {
         for stream in self.stream_names().await? {
-            if stream.starts_with(STREAM_PREFIX)
+            if is_mqtt_stream(&stream)
                 && self.stream_info(&stream).await?.config.num_replicas < stream_replicas(nodes)
             {
                 return Ok(true);
@@ -45,8 +51,17 @@ impl NatsClient {
     /// replicas as its stream and moves with it, and it still expires after its server has stopped.
     ///
     /// # Errors
-    /// Fails with `StreamNotFound` until the first MQTT client has connected.
+    /// Fails if a request times out, as during an election.
     pub async fn make_mqtt_retained_feeds_durable(&self) -> Result<(), NatsServerRequestError> {
+        for stream in self.stream_names().await? {
+            if unqualified(&stream) == MQTT_RETAINED_STREAM {
+                self.resolve(&stream).await?.0.make_own_feeds_durable().await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn make_own_feeds_durable(&self) -> Result<(), NatsServerRequestError> {
         let stream = MQTT_RETAINED_STREAM;
         for ConsumerInfo { name: feed, config, .. } in
             self.fetch_all_pages(&format!("CONSUMER.LIST.{stream}")).await?

@@ -55,7 +55,8 @@ pub async fn find_gap(
     stream: &str,
     consumers: &[String],
 ) -> Result<Option<SequenceGap>, NatsServerRequestError> {
-    let target = TargetStream { nats, name: stream };
+    let (nats, name) = &nats.resolve(stream).await?;
+    let target = TargetStream { nats, name };
     // The consumers are read first, and only once. In the other order, every busy consumer would seem to be ahead.
     let read = try_join_all(consumers.iter().map(|name| retry(|| target.consumer(name)))).await?;
     // A consumer that has delivered nothing may have been told to start at a future message.
@@ -69,7 +70,7 @@ pub async fn find_gap(
             break info;
         }
     };
-    let is_unfinished = info.config.subjects.contains(&filler_subject(stream));
+    let is_unfinished = info.config.subjects.contains(&filler_subject(name));
     if ahead.is_empty() && !is_unfinished {
         return Ok(None);
     }
@@ -97,7 +98,8 @@ pub async fn close_gap(
         Some(gap) if gap.obstacle.is_none() => gap,
         other => return Ok(other),
     };
-    let target = TargetStream { nats, name: stream };
+    let (nats, name) = &nats.resolve(stream).await?;
+    let target = TargetStream { nats, name };
     let paused = retry(|| target.begin()).await?;
     let fill = async {
         // A filter does not protect a consumer, because it redelivers a lost message by its sequence number.

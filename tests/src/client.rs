@@ -10,12 +10,16 @@ use std::time::{Duration, Instant};
 
 use async_nats::jetstream::context::{PublishAckFuture, PublishError};
 use async_nats::jetstream::message::PublishMessage as Publish;
+use async_nats::jetstream::message::PublishMessage;
 use async_nats::jetstream::stream::{self, Stream};
 use async_nats::jetstream::{self, Context, consumer};
 use forest_core::wait::Poller;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
+use serde_json::Value;
 use tokio::runtime::Runtime;
+
+use crate::application_probe::ExternalLogin;
 
 /// A blocking JetStream client with its own runtime.
 #[derive(Debug)]
@@ -34,6 +38,68 @@ impl BlockingJetStreamTestClient {
         let runtime = Runtime::new().expect("failed to create a tokio runtime");
         let jetstream = runtime.block_on(connect(addresses));
         Self { runtime, jetstream }
+    }
+
+    /// Connects to the ingress servers as an external user.
+    ///
+    /// # Panics
+    /// Panics like [`Self::connect`].
+    #[must_use]
+    pub fn connect_as(login: &ExternalLogin) -> Self {
+        let runtime = Runtime::new().expect("failed to create a tokio runtime");
+        let jetstream = runtime.block_on(async { jetstream::new(retry("log in", || login.connect()).await) });
+        Self { runtime, jetstream }
+    }
+
+    /// Sends `body`, or nothing for null, to `$JS.API.SUBJECT` until it succeeds, and returns the response.
+    ///
+    /// # Panics
+    /// Panics if the request still fails at the timeout.
+    #[expect(clippy::must_use_candidate, reason = "most requests are sent for their effect")]
+    pub fn request(&self, subject: &str, body: &Value) -> Value {
+        let payload = &if body.is_null() { String::new() } else { body.to_string() };
+        self.run(async |jetstream| {
+            let attempt = || async {
+                let reply =
+                    jetstream.client().request(format!("$JS.API.{subject}"), payload.clone().into()).await?;
+                let response: Value = serde_json::from_slice(&reply.payload)?;
+                anyhow::ensure!(response["error"].is_null(), "{response}");
+                Ok(response)
+            };
+            retry(subject, attempt).await
+        })
+    }
+
+    /// Fetches one message from the pull `consumer` of `stream`.
+    ///
+    /// # Panics
+    /// Panics if none arrives before the timeout.
+    #[must_use]
+    pub fn fetch_one(&self, stream: &str, consumer: &str) -> jetstream::Message {
+        self.run(async |context| {
+            let client = context.client();
+            let subject = format!("$JS.API.CONSUMER.MSG.NEXT.{stream}.{consumer}");
+            // The message keeps its own subject, so it needs a subscription of its own.
+            let fetch =
+                || client.send_request(subject.clone(), async_nats::Request::new().inbox(client.new_inbox()));
+            jetstream::Message { message: retry("fetch a message", fetch).await, context }
+        })
+    }
+
+    /// Stores exactly `count` messages with `subject`, whose payloads are their numbers.
+    ///
+    /// # Panics
+    /// Panics if one is not acknowledged before the timeout.
+    pub fn publish_numbered(&self, subject: &'static str, count: usize) {
+        self.run(async |jetstream| {
+            for number in 0..count {
+                let message = PublishMessage::build()
+                    .payload(number.to_string().into())
+                    .message_id(rand::random::<u64>().to_string());
+                retry("publish", || async { jetstream.send_publish(subject, message.clone()).await?.await })
+                    .await;
+            }
+        });
     }
 
     /// Runs `job` with the JetStream context and blocks until it completes.

@@ -13,6 +13,7 @@ use forest_core::reason::Reason;
 use forest_core::registry::SharedDocument as _;
 use forest_core::signed_document::TrustedDocument;
 use forest_core::wait::Poller;
+use forest_jetstream::accounts::AccountLogins;
 use forest_jetstream::client::NatsClient;
 use forest_jetstream::snapshot::{self, CaptureOutcome, CopyMethod, ProgressCallback, SnapshotSink};
 use jiff::Timestamp;
@@ -48,6 +49,7 @@ pub struct BackupRequest<'a> {
     /// The document that this node follows. It names the keys, and is part of the backup.
     pub document: &'a TrustedDocument,
     pub key: &'a NodeKey,
+    pub logins: Option<AccountLogins>,
     /// The streams to back up, or none for all.
     pub streams: &'a [String],
     pub progress: ProgressCallback<'a>,
@@ -127,7 +129,7 @@ impl BackupRequest<'_> {
         let BackupDestination { id, reusable, is_intact, create_file, is_scheduled } = destination;
         let started_at = Timestamp::now();
         let recipients = BackupRecipient::all_of(self.document.content())?;
-        let nats = data::connect(self.settings, Reason::SnapshotFailed).await?;
+        let nats = data::connect(self.settings, self.logins.clone(), Reason::SnapshotFailed).await?;
         let names = self.select_streams(&nats).await?;
         let document = self.write_document(&id.document_path(), create_file)?;
         let mut recopied = Vec::new();

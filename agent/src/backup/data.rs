@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use forest_core::reason::Reason;
 use forest_core::streams::restore::SnapshotVerification;
+use forest_jetstream::accounts::AccountLogins;
 use forest_jetstream::client::NatsClient;
 use forest_jetstream::monitor::MonitoringClient;
 use forest_jetstream::snapshot::restore::{self, PreparedRestore};
@@ -22,10 +23,15 @@ use crate::health::client::{AgentClusterObserver, local_address};
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const VERIFICATION_ACCOUNT: &str = "verify";
 
-/// Connects to the node's own server, or fails with `reason`.
-pub async fn connect(settings: &AgentSettings, reason: Reason) -> Result<NatsClient, Fault> {
+/// Connects to the node's own server with a client that reaches the accounts in `logins` too, or fails with `reason`.
+pub async fn connect(
+    settings: &AgentSettings,
+    logins: Option<AccountLogins>,
+    reason: Reason,
+) -> Result<NatsClient, Fault> {
     let nats = NatsClient::connect(settings.listen.client, CONNECT_TIMEOUT).await;
-    nats.map_err(|err| Fault::new(reason, err.to_string()))
+    let nats = nats.map_err(|err| Fault::new(reason, err.to_string()))?;
+    Ok(nats.with_accounts(logins))
 }
 
 /// Plans the restore of `records` into this node's forest. See [`restore::prepare_restore`].

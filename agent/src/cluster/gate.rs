@@ -211,11 +211,9 @@ impl NodeGate {
         };
         let mut result = Ok(());
         for stream in &inventory.streams {
-            // NimsForest's failover places its own leaders, and the agent is no client of other accounts.
+            // NimsForest's failover places its own leaders.
             let name = stream.name.as_str();
-            if name.contains('/')
-                || (inventory.nimsforest_node.is_some() && HOLDER_MANAGED_STREAMS.contains(&name))
-            {
+            if inventory.nimsforest_node.is_some() && HOLDER_MANAGED_STREAMS.contains(&name) {
                 continue;
             }
             if let Some(successor) = successor(&stream.replication) {

@@ -1,16 +1,17 @@
-//! The ingress server: a nats-server without JetStream that accepts external clients over TLS, each with its own key.
+//! The ingress server: a nats-server without JetStream that accepts external clients over TLS, each with its own login.
 //!
 //! It is an ordinary member of the cluster. The engine still accepts only local clients. Anyone can
 //! reach this server, so it runs as a user that cannot read the store, and what clients can make it allocate is limited.
 
 use std::net::{Ipv4Addr, SocketAddr};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use forest_core::address::NodeAddress;
 use forest_core::cluster_record::ExternalClientSettings;
 use forest_core::id::NodeId;
 use forest_core::node_key::NodeKey;
 use forest_core::server_config::ConfiguredServer;
+use forest_core::spec::MIN_UNPRIVILEGED_PORT;
 
 use crate::cluster::route_mesh::RouteMesh;
 use crate::config::AgentSettings;
@@ -33,6 +34,14 @@ const MONITOR_PORT: u16 = 8224;
 /// through the engine's system account.
 pub fn ingress_monitor_address(settings: &AgentSettings) -> Option<SocketAddr> {
     (!EngineProperties::of(settings).has_system_user).then(|| (Ipv4Addr::LOCALHOST, MONITOR_PORT).into())
+}
+
+/// Returns the file with the certificate that the ingress server presents to `clients`, and its key.
+pub fn client_certificate_path(settings: &AgentSettings, clients: &ExternalClientSettings) -> PathBuf {
+    match clients.certificate {
+        Some(_) => settings.runtime_dir.join(SUPPLIED_CERT_FILE_NAME),
+        None => ServerTlsFiles::of_ingress(settings).cert_and_key,
+    }
 }
 
 /// Returns the server name of a node's ingress server, the nats-server that accepts external clients.
@@ -63,9 +72,10 @@ impl IngressServerLaunchInputs<'_> {
     pub fn launch_spec(&self, options: &NodeServerOptions) -> EngineOrWitnessLaunchSpec {
         let Self { settings, clients, .. } = *self;
         let tls = ServerTlsFiles::of_ingress(settings);
-        let supplied = clients.certificate.as_ref().map(|certificate| {
-            let pem = format!("{}\n{}", certificate.chain, certificate.key.expose());
-            (settings.runtime_dir.join(SUPPLIED_CERT_FILE_NAME), pem.into())
+        let certificate = &client_certificate_path(settings, clients);
+        let supplied = clients.certificate.as_ref().map(|supplied| {
+            let pem = format!("{}\n{}", supplied.chain, supplied.key.expose());
+            (certificate.clone(), pem.into())
         });
         let auxiliary_routes = &self.mesh.auxiliary_addresses();
         let listen = settings.ingress_listen();
@@ -76,7 +86,7 @@ impl IngressServerLaunchInputs<'_> {
             name: &name,
             role: NatsServerRole::Ingress {
                 clients,
-                certificate: supplied.as_ref().map_or(&tls.cert_and_key, |(path, _)| path),
+                certificate,
                 limits: settings.ingress.limits,
                 rules: IngressSubjectRules {
                     mapping: engine.subject_mapping,
@@ -101,7 +111,8 @@ impl IngressServerLaunchInputs<'_> {
         };
         // The ingress server has no store and needs no writable directory.
         let command = nats_server::command(self.binary, &config_path, Path::new("/"));
-        let command = command.run_as(settings.ingress.user.as_deref(), None);
+        let mut command = command.run_as(settings.ingress.user.as_deref(), None);
+        command.binds_privileged_port = clients.listeners.values().any(|port| *port < MIN_UNPRIVILEGED_PORT);
         let config = config.render_with(options);
         EngineOrWitnessLaunchSpec { command, config, config_path, extra_files: Vec::from_iter(supplied) }
     }

@@ -57,8 +57,13 @@ impl ServerReloader {
         let path = spec.config_path.clone();
         let user = spec.command.user.clone();
         let previous = tokio::fs::read_to_string(&path).await.ok();
+        let changes_accounts = spec.config.changes_accounts_of(previous.as_deref().unwrap_or_default());
         self.run_blocking(move |_| spec.write()).await?;
-        let result = self.signal_and_record().await;
+        let mut result = self.signal_and_record().await;
+        // The service imports of a new account work only after a second reload (measured with 2.12.8 and 2.15.1).
+        if changes_accounts && result.is_ok() {
+            result = self.signal_and_record().await;
+        }
         self.run_blocking(move |this| {
             if result.is_ok() {
                 return staged_config::commit(&this.settings, &path);

@@ -67,8 +67,7 @@ struct RestoreMembership {
 impl RestoreMembership {
     /// Returns the count to which `stream` can be restored now, or `None` if it must be left alone. Pure.
     fn count_goal(&self, stream: &InventoryStream, inventory: &StreamInventory) -> Option<ReplicaCountGoal> {
-        // The agent has no credentials for a stream of another account, whose name has a slash.
-        if stream.name.contains('/') || stream.settings.as_ref().is_some_and(|settings| settings.restoring) {
+        if stream.settings.as_ref().is_some_and(|settings| settings.restoring) {
             return None;
         }
         let nodes =
@@ -80,7 +79,7 @@ impl RestoreMembership {
         let is_self_managed = self.self_managed_streams.contains(&stream.name.as_str());
         Some(if !self.may_grow || is_premature || is_self_managed {
             ReplicaCountGoal::Unchanged
-        } else if stream.name.starts_with(mqtt::STREAM_PREFIX) && desired < mqtt::stream_replicas(nodes) {
+        } else if mqtt::is_mqtt_stream(&stream.name) && desired < mqtt::stream_replicas(nodes) {
             ReplicaCountGoal::Exactly(mqtt::stream_replicas(nodes))
         } else {
             ReplicaCountGoal::AtMost(nodes.max(configured.count))

@@ -21,7 +21,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
 use super::output::{print, print_diagnostic, print_json};
-use super::{AgentCliCommandError, CommandResult};
+use super::{AgentCliCommandError, CommandResult, connect};
 use crate::backup::caller::RpcCaller;
 use crate::backup::create::{BackupDestination, BackupRequest, ShareBackupMode};
 use crate::backup::data;
@@ -48,8 +48,14 @@ pub(super) fn create(
     };
     let document = require_document(settings)?;
     let key = &node_key::load(settings)?;
-    let request =
-        BackupRequest { settings, document: &document, key, streams: &args.stream, progress: &|_| {} };
+    let request = BackupRequest {
+        settings,
+        document: &document,
+        key,
+        logins: steps::account_logins(settings),
+        streams: &args.stream,
+        progress: &|_| {},
+    };
     let manifest = run_cancellable(&cancel, request.write_to_share(mode))?;
     let backup = manifest.map(|manifest| manifest.backup);
     let error = backup.as_ref().and_then(|backup| Some(to_reported(&backup.incompleteness()?.into())));
@@ -77,8 +83,14 @@ pub(super) fn to_share(
 ) -> Result<BackupManifest, AgentCliCommandError> {
     let document = &require_document(settings)?;
     let key = &node_key::load(settings)?;
-    let backup =
-        BackupRequest { settings, document, key, streams: &request.streams, progress: &send_progress };
+    let backup = BackupRequest {
+        settings,
+        document,
+        key,
+        logins: steps::account_logins(settings),
+        streams: &request.streams,
+        progress: &send_progress,
+    };
     let manifest = run_cancellable(
         &caller.cancel,
         backup.write_to_share(ShareBackupMode::Manual { full: request.full }),
@@ -96,8 +108,14 @@ pub(super) fn to_caller(
     let recipients = BackupRecipient::all_of(document.content()).map_err(Fault::from)?;
     let recipients: Vec<_> = recipients.iter().map(ToString::to_string).collect();
     let reusable = if recipients == request.recipients { &request.reusable[..] } else { &[] };
-    let backup =
-        BackupRequest { settings, document, key, streams: &request.streams, progress: &send_progress };
+    let backup = BackupRequest {
+        settings,
+        document,
+        key,
+        logins: steps::account_logins(settings),
+        streams: &request.streams,
+        progress: &send_progress,
+    };
     let destination = BackupDestination {
         id: &request.id,
         reusable,
@@ -122,7 +140,7 @@ pub(super) fn plan_restore(
             open_file: &|path, digest| open_file(repository.as_ref(), caller, path, digest),
         };
         let records = source.read_records()?;
-        let nats = data::connect(settings, Reason::RestoreRefused).await?;
+        let nats = connect(settings, Reason::RestoreRefused).await?;
         Ok(data::prepare_restore(settings, &nats, &records, *overwrite, *resume).await?.plan().clone())
     })
 }
@@ -143,7 +161,7 @@ pub(super) fn restore(
             open_file: &|path, digest| open_file(repository.as_ref(), caller, path, digest),
         };
         let records = source.read_records()?;
-        let nats = until_cancelled(cancel, data::connect(settings, Reason::RestoreRefused)).await?;
+        let nats = until_cancelled(cancel, connect(settings, Reason::RestoreRefused)).await?;
         let restore =
             until_cancelled(cancel, data::prepare_restore(settings, &nats, &records, *overwrite, *resume))
                 .await?;

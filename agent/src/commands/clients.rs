@@ -11,6 +11,7 @@ use forest_core::output::{ClientListOutput, ConnectedClient};
 use forest_core::reason::Reason;
 use forest_jetstream::client::{AGENT_CLIENT_NAME, NatsClient};
 use futures::StreamExt as _;
+use futures::future::try_join_all;
 use jiff::Timestamp;
 use serde::Deserialize;
 use serde_json::json;
@@ -22,6 +23,7 @@ use crate::cli::CommonArgs;
 use crate::cluster::ingress::INGRESS_NAME_PREFIX;
 use crate::config::AgentSettings;
 use crate::fault::Fault;
+use crate::steps;
 
 /// Every server responds on this subject with the connections of the requester's own account. It needs no system user
 /// (see `registerSystemImports` in nats-server's events.go).
@@ -72,7 +74,7 @@ struct ConnectionDetails {
 }
 
 pub(super) fn perform(settings: &AgentSettings) -> Result<ClientListOutput, AgentCliCommandError> {
-    let responses = block_on(query_servers(settings))?
+    let responses = block_on(query_accounts(settings))?
         .map_err(|err| Fault::new(Reason::NatsUnreachable, format!("failed to list the clients: {err}")))?;
     Ok(merge_responses(responses))
 }
@@ -87,8 +89,14 @@ pub(super) fn run(settings: &AgentSettings, common: &CommonArgs) -> CommandResul
     Ok(ExitCode::SUCCESS)
 }
 
-async fn query_servers(settings: &AgentSettings) -> anyhow::Result<Vec<AccountConnzResponse>> {
+async fn query_accounts(settings: &AgentSettings) -> anyhow::Result<Vec<AccountConnzResponse>> {
     let nats = NatsClient::connect(settings.listen.client, CONNECT_TIMEOUT).await?;
+    let nats = nats.with_accounts(steps::account_logins(settings));
+    let queries = nats.accounts().map(async |account| query_servers(&nats.in_account(account).await?).await);
+    Ok(try_join_all(queries).await?.into_iter().flatten().collect())
+}
+
+async fn query_servers(nats: &NatsClient) -> anyhow::Result<Vec<AccountConnzResponse>> {
     let inbox = nats.client().new_inbox();
     let mut replies = nats.client().subscribe(inbox.clone()).await?;
     let request = json!({"auth": true, "sort": "msgs_from", "limit": MAX_CONNECTIONS_PER_SERVER});
@@ -115,7 +123,7 @@ fn merge_responses(responses: Vec<AccountConnzResponse>) -> ClientListOutput {
         // A node's own name can start with the prefix too, as EC2 instance ids do.
         let ingress_node = server.name.strip_prefix(INGRESS_NAME_PREFIX).filter(|_| !server.jetstream);
         for connection in connections {
-            // An engine has no users, but reports a generated one.
+            // An engine reports a user for anonymous clients too.
             // See findings/nats-server-names-a-user-for-anonymous-clients.sh.
             let user = connection.authorized_user.filter(|_| ingress_node.is_some());
             // A connection is listed from the moment that it is accepted, before an agent has sent its name.

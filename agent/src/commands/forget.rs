@@ -17,7 +17,6 @@ use forest_core::registry::{Registry, RegistryNodeEntry};
 use forest_core::rpc::Forget;
 use forest_core::streams::{DataAvailability, InventoryStream, ServerOperation, StreamInventory};
 use forest_core::wait::Poller;
-use forest_jetstream::client::NatsClient;
 use forest_jetstream::monitor::MonitoringClient;
 use forest_jetstream::mover::{
     MoveStatus, ReplicaCountGoal, ReplicaGoal, ReplicaGoals, ReplicaMover, ReplicaMoverOptions,
@@ -291,7 +290,7 @@ impl ForgetDeadNodeCommand<'_> {
         if let Some(mover) = slot {
             return Ok(mover);
         }
-        let nats = NatsClient::connect(self.settings.listen.client, REQUEST_TIMEOUT).await?;
+        let nats = super::connect(self.settings, Reason::NatsUnreachable).await?;
         let observer = Arc::new(AgentClusterObserver(client::local_address(self.settings.listen.health)));
         // A source may have been lost with the node, and would then never catch up.
         let options = ReplicaMoverOptions { force: true, ..ReplicaMoverOptions::default() };
@@ -331,10 +330,9 @@ impl ForgetDeadNodeCommand<'_> {
         Ok(())
     }
 
-    /// Returns whether `stream` is in the agent's account and has a leader. The server could recreate a leaderless one empty.
+    /// Returns whether `stream` has a leader. The server could recreate a leaderless one empty.
     fn can_change(&self, stream: &InventoryStream) -> bool {
-        !stream.name.contains('/')
-            && stream.replication.leader.as_ref().is_some_and(|leader| !self.names.contains(leader))
+        stream.replication.leader.as_ref().is_some_and(|leader| !self.names.contains(leader))
     }
 
     fn is_on_dead_node(&self, stream: &InventoryStream) -> bool {

@@ -24,9 +24,9 @@ use tokio_util::sync::CancellationToken;
 
 use super::data_guard::NodeDataGuard;
 use super::output::{print, print_diagnostic, print_json};
-use super::{AgentCliCommandError, CommandResult, block_on, call_daemon};
+use super::{AgentCliCommandError, CommandResult, block_on, call_daemon, connect};
 use crate::atomic_file::create_trusted_dir;
-use crate::backup::data::{connect, prepare_restore};
+use crate::backup::data::prepare_restore;
 use crate::cli::{CommonArgs, DataSafetyArgs};
 use crate::config::AgentSettings;
 use crate::control::ControlRequest;

@@ -10,6 +10,7 @@ mod check_options;
 mod check_state;
 mod clients;
 mod data_guard;
+mod declarations;
 mod forget;
 mod import_store;
 mod install;
@@ -44,6 +45,7 @@ use forest_core::output::{CompletionsOutput, ErrorOutput};
 use forest_core::reason::Reason;
 use forest_core::registry::RegistryTimeouts;
 use forest_core::rpc::Promote;
+use forest_jetstream::client::NatsClient;
 
 use crate::cli::{AgentCli, AgentCliSubcommand, BackupSubcommand};
 use crate::completion;
@@ -337,6 +339,11 @@ impl From<crate::atomic_file::FileError> for AgentCliCommandError {
         let fault = Fault::new(Reason::StateDir, format_chain(&err));
         if is_denied { fault.with_remedy(SUDO_REMEDY).into() } else { fault.into() }
     }
+}
+
+/// Connects to the node's own server with a client that reaches every account, or fails with `reason`.
+async fn connect(settings: &AgentSettings, reason: Reason) -> Result<NatsClient, Fault> {
+    crate::backup::data::connect(settings, crate::steps::account_logins(settings), reason).await
 }
 
 /// Runs a future to completion on a new single-threaded runtime. Used by the short-lived commands.

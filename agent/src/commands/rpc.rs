@@ -14,11 +14,10 @@ use forest_jetstream::sequence_gap::{close_gap, find_gap};
 
 use super::{
     AgentCliCommandError, ProcessEnv, backup, block_on, call_daemon, check_options, check_state, clients,
-    forget, install, leave, output, pin, promote, rebalance, rejoin, remount, require_readable_state,
-    restart, streams, uninstall, upgrade, verify,
+    connect, declarations, forget, install, leave, output, pin, promote, rebalance, rejoin, remount,
+    require_readable_state, restart, streams, uninstall, upgrade, verify,
 };
 use crate::backup::caller::RpcCaller;
-use crate::backup::data::connect;
 use crate::config::AgentSettings;
 use crate::control::{ControlReply, ControlRequest, unexpected_reply_fault};
 use crate::fault::Fault;
@@ -100,6 +99,12 @@ fn serve(config: &Path, environment: &ProcessEnv) -> Result<(), AgentCliCommandE
         }
         Request::VerifyStreams(request) => reply(request, verify::perform(&*settings()?, request)),
         Request::CloseSequenceGap(request) => reply(request, close_sequence_gap(&*settings()?, request)),
+        Request::PlanDeclarations(request) => reply(request, declarations::plan(&unchecked()?, request)),
+        Request::ApplyDeclarations(request) => reply(request, declarations::apply(&*settings()?, request)),
+        Request::AwaitDeclaredStreams(request) => {
+            reply(request, declarations::await_streams(&unchecked()?, &request.0))
+        }
+        Request::ExportDeclarations(request) => reply(request, declarations::export(&unchecked()?, request)),
         Request::BackUpToShare(request) => reply(request, backup::to_share(&*settings()?, request, &caller)),
         Request::BackUpToCaller(request) => {
             reply(request, backup::to_caller(&*settings()?, request, &caller))

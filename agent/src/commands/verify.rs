@@ -13,8 +13,7 @@ use forest_core::streams::verification::{StreamVerification, VerificationReport}
 use forest_jetstream::verify::{VerificationOptions, verify_streams};
 
 use super::output::{print, print_diagnostic, print_json};
-use super::{AgentCliCommandError, CommandResult, block_on};
-use crate::backup::data::connect;
+use super::{AgentCliCommandError, CommandResult, block_on, connect};
 use crate::cli::{CommonArgs, VerifyArgs};
 use crate::config::AgentSettings;
 use crate::engine::EngineProperties;

@@ -4,6 +4,8 @@
 //! ASCII is written as is. Quotes, backslashes and all other bytes are written as hex escapes, which nats-server reads
 //! back as the same byte. nats-server expands `$` only outside quotes.
 
+mod accounts;
+mod logins;
 mod operator;
 mod permissions;
 mod protocols;
@@ -14,17 +16,18 @@ use std::net::{IpAddr, SocketAddr};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
+use forest_core::account::SYSTEM_ACCOUNT;
 use forest_core::binary::Sha256;
 use forest_core::cluster_record::ExternalClientSettings;
 use forest_core::node_key::NodeKey;
-use forest_core::server_config::ResolvedServerOptions;
 pub(crate) use forest_core::server_config::quote;
-use forest_core::spec::ClientProtocol;
+use forest_core::server_config::{ResolvedServerOptions, render_entry};
 use forest_core::streams::NODE_TAG_PREFIX;
 use forest_jetstream::api::node_tag;
+use serde_json::{Map, Value};
 
+pub use self::accounts::agent_login_option;
 pub use self::permissions::IngressSubjectRules;
-use self::permissions::{allow_only, render_permissions};
 use crate::config::IngressClientLimits;
 use crate::engine::nats_server::CLIENT_GATE_FILE_NAME;
 use crate::engine::route_pooling::{NO_POOL_OPTION, RoutePooling};
@@ -127,8 +130,16 @@ impl RenderedNatsConfig {
     /// Adds a mapping from the first subject to the second in the default account, if one is given.
     pub fn with_subject_mapping(self, mapping: Option<(&str, &str)>) -> Self {
         let mut text = NatsConfigTextBuilder::default();
-        text.mappings(mapping);
+        text.mappings(
+            &mapping.into_iter().map(|(source, destination)| (source.into(), destination.into())).collect(),
+        );
         Self(self.0 + &text.text)
+    }
+
+    /// Returns whether the configuration `previous` has other accounts than this one.
+    pub(crate) fn changes_accounts_of(&self, previous: &str) -> bool {
+        let is_account_list = |line: &&str| line.starts_with(accounts::ACCOUNTS_COMMENT);
+        self.0.lines().find(is_account_list) != previous.lines().find(is_account_list)
     }
 
     /// Returns the route pooling, or `None` for a standalone server.
@@ -192,7 +203,8 @@ impl NatsServerConfigInputs<'_> {
                     }
                     text.value("max_connections", &limits.max_connections.to_string());
                     text.value("max_pending", &limits.max_pending_bytes.to_string());
-                    render_external_clients(&mut text, clients, certificate, rules);
+                    accounts::render_external(&mut text, options, clients, rules, cluster.name);
+                    render_client_tls(&mut text, clients, certificate);
                     protocols::render_listeners(
                         &mut text,
                         clients,
@@ -200,17 +212,14 @@ impl NatsServerConfigInputs<'_> {
                         certificate,
                         cluster,
                     );
-                    let domain = clients.accepts(ClientProtocol::LeafNodes).then_some(cluster.name);
-                    let diversion =
-                        rules.mapping.map(|(source, destination)| (source.into(), destination.into()));
-                    text.mappings(domain.into_iter().flat_map(protocols::domain_mappings).chain(diversion));
                     true
                 } else {
+                    let port = self.client_listen.port();
                     let login = match cluster.tls {
                         Some(tls) => include_directive(&tls.login),
-                        None => system_users_option(cluster.key, self.client_listen.port()),
+                        None => agent_login_option(cluster.key, SYSTEM_ACCOUNT, port),
                     };
-                    text.block("accounts", |block| block.block("\"$SYS\"", |block| block.line(&login)));
+                    accounts::render_local(&mut text, options, &login, cluster.key, port);
                     false
                 };
             text.block("cluster", |block| {
@@ -241,17 +250,13 @@ impl NatsClusterConfig<'_> {
             // their own host.
             block.value("no_advertise", "true");
         }
-        block.line("routes: [");
         // Pad the list to the expected size with the server's own address. The server drops these routes once it
         // detects that they lead to itself.
         let padding = (0..self.expected_voters.saturating_sub(self.routes.len()))
             .map(|number| format!("{}/{number}", self.advertise));
-        for target in
-            self.routes.iter().chain(self.auxiliary_routes).map(SocketAddr::to_string).chain(padding)
-        {
-            block.line(&format!("  \"nats://{target}\""));
-        }
-        block.line("]");
+        let targets =
+            self.routes.iter().chain(self.auxiliary_routes).map(SocketAddr::to_string).chain(padding);
+        block.list("routes", targets.map(|target| format!("\"nats://{target}\"")));
     }
 }
 
@@ -276,11 +281,6 @@ fn include_directive(path: &Path) -> String {
     format!("include {}", quote(path.file_name().unwrap_or_default().as_bytes()))
 }
 
-/// Returns the option that admits the agent to the system account of the server whose client port is `port`.
-pub fn system_users_option(key: &NodeKey, port: u16) -> String {
-    format!("users: [{{nkey: {}}}]", quote(key.system_nkey(port).public_key.as_bytes()))
-}
-
 fn render_certificate(block: &mut NatsConfigTextBuilder, certificate: &Path) {
     for key in ["cert_file", "key_file"] {
         block.value(key, &quoted_path(certificate));
@@ -293,29 +293,8 @@ fn quoted_path(path: &Path) -> String {
     quote(path.as_os_str().as_bytes())
 }
 
-/// Renders the users and TLS settings for external clients. There are no other users, because nothing else sends
-/// requests to the ingress server.
-fn render_external_clients(
-    text: &mut NatsConfigTextBuilder,
-    clients: &ExternalClientSettings,
-    certificate: &Path,
-    rules: IngressSubjectRules,
-) {
-    let (system_users, users): (Vec<_>, Vec<_>) =
-        clients.users.iter().partition(|user| user.permissions.is_system());
-    system_users::render_system_account(text, &system_users);
-    // This block is needed even if it is empty. A server that has only system users would admit anonymous clients.
-    text.block("authorization", |block| {
-        block.line("users: [");
-        for user in users {
-            let key = quote(user.key.as_str().as_bytes());
-            block.line(&format!("  {{nkey: {key}{}}}", render_permissions(user, rules)));
-            if let Some(login) = protocols::render_mqtt_login(clients, user, rules) {
-                block.line(&format!("  {login}"));
-            }
-        }
-        block.line("]");
-    });
+/// Renders the TLS settings of the ingress server's client port.
+fn render_client_tls(text: &mut NatsConfigTextBuilder, clients: &ExternalClientSettings, certificate: &Path) {
     if let Some(supplied) = &clients.certificate {
         // The digest makes the config text change with the certificate, which triggers a reload.
         text.comment(&format!("certificate {}", Sha256::digest(&supplied.chain).hex_prefix(8)));
@@ -330,6 +309,8 @@ struct NatsConfigTextBuilder {
     depth: usize,
     /// The operator's options. They replace the agent's top-level values, and are added to its top-level blocks.
     operator_options: ResolvedServerOptions,
+    /// The operator's subject mappings, which belong to the default account.
+    default_mappings: Map<String, Value>,
 }
 
 impl NatsConfigTextBuilder {
@@ -348,15 +329,20 @@ impl NatsConfigTextBuilder {
         }
     }
 
+    fn entries(&mut self, entries: &Map<String, Value>) {
+        entries.iter().for_each(|(key, value)| self.line(&render_entry(key, value)));
+    }
+
+    fn list(&mut self, key: &str, items: impl Iterator<Item = String>) {
+        self.line(&format!("{key}: ["));
+        items.for_each(|item| self.line(&format!("  {item}")));
+        self.line("]");
+    }
+
     /// Adds the `mappings` block, unless it would be empty. A second block would silently replace the first.
-    fn mappings<S: AsRef<[u8]>>(&mut self, mappings: impl IntoIterator<Item = (S, S)>) {
-        let mut mappings = mappings.into_iter().peekable();
-        if mappings.peek().is_some() {
-            self.block("mappings", |block| {
-                for (source, destination) in mappings {
-                    block.value(&quote(source.as_ref()), &quote(destination.as_ref()));
-                }
-            });
+    fn mappings(&mut self, mappings: &Map<String, Value>) {
+        if !mappings.is_empty() {
+            self.block("mappings", |block| block.entries(mappings));
         }
     }
 

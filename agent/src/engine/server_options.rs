@@ -17,6 +17,7 @@ use forest_core::server_config::{
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use serde_json::{Map, Value};
 
 use crate::config::AgentSettings;
 use crate::engine::store::encryption;
@@ -35,6 +36,8 @@ const JETSTREAM_COMMENT: &str = "# jetstream section: ";
 pub struct NodeServerOptions {
     /// The options of all servers.
     pub options: ResolvedServerOptions,
+    /// The options of each account, by name. The map is empty if the forest's clients are in `$G`.
+    pub accounts: BTreeMap<String, Map<String, Value>>,
     /// The `jetstream` section of the spec, without that of agent.yaml.
     jetstream: JetStreamSection,
     /// The dotted keys of the spec that agent.yaml overrides.
@@ -80,7 +83,17 @@ impl NodeServerOptions {
         options.check_consistency().map_err(to_fault)?;
         encryption::require_readable(settings, options.encryption_digest().as_deref())?;
         let secrets = local_secrets.into_values().chain(signed.secrets.values().cloned()).collect();
-        Ok(Self { options, jetstream, overridden, secrets })
+        Ok(Self { options, accounts: BTreeMap::new(), jetstream, overridden, secrets })
+    }
+
+    /// Returns these options for a forest that has `accounts`.
+    pub fn with_accounts(self, accounts: BTreeMap<String, Map<String, Value>>) -> Self {
+        Self { accounts, ..self }
+    }
+
+    /// Returns the JetStream domain of the engines.
+    pub fn jetstream_domain(&self) -> Option<&str> {
+        self.options.get("jetstream.domain")?.as_str()
     }
 
     /// Checks `options` with the nats-server `binary` in a temporary file, which only this user can read.

@@ -101,6 +101,14 @@ pub fn streams_by_account(dir: &Path) -> Result<BTreeMap<String, BTreeSet<String
     list_streams(dir, &mut ListingBudget::default())
 }
 
+/// Returns whether a server has used the store for `account`. That leaves a directory even without a stream.
+///
+/// # Errors
+/// Fails with `data_dir` if the store cannot be read.
+pub fn has_account(dir: &Path, account: &str) -> Result<bool, Fault> {
+    Ok(open_subdir(dir, &format!("{STORE_SUBDIR}/{account}"))?.is_some())
+}
+
 fn list_streams(dir: &Path, budget: &mut ListingBudget) -> Result<BTreeMap<String, BTreeSet<String>>, Fault> {
     let mut by_account = BTreeMap::new();
     for account in list_subdir(dir, STORE_SUBDIR, budget)? {

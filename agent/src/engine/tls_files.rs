@@ -13,6 +13,7 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
+use forest_core::account::SYSTEM_ACCOUNT;
 use forest_core::binary::Sha256;
 use forest_core::node_key::{NodeKey, NodePublicKey};
 use forest_core::secret::Secret;
@@ -21,7 +22,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::config::AgentSettings;
 use crate::engine::launch_spec::{is_written_for_user, write_for_user};
-use crate::engine::nats_config::system_users_option;
+use crate::engine::nats_config::agent_login_option;
 use crate::engine::{EngineProperties, staged_config};
 use crate::fault::Fault;
 use crate::state_file::{AgentStateFile, AgentStateFileContents, StateFileKind};
@@ -130,7 +131,8 @@ impl ServerTlsFiles {
 
     fn render(&self, contents: &ServerTlsContents) -> impl Iterator<Item = (&PathBuf, String)> {
         let pins = format!("pinned_certs: {:#}\n", serde_json::json!(contents.pins.0));
-        let login = self.login_port.map(|port| system_users_option(&contents.key, port) + "\n");
+        let login =
+            self.login_port.map(|port| agent_login_option(&contents.key, SYSTEM_ACCOUNT, port) + "\n");
         let texts = [contents.cert_and_key.expose().to_owned(), contents.ca_bundle.clone(), pins];
         self.paths().zip(texts.into_iter().chain(login))
     }

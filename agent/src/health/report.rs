@@ -297,11 +297,12 @@ fn days_until_expiry(snapshot: &NodeStatusSnapshot, wall_clock: Timestamp) -> Op
     (remaining < CERTIFICATE_EXPIRY_THRESHOLD.min(sixth)).then(|| remaining.as_hours() / 24)
 }
 
-/// Returns the time at which the operator's own certificate expires, if that is soon or in the past.
+/// Returns the time at which the operator's own certificate expires, once the last third of its life has begun.
 fn expiring_supplied_certificate(snapshot: &NodeStatusSnapshot, wall_clock: Timestamp) -> Option<Timestamp> {
     let ingress = snapshot.network.ingress_endpoint.as_ref()?;
     let not_after: Timestamp = ingress.supplied_certificate_not_after.as_ref()?.parse().ok()?;
-    (not_after.duration_since(wall_clock) < CERTIFICATE_EXPIRY_THRESHOLD).then_some(not_after)
+    let renewal: Timestamp = ingress.supplied_certificate_renewal.as_ref()?.parse().ok()?;
+    (wall_clock >= renewal).then_some(not_after)
 }
 
 fn observed_to_json(observed: HealthCheckMeasurement, now: Instant) -> Value {

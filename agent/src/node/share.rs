@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use forest_core::account::DEFAULT_ACCOUNT;
 use forest_core::cluster_record::{
     ClusterJoinSlot, ClusterRecordDocument, ExternalClientSettings, SharedClusterRecord,
 };
@@ -15,6 +16,9 @@ use forest_core::server_config::{ServerConfig, ServerConfigProgress, ServerConfi
 use forest_core::signed_document::{
     AcknowledgedLoss, ForestDocument, SignedDocumentVersion, TrustedDocument,
 };
+use forest_core::spec::AccountSpec;
+use forest_jetstream::accounts::AccountLogins;
+use serde_json::{Map, Value};
 
 use crate::config::AgentSettings;
 use crate::engine::server_options::NodeServerOptions;
@@ -146,7 +150,10 @@ impl ObservedShare {
         // No server of a cluster starts before the secrets have been read.
         self.secrets.as_ref().map_or_else(
             || Ok(NodeServerOptions::default()),
-            |read| NodeServerOptions::resolve(settings, &read.server_config, &read.env),
+            |read| {
+                NodeServerOptions::resolve(settings, &read.server_config, &read.env)
+                    .map(|options| options.with_accounts(read.accounts.clone()))
+            },
         )
     }
 
@@ -255,6 +262,9 @@ pub struct SecretsSnapshot {
     pub has_interrupted_operation: bool,
     /// Whether an operation that a pinned key has signed keeps NimsForest stopped.
     pub suspends_nimsforest: bool,
+    /// The options of each account, by name, or none if the clients are in `$G`. There is only the default account unless
+    /// a pinned key has signed the others.
+    pub accounts: BTreeMap<String, Map<String, Value>>,
     /// The external users. There are none unless a pinned key has signed them.
     pub clients: ExternalClientSettings,
     /// The networks that may reach the monitoring port. There are none unless a pinned key has signed them.
@@ -274,7 +284,13 @@ pub struct SecretsSnapshot {
 impl SecretsSnapshot {
     fn new(accepted: &AcceptedDocument, record: &ClusterRecordSnapshot) -> Self {
         let authorized = accepted.is_pinned.then(|| accepted.content());
+        let accounts = match authorized {
+            _ if !record.record.record().is_some_and(|record| record.has_named_accounts) => BTreeMap::new(),
+            Some(content) => content.server_accounts(),
+            None => [(DEFAULT_ACCOUNT.to_owned(), AccountSpec::default().server_options())].into(),
+        };
         Self {
+            accounts,
             key: accepted.key.clone(),
             document: Arc::clone(&accepted.document),
             secrets: record.record.clone(),
@@ -293,5 +309,12 @@ impl SecretsSnapshot {
             ignored_change: accepted.ignored_change.clone(),
             read_at: record.read_at,
         }
+    }
+
+    /// Returns the agent's logins to the accounts besides the default one.
+    #[must_use]
+    pub fn account_logins(&self) -> AccountLogins {
+        let others = self.accounts.keys().filter(|name| *name != DEFAULT_ACCOUNT);
+        AccountLogins { key: self.key.clone(), accounts: others.cloned().collect() }
     }
 }

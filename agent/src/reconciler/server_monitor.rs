@@ -101,12 +101,7 @@ impl RunningServerMonitor {
                 && ([previous.engine, current.engine].contains(&FreeDiskSpaceLevel::Full)
                     || (hint.is_probe_due
                         && (is_disk_unwritable(settings.engine.data_dir.clone()).await
-                            || server_reports_write_error(
-                                settings.listen.monitor,
-                                client_address,
-                                &hint.line,
-                            )
-                            .await)))
+                            || server_reports_write_error(&settings, client_address, &hint.line).await)))
             {
                 confirmed.engine = Some(hint);
             }

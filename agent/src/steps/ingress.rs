@@ -11,11 +11,18 @@ use std::time::{Duration, Instant};
 
 use forest_core::cluster_record::ExternalClientSettings;
 use forest_core::health::IngressServerReport;
+use forest_core::http::pinned_tls_config;
 use forest_core::reason::Reason;
 use forest_core::server_config::{ConfiguredServer, ServerConfigState};
 use forest_core::time::rfc3339;
 use futures::FutureExt;
 use futures::future::BoxFuture;
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject as _;
+use tokio::io::{self, AsyncWriteExt as _};
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+use tokio_rustls::TlsConnector;
 
 use self::restart::PendingIngressRestart;
 use super::blocking::run_blocking;
@@ -271,15 +278,16 @@ impl IngressServerReconcileStep {
         };
         let (result, report) = match comparison {
             Ok((DesiredIngressServer::Run(_, clients), ReconcileDecision::InSync(detail))) => {
-                let probe_result = self.probe_client_port(observed.ingress).await;
+                let probe_result = self.probe_client_port(observed.ingress, &clients).await;
                 let port = self.settings.ingress_listen().client.port();
+                let certificate = clients.certificate.as_ref();
                 let report = probe_result.is_ok().then(|| IngressServerReport {
                     port,
                     users_digest: clients.digest(),
-                    supplied_certificate_not_after: clients
-                        .certificate
-                        .as_ref()
+                    supplied_certificate_not_after: certificate
                         .map(|certificate| rfc3339(certificate.not_after)),
+                    supplied_certificate_renewal: certificate
+                        .map(|certificate| rfc3339(certificate.renewal_time())),
                 });
                 let result = probe_result.map(|()| ReconcileStepSyncStatus::InSync(detail));
                 (result, report)
@@ -317,10 +325,19 @@ impl IngressServerReconcileStep {
     }
 
     /// Checks that the ingress server accepts client connections.
-    async fn probe_client_port(&self, child: ObservedChildProcess) -> Result<(), Fault> {
+    async fn probe_client_port(
+        &self,
+        child: ObservedChildProcess,
+        clients: &ExternalClientSettings,
+    ) -> Result<(), Fault> {
         let address = self.settings.ingress_listen().client;
         let name = cluster::ingress::ingress_server_name(&self.settings.node);
-        let is_responding = client_port::accepts_clients(address, &name, GREETING_TIMEOUT).await;
+        let greeted = client_port::connect(address, &name, GREETING_TIMEOUT).await;
+        let is_responding = greeted.is_some();
+        if let Some(connection) = greeted {
+            let certificate = cluster::ingress::client_certificate_path(&self.settings, clients);
+            let _ = timeout(GREETING_TIMEOUT, finish_handshake(connection, &certificate)).await;
+        }
         let mut state = self.state();
         let since = |pid| {
             state
@@ -424,6 +441,19 @@ impl IngressServerReconcileStep {
         self.state().loaded_clients = Some(clients.clone());
         Ok(format!("configured the ingress server for {}", format_user_count(clients.users.len())))
     }
+}
+
+/// Completes the TLS handshake with a server that presents the file `certificate`, and closes the connection. The server
+/// logs an error for each one that ends earlier.
+async fn finish_handshake(connection: TcpStream, certificate: &Path) -> anyhow::Result<()> {
+    let certificate = CertificateDer::from_pem_slice(&tokio::fs::read(certificate).await?)?;
+    let name = connection.peer_addr()?.ip().into();
+    let mut stream =
+        TlsConnector::from(Arc::new(pinned_tls_config(&certificate)?)).connect(name, connection).await?;
+    stream.shutdown().await?;
+    // Closing with unread data would reset the connection, perhaps before the server has read the end of the handshake.
+    io::copy(&mut stream, &mut io::sink()).await?;
+    Ok(())
 }
 
 fn ingress_fault(message: &str) -> Fault {

@@ -286,7 +286,7 @@ impl NodeLeaveReconcileStep {
         };
         let (reason, mut message) = describe_refusal(refusal, self.settings.node.as_str());
         if *refusal == NodeLeaveRefusal::LastNode {
-            request.lost = StreamEvacuator::stream_names(&self.settings).await;
+            request.lost = self.evacuator.lock().await.stream_names().await.unwrap_or_default();
             if !request.lost.is_empty() {
                 message = format!("{message}, and these streams would be lost: {}", request.lost.join(", "));
             }

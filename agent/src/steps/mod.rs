@@ -25,6 +25,7 @@ use std::sync::Arc;
 
 use forest_core::cluster_record::VerifiedClusterRecord;
 use forest_core::registry::RegistryTimeouts;
+use forest_jetstream::accounts::AccountLogins;
 use sha2::{Digest, Sha256};
 
 use crate::cluster::planned_restart::PlannedRestartCoordinator;
@@ -204,6 +205,11 @@ pub fn cached_secrets(settings: &AgentSettings) -> Option<SecretsSnapshot> {
     let mut share = ObservedShare::default();
     restore_cached_secrets(settings, &mut share);
     share.secrets.map(Arc::unwrap_or_clone)
+}
+
+/// Returns the agent's logins to the accounts of the cached document, for code that does not see the observed state. Blocks.
+pub fn account_logins(settings: &AgentSettings) -> Option<AccountLogins> {
+    Some(cached_secrets(settings)?.account_logins())
 }
 
 /// Returns a digest of the machine id and `state_dir` that distinguishes installations with the same node id.

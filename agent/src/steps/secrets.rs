@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use forest_core::account::DEFAULT_ACCOUNT;
 use forest_core::cluster_record::{self, ClusterRecordDocument, ClusterRecordProblem, VerifiedClusterRecord};
 use forest_core::reason::Reason;
 use forest_core::registry::{
@@ -21,6 +22,7 @@ use super::registry::verified::{ShareVerifier, no_document_fault};
 use crate::cluster::join_marker::{JoinMarkerFile, MetaGroupJoinPhase};
 use crate::cluster::membership::MIN_NODES_WITHOUT_WITNESS;
 use crate::engine::EngineProperties;
+use crate::engine::store::{self, JetStreamStoreContentKind};
 use crate::fault::{Fault, format_chain};
 use crate::node::{
     ClusterRecordSnapshot, ObservedClusterMember, ObservedNodeState, ObservedShare, ObservedStateUpdate,
@@ -163,8 +165,11 @@ impl SecretsStore {
         let bootstrap_id = Secret::generate().expose().to_owned();
         // Write the marker first, because without it no node would be allowed to start the first server.
         JoinMarkerFile::new(settings).write_phase(&bootstrap_id, MetaGroupJoinPhase::Bootstrapping)?;
-        let record =
+        let mut record =
             ClusterRecordDocument::empty().bootstrap(&settings.node, &bootstrap_id, Timestamp::now());
+        if self.can_use_named_accounts()? {
+            record = record.and_then(|record| record.with_named_accounts());
+        }
         let planted = document.membership.iter().flat_map(|members| members.in_state(MemberState::Joining));
         // A pair bootstrap relies on the generated configuration of the first two servers.
         if EngineProperties::of(settings).reads_generated_config
@@ -173,6 +178,16 @@ impl SecretsStore {
             return Ok(record.and_then(|record| record.with_pair_bootstrap()));
         }
         Ok(record)
+    }
+
+    /// Returns whether this founder's engine takes accounts, and its store is no member of a cluster that uses `$G`. A
+    /// standalone store is imported, which moves its streams to the default account.
+    fn can_use_named_accounts(&self) -> Result<bool, Fault> {
+        let settings = &self.registrar.settings;
+        let dir = &settings.engine.data_dir;
+        Ok(EngineProperties::of(settings).reads_generated_config
+            && (store::classify(dir)? != JetStreamStoreContentKind::Clustered
+                || store::has_account(dir, DEFAULT_ACCOUNT)?))
     }
 
     fn require_founder(&self, document: &ForestDocument) -> Result<(), Fault> {

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use forest_core::nats_monitor::StreamInfo;
 
 /// The only account that can be imported. The forest's clients could not see the streams of any other.
-pub const IMPORTABLE_ACCOUNT: &str = forest_core::nats_monitor::GLOBAL_ACCOUNT;
+pub const IMPORTABLE_ACCOUNT: &str = forest_core::account::GLOBAL_ACCOUNT;
 /// Free disk space that a store import requires in addition to the stream data, in bytes.
 const FREE_SPACE_MARGIN_BYTES: u64 = 64 << 20;
 
@@ -70,7 +70,7 @@ impl StoreImportBlocker {
         match self {
             Self::OtherAccount(name) => {
                 format!(
-                    "stream {name} is not in account {IMPORTABLE_ACCOUNT}, the only account that a forest serves"
+                    "stream {name} is not in account {IMPORTABLE_ACCOUNT}, the only account that can be imported"
                 )
             }
             Self::InMemory(name) => format!("stream {name} uses memory storage and cannot be snapshotted"),

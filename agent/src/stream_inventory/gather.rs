@@ -8,8 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use forest_core::account::{DEFAULT_ACCOUNT, GLOBAL_ACCOUNT, account_of};
 use forest_core::health::HealthCheckName;
-use forest_core::nats_monitor::{GLOBAL_ACCOUNT, HealthzDetails, Jsz, Routez};
+use forest_core::nats_monitor::{HealthzDetails, Jsz, Routez};
 use forest_core::registry::RegisteredNode;
 use forest_core::streams::{AssignedStreams, StreamInventory, StreamServerResponses, UnreadNode};
 use forest_jetstream::api::BOOTSTRAP_STREAM;
@@ -61,7 +62,7 @@ pub struct StreamInventoryGatherer {
 #[derive(Debug, Clone)]
 pub struct LocalServerConnections {
     pub monitor: MonitoringClient,
-    /// A client of the forest's own account.
+    /// A client of the default account.
     pub client: NatsClient,
     /// A client of the system account.
     pub system: NatsClient,
@@ -221,12 +222,16 @@ impl StreamInventoryGatherer {
         Some(self.read_servers(PHASE_TIMEOUT.saturating_sub(SECOND_READING_DELAY)).await)
     }
 
-    /// Connects to the local server as a client of the forest's own account.
+    /// Connects to the local server with a client that reaches every account.
     pub async fn connect(&self) -> Result<NatsClient, NatsServerRequestError> {
         // NimsForest listens on a random port.
         let address =
             self.snapshots.borrow().proxy_target.map_or(self.settings.listen.client, |target| target.address);
-        NatsClient::connect(address, PHASE_TIMEOUT).await
+        Ok(self.with_accounts(NatsClient::connect(address, PHASE_TIMEOUT).await?))
+    }
+
+    fn with_accounts(&self, nats: NatsClient) -> NatsClient {
+        nats.with_accounts(self.observed.borrow().share.secrets.as_ref().map(|read| read.account_logins()))
     }
 
     /// Connects to the system account. Returns `None` if no local server has a user in it.
@@ -256,7 +261,7 @@ impl StreamInventoryGatherer {
     /// Asks the meta leader for the names of all streams, and returns them with the connection that was used.
     async fn list_streams(&self) -> Result<(NatsClient, Vec<String>), NatsServerRequestError> {
         let nats = match self.shared_connections() {
-            Some(shared) => shared.client,
+            Some(shared) => self.with_accounts(shared.client),
             None => self.connect().await?,
         };
         let names = nats.stream_names().await?;
@@ -326,19 +331,30 @@ impl StreamInventoryGatherer {
         causes.max_by_key(|cause| cause.len()).map(str::to_owned)
     }
 
-    /// Counts the ingress servers that have served an MQTT client. The others need no consumer of retained messages yet.
-    pub(super) async fn count_mqtt_servers(&self, inventory: &StreamInventory) -> usize {
-        if !inventory.streams.iter().any(|stream| stream.name.starts_with(mqtt::STREAM_PREFIX)) {
-            return 0;
+    /// Counts, for each account, the ingress servers that have served one of its MQTT clients. The others need no consumer
+    /// of retained messages yet.
+    pub(super) async fn count_mqtt_servers(&self, inventory: &StreamInventory) -> BTreeMap<String, usize> {
+        let streams = inventory.streams.iter().filter(|stream| mqtt::is_mqtt_stream(&stream.name));
+        let mut counts: BTreeMap<_, _> =
+            streams.map(|stream| (account_of(&stream.name).to_owned(), 0)).collect();
+        if counts.is_empty() {
+            return counts;
         }
-        let Ok(reader) = within_timeout(self.connect_reader()).await else { return 0 };
-        let mut queries = Vec::new();
-        for server in &reader.routed {
-            if inventory.node_ids().all(|node| node != server) {
-                queries.push(timeout(MQTT_QUERY_TIMEOUT, reader.serves_mqtt(server)));
+        let Ok(reader) = within_timeout(self.connect_reader()).await else { return counts };
+        let uses_global_account =
+            self.observed.borrow().share.cluster_record().is_none_or(|record| !record.has_named_accounts);
+        for (account, count) in &mut counts {
+            let account =
+                if uses_global_account && account == DEFAULT_ACCOUNT { GLOBAL_ACCOUNT } else { account };
+            let mut queries = Vec::new();
+            for server in &reader.routed {
+                if inventory.node_ids().all(|node| node != server) {
+                    queries.push(timeout(MQTT_QUERY_TIMEOUT, reader.serves_mqtt(server, account)));
+                }
             }
+            *count = join_all(queries).await.into_iter().filter(|answer| *answer == Ok(true)).count();
         }
-        join_all(queries).await.into_iter().filter(|answer| *answer == Ok(true)).count()
+        counts
     }
 
     async fn connect_reader(&self) -> Result<ServerStreamReader<'_>, NatsServerRequestError> {
@@ -410,15 +426,17 @@ impl ServerStreamReader<'_> {
             (Some(peer), Some(system)) => self.request_jsz(system, peer.id.as_str()).await?,
         };
         if jsz.streams > 0 && quirks::keeps_stale_voters(jsz.api.level) {
-            let raftz = match (peer, &self.system) {
-                (None, _) => self.monitor.raftz(self.settings.listen.monitor).await,
-                (Some(peer), None) => self.monitor.raftz(peer.monitor_addr()).await,
-                (Some(peer), Some(system)) => {
-                    self.request(system, peer.id.as_str(), "RAFTZ", json!({"account": GLOBAL_ACCOUNT})).await
-                }
-            };
-            // A server without a cluster has no Raft groups to report.
-            jsz.raftz = raftz.unwrap_or_default();
+            for account in jsz.account_details.iter().map(|account| account.name.as_str()) {
+                let raftz = match (peer, &self.system) {
+                    (None, _) => self.monitor.raftz(self.settings.listen.monitor, account).await,
+                    (Some(peer), None) => self.monitor.raftz(peer.monitor_addr(), account).await,
+                    (Some(peer), Some(system)) => {
+                        self.request(system, peer.id.as_str(), "RAFTZ", json!({"account": account})).await
+                    }
+                };
+                // A server without a cluster has no Raft groups to report.
+                jsz.raftz.extend(raftz.unwrap_or_default());
+            }
         }
         Ok(jsz)
     }
@@ -445,10 +463,11 @@ impl ServerStreamReader<'_> {
 
     /// For its first MQTT client, a server subscribes to the session updates of the others and creates its consumer of
     /// retained messages (`mqttCreateAccountSessionManager` in its source). Only the subscription cannot get lost.
-    async fn serves_mqtt(&self, server: &str) -> bool {
+    async fn serves_mqtt(&self, server: &str, account: &str) -> bool {
         const SESSION_UPDATES: &str = "$MQTT.JSA.*.SP.*.*";
         let Some(system) = &self.system else { return false };
-        let options = json!({"subscriptions": true, "test": SESSION_UPDATES.replace('*', "x")});
+        let options =
+            json!({"account": account, "subscriptions": true, "test": SESSION_UPDATES.replace('*', "x")});
         let subsz: Value = self.request(system, server, "SUBSZ", options).await.unwrap_or_default();
         let mut subscriptions = subsz["subscriptions_list"].as_array().into_iter().flatten();
         subscriptions.any(|subscription| subscription["subject"] == SESSION_UPDATES)
@@ -527,7 +546,8 @@ async fn consumer_names(
     nats: &NatsClient,
     stream: &str,
 ) -> Result<Option<Vec<String>>, NatsServerRequestError> {
-    match nats.fetch_all_pages(&format!("CONSUMER.NAMES.{stream}")).await {
+    let (nats, name) = nats.resolve(stream).await?;
+    match nats.fetch_all_pages(&format!("CONSUMER.NAMES.{name}")).await {
         Err(err) if err.is(NatsApiErrorKind::StreamNotFound) => Ok(None),
         result => result.map(Some),
     }

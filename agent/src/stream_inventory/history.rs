@@ -67,17 +67,12 @@ impl StreamInventoryGatherer {
         let read = async {
             let Ok(nats) = self.connect().await else { return };
             for (stream, seq) in messages {
-                // The agent is no client of other accounts, whose streams are named `ACCOUNT/STREAM`.
-                if stream.contains('/') {
-                    times.insert(stream.to_owned(), None);
-                    continue;
-                }
-                let subject = format!("STREAM.MSG.GET.{stream}");
-                let time = match nats.jetstream_request(&subject, &json!({"seq": seq})).await {
-                    Ok(reply) => reply["message"]["time"].as_str().and_then(|time| time.parse().ok()),
-                    Err(err) if err.is(NatsApiErrorKind::MessageNotFound) => None,
-                    Err(_) => continue,
-                };
+                let time =
+                    match nats.stream_request("STREAM.MSG.GET", stream, None, &json!({"seq": seq})).await {
+                        Ok(reply) => reply["message"]["time"].as_str().and_then(|time| time.parse().ok()),
+                        Err(err) if err.is(NatsApiErrorKind::MessageNotFound) => None,
+                        Err(_) => continue,
+                    };
                 times.insert(stream.to_owned(), time);
             }
         };

@@ -21,10 +21,8 @@ pub(super) struct StalledOriginGuard {
 
 impl StalledOriginGuard {
     pub(super) fn observe(&mut self, inventory: &StreamInventory) {
-        // The agent is no client of other accounts, whose streams are named `ACCOUNT/STREAM`.
         let stalled = inventory.streams.iter().filter(|stream| {
-            !stream.name.contains('/')
-                && stream.replication.replicas.len() > 1
+            stream.replication.replicas.len() > 1
                 && stream.suspect_replicas().is_empty()
                 && inventory.has_stalled_origin(stream)
         });

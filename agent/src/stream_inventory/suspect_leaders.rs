@@ -22,9 +22,7 @@ pub(super) struct SuspectLeaderGuard {
 
 impl SuspectLeaderGuard {
     pub(super) fn observe(&mut self, inventory: &StreamInventory) {
-        // The agent is no client of other accounts, whose streams are named `ACCOUNT/STREAM`.
-        let is_diverged =
-            |stream: &&InventoryStream| !stream.suspect_replicas().is_empty() && !stream.name.contains('/');
+        let is_diverged = |stream: &&InventoryStream| !stream.suspect_replicas().is_empty();
         let diverged = inventory.streams.iter().filter(is_diverged);
         let transfers = diverged.clone().filter_map(|stream| {
             let successor = stream.intact_successor(self.diverged.get(&stream.name)?)?;

@@ -54,6 +54,8 @@ pub struct ChildCommand {
     pub user: Option<String>,
     /// Directory whose ownership is transferred to the child process's user before each start.
     pub store_dir: Option<PathBuf>,
+    /// Whether the user keeps the capability to listen on a port below 1024. It takes effect like `user`.
+    pub binds_privileged_port: bool,
 }
 
 impl ChildCommand {
@@ -67,6 +69,7 @@ impl ChildCommand {
             cwd: PathBuf::from("/"),
             user: None,
             store_dir: None,
+            binds_privileged_port: false,
         }
     }
 

@@ -1,6 +1,4 @@
-//! Spawns all child processes from one long-lived thread. The kernel ties the parent-death signal to the thread that
-//! forked, and tokio's threads are short-lived. A dedicated thread also means that a binary on a hung file system
-//! blocks nothing else.
+//! Spawns all child processes from a dedicated thread, so that a binary on a hung file system blocks nothing else.
 //!
 //! A child gets its own process group, `/dev/null` as stdin, and its log file (opened with `O_APPEND`) as stdout and
 //! stderr. It keeps none of the agent's descriptors open, so neither is affected when the other dies.
@@ -207,15 +205,52 @@ impl SpawnerThread {
             .stdout(log)
             .stderr(stderr_log)
             .process_group(0);
-        if let Some(user) = user {
+        let child = match user {
+            Some(user) if command.binds_privileged_port => spawn_with_bind_capability(&mut process, user),
             // This also drops all supplementary groups and capabilities.
-            process.gid(user.gid).uid(user.uid);
-        }
-        let child = with_signals_unblocked(|| process.spawn())
-            .flatten()
-            .map_err(|err| to_spawn_error(command, &err))?;
-        into_pidfd(child).map_err(|err| to_spawn_error(command, &err))
+            Some(user) => spawn_unblocked(process.gid(user.gid).uid(user.uid)),
+            None => spawn_unblocked(&mut process),
+        };
+        child.and_then(into_pidfd).map_err(|err| to_spawn_error(command, &err))
     }
+}
+
+fn spawn_unblocked(process: &mut std::process::Command) -> io::Result<std::process::Child> {
+    with_signals_unblocked(|| process.spawn()).flatten()
+}
+
+/// Spawns `process` as `user` with `CAP_NET_BIND_SERVICE` and no other capability.
+///
+/// A change of user clears the ambient capabilities, which are those that survive `exec`, and no safe code can run between
+/// the two in the child. Linux keeps credentials per thread, so a short-lived thread takes them on and forks.
+fn spawn_with_bind_capability(
+    process: &mut std::process::Command,
+    user: &ServiceUser,
+) -> io::Result<std::process::Child> {
+    use rustix::thread::{self, CapabilitySet, CapabilitySets, Gid, Uid};
+
+    let spawn = || {
+        // A host may let every user open such ports, and the agent then needs no capability either.
+        let kept = thread::capabilities(None)?.permitted & CapabilitySet::NET_BIND_SERVICE;
+        thread::set_keep_capabilities(true)?;
+        thread::set_thread_groups(&[])?;
+        thread::set_thread_gid(Gid::from_raw(user.gid))?;
+        thread::set_thread_uid(Uid::from_raw(user.uid))?;
+        thread::set_capabilities(
+            None,
+            CapabilitySets { effective: kept, permitted: kept, inheritable: kept },
+        )?;
+        if !kept.is_empty() {
+            thread::configure_capability_in_ambient_set(kept, true)?;
+        }
+        spawn_unblocked(process)
+    };
+    std::thread::scope(|scope| {
+        let thread = std::thread::Builder::new().spawn_scoped(scope, spawn)?;
+        thread
+            .join()
+            .unwrap_or_else(|_| Err(io::Error::other("the thread that starts the process has panicked")))
+    })
 }
 
 /// Replaces the `Child` with a pidfd. The pid cannot be reused in between, because the process is not reaped until the

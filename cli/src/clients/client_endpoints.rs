@@ -4,6 +4,7 @@ use std::path::Path;
 
 use forest_core::cluster_record::ExternalClientSettings;
 use forest_core::secret::Secret;
+use forest_core::server_config::DEFAULT_MAX_PENDING;
 use forest_core::spec::ClientProtocol;
 use serde_json::json;
 
@@ -24,13 +25,14 @@ impl ClientEndpoints {
         protocol: ClientProtocol,
     ) -> Option<Vec<String>> {
         let port = *clients.listeners.get(&protocol)?;
-        Some(self.0.iter().map(|(host, _)| format_url(url_scheme(protocol), host, port)).collect())
+        Some(self.0.iter().map(|(host, _)| format_url(url_scheme(clients, protocol), host, port)).collect())
     }
 }
 
 /// Returns the scheme of the URLs for `protocol`.
-pub(crate) fn url_scheme(protocol: ClientProtocol) -> &'static str {
+pub(crate) fn url_scheme(clients: &ExternalClientSettings, protocol: ClientProtocol) -> &'static str {
     match protocol {
+        ClientProtocol::WebSocket if clients.websocket_no_tls => "ws",
         ClientProtocol::WebSocket => "wss",
         ClientProtocol::Mqtt => "mqtts",
         ClientProtocol::LeafNodes => "tls",
@@ -47,8 +49,18 @@ pub(crate) fn format_url(scheme: &str, host: &str, port: u16) -> String {
 }
 
 /// Returns the configuration of a nats-server that connects to `urls` as a leaf node, with the nkey `seed`. Without a
-/// `ca_file`, it trusts the CAs of its operating system.
-pub(crate) fn render_leaf_config(urls: &[String], seed: &Secret, ca_file: Option<&Path>) -> Secret {
+/// `ca_file`, it trusts the CAs of its operating system. `max_payload` is that of the forest in bytes, if it is set.
+pub(crate) fn render_leaf_config(
+    urls: &[String],
+    seed: &Secret,
+    ca_file: Option<&Path>,
+    max_payload: Option<u64>,
+) -> Secret {
+    let limits = max_payload.map(|bytes| {
+        let comment = "# A leaf node closes its connection when the forest sends a larger message than it accepts itself.";
+        format!("{comment}\nmax_payload: {bytes}\nmax_pending: {}\n\n", bytes.max(DEFAULT_MAX_PENDING))
+    });
+    let limits = limits.unwrap_or_default();
     let urls = json!(urls);
     let seed = json!(seed.expose());
     let ca_file =
@@ -62,7 +74,7 @@ host: "127.0.0.1"
 # JetStream requests go to the forest. Remove this line if the leaf node has JetStream of its own.
 default_js_domain: {{"$G": ""}}
 
-leafnodes {{
+{limits}leafnodes {{
   remotes: [
     {{
       urls: {urls}

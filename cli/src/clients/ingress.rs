@@ -36,7 +36,7 @@ impl LocatedForest<'_> {
     /// Writes the CA certificate, and for each user whose seed is on this machine a `nats` context and the files for
     /// the other protocols, with the current server addresses.
     ///
-    /// Returns the endpoints and the context names. Both are empty if there is no such user.
+    /// Returns the endpoints and the context names. Both are empty if the forest has no user.
     ///
     /// # Errors
     /// Returns a [`CliError`] if no node accepts external clients, the signed document cannot be read, or a file cannot
@@ -50,18 +50,22 @@ impl LocatedForest<'_> {
         let local_users = keyring.users();
         let users: Vec<&ExternalNatsUser> =
             clients.users.iter().filter(|user| local_users.contains(&user.name)).collect();
-        if users.is_empty() {
+        if clients.users.is_empty() {
             return Ok(Default::default());
         }
         // Update the CA even if no node responds, because the old certificate may no longer be valid.
-        keyring.write_ca(&document.client_ca_bundle())?;
-        keyring.write_supplied_ca(&clients)?;
+        keyring.write_cas(&document)?;
         let endpoints = self.wait_for_endpoints(&clients.hostnames).await?;
         let urls = endpoints.nats_urls().join(",");
         let ca_file = keyring.trusted_ca_path(&clients);
+        let max_payload = document
+            .committed_server_config()
+            .resolve()
+            .ok()
+            .and_then(|options| options.number("max_payload"));
         let mut contexts = Vec::new();
         for user in users {
-            keyring.write_protocol_files(user, &clients, &endpoints)?;
+            keyring.write_protocol_files(user, &clients, &endpoints, max_payload)?;
             contexts.extend(keyring.write_user_context(
                 &user.name,
                 user.inbox().as_str(),

@@ -11,13 +11,14 @@ use forest_core::cluster_record::{ExternalClientSettings, ExternalNatsUser, Nats
 use forest_core::id::ForestId;
 use forest_core::reason::Reason;
 use forest_core::secret::Secret;
-use forest_core::signed_document::UserCredentials;
+use forest_core::signed_document::{ForestDocument, UserCredentials};
 use forest_core::spec::ClientProtocol;
 use nkeys::KeyPair;
 use serde_json::{Value, json};
 
 use crate::atomic_file;
 use crate::clients::client_endpoints::{ClientEndpoints, render_leaf_config};
+use crate::clients::passwords;
 use crate::environment::EnvironmentVariables;
 use crate::error::CliError;
 
@@ -25,9 +26,6 @@ use crate::error::CliError;
 const TEMP_FILE_PREFIX: &str = ".new.";
 /// Number of bytes in an MQTT password, which is written in hexadecimal.
 const MQTT_PASSWORD_BYTES: usize = 16;
-/// The lowest cost that bcrypt allows. A random password cannot be guessed at any cost, and a higher one would let
-/// anyone keep a server busy with failed logins.
-const MQTT_PASSWORD_HASH_COST: u32 = 4;
 
 /// The client credentials of one forest on this machine: nkey seeds, the CA certificate and `nats` CLI contexts.
 pub(crate) struct ClientCredentialStore {
@@ -123,6 +121,14 @@ impl ClientCredentialStore {
         public_key_of(&key).map(Some)
     }
 
+    /// Returns whether this machine has a seed with which `user` can log in.
+    ///
+    /// # Errors
+    /// Fails like [`Self::read_public_key`].
+    pub(crate) fn has_seed_of(&self, user: &ExternalNatsUser) -> Result<bool, CliError> {
+        Ok(self.read_public_key(&user.name)?.is_some_and(|local| user.keys().any(|key| *key == local)))
+    }
+
     /// Generates an nkey for a user, saves the seed, and returns the public key.
     pub(crate) fn generate_key(&self, name: &NatsUserName) -> Result<PublicNkey, CliError> {
         let key = KeyPair::new_user();
@@ -142,11 +148,8 @@ impl ClientCredentialStore {
     /// hash of the MQTT password, so that a machine without the seed can enable MQTT later.
     pub(crate) fn generate_credentials(&self, name: &NatsUserName) -> Result<UserCredentials, CliError> {
         let key = self.generate_key(name)?;
-        let password = mqtt_password(&self.read_seed(name)?);
-        let hash = bcrypt::hash(password.expose(), MQTT_PASSWORD_HASH_COST).map_err(|err| {
-            CliError::new(Reason::LocalState, format!("failed to hash the MQTT password of {name}: {err}"))
-        })?;
-        Ok(UserCredentials { key, mqtt_password_hash: Some(hash) })
+        let hash = passwords::hash(name, &mqtt_password(&self.read_seed(name)?))?;
+        Ok(UserCredentials { generated_key: Some(key), mqtt_password_hash: Some(hash), password_hash: None })
     }
 
     /// Reads a user's nkey seed.
@@ -156,29 +159,32 @@ impl ClientCredentialStore {
         Ok(Secret::from(text).expose().trim().into())
     }
 
-    /// Writes the files that `user` needs for the enabled protocols.
+    /// Writes the files that `user` needs for the enabled protocols. `max_payload` is that of the servers, in bytes.
     pub(crate) fn write_protocol_files(
         &self,
         user: &ExternalNatsUser,
         clients: &ExternalClientSettings,
         endpoints: &ClientEndpoints,
+        max_payload: Option<u64>,
     ) -> Result<(), CliError> {
         let seed = self.read_seed(&user.name)?;
-        if clients.admits(user, ClientProtocol::Mqtt) {
+        if clients.admits(user, ClientProtocol::Mqtt) && user.spec.has_generated_key() {
             atomic_file::replace(&self.mqtt_password_path(&user.name), mqtt_password(&seed).expose())?;
         }
         if clients.admits(user, ClientProtocol::LeafNodes)
             && let Some(urls) = endpoints.urls(clients, ClientProtocol::LeafNodes)
         {
-            let config = render_leaf_config(&urls, &seed, self.trusted_ca_path(clients).as_deref());
+            let config =
+                render_leaf_config(&urls, &seed, self.trusted_ca_path(clients).as_deref(), max_payload);
             atomic_file::replace(&self.leaf_config_path(&user.name), config.expose())?;
         }
         Ok(())
     }
 
-    /// Writes the CA of the operator's own certificate, if there is one.
-    pub(crate) fn write_supplied_ca(&self, clients: &ExternalClientSettings) -> Result<(), CliError> {
-        let ca_pem = clients.certificate.as_ref().and_then(|supplied| supplied.ca.as_deref());
+    /// Writes the forest's CA, and that of the operator's own certificate if there is one.
+    pub(crate) fn write_cas(&self, document: &ForestDocument) -> Result<(), CliError> {
+        self.write_ca(&document.client_ca_bundle())?;
+        let ca_pem = document.supplied_certificate.as_ref().and_then(|supplied| supplied.ca.as_deref());
         ca_pem.map_or(Ok(()), |ca_pem| atomic_file::replace(&self.supplied_ca_path(), ca_pem))
     }
 
@@ -223,25 +229,24 @@ impl ClientCredentialStore {
         Ok(Some(context))
     }
 
-    /// Deletes a user's nkey seed and the files derived from it. Deleting the last user also removes the forest's key
-    /// directory.
+    /// Deletes a user's nkey seed and the files derived from it. The CA stays, because other users may have no seed here.
     pub(crate) fn delete_user(&self, name: &NatsUserName) -> Result<(), CliError> {
         let context = Some(self.context_path(&self.context_name(name)))
             .filter(|path| has_description(path, &self.description(Some(name))));
         [self.mqtt_password_path(name), self.leaf_config_path(name), self.seed_path(name)]
             .into_iter()
             .chain(context)
-            .try_for_each(|path| remove_file_if_exists(&path))?;
-        if self.users().is_empty() { atomic_file::remove_dir_if_exists(&self.dir) } else { Ok(()) }
+            .try_for_each(|path| remove_file_if_exists(&path))
     }
 
-    /// Deletes the nkey seeds and `nats` CLI contexts of all users, and the context for local clients.
+    /// Deletes the CA, the nkey seeds and `nats` CLI contexts of all users, and the context for local clients.
     pub(crate) fn delete_all(&self) -> Result<(), CliError> {
         let local = self.context_path(self.forest.as_str());
         if has_description(&local, &self.description(None)) {
             remove_file_if_exists(&local)?;
         }
-        self.users().iter().try_for_each(|name| self.delete_user(name))
+        self.users().iter().try_for_each(|name| self.delete_user(name))?;
+        atomic_file::remove_dir_if_exists(&self.dir)
     }
 
     /// Returns the users whose nkey seeds are on this machine, sorted by name.

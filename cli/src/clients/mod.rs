@@ -3,5 +3,6 @@
 pub(crate) mod client_endpoints;
 pub(crate) mod ingress;
 pub(crate) mod keyring;
+pub(crate) mod passwords;
 pub(crate) mod supplied_certificate;
 pub(crate) mod url_check;

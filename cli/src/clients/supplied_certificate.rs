@@ -7,18 +7,22 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use forest_core::ca::SuppliedCertificate;
+use forest_core::http;
 use forest_core::secret::Secret;
 use forest_core::signed_document::ForestDocument;
 use forest_core::spec::{CertificateFilesSpec, ClientsSpec};
 use jiff::Timestamp;
-use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::ServerCertVerifier as _;
+use rustls::client::{WebPkiServerVerifier, verify_server_name};
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use rustls::server::ParsedCertificate;
 use rustls::sign::CertifiedKey;
-use rustls::{CertificateError, RootCertStore};
+use rustls::{CertificateError, ClientConfig, OtherError, RootCertStore};
+use webpki::EndEntityCert;
 
 use crate::error::CliError;
+use crate::system_roots;
 
 const CERTIFICATE_BEGIN: &str = "-----BEGIN CERTIFICATE-----";
 const CERTIFICATE_END: &str = "-----END CERTIFICATE-----";
@@ -49,15 +53,57 @@ pub(crate) fn load_supplied_certificate(
     let chain = read_certificates(&files.cert_file)?;
     let key = read_file(&files.key_file)?;
     let ca = files.ca_file.as_deref().map(read_certificates).transpose()?;
+    let ca = ca.or_else(|| is_self_signed(&chain).then(|| chain.clone()));
     // The expiry of the certificate in use must not block unrelated changes.
     if stored.is_some_and(|stored| stored.chain == chain && stored.key == key && stored.ca == ca) {
         return Ok(stored.cloned());
     }
-    let not_after = verify(&chain, &key, ca.as_deref(), &desired.hostnames).map_err(|problem| {
-        let path = files.cert_file.display();
-        CliError::usage(format!("clients.certificate: cannot use {path}: {problem}; nothing was changed"))
-    })?;
-    Ok(Some(SuppliedCertificate { chain, key, ca, not_after }))
+    let (not_before, not_after) =
+        verify(&chain, &key, ca.as_deref(), &desired.hostnames).map_err(|problem| {
+            let path = files.cert_file.display();
+            CliError::usage(format!("clients.certificate: cannot use {path}: {problem}; nothing was changed"))
+        })?;
+    Ok(Some(SuppliedCertificate { chain, key, ca, not_before, not_after }))
+}
+
+/// Returns the CA certificates that the external clients of `document` need, or `None` if operating systems trust the servers.
+pub(crate) fn client_ca(document: &ForestDocument) -> Option<String> {
+    document
+        .supplied_certificate
+        .as_ref()
+        .map_or_else(|| Some(document.client_ca_bundle()), |supplied| supplied.ca.clone())
+}
+
+/// Returns the TLS configuration of a client that trusts the ingress servers of `document`.
+pub(crate) fn client_tls_config(document: &ForestDocument) -> ClientConfig {
+    http::install_crypto_provider();
+    let supplied = document.supplied_certificate.as_ref();
+    let ca = client_ca(document);
+    // rustls has no other way to accept a self-signed certificate that is marked as a CA.
+    let self_signed = supplied.filter(|supplied| is_self_signed(&supplied.chain));
+    let pinned =
+        self_signed.and_then(|supplied| http::pinned_tls_config(parse_pem(&supplied.chain).first()?).ok());
+    pinned.unwrap_or_else(|| {
+        ClientConfig::builder().with_root_certificates(root_store(ca.as_deref())).with_no_client_auth()
+    })
+}
+
+/// Returns whether the first certificate in the PEM text `chain` is its own issuer.
+pub(crate) fn is_self_signed(chain: &str) -> bool {
+    let chain = parse_pem(chain);
+    let certificate = chain.first().and_then(|certificate| EndEntityCert::try_from(certificate).ok());
+    certificate.is_some_and(|certificate| certificate.subject() == certificate.issuer())
+}
+
+fn parse_pem(text: &str) -> Vec<CertificateDer<'static>> {
+    CertificateDer::pem_slice_iter(text.as_bytes()).flatten().collect()
+}
+
+/// Returns the certificates in `ca`, or without it those of the operating system.
+fn root_store(ca: Option<&str>) -> RootCertStore {
+    let mut roots = RootCertStore::empty();
+    roots.add_parsable_certificates(ca.map_or_else(|| system_roots::certificates().to_vec(), parse_pem));
+    roots
 }
 
 /// Returns whether this machine has the certificate or its key. The paths of a spec file have been made absolute, so a
@@ -86,58 +132,97 @@ enum CertificateProblem {
     NoCertificate,
     #[error("key_file contains no private key in PEM format, or only one with a passphrase")]
     NoKey,
-    #[error("key_file does not contain its private key ({0})")]
-    WrongKey(rustls::Error),
+    #[error(
+        "not every client supports the type of its key; use ECDSA with P-256 or P-384, or RSA with 2048 to 4096 bits"
+    )]
+    UnsupportedKey,
+    #[error("key_file does not contain its private key")]
+    WrongKey,
+    #[error(
+        "it has no subject alternative name, and clients ignore the common name; with openssl, add `-addext \
+         subjectAltName=DNS:NAME` or `IP:ADDRESS`"
+    )]
+    NoAlternativeName,
+    #[error("it is marked as a CA, but is not in ca_file itself; issue one with `basicConstraints=CA:FALSE`")]
+    MarkedAsCa,
     #[error("no trusted CA has issued it; add the intermediate certificates to it, or set ca_file to its CA")]
     UnknownIssuer,
     #[error("clients that connect to {host} would reject it: {cause}")]
     Rejected { host: String, cause: rustls::Error },
 }
 
-/// Verifies a certificate for each of `hosts`, and returns the time at which it expires.
+/// Verifies a certificate for each of `hosts`, and returns the times at which its validity starts and ends.
 fn verify(
     chain: &str,
     key: &Secret,
     ca: Option<&str>,
     hosts: &[String],
-) -> Result<Timestamp, CertificateProblem> {
+) -> Result<(Option<Timestamp>, Timestamp), CertificateProblem> {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let chain =
-        CertificateDer::pem_slice_iter(chain.as_bytes()).collect::<Result<Vec<_>, _>>().unwrap_or_default();
+    let chain = parse_pem(chain);
     let (certificate, intermediates) = chain.split_first().ok_or(CertificateProblem::NoCertificate)?;
     let key =
         PrivateKeyDer::from_pem_slice(key.expose().as_bytes()).map_err(|_| CertificateProblem::NoKey)?;
-    CertifiedKey::from_der(chain.clone(), key, &provider).map_err(CertificateProblem::WrongKey)?;
+    let key = provider.key_provider.load_private_key(key).map_err(|_| CertificateProblem::UnsupportedKey)?;
+    // Any other error concerns the certificate itself, and is explained below.
+    if let Err(rustls::Error::InconsistentKeys(_)) = CertifiedKey::new(chain.clone(), key).keys_match() {
+        return Err(CertificateProblem::WrongKey);
+    }
 
-    let mut roots = RootCertStore::empty();
-    match ca {
-        Some(ca) => roots.add_parsable_certificates(CertificateDer::pem_slice_iter(ca.as_bytes()).flatten()),
-        None => roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs),
-    };
-    let verifier = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider)
+    let verifier = WebPkiServerVerifier::builder_with_provider(Arc::new(root_store(ca)), provider)
         .build()
         .map_err(|_| CertificateProblem::UnknownIssuer)?;
+    let is_trusted_itself = ca.is_some_and(|ca| parse_pem(ca).contains(certificate));
     let verify_at = |host: &str, time| -> Result<(), rustls::Error> {
         let name = ServerName::try_from(host).map_err(|_| rustls::Error::UnsupportedNameType)?;
-        verifier.verify_server_cert(certificate, intermediates, &name, &[], time).map(drop)
+        match verifier.verify_server_cert(certificate, intermediates, &name, &[], time) {
+            // `openssl req -x509` marks a certificate as a CA, which Go, OpenSSL and browsers accept. The dates have been
+            // checked before that mark.
+            Err(err)
+                if is_trusted_itself && webpki_cause(&err) == Some(&webpki::Error::CaUsedAsEndEntity) =>
+            {
+                verify_server_name(&ParsedCertificate::try_from(certificate)?, &name)
+            }
+            result => result.map(drop),
+        }
     };
     for host in hosts {
-        verify_at(host, UnixTime::now()).map_err(|cause| match cause {
-            rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer) => {
-                CertificateProblem::UnknownIssuer
-            }
-            cause => CertificateProblem::Rejected { host: host.clone(), cause },
-        })?;
+        verify_at(host, UnixTime::now()).map_err(|cause| explain_rejection(host, cause))?;
     }
-    // rustls reveals the end of the validity period only in the error for a later time.
-    let end_of_time = UnixTime::since_unix_epoch(Duration::MAX);
-    let not_after = match hosts.first().map(|host| verify_at(host, end_of_time)) {
-        Some(Err(rustls::Error::InvalidCertificate(CertificateError::ExpiredContext {
-            not_after, ..
-        }))) => Timestamp::UNIX_EPOCH.checked_add(Duration::from_secs(not_after.as_secs())).ok(),
+    // rustls reveals each end of the validity period only in the error for a time beyond it.
+    let limit_towards = |since_epoch| match verify_at(hosts.first()?, UnixTime::since_unix_epoch(since_epoch))
+    {
+        Err(rustls::Error::InvalidCertificate(
+            CertificateError::ExpiredContext { not_after: limit, .. }
+            | CertificateError::NotValidYetContext { not_before: limit, .. },
+        )) => Timestamp::UNIX_EPOCH.checked_add(Duration::from_secs(limit.as_secs())).ok(),
         _ => None,
     };
-    Ok(not_after.unwrap_or(Timestamp::MAX))
+    Ok((limit_towards(Duration::ZERO), limit_towards(Duration::MAX).unwrap_or(Timestamp::MAX)))
+}
+
+fn explain_rejection(host: &str, cause: rustls::Error) -> CertificateProblem {
+    match (&cause, webpki_cause(&cause)) {
+        (rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer), _) => {
+            CertificateProblem::UnknownIssuer
+        }
+        (
+            rustls::Error::InvalidCertificate(CertificateError::NotValidForNameContext { presented, .. }),
+            _,
+        ) if presented.is_empty() => CertificateProblem::NoAlternativeName,
+        // Version 1 has no extensions.
+        (_, Some(webpki::Error::UnsupportedCertVersion)) => CertificateProblem::NoAlternativeName,
+        (_, Some(webpki::Error::CaUsedAsEndEntity)) => CertificateProblem::MarkedAsCa,
+        _ => CertificateProblem::Rejected { host: host.to_owned(), cause },
+    }
+}
+
+/// Returns the cause of a rejection for which rustls has no error of its own.
+fn webpki_cause(error: &rustls::Error) -> Option<&webpki::Error> {
+    let rustls::Error::InvalidCertificate(CertificateError::Other(OtherError(cause))) = error else {
+        return None;
+    };
+    cause.downcast_ref()
 }
 
 #[cfg(test)]

@@ -7,6 +7,7 @@ mod handshake;
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 use std::time::Duration;
 
 use forest_core::address::{IpAddressScope, NodeAddress};
@@ -14,13 +15,16 @@ use forest_core::health::HealthStatus;
 use forest_core::id::ForestId;
 use forest_core::reason::Reason;
 use forest_core::signed_document::ForestDocument;
+use forest_core::spec::ClientProtocol;
 use futures::future::{join_all, select_ok};
 use ipnet::IpNet;
 use tokio::net::{TcpStream, lookup_host};
+use tokio_rustls::TlsConnector;
 
-use self::handshake::{ClientHandshake, tls_connector};
+use self::handshake::ClientHandshake;
 use crate::clients::client_endpoints::{format_url, url_scheme};
 use crate::clients::ingress::client_endpoints;
+use crate::clients::supplied_certificate::client_tls_config;
 use crate::observe::doctor::DoctorFinding;
 use crate::registry_client::RegistryClient;
 use crate::sanitize;
@@ -104,11 +108,7 @@ impl ClientUrlReport {
 /// Returns the URLs of all protocols that `morpheus user add` prints or writes to a file.
 fn ingress_urls(document: &ForestDocument, probes: &[NodeProbeResult]) -> Vec<ClientUrl> {
     let clients = document.clients();
-    let ca_pem = match &clients.certificate {
-        Some(supplied) => supplied.ca.clone(),
-        None => Some(document.client_ca_bundle()),
-    };
-    let tls = tls_connector(ca_pem.as_deref());
+    let tls = TlsConnector::from(Arc::new(client_tls_config(document)));
     let allowed_sources: Option<Vec<IpNet>> =
         clients.from.as_ref().map(|networks| networks.iter().filter_map(|text| text.parse().ok()).collect());
     let nodes =
@@ -119,10 +119,15 @@ fn ingress_urls(document: &ForestDocument, probes: &[NodeProbeResult]) -> Vec<Cl
     for (host, nats_port) in endpoints.unwrap_or_default().0 {
         let listeners = clients.listeners.iter().map(|(protocol, port)| (Some(*protocol), *port));
         urls.extend([(None, nats_port)].into_iter().chain(listeners).map(|(protocol, port)| ClientUrl {
-            text: format_url(protocol.map_or("tls", url_scheme), &host, port),
+            text: format_url(protocol.map_or("tls", |protocol| url_scheme(&clients, protocol)), &host, port),
             host: host.clone(),
             port,
-            handshake: ClientHandshake::Ingress(protocol, tls.clone()),
+            handshake: match protocol {
+                Some(ClientProtocol::WebSocket) if clients.websocket_no_tls => {
+                    ClientHandshake::PlainWebSocket
+                }
+                _ => ClientHandshake::Ingress(protocol, tls.clone()),
+            },
             allowed_sources: allowed_sources.clone(),
         }));
     }

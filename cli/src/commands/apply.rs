@@ -6,11 +6,12 @@ use clap::Args;
 use forest_core::binary::EngineKind;
 use forest_core::id::NodeId;
 use forest_core::reason::Reason;
+use forest_core::signed_document::ForestDocument;
 use forest_core::spec::{EngineSpec, ForestSpec, MachineProviderKind};
+use forest_core::streams::format_name_list;
 use forest_core::yaml::{self, ConfigError};
 
 use crate::args::{DataSafetyArgs, EngineEnvAndFileArgs, NodeBinaryAndMachineArgs, TimeoutArg};
-use crate::clients::keyring::ClientCredentialStore;
 use crate::clients::supplied_certificate::has_local_files;
 use crate::commands::change::{
     Change, ChangeReport, ChangeResult, ChangeSource, NewForestInputs, UpgradeInputs,
@@ -23,6 +24,8 @@ use crate::machines::dispatch::{self, CliCommandContext, ForestAccess, OpenedFor
 use crate::machines::unmanaged;
 use crate::observe::state::ObservedForest;
 use crate::plan::settings::enforces_local_users;
+use crate::plan::summary::ChangeAction;
+use crate::shell_quote;
 use crate::ui::{CliCommandResult, format_node_list};
 
 /// Arguments of `morpheus apply`.
@@ -30,6 +33,7 @@ use crate::ui::{CliCommandResult, format_node_list};
 #[command(after_help = "Examples:
   morpheus apply -f grove.yaml --dry-run
   morpheus apply -f grove.yaml
+  morpheus apply -f grove.yaml --check
   morpheus apply -f grove.yaml --prune --yes")]
 pub struct ApplySpecArgs {
     /// The forest spec, or - for standard input
@@ -38,7 +42,10 @@ pub struct ApplySpecArgs {
     /// Show the plan, and change nothing
     #[arg(long)]
     pub dry_run: bool,
-    /// Allow the removal of nodes and users that the spec does not have
+    /// Like --dry-run, but fail if the forest differs from the spec
+    #[arg(long, conflicts_with = "dry_run")]
+    pub check: bool,
+    /// Allow the removal of nodes, users, accounts and declared streams that the spec no longer has
     #[arg(long)]
     pub prune: bool,
     /// With --prune: remove nodes even if they are dead
@@ -83,6 +90,9 @@ pub(super) async fn run(
         return Err(CliError::new(Reason::NameTaken, message));
     }
     if existing.is_some() {
+        if !operation.spec.operators.is_empty() {
+            dispatch::accept_signers(name, &operation.spec.operator_keys(), cx)?;
+        }
         return cx.with_forest(name.as_str(), ForestAccess::Sign, |forest| operation.run(forest, cx)).await;
     }
     let config = super::plant::load_config(cx)?;
@@ -124,7 +134,8 @@ impl ApplyOperation<'_> {
     }
 
     fn options(&self) -> ExecutionOptions {
-        let ApplySpecArgs { dry_run, accept_data_loss, timeout, .. } = *self.args;
+        let ApplySpecArgs { dry_run, check, accept_data_loss, timeout, .. } = *self.args;
+        let dry_run = dry_run || check;
         // A new node gets the first of the machines that is not a node yet.
         let binaries = NodeBinaryAndMachineArgs {
             machines: self.spec.machines.clone(),
@@ -137,9 +148,18 @@ impl ApplyOperation<'_> {
     async fn apply(&self, mut change: Change<'_>) -> Result<CliCommandResult, CliError> {
         let cx = change.executor.cx;
         change.source = ChangeSource::File { prune: self.args.prune };
+        self.check_operators(&mut change)?;
         match change.target.is_planting() {
             true => self.edit_new_forest(&mut change).await?,
             false => self.edit_existing_forest(&mut change).await?,
+        }
+        change.target.apply_declarations(&change.observed)?;
+        let generated = users_without_key(&change.target.document);
+        if !generated.is_empty() {
+            change.target.summary.notes.push(format!(
+                "only this machine gets the generated keys of {}; in CI, give each user `keys` or a `password` instead",
+                format_name_list(&generated)
+            ));
         }
         if self.spec.backup.is_some() && self.spec.backup != change.observed.document.spec.backup {
             change.target.summary.notes.push(backup_key_notice(cx.config_path, cx.env));
@@ -148,15 +168,70 @@ impl ApplyOperation<'_> {
         if let Some(error) = unconfirmed_nodes_error(&change.observed, report.result) {
             report.fail(error);
         }
+        if self.args.check && report.result == ChangeResult::Planned {
+            let message = format!(
+                "forest {0} differs from the spec; run `morpheus apply -f {1}`, or update the file from `morpheus export {0}`",
+                self.spec.name,
+                shell_quote::quote(&self.args.file.to_string_lossy())
+            );
+            report.error = Some(CliError::new(Reason::SpecDrift, message));
+        }
         if report.result == ChangeResult::Applied {
             let id = &self.spec.name;
             report.add_line(&match change.target.is_planting() {
                 true => format!("{id} is ready{}", client_hint(&change.executor.forest).await),
                 false => format!("forest {id} now matches the spec"),
             });
-            self.add_client_advice(&change.observed.document.spec, &mut report, cx);
+            self.add_client_advice(&change.observed.document.spec, &mut report);
         }
         Ok(report.into_result())
+    }
+
+    /// Refuses a list of operators that differs from the forest's. A new forest gets the list, which must include this
+    /// machine's key.
+    fn check_operators(&self, change: &mut Change<'_>) -> Result<(), CliError> {
+        let forest = &self.spec.name;
+        let listed = self.spec.operator_keys();
+        if listed.is_empty() {
+            return Ok(());
+        }
+        let problem = if change.executor.is_new {
+            for (name, key) in &self.spec.operators {
+                change.target.summary.add(
+                    ChangeAction::Add,
+                    format!("operators.{name}"),
+                    format!("{key} may sign and read all secrets"),
+                );
+            }
+            let own = change.executor.forest.provider.registry_client().own_key()?;
+            if own.is_some_and(|own| listed.contains(own.public_key())) {
+                return Ok(());
+            }
+            "lacks this machine's key; add the output of `morpheus operator key` to it".to_owned()
+        } else {
+            let current = &change.observed.document.operators;
+            let added = listed
+                .iter()
+                .filter(|key| !current.contains(key))
+                .map(|key| format!("`morpheus operator add {forest} {key}`"));
+            let removed = current
+                .iter()
+                .filter(|key| !listed.contains(key))
+                .map(|key| format!("`morpheus operator remove {forest} {key}`"));
+            let commands: Vec<_> = added.chain(removed).collect();
+            if commands.is_empty() {
+                return Ok(());
+            }
+            format!(
+                "differs from the keys that the nodes of {forest} pin; update it from `morpheus operator list {forest}`, or have \
+                 an operator run {}",
+                commands.join(" and ")
+            )
+        };
+        Err(CliError::new(
+            Reason::OperatorKey,
+            format!("the list under `operators` {problem}; nothing was changed"),
+        ))
     }
 
     async fn edit_new_forest(&self, change: &mut Change<'_>) -> Result<(), CliError> {
@@ -198,16 +273,14 @@ impl ApplyOperation<'_> {
             .await
     }
 
-    /// Says where the keys of the users are that the spec `before` did not have, and how to get changed URLs.
-    fn add_client_advice(&self, before: &ForestSpec, report: &mut ChangeReport, cx: &CliCommandContext<'_>) {
+    /// Says how the users connect that the spec `before` did not have, and how to get changed URLs.
+    fn add_client_advice(&self, before: &ForestSpec, report: &mut ChangeReport) {
         let forest = &self.spec.name;
-        if let Ok(keyring) = ClientCredentialStore::for_forest(forest, cx.env) {
-            for name in self.spec.users.keys().filter(|name| !before.users.contains_key(*name)) {
-                report.add_line(&format!(
-                    "user:     {name} has the key {}; `morpheus user add {forest} {name}` shows how to connect",
-                    keyring.seed_path(name).display()
-                ));
-            }
+        let earlier_users = before.users();
+        for name in self.spec.users().into_keys().filter(|name| !earlier_users.contains_key(name)) {
+            report.add_line(&format!(
+                "user:     `morpheus user show {forest} {name}` shows how to connect as {name}"
+            ));
         }
         if report
             .plan
@@ -216,10 +289,16 @@ impl ApplyOperation<'_> {
             .any(|change| change.subject.starts_with("clients.") && change.subject != "clients.local_users")
         {
             report.add_line(&format!(
-                "clients:  `morpheus user add {forest} NAME` prints and tests the URLs for a user"
+                "clients:  `morpheus user add {forest} NAME` updates a user's files and tests its URLs"
             ));
         }
     }
+}
+
+/// Returns the users of `target` whose keys are yet to be generated.
+fn users_without_key(target: &ForestDocument) -> Vec<String> {
+    let users = target.spec.users().into_keys();
+    users.filter(|name| !target.user_credentials.contains_key(*name)).map(ToString::to_string).collect()
 }
 
 /// Returns why the forest is not known to match the spec, although the plan had this `result`. A node that ignores the

@@ -26,6 +26,7 @@ use crate::observe::state::{ObservedForest, is_listed_by_peers};
 use crate::plan::summary::{ChangeAction, PlanSummary};
 use crate::plan::{self, Operation, Plan, Target, limits};
 use crate::registry_client::require_closed;
+use crate::ui::progress::ProgressReporter;
 use crate::ui::table::render_table;
 use crate::ui::{CliCommandResult, Ui, print_stderr};
 
@@ -64,7 +65,7 @@ pub(super) struct ChangeReport {
     pub(super) cost: Option<MonthlyCost>,
     /// The results that only this command reports, or `null`. `morpheus schema` lists the schemas.
     pub(super) details: Value,
-    /// The reason for the result `refused` or `failed`, and otherwise `null`.
+    /// The reason for the result `refused` or `failed`, the drift that `apply --check` has found, and otherwise `null`.
     #[serde(serialize_with = "serialize_error")]
     #[schemars(with = "Option<ReportedError>")]
     pub(super) error: Option<CliError>,
@@ -165,11 +166,20 @@ impl<'a> Change<'a> {
     /// Returns the plan, after all of its checks. It changes no node.
     pub(super) async fn plan(&mut self) -> Result<Plan, CliError> {
         let document = &self.target.document;
-        if let Some(desired) = &document.server_rollout.target
-            && self.target.rolls_server_config
-            && limits::may_lower(&document.committed_server_config(), desired)
+        let rollout = document.server_rollout.target.as_ref().filter(|_| self.target.rolls_server_config);
+        if rollout.is_some_and(|desired| limits::may_lower(&document.committed_server_config(), desired))
+            || !self.target.is_planting()
+                && limits::lowers_account_limit(&self.observed.document.spec, &document.spec)
         {
             self.observed.streams = Some(self.executor.read_streams().boxed_local().await?);
+        }
+        if let Some(request) = self.target.declaration_comparison() {
+            let forest = &self.executor.forest;
+            let compare = async {
+                let node = forest.select_working_node("compare the declared streams").await?;
+                forest.call(&node, request, &mut ProgressReporter::silent()).await
+            };
+            self.observed.declarations = Some(compare.boxed_local().await);
         }
         let mut plan = plan::plan(&self.target, &self.observed)?;
         self.executor

@@ -1,19 +1,24 @@
 //! `morpheus export`: prints the spec of a forest, in the form that `morpheus apply` reads.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
 use forest_core::binary::{EngineKind, Sha256};
 use forest_core::engine_files::EngineFiles;
 use forest_core::reason::Reason;
+use forest_core::rpc::ExportDeclarations;
+use forest_core::signed_document::ForestDocument;
+use forest_core::yaml::to_yaml;
 
 use crate::atomic_file;
 use crate::error::CliError;
 use crate::machines::dispatch::OpenedForest;
 use crate::observe::state::ObservedForest;
+use crate::plan::declarations::remaining_nodes;
 use crate::plan::members;
 use crate::ui::CliCommandResult;
-use forest_core::yaml::to_yaml;
+use crate::ui::progress::ProgressReporter;
 
 /// The directory next to an exported spec that holds NimsForest's files.
 const FILES_DIR: &str = "files";
@@ -22,6 +27,7 @@ const FILES_DIR: &str = "files";
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   morpheus export grove > grove.yaml
+  morpheus export grove --streams > grove.yaml
   morpheus export grove --dir grove
   morpheus export grove --json")]
 pub struct ExportSpecArgs {
@@ -30,6 +36,9 @@ pub struct ExportSpecArgs {
     /// Write the spec and NimsForest's files to this new or empty directory
     #[arg(long, value_name = "DIR")]
     pub dir: Option<PathBuf>,
+    /// Declare all existing streams, buckets and durable consumers as they are now, so that `apply` adopts them
+    #[arg(long)]
+    pub streams: bool,
 }
 
 impl ExportSpecArgs {
@@ -40,6 +49,13 @@ impl ExportSpecArgs {
         forest.provider.registry_client().require_unsealed(&observed.document)?;
         members::write_spec(&mut observed.document, &forest.nodes.machines);
         let mut spec = observed.document.spec.clone();
+        if self.streams {
+            let node = forest.select_working_node("read the streams").await?;
+            let request =
+                ExportDeclarations { spec: spec.into(), nodes: remaining_nodes(&observed.document) };
+            spec = forest.call(&node, request, &mut ProgressReporter::silent()).await?;
+        }
+        spec.operators = name_operators(&observed.document);
         // A node can also be upgraded through its own agent, which cannot sign the spec.
         if spec.engine.kind == Some(EngineKind::NatsServer) {
             let running = observed.server_versions().pop_last();
@@ -63,6 +79,17 @@ impl ExportSpecArgs {
         };
         Ok(CliCommandResult::new(&spec, output.trim_end()))
     }
+}
+
+/// Returns the operators' keys under the names that the stored spec gives them, or else under a part of the key. A sole
+/// operator is listed only if the spec has a list.
+fn name_operators(ForestDocument { operators, spec, .. }: &ForestDocument) -> BTreeMap<String, String> {
+    let name = |key: String| {
+        let stored = spec.operators.iter().find(|(_, listed)| **listed == key);
+        (stored.map_or_else(|| format!("operator-{:.8}", key.to_lowercase()), |(name, _)| name.clone()), key)
+    };
+    let is_listed = operators.len() > 1 || !spec.operators.is_empty();
+    operators.iter().filter(|_| is_listed).map(ToString::to_string).map(name).collect()
 }
 
 /// Writes the text of the `spec` and the `files` to `dir`, and returns the output for people.

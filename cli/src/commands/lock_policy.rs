@@ -20,7 +20,7 @@ impl Command {
             // It takes the lock over, after it has closed the routes.
             Self::Revoke(_) => TakeOver("revoke"),
             Self::Admit(args) => unless(args.dry_run, "admit"),
-            Self::Apply(args) => unless(args.dry_run, "apply"),
+            Self::Apply(args) => unless(args.dry_run || args.check, "apply"),
             Self::Grow(args) => unless(args.dry_run, "grow"),
             Self::Rebalance(args) => unless(args.dry_run, "rebalance"),
             Self::Repair(args) => unless(args.safety.dry_run, "repair"),

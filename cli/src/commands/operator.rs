@@ -257,10 +257,12 @@ impl ForestOperatorCommand {
     fn edit_keys(&self, document: &mut ForestDocument) -> Result<(), CliError> {
         match self {
             Self::Add { key, .. } if !document.operators.contains(key) => {
-                document.operators.push(key.clone());
+                document.set_operators(document.operators.iter().chain([key]).cloned().collect());
             }
             Self::Remove { key, .. } if document.operators.contains(key) => {
-                document.operators.retain(|operator| operator != key);
+                document.set_operators(
+                    document.operators.iter().filter(|operator| *operator != key).cloned().collect(),
+                );
                 mark_roots_exposed(document)?;
             }
             _ => {}

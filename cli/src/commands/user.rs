@@ -1,32 +1,37 @@
 //! `morpheus user`: manages the users that external clients connect as.
 //!
-//! Each user has an nkey. The public key is stored in the forest's signed document, which all agents watch. The seed stays on
-//! the operator's machine.
+//! The signed document, which all agents watch, holds only public keys and the hashes of passwords. A generated seed stays
+//! on the operator's machine.
 
 mod connection;
 pub(super) mod output;
 pub(super) mod permissions;
+mod snippets;
 
 use std::net::IpAddr;
 
 use clap::{Args, Subcommand};
-use forest_core::cluster_record::ExternalNatsUser as UserEntry;
-use forest_core::cluster_record::{ExternalClientSettings, NatsUserName, UserPermissions};
+use forest_core::account::DEFAULT_ACCOUNT;
+use forest_core::cluster_record::{ExternalClientSettings, ExternalNatsUser, NatsUserName};
 use forest_core::health::{HealthCheckName, HealthReport};
 use forest_core::id::ForestId;
 use forest_core::reason::Reason;
-use forest_core::spec::{ANY_NETWORK, ForestSpec, UserSpec};
+use forest_core::spec::{ANY_NETWORK, ForestSpec, SubjectPermissions, UserProtocol, UserSpec};
+use forest_core::yaml::{ConfigProblem, to_yaml};
 use ipnet::IpNet;
 
 use crate::clients::keyring::ClientCredentialStore;
+use crate::clients::passwords;
+use crate::clients::supplied_certificate::{client_ca, client_tls_config};
 use crate::commands::change::{Change, ChangeReport};
 use crate::commands::user::connection::{
-    ConnectionDetails, ConnectionTestResults, find_unreachable_listeners,
+    ConnectionDetails, ConnectionTestResults, TestLogin, find_unreachable_listeners,
 };
 use crate::commands::user::output::{
-    UserAddOutput, UserFromOutput, UserListEntry, UserListOutput, UserShowOutput,
+    UserAddOutput, UserDetails, UserFromOutput, UserListEntry, UserListOutput, UserShowOutput,
 };
-use crate::commands::user::permissions::UserPermissionArgs;
+use crate::commands::user::permissions::UserSpecArgs;
+use crate::environment::EnvironmentVariables;
 use crate::error::CliError;
 use crate::execute::{ExecutionOptions, Executor};
 use crate::machines::dispatch::{CliCommandContext, OpenedForest};
@@ -37,15 +42,15 @@ use crate::ui::{CliCommandResult, pluralize};
 /// Arguments of `morpheus user`.
 #[derive(Debug, Subcommand)]
 #[command(after_help = "Examples:
-  morpheus user add grove shop
+  morpheus user add grove shop --publish 'orders.>'
   morpheus user list grove")]
 pub enum UserCommand {
     /// Add a user with its own key, or change a user's permissions
     ///
-    /// A new user is unrestricted unless you pass permission flags, and then it gets only what they grant. An existing user
-    /// keeps its key and its permissions, and each flag changes only its own part.
-    Add(UserAddArgs),
-    /// Show a user's permissions and public key
+    /// A new user gets only what the flags grant. An existing user keeps its login and its permissions, and each flag
+    /// replaces only its own part.
+    Add(Box<UserAddArgs>),
+    /// Show a user's permissions, the URLs, the CA and the code that connects as the user
     #[command(after_help = "Examples:\n  morpheus user show grove shop")]
     Show {
         /// Name of the forest
@@ -91,16 +96,20 @@ pub enum UserCommand {
 /// Arguments of `morpheus user add`.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
-  morpheus user add grove shop
-  morpheus user add grove shop --publish 'orders.>' --subscribe 'orders.status.*'")]
+  morpheus user add grove app --unrestricted
+  morpheus user add grove shop --publish 'orders.>' --subscribe 'orders.status.*'
+  morpheus user add grove billing --consume ORDERS/billing --kv config=read")]
 pub struct UserAddArgs {
     /// Name of the forest
     pub forest: String,
     /// Name of the user
     #[arg(value_name = "NAME")]
     pub user: NatsUserName,
+    /// The account under `accounts` of the spec (default: the user's current one, or else the default account)
+    #[arg(long, value_name = "NAME")]
+    account: Option<String>,
     #[command(flatten)]
-    permissions: UserPermissionArgs,
+    spec: UserSpecArgs,
     /// Do not log in as the user to test the connection
     #[arg(long)]
     no_test: bool,
@@ -126,9 +135,8 @@ impl UserCommand {
     /// Returns whether the subcommand leaves the forest as it is.
     pub(super) fn is_read_only(&self) -> bool {
         match self {
-            Self::Add(UserAddArgs { dry_run, .. })
-            | Self::Remove { dry_run, .. }
-            | Self::From { dry_run, .. } => *dry_run,
+            Self::Add(add) => add.dry_run,
+            Self::Remove { dry_run, .. } | Self::From { dry_run, .. } => *dry_run,
             Self::Show { .. } | Self::List { .. } => true,
         }
     }
@@ -136,8 +144,8 @@ impl UserCommand {
     /// Returns the name of the forest that the subcommand applies to.
     pub fn forest(&self) -> &str {
         match self {
-            Self::Add(UserAddArgs { forest, .. })
-            | Self::Show { forest, .. }
+            Self::Add(add) => &add.forest,
+            Self::Show { forest, .. }
             | Self::List { forest }
             | Self::Remove { forest, .. }
             | Self::From { forest, .. } => forest,
@@ -156,9 +164,7 @@ impl UserCommand {
             Self::List { .. } => {
                 Ok(list_users(&record.id, &provider.registry_client().read_signed(&record.id)?.clients()))
             }
-            Self::Show { user, .. } => {
-                show_user(&record.id, &provider.registry_client().read_signed(&record.id)?.clients(), user)
-            }
+            Self::Show { user, .. } => show_user(&opened, user, cx.env).await,
             Self::Add(add) => add.run(open().await?).await,
             Self::Remove { user, .. } => remove_user(open().await?, user).await,
             Self::From { networks, .. } => {
@@ -168,129 +174,177 @@ impl UserCommand {
     }
 }
 
+/// Makes the stored spec with `edit` the target.
+fn edit_spec(change: &mut Change<'_>, edit: impl FnOnce(&mut ForestSpec)) -> Result<(), CliError> {
+    let document = &change.observed.document;
+    let mut spec = document.spec.clone();
+    edit(&mut spec);
+    change.target.set_settings(spec, document.supplied_certificate.clone(), &change.observed)
+}
+
 /// Edits the stored spec, and runs the change.
 async fn apply_edit(
     change: &mut Change<'_>,
     edit: impl FnOnce(&mut ForestSpec),
 ) -> Result<ChangeReport, CliError> {
-    let document = &change.observed.document;
-    let mut spec = document.spec.clone();
-    edit(&mut spec);
-    change.target.set_settings(spec, document.supplied_certificate.clone(), &change.observed)?;
+    edit_spec(change, edit)?;
     change.run().await
 }
 
+fn remove_from_accounts(spec: &mut ForestSpec, name: &str) {
+    spec.accounts_mut().for_each(|account| account.users.retain(|user, _| user.as_str() != name));
+}
+
+/// Checks the users of `spec` by the rules for a file.
+fn validate_users(spec: &ForestSpec) -> Result<(), CliError> {
+    let mut users_only = ForestSpec::new(spec.name.clone());
+    users_only.default_account.clone_from(&spec.default_account);
+    users_only.accounts.clone_from(&spec.accounts);
+    let problem = to_yaml(&users_only).ok().and_then(|text| ForestSpec::parse(&text).err());
+    problem.map_or(Ok(()), |ConfigProblem { key, message, remedy, .. }| {
+        Err(CliError::usage(format!("{key} {message}; {remedy}; nothing was changed")))
+    })
+}
+
 impl UserAddArgs {
-    /// Reports the new permissions of a user whose seed is on another machine.
-    fn report_permissions(&self, forest: &ForestId, user: &UserEntry) -> CliCommandResult {
-        let warnings = self.permissions.warnings(&user.permissions);
-        let mut text = format!(
-            "{} keeps its key, which is not on this machine\naccess:   {}\ninbox:    {}",
-            user.name,
-            permissions::summary(&user.permissions),
-            user.inbox()
-        );
-        text.extend(warnings.iter().map(|warning| format!("\nwarning:  {warning}")));
-        let output = UserAddOutput {
-            forest_id: forest.as_str(),
-            user: user.name.as_str(),
-            connection: None,
-            tested_servers: Vec::new(),
-            context: None,
-            inbox_prefix: user.inbox().as_str().to_owned(),
-            permissions: user.permissions.listing(),
-            warnings,
-        };
-        CliCommandResult::new(&output, text)
+    fn edit_target(&self, change: &mut Change<'_>) -> Result<(), CliError> {
+        let before = &change.observed.document.spec.clone();
+        let existing = before.users().get(&self.user).copied();
+        let account =
+            self.account.as_deref().or(existing.map(|(account, _)| account)).unwrap_or(DEFAULT_ACCOUNT);
+        if before.account(account).is_none() {
+            let names: Vec<_> = before.all_accounts().map(|(name, _)| name).collect();
+            return Err(CliError::usage(format!(
+                "forest {} has no account {account}; use one of {}, or add it under `accounts` in the spec",
+                before.name,
+                names.join(", ")
+            )));
+        }
+        let user = self.spec.apply(existing.map(|(_, user)| user))?;
+        edit_spec(change, |spec| {
+            remove_from_accounts(spec, self.user.as_str());
+            spec.account_mut(account).and_then(|account| account.users.insert(self.user.clone(), user));
+        })?;
+        validate_users(&change.target.document.spec)?;
+        // The flag asks for the variable's value, so the stored password does not stand in for a missing one.
+        change.set_passwords(&ForestSpec::new(before.name.clone()), |name| {
+            *name == self.user && self.spec.password_env.is_some()
+        })
+    }
+
+    /// Returns the secret with which this machine can test the connection of `user`, if it has one and is asked to.
+    fn test_login(
+        &self,
+        user: &ExternalNatsUser,
+        keyring: &ClientCredentialStore,
+        env: &EnvironmentVariables,
+    ) -> Result<Option<TestLogin>, CliError> {
+        if self.no_test || !user.spec.may_use(UserProtocol::Nats) {
+            return Ok(None);
+        }
+        if keyring.has_seed_of(user)? {
+            return Ok(Some(TestLogin::Seed(keyring.read_seed(&user.name)?)));
+        }
+        let password = self.spec.password_env.as_ref().and_then(|variable| env.get(variable)).map(Into::into);
+        Ok(password
+            .filter(|value| !passwords::is_hash(value))
+            .map(|password| TestLogin::Password(user.name.clone(), password)))
     }
 
     async fn run(&self, mut change: Change<'_>) -> Result<CliCommandResult, CliError> {
         let id = &change.observed.document.forest.clone();
-        let keyring = &ClientCredentialStore::for_forest(id, change.executor.cx.env)?;
+        let env = change.executor.cx.env;
+        let keyring = &ClientCredentialStore::for_forest(id, env)?;
         let name = &self.user;
-        let existing = change.observed.document.clients().user(name.as_str()).cloned();
-        let local_key = keyring.read_public_key(name)?;
-        let permissions = self.permissions.apply(existing.as_ref().map(|user| &user.permissions))?;
-        // Permissions can be changed from any machine, but only one that has the seed can say how to connect.
-        let without_seed = existing.as_ref().filter(|user| local_key.as_ref() != Some(&user.key));
-        if let Some(user) = without_seed
-            && user.permissions == permissions
-            && !self.permissions.changes_any_list()
+        self.edit_target(&mut change)?;
+        // Without any change, the operator is likely to expect a key.
+        if let Some(user) = change.observed.document.clients().user(name.as_str())
+            && user.spec.has_generated_key()
+            && !keyring.has_seed_of(user)?
+            && change.target.document.spec.users() == change.observed.document.spec.users()
+            && !self.spec.has_grants()
         {
             return Err(missing_seed_error(id, user));
         }
-        let set_user = |spec: &mut ForestSpec| {
-            spec.users.insert(name.clone(), UserSpec::from(&permissions));
-        };
-        let report = apply_edit(&mut change, set_user).await?;
+        let report = change.run().await?;
         // While only some nodes lag behind, the user can connect to the others.
         let is_lagging = report.error.as_ref().is_some_and(|error| error.reason == Reason::NotHealthy);
         if !report.has_succeeded() && !is_lagging {
             return Ok(report.into_result());
         }
-        let Executor { forest, document: updated, .. } = &change.executor;
-        let user = require_user(&updated.clients(), name)?;
-        if without_seed.is_some() {
-            return Ok(report.with_output(self.report_permissions(id, &user)));
-        }
+        let Executor { forest, document, .. } = &change.executor;
+        let clients = document.clients();
+        let user = require_user(&clients, name)?;
         let (endpoints, contexts) = match forest.write_client_contexts(keyring).await {
             Err(_) if is_lagging => return Ok(report.into_result()),
             result => result?,
         };
         let context = contexts.into_iter().find(|context| *context == keyring.context_name(name));
-        let clients = updated.clients();
-        let connection = ConnectionDetails::new(id, &clients, &user, &endpoints, keyring);
-        let test = match self.no_test {
-            true => ConnectionTestResults::default(),
-            false => connection.test(&keyring.read_seed(name)?).await,
+        let connection = ConnectionDetails::new(id, &clients, &user, &endpoints, keyring)?;
+        let login = self.test_login(&user, keyring, env)?;
+        let test = match &login {
+            Some(login) => connection.test(login, &client_tls_config(document)).await,
+            None => ConnectionTestResults::default(),
         };
         let tested_servers = test.working_urls();
-        let headline = match tested_servers.is_empty() {
-            true => format!("{name} is a user of {id}, but its connection is not confirmed"),
-            false => format!("{name} can connect to {id} as an external client"),
+        let mut details = UserDetails::new(id.as_str(), &user, Some(&connection));
+        details.warnings.extend(test.failures());
+        let headline = if tested_servers.is_empty() {
+            format!("{name} is a user of {id}, but its connection is not confirmed")
+        } else {
+            details.warnings.extend(find_unreachable_listeners(&clients, &endpoints).await);
+            format!("{name} can connect to {id} as an external client")
         };
-        let access = permissions::summary(&user.permissions);
-        let mut text = format!("{headline}\n{}\naccess:   {access}", connection.render(name));
-        if user.permissions.allow_lists().is_some() {
-            text.push_str(&format!("\ninbox:    {} (set this as the client's inbox prefix)", user.inbox()));
-        }
-        let mut warnings = [self.permissions.warnings(&user.permissions), test.failures()].concat();
-        if !tested_servers.is_empty() {
-            warnings.extend(find_unreachable_listeners(&clients, &endpoints).await);
-        }
-        text.extend(warnings.iter().map(|warning| format!("\nwarning:  {warning}")));
-        if !self.no_test {
+        let mut lines = vec![headline, render_details(&details)];
+        if login.is_some() {
             let urls = pluralize(endpoints.nats_urls().len(), "URL");
-            text.push_str(&format!("\ntested:   logged in at {} of {urls}", tested_servers.len()));
+            lines.push(format!("tested:   logged in at {} of {urls}", tested_servers.len()));
         }
-        if let Some(context) = &context {
-            let example = match user.permissions {
-                UserPermissions::Unrestricted => "pub hello world",
-                UserPermissions::Limited(_) => "rtt",
-                UserPermissions::System => "server report jetstream",
-            };
-            text.push_str(&format!("\ntry:      nats --context {context} {example}"));
-        }
-        let output = UserAddOutput {
-            forest_id: id.as_str(),
-            user: name.as_str(),
-            connection: Some(connection),
-            tested_servers,
-            context,
-            inbox_prefix: user.inbox().as_str().to_owned(),
-            permissions: user.permissions.listing(),
-            warnings,
+        let example = match user.spec {
+            UserSpec { unrestricted: true, .. } => "pub hello world",
+            UserSpec { system: true, .. } => "server report jetstream",
+            _ => "rtt",
         };
-        Ok(report.with_output(CliCommandResult::new(&output, text).with_error(test.error(id, &clients))))
+        lines.extend(context.as_ref().map(|context| format!("try:      nats --context {context} {example}")));
+        lines.push(format!(
+            "code:     `morpheus user show {id} {name}` prints it for Python, Node.js, Go and Rust"
+        ));
+        let output = UserAddOutput { details, tested_servers, context };
+        Ok(report.with_output(
+            CliCommandResult::new(&output, lines.join("\n")).with_error(test.error(id, &clients)),
+        ))
     }
 }
 
+/// Renders how a user connects and what it may do, with the warnings.
+fn render_details(details: &UserDetails<'_>) -> String {
+    let UserDetails { user, account, connection, inbox_prefix, permissions: spec, warnings, .. } = details;
+    let mut lines = Vec::from_iter(connection.map(|connection| connection.render(user)));
+    lines.extend(
+        spec.password_variable()
+            .map(|variable| format!("login:    {user}, with the password that was in {variable}")),
+    );
+    lines.extend((*account != DEFAULT_ACCOUNT).then(|| format!("account:  {account}")));
+    lines.push(format!("access:   {}", permissions::summary(spec)));
+    lines.extend(
+        spec.is_limited()
+            .then(|| format!("inbox:    {inbox_prefix} (set this as the client's inbox prefix)")),
+    );
+    lines.extend(permissions::hint(spec).map(|hint| format!("note:     {hint}")));
+    lines.extend(warnings.iter().map(|warning| format!("warning:  {warning}")));
+    lines.join("\n")
+}
+
+fn format_networks(networks: Option<&[String]>) -> String {
+    networks.map_or_else(|| "any address".to_owned(), |networks| networks.join(", "))
+}
+
 /// Reports that the user's key was created on another machine.
-fn missing_seed_error(forest: &ForestId, user: &UserEntry) -> CliError {
+fn missing_seed_error(forest: &ForestId, user: &ExternalNatsUser) -> CliError {
     let name = &user.name;
     let message = format!(
-        "user {name} already exists, and its seed is not on this machine; to replace its key and keep its permissions, run \
-         `morpheus user remove {forest} {name}`, then `{}`",
+        "user {name} already exists, and its seed is not on this machine; `morpheus user show {forest} {name}` shows all \
+         else; to replace its key and keep its permissions, run `morpheus user remove {forest} {name}`, then `{}`",
         permissions::add_command(forest, user)
     );
     CliError::new(Reason::NameTaken, message)
@@ -308,21 +362,21 @@ async fn remove_user(mut change: Change<'_>, name: &str) -> Result<CliCommandRes
     if !names.iter().any(|known| known == name) && !has_local_key && !is_unconfirmed {
         return Err(CliError::not_found(Reason::UserUnknown, name, &names));
     }
-    let mut report =
-        apply_edit(&mut change, |spec| spec.users.retain(|user, _| user.as_str() != name)).await?;
+    let mut report = apply_edit(&mut change, |spec| remove_from_accounts(spec, name)).await?;
     if !report.is_approved() || change.executor.document.clients().user(name).is_some() {
         return Ok(report.into_result());
     }
     // The key is still on this machine if another machine removed the user.
     user.map_or(Ok(()), |user| keyring.delete_user(&user))?;
     report.text = match report.error {
-        None => format!("revoked user {name} and deleted its key from this machine"),
+        None if has_local_key => format!("revoked user {name} and deleted its key from this machine"),
+        None => format!("revoked user {name}"),
         Some(_) => format!("removed user {name}, but not all nodes have revoked its access yet"),
     };
-    // Keys are replaced by `remove` and `add`, and a plain `add` would create an unrestricted user.
+    // Generated keys are replaced by `remove` and `add`.
     if let Some(removed) = clients.users.iter().find(|user| user.name.as_str() == name) {
         let command = permissions::add_command(id, removed);
-        report.add_line(&format!("to add it again with a new key and the same permissions: {command}"));
+        report.add_line(&format!("to add it again with the same permissions: {command}"));
     }
     Ok(report.into_result())
 }
@@ -349,8 +403,7 @@ async fn set_allowed_networks(
     }
     let forest = &change.executor.forest;
     let id = &forest.record.id;
-    let allowed_from =
-        networks.as_ref().map_or_else(|| "any address".to_owned(), |networks| networks.join(", "));
+    let allowed_from = format_networks(networks.as_deref());
     let mut text = format!(
         "clients of {id} may connect from {allowed_from}; the nodes update their firewalls within seconds"
     );
@@ -371,63 +424,75 @@ async fn set_allowed_networks(
 }
 
 /// Returns the user called `name`, or an error that lists the forest's users.
-fn require_user(clients: &ExternalClientSettings, name: &NatsUserName) -> Result<UserEntry, CliError> {
+fn require_user(clients: &ExternalClientSettings, name: &NatsUserName) -> Result<ExternalNatsUser, CliError> {
     clients.user(name.as_str()).cloned().ok_or_else(|| {
         let names: Vec<String> = clients.users.iter().map(|user| user.name.to_string()).collect();
         CliError::not_found(Reason::UserUnknown, name.as_str(), &names)
     })
 }
 
-/// Runs `user show`.
-fn show_user(
-    forest: &ForestId,
-    clients: &ExternalClientSettings,
+/// Runs `user show`. It writes the files that it names, so that the snippets work on any operator's device.
+async fn show_user(
+    opened: &OpenedForest,
     name: &NatsUserName,
+    env: &EnvironmentVariables,
 ) -> Result<CliCommandResult, CliError> {
-    let user = require_user(clients, name)?;
-    let allowed_from = clients.from.clone();
-    let warnings = permissions::warnings(&user.permissions);
-    let mut text = format!(
-        "user:     {name}\n\
-         nkey:     {}\n\
-         access:   {}\n\
-         inbox:    {}\n\
-         from:     {}",
-        user.key,
-        permissions::summary(&user.permissions),
-        user.inbox(),
-        allowed_from.as_ref().map_or_else(|| "any address".to_owned(), |networks| networks.join(", "))
-    );
-    text.extend(warnings.iter().map(|warning| format!("\nwarning:  {warning}")));
-    let output = UserShowOutput {
-        forest_id: forest.as_str(),
-        user: name.as_str(),
-        nkey: user.key.as_str(),
-        permissions: user.permissions.listing(),
-        inbox_prefix: user.inbox().as_str().to_owned(),
-        from: allowed_from,
-        warnings,
-    };
-    Ok(CliCommandResult::new(&output, text))
+    let id = &opened.record.id;
+    let document = opened.provider.registry_client().read_signed(id)?;
+    let clients = document.clients();
+    let user = require_user(&clients, name)?;
+    let keyring = &ClientCredentialStore::for_forest(id, env)?;
+    let written = opened.locate().await.write_client_contexts(keyring).await;
+    let connection =
+        written.and_then(|(endpoints, _)| ConnectionDetails::new(id, &clients, &user, &endpoints, keyring));
+    let mut details = UserDetails::new(id.as_str(), &user, connection.as_ref().ok());
+    details
+        .warnings
+        .extend(connection.as_ref().err().map(|error| format!("the URLs are not known: {error}")));
+    let mut lines = vec![format!("user:     {name}")];
+    lines.extend(details.keys.iter().map(|key| format!("nkey:     {key}")));
+    lines.push(format!("from:     {}", format_networks(clients.from.as_deref())));
+    lines.push(render_details(&details));
+    if let Some(SubjectPermissions { publish, subscribe }) = &details.subjects {
+        for (heading, subjects) in [
+            ("may publish to", &publish.allow),
+            ("may not publish to", &publish.deny),
+            ("may subscribe to", &subscribe.allow),
+            ("may not subscribe to", &subscribe.deny),
+        ] {
+            lines
+                .extend((!subjects.is_empty()).then(|| format!("\n{heading}:\n  {}", subjects.join("\n  "))));
+        }
+    }
+    let ca = client_ca(&document);
+    let snippets = connection.as_ref().ok().map(|connection| connection.snippets(&user));
+    lines.extend(ca.as_ref().map(|ca| format!("\n{}", ca.trim_end())));
+    lines.extend(snippets.as_ref().map(|snippets| format!("\n{}", snippets.render().trim_end())));
+    let output = UserShowOutput { details, from: clients.from.as_deref(), ca, snippets };
+    Ok(CliCommandResult::new(&output, lines.join("\n")))
 }
 
 fn list_users(forest: &ForestId, clients: &ExternalClientSettings) -> CliCommandResult {
-    let users = clients
-        .users
-        .iter()
-        .map(|user| UserListEntry { name: user.name.as_str(), permissions: user.permissions.listing() });
+    let users = clients.users.iter().map(|user| UserListEntry {
+        name: user.name.as_str(),
+        account: &user.account,
+        permissions: &user.spec,
+    });
     let output =
         UserListOutput { forest_id: forest.as_str(), users: users.collect(), from: clients.from.as_deref() };
     if clients.users.is_empty() {
         let text = format!("forest {forest} has no users; add one with `morpheus user add {forest} NAME`");
         return CliCommandResult::new(&output, text);
     }
-    let rows =
-        clients.users.iter().map(|user| vec![user.name.to_string(), permissions::summary(&user.permissions)]);
-    let allowed_from =
-        clients.from.as_ref().map_or_else(|| "any address".to_owned(), |networks| networks.join(", "));
-    let text =
-        format!("{}\nclients may connect from {allowed_from}", render_table(&["user", "permissions"], rows));
+    let rows = clients
+        .users
+        .iter()
+        .map(|user| vec![user.name.to_string(), user.account.clone(), permissions::summary(&user.spec)]);
+    let allowed_from = format_networks(clients.from.as_deref());
+    let text = format!(
+        "{}\nclients may connect from {allowed_from}",
+        render_table(&["user", "account", "permissions"], rows)
+    );
     CliCommandResult::new(&output, text)
 }
 

@@ -57,6 +57,9 @@ summary.notes.push(note.to_owned());
                 Operation::RemoveNodes(removal) => self.check_removal(removal, registry).await?,
                 Operation::Rescue(lost) => _ = self.find_rescuer(lost).await?,
                 Operation::Task(task) => self.check_task(task, summary).await?,
+                Operation::ApplySettings { changes_accounts: true, .. } => {
+                    self.check_accounts(document).await?
+                }
                 Operation::ApplySettings { .. }
                 | Operation::DeliverDocument { .. }
                 | Operation::CleanUp(_)
@@ -98,6 +101,16 @@ summary.notes.push(note.to_owned());
         };
         order.write_target(target)?;
         Ok(self.inputs.order.insert(order).quote())
+    }
+
+    /// Has the nats-server of one node check the accounts of `target`. It knows further rules, as against cycles of imports.
+    async fn check_accounts(&self, target: &ForestDocument) -> Result<(), CliError> {
+        let node = self.forest.select_working_node("check the accounts").await?;
+        if self.forest.host(&node).is_ok() {
+            let config = self.document.server_config_of(&node).with_accounts_of(&target.spec);
+            self.forest.call(&node, rpc::CheckOptions(config), &mut ProgressReporter::silent()).await?;
+        }
+        Ok(())
     }
 
     /// Checks that each node can be commanded, and that its own nats-server and agent.yaml accept new options.

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use forest_core::reason::Reason;
+use forest_core::server_config::{ServerConfigProgress, ServerConfigState};
 use forest_core::signed_document::ForestDocument;
 use forest_core::wait::Poller;
 
@@ -29,10 +30,18 @@ impl Executor<'_> {
         revoked: Option<&str>,
         changes_ports: bool,
         changes_local_users: bool,
+        changes_accounts: bool,
         progress: &mut ProgressReporter,
     ) -> Result<(), CliError> {
-        let problem =
-            wait_for_nodes(&self.forest, &self.document, revoked, changes_local_users, progress).await;
+        let problem = wait_for_nodes(
+            &self.forest,
+            &self.document,
+            revoked,
+            changes_local_users,
+            changes_accounts,
+            progress,
+        )
+        .await;
         // A node that does not confirm must not keep a network that was removed from being locked out.
         if changes_ports {
             self.forest.provider.machines.reconcile(&self.forest.record, &[]).await?;
@@ -50,6 +59,7 @@ async fn wait_for_nodes(
     document: &ForestDocument,
     revoked: Option<&str>,
     changes_local_users: bool,
+    changes_accounts: bool,
     progress: &mut ProgressReporter,
 ) -> Option<CliError> {
     let restarts: Duration = forest.nodes.targets.iter().map(|_| RESTART_TIMEOUT_PER_NODE).sum();
@@ -74,7 +84,11 @@ async fn wait_for_nodes(
                 report.signed_document.as_ref().is_some_and(|read| read.counter < document.counter);
             let awaits_firewall =
                 changes_local_users && !report.ignores_spec && !enforces_local_users(&report, &document.spec);
-            if is_behind || awaits_firewall || !has_loaded_clients(&report, document) {
+            let has_reloaded = |loaded: ServerConfigProgress| {
+                loaded.counter >= document.counter && loaded.state == ServerConfigState::Applied
+            };
+            let awaits_engine = changes_accounts && !report.server_config.is_some_and(has_reloaded);
+            if is_behind || awaits_firewall || awaits_engine || !has_loaded_clients(&report, document) {
                 pending.push(format!("{}: {}", target.node, describe_worst_check(&report)));
                 progress.set_status(target.node.as_str(), "applying the change");
                 let (kind, cause) = classify_wait(Ok(&report), &describe_worst_check(&report));

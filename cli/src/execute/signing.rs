@@ -39,7 +39,8 @@ impl Executor<'_> {
         if self.is_new {
             self.create_document().await?;
             target.counter = self.document.counter;
-            target.operators.clone_from(&self.document.operators);
+            let listed = target.spec.operator_keys();
+            target.operators = if listed.is_empty() { self.document.operators.clone() } else { listed };
             target.root.clone_from(&self.document.root);
         } else {
             // A successor of a replayed document would bring back the users and operators that were removed since.
@@ -76,7 +77,9 @@ impl Executor<'_> {
             document.clone_from(&target);
             Ok(())
         })?;
-        for name in self.document.spec.users.keys().filter(|name| !signed.spec.users.contains_key(*name)) {
+        for name in
+            self.document.user_credentials.keys().filter(|name| !signed.user_credentials.contains_key(*name))
+        {
             ClientCredentialStore::for_forest(id, self.cx.env)?.delete_user(name)?;
         }
         self.document = signed;
@@ -217,8 +220,8 @@ change(document);
     /// Creates the keys of added users on this machine. A user that was removed earlier gets a new key too, because the
     /// old one may have been stolen.
     fn create_user_keys(&self, target: &mut ForestDocument) -> Result<(), CliError> {
-        for name in target.spec.users.keys() {
-            if !target.user_credentials.contains_key(name) {
+        for (name, (_, user)) in target.spec.users() {
+            if user.has_generated_key() && !target.user_credentials.contains_key(name) {
                 let keyring = ClientCredentialStore::for_forest(&target.forest, self.cx.env)?;
                 target.user_credentials.insert(name.clone(), keyring.generate_credentials(name)?);
             }

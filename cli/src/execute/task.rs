@@ -8,13 +8,16 @@ use forest_core::reason::Reason;
 use forest_core::rpc;
 use forest_core::spec::MachineProviderKind;
 use forest_core::streams::BalancePlan;
+use forest_core::streams::declared::RemovedDeclaration;
 use forest_core::streams::restore::PlannedStreamRestore;
 use forest_core::streams::verification::{StreamVerification, VerificationReport};
+use futures::future::try_join_all;
 
 use crate::error::CliError;
 use crate::execute::{ExecutionResults, Executor};
 use crate::machines::{NodeOutcome, unmanaged_share_accounts_error};
 use crate::observe::report::{ClientCaBundleReport, PerNodeCommandResult};
+use crate::plan::declarations::comparison_request;
 use crate::plan::summary::PlanSummary;
 use crate::plan::task::Task;
 use crate::sanitize;
@@ -64,6 +67,7 @@ impl Executor<'_> {
         let forest = &self.forest;
         let machines = &forest.provider.machines;
         match task {
+            Task::ApplyDeclarations(removed) => self.apply_declarations(removed, progress).await?,
             Task::Promote(node) => {
                 let request = rpc::Promote { wait: self.restart_timeout() };
                 self.results.tasks.switchover = Some(forest.call(node, request, progress).await?);
@@ -105,6 +109,30 @@ impl Executor<'_> {
             }
         }
         Ok(())
+    }
+
+    /// Has one node change the streams, and waits until a client of any node that responds can reach them.
+    async fn apply_declarations(
+        &self,
+        removed: &[RemovedDeclaration],
+        progress: &mut ProgressReporter,
+    ) -> Result<(), CliError> {
+        let forest = &self.forest;
+        let node = forest.select_working_node("apply the declared streams").await?;
+        let planned = comparison_request(&self.document, removed);
+        progress.set_status(node.as_str(), "applying the declared streams");
+        forest
+            .call(&node, rpc::ApplyDeclarations { planned, accepted: self.announced.clone() }, progress)
+            .await?;
+        progress.clear();
+        let reports = forest.nodes.targets.iter().zip(forest.health_reports().await);
+        let responding =
+            reports.filter(|(_, report)| report.as_ref().is_ok_and(|report| report.leader.is_some()));
+        let waits = responding.map(async |(target, _)| {
+            let request = rpc::AwaitDeclaredStreams(self.document.spec.clone().into());
+            forest.call(&target.node, request, &mut ProgressReporter::silent()).await
+        });
+        try_join_all(waits).await.map(drop)
     }
 
     async fn repair_replicas(

@@ -6,6 +6,7 @@ use forest_core::id::{ForestId, NodeId};
 use forest_core::reason::Reason;
 use forest_core::registry::{Registry, SharedDocument as _};
 use forest_core::secret::Secret;
+use forest_core::signed_document::OperatorPublicKey;
 use forest_core::spec::MachineProviderKind;
 use futures::FutureExt as _;
 use schemars::JsonSchema;
@@ -483,6 +484,23 @@ pub(crate) fn find_forest(
     }
     let registry = open_configured_registry(cx)?.map(|client| client.read_or_empty()).transpose()?;
     Ok(registry.as_ref().and_then(find))
+}
+
+/// Makes this machine accept the document of the forest `id` if one of `keys` has signed it.
+///
+/// # Errors
+/// Fails like [`RegistryClient::accept_signers`], or if the configuration is invalid.
+pub(crate) fn accept_signers(
+    id: &ForestId,
+    keys: &[OperatorPublicKey],
+    cx: &CliCommandContext<'_>,
+) -> Result<(), CliError> {
+    match open_local_provider(cx.config_path, cx.env)? {
+        Some(local) if !local.nodes_with_directory(id).is_empty() => {
+            local.registry_client.accept_signers(id, keys)
+        }
+        _ => open_configured_registry(cx)?.map_or(Ok(()), |client| client.accept_signers(id, keys)),
+    }
 }
 
 fn summarize_forests(registry: &Registry) -> Vec<ForestListing> {

@@ -11,6 +11,7 @@ use forest_core::reason::Reason;
 use forest_core::registry::Registry;
 use forest_core::signed_document::{ForestDocument, Membership};
 use forest_core::streams::StreamInventory;
+use forest_core::streams::declared::DeclarationPlan;
 use forest_core::version::NatsVersion;
 
 use crate::error::CliError;
@@ -27,6 +28,10 @@ pub(crate) struct ObservedForest {
     pub(crate) nodes: BTreeMap<NodeId, ObservedNode>,
     /// The streams and consumers. They are read only if a limit is to be checked against them.
     pub(crate) streams: Option<StreamInventory>,
+    /// The comparison of the target's declarations with the servers. It is made only if the target applies them.
+    pub(crate) declarations: Option<Result<DeclarationPlan, CliError>>,
+    /// Whether the forest's clients are in `$G`, beside which it can have no account.
+    pub(crate) uses_global_account: bool,
     /// The drift that the provider would repair. It is read only for a repair, because that may take a login to each machine.
     pub(crate) drift: Option<MachineDrift>,
 }
@@ -50,7 +55,14 @@ pub(crate) struct ObservedNode {
 impl ObservedForest {
     /// Returns a forest of which nothing but `document` is known.
     pub(crate) fn new(document: ForestDocument) -> Self {
-        Self { document, nodes: BTreeMap::new(), streams: None, drift: None }
+        Self {
+            document,
+            nodes: BTreeMap::new(),
+            streams: None,
+            declarations: None,
+            uses_global_account: false,
+            drift: None,
+        }
     }
 
     /// Probes the nodes of `forest`. It writes nothing to the share.
@@ -88,7 +100,11 @@ impl ObservedForest {
         let names = forest.record.members.iter().chain(forest.nodes.machines.keys()).chain(&departing);
         let names = names.chain(document.member_keys().keys());
         let nodes = names.map(|node| (node.clone(), observe(node))).collect();
-        Self { nodes, ..Self::new(document) }
+        let uses_global_account = cluster
+            .as_ref()
+            .and_then(|cluster| cluster.record())
+            .is_some_and(|record| !record.has_named_accounts);
+        Self { nodes, uses_global_account, ..Self::new(document) }
     }
 
     /// Returns what is known about `node`, which is nothing if it is yet to be created.

@@ -3,10 +3,12 @@
 //! nats-server accepts such a limit, and the damage shows later: it refuses messages, or does not load the stream or
 //! consumer at its next start. Only a limit that falls is checked, so that a forest above its limit can still be changed.
 
+use forest_core::account::account_of;
 use forest_core::jetstream_config::StoreSizeLimit;
 use forest_core::reason::Reason;
 use forest_core::server_config::{CheckOptionsOutput, ServerConfig};
 use forest_core::size::format_bytes;
+use forest_core::spec::{AccountSpec, ForestSpec, account_key};
 use forest_core::streams::{
     ConsumerSettings, InventoryStream, NodeStoreUsage, ReplicationState, StreamInventory, format_name_list,
 };
@@ -25,6 +27,70 @@ const SERVER_LIMITS: [(&str, FindExcess); 4] = [
     ("max_request_batch", |inventory, limit| consumers_above(inventory, limit, |own| own.max_batch)),
     ("max_ha_assets", nodes_above_group_count),
 ];
+
+/// The limits of an account that a server applies to what it loads or stores. The others only limit creations.
+const ACCOUNT_LIMITS: [(&str, FindExcess); 6] = [
+    ("max_file", |inventory, limit| StoreKind::File.total_above(inventory, limit)),
+    ("max_mem", |inventory, limit| StoreKind::Memory.total_above(inventory, limit)),
+    ("disk_max_stream_bytes", |inventory, limit| StoreKind::File.streams_above(inventory, limit)),
+    ("mem_max_stream_bytes", |inventory, limit| StoreKind::Memory.streams_above(inventory, limit)),
+    ("max_ack_pending", |inventory, limit| consumers_above(inventory, limit, |own| own.max_ack_pending)),
+    ("max_bytes_required", |inventory, _| {
+        let unlimited = inventory.streams.iter().filter(|stream| max_bytes(stream).is_none());
+        unlimited.map(|stream| format!("{} (no max_bytes)", stream.name)).collect()
+    }),
+];
+
+/// Returns whether the limit of an account falls from `current` to `desired`, so that the change needs a stream inventory.
+pub(crate) fn lowers_account_limit(current: &ForestSpec, desired: &ForestSpec) -> bool {
+    lowered_account_limits(current, desired).next().is_some()
+}
+
+/// Checks the limits of accounts that fall from `current` to `desired`.
+///
+/// # Errors
+/// Fails like [`check`].
+pub(crate) fn check_accounts(
+    current: &ForestSpec,
+    desired: &ForestSpec,
+    inventory: &StreamInventory,
+) -> Result<(), CliError> {
+    let mut conflicts = Vec::new();
+    for (account, (key, find_excess), limit) in lowered_account_limits(current, desired) {
+        let mut own = inventory.clone();
+        own.streams.retain(|stream| account_of(&stream.name) == account);
+        let excess = find_excess(&own, limit);
+        if !excess.is_empty() {
+            conflicts.push(format!(
+                "{}.{key} is exceeded by {}",
+                account_key(account, "limits"),
+                format_name_list(&excess)
+            ));
+        }
+    }
+    refuse(&conflicts)
+}
+
+/// Returns each limit that is new or lower in `desired`, with its account and its value. That of a flag is 1.
+fn lowered_account_limits<'a>(
+    current: &'a ForestSpec,
+    desired: &'a ForestSpec,
+) -> impl Iterator<Item = (&'a str, (&'static str, FindExcess), u64)> {
+    let read = |account: &AccountSpec, key: &str| {
+        let limit = &account.api_limits()[key];
+        limit.as_u64().or(limit.as_bool().map(u64::from))
+    };
+    desired.all_accounts().flat_map(move |(name, account)| {
+        ACCOUNT_LIMITS.into_iter().filter_map(move |rule @ (key, _)| {
+            let old = current.account(name).and_then(|account| read(account, key));
+            Some((name, rule, read(account, key).filter(|new| old.is_none_or(|old| *new < old))?))
+        })
+    })
+}
+
+fn max_bytes(stream: &InventoryStream) -> Option<u64> {
+    stream.settings.as_ref()?.max_bytes
+}
 
 /// Returns whether a limit may fall from `current` to `desired`, so that the change needs a stream inventory.
 pub(crate) fn may_lower(current: &ServerConfig, desired: &ServerConfig) -> bool {
@@ -113,6 +179,36 @@ impl StoreKind {
         }
     }
 
+    fn streams(self, inventory: &StreamInventory) -> impl Iterator<Item = &InventoryStream> {
+        inventory.streams.iter().filter(move |stream| stream.uses_memory_storage() == (self == Self::Memory))
+    }
+
+    /// Describes the streams if all of their replicas together hold or reserve more than `limit`, which is in bytes.
+    fn total_above(self, inventory: &StreamInventory, limit: u64) -> Vec<String> {
+        let size = |stream: &InventoryStream| {
+            let bytes = max_bytes(stream).unwrap_or_default().max(stream.contents.unwrap_or_default().bytes);
+            bytes.saturating_mul(stream.replication.configured.desired_for_stream() as u64)
+        };
+        let is_exceeded = self.streams(inventory).map(size).fold(0, u64::saturating_add) > limit;
+        let mut streams: Vec<_> =
+            self.streams(inventory).filter(|stream| is_exceeded && size(stream) > 0).collect();
+        streams.sort_by_key(|stream| std::cmp::Reverse(size(stream)));
+        streams
+            .iter()
+            .map(|stream| format!("{} ({} in all replicas)", stream.name, format_bytes(size(stream))))
+            .collect()
+    }
+
+    /// Describes the streams whose `max_bytes` exceeds `limit`, which is in bytes.
+    fn streams_above(self, inventory: &StreamInventory, limit: u64) -> Vec<String> {
+        let describe = |stream: &InventoryStream| {
+            max_bytes(stream)
+                .filter(|bytes| *bytes > limit)
+                .map(|bytes| format!("{} ({})", stream.name, format_bytes(bytes)))
+        };
+        self.streams(inventory).filter_map(describe).collect()
+    }
+
     /// Says how the streams in `store` exceed `limit`, which is in bytes. It names the largest ones first.
     fn conflict(self, inventory: &StreamInventory, store: &NodeStoreUsage, limit: u64) -> Option<String> {
         let (key, usage) = match self {
@@ -122,11 +218,9 @@ impl StoreKind {
         let node = &store.node_id;
         let mut reserved = 0_u64;
         let mut sizes = Vec::new();
-        for stream in &inventory.streams {
-            if stream.uses_memory_storage() == (self == Self::Memory)
-                && stream.replication.replica_on(node).is_some()
-            {
-                let max_bytes = stream.settings.as_ref().and_then(|settings| settings.max_bytes).unwrap_or(0);
+        for stream in self.streams(inventory) {
+            if stream.replication.replica_on(node).is_some() {
+                let max_bytes = max_bytes(stream).unwrap_or(0);
                 reserved = reserved.saturating_add(max_bytes);
                 sizes.push((max_bytes.max(stream.contents.unwrap_or_default().bytes), &stream.name));
             }

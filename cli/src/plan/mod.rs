@@ -11,6 +11,7 @@
 
 mod admission;
 mod binaries;
+pub(crate) mod declarations;
 pub(crate) mod engine_files;
 pub(crate) mod journal;
 pub(crate) mod limits;
@@ -75,7 +76,7 @@ pub(crate) fn plan(target: &Target, observed: &ObservedForest) -> Result<Plan, C
     planner.repair_keys();
     planner.clean_up();
     planner.rescue()?;
-    planner.apply_settings();
+    planner.apply_settings()?;
     planner.roll_server_config()?;
     // A dead node cannot be upgraded, and no other may restart while the forest is one short.
     let (dead, running): (Vec<_>, Vec<_>) =

@@ -24,6 +24,9 @@ pub(crate) enum Operation {
         changes_ports: bool,
         /// Whether `clients.local_users` changes, which every node must confirm.
         changes_local_users: bool,
+        /// Whether the accounts change, which every engine must load.
+        #[serde(default)]
+        changes_accounts: bool,
     },
     Roll(RollingChange),
     StartNodes(NodeStart),

@@ -4,14 +4,19 @@ use forest_core::binary::EngineKind;
 use forest_core::ca::SuppliedCertificate;
 use forest_core::health::{HealthCheckName, HealthReport, HealthStatus};
 use forest_core::reason::Reason;
+use forest_core::server_config::ServerConfigState;
 use forest_core::signed_document::ForestDocument;
-use forest_core::spec::{EngineSpec, ForestSpec, MachineProviderKind, SpecDifference};
+use forest_core::spec::{
+    EngineSpec, ForestSpec, MachineProviderKind, SpecDifference, SpecDifferenceKind, account_key,
+    format_value,
+};
 use serde_json::Value;
 
+use crate::clients::supplied_certificate::is_self_signed;
 use crate::error::CliError;
 use crate::observe::state::ObservedForest;
 use crate::plan::summary::{ChangeAction, PlannedChange};
-use crate::plan::{Operation, Planner, Target};
+use crate::plan::{Operation, Planner, Target, limits};
 use crate::ui::format_node_list;
 
 /// The keys of a spec that a plan shows as changes to the forest or its nodes.
@@ -37,25 +42,33 @@ impl Target {
         }
         spec.clients.certificate = spec.clients.certificate.map(|files| files.without_directories());
         spec.engine = EngineSpec { version: stored.engine.version, ..spec.engine.without_local_inputs() };
-        self.document.retain_users(|name| spec.users.contains_key(name));
         self.document.supplied_certificate = certificate;
         let ForestSpec { nodes, machines, jetstream, server, .. } = stored;
-        self.document.spec = ForestSpec { nodes, machines, jetstream, server, ..spec };
+        self.document.set_spec(ForestSpec { nodes, machines, jetstream, server, ..spec });
         self.applies_settings = true;
         Ok(())
     }
 }
 
 impl Planner<'_> {
-    pub(super) fn apply_settings(&mut self) {
+    pub(super) fn apply_settings(&mut self) -> Result<(), CliError> {
         if !self.target.applies_settings {
-            return;
+            return Ok(());
         }
         let before = &self.observed.document.spec;
         let after = &self.target.document.spec;
         let mut differences = before.differences(after);
-        differences.retain(|difference| !NODE_KEYS.contains(&difference.key.as_str()));
+        // The list of operators is only checked, so nothing but their names can differ.
+        differences.retain(|SpecDifference { key, .. }| {
+            !NODE_KEYS.contains(&key.as_str()) && !key.starts_with("operators")
+        });
         self.plan.summary.changes.extend(differences.iter().map(describe_difference));
+        self.describe_users();
+        let mut changes_accounts =
+            !self.target.is_planting() && before.account_options() != after.account_options();
+        if changes_accounts {
+            self.check_accounts()?;
+        }
         let mut changes_local_users = before.clients.local_users != after.clients.local_users;
         if changes_local_users && after.clients.local_users.is_some() {
             self.note(
@@ -65,12 +78,14 @@ impl Planner<'_> {
         }
         if !self.target.is_planting() {
             self.describe_ingress();
-        } else if after.users.is_empty() {
+        } else if after.users().is_empty() {
             // The founders start with the document, and only their ingress servers could still be behind.
-            return;
+            return Ok(());
         }
-        let changed = before.users.iter().find(|(name, user)| after.users.get(*name) != Some(*user));
-        let mut revoked_user = changed.map(|(name, _)| name.to_string());
+        let remaining_users = self.target.document.clients().users;
+        let changed =
+            self.observed.document.clients().users.into_iter().find(|user| !remaining_users.contains(user));
+        let mut revoked_user = changed.map(|user| user.name.to_string());
         let mut changes_ports =
             before.clients != after.clients || before.monitoring_from != after.monitoring_from;
         let mut is_needed = !self.plan.summary.changes.is_empty();
@@ -79,11 +94,13 @@ impl Planner<'_> {
                 revoked_user: user,
                 changes_ports: ports,
                 changes_local_users: local_users,
+                changes_accounts: accounts,
             } = earlier
             {
                 revoked_user = revoked_user.or(user.clone());
                 changes_ports |= ports;
                 changes_local_users |= local_users;
+                changes_accounts |= accounts;
                 is_needed = true;
             }
         }
@@ -92,8 +109,76 @@ impl Planner<'_> {
                 revoked_user,
                 changes_ports,
                 changes_local_users,
+                changes_accounts,
             });
         }
+        Ok(())
+    }
+
+    /// Describes the changed passwords, and warns about new permissions that can destroy data.
+    fn describe_users(&mut self) {
+        let (before, after) = (&self.observed.document, &self.target.document);
+        let earlier_users = before.spec.users();
+        for (name, (account, user)) in after.spec.users() {
+            let key = account_key(account, &format!("users.{name}"));
+            let [old, new] =
+                [before, after].map(|document| document.user_credentials.get(name)?.password_hash.as_ref());
+            if old.is_some() && new.is_some() && old != new {
+                self.describe(
+                    ChangeAction::Change,
+                    format!("{key}.password"),
+                    "it has a new value; the user's clients need that",
+                );
+            }
+            if earlier_users.get(name).is_none_or(|(_, earlier)| earlier.publish != user.publish) {
+                self.plan
+                    .summary
+                    .notes
+                    .extend(user.destruction_warning().map(|warning| format!("{key}: {warning}")));
+            }
+        }
+    }
+
+    /// Refuses a change of the accounts that existing streams or a node could not follow.
+    fn check_accounts(&self) -> Result<(), CliError> {
+        let Self { target, observed, .. } = *self;
+        let forest = &observed.document.forest;
+        if let Some(streams) = &observed.streams {
+            limits::check_accounts(&observed.document.spec, &target.document.spec, streams)?;
+        }
+        for node in observed
+            .members()
+            .iter()
+            .filter(|node| observed.node(node).is_registered && !target.leaving.contains(node))
+        {
+            let (reason, problem) = match &observed.node(node).report {
+                // A server that starts without an account never catches up on its streams after a mere reload.
+                None => (
+                    Reason::AgentUnreachable,
+                    format!("does not respond; run `morpheus repair {forest}` first"),
+                ),
+                Some(report) if report.ignores_spec => (
+                    Reason::OperatorKey,
+                    "pins no operator key; run `forest-agent pin` there first".to_owned(),
+                ),
+                Some(report)
+                    if report
+                        .server_config
+                        .is_some_and(|loaded| loaded.state == ServerConfigState::RestartNeeded) =>
+                {
+                    (
+                        Reason::EngineRestartNeeded,
+                        format!("waits for a restart; run `morpheus restart {forest}` first"),
+                    )
+                }
+                Some(_) => continue,
+            };
+            let message = format!(
+                "every server must load a change of the accounts, but {node} {problem}; nothing was changed"
+            );
+            return Err(CliError::new(reason, message));
+        }
+        Ok(())
     }
 
     /// Describes the effects on the ingress servers and their clients.
@@ -102,12 +187,15 @@ impl Planner<'_> {
         let spec = &self.target.document.spec;
         let before = current.clients();
         let after = self.target.document.clients();
-        let has_users = !spec.users.is_empty();
+        let has_users = !spec.users().is_empty();
         if let Some(certificate) =
             after.certificate.as_ref().filter(|_| before.certificate != after.certificate)
         {
             let detail = format!("a new certificate, valid until {}", certificate.not_after);
             self.describe(ChangeAction::Change, "clients.certificate", detail);
+            if is_self_signed(&certificate.chain) {
+                self.note("the certificate is self-signed, so clients need it as their CA; Rust's also need it to have CA:FALSE");
+            }
         }
         // Either change is what an outdated checkout would cause, and the stored key cannot be recovered afterwards.
         if let Some(old) = &before.certificate
@@ -121,7 +209,7 @@ impl Planner<'_> {
             && self.observed.reports().any(|report| !has_loaded_clients(report, current));
         if has_users && !before.users.is_empty() && before.requires_restart_for(&after) {
             self.describe(ChangeAction::Restart, "ingress servers", "external clients reconnect");
-        } else if current.spec.users != spec.users
+        } else if current.spec.users() != spec.users()
             || has_users && before.digest() != after.digest()
             || is_behind
         {
@@ -188,31 +276,28 @@ fn require_same_engine(spec: &ForestSpec, engine: Option<EngineKind>) -> Result<
     Err(CliError::new(Reason::NotSupported, message))
 }
 
-pub(super) fn describe_difference(SpecDifference { key, before, after }: &SpecDifference) -> PlannedChange {
+pub(super) fn describe_difference(
+    SpecDifference { key, kind, before, after }: &SpecDifference,
+) -> PlannedChange {
     let unset = match key.as_str() {
         "backup.every" => "(no scheduled backups)",
         "clients.local_users" => "(every user)",
         _ => "(default)",
     };
     let text = |value: Option<&Value>| value.map_or_else(|| unset.to_owned(), format_value);
-    match (key.starts_with("users."), before.as_ref(), after.as_ref()) {
-        (true, None, after) => PlannedChange::new(ChangeAction::Add, key, text(after)),
-        (true, _, None) => PlannedChange::new(ChangeAction::Remove, key, "its key is revoked"),
+    match (kind, before.as_ref(), after.as_ref()) {
+        (SpecDifferenceKind::User, None, after) => PlannedChange::new(ChangeAction::Add, key, text(after)),
+        (SpecDifferenceKind::User, _, None) => {
+            PlannedChange::new(ChangeAction::Remove, key, "its login is revoked")
+        }
+        (SpecDifferenceKind::Account, None, _) => {
+            PlannedChange::new(ChangeAction::Add, key, "with its own subjects and streams")
+        }
+        (SpecDifferenceKind::Account, _, _) => {
+            PlannedChange::new(ChangeAction::Remove, key, "with all of its streams")
+        }
         (_, before, after) => {
             PlannedChange::new(ChangeAction::Change, key, format!("{} → {}", text(before), text(after)))
         }
-    }
-}
-
-/// Formats a value on one line, much as it is written in a spec.
-fn format_value(value: &Value) -> String {
-    match value {
-        Value::String(text) => text.clone(),
-        Value::Array(items) => format!("[{}]", items.iter().map(format_value).collect::<Vec<_>>().join(", ")),
-        Value::Object(entries) => {
-            let entries = entries.iter().map(|(key, value)| format!("{key}: {}", format_value(value)));
-            format!("{{{}}}", entries.collect::<Vec<_>>().join(", "))
-        }
-        Value::Null | Value::Bool(_) | Value::Number(_) => value.to_string(),
     }
 }

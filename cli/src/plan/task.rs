@@ -8,6 +8,7 @@ use forest_core::health::NimsforestRole;
 use forest_core::id::NodeId;
 use forest_core::reason::Reason;
 use forest_core::signed_document::OperatorPublicKey;
+use forest_core::streams::declared::RemovedDeclaration;
 use forest_core::streams::sequence_gap::SequenceGap;
 use forest_core::streams::{ServerOperation, format_name_list, selects_nimsforest_stream};
 use serde::{Deserialize, Serialize};
@@ -23,6 +24,8 @@ use crate::sanitize;
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Task {
+    /// Makes the servers match the signed declarations, and deletes these former ones.
+    ApplyDeclarations(Vec<RemovedDeclaration>),
     /// Switches NimsForest over to this node.
     Promote(NodeId),
     /// Evens out the replicas and leaders.
@@ -90,6 +93,7 @@ impl Task {
     /// See [`Operation::stage`].
     pub(super) fn stage(&self) -> String {
         match self {
+            Self::ApplyDeclarations(_) => "applying the declared streams".to_owned(),
             Self::Promote(node) => format!("promoting {node}"),
             Self::Rebalance => "moving replicas and leaders".to_owned(),
             Self::RepairReplicas(streams) => {
@@ -136,7 +140,7 @@ impl Task {
         match self {
             // The snapshots are checked before the first stream is touched.
             Self::Restore(restore) => restore.is_resumed || error.reason != Reason::BackupCorrupt,
-            Self::PassVariables(_) | Self::SwitchRoot => true,
+            Self::ApplyDeclarations(_) | Self::PassVariables(_) | Self::SwitchRoot => true,
             Self::RotateShareAccounts | Self::AdvanceStream(_) => error.reason != Reason::NotSupported,
             _ => false,
         }
@@ -168,6 +172,11 @@ impl Planner<'_> {
     pub(super) fn add_tasks(&mut self) -> Result<(), CliError> {
         for mut task in self.target.tasks.clone() {
             match &mut task {
+                Task::ApplyDeclarations(removed) => {
+                    if !self.describe_declarations(removed)? {
+                        continue;
+                    }
+                }
                 Task::Promote(node) if self.promotable_role(node)? == NimsforestRole::Active => continue,
                 Task::Promote(node) => {
                     self.describe(ChangeAction::Promote, node.as_str(), "NimsForest switches over to it");

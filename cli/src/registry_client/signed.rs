@@ -257,6 +257,23 @@ impl RegistryClient {
         Ok(self.unseal(verified).content().clone())
     }
 
+    /// Makes the share's document this machine's copy if one of the `keys` from a spec file has signed it, and it is not
+    /// older. A key that the copy knows to have been removed does not count.
+    ///
+    /// # Errors
+    /// Returns a [`CliError`] if the copy cannot be written. Any other problem is left to the next read.
+    pub(crate) fn accept_signers(
+        &self,
+        forest: &ForestId,
+        keys: &[OperatorPublicKey],
+    ) -> Result<(), CliError> {
+        let copy = self.read_sealed_copy(forest);
+        let mut pins = OperatorPins { keys: keys.to_vec(), ..OperatorPins::default() };
+        pins.keys.retain(|key| copy.iter().all(|copy| !copy.content().former_operators.contains(key)));
+        let Ok(Ok(file)) = self.read_offered(forest) else { return Ok(()) };
+        file.verify(forest, &pins, copy.as_ref()).map_or(Ok(()), |verified| self.save_own_copy(&verified))
+    }
+
     /// Makes `file`, which came from a node, this machine's copy if it is verified and not older.
     ///
     /// # Errors

@@ -1,17 +1,17 @@
-//! External clients: the users that may connect, and the networks that they may connect from. A user is identified by a
-//! public nkey. The seed stays with the user and is never stored here.
+//! External clients: the users that may connect, and the networks that they may connect from. Only public keys and the
+//! hashes of passwords are stored here.
 
 use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
 
-use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
-use serde_json::{Map, Value, json};
+use serde_json::json;
 
 use crate::binary::Sha256;
 use crate::ca::SuppliedCertificate;
-use crate::spec::ClientProtocol;
+use crate::signed_document::UserCredentials;
+use crate::spec::{ClientProtocol, SubjectPermissions, UserSpec};
 
 /// The first character of a user's public nkey.
 const USER_NKEY_PREFIX: char = 'U';
@@ -72,14 +72,6 @@ impl FromStr for NatsSubject {
             "a subject must be dot-separated tokens, such as orders.new; * matches one token, and a final > \
              matches the rest",
         ))
-    }
-}
-
-impl NatsSubject {
-    /// Returns `>`, which matches every subject.
-    #[must_use]
-    pub fn all() -> Self {
-        Self(">".to_owned())
     }
 }
 
@@ -149,93 +141,39 @@ macro_rules! text {
 
 text! { NatsUserName NatsSubject InboxPrefix PublicNkey }
 
-/// A user's permissions.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum UserPermissions {
-    /// The user may publish and subscribe to every subject, including the JetStream API.
-    Unrestricted,
-    /// The user may use only the listed subjects and its own inbox ([`ExternalNatsUser::inbox`]).
-    Limited(SubjectAllowLists),
-    /// The user belongs to the system account and may monitor the servers. It cannot use the applications' subjects.
-    System,
-}
-
-/// The subjects that a NATS user with limited permissions may use. An empty list allows nothing.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct SubjectAllowLists {
-    /// Subjects that the user may publish to.
-    pub publish: Vec<NatsSubject>,
-    /// Subjects that the user may subscribe to.
-    pub subscribe: Vec<NatsSubject>,
-    /// Inboxes that the user may publish to, in order to answer requests.
-    pub respond: Vec<InboxPrefix>,
-}
-
-/// What a user may do.
-#[derive(Debug, Serialize, JsonSchema)]
-pub struct UserPermissionsListing {
-    /// If `true`, the user may use every subject and the lists are empty. If `false`, an empty list allows nothing.
-    unrestricted: bool,
-    /// If `true`, the user may only monitor the servers through the system account, and the lists are empty.
-    system: bool,
-    /// Subjects that the user may publish to.
-    publish: Vec<String>,
-    /// Subjects that the user may subscribe to, in addition to its own inbox.
-    subscribe: Vec<String>,
-    /// Inbox prefixes, such as `_INBOX`, below which the user may publish replies.
-    respond: Vec<String>,
-}
-
-impl UserPermissions {
-    /// Returns whether the user belongs to the system account.
-    #[must_use]
-    pub fn is_system(&self) -> bool {
-        *self == Self::System
-    }
-
-    /// Returns the user's subject allow lists, or `None` for an unrestricted user or a system user.
-    #[must_use]
-    pub fn allow_lists(&self) -> Option<&SubjectAllowLists> {
-        match self {
-            Self::Unrestricted | Self::System => None,
-            Self::Limited(lists) => Some(lists),
-        }
-    }
-
-    /// Returns the form of the permissions that is printed by `morpheus user`.
-    #[must_use]
-    pub fn listing(&self) -> UserPermissionsListing {
-        let lists = self.allow_lists().cloned().unwrap_or_default();
-        UserPermissionsListing {
-            unrestricted: *self == Self::Unrestricted,
-            system: self.is_system(),
-            publish: lists.publish.iter().map(|subject| subject.as_str().to_owned()).collect(),
-            subscribe: lists.subscribe.iter().map(|subject| subject.as_str().to_owned()).collect(),
-            respond: lists.respond.iter().map(|inbox| inbox.as_str().to_owned()).collect(),
-        }
-    }
-}
-
 /// The NATS user of a client outside the forest.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct ExternalNatsUser {
-    /// The user name.
+    /// The user name, which is unique across all accounts.
     pub name: NatsUserName,
-    /// The public nkey that identifies the user.
-    pub key: PublicNkey,
-    /// The user's permissions.
-    pub permissions: UserPermissions,
+    /// The account under which the spec lists the user.
+    pub account: String,
+    /// The user's section of the spec.
+    pub spec: UserSpec,
+    /// The credentials that the spec leaves out.
+    pub credentials: UserCredentials,
 }
 
 impl ExternalNatsUser {
+    /// Returns the public keys with which the user may log in.
+    pub fn keys(&self) -> impl Iterator<Item = &PublicNkey> {
+        self.spec.keys.iter().chain(&self.credentials.generated_key)
+    }
+
     /// Returns the prefix of the subjects on which the user receives replies. A limited user has its own prefix,
     /// because a subscription to `_INBOX.>` would also receive the replies to other clients.
     #[must_use]
     pub fn inbox(&self) -> InboxPrefix {
-        match self.permissions {
-            UserPermissions::Unrestricted | UserPermissions::System => InboxPrefix(DEFAULT_INBOX.to_owned()),
-            UserPermissions::Limited(_) => InboxPrefix(format!("{DEFAULT_INBOX}_{}", self.name)),
+        match self.spec.is_limited() {
+            true => InboxPrefix(format!("{DEFAULT_INBOX}_{}", self.name)),
+            false => InboxPrefix(DEFAULT_INBOX.to_owned()),
         }
+    }
+
+    /// Returns the subjects that the user may use, or `None` if it is not limited.
+    #[must_use]
+    pub fn subject_permissions(&self) -> Option<SubjectPermissions> {
+        self.spec.subject_permissions(&self.inbox())
     }
 }
 
@@ -250,8 +188,8 @@ pub struct ExternalClientSettings {
     pub hostnames: Vec<String>,
     /// The port of each protocol that is accepted in addition to NATS over TLS.
     pub listeners: BTreeMap<ClientProtocol, u16>,
-    /// The bcrypt hashes of the users' MQTT passwords. It is empty unless MQTT is enabled.
-    pub mqtt_password_hashes: BTreeMap<NatsUserName, String>,
+    /// Whether the WebSocket listener has no TLS.
+    pub websocket_no_tls: bool,
     /// The certificate that clients see, or `None` for those of the forest's CA.
     pub certificate: Option<SuppliedCertificate>,
 }
@@ -261,8 +199,7 @@ impl ExternalClientSettings {
     #[must_use]
     pub fn digest(&self) -> String {
         let chain = self.certificate.as_ref().map(|certificate| &certificate.chain);
-        let users = users_to_json(&self.users);
-        let loaded = json!([users, self.mqtt_password_hashes, self.hostnames, self.listeners, chain]);
+        let loaded = json!([self.users, self.hostnames, self.listeners, self.websocket_no_tls, chain]);
         Sha256::digest(loaded.to_string()).hex_prefix(8)
     }
 
@@ -275,13 +212,7 @@ impl ExternalClientSettings {
     /// Returns whether `user` can log in over `protocol`.
     #[must_use]
     pub fn admits(&self, user: &ExternalNatsUser, protocol: ClientProtocol) -> bool {
-        let is_application = !user.permissions.is_system();
-        let has_login = match protocol {
-            ClientProtocol::WebSocket => true,
-            ClientProtocol::Mqtt => is_application && self.mqtt_password_hashes.contains_key(&user.name),
-            ClientProtocol::LeafNodes => is_application,
-        };
-        has_login && self.accepts(protocol)
+        self.accepts(protocol) && user.spec.may_use(protocol.into())
     }
 
     /// Returns whether an ingress server that has loaded these settings must restart in order to enforce `desired`.
@@ -293,7 +224,9 @@ impl ExternalClientSettings {
         let is_changed_leaf_user = |user: &ExternalNatsUser| {
             self.admits(user, ClientProtocol::LeafNodes) && !desired.users.contains(user)
         };
-        self.listeners != desired.listeners || self.users.iter().any(is_changed_leaf_user)
+        self.listeners != desired.listeners
+            || self.websocket_no_tls != desired.websocket_no_tls
+            || self.users.iter().any(is_changed_leaf_user)
     }
 
     /// Returns the user called `name`.
@@ -301,16 +234,6 @@ impl ExternalClientSettings {
     pub fn user(&self, name: &str) -> Option<&ExternalNatsUser> {
         self.users.iter().find(|user| user.name.as_str() == name)
     }
-}
-
-fn user_to_json(user: &ExternalNatsUser) -> Value {
-    let mut entry = json!(user.permissions.listing());
-    entry["nkey"] = user.key.as_str().into();
-    entry
-}
-
-fn users_to_json(users: &[ExternalNatsUser]) -> Value {
-    users.iter().map(|user| (user.name.to_string(), user_to_json(user))).collect::<Map<_, _>>().into()
 }
 
 #[cfg(test)]

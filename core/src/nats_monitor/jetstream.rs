@@ -7,10 +7,8 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
+use crate::account::qualify;
 use crate::jetstream_config::JetStreamSyncPolicy;
-
-/// The account of clients without credentials, including NimsForest's.
-pub const GLOBAL_ACCOUNT: &str = "$G";
 
 /// The `/jsz` response: one server's JetStream usage and its view of the meta group.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
@@ -55,6 +53,11 @@ struct RaftzGroup {
 }
 
 impl Raftz {
+    /// Adds the groups of another account.
+    pub fn extend(&mut self, other: Self) {
+        self.0.extend(other.0);
+    }
+
     /// Returns the number of voters of which the server needs a majority in the group called `name`.
     #[must_use]
     pub fn voters(&self, name: &str) -> Option<usize> {
@@ -69,11 +72,11 @@ impl Jsz {
         self.meta_cluster.as_ref().is_some_and(|meta| meta.leader.is_empty())
     }
 
-    /// Returns the streams of all accounts. A stream outside the global account is named `ACCOUNT/STREAM`.
+    /// Returns the streams of all accounts. Each has its [qualified name](crate::account).
     pub fn into_streams(self) -> impl Iterator<Item = StreamDetail> {
         self.account_details.into_iter().flat_map(|mut account| {
             let streams = std::mem::take(&mut account.stream_detail).into_iter();
-            streams.map(move |stream| StreamDetail { name: account.qualified_name(&stream), ..stream })
+            streams.map(move |stream| StreamDetail { name: qualify(&account.name, &stream.name), ..stream })
         })
     }
 }
@@ -90,6 +93,8 @@ pub struct HealthzDetails {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 pub struct HealthzError {
+    /// The account of the stream.
+    pub account: String,
     /// The stream name, or empty if the error concerns no stream.
     pub stream: String,
     /// The consumer name, or empty if the error concerns no consumer.
@@ -103,7 +108,9 @@ impl HealthzDetails {
     #[must_use]
     pub fn cause(&self, object: &str) -> Option<&str> {
         let (stream, consumer) = object.split_once(" > ").unwrap_or((object, ""));
-        let found = self.errors.iter().find(|error| error.stream == stream && error.consumer == consumer)?;
+        let mut errors = self.errors.iter();
+        let found = errors
+            .find(|error| qualify(&error.account, &error.stream) == stream && error.consumer == consumer)?;
         Some(found.error.split_once(" is not current: ").map_or(&found.error, |(_, cause)| cause))
     }
 }
@@ -200,17 +207,6 @@ pub struct AccountDetail {
     pub name: String,
     /// The streams that the server has a replica of. Empty unless the request has `streams=true`.
     pub stream_detail: Vec<StreamDetail>,
-}
-
-impl AccountDetail {
-    /// Returns the name of one of the account's streams, as `ACCOUNT/STREAM` outside the global account.
-    #[must_use]
-    pub fn qualified_name(&self, stream: &StreamDetail) -> String {
-        match self.name.as_str() {
-            GLOBAL_ACCOUNT => stream.name.clone(),
-            account => format!("{account}/{}", stream.name),
-        }
-    }
 }
 
 /// One server's replica of a stream in `/jsz`.

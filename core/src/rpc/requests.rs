@@ -11,7 +11,9 @@ use crate::id::{ForestId, NodeId};
 use crate::secret::{self, Secret};
 use crate::server_config::ServerConfig;
 use crate::signed_document::{OperatorPins, SignedForestDocument};
+use crate::spec::ForestSpec;
 use crate::streams::DataSafetyPlan;
+use crate::streams::declared::RemovedDeclaration;
 
 /// The options for restarting a node's engine.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -197,6 +199,39 @@ pub struct CloseSequenceGap {
     pub consumers: Vec<String>,
     /// Whether the gap is only reported.
     pub dry_run: bool,
+}
+
+/// Compares the streams and consumers that a spec declares with those of the servers. It changes nothing.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct PlanDeclarations {
+    /// The spec. An account that the servers do not have yet counts as empty.
+    pub spec: Box<ForestSpec>,
+    /// What is to be deleted.
+    pub removed: Vec<RemovedDeclaration>,
+    /// The number of nodes that the forest has once the spec is applied.
+    pub nodes: usize,
+}
+
+/// Makes the servers match the declarations, and reads them again to confirm it.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct ApplyDeclarations {
+    /// The request whose plan the operator has seen.
+    pub planned: PlanDeclarations,
+    /// The losses that the operator has accepted. Any other stops the request.
+    pub accepted: DataSafetyPlan,
+}
+
+/// Waits until a message from a client of the node would reach each stream that the spec declares.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct AwaitDeclaredStreams(pub Box<ForestSpec>);
+
+/// Returns the spec with the servers' streams and durable consumers in place of the declared ones.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct ExportDeclarations {
+    /// The forest's spec.
+    pub spec: Box<ForestSpec>,
+    /// The number of the forest's nodes.
+    pub nodes: usize,
 }
 
 /// Writes a backup to the share.

@@ -13,12 +13,20 @@ use crate::secret::Secret;
 use crate::spec::{OPTION_BLOCKS, ServerOptions};
 
 /// The keys below which a value is text even if it looks like a number or a boolean.
-const TEXT_KEYS: &[&str] =
-    &["server_metadata", "server_tags", "headers", "domain", "js_domain", "min_version"];
+const TEXT_KEYS: &[&str] = &[
+    "server_metadata",
+    "server_tags",
+    "headers",
+    "domain",
+    "js_domain",
+    "min_version",
+    "exports",
+    "imports",
+];
 /// nats-server's default `max_payload`, in bytes.
 const DEFAULT_MAX_PAYLOAD: u64 = 1 << 20;
 /// nats-server's default `max_pending`, in bytes.
-const DEFAULT_MAX_PENDING: u64 = 64 << 20;
+pub const DEFAULT_MAX_PENDING: u64 = 64 << 20;
 /// Number of messages of the largest size that may wait for an external client, unless `max_pending` is set.
 const MIN_PENDING_MESSAGES: u64 = 2;
 /// The lowest values of the limits that also apply to the agent's own connections. A reload accepts lower ones, and the
@@ -137,6 +145,11 @@ impl ResolvedServerOptions {
     /// Sets the option with the dotted `name`.
     pub fn set(&mut self, name: &str, value: impl Into<Value>) {
         self.0.insert(name.to_owned(), value.into());
+    }
+
+    /// Removes the option with the dotted `name`, and returns its value.
+    pub fn remove(&mut self, name: &str) -> Option<Value> {
+        self.0.remove(name)
     }
 
     /// Returns one line of configuration for each option in `block`, or for each at the top level. `block` may also

@@ -40,14 +40,15 @@ const RELOADABLE_OPTIONS: &[&str] = &[
 const ENGINE_ONLY_OPTIONS: &[&str] = &[
     "lame_duck_duration",
     "lame_duck_grace_period",
-    "leafnodes.dial_timeout",
-    "leafnodes.reconnect",
-    "leafnodes.remotes",
     "pid_file",
     "ports_file_dir",
     "prof_port",
     "server_tags",
 ];
+
+/// The options of the connections to other clusters. A server passes no interest from such a connection on to its routes,
+/// so every server that has clients needs its own.
+const LEAF_REMOTE_OPTIONS: &[&str] = &["leafnodes.dial_timeout", "leafnodes.reconnect", "leafnodes.remotes"];
 
 /// A server of a node that follows the operator's options.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -66,6 +67,9 @@ impl ConfiguredServer {
     pub(super) fn takes(self, name: &str) -> bool {
         if ENGINE_ONLY_OPTIONS.contains(&name) {
             return self == Self::Engine;
+        }
+        if LEAF_REMOTE_OPTIONS.contains(&name) {
+            return self != Self::Witness;
         }
         match name.split('.').next().unwrap_or_default() {
             "cluster" | "feature_flags" => true,

@@ -28,7 +28,8 @@ pub fn quote(bytes: &[u8]) -> String {
 }
 
 /// Renders a key and its value on one line. Nested keys are sorted, so equal values have the same text.
-pub(super) fn render_entry(key: &str, value: &Value) -> String {
+#[must_use]
+pub fn render_entry(key: &str, value: &Value) -> String {
     format!("{}: {}", quote(key.as_bytes()), render_value(value))
 }
 

@@ -51,6 +51,7 @@ impl ForestDocument {
         }
         for user in public.user_credentials.values_mut() {
             user.mqtt_password_hash = None;
+            user.password_hash = None;
         }
         public
     }

@@ -1,65 +1,85 @@
-//! The users of a signed document. The spec says what each may do, and the document adds how each logs in.
+//! The accounts and users of a signed document. The spec says what each user may do, and the document adds the
+//! credentials that the spec leaves out.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
 
 use super::ForestDocument;
-use crate::cluster_record::{ExternalClientSettings, ExternalNatsUser, NatsUserName, PublicNkey};
-use crate::spec::{ANY_NETWORK, ClientProtocol, UserSpec};
+use crate::cluster_record::{ExternalClientSettings, ExternalNatsUser, PublicNkey};
+use crate::spec::{ANY_NETWORK, AccountSpec, ForestSpec};
 
-/// What the servers need in order to authenticate a user. It does not let anyone log in.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+/// What the servers need in order to authenticate a user, besides the keys in the spec. It does not let anyone log in.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UserCredentials {
-    /// The public nkey that identifies the user.
+    /// The public nkey that morpheus has generated, or `None` if the spec names a login.
     #[serde(rename = "nkey")]
-    pub key: PublicNkey,
-    /// The bcrypt hash of the user's MQTT password, or `None` if the user cannot log in over MQTT.
+    pub generated_key: Option<PublicNkey>,
+    /// The bcrypt hash of the MQTT password that is derived from the generated key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mqtt_password_hash: Option<String>,
+    /// The bcrypt hash of the password that the spec refers to.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub password_hash: Option<String>,
 }
 
 impl ForestDocument {
-    /// Returns the external users with their keys, and the settings of the servers that accept them.
+    /// Returns the external users that have their credentials, and the settings of the servers that accept them.
     #[must_use]
     pub fn clients(&self) -> ExternalClientSettings {
-        let users = self.spec.users.iter().filter_map(|(name, user)| {
-            let key = self.user_credentials.get(name)?.key.clone();
-            Some(ExternalNatsUser { name: name.clone(), key, permissions: user.permissions() })
+        let users = self.spec.users().into_iter().filter_map(|(name, (account, spec))| {
+            let credentials = self.user_credentials.get(name)?.clone();
+            Some(ExternalNatsUser {
+                name: name.clone(),
+                account: account.to_owned(),
+                spec: spec.clone(),
+                credentials,
+            })
         });
-        let from = self.spec.clients.from.clone().filter(|networks| *networks != [ANY_NETWORK]);
-        let listeners = self.spec.clients.listeners();
-        let mqtt_users =
-            self.user_credentials.iter().filter(|_| listeners.contains_key(&ClientProtocol::Mqtt));
-        let mqtt_password_hashes = mqtt_users
-            .filter_map(|(name, user)| Some((name.clone(), user.mqtt_password_hash.clone()?)))
-            .collect();
+        let clients = &self.spec.clients;
         ExternalClientSettings {
             users: users.collect(),
-            from,
-            hostnames: self.spec.clients.hostnames.clone(),
-            listeners,
-            mqtt_password_hashes,
+            from: clients.from.clone().filter(|networks| *networks != [ANY_NETWORK]),
+            hostnames: clients.hostnames.clone(),
+            listeners: clients.listeners(),
+            websocket_no_tls: clients.websocket_no_tls,
             certificate: self.supplied_certificate.clone(),
         }
     }
 
-    /// Adds `user`, replacing any user with the same name.
-    pub fn set_user(&mut self, user: ExternalNatsUser) {
-        let ExternalNatsUser { name, key, permissions } = user;
-        self.spec.users.insert(name.clone(), UserSpec::from(&permissions));
-        self.user_credentials.insert(name, UserCredentials { key, mqtt_password_hash: None });
+    /// Returns the [server options](AccountSpec::server_options) of every account that the servers have, by name.
+    #[must_use]
+    pub fn server_accounts(&self) -> BTreeMap<String, Map<String, Value>> {
+        let retired =
+            self.retired_accounts.iter().map(|name| (name.clone(), AccountSpec::default().server_options()));
+        let declared =
+            self.spec.all_accounts().map(|(name, account)| (name.to_owned(), account.server_options()));
+        retired.chain(declared).collect()
     }
 
-    /// Removes the users for which `is_kept` returns `false`.
-    pub fn retain_users(&mut self, is_kept: impl Fn(&NatsUserName) -> bool) {
-        self.spec.users.retain(|name, _| is_kept(name));
-        self.user_credentials.retain(|name, _| is_kept(name));
+    /// Replaces the spec. The accounts that it no longer has are retired, and a user loses the credentials that its
+    /// login no longer needs.
+    pub fn set_spec(&mut self, spec: ForestSpec) {
+        self.retired_accounts.extend(self.spec.accounts.keys().cloned());
+        self.retired_accounts.retain(|name| !spec.accounts.contains_key(name));
+        let users = spec.users();
+        self.user_credentials.retain(|name, credentials| {
+            let Some((_, user)) = users.get(name) else { return false };
+            credentials.password_hash.take_if(|_| user.password.is_none());
+            user.has_generated_key() == credentials.generated_key.is_some()
+        });
+        for (name, _) in users.into_iter().filter(|(_, (_, user))| !user.has_generated_key()) {
+            self.user_credentials.entry(name.clone()).or_default();
+        }
+        self.spec = spec;
     }
 
-    /// Returns whether every user has a key of its own, because a server identifies a user by its key.
+    /// Returns whether every user has credentials, and keys of its own, because a server identifies a user by its key.
     pub(super) fn has_valid_users(&self) -> bool {
-        let keys: BTreeSet<&str> = self.user_credentials.values().map(|user| user.key.as_str()).collect();
-        self.spec.users.keys().eq(self.user_credentials.keys()) && keys.len() == self.spec.users.len()
+        let users = self.clients().users;
+        let mut keys = BTreeSet::new();
+        self.spec.users().into_keys().eq(self.user_credentials.keys())
+            && users.iter().flat_map(ExternalNatsUser::keys).all(|key| keys.insert(key.as_str()))
     }
 }

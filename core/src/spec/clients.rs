@@ -9,13 +9,15 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::{is_default, list, networks, optional};
+use super::{UserProtocol, flag, is_default, list, networks, optional};
 use crate::yaml::{ConfigField, ConfigProblem, KeyCheckedYamlMapping};
 
 /// The ports that a node uses by default for its clients, routes, monitoring and health.
 const NODE_PORTS: [u16; 9] = [4222, 4223, 4224, 6222, 6223, 6224, 8222, 8223, 8224];
-/// The lowest port that the unprivileged user of the ingress server can listen on.
-const MIN_LISTENER_PORT: u16 = 1024;
+/// The lowest port on which any user may listen.
+pub const MIN_UNPRIVILEGED_PORT: u16 = 1024;
+/// The lower ports that a listener may have. The firewall would apply `clients.from` to any other, such as that of ssh.
+const WEB_PORTS: [u16; 2] = [80, 443];
 /// Maximum length of a host name, from RFC 1035.
 const MAX_HOST_NAME_LEN: usize = 253;
 /// Maximum length of one label of a host name, from RFC 1035.
@@ -33,10 +35,14 @@ pub struct ClientsSpec {
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(extend("x-type" = "list of networks"))]
     pub from: Option<Vec<String>>,
-    /// Accepts NATS clients over WebSocket with TLS: `true` for port 8443, or another port.
+    /// Accepts NATS clients over WebSocket: `true` for port 8443, or another port, such as 443.
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(with = "bool", extend("type" = ["boolean", "integer"], "x-type" = "boolean or port"))]
     pub websocket: ListenerSetting,
+    /// Whether that listener has no TLS, for a proxy that provides it. Limit `clients.from` accordingly.
+    #[serde(default, skip_serializing_if = "is_default")]
+    #[schemars(extend("default" = false))]
+    pub websocket_no_tls: bool,
     /// Accepts MQTT 3.1.1 clients over TLS: `true` for port 8883, or another port.
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(with = "bool", extend("type" = ["boolean", "integer"], "x-type" = "boolean or port"))]
@@ -102,6 +108,16 @@ impl ClientProtocol {
     }
 }
 
+impl From<ClientProtocol> for UserProtocol {
+    fn from(protocol: ClientProtocol) -> Self {
+        match protocol {
+            ClientProtocol::WebSocket => Self::WebSocket,
+            ClientProtocol::Mqtt => Self::Mqtt,
+            ClientProtocol::LeafNodes => Self::LeafNodes,
+        }
+    }
+}
+
 /// Whether a protocol is accepted, and on which port. It is written as `false`, `true` or the port.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "Value", into = "Value")]
@@ -121,14 +137,13 @@ impl ListenerSetting {
             "false" => Ok(Self::Disabled),
             "true" => Ok(Self::DefaultPort),
             text => {
-                text.parse::<u16>().ok().filter(|port| *port >= MIN_LISTENER_PORT).map(Self::Port).ok_or_else(
-                    || {
-                        field.problem(
-                            "is neither a boolean nor an unprivileged port",
-                            format!("write true, false or a port from {MIN_LISTENER_PORT} to 65535"),
-                        )
-                    },
-                )
+                let is_allowed = |port: &u16| *port >= MIN_UNPRIVILEGED_PORT || WEB_PORTS.contains(port);
+                text.parse().ok().filter(is_allowed).map(Self::Port).ok_or_else(|| {
+                    field.problem(
+                        "is neither a boolean nor a usable port",
+                        format!("write true, false, 80, 443 or a port from {MIN_UNPRIVILEGED_PORT} to 65535"),
+                    )
+                })
             }
         }
     }
@@ -188,6 +203,7 @@ impl ClientsSpec {
             hostnames: list(table, "hostnames", parse_host)?,
             from: optional(table, "from", networks::parse)?,
             websocket: listener("websocket")?,
+            websocket_no_tls: flag(table, "websocket_no_tls")?,
             mqtt: listener("mqtt")?,
             leafnodes: listener("leafnodes")?,
             certificate: certificate.transpose()?,
@@ -195,6 +211,12 @@ impl ClientsSpec {
         };
         if let Some(field) = table.get("certificate").filter(|_| spec.hostnames.is_empty()) {
             return Err(field.problem("needs `clients.hostnames`", "list the names that clients connect to"));
+        }
+        if let Some(field) = table.get("websocket_no_tls")
+            && spec.websocket_no_tls
+            && spec.websocket == ListenerSetting::Disabled
+        {
+            return Err(field.problem("needs `clients.websocket`", "add a port, as in `websocket: 8080`"));
         }
         let mut used_ports = NODE_PORTS.to_vec();
         for (protocol, port) in spec.listeners() {
@@ -316,7 +338,8 @@ mod tests {
     #[test]
     fn unusable_ports_names_and_certificates_are_rejected() {
         for (section, expected) in [
-            ("websocket: 443", "unprivileged port"),
+            ("websocket: 22", "usable port"),
+            ("websocket_no_tls: true", "needs `clients.websocket`"),
             ("local_users: ['a b']", "not a valid user"),
             ("local_users: [any]", "to allow every user"),
             ("mqtt: 4224", "already uses port 4224"),

@@ -9,45 +9,61 @@
 //! `Deserialize` reads only what morpheus has stored, and ignores unknown keys so that an older agent can follow a newer
 //! spec. Doc comments of keys are shown to operators, in the JSON schema and on the reference page.
 
+mod accounts;
 mod backup;
 mod clients;
 mod diff;
 mod engine;
+mod fields;
 mod hetzner;
 mod machines;
 mod networks;
 mod server;
+mod streams;
 #[cfg(test)]
 mod tests;
 mod users;
 mod validate;
 
 use std::collections::BTreeMap;
+use std::fmt::Display;
 use std::path::Path;
+use std::str::FromStr;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::cluster_record::NatsUserName;
+use crate::account::AccountName;
 use crate::id::ForestId;
 use crate::jetstream_config::JetStreamSection;
+use crate::signed_document::OperatorPublicKey;
 use crate::suggest::closest_match;
 use crate::yaml::{ConfigField, ConfigFile, ConfigKey, ConfigProblem, KeyCheckedYamlMapping, raw};
 
+pub use accounts::{AccountSpec, DeclaredStream, account_key};
 pub use backup::{BackupSchedule, BackupSpec};
-pub use clients::{CertificateFilesSpec, ClientProtocol, ClientsSpec, ListenerSetting};
-pub use diff::SpecDifference;
+pub use clients::{
+    CertificateFilesSpec, ClientProtocol, ClientsSpec, ListenerSetting, MIN_UNPRIVILEGED_PORT,
+};
+pub use diff::{SpecDifference, SpecDifferenceKind};
 pub use engine::EngineSpec;
+pub use fields::{Field, FieldValues, Mutability, format_value};
 pub use hetzner::HetznerSpec;
 pub use machines::{InvalidMachineSpec, MachineSpec};
 pub use networks::ANY_NETWORK;
 pub use server::{OPTION_BLOCKS, REFUSED_SERVER_OPTIONS, RefusedServerOptions, ServerOptions};
-pub use users::UserSpec;
+pub use streams::{BucketName, CONSUMER_FIELDS, StreamKind, StreamName, StreamSpec};
+pub use users::{
+    BucketAccess, ConsumerGrant, SubjectPermissions, SubjectRules, SubscriptionSubject, UserProtocol,
+    UserSpec,
+};
 
 /// Maximum length of a forest name. It leaves room for `<forest>-node-<n>` to be a valid node ID.
 pub const MAX_FOREST_NAME_LEN: usize = 40;
 /// Maximum number of nodes in a forest.
 pub const MAX_NODES: u8 = 100;
+/// Maximum number of values, lists and mappings in a spec. A stream with two consumers has about twenty.
+const MAX_YAML_NODES: usize = 200_000;
 
 /// The description of a forest, for `morpheus apply`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -84,10 +100,19 @@ pub struct ForestSpec {
     /// How clients connect.
     #[serde(default, skip_serializing_if = "is_default")]
     pub clients: ClientsSpec,
-    /// The users of external clients, by name.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    #[schemars(with = "BTreeMap<String, UserSpec>", extend("x-type" = "map of users"))]
-    pub users: BTreeMap<NatsUserName, UserSpec>,
+    /// The public keys of the forest's operators, each under a name of your choice. morpheus accepts their signatures,
+    /// and `apply` refuses a list that differs from the forest's. Default: the list is not checked.
+    #[serde(default, skip_serializing_if = "is_default")]
+    #[schemars(extend("x-type" = "map of public keys"))]
+    pub operators: BTreeMap<String, String>,
+    /// The default account, which local clients use without a login.
+    #[serde(flatten)]
+    pub default_account: AccountSpec,
+    /// Further accounts, by name. Each has the keys `users`, `streams`, `kv`, `objects`, `limits`, `exports` and
+    /// `imports`, which describe the default account at the top level.
+    #[serde(default, skip_serializing_if = "is_default")]
+    #[schemars(extend("x-type" = "map of accounts"))]
+    pub accounts: BTreeMap<String, AccountSpec>,
     /// Networks besides the forest's nodes that may reach the NATS monitoring port, which has no authentication. `[]`
     /// closes the port, and `[any]` opens it to everyone. Default: the current networks, and for a new forest the
     /// address that it is planted from.
@@ -131,6 +156,17 @@ impl MachineProviderKind {
 
 impl ConfigFile for ForestSpec {
     const EMPTY_FILE_REMEDY: &'static str = "add at least a line such as `name: grove`";
+    const UNSUPPORTED_KEYS: &'static [(&'static str, &'static str)] = &[
+        ("replicas", "did you mean `num_replicas`?"),
+        ("nkey", "write the public key as `keys: [KEY]`"),
+        ("permissions", "write `publish` and `subscribe` directly under the user"),
+        (
+            "allow_responses",
+            "it would let the user publish to any subject; list inbox prefixes under `respond`",
+        ),
+        ("allowed_connection_types", "did you mean `protocols`?"),
+        ("auth_callout", "a forest does not support auth callout; define logins under `users`"),
+    ];
 }
 
 impl ForestSpec {
@@ -147,7 +183,9 @@ impl ForestSpec {
             jetstream: JetStreamSection::default(),
             server: ServerOptions::default(),
             clients: ClientsSpec::default(),
-            users: BTreeMap::new(),
+            operators: BTreeMap::new(),
+            default_account: AccountSpec::default(),
+            accounts: BTreeMap::new(),
             monitoring_from: None,
             backup: None,
         }
@@ -164,7 +202,7 @@ impl ForestSpec {
     /// # Errors
     /// Returns [`ConfigProblem`] for the first unknown key, invalid value or contradiction between keys.
     pub fn parse(text: &str) -> Result<Self, ConfigProblem> {
-        let document = raw::parse(text)?;
+        let document = raw::parse_with_limit(text, MAX_YAML_NODES)?;
         let schema = Self::key_schema();
         let root = KeyCheckedYamlMapping::root(&document, &schema)?;
         let mut spec = Self {
@@ -177,13 +215,24 @@ impl ForestSpec {
             jetstream: JetStreamSection::parse(&root.section("jetstream")?, parse_text)?,
             server: optional(&root, "server", ServerOptions::parse)?.unwrap_or_default(),
             clients: ClientsSpec::parse(&root.section("clients")?)?,
-            users: optional(&root, "users", users::parse)?.unwrap_or_default(),
+            operators: optional(&root, "operators", parse_operators)?.unwrap_or_default(),
+            default_account: AccountSpec::parse(&root)?,
+            accounts: optional(&root, "accounts", |field| {
+                named_sections::<AccountName, _>(field, AccountSpec::parse)
+            })?
+            .unwrap_or_default(),
             monitoring_from: optional(&root, "monitoring_from", networks::parse)?,
             backup: root.get("backup").map(|field| BackupSpec::parse(&field.table()?)).transpose()?,
         };
         spec.provider = spec.provider.or(spec.implied_provider());
         validate::check_combinations(&spec, &root)?;
         Ok(spec)
+    }
+
+    /// Returns the keys under `operators`.
+    #[must_use]
+    pub fn operator_keys(&self) -> Vec<OperatorPublicKey> {
+        self.operators.values().filter_map(|key| key.parse().ok()).collect()
     }
 
     fn implied_provider(&self) -> Option<MachineProviderKind> {
@@ -245,6 +294,15 @@ fn list<'a, T>(
     Ok(optional(table, key, |field| field.parse_list(parse))?.unwrap_or_default())
 }
 
+/// Converts a mapping whose names have the syntax of `N`, and whose sections `parse` converts.
+fn named_sections<'a, N: FromStr<Err: Display> + Display, T>(
+    field: &ConfigField<'a>,
+    parse: impl Fn(&KeyCheckedYamlMapping<'a>) -> Result<T, ConfigProblem>,
+) -> Result<BTreeMap<String, T>, ConfigProblem> {
+    let sections = field.parse_named_sections::<N, T>(parse)?;
+    Ok(sections.into_iter().map(|(name, section)| (name.to_string(), section)).collect())
+}
+
 /// Returns the boolean at `key`. An absent key is `false`.
 fn flag(table: &KeyCheckedYamlMapping<'_>, key: &str) -> Result<bool, ConfigProblem> {
     Ok(optional(table, key, ConfigField::as_bool)?.unwrap_or_default())
@@ -258,13 +316,29 @@ fn parse_text(field: &ConfigField<'_>) -> Result<String, ConfigProblem> {
 fn parse_variant<T: serde::de::DeserializeOwned>(field: &ConfigField<'_>) -> Result<T, ConfigProblem> {
     let text = field.text()?;
     serde_json::from_value(text.into()).map_err(|_| {
-        let allowed = field.key().map(ConfigKey::allowed_values).unwrap_or_default();
-        let remedy = match closest_match(text, allowed.iter().copied()) {
-            Some(suggestion) => format!("did you mean `{suggestion}`?"),
-            None => format!("valid values: {}", allowed.join(", ")),
-        };
-        field.problem("unknown value", remedy)
+        unknown_value_problem(field, text, &field.key().map(ConfigKey::allowed_values).unwrap_or_default())
     })
+}
+
+fn unknown_value_problem(field: &ConfigField<'_>, text: &str, allowed: &[&str]) -> ConfigProblem {
+    let remedy = match closest_match(text, allowed.iter().copied()) {
+        Some(suggestion) => format!("did you mean `{suggestion}`?"),
+        None => format!("valid values: {}", allowed.join(", ")),
+    };
+    field.problem("unknown value", remedy)
+}
+
+fn parse_operators(field: &ConfigField<'_>) -> Result<BTreeMap<String, String>, ConfigProblem> {
+    let mut operators = BTreeMap::new();
+    for (name, field) in field.pairs()? {
+        let key =
+            field.parse::<OperatorPublicKey>("`morpheus operator list FOREST` prints the keys")?.to_string();
+        if operators.values().any(|other| *other == key) {
+            return Err(field.problem("repeats the key of another operator", "keep only one of them"));
+        }
+        operators.insert(name.to_owned(), key);
+    }
+    Ok(operators)
 }
 
 fn parse_name(field: &ConfigField<'_>) -> Result<ForestId, ConfigProblem> {

@@ -18,6 +18,8 @@ use crate::yaml::{ConfigField, ConfigProblem, PlainNumberJsonSerializer};
 
 pub use names::{OPTION_BLOCKS, REFUSED_SERVER_OPTIONS, RefusedServerOptions};
 
+const SECRET_SOURCES: &str = "export NAME or set it with `morpheus env FOREST NAME`";
+
 /// Options of nats-server, by name. `${NAME}` in a value stands for the secret `NAME`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize, JsonSchema)]
 #[serde(transparent)]
@@ -125,8 +127,8 @@ fn parse_scalar(field: &ConfigField<'_>) -> Result<Value, ConfigProblem> {
         let remedy = "write `${NAME}`, with a name that `morpheus env` accepts";
         return Err(field.problem("has an invalid reference to a secret", remedy));
     }
-    if url_credential(text).is_some_and(|credential| !is_secret_reference(credential)) {
-        return Err(literal_secret_problem(field));
+    if url_credential(text).is_some_and(|credential| secret_name(credential).is_none()) {
+        return Err(literal_secret_problem(field, SECRET_SOURCES));
     }
     let number = text.parse::<i64>().ok().filter(|number| number.to_string() == text);
     let flag = text.parse::<bool>().ok();
@@ -140,18 +142,23 @@ fn url_credential(text: &str) -> Option<&str> {
     Some(user_info.split_once(':').map_or(user_info, |(_, password)| password))
 }
 
-fn is_secret_reference(text: &str) -> bool {
-    text.strip_prefix("${").and_then(|rest| rest.strip_suffix('}')).is_some_and(env_var::is_valid_name)
+/// Returns the name in `text` if all of it has the form `${NAME}`.
+pub(super) fn secret_name(text: &str) -> Option<&str> {
+    text.strip_prefix("${")?.strip_suffix('}').filter(|name| env_var::is_valid_name(name))
 }
 
 fn parse_secret(field: &ConfigField<'_>) -> Result<Value, ConfigProblem> {
-    if is_secret_reference(field.text()?) { parse_scalar(field) } else { Err(literal_secret_problem(field)) }
+    match secret_name(field.text()?) {
+        Some(_) => parse_scalar(field),
+        None => Err(literal_secret_problem(field, SECRET_SOURCES)),
+    }
 }
 
-fn literal_secret_problem(field: &ConfigField<'_>) -> ConfigProblem {
+/// Refuses a secret in the file. `source` says how to supply its value instead.
+pub(super) fn literal_secret_problem(field: &ConfigField<'_>, source: &str) -> ConfigProblem {
     field.problem(
         "holds a secret, which must not be written in this file",
-        "write \"${NAME}\" in its place, and export NAME or set it with `morpheus env FOREST NAME`",
+        format!("write \"${{NAME}}\" in its place, and {source}"),
     )
 }
 

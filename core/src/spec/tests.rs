@@ -1,7 +1,6 @@
 use serde_json::json;
 
 use super::*;
-use crate::cluster_record::{SubjectAllowLists, UserPermissions};
 use crate::yaml::to_yaml;
 
 fn parse(keys: &str) -> ForestSpec {
@@ -26,6 +25,9 @@ jetstream: { sync: always, max_file_store: 80% }
 server: { max_payload: 8MB, max_connections: 100 }
 clients: { hostnames: [nats.example.org], from: ['::/0'], websocket: true }
 users: { shop: { publish: ['>'], subscribe: ['*.status'] }, '007': {}, app: { unrestricted: true }, ops: { system: true } }
+streams: { ORDERS: { max_age: 36h, max_bytes: 1000, consumers: { c: { backoff: [1s, 1m] } } }, '7': {} }
+exports: [{ service: time, accounts: [staging] }]
+accounts: { staging: { limits: { max_file: 1GB }, kv: { config: {} }, imports: [{ service: { account: default, subject: time } }] } }
 monitoring_from: []",
     );
     assert_eq!(spec.provider, Some(MachineProviderKind::Hetzner));
@@ -45,6 +47,20 @@ fn spec_error_has_a_line_a_column_and_a_suggestion() {
         ("users:\n  a: { publish: [a..b] }", ":3:18: users.a.publish: a subject must be"),
         ("users:\n  a: { publish: [a], unrestricted: true }", ":3:17: users.a.publish: has no effect"),
         ("users:\n  a: { system: true, publish: [a] }", ":3:16: users.a.system: cannot be combined"),
+        ("users:\n  a: { password: hunter2 }", ":3:18: users.a.password: "),
+        ("users:\n  a: { publish: { deny: [b] } }", ":3:17: users.a.publish: has no `allow` list"),
+        ("users:\n  a: { consume: [ORDERS] }", ":3:18: users.a.consume: expected STREAM/CONSUMER"),
+        (
+            "users: { a: {} }\naccounts: { b: { users: { a: {} } } }",
+            ":3:30: accounts.b.users.a: has the name of a user",
+        ),
+        ("streams:\n  A: { replicas: 3 }", ":3:8: streams.A.replicas: "),
+        ("streams:\n  A: { max_age: 30 }", ":3:17: streams.A.max_age: is not a valid duration"),
+        ("streams: { A: {}, B: { subjects: ['*'] } }", ":2:22: streams.B: has the subject *, which overlaps"),
+        (
+            "imports: [{ stream: { account: a, subject: b } }]\naccounts: { a: {} }",
+            ":2:10: imports: has the stream b, which a does not export to default",
+        ),
         ("monitoring_from: [office]", ":2:19: monitoring_from: is not a network; use an address"),
         ("monitoring_from: [any, 10.0.0.1]", ":2:18: monitoring_from: `any` already includes"),
         ("provider: local\nmachines: [a]", ":3:11: machines: applies only to the provider ssh"),
@@ -87,7 +103,7 @@ fn differences_name_nested_keys_and_whole_users() {
 #[test]
 fn nats_user_with_a_misspelled_publish_key_gets_no_permissions() {
     let stored: UserSpec = serde_json::from_value(json!({"pubilsh": ["orders.>"]})).unwrap();
-    assert_eq!(stored.permissions(), UserPermissions::Limited(SubjectAllowLists::default()));
+    assert!(stored.subject_permissions(&"_INBOX_a".parse().unwrap()).unwrap().publish.allow.is_empty());
 }
 
 #[test]

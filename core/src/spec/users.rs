@@ -1,31 +1,64 @@
-//! The `users` section of the forest spec: what each external client may do. The users' keys are not part of the spec.
+//! The users of an account: how each external client logs in, and what it may do.
+
+mod permissions;
 
 use std::collections::BTreeMap;
+use std::fmt;
+use std::str::FromStr;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{flag, is_default, list};
-use crate::cluster_record::{InboxPrefix, NatsSubject, NatsUserName, SubjectAllowLists, UserPermissions};
+use super::server::{literal_secret_problem, secret_name};
+use super::{BucketName, flag, is_default, list, optional, parse_variant};
+use crate::cluster_record::{InboxPrefix, NatsSubject, NatsUserName, PublicNkey};
+use crate::env_var;
 use crate::yaml::{ConfigField, ConfigProblem, KeyCheckedYamlMapping};
 
-/// The permissions of a user. Whatever is not listed is denied.
+pub use permissions::{BucketAccess, ConsumerGrant, SubjectPermissions, SubjectRules, SubscriptionSubject};
+
+/// The keys that grant a limited user something.
+const GRANT_KEYS: [&str; 6] = ["publish", "subscribe", "respond", "consume", "kv", "objects"];
+
+/// A user. Whatever its keys do not grant is denied.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(deny_unknown_fields)]
 pub struct UserSpec {
-    /// Subjects that the user may publish to.
+    /// `"${NAME}"`, where the environment variable NAME holds the password or its bcrypt hash.
     #[serde(default, skip_serializing_if = "is_default")]
-    #[schemars(with = "Vec<String>", extend("x-type" = "list of subjects"))]
-    pub publish: Vec<NatsSubject>,
-    /// Subjects that the user may subscribe to, in addition to its own inbox.
+    pub password: Option<String>,
+    /// The public NKeys with which the user may log in. Default: unless the user has a password, a key that morpheus
+    /// generates on the machine that adds the user.
     #[serde(default, skip_serializing_if = "is_default")]
-    #[schemars(with = "Vec<String>", extend("x-type" = "list of subjects"))]
-    pub subscribe: Vec<NatsSubject>,
+    #[schemars(with = "Vec<String>", extend("x-type" = "list of public NKeys"))]
+    pub keys: Vec<PublicNkey>,
+    /// The protocols over which the user may connect. Default: all that are enabled.
+    #[serde(default, skip_serializing_if = "is_default")]
+    #[schemars(extend("x-type" = "list of `nats`, `websocket`, `mqtt` and `leafnodes`"))]
+    pub protocols: Vec<UserProtocol>,
+    /// Subjects that the user may publish to, or a mapping with the lists `allow` and `deny`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub publish: SubjectRules,
+    /// The same for subscriptions besides the user's own inbox. `"jobs.* workers"` stands for the queue group `workers`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub subscribe: SubjectRules,
     /// Inbox prefixes, such as `_INBOX`, below which the user may publish replies.
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(with = "Vec<String>", extend("x-type" = "list of inbox prefixes"))]
     pub respond: Vec<InboxPrefix>,
-    /// Whether the user may use every subject, including the JetStream API.
+    /// Pull consumers from which the user may fetch and acknowledge messages, each as `STREAM/CONSUMER`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    #[schemars(with = "Vec<String>")]
+    pub consume: Vec<ConsumerGrant>,
+    /// Key-value buckets that the user may use, each with `read` or `write`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    #[schemars(extend("x-type" = "map of buckets"))]
+    pub kv: BTreeMap<String, BucketAccess>,
+    /// Object stores that the user may use, each with `read` or `write`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    #[schemars(extend("x-type" = "map of object stores"))]
+    pub objects: BTreeMap<String, BucketAccess>,
+    /// Whether the user may use every subject of its account, including the JetStream API.
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(extend("default" = false))]
     pub unrestricted: bool,
@@ -34,62 +67,139 @@ pub struct UserSpec {
     pub system: bool,
 }
 
+/// A protocol over which a user may connect.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum UserProtocol {
+    /// NATS over TLS.
+    Nats,
+    /// NATS over WebSocket.
+    WebSocket,
+    /// MQTT, also over WebSocket.
+    Mqtt,
+    /// A leaf node connection, also over WebSocket.
+    LeafNodes,
+}
+
+impl fmt::Display for UserProtocol {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.serialize(f)
+    }
+}
+
+impl FromStr for UserProtocol {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        serde_json::from_value(text.into()).map_err(|_| "expected nats, websocket, mqtt or leafnodes")
+    }
+}
+
 impl UserSpec {
-    /// Returns the permissions that the servers enforce.
+    /// Returns the name of the environment variable that holds the user's password.
     #[must_use]
-    pub fn permissions(&self) -> UserPermissions {
-        if self.system {
-            return UserPermissions::System;
-        }
-        if self.unrestricted {
-            return UserPermissions::Unrestricted;
-        }
-        UserPermissions::Limited(SubjectAllowLists {
-            publish: self.publish.clone(),
-            subscribe: self.subscribe.clone(),
-            respond: self.respond.clone(),
-        })
+    pub fn password_variable(&self) -> Option<&str> {
+        secret_name(self.password.as_ref()?)
+    }
+
+    /// Returns whether morpheus generates the user's key, because the spec names no login.
+    #[must_use]
+    pub fn has_generated_key(&self) -> bool {
+        self.password.is_none() && self.keys.is_empty()
+    }
+
+    /// Returns whether the user has permissions for only some subjects of an application account.
+    #[must_use]
+    pub fn is_limited(&self) -> bool {
+        !self.unrestricted && !self.system
+    }
+
+    /// Returns whether the user may connect over `protocol` while that is enabled.
+    #[must_use]
+    pub fn may_use(&self, protocol: UserProtocol) -> bool {
+        let is_possible = match protocol {
+            UserProtocol::Nats | UserProtocol::WebSocket => true,
+            // MQTT cannot carry the signature of an NKey. A generated key comes with a password for that reason.
+            UserProtocol::Mqtt => !self.system && (self.password.is_some() || self.has_generated_key()),
+            // A leaf node in the system account would try to join the meta group.
+            UserProtocol::LeafNodes => !self.system,
+        };
+        is_possible && (self.protocols.is_empty() || self.protocols.contains(&protocol))
     }
 
     fn parse(table: &KeyCheckedYamlMapping<'_>) -> Result<Self, ConfigProblem> {
         let user = Self {
-            publish: list(table, "publish", |field| field.parse(""))?,
-            subscribe: list(table, "subscribe", |field| field.parse(""))?,
+            password: optional(table, "password", parse_password)?,
+            keys: list(table, "keys", parse_key)?,
+            protocols: list(table, "protocols", parse_variant)?,
+            publish: optional(table, "publish", SubjectRules::parse::<NatsSubject>)?.unwrap_or_default(),
+            subscribe: optional(table, "subscribe", SubjectRules::parse::<SubscriptionSubject>)?
+                .unwrap_or_default(),
             respond: list(table, "respond", |field| field.parse(""))?,
+            consume: list(table, "consume", |field| field.parse(""))?,
+            kv: optional(table, "kv", parse_buckets)?.unwrap_or_default(),
+            objects: optional(table, "objects", parse_buckets)?.unwrap_or_default(),
             unrestricted: flag(table, "unrestricted")?,
             system: flag(table, "system")?,
         };
-        if let Some(field) = table.get("system")
-            && user.system
-            && user != Self::from(&UserPermissions::System)
+        // An empty list would silently stand for the default, which allows more.
+        for (key, is_empty) in [("keys", user.keys.is_empty()), ("protocols", user.protocols.is_empty())] {
+            if let Some(field) = table.get(key).filter(|_| is_empty) {
+                return Err(field.problem("is empty", "list at least one, or remove the key"));
+            }
+        }
+        let grant = GRANT_KEYS.into_iter().find_map(|key| table.get(key));
+        if let Some(field) =
+            table.get("system").filter(|_| user.system && (grant.is_some() || user.unrestricted))
         {
             return Err(field.problem(
                 "cannot be combined with other permissions",
                 "use one user for monitoring and another for the application",
             ));
         }
-        match ["publish", "subscribe", "respond"].into_iter().find_map(|key| table.get(key)) {
-            Some(field) if user.unrestricted => {
-                Err(field
-                    .problem("has no effect on an unrestricted user", "remove it, or remove `unrestricted`"))
-            }
-            _ => Ok(user),
+        if let Some(field) = grant.filter(|_| user.unrestricted) {
+            return Err(
+                field.problem("has no effect on an unrestricted user", "remove it, or remove `unrestricted`")
+            );
         }
+        if let Some(field) = table.get("protocols")
+            && !user.protocols.iter().all(|protocol| user.may_use(*protocol))
+        {
+            return Err(match user.system {
+                true => {
+                    field.problem("names one that a system user cannot use", "keep only nats and websocket")
+                }
+                false => {
+                    field.problem("names MQTT, which cannot use an NKey", "give the user a `password` too")
+                }
+            });
+        }
+        Ok(user)
     }
 }
 
-impl From<&UserPermissions> for UserSpec {
-    fn from(permissions: &UserPermissions) -> Self {
-        let SubjectAllowLists { publish, subscribe, respond } =
-            permissions.allow_lists().cloned().unwrap_or_default();
-        Self {
-            publish,
-            subscribe,
-            respond,
-            unrestricted: *permissions == UserPermissions::Unrestricted,
-            system: permissions.is_system(),
-        }
+fn parse_password(field: &ConfigField<'_>) -> Result<String, ConfigProblem> {
+    let text = field.text()?;
+    match secret_name(text) {
+        Some(name) if env_var::name_error(name).is_none() => Ok(text.to_owned()),
+        _ => Err(literal_secret_problem(field, "export NAME")),
     }
+}
+
+fn parse_key(field: &ConfigField<'_>) -> Result<PublicNkey, ConfigProblem> {
+    if field.text()?.starts_with("SU") {
+        return Err(field
+            .problem("is a secret seed", "write its public key, which starts with U, and replace the seed"));
+    }
+    field.parse("`nats auth nkey show FILE` prints the public key of a seed")
+}
+
+fn parse_buckets(field: &ConfigField<'_>) -> Result<BTreeMap<String, BucketAccess>, ConfigProblem> {
+    let parse_grant = |(name, access): (&str, ConfigField<'_>)| {
+        name.parse::<BucketName>().map_err(|remedy| access.problem("has an invalid name", remedy))?;
+        Ok((name.to_owned(), access.parse("")?))
+    };
+    field.pairs()?.into_iter().map(parse_grant).collect()
 }
 
 pub(super) fn parse(field: &ConfigField<'_>) -> Result<BTreeMap<NatsUserName, UserSpec>, ConfigProblem> {

@@ -1,8 +1,13 @@
 //! The rules that involve more than one key of the forest spec.
 
-use super::{ClientProtocol, ForestSpec, MAX_NODES, MachineProviderKind};
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::accounts::SHARING_KINDS;
+use super::{ClientProtocol, FieldValues, ForestSpec, MAX_NODES, MachineProviderKind, account_key};
+use crate::account::DEFAULT_ACCOUNT;
 use crate::binary::EngineKind;
 use crate::jetstream_config::EMBEDDED_SERVER_RESTRICTION;
+use crate::subjects::{subject_covers, subjects_overlap};
 use crate::yaml::{ConfigProblem, KeyCheckedYamlMapping};
 
 /// Returns the first contradiction in `spec`, at the position that its key has in the file's `root` mapping.
@@ -12,7 +17,113 @@ pub(super) fn check_combinations(
 ) -> Result<(), ConfigProblem> {
     check_machines(spec, root)?;
     check_server_options(spec, root)?;
+    check_users(spec, root)?;
+    check_streams(spec, root)?;
+    check_sharing(spec, root)?;
     check_engine(spec, root)
+}
+
+/// A server identifies a user by its name or its key, in whichever account it is.
+fn check_users(spec: &ForestSpec, root: &KeyCheckedYamlMapping<'_>) -> Result<(), ConfigProblem> {
+    let mut names = BTreeSet::new();
+    let mut keys = BTreeSet::new();
+    for (account, users) in spec.all_accounts().map(|(name, account)| (name, &account.users)) {
+        for (name, user) in users {
+            let key = account_key(account, &format!("users.{name}"));
+            if !names.insert(name) {
+                return Err(root.problem(
+                    &key,
+                    "has the name of a user in another account",
+                    "rename one of them",
+                ));
+            }
+            if !user.keys.iter().all(|key| keys.insert(key.as_str())) {
+                return Err(root.problem(
+                    &format!("{key}.keys"),
+                    "repeats a key",
+                    "give each user its own keys",
+                ));
+            }
+            if user.system && account != DEFAULT_ACCOUNT {
+                return Err(root.problem(
+                    &key,
+                    "belongs to the system account",
+                    "move it to the top-level `users`",
+                ));
+            }
+        }
+    }
+    Ok(())
+}
+
+fn check_streams(spec: &ForestSpec, root: &KeyCheckedYamlMapping<'_>) -> Result<(), ConfigProblem> {
+    let mut keys_by_stream = BTreeMap::new();
+    let mut stored: Vec<(&str, String, String)> = Vec::new();
+    for stream in spec.declared_streams() {
+        let key = stream.key();
+        if let Some(other) = keys_by_stream.insert(stream.stream_name(), key.clone()) {
+            return Err(root.problem(
+                &key,
+                format!("is the same stream as {other}"),
+                "keep only one of them",
+            ));
+        }
+        for subject in stream.subjects() {
+            let mut others = stored.iter();
+            if let Some((_, theirs, other)) = others
+                .find(|(account, theirs, _)| *account == stream.account && subjects_overlap(&subject, theirs))
+            {
+                let message = format!("has the subject {subject}, which overlaps with {theirs} of {other}");
+                return Err(root.problem(
+                    &key,
+                    message,
+                    "give each subject to only one stream of an account",
+                ));
+            }
+            stored.push((stream.account, subject, key.clone()));
+        }
+    }
+    Ok(())
+}
+
+/// Checks that exports and imports name other accounts of the spec, and that an export covers each import.
+fn check_sharing(spec: &ForestSpec, root: &KeyCheckedYamlMapping<'_>) -> Result<(), ConfigProblem> {
+    for (name, account) in spec.all_accounts() {
+        let find_other = |other: &str, key: &str| {
+            spec.account(other).filter(|_| other != name).ok_or_else(|| {
+                let others: Vec<_> =
+                    spec.all_accounts().map(|(other, _)| other).filter(|other| *other != name).collect();
+                let remedy = match others.is_empty() {
+                    true => "add it under `accounts`".to_owned(),
+                    false => format!("the other accounts are {}", others.join(", ")),
+                };
+                root.problem(&account_key(name, key), format!("names the account {other}"), remedy)
+            })
+        };
+        for importer in account.exports.iter().flat_map(|export| export.texts("accounts")) {
+            find_other(importer, "exports")?;
+        }
+        for kind in SHARING_KINDS {
+            for origin in account.imports.iter().filter_map(|import| import.get(kind)) {
+                let [exporter, subject] =
+                    ["account", "subject"].map(|key| origin[key].as_str().unwrap_or_default());
+                let admits = |export: &FieldValues| {
+                    let exported = export.get(kind).and_then(|subject| subject.as_str());
+                    exported.is_some_and(|exported| subject_covers(exported, subject))
+                        && (export.get("accounts").is_none()
+                            || export.texts("accounts").any(|other| other == name))
+                };
+                if !find_other(exporter, "imports")?.exports.iter().any(admits) {
+                    return Err(root.problem(
+                        &account_key(name, "imports"),
+                        format!("has the {kind} {subject}, which {exporter} does not export to {name}"),
+                        format!("add it under `{}`", account_key(exporter, "exports")),
+                    ));
+                }
+            }
+        }
+    }
+    Ok(())
 }
 
 fn check_machines(spec: &ForestSpec, root: &KeyCheckedYamlMapping<'_>) -> Result<(), ConfigProblem> {

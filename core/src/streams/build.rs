@@ -21,6 +21,7 @@ use super::{
     StoreUsage, StreamContents, StreamInventory, StreamMessageTimes, StreamSettings, UnreadNode,
     is_observer_name,
 };
+use crate::account::{qualify, qualify_beside};
 use crate::nats_monitor::{ConsumerInfo, Jsz, RaftGroup, StreamDetail, StreamState};
 
 /// Silence after which an origin counts as stalled. A working server reconnects after at most 20 seconds.
@@ -71,7 +72,7 @@ impl StreamServerResponses {
         for (node, jsz) in &self.servers {
             for account in &jsz.account_details {
                 for stream in &account.stream_detail {
-                    reports.entry(account.qualified_name(stream)).or_default().insert(node, stream);
+                    reports.entry(qualify(&account.name, &stream.name)).or_default().insert(node, stream);
                 }
             }
         }
@@ -214,13 +215,13 @@ impl StreamServerResponses {
         InventoryStream {
             name: name.to_owned(),
             replication,
-            settings: best.map(stream_settings),
+            settings: best.map(|best| stream_settings(name, best)),
             contents: best.map(|best| best.state.into()),
             message_times: best.map(|best| best.state.into()).unwrap_or_default(),
             silent_origins: ranked
                 .first()
                 .filter(|(node, report)| leads(node, report.cluster.as_ref()))
-                .map(|(_, report)| silent_origins(report))
+                .map(|(_, report)| silent_origins(name, report))
                 .unwrap_or_default(),
             consumers: consumers.iter().map(|(name, reports)| self.consumer(name, reports, best)).collect(),
         }
@@ -305,7 +306,7 @@ impl StreamInventory {
             highest_api_level: responses.servers.values().map(|jsz| jsz.api.level).max(),
             streams: streams.collect(),
             nimsforest_node: None,
-            mqtt_servers: 0,
+            mqtt_servers: BTreeMap::new(),
         }
     }
 }
@@ -361,16 +362,16 @@ fn leads(node: &str, view: Option<&RaftGroup>) -> bool {
     view.is_none_or(|view| view.leader == node)
 }
 
-/// Returns the local origins that have long been silent without an error, according to the stream's `leader`.
-fn silent_origins(leader: &StreamDetail) -> Vec<String> {
+/// Returns the local origins that have long been silent without an error, according to the `leader` of the stream `name`.
+fn silent_origins(name: &str, leader: &StreamDetail) -> Vec<String> {
     let silent = leader.sources.iter().chain(&leader.mirror).filter(|origin| {
         let silence = u64::try_from(origin.active).map_or(Duration::ZERO, Duration::from_nanos);
         origin.error.is_none() && origin.external.is_none() && silence > ORIGIN_SILENCE_THRESHOLD
     });
-    silent.map(|origin| origin.name.clone()).collect()
+    silent.map(|origin| qualify_beside(name, &origin.name)).collect()
 }
 
-pub(super) fn stream_settings(stream: &StreamDetail) -> StreamSettings {
+pub(super) fn stream_settings(name: &str, stream: &StreamDetail) -> StreamSettings {
     let config = &stream.config;
     let placement = config.placement.clone().unwrap_or_default();
     StreamSettings {
@@ -385,9 +386,9 @@ pub(super) fn stream_settings(stream: &StreamDetail) -> StreamSettings {
         first_seq: config.other.get("first_seq").and_then(serde_json::Value::as_u64).unwrap_or(0),
         placement_cluster: Some(placement.cluster).filter(|cluster| !cluster.is_empty()),
         placement_tags: placement.tags,
-        mirror: config.mirror.as_ref().map(|origin| origin.name.clone()),
+        mirror: config.mirror.as_ref().map(|origin| qualify_beside(name, &origin.name)),
         has_external_mirror: config.mirror.as_ref().is_some_and(|origin| origin.external.is_some()),
-        sources: config.sources.iter().map(|origin| origin.name.clone()).collect(),
+        sources: config.sources.iter().map(|origin| qualify_beside(name, &origin.name)).collect(),
         required_api_level: config.metadata.required_api_level(),
         restoring: config.metadata.get(RESTORING_KEY).is_some(),
     }

@@ -6,6 +6,7 @@
 
 mod build;
 mod compare;
+pub mod declared;
 pub mod divergence;
 mod gate;
 mod history;
@@ -21,6 +22,8 @@ pub(crate) mod test_inventory;
 #[cfg(test)]
 mod tests;
 pub mod verification;
+
+use std::collections::BTreeMap;
 
 use jiff::Timestamp;
 use schemars::JsonSchema;
@@ -102,9 +105,9 @@ pub struct StreamInventory {
     pub streams: Vec<InventoryStream>,
     /// The node that runs NimsForest, or `null` if the forest has another engine.
     pub nimsforest_node: Option<String>,
-    /// Number of servers that are known to have served an MQTT client since they started.
+    /// Number of servers that are known to have served an MQTT client since they started, by account.
     #[serde(skip)]
-    pub mqtt_servers: usize,
+    pub mqtt_servers: BTreeMap<String, usize>,
 }
 
 /// How much of a forest a stream inventory covers.
@@ -174,7 +177,7 @@ impl StoreUsage {
 /// One stream of a forest.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct InventoryStream {
-    /// The stream name. A stream of another account is named `ACCOUNT/STREAM`.
+    /// The stream name. A stream outside the default account is named `ACCOUNT/STREAM`, also as an origin.
     pub name: String,
     /// Whether the stream works, and where its replicas are.
     pub replication: ReplicationState,
@@ -532,13 +535,12 @@ impl StreamInventory {
     /// Returns whether `stream` has stopped reading a source or the stream that it mirrors, although that origin works.
     #[must_use]
     pub fn has_stalled_origin(&self, stream: &InventoryStream) -> bool {
-        stream.silent_origins.iter().any(|origin| self.working_origin(stream, origin).is_some())
+        stream.silent_origins.iter().any(|origin| self.working_origin(origin).is_some())
     }
 
-    /// Returns the stream called `origin` in the account of `stream`, if it has a leader.
-    fn working_origin(&self, stream: &InventoryStream, origin: &str) -> Option<&InventoryStream> {
-        let account_prefix = stream.name.find('/').map_or("", |slash| &stream.name[..=slash]);
-        self.stream(&format!("{account_prefix}{origin}")).filter(|origin| origin.replication.leader.is_some())
+    /// Returns the stream called `origin`, if it has a leader.
+    fn working_origin(&self, origin: &str) -> Option<&InventoryStream> {
+        self.stream(origin).filter(|origin| origin.replication.leader.is_some())
     }
 
     /// Returns the ids of all nodes, whether or not their servers responded.

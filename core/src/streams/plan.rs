@@ -192,6 +192,12 @@ impl DataSafetyPlan {
         Self { effects, unreadable, requires_accept_data_loss }
     }
 
+    /// Returns the plan with `effects`, which are known without an inventory.
+    #[must_use]
+    pub fn with_effects(effects: Vec<PlannedDataEffect>) -> Self {
+        Self::from_effects(effects, None, &ServerOperation::Restart { nodes: Vec::new() })
+    }
+
     /// Adds the effects of another operation of the same command.
     pub fn merge(&mut self, other: &Self) {
         self.effects.extend_from_slice(&other.effects);

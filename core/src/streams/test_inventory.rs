@@ -71,7 +71,7 @@ pub(crate) fn configured_stream(name: &str, replicas: &str, config: serde_json::
     let mut stream = InventoryStream {
         name: name.to_owned(),
         replication,
-        settings: is_online.then(|| build::stream_settings(&detail)),
+        settings: is_online.then(|| build::stream_settings(&detail.name, &detail)),
         contents: None,
         message_times: StreamMessageTimes::default(),
         silent_origins: Vec::new(),

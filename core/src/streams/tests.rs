@@ -331,7 +331,10 @@ fn consumer_is_ahead_only_if_it_stays_at_a_delivered_message_beyond_its_stream()
 fn each_server_with_mqtt_clients_needs_a_feed_that_has_a_subscriber() {
     let feeds = vec![push_consumer("$MQTT_rmsgs_a", true), push_consumer("$MQTT_rmsgs_b", false)];
     let inventory = test_inventory::forest("+", vec![with_consumers(MQTT_RETAINED_STREAM, "+", feeds)]);
-    let count = |mqtt_servers| lasting_problems(&StreamInventory { mqtt_servers, ..inventory.clone() }).len();
+    let count = |servers: usize| {
+        let mqtt_servers = [("default".to_owned(), servers)].into();
+        lasting_problems(&StreamInventory { mqtt_servers, ..inventory.clone() }).len()
+    };
     assert_eq!([0, 1, 2].map(count), [0, 0, 1]);
 }
 

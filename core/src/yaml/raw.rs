@@ -20,7 +20,7 @@ const MAX_SCALAR_BYTES: usize = 4096;
 /// Maximum number of values, lists and mappings in a YAML file. Real files have a few dozen, and each takes a hundred
 /// times as much memory as its text.
 const MAX_YAML_NODES: usize = 10_000;
-/// Maximum nesting depth of a YAML configuration file. Real files have four levels. The parser is recursive and could
+/// Maximum nesting depth of a YAML configuration file. Real files have up to ten levels. The parser is recursive and could
 /// otherwise overflow the stack.
 const MAX_NESTING_DEPTH: usize = 16;
 
@@ -62,12 +62,17 @@ pub struct YamlKey {
 /// # Errors
 /// Returns [`ConfigProblem`] if the text is not YAML or uses an unsupported feature.
 pub fn parse(text: &str) -> Result<YamlNode, ConfigProblem> {
-    serde_saphyr::from_str_with_options::<Spanned<ParsedYaml>>(text, parser_options())
+    parse_with_limit(text, MAX_YAML_NODES)
+}
+
+/// Like [`parse`], for a file that may have up to `max_nodes` values, lists and mappings.
+pub(crate) fn parse_with_limit(text: &str, max_nodes: usize) -> Result<YamlNode, ConfigProblem> {
+    serde_saphyr::from_str_with_options::<Spanned<ParsedYaml>>(text, parser_options(max_nodes))
         .map(|yaml| YamlNode::new(yaml, text))
         .map_err(|err| to_problem(&err, text))
 }
 
-fn parser_options() -> Options {
+fn parser_options(max_nodes: usize) -> Options {
     serde_saphyr::options! {
         with_snippet: false,
         emit_comments: false,
@@ -77,8 +82,8 @@ fn parser_options() -> Options {
             max_anchors: 0,
             max_aliases: 0,
             max_depth: MAX_NESTING_DEPTH,
-            max_nodes: MAX_YAML_NODES,
-            max_events: 2 * MAX_YAML_NODES,
+            max_nodes: max_nodes,
+            max_events: 2 * max_nodes,
         },
     }
 }

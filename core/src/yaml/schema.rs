@@ -118,10 +118,10 @@ impl ConfigKey {
         types.as_str().or(types[0].as_str()).unwrap_or("string")
     }
 
-    /// Returns the names of the variants if the value is an enum, and otherwise an empty list.
+    /// Returns the names of the variants if the value is an enum or a list of one, and otherwise an empty list.
     #[must_use]
     pub fn allowed_values(&self) -> Vec<&str> {
-        string_constants(&self.schema)
+        string_constants(self.schema.get("items").unwrap_or(&self.schema))
     }
 }
 

@@ -23,7 +23,7 @@ pub struct KeyCheckedYamlMapping<'a> {
 }
 
 /// A value in a configuration file, with its dotted key.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct ConfigField<'a> {
     schema: &'a ConfigKeySchema,
     path: String,
@@ -239,10 +239,12 @@ impl<'a> ConfigField<'a> {
                 ..self.problem("invalid name", err.to_string())
             })?;
             let field = Self { schema: self.schema, path: join(&self.path, NAME_PLACEHOLDER), node };
-            let section = field.table().and_then(|table| parse(&table)).map_err(|problem| ConfigProblem {
-                key: problem.key.replacen(NAME_PLACEHOLDER, &key.name, 1),
-                ..problem
-            })?;
+            // The path may have the placeholders of outer sections, which their own callers replace.
+            let section =
+                field.clone().table().and_then(|table| parse(&table)).map_err(|problem| ConfigProblem {
+                    key: problem.key.replacen(&field.path, &join(&self.path, &key.name), 1),
+                    ..problem
+                })?;
             sections.push((name, section));
         }
         Ok(sections)

@@ -1,4 +1,4 @@
-//! Lets one mover at a time drive a stream, using only core NATS messages in the stream's account.
+//! Lets one mover at a time drive a stream, using only core NATS messages in the default account.
 //!
 //! Each mover announces its claims every second, and at once when it hears of a rival. Of two claims, the earlier one
 //! wins. Both sides compare the same two values, so they agree even if their clocks do not. A claim lapses four

@@ -106,7 +106,7 @@ pub struct ReplicaMover {
 }
 
 impl ReplicaMover {
-    /// Creates a mover for the streams of the account to which `nats` is connected. It needs a tokio runtime.
+    /// Creates a mover for the streams of the accounts that `nats` reaches. It needs a tokio runtime.
     #[must_use]
     pub fn new(nats: NatsClient, observer: Arc<dyn ClusterObserver>, options: ReplicaMoverOptions) -> Self {
         let claims = StreamClaims::start(nats.clone(), options.is_background);

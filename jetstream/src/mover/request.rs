@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
-use forest_core::nats_monitor::GLOBAL_ACCOUNT;
+use forest_core::account::GLOBAL_ACCOUNT;
 use forest_core::streams::replica_count::ReplicaSetting;
 use forest_core::streams::{InventoryStream, format_count, format_name_list};
 use futures::{StreamExt as _, stream};
@@ -108,7 +108,7 @@ impl fmt::Display for MoveRequest {
 pub async fn release_placement(nats: &NatsClient, stream: &str) -> RequestResult {
     let mut config = hedge_request(|| nats.stream_info(stream)).await?.config;
     if config.placement.take().is_some() {
-        nats.send_stream_config(&config).await?;
+        nats.send_stream_config(stream, &config).await?;
     }
     Ok(())
 }
@@ -148,7 +148,8 @@ impl<'a> MoveRequestSender<'a> {
             MoveRequest::TransferLeader(node) => self.nats.transfer_leadership(name, None, node).await,
             MoveRequest::Consumers(requests) => self.change_consumers(stream, requests).await,
             MoveRequest::Move { from, tags } => {
-                let subject = format!("ACCOUNT.STREAM.MOVE.{}.{name}", self.account().await?);
+                let (nats, name) = self.nats.resolve(name).await?;
+                let subject = format!("ACCOUNT.STREAM.MOVE.{}.{name}", server_account(&nats).await?);
                 self.system()?
                     .jetstream_request(&subject, &json!({"server": from, "tags": tags}))
                     .await
@@ -182,7 +183,7 @@ impl<'a> MoveRequestSender<'a> {
             return Ok(());
         }
         info.config.set_replica_setting(setting);
-        self.nats.send_stream_config(&info.config).await?;
+        self.nats.send_stream_config(&stream.name, &info.config).await?;
         for server in dropping {
             // This is refused if the scale-down has already dropped the peer.
             let _ = self.change_peer("EVACUATE", &stream.name, server).await;
@@ -231,18 +232,18 @@ impl<'a> MoveRequestSender<'a> {
 
     async fn change_peer(&self, verb: &str, stream: &str, server: &str) -> RequestResult {
         self.nats
-            .jetstream_request(&format!("STREAM.PEER.{verb}.{stream}"), &json!({"peer": server}))
+            .stream_request(&format!("STREAM.PEER.{verb}"), stream, None, &json!({"peer": server}))
             .await
             .map(drop)
-    }
-
-    /// Asks the server for the name of the account to which the mover is connected.
-    async fn account(&self) -> Result<String, NatsServerRequestError> {
-        let response = self.nats.request("$SYS.REQ.USER.INFO", "".into(), API_REQUEST_TIMEOUT).await?;
-        Ok(response["data"]["account"].as_str().unwrap_or(GLOBAL_ACCOUNT).to_owned())
     }
 
     fn system(&self) -> Result<&NatsClient, NatsServerRequestError> {
         self.system.ok_or_else(|| NatsServerRequestError::new("the move", "it needs the system account"))
     }
+}
+
+/// Asks the server for its name for the account of `nats`. The default account is `$G` in some forests.
+async fn server_account(nats: &NatsClient) -> Result<String, NatsServerRequestError> {
+    let response = nats.request("$SYS.REQ.USER.INFO", "".into(), API_REQUEST_TIMEOUT).await?;
+    Ok(response["data"]["account"].as_str().unwrap_or(GLOBAL_ACCOUNT).to_owned())
 }

@@ -15,12 +15,12 @@ mod progress;
 mod record;
 pub mod restore;
 mod sources;
-mod subjects;
 mod transfer;
 mod verify;
 
 use std::io::{self, Read, Write};
 
+pub(crate) use capture::keys::SubjectPager;
 pub use capture::{
     BackupCandidate, CaptureOutcome, CopyMethod, capture_stream, list_backup_candidates, stream_fingerprint,
 };

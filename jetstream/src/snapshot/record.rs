@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use forest_core::account::qualify_beside;
 use forest_core::nats_monitor::{ConsumerConfig, StreamConfig};
 use forest_core::streams::StreamContents;
 use jiff::{SignedDuration, Timestamp};
@@ -15,7 +16,7 @@ use super::restore::adjustments::SourceProgress;
 /// The description of one stream's snapshot. It holds configurations and counts, and no message data.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StreamBackupRecord {
-    /// The stream name.
+    /// The [qualified name](forest_core::account) of the stream.
     pub name: String,
     /// The result of [`super::stream_fingerprint`] when the copy began.
     pub fingerprint: String,
@@ -92,6 +93,11 @@ impl StreamBackupRecord {
             "messages": messages, "bytes": bytes, "first_seq": first_seq, "last_seq": last_seq,
             "first_ts": self.first_message_at, "last_ts": self.last_message_at, "consumer_count": self.consumers.len(),
         })
+    }
+
+    /// Returns the qualified names of the streams of the same account that this one mirrors or sources from.
+    pub fn local_origins(&self) -> impl Iterator<Item = String> {
+        self.config.local_origins().map(|origin| qualify_beside(&self.name, origin))
     }
 
     pub(crate) fn is_in_memory(&self) -> bool {

@@ -7,6 +7,7 @@ use std::fs::File;
 use std::io::{Seek as _, Write as _};
 use std::path::Path;
 
+use forest_core::account::unqualified;
 use forest_core::streams::restore::{SnapshotVerification, TransferStage};
 use tokio_util::sync::CancellationToken;
 
@@ -33,19 +34,34 @@ pub async fn verify_snapshots(
     progress: ProgressCallback<'_>,
 ) -> Result<Vec<SnapshotVerification>, NatsServerRequestError> {
     let cancel = CancellationToken::new();
-    let restorer = StreamRestorer { nats, observer: None, source, progress, cancel: &cancel };
     let mut results = Vec::new();
     for record in records {
-        let result = verify_snapshot(&restorer, record, scratch_dir).await;
+        // The server has only one account.
+        let source = &SingleSnapshot { source, stream: &record.name };
+        let restorer = StreamRestorer { nats, observer: None, source, progress, cancel: &cancel };
+        let local = StreamBackupRecord { name: unqualified(&record.name).to_owned(), ..record.clone() };
+        let result = verify_snapshot(&restorer, &local, scratch_dir).await;
         results.push(SnapshotVerification {
             name: record.name.clone(),
             messages: result.as_ref().copied().unwrap_or_default(),
             consumers: record.consumers.len(),
             problem: result.err().map(|err| err.to_string()),
         });
-        delete_stream(nats, &record.name).await?;
+        delete_stream(nats, &local.name).await?;
     }
     Ok(results)
+}
+
+/// The snapshot of `stream` in `source`, under any name.
+struct SingleSnapshot<'a> {
+    source: &'a dyn SnapshotSource,
+    stream: &'a str,
+}
+
+impl SnapshotSource for SingleSnapshot<'_> {
+    fn open(&self, _: &str) -> std::io::Result<Box<dyn std::io::Read + '_>> {
+        self.source.open(self.stream)
+    }
 }
 
 /// Returns the number of restored messages.

@@ -157,9 +157,6 @@ impl StreamVerifier {
             return result;
         }
         let repair = async {
-            if name.contains('/') {
-                return Err(StreamVerifyError::Unavailable("in another account, whose users must scale it"));
-            }
             let assigned = self.stream(name)?.replication.replicas.len();
             let plan = ReplicaRepairPlan::new(&result.replicas, assigned, options.accept_data_loss)?;
             self.rebuild(name, &plan).await
@@ -219,11 +216,6 @@ impl StreamVerifier {
         let is_alone = replication.leader.is_some() && replication.replicas.len() == 1;
         if is_alone || replication.desired_replicas == Some(1) {
             return skipped("it has only one replica");
-        }
-        // A stream name cannot contain a slash, so this one is qualified by its account.
-        if name.contains('/') {
-            *replicas = self.confirm_counts(name).await?;
-            return skipped("only message counts were compared, because it belongs to another account");
         }
         // Every request would only time out. The inventory may be old, so it is renewed before giving up.
         if self.check_leaders(name).is_err() {
@@ -325,7 +317,8 @@ impl StreamVerifier {
         let mut fruitless_attempts = 0;
         loop {
             let first_seq = next_seq;
-            let mut consumers = TemporaryConsumers::new(&self.nats, name);
+            let (nats, name) = self.nats.resolve(name).await?;
+            let mut consumers = TemporaryConsumers::new(&nats, name);
             let mut readers = match consumers.open_readers(&nodes, first_seq).await {
                 Ok(readers) => readers,
                 Err(err) => {
@@ -408,8 +401,8 @@ impl StreamVerifier {
         match self.inventory.stream(name) {
             Some(stream) if stream.settings.is_some() => Ok(stream),
             Some(_) => Err(StreamVerifyError::Unavailable("offline")),
-            // The meta leader lists every stream of the default account, whether or not a server runs it.
-            None if self.inventory.completeness != InventoryCompleteness::Unknown && !name.contains('/') => {
+            // The meta leader lists every stream, whether or not a server runs it.
+            None if self.inventory.completeness != InventoryCompleteness::Unknown => {
                 Err(StreamVerifyError::Deleted)
             }
             None => Err(StreamVerifyError::Unavailable("not listed")),

@@ -17,7 +17,7 @@ use crate::nats;
 
 pub(super) type TlsStream = StreamOwned<ClientConnection, TcpStream>;
 
-/// The `details` in the output of `morpheus user add --json`. Lists of URLs are separated by commas.
+/// The `details` in the output of `morpheus user add --json`, or that of `user show`. Lists of URLs are separated by commas.
 #[derive(Debug, Clone, Deserialize)]
 pub struct ExternalLogin {
     pub(super) user: String,
@@ -26,12 +26,20 @@ pub struct ExternalLogin {
     pub(super) mqtt_servers: Option<String>,
     pub(super) mqtt_password_file: Option<String>,
     ca_file: String,
-    key_file: String,
+    key_file: Option<String>,
+    /// The password, which morpheus does not print. It is used only without a key.
+    password: Option<String>,
     leaf_config_file: Option<String>,
     inbox_prefix: Option<String>,
 }
 
 impl ExternalLogin {
+    /// Returns this login with the user's `password`.
+    #[must_use]
+    pub fn with_password(self, password: &str) -> Self {
+        Self { password: Some(password.to_owned()), ..self }
+    }
+
     /// Connects to any of the nodes over TLS.
     ///
     /// # Errors
@@ -52,13 +60,17 @@ impl ExternalLogin {
     }
 
     pub(super) fn connect_options(&self) -> anyhow::Result<ConnectOptions> {
-        let options =
-            ConnectOptions::with_nkey(self.seed()?).add_root_certificates(self.ca_file.clone().into());
+        let options = match self.password.clone().filter(|_| self.key_file.is_none()) {
+            Some(password) => ConnectOptions::with_user_and_password(self.user.clone(), password),
+            None => ConnectOptions::with_nkey(self.seed()?),
+        };
+        let options = options.add_root_certificates(self.ca_file.clone().into());
         Ok(options.custom_inbox_prefix(self.inbox_prefix.as_deref().unwrap_or("_INBOX")))
     }
 
     pub(super) fn seed(&self) -> anyhow::Result<String> {
-        Ok(std::fs::read_to_string(&self.key_file).with_context(|| self.key_file.clone())?.trim().to_owned())
+        let path = self.key_file.as_ref().context("the user has no seed on this machine")?;
+        Ok(std::fs::read_to_string(path).with_context(|| path.clone())?.trim().to_owned())
     }
 
     /// Connects to a listener whose protocol starts with the TLS handshake.

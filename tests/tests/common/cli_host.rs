@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::process::{Command, Output};
 use std::time::Duration;
 
+use forest_tests::client::BlockingJetStreamTestClient;
 use forest_tests::command::{self, RunningCommand};
 use forest_tests::node::built_binary;
 use forest_tests::process::{self, signal};
@@ -101,6 +102,21 @@ impl LocalForestCliFixture {
         assert_eq!(output.status.success(), json["error"].is_null(), "{json:#}");
         super::schema::assert_matches_schema("change", &json);
         json
+    }
+
+    /// Applies `spec`, asserts that the command fails, and returns its error.
+    #[track_caller]
+    pub(crate) fn apply_error(&self, spec: &str, flags: &[&str]) -> Value {
+        let output = command::run_with_timeout(&mut self.apply_command(spec, flags));
+        assert!(!output.status.success(), "{output:?}");
+        serde_json::from_slice::<Value>(&output.stdout).unwrap()["error"].take()
+    }
+
+    /// Connects to the forest `grove` with what `morpheus user show` prints for `user`.
+    pub(crate) fn connect_as(&self, user: &str) -> BlockingJetStreamTestClient {
+        BlockingJetStreamTestClient::connect_as(
+            &serde_json::from_value(self.run_ok(&["user", "show", "grove", user])).unwrap(),
+        )
     }
 
     pub(crate) fn start(&self, args: &[&str]) -> RunningCommand {

@@ -62,6 +62,7 @@ const CALLS_OUTSIDE_STORES: &[(&str, &[&str])] = &[
     ("store/downgrade_guard.rs", &["let files = fs::read_dir", "log_files", "fs::read_dir(root)"]),
     ("store/options_file.rs", &["fs::read_to_string(path)"]),
     ("service_user.rs", &["PASSWD_PATH"]),
+    ("steps/secrets.rs", &["BOOTSTRAP_CONSENT_FILE"]),
     ("steps/local_files.rs", &["fs::read(&self.path)", "fs::create_dir_all(parent)"]),
     ("store_import/running_servers.rs", &["\"/proc\"", "proc.join(", "fs::read_link("]),
     ("backup/temp_server.rs", &["File::create(&log)", "File::open(&self.log)"]),
@@ -101,8 +102,10 @@ fn only_the_mover_changes_replica_counts_and_placement() {
         "send_stream_config",
         "send_consumer_config",
     ] {
-        let (allowed, others): (Vec<_>, Vec<_>) =
+        let (allowed, mut others): (Vec<_>, Vec<_>) =
             production_files_with(request).into_iter().partition(is_allowed);
+        // This file only recognizes requests in a user's permissions.
+        others.retain(|file| file != "core/src/spec/users/permissions.rs");
         assert!(!allowed.is_empty(), "the search no longer finds {request}");
         assert_eq!(others, [""; 0], "instead of {request}, give the mover a goal or call `update_stream`");
     }

@@ -72,7 +72,9 @@ fn fill_key_tables(page: &str, file: &str, keys: &ConfigKeySchema) -> String {
         sections
             .extend(names.trim_end_matches("-->").split_whitespace().map(|name| (format!("{name}."), table)));
     }
-    for key in keys.value_keys() {
+    // Some sections repeat the keys of another, which the page says instead.
+    let repeated = ["accounts.NAME.", "streams.NAME.mirror."];
+    for key in keys.value_keys().filter(|key| !repeated.iter().any(|prefix| key.name.starts_with(prefix))) {
         let parents = sections.iter().filter(|(prefix, _)| format!("{}.", key.name).starts_with(prefix));
         let (_, table) =
             parents.max_by_key(|(prefix, _)| prefix.len()).expect("the page should have a marker");
@@ -82,9 +84,13 @@ fn fill_key_tables(page: &str, file: &str, keys: &ConfigKeySchema) -> String {
 }
 
 fn table_row(key: &ConfigKey, keys: &ConfigKeySchema) -> String {
-    let (section, name) = key.split_name();
-    let is_in_list = keys.key(section).is_some_and(|section| section.json_type() == "array");
-    let name = if is_in_list { format!("{section}[].{name}") } else { key.name.clone() };
+    let (section, _) = key.split_name();
+    let is_list = |name: &str| keys.key(name).is_some_and(|key| key.json_type() == "array");
+    let is_in_list = is_list(section);
+    let mut name = key.name.clone();
+    for (dot, _) in key.name.rmatch_indices('.').filter(|(dot, _)| is_list(&key.name[..*dot])) {
+        name.insert_str(dot, "[]");
+    }
     let description = key.schema["description"].as_str().expect("every key should be documented");
     let description = description.split_whitespace().collect::<Vec<_>>().join(" ");
     let (meaning, default) = match (description.split_once(" Default: "), key.schema.get("default")) {

@@ -29,9 +29,6 @@ pub(super) fn runs_elsewhere(stream: &InventoryStream, node: &str) -> bool {
 
 /// Returns the reason why `stream` cannot safely be taken off `node` now, if there is one.
 pub(super) fn find_obstacle(stream: &InventoryStream, node: &str) -> Option<String> {
-    if let Some((account, _)) = stream.name.split_once('/') {
-        return Some(format!("only a user of account {account} can move it"));
-    }
     // Any replica may come to lead while the new one is copied from the leader.
     let suspect = stream.suspect_replicas().into_iter().find(|suspect| *suspect != node);
     if let Some(suspect) = suspect.or(stream.suspect_leader()) {

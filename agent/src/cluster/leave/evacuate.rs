@@ -302,12 +302,9 @@ impl StreamEvacuator {
             .map_err(|err| leave_fault(err.to_string()))
     }
 
-    /// Returns the names of all streams, or an empty list if the server cannot be queried.
-    pub async fn stream_names(settings: &AgentSettings) -> Vec<String> {
-        let Ok(nats) = NatsClient::connect(settings.listen.client, CONNECT_TIMEOUT).await else {
-            return Vec::new();
-        };
-        nats.stream_names().await.unwrap_or_default()
+    /// Returns the names of all streams, or `None` if the server cannot be queried.
+    pub async fn stream_names(&self) -> Option<Vec<String>> {
+        self.gatherer.as_ref()?.connect().await.ok()?.stream_names().await.ok()
     }
 }
 

@@ -1,6 +1,7 @@
 //! Renders the permissions of external users.
 
-use forest_core::cluster_record::{ExternalNatsUser, InboxPrefix, NatsSubject};
+use forest_core::cluster_record::ExternalNatsUser;
+use forest_core::spec::SubjectPermissions;
 
 use super::quote;
 
@@ -21,6 +22,11 @@ impl IngressSubjectRules {
         (first == "*" || source.strip_suffix(".>") == Some(first)).then(|| destination.replace('>', rest))
     }
 
+    /// Returns `filters` together with the subjects to which the mapping turns them.
+    fn with_mapped(self, filters: &[String]) -> impl Iterator<Item = String> {
+        filters.iter().cloned().chain(filters.iter().filter_map(move |filter| self.mapped_filter(filter)))
+    }
+
     /// Returns the denied subjects, and the form that a leaf node's API requests have with a JetStream domain.
     fn denied_subjects(self) -> Vec<String> {
         let requests = self.denied.iter().filter_map(|subject| subject.strip_prefix("$JS.API."));
@@ -29,27 +35,34 @@ impl IngressSubjectRules {
     }
 }
 
-/// Renders the `permissions` field of a user entry, or nothing if the user may do everything.
+/// Renders the `permissions` field of a user entry, or nothing if the user may do everything. `serves_mqtt` says whether
+/// the entry admits MQTT clients.
 ///
 /// Never add `allow_responses`: it lets a user publish to the reply subject of any message that it receives, whatever
 /// its publish list says. Responders get explicit publish permissions on inbox prefixes instead.
-pub(super) fn render_permissions(user: &ExternalNatsUser, rules: IngressSubjectRules) -> String {
+pub(super) fn render_permissions(
+    user: &ExternalNatsUser,
+    rules: IngressSubjectRules,
+    serves_mqtt: bool,
+) -> String {
     let denied = rules.denied_subjects();
-    let (publish, subscribe) = match user.permissions.allow_lists() {
+    let (publish, subscribe) = match user.subject_permissions() {
         None if denied.is_empty() => return String::new(),
         None => {
             let permission = format!("{{deny: {}}}", render_list(&denied));
             (permission.clone(), permission)
         }
-        Some(lists) => {
+        Some(SubjectPermissions { publish, subscribe }) => {
             // The server checks a client's subject after the mapping, and a leaf node's before it
             // (findings/nats-server-checks-permissions-after-a-mapping.sh).
-            let mapped = lists.publish.iter().filter_map(|subject| rules.mapped_filter(subject.as_str()));
-            let inboxes = lists.respond.iter().map(InboxPrefix::wildcard);
-            let publish = lists.publish.iter().map(NatsSubject::to_string).chain(mapped).chain(inboxes);
-            let subscribe =
-                lists.subscribe.iter().map(NatsSubject::to_string).chain([user.inbox().wildcard()]);
-            (allow_except(publish, &denied), allow_except(subscribe, &denied))
+            let publish_denied: Vec<_> = rules.with_mapped(&publish.deny).chain(denied.clone()).collect();
+            // The MQTT filter `a/#` also matches the topic `a`, and the server denies it unless both are allowed.
+            let wildcards = user.spec.subscribe.allow.iter().filter(|_| serves_mqtt);
+            let parents = wildcards.filter_map(|subject| subject.strip_suffix(".>")).map(str::to_owned);
+            (
+                allow_except(rules.with_mapped(&publish.allow), &publish_denied),
+                allow_except(subscribe.allow.into_iter().chain(parents), &[subscribe.deny, denied].concat()),
+            )
         }
     };
     format!(", permissions: {{publish: {publish}, subscribe: {subscribe}}}")

@@ -1,4 +1,4 @@
-//! Renders the ingress server's logins to the system account, which are meant for monitoring.
+//! Renders the permissions of the ingress server's logins to the system account, which are meant for monitoring.
 //!
 //! The system account also carries Raft traffic and the requests that remove a server or purge an account, so these
 //! users get only the requests that read.
@@ -6,7 +6,7 @@
 
 use forest_core::cluster_record::ExternalNatsUser;
 
-use super::{NatsConfigTextBuilder, allow_only, quote};
+use super::permissions::allow_only;
 
 /// The monitoring endpoints below `$SYS.REQ.SERVER.<id>` and `$SYS.REQ.SERVER.PING`.
 const SERVER_ENDPOINTS: [&str; 13] = [
@@ -31,30 +31,13 @@ const DISCOVERY_REQUESTS: [&str; 2] = ["$SYS.REQ.SERVER.PING", "$SYS.REQ.USER.IN
 /// The subjects on which servers publish their statistics and their connection events.
 const EVENT_SUBJECTS: [&str; 2] = ["$SYS.SERVER.>", "$SYS.ACCOUNT.>"];
 
-/// Renders the system account with `users`. It is rendered without users too, so that no reload adds or removes it.
-pub(super) fn render_system_account(text: &mut NatsConfigTextBuilder, users: &[&ExternalNatsUser]) {
-    text.block("accounts", |accounts| {
-        accounts.block(r#""$SYS""#, |account| {
-            account.line("users: [");
-            for user in users {
-                account.line(&format!("  {}", render_login(user)));
-            }
-            account.line("]");
-        });
-    });
-}
-
-fn render_login(user: &ExternalNatsUser) -> String {
+/// Renders the `permissions` field of the entry of a system user.
+pub(super) fn render_permissions(user: &ExternalNatsUser) -> String {
     let server_requests = SERVER_ENDPOINTS.iter().map(|name| format!("$SYS.REQ.SERVER.*.{name}"));
     let account_requests = ACCOUNT_ENDPOINTS.iter().map(|name| format!("$SYS.REQ.ACCOUNT.*.{name}"));
     let publish =
         allow_only(server_requests.chain(account_requests).chain(DISCOVERY_REQUESTS.map(str::to_owned)));
     let subscribe =
         allow_only(EVENT_SUBJECTS.into_iter().map(str::to_owned).chain([user.inbox().wildcard()]));
-    let permissions = format!("{{publish: {publish}, subscribe: {subscribe}}}");
-    let key = quote(user.key.as_str().as_bytes());
-    // A leaf node in the system account would try to join the meta group.
-    format!(
-        r#"{{nkey: {key}, allowed_connection_types: ["STANDARD", "WEBSOCKET"], permissions: {permissions}}}"#
-    )
+    format!(", permissions: {{publish: {publish}, subscribe: {subscribe}}}")
 }

@@ -1,9 +1,12 @@
 use std::ffi::OsStr;
 
-use forest_core::cluster_record::{ExternalNatsUser, SubjectAllowLists, UserPermissions};
+use forest_core::cluster_record::ExternalNatsUser;
 use forest_core::server_config::ConfiguredServer;
+use forest_core::signed_document::UserCredentials;
+use forest_core::spec::ForestSpec;
 use proptest::prelude::*;
 
+use super::permissions::render_permissions;
 use super::*;
 
 fn render(store_dir: &Path, role: NatsServerRole<'_>, routes: &[SocketAddr]) -> String {
@@ -89,25 +92,21 @@ fn quorum_witness_config_has_no_server_tags_and_no_monitoring_port() {
     assert!(text.contains("unique_tag: \"node:\""));
 }
 
-fn external_user(name: &str, permissions: UserPermissions) -> ExternalNatsUser {
+/// Returns a user with a generated key, whose section of the spec is `yaml`.
+fn external_user(name: &str, yaml: &str) -> ExternalNatsUser {
     let key = "UDXU4RCSJNZOIQHZNWXHXORDPRTGNJAHAHFRGZNEEJCPQTT2M7NLCNF4";
-    ExternalNatsUser { name: name.parse().unwrap(), key: key.parse().unwrap(), permissions }
-}
-
-fn limited_user(name: &str, publish: &[&str], subscribe: &[&str], respond: &[&str]) -> ExternalNatsUser {
-    let lists = SubjectAllowLists {
-        publish: publish.iter().map(|subject| subject.parse().unwrap()).collect(),
-        subscribe: subscribe.iter().map(|subject| subject.parse().unwrap()).collect(),
-        respond: respond.iter().map(|prefix| prefix.parse().unwrap()).collect(),
-    };
-    external_user(name, UserPermissions::Limited(lists))
+    let mut forest = ForestSpec::parse(&format!("name: grove\nusers: {{ {name}: {yaml} }}")).unwrap();
+    let (name, spec) = forest.default_account.users.pop_first().unwrap();
+    let credentials = UserCredentials { generated_key: key.parse().ok(), ..UserCredentials::default() };
+    ExternalNatsUser { name, account: "default".to_owned(), spec, credentials }
 }
 
 #[test]
 fn responding_nats_user_gets_publish_permission_on_inboxes_instead_of_allow_responses() {
-    let user = limited_user("clock", &["ticks"], &["time"], &["_INBOX", "_INBOX_shop"]);
+    let user =
+        external_user("clock", "{ publish: [ticks], subscribe: [time], respond: [_INBOX, _INBOX_shop] }");
     assert_eq!(
-        render_permissions(&user, IngressSubjectRules::default()),
+        render_permissions(&user, IngressSubjectRules::default(), false),
         r#", permissions: {publish: {allow: ["ticks", "_INBOX.>", "_INBOX_shop.>"]}, subscribe: {allow: ["time", "_INBOX_clock.>"]}}"#
     );
 }
@@ -115,17 +114,17 @@ fn responding_nats_user_gets_publish_permission_on_inboxes_instead_of_allow_resp
 #[test]
 fn nats_user_with_empty_permission_lists_may_only_subscribe_to_its_own_inbox() {
     assert_eq!(
-        render_permissions(&limited_user("idle", &[], &[], &[]), IngressSubjectRules::default()),
+        render_permissions(&external_user("idle", "{}"), IngressSubjectRules::default(), false),
         r#", permissions: {publish: {deny: [">"]}, subscribe: {allow: ["_INBOX_idle.>"]}}"#
     );
 }
 
 #[test]
-fn nats_config_for_external_clients_lists_each_user_with_its_permissions() {
+fn nats_config_for_external_clients_lists_each_user_that_has_an_enabled_protocol() {
     let users = [
-        external_user("app", UserPermissions::Unrestricted),
-        limited_user("shop", &["orders.>"], &[], &[]),
-        limited_user("screen", &[], &["news.*"], &[]),
+        external_user("app", "{ unrestricted: true }"),
+        external_user("shop", "{ publish: { allow: [orders.>], deny: [orders.old] }, protocols: [nats] }"),
+        external_user("sensor", "{ protocols: [mqtt] }"),
     ];
     let certificate = Path::new("/run/routes.pem");
     let clients = ExternalClientSettings { users: users.to_vec(), ..ExternalClientSettings::default() };
@@ -146,9 +145,8 @@ fn nats_config_for_external_clients_lists_each_user_with_its_permissions() {
     }
     authorization {
       users: [
-        {nkey: "UDXU4RCSJNZOIQHZNWXHXORDPRTGNJAHAHFRGZNEEJCPQTT2M7NLCNF4"}
-        {nkey: "UDXU4RCSJNZOIQHZNWXHXORDPRTGNJAHAHFRGZNEEJCPQTT2M7NLCNF4", permissions: {publish: {allow: ["orders.>"]}, subscribe: {allow: ["_INBOX_shop.>"]}}}
-        {nkey: "UDXU4RCSJNZOIQHZNWXHXORDPRTGNJAHAHFRGZNEEJCPQTT2M7NLCNF4", permissions: {publish: {deny: [">"]}, subscribe: {allow: ["news.*", "_INBOX_screen.>"]}}}
+        {nkey: "UDXU4RCSJNZOIQHZNWXHXORDPRTGNJAHAHFRGZNEEJCPQTT2M7NLCNF4", allowed_connection_types: ["STANDARD","WEBSOCKET","LEAFNODE","LEAFNODE_WS"]}
+        {nkey: "UDXU4RCSJNZOIQHZNWXHXORDPRTGNJAHAHFRGZNEEJCPQTT2M7NLCNF4", allowed_connection_types: ["STANDARD"], permissions: {publish: {allow: ["orders.>"], deny: ["orders.old"]}, subscribe: {allow: ["_INBOX_shop.>"]}}}
       ]
     }
     tls {

@@ -22,26 +22,24 @@ const MAX_INFO_BYTES: u64 = 64 << 10;
 pub async fn find_for_process(pid: u32, name: &str, monitor: u16, time_limit: Duration) -> Option<u16> {
     let listen_addrs = tokio::task::spawn_blocking(move || ports::listen_addresses(pid)).await.ok()?;
     let candidates = listen_addrs.into_iter().filter(|address| address.port() != monitor);
-    let probes = candidates.map(|address| async move {
-        let greeting = timeout(time_limit, read_client_greeting(dial_address(address), name)).await;
-        greeting.ok().flatten().map(|()| address.port())
-    });
+    let probes = candidates
+        .map(|address| async move { connect(address, name, time_limit).await.map(|_| address.port()) });
     probes.collect::<FuturesUnordered<_>>().filter_map(ready).next().await
 }
 
-/// Returns whether the server `name` accepts clients at `address`.
-pub async fn accepts_clients(address: SocketAddr, name: &str, time_limit: Duration) -> bool {
-    timeout(time_limit, read_client_greeting(dial_address(address), name)).await.ok().flatten().is_some()
+/// Returns a connection to `address` if the server `name` accepts clients there. Its greeting has been read.
+pub async fn connect(address: SocketAddr, name: &str, time_limit: Duration) -> Option<TcpStream> {
+    timeout(time_limit, read_client_greeting(dial_address(address), name)).await.ok().flatten()
 }
 
 /// Reads the `INFO` line at `address` and checks that it is the client greeting of `name`. A greeting to other servers
 /// has no `client_id`.
-async fn read_client_greeting(address: SocketAddr, name: &str) -> Option<()> {
+async fn read_client_greeting(address: SocketAddr, name: &str) -> Option<TcpStream> {
     let mut line = String::new();
-    let stream = TcpStream::connect(address).await.ok()?;
-    BufReader::new(stream.take(MAX_INFO_BYTES)).read_line(&mut line).await.ok()?;
+    let mut stream = TcpStream::connect(address).await.ok()?;
+    BufReader::new((&mut stream).take(MAX_INFO_BYTES)).read_line(&mut line).await.ok()?;
     let info: Value = serde_json::from_str(line.strip_prefix("INFO ")?).ok()?;
     let is_client_greeting =
         info.get("server_name")?.as_str() == Some(name) && info.get("client_id").is_some();
-    is_client_greeting.then_some(())
+    is_client_greeting.then_some(stream)
 }

@@ -4,6 +4,7 @@
 use std::io::{ErrorKind, Read as _};
 use std::path::Path;
 
+use forest_core::account::qualify;
 use forest_core::version::NatsVersion;
 use serde_json::Value;
 
@@ -110,7 +111,7 @@ pub fn reserved_bytes(dir: &Path) -> Result<u64, Fault> {
 }
 
 /// Returns the metadata of every stream and consumer with the stream's name, or `None` for unreadable metadata. Names
-/// are prefixed with the account unless it is `$G`.
+/// are [qualified](forest_core::account).
 fn read_metadata(dir: &Path) -> Result<Vec<(String, Option<StoredAssetFacts>)>, Fault> {
     let mut entries = Vec::new();
     let mut budget = ListingBudget::default();
@@ -118,7 +119,7 @@ fn read_metadata(dir: &Path) -> Result<Vec<(String, Option<StoredAssetFacts>)>, 
     for (account, streams) in store::list_streams(dir, &mut budget)? {
         for stream in streams {
             let path = format!("jetstream/{account}/streams/{stream}");
-            let name = if account == "$G" { stream } else { format!("{account}/{stream}") };
+            let name = qualify(&account, &stream);
             let stream_dir = store::open_subdir(dir, &path).ok().flatten();
             budget.charge(&name).map_err(to_fault)?;
             entries.push((name.clone(), stream_dir.as_ref().and_then(StoredAssetFacts::read)));

@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use std::io;
 use std::path::Path;
 
+use forest_core::account::unqualified;
 use forest_core::nats_monitor::ConsumerInfo;
 use forest_core::streams::{ConsumerSettings, StreamInventory};
 use memchr::memmem;
@@ -59,7 +60,7 @@ impl MetaGroupLog {
 
     /// Returns a consumer's settings if every assignment with its name is transient, at any time and in any account.
     fn transient_settings(&self, stream: &str, name: &str) -> Option<ConsumerSettings> {
-        let prefix = format!(r#""name":{},"stream":{},"consumer":"#, json!(name), json!(stream));
+        let prefix = format!(r#""name":{},"stream":{},"consumer":"#, json!(name), json!(unqualified(stream)));
         let mut latest = None;
         for start in memmem::find_iter(&self.0, &prefix) {
             let config =

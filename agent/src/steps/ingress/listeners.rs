@@ -1,7 +1,8 @@
-//! Leaves out a WebSocket, MQTT or leaf node listener whose port another program uses. A server that cannot open one of
+//! Leaves out a WebSocket, MQTT or leaf node listener whose port is in use or forbidden. A server that cannot open one of
 //! its ports exits, which would also lock out the clients of all other ports.
 
-use std::net::SocketAddr;
+use std::io::ErrorKind;
+use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 
 use forest_core::cluster_record::ExternalClientSettings;
 use forest_core::server_config::ConfiguredServer;
@@ -14,7 +15,7 @@ use crate::engine::staged_config;
 use crate::fault::Fault;
 use crate::node::ObservedShare;
 
-/// Removes the listeners whose ports belong to other programs from `clients`. Blocks for a few milliseconds.
+/// Removes the listeners whose ports the server could not open from `clients`. Blocks for a few milliseconds.
 pub(super) fn omit_blocked(settings: &AgentSettings, clients: &mut ExternalClientSettings) {
     if clients.listeners.is_empty() {
         return;
@@ -31,8 +32,15 @@ pub(super) fn omit_blocked(settings: &AgentSettings, clients: &mut ExternalClien
     };
     clients.listeners.retain(|_, port| {
         is_serving && is_in_config_file(settings, *port)
-            || ports::find_owner(Some(client.ip()), *port).is_none_or(is_ingress_server)
+            || ports::find_owner(Some(client.ip()), *port)
+                .map_or_else(|| !is_forbidden(*port), is_ingress_server)
     });
+}
+
+/// Returns whether `port` needs a privilege that the agent lacks, and so cannot pass on to the server.
+fn is_forbidden(port: u16) -> bool {
+    // UDP has the same rule, and does not take the port from a server that is starting.
+    UdpSocket::bind((Ipv4Addr::LOCALHOST, port)).is_err_and(|err| err.kind() == ErrorKind::PermissionDenied)
 }
 
 /// Returns whether the ingress server's configuration file has a listener on `port`.
@@ -51,21 +59,32 @@ pub(super) fn omitted(share: &ObservedShare, clients: &ExternalClientSettings) -
 /// Explains why the listener for `protocol` is missing.
 pub(super) fn blocked_port_fault((protocol, port): (ClientProtocol, u16)) -> Fault {
     let key = protocol.key();
+    if is_forbidden(port) {
+        return ingress_fault(&format!(
+            "the agent may not open port {port}, so the ingress server runs without {key}"
+        ))
+        .with_remedy(format!(
+            "give it the capability CAP_NET_BIND_SERVICE, or set `clients.{key}` to a port above 1023"
+        ));
+    }
     ingress_fault(&format!("another program uses port {port}, so the ingress server runs without {key}"))
         .with_remedy(format!("stop that program, or set `clients.{key}` to another port"))
 }
 
 #[cfg(test)]
 mod tests {
-    use forest_core::cluster_record::{ExternalNatsUser, UserPermissions};
+    use forest_core::cluster_record::ExternalNatsUser;
+    use forest_core::signed_document::UserCredentials;
+    use forest_core::spec::UserSpec;
 
     use super::*;
 
     fn settings(listeners: &[(ClientProtocol, u16)], users: &[&str]) -> ExternalClientSettings {
         let user = |name: &&str| ExternalNatsUser {
             name: name.parse().unwrap(),
-            key: "UDXU4RCSJNZOIQHZNWXHXORDPRTGNJAHAHFRGZNEEJCPQTT2M7NLCNF4".parse().unwrap(),
-            permissions: UserPermissions::Unrestricted,
+            account: "default".to_owned(),
+            spec: UserSpec::default(),
+            credentials: UserCredentials::default(),
         };
         ExternalClientSettings {
             users: users.iter().map(user).collect(),

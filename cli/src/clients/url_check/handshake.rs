@@ -1,17 +1,15 @@
 //! The opening exchange of each client protocol. None needs a user's credentials, and none publishes or subscribes.
 
 use std::io;
-use std::sync::Arc;
+use std::net::SocketAddr;
 
 use forest_core::spec::ClientProtocol;
-use rustls::pki_types::pem::PemObject as _;
-use rustls::pki_types::{CertificateDer, ServerName};
-use rustls::{ClientConfig, RootCertStore};
-use tokio::io::{AsyncBufRead, AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
+use rustls::pki_types::ServerName;
+use tokio::io::{
+    AsyncBufRead, AsyncBufReadExt as _, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, BufReader,
+};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
-
-use crate::system_roots;
 
 /// Maximum length of a line from a server, in bytes.
 const MAX_LINE_BYTES: u64 = 64 << 10;
@@ -28,6 +26,8 @@ const MQTT_CONNACK: u16 = 0x2002;
 pub(super) enum ClientHandshake {
     /// NATS without TLS or a login, up to the first `PONG`.
     Plain,
+    /// The WebSocket listener of the ingress server without TLS, up to the login.
+    PlainWebSocket,
     /// A listener of the ingress server, up to the login. The protocol is `None` for NATS over TLS.
     Ingress(Option<ClientProtocol>, TlsConnector),
 }
@@ -37,10 +37,14 @@ impl ClientHandshake {
     pub(super) async fn run(&self, stream: TcpStream, host: &str) -> io::Result<()> {
         let address = stream.peer_addr()?;
         let mut stream = BufReader::new(stream);
-        let Self::Ingress(protocol, tls) = self else {
-            expect_line(&mut stream, "INFO ").await?;
-            stream.write_all(NATS_CONNECT).await?;
-            return expect_line(&mut stream, "PONG").await;
+        let (protocol, tls) = match self {
+            Self::Plain => {
+                expect_line(&mut stream, "INFO ").await?;
+                stream.write_all(NATS_CONNECT).await?;
+                return expect_line(&mut stream, "PONG").await;
+            }
+            Self::PlainWebSocket => return upgrade_to_websocket(stream, address).await,
+            Self::Ingress(protocol, tls) => (protocol, tls),
         };
         let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
         match protocol {
@@ -49,15 +53,7 @@ impl ClientHandshake {
                 tls.connect(name, stream).await.map(drop)
             }
             Some(ClientProtocol::WebSocket) => {
-                let mut stream = BufReader::new(tls.connect(name, stream).await?);
-                // The key is the example of RFC 6455. It is not a secret.
-                let request = format!(
-                    "GET / HTTP/1.1\r\nHost: {address}\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n\
-                     Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\nSec-WebSocket-Version: 13\r\n\r\n"
-                );
-                stream.write_all(request.as_bytes()).await?;
-                stream.flush().await?;
-                expect_line(&mut stream, "HTTP/1.1 101").await
+                upgrade_to_websocket(BufReader::new(tls.connect(name, stream).await?), address).await
             }
             Some(ClientProtocol::Mqtt) => {
                 let mut stream = tls.connect(name, stream).await?;
@@ -72,15 +68,18 @@ impl ClientHandshake {
     }
 }
 
-/// Returns a connector that trusts the certificates in `ca_pem`, or without them those of the operating system.
-pub(super) fn tls_connector(ca_pem: Option<&str>) -> TlsConnector {
-    forest_core::http::install_crypto_provider();
-    let mut roots = RootCertStore::empty();
-    roots.add_parsable_certificates(match ca_pem {
-        Some(pem) => CertificateDer::pem_slice_iter(pem.as_bytes()).flatten().collect(),
-        None => system_roots::certificates().to_vec(),
-    });
-    Arc::new(ClientConfig::builder().with_root_certificates(roots).with_no_client_auth()).into()
+async fn upgrade_to_websocket(
+    mut stream: impl AsyncBufRead + AsyncWrite + Unpin,
+    address: SocketAddr,
+) -> io::Result<()> {
+    // The key is the example of RFC 6455. It is not a secret.
+    let request = format!(
+        "GET / HTTP/1.1\r\nHost: {address}\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n\
+         Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\nSec-WebSocket-Version: 13\r\n\r\n"
+    );
+    stream.write_all(request.as_bytes()).await?;
+    stream.flush().await?;
+    expect_line(&mut stream, "HTTP/1.1 101").await
 }
 
 async fn expect_line(stream: &mut (impl AsyncBufRead + Unpin), prefix: &str) -> io::Result<()> {

@@ -63,6 +63,8 @@ pub(super) async fn recreate_if_lost(
     let provider = &dispatch::open_provider(kind, load_config(cx)?.engine, cx)?;
     let RestoreBackupArgs { forest, recreate, dry_run, .. } = args;
     let mut spec = document.spec.clone();
+    // The backup may be older than the removal of an operator.
+    spec.operators.clear();
     let mut binaries = recreate.binaries.clone();
     if binaries.machines.is_empty() {
         binaries.machines.clone_from(&spec.machines);
@@ -144,12 +146,17 @@ fn recreation_notes(document: &ForestDocument) -> Vec<String> {
     let mut notes = vec![format!(
         "forest {forest} does not exist, and will be recreated from version {counter} of its spec"
     )];
-    if !document.spec.users.is_empty() {
+    if !document.spec.users().is_empty() {
         notes.push(
-            "the users above keep their keys, so check that none of them is one that you have revoked"
+            "the users above keep their keys and passwords, so check that none of them is one that you have revoked"
                 .to_owned(),
         );
         notes.push("the forest gets a new CA, which you must give to external clients".to_owned());
+    }
+    if document.spec.declared_streams().next().is_some() {
+        notes.push(
+            "a declared stream that the backup lacks is created by the next `morpheus apply`".to_owned(),
+        );
     }
     if document.operators.len() > 1 {
         notes.push(

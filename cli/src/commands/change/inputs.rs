@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use forest_core::binary::EngineKind;
+use forest_core::cluster_record::NatsUserName;
 use forest_core::engine_files::EngineFiles;
 use forest_core::id::ForestId;
 use forest_core::jetstream_config::EMBEDDED_SERVER_RESTRICTION;
@@ -17,6 +18,7 @@ use serde_json::Value;
 use crate::args::EngineEnvAndFileArgs;
 use crate::binaries::engine_binary::{StandbyServerRequirement, find_or_download_release, read_binary};
 use crate::binaries::upgrade_check::{self, PreUpgradeForestState};
+use crate::clients::passwords;
 use crate::clients::supplied_certificate::load_supplied_certificate;
 use crate::commands::change::Change;
 use crate::config::{UploadGuard, operator_key};
@@ -146,8 +148,10 @@ impl<'a> Change<'a> {
         summary.notes.extend(engine_files::describe_unset_variables(document));
         let variables: BTreeSet<&String> = document.env.keys().chain(config.secrets.keys()).collect();
         summary.changes.extend(variables.into_iter().map(|name| PlannedChange::upload(name)));
-        if !server_options::validate_locally(&config, local_engine.as_deref()).await? {
-            let note = "the forest's nats-server cannot run on this machine, so only the new nodes will check `server`";
+        if !server_options::validate_locally(&config.clone().with_accounts_of(&spec), local_engine.as_deref())
+            .await?
+        {
+            let note = "the forest's nats-server cannot run on this machine, so only the new nodes will check `server` and the accounts";
             summary.notes.push(note.to_owned());
         }
         // A forest is unfinished while one founder is missing, so the others may already hold data.
@@ -161,7 +165,45 @@ impl<'a> Change<'a> {
             return Err(CliError::new(Reason::NotSupported, message));
         }
         document.commit_server_config(&config);
-        self.target.set_settings(spec, certificate, &self.observed)
+        let source = source.spec.clone();
+        self.target.set_settings(spec, certificate, &self.observed)?;
+        // A forest is recreated as it was, whatever this machine's variables are.
+        self.set_passwords(&source, |_| inputs.lost.is_none())
+    }
+
+    /// Reads the passwords of the target's users that `is_selected`. A user whose variable is not set keeps its password,
+    /// provided that the spec `before` has named the same variable.
+    ///
+    /// # Errors
+    /// Fails with `usage` if a password is missing or invalid.
+    pub(crate) fn set_passwords(
+        &mut self,
+        before: &ForestSpec,
+        is_selected: impl Fn(&NatsUserName) -> bool,
+    ) -> Result<(), CliError> {
+        let ForestDocument { spec, user_credentials, .. } = &mut self.target.document;
+        let earlier_users = before.users();
+        for (name, (_, user)) in spec.users().into_iter().filter(|(name, _)| is_selected(name)) {
+            let Some(variable) = user.password_variable() else { continue };
+            let stored = &mut user_credentials.entry(name.clone()).or_default().password_hash;
+            let is_known = stored.is_some()
+                && earlier_users.get(name).is_some_and(|(_, earlier)| earlier.password == user.password);
+            match passwords::read_hash(name, variable, stored.as_deref(), self.executor.cx.upload_guard())? {
+                Some(hash) => *stored = Some(hash),
+                None if is_known => self
+                    .target
+                    .summary
+                    .notes
+                    .push(format!("{variable} is not set, so user {name} keeps its password")),
+                None => {
+                    return Err(CliError::usage(format!(
+                        "the password of user {name} is in {variable}, which is empty or not set; nothing was changed; run \
+                         `export {variable}=…` first"
+                    )));
+                }
+            }
+        }
+        Ok(())
     }
 
     fn set_launch_options(&mut self, inputs: &NewForestInputs<'_>) -> Result<(), CliError> {
@@ -220,10 +262,11 @@ impl<'a> Change<'a> {
         Ok(())
     }
 
-    /// Takes the users and settings from `spec`, and reads the certificate that it names.
+    /// Takes the users and settings from `spec`, and reads the certificate and the passwords that it names.
     pub(crate) fn set_settings(&mut self, spec: ForestSpec) -> Result<(), CliError> {
         let certificate = load_supplied_certificate(&spec.clients, Some(&self.observed.document))?;
-        self.target.set_settings(spec, certificate, &self.observed)
+        self.target.set_settings(spec, certificate, &self.observed)?;
+        self.set_passwords(&self.observed.document.spec.clone(), |_| true)
     }
 
     /// Finds and checks the binaries of an upgrade, and makes their digests the target.

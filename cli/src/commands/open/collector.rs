@@ -303,7 +303,10 @@ impl<'a> PageDataCollector<'a> {
         // A forest that was set up by hand may have no signed document, and then it has no users.
         if let Ok(document) = self.read_share(move |share| share.read_signed(&forest)).await {
             let users = document.clients().users;
-            let names = users.iter().map(|user| (user.key.to_string(), user.name.to_string())).collect();
+            // A server reports a client by its key, or by its name if it has used a password.
+            let names =
+                users.iter().flat_map(|user| user.keys().map(|key| (key.to_string(), user.name.to_string())));
+            let names = names.collect();
             self.publish(|snapshot| snapshot.user_names = names);
         }
         Ok(())

@@ -60,6 +60,14 @@ pub(in crate::commands) fn list(document: &ForestDocument, insider: FormerInside
     let clients = document.clients();
     for user in &clients.users {
         // An nkey signs a challenge, so a node never sees its seed. A password is sent as it is.
+        if let Some(variable) = user.spec.password_variable() {
+            let advice = format!("Set {variable} to a new one, and give that to the user's clients.");
+            let command = format!("morpheus user add {forest} {} --password-env {variable}", user.name);
+            add(&format!("password of user {}", user.name), &advice, &[&command]);
+        }
+        if !user.spec.has_generated_key() {
+            continue;
+        }
         let (kind, advice) = match insider {
             FormerInsider::Operator => {
                 ("key", "The operator has it if they added the user or were given it.")

@@ -1,6 +1,6 @@
-//! The connection details that `morpheus user add` prints, and its test of them.
+//! The connection details that `morpheus user add` and `user show` print, and the test of them.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use async_nats::ConnectOptions;
@@ -11,6 +11,7 @@ use forest_core::reason::Reason;
 use forest_core::secret::Secret;
 use forest_core::spec::ClientProtocol;
 use futures::future::join_all;
+use rustls::ClientConfig;
 use schemars::JsonSchema;
 use serde::Serialize;
 use tokio::net::{TcpStream, lookup_host};
@@ -18,6 +19,7 @@ use tokio::time::timeout;
 
 use crate::clients::client_endpoints::ClientEndpoints;
 use crate::clients::keyring::ClientCredentialStore;
+use crate::commands::user::snippets::{ConnectionSnippets, SnippetInputs, SnippetLogin};
 use crate::error::CliError;
 
 /// Timeout for a TCP connection to an ingress server.
@@ -31,8 +33,8 @@ pub struct ConnectionDetails {
     /// Comma-separated URLs for NATS over TLS: those of `clients.hostnames`, or else those of all nodes.
     #[schemars(pattern("^tls://"))]
     servers: String,
-    /// Path of the file that contains the user's nkey seed. Only this machine has the seed.
-    key_file: PathBuf,
+    /// Path of the file that contains the user's nkey seed, or `null` if this machine has none.
+    key_file: Option<PathBuf>,
     /// Path of the CA certificate with which clients verify the servers, or `null` if operating systems trust them.
     ca_file: Option<PathBuf>,
     /// A name that every server's certificate carries, for clients that connect to any other name or address.
@@ -41,9 +43,9 @@ pub struct ConnectionDetails {
     websocket_servers: Option<String>,
     /// Comma-separated URLs for MQTT, or `null` if the user cannot use it.
     mqtt_servers: Option<String>,
-    /// Path of the file that contains the user's MQTT password, or `null` if the user cannot use MQTT.
+    /// Path of the file that contains the user's generated MQTT password, or `null` if this machine has none.
     mqtt_password_file: Option<PathBuf>,
-    /// Path of a nats-server configuration for a leaf node, or `null` if the user cannot connect one.
+    /// Path of a nats-server configuration for a leaf node, or `null` if this machine has none.
     leaf_config_file: Option<PathBuf>,
 }
 
@@ -54,32 +56,37 @@ impl ConnectionDetails {
         user: &ExternalNatsUser,
         endpoints: &ClientEndpoints,
         keyring: &ClientCredentialStore,
-    ) -> Self {
+    ) -> Result<Self, CliError> {
         let name = &user.name;
         let admits = |protocol| clients.admits(user, protocol);
         let urls = |protocol| Some(endpoints.urls(clients, protocol).filter(|_| admits(protocol))?.join(","));
         let supplied_name = clients.certificate.as_ref().and(clients.hostnames.first());
-        Self {
+        let has_seed = keyring.has_seed_of(user)?;
+        let has_mqtt_password = has_seed && user.spec.has_generated_key() && admits(ClientProtocol::Mqtt);
+        Ok(Self {
             servers: endpoints.nats_urls().join(","),
-            key_file: keyring.seed_path(name),
+            key_file: has_seed.then(|| keyring.seed_path(name)),
             ca_file: keyring.trusted_ca_path(clients),
             tls_name: supplied_name.cloned().unwrap_or_else(|| common_server_name(forest)),
             websocket_servers: urls(ClientProtocol::WebSocket),
             mqtt_servers: urls(ClientProtocol::Mqtt),
-            mqtt_password_file: admits(ClientProtocol::Mqtt).then(|| keyring.mqtt_password_path(name)),
-            leaf_config_file: admits(ClientProtocol::LeafNodes).then(|| keyring.leaf_config_path(name)),
-        }
+            mqtt_password_file: has_mqtt_password.then(|| keyring.mqtt_password_path(name)),
+            leaf_config_file: (has_seed && admits(ClientProtocol::LeafNodes))
+                .then(|| keyring.leaf_config_path(name)),
+        })
     }
 
     /// Renders the details of the user `name`, one on each line.
-    pub(super) fn render(&self, name: &NatsUserName) -> String {
-        let mut lines = vec![
-            format!("servers:  {}", self.servers),
-            format!("key:      {} (secret; give it only to {name})", self.key_file.display()),
-        ];
+    pub(super) fn render(&self, name: &str) -> String {
+        let mut lines = vec![format!("servers:  {}", self.servers)];
+        lines.extend(
+            self.key_file
+                .as_ref()
+                .map(|path| format!("key:      {} (secret; give it only to {name})", path.display())),
+        );
         lines.extend(self.ca_file.as_ref().map(|path| format!("ca:       {}", path.display())));
         lines.push(format!("tls name: {} (needed only with other addresses than these)", self.tls_name));
-        lines.extend(self.websocket_servers.as_ref().map(|urls| format!("wss:      {urls}")));
+        lines.extend(self.websocket_servers.as_ref().map(|urls| format!("ws:       {urls}")));
         lines.extend(self.mqtt_servers.as_ref().map(|urls| format!("mqtt:     {urls}")));
         if let Some(path) = &self.mqtt_password_file {
             lines.push(format!("password: {} (secret; for MQTT, with the user name {name})", path.display()));
@@ -90,24 +97,52 @@ impl ConnectionDetails {
         lines.join("\n")
     }
 
-    /// Logs in at each of the servers with `seed`, as a client with these details would.
-    pub(super) async fn test(&self, seed: &Secret) -> ConnectionTestResults {
-        forest_core::http::install_crypto_provider();
-        let attempts =
-            self.servers.split(',').map(|url| async move { (url.to_owned(), self.log_in(url, seed).await) });
-        ConnectionTestResults(join_all(attempts).await)
+    /// Returns the code that connects as `user`. Without a seed here or a password, it expects the seed in `NAME.nk`.
+    pub(super) fn snippets(&self, user: &ExternalNatsUser) -> ConnectionSnippets {
+        let foreign_seed = format!("{}.nk", user.name);
+        let login = match (&self.key_file, user.spec.password_variable()) {
+            (Some(path), _) => SnippetLogin::SeedFile(path),
+            (None, Some(variable)) => SnippetLogin::Password(user.name.as_str(), variable),
+            (None, None) => SnippetLogin::SeedFile(Path::new(&foreign_seed)),
+        };
+        let ca_file = self.ca_file.as_deref();
+        ConnectionSnippets::new(SnippetInputs {
+            servers: &self.servers,
+            ca_file,
+            login,
+            inbox_prefix: user.inbox().as_str(),
+        })
     }
 
-    async fn log_in(&self, url: &str, seed: &Secret) -> Result<(), LoginFailure> {
+    /// Logs in at each of the servers, as a client with these details would.
+    pub(super) async fn test(&self, login: &TestLogin, tls: &ClientConfig) -> ConnectionTestResults {
+        let attempts =
+            self.servers.split(',').map(|url| async move { (url.to_owned(), login.log_in(url, tls).await) });
+        ConnectionTestResults(join_all(attempts).await)
+    }
+}
+
+/// The secret with which a user's connection is tested.
+pub(super) enum TestLogin {
+    Seed(Secret),
+    Password(NatsUserName, Secret),
+}
+
+impl TestLogin {
+    async fn log_in(&self, url: &str, tls: &ClientConfig) -> Result<(), LoginFailure> {
         // async-nats reports a rejected certificate as an I/O error too, so a plain connection tells the two apart.
         connect_tcp(url).await?;
-        let mut options = ConnectOptions::with_nkey(seed.expose().to_owned())
+        let options = match self {
+            Self::Seed(seed) => ConnectOptions::with_nkey(seed.expose().to_owned()),
+            Self::Password(user, password) => {
+                ConnectOptions::with_user_and_password(user.to_string(), password.expose().to_owned())
+            }
+        };
+        let options = options
             .name("morpheus connection test")
             .connection_timeout(LOGIN_TIMEOUT)
-            .require_tls(true);
-        if let Some(ca_file) = &self.ca_file {
-            options = options.add_root_certificates(ca_file.clone());
-        }
+            .require_tls(true)
+            .tls_client_config(tls.clone());
         match timeout(LOGIN_TIMEOUT, options.connect(url)).await {
             Ok(result) => result.map(drop).map_err(LoginFailure::Rejected),
             Err(elapsed) => Err(LoginFailure::Unreachable(elapsed.into())),

@@ -1,45 +1,77 @@
 //! The machine-readable output of the `user` subcommands.
 
-use forest_core::cluster_record::UserPermissionsListing;
+use forest_core::cluster_record::{ExternalNatsUser, PublicNkey};
+use forest_core::spec::{SubjectPermissions, UserSpec};
 use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::connection::ConnectionDetails;
+use super::snippets::ConnectionSnippets;
 
-/// What a client needs in order to connect as a user.
+/// A user, and what a client needs in order to connect as it.
 #[derive(Debug, Serialize, JsonSchema)]
-pub struct UserAddOutput<'a> {
+pub struct UserDetails<'a> {
     pub forest_id: &'a str,
     pub user: &'a str,
-    /// How to connect. These keys are absent if the user's seed is on another machine.
+    /// The name of the user's account.
+    pub account: &'a str,
+    /// The public keys with which the user may log in.
+    pub keys: Vec<&'a str>,
+    /// How to connect. These keys are absent if no node accepts external clients.
     #[serde(flatten)]
-    pub connection: Option<ConnectionDetails>,
-    /// The URLs of `servers` at which morpheus has logged in as the user.
-    pub tested_servers: Vec<String>,
-    /// Name of the `nats` CLI context, or `null` if a context with that name already existed.
-    pub context: Option<String>,
+    pub connection: Option<&'a ConnectionDetails>,
     /// Prefix of the subjects on which the user receives replies.
     pub inbox_prefix: String,
-    pub permissions: UserPermissionsListing,
-    /// Warnings about permissions that allow more than they appear to, and about URLs at which the login failed.
+    /// The user's section of the spec.
+    pub permissions: &'a UserSpec,
+    /// The subjects that follow from it, or `null` for an unrestricted user or a system user.
+    pub subjects: Option<SubjectPermissions>,
+    /// Warnings about permissions that can destroy data, and about URLs at which the login failed.
     pub warnings: Vec<String>,
 }
 
-/// A user's public key and permissions.
+impl<'a> UserDetails<'a> {
+    pub(super) fn new(
+        forest_id: &'a str,
+        user: &'a ExternalNatsUser,
+        connection: Option<&'a ConnectionDetails>,
+    ) -> Self {
+        Self {
+            forest_id,
+            user: user.name.as_str(),
+            account: &user.account,
+            keys: user.keys().map(PublicNkey::as_str).collect(),
+            connection,
+            inbox_prefix: user.inbox().to_string(),
+            permissions: &user.spec,
+            subjects: user.subject_permissions(),
+            warnings: Vec::from_iter(user.spec.destruction_warning()),
+        }
+    }
+}
+
+/// A user that has been added or changed.
+#[derive(Debug, Serialize, JsonSchema)]
+pub struct UserAddOutput<'a> {
+    #[serde(flatten)]
+    pub details: UserDetails<'a>,
+    /// The URLs of `servers` at which morpheus has logged in as the user.
+    pub tested_servers: Vec<String>,
+    /// Name of the `nats` CLI context, or `null` if this machine has no seed or another context with that name.
+    pub context: Option<String>,
+}
+
+/// A user, with everything that its application needs besides the secret.
 #[derive(Debug, Serialize, JsonSchema)]
 pub struct UserShowOutput<'a> {
-    pub forest_id: &'a str,
-    pub user: &'a str,
-    /// The user's public key.
-    #[schemars(pattern("^U"))]
-    pub nkey: &'a str,
-    pub permissions: UserPermissionsListing,
-    /// Prefix of the subjects on which the user receives replies.
-    pub inbox_prefix: String,
+    #[serde(flatten)]
+    pub details: UserDetails<'a>,
     /// Networks from which users may connect, or `null` for any address.
-    pub from: Option<Vec<String>>,
-    /// Warnings about permissions that allow more than they appear to.
-    pub warnings: Vec<String>,
+    pub from: Option<&'a [String]>,
+    /// The CA certificates with which clients verify the servers, as PEM, or `null` if operating systems trust them.
+    pub ca: Option<String>,
+    /// The code that connects as the user, or `null` if no node accepts external clients.
+    pub snippets: Option<ConnectionSnippets>,
 }
 
 /// The users of a forest.
@@ -55,7 +87,10 @@ pub struct UserListOutput<'a> {
 #[derive(Debug, Serialize, JsonSchema)]
 pub struct UserListEntry<'a> {
     pub name: &'a str,
-    pub permissions: UserPermissionsListing,
+    /// The name of the user's account.
+    pub account: &'a str,
+    /// The user's section of the spec.
+    pub permissions: &'a UserSpec,
 }
 
 /// Where the users of a forest may connect from.

@@ -1,29 +1,70 @@
-//! The permission flags of `user add`, and the text that describes a user's permissions. This module does no I/O.
+//! The flags of `user add` that describe a user, and the text that describes its permissions. This module does no I/O.
 
+use std::collections::BTreeMap;
 use std::fmt::Display;
 
 use clap::Args;
-use forest_core::cluster_record::{
-    ExternalNatsUser, InboxPrefix, NatsSubject, SubjectAllowLists, UserPermissions,
-};
+use forest_core::account::DEFAULT_ACCOUNT;
+use forest_core::cluster_record::{ExternalNatsUser, InboxPrefix, NatsSubject, PublicNkey};
 use forest_core::id::ForestId;
+use forest_core::spec::{
+    BucketAccess, BucketName, ConsumerGrant, SubjectRules, SubscriptionSubject, UserProtocol, UserSpec,
+};
 
 use crate::error::CliError;
 use crate::shell_quote;
 
-/// Requested changes to a user's permissions.
+/// Requested changes to a user. Each flag has the meaning and the default of its key in a spec.
 #[derive(Debug, Args)]
-pub(super) struct UserPermissionArgs {
-    /// Allow publishing to this subject, such as `orders.>`; repeatable; replaces the publish list
+pub(super) struct UserSpecArgs {
+    /// Log in with this existing public NKey instead of a generated one; repeatable; replaces the current keys
+    #[arg(long, value_name = "KEY")]
+    key: Vec<PublicNkey>,
+    /// Log in with the password in this environment variable instead of a generated key
+    #[arg(long, value_name = "NAME")]
+    pub(super) password_env: Option<String>,
+    /// Allow only this protocol: nats, websocket, mqtt or leafnodes; repeatable; replaces the current list
+    #[arg(long, value_name = "PROTOCOL")]
+    protocol: Vec<UserProtocol>,
+    #[command(flatten)]
+    grants: GrantArgs,
+    /// Remove all of the user's limits: allow every subject of its account, including the JetStream API
+    #[arg(long, conflicts_with = "GrantArgs")]
+    unrestricted: bool,
+    /// Create a monitoring login to the system account, for `nats server report`; it cannot use your subjects
+    #[arg(long, conflicts_with_all = ["GrantArgs", "unrestricted"])]
+    system: bool,
+}
+
+/// The flags for the permissions of a limited user. Each replaces its own list.
+#[derive(Debug, Default, PartialEq, Args)]
+#[expect(clippy::struct_excessive_bools, reason = "each is a flag of the command line")]
+struct GrantArgs {
+    /// Allow publishing to this subject, such as `orders.>`; repeatable
     #[arg(long, value_name = "SUBJECT")]
     publish: Vec<NatsSubject>,
-    /// Allow subscribing to this subject; repeatable; replaces the subscribe list
+    /// Allow subscribing to this subject, or with `jobs.* workers` only in a queue group; repeatable
     #[arg(long, value_name = "SUBJECT")]
-    subscribe: Vec<NatsSubject>,
-    /// Allow replies to inboxes with this prefix: `_INBOX` by default, or `_INBOX_NAME` for requests from the permission-restricted user
-    /// NAME; repeatable; replaces the current prefixes
+    subscribe: Vec<SubscriptionSubject>,
+    /// Deny publishing to this subject, although --publish covers it; repeatable
+    #[arg(long, value_name = "SUBJECT", requires = "publish")]
+    deny_publish: Vec<NatsSubject>,
+    /// Deny subscribing to this subject, although --subscribe covers it; repeatable
+    #[arg(long, value_name = "SUBJECT", requires = "subscribe")]
+    deny_subscribe: Vec<SubscriptionSubject>,
+    /// Allow replies to inboxes with this prefix: `_INBOX` by default, or `_INBOX_NAME` for requests from the limited user
+    /// NAME; repeatable
     #[arg(long, value_name = "PREFIX", num_args = 0..=1, require_equals = true, default_missing_value = "_INBOX")]
     respond: Vec<InboxPrefix>,
+    /// Allow fetching and acknowledging the messages of this pull consumer; repeatable
+    #[arg(long, value_name = "STREAM/CONSUMER")]
+    consume: Vec<ConsumerGrant>,
+    /// Allow using a key-value bucket, as in `config=read` or `config=write`; repeatable
+    #[arg(long, value_name = "BUCKET=ACCESS", value_parser = parse_bucket_grant)]
+    kv: Vec<(String, BucketAccess)>,
+    /// Allow using an object store, as in `uploads=read` or `uploads=write`; repeatable
+    #[arg(long, value_name = "STORE=ACCESS", value_parser = parse_bucket_grant)]
+    objects: Vec<(String, BucketAccess)>,
     /// Clear the subjects that the user may publish to
     #[arg(long, conflicts_with = "publish")]
     no_publish: bool,
@@ -33,160 +74,165 @@ pub(super) struct UserPermissionArgs {
     /// Clear the inbox prefixes that the user may reply to
     #[arg(long, conflicts_with = "respond")]
     no_respond: bool,
-    /// Remove all of the user's limits: allow every subject, including the JetStream API
-    #[arg(long, conflicts_with_all = ["publish", "subscribe", "respond", "no_publish", "no_subscribe", "no_respond"])]
-    unrestricted: bool,
-    /// Create a monitoring login to the system account, for `nats server report`; it cannot use your subjects
-    #[arg(long, conflicts_with_all = ["publish", "subscribe", "respond", "no_publish", "no_subscribe", "no_respond", "unrestricted"])]
-    system: bool,
+    /// Clear the user's consumers
+    #[arg(long, conflicts_with = "consume")]
+    no_consume: bool,
+    /// Clear the user's key-value buckets
+    #[arg(long, conflicts_with = "kv")]
+    no_kv: bool,
+    /// Clear the user's object stores
+    #[arg(long, conflicts_with = "objects")]
+    no_objects: bool,
 }
 
-impl UserPermissionArgs {
-    /// Returns whether any flag replaces or empties a user's publish, subscribe or respond list.
-    pub(super) fn changes_any_list(&self) -> bool {
-        self.changes_publish() || self.changes_subscribe() || self.changes_respond()
+fn parse_bucket_grant(text: &str) -> Result<(String, BucketAccess), CliError> {
+    let (name, access) =
+        text.split_once('=').ok_or_else(|| CliError::usage("expected NAME=read or NAME=write"))?;
+    Ok((
+        name.parse::<BucketName>().map_err(CliError::usage)?.to_string(),
+        access.parse().map_err(CliError::usage)?,
+    ))
+}
+
+impl UserSpecArgs {
+    /// Returns whether any flag sets or clears a permission of a limited user.
+    pub(super) fn has_grants(&self) -> bool {
+        self.grants != GrantArgs::default()
     }
 
-    fn changes_publish(&self) -> bool {
-        self.no_publish || !self.publish.is_empty()
-    }
-
-    fn changes_subscribe(&self) -> bool {
-        self.no_subscribe || !self.subscribe.is_empty()
-    }
-
-    fn changes_respond(&self) -> bool {
-        self.no_respond || !self.respond.is_empty()
-    }
-
-    /// Returns the warnings about the user permissions in `result`, the outcome of [`Self::apply`], and about
-    /// permission flags that had no effect.
-    pub(super) fn warnings(&self, result: &UserPermissions) -> Vec<String> {
-        let mut messages = warnings(result);
-        if !self.respond.is_empty() && result.allow_lists().is_none() {
-            messages.push("--respond has no effect on an unrestricted user; to limit it, add --publish SUBJECT or --no-publish".to_owned());
-        }
-        messages
-    }
-
-    /// Returns the user permissions that result from applying the command-line flags to `current`, which is `None` for
-    /// a new user.
+    /// Returns the user that results from applying the flags to `current`, which is `None` for a new user.
     ///
     /// # Errors
-    /// A usage error if `--no-respond` would have no effect because an unrestricted user keeps its publish permission,
-    /// or if the flags would move an existing user into or out of the system account.
-    pub(super) fn apply(&self, current: Option<&UserPermissions>) -> Result<UserPermissions, CliError> {
-        let changes_account = match current {
-            Some(UserPermissions::System) => self.unrestricted || self.changes_any_list(),
-            Some(_) => self.system,
-            None => false,
-        };
-        if changes_account {
+    /// A usage error if a flag would have no effect because an unrestricted user keeps its publish permission, or if the
+    /// flags would move an existing user into or out of the system account.
+    pub(super) fn apply(&self, current: Option<&UserSpec>) -> Result<UserSpec, CliError> {
+        let has_grants = self.has_grants();
+        let changes_account =
+            |user: &UserSpec| if user.system { self.unrestricted || has_grants } else { self.system };
+        if current.is_some_and(changes_account) {
             let message = "an existing user cannot be moved into or out of the system account, because its clients would \
                            stop working; choose another name, or run `morpheus user remove FOREST NAME` first";
             return Err(CliError::usage(message));
         }
+        let mut user = current.cloned().unwrap_or_default();
+        user.system |= self.system;
+        replace_if(!self.key.is_empty(), &mut user.keys, self.key.clone());
+        replace_if(!self.protocol.is_empty(), &mut user.protocols, self.protocol.clone());
+        user.password = self.password_env.as_ref().map(|name| format!("${{{name}}}")).or(user.password);
         if self.unrestricted {
-            return Ok(UserPermissions::Unrestricted);
+            let UserSpec { password, keys, protocols, .. } = user;
+            return Ok(UserSpec { password, keys, protocols, unrestricted: true, ..UserSpec::default() });
         }
-        let mut lists = match current {
-            None if self.system => return Ok(UserPermissions::System),
-            Some(UserPermissions::System) => return Ok(UserPermissions::System),
-            None if !self.changes_any_list() => return Ok(UserPermissions::Unrestricted),
-            None => SubjectAllowLists::default(),
-            Some(UserPermissions::Limited(lists)) => lists.clone(),
-            Some(UserPermissions::Unrestricted) if self.no_respond && !self.changes_publish() => {
-                let message = "--no-respond has no effect on an unrestricted user, which may publish to every subject; \
+        if has_grants {
+            self.grants.apply(&mut user)?;
+        }
+        Ok(user)
+    }
+}
+
+impl GrantArgs {
+    fn apply(&self, user: &mut UserSpec) -> Result<(), CliError> {
+        let changes_publish = self.no_publish || !self.publish.is_empty();
+        let changes_subscribe = self.no_subscribe || !self.subscribe.is_empty();
+        if user.unrestricted {
+            if !changes_publish && !changes_subscribe {
+                let message = "these flags have no effect on an unrestricted user, which may publish to every subject; \
                                add --publish SUBJECT or --no-publish";
                 return Err(CliError::usage(message));
             }
-            Some(UserPermissions::Unrestricted) if !self.changes_publish() && !self.changes_subscribe() => {
-                return Ok(UserPermissions::Unrestricted);
-            }
-            Some(UserPermissions::Unrestricted) => SubjectAllowLists {
-                publish: vec![NatsSubject::all()],
-                subscribe: vec![NatsSubject::all()],
-                respond: Vec::new(),
-            },
-        };
-        if self.changes_publish() {
-            lists.publish.clone_from(&self.publish);
+            // A direction that the flags do not name stays open, so that the user's clients keep working.
+            let all = subject_rules(&[">"], &[]);
+            (user.unrestricted, user.publish, user.subscribe) = (false, all.clone(), all);
         }
-        if self.changes_subscribe() {
-            lists.subscribe.clone_from(&self.subscribe);
-        }
-        if self.changes_respond() {
-            lists.respond.clone_from(&self.respond);
-        }
-        Ok(UserPermissions::Limited(lists))
+        let buckets = |grants: &[(String, BucketAccess)]| grants.iter().cloned().collect();
+        replace_if(changes_publish, &mut user.publish, subject_rules(&self.publish, &self.deny_publish));
+        replace_if(
+            changes_subscribe,
+            &mut user.subscribe,
+            subject_rules(&self.subscribe, &self.deny_subscribe),
+        );
+        replace_if(self.no_respond || !self.respond.is_empty(), &mut user.respond, self.respond.clone());
+        replace_if(self.no_consume || !self.consume.is_empty(), &mut user.consume, self.consume.clone());
+        replace_if(self.no_kv || !self.kv.is_empty(), &mut user.kv, buckets(&self.kv));
+        replace_if(self.no_objects || !self.objects.is_empty(), &mut user.objects, buckets(&self.objects));
+        Ok(())
     }
 }
 
-/// Describes `permissions` in one line, such as `publish orders.>; subscribe (none); respond _INBOX.>`.
-pub(super) fn summary(permissions: &UserPermissions) -> String {
-    if permissions.is_system() {
-        return "system account (monitoring only)".to_owned();
+fn replace_if<T>(is_given: bool, value: &mut T, given: T) {
+    if is_given {
+        *value = given;
     }
-    let Some(lists) = permissions.allow_lists() else {
-        return "unrestricted (every subject, including the JetStream API)".to_owned();
+}
+
+fn subject_rules<S: Display>(allow: &[S], deny: &[S]) -> SubjectRules {
+    SubjectRules { allow: to_texts(allow), deny: to_texts(deny) }
+}
+
+fn to_texts(items: &[impl Display]) -> Vec<String> {
+    items.iter().map(ToString::to_string).collect()
+}
+
+/// Returns the grants of `user`, each as the name of its flag and the flag's values.
+fn list_grants(user: &UserSpec) -> impl Iterator<Item = (&'static str, Vec<String>)> {
+    let buckets = |grants: &BTreeMap<String, BucketAccess>| {
+        grants.iter().map(|(name, access)| format!("{name}={access}")).collect()
     };
-    format!(
-        "publish {}; subscribe {}; respond {}",
-        join_or_none(lists.publish.iter()),
-        join_or_none(lists.subscribe.iter()),
-        join_or_none(lists.respond.iter().map(InboxPrefix::wildcard))
-    )
+    let grants = [
+        ("publish", user.publish.allow.clone()),
+        ("deny-publish", user.publish.deny.clone()),
+        ("subscribe", user.subscribe.allow.clone()),
+        ("deny-subscribe", user.subscribe.deny.clone()),
+        ("respond", to_texts(&user.respond)),
+        ("consume", to_texts(&user.consume)),
+        ("kv", buckets(&user.kv)),
+        ("objects", buckets(&user.objects)),
+    ];
+    grants.into_iter().filter(|(_, values)| !values.is_empty())
 }
 
-fn join_or_none(items: impl Iterator<Item = impl Display>) -> String {
-    let items: Vec<String> = items.map(|item| item.to_string()).collect();
-    if items.is_empty() { "(none)".to_owned() } else { items.join(" ") }
-}
-
-/// Returns a warning for each permission list of a limited user that allows more or less than it appears to.
-///
-/// The reasons are in docs/security.md, "Limits of user permissions".
-pub(super) fn warnings(permissions: &UserPermissions) -> Vec<String> {
-    let Some(lists) = permissions.allow_lists() else { return Vec::new() };
-    let mut warnings = Vec::new();
-    if let Some(subject) = find_by_first_token(&lists.publish, &["$JS", "*", ">"]) {
-        warnings.push(format!(
-            "publishing to `{subject}` may reach the JetStream API, through which this user could purge or delete any stream"
-        ));
+/// Describes the permissions of `user` in one line, such as `publish orders.>; kv config=read`.
+pub(super) fn summary(user: &UserSpec) -> String {
+    let grants: Vec<_> =
+        list_grants(user).map(|(name, values)| format!("{name} {}", values.join(", "))).collect();
+    if user.system {
+        "system account (monitoring only)".to_owned()
+    } else if user.unrestricted {
+        "unrestricted (every subject, including the JetStream API)".to_owned()
+    } else if grants.is_empty() {
+        "nothing".to_owned()
+    } else {
+        grants.join("; ")
     }
-    if let Some(subject) = find_by_first_token(&lists.subscribe, &["_INBOX", "*", ">"]) {
-        warnings
-            .push(format!("subscribing to `{subject}` may let this user read the replies to other clients"));
-    }
-    if !lists.respond.is_empty() && lists.subscribe.is_empty() {
-        warnings
-            .push("this user may respond but cannot receive a request; add --subscribe SUBJECT".to_owned());
-    }
-    warnings
 }
 
-fn find_by_first_token<'a>(subjects: &'a [NatsSubject], tokens: &[&str]) -> Option<&'a NatsSubject> {
-    subjects
-        .iter()
-        .find(|subject| subject.as_str().split('.').next().is_some_and(|first| tokens.contains(&first)))
+/// Returns what `user` lacks in order to be of any use.
+pub(super) fn hint(user: &UserSpec) -> Option<&'static str> {
+    if user.is_limited() && list_grants(user).next().is_none() {
+        Some(
+            "this user may only log in; add --publish, --subscribe, --consume, --kv, --objects or --unrestricted",
+        )
+    } else if !user.respond.is_empty() && user.subscribe.allow.is_empty() {
+        Some("this user may respond but cannot receive a request; add --subscribe SUBJECT")
+    } else {
+        None
+    }
 }
 
-/// Returns the shell command that creates `user` with its current permissions.
+/// Returns the shell command that creates `user` as it is.
 pub(in crate::commands) fn add_command(forest: &ForestId, user: &ExternalNatsUser) -> String {
+    let spec = &user.spec;
+    let options = [
+        ("account", Vec::from_iter(Some(user.account.clone()).filter(|account| account != DEFAULT_ACCOUNT))),
+        ("key", to_texts(&spec.keys)),
+        ("password-env", Vec::from_iter(spec.password_variable().map(str::to_owned))),
+        ("protocol", to_texts(&spec.protocols)),
+    ];
     let mut args = vec![format!("morpheus user add {forest} {}", user.name)];
-    // Subjects come from the share, which nodes can write, so they are quoted before an operator pastes them.
-    let flag = |name: &str, value: &str| format!("--{name}={}", shell_quote::quote(value));
-    match &user.permissions {
-        UserPermissions::System => args.push("--system".to_owned()),
-        UserPermissions::Unrestricted => args.push("--unrestricted".to_owned()),
-        UserPermissions::Limited(lists) if *lists == SubjectAllowLists::default() => {
-            args.push("--no-publish".to_owned());
-        }
-        UserPermissions::Limited(lists) => {
-            args.extend(lists.publish.iter().map(|subject| flag("publish", subject.as_str())));
-            args.extend(lists.subscribe.iter().map(|subject| flag("subscribe", subject.as_str())));
-            args.extend(lists.respond.iter().map(|prefix| flag("respond", prefix.as_str())));
-        }
+    for (name, values) in options.into_iter().chain(list_grants(spec)) {
+        args.extend(values.iter().map(|value| format!("--{name}={}", shell_quote::quote(value))));
     }
+    args.extend(spec.system.then(|| "--system".to_owned()));
+    args.extend(spec.unrestricted.then(|| "--unrestricted".to_owned()));
     args.join(" ")
 }

@@ -1,9 +1,7 @@
 use clap::Parser;
-use forest_core::cluster_record::{PublicNkey, UserPermissions};
-use nkeys::KeyPair;
+use forest_core::signed_document::UserCredentials;
 
 use super::*;
-use crate::error::CliExitCode;
 
 const UNRESTRICTED: &str = "unrestricted (every subject, including the JetStream API)";
 
@@ -22,55 +20,60 @@ fn grove() -> ForestId {
     "grove".parse().unwrap()
 }
 
-fn new_key() -> PublicNkey {
-    KeyPair::new_user().public_key().parse().unwrap()
-}
-
-/// Returns the settings after `user add grove shop FLAGS` has created the user with `key`.
-fn clients_with_user(key: &PublicNkey, flags: &str) -> ExternalClientSettings {
-    let user = UserEntry { key: key.clone(), ..user_after(&[flags]).unwrap() };
-    ExternalClientSettings { users: vec![user], ..ExternalClientSettings::default() }
-}
-
 /// Applies `user add grove shop FLAGS` once for each item of `runs`, and returns the resulting user.
-fn user_after(runs: &[&str]) -> Result<UserEntry, CliError> {
-    let mut permissions = None;
+fn user_after(runs: &[&str]) -> Result<ExternalNatsUser, CliError> {
+    let mut spec = None;
     for flags in runs {
-        permissions = Some(parse_add(flags).unwrap().permissions.apply(permissions.as_ref())?);
+        spec = Some(parse_add(flags).unwrap().spec.apply(spec.as_ref())?);
     }
-    Ok(UserEntry { name: "shop".parse().unwrap(), key: new_key(), permissions: permissions.unwrap() })
+    let credentials = UserCredentials::default();
+    Ok(ExternalNatsUser {
+        name: "shop".parse().unwrap(),
+        account: DEFAULT_ACCOUNT.to_owned(),
+        spec: spec.unwrap(),
+        credentials,
+    })
 }
 
 fn permissions_after(runs: &[&str]) -> String {
-    permissions::summary(&user_after(runs).unwrap().permissions)
+    permissions::summary(&user_after(runs).unwrap().spec)
 }
 
 #[test]
-fn new_nats_user_gets_only_the_permissions_that_its_command_line_flags_grant() {
-    for (flags, expected) in [
-        ("", UNRESTRICTED),
-        ("--publish a --publish b", "publish a b; subscribe (none); respond (none)"),
-        ("--subscribe a", "publish (none); subscribe a; respond (none)"),
-        ("--respond --respond=_INBOX_app", "publish (none); subscribe (none); respond _INBOX.> _INBOX_app.>"),
-        ("--no-respond", "publish (none); subscribe (none); respond (none)"),
+fn flags_of_a_new_user_mean_the_same_as_its_keys_in_a_spec() {
+    for (flags, keys) in [
+        ("", ""),
+        ("--unrestricted", "unrestricted: true"),
+        ("--publish a --publish b --deny-publish c", "publish: { allow: [a, b], deny: [c] }"),
+        ("--respond --respond=_INBOX_app", "respond: [_INBOX, _INBOX_app]"),
+        (
+            "--consume A/b --kv c=read --objects d=write",
+            "consume: [A/b], kv: { c: read }, objects: { d: write }",
+        ),
+        ("--password-env SECRET --protocol mqtt", "password: '${SECRET}', protocols: [mqtt]"),
     ] {
-        assert_eq!(permissions_after(&[flags]), expected, "{flags}");
+        let mut spec = ForestSpec::parse(&format!("name: grove\nusers: {{ shop: {{ {keys} }} }}")).unwrap();
+        let user = user_after(&[flags]).unwrap();
+        assert_eq!(Some(&user.spec), spec.default_account.users.remove(&user.name).as_ref(), "{flags}");
+
+        let command = permissions::add_command(&grove(), &user);
+        let suggested = command.strip_prefix("morpheus user add grove shop").unwrap().replace('\'', "");
+        assert_eq!(user_after(&[&suggested]).unwrap(), user, "{command}");
     }
 }
 
 #[test]
-fn user_add_flag_changes_only_its_own_publish_subscribe_or_respond_list_of_a_limited_user() {
+fn user_add_flag_changes_only_its_own_list_of_a_limited_user() {
     for (flags, expected) in [
-        ("", "publish a; subscribe b; respond _INBOX.>"),
-        ("--publish c", "publish c; subscribe b; respond _INBOX.>"),
-        ("--subscribe c", "publish a; subscribe c; respond _INBOX.>"),
-        ("--respond=_INBOX_c", "publish a; subscribe b; respond _INBOX_c.>"),
-        ("--no-publish", "publish (none); subscribe b; respond _INBOX.>"),
-        ("--no-subscribe", "publish a; subscribe (none); respond _INBOX.>"),
-        ("--no-respond", "publish a; subscribe b; respond (none)"),
+        ("", "publish a; subscribe b; kv k=read"),
+        ("--publish c", "publish c; subscribe b; kv k=read"),
+        ("--subscribe c", "publish a; subscribe c; kv k=read"),
+        ("--kv l=write --respond", "publish a; subscribe b; respond _INBOX; kv l=write"),
+        ("--no-publish", "subscribe b; kv k=read"),
+        ("--no-publish --no-subscribe --no-kv", "nothing"),
         ("--unrestricted", UNRESTRICTED),
     ] {
-        assert_eq!(permissions_after(&["--publish a --subscribe b --respond", flags]), expected, "{flags}");
+        assert_eq!(permissions_after(&["--publish a --subscribe b --kv k=read", flags]), expected, "{flags}");
     }
 }
 
@@ -78,26 +81,19 @@ fn user_add_flag_changes_only_its_own_publish_subscribe_or_respond_list_of_a_lim
 fn limiting_publish_of_an_unrestricted_user_leaves_subscribe_open_and_vice_versa() {
     for (flags, expected) in [
         ("", UNRESTRICTED),
-        ("--respond", UNRESTRICTED),
-        ("--publish a", "publish a; subscribe >; respond (none)"),
-        ("--subscribe a", "publish >; subscribe a; respond (none)"),
-        ("--publish a --no-subscribe --no-respond", "publish a; subscribe (none); respond (none)"),
+        ("--publish a", "publish a; subscribe >"),
+        ("--subscribe a", "publish >; subscribe a"),
+        ("--publish a --no-subscribe --no-respond", "publish a"),
     ] {
-        assert_eq!(permissions_after(&["", flags]), expected, "{flags}");
+        assert_eq!(permissions_after(&["--unrestricted", flags]), expected, "{flags}");
     }
 }
 
 #[test]
-fn nats_user_does_not_become_unrestricted_when_its_last_permission_is_withdrawn() {
-    assert_eq!(
-        permissions_after(&["--respond", "--no-respond", ""]),
-        "publish (none); subscribe (none); respond (none)"
-    );
-}
-
-#[test]
-fn user_add_rejects_the_no_respond_flag_for_a_user_with_unrestricted_permissions() {
-    assert_eq!(user_after(&["", "--no-respond"]).unwrap_err().reason, Reason::Usage);
+fn user_add_rejects_flags_that_have_no_effect_on_an_unrestricted_user() {
+    for flags in ["--no-respond", "--kv config=read"] {
+        assert_eq!(user_after(&["--unrestricted", flags]).unwrap_err().reason, Reason::Usage);
+    }
 }
 
 #[test]
@@ -116,65 +112,30 @@ fn user_add_rejects_contradictory_permission_flags_and_unsafe_reply_subject_pref
 }
 
 #[test]
-fn suggested_user_add_command_recreates_the_same_nats_permissions() {
-    for flags in ["", "--no-publish", "--publish a.> --publish $JS.ACK.> --subscribe b.* --respond"] {
-        let user = user_after(&[flags]).unwrap();
-        let command = permissions::add_command(&grove(), &user);
-        let suggested = command.strip_prefix("morpheus user add grove shop ").unwrap().replace('\'', "");
-        assert_eq!(user_after(&[&suggested]).unwrap().permissions, user.permissions, "{command}");
-    }
-}
-
-#[test]
 fn missing_nkey_seed_error_suggests_a_user_add_command_with_shell_quoted_permissions() {
     let error = missing_seed_error(&grove(), &user_after(&["--publish orders.>"]).unwrap());
     assert!(error.message.contains("morpheus user add grove shop --publish='orders.>'"), "{error}");
 }
 
 #[test]
-fn user_permissions_that_cover_the_jetstream_api_or_shared_inboxes_cause_a_warning() {
-    let warnings = |flags| permissions::warnings(&user_after(&[flags]).unwrap().permissions).join("\n");
-    assert_eq!(warnings("--publish orders.> --subscribe news.* --respond"), "");
-    for flags in ["--publish >", "--publish *.>", "--publish a --publish $JS.API.CONSUMER.MSG.NEXT.s.c"] {
-        assert!(warnings(flags).contains("JetStream API"), "{flags}");
+fn only_permissions_that_can_destroy_data_cause_a_warning() {
+    let warns = |flags| user_after(&[flags]).unwrap().spec.destruction_warning().is_some();
+    for flags in [
+        "--publish >",
+        "--publish *.API.>",
+        "--publish $JS.API.STREAM.PURGE.A",
+        "--publish > --deny-publish $JS.API.STREAM.DELETE.*",
+    ] {
+        assert!(warns(flags), "{flags}");
     }
-    for flags in ["--subscribe >", "--subscribe _INBOX.>"] {
-        assert!(warnings(flags).contains("replies to other clients"), "{flags}");
+    for flags in [
+        "--publish orders.> --subscribe > --respond",
+        "--publish $JS.API.CONSUMER.MSG.NEXT.s.c --publish $JS.ACK.> --publish *",
+        "--publish > --deny-publish $JS.API.>",
+        "--consume A/b --kv c=write --objects d=write",
+    ] {
+        assert!(!warns(flags), "{flags}");
     }
-    assert_eq!(permissions::warnings(&UserPermissions::Unrestricted), [""; 0]);
-}
-
-#[test]
-fn user_add_warns_if_the_respond_flag_is_redundant_or_the_user_cannot_receive_requests() {
-    let flags = parse_add("--respond").unwrap().permissions;
-    assert!(flags.warnings(&UserPermissions::Unrestricted).concat().contains("no effect"));
-    assert!(flags.warnings(&flags.apply(None).unwrap()).concat().contains("cannot receive a request"));
-}
-
-#[test]
-fn user_show_prints_the_public_nkey_and_the_permissions() {
-    let key = new_key();
-    let clients = clients_with_user(&key, "--subscribe time --respond");
-    let output = show_user(&grove(), &clients, &"shop".parse().unwrap()).unwrap();
-    let expected = format!(
-        "user:     shop\n\
-         nkey:     {key}\n\
-         access:   publish (none); subscribe time; respond _INBOX.>\n\
-         inbox:    _INBOX_shop\n\
-         from:     any address"
-    );
-    assert_eq!(output.text, expected);
-}
-
-#[test]
-fn user_show_lists_the_known_users_when_the_name_is_unknown() {
-    let clients = clients_with_user(&new_key(), "");
-    let error = show_user(&grove(), &clients, &"shoq".parse().unwrap()).unwrap_err();
-    assert_eq!(error.exit_kind(), CliExitCode::NotFound);
-    assert!(
-        error.message.starts_with("user `shoq` not found") && error.message.ends_with("known users: shop"),
-        "{error}"
-    );
 }
 
 #[test]

@@ -6,7 +6,7 @@ use proptest::prelude::*;
 use super::model::{ModelForest, Power, apply, node, plan_edit, spec};
 use crate::machines::NodeMachine;
 use crate::plan::summary::PlannedChange;
-use crate::plan::{Operation, Plan};
+use crate::plan::{Operation, Plan, Target};
 
 fn plan(forest: &ModelForest, keys: &str) -> Result<Plan, Reason> {
     plan_edit(&forest.observe(), &apply(keys)).map_err(|error| error.reason)
@@ -59,7 +59,7 @@ fn forged_tombstone_changes_no_member_without_prune() {
     let mut forest = ModelForest::of(3);
     forest.departed.insert(node(1));
     let observed = forest.observe();
-    let mut target = crate::plan::Target::new(&observed);
+    let mut target = Target::new(&observed);
     target.match_members(&spec("nodes: 3"), false, false, &observed).unwrap();
     let plan = crate::plan::plan(&target, &observed).unwrap();
     assert_eq!(plan.operations, []);
@@ -131,5 +131,20 @@ proptest! {
             prop_assert_eq!(result.created.len(), types.len() + needed);
             prop_assert_eq!(result.document.unfinished_operations().count(), 0);
         }
+    }
+}
+
+#[test]
+fn forest_in_the_global_account_takes_streams_but_no_account() {
+    let mut observed = ModelForest::of(3).observe();
+    observed.uses_global_account = true;
+    let declare = |keys| {
+        let mut target = Target::new(&observed);
+        target.set_settings(spec(keys), None, &observed)?;
+        target.apply_declarations(&observed)
+    };
+    assert_eq!(declare("streams: { ORDERS: {} }"), Ok(()));
+    for keys in ["accounts: { staging: {} }", "limits: { max_streams: 5 }"] {
+        assert!(declare(keys).unwrap_err().message.contains("$G"), "{keys}");
     }
 }

@@ -85,7 +85,7 @@ pub(crate) fn recovered_instance(
     let mut next = previous.clone();
     next.instance = signed_document::generate_instance();
     next.counter = 1;
-    next.operators = vec![key.public_key().clone()];
+    next.set_operators(vec![key.public_key().clone()]);
     // Clients may already have the root that an interrupted recovery has prepared.
     if previous.operators != next.operators || next.next_root.is_none() {
         prepare_next_root(&mut next)?;
@@ -104,6 +104,9 @@ pub(crate) fn keep_infrastructure(previous: &ForestDocument, next: &mut ForestDo
     next.spec.hetzner.clone_from(&previous.spec.hetzner);
     next.spec.engine.kind = previous.spec.engine.kind;
     next.keep_store_settings_of(previous);
+    // The servers must not lose an account that has streams, but its users, exports and imports go.
+    next.retired_accounts =
+        previous.spec.accounts.keys().chain(&previous.retired_accounts).cloned().collect();
     // A thief may have invented former members, so their backups need consent from now on.
     for former in previous.former_members() {
         if !next.member_keys().contains_key(&former.id) && next.admit(&former.id, &former.key).is_ok() {

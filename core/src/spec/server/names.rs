@@ -24,8 +24,8 @@ pub struct RefusedServerOptions {
 pub const REFUSED_SERVER_OPTIONS: &[RefusedServerOptions] = &[
     RefusedServerOptions {
         names: &["accounts"],
-        reason: "the default account would lose JetStream, and access to its streams, at the next start",
-        remedy: "separate clients with the permissions under `users`",
+        reason: "the agent needs a login in every account, and checks each change against its streams",
+        remedy: "use the top-level `accounts` section",
     },
     RefusedServerOptions {
         names: &[
@@ -37,7 +37,7 @@ pub const REFUSED_SERVER_OPTIONS: &[RefusedServerOptions] = &[
             "resolver_pinned_accounts",
             "default_sentinel",
         ],
-        reason: "operator mode needs accounts, which a forest does not support yet",
+        reason: "a forest does not support operator mode",
         remedy: "define logins under `users`",
     },
     RefusedServerOptions {
@@ -161,7 +161,7 @@ pub const REFUSED_SERVER_OPTIONS: &[RefusedServerOptions] = &[
             "default_js_domain",
         ],
         reason: "the agent sets up this listener with TLS, logins and firewall rules",
-        remedy: "enable it under `clients`",
+        remedy: "configure it under `clients`",
     },
 ];
 

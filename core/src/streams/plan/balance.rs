@@ -188,8 +188,6 @@ fn obstacle_to_any_change(
         || inventory.streams.iter().flat_map(InventoryStream::origins).any(|name| *name == stream.name);
     if options.nimsforest_streams.contains(&stream.name.as_str()) {
         Some("NimsForest's failover places it")
-    } else if stream.name.contains('/') {
-        Some("it belongs to another account")
     } else if settings.restoring {
         Some("it is being restored")
     } else if is_changing {
@@ -215,7 +213,7 @@ fn obstacle_to_copy(inventory: &StreamInventory, stream: &InventoryStream) -> Op
     } else if stream.settings.as_ref()?.retention == "interest" {
         // A replica that gets its consumers late removes messages that they still need (seen with 2.15.1).
         Some("a new replica of an interest stream could lose messages")
-    } else if stream.name == MQTT_RETAINED_STREAM {
+    } else if crate::account::unqualified(&stream.name) == MQTT_RETAINED_STREAM {
         // See `findings/nats-server-loses-track-of-retained-mqtt-messages.sh`.
         Some("a server could lose track of retained MQTT messages")
     } else {

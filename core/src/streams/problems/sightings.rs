@@ -4,6 +4,7 @@ use std::cmp::Reverse;
 
 use jiff::Timestamp;
 
+use crate::account::qualify;
 use crate::reason::Reason;
 use crate::streams::{
     BUILT_IN_SUBJECTS, DECOMPOSER, DataAvailability, HUMUS, InventoryCompleteness, InventoryConsumer,
@@ -182,7 +183,7 @@ fn position_problem(stream: &InventoryStream, consumer: &InventoryConsumer) -> O
 fn mirror_problem(inventory: &StreamInventory, stream: &InventoryStream) -> Option<ProblemSighting> {
     let origin =
         stream.settings.as_ref().filter(|settings| !settings.has_external_mirror)?.mirror.as_ref()?;
-    let origin = inventory.working_origin(stream, origin)?;
+    let origin = inventory.working_origin(origin)?;
     let own = stream.contents.filter(|contents| contents.messages > 0)?.last_seq;
     let end = origin.contents?.last_seq;
     (own > end).then(|| {
@@ -215,7 +216,10 @@ fn missing_consumers(inventory: &StreamInventory) -> Vec<ProblemSighting> {
     };
     let is_feed = |name: &str| is_mqtt_retained_feed(MQTT_RETAINED_STREAM, name);
     let detail = "MQTT clients do not receive new retained messages";
-    let mut found = Vec::from_iter(check(MQTT_RETAINED_STREAM, inventory.mqtt_servers, is_feed, detail));
+    let check_feeds = |(account, servers): (&String, &usize)| {
+        check(&qualify(account, MQTT_RETAINED_STREAM), *servers, is_feed, detail)
+    };
+    let mut found: Vec<_> = inventory.mqtt_servers.iter().filter_map(check_feeds).collect();
     if inventory.nimsforest_node.is_some() {
         found.extend(check(
             RIVER,

@@ -332,9 +332,6 @@ impl MoveInputs<'_> {
 
     /// Waits until no election and no change of a replica set is in progress.
     fn ensure_steady(&self) -> Condition {
-        if let Some((account, _)) = self.stream.name.split_once('/') {
-            return Err(MoveStep::Blocked(format!("only a user of account {account} can move it")));
-        }
         ensure_group_steady("it", self.group())?;
         self.ensure_consumers_steady()?;
         if self.has_changed && self.protocol() != ReplicaProtocol::Migrating {

@@ -16,7 +16,7 @@ use crate::error::NatsServerRequestError;
 use crate::snapshot::format::SnapshotMessage;
 use crate::snapshot::format::consumer_state::StoredConsumerState;
 use crate::snapshot::record::ConsumerBackupRecord;
-use crate::snapshot::subjects::subjects_overlap;
+use forest_core::subjects::subjects_overlap;
 
 /// Maximum number of deliveries for which the start of a consumer is searched. Each takes eight bytes.
 const MAX_TRACED_DELIVERIES: u64 = 100_000;

@@ -44,6 +44,7 @@ pub enum CopyMethod {
 pub(super) async fn copy_stream(
     nats: &NatsClient,
     live: &LiveStream,
+    qualified_name: &str,
     method: CopyMethod,
     file: &mut dyn Write,
     progress: ProgressCallback<'_>,
@@ -53,9 +54,9 @@ pub(super) async fn copy_stream(
     let mut copy = StreamCopy {
         nats,
         live,
-        meter: TransferMeter::start(progress, &live.name, TransferStage::Copying, live.info.state.bytes),
+        meter: TransferMeter::start(progress, qualified_name, TransferStage::Copying, live.info.state.bytes),
         record: StreamBackupRecord {
-            name: live.name.clone(),
+            name: qualified_name.to_owned(),
             fingerprint: live.fingerprint(),
             server_version: live.leader_version.to_string(),
             format: live.format(),

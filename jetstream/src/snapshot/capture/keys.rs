@@ -119,7 +119,7 @@ struct SubjectPageState {
 
 /// Lists a stream's subjects page by page. It returns every subject that exists throughout at least once.
 #[derive(Debug, Default)]
-pub(super) struct SubjectPager {
+pub(crate) struct SubjectPager {
     offset: usize,
     /// The subject up to which the listing is complete.
     last_subject: String,
@@ -128,7 +128,7 @@ pub(super) struct SubjectPager {
 
 impl SubjectPager {
     /// Returns up to 100,000 subjects with their message counts, or `None` after the last page.
-    pub(super) async fn next_page(
+    pub(crate) async fn next_page(
         &mut self,
         nats: &NatsClient,
         stream: &str,

@@ -11,7 +11,7 @@
 
 mod consumers;
 mod copy;
-mod keys;
+pub(super) mod keys;
 mod messages;
 
 use std::collections::BTreeMap;
@@ -46,7 +46,7 @@ const MAX_SNAPSHOT_ATTEMPTS: u32 = 2;
 /// A stream that a backup of the whole forest covers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BackupCandidate {
-    /// The stream name.
+    /// The qualified name of the stream.
     pub name: String,
     /// Uncompressed size of the messages. It is 0 if the stream did not respond.
     pub bytes: u64,
@@ -91,7 +91,10 @@ pub async fn list_backup_candidates(
     let infos: BTreeMap<String, StreamInfo> =
         requests.buffer_unordered(MAX_CONCURRENT_INFO_REQUESTS).collect().await;
     let facts = infos.iter().map(|(name, info)| {
-        (name.clone(), StreamBackupRecord { config: info.config.clone(), ..Default::default() })
+        (
+            name.clone(),
+            StreamBackupRecord { name: name.clone(), config: info.config.clone(), ..Default::default() },
+        )
     });
     let facts: BTreeMap<_, _> = facts.collect();
     let candidates = order_origins_first(&facts)
@@ -107,7 +110,8 @@ pub async fn list_backup_candidates(
 /// Returns a digest that changes with the messages, the configuration and the consumers of `stream`, without reading
 /// any message. Returns `None` if the stream or one of its consumers does not respond.
 pub async fn stream_fingerprint(nats: &NatsClient, stream: &str) -> Option<String> {
-    let live = LiveStream::read(nats, stream).await.ok()??;
+    let (nats, name) = nats.resolve(stream).await.ok()?;
+    let live = LiveStream::read(&nats, name).await.ok()??;
     live.unavailable_consumers.is_empty().then(|| live.fingerprint())
 }
 
@@ -134,9 +138,10 @@ async fn capture_with_retries<S: SnapshotSink>(
     sink: &mut S,
     progress: ProgressCallback<'_>,
 ) -> Result<CaptureOutcome<S::Writer>, SnapshotError> {
+    let (nats, name) = &nats.resolve(stream).await?;
     let mut failures = 0;
     loop {
-        let Some(live) = LiveStream::read_when_available(nats, stream).await? else {
+        let Some(live) = LiveStream::read_when_available(nats, name).await? else {
             return Ok(CaptureOutcome::Skipped { reason: "it was deleted during the backup".to_owned() });
         };
         // This is a failure, so that retention keeps the backup from which the restore can be resumed.
@@ -149,7 +154,7 @@ async fn capture_with_retries<S: SnapshotSink>(
         let method =
             if failures < MAX_SNAPSHOT_ATTEMPTS { preferred_method } else { CopyMethod::MessageRequests };
         let mut writer = sink.create()?;
-        match copy_stream(nats, &live, method, &mut writer, progress).await {
+        match copy_stream(nats, &live, stream, method, &mut writer, progress).await {
             Ok(record) => return Ok(CaptureOutcome::Captured { record: Box::new(record), writer }),
             Err(err) if method == CopyMethod::MessageRequests || matches!(err, SnapshotError::File(_)) => {
                 return Err(err);
@@ -180,6 +185,7 @@ pub(super) async fn fetch_info_if_exists(
 
 /// A stream and its lasting consumers, as their leaders report them.
 struct LiveStream {
+    /// The name of the stream in its account.
     name: String,
     /// The `STREAM.INFO` response.
     info: StreamInfo,

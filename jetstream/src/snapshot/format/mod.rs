@@ -8,6 +8,7 @@ pub(crate) mod store_files;
 mod tests;
 pub(crate) mod varint;
 
+use forest_core::account::unqualified;
 use forest_core::version::NatsVersion;
 use serde::{Deserialize, Serialize};
 
@@ -66,7 +67,7 @@ impl<K: ChunkSink> SnapshotWriter<K> {
             }
             SnapshotFormat::StoreFiles => {
                 store_files::write_stream_config(&mut frames, record).await?;
-                Some(MessageBlockBuilder::new(&record.name))
+                Some(MessageBlockBuilder::new(unqualified(&record.name)))
             }
         };
         Ok(Self { frames, blocks })

@@ -14,6 +14,7 @@
 use std::collections::BTreeMap;
 
 use bytes::{Buf as _, BufMut as _};
+use forest_core::account::unqualified;
 use forest_core::nats_monitor::{ConsumerConfig, StreamConfig};
 use highway::{HighwayHash as _, HighwayHasher, Key};
 use serde_json::{Value, json};
@@ -287,7 +288,7 @@ pub(super) async fn write_stream_config(
     writer: &mut FrameWriter<impl ChunkSink>,
     record: &StreamBackupRecord,
 ) -> Result<(), SnapshotError> {
-    write_config(writer, "", &record.name, &json!(record.config)).await
+    write_config(writer, "", unqualified(&record.name), &json!(record.config)).await
 }
 
 /// Writes the files of the consumers in `record`, and ends the tar file.
@@ -302,7 +303,13 @@ pub(crate) async fn write_consumers_and_end(
         let mut config = ConsumerConfig { mem_storage: false, ..consumer.config.clone() };
         config.other.insert("Name".to_owned(), json!(name));
         let dir = format!("{CONSUMER_DIR}{name}");
-        write_config(writer, &format!("{dir}/"), &format!("{}/{name}", record.name), &json!(config)).await?;
+        write_config(
+            writer,
+            &format!("{dir}/"),
+            &format!("{}/{name}", unqualified(&record.name)),
+            &json!(config),
+        )
+        .await?;
         write_file(writer, &format!("{dir}{CONSUMER_STATE_SUFFIX}"), &consumer.state.encode()).await?;
     }
     writer.write(&[0; 2 * TAR_BLOCK_BYTES]).await

@@ -154,14 +154,11 @@ pub fn plan_restores(
         adjustments.extend(unsatisfiable.map(RestoreAdjustment::RemovePlacement));
         let mut limit = config.max_msg_size;
         if limit > 0 {
-            let origin_limits =
-                config.local_origins().filter_map(|origin| Some((*max_msg_sizes.get(origin)?, origin)));
+            let origin_limits = stream
+                .local_origins()
+                .filter_map(|origin| Some((*max_msg_sizes.get(origin.as_str())?, origin)));
             if let Some((to, origin)) = origin_limits.max().filter(|(size, _)| *size > limit) {
-                adjustments.push(RestoreAdjustment::RaiseMaxMsgSize {
-                    origin: origin.to_owned(),
-                    from: limit,
-                    to,
-                });
+                adjustments.push(RestoreAdjustment::RaiseMaxMsgSize { origin, from: limit, to });
                 limit = to;
             }
             max_msg_sizes.insert(name, limit);
@@ -206,7 +203,8 @@ pub(crate) fn order_origins_first(
             ordered.push((name, stream));
         } else if visited.insert(name) {
             stack.push((name, true));
-            stack.extend(stream.config.local_origins().map(|origin| (origin, false)));
+            let origins = stream.local_origins().filter_map(|origin| streams.get_key_value(&origin));
+            stack.extend(origins.map(|(origin, _)| (origin.as_str(), false)));
         }
     }
     ordered

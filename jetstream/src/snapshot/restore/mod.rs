@@ -15,7 +15,7 @@ mod replicate;
 pub(super) mod send;
 mod sourcing_consumers;
 mod space;
-pub(super) mod stream;
+pub(crate) mod stream;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -57,7 +57,7 @@ pub struct PreparedRestore {
     overwrite: bool,
 }
 
-/// Plans the restore of `records` into the account of `nats`. `varz` describes the server to which that is connected.
+/// Plans the restore of `records` into the accounts that `nats` reaches. `varz` describes the server to which that is connected.
 ///
 /// It changes nothing. Existing streams block the plan unless
 /// `overwrite` is set. With `is_resumed`, streams that were already restored from these snapshots are kept regardless.
@@ -103,6 +103,7 @@ pub async fn prepare_restore(
         target,
         version,
         limits,
+        accounts: nats.accounts().map(str::to_owned).collect(),
         inventory: Arc::unwrap_or_clone(inventory),
         existing,
         is_resumed,

@@ -2,12 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use forest_core::account::{account_of, qualify_beside};
 use forest_core::nats_monitor::{JetStreamServerLimits, StreamConfig};
 use forest_core::size::format_bytes;
 use forest_core::streams::restore::{
     ConsumerRedelivery, PlannedStreamRestore, RestorePlan, StreamRestoreAction,
 };
 use forest_core::streams::{StreamInventory, StreamSettings, format_count};
+use forest_core::subjects::subjects_overlap;
 use forest_core::version::NatsVersion;
 use jiff::{SignedDuration, Timestamp};
 
@@ -20,7 +22,6 @@ use super::space::StoreSpaceLedger;
 use crate::mover::find_obstacle_to_growth;
 use crate::snapshot::StreamBackupRecord;
 use crate::snapshot::format::SnapshotFormat;
-use crate::snapshot::subjects::subjects_overlap;
 
 /// The forest into which a backup is restored.
 #[derive(Debug, Clone)]
@@ -28,6 +29,7 @@ pub(crate) struct RestoreDestination {
     pub target: RestoreTarget,
     pub version: NatsVersion,
     pub limits: JetStreamServerLimits,
+    pub accounts: BTreeSet<String>,
     pub inventory: StreamInventory,
     /// The configuration of each stream that has the name of one in the backup. It is empty if the stream is unavailable.
     pub existing: BTreeMap<String, StreamConfig>,
@@ -165,12 +167,14 @@ impl BackupRestorePlanner<'_> {
         for (index, progress) in &mut sources {
             let origin = record.config.sources[*index].local_name();
             // An absent origin is expected to be restored later.
-            progress.origin_last_seq = origin.and_then(|origin| self.last_seq_of(origin)).unwrap_or(u64::MAX);
+            progress.origin_last_seq = origin
+                .and_then(|origin| self.last_seq_of(&qualify_beside(&record.name, origin)))
+                .unwrap_or(u64::MAX);
         }
         StreamBackupRecord { sources, ..record.clone() }
     }
 
-    /// Returns the names of the forest's streams, other than that of `record`, whose settings meet `condition`.
+    /// Returns the names of the other streams in the account of `record` whose settings meet `condition`.
     fn other_streams(
         &self,
         record: &StreamBackupRecord,
@@ -178,10 +182,9 @@ impl BackupRestorePlanner<'_> {
     ) -> Vec<&str> {
         let streams = self.destination.inventory.streams.iter();
         let matching = streams.filter(|stream| stream.settings.as_ref().is_some_and(&condition));
-        // The streams of other accounts are named `ACCOUNT/STREAM`.
         matching
             .map(|stream| stream.name.as_str())
-            .filter(|name| *name != record.name && !name.contains('/'))
+            .filter(|name| *name != record.name && account_of(name) == account_of(&record.name))
             .collect()
     }
 
@@ -216,6 +219,12 @@ impl BackupRestorePlanner<'_> {
 
     /// Returns sentences without their subject, which is the stream.
     fn find_blockers(&self, record: &StreamBackupRecord) -> Vec<String> {
+        let account = account_of(&record.name);
+        if !self.destination.accounts.contains(account) {
+            return vec![format!(
+                "belongs to the account {account}, which the forest lacks; add it to the spec, or select other streams with --stream"
+            )];
+        }
         let mut blockers = Vec::new();
         if self.action(record) == StreamRestoreAction::Replace {
             if !self.overwrite {
@@ -347,8 +356,8 @@ impl BackupRestorePlanner<'_> {
                 "{reader} reads from it and is not restored, so it may skip or repeat messages"
             ));
         }
-        for origin in record.config.local_origins() {
-            match self.last_seq_of(origin) {
+        for origin in record.local_origins() {
+            match self.last_seq_of(&origin) {
                 None => warnings.push(format!("its origin {origin} is neither in the forest nor restored")),
                 Some(last_seq) if record.config.mirror.is_some() && last_seq < record.contents.last_seq => {
                     warnings.push(format!(

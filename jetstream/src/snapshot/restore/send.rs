@@ -5,6 +5,7 @@
 //! of this happens with store files, so an archive is converted to those on the way. Store files cannot hold a memory
 //! stream or the state of a memory consumer.
 
+use forest_core::account::unqualified;
 use forest_core::streams::restore::TransferStage;
 
 use crate::snapshot::format::frames::{
@@ -45,7 +46,14 @@ pub(crate) async fn send_snapshot(
     let may_sync_messages = restored.format == SnapshotFormat::Archive && !restored.is_in_memory();
     let mut frames = FrameWriter::new(sink, DEFAULT_FRAME_BYTES);
     if stored_format == SnapshotFormat::StoreFiles {
-        store_files::copy_messages(&restored.name, &restored.config, reader, &mut frames, on_message).await?;
+        store_files::copy_messages(
+            unqualified(&restored.name),
+            &restored.config,
+            reader,
+            &mut frames,
+            on_message,
+        )
+        .await?;
         store_files::write_consumers_and_end(&mut frames, restored).await?;
         return frames.finish().await.map(drop);
     }

@@ -6,6 +6,7 @@
 
 use std::collections::BTreeSet;
 
+use forest_core::account::{qualify_beside, unqualified};
 use forest_core::nats_monitor::{ConsumerPosition, StreamOrigin};
 
 use crate::snapshot::StreamBackupRecord;
@@ -19,11 +20,13 @@ const READER_KEY: &str = "_nats.src.stream";
 pub(super) fn acknowledge_sourced_messages(origin: &mut StreamBackupRecord, reader: &StreamBackupRecord) {
     for (index, progress) in &reader.sources {
         let source = &reader.config.sources[*index];
-        if source.local_name() != Some(&origin.name) {
+        if source.local_name().is_none_or(|name| qualify_beside(&reader.name, name) != origin.name) {
             continue;
         }
-        let mut candidates =
-            origin.consumers.iter_mut().filter(|consumer| serves_source(consumer, &reader.name, source));
+        let mut candidates = origin
+            .consumers
+            .iter_mut()
+            .filter(|consumer| serves_source(consumer, unqualified(&reader.name), source));
         // Advancing the wrong one of several would lose messages, which is worse than repeating some.
         let (Some(consumer), None) = (candidates.next(), candidates.next()) else { continue };
         let last_sourced =

@@ -70,7 +70,8 @@ impl StreamRestorer<'_> {
         let id = format!("{:016x}", rand::random::<u64>());
         let unfinished = StreamBackupRecord { config: unfinished_config(record, &id), ..record.clone() };
         let sent = with_replica_count(unfinished, 1);
-        let mut upload = SnapshotUpload::start(self.nats, &sent.config, &sent.api_state()).await?;
+        let (nats, _) = self.nats.resolve(&record.name).await?;
+        let mut upload = SnapshotUpload::start(&nats, &sent.config, &sent.api_state()).await?;
         let work = async {
             let contents = self.load(step.stored_format, &sent, &mut upload).await?;
             if let Some(observer) = self.observer.filter(|_| record.config.num_replicas > 1) {
@@ -190,6 +191,7 @@ pub(super) async fn read_existing_config(nats: &NatsClient, name: &str) -> Optio
 /// Returns whether the meta leader confirms that the stream `name` has the temporary subject of the restore `id`. It knows
 /// the subjects even of a stream that no server runs.
 async fn has_restore_subject(nats: &NatsClient, name: &str, id: &str) -> bool {
+    let Ok((nats, name)) = nats.resolve(name).await else { return false };
     let listens_on = async |subject: String| {
         let response = nats.jetstream_request("STREAM.NAMES", &json!({"subject": subject})).await.ok()?;
         Some(response["streams"].as_array().is_some_and(|names| names.contains(&json!(name))))
@@ -202,7 +204,7 @@ async fn has_restore_subject(nats: &NatsClient, name: &str, id: &str) -> bool {
 
 /// Deletes a stream if it exists.
 pub(crate) async fn delete_stream(nats: &NatsClient, name: &str) -> Result<(), NatsServerRequestError> {
-    match nats.jetstream_request(&format!("STREAM.DELETE.{name}"), &Value::Null).await {
+    match nats.stream_request("STREAM.DELETE", name, None, &Value::Null).await {
         // The meta leader also removes a stream whose own servers are unable to confirm it.
         Err(err) if nats.stream_names().await?.iter().any(|listed| listed == name) => Err(err),
         _ => Ok(()),

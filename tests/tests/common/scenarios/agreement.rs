@@ -6,6 +6,7 @@ use forest_tests::application_probe::{ApplicationProbe, ExternalLogin, ProbeFail
 use forest_tests::wait::wait_for_value;
 use serde_json::Value;
 
+use super::accounts::OrderCounts;
 use super::forest::{ScenarioForest, ScenarioNode};
 use crate::common::schema::assert_matches_schema;
 
@@ -15,6 +16,7 @@ pub(super) struct Scenario {
     pub(super) probe: ApplicationProbe,
     /// The probe's login, and the nodes whose URLs it has. The rows for NimsForest add their own users.
     login: Option<(ExternalLogin, Vec<ScenarioNode>)>,
+    orders: OrderCounts,
     expectation: Expectation,
 }
 
@@ -33,7 +35,7 @@ impl Scenario {
     pub(super) fn plant(forest: ScenarioForest, nodes: usize) -> Self {
         forest.plant(nodes);
         let probe = install_probe(&forest, nodes);
-        Self { forest, probe, login: None, expectation: Expectation::Healthy }
+        Self { forest, probe, login: None, orders: OrderCounts::default(), expectation: Expectation::Healthy }
     }
 
     /// Starts new applications, after the forest was torn down and planted again.
@@ -78,6 +80,9 @@ impl Scenario {
             is_expected && failures.iter().all(is_named)
         };
         wait_for_value("the probe's failures and doctor's findings are as expected", observe, agree);
+        if self.forest.has_accounts && self.expectation == Expectation::Healthy {
+            self.orders.assert_applications_work(&self.forest);
+        }
     }
 
     /// Asserts that a healthy forest still passes once the agents have seen the probe's last work. An earlier `doctor`

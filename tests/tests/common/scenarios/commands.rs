@@ -248,7 +248,7 @@ pub(super) fn add_and_remove_a_user(scenario: &mut Scenario) {
     assert_matches_schema("user-show", &before);
 
     // Without flags, an existing user keeps its key and its permissions.
-    let permissions = json!({"unrestricted": false, "system": false, "publish": ["orders.>"], "subscribe": [], "respond": ["_INBOX"]});
+    let permissions = json!({"publish": ["orders.>"], "respond": ["_INBOX"]});
     assert_eq!(forest.run_ok("user add grove shop")["details"]["permissions"], permissions);
     assert_eq!(forest.run_ok("user show grove shop"), before);
     let context = fs::read(forest.home().join("config/nats/context/grove.shop.json")).unwrap();

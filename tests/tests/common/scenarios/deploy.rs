@@ -249,7 +249,7 @@ fn running_version(forest: &ScenarioForest) -> u64 {
 /// Starts sending payments from the operator's host through the ingress servers.
 fn start_external_publisher(forest: &ScenarioForest) -> NimsforestLoadPublisher {
     let ScenarioHosts::Ssh(machines) = &forest.hosts else { panic!("this row needs ssh machines") };
-    let login = forest.run_ok("user add grove probe --no-test")["details"].take();
+    let login = forest.run_ok("user add grove probe --unrestricted --no-test")["details"].take();
     NimsforestLoadPublisher::start_external(&machines.network, 1, &serde_json::from_value(login).unwrap())
 }
 

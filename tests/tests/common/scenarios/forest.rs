@@ -14,6 +14,7 @@ use forest_tests::{http, nats, nimsforest, process};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
+use super::accounts::{STAGING_PASSWORD, example_accounts};
 use crate::common::cli_host::{LocalForestCliFixture, kill_matching};
 
 /// The part of the spec that admits the probe's external clients.
@@ -43,6 +44,8 @@ impl ScenarioNode {
 pub(super) struct ScenarioForest {
     pub(super) hosts: ScenarioHosts,
     pub(super) runs_nimsforest: bool,
+    /// Whether the spec has the accounts of the example.
+    pub(super) has_accounts: bool,
 }
 
 impl ScenarioForest {
@@ -78,6 +81,7 @@ impl ScenarioForest {
             ScenarioHosts::Ssh(machines) => machines.morpheus(&args),
         };
         command.env("FAKE_NIMSFOREST_NATS_SERVER", nats::nimsforest_embedded());
+        command.env("STAGING_PASSWORD", STAGING_PASSWORD);
         command.env("ANTHROPIC_API_KEY", "unused").current_dir(self.home());
         command
     }
@@ -95,7 +99,9 @@ impl ScenarioForest {
     /// Builds the command that applies the spec of the planted forest, with the additional top-level `keys`.
     pub(super) fn apply_command(&self, keys: &str) -> Command {
         let ingress = if self.runs_nimsforest { "" } else { INGRESS_KEYS };
-        fs::write(self.home().join("spec.yaml"), format!("name: grove\n{ingress}\n{keys}\n")).unwrap();
+        let accounts = if self.has_accounts { example_accounts() } else { "" };
+        fs::write(self.home().join("spec.yaml"), format!("name: grove\n{ingress}\n{accounts}\n{keys}\n"))
+            .unwrap();
         self.command("apply -f spec.yaml --timeout 5m")
     }
 

@@ -112,7 +112,7 @@ pub(super) fn killed_changes_of_credentials(scenario: &mut Scenario) {
 
     let ForestDocument { root, spec, operators, .. } = document(&scenario.forest).unwrap();
     assert_eq!(Some(root), prepared);
-    assert_eq!((spec.users.len(), operators.len()), (1, 1));
+    assert_eq!((spec.users().len(), operators.len()), (1, 1));
 
     // Even a finished `env` leaves the restart of the engines to the operator.
     kill_and_recover(scenario, &[("env grove ANTHROPIC_API_KEY", SignedOrDone)]);

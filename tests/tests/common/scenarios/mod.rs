@@ -4,6 +4,7 @@
 //! `doctor` agree. The targets `nats` and `slow` both compile this module. Each defines `scenario_test!`, which makes
 //! tests of the entries of its own tier.
 
+mod accounts;
 mod agreement;
 mod balance;
 mod churn;
@@ -33,31 +34,33 @@ macro_rules! scenarios {
 }
 
 scenarios! {
-    commands::apply_settings_and_another_node:      nats_server(3) in Slow, nimsforest(3) in Slow;
+    commands::apply_settings_and_another_node:      nats_server(3) in Slow, accounts(3) in Slow, nimsforest(3) in Slow;
     commands::grow_then_repair_a_killed_node:       nats_server(1) in Default, nimsforest(1) in Slow;
     commands::repair_a_grow_that_timed_out:         nats_server(1) in Slow;
-    commands::repair_after_all_nodes_are_killed:    nats_server(3) in Slow, nimsforest(3) in Slow;
-    commands::shrink_to_one_node:                   nats_server(3) in Slow, nimsforest(3) in Slow;
-    commands::replace_a_running_node:               nats_server(3) in Slow, nimsforest(3) in Slow;
-    commands::replace_a_dead_node:                  nats_server(3) in Slow, nimsforest(3) in Slow;
+    commands::repair_after_all_nodes_are_killed:    nats_server(3) in Slow, accounts(3) in Slow, nimsforest(3) in Slow;
+    commands::shrink_to_one_node:                   nats_server(3) in Slow, accounts(3) in Slow, nimsforest(3) in Slow;
+    commands::replace_a_running_node:               nats_server(3) in Slow, accounts(3) in Slow, nimsforest(3) in Slow;
+    commands::replace_a_dead_node:                  nats_server(3) in Slow, accounts(3) in Slow, nimsforest(3) in Slow;
     commands::tell_leftover_consumers_from_data:    nats_server(3) in Slow, nimsforest(3) in Slow;
-    commands::revoke_a_node:                        nats_server(3) in Slow, nimsforest(3) in Slow;
-    commands::set_a_variable_and_restart:           nats_server(3) in Slow, nimsforest(3) in Slow;
-    commands::upgrade_the_agent_and_the_engine:     nats_server(3) in Slow, nimsforest(3) in Slow;
-    commands::stop_and_start:                       nats_server(3) in Slow, local_nimsforest(1) in Slow;
+    commands::revoke_a_node:                        nats_server(3) in Slow, accounts(3) in Slow, nimsforest(3) in Slow;
+    commands::set_a_variable_and_restart:           nats_server(3) in Slow, accounts(3) in Slow, nimsforest(3) in Slow;
+    commands::upgrade_the_agent_and_the_engine:     nats_server(3) in Slow, accounts(3) in Slow, nimsforest(3) in Slow;
+    commands::stop_and_start:                       nats_server(3) in Slow, accounts(3) in Slow, local_nimsforest(1) in Slow;
     commands::verify_and_repair_a_replica:          nats_server(3) in Slow, nimsforest(3) in Slow;
     commands::back_up_and_restore_streams:          nats_server(3) in Slow, nimsforest(3) in Slow;
-    commands::tear_down_and_restore:                nats_server(1) in Slow;
+    commands::tear_down_and_restore:                nats_server(1) in Slow, accounts(1) in Slow;
     commands::tear_down_and_plant_again:            nats_server(3) in Slow, nimsforest(1) in Slow;
     commands::change_the_operators:                 nats_server(1) in Slow, nimsforest(1) in Slow;
 
-    balance::grow_and_rebalance:                    nats_server(3) in Slow, nimsforest(3) in Slow;
+    accounts::restore_the_streams_of_two_accounts:  accounts(3) in Slow;
+
+    balance::grow_and_rebalance:                    nats_server(3) in Slow, accounts(3) in Slow, nimsforest(3) in Slow;
     balance::restart_leaves_the_leaders_even:       nats_server(3) in Slow;
     balance::rebalance_sixty_busy_streams:          nats_server(3) in Slow;
 
     // Only one engine offers these commands.
     commands::add_and_remove_a_user:                nats_server(1) in Default;
-    commands::rotate_the_root_ca:                   nats_server(3) in Slow;
+    commands::rotate_the_root_ca:                   nats_server(3) in Slow, accounts(3) in Slow;
     commands::change_the_sync_interval:             nimsforest(3) in Slow;
     commands::promote_a_standby_node:               nimsforest(3) in Slow;
 
@@ -90,7 +93,7 @@ scenarios! {
     gate::acknowledging_clears_a_failed_gate:       nats_server(3) in Slow;
     gate::option_that_stops_a_stream_is_undone:     nats_server(3) in Slow;
 
-    rescue::rescue_keeps_the_survivors_data:        nats_server(3) in Slow;
+    rescue::rescue_keeps_the_survivors_data:        nats_server(3) in Slow, accounts(3) in Slow;
     rescue::killed_rescue_is_resumed:               nats_server(3) in Slow;
     rescue::restarted_survivor_needs_a_restore:     nats_server(3) in Slow;
 

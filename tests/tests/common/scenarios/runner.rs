@@ -17,13 +17,19 @@ pub(super) enum TestTier {
 /// Runs `steps` on a local forest of nats-servers that accepts external clients, MQTT and leaf nodes.
 pub(super) fn nats_server(nodes: usize, tier: TestTier, steps: fn(&mut Scenario)) {
     let hosts = ScenarioHosts::Local(LocalForestCliFixture::new());
-    run(ScenarioForest { hosts, runs_nimsforest: false }, nodes, tier, steps);
+    run(ScenarioForest { hosts, runs_nimsforest: false, has_accounts: false }, nodes, tier, steps);
+}
+
+/// Like [`nats_server`], with the accounts and the applications of `examples/accounts.yaml` besides.
+pub(super) fn accounts(nodes: usize, tier: TestTier, steps: fn(&mut Scenario)) {
+    let hosts = ScenarioHosts::Local(LocalForestCliFixture::new());
+    run(ScenarioForest { hosts, runs_nimsforest: false, has_accounts: true }, nodes, tier, steps);
 }
 
 /// Runs `steps` on a NimsForest forest with four simulated ssh machines, of which node `n` uses `m<n>`. It needs root.
 pub(super) fn nimsforest(nodes: usize, tier: TestTier, steps: fn(&mut Scenario)) {
     let hosts = ScenarioHosts::Ssh(machines_with_share(4));
-    run(ScenarioForest { hosts, runs_nimsforest: true }, nodes, tier, steps);
+    run(ScenarioForest { hosts, runs_nimsforest: true, has_accounts: false }, nodes, tier, steps);
 }
 
 /// Runs `steps` on a local NimsForest forest. It needs root for a network namespace, because NimsForest binds fixed
@@ -31,7 +37,7 @@ pub(super) fn nimsforest(nodes: usize, tier: TestTier, steps: fn(&mut Scenario))
 pub(super) fn local_nimsforest(nodes: usize, tier: TestTier, steps: fn(&mut Scenario)) {
     SimulatedHostsBridgeNetwork::new(1).unwrap().in_namespace(1, || {
         let hosts = ScenarioHosts::Local(LocalForestCliFixture::new());
-        run(ScenarioForest { hosts, runs_nimsforest: true }, nodes, tier, steps);
+        run(ScenarioForest { hosts, runs_nimsforest: true, has_accounts: false }, nodes, tier, steps);
     });
 }
 

@@ -60,8 +60,11 @@ fn every_local_example_can_be_planned() {
         let output = run_with_timeout(cli.apply_command(&text, &["--dry-run"]).envs(secrets));
         assert!(output.status.success(), "{}: {output:?}", path.display());
         let plan: Value = serde_json::from_slice(&output.stdout).unwrap();
-        let additions =
-            usize::from(spec.node_count().unwrap_or(1)) + spec.users.len() + spec.server.secret_names().len();
+        let additions = usize::from(spec.node_count().unwrap_or(1))
+            + spec.accounts.len()
+            + spec.users().len()
+            + spec.declared_streams().count()
+            + spec.server.secret_names().len();
         assert_eq!(planned_subjects(&plan, "add").len(), additions, "{plan:#}");
         planned += 1;
     }

@@ -2,6 +2,7 @@
 
 mod apply;
 mod backup;
+mod declarations;
 mod doctor;
 mod lifecycle;
 mod operator;

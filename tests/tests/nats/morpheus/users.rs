@@ -125,7 +125,7 @@ async fn reply_is_delivered(requester: &Client, worker: &Client, reply: &'static
 #[ignore = "needs nats-server: make test"]
 fn restricted_nats_user_can_reply_only_to_inboxes_allowed_by_the_respond_flag() {
     let cli = one_node_forest();
-    add_user(&cli, "app", &[]);
+    add_user(&cli, "app", &["--unrestricted"]);
     add_user(&cli, "worker", &["--subscribe", "work", "--publish", "done"]);
     Runtime::new().unwrap().block_on(async {
         let app = connect_as(&cli, "app").await;
@@ -186,7 +186,10 @@ fn external_clients_need_their_key_and_are_limited_to_their_permissions() {
         create_stream_with_retry(&js, config).await;
     });
 
-    schema::assert_matches_schema("user-add", &cli.run_ok(&["user", "add", "grove", "app"])["details"]);
+    schema::assert_matches_schema(
+        "user-add",
+        &cli.run_ok(&["user", "add", "grove", "app", "--unrestricted"])["details"],
+    );
     cli.run_ok(&["user", "add", "grove", "shop", "--publish", "orders.>", "--publish", "hello"]);
     let listed = cli.run_ok(&["user", "list", "grove"]);
     schema::assert_matches_schema("user-list", &listed);

@@ -26,7 +26,7 @@ fn node_that_lost_its_jetstream_store_rejoins_only_after_the_operator_accepts_an
 
     // The meta leader places the stream's only replica, so find the node that has it.
     let holder_index = |forest: &TestForest| {
-        let has_stream = |node: &Node| node.path("jetstream/jetstream/$G/streams/ORDERS").exists();
+        let has_stream = |node: &Node| node.path("jetstream/jetstream/default/streams/ORDERS").exists();
         forest.nodes.iter().position(has_stream).expect("one node should store the stream")
     };
     create_stream_with_one_message(&forest.nodes[0], "ORDERS");

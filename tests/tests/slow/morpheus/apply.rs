@@ -162,5 +162,5 @@ fn confirmed_plan_does_not_undo_a_change_that_was_signed_in_the_meantime() {
 
     let (status, screen) = apply.wait_with_output();
     assert!(!status.success() && screen.contains("another command changed"), "{screen}");
-    assert!(signed::read_document(&cli.share_dir(), "grove").spec.users.is_empty());
+    assert!(signed::read_document(&cli.share_dir(), "grove").spec.users().is_empty());
 }

@@ -244,7 +244,7 @@ fn unannounced_loss_fails_an_upgrade_although_a_publisher_refills_the_stream() {
     wait_until("messages are stored", || (publisher.acknowledged_count() > 0).then_some(()));
     // The new server finds the stream's messages deleted.
     let engine = cli.state.path().join("forgetful-server");
-    let messages = store_dir(&cli, "grove-node-1").join("$G/streams/orders/msgs");
+    let messages = store_dir(&cli, "grove-node-1").join("default/streams/orders/msgs");
     let script = format!(
         "#!/bin/sh\ncase \" $* \" in *' -t '* | *witness* | *' -v '* | *--version*) ;; *) rm -rf '{}' ;; esac\n\
          exec {} \"$@\"\n",

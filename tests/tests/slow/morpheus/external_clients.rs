@@ -145,7 +145,7 @@ async fn publish_steadily(
 #[test]
 #[ignore = "slow: make test-slow"]
 fn ca_is_switched_only_after_a_bundle_with_both_cas_was_published_and_the_switch_was_confirmed() {
-    let forest = ForestWithUser::plant("small", &[]);
+    let forest = ForestWithUser::plant("small", &["--unrestricted"]);
     let cli = &forest.cli;
     let server = forest.servers[0];
     forest.create_stream();
@@ -181,7 +181,7 @@ fn ca_is_switched_only_after_a_bundle_with_both_cas_was_published_and_the_switch
 #[test]
 #[ignore = "slow: make test-slow"]
 fn ingress_servers_that_must_restart_are_drained_one_at_a_time() {
-    let forest = ForestWithUser::plant("medium", &[]);
+    let forest = ForestWithUser::plant("medium", &["--unrestricted"]);
     let _clients = forest.connect_to_each_node();
 
     // A reload cannot add a listener.
@@ -208,7 +208,7 @@ fn ingress_servers_that_must_restart_are_drained_one_at_a_time() {
 #[test]
 #[ignore = "slow: make test-slow"]
 fn reports_count_local_and_external_clients_and_not_the_agents_connections() {
-    let forest = ForestWithUser::plant("small", &[]);
+    let forest = ForestWithUser::plant("small", &["--unrestricted"]);
     let cli = &forest.cli;
     let agent = cli.addresses("grove", 8223)[0];
     let wait_for_text = |path: &str, text: &str| {
@@ -274,7 +274,7 @@ fn system_user_gets_reports_from_all_servers_and_may_not_administer_them() {
         });
     }
     // The login survives the reload for another user.
-    cli.run_ok(&["user", "add", "grove", "shop"]);
+    cli.run_ok(&["user", "add", "grove", "shop", "--unrestricted"]);
 
     // These are the requests of `nats server list` and of the subcommands of `nats server report`.
     let endpoints =

@@ -1,5 +1,6 @@
 //! morpheus with real agents and real nats-servers.
 
+mod accounts;
 mod admission;
 mod apply;
 mod backup_data;
@@ -9,6 +10,7 @@ mod evacuation;
 mod every_object;
 mod external_clients;
 mod interrupted;
+mod logins;
 mod operator;
 mod quiet;
 mod registry;

@@ -89,7 +89,7 @@ impl ClusterObserver for PlainCluster {
             let mut responses = StreamServerResponses::default();
             for (name, ip) in NODES.into_iter().zip(self.ips) {
                 let mut jsz = monitor.jsz_with_consumers((ip, 8222).into()).await?;
-                jsz.raftz = monitor.raftz((ip, 8222).into()).await?;
+                jsz.raftz = monitor.raftz((ip, 8222).into(), "$G").await?;
                 responses.servers.insert(name.to_owned(), jsz);
             }
             let mut assigned = BTreeMap::new();

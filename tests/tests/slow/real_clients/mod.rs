@@ -1,6 +1,7 @@
-//! Clients that other people wrote connect with nothing but what `morpheus user add` prints.
+//! Clients that other people wrote connect with nothing but what `morpheus user` prints.
 //!
 //! `make test-full FILTER=real_clients` installs them.
 
+mod presets;
 mod programs;
 mod scenarios;

@@ -20,7 +20,7 @@ pub(super) struct RunningClient {
 }
 
 impl RunningClient {
-    fn start(command: &mut Command) -> Self {
+    pub(super) fn start(command: &mut Command) -> Self {
         let output = NamedTempFile::new().unwrap();
         let file = || output.as_file().try_clone().unwrap();
         let child = command.stdin(Stdio::null()).stdout(file()).stderr(file()).spawn();
@@ -53,7 +53,7 @@ impl Drop for RunningClient {
     }
 }
 
-fn test_file(path: &str) -> PathBuf {
+pub(super) fn test_file(path: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join(path)
 }
 

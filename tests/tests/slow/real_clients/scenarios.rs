@@ -1,6 +1,8 @@
 //! Failover, permissions and certificates, as real clients experience them.
 
 use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::process::Command;
+use std::time::Duration;
 use std::{fs, io, thread};
 
 use async_nats::jetstream::stream;
@@ -10,6 +12,7 @@ use forest_tests::client::{
 };
 use forest_tests::wait::wait_for_value;
 use forest_tests::{http, nats, signed};
+use futures::StreamExt as _;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
@@ -63,7 +66,9 @@ fn wait_for_replicated_mqtt_state(cli: &LocalForestCliFixture, feeds: usize) {
     for monitor in cli.addresses("grove", 8222) {
         let count = || {
             let jsz = http::get(monitor, "/jsz?consumers=true").ok()?.json();
-            let streams = jsz["account_details"][0]["stream_detail"].as_array()?;
+            let account =
+                jsz["account_details"].as_array()?.iter().find(|account| account["name"] == "default")?;
+            let streams = account["stream_detail"].as_array()?;
             let consumers =
                 streams.iter().filter_map(|stream| stream["consumer_detail"].as_array()).flatten();
             let is_replicated = |object: &&Value| {
@@ -196,6 +201,7 @@ fn leaf_node_with_its_own_jetstream_mirrors_a_stream_of_the_forest() {
     let store =
         format!("jetstream {{ domain: edge, store_dir: {} }} #", json!(cli.state.path().join("edge")));
     // The new user makes the ingress server reload, which must keep its subject mappings.
+    cli.run_ok(&["user", "add", "grove", "edge", "--unrestricted"]);
     let leaf =
         PrintedLogin::of(&cli, "edge").start_leaf(|config| config.replace("default_js_domain", &store));
     let leaf_client = BlockingJetStreamTestClient::connect(&[leaf.leaf_address()]);
@@ -265,7 +271,7 @@ fn clients_connect_through_nat_with_the_certificate_of_the_forest_and_then_with_
     for (name, is_valid) in
         [("nats.example.org", true), ("grove.forest.internal", true), ("example.org", false)]
     {
-        let mut openssl = std::process::Command::new("openssl");
+        let mut openssl = Command::new("openssl");
         openssl.args(["s_client", "-verify_return_error", "-verify_hostname", name, "-connect"]);
         openssl.arg(format!("{public}:8443")).arg("-CAfile").arg(&ca_file);
         assert_eq!(
@@ -280,14 +286,14 @@ fn clients_connect_through_nat_with_the_certificate_of_the_forest_and_then_with_
     let name = "localhost".parse().unwrap();
     let (intermediate, ca) = company.intermediate_of(&name).unwrap();
     let file = |name: &str| cli.state.path().join(name);
-    let write_certificate = |lifetime| {
+    let write_certificate = |age, lifetime| {
         let issued = key
-            .issue_server_certificate(&name, std::slice::from_ref(&public), Timestamp::now(), lifetime)
+            .issue_server_certificate(&name, std::slice::from_ref(&public), Timestamp::now() - age, lifetime)
             .unwrap();
         fs::write(file("own.pem"), issued.certificate + intermediate + issued.key.expose()).unwrap();
     };
     fs::write(file("company.pem"), &ca.certificate).unwrap();
-    write_certificate(DEFAULT_CERTIFICATE_TTL / 30);
+    write_certificate(DEFAULT_CERTIFICATE_TTL / 4, DEFAULT_CERTIFICATE_TTL / 3);
     let clients =
         format!("{clients}, certificate: {{ cert_file: own.pem, key_file: own.pem, ca_file: company.pem }}");
     apply(&cli, 1, &clients);
@@ -295,10 +301,10 @@ fn clients_connect_through_nat_with_the_certificate_of_the_forest_and_then_with_
 
     let warns = || cli.run(&["status", "grove"]).1.to_string().contains("supplied_certificate_expiring");
     wait_for_value("the node warns about the expiry", warns, |warns| *warns);
-    write_certificate(DEFAULT_CERTIFICATE_TTL);
+    write_certificate(Duration::ZERO, DEFAULT_CERTIFICATE_TTL);
     assert_eq!(apply(&cli, 1, &clients)["result"], "applied");
     assert!(!warns());
-    write_certificate(DEFAULT_CERTIFICATE_TTL / 2);
+    write_certificate(Duration::ZERO, DEFAULT_CERTIFICATE_TTL / 2);
     for outdated in [clients.as_str(), ALL_PROTOCOLS] {
         assert_eq!(try_apply(&cli, 1, outdated).1["result"], "refused");
     }
@@ -342,4 +348,87 @@ fn port_that_another_program_takes_disables_only_its_own_protocol_until_it_is_fr
 
     drop(other_program);
     app.expect_mosquitto(0, "mosquitto_pub -d -q 1 -t orders/mqtt -m x", PUBLISHED);
+}
+
+#[test]
+#[ignore = "slow: make test-slow"]
+fn six_day_certificate_from_openssl_req_is_accepted_without_a_warning_and_others_get_the_true_reason() {
+    let cli = LocalForestCliFixture::new();
+    apply(&cli, 1, "");
+    let address = cli.addresses("grove", 4222)[0];
+    let clients =
+        format!("hostnames: [{}], certificate: {{ cert_file: own.pem, key_file: own.key }}", address.ip());
+    let apply_generated = |options: &str| {
+        let line = format!("req -x509 -noenc -days 6 -subj /CN=nats -keyout own.key -out own.pem {options}");
+        let mut openssl = Command::new("openssl");
+        let output = forest_tests::command::run_with_timeout(
+            openssl.args(line.split(' ')).current_dir(cli.state.path()),
+        );
+        assert!(output.status.success(), "{output:?}");
+        try_apply(&cli, 1, &clients).1["error"].to_string()
+    };
+    let name = format!("-addext subjectAltName=IP:{}", address.ip());
+    assert!(apply_generated("-newkey rsa:2048").contains("no subject alternative name"));
+    assert!(
+        apply_generated(&format!("-newkey ec -pkeyopt ec_paramgen_curve:P-521 {name}"))
+            .contains("type of its key")
+    );
+    assert!(
+        apply_generated("-newkey rsa:2048 -addext subjectAltName=DNS:example.org")
+            .contains("would reject it")
+    );
+
+    assert_eq!(apply_generated(&format!("-newkey rsa:2048 {name}")), "null");
+
+    cli.run_ok(&["status", "grove"]);
+    cli.run_ok(&["doctor", "grove"]);
+    create_orders_stream(&BlockingJetStreamTestClient::connect(&[address]), 1);
+    PrintedLogin::of(&cli, "app").start_python("orders.python").wait_for_output(&["stored through"]);
+}
+
+/// Publishes `size` bytes as `sender` until `receiver` gets them.
+fn assert_message_arrives(
+    sender: &BlockingJetStreamTestClient,
+    receiver: &BlockingJetStreamTestClient,
+    size: usize,
+) {
+    let subject = format!("size.{size}");
+    let mut messages =
+        receiver.run(async |jetstream| jetstream.client().subscribe(subject.clone()).await.unwrap());
+    let exchange = || {
+        sender.run(async |jetstream| {
+            jetstream.client().publish(subject.clone(), vec![0; size].into()).await.unwrap()
+        });
+        receiver.run(async |_| tokio::time::timeout(Duration::from_secs(1), messages.next()).await.is_ok())
+    };
+    wait_for_value("the message arrives", exchange, |has_arrived| *has_arrived);
+}
+
+#[test]
+#[ignore = "slow: make test-slow"]
+fn external_clients_reach_a_hub_and_a_leaf_node_receives_messages_of_the_largest_size() {
+    let cli = LocalForestCliFixture::new();
+    let hub_ip = format!("127.0.{}.{}", rand::random_range(2..=254), rand::random_range(2..=254));
+    let hub_config = cli.state.path().join("hub.conf");
+    fs::write(
+        &hub_config,
+        format!("listen: '{hub_ip}:4222', max_payload: 4MB, leafnodes {{ listen: '{hub_ip}:7422' }}"),
+    )
+    .unwrap();
+    let _hub = RunningClient::start(Command::new(nats::server()).arg("-c").arg(hub_config));
+    let spec = format!(
+        "name: grove\nnodes: 3\nclients: {{ leafnodes: true }}\nusers: {{ app: {{ unrestricted: true }} }}\n\
+         server: {{ max_payload: 4MB, leafnodes: {{ remotes: [{{ url: 'nats://{hub_ip}:7422' }}] }} }}"
+    );
+    cli.apply_expecting("applied", &spec, &[]);
+    let hub = BlockingJetStreamTestClient::connect(&[format!("{hub_ip}:4222").parse().unwrap()]);
+    let local = BlockingJetStreamTestClient::connect(&cli.addresses("grove", 4222));
+    let leaf = PrintedLogin::of(&cli, "app").start_leaf(|config| config);
+    let leaf_client = BlockingJetStreamTestClient::connect(&[leaf.leaf_address()]);
+
+    for client in [&local, &cli.connect_as("app")] {
+        assert_message_arrives(client, &hub, 1);
+        assert_message_arrives(&hub, client, 2);
+    }
+    assert_message_arrives(&local, &leaf_client, 3_000_000);
 }

@@ -46,8 +46,8 @@ fn wait_for_more_acknowledgements(publisher: &BackgroundPublisher) {
 #[ignore = "slow: make test-slow"]
 fn revoke_closes_the_routes_while_the_share_is_locked_and_replayed_and_restarts_no_other_server() {
     let (cli, share) = three_node_forest();
-    cli.run_ok(&["user", "add", "grove", "app"]);
-    cli.run_ok(&["user", "add", "grove", "former"]);
+    cli.run_ok(&["user", "add", "grove", "app", "--unrestricted"]);
+    cli.run_ok(&["user", "add", "grove", "former", "--unrestricted"]);
     let replayed = share.read(SIGNED_DOCUMENT);
     cli.run_ok(&["user", "remove", "grove", "former"]);
     let [clients, engine_routes, ingress_routes] =
@@ -85,7 +85,7 @@ fn revoke_closes_the_routes_while_the_share_is_locked_and_replayed_and_restarts_
     assert!(output.status.success(), "{output:?}");
 
     share.assert_members(&SURVIVORS);
-    assert_eq!(signed::read_document(&share.0, "grove").spec.users.len(), 1);
+    assert_eq!(signed::read_document(&share.0, "grove").spec.users().len(), 1);
     assert!(servers.iter().all(|server| cli.processes().contains(server)), "a server was restarted");
     wait_for_more_acknowledgements(&publisher);
     assert_none_lost(&BlockingJetStreamTestClient::connect(clients), &publisher.stop().acknowledged);

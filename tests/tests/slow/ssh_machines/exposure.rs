@@ -52,6 +52,33 @@ fn ingress_server_runs_as_its_own_user_without_access_to_the_store_and_limits_it
 
 #[test]
 #[ignore = "slow: make test-slow"]
+fn websocket_listens_on_port_443_with_that_capability_alone_or_without_tls() {
+    let machines = machines_with_share(1);
+    let _ = run_plant(&machines, "plant ssh root@m1 --name grove --yes").assert_exit_code(0);
+    for (clients, scheme, capabilities) in [
+        ("websocket: 443", "wss://", "0000000000000400"),
+        ("websocket: 8080, websocket_no_tls: true", "ws://", "0000000000000000"),
+    ] {
+        let file = machines.home.path().join("grove.yaml");
+        fs::write(&file, format!("name: grove\nclients: {{ {clients} }}\nusers: {{ shop: {{}} }}")).unwrap();
+        let _ = run_morpheus(&machines, &format!("apply -f {} --yes", file.display())).assert_exit_code(0);
+
+        // `doctor` completes a WebSocket handshake at the URL that is printed.
+        assert!(
+            run_morpheus(&machines, "user show grove shop").stdout.contains(&format!("ws:       {scheme}"))
+        );
+        assert!(!retry_until_success(&machines, "doctor grove").stdout.contains("could not check ws"));
+        let status =
+            machines.run(1, "cat /proc/$(pgrep -u forest-ingress)/status").assert_exit_code(0).stdout;
+        assert!(
+            status.contains(&format!("CapPrm:\t{capabilities}")) && !status.contains("Gid:\t0"),
+            "{status}"
+        );
+    }
+}
+
+#[test]
+#[ignore = "slow: make test-slow"]
 fn morpheus_queries_the_monitoring_port_of_a_default_forest_and_does_without_it_if_it_is_closed() {
     let machines = machines_with_share(2);
     let _ = run_plant(&machines, "plant ssh root@m1 --name grove --yes").assert_exit_code(0);

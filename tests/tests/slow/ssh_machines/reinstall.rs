@@ -118,5 +118,5 @@ fn repair_of_a_single_node_keeps_manual_settings_and_finds_its_store_on_another_
     assert!(dir_entry_names(&machines.disk_path(1, "mnt/data")).concat().contains("jetstream.before-"));
     let streams = machines.disk_path(1, "mnt/data/jetstream");
     wait_until("the new node has a store", || streams.exists().then_some(()));
-    assert!(!streams.join("$G/streams/ORDERS").exists());
+    assert!(!streams.join("default/streams/ORDERS").exists());
 }

@@ -6,6 +6,7 @@ mod backup;
 mod bare;
 mod bootstrap;
 mod build;
+mod declarations;
 mod failover;
 mod flood;
 mod grow;
@@ -68,6 +69,7 @@ fn run(names: &[String]) -> anyhow::Result<()> {
         ("scale", scale::run),
         ("bootstrap", bootstrap::run),
         ("apply", apply::run),
+        ("declarations", declarations::run),
         ("routes", routes::run),
         ("grow", grow::run),
         ("lifecycle", lifecycle::run),

@@ -109,7 +109,6 @@ fn moves_together_do_not_make_a_store_nearly_full() {
 fn streams_that_cannot_move_safely_are_named_with_the_reason() {
     let rows = [
         ("RIVER", "+++", json!({}), "NimsForest", false),
-        ("other/ORDERS", "+++", json!({}), "another account", false),
         ("STOPPED", "++-", json!({}), "not healthy", false),
         ("DIVERGED", "++!", json!({}), "not healthy", false),
         ("RESTORING", "+++", json!({"metadata": {"forest.restoring": "1"}}), "being restored", false),

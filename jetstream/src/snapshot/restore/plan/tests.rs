@@ -40,6 +40,7 @@ fn forest(live: &[StreamBackupRecord]) -> RestoreDestination {
     let assigned =
         AssignedStreams::Listed(live.iter().map(|stream| (stream.name.clone(), Vec::new())).collect());
     RestoreDestination {
+        accounts: ["default".to_owned()].into(),
         is_resumed: false,
         limits: JetStreamServerLimits::default(),
         target: RestoreTarget {

@@ -1,0 +1,58 @@
+//! Renders the entries with which an external user logs in to the ingress server.
+
+use forest_core::account::SYSTEM_ACCOUNT;
+use forest_core::cluster_record::ExternalClientSettings;
+use forest_core::cluster_record::ExternalNatsUser;
+use forest_core::spec::{ClientProtocol, UserProtocol};
+use serde_json::json;
+
+use super::permissions::render_permissions;
+use super::{IngressSubjectRules, quote, system_users};
+
+/// The server's connection types for each protocol.
+const CONNECTION_TYPES: [(UserProtocol, &[&str]); 4] = [
+    (UserProtocol::Nats, &["STANDARD"]),
+    (UserProtocol::WebSocket, &["WEBSOCKET"]),
+    (UserProtocol::LeafNodes, &["LEAFNODE", "LEAFNODE_WS"]),
+    (UserProtocol::Mqtt, &["MQTT", "MQTT_WS"]),
+];
+
+/// Returns the account to which the server binds `user`.
+pub(super) fn server_account(user: &ExternalNatsUser) -> &str {
+    if user.spec.system { SYSTEM_ACCOUNT } else { &user.account }
+}
+
+/// Renders one entry for each key and password of `user`.
+pub(super) fn render(
+    clients: &ExternalClientSettings,
+    user: &ExternalNatsUser,
+    rules: IngressSubjectRules,
+) -> Vec<String> {
+    let is_allowed = |protocol: UserProtocol| match protocol {
+        UserProtocol::Mqtt => clients.admits(user, ClientProtocol::Mqtt),
+        protocol => user.spec.may_use(protocol),
+    };
+    let entry = |credentials: String, supports: fn(UserProtocol) -> bool| {
+        let admits = |protocol: UserProtocol| supports(protocol) && is_allowed(protocol);
+        let types = CONNECTION_TYPES.iter().filter(|(protocol, _)| admits(*protocol));
+        let types: Vec<_> = types.flat_map(|(_, types)| *types).collect();
+        let permissions = match user.spec.system {
+            true => system_users::render_permissions(user),
+            false => render_permissions(user, rules, admits(UserProtocol::Mqtt)),
+        };
+        // The server takes an empty list to allow every type.
+        (!types.is_empty())
+            .then(|| format!("{{{credentials}, allowed_connection_types: {}{permissions}}}", json!(types)))
+    };
+    let password = |hash: &String| {
+        format!("user: {}, password: {}", quote(user.name.as_str().as_bytes()), quote(hash.as_bytes()))
+    };
+    // MQTT cannot carry the signature of an nkey.
+    let keys = user.keys().map(|key| {
+        entry(format!("nkey: {}", quote(key.as_str().as_bytes())), |protocol| protocol != UserProtocol::Mqtt)
+    });
+    let own_password = user.credentials.password_hash.iter().map(|hash| entry(password(hash), |_| true));
+    let mqtt_password = (user.credentials.mqtt_password_hash.iter())
+        .map(|hash| entry(password(hash), |protocol| protocol == UserProtocol::Mqtt));
+    keys.chain(own_password).chain(mqtt_password).flatten().collect()
+}

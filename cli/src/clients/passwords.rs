@@ -1,0 +1,56 @@
+//! Turns the passwords that a spec refers to into the hashes that the signed document stores.
+
+use forest_core::cluster_record::NatsUserName;
+use forest_core::reason::Reason;
+use forest_core::secret::Secret;
+
+use crate::config::UploadGuard;
+use crate::error::CliError;
+
+/// The lowest cost that bcrypt allows. A higher one would let anyone keep a server busy with failed logins, and the hashes
+/// are sealed to the operators and to the nodes, which see each password at its login anyway.
+const HASH_COST: u32 = 4;
+/// bcrypt ignores the rest of a longer password.
+const MAX_PASSWORD_BYTES: usize = 72;
+
+/// Returns a new bcrypt hash of the `password` of `user`.
+///
+/// # Errors
+/// Fails if no randomness is available.
+pub(crate) fn hash(user: &NatsUserName, password: &Secret) -> Result<String, CliError> {
+    bcrypt::hash(password.expose(), HASH_COST).map_err(|err| {
+        CliError::new(Reason::LocalState, format!("failed to hash the password of {user}: {err}"))
+    })
+}
+
+/// Returns whether `value` is a bcrypt hash already, and not a password.
+pub(crate) fn is_hash(value: &Secret) -> bool {
+    value.expose().parse::<bcrypt::HashParts>().is_ok()
+}
+
+/// Returns the hash for the password of `user`, which is in the environment `variable`, or `None` if that is not set. The
+/// `stored` hash is returned while it matches, because a new one would close the user's connections.
+///
+/// # Errors
+/// Fails with `usage` if the password is too long, or if `guard` refuses the variable.
+pub(crate) fn read_hash(
+    user: &NatsUserName,
+    variable: &str,
+    stored: Option<&str>,
+    guard: UploadGuard<'_>,
+) -> Result<Option<String>, CliError> {
+    let Some(password) = guard.read_variable(variable)? else { return Ok(None) };
+    if is_hash(&password) {
+        return Ok(Some(password.expose().to_owned()));
+    }
+    if password.expose().len() > MAX_PASSWORD_BYTES {
+        return Err(CliError::usage(format!(
+            "the password of user {user} in {variable} is longer than the {MAX_PASSWORD_BYTES} bytes that bcrypt uses; \
+             nothing was changed; choose a shorter one"
+        )));
+    }
+    match stored.filter(|stored| bcrypt::verify(password.expose(), stored).unwrap_or_default()) {
+        Some(stored) => Ok(Some(stored.to_owned())),
+        None => hash(user, &password).map(Some),
+    }
+}

@@ -1,0 +1,185 @@
+//! The code with which an application connects as a user, in each supported language. This module does no I/O.
+//!
+//! Every snippet sets what the libraries' defaults get wrong in production. A limited user receives no reply without its
+//! inbox prefix. A client that pings every two minutes stays on a dead node for that long, and most give up reconnecting.
+
+use std::path::Path;
+
+use schemars::JsonSchema;
+use serde::Serialize;
+use serde_json::json;
+
+/// Seconds between a client's pings. It gives a server up after two of them without a response.
+const PING_INTERVAL_SECONDS: u32 = 5;
+
+/// A function `connect` in each language, which returns a client of the user.
+#[derive(Debug, Serialize, JsonSchema)]
+pub struct ConnectionSnippets {
+    /// Python, with `nats-py[nkeys]`.
+    python: String,
+    /// An ECMAScript module for Node.js, with `@nats-io/transport-node`.
+    javascript: String,
+    /// Go, with `github.com/nats-io/nats.go`.
+    go: String,
+    /// Rust, with `async-nats` and its `nkeys` feature.
+    rust: String,
+}
+
+/// The secret with which a snippet logs in.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum SnippetLogin<'a> {
+    SeedFile(&'a Path),
+    /// The name of the user, and that of the environment variable with its password.
+    Password(&'a str, &'a str),
+}
+
+/// The values that a snippet contains.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct SnippetInputs<'a> {
+    /// Comma-separated URLs.
+    pub(super) servers: &'a str,
+    /// The CA certificate, or `None` if operating systems trust the servers.
+    pub(super) ca_file: Option<&'a Path>,
+    pub(super) login: SnippetLogin<'a>,
+    pub(super) inbox_prefix: &'a str,
+}
+
+impl ConnectionSnippets {
+    pub(super) fn new(inputs: SnippetInputs<'_>) -> Self {
+        Self {
+            python: inputs.python(),
+            javascript: inputs.javascript(),
+            go: inputs.go(),
+            rust: inputs.rust(),
+        }
+    }
+
+    /// Renders each snippet below a heading.
+    pub(super) fn render(&self) -> String {
+        let Self { python, javascript, go, rust } = self;
+        format!(
+            "# Python, with nats-py[nkeys]\n{python}\n// Node.js, with @nats-io/transport-node\n{javascript}\n\
+             // Go, with nats.go\n{go}\n// Rust, with async-nats\n{rust}"
+        )
+    }
+}
+
+/// Returns `text` as a string literal, which is the same in all four languages.
+fn literal(text: &str) -> String {
+    json!(text).to_string()
+}
+
+fn path_literal(path: &Path) -> String {
+    literal(&path.to_string_lossy())
+}
+
+impl SnippetInputs<'_> {
+    fn python(self) -> String {
+        let (servers, inbox) = (literal(self.servers), literal(self.inbox_prefix));
+        let ca = self.ca_file.map(|path| format!("cafile={}", path_literal(path))).unwrap_or_default();
+        let (imports, login) = match self.login {
+            SnippetLogin::SeedFile(path) => ("ssl, nats", format!("nkeys_seed={}", path_literal(path))),
+            SnippetLogin::Password(user, variable) => (
+                "os, ssl, nats",
+                format!("user={}, password=os.environ[{}]", literal(user), literal(variable)),
+            ),
+        };
+        format!(
+            r#"import {imports}
+
+async def connect():
+    return await nats.connect(
+        {servers}.split(","),
+        tls=ssl.create_default_context({ca}),
+        {login},
+        inbox_prefix={inbox},
+        ping_interval={PING_INTERVAL_SECONDS}, max_outstanding_pings=2, max_reconnect_attempts=-1,
+    )
+"#
+        )
+    }
+
+    fn javascript(self) -> String {
+        let (servers, inbox) = (literal(self.servers), literal(self.inbox_prefix));
+        let ca = self.ca_file.map(|path| format!(" caFile: {} ", path_literal(path))).unwrap_or_default();
+        let (imports, login) = match self.login {
+            SnippetLogin::SeedFile(path) => (
+                "import fs from \"node:fs\";\n",
+                format!(
+                    r#"authenticator: nats.nkeyAuthenticator(Buffer.from(fs.readFileSync({}, "utf8").trim()))"#,
+                    path_literal(path)
+                ),
+            ),
+            SnippetLogin::Password(user, variable) => {
+                ("", format!("user: {}, pass: process.env.{variable}", literal(user)))
+            }
+        };
+        format!(
+            r#"{imports}import * as nats from "@nats-io/transport-node";
+
+const connect = () => nats.connect({{
+  servers: {servers}.split(","),
+  tls: {{{ca}}},
+  {login},
+  inboxPrefix: {inbox},
+  pingInterval: {PING_INTERVAL_SECONDS}000, maxPingOut: 2, maxReconnectAttempts: -1,
+}});
+"#
+        )
+    }
+
+    fn go(self) -> String {
+        let (servers, inbox) = (literal(self.servers), literal(self.inbox_prefix));
+        let ca =
+            self.ca_file.map(|path| format!(" nats.RootCAs({}),", path_literal(path))).unwrap_or_default();
+        let login = match self.login {
+            SnippetLogin::SeedFile(path) => format!(
+                "login, err := nats.NkeyOptionFromSeed({})\n    if err != nil {{\n        return nil, err\n    }}",
+                path_literal(path)
+            ),
+            SnippetLogin::Password(user, variable) => {
+                format!("login := nats.UserInfo({}, os.Getenv({}))", literal(user), literal(variable))
+            }
+        };
+        format!(
+            r"func connect() (*nats.Conn, error) {{
+    {login}
+    return nats.Connect({servers},
+        login,{ca}
+        nats.CustomInboxPrefix({inbox}),
+        nats.PingInterval({PING_INTERVAL_SECONDS}*time.Second), nats.MaxPingsOutstanding(2), nats.MaxReconnects(-1))
+}}
+"
+        )
+    }
+
+    fn rust(self) -> String {
+        let (servers, inbox) = (literal(self.servers), literal(self.inbox_prefix));
+        let ca = self
+            .ca_file
+            .map(|path| format!("\n        .add_root_certificates({}.into())", path_literal(path)));
+        let ca = ca.unwrap_or_default();
+        let login = match self.login {
+            SnippetLogin::SeedFile(path) => {
+                format!("with_nkey(std::fs::read_to_string({})?.trim().to_owned())", path_literal(path))
+            }
+            SnippetLogin::Password(user, variable) => {
+                format!(
+                    "with_user_and_password({}.into(), std::env::var({})?)",
+                    literal(user),
+                    literal(variable)
+                )
+            }
+        };
+        format!(
+            r"async fn connect() -> Result<async_nats::Client, async_nats::Error> {{
+    let servers = {servers}.split(',').map(str::parse);
+    let options = async_nats::ConnectOptions::{login}{ca}
+        .custom_inbox_prefix({inbox})
+        .ping_interval(std::time::Duration::from_secs({PING_INTERVAL_SECONDS}));
+    Ok(options.connect(servers.collect::<Result<Vec<async_nats::ServerAddr>, _>>()?).await?)
+}}
+"
+        )
+    }
+}

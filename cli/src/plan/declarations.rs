@@ -1,0 +1,198 @@
+//! Plans the changes to the declared streams, consumers and buckets. A node has compared them with the servers.
+
+use std::collections::BTreeMap;
+
+use forest_core::binary::EngineKind;
+use forest_core::reason::Reason;
+use forest_core::rpc::PlanDeclarations;
+use forest_core::signed_document::{ForestDocument, MemberState};
+use forest_core::streams::NIMSFOREST_STREAMS;
+use forest_core::streams::declared::{
+    DeclarationAction, DeclarationChange, DeclarationPlan, RemovedDeclaration,
+};
+
+use crate::error::CliError;
+use crate::observe::state::ObservedForest;
+use crate::plan::summary::ChangeAction;
+use crate::plan::task::Task;
+use crate::plan::{Operation, Planner, Target, journal};
+use crate::sanitize;
+
+/// Returns the request that compares the declarations of `document` with the servers.
+pub(crate) fn comparison_request(
+    document: &ForestDocument,
+    removed: &[RemovedDeclaration],
+) -> PlanDeclarations {
+    PlanDeclarations {
+        spec: document.spec.clone().into(),
+        removed: removed.to_vec(),
+        nodes: remaining_nodes(document),
+    }
+}
+
+/// Returns the number of members that are not leaving.
+pub(crate) fn remaining_nodes(document: &ForestDocument) -> usize {
+    let members = document.membership.iter().flat_map(|membership| &membership.members);
+    members.filter(|member| member.state != MemberState::Leaving).count()
+}
+
+impl Target {
+    /// Makes the servers follow the declarations of the target's spec, and deletes what the `observed` one declared besides.
+    ///
+    /// # Errors
+    /// Fails with `not_supported` if the forest cannot have these accounts or declarations.
+    pub(crate) fn apply_declarations(&mut self, observed: &ObservedForest) -> Result<(), CliError> {
+        let spec = &self.document.spec;
+        let forest = &spec.name;
+        let refuse = |problem: String| {
+            Err(CliError::new(Reason::NotSupported, format!("{problem}; nothing was changed")))
+        };
+        let is_nimsforest = observed.engine_kind().or(spec.engine.kind) == Some(EngineKind::Nimsforest);
+        if spec.account_options().is_some() && (is_nimsforest || observed.uses_global_account) {
+            let (cause, remedy) = match is_nimsforest {
+                true => (
+                    "NimsForest's embedded server has only the global account $G",
+                    "use a separate nats-server forest",
+                ),
+                false => (
+                    "its streams are in the global account $G, which loses JetStream as soon as another account exists",
+                    "restore a backup into a new forest, which puts them in the default account",
+                ),
+            };
+            return refuse(format!(
+                "forest {forest} cannot have `accounts`, `limits`, `exports` or `imports`, because {cause}; remove these keys, \
+                 or {remedy}"
+            ));
+        }
+        let mut declared = spec.declared_streams();
+        if is_nimsforest
+            && let Some(own) = declared.find(|own| NIMSFOREST_STREAMS.contains(&own.stream_name().as_str()))
+        {
+            return refuse(format!(
+                "{} cannot be declared, because NimsForest manages that stream; remove the key",
+                own.key()
+            ));
+        }
+        // An interrupted command has already signed a spec without what it was to delete.
+        let earlier = journal::resumable(&observed.document).flat_map(|operation| match operation {
+            Operation::Task(Task::ApplyDeclarations(removed)) => removed,
+            _ => Vec::new(),
+        });
+        let removed = RemovedDeclaration::between(&observed.document.spec, spec, earlier.collect());
+        let needs_node = spec.declared_streams().next().is_some() || !removed.is_empty();
+        if needs_node && self.document.membership.is_none() {
+            return refuse(format!(
+                "morpheus did not plant forest {forest}, so it cannot run the commands on a node that declare streams or \
+                 remove an account; manage the streams with a NATS client, and keep the accounts"
+            ));
+        }
+        self.tasks.push(Task::ApplyDeclarations(removed));
+        Ok(())
+    }
+
+    /// Returns the request whose result the planner needs in [`ObservedForest::declarations`], if any.
+    pub(crate) fn declaration_comparison(&self) -> Option<PlanDeclarations> {
+        let removed = self.tasks.iter().find_map(|task| match task {
+            Task::ApplyDeclarations(removed) => Some(removed),
+            _ => None,
+        })?;
+        let has_subject = !removed.is_empty() || self.document.spec.declared_streams().next().is_some();
+        (has_subject && !self.is_planting()).then(|| comparison_request(&self.document, removed))
+    }
+}
+
+impl Planner<'_> {
+    /// Describes the changes to the declared objects, and returns whether the servers may need any.
+    ///
+    /// # Errors
+    /// Fails with `declaration_refused` if a difference cannot be changed. If the servers could not be read, it fails
+    /// unless the plan has other changes, which may be what they need.
+    pub(super) fn describe_declarations(&mut self, removed: &[RemovedDeclaration]) -> Result<bool, CliError> {
+        let compared = match &self.observed.declarations {
+            Some(Ok(compared)) => Some(compared),
+            Some(Err(error)) if self.plan.summary.changes.is_empty() => return Err(error.clone()),
+            Some(Err(error)) => {
+                self.note(format!("the declared streams are compared only after the other changes: {error}"));
+                None
+            }
+            None => None,
+        };
+        let known_changes = self.plan.summary.changes.len();
+        if let Some(compared) = compared {
+            self.describe_comparison(compared)?;
+        }
+        self.describe_spec_changes(removed, compared);
+        let is_resumed = self
+            .inherited
+            .iter()
+            .any(|operation| matches!(operation, Operation::Task(Task::ApplyDeclarations(_))));
+        let is_unknown = compared.is_none() && self.target.document.spec.declared_streams().next().is_some();
+        Ok(self.plan.summary.changes.len() > known_changes || is_resumed || is_unknown || !removed.is_empty())
+    }
+
+    fn describe_comparison(
+        &mut self,
+        DeclarationPlan { changes, refusals, effects }: &DeclarationPlan,
+    ) -> Result<(), CliError> {
+        if !refusals.is_empty() {
+            let reason = Reason::DeclarationRefused;
+            let lines: Vec<_> =
+                refusals.iter().map(|refusal| format!("  {}", sanitize::line(refusal))).collect();
+            let remedy = reason.remedy().replace("FOREST", self.target.document.forest.as_str());
+            let message = format!(
+                "the declarations cannot be applied:\n{}\nnothing was changed; {remedy}",
+                lines.join("\n")
+            );
+            return Err(CliError::new(reason, message));
+        }
+        for DeclarationChange { action, key, field, detail } in changes {
+            let action = match action {
+                DeclarationAction::Create => ChangeAction::Add,
+                DeclarationAction::Update => ChangeAction::Change,
+                DeclarationAction::Delete => ChangeAction::Remove,
+            };
+            let subject = field.as_ref().map_or_else(|| key.clone(), |field| format!("{key}.{field}"));
+            self.describe(action, sanitize::line(&subject), sanitize::line(detail));
+        }
+        if !effects.is_empty() {
+            self.plan.summary.add_stream_effects(effects);
+        }
+        Ok(())
+    }
+
+    /// Describes the declarations that change in the spec, unless the `compared` plan has covered them.
+    fn describe_spec_changes(&mut self, removed: &[RemovedDeclaration], compared: Option<&DeclarationPlan>) {
+        let Self { target, observed, .. } = *self;
+        let is_covered = |key: &str| {
+            let mut changes = compared.iter().flat_map(|compared| &compared.changes);
+            changes.any(|change| {
+                change.key.strip_prefix(key).is_some_and(|rest| rest.is_empty() || rest.starts_with('.'))
+            })
+        };
+        let stored: BTreeMap<_, _> =
+            observed.document.spec.declared_streams().map(|old| (old.key(), old.spec)).collect();
+        for declared in target.document.spec.declared_streams() {
+            let key = declared.key();
+            if stored.get(&key) == Some(&declared.spec) || is_covered(&key) {
+                continue;
+            }
+            let action = if stored.contains_key(&key) { ChangeAction::Change } else { ChangeAction::Add };
+            let detail = match compared {
+                Some(_) => "only in the spec, because the servers match it already",
+                None => "as declared",
+            };
+            self.describe(action, key, detail);
+        }
+        for removal in removed {
+            let (RemovedDeclaration::Stream { key, .. } | RemovedDeclaration::Consumer { key, .. }) = removal
+            else {
+                continue;
+            };
+            match compared {
+                _ if is_covered(key) => {}
+                Some(_) => self.describe(ChangeAction::Change, key, "no longer declared, and already gone"),
+                None => self.describe(ChangeAction::Remove, key, "it is deleted if that loses no data"),
+            }
+        }
+    }
+}

@@ -1,0 +1,253 @@
+//! The accounts of the forest spec. The top level describes the default account, and `accounts` all others.
+
+use std::collections::BTreeMap;
+
+use schemars::{JsonSchema, Schema, SchemaGenerator};
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
+
+use super::fields::FieldKind::{Choice, Flag, Limit, List, Section, Size, Subject, Text};
+use super::fields::{Field, FieldKind, FieldValues, section_schema, to_schema};
+use super::streams::{self, StreamKind, StreamSpec};
+use super::{ForestSpec, UserSpec, is_default, list, optional, users};
+use crate::account::{DEFAULT_ACCOUNT, qualify};
+use crate::cluster_record::NatsUserName;
+use crate::yaml::{ConfigField, ConfigProblem, KeyCheckedYamlMapping};
+
+const LIMIT_FIELDS: &[Field] = &[
+    Field::new("max_file", Size, "Maximum size of the account's file streams. Every replica counts."),
+    Field::new("max_mem", Size, "The same for its memory streams."),
+    Field::new("max_streams", Limit, "Maximum number of streams, including buckets."),
+    Field::new("max_consumers", Limit, "Maximum number of consumers of a stream."),
+    Field::new("max_ack_pending", Limit, "The highest `max_ack_pending` of a consumer."),
+    Field::new("max_bytes_required", Flag, "Whether every stream must have `max_bytes`."),
+    Field::new("disk_max_stream_bytes", Size, "The highest `max_bytes` of a file stream."),
+    Field::new("mem_max_stream_bytes", Size, "The highest `max_bytes` of a memory stream."),
+];
+
+const EXPORT_FIELDS: &[Field] = &[
+    Field::new("stream", Subject, "Subjects whose messages other accounts may receive."),
+    Field::new("service", Subject, "Subjects to which other accounts may send requests."),
+    Field::new("accounts", List(&Text), "The only accounts that may import it. Default: all."),
+    Field::new("response_type", Choice(&["singleton", "stream", "chunked"]), "The responses of a service."),
+];
+
+const IMPORT_ORIGIN: FieldKind = Section(&[
+    Field::new("account", Text, "The exporting account. That of the top level is `default`.").required(),
+    Field::new("subject", Subject, "The exported subjects, or a part of them.").required(),
+]);
+
+const IMPORT_FIELDS: &[Field] = &[
+    Field::new("stream", IMPORT_ORIGIN, "Messages of another account."),
+    Field::new("service", IMPORT_ORIGIN, "A service of another account."),
+    Field::new("prefix", Subject, "A prefix for the subjects of an imported stream."),
+    Field::new("to", Text, "The subjects under which this account sees the import. Default: the same."),
+];
+
+/// The two kinds of export and import. Each names exactly one as a key.
+pub(super) const SHARING_KINDS: [&str; 2] = ["stream", "service"];
+
+/// An account: a namespace of subjects and streams, with its own users.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(deny_unknown_fields)]
+pub struct AccountSpec {
+    /// The users of external clients, by name.
+    #[serde(default, skip_serializing_if = "is_default")]
+    #[schemars(with = "BTreeMap<String, UserSpec>", extend("x-type" = "map of users"))]
+    pub users: BTreeMap<NatsUserName, UserSpec>,
+    /// The streams that `apply` creates and updates, by name.
+    #[serde(default, skip_serializing_if = "is_default")]
+    #[schemars(schema_with = "streams::streams_schema")]
+    pub streams: BTreeMap<String, StreamSpec>,
+    /// The key-value buckets that `apply` creates and updates, by name.
+    #[serde(default, skip_serializing_if = "is_default")]
+    #[schemars(schema_with = "streams::kv_schema")]
+    pub kv: BTreeMap<String, StreamSpec>,
+    /// The object stores that `apply` creates and updates, by name.
+    #[serde(default, skip_serializing_if = "is_default")]
+    #[schemars(schema_with = "streams::objects_schema")]
+    pub objects: BTreeMap<String, StreamSpec>,
+    /// The account's JetStream limits.
+    #[serde(default, skip_serializing_if = "is_default")]
+    #[schemars(schema_with = "limits_schema")]
+    pub limits: FieldValues,
+    /// The subjects that other accounts may import. Each item has either `stream` or `service`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    #[schemars(schema_with = "exports_schema")]
+    pub exports: Vec<FieldValues>,
+    /// The exports of other accounts that this one uses. Each item has either `stream` or `service`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    #[schemars(schema_with = "imports_schema")]
+    pub imports: Vec<FieldValues>,
+}
+
+/// A declared stream, key-value bucket or object store, with its place in the spec.
+#[derive(Debug, Clone, Copy)]
+pub struct DeclaredStream<'a> {
+    /// The name of the account.
+    pub account: &'a str,
+    /// The section of the account that declares it.
+    pub kind: StreamKind,
+    /// The name in that section.
+    pub name: &'a str,
+    /// The declaration.
+    pub spec: &'a StreamSpec,
+}
+
+impl DeclaredStream<'_> {
+    /// Returns the [qualified name](crate::account) of the stream that holds the object.
+    #[must_use]
+    pub fn stream_name(&self) -> String {
+        qualify(self.account, &self.kind.stream_name(self.name))
+    }
+
+    /// Returns the dotted key of the declaration, such as `accounts.staging.kv.config`.
+    #[must_use]
+    pub fn key(&self) -> String {
+        account_key(self.account, &format!("{}.{}", self.kind.key(), self.name))
+    }
+
+    /// Returns the dotted key of the declaration of `consumer`.
+    #[must_use]
+    pub fn consumer_key(&self, consumer: &str) -> String {
+        format!("{}.consumers.{consumer}", self.key())
+    }
+
+    /// Returns the subjects that the stream stores.
+    #[must_use]
+    pub fn subjects(&self) -> Vec<String> {
+        let declared: Vec<_> = self.spec.values.texts("subjects").map(str::to_owned).collect();
+        if declared.is_empty() && !self.spec.has_origin() {
+            self.kind.default_subjects(self.name)
+        } else {
+            declared
+        }
+    }
+}
+
+/// Returns the dotted key that `key` has in the section of `account`.
+#[must_use]
+pub fn account_key(account: &str, key: &str) -> String {
+    if account == DEFAULT_ACCOUNT { key.to_owned() } else { format!("accounts.{account}.{key}") }
+}
+
+impl AccountSpec {
+    /// Returns the declarations of `kind`.
+    pub fn declarations_mut(&mut self, kind: StreamKind) -> &mut BTreeMap<String, StreamSpec> {
+        match kind {
+            StreamKind::Stream => &mut self.streams,
+            StreamKind::KeyValue => &mut self.kv,
+            StreamKind::ObjectStore => &mut self.objects,
+        }
+    }
+
+    /// Returns the limits as the server has them, with sizes in bytes. A limit that is not set is absent.
+    #[must_use]
+    pub fn api_limits(&self) -> Value {
+        self.limits.to_api(LIMIT_FIELDS)
+    }
+
+    /// Returns the account's block of the server configuration, without its users.
+    #[must_use]
+    pub fn server_options(&self) -> Map<String, Value> {
+        let jetstream = if self.limits.0.is_empty() { "enabled".into() } else { self.api_limits() };
+        let mut options = Map::from_iter([("jetstream".to_owned(), jetstream)]);
+        for (key, items) in [("exports", &self.exports), ("imports", &self.imports)] {
+            if !items.is_empty() {
+                options
+                    .insert(key.to_owned(), items.iter().map(|item| Value::from(item.0.clone())).collect());
+            }
+        }
+        options
+    }
+
+    pub(super) fn parse(table: &KeyCheckedYamlMapping<'_>) -> Result<Self, ConfigProblem> {
+        Ok(Self {
+            users: optional(table, "users", users::parse)?.unwrap_or_default(),
+            streams: StreamKind::Stream.parse(table)?,
+            kv: StreamKind::KeyValue.parse(table)?,
+            objects: StreamKind::ObjectStore.parse(table)?,
+            limits: FieldValues::parse(LIMIT_FIELDS, &table.section("limits")?)?,
+            exports: list(table, "exports", |field| parse_sharing(EXPORT_FIELDS, field))?,
+            imports: list(table, "imports", |field| parse_sharing(IMPORT_FIELDS, field))?,
+        })
+    }
+}
+
+/// Parses an export or an import.
+fn parse_sharing(fields: &[Field], field: &ConfigField<'_>) -> Result<FieldValues, ConfigProblem> {
+    let table = field.clone().table()?;
+    let values = FieldValues::parse(fields, &table)?;
+    if SHARING_KINDS.iter().filter(|kind| values.get(kind).is_some()).count() != 1 {
+        return Err(field.problem("needs either `stream` or `service`", "write one item for each"));
+    }
+    // The server takes an empty list to mean that every account may import.
+    match table.get("accounts").filter(|_| values.get("accounts").is_none()) {
+        Some(accounts) => Err(accounts.problem("is empty", "list the accounts, or remove the export")),
+        None => Ok(values),
+    }
+}
+
+fn limits_schema(_: &mut SchemaGenerator) -> Schema {
+    to_schema(section_schema(LIMIT_FIELDS))
+}
+
+fn exports_schema(_: &mut SchemaGenerator) -> Schema {
+    to_schema(List(&Section(EXPORT_FIELDS)).schema())
+}
+
+fn imports_schema(_: &mut SchemaGenerator) -> Schema {
+    to_schema(List(&Section(IMPORT_FIELDS)).schema())
+}
+
+impl ForestSpec {
+    /// Returns all accounts with their names, the default one first.
+    pub fn all_accounts(&self) -> impl Iterator<Item = (&str, &AccountSpec)> {
+        let others = self.accounts.iter().map(|(name, account)| (name.as_str(), account));
+        [(DEFAULT_ACCOUNT, &self.default_account)].into_iter().chain(others)
+    }
+
+    /// Returns the account `name`.
+    #[must_use]
+    pub fn account(&self, name: &str) -> Option<&AccountSpec> {
+        if name == DEFAULT_ACCOUNT { Some(&self.default_account) } else { self.accounts.get(name) }
+    }
+
+    /// Returns the account `name`.
+    pub fn account_mut(&mut self, name: &str) -> Option<&mut AccountSpec> {
+        if name == DEFAULT_ACCOUNT { Some(&mut self.default_account) } else { self.accounts.get_mut(name) }
+    }
+
+    /// Returns all accounts, the default one first.
+    pub fn accounts_mut(&mut self) -> impl Iterator<Item = &mut AccountSpec> {
+        [&mut self.default_account].into_iter().chain(self.accounts.values_mut())
+    }
+
+    /// Returns the users of all accounts by name, each with the name of its account.
+    #[must_use]
+    pub fn users(&self) -> BTreeMap<&NatsUserName, (&str, &UserSpec)> {
+        let users = self
+            .all_accounts()
+            .flat_map(|(account, spec)| spec.users.iter().map(move |(name, user)| (name, (account, user))));
+        users.collect()
+    }
+
+    /// Returns the declared streams, buckets and object stores of all accounts.
+    pub fn declared_streams(&self) -> impl Iterator<Item = DeclaredStream<'_>> {
+        self.all_accounts().flat_map(|(account, AccountSpec { streams, kv, objects, .. })| {
+            StreamKind::ALL.into_iter().zip([streams, kv, objects]).flat_map(move |(kind, declared)| {
+                declared.iter().map(move |(name, spec)| DeclaredStream { account, kind, name, spec })
+            })
+        })
+    }
+
+    /// Returns the [server options](AccountSpec::server_options) of all accounts by name, or `None` if the default
+    /// account is the only one and needs no options.
+    #[must_use]
+    pub fn account_options(&self) -> Option<Map<String, Value>> {
+        let options =
+            self.all_accounts().map(|(name, account)| (name.to_owned(), account.server_options().into()));
+        let is_plain = self.default_account.server_options() == AccountSpec::default().server_options();
+        (!is_plain || !self.accounts.is_empty()).then(|| options.collect())
+    }
+}

@@ -1,0 +1,357 @@
+//! The parts of the spec that carry nats-server's own fields, such as the configuration of a stream.
+//!
+//! Each kind of object has a table of [`Field`]s, from which its parser, its JSON schema and its conversions follow:
+//!
+//! ```text
+//!   YAML ──parse──► FieldValues ──write_to──► the server's JSON (nanoseconds and bytes)
+//!                  ("30d", "10GiB") ◄──read_from──
+//! ```
+//!
+//! [`FieldValues`] has one spelling for each value and omits defaults, so two of them are equal if they mean the same.
+
+use jiff::{Span, SpanRelativeTo, Timestamp};
+use schemars::Schema;
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value, json};
+
+use super::unknown_value_problem;
+use crate::cluster_record::NatsSubject;
+use crate::jetstream_config::parse_size;
+use crate::yaml::{ConfigField, ConfigProblem, KeyCheckedYamlMapping, PlainNumberJsonSerializer};
+
+/// The units of a duration in nanoseconds, the largest first.
+const DURATION_UNITS: [(&str, i64); 7] = [
+    ("d", 86_400_000_000_000),
+    ("h", 3_600_000_000_000),
+    ("m", 60_000_000_000),
+    ("s", 1_000_000_000),
+    ("ms", 1_000_000),
+    ("us", 1_000),
+    ("ns", 1),
+];
+/// The units of a size in bytes, the largest first.
+const SIZE_UNITS: [(&str, i64); 4] = [("TiB", 1 << 40), ("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)];
+/// The prefixes of the metadata keys that the server and the agents maintain.
+const RESERVED_METADATA_PREFIXES: [&str; 2] = ["_nats.", "forest."];
+
+/// One field of a kind of object.
+#[derive(Debug, Clone, Copy)]
+pub struct Field {
+    /// The key in the spec.
+    pub name: &'static str,
+    /// The changes that an existing object allows.
+    pub mutability: Mutability,
+    /// The key in the server's JSON. It differs from `name` only for a bucket, which the server knows as a stream.
+    api_name: &'static str,
+    kind: FieldKind,
+    is_required: bool,
+    /// The description for operators. It ends with a sentence that starts with `Default:` if there is one to explain.
+    doc: &'static str,
+}
+
+/// The changes that a field of an existing object allows.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Mutability {
+    /// Any change.
+    Free,
+    /// No change.
+    Fixed,
+    /// The flag can be turned on, but not off.
+    OnlyOn,
+    /// The value can change, but cannot be added or removed.
+    FixedPresence,
+}
+
+/// The type of a field's value.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum FieldKind {
+    Text,
+    Subject,
+    Flag,
+    /// One of these words. The first is the default.
+    Choice(&'static [&'static str]),
+    /// A whole number in this range. 0 stands for the default.
+    Integer(i64, i64),
+    /// A count that applies only if it is positive.
+    Limit,
+    /// A number of bytes that applies only if it is positive.
+    Size,
+    Duration,
+    Time,
+    /// Arbitrary keys with text values.
+    Metadata,
+    Section(&'static [Field]),
+    List(&'static FieldKind),
+}
+
+impl Field {
+    pub(super) const fn new(name: &'static str, kind: FieldKind, doc: &'static str) -> Self {
+        Self { name, api_name: name, kind, mutability: Mutability::Free, is_required: false, doc }
+    }
+
+    pub(super) const fn with_mutability(self, mutability: Mutability) -> Self {
+        Self { mutability, ..self }
+    }
+
+    pub(super) const fn fixed(self) -> Self {
+        self.with_mutability(Mutability::Fixed)
+    }
+
+    pub(super) const fn required(self) -> Self {
+        Self { is_required: true, ..self }
+    }
+
+    pub(super) const fn stored_as(self, api_name: &'static str) -> Self {
+        Self { api_name, ..self }
+    }
+
+    /// Returns the word for the value that the field has if it is omitted.
+    #[must_use]
+    pub fn default_label(&self) -> &'static str {
+        match self.kind {
+            FieldKind::Choice(words) => words[0],
+            FieldKind::Flag => "false",
+            FieldKind::Limit | FieldKind::Size => "unlimited",
+            _ => "none",
+        }
+    }
+
+    fn schema(&self) -> Value {
+        let mut schema = self.kind.schema();
+        schema["description"] = self.doc.into();
+        schema
+    }
+}
+
+/// The values of an object's fields, by their keys in the spec.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+#[serde(transparent)]
+pub struct FieldValues(pub Map<String, Value>);
+
+impl Serialize for FieldValues {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_map(self.0.iter().map(|(name, value)| (name, PlainNumberJsonSerializer(value))))
+    }
+}
+
+impl FieldValues {
+    /// Returns the values that `fields` have in the server's JSON `config`.
+    #[must_use]
+    pub fn read_from(fields: &[Field], config: &Value) -> Self {
+        let read =
+            |field: &Field| Some((field.name.to_owned(), field.kind.to_spec(&config[field.api_name])?));
+        Self(fields.iter().filter_map(read).collect())
+    }
+
+    /// Gives all `fields` of the server's JSON object `config` these values, or their defaults. Its other fields stay.
+    pub fn write_to(&self, fields: &[Field], config: &mut Value) {
+        let Some(config) = config.as_object_mut() else { return };
+        for field in fields {
+            let previous = config.shift_remove(field.api_name);
+            let value = self.0.get(field.name).map(|value| field.kind.to_api(value));
+            let value = match field.kind {
+                FieldKind::Choice(words) => value.or(Some(words[0].into())),
+                FieldKind::Metadata => {
+                    let previous = previous.iter().filter_map(Value::as_object).flatten();
+                    let reserved = previous.filter(|(key, _)| is_reserved_metadata(key));
+                    let all = reserved.chain(value.iter().filter_map(Value::as_object).flatten());
+                    Some(all.map(|(key, value)| (key.clone(), value.clone())).collect())
+                }
+                _ => value,
+            };
+            config.extend(value.map(|value| (field.api_name.to_owned(), value)));
+        }
+    }
+
+    /// Returns the server's JSON object for these values.
+    #[must_use]
+    pub fn to_api(&self, fields: &[Field]) -> Value {
+        let mut config = json!({});
+        self.write_to(fields, &mut config);
+        config
+    }
+
+    /// Returns the value of the field `name`, or `None` if it has its default.
+    #[must_use]
+    pub fn get(&self, name: &str) -> Option<&Value> {
+        self.0.get(name)
+    }
+
+    /// Returns the items of the field `name`, which is a list of texts.
+    pub fn texts(&self, name: &str) -> impl Iterator<Item = &str> {
+        self.get(name).and_then(Value::as_array).into_iter().flatten().filter_map(Value::as_str)
+    }
+
+    pub(super) fn parse(fields: &[Field], table: &KeyCheckedYamlMapping<'_>) -> Result<Self, ConfigProblem> {
+        Ok(Self::read_from(fields, &parse_section(fields, table)?))
+    }
+}
+
+/// Reads a section into the server's JSON.
+fn parse_section(fields: &[Field], table: &KeyCheckedYamlMapping<'_>) -> Result<Value, ConfigProblem> {
+    let mut config = Map::new();
+    for field in fields {
+        let value =
+            if field.is_required { Some(table.require(field.name, "…")?) } else { table.get(field.name) };
+        if let Some(value) = value {
+            config.insert(field.api_name.to_owned(), field.kind.parse(value)?);
+        }
+    }
+    Ok(config.into())
+}
+
+/// Returns the JSON schema of a section with `fields`.
+pub(super) fn section_schema(fields: &[Field]) -> Value {
+    let properties: Map<_, _> = fields.iter().map(|field| (field.name.to_owned(), field.schema())).collect();
+    let required: Vec<_> = fields.iter().filter(|field| field.is_required).map(|field| field.name).collect();
+    json!({"type": "object", "properties": properties, "required": required, "additionalProperties": false})
+}
+
+/// Returns the JSON schema of a mapping from names to sections with the schema `section`.
+pub(super) fn named_sections_schema(section: &Value, type_name: &str) -> Value {
+    json!({"type": "object", "additionalProperties": section, "x-type": type_name})
+}
+
+pub(super) fn to_schema(json: Value) -> Schema {
+    json.try_into().unwrap_or_default()
+}
+
+fn is_reserved_metadata(key: &str) -> bool {
+    RESERVED_METADATA_PREFIXES.iter().any(|prefix| key.starts_with(prefix))
+}
+
+impl FieldKind {
+    /// Reads a value of the spec, and returns it as the server has it.
+    fn parse(self, field: ConfigField<'_>) -> Result<Value, ConfigProblem> {
+        Ok(match self {
+            Self::Text => field.text()?.into(),
+            Self::Subject => field.parse::<NatsSubject>("")?.as_str().into(),
+            Self::Flag => field.as_bool()?.into(),
+            Self::Choice(words) if words.contains(&field.text()?) => field.text()?.into(),
+            Self::Choice(words) => return Err(unknown_value_problem(&field, field.text()?, words)),
+            Self::Integer(min, max) => {
+                let remedy = match max {
+                    i64::MAX => format!("use a whole number of at least {min}"),
+                    _ => format!("use a whole number from {min} to {max}"),
+                };
+                let number = field.text()?.parse::<i64>().ok().filter(|number| (min..=max).contains(number));
+                number.ok_or_else(|| field.problem("is not a valid number", remedy))?.into()
+            }
+            Self::Limit => Self::Integer(-1, i64::MAX).parse(field)?,
+            Self::Size => parse_bytes(field.text()?)
+                .ok_or_else(|| {
+                    field.problem("is not a valid size", "use a whole number with a unit, such as 512MiB")
+                })?
+                .into(),
+            Self::Duration => parse_nanos(field.text()?)
+                .ok_or_else(|| {
+                    field.problem("is not a valid duration", "use a number with a unit, such as 30s or 7d")
+                })?
+                .into(),
+            Self::Time => {
+                field.parse::<Timestamp>("use a time such as 2026-01-31T12:00:00Z")?.to_string().into()
+            }
+            Self::Metadata => {
+                let parse_entry =
+                    |(key, value): (&str, ConfigField<'_>)| match is_reserved_metadata(key) {
+                        true => Err(value
+                            .problem("has a key that the servers or the agents maintain", "remove that key")),
+                        false => Ok((key.to_owned(), Value::from(value.text()?))),
+                    };
+                field.pairs()?.into_iter().map(parse_entry).collect::<Result<Map<_, _>, _>>()?.into()
+            }
+            Self::Section(fields) => parse_section(fields, &field.table()?)?,
+            Self::List(item) => {
+                field.list()?.into_iter().map(|field| item.parse(field)).collect::<Result<_, _>>()?
+            }
+        })
+    }
+
+    /// Returns the spelling of the server's `value` in the spec, or `None` if it is the default.
+    fn to_spec(self, value: &Value) -> Option<Value> {
+        let positive = || value.as_i64().filter(|number| *number > 0);
+        let value = match self {
+            Self::Text | Self::Subject => value.as_str().filter(|text| !text.is_empty())?.into(),
+            Self::Flag => value.as_bool().filter(|is_set| *is_set)?.into(),
+            Self::Choice(words) => {
+                value.as_str().filter(|word| !word.is_empty() && *word != words[0])?.into()
+            }
+            Self::Integer(..) => value.as_i64().filter(|number| *number != 0)?.into(),
+            Self::Limit => positive()?.into(),
+            Self::Size => format_in_units(positive()?, &SIZE_UNITS),
+            Self::Duration => format_in_units(positive()?, &DURATION_UNITS),
+            Self::Time => value.as_str()?.parse::<Timestamp>().ok()?.to_string().into(),
+            Self::Metadata => {
+                let entries = value.as_object()?.iter().filter(|(key, _)| !is_reserved_metadata(key));
+                entries.map(|(key, value)| (key.clone(), value.clone())).collect()
+            }
+            Self::Section(fields) => FieldValues::read_from(fields, value).0.into(),
+            Self::List(item) => value.as_array()?.iter().filter_map(|value| item.to_spec(value)).collect(),
+        };
+        (value != json!({}) && value != json!([])).then_some(value)
+    }
+
+    fn to_api(self, value: &Value) -> Value {
+        match (self, value) {
+            (Self::Size, Value::String(text)) => parse_bytes(text).into(),
+            (Self::Duration, Value::String(text)) => parse_nanos(text).into(),
+            (Self::Section(fields), Value::Object(values)) => FieldValues(values.clone()).to_api(fields),
+            (Self::List(item), Value::Array(values)) => {
+                values.iter().map(|value| item.to_api(value)).collect()
+            }
+            _ => value.clone(),
+        }
+    }
+
+    pub(super) fn schema(self) -> Value {
+        match self {
+            Self::Text => json!({"type": "string"}),
+            Self::Subject => json!({"type": "string", "x-type": "subject"}),
+            Self::Flag => json!({"type": "boolean", "default": false}),
+            Self::Choice(words) => json!({"enum": words, "default": words[0]}),
+            Self::Integer(..) | Self::Limit => json!({"type": "integer"}),
+            Self::Size => json!({"type": ["string", "integer"], "x-type": "size"}),
+            Self::Duration => json!({"type": ["string", "integer"], "x-type": "duration"}),
+            Self::Time => json!({"type": "string", "x-type": "time"}),
+            Self::Metadata => json!({"type": "object", "x-type": "map of strings"}),
+            Self::Section(fields) => section_schema(fields),
+            Self::List(item) => {
+                let item = item.schema();
+                let item_name = item["x-type"].as_str().or(item["type"].as_str()).unwrap_or_default();
+                json!({"type": "array", "x-type": format!("list of {item_name}s"), "items": item})
+            }
+        }
+    }
+}
+
+fn parse_bytes(text: &str) -> Option<i64> {
+    if text == "-1" { Some(0) } else { parse_size(text)?.try_into().ok() }
+}
+
+fn parse_nanos(text: &str) -> Option<i64> {
+    if text == "0" {
+        return Some(0);
+    }
+    let duration = text.parse::<Span>().ok()?.to_duration(SpanRelativeTo::days_are_24_hours()).ok()?;
+    duration.as_nanos().try_into().ok().filter(|nanos| *nanos >= 0)
+}
+
+/// Writes `number` in the largest of `units` that divides it, or as it is.
+fn format_in_units(number: i64, units: &[(&str, i64)]) -> Value {
+    let unit = units.iter().find(|(_, size)| number % size == 0);
+    unit.map_or(number.into(), |(name, size)| format!("{}{name}", number / size).into())
+}
+
+/// Formats a value on one line, much as it is written in a spec.
+#[must_use]
+pub fn format_value(value: &Value) -> String {
+    match value {
+        Value::String(text) => text.clone(),
+        Value::Array(items) => format!("[{}]", items.iter().map(format_value).collect::<Vec<_>>().join(", ")),
+        Value::Object(entries) => {
+            let entries = entries.iter().map(|(key, value)| format!("{key}: {}", format_value(value)));
+            format!("{{{}}}", entries.collect::<Vec<_>>().join(", "))
+        }
+        Value::Null | Value::Bool(_) | Value::Number(_) => value.to_string(),
+    }
+}

@@ -1,0 +1,434 @@
+//! The streams, consumers, key-value buckets and object stores that an account declares.
+//!
+//! The names and defaults are those of the [JetStream API](https://docs.nats.io/reference/reference-protocols/nats_api_reference),
+//! except that a consumer acknowledges explicitly by default, as it does in every client library. The server accepts a
+//! change of `first_seq` and of `placement`, but the former removes all messages at its next start, and the latter starts
+//! a move that the mover does not protect (measured with 2.12.8 and 2.15.1). Both are therefore fixed.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::str::FromStr;
+
+use schemars::{Schema, SchemaGenerator};
+use serde::{Deserialize, Serialize};
+
+use super::fields::FieldKind::{
+    Choice, Duration, Flag, Integer, Limit, List, Metadata, Section, Size, Subject, Text, Time,
+};
+use super::fields::Mutability::{FixedPresence, OnlyOn};
+use super::fields::{Field, FieldKind, FieldValues, named_sections_schema, section_schema, to_schema};
+use super::{named_sections, optional};
+use crate::yaml::{ConfigProblem, KeyCheckedYamlMapping};
+
+/// The prefixes of the streams that the servers and the agents create for themselves.
+const RESERVED_STREAM_PREFIXES: [&str; 2] = ["$MQTT_", "FOREST_AGENT"];
+/// Maximum length of the name of a stream or a consumer. The server allows 255 bytes, including the prefix of a bucket.
+const MAX_NAME_LEN: usize = 250;
+
+const POSITIVE: FieldKind = Integer(1, i64::MAX);
+
+const DESCRIPTION: Field = Field::new("description", Text, "A note for people.");
+const METADATA: Field = Field::new("metadata", Metadata, "Annotations for your own tools.");
+const NUM_REPLICAS: Field = Field::new(
+    "num_replicas",
+    Integer(1, 5),
+    "Number of replicas. Default: 3 in a forest of three or more nodes, and otherwise the current number, or 1.",
+);
+const STORAGE: Field =
+    Field::new("storage", Choice(&["file", "memory"]), "Where messages are kept. Fixed.").fixed();
+const MAX_BYTES: Field = Field::new("max_bytes", Size, "Maximum size, which each replica reserves.");
+const COMPRESSION: Field = Field::new("compression", Choice(&["none", "s2"]), "The compression on disk.");
+const PLACEMENT: Field = Field::new(
+    "placement",
+    Section(&[Field::new("tags", List(&Text), "The tags that a server needs to host a replica. Fixed.")]),
+    "The servers that may host a replica.",
+)
+.fixed();
+const REPUBLISH: Field = Field::new(
+    "republish",
+    Section(&[
+        Field::new("src", Subject, "The stored subjects that are published again.").required(),
+        Field::new("dest", Text, "The subject on which they are published.").required(),
+        Field::new("headers_only", Flag, "Whether the payload is left out."),
+    ]),
+    "Publishes stored messages again.",
+);
+
+const SUBJECT_TRANSFORM: FieldKind = Section(&[
+    Field::new("src", Subject, "The subjects to select. Default: all."),
+    Field::new("dest", Text, "The subject under which they are stored. Default: their own."),
+]);
+
+const ORIGIN: FieldKind = Section(&[
+    Field::new("name", Text, "The stream to copy.").required(),
+    Field::new("opt_start_seq", POSITIVE, "The first sequence number to copy. It applies only at the start."),
+    Field::new(
+        "opt_start_time",
+        Time,
+        "The time of the first message to copy. It applies only at the start.",
+    ),
+    Field::new("filter_subject", Subject, "The only subjects to copy."),
+    Field::new("subject_transforms", List(&SUBJECT_TRANSFORM), "The subjects to copy, each with a new name."),
+    Field::new(
+        "external",
+        Section(&[
+            Field::new("api", Subject, "The API prefix of an origin in another account or domain.")
+                .required(),
+            Field::new("deliver", Subject, "The prefix of the subjects on which that origin delivers."),
+        ]),
+        "An origin in another account or domain.",
+    ),
+    Field::new(
+        "consumer",
+        Section(&[
+            Field::new("name", Text, "Your own consumer through which the origin is read.").required(),
+            Field::new("deliver_subject", Subject, "The subject to which it delivers.").required(),
+        ]),
+        "Your own consumer through which the origin is read.",
+    ),
+]);
+
+const STREAM_FIELDS: &[Field] = &[
+    DESCRIPTION,
+    Field::new(
+        "subjects",
+        List(&Subject),
+        "The subjects to store. Default: the stream's name, unless it has an origin.",
+    ),
+    Field::new(
+        "retention",
+        Choice(&["limits", "interest", "workqueue"]),
+        "What keeps a message. It cannot change to or from `workqueue`.",
+    ),
+    STORAGE,
+    NUM_REPLICAS,
+    Field::new("max_age", Duration, "Maximum age of a message."),
+    MAX_BYTES,
+    Field::new("max_msgs", Limit, "Maximum number of messages."),
+    Field::new("max_msgs_per_subject", Limit, "Maximum number of messages with the same subject."),
+    Field::new("max_msg_size", Size, "Maximum size of a message."),
+    Field::new("max_consumers", Limit, "Maximum number of consumers."),
+    Field::new(
+        "discard",
+        Choice(&["old", "new"]),
+        "Whether a full stream removes old messages or refuses new ones.",
+    ),
+    Field::new(
+        "discard_new_per_subject",
+        Flag,
+        "Whether `discard: new` also applies to `max_msgs_per_subject`.",
+    ),
+    Field::new(
+        "duplicate_window",
+        Duration,
+        "Time for which a `Nats-Msg-Id` is remembered. Default: `2m`, or `max_age` if that is shorter.",
+    ),
+    COMPRESSION,
+    Field::new("first_seq", POSITIVE, "The sequence number of the first message. Fixed.").fixed(),
+    Field::new("persist_mode", Choice(&["default", "async"]), "Whether writes are deferred. Fixed.").fixed(),
+    Field::new("no_ack", Flag, "Whether publishers get no acknowledgement."),
+    Field::new("allow_direct", Flag, "Whether every replica serves requests for a message."),
+    Field::new("allow_rollup_hdrs", Flag, "Whether a message may replace earlier ones."),
+    Field::new("allow_atomic", Flag, "Whether publishers may send atomic batches."),
+    Field::new("allow_batched", Flag, "Whether publishers may send fast batches. It needs nats-server 2.14."),
+    Field::new("allow_msg_counter", Flag, "Whether the stream holds counters. Fixed.").fixed(),
+    Field::new("allow_msg_ttl", Flag, "Whether a message may have its own TTL. It cannot be turned off.")
+        .with_mutability(OnlyOn),
+    Field::new("allow_msg_schedules", Flag, "Whether messages may be scheduled. It cannot be turned off.")
+        .with_mutability(OnlyOn),
+    Field::new("deny_delete", Flag, "Whether messages cannot be deleted. It cannot be turned off.")
+        .with_mutability(OnlyOn),
+    Field::new("deny_purge", Flag, "Whether the stream cannot be purged. It cannot be turned off.")
+        .with_mutability(OnlyOn),
+    Field::new(
+        "subject_delete_marker_ttl",
+        Duration,
+        "Time for which a marker follows a subject's expired last message.",
+    ),
+    METADATA,
+    PLACEMENT,
+    REPUBLISH,
+    Field::new("subject_transform", SUBJECT_TRANSFORM, "Changes the subjects of new messages."),
+    Field::new(
+        "consumer_limits",
+        Section(&[
+            Field::new(
+                "inactive_threshold",
+                Duration,
+                "The limit and the default for the stream's consumers.",
+            ),
+            Field::new("max_ack_pending", Limit, "The limit and the default for the stream's consumers."),
+        ]),
+        "The limits for the stream's consumers.",
+    ),
+    Field::new("sources", List(&ORIGIN), "The streams from which this one copies messages."),
+    Field::new("mirror", ORIGIN, "The stream that this one mirrors.").fixed(),
+];
+
+/// The fields of a declared consumer.
+pub const CONSUMER_FIELDS: &[Field] = &[
+    DESCRIPTION,
+    Field::new("filter_subject", Subject, "The only subjects to deliver."),
+    Field::new("filter_subjects", List(&Subject), "Several such filters."),
+    Field::new(
+        "deliver_policy",
+        Choice(&["all", "new", "last", "last_per_subject", "by_start_sequence", "by_start_time"]),
+        "Where delivery starts. Fixed.",
+    )
+    .fixed(),
+    Field::new("opt_start_seq", POSITIVE, "The start for `by_start_sequence`. Fixed.").fixed(),
+    Field::new("opt_start_time", Time, "The start for `by_start_time`. Fixed.").fixed(),
+    Field::new("ack_policy", Choice(&["explicit", "all", "none"]), "How messages are acknowledged. Fixed.")
+        .fixed(),
+    Field::new(
+        "ack_wait",
+        Duration,
+        "Time until an unacknowledged message is delivered again. Default: `30s`.",
+    ),
+    Field::new("backoff", List(&Duration), "The delays of successive redeliveries, instead of `ack_wait`."),
+    Field::new("max_deliver", Limit, "Maximum number of deliveries of a message."),
+    Field::new(
+        "max_ack_pending",
+        Integer(-1, i64::MAX),
+        "Maximum number of unacknowledged messages, or -1 for any. Default: 1000, or a lower limit that applies.",
+    ),
+    Field::new("replay_policy", Choice(&["instant", "original"]), "The pace of old messages. Fixed.").fixed(),
+    Field::new("headers_only", Flag, "Whether the payload is left out."),
+    Field::new(
+        "inactive_threshold",
+        Duration,
+        "Time without a client after which the server deletes the consumer.",
+    ),
+    Field::new("num_replicas", Integer(1, 5), "Number of replicas. Default: that of the stream."),
+    Field::new("mem_storage", Flag, "Whether the position is kept in memory. Fixed.").fixed(),
+    Field::new("sample_freq", Text, "The percentage of acknowledgements that are reported as metrics."),
+    Field::new("max_waiting", POSITIVE, "Maximum number of open pull requests. Fixed. Default: 512.").fixed(),
+    Field::new("max_batch", Limit, "Maximum number of messages in a pull request."),
+    Field::new("max_bytes", Size, "Maximum size of a pull request."),
+    Field::new("max_expires", Duration, "Maximum wait of a pull request."),
+    Field::new("priority_groups", List(&Text), "The priority groups of a pull consumer."),
+    Field::new(
+        "priority_policy",
+        Choice(&["none", "overflow", "pinned_client", "prioritized"]),
+        "How those groups share the messages.",
+    ),
+    Field::new("priority_timeout", Duration, "Time after which an idle client is unpinned. Default: `2m`."),
+    Field::new("deliver_subject", Subject, "The subject of a push consumer. It cannot be added or removed.")
+        .with_mutability(FixedPresence),
+    Field::new("deliver_group", Text, "The queue group of a push consumer."),
+    Field::new("flow_control", Flag, "Whether a push consumer waits for slow clients. Fixed.").fixed(),
+    Field::new("idle_heartbeat", Duration, "Interval of an idle push consumer's heartbeats. Fixed.").fixed(),
+    Field::new("rate_limit_bps", Limit, "Maximum rate of a push consumer, in bits per second."),
+    METADATA,
+];
+
+const KV_FIELDS: &[Field] = &[
+    DESCRIPTION,
+    Field::new("history", Integer(1, 64), "Number of values kept for each key. Default: 1.")
+        .stored_as("max_msgs_per_subject"),
+    Field::new("ttl", Duration, "Maximum age of a value.").stored_as("max_age"),
+    MAX_BYTES,
+    Field::new("max_value_size", Size, "Maximum size of a value.").stored_as("max_msg_size"),
+    Field::new("limit_marker_ttl", Duration, "Time for which watchers can see that a key has expired.")
+        .stored_as("subject_delete_marker_ttl"),
+    STORAGE,
+    NUM_REPLICAS,
+    COMPRESSION,
+    METADATA,
+    PLACEMENT,
+    REPUBLISH,
+];
+
+const OBJECT_STORE_FIELDS: &[Field] = &[
+    DESCRIPTION,
+    Field::new("ttl", Duration, "Maximum age of an object.").stored_as("max_age"),
+    MAX_BYTES,
+    STORAGE,
+    NUM_REPLICAS,
+    COMPRESSION,
+    METADATA,
+    PLACEMENT,
+];
+
+/// The kinds of declaration that the server stores as a stream.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum StreamKind {
+    /// A plain stream.
+    Stream,
+    /// A key-value bucket.
+    KeyValue,
+    /// An object store.
+    ObjectStore,
+}
+
+impl StreamKind {
+    /// All kinds, in the order of the spec.
+    pub const ALL: [Self; 3] = [Self::Stream, Self::KeyValue, Self::ObjectStore];
+
+    /// Returns the key under which an account declares objects of this kind.
+    #[must_use]
+    pub fn key(self) -> &'static str {
+        match self {
+            Self::Stream => "streams",
+            Self::KeyValue => "kv",
+            Self::ObjectStore => "objects",
+        }
+    }
+
+    /// Returns the fields of such a declaration.
+    #[must_use]
+    pub fn fields(self) -> &'static [Field] {
+        match self {
+            Self::Stream => STREAM_FIELDS,
+            Self::KeyValue => KV_FIELDS,
+            Self::ObjectStore => OBJECT_STORE_FIELDS,
+        }
+    }
+
+    /// Returns the name of the stream that holds the object `name`.
+    #[must_use]
+    pub fn stream_name(self, name: &str) -> String {
+        match self {
+            Self::Stream => name.to_owned(),
+            Self::KeyValue => format!("KV_{name}"),
+            Self::ObjectStore => format!("OBJ_{name}"),
+        }
+    }
+
+    /// Returns the subjects of the object `name` if its declaration has none.
+    #[must_use]
+    pub fn default_subjects(self, name: &str) -> Vec<String> {
+        match self {
+            Self::Stream => vec![name.to_owned()],
+            Self::KeyValue => vec![format!("$KV.{name}.>")],
+            Self::ObjectStore => vec![format!("$O.{name}.C.>"), format!("$O.{name}.M.>")],
+        }
+    }
+
+    /// Reads the declarations of this kind in the section of an `account`.
+    pub(super) fn parse(
+        self,
+        account: &KeyCheckedYamlMapping<'_>,
+    ) -> Result<BTreeMap<String, StreamSpec>, ConfigProblem> {
+        let parse = |table: &KeyCheckedYamlMapping<'_>| StreamSpec::parse(self, table);
+        let declared = optional(account, self.key(), |field| match self {
+            Self::Stream => named_sections::<StreamName, _>(field, parse),
+            Self::KeyValue | Self::ObjectStore => named_sections::<BucketName, _>(field, parse),
+        });
+        Ok(declared?.unwrap_or_default())
+    }
+}
+
+/// A declared stream, key-value bucket or object store.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StreamSpec {
+    /// The values of the [fields of its kind](StreamKind::fields).
+    #[serde(flatten)]
+    pub values: FieldValues,
+    /// The durable consumers of a stream, by name, with the values of [`CONSUMER_FIELDS`].
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub consumers: BTreeMap<String, FieldValues>,
+}
+
+impl StreamSpec {
+    /// Returns whether the stream mirrors or sources from another.
+    #[must_use]
+    pub fn has_origin(&self) -> bool {
+        self.values.get("mirror").or(self.values.get("sources")).is_some()
+    }
+
+    fn parse(kind: StreamKind, table: &KeyCheckedYamlMapping<'_>) -> Result<Self, ConfigProblem> {
+        let values = FieldValues::parse(kind.fields(), table)?;
+        let config = values.to_api(kind.fields());
+        if let Some(field) = table.get("duplicate_window")
+            && config["max_age"].as_i64().is_some_and(|age| config["duplicate_window"].as_i64() > Some(age))
+        {
+            return Err(field.problem("is longer than max_age", "shorten it, or remove it"));
+        }
+        let consumers =
+            optional(table, "consumers", |field| named_sections::<ConsumerName, _>(field, parse_consumer))?;
+        Ok(Self { values, consumers: consumers.unwrap_or_default() })
+    }
+}
+
+fn parse_consumer(table: &KeyCheckedYamlMapping<'_>) -> Result<FieldValues, ConfigProblem> {
+    for (key, other) in [("ack_wait", "backoff"), ("filter_subject", "filter_subjects")] {
+        if let Some(field) = table.get(key).filter(|_| table.get(other).is_some()) {
+            return Err(field.problem(format!("conflicts with {other}"), "keep only one of them"));
+        }
+    }
+    FieldValues::parse(CONSUMER_FIELDS, table)
+}
+
+pub(super) fn streams_schema(_: &mut SchemaGenerator) -> Schema {
+    let mut stream = section_schema(STREAM_FIELDS);
+    let mut consumers = named_sections_schema(&section_schema(CONSUMER_FIELDS), "map of consumers");
+    consumers["description"] = "The durable consumers, by name.".into();
+    stream["properties"]["consumers"] = consumers;
+    to_schema(named_sections_schema(&stream, "map of streams"))
+}
+
+pub(super) fn kv_schema(_: &mut SchemaGenerator) -> Schema {
+    to_schema(named_sections_schema(&section_schema(KV_FIELDS), "map of buckets"))
+}
+
+pub(super) fn objects_schema(_: &mut SchemaGenerator) -> Schema {
+    to_schema(named_sections_schema(&section_schema(OBJECT_STORE_FIELDS), "map of object stores"))
+}
+
+/// The name of a stream that a spec may declare.
+#[derive(Debug, Clone)]
+pub struct StreamName(String);
+
+/// The name of a consumer.
+#[derive(Debug, Clone)]
+pub(super) struct ConsumerName(String);
+
+/// The name of a key-value bucket or an object store.
+#[derive(Debug, Clone)]
+pub struct BucketName(String);
+
+impl FromStr for ConsumerName {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let is_forbidden = |c: char| c.is_whitespace() || c.is_control() || ".*>/\\".contains(c);
+        let is_valid = (1..=MAX_NAME_LEN).contains(&text.len()) && !text.contains(is_forbidden);
+        is_valid.then(|| Self(text.to_owned())).ok_or("a name must have no spaces and none of . * > / \\")
+    }
+}
+
+impl FromStr for StreamName {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        if RESERVED_STREAM_PREFIXES.iter().any(|prefix| text.starts_with(prefix)) {
+            return Err("the servers or the agents manage the streams with this prefix");
+        }
+        text.parse().map(|ConsumerName(name)| Self(name))
+    }
+}
+
+impl FromStr for BucketName {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
+        let is_valid = (1..=MAX_NAME_LEN).contains(&text.len()) && text.bytes().all(is_allowed);
+        is_valid
+            .then(|| Self(text.to_owned()))
+            .ok_or("a bucket name must consist of letters, digits, - and _")
+    }
+}
+
+macro_rules! display_names {
+    ($($name:ident)*) => {$(
+        impl fmt::Display for $name {
+            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                f.write_str(&self.0)
+            }
+        }
+    )*};
+}
+
+display_names! { StreamName ConsumerName BucketName }

@@ -1,0 +1,99 @@
+//! The plan that takes the servers' streams and consumers to those that a spec declares. A node makes it, and morpheus
+//! shows it.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use super::DataSafetyPlan;
+use crate::spec::ForestSpec;
+
+/// Something that a spec has declared before, and no longer does. Nothing else is ever deleted.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum RemovedDeclaration {
+    /// An account, with all of its streams.
+    Account(String),
+    /// A stream, a bucket or an object store, with all of its consumers.
+    Stream {
+        /// The dotted key that it had in the spec.
+        key: String,
+        /// The qualified name of its stream.
+        stream: String,
+    },
+    /// A consumer of a stream that stays.
+    Consumer {
+        /// The dotted key that it had in the spec.
+        key: String,
+        /// The qualified name of its stream.
+        stream: String,
+        /// The name of the consumer.
+        consumer: String,
+    },
+}
+
+impl RemovedDeclaration {
+    /// Returns what `before` declares and `after` does not, together with those of the `earlier` removals that `after`
+    /// does not declare again.
+    #[must_use]
+    pub fn between(before: &ForestSpec, after: &ForestSpec, earlier: Vec<Self>) -> Vec<Self> {
+        let mut removed = earlier;
+        removed.extend(before.accounts.keys().cloned().map(Self::Account));
+        for declared in before.declared_streams().filter(|declared| after.account(declared.account).is_some())
+        {
+            let stream = declared.stream_name();
+            removed.extend(declared.spec.consumers.keys().map(|consumer| Self::Consumer {
+                key: declared.consumer_key(consumer),
+                stream: stream.clone(),
+                consumer: consumer.clone(),
+            }));
+            removed.push(Self::Stream { key: declared.key(), stream });
+        }
+        let kept: BTreeMap<_, _> =
+            after.declared_streams().map(|kept| (kept.stream_name(), kept.spec)).collect();
+        removed.retain(|removal| match removal {
+            Self::Account(name) => after.account(name).is_none(),
+            Self::Stream { stream, .. } => !kept.contains_key(stream),
+            Self::Consumer { stream, consumer, .. } => {
+                kept.get(stream).is_some_and(|kept| !kept.consumers.contains_key(consumer))
+            }
+        });
+        removed
+    }
+}
+
+/// The differences between the declarations and the servers.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DeclarationPlan {
+    /// The changes. The list is empty if the servers match the declarations.
+    pub changes: Vec<DeclarationChange>,
+    /// The differences that no change can remove, each as a sentence that starts with a key of the spec.
+    pub refusals: Vec<String>,
+    /// The messages and consumer positions that the changes remove.
+    pub effects: DataSafetyPlan,
+}
+
+/// One change to a stream or a consumer.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DeclarationChange {
+    /// The kind of the change.
+    pub action: DeclarationAction,
+    /// The dotted key of the stream or consumer in the spec.
+    pub key: String,
+    /// The field that changes, or `None` if the object is created or deleted.
+    pub field: Option<String>,
+    /// An explanation for people.
+    pub detail: String,
+}
+
+/// The kind of a [`DeclarationChange`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum DeclarationAction {
+    /// The object does not exist yet.
+    Create,
+    /// One field of the object changes.
+    Update,
+    /// The object is deleted.
+    Delete,
+}

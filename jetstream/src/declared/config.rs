@@ -1,0 +1,202 @@
+//! Turns a declaration into the configuration that the server would store for it, and back. The module is pure.
+//!
+//! The server fills in defaults that depend on other fields and on its limits (`checkStreamCfg` and
+//! `setConsumerConfigDefaults` in its source). The same defaults are filled in here, so that a declaration compares equal
+//! to what it has created.
+
+use forest_core::nats_monitor::{ConsumerConfig, JetStreamServerLimits, StreamConfig, StreamOrigin};
+use forest_core::spec::{CONSUMER_FIELDS, DeclaredStream, FieldValues, StreamKind, StreamSpec};
+use forest_core::streams::replica_count::ReplicaSetting;
+use serde_json::{Value, json};
+
+const SECOND_NANOS: i64 = 1_000_000_000;
+const DEFAULT_DUPLICATE_WINDOW: i64 = 120 * SECOND_NANOS;
+const DEFAULT_ACK_WAIT: i64 = 30 * SECOND_NANOS;
+const DEFAULT_PRIORITY_TIMEOUT: i64 = 120 * SECOND_NANOS;
+const DEFAULT_MAX_ACK_PENDING: i64 = 1000;
+const DEFAULT_MAX_WAITING: i64 = 512;
+/// The smallest number of replicas that survives the loss of a node.
+const DEFAULT_REPLICAS: usize = 3;
+/// The field that is compared with the count that the user chose, and not with the one that the mover has set.
+const REPLICAS_FIELD: &str = "num_replicas";
+
+/// The facts about a forest and one of its accounts on which the defaults depend.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Defaults {
+    pub(super) nodes: usize,
+    /// The limits of the servers, and that of the account if it is lower.
+    pub(super) limits: JetStreamServerLimits,
+}
+
+impl Defaults {
+    /// Returns the configuration of `declared`. An `existing` one supplies what a declaration cannot express, and its
+    /// replica count stays, with the declared one in the journal.
+    pub(super) fn stream_config(
+        self,
+        declared: DeclaredStream<'_>,
+        existing: Option<&StreamConfig>,
+    ) -> StreamConfig {
+        let DeclaredStream { kind, name, spec, .. } = declared;
+        let mut json = existing.map_or_else(|| new_stream(kind, name), |existing| json!(existing));
+        spec.values.write_to(kind.fields(), &mut json);
+        let has_markers = json["subject_delete_marker_ttl"].is_number();
+        if has_markers || json["allow_msg_schedules"] == true {
+            json["allow_rollup_hdrs"] = true.into();
+            json["deny_purge"] = false.into();
+        }
+        let mut config: StreamConfig = serde_json::from_value(json).unwrap_or_default();
+        config.allow_msg_ttl |= has_markers;
+        let has_origin = config.mirror.is_some() || !config.sources.is_empty();
+        if config.subjects.is_empty() && !has_origin {
+            config.subjects = kind.default_subjects(name);
+        }
+        if kind == StreamKind::KeyValue {
+            config.max_msgs_per_subject = config.max_msgs_per_subject.max(1);
+        }
+        if config.duplicate_window == 0 {
+            config.duplicate_window = match has_origin {
+                // Whether a stream with sources gets a window depends on the server's version.
+                true => existing.map_or(0, |existing| existing.duplicate_window),
+                false => capped(DEFAULT_DUPLICATE_WINDOW, self.limits.max_duplicate_window),
+            };
+        }
+        config.duplicate_window = capped(config.duplicate_window, config.max_age);
+        for source in &mut config.sources {
+            // The agents move the start of a source to keep it from copying messages twice.
+            let mut present = existing.iter().flat_map(|existing| &existing.sources);
+            if let Some(present) = present.find(|present| without_start(present) == without_start(source)) {
+                source.clone_from(present);
+            }
+        }
+        let present = existing.map(StreamConfig::replica_setting);
+        let desired = match config.num_replicas {
+            0 if self.nodes >= DEFAULT_REPLICAS => DEFAULT_REPLICAS,
+            0 => present.map_or(1, ReplicaSetting::desired_for_stream),
+            declared => declared,
+        };
+        let count = present.map_or(desired.min(self.nodes), |present| present.count);
+        config.set_replica_setting(ReplicaSetting::new(count, desired));
+        config
+    }
+
+    /// Returns the configuration of the consumer `name` of `stream`, in the same way.
+    pub(super) fn consumer_config(
+        self,
+        name: &str,
+        values: &FieldValues,
+        stream: &StreamConfig,
+        existing: Option<&ConsumerConfig>,
+    ) -> ConsumerConfig {
+        let mut json =
+            existing.map_or_else(|| json!({"name": name, "durable_name": name}), |existing| json!(existing));
+        values.write_to(CONSUMER_FIELDS, &mut json);
+        let is_pull = json["deliver_subject"].is_null();
+        let expects_acks = json["ack_policy"] != "none";
+        let limits = json!(stream.consumer_limits);
+        let positive = |value: &Value| value.as_i64().filter(|number| *number > 0);
+        let max_ack_pending =
+            expects_acks.then_some(capped(DEFAULT_MAX_ACK_PENDING, self.limits.max_ack_pending));
+        let defaults = [
+            ("ack_wait", positive(&json["backoff"][0]).or(expects_acks.then_some(DEFAULT_ACK_WAIT))),
+            ("max_ack_pending", positive(&limits["max_ack_pending"]).or(max_ack_pending)),
+            ("inactive_threshold", positive(&limits["inactive_threshold"])),
+            ("max_waiting", is_pull.then_some(DEFAULT_MAX_WAITING)),
+            ("max_batch", Some(self.limits.max_request_batch).filter(|limit| is_pull && *limit > 0)),
+            (
+                "priority_timeout",
+                (json["priority_policy"] == "pinned_client").then_some(DEFAULT_PRIORITY_TIMEOUT),
+            ),
+        ];
+        for (key, default) in defaults {
+            if let Some(default) = default.filter(|_| json[key].is_null()) {
+                json[key] = default.into();
+            }
+        }
+        let mut config: ConsumerConfig = serde_json::from_value(json).unwrap_or_default();
+        let desired = config.num_replicas;
+        let count = existing.map_or(desired.min(stream.num_replicas), |existing| existing.num_replicas);
+        config.set_replica_setting(ReplicaSetting::new(count, desired));
+        config
+    }
+
+    /// Returns the shortest declaration of `kind` that leaves the stream with `config` as it is.
+    pub(super) fn declare_stream(self, kind: StreamKind, name: &str, config: &StreamConfig) -> FieldValues {
+        let mut values = stream_values(kind, config);
+        // In a small forest, a declaration without a count leaves any alone, but would create a single replica.
+        let replicas = values.0.shift_remove(REPLICAS_FIELD).unwrap_or_default();
+        let default_replicas = if self.nodes >= DEFAULT_REPLICAS { DEFAULT_REPLICAS } else { 1 };
+        let mut values = without_defaults(values, |values| {
+            let spec = &StreamSpec { values: values.clone(), ..StreamSpec::default() };
+            let declared = DeclaredStream { account: "", kind, name, spec };
+            stream_values(kind, &self.stream_config(declared, Some(config)))
+        });
+        values.0.extend((replicas != default_replicas).then(|| (REPLICAS_FIELD.to_owned(), replicas)));
+        values
+    }
+
+    /// Returns the shortest declaration that leaves the consumer with `config` as it is.
+    pub(super) fn declare_consumer(self, config: &ConsumerConfig, stream: &StreamConfig) -> FieldValues {
+        without_defaults(consumer_values(config, stream), |values| {
+            consumer_values(&self.consumer_config("", values, stream, Some(config)), stream)
+        })
+    }
+}
+
+/// Returns the declarable fields of a stream's `config`, with the replica count that its user chose.
+pub(super) fn stream_values(kind: StreamKind, config: &StreamConfig) -> FieldValues {
+    let mut json = json!(config);
+    json[REPLICAS_FIELD] = config.replica_setting().desired_for_stream().into();
+    json["sources"] = config.sources.iter().map(|source| json!(without_start(source))).collect();
+    FieldValues::read_from(kind.fields(), &json)
+}
+
+/// Returns the same for the `config` of a consumer of `stream`.
+pub(super) fn consumer_values(config: &ConsumerConfig, stream: &StreamConfig) -> FieldValues {
+    let mut json = json!(config);
+    json[REPLICAS_FIELD] = config.replica_setting().desired_for_consumer(stream.num_replicas).into();
+    FieldValues::read_from(CONSUMER_FIELDS, &json)
+}
+
+/// Removes each of `values` without which `complete` gives the same result.
+fn without_defaults(mut values: FieldValues, complete: impl Fn(&FieldValues) -> FieldValues) -> FieldValues {
+    let expected = complete(&values);
+    for key in values.0.keys().cloned().collect::<Vec<_>>() {
+        let mut shorter = values.clone();
+        shorter.0.shift_remove(&key);
+        if complete(&shorter) == expected {
+            values = shorter;
+        }
+    }
+    values
+}
+
+/// Returns the fields of a new stream that its declaration cannot set. Those of a bucket are what the client libraries
+/// create, according to ADR-8 and ADR-20 in <https://github.com/nats-io/nats-architecture-and-design>.
+fn new_stream(kind: StreamKind, name: &str) -> Value {
+    let mut json = match kind {
+        StreamKind::Stream => json!({}),
+        StreamKind::KeyValue | StreamKind::ObjectStore => json!({
+            "retention": "limits",
+            "discard": "new",
+            "allow_rollup_hdrs": true,
+            "allow_direct": true,
+            "deny_delete": kind == StreamKind::KeyValue,
+        }),
+    };
+    json["name"] = kind.stream_name(name).into();
+    json
+}
+
+pub(super) fn without_start(source: &StreamOrigin) -> StreamOrigin {
+    let mut source = StreamOrigin { opt_start_seq: None, opt_start_time: None, ..source.clone() };
+    // The server writes an omitted prefix as an empty one.
+    if let Some(Value::Object(external)) = &mut source.external {
+        external.retain(|_, prefix| prefix != "");
+    }
+    source
+}
+
+/// Returns `value`, or `limit` if that is positive and lower.
+pub(super) fn capped(value: i64, limit: i64) -> i64 {
+    if limit > 0 { value.min(limit) } else { value }
+}

@@ -1,0 +1,79 @@
+use forest_core::nats_monitor::StreamInfo;
+use forest_core::streams::declared::DeclarationChange;
+
+use super::*;
+
+fn request(keys: &str, nodes: usize) -> PlanDeclarations {
+    let spec = ForestSpec::parse(&format!("name: grove\n{keys}")).unwrap().into();
+    PlanDeclarations { spec, removed: Vec::new(), nodes }
+}
+
+/// Returns the streams that a forest of `nodes` nodes has after it has created the declarations in `keys`.
+fn created(keys: &str, nodes: usize) -> BTreeMap<String, ExistingStream> {
+    let plan = plan::plan(&request(keys, nodes), &BTreeMap::new(), JetStreamServerLimits::default());
+    let to_stream = |step: StreamStep| {
+        let consumers = step.consumers.into_iter().map(|(name, (_, config))| {
+            (name.clone(), ConsumerInfo { name, config, ..ConsumerInfo::default() })
+        });
+        let info = StreamInfo { config: step.config, ..StreamInfo::default() };
+        (step.stream, ExistingStream { info, consumers: consumers.collect() })
+    };
+    plan.steps.into_iter().map(to_stream).collect()
+}
+
+fn compare(before: &str, after: &str) -> DeclarationSteps {
+    plan::plan(&request(after, 3), &created(before, 3), JetStreamServerLimits::default())
+}
+
+#[test]
+fn replicas_default_to_three_where_the_forest_has_three_nodes() {
+    let replicas = |nodes| created("kv: { config: {} }", nodes)["KV_config"].info.config.num_replicas;
+    assert_eq!([1, 2, 3, 5].map(replicas), [1, 1, 3, 3]);
+}
+
+#[test]
+fn plan_names_each_changed_field_and_ignores_other_spellings() {
+    let plan = compare(
+        "streams: { A: { max_age: 1d, max_bytes: 1GiB, consumers: { c: { max_deliver: 3 } } } }",
+        "streams: { A: { max_age: 24h, max_bytes: 2GiB, discard: old, consumers: { c: { ack_wait: 30s } } } }",
+    );
+    let describe = |DeclarationChange { key, field, detail, .. }| {
+        format!("{key}.{}: {detail}", field.unwrap_or_default())
+    };
+    assert_eq!(
+        Vec::from_iter(plan.changes.into_iter().map(describe)),
+        ["streams.A.max_bytes: 1GiB → 2GiB", "streams.A.consumers.c.max_deliver: 3 → unlimited"]
+    );
+}
+
+#[test]
+fn change_that_the_server_cannot_make_safely_is_refused() {
+    for (before, after, key) in [
+        ("", "storage: memory", "storage"),
+        ("", "first_seq: 10", "first_seq"),
+        ("deny_delete: true", "", "deny_delete"),
+        ("retention: workqueue", "", "retention"),
+        ("consumers: { c: {} }", "consumers: { c: { ack_policy: none } }", "consumers.c.ack_policy"),
+        (
+            "consumers: { c: {} }",
+            "consumers: { c: { deliver_subject: push } }",
+            "consumers.c.deliver_subject",
+        ),
+    ] {
+        let [before, after] = [before, after].map(|keys| format!("streams: {{ A: {{ {keys} }} }}"));
+        let refusals = compare(&before, &after).refusals;
+        assert!(
+            refusals.iter().any(|refusal| refusal.starts_with(&format!("streams.A.{key} "))),
+            "{refusals:?}"
+        );
+    }
+}
+
+#[test]
+fn undeclared_stream_keeps_its_subjects_but_only_within_its_account() {
+    let existing = "streams: { OWN: { subjects: ['orders.*'] } }";
+    let declared = "streams: { ORDERS: { subjects: ['orders.>'] } }";
+    assert!(compare(existing, declared).refusals.concat().contains("OWN"));
+    let plan = compare(existing, &format!("accounts: {{ staging: {{ {declared} }} }}"));
+    assert!(plan.refusals.is_empty() && plan.deletions.is_empty(), "{plan:?}");
+}

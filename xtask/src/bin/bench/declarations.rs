@@ -1,0 +1,79 @@
+//! Measures `morpheus apply` with 500 declared streams and 1,000 consumers on a local three-node forest: their creation,
+//! against a client that creates them one by one, and a run without changes, against `morpheus streams`.
+
+use std::fs;
+use std::net::SocketAddr;
+use std::time::{Duration, Instant};
+
+use anyhow::ensure;
+use forest_tests::client::BlockingJetStreamTestClient;
+use forest_tests::nats;
+use forest_tests::wait::wait_until;
+use serde_json::{Map, Value, json};
+
+use crate::build::{BenchmarkCliSandbox, builds_to_compare};
+use crate::{PAIRS, print_latency_row};
+
+const STREAMS: usize = 500;
+const CONSUMERS: [&str; 2] = ["billing", "shipping"];
+const CREATION_PAIRS: usize = 3;
+
+pub(crate) fn run() -> anyhow::Result<()> {
+    println!("== {STREAMS} declared streams with three replicas and two consumers each");
+    let [mut declared, mut one_by_one, mut unchanged, mut listed] = [const { Vec::new() }; 4];
+    for pair in 0..CREATION_PAIRS {
+        one_by_one.push(create_one_by_one(&plant()?));
+        let cli = plant()?;
+        declared.push(time_apply(&cli, STREAMS, "applied")?);
+        for _ in 0..if pair == 0 { PAIRS } else { 0 } {
+            unchanged.push(time_apply(&cli, STREAMS, "unchanged")?);
+            let started_at = Instant::now();
+            cli.run_morpheus(&["streams", "bench"])?;
+            listed.push(started_at.elapsed());
+        }
+    }
+    print_latency_row("morpheus apply creates them", &mut declared);
+    print_latency_row("a client creates them one by one", &mut one_by_one);
+    print_latency_row("morpheus apply without a change", &mut unchanged);
+    print_latency_row("morpheus streams", &mut listed);
+    Ok(())
+}
+
+fn plant() -> anyhow::Result<BenchmarkCliSandbox> {
+    let cli = builds_to_compare()[0].new_cli_env()?;
+    time_apply(&cli, 0, "applied")?;
+    Ok(cli)
+}
+
+/// Applies a spec with `count` streams, and returns the time until the command has the `expected` result.
+fn time_apply(cli: &BenchmarkCliSandbox, count: usize, expected: &str) -> anyhow::Result<Duration> {
+    let consumers: Map<_, _> = CONSUMERS.into_iter().map(|name| (name.to_owned(), json!({}))).collect();
+    let declare = |n| (format!("S{n}"), json!({"subjects": [format!("s{n}.>")], "consumers": consumers}));
+    let streams: Map<String, Value> = (0..count).map(declare).collect();
+    let spec = json!({"name": "bench", "nodes": 3, "engine": {"binary": nats::server()}, "streams": streams});
+    let file = tempfile::NamedTempFile::new()?;
+    fs::write(file.path(), format!("{spec:#}"))?;
+    let started_at = Instant::now();
+    let output = cli.run_morpheus(&["apply", "-f", &file.path().to_string_lossy()])?;
+    ensure!(output["result"] == expected, "the result is not `{expected}`: {output:#}");
+    Ok(started_at.elapsed())
+}
+
+fn create_one_by_one(cli: &BenchmarkCliSandbox) -> Duration {
+    let addresses = wait_until("the forest is healthy", || cli.node_addresses("bench").ok());
+    let client = BlockingJetStreamTestClient::connect(&[SocketAddr::new(addresses[0], 4222)]);
+    let started_at = Instant::now();
+    for n in 0..STREAMS {
+        let name = format!("S{n}");
+        client.request(
+            &format!("STREAM.CREATE.{name}"),
+            &json!({"name": name, "subjects": [format!("s{n}.>")], "num_replicas": 3}),
+        );
+        for consumer in CONSUMERS {
+            let request =
+                json!({"stream_name": name, "config": {"durable_name": consumer, "ack_policy": "explicit"}});
+            client.request(&format!("CONSUMER.CREATE.{name}.{consumer}"), &request);
+        }
+    }
+    started_at.elapsed()
+}

@@ -519,7 +519,8 @@ reasons! {
         "run `morpheus streams FOREST` to see why a server was not read, and check the load of its machine";
     /// A stream has fewer than three replicas in a forest of three or more nodes. This is only a notice.
     StreamNotFaultTolerant = "stream_not_fault_tolerant",
-        "to keep a stream available when a node fails, run `nats stream edit STREAM --replicas 3`";
+        "to keep a stream available when a node fails, run `nats stream edit STREAM --replicas 3`, or set its num_replicas \
+         if the spec declares it";
     /// A consumer has been offline or without a leader for 20 seconds, although its stream works.
     ConsumerUnavailable = "consumer_unavailable",
         "bring its node back with `morpheus repair FOREST`; if all nodes are up, look for the consumer's name in \

@@ -4,6 +4,8 @@
 //! from another machine. They therefore follow a convention: a command is in backticks, or is the rest of a line after
 //! a label such as `next:`, and `FOREST` stands for the forest's name. The program that prints a message completes it.
 
+use crate::account::{DEFAULT_ACCOUNT, account_of};
+
 use std::ops::Range;
 
 use crate::sanitize;
@@ -109,6 +111,23 @@ pub fn fill_placeholder(text: &str, placeholder: &str, value: &str) -> String {
         }
         let words = command.line.split(' ').map(|word| if word == placeholder { value } else { word });
         Some(words.collect::<Vec<_>>().join(" ").into())
+    })
+}
+
+/// Adapts the `nats` commands in `text` to the account of `object`, which starts with the qualified name of a stream.
+#[must_use]
+pub fn adapt_to_account(text: &str, object: &str) -> String {
+    let account = account_of(object);
+    adapt_commands(text, |command| {
+        let line = command
+            .line
+            .strip_prefix("nats ")
+            .filter(|_| account != DEFAULT_ACCOUNT && is_plain_argument(account))?;
+        let line = format!("nats --context CONTEXT {}", line.replace(&format!(" {account}/"), " "));
+        Some(AdaptedCommand {
+            line,
+            remark: Some(format!("with the context of a user of account {account}")),
+        })
     })
 }
 

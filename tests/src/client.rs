@@ -55,7 +55,6 @@ impl BlockingJetStreamTestClient {
     ///
     /// # Panics
     /// Panics if the request still fails at the timeout.
-    #[expect(clippy::must_use_candidate, reason = "most requests are sent for their effect")]
     pub fn request(&self, subject: &str, body: &Value) -> Value {
         let payload = &if body.is_null() { String::new() } else { body.to_string() };
         self.run(async |jetstream| {

@@ -46,8 +46,13 @@ impl StolenServer {
         let login = login.map(|(login, _)| format!("{login}@")).unwrap_or_default();
         let routes: Vec<_> = targets.iter().map(|target| format!("nats://{login}{target}")).collect();
         let jetstream = if has_jetstream { "jetstream { store_dir: store }" } else { "" };
+        // A server without the forest's account would answer its JetStream requests with errors.
+        let accounts = match original.contains("no_auth_user") {
+            true => "accounts { default { jetstream: enabled } }",
+            false => "",
+        };
         let config = format!(
-            "server_name: {name}\nlisten: \"{ip}:4222\"\nhttp: \"{ip}:8222\"\nlog_file: log\n{jetstream}\n\
+            "server_name: {name}\nlisten: \"{ip}:4222\"\nhttp: \"{ip}:8222\"\nlog_file: log\n{jetstream}\n{accounts}\n\
              cluster {{ name: grove, listen: \"{ip}:6222\", routes: {routes:?}\n\
              tls {{ cert_file: \"routes.pem\", key_file: \"routes.pem\", ca_file: \"ca.pem\", timeout: 5 }} }}\n"
         );

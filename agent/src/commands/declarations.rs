@@ -1,6 +1,7 @@
 //! The requests with which morpheus compares the declared streams with the servers, and changes them. They run on a node,
 //! because only the agent can log in to every account.
 
+use std::fmt::Display;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -61,6 +62,6 @@ async fn open(settings: &AgentSettings) -> Result<DeclaredStreams, Fault> {
     Ok(DeclaredStreams { nats, limits: varz.jetstream.limits })
 }
 
-fn failure(err: impl ToString) -> Fault {
-    Fault::new(Reason::DeclarationFailed, err.to_string())
+fn failure(err: impl Display) -> Fault {
+    Fault::new(Reason::DeclarationFailed, format!("{err}"))
 }

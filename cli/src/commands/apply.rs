@@ -48,6 +48,9 @@ pub struct ApplySpecArgs {
     /// Allow the removal of nodes, users, accounts and declared streams that the spec no longer has
     #[arg(long)]
     pub prune: bool,
+    /// Keep the streams, buckets and consumers that the spec no longer declares, and stop managing them
+    #[arg(long)]
+    pub keep_undeclared: bool,
     /// With --prune: remove nodes even if they are dead
     #[arg(long, requires = "prune")]
     pub force: bool,
@@ -153,7 +156,7 @@ impl ApplyOperation<'_> {
             true => self.edit_new_forest(&mut change).await?,
             false => self.edit_existing_forest(&mut change).await?,
         }
-        change.target.apply_declarations(&change.observed)?;
+        change.target.apply_declarations(&change.observed, self.args.keep_undeclared)?;
         let generated = users_without_key(&change.target.document);
         if !generated.is_empty() {
             change.target.summary.notes.push(format!(
@@ -170,7 +173,7 @@ impl ApplyOperation<'_> {
         }
         if self.args.check && report.result == ChangeResult::Planned {
             let message = format!(
-                "forest {0} differs from the spec; run `morpheus apply -f {1}`, or update the file from `morpheus export {0}`",
+                "forest {0} differs from the spec; run `morpheus apply -f {1}`, or update the file",
                 self.spec.name,
                 shell_quote::quote(&self.args.file.to_string_lossy())
             );

@@ -325,6 +325,8 @@ fn render_details(details: &UserDetails<'_>) -> String {
             .map(|variable| format!("login:    {user}, with the password that was in {variable}")),
     );
     lines.extend((*account != DEFAULT_ACCOUNT).then(|| format!("account:  {account}")));
+    let protocols: Vec<_> = spec.protocols.iter().map(ToString::to_string).collect();
+    lines.extend((!protocols.is_empty()).then(|| format!("only via: {}", protocols.join(", "))));
     lines.push(format!("access:   {}", permissions::summary(spec)));
     lines.extend(
         spec.is_limited()
@@ -465,7 +467,11 @@ async fn show_user(
         }
     }
     let ca = client_ca(&document);
-    let snippets = connection.as_ref().ok().map(|connection| connection.snippets(&user));
+    let snippets = connection
+        .as_ref()
+        .ok()
+        .filter(|_| user.spec.may_use(UserProtocol::Nats))
+        .map(|connection| connection.snippets(&user));
     lines.extend(ca.as_ref().map(|ca| format!("\n{}", ca.trim_end())));
     lines.extend(snippets.as_ref().map(|snippets| format!("\n{}", snippets.render().trim_end())));
     let output = UserShowOutput { details, from: clients.from.as_deref(), ca, snippets };

@@ -58,7 +58,7 @@ summary.notes.push(note.to_owned());
                 Operation::Rescue(lost) => _ = self.find_rescuer(lost).await?,
                 Operation::Task(task) => self.check_task(task, summary).await?,
                 Operation::ApplySettings { changes_accounts: true, .. } => {
-                    self.check_accounts(document).await?
+                    self.check_accounts(document).await?;
                 }
                 Operation::ApplySettings { .. }
                 | Operation::DeliverDocument { .. }

@@ -6,10 +6,10 @@ use forest_core::binary::EngineKind;
 use forest_core::reason::Reason;
 use forest_core::rpc::PlanDeclarations;
 use forest_core::signed_document::{ForestDocument, MemberState};
-use forest_core::streams::NIMSFOREST_STREAMS;
 use forest_core::streams::declared::{
-    DeclarationAction, DeclarationChange, DeclarationPlan, RemovedDeclaration,
+    DeclarationAction, DeclarationChange, DeclarationPlan, RemovedDeclaration, require_available,
 };
+use forest_core::streams::{NIMSFOREST_STREAMS, format_name_list};
 
 use crate::error::CliError;
 use crate::observe::state::ObservedForest;
@@ -38,10 +38,15 @@ pub(crate) fn remaining_nodes(document: &ForestDocument) -> usize {
 
 impl Target {
     /// Makes the servers follow the declarations of the target's spec, and deletes what the `observed` one declared besides.
+    /// With `keeps_undeclared`, it deletes only the streams of removed accounts.
     ///
     /// # Errors
     /// Fails with `not_supported` if the forest cannot have these accounts or declarations.
-    pub(crate) fn apply_declarations(&mut self, observed: &ObservedForest) -> Result<(), CliError> {
+    pub(crate) fn apply_declarations(
+        &mut self,
+        observed: &ObservedForest,
+        keeps_undeclared: bool,
+    ) -> Result<(), CliError> {
         let spec = &self.document.spec;
         let forest = &spec.name;
         let refuse = |problem: String| {
@@ -78,13 +83,23 @@ impl Target {
             Operation::Task(Task::ApplyDeclarations(removed)) => removed,
             _ => Vec::new(),
         });
-        let removed = RemovedDeclaration::between(&observed.document.spec, spec, earlier.collect());
+        let mut removed = RemovedDeclaration::between(&observed.document.spec, spec, earlier.collect());
+        let kept = removed.extract_if(.., |removal| keeps_undeclared && removal.key().is_some());
+        for key in kept.filter_map(|removal| removal.key().map(str::to_owned)) {
+            self.summary.add(ChangeAction::Change, key, "no longer declared; it stays as it is");
+        }
         let needs_node = spec.declared_streams().next().is_some() || !removed.is_empty();
         if needs_node && self.document.membership.is_none() {
             return refuse(format!(
                 "morpheus did not plant forest {forest}, so it cannot run the commands on a node that declare streams or \
                  remove an account; manage the streams with a NATS client, and keep the accounts"
             ));
+        }
+        // A removal that was cancelled has left streams behind.
+        for account in self.document.retired_accounts.iter().cloned().map(RemovedDeclaration::Account) {
+            if self.document.membership.is_some() && !removed.contains(&account) {
+                removed.push(account);
+            }
         }
         self.tasks.push(Task::ApplyDeclarations(removed));
         Ok(())
@@ -126,13 +141,28 @@ impl Planner<'_> {
             .inherited
             .iter()
             .any(|operation| matches!(operation, Operation::Task(Task::ApplyDeclarations(_))));
-        let is_unknown = compared.is_none() && self.target.document.spec.declared_streams().next().is_some();
-        Ok(self.plan.summary.changes.len() > known_changes || is_resumed || is_unknown || !removed.is_empty())
+        let has_subject =
+            !removed.is_empty() || self.target.document.spec.declared_streams().next().is_some();
+        let unavailable =
+            compared.map(|compared| require_available(&compared.unavailable)).and_then(Result::err);
+        match &unavailable {
+            Some(fault) if self.plan.summary.changes.is_empty() => {
+                let remedy = fault.remedy().replace("FOREST", self.target.document.forest.as_str());
+                return Err(CliError::new(fault.reason, format!("{fault}; {remedy}")));
+            }
+            Some(fault) => self.note(format!(
+                "the command will make the other changes, and then fail: {}",
+                sanitize::line(&fault.message)
+            )),
+            None => {}
+        }
+        let is_unknown = has_subject && (compared.is_none() || unavailable.is_some());
+        Ok(self.plan.summary.changes.len() > known_changes || is_resumed || is_unknown)
     }
 
     fn describe_comparison(
         &mut self,
-        DeclarationPlan { changes, refusals, effects }: &DeclarationPlan,
+        DeclarationPlan { changes, refusals, effects, .. }: &DeclarationPlan,
     ) -> Result<(), CliError> {
         if !refusals.is_empty() {
             let reason = Reason::DeclarationRefused;
@@ -154,6 +184,14 @@ impl Planner<'_> {
             let subject = field.as_ref().map_or_else(|| key.clone(), |field| format!("{key}.{field}"));
             self.describe(action, sanitize::line(&subject), sanitize::line(detail));
         }
+        if changes
+            .iter()
+            .any(|change| change.action == DeclarationAction::Delete && !change.key.starts_with("stream "))
+        {
+            self.note(
+                "with --keep-undeclared, streams and consumers that leave the spec stay on the servers",
+            );
+        }
         if !effects.is_empty() {
             self.plan.summary.add_stream_effects(effects);
         }
@@ -173,6 +211,9 @@ impl Planner<'_> {
             observed.document.spec.declared_streams().map(|old| (old.key(), old.spec)).collect();
         for declared in target.document.spec.declared_streams() {
             let key = declared.key();
+            let is_unavailable =
+                compared.is_some_and(|compared| compared.unavailable.contains(&declared.stream_name()));
+            let compared = compared.filter(|_| !is_unavailable);
             if stored.get(&key) == Some(&declared.spec) || is_covered(&key) {
                 continue;
             }
@@ -181,14 +222,19 @@ impl Planner<'_> {
                 Some(_) => "only in the spec, because the servers match it already",
                 None => "as declared",
             };
-            self.describe(action, key, detail);
+            let consumers = Vec::from_iter(declared.spec.consumers.keys().cloned());
+            match compared.is_none() && !consumers.is_empty() {
+                true => self.describe(
+                    action,
+                    key,
+                    format!("{detail}, with the consumers {}", format_name_list(&consumers)),
+                ),
+                false => self.describe(action, key, detail),
+            }
         }
         for removal in removed {
-            let (RemovedDeclaration::Stream { key, .. } | RemovedDeclaration::Consumer { key, .. }) = removal
-            else {
-                continue;
-            };
-            match compared {
+            let Some(key) = removal.key() else { continue };
+            match compared.filter(|compared| compared.unavailable.is_empty()) {
                 _ if is_covered(key) => {}
                 Some(_) => self.describe(ChangeAction::Change, key, "no longer declared, and already gone"),
                 None => self.describe(ChangeAction::Remove, key, "it is deleted if that loses no data"),

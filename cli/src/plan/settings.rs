@@ -7,8 +7,8 @@ use forest_core::reason::Reason;
 use forest_core::server_config::ServerConfigState;
 use forest_core::signed_document::ForestDocument;
 use forest_core::spec::{
-    EngineSpec, ForestSpec, MachineProviderKind, SpecDifference, SpecDifferenceKind, account_key,
-    format_value,
+    ClientProtocol, EngineSpec, ForestSpec, MachineProviderKind, SpecDifference, SpecDifferenceKind,
+    UserProtocol, account_key, format_value,
 };
 use serde_json::Value;
 
@@ -115,7 +115,7 @@ impl Planner<'_> {
         Ok(())
     }
 
-    /// Describes the changed passwords, and warns about new permissions that can destroy data.
+    /// Describes the changed passwords, and notes what is probably a mistake in a new or changed user.
     fn describe_users(&mut self) {
         let (before, after) = (&self.observed.document, &self.target.document);
         let earlier_users = before.spec.users();
@@ -130,12 +130,24 @@ impl Planner<'_> {
                     "it has a new value; the user's clients need that",
                 );
             }
-            if earlier_users.get(name).is_none_or(|(_, earlier)| earlier.publish != user.publish) {
-                self.plan
-                    .summary
-                    .notes
-                    .extend(user.destruction_warning().map(|warning| format!("{key}: {warning}")));
+            if earlier_users.get(name) == Some(&(account, user)) {
+                continue;
             }
+            let undeclared =
+                after.spec.account(account).into_iter().flat_map(|account| account.undeclared_grants(user));
+            let mut notes: Vec<_> =
+                undeclared.map(|object| format!("the spec does not declare the {object}")).collect();
+            notes.extend(user.destruction_warning());
+            notes.extend(
+                user.may_do_nothing().then(|| "it has no permissions, so it can only log in".to_owned()),
+            );
+            let listeners = after.spec.clients.listeners();
+            if !user.may_use(UserProtocol::Nats)
+                && !listeners.keys().any(|protocol| user.may_use((*protocol).into()))
+            {
+                notes.push("none of its protocols is enabled under `clients`".to_owned());
+            }
+            self.plan.summary.notes.extend(notes.iter().map(|note| format!("{key}: {note}")));
         }
     }
 
@@ -207,7 +219,13 @@ impl Planner<'_> {
         // An unfinished rollout may be what keeps an ingress server down, so the settings must not wait for that server.
         let is_behind = current.server_rollout.is_finished()
             && self.observed.reports().any(|report| !has_loaded_clients(report, current));
-        if has_users && !before.users.is_empty() && before.requires_restart_for(&after) {
+        // The option that lets a leaf node use JetStream names every account, and cannot be reloaded.
+        let restarts_for_account = after.accepts(ClientProtocol::LeafNodes)
+            && current.server_accounts().len() != self.target.document.server_accounts().len();
+        if has_users
+            && !before.users.is_empty()
+            && (before.requires_restart_for(&after) || restarts_for_account)
+        {
             self.describe(ChangeAction::Restart, "ingress servers", "external clients reconnect");
         } else if current.spec.users() != spec.users()
             || has_users && before.digest() != after.digest()
@@ -289,6 +307,14 @@ pub(super) fn describe_difference(
         (SpecDifferenceKind::User, None, after) => PlannedChange::new(ChangeAction::Add, key, text(after)),
         (SpecDifferenceKind::User, _, None) => {
             PlannedChange::new(ChangeAction::Remove, key, "its login is revoked")
+        }
+        (SpecDifferenceKind::User, Some(Value::Object(old)), Some(Value::Object(new))) => {
+            let names = old.keys().chain(new.keys().filter(|name| !old.contains_key(*name)));
+            let changed = names.filter(|name| old.get(*name) != new.get(*name));
+            let changed: Vec<_> = changed
+                .map(|name| format!("{name}: {} → {}", text(old.get(name)), text(new.get(name))))
+                .collect();
+            PlannedChange::new(ChangeAction::Change, key, changed.join("; "))
         }
         (SpecDifferenceKind::Account, None, _) => {
             PlannedChange::new(ChangeAction::Add, key, "with its own subjects and streams")

@@ -140,7 +140,9 @@ impl Task {
         match self {
             // The snapshots are checked before the first stream is touched.
             Self::Restore(restore) => restore.is_resumed || error.reason != Reason::BackupCorrupt,
-            Self::ApplyDeclarations(_) | Self::PassVariables(_) | Self::SwitchRoot => true,
+            // Only the record still knows what was to be deleted. Anything else is found by the next `apply`.
+            Self::ApplyDeclarations(removed) => removed.iter().any(|removal| removal.key().is_some()),
+            Self::PassVariables(_) | Self::SwitchRoot => true,
             Self::RotateShareAccounts | Self::AdvanceStream(_) => error.reason != Reason::NotSupported,
             _ => false,
         }

@@ -499,7 +499,8 @@ impl RegistryClient {
         let file = self.backend.display_path(&signed_document::document_paths(forest).file);
         let advice = match rejection {
             DocumentRejection::UnknownSigner(_) => format!(
-                "if `sudo forest-agent pin` on a node lists that key, run `morpheus operator trust {forest} KEY`"
+                "if `sudo forest-agent pin` on a node lists that key, run `morpheus operator trust {forest} KEY`, or for \
+                 `apply` list it under `operators` in the spec"
             ),
             _ => format!("run `morpheus operator sign {forest}` to restore it from the nodes"),
         };

@@ -86,7 +86,7 @@ impl FromStr for InboxPrefix {
         let is_literal = prefix.parse::<NatsSubject>().is_ok() && !prefix.contains(['*', '>']);
         (is_inbox && is_literal).then(|| Self(prefix.to_owned())).ok_or(InvalidUserField(
             "an inbox prefix is _INBOX, _INBOX_NAME or a subject below them, without wildcards; allow other reply subjects \
-             with --publish",
+             under `publish`",
         ))
     }
 }

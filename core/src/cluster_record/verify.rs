@@ -6,7 +6,7 @@
 
 use serde_json::{Map, Value};
 
-use super::{ClusterRecordDocument, QuorumWitnessAssignment, join_slots};
+use super::{ClusterRecordDocument, NAMED_ACCOUNTS_KEY, QuorumWitnessAssignment, join_slots};
 use crate::registry::SharedDocument as _;
 use crate::registry::statements::{MAX_ADOPTED_COUNTER, counter_at};
 use crate::signed_document::{
@@ -15,6 +15,8 @@ use crate::signed_document::{
 
 const SIGNATURE_KEY: &str = "signature";
 const REVOCATIONS_KEY: &str = "revocations";
+/// The keys that describe the forest's bootstrap. The stores depend on them, so they outlast any signer.
+const BOOTSTRAP_KEYS: [&str; 4] = ["founder", "bootstrap_id", "bootstrapped_at", NAMED_ACCOUNTS_KEY];
 /// The increase of the counter for a change to the witness or the leave record. Other changes count 1. A new node cannot
 /// recognize a replayed record, and must not make it the newest by taking and releasing its join slot.
 const MEMBERSHIP_CHANGE_WEIGHT: u64 = 1000;
@@ -233,9 +235,7 @@ impl ClusterRecordDocument {
                     && QuorumWitnessAssignment::new(host, witness.epoch).name == witness.name
             })
         });
-        let is_kept = |(key, _): &(String, Value)| {
-            ["founder", "bootstrap_id", "bootstrapped_at"].contains(&key.as_str())
-        };
+        let is_kept = |(key, _): &(String, Value)| BOOTSTRAP_KEYS.contains(&key.as_str());
         let mut json: Map<String, Value> = self.json.clone().into_iter().filter(is_kept).collect();
         let epoch = self.witness_epoch().max(witness.map_or(0, |witness| witness.epoch));
         json.insert("witness".to_owned(), super::witness_to_json(witness));

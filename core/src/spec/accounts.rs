@@ -9,7 +9,7 @@ use serde_json::{Map, Value};
 use super::fields::FieldKind::{Choice, Flag, Limit, List, Section, Size, Subject, Text};
 use super::fields::{Field, FieldKind, FieldValues, section_schema, to_schema};
 use super::streams::{self, StreamKind, StreamSpec};
-use super::{ForestSpec, UserSpec, is_default, list, optional, users};
+use super::{ConsumerGrant, ForestSpec, UserSpec, is_default, list, optional, users};
 use crate::account::{DEFAULT_ACCOUNT, qualify};
 use crate::cluster_record::NatsUserName;
 use crate::yaml::{ConfigField, ConfigProblem, KeyCheckedYamlMapping};
@@ -139,6 +139,23 @@ impl AccountSpec {
             StreamKind::KeyValue => &mut self.kv,
             StreamKind::ObjectStore => &mut self.objects,
         }
+    }
+
+    /// Returns the grants of `user` that are probably mistyped, because this account declares only other objects of
+    /// their kind.
+    pub fn undeclared_grants<'a>(&'a self, user: &'a UserSpec) -> impl Iterator<Item = String> {
+        let is_undeclared = |grant: &&ConsumerGrant| match self.streams.get(&grant.stream) {
+            Some(stream) => !stream.consumers.contains_key(&grant.consumer),
+            None => !self.streams.is_empty(),
+        };
+        let buckets = [("bucket", &user.kv, &self.kv), ("object store", &user.objects, &self.objects)]
+            .into_iter()
+            .flat_map(|(kind, granted, declared)| {
+                let undeclared =
+                    granted.keys().filter(move |name| !declared.is_empty() && !declared.contains_key(*name));
+                undeclared.map(move |name| format!("{kind} {name}"))
+            });
+        user.consume.iter().filter(is_undeclared).map(|grant| format!("consumer {grant}")).chain(buckets)
     }
 
     /// Returns the limits as the server has them, with sizes in bytes. A limit that is not set is absent.

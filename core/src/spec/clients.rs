@@ -119,8 +119,8 @@ impl From<ClientProtocol> for UserProtocol {
 }
 
 /// Whether a protocol is accepted, and on which port. It is written as `false`, `true` or the port.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(try_from = "Value", into = "Value")]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
+#[serde(try_from = "Value")]
 pub enum ListenerSetting {
     /// The protocol is not accepted.
     #[default]
@@ -149,12 +149,11 @@ impl ListenerSetting {
     }
 }
 
-impl From<ListenerSetting> for Value {
-    fn from(setting: ListenerSetting) -> Self {
-        match setting {
-            ListenerSetting::Disabled => false.into(),
-            ListenerSetting::DefaultPort => true.into(),
-            ListenerSetting::Port(port) => port.into(),
+impl Serialize for ListenerSetting {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        match self {
+            Self::Port(port) => serializer.serialize_u16(*port),
+            setting => serializer.serialize_bool(*setting == Self::DefaultPort),
         }
     }
 }

@@ -165,6 +165,9 @@ impl ConfigFile for ForestSpec {
             "it would let the user publish to any subject; list inbox prefixes under `respond`",
         ),
         ("allowed_connection_types", "did you mean `protocols`?"),
+        ("jetstream", "it belongs at the top level; an account always has JetStream, and takes `limits`"),
+        ("no_auth_user", "remove it; clients on the nodes use the default account without a login"),
+        ("default_permissions", "write the permissions under each user"),
         ("auth_callout", "a forest does not support auth callout; define logins under `users`"),
     ];
 }

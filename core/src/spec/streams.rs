@@ -25,6 +25,9 @@ const RESERVED_STREAM_PREFIXES: [&str; 2] = ["$MQTT_", "FOREST_AGENT"];
 /// Maximum length of the name of a stream or a consumer. The server allows 255 bytes, including the prefix of a bucket.
 const MAX_NAME_LEN: usize = 250;
 
+/// The smallest number of replicas that survives the loss of a node.
+const DEFAULT_REPLICAS: usize = 3;
+
 const POSITIVE: FieldKind = Integer(1, i64::MAX);
 
 const DESCRIPTION: Field = Field::new("description", Text, "A note for people.");
@@ -331,6 +334,17 @@ pub struct StreamSpec {
 }
 
 impl StreamSpec {
+    /// Returns the number of replicas that a new stream gets in a forest of `nodes` nodes, unless it declares one.
+    #[must_use]
+    pub fn default_replicas(&self, nodes: usize) -> usize {
+        // `async` is the only mode besides the default, and the server allows it only with one replica.
+        if nodes >= DEFAULT_REPLICAS && self.values.get("persist_mode").is_none() {
+            DEFAULT_REPLICAS
+        } else {
+            1
+        }
+    }
+
     /// Returns whether the stream mirrors or sources from another.
     #[must_use]
     pub fn has_origin(&self) -> bool {
@@ -345,6 +359,12 @@ impl StreamSpec {
         {
             return Err(field.problem("is longer than max_age", "shorten it, or remove it"));
         }
+        if let Some(field) = table.get("num_replicas")
+            && config["persist_mode"] == "async"
+            && config["num_replicas"] != 1
+        {
+            return Err(field.problem("must be 1 with `persist_mode: async`", "remove one of the two keys"));
+        }
         let consumers =
             optional(table, "consumers", |field| named_sections::<ConsumerName, _>(field, parse_consumer))?;
         Ok(Self { values, consumers: consumers.unwrap_or_default() })
@@ -357,7 +377,15 @@ fn parse_consumer(table: &KeyCheckedYamlMapping<'_>) -> Result<FieldValues, Conf
             return Err(field.problem(format!("conflicts with {other}"), "keep only one of them"));
         }
     }
-    FieldValues::parse(CONSUMER_FIELDS, table)
+    let values = FieldValues::parse(CONSUMER_FIELDS, table)?;
+    let max_deliver = values.get("max_deliver").and_then(serde_json::Value::as_u64);
+    if let Some(field) = table.get("backoff")
+        && max_deliver.is_some_and(|limit| values.texts("backoff").count() as u64 > limit)
+    {
+        return Err(field
+            .problem("has more delays than max_deliver allows", "shorten the list, or raise max_deliver"));
+    }
+    Ok(values)
 }
 
 pub(super) fn streams_schema(_: &mut SchemaGenerator) -> Schema {

@@ -23,7 +23,7 @@ hetzner: { server_type: cx23, locations: [fsn1, nbg1] }
 engine: { kind: nats-server, version: 2.15.1 }
 jetstream: { sync: always, max_file_store: 80% }
 server: { max_payload: 8MB, max_connections: 100 }
-clients: { hostnames: [nats.example.org], from: ['::/0'], websocket: true }
+clients: { hostnames: [nats.example.org], from: ['::/0'], websocket: 443, mqtt: true }
 users: { shop: { publish: ['>'], subscribe: ['*.status'] }, '007': {}, app: { unrestricted: true }, ops: { system: true } }
 streams: { ORDERS: { max_age: 36h, max_bytes: 1000, consumers: { c: { backoff: [1s, 1m] } } }, '7': {} }
 exports: [{ service: time, accounts: [staging] }]
@@ -61,6 +61,27 @@ fn spec_error_has_a_line_a_column_and_a_suggestion() {
             "imports: [{ stream: { account: a, subject: b } }]\naccounts: { a: {} }",
             ":2:10: imports: has the stream b, which a does not export to default",
         ),
+        (
+            "streams: { A: { consumers: { c: { max_deliver: 1, backoff: [1s, 2s] } } } }",
+            ":2:61: streams.A.consumers.c.backoff: has more",
+        ),
+        (
+            "streams: { A: { retention: workqueue, consumers: { c: {}, d: {} } } }",
+            ":2:62: streams.A.consumers.d: overlaps with c",
+        ),
+        (
+            "streams: { A: { persist_mode: async, num_replicas: 3 } }",
+            ":2:52: streams.A.num_replicas: must be 1",
+        ),
+        (
+            "limits: { max_streams: 1 }\nkv: { a: {}, b: {} }",
+            ":2:24: limits.max_streams: is below the 2 that",
+        ),
+        (
+            "limits: { max_file: 1GiB }\nnodes: 3\nkv: { a: { max_bytes: 500MiB } }",
+            ":2:21: limits.max_file: is below the 1.6 GB",
+        ),
+        ("limits: { max_bytes_required: true }\nkv: { a: {} }", ":3:10: kv.a: has no max_bytes"),
         ("monitoring_from: [office]", ":2:19: monitoring_from: is not a network; use an address"),
         ("monitoring_from: [any, 10.0.0.1]", ":2:18: monitoring_from: `any` already includes"),
         ("provider: local\nmachines: [a]", ":3:11: machines: applies only to the provider ssh"),

@@ -127,6 +127,13 @@ impl UserSpec {
         is_possible && (self.protocols.is_empty() || self.protocols.contains(&protocol))
     }
 
+    /// Returns whether the user is limited and has no grant, so that it can only log in.
+    #[must_use]
+    pub fn may_do_nothing(&self) -> bool {
+        let Self { password, keys, protocols, .. } = self.clone();
+        *self == Self { password, keys, protocols, ..Self::default() }
+    }
+
     fn parse(table: &KeyCheckedYamlMapping<'_>) -> Result<Self, ConfigProblem> {
         let user = Self {
             password: optional(table, "password", parse_password)?,

@@ -7,6 +7,7 @@ use super::{ClientProtocol, FieldValues, ForestSpec, MAX_NODES, MachineProviderK
 use crate::account::DEFAULT_ACCOUNT;
 use crate::binary::EngineKind;
 use crate::jetstream_config::EMBEDDED_SERVER_RESTRICTION;
+use crate::size::format_bytes;
 use crate::subjects::{subject_covers, subjects_overlap};
 use crate::yaml::{ConfigProblem, KeyCheckedYamlMapping};
 
@@ -19,6 +20,8 @@ pub(super) fn check_combinations(
     check_server_options(spec, root)?;
     check_users(spec, root)?;
     check_streams(spec, root)?;
+    check_work_queues(spec, root)?;
+    check_limits(spec, root)?;
     check_sharing(spec, root)?;
     check_engine(spec, root)
 }
@@ -81,6 +84,93 @@ fn check_streams(spec: &ForestSpec, root: &KeyCheckedYamlMapping<'_>) -> Result<
                 ));
             }
             stored.push((stream.account, subject, key.clone()));
+        }
+    }
+    Ok(())
+}
+
+/// A work queue gives each message to one consumer, so the server refuses consumers whose filters overlap.
+fn check_work_queues(spec: &ForestSpec, root: &KeyCheckedYamlMapping<'_>) -> Result<(), ConfigProblem> {
+    let is_work_queue =
+        |values: &FieldValues| values.get("retention").is_some_and(|retention| retention == "workqueue");
+    for stream in spec.declared_streams().filter(|stream| is_work_queue(&stream.spec.values)) {
+        let mut taken: Vec<(&str, &str)> = Vec::new();
+        for (name, consumer) in &stream.spec.consumers {
+            let single = consumer.get("filter_subject").and_then(|subject| subject.as_str());
+            let filters: Vec<_> = consumer.texts("filter_subjects").chain(single).collect();
+            let filters = if filters.is_empty() { vec![">"] } else { filters };
+            if let Some((_, other)) =
+                taken.iter().find(|(theirs, _)| filters.iter().any(|own| subjects_overlap(own, theirs)))
+            {
+                let remedy = "give each consumer of a work queue its own filter_subject, or let the workers share one consumer";
+                return Err(root.problem(
+                    &stream.consumer_key(name),
+                    format!("overlaps with {other}"),
+                    remedy,
+                ));
+            }
+            taken.extend(filters.into_iter().map(|filter| (filter, name.as_str())));
+        }
+    }
+    Ok(())
+}
+
+/// Checks that the limits of each account have room for its own declarations.
+fn check_limits(spec: &ForestSpec, root: &KeyCheckedYamlMapping<'_>) -> Result<(), ConfigProblem> {
+    let nodes = spec.node_count().map_or(1, usize::from);
+    for (name, account) in spec.all_accounts() {
+        let limits = account.api_limits();
+        // The lowest value of each limit that has room for the declarations so far.
+        let mut needed: BTreeMap<&str, u64> = BTreeMap::new();
+        for stream in spec.declared_streams().filter(|stream| stream.account == name) {
+            let config = stream.spec.values.to_api(stream.kind.fields());
+            let bytes = config["max_bytes"].as_u64().unwrap_or_default();
+            if bytes == 0 && limits["max_bytes_required"] == true {
+                return Err(root.problem(
+                    &stream.key(),
+                    "has no max_bytes",
+                    "add it, because the account has max_bytes_required",
+                ));
+            }
+            let replicas =
+                config["num_replicas"].as_u64().unwrap_or(stream.spec.default_replicas(nodes) as u64);
+            let (total, each) = if config["storage"] == "memory" {
+                ("max_mem", "mem_max_stream_bytes")
+            } else {
+                ("max_file", "disk_max_stream_bytes")
+            };
+            for (key, amount) in
+                [("max_streams", 1), (total, bytes.saturating_mul(replicas.min(nodes as u64)))]
+            {
+                let sum = needed.entry(key).or_default();
+                *sum = sum.saturating_add(amount);
+            }
+            let consumers = stream.spec.consumers.values();
+            let ack_pending =
+                consumers.clone().filter_map(|consumer| consumer.get("max_ack_pending")?.as_u64()).max();
+            for (key, amount) in [
+                (each, bytes),
+                ("max_consumers", consumers.len() as u64),
+                ("max_ack_pending", ack_pending.unwrap_or(0)),
+            ] {
+                let highest = needed.entry(key).or_default();
+                *highest = amount.max(*highest);
+            }
+        }
+        if let Some((key, amount)) =
+            needed.into_iter().find(|(key, amount)| limits[key].as_u64().is_some_and(|limit| limit < *amount))
+        {
+            let amount = match key {
+                "max_file" | "max_mem" => format!("{} in all replicas", format_bytes(amount)),
+                "disk_max_stream_bytes" | "mem_max_stream_bytes" => format_bytes(amount),
+                _ => amount.to_string(),
+            };
+            let message = format!("is below the {amount} that the account declares");
+            return Err(root.problem(
+                &account_key(name, &format!("limits.{key}")),
+                message,
+                "raise it, or declare less",
+            ));
         }
     }
     Ok(())

@@ -1,11 +1,13 @@
 //! The plan that takes the servers' streams and consumers to those that a spec declares. A node makes it, and morpheus
 //! shows it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use super::DataSafetyPlan;
+use super::{DataSafetyPlan, format_name_list};
+use crate::fault::Fault;
+use crate::reason::Reason;
 use crate::spec::ForestSpec;
 
 /// Something that a spec has declared before, and no longer does. Nothing else is ever deleted.
@@ -33,6 +35,15 @@ pub enum RemovedDeclaration {
 }
 
 impl RemovedDeclaration {
+    /// Returns the dotted key that a stream or a consumer had in the spec, or `None` for an account.
+    #[must_use]
+    pub fn key(&self) -> Option<&str> {
+        match self {
+            Self::Account(_) => None,
+            Self::Stream { key, .. } | Self::Consumer { key, .. } => Some(key),
+        }
+    }
+
     /// Returns what `before` declares and `after` does not, together with those of the `earlier` removals that `after`
     /// does not declare again.
     #[must_use]
@@ -69,8 +80,25 @@ pub struct DeclarationPlan {
     pub changes: Vec<DeclarationChange>,
     /// The differences that no change can remove, each as a sentence that starts with a key of the spec.
     pub refusals: Vec<String>,
+    /// The qualified names of the streams that could not be compared, because they or a declared consumer do not respond.
+    pub unavailable: BTreeSet<String>,
     /// The messages and consumer positions that the changes remove.
     pub effects: DataSafetyPlan,
+}
+
+/// Fails with `stream_leaderless` unless the set of `unavailable` streams is empty.
+///
+/// # Errors
+/// The message names the streams.
+pub fn require_available(unavailable: &BTreeSet<String>) -> Result<(), Fault> {
+    if unavailable.is_empty() {
+        return Ok(());
+    }
+    let names = format_name_list(&Vec::from_iter(unavailable.clone()));
+    let message =
+        format!("failed to read {names}, where the stream or a consumer has no leader or its server is down");
+    Err(Fault::new(Reason::StreamLeaderless, message)
+        .with_remedy("run `morpheus doctor FOREST`, and try again afterwards"))
 }
 
 /// One change to a stream or a consumer.

@@ -15,7 +15,7 @@ use super::{
 };
 use crate::health::{HealthReport, HealthStatus};
 use crate::reason::{Reason, ReceivedReasonCode};
-use crate::suggested_command::fill_placeholder;
+use crate::suggested_command::{adapt_to_account, fill_placeholder};
 use sightings::{ProblemKey, ProblemSighting, failed_nodes, find_problems};
 
 /// Time for which a stream's problem must last. An election takes up to nine seconds.
@@ -234,6 +234,7 @@ impl StreamProblem {
             for (placeholder, value) in ["STREAM", "CONSUMER"].into_iter().zip(name.split(" > ")) {
                 remedy = fill_placeholder(&remedy, placeholder, value);
             }
+            remedy = adapt_to_account(&remedy, name);
         }
         remedy
     }

@@ -253,7 +253,7 @@ fn forged_deleted_or_replayed_cluster_record_is_replaced_with_the_known_one() {
 #[test]
 fn cluster_record_of_a_revoked_node_is_signed_again_without_its_claims() {
     let mut forest = SignedForest::new();
-    let first = forest.record();
+    let first = forest.change(&forest.record(), "a", ClusterRecordDocument::with_named_accounts);
     let hostile = forest.change(&first, "c", |record| {
         let record = edited(record, |json| json["bootstrap_id"] = "canary".into());
         record.mark_dead(&id("b"), NOW)?.acquire_join_slot(&id("c"), None, &[])

@@ -15,8 +15,6 @@ const DEFAULT_ACK_WAIT: i64 = 30 * SECOND_NANOS;
 const DEFAULT_PRIORITY_TIMEOUT: i64 = 120 * SECOND_NANOS;
 const DEFAULT_MAX_ACK_PENDING: i64 = 1000;
 const DEFAULT_MAX_WAITING: i64 = 512;
-/// The smallest number of replicas that survives the loss of a node.
-const DEFAULT_REPLICAS: usize = 3;
 /// The field that is compared with the count that the user chose, and not with the one that the mover has set.
 const REPLICAS_FIELD: &str = "num_replicas";
 
@@ -69,8 +67,10 @@ impl Defaults {
             }
         }
         let present = existing.map(StreamConfig::replica_setting);
+        let default = spec.default_replicas(self.nodes);
+        let is_sealed = config.other.get("sealed") == Some(&Value::Bool(true));
         let desired = match config.num_replicas {
-            0 if self.nodes >= DEFAULT_REPLICAS => DEFAULT_REPLICAS,
+            0 if default > 1 && !is_sealed => default,
             0 => present.map_or(1, ReplicaSetting::desired_for_stream),
             declared => declared,
         };
@@ -124,7 +124,8 @@ impl Defaults {
         let mut values = stream_values(kind, config);
         // In a small forest, a declaration without a count leaves any alone, but would create a single replica.
         let replicas = values.0.shift_remove(REPLICAS_FIELD).unwrap_or_default();
-        let default_replicas = if self.nodes >= DEFAULT_REPLICAS { DEFAULT_REPLICAS } else { 1 };
+        let default_replicas =
+            StreamSpec { values: values.clone(), ..StreamSpec::default() }.default_replicas(self.nodes);
         let mut values = without_defaults(values, |values| {
             let spec = &StreamSpec { values: values.clone(), ..StreamSpec::default() };
             let declared = DeclaredStream { account: "", kind, name, spec };

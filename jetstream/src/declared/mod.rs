@@ -25,7 +25,9 @@ use forest_core::nats_monitor::{ConsumerInfo, JetStreamServerLimits, StreamInfo}
 use forest_core::reason::Reason;
 use forest_core::rpc::{ApplyDeclarations, ExportDeclarations, PlanDeclarations};
 use forest_core::spec::{BucketName, ForestSpec, StreamKind, StreamName, StreamSpec};
-use forest_core::streams::declared::{DeclarationAction, DeclarationPlan, RemovedDeclaration};
+use forest_core::streams::declared::{
+    DeclarationAction, DeclarationPlan, RemovedDeclaration, require_available,
+};
 use forest_core::streams::{DataEffectKind, DataSafetyPlan, PlannedDataEffect, format_name_list};
 use forest_core::wait::Poller;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
@@ -60,24 +62,26 @@ impl DeclaredStreams {
     /// Compares the declarations of `request` with the servers. It changes nothing.
     ///
     /// # Errors
-    /// Fails with `declaration_failed` if a stream or consumer that is declared or removed does not respond.
+    /// Fails with `declaration_failed` if the streams cannot be listed.
     pub async fn plan(&self, request: &PlanDeclarations) -> Result<DeclarationPlan, Fault> {
-        let DeclarationSteps { changes, refusals, effects, .. } = self.plan_steps(request).await?;
-        Ok(DeclarationPlan { changes, refusals, effects: DataSafetyPlan::with_effects(effects) })
+        let DeclarationSteps { changes, refusals, unavailable, effects, .. } =
+            self.plan_steps(request).await?;
+        Ok(DeclarationPlan { changes, refusals, unavailable, effects: DataSafetyPlan::with_effects(effects) })
     }
 
     /// Makes the servers match the declarations. `mover` is used if a replica count changes.
     ///
     /// # Errors
     /// Fails with `data_at_risk` before a loss that the request has not accepted, with `declaration_refused` if a
-    /// difference cannot be changed, and otherwise with `declaration_failed`. Repeating the request continues the work.
+    /// difference cannot be changed, with `stream_leaderless` after all other work if a stream does not respond, and
+    /// otherwise with `declaration_failed`. Repeating the request continues the work.
     pub async fn apply(&self, request: &ApplyDeclarations, mover: &mut ReplicaMover) -> Result<(), Fault> {
         let mut failures = Vec::new();
         for round in 0..=MAX_ROUNDS {
             let plan = self.plan_steps(&request.planned).await?;
             let effects = DataSafetyPlan::with_effects(plan.effects.clone());
             if plan.changes.is_empty() {
-                return Ok(());
+                return require_available(&plan.unavailable);
             } else if !plan.refusals.is_empty() {
                 return Err(Fault::new(Reason::DeclarationRefused, plan.refusals.join("; ")));
             } else if !request.accepted.covers_losses_of(&effects) {
@@ -117,7 +121,7 @@ impl DeclaredStreams {
     /// `excluded` and those of the servers and the agents.
     ///
     /// # Errors
-    /// Fails with `declaration_failed` if one of them does not respond.
+    /// Fails with `stream_leaderless` if one of them does not respond, and with `declaration_failed` if none can be listed.
     pub async fn export(&self, request: &ExportDeclarations, excluded: &[&str]) -> Result<ForestSpec, Fault> {
         let mut spec = (*request.spec).clone();
         let is_exported = |stream: &str| {
@@ -129,8 +133,9 @@ impl DeclaredStreams {
         for account in spec.accounts_mut() {
             StreamKind::ALL.into_iter().for_each(|kind| account.declarations_mut(kind).clear());
         }
-        for (stream, ExistingStream { info, mut consumers }) in self.read(is_exported, |_| Vec::new()).await?
-        {
+        let (existing, unavailable) = self.read(is_exported, |_| Vec::new()).await?;
+        require_available(&unavailable)?;
+        for (stream, ExistingStream { info, mut consumers }) in existing {
             let (account, name) = split_qualified(&stream);
             let defaults = defaults_for(&spec, account, request.nodes, self.limits);
             let Some(account) = spec.account_mut(account).filter(|_| is_exported(&stream)) else { continue };
@@ -162,14 +167,15 @@ impl DeclaredStreams {
                 RemovedDeclaration::Account(account) => _ = removed_accounts.insert(account.as_str()),
                 RemovedDeclaration::Stream { stream, .. } => _ = wanted.entry(stream.clone()).or_default(),
                 RemovedDeclaration::Consumer { stream, consumer, .. } => {
-                    wanted.entry(stream.clone()).or_default().push(consumer)
+                    wanted.entry(stream.clone()).or_default().push(consumer);
                 }
             }
         }
         let is_wanted =
             |stream: &str| wanted.contains_key(stream) || removed_accounts.contains(account_of(stream));
-        let existing = self.read(is_wanted, |stream| wanted.get(stream).cloned().unwrap_or_default()).await?;
-        let mut plan = plan::plan(request, &existing, self.limits);
+        let (existing, unavailable) =
+            self.read(is_wanted, |stream| wanted.get(stream).cloned().unwrap_or_default()).await?;
+        let mut plan = plan::plan(request, &existing, unavailable, self.limits);
         for StreamStep { stream, config, action, .. } in &plan.steps {
             let Some(present) = existing.get(stream).filter(|_| action.is_some()) else { continue };
             let trimming = trimming::describe_trimming(&self.nats, stream, &present.info, config).await;
@@ -187,13 +193,12 @@ impl DeclaredStreams {
 
     /// Reads the streams of all accounts by qualified name, and the consumers of those that `is_wanted` selects. A list
     /// omits whatever has no leader, so the wanted streams and their `wanted_consumers` are checked against the names.
+    /// Those that stay missing are returned as the second value.
     async fn read<'a>(
         &self,
         is_wanted: impl Fn(&str) -> bool,
         wanted_consumers: impl Fn(&str) -> Vec<&'a str>,
-    ) -> Result<BTreeMap<String, ExistingStream>, Fault> {
-        let unavailable =
-            |object: String| NatsServerRequestError::new(object, "it has no leader, or its server is down");
+    ) -> Result<(BTreeMap<String, ExistingStream>, BTreeSet<String>), Fault> {
         let read_consumers = async |stream: &str| {
             let (nats, name) = self.nats.resolve(stream).await?;
             let listed: Vec<ConsumerInfo> = nats.fetch_all_pages(&format!("CONSUMER.LIST.{name}")).await?;
@@ -203,32 +208,38 @@ impl DeclaredStreams {
             unlisted.retain(|name| !consumers.contains_key(*name));
             if !unlisted.is_empty() {
                 let names: Vec<String> = nats.fetch_all_pages(&format!("CONSUMER.NAMES.{name}")).await?;
-                if let Some(consumer) = names.iter().find(|name| unlisted.contains(&name.as_str())) {
-                    return Err(unavailable(format!("consumer {stream} > {consumer}")));
-                }
+                unlisted.retain(|name| names.iter().any(|existing| existing == name));
             }
-            Ok(consumers)
+            Ok::<_, NatsServerRequestError>(unlisted.is_empty().then_some(consumers))
         };
-        let read_all = || async {
-            let names = self.nats.stream_names().await?;
+        let read_all = async || {
+            let mut missing: BTreeSet<_> =
+                self.nats.stream_names().await?.into_iter().filter(|name| is_wanted(name)).collect();
             let mut infos = BTreeMap::new();
             for account in self.nats.accounts() {
                 let nats = self.nats.in_account(account).await?;
                 let listed: Vec<StreamInfo> = nats.fetch_all_pages("STREAM.LIST").await?;
                 infos.extend(listed.into_iter().map(|info| (qualify(account, &info.config.name), info)));
             }
-            if let Some(stream) = names.iter().find(|name| is_wanted(name) && !infos.contains_key(*name)) {
-                return Err(unavailable(format!("stream {stream}")));
-            }
             let reads = stream::iter(infos).map(async |(stream, info)| {
                 let consumers =
-                    if is_wanted(&stream) { read_consumers(&stream).await? } else { BTreeMap::new() };
-                Ok((stream, ExistingStream { info, consumers }))
+                    if is_wanted(&stream) { read_consumers(&stream).await? } else { Some(BTreeMap::new()) };
+                Ok::<_, NatsServerRequestError>(
+                    consumers.map(|consumers| (stream, ExistingStream { info, consumers })),
+                )
             });
-            reads.buffer_unordered(MAX_CONCURRENT_STREAMS).try_collect().await
+            let streams: Vec<_> = reads.buffer_unordered(MAX_CONCURRENT_STREAMS).try_collect().await?;
+            let existing: BTreeMap<_, _> = streams.into_iter().flatten().collect();
+            missing.retain(|name| !existing.contains_key(name));
+            Ok::<_, NatsServerRequestError>((existing, missing))
         };
-        let result = Poller::new(READ_TIMEOUT, RETRY_INTERVAL).until(read_all).await;
-        result.map_err(|err: NatsServerRequestError| failure(format!("failed to read the streams: {err}")))
+        let poller = Poller::new(READ_TIMEOUT, RETRY_INTERVAL);
+        loop {
+            let result = read_all().await;
+            if result.as_ref().is_ok_and(|(_, missing)| missing.is_empty()) || !poller.pause().await {
+                return result.map_err(|err| failure(format!("failed to read the streams: {err}")));
+            }
+        }
     }
 
     /// Sends the requests of one round, and describes those that have failed.

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use forest_core::account::{account_of, qualify_beside};
+use forest_core::account::account_of;
 use forest_core::nats_monitor::{
     ConsumerConfig, ConsumerInfo, JetStreamServerLimits, StreamConfig, StreamInfo,
 };
@@ -51,6 +51,8 @@ pub(super) struct DeclarationSteps {
     pub(super) steps: Vec<StreamStep>,
     pub(super) changes: Vec<DeclarationChange>,
     pub(super) refusals: Vec<String>,
+    /// The qualified names of the streams that are left out, because they do not respond.
+    pub(super) unavailable: BTreeSet<String>,
     /// The losses, except for those from lower limits, which only the server can count.
     pub(super) effects: Vec<PlannedDataEffect>,
 }
@@ -68,9 +70,11 @@ pub(super) fn defaults_for(
 }
 
 /// Returns the steps that take the `existing` streams, by qualified name, to the declarations of `request`.
+/// The `unavailable` streams exist too, but could not be read.
 pub(super) fn plan(
     request: &PlanDeclarations,
     existing: &BTreeMap<String, ExistingStream>,
+    unavailable: BTreeSet<String>,
     limits: JetStreamServerLimits,
 ) -> DeclarationSteps {
     let mut plan = DeclarationSteps::default();
@@ -89,7 +93,7 @@ pub(super) fn plan(
     }
     let declared: BTreeMap<_, _> =
         request.spec.declared_streams().map(|stream| (stream.stream_name(), stream)).collect();
-    for (name, stream) in &declared {
+    for (name, stream) in declared.iter().filter(|(name, _)| !unavailable.contains(*name)) {
         let defaults = defaults_for(&request.spec, stream.account, request.nodes, limits);
         let mut step = plan.compare_stream(*stream, existing.get(name), defaults);
         plan.compare_consumers(&mut step, *stream, existing.get(name), defaults);
@@ -108,7 +112,7 @@ pub(super) fn plan(
             plan.steps.push(step);
         }
     }
-    plan
+    DeclarationSteps { unavailable, ..plan }
 }
 
 impl DeclarationSteps {
@@ -121,13 +125,19 @@ impl DeclarationSteps {
         self.effects.push(PlannedDataEffect { kind, stream: stream.to_owned(), consumer, detail });
     }
 
-    /// Refuses interest retention for a stream that another is copying. After that change, a replica of 2.15.1 dropped the
-    /// unacknowledged messages at its next start in five of five runs, but in none if the copying began afterwards.
+    /// Refuses interest retention for a stream that another is copying. If the hidden consumer of such a copy existed
+    /// during that change, a replica of 2.15.1 dropped the unacknowledged messages at its next start in seven of seven
+    /// runs. The consumer outlives its copy by some seconds.
     fn check_copies(&mut self, step: &StreamStep, existing: &BTreeMap<String, ExistingStream>) {
-        for (name, other) in existing.iter().filter(|(name, _)| !self.deletions.contains(*name)) {
-            if other.info.config.local_origins().any(|origin| qualify_beside(name, origin) == step.stream) {
+        for (name, ExistingStream { info, .. }) in existing {
+            let is_beside = account_of(name) == account_of(&step.stream);
+            let mut origins = info.config.sources.iter().chain(&info.config.mirror);
+            if origins
+                .any(|origin| origin.name == step.config.name && (is_beside || origin.external.is_some()))
+            {
                 self.refusals.push(format!(
-                    "{}.retention cannot change while {name} copies the stream, because a restart would then remove its messages",
+                    "{}.retention cannot change until a minute after {name} has stopped copying the stream, because a \
+                     restart could then remove its messages",
                     step.key
                 ));
             }
@@ -228,6 +238,12 @@ impl DeclarationSteps {
             let [before, after] = [present, &config].map(|config| consumer_values(config, &step.config));
             let changed = self.compare_fields(&key, CONSUMER_FIELDS, &before, &after);
             step.changes_replicas |= changed.contains(&"num_replicas");
+            let (old, new) = (present.inactive_threshold, config.inactive_threshold);
+            if new > 0 && (old == 0 || new < old) {
+                let detail = "the server deletes it once it has no client for its inactive_threshold, with its position and \
+                              any messages that only it needs";
+                self.predict(DataEffectKind::Lost, &step.stream, Some(name), detail.to_owned());
+            }
             if !changed.is_empty() {
                 step.consumers.insert(name.clone(), (DeclarationAction::Update, config));
             }

@@ -10,7 +10,12 @@ fn request(keys: &str, nodes: usize) -> PlanDeclarations {
 
 /// Returns the streams that a forest of `nodes` nodes has after it has created the declarations in `keys`.
 fn created(keys: &str, nodes: usize) -> BTreeMap<String, ExistingStream> {
-    let plan = plan::plan(&request(keys, nodes), &BTreeMap::new(), JetStreamServerLimits::default());
+    let plan = plan::plan(
+        &request(keys, nodes),
+        &BTreeMap::new(),
+        BTreeSet::new(),
+        JetStreamServerLimits::default(),
+    );
     let to_stream = |step: StreamStep| {
         let consumers = step.consumers.into_iter().map(|(name, (_, config))| {
             (name.clone(), ConsumerInfo { name, config, ..ConsumerInfo::default() })
@@ -22,7 +27,7 @@ fn created(keys: &str, nodes: usize) -> BTreeMap<String, ExistingStream> {
 }
 
 fn compare(before: &str, after: &str) -> DeclarationSteps {
-    plan::plan(&request(after, 3), &created(before, 3), JetStreamServerLimits::default())
+    plan::plan(&request(after, 3), &created(before, 3), BTreeSet::new(), JetStreamServerLimits::default())
 }
 
 #[test]
@@ -76,4 +81,23 @@ fn undeclared_stream_keeps_its_subjects_but_only_within_its_account() {
     assert!(compare(existing, declared).refusals.concat().contains("OWN"));
     let plan = compare(existing, &format!("accounts: {{ staging: {{ {declared} }} }}"));
     assert!(plan.refusals.is_empty() && plan.deletions.is_empty(), "{plan:?}");
+}
+
+#[test]
+fn stream_that_cannot_be_replicated_keeps_its_replica_when_the_forest_grows() {
+    let keys = "streams: { DEFERRED: { persist_mode: async }, SEALED: {} }";
+    let mut existing = created(keys, 1);
+    existing.get_mut("SEALED").unwrap().info.config.other.insert("sealed".to_owned(), true.into());
+    assert_eq!(
+        plan::plan(&request(keys, 3), &existing, BTreeSet::new(), JetStreamServerLimits::default()).changes,
+        []
+    );
+}
+
+#[test]
+fn new_inactive_threshold_counts_as_the_loss_of_its_consumer() {
+    let [before, after] = ["", "inactive_threshold: 1s"]
+        .map(|keys| format!("streams: {{ A: {{ consumers: {{ c: {{ {keys} }} }} }} }}"));
+    assert_eq!(compare(&before, &after).effects[0].kind, DataEffectKind::Lost);
+    assert_eq!(compare(&after, &before).effects, []);
 }

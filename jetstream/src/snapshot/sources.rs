@@ -8,6 +8,7 @@ use std::time::Duration;
 use forest_core::nats_monitor::{StreamInfo, StreamOrigin, SubjectTransform};
 use forest_core::wait::Poller;
 use futures::future::join_all;
+use sha2::{Digest as _, Sha256};
 
 use super::StreamBackupRecord;
 use super::format::varint::take_unsigned;
@@ -63,7 +64,7 @@ impl MessageScan {
     }
 }
 
-/// Returns the progress of each source in the same account, as far as running servers show it. `info` is the
+/// Returns the progress of each source, as far as running servers show it. `info` is the
 /// `STREAM.INFO` response of `stream`. A snapshot that starts afterwards covers at least that progress.
 pub(super) async fn read_source_progress(
     nats: &NatsClient,
@@ -73,10 +74,11 @@ pub(super) async fn read_source_progress(
     // Otherwise, the headers of the stream's messages show the exact positions.
     let may_lack_headers = !info.config.has_limits_retention() || info.state.messages != info.state.last_seq;
     let sources = info.config.sources.iter().enumerate();
-    let origins = sources.filter_map(|(index, source)| Some((index, source.local_name()?)));
-    let reads = origins.map(async |(index, origin)| {
-        let recorded_seq =
-            if may_lack_headers { wait_until_caught_up(nats, stream, origin).await } else { None };
+    let reads = sources.map(async |(index, source)| {
+        let recorded_seq = match source.local_name().filter(|_| may_lack_headers) {
+            Some(origin) => wait_until_caught_up(nats, stream, origin).await,
+            None => None,
+        };
         (index, SourceProgress { recorded_seq, ..Default::default() })
     });
     join_all(reads).await.into_iter().collect()
@@ -105,10 +107,13 @@ pub(super) fn find_source_header(headers: &[u8]) -> Option<&str> {
     str::from_utf8(value.trim_ascii()).ok()
 }
 
-/// Returns the text by which the server identifies a source of the same account, in its record and in the
+/// Returns the text by which the server identifies a source, in its record and in the
 /// `Nats-Stream-Source` header: the origin, the filters and the destinations, separated by spaces.
 fn source_key(source: &StreamOrigin) -> String {
-    let name = &source.name;
+    let name = match source.external.as_ref().and_then(|external| external["api"].as_str()) {
+        Some(api) => format!("{}:{}", source.name, api_prefix_hash(api)),
+        None => source.name.clone(),
+    };
     if source.subject_transforms.is_empty() {
         return format!("{name} {} >", source.filter_subject.as_deref().unwrap_or(">"));
     }
@@ -120,6 +125,16 @@ fn source_key(source: &StreamOrigin) -> String {
             .join("\x0c")
     };
     format!("{name} {} {}", join(|transform| &transform.src), join(|transform| &transform.dest))
+}
+
+/// Returns what the server appends to the name of an origin in another account or domain (`getHash` in its source).
+fn api_prefix_hash(api: &str) -> String {
+    let digit = |byte: &u8| match byte % 62 {
+        value @ 0..10 => b'0' + value,
+        value @ 10..36 => b'A' + value - 10,
+        value => b'a' + value - 36,
+    };
+    Sha256::digest(api)[..8].iter().map(digit).map(char::from).collect()
 }
 
 /// Parses `ORIGIN SEQUENCE [FILTERS DESTINATIONS [SUBJECT [IDENTITY]]]` into the source's key and the message.

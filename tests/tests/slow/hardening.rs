@@ -77,13 +77,13 @@ fn store_import_follows_no_link_and_runs_its_server_as_the_owner_of_the_store() 
     fs::write(node.path("agent.yaml"), config).unwrap();
     give_to_unprivileged_user(&node.path("jetstream"));
     fs::write(node.path("canary"), "only root may read this canary").unwrap();
-    let link = node.path("jetstream/jetstream/default/link");
+    let link = node.path("jetstream/jetstream/$G/link");
     symlink(node.path("canary"), &link).unwrap();
     node.start();
     node.wait_for_reason("engine:process", "standalone_store");
 
     let message = import_refused(&node, &[], "data_dir");
-    assert!(message.contains("default/link: expected a regular file, found a symbolic link"), "{message}");
+    assert!(message.contains("$G/link: expected a regular file, found a symbolic link"), "{message}");
     assert_eq!(files_containing(&node.path("jetstream"), &["may read this canary"]), [""; 0]);
 
     fs::remove_file(link).unwrap();
@@ -99,7 +99,7 @@ fn disk_error_in_the_log_of_a_healthy_engine_causes_a_warning_and_no_restart() {
     let (mut node, client) = node_with_stream();
     let engine = node.engine_pid();
     let mut log = fs::File::options().append(true).open(node.path("state/log/engine.log")).unwrap();
-    let cause = "write /canary/$G/streams/orders/msgs/1.blk: no space left on device";
+    let cause = "write /canary/jetstream/default/streams/orders/msgs/1.blk: no space left on device";
 
     log_as_client_name(&node, cause);
 

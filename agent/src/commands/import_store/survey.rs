@@ -60,7 +60,7 @@ async fn query_origins(
     let state = streams[&record.name].info.state;
     for (index, mut progress) in std::mem::take(&mut record.sources) {
         let source = &record.config.sources[index];
-        let Some(origin) = streams.get(&source.name) else { continue };
+        let Some(origin) = source.local_name().and_then(|name| streams.get(name)) else { continue };
         progress.origin_last_seq = origin.info.state.last_seq;
         // The server reports an unknown time as the year 1.
         if let Some(last_message_at) = state.last_ts.filter(|time| *time > Timestamp::UNIX_EPOCH) {

@@ -3,7 +3,7 @@
 //! Every server of a forest has every account, because any of them may be the meta leader or pass a message on. Only the
 //! logins differ: an engine admits local clients and the agent, and an ingress server the external users.
 
-use forest_core::account::{DEFAULT_ACCOUNT, GLOBAL_ACCOUNT, SYSTEM_ACCOUNT};
+use forest_core::account::{DEFAULT_ACCOUNT, SYSTEM_ACCOUNT};
 use forest_core::cluster_record::ExternalClientSettings;
 use forest_core::node_key::NodeKey;
 use forest_core::server_config::render_entry;
@@ -103,15 +103,6 @@ pub(super) fn render_external(
         // This block is needed even if it is empty. A server that has only system users would admit anonymous clients.
         text.block("authorization", |block| render_users(block, DEFAULT_ACCOUNT));
         text.mappings(&default_mappings);
-    }
-    if accepts_leaf_nodes {
-        // Without this option, the server keeps `$JS.API` from crossing a leaf node connection.
-        let names = node
-            .accounts
-            .keys()
-            .map(String::as_str)
-            .chain(node.accounts.is_empty().then_some(GLOBAL_ACCOUNT));
-        text.line(&render_entry("default_js_domain", &names.map(|name| (name, "")).collect()));
     }
 }
 

@@ -31,7 +31,17 @@ pub(super) fn add_options(
                 options.set("server_tags", tags);
             }
         }
-        NatsServerRole::Ingress { limits, .. } => {
+        NatsServerRole::Ingress { clients, limits, .. } => {
+            // Without this option, the server keeps `$JS.API` from crossing a leaf node connection. As one of `options`, it
+            // makes the server restart for a new account, which a reload refuses.
+            if clients.accepts(ClientProtocol::LeafNodes) {
+                let accounts = node
+                    .accounts
+                    .keys()
+                    .map(String::as_str)
+                    .chain(node.accounts.is_empty().then_some(GLOBAL_ACCOUNT));
+                options.set("default_js_domain", accounts.map(|name| (name, "")).collect::<Value>());
+            }
             if let Some(required) = options.raised_ingress_pending(limits.max_pending_bytes) {
                 options.set("max_pending", required);
             }

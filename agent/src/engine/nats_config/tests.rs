@@ -107,7 +107,7 @@ fn responding_nats_user_gets_publish_permission_on_inboxes_instead_of_allow_resp
         external_user("clock", "{ publish: [ticks], subscribe: [time], respond: [_INBOX, _INBOX_shop] }");
     assert_eq!(
         render_permissions(&user, IngressSubjectRules::default(), false),
-        r#", permissions: {publish: {allow: ["ticks", "_INBOX.>", "_INBOX_shop.>"]}, subscribe: {allow: ["time", "_INBOX_clock.>"]}}"#
+        r#", permissions: {publish: {allow: ["ticks", "_INBOX.>", "_INBOX_shop.>", "_R_.>"]}, subscribe: {allow: ["time", "_INBOX_clock.>"]}}"#
     );
 }
 

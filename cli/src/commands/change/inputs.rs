@@ -135,6 +135,8 @@ impl<'a> Change<'a> {
         let config = server_options::read(Some(source), &spec, self.executor.cx.upload_guard())?;
         let certificate = load_supplied_certificate(&spec.clients, Some(source))?;
         document.user_credentials.clone_from(&source.user_credentials);
+        // A backup may have streams that a cancelled removal has left in such an account.
+        document.retired_accounts.clone_from(&source.retired_accounts);
         let summary = &mut self.target.summary;
         let detail = format!(
             "a new {} forest that runs {}",

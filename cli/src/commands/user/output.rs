@@ -70,7 +70,7 @@ pub struct UserShowOutput<'a> {
     pub from: Option<&'a [String]>,
     /// The CA certificates with which clients verify the servers, as PEM, or `null` if operating systems trust them.
     pub ca: Option<String>,
-    /// The code that connects as the user, or `null` if no node accepts external clients.
+    /// The code that connects as the user, or `null` if that cannot use NATS over TLS now.
     pub snippets: Option<ConnectionSnippets>,
 }
 

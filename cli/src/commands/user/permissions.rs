@@ -208,7 +208,7 @@ pub(super) fn summary(user: &UserSpec) -> String {
 
 /// Returns what `user` lacks in order to be of any use.
 pub(super) fn hint(user: &UserSpec) -> Option<&'static str> {
-    if user.is_limited() && list_grants(user).next().is_none() {
+    if user.may_do_nothing() {
         Some(
             "this user may only log in; add --publish, --subscribe, --consume, --kv, --objects or --unrestricted",
         )

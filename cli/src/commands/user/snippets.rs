@@ -78,14 +78,19 @@ impl SnippetInputs<'_> {
         let (servers, inbox) = (literal(self.servers), literal(self.inbox_prefix));
         let ca = self.ca_file.map(|path| format!("cafile={}", path_literal(path))).unwrap_or_default();
         let (imports, login) = match self.login {
-            SnippetLogin::SeedFile(path) => ("ssl, nats", format!("nkeys_seed={}", path_literal(path))),
+            SnippetLogin::SeedFile(path) => {
+                ("asyncio, ssl, nats", format!("nkeys_seed={}", path_literal(path)))
+            }
             SnippetLogin::Password(user, variable) => (
-                "os, ssl, nats",
+                "asyncio, os, ssl, nats",
                 format!("user={}, password=os.environ[{}]", literal(user), literal(variable)),
             ),
         };
         format!(
             r#"import {imports}
+
+# Otherwise asyncio waits 30 seconds for a dead server before the client can try another.
+asyncio.constants.SSL_SHUTDOWN_TIMEOUT = 1
 
 async def connect():
     return await nats.connect(
@@ -122,7 +127,7 @@ const connect = () => nats.connect({{
   tls: {{{ca}}},
   {login},
   inboxPrefix: {inbox},
-  pingInterval: {PING_INTERVAL_SECONDS}000, maxPingOut: 2, maxReconnectAttempts: -1,
+  timeout: 3000, pingInterval: {PING_INTERVAL_SECONDS}000, maxPingOut: 2, maxReconnectAttempts: -1,
 }});
 "#
         )

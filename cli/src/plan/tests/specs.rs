@@ -141,7 +141,7 @@ fn forest_in_the_global_account_takes_streams_but_no_account() {
     let declare = |keys| {
         let mut target = Target::new(&observed);
         target.set_settings(spec(keys), None, &observed)?;
-        target.apply_declarations(&observed)
+        target.apply_declarations(&observed, false)
     };
     assert_eq!(declare("streams: { ORDERS: {} }"), Ok(()));
     for keys in ["accounts: { staging: {} }", "limits: { max_streams: 5 }"] {

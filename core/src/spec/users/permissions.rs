@@ -18,6 +18,8 @@ use crate::spec::streams::ConsumerName;
 use crate::subjects::{subject_covers, subjects_overlap};
 use crate::yaml::{ConfigField, ConfigProblem};
 
+/// The server gives a request from another account a reply subject of its own, below this prefix.
+const IMPORTED_REQUEST_REPLIES: &str = "_R_.>";
 /// The requests that remove messages, or the position of a consumer.
 const DESTRUCTIVE_REQUESTS: [&str; 5] = [
     "$JS.API.STREAM.DELETE.*",
@@ -226,6 +228,7 @@ impl UserSpec {
             SubjectPermissions { publish: self.publish.clone(), subscribe: self.subscribe.clone() };
         permissions.subscribe.allow.push(inbox.wildcard());
         let granted = (self.respond.iter().map(InboxPrefix::wildcard))
+            .chain(self.respond.first().map(|_| IMPORTED_REQUEST_REPLIES.to_owned()))
             .chain(self.consume.iter().flat_map(consumer_subjects))
             .chain(self.kv.iter().flat_map(|(bucket, access)| kv_subjects(bucket, *access)))
             .chain(self.objects.iter().flat_map(|(store, access)| object_store_subjects(store, *access)));

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use forest_core::account::{account_of, qualify_beside};
+use forest_core::account::{account_of, qualify_beside, unqualified};
 use forest_core::nats_monitor::{JetStreamServerLimits, StreamConfig};
 use forest_core::size::format_bytes;
 use forest_core::streams::restore::{
@@ -165,11 +165,20 @@ impl BackupRestorePlanner<'_> {
     fn with_origin_sequences(&self, record: &StreamBackupRecord) -> StreamBackupRecord {
         let mut sources = record.sources.clone();
         for (index, progress) in &mut sources {
-            let origin = record.config.sources[*index].local_name();
+            let source = &record.config.sources[*index];
+            let last_seq = match source.local_name() {
+                Some(origin) => self.last_seq_of(&qualify_beside(&record.name, origin)),
+                // Only the imports know in which account an external origin is, so any restored namesake may be it.
+                None => {
+                    let namesakes = self
+                        .records
+                        .keys()
+                        .filter(|name| **name != record.name && unqualified(name) == source.name);
+                    namesakes.filter_map(|name| self.last_seq_of(name)).max()
+                }
+            };
             // An absent origin is expected to be restored later.
-            progress.origin_last_seq = origin
-                .and_then(|origin| self.last_seq_of(&qualify_beside(&record.name, origin)))
-                .unwrap_or(u64::MAX);
+            progress.origin_last_seq = last_seq.unwrap_or(u64::MAX);
         }
         StreamBackupRecord { sources, ..record.clone() }
     }
@@ -376,7 +385,7 @@ impl BackupRestorePlanner<'_> {
                     .map_or(has_removed_messages, |message| message.precedes_consumed_messages)
         });
         for (index, _) in uncertain {
-            let origin = record.config.sources[*index].local_name().unwrap_or_default();
+            let origin = &record.config.sources[*index].name;
             warnings.push(format!(
                 "its position in {origin} is unknown, so it may receive messages from there again"
             ));

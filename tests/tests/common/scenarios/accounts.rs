@@ -73,7 +73,7 @@ fn take_subject(subscriber: &mut Subscriber) -> Option<String> {
 pub(super) fn restore_the_streams_of_two_accounts(scenario: &mut Scenario) {
     let forest = &scenario.forest;
     forest.run_ok("backup create grove");
-    forest.run_ok("backup verify grove latest");
+    forest.run_ok("backup verify grove --from latest");
     let [storefront, tester] = ["storefront", "tester"].map(|user| connect_as(forest, user));
     storefront.publish_numbered("orders.production", 3);
     tester.request("STREAM.DELETE.ORDERS", &Value::Null);
@@ -83,7 +83,7 @@ pub(super) fn restore_the_streams_of_two_accounts(scenario: &mut Scenario) {
 
     let verified = forest.run_ok("verify grove --stream production/ORDERS --stream staging/ORDERS");
     assert!(
-        verified["streams"].as_array().unwrap().iter().all(|stream| stream["result"] == "identical"),
+        verified["streams"].as_array().unwrap().iter().all(|stream| stream["outcome"] == "identical"),
         "{verified:#}"
     );
     assert_eq!(forest.apply("").assert_exit_code(0).json()["result"], "unchanged");

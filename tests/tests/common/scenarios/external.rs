@@ -23,7 +23,7 @@ const SHOP_USER: &str = "shop --publish river.stripe.*";
 
 pub(super) fn external_payments_outlast_restarts(scenario: &mut Scenario) {
     let forest = &scenario.forest;
-    assert_internals_are_out_of_reach(forest, &add_user(forest, "admin"));
+    assert_internals_are_out_of_reach(forest, &add_user(forest, "admin --unrestricted"));
     let login = add_user(forest, SHOP_USER);
 
     let payments = pay_during(forest, &login, || {
@@ -119,7 +119,7 @@ fn pay_with_every_protocol(forest: &ScenarioForest) {
     assert!(refusal.to_string().contains("Permissions Violation"), "{refusal}");
 
     // The mappings of the JetStream domain must survive next to the one for HELD.
-    let (_leaf, admin) = connect_through_leaf(forest, &add_user(forest, "admin"), 4301);
+    let (_leaf, admin) = connect_through_leaf(forest, &add_user(forest, "admin --unrestricted"), 4301);
     wait_until("the forest's JetStream domain responds", || {
         admin.run(async |js| js.client().request("$JS.grove.API.STREAM.INFO.HELD", "".into()).await.ok())
     });

@@ -51,6 +51,12 @@ fn declared_streams_follow_the_spec_and_others_are_left_alone_until_they_are_ado
     cli.apply_expecting("unchanged", &exported, &[]);
     assert_eq!(info("OWN")["config"], own);
 
+    cli.apply_expecting("applied", &trimming, &["--keep-undeclared"]);
+    cli.apply_expecting("unchanged", &trimming, &[]);
+    assert_eq!(
+        planned_subjects(&cli.apply_expecting("applied", &exported, &[]), "change"),
+        ["streams.ORDERS"]
+    );
     let refusal = cli.apply_expecting("refused", &trimming, &[]);
     assert_eq!(planned_subjects(&refusal, "remove"), ["streams.OWN", "streams.ORDERS.consumers.own"]);
     cli.apply_expecting("applied", &trimming, &["--prune", "--accept-data-loss"]);

@@ -2,9 +2,12 @@
 //! Each test restarts the forest after the change.
 
 use forest_tests::client::BlockingJetStreamTestClient;
-use forest_tests::nats;
-use forest_tests::wait::wait_for_value;
+use forest_tests::command::RunningCommand;
+use forest_tests::process::signal;
+use forest_tests::wait::{wait_for_value, wait_until};
+use forest_tests::{nats, signed};
 use futures::StreamExt as _;
+use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use crate::common::cli_host::{LocalForestCliFixture, kill_matching, planned_subjects};
@@ -46,8 +49,10 @@ fn account_is_added_only_to_all_servers_and_its_service_import_works_at_once() {
     let cli = LocalForestCliFixture::new();
     let clock = ("clock", "exports: [{ service: time }]");
     let keys = format!("imports: [{{ service: {{ account: clock, subject: time }} }}], {ORDERS}");
-    let both = spec(&[clock, ("shop", &keys)]);
-    cli.apply_expecting("applied", &spec(&[clock]), &[]);
+    // The ingress servers cannot reload a new account if they accept leaf nodes.
+    let [first, both] =
+        [spec(&[clock]), spec(&[clock, ("shop", &keys)])].map(|spec| spec + "\nclients: { leafnodes: true }");
+    cli.apply_expecting("applied", &first, &[]);
     kill_matching(&cli, "/grove-node-3/");
     assert_eq!(cli.apply_error(&both, &[])["reason"], "agent_unreachable");
     cli.run_ok(&["repair", "grove"]);
@@ -56,7 +61,18 @@ fn account_is_added_only_to_all_servers_and_its_service_import_works_at_once() {
     cli.apply_expecting("applied", &both, &[]);
 
     cli.assert_engines_not_restarted(&engines);
-    let (service, shop) = (cli.connect_as("clock"), cli.connect_as("shop"));
+    cli.run_ok(&[
+        "user",
+        "add",
+        "grove",
+        "responder",
+        "--account",
+        "clock",
+        "--subscribe",
+        "time",
+        "--respond",
+    ]);
+    let (service, shop) = (cli.connect_as("responder"), cli.connect_as("shop"));
     service.run(async |jetstream| {
         let client = jetstream.client();
         let mut requests = client.subscribe("time").await.unwrap();
@@ -111,19 +127,23 @@ fn account_with_data_is_removed_or_renamed_only_with_consent_and_works_when_it_i
 fn account_limit_below_what_exists_is_refused() {
     let cli = LocalForestCliFixture::new();
     let with_limits = |limits: &str| {
-        let sized = "kv: { sized: { max_bytes: 10MiB } }";
-        spec(&[
-            ("shop", &format!("{ORDERS}, {sized}, limits: {{ {limits} }}")),
-            ("other", "limits: { max_file: 1MiB }"),
-        ])
+        spec(&[("shop", &format!("limits: {{ {limits} }}")), ("other", "limits: { max_file: 1MiB }")])
     };
     cli.apply_expecting("applied", &with_limits(""), &[]);
     let shop = cli.connect_as("shop");
+    shop.request("STREAM.CREATE.SIZED", &json!({"name": "SIZED", "max_bytes": 10 << 20, "num_replicas": 3}));
+    shop.request(
+        "STREAM.CREATE.ORDERS",
+        &json!({"name": "ORDERS", "subjects": ["orders.>"], "num_replicas": 3}),
+    );
+    let billing =
+        json!({"stream_name": "ORDERS", "config": {"durable_name": "billing", "ack_policy": "explicit"}});
+    shop.request("CONSUMER.CREATE.ORDERS.billing", &billing);
     shop.publish_numbered("orders.new", 5);
     for (limit, object) in [
-        ("max_file: 25MiB", "shop/KV_sized"),
+        ("max_file: 25MiB", "shop/SIZED"),
         ("max_bytes_required: true", "shop/ORDERS"),
-        ("disk_max_stream_bytes: 5MiB", "shop/KV_sized"),
+        ("disk_max_stream_bytes: 5MiB", "shop/SIZED"),
         ("max_ack_pending: 500", "shop/ORDERS > billing"),
     ] {
         let error = cli.apply_error(&with_limits(limit), &[]);
@@ -144,35 +164,35 @@ fn stream_changes_that_the_server_accepts_lose_no_message() {
     for engine in [nats::server(), nats::oldest_supported()] {
         let mut cli = LocalForestCliFixture::new();
         cli.engine = engine;
-        let declare = |orders: &str, others: &str| {
-            format!("name: grove\nnodes: 3\nstreams: {{ ORDERS: {{ {orders} }}, {others} }}")
+        let declare = |orders: &str, events: &str, filter: &str| {
+            let copy = format!("sources: [{{ name: EVENTS, filter_subject: '{filter}' }}]");
+            format!(
+                "name: grove\nnodes: 3\nstreams: {{ ORDERS: {{ {orders} }}, EVENTS: {{ subjects: ['e.*'], {events} }}, COPY: {{ {copy} }} }}"
+            )
         };
         let same = "subjects: ['orders.>', returns], metadata: { team: a }";
-        let orders = |keys: &str| declare(&format!("{same}, {keys}"), "");
-        let copy =
-            |filter: &str| format!("COPY: {{ sources: [{{ name: ORDERS, filter_subject: '{filter}' }}] }}");
-        cli.apply_expecting("applied", &declare(same, &copy("orders.new")), &[]);
+        let orders = |keys: &str| declare(&format!("{same}, {keys}"), "", "e.new");
+        cli.apply_expecting("applied", &orders(""), &[]);
         let client = BlockingJetStreamTestClient::connect(&cli.addresses("grove", 4222));
         client.publish_numbered("orders.new", 5);
 
+        let copied = declare(same, "retention: interest, consumers: { billing: {} }", "e.new");
         for refused in [
-            "first_seq: 100",
-            "retention: workqueue",
-            "placement: { tags: [ssd] }",
-            "retention: interest, consumers: { billing: {} }",
+            orders("first_seq: 100"),
+            orders("retention: workqueue"),
+            orders("placement: { tags: [ssd] }"),
+            copied,
         ] {
-            let spec = declare(&format!("{same}, {refused}"), &copy("orders.new"));
             assert_eq!(
-                cli.apply_error(&spec, &["--accept-data-loss"])["reason"],
+                cli.apply_error(&refused, &["--accept-data-loss"])["reason"],
                 "declaration_refused",
                 "{refused}"
             );
         }
         let reworded = "subjects: [returns, 'orders.>'], metadata: { team: a }, placement: { tags: [] }";
-        let plan = cli.apply_expecting("planned", &declare(reworded, &copy("orders.*")), &["--dry-run"]);
-        assert!(plan["streams"].to_string().contains("copies the old messages of ORDERS again"), "{plan:#}");
+        let plan = cli.apply_expecting("planned", &declare(reworded, "", "e.*"), &["--dry-run"]);
+        assert!(plan["streams"].to_string().contains("copies the old messages of EVENTS again"), "{plan:#}");
         assert!(!plan["changes"].to_string().contains("placement"), "{plan:#}");
-        cli.apply_expecting("applied", &orders(""), &["--prune", "--accept-data-loss"]);
         assert_eq!(
             cli.apply_expecting("refused", &orders("retention: interest"), &[])["error"]["reason"],
             "data_at_risk"
@@ -223,6 +243,13 @@ fn stream_sources_several_megabytes_from_another_account() {
         wait_for_value("the copy has all messages", count, |count| *count == total);
     }
     cli.apply_expecting("unchanged", &spec, &[]);
+
+    cli.run_ok(&["backup", "create", "grove"]);
+    cli.run_ok(&["backup", "restore", "grove", "--from", "latest", "--overwrite"]);
+    shop.publish_numbered("orders.last", 1);
+    let read = || audit.request("STREAM.MSG.GET.COPY", &json!({"seq": 21}))["message"]["subject"].take();
+    assert_eq!(read(), "orders.last", "the restored copy should not read its origin again");
+    cli.apply_expecting("unchanged", &spec, &[]);
 }
 
 #[test]
@@ -246,4 +273,41 @@ fn apply_changes_nothing_while_the_mover_has_scaled_a_stream_down() {
     wait_for_value("the streams are scaled up", replicas, |counts| *counts == [3, 3]);
     cli.apply_expecting("unchanged", &declared(3), &[]);
     assert_orders_flow(&shop, 5);
+}
+
+#[test]
+#[ignore = "slow: make test-slow"]
+fn unavailable_stream_holds_up_no_other_and_streams_of_a_cancelled_removal_can_still_be_pruned() {
+    let cli = LocalForestCliFixture::new();
+    let orders =
+        |max_msgs: u32| format!("streams: {{ ORDERS: {{ subjects: ['orders.>'], max_msgs: {max_msgs} }} }}");
+    let single = ("audit", "streams: { SINGLE: { num_replicas: 1 } }");
+    cli.apply_expecting("applied", &spec(&[("shop", &orders(10)), single]), &[]);
+    let host = stream_info(&cli.connect_as("audit"), "SINGLE")["cluster"]["leader"].take();
+    let (engine, _) = cli
+        .processes()
+        .into_iter()
+        .find(|(_, line)| line.contains(&format!("/{}/run/nats-server.conf", host.as_str().unwrap())))
+        .unwrap();
+    signal(engine, Signal::STOP);
+    assert_eq!(cli.apply_error(&spec(&[("shop", &orders(20)), single]), &[])["reason"], "stream_leaderless");
+    signal(engine, Signal::CONT);
+    cli.wait_until_healthy("grove", 3);
+    assert_eq!(stream_info(&cli.connect_as("shop"), "ORDERS")["config"]["max_msgs"], 20);
+
+    let remaining = spec(&[("shop", &orders(20))]);
+    let mut removal = RunningCommand::new(&mut cli.apply_command(&remaining, &["--prune"]));
+    wait_until("the removal is signed", || {
+        signed::read_document(&cli.share_dir(), "grove").retired_accounts.pop_first()
+    });
+    removal.kill();
+    cli.run_ok(&["repair", "grove", "--cancel"]);
+
+    assert_eq!(
+        planned_subjects(&cli.apply_expecting("refused", &remaining, &[]), "remove"),
+        ["stream audit/SINGLE"]
+    );
+    cli.apply_expecting("applied", &remaining, &["--prune"]);
+    cli.apply_expecting("unchanged", &remaining, &[]);
+    cli.connect_as("shop").publish_numbered("orders.new", 1);
 }

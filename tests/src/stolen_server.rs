@@ -48,7 +48,7 @@ impl StolenServer {
         let jetstream = if has_jetstream { "jetstream { store_dir: store }" } else { "" };
         // A server without the forest's account would answer its JetStream requests with errors.
         let accounts = match original.contains("no_auth_user") {
-            true => "accounts { default { jetstream: enabled } }",
+            true => "accounts { default { jetstream: enabled, users: [{ user: a }] } }\nno_auth_user: a",
             false => "",
         };
         let config = format!(

@@ -290,7 +290,11 @@ fn unavailable_stream_holds_up_no_other_and_streams_of_a_cancelled_removal_can_s
         .find(|(_, line)| line.contains(&format!("/{}/run/nats-server.conf", host.as_str().unwrap())))
         .unwrap();
     signal(engine, Signal::STOP);
-    assert_eq!(cli.apply_error(&spec(&[("shop", &orders(20)), single]), &[])["reason"], "stream_leaderless");
+    // Until the other servers have dropped the silent one, the lists of streams time out.
+    wait_until("the command names the unavailable stream", || {
+        let error = cli.apply_error(&spec(&[("shop", &orders(20)), single]), &[]);
+        (error["reason"] == "stream_leaderless").then_some(())
+    });
     signal(engine, Signal::CONT);
     cli.wait_until_healthy("grove", 3);
     assert_eq!(stream_info(&cli.connect_as("shop"), "ORDERS")["config"]["max_msgs"], 20);

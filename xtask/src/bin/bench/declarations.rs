@@ -16,24 +16,20 @@ use crate::{PAIRS, print_latency_row};
 
 const STREAMS: usize = 500;
 const CONSUMERS: [&str; 2] = ["billing", "shipping"];
-const CREATION_PAIRS: usize = 3;
 
 pub(crate) fn run() -> anyhow::Result<()> {
     println!("== {STREAMS} declared streams with three replicas and two consumers each");
-    let [mut declared, mut one_by_one, mut unchanged, mut listed] = [const { Vec::new() }; 4];
-    for pair in 0..CREATION_PAIRS {
-        one_by_one.push(create_one_by_one(&plant()?));
-        let cli = plant()?;
-        declared.push(time_apply(&cli, STREAMS, "applied")?);
-        for _ in 0..if pair == 0 { PAIRS } else { 0 } {
-            unchanged.push(time_apply(&cli, STREAMS, "unchanged")?);
-            let started_at = Instant::now();
-            cli.run_morpheus(&["streams", "bench"])?;
-            listed.push(started_at.elapsed());
-        }
+    // The creation is measured once, because it takes minutes.
+    print_latency_row("a client creates them one by one", &mut [create_one_by_one(&plant()?)]);
+    let cli = plant()?;
+    print_latency_row("morpheus apply creates them", &mut [time_apply(&cli, STREAMS, "applied")?]);
+    let [mut unchanged, mut listed] = [const { Vec::new() }; 2];
+    for _ in 0..PAIRS {
+        unchanged.push(time_apply(&cli, STREAMS, "unchanged")?);
+        let started_at = Instant::now();
+        cli.run_morpheus(&["streams", "bench"])?;
+        listed.push(started_at.elapsed());
     }
-    print_latency_row("morpheus apply creates them", &mut declared);
-    print_latency_row("a client creates them one by one", &mut one_by_one);
     print_latency_row("morpheus apply without a change", &mut unchanged);
     print_latency_row("morpheus streams", &mut listed);
     Ok(())

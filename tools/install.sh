@@ -11,6 +11,7 @@
 #   tools/install.sh packages    cargo-cyclonedx (compiled, which takes minutes), for `make dist`
 #   tools/install.sh pictures    the Python libraries for `make pictures`
 #   tools/install.sh prometheus  prometheus and promtool, for `make alerts`
+#   tools/install.sh s3          MinIO, its client and rclone from conda-forge, for `make test-system` (needs micromamba)
 #   tools/install.sh webdav [python] [dufs]
 #                                WebDAV servers that Debian does not package (dufs is compiled, which takes minutes)
 #   tools/install.sh zig         zig and cargo-zigbuild, for `make dist`
@@ -90,6 +91,21 @@ install_from_debian() {
     install_executable "$staging/$1/usr/bin/${2##*/}" "$2"
 }
 
+# install_from_conda_forge NAME PACKAGE=VERSION...: puts their programs into .tools/NAME, and again whenever the list
+# changes. The programs must not depend on the place of their environment.
+install_from_conda_forge() {
+    name=$1
+    shift
+    [ "$(cat ".tools/$name/installed.txt" 2>/dev/null)" != "$*" ] || return 0
+    command -v micromamba >/dev/null || fail "micromamba is missing; put it in PATH and try again"
+    micromamba create --quiet --yes --no-rc --root-prefix "$PWD/$staging/cache" --prefix "$PWD/$staging/$name" \
+        --override-channels --channel conda-forge "$@" >&2
+    echo "$*" >"$staging/$name/bin/installed.txt"
+    rm -rf ".tools/$name"
+    mv "$staging/$name/bin" ".tools/$name"
+    log "installed .tools/$name"
+}
+
 # install_crate DIRECTORY CRATE@VERSION [OPTION...]: compiles .tools/DIRECTORY/bin/CRATE.
 install_crate() {
     directory=.tools/$1
@@ -123,6 +139,7 @@ case ${1:-} in
         install_from_debian prometheus prometheus
         install_from_debian prometheus promtool
         ;;
+    s3) install_from_conda_forge s3 minio-server=2025.01.20.14.49.07 minio-client=2025.08.13.08.35.41 rclone=1.73.3 ;;
     webdav)
         shift
         for server in ${*:-python dufs}; do

@@ -13,6 +13,7 @@
 mod args;
 mod atomic_file;
 mod binaries;
+mod bucket;
 mod clients;
 mod command_line;
 mod commands;

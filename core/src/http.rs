@@ -52,7 +52,8 @@ pub enum TrustRoots {
 #[expect(clippy::disallowed_methods, reason = "every client is created here")]
 pub fn client_builder(proxy: ProxyPolicy, roots: TrustRoots) -> ClientBuilder {
     install_crypto_provider();
-    let builder = Client::builder().redirect(redirect::Policy::none());
+    // `object_store` compiles HTTP/2 in, but the Storage Box and the other servers were measured with HTTP/1.1.
+    let builder = Client::builder().http1_only().redirect(redirect::Policy::none());
     let builder = match proxy {
         ProxyPolicy::Direct => builder.no_proxy(),
         ProxyPolicy::FromEnvironment => builder,

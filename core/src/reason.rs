@@ -262,6 +262,9 @@ reasons! {
     SnapshotFailed = "snapshot_failed", "check the stream with `morpheus streams FOREST`, then repeat the backup";
     /// A backup cannot be restored into the forest as it is.
     RestoreRefused = "restore_refused", "fix the reported problem, then repeat the restore; nothing was changed";
+    /// The streams that a restore would replace could not be backed up first, so none of them was deleted.
+    SafetyBackupFailed = "safety_backup_failed",
+        "fix the reported problem, or add --no-safety-backup to replace the streams without a way back";
     /// A stream could not be restored, or differs from its backup.
     RestoreFailed = "restore_failed",
         "fix the reported problem, then repeat the restore; the streams that were completed are kept";
@@ -561,6 +564,10 @@ reasons! {
     BackupCorrupt = "backup_corrupt",
         "use another backup, or select the intact streams with --stream; run `morpheus backup create FOREST` to \
          copy the damaged ones again";
+    /// The bucket refuses the credentials, or the directory of the backups belongs to another user.
+    BackupDenied = "backup_denied",
+        "check the credentials and their permissions; the nodes use those that `morpheus apply` has read, and morpheus \
+         deletes with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY; for a directory, check its owner and mode";
     /// A backup lacks streams that could not be copied. It holds all others.
     BackupIncomplete = "backup_incomplete", "run `morpheus doctor FOREST`, and then take another backup";
     /// The process that took, verified or restored a backup was stopped.
@@ -569,16 +576,16 @@ reasons! {
     BackupKey = "backup_key",
         "use the config.yaml of someone who was an operator when the backup was taken, or pass a key of \
          backup.recipients with --identity";
-    /// The last good backup has disappeared from the share, although morpheus did not delete it.
+    /// The last good backup has disappeared, although morpheus did not delete it.
     BackupLost = "backup_lost",
-        "find out what changed the share, and see what is left with `morpheus backup list FOREST`; then run \
+        "find out what deleted it, and see what is left with `morpheus backup list FOREST`; then run \
          `morpheus doctor FOREST --acknowledge`";
     /// There has been no good backup for more than two intervals of the schedule.
     BackupOverdue = "backup_overdue", "run `morpheus backup create FOREST`, which reports what is wrong";
     /// Another backup of the forest is being written to the same place, or is being restored from it.
     BackupRunning = "backup_running", "wait for it to finish; the backup of a machine that died expires after a minute";
-    /// The directory of the backups cannot be read or written.
-    BackupStorage = "backup_storage", "check that the share or the directory is available, and its permissions";
+    /// The place of the backups cannot be read or written.
+    BackupStorage = "backup_storage", "check that the share or the directory is available, or the bucket and its endpoint";
     /// A backup does not fit. Its unfinished files are removed, and earlier backups are unchanged.
     BackupTargetFull = "backup_target_full",
         "add space, or delete backups with `morpheus backup delete FOREST ID` and lower backup.keep";

@@ -25,7 +25,7 @@ use std::io::{self, BufRead, Write};
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde::{Deserialize, Serialize};
 
-use crate::backup::BackupManifest;
+use crate::backup::{BackupManifest, StoragePermissions};
 use crate::node_key::NodePublicKey;
 use crate::output::{
     CheckStateOutput, ClientListOutput, InstallOutput, LeaveOutput, PinOutput, PromoteOutput, RejoinOutput,
@@ -126,10 +126,11 @@ agent_requests! {
     "apply_declarations/1": ApplyDeclarations -> (),
     "await_declared_streams/1": AwaitDeclaredStreams -> (),
     "export_declarations/1": ExportDeclarations -> ForestSpec,
-    "back_up_to_share/1": BackUpToShare -> BackupManifest,
+    "check_bucket/1": CheckBucket -> Option<StoragePermissions>,
+    "back_up/1": BackUp -> BackupManifest,
     "back_up_to_caller/1": BackUpToCaller -> BackupManifest,
-    "plan_restore/1": PlanRestore -> RestorePlan,
-    "restore/1": Restore -> RestoreReport,
+    "plan_restore/2": PlanRestore -> RestorePlan,
+    "restore/2": Restore -> RestoreReport,
     "verify_snapshots/1": VerifySnapshots -> Vec<SnapshotVerification>,
 }
 

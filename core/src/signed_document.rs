@@ -28,6 +28,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
 use crate::agent_yaml::OperatorSection;
+use crate::backup::BucketCredentials;
 use crate::ca::{RootCa, SuppliedCertificate};
 use crate::cluster_record::{self, NatsUserName, RECORD_DIR};
 use crate::engine_files::EngineFiles;
@@ -43,7 +44,7 @@ pub use acknowledgements::AcknowledgedLoss;
 pub use admission::{AdmissionError, FormerMember};
 pub use key::{InvalidOperatorKey, OperatorKey, OperatorPublicKey};
 pub use membership::{ForestLifecycleStatus, Member, MemberState, Membership};
-pub use operation::{OperationOutcome, OperationRecord};
+pub use operation::{ClosedPorts, OperationOutcome, OperationRecord, UnfinishedRestore};
 pub use statement::{InvalidSignature, StatementAuthor, StatementKey, StatementKind, StatementSignature};
 pub use users::UserCredentials;
 pub use view_token::ViewTokenAudience;
@@ -140,6 +141,8 @@ pub struct ForestDocument {
     pub user_credentials: BTreeMap<NatsUserName, UserCredentials>,
     /// The contents of the files that `clients.certificate` of the spec names.
     pub supplied_certificate: Option<SuppliedCertificate>,
+    /// The values of the variables that `backup.access_key_id` and `backup.secret_access_key` of the spec name.
+    pub bucket_credentials: Option<BucketCredentials>,
     /// The environment variables of the engines, by name. An empty value marks a variable that the operator has unset,
     /// so that a node whose agent.yaml still lists it starts its engine without it, instead of waiting for a value.
     pub env: BTreeMap<String, Secret>,
@@ -177,6 +180,7 @@ impl ForestDocument {
             next_root: None,
             user_credentials: BTreeMap::new(),
             supplied_certificate: None,
+            bucket_credentials: None,
             env: BTreeMap::new(),
             engine_files: EngineFiles::default(),
             server_rollout: ServerConfigRollout::default(),
@@ -229,6 +233,7 @@ impl ForestDocument {
             .roots()
             .filter_map(|root| root.key.as_ref())
             .chain(self.supplied_certificate.iter().map(|certificate| &certificate.key))
+            .chain(self.bucket_credentials.iter().map(|credentials| &credentials.secret_access_key))
             .chain(self.open_key.iter().map(OperatorKey::seed));
         let lines = variables.chain(keys).flat_map(|secret| secret.expose().lines());
         lines.filter(|line| !line.starts_with("-----")).map(Secret::from).collect()
@@ -280,6 +285,7 @@ impl ForestDocument {
             ("server_rollout", json!(self.server_rollout)),
             ("user_credentials", json!(self.user_credentials)),
             ("supplied_certificate", json!(self.supplied_certificate)),
+            ("bucket_credentials", json!(self.bucket_credentials)),
             ("env", json!(env)),
             ("engine_files", json!(self.engine_files)),
         ];
@@ -324,6 +330,8 @@ impl ForestDocument {
             operations: serde_json::from_value(take("operations").unwrap_or(json!([]))).ok()?,
             user_credentials: serde_json::from_value(take("user_credentials")?).ok()?,
             supplied_certificate: serde_json::from_value(take("supplied_certificate").unwrap_or_default())
+                .ok()?,
+            bucket_credentials: serde_json::from_value(take("bucket_credentials").unwrap_or_default())
                 .ok()?,
             server_rollout: serde_json::from_value(take("server_rollout")?).ok()?,
             env: take("env")?.as_object()?.iter().map(variable).collect::<Option<_>>()?,

@@ -7,7 +7,7 @@
 
 use forest_core::account::unqualified;
 use forest_core::nats_monitor::{ConsumerConfig, ConsumerInfo};
-use forest_core::streams::{MQTT_RETAINED_STREAM, is_mqtt_retained_feed};
+use forest_core::streams::{MQTT_RETAINED_STREAM, is_mqtt_retained_feed, is_mqtt_stream};
 use serde_json::json;
 
 use crate::client::NatsClient;
@@ -15,8 +15,6 @@ use crate::error::NatsServerRequestError;
 
 /// The smallest number of replicas that survives the loss of a node.
 const REPLICATED_COUNT: usize = 3;
-/// The prefix of the names of MQTT's streams.
-const STREAM_PREFIX: &str = "$MQTT_";
 /// Ends the name of the durable consumer that replaces a feed.
 const DURABLE_FEED_SUFFIX: &str = "_durable";
 
@@ -24,11 +22,6 @@ const DURABLE_FEED_SUFFIX: &str = "_durable";
 /// stops when either node does.
 pub fn stream_replicas(nodes: usize) -> usize {
     if nodes >= REPLICATED_COUNT { REPLICATED_COUNT } else { 1 }
-}
-
-/// Returns whether the stream with the qualified `name` holds the state of MQTT clients. Each account has its own.
-pub fn is_mqtt_stream(name: &str) -> bool {
-    unqualified(name).starts_with(STREAM_PREFIX)
 }
 
 impl NatsClient {

@@ -33,6 +33,7 @@ pub mod process;
 pub mod readers;
 pub mod release;
 pub mod rogue_server;
+pub mod s3_server;
 pub mod screen;
 pub mod secret_scan;
 pub mod signed;

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
 use std::sync::mpsc::{self, Receiver, Sender, SyncSender};
+use std::sync::{Condvar, Mutex, PoisonError};
 
 use forest_core::backup::BackupError;
 use forest_core::reason::Reason;
@@ -22,7 +23,7 @@ type ChunkSender = SyncSender<io::Result<Vec<u8>>>;
 pub struct RpcCaller {
     /// Triggered when the caller closes its end. No signal arrives if morpheus is killed or its ssh connection ends.
     pub cancel: CancellationToken,
-    requested_files: Sender<ChunkSender>,
+    requested_files: Mutex<Sender<ChunkSender>>,
 }
 
 impl RpcCaller {
@@ -45,7 +46,7 @@ impl RpcCaller {
         };
         let thread = std::thread::Builder::new().name("rpc-caller".to_owned());
         thread.spawn(receive).map_err(|err| Fault::new(Reason::NoThread, err.to_string()))?;
-        Ok((Self { cancel, requested_files }, request))
+        Ok((Self { cancel, requested_files: Mutex::new(requested_files) }, request))
     }
 
     /// Sends a message that a request can do without if the caller is gone.
@@ -55,17 +56,67 @@ impl RpcCaller {
 
     /// Starts a file in the caller's repository. Flushing the writer completes it.
     pub fn create_file(path: &str) -> Result<Box<dyn Write + Send>, BackupError> {
-        send(&RpcMessage::CreateFile(path.to_owned())).map_err(|err| BackupError::io("send", path, &err))?;
-        Ok(Box::new(RpcFileWriter(io::stdout())))
+        Ok(Box::new(CallerFile { path: path.to_owned(), turn: None }))
     }
 
     /// Opens a file of the caller's repository. It arrives once the previous file has been read or dropped.
     pub fn open_file(&self, path: &str) -> Result<Box<dyn Read + Send>, BackupError> {
         let (sender, chunks) = mpsc::sync_channel(MAX_QUEUED_CHUNKS);
+        // The lock keeps the readers in the order of their requests.
+        let readers = self.requested_files.lock().unwrap_or_else(PoisonError::into_inner);
         // If the caller is gone, the first read fails.
-        let _ = self.requested_files.send(sender);
+        let _ = readers.send(sender);
         send(&RpcMessage::ReadFile(path.to_owned())).map_err(|err| BackupError::io("request", path, &err))?;
         Ok(Box::new(BackgroundReader::from_chunks(chunks)))
+    }
+}
+
+/// A file that is sent to the caller. The protocol carries one at a time, so its first write waits for its turn.
+struct CallerFile {
+    path: String,
+    turn: Option<SendingTurn>,
+}
+
+impl CallerFile {
+    fn start(&mut self) -> io::Result<RpcFileWriter<io::Stdout>> {
+        if self.turn.is_none() {
+            self.turn = Some(SendingTurn::take());
+            send(&RpcMessage::CreateFile(self.path.clone()))?;
+        }
+        Ok(RpcFileWriter(io::stdout()))
+    }
+}
+
+impl Write for CallerFile {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.start()?.write(bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.start()?.flush()
+    }
+}
+
+/// The right to send a file on the standard output. Unlike the guard of a mutex, it can move to another thread.
+struct SendingTurn;
+
+static IS_SENDING: Mutex<bool> = Mutex::new(false);
+static TURN_ENDED: Condvar = Condvar::new();
+
+impl SendingTurn {
+    fn take() -> Self {
+        let is_sending = IS_SENDING.lock().unwrap_or_else(PoisonError::into_inner);
+        *TURN_ENDED
+            .wait_while(is_sending, |is_sending| *is_sending)
+            .unwrap_or_else(PoisonError::into_inner) = true;
+        Self
+    }
+}
+
+impl Drop for SendingTurn {
+    fn drop(&mut self) {
+        *IS_SENDING.lock().unwrap_or_else(PoisonError::into_inner) = false;
+        TURN_ENDED.notify_one();
     }
 }
 

@@ -13,13 +13,30 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use forest_core::backup::{BackupDirectory, BackupError, BackupRepository};
+use forest_core::backup::{BackupDirectory, BackupError, BucketAccess, S3Storage, WritableRepository};
+use forest_core::http::TrustRoots;
 use forest_core::id::ForestId;
+use forest_core::reason::Reason;
 use forest_core::registry::safe_open;
+use forest_core::signed_document::ForestDocument;
 
 use crate::config::AgentSettings;
 use crate::fault::Fault;
 use crate::share::dir::{ShareDir, ShareDirError};
+
+/// Opens the repository to which the backups of this node's forest go: that in the bucket of `backup.to`, or else that on
+/// the share.
+pub fn open_target(settings: &AgentSettings, document: &ForestDocument) -> Result<WritableRepository, Fault> {
+    match document.backup_bucket()? {
+        Some(bucket) => open_bucket_repository(&bucket, &settings.forest),
+        None => open_share_repository(settings, &settings.forest),
+    }
+}
+
+/// Opens the repository of `forest` in `bucket`. It sends no request.
+pub fn open_bucket_repository(bucket: &BucketAccess, forest: &ForestId) -> Result<WritableRepository, Fault> {
+    Ok(WritableRepository::in_directory(Arc::new(S3Storage::new(bucket, || TrustRoots::System)?), forest))
+}
 
 /// Opens the repository of `forest` next to this node's registry. It blocks if the share hangs.
 ///
@@ -29,7 +46,7 @@ use crate::share::dir::{ShareDir, ShareDirError};
 pub fn open_share_repository(
     settings: &AgentSettings,
     forest: &ForestId,
-) -> Result<BackupRepository<BackupDirectory>, Fault> {
+) -> Result<WritableRepository, Fault> {
     let path = settings.registry.parent().unwrap_or(Path::new("/"));
     let directory = match &settings.share {
         None => BackupDirectory::at(path)?,
@@ -40,7 +57,12 @@ pub fn open_share_repository(
             BackupDirectory::new(dir.map_err(|err| file_fault("open", &path.to_string_lossy(), &err))?, path)
         }
     };
-    Ok(BackupRepository::on_share(Arc::new(directory), forest))
+    Ok(WritableRepository::on_share(Arc::new(directory), forest))
+}
+
+/// Returns the fault of a command that was cancelled before it changed a stream or a backup.
+pub fn interrupted_fault() -> Fault {
+    Fault::new(Reason::BackupInterrupted, "the command was interrupted, and has changed nothing")
 }
 
 fn file_fault(operation: &str, path: &str, err: &io::Error) -> Fault {

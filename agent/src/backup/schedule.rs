@@ -1,11 +1,11 @@
 //! Starts scheduled backups, and tracks the age of the last good one.
 //!
-//! Every node reads the manifests on the share, so there is no election. When a backup is due, the connected node with the
+//! Every node reads the manifests in the target, so there is no election. When a backup is due, the connected node with the
 //! lowest name starts it, and each further node waits a little longer before it does. That covers a node that is down as
 //! well as one whose backups fail. The repository admits one writer at a time.
 //!
 //! The backup runs in a child process, so that its memory is returned and a hung share cannot block the daemon. The child
-//! needs nothing that the unit's sandbox denies: it connects to the local server and writes only to the share.
+//! needs nothing that the unit's sandbox denies: it connects to the local server and writes only to the target.
 
 use std::os::fd::AsFd as _;
 use std::path::PathBuf;
@@ -13,12 +13,14 @@ use std::process::Stdio;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use forest_core::backup::{BackupDirectory, BackupRepository, BackupSummary, BackupTrust, LatestBackups};
+use forest_core::backup::{
+    BackupDirectory, BackupSummary, BackupTrust, BucketAccess, LatestBackups, WritableRepository,
+};
 use forest_core::health::{HealthCheckName, HealthStatus};
 use forest_core::output::NodeBackupOutput;
 use forest_core::output::ReportedError;
 use forest_core::reason::Reason;
-use forest_core::signed_document::AcknowledgedLoss;
+use forest_core::signed_document::{AcknowledgedLoss, ClosedPorts};
 use jiff::Timestamp;
 use tokio::io::AsyncReadExt as _;
 use tokio::process::Command;
@@ -26,6 +28,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
+use super::open_bucket_repository;
 use crate::config::AgentSettings;
 use crate::node::{BackupHistory, NodeStatusSnapshot, ObservedNodeState, ScheduledBackupStatus};
 use crate::signals::with_signals_unblocked;
@@ -61,6 +64,8 @@ pub struct BackupScheduler {
 struct ActiveSchedule {
     every: Duration,
     instance: String,
+    /// The bucket of the backups, or `None` for the share.
+    bucket: Option<BucketAccess>,
     acknowledgement: u64,
     /// The backups of a node stop counting when it leaves, so another one may be due at once.
     former_members: usize,
@@ -73,6 +78,7 @@ impl ActiveSchedule {
         Some(Self {
             every: document.spec.backup_schedule().filter(|_| document.open_key.is_none())?.every,
             instance: document.instance.clone(),
+            bucket: document.backup_bucket().ok()?,
             former_members: document.former_members().len(),
             acknowledgement: observed.share.acknowledgement(AcknowledgedLoss::Backup),
         })
@@ -124,7 +130,9 @@ impl BackupScheduler {
 
     async fn follow(&self, schedule: &ActiveSchedule, history: &mut PersistedValue<BackupHistory>) {
         let every = schedule.every;
-        history.value.follow(&schedule.instance, Timestamp::now());
+        // The backups in an earlier target have not disappeared, but no longer count.
+        let place = schedule.bucket.as_ref().map(|bucket| format!(" {}", bucket.url)).unwrap_or_default();
+        history.value.follow(&format!("{}{place}", schedule.instance), Timestamp::now());
         let mut status = ScheduledBackupStatus { every, history: history.value.clone(), last_error: None };
         self.status.send_replace(Some(status.clone()));
         let mut waiting_since = None;
@@ -140,8 +148,7 @@ impl BackupScheduler {
                 }
                 if let Some(time) = history.value.record(latest, schedule.acknowledgement) {
                     // An event is lost only if the agent is stopping.
-                    let _ =
-                        self.events.send(format!("the backup of {time:.0} has disappeared from the share"));
+                    let _ = self.events.send(format!("the backup of {time:.0} has disappeared"));
                 }
                 history.save();
                 status.history = history.value.clone();
@@ -175,17 +182,23 @@ impl BackupScheduler {
     /// Reads the manifests, or returns `None` if the share is unavailable. It waits for as long as the share hangs, so
     /// that at most one thread is blocked.
     async fn read_latest(&self, schedule: &ActiveSchedule, previous: LatestBackups) -> Option<LatestBackups> {
-        let share = self.observed.borrow().share.dir.clone()?;
+        let share = self.observed.borrow().share.dir.clone();
+        let bucket = schedule.bucket.clone();
         let trust = BackupTrust::of(self.observed.borrow().share.secrets.as_ref()?.document.content());
         let forest = self.settings.forest.clone();
         let instance = schedule.instance.clone();
         let read = move || {
-            let directory = BackupDirectory::new(share.as_fd().try_clone_to_owned().ok()?, share.path());
-            let latest = BackupRepository::on_share(Arc::new(directory), &forest).latest(
-                &trust,
-                &instance,
-                Timestamp::now(),
-            );
+            let repository = match (bucket, share) {
+                (Some(bucket), _) => open_bucket_repository(&bucket, &forest),
+                (None, Some(share)) => {
+                    let directory =
+                        BackupDirectory::new(share.as_fd().try_clone_to_owned().ok()?, share.path());
+                    Ok(WritableRepository::on_share(Arc::new(directory), &forest))
+                }
+                (None, None) => return None,
+            };
+            let latest = repository
+                .and_then(|repository| Ok(repository.latest(&trust, &instance, Timestamp::now())?));
             // If the repository stays unreadable, the next backup that is due reports the cause.
             Some(latest.unwrap_or(LatestBackups { is_uncertain: true, ..previous }))
         };
@@ -195,7 +208,8 @@ impl BackupScheduler {
     /// Returns the number of connected nodes with a lower name, or `None` if this node cannot take a backup now.
     fn rank(&self) -> Option<usize> {
         // A backup of half-restored streams would count as good, and become `latest`.
-        if self.observed.borrow().share.suspends_nimsforest() {
+        let document = Arc::clone(&self.observed.borrow().share.secrets.as_ref()?.document);
+        if document.content().suspends_nimsforest() || document.content().closed_ports() == ClosedPorts::All {
             return None;
         }
         let snapshot = Arc::clone(&self.snapshots.borrow());

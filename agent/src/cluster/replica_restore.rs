@@ -13,7 +13,9 @@ use forest_core::cluster_record::NodeLeaveStage;
 use forest_core::health::HealthCheckName;
 use forest_core::signed_document::MemberState;
 use forest_core::spec::ClientProtocol;
-use forest_core::streams::{InventoryCompleteness, InventoryStream, ReplicationState, StreamInventory};
+use forest_core::streams::{
+    InventoryCompleteness, InventoryStream, ReplicationState, StreamInventory, is_mqtt_stream,
+};
 use forest_core::wait::Poller;
 use forest_jetstream::mover::{
     MoveStatus, ReplicaCountGoal, ReplicaGoal, ReplicaGoals, ReplicaMover, ReplicaMoverOptions,
@@ -79,7 +81,7 @@ impl RestoreMembership {
         let is_self_managed = self.self_managed_streams.contains(&stream.name.as_str());
         Some(if !self.may_grow || is_premature || is_self_managed {
             ReplicaCountGoal::Unchanged
-        } else if mqtt::is_mqtt_stream(&stream.name) && desired < mqtt::stream_replicas(nodes) {
+        } else if is_mqtt_stream(&stream.name) && desired < mqtt::stream_replicas(nodes) {
             ReplicaCountGoal::Exactly(mqtt::stream_replicas(nodes))
         } else {
             ReplicaCountGoal::AtMost(nodes.max(configured.count))

@@ -4,17 +4,18 @@ use std::io;
 use std::process::ExitCode;
 
 use forest_core::backup::{
-    BackupDirectory, BackupError, BackupId, BackupManifest, BackupRecipient, BackupRepository, FileDigest,
-    PendingBackup,
+    BackupError, BackupId, BackupManifest, BackupRecipient, FileDigest, PendingBackup, StoragePermissions,
+    WritableRepository,
 };
 use forest_core::output::{NodeBackupOutput, ReportedError};
 use forest_core::reason::Reason;
-use forest_core::rpc::{BackUpToCaller, BackUpToShare, PlanRestore, Restore, RpcMessage, VerifySnapshots};
+use forest_core::rpc::{
+    BackUp, BackUpToCaller, CheckBucket, PlanRestore, Restore, RpcMessage, SnapshotLocation, VerifySnapshots,
+};
 use forest_core::signed_document::TrustedDocument;
 use forest_core::size::format_bytes;
-use forest_core::streams::restore::{
-    RestorePlan, RestoreReport, SnapshotVerification, StreamRestoreAction, TransferProgress,
-};
+use forest_core::streams::format_name_list;
+use forest_core::streams::restore::{RestorePlan, RestoreReport, SnapshotVerification, TransferProgress};
 use forest_jetstream::snapshot::restore::finish_restore;
 use jiff::Timestamp;
 use tokio::signal::unix::{SignalKind, signal};
@@ -23,10 +24,10 @@ use tokio_util::sync::CancellationToken;
 use super::output::{print, print_diagnostic, print_json};
 use super::{AgentCliCommandError, CommandResult, connect};
 use crate::backup::caller::RpcCaller;
-use crate::backup::create::{BackupDestination, BackupRequest, ShareBackupMode};
+use crate::backup::create::{BackupDestination, BackupMode, BackupRequest};
 use crate::backup::data;
-use crate::backup::open_share_repository;
 use crate::backup::source::EncryptedSnapshots;
+use crate::backup::{interrupted_fault, open_bucket_repository, open_share_repository, open_target};
 use crate::cli::{CommonArgs, CreateBackupArgs};
 use crate::config::AgentSettings;
 use crate::fault::Fault;
@@ -42,9 +43,9 @@ pub(super) fn create(
     let mode = if args.scheduled {
         cancel_when_input_ends(cancel.clone())
             .map_err(|err| AgentCliCommandError::new(Reason::NoThread, err))?;
-        ShareBackupMode::Scheduled
+        BackupMode::Scheduled
     } else {
-        ShareBackupMode::Manual { full: args.full }
+        BackupMode::Manual { full: args.full }
     };
     let document = require_document(settings)?;
     let key = &node_key::load(settings)?;
@@ -55,8 +56,9 @@ pub(super) fn create(
         logins: steps::account_logins(settings),
         streams: &args.stream,
         progress: &|_| {},
+        cancel: &cancel,
     };
-    let manifest = run_cancellable(&cancel, request.write_to_share(mode))?;
+    let manifest = run_cancellable(&cancel, request.write_to_target(&mode))?;
     let backup = manifest.map(|manifest| manifest.backup);
     let error = backup.as_ref().and_then(|backup| Some(to_reported(&backup.incompleteness()?.into())));
     let output = NodeBackupOutput { backup, error };
@@ -76,9 +78,22 @@ pub(super) fn create(
     Ok(ExitCode::FAILURE)
 }
 
-pub(super) fn to_share(
+/// Tests a bucket in the way that a backup would use it.
+pub(super) fn check_bucket(
     settings: &AgentSettings,
-    request: &BackUpToShare,
+    request: &CheckBucket,
+) -> Result<Option<StoragePermissions>, AgentCliCommandError> {
+    let repository = open_bucket_repository(&request.bucket, &settings.forest)?;
+    let result = match request.is_read_only {
+        true => repository.ids().map(|_| None),
+        false => repository.probe().map(Some),
+    };
+    Ok(result.map_err(Fault::from)?)
+}
+
+pub(super) fn to_target(
+    settings: &AgentSettings,
+    request: &BackUp,
     caller: &RpcCaller,
 ) -> Result<BackupManifest, AgentCliCommandError> {
     let document = &require_document(settings)?;
@@ -90,12 +105,11 @@ pub(super) fn to_share(
         logins: steps::account_logins(settings),
         streams: &request.streams,
         progress: &send_progress,
+        cancel: &caller.cancel,
     };
-    let manifest = run_cancellable(
-        &caller.cancel,
-        backup.write_to_share(ShareBackupMode::Manual { full: request.full }),
-    )?;
-    Ok(manifest.ok_or_else(interrupted)?)
+    let manifest =
+        run_cancellable(&caller.cancel, backup.write_to_target(&BackupMode::Manual { full: request.full }))?;
+    Ok(manifest.ok_or_else(interrupted_fault)?)
 }
 
 pub(super) fn to_caller(
@@ -115,13 +129,14 @@ pub(super) fn to_caller(
         logins: steps::account_logins(settings),
         streams: &request.streams,
         progress: &send_progress,
+        cancel: &caller.cancel,
     };
     let destination = BackupDestination {
         id: &request.id,
         reusable,
         is_intact: &|stream| !request.damaged.contains(&stream.name),
         create_file: &RpcCaller::create_file,
-        is_scheduled: false,
+        mode: &BackupMode::Manual { full: reusable.is_empty() },
     };
     run_cancellable(&caller.cancel, backup.write_files(destination))
 }
@@ -131,69 +146,131 @@ pub(super) fn plan_restore(
     request: &PlanRestore,
     caller: &RpcCaller,
 ) -> Result<RestorePlan, AgentCliCommandError> {
-    let PlanRestore { snapshots, on_share_of, overwrite, resume } = request;
+    let PlanRestore { snapshots, location, overwrite, resume } = request;
     run_cancellable(&caller.cancel, async {
-        let repository =
-            on_share_of.as_ref().map(|forest| open_share_repository(settings, forest)).transpose()?;
-        let source = EncryptedSnapshots {
-            snapshots,
-            open_file: &|path, digest| open_file(repository.as_ref(), caller, path, digest),
-        };
-        let records = source.read_records()?;
+        let repository = open_location(settings, location)?;
+        let open_file = |path: &str, digest| open_file(repository.as_ref(), caller, path, digest);
+        let records = EncryptedSnapshots::new(snapshots, &open_file).read_records()?;
         let nats = connect(settings, Reason::RestoreRefused).await?;
         Ok(data::prepare_restore(settings, &nats, &records, *overwrite, *resume).await?.plan().clone())
     })
 }
 
-/// Restores the snapshots. If it is cancelled, it still removes the unfinished stream.
+/// Restores the snapshots. If it is cancelled, it still removes the unfinished streams.
 pub(super) fn restore(
     settings: &AgentSettings,
     request: &Restore,
     caller: &RpcCaller,
 ) -> Result<RestoreReport, AgentCliCommandError> {
-    let PlanRestore { snapshots, on_share_of, overwrite, resume } = &request.planned;
+    let PlanRestore { snapshots, location, overwrite, resume } = &request.planned;
     let cancel = &caller.cancel;
     let restore = async {
-        let repository =
-            on_share_of.as_ref().map(|forest| open_share_repository(settings, forest)).transpose()?;
-        let source = EncryptedSnapshots {
-            snapshots,
-            open_file: &|path, digest| open_file(repository.as_ref(), caller, path, digest),
-        };
-        let records = source.read_records()?;
+        let document = &require_document(settings)?;
+        let repository = open_location(settings, location)?;
+        let open_file = |path: &str, digest| open_file(repository.as_ref(), caller, path, digest);
+        let source = &EncryptedSnapshots::new(snapshots, &open_file);
         let nats = until_cancelled(cancel, connect(settings, Reason::RestoreRefused)).await?;
-        let restore =
+        let restore = {
+            let records = source.read_records()?;
             until_cancelled(cancel, data::prepare_restore(settings, &nats, &records, *overwrite, *resume))
-                .await?;
-        let mut replaced =
-            restore.plan().streams.iter().filter(|stream| stream.action == StreamRestoreAction::Replace);
-        if let Some(stream) = replaced.find(|stream| !request.confirmed_replacements.contains(&stream.name)) {
-            let message = format!("stream {} was created after the restore was planned", stream.name);
+                .await?
+        };
+        let replaced = restore.replaced_streams();
+        if let Some(name) = replaced.iter().find(|name| !request.confirmed_replacements.contains(name)) {
+            let message = format!("stream {name} was created after the restore was planned");
             return Err(Fault::new(Reason::RestoreRefused, message));
         }
-        // Retention must not delete a snapshot after the stream that it replaces is gone. A share that is too full
-        // for the marker takes no backup either, so the restore proceeds without it.
-        let label = format!("a restore by {}", settings.node);
-        // A scheduled backup of the half-restored forest would count as good, so the schedule pauses too.
-        let is_own_repository = repository.as_ref().is_some_and(|source| *source.forest() == settings.forest);
-        let scheduled_repository = (!is_own_repository && has_backup_schedule(settings))
-            .then(|| open_share_repository(settings, &settings.forest))
-            .and_then(Result::ok);
-        let _markers: Vec<_> = repository
-            .iter()
-            .chain(&scheduled_repository)
-            .map(|repository| PendingBackup::hold(repository, BackupId::at(Timestamp::now()), &label))
-            .collect();
-        let mut report = restore.run(&source, &send_progress, cancel).await?;
+        // The signed document protects the backup from this forest's retention, but another forest does not read it.
+        let _source_marker = repository
+            .as_ref()
+            .filter(|source| *source.forest() != settings.forest)
+            .map(|source| hold(source, settings));
+        until_cancelled(cancel, restore.check(source, &send_progress)).await?;
+        let mut safety_backup = None;
+        if request.takes_safety_backup && !replaced.is_empty() {
+            let backup = take_safety_backup(settings, document, &replaced, &request.backup, cancel);
+            safety_backup = Some(until_cancelled(cancel, backup).await?);
+        }
+        // A scheduled backup of the half-restored forest would count as good.
+        let target = document
+            .content()
+            .spec
+            .backup_schedule()
+            .and_then(|_| open_target(settings, document.content()).ok());
+        let _target_marker = target.as_ref().map(|target| hold(target, settings));
+        let mut report = restore.run(source, &send_progress, cancel).await?;
         finish_restore(&nats, &mut report).await;
-        Ok(report)
+        Ok(RestoreReport { safety_backup, ..report })
     };
     Ok(block_on_with_signals(cancel, restore)?)
 }
 
-/// Opens a file of the repository on the share, or of the caller's if there is none. The caller checks its own digests.
+/// Keeps backups and retention out of `repository` until the result is dropped. A repository that is too full for the
+/// marker takes no backup either, so a restore proceeds without it.
+fn hold<'a>(repository: &'a WritableRepository, settings: &AgentSettings) -> Option<PendingBackup<'a>> {
+    PendingBackup::hold(
+        repository,
+        BackupId::at(Timestamp::now()),
+        &format!("a restore by {}", settings.node),
+    )
+    .ok()
+}
+
+/// Backs up the `streams` that the restore of `restored` is about to delete, and tells the caller the id at once.
+///
+/// # Errors
+/// Fails with `safety_backup_failed` unless the backup has all of the streams and their consumers.
+async fn take_safety_backup(
+    settings: &AgentSettings,
+    document: &TrustedDocument,
+    streams: &[String],
+    restored: &BackupId,
+    cancel: &CancellationToken,
+) -> Result<BackupId, Fault> {
+    let failure = |cause: String| {
+        let message =
+            format!("no stream was replaced, because the live streams could not be backed up first: {cause}");
+        Fault::new(Reason::SafetyBackupFailed, message)
+    };
+    let key = &node_key::load(settings)?;
+    let logins = steps::account_logins(settings);
+    let request =
+        BackupRequest { settings, document, key, logins, streams, progress: &send_progress, cancel };
+    let backup = match request.write_to_target(&BackupMode::BeforeRestore(restored.clone())).await {
+        Err(fault) if !cancel.is_cancelled() => return Err(failure(fault.message)),
+        result => result?.ok_or_else(interrupted_fault)?.backup,
+    };
+    let omitted: Vec<_> = backup.failed.iter().chain(&backup.skipped).map(ToString::to_string).collect();
+    if !omitted.is_empty() {
+        return Err(failure(format_name_list(&omitted)));
+    }
+    RpcCaller::notify(&RpcMessage::Warning(format!(
+        "the streams that are replaced are in backup {}",
+        backup.id
+    )));
+    Ok(backup.id)
+}
+
+/// Opens the repository at `location`, or returns `None` if the caller sends the files.
+fn open_location(
+    settings: &AgentSettings,
+    location: &SnapshotLocation,
+) -> Result<Option<WritableRepository>, Fault> {
+    match location {
+        SnapshotLocation::Caller => Ok(None),
+        SnapshotLocation::Share(forest) => open_share_repository(settings, forest).map(Some),
+        SnapshotLocation::Bucket(forest) => {
+            let bucket = require_document(settings)?.content().backup_bucket()?;
+            let bucket = bucket
+                .ok_or_else(|| Fault::new(Reason::BackupStorage, "this node knows no backup.to yet"))?;
+            open_bucket_repository(&bucket, forest).map(Some)
+        }
+    }
+}
+
+/// Opens a file of `repository`, or of the caller's if there is none. The caller checks its own digests.
 fn open_file(
-    repository: Option<&BackupRepository<BackupDirectory>>,
+    repository: Option<&WritableRepository>,
     caller: &RpcCaller,
     path: &str,
     digest: FileDigest,
@@ -211,7 +288,8 @@ pub(super) fn verify_snapshots(
     caller: &RpcCaller,
 ) -> Result<Vec<SnapshotVerification>, AgentCliCommandError> {
     let VerifySnapshots { snapshots, server_binary, scratch_dir } = request;
-    let source = &EncryptedSnapshots { snapshots, open_file: &|path, _| caller.open_file(path) };
+    let open_file = |path: &str, _| caller.open_file(path);
+    let source = &EncryptedSnapshots::new(snapshots, &open_file);
     let mut records = Vec::new();
     let mut results = Vec::new();
     for snapshot in source.snapshots {
@@ -229,10 +307,6 @@ pub(super) fn verify_snapshots(
     let verify = data::verify_snapshots(server_binary, scratch_dir, &records, source, &send_progress);
     results.extend(run_cancellable(&caller.cancel, verify)?);
     Ok(results)
-}
-
-fn has_backup_schedule(settings: &AgentSettings) -> bool {
-    require_document(settings).is_ok_and(|document| document.content().spec.backup_schedule().is_some())
 }
 
 /// Returns the signed document, which decides who can read the backup. An open forest has no key that is secret.
@@ -289,11 +363,7 @@ async fn until_cancelled<T>(
     cancel: &CancellationToken,
     future: impl Future<Output = Result<T, Fault>>,
 ) -> Result<T, Fault> {
-    cancel.run_until_cancelled(future).await.ok_or_else(interrupted)?
-}
-
-fn interrupted() -> Fault {
-    Fault::new(Reason::BackupInterrupted, "the command was interrupted, and has changed nothing")
+    cancel.run_until_cancelled(future).await.ok_or_else(interrupted_fault)?
 }
 
 fn to_reported(fault: &Fault) -> ReportedError {

@@ -105,7 +105,8 @@ fn serve(config: &Path, environment: &ProcessEnv) -> Result<(), AgentCliCommandE
             reply(request, declarations::await_streams(&unchecked()?, &request.0))
         }
         Request::ExportDeclarations(request) => reply(request, declarations::export(&unchecked()?, request)),
-        Request::BackUpToShare(request) => reply(request, backup::to_share(&*settings()?, request, &caller)),
+        Request::CheckBucket(request) => reply(request, backup::check_bucket(&unchecked()?, request)),
+        Request::BackUp(request) => reply(request, backup::to_target(&*settings()?, request, &caller)),
         Request::BackUpToCaller(request) => {
             reply(request, backup::to_caller(&*settings()?, request, &caller))
         }

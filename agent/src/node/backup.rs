@@ -17,7 +17,7 @@ const OVERDUE_MARGIN: Duration = Duration::from_mins(1);
 /// A node's record of the backups. It is on disk, so that a restart hides neither their age nor their loss.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct BackupHistory {
-    /// The instance of the forest to which the backups belong.
+    /// The instance of the forest to which the backups belong, followed by the URL of their bucket if they have one.
     instance: String,
     /// The time at which this node began to follow a schedule.
     followed_since: Timestamp,
@@ -46,7 +46,7 @@ impl BackupHistory {
         self.last_good_at
     }
 
-    /// Records what is on the share, which must have been read after the counter `acknowledgement`. Returns the start time
+    /// Records what is in the target, which must have been read after the counter `acknowledgement`. Returns the start time
     /// of the last good backup if that has just turned out to be lost.
     pub fn record(&mut self, latest: LatestBackups, acknowledgement: u64) -> Option<Timestamp> {
         if acknowledgement > self.acknowledgement {

@@ -297,7 +297,7 @@ impl SecretsSnapshot {
             version: Some(accepted.content().version()),
             has_interrupted_operation: accepted.has_interrupted_operation,
             suspends_nimsforest: authorized.is_some_and(ForestDocument::suspends_nimsforest),
-            clients: authorized.map(ForestDocument::clients).unwrap_or_default(),
+            clients: authorized.map(ForestDocument::served_clients).unwrap_or_default(),
             monitoring_from: authorized
                 .and_then(|content| content.spec.monitoring_from.clone())
                 .unwrap_or_default(),

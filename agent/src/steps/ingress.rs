@@ -145,14 +145,14 @@ impl IngressServerReconcileStep {
         };
         let mut clients = last_read.clients.clone();
         if clients.users.is_empty() {
-            return Ok(DesiredIngressServer::Stopped("no external users are configured"));
+            return Ok(DesiredIngressServer::Stopped(
+                "the forest has no external users, or is being recreated",
+            ));
         }
-        // Without HELD, a message that asks for no acknowledgement would vanish. A restore is the exception: it brings the
-        // stream, but only after the users have been applied.
+        // Without HELD, a message that asks for no acknowledgement would vanish.
         if EngineProperties::of(&self.settings).has_standby_server
             && observed.ingress.pid.is_none()
             && !observed.has_seen_holding_stream
-            && !observed.share.suspends_nimsforest()
         {
             return Err(ingress_fault("the ingress server starts once the holding stream HELD is available")
                 .with_remedy("wait for the active node to create it, and check `morpheus status FOREST`"));

@@ -12,14 +12,16 @@ use forest_core::account::{DEFAULT_ACCOUNT, GLOBAL_ACCOUNT, account_of};
 use forest_core::health::HealthCheckName;
 use forest_core::nats_monitor::{HealthzDetails, Jsz, Routez};
 use forest_core::registry::RegisteredNode;
-use forest_core::streams::{AssignedStreams, StreamInventory, StreamServerResponses, UnreadNode};
+use forest_core::streams::{
+    AssignedStreams, StreamInventory, StreamServerResponses, UnreadNode, is_mqtt_stream,
+};
 use forest_jetstream::api::BOOTSTRAP_STREAM;
 use forest_jetstream::client::NatsClient;
 use forest_jetstream::error::{NatsApiErrorKind, NatsRequestErrorCause, NatsServerRequestError};
 use forest_jetstream::monitor::{MonitoringClient, check_all_caught_up};
 use forest_jetstream::mover::{ReplicaMover, ReplicaMoverOptions};
 use forest_jetstream::observer::ClusterObserver;
-use forest_jetstream::{mqtt, quirks};
+use forest_jetstream::quirks;
 use futures::future::{BoxFuture, join_all};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -334,7 +336,7 @@ impl StreamInventoryGatherer {
     /// Counts, for each account, the ingress servers that have served one of its MQTT clients. The others need no consumer
     /// of retained messages yet.
     pub(super) async fn count_mqtt_servers(&self, inventory: &StreamInventory) -> BTreeMap<String, usize> {
-        let streams = inventory.streams.iter().filter(|stream| mqtt::is_mqtt_stream(&stream.name));
+        let streams = inventory.streams.iter().filter(|stream| is_mqtt_stream(&stream.name));
         let mut counts: BTreeMap<_, _> =
             streams.map(|stream| (account_of(&stream.name).to_owned(), 0)).collect();
         if counts.is_empty() {

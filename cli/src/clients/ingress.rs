@@ -95,9 +95,9 @@ pub(crate) async fn refresh_client_contexts(
     env: &EnvironmentVariables,
     ui: &Ui,
 ) {
-    let keyring =
-        ClientCredentialStore::for_forest(id, env).ok().filter(|keyring| !keyring.users().is_empty());
-    let Some(keyring) = keyring else { return };
+    // A user who logs in with a password needs only the CA.
+    let is_used = |keyring: &ClientCredentialStore| !keyring.users().is_empty() || keyring.ca_path().exists();
+    let Some(keyring) = ClientCredentialStore::for_forest(id, env).ok().filter(is_used) else { return };
     let refresh =
         async { LocatedForest::locate_live(provider, id).await?.write_client_contexts(&keyring).await };
     if let Err(error) = refresh.await {

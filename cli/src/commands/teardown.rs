@@ -64,11 +64,14 @@ impl TeardownArgs {
         }
         let backups = provider.registry_client().backups(id);
         let has_backups = backups.ids().is_ok_and(|ids| !ids.is_empty());
+        // The bucket is not asked, because a teardown must not wait for it.
+        let bucket =
+            provider.registry_client().read_signed(id).ok().and_then(|document| document.spec.backup?.to);
         // Without a home directory, this machine has no client keys.
         let keyring = ClientCredentialStore::for_forest(id, cx.env).ok();
         // A restore brings the users back, but no backup holds their private keys.
-        let keeps_user_keys =
-            has_backups && keyring.as_ref().is_some_and(|keyring| !keyring.users().is_empty());
+        let keeps_user_keys = (has_backups || bucket.is_some())
+            && keyring.as_ref().is_some_and(|keyring| !keyring.users().is_empty());
         let delete_client_keys = || match &keyring {
             Some(keyring) if !keeps_user_keys => keyring.delete_all(),
             _ => Ok(()),
@@ -114,6 +117,10 @@ impl TeardownArgs {
                 "its backups stay in {}; see `morpheus backup list {id}`",
                 backups.display_path("")
             ));
+        }
+        if let Some(url) = bucket {
+            report
+                .add_line(&format!("its bucket is unchanged; see `morpheus backup list {id} --from {url}`"));
         }
         if keeps_user_keys {
             report.add_line("its users' keys stay on this machine, because a restored forest accepts them");

@@ -36,7 +36,7 @@ pub mod teardown;
 use std::rc::Rc;
 
 use forest_core::id::NodeId;
-use forest_core::signed_document::{ForestDocument, OperationOutcome};
+use forest_core::signed_document::{ClosedPorts, ForestDocument, OperationOutcome};
 use forest_core::streams::{DataSafetyPlan, DataSafetyReport};
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -159,6 +159,7 @@ impl<'a> Executor<'a> {
         self.announced = plan.summary.streams.clone().unwrap_or_default();
         self.stage_binaries(plan).await?;
         let was_suspended = self.document.suspends_nimsforest();
+        let had_closed_ports = self.document.closed_ports() != ClosedPorts::None;
         self.sign_target(plan).await?;
         let mut baseline = None;
         for operation in &plan.operations {
@@ -184,6 +185,11 @@ impl<'a> Executor<'a> {
             let progress = &mut self.cx.ui.progress();
             let result = self.await_nimsforest(NimsforestGoal::Working, progress).await;
             result.inspect_err(|error| self.record_error(error))?;
+        }
+        if plan.operations.iter().any(|operation| operation.unfinished_restore().is_some())
+            || had_closed_ports && self.document.closed_ports() == ClosedPorts::None
+        {
+            self.await_clients_served().await.inspect_err(|error| self.record_error(error))?;
         }
         // A stopped forest cannot be read, and a restore replaces streams on purpose.
         let prevents_comparison =

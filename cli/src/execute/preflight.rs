@@ -56,7 +56,7 @@ summary.notes.push(note.to_owned());
                 }
                 Operation::RemoveNodes(removal) => self.check_removal(removal, registry).await?,
                 Operation::Rescue(lost) => _ = self.find_rescuer(lost).await?,
-                Operation::Task(task) => self.check_task(task, summary).await?,
+                Operation::Task(task) => self.check_task(task, document, summary).await?,
                 Operation::ApplySettings { changes_accounts: true, .. } => {
                     self.check_accounts(document).await?;
                 }

@@ -12,6 +12,7 @@ use crate::execute::Executor;
 use crate::observe::report::{describe_unhealthy_node, reports_transient_problem};
 use crate::observe::state::is_working_member;
 use crate::plan::Operation;
+use crate::plan::task::Task;
 use crate::transport::health_text::describe_root_cause;
 use crate::ui::progress::ProgressReporter;
 
@@ -97,7 +98,9 @@ impl Executor<'_> {
                 .for_each(|warning| self.cx.ui.print_info(&warning));
         }
         if changes_nodes
-            || operations.iter().any(|operation| matches!(operation, Operation::ApplySettings { .. }))
+            || operations.iter().any(|operation| {
+                matches!(operation, Operation::ApplySettings { .. } | Operation::Task(Task::Restore(_)))
+            })
         {
             refresh_client_contexts(forest.provider, &forest.record.id, self.cx.env, self.cx.ui).await;
         }

@@ -1,29 +1,35 @@
 //! Restores streams from a backup. A node plans and does the work. It gets the keys of the selected snapshots only, and
-//! reads their files from the share if they are there.
+//! reads their files from the share or from its forest's bucket if they are there.
 
 use std::rc::Rc;
+use std::time::Duration;
 
-use forest_core::backup::SnapshotFileKind;
+use forest_core::backup::{SnapshotFileKind, map_concurrently};
 use forest_core::binary::EngineKind;
 use forest_core::reason::Reason;
-use forest_core::rpc::{self, UnlockedSnapshot};
-use forest_core::signed_document::ForestLifecycleStatus;
+use forest_core::rpc::{self, SnapshotLocation, UnlockedSnapshot};
+use forest_core::signed_document::{ClosedPorts, ForestLifecycleStatus};
 use forest_core::size::format_bytes;
 use forest_core::streams::restore::{PlannedStreamRestore, StreamRestoreAction};
 use forest_core::streams::{HELD, format_count};
+use forest_core::wait::Poller;
 
 use crate::binaries::upgrade_check::node_server_version;
 use crate::error::CliError;
 use crate::execute::Executor;
 use crate::observe::backup::{BackupContentArgs, BackupSignerArg, OpenedBackup};
+use crate::observe::state::is_working_member;
 use crate::plan::summary::{ChangeAction, PlanSummary};
 use crate::plan::task::BackupRestore;
 use crate::sanitize;
 use crate::shell_quote::quote;
+use crate::transport::health_text::describe_root_cause;
 use crate::transport::rpc::RpcFileAccess;
 use crate::ui::pluralize;
 use crate::ui::progress::ProgressReporter;
 use crate::ui::table::render_table;
+
+const HEALTH_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 impl Executor<'_> {
     /// Adds each stream of `restore` to `summary`, or fails with the reasons why the forest cannot take them.
@@ -51,7 +57,7 @@ impl Executor<'_> {
             return self.check_snapshots(&backup).await;
         }
         let node = self.forest.select_working_node("restore the backup").await?;
-        let (request, files) = self.restore_request(restore, &backup);
+        let (request, files) = self.restore_request(restore, &backup).await;
         let plan = self.forest.call_with_files(&node, request, files, &mut self.cx.ui.progress()).await?;
         if !plan.blockers.is_empty() {
             let causes: Vec<_> = plan.blockers.iter().map(|blocker| sanitize::line(blocker)).collect();
@@ -80,25 +86,31 @@ impl Executor<'_> {
                 }
                 StreamRestoreAction::Create => summary.add(ChangeAction::Restore, name, contents),
                 StreamRestoreAction::Replace => {
-                    let detail =
-                        format!("{contents}; its current messages and consumers will be permanently deleted");
+                    let fate = match restore.takes_safety_backup {
+                        true => "backed up, and then deleted",
+                        false => "permanently deleted",
+                    };
+                    let detail = format!("{contents}; its current messages and consumers will be {fate}");
                     summary.add(ChangeAction::Replace, name, detail);
                     self.inputs.replaced_streams.push(stream.name.clone());
                 }
             }
+            for difference in &stream.live_differences {
+                summary.add(ChangeAction::Change, sanitize::line(&stream.name), sanitize::line(difference));
+            }
             summary.notes.extend(remarks(stream));
         }
-        self.results.tasks.restored = plan.streams;
+        self.results.tasks.restored.streams = plan.streams;
         Ok(())
     }
 
     /// Makes the checks that need no forest, before any machine is created.
     async fn check_snapshots(&self, backup: &OpenedBackup) -> Result<(), CliError> {
-        for snapshot in &backup.snapshots {
-            for kind in [SnapshotFileKind::Record, SnapshotFileKind::Archive] {
-                drop(backup.repository.open(&snapshot.stream.path(kind))?);
-            }
-        }
+        let files = backup.snapshots.iter().flat_map(|snapshot| {
+            [SnapshotFileKind::Record, SnapshotFileKind::Archive].map(|kind| snapshot.stream.path(kind))
+        });
+        let repository = &backup.repository;
+        map_concurrently(&files.collect::<Vec<_>>(), |path| repository.open(path).map(drop))?;
         let needed = backup.server_version();
         if let Some(quote) = self.inputs.order.as_ref().map(|order| order.quote())
             && quote.binaries.engine_kind == EngineKind::NatsServer
@@ -123,10 +135,19 @@ impl Executor<'_> {
     ) -> Result<(), CliError> {
         let backup = self.open_backup(restore)?;
         let forest = &self.document.forest;
+        if restore.closed_ports != ClosedPorts::None {
+            self.await_settings(progress).await?;
+        }
         let node = self.forest.select_working_node("restore the backup").await?;
-        let (planned, files) = self.restore_request(restore, &backup);
-        let request = rpc::Restore { planned, confirmed_replacements: self.inputs.replaced_streams.clone() };
-        let streams = self.forest.call_with_files(&node, request, files, progress).await?.streams;
+        let (planned, files) = self.restore_request(restore, &backup).await;
+        let request = rpc::Restore {
+            planned,
+            confirmed_replacements: self.inputs.replaced_streams.clone(),
+            backup: restore.backup.clone(),
+            takes_safety_backup: restore.takes_safety_backup,
+        };
+        let report = self.forest.call_with_files(&node, request, files, progress).await?;
+        let streams = &report.streams;
         let lines = &mut self.results.tasks.lines;
         let count = pluralize(streams.len(), "stream");
         lines.push(format!("restored {count} from backup {} into {forest}", restore.reference));
@@ -141,16 +162,22 @@ impl Executor<'_> {
             lines.push(render_table(&["stream", "action", "contents"], rows));
         }
         lines.extend(streams.iter().flat_map(remarks).map(|remark| format!("note:     {remark}")));
-        self.results.tasks.restored = streams;
+        lines.extend(report.safety_backup.iter().map(|id| {
+            format!(
+                "undo:     `morpheus backup restore {forest} --from {id} --overwrite` brings the replaced streams back; that \
+                 backup stays until you delete it"
+            )
+        }));
+        self.results.tasks.restored = report;
 
-        // A new forest takes its first scheduled backup before anything can be restored into it, and that backup would count
+        // A forest that was planted for the restore has already taken an empty scheduled backup, which would count
         // as the last good one for a whole interval. After a partial restore, however, `latest` must keep selecting the
         // backup that has the other streams.
         if self.document.spec.backup_schedule().is_some()
             && self.document.instance != backup.manifest.backup.instance
             && restore.streams.is_empty()
         {
-            let request = rpc::BackUpToShare { streams: Vec::new(), full: false };
+            let request = rpc::BackUp { streams: Vec::new(), full: false };
             let result = self.forest.call(&node, request, &mut self.cx.ui.progress()).await;
             let result = result
                 .and_then(|new| new.backup.incompleteness().map_or(Ok(new.backup.id), |err| Err(err.into())));
@@ -162,6 +189,30 @@ sanitize::line(&err.message)),
 });
         }
         Ok(())
+    }
+
+    /// Waits until the ports that a restore has closed are open, and until the nodes that respond are healthy.
+    pub(super) async fn await_clients_served(&self) -> Result<(), CliError> {
+        let progress = &mut self.cx.ui.progress();
+        self.await_settings(progress).await?;
+        let poller = Poller::new(self.restart_timeout(), HEALTH_POLL_INTERVAL);
+        loop {
+            let reports = self.forest.health_reports().await;
+            let Some(failing) = reports.iter().flatten().find(|report| !is_working_member(report)) else {
+                return Ok(());
+            };
+            let message = format!(
+                "the restore has ended, but {} is unhealthy: {}; run `morpheus doctor {}`",
+                failing.node_id,
+                describe_root_cause(failing),
+                self.document.forest
+            );
+            poller.pause_or(CliError::new(Reason::NotHealthy, sanitize::line(&message))).await?;
+        }
+    }
+
+    async fn await_settings(&self, progress: &mut ProgressReporter) -> Result<(), CliError> {
+        self.apply_settings(None, false, false, false, progress).await
     }
 
     /// Opens the backup, or names the key or the directory that this machine lacks.
@@ -200,6 +251,7 @@ sanitize::line(&err.message)),
         words.extend(restore.signer.iter().map(|key| format!("--signer {key}")));
         words.extend(restore.accept_revoked.then(|| "--accept-revoked".to_owned()));
         words.extend(restore.overwrite.then(|| "--overwrite".to_owned()));
+        words.extend((!restore.takes_safety_backup).then(|| "--no-safety-backup".to_owned()));
         format!(
             "\nnext: adapt and run `{}`, or give up with `morpheus repair {forest} --cancel`",
             words.join(" ")
@@ -212,24 +264,44 @@ sanitize::line(&err.message)),
         self.runs_nimsforest() && is_own_backup && restore.streams.is_empty()
     }
 
-    fn restore_request<'b>(
+    /// Returns where the node reads the files of `backup`. This machine sends them unless the node can read them itself.
+    async fn snapshot_location(&self, backup: &OpenedBackup) -> SnapshotLocation {
+        let owner = backup.repository.forest().clone();
+        if self.share().backups(&owner).display_path("") == backup.repository.display_path("") {
+            return SnapshotLocation::Share(owner);
+        }
+        let own = self.document.backup_bucket().ok().flatten();
+        let is_own_bucket = own
+            .zip(backup.bucket.as_ref())
+            .is_some_and(|(own, used)| own.url == used.url && own.endpoint == used.endpoint);
+        // The credentials of a recreated forest may have been revoked since its backup.
+        match is_own_bucket && self.check_bucket(&self.document, true).await.is_ok() {
+            true => SnapshotLocation::Bucket(owner),
+            false => SnapshotLocation::Caller,
+        }
+    }
+
+    async fn restore_request<'b>(
         &self,
         restore: &BackupRestore,
         backup: &'b OpenedBackup,
     ) -> (rpc::PlanRestore, RpcFileAccess<'b>) {
         let OpenedBackup { repository, snapshots, .. } = backup;
-        let owner = repository.forest();
-        let is_on_share = self.share().backups(owner).display_path("") == repository.display_path("");
+        let location = self.snapshot_location(backup).await;
+        let files = match location {
+            SnapshotLocation::Caller => RpcFileAccess::Read(repository, snapshots),
+            _ => RpcFileAccess::None,
+        };
         let is_restored = |snapshot: &&UnlockedSnapshot| {
             snapshot.stream.name != HELD || !self.keeps_holding_stream(restore, backup)
         };
         let request = rpc::PlanRestore {
             snapshots: snapshots.iter().filter(is_restored).cloned().collect(),
-            on_share_of: is_on_share.then(|| owner.clone()),
+            location,
             overwrite: restore.overwrite,
             resume: restore.is_resumed,
         };
-        (request, if is_on_share { RpcFileAccess::None } else { RpcFileAccess::Read(repository, snapshots) })
+        (request, files)
     }
 }
 

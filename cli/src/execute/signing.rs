@@ -41,7 +41,6 @@ impl Executor<'_> {
             target.counter = self.document.counter;
             let listed = target.spec.operator_keys();
             target.operators = if listed.is_empty() { self.document.operators.clone() } else { listed };
-            target.root.clone_from(&self.document.root);
         } else {
             // A successor of a replayed document would bring back the users and operators that were removed since.
             self.forest.refresh_signed_document().await?;
@@ -197,7 +196,7 @@ change(document);
         record::publish_status(self.share(), &self.forest.record, &self.document, location)
     }
 
-    /// Locks a new forest and publishes its root CA. The forest exists only once the registry names it, so an
+    /// Locks a new forest and publishes its first document. The forest exists only once the registry names it, so an
     /// interruption before that leaves nothing to resume.
     async fn create_document(&mut self) -> Result<(), CliError> {
         let id = &self.forest.record.id;
@@ -241,6 +240,7 @@ change(document);
             updated_at: now,
             accepts_data_loss: self.options.safety.accept_data_loss,
             suspends_nimsforest: false,
+            restore: None,
             stage: String::new(),
             remaining: Vec::new(),
             error: None,

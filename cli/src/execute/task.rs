@@ -2,14 +2,16 @@
 
 use std::time::Duration;
 
+use forest_core::backup::StoragePermissions;
 use forest_core::id::ForestId;
 use forest_core::output::PromoteOutput;
 use forest_core::reason::Reason;
 use forest_core::rpc;
+use forest_core::signed_document::{ForestDocument, ForestLifecycleStatus};
 use forest_core::spec::MachineProviderKind;
 use forest_core::streams::BalancePlan;
 use forest_core::streams::declared::RemovedDeclaration;
-use forest_core::streams::restore::PlannedStreamRestore;
+use forest_core::streams::restore::RestoreReport;
 use forest_core::streams::verification::{StreamVerification, VerificationReport};
 use futures::future::try_join_all;
 
@@ -37,7 +39,7 @@ pub(crate) struct TaskResults {
     pub(crate) repairs: Vec<StreamVerification>,
     pub(crate) ca_bundle: Option<ClientCaBundleReport>,
     /// The streams of a restore as they are planned, and afterwards as they were restored.
-    pub(crate) restored: Vec<PlannedStreamRestore>,
+    pub(crate) restored: RestoreReport,
 }
 
 impl Executor<'_> {
@@ -45,6 +47,7 @@ impl Executor<'_> {
     pub(super) async fn check_task(
         &mut self,
         task: &Task,
+        target: &ForestDocument,
         summary: &mut PlanSummary,
     ) -> Result<(), CliError> {
         match task {
@@ -54,6 +57,10 @@ impl Executor<'_> {
                 Err(unmanaged_share_accounts_error(&self.document.forest))
             }
             Task::RotateShareAccounts => self.forest.all_targets().map(drop),
+            // Wrong credentials must not replace working ones. A new forest has no node to ask yet.
+            Task::CheckBucket if self.forest.record.status != ForestLifecycleStatus::Provisioning => {
+                self.check_bucket(target, self.options.safety.dry_run).await.map(drop)
+            }
             Task::Restore(restore) => self.check_restore(restore, summary).await,
             _ => Ok(()),
         }
@@ -99,6 +106,18 @@ impl Executor<'_> {
                 }
                 self.results.add_outcomes(outcomes, "pass")?;
             }
+            Task::CheckBucket => {
+                if self
+                    .check_bucket(&self.document, false)
+                    .await?
+                    .is_some_and(|permissions| !permissions.can_delete)
+                {
+                    self.results.tasks.lines.push(format!(
+                        "note:     the nodes cannot delete backups, so run `morpheus backup delete {} --expired` from time to time",
+                        self.document.forest
+                    ));
+                }
+            }
             Task::Restore(restore) => self.restore(restore, progress).await?,
             Task::LockOut(node) => self.resume_lockout(node, progress).await?,
             Task::Stop(_) => {
@@ -109,6 +128,21 @@ impl Executor<'_> {
             }
         }
         Ok(())
+    }
+
+    /// Has a node test the bucket of `document`, if that has one. Returns its permissions unless the test `is_read_only`.
+    pub(super) async fn check_bucket(
+        &self,
+        document: &ForestDocument,
+        is_read_only: bool,
+    ) -> Result<Option<StoragePermissions>, CliError> {
+        let Some(bucket) = document.backup_bucket()? else { return Ok(None) };
+        let node = self.forest.select_working_node("test the bucket").await?;
+        let progress = &mut self.cx.ui.progress();
+        progress.set_status(node.as_str(), "testing the bucket");
+        let result = self.forest.call(&node, rpc::CheckBucket { bucket, is_read_only }, progress).await;
+        progress.clear();
+        result
     }
 
     /// Has one node change the streams, and waits until a client of any node that responds can reach them.

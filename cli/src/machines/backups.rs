@@ -47,7 +47,10 @@ pub(crate) fn find_backup_share(
     }
     let Some(client) = open_configured_registry(cx)? else {
         return local_share.ok_or_else(|| {
-            CliError::new(Reason::BackupUnknown, "no share is configured; pass a directory with --from")
+            CliError::new(
+                Reason::BackupUnknown,
+                "no share is configured; pass a directory or an s3:// URL with --from",
+            )
         });
     };
     if let Some(local) = local_share

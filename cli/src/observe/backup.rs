@@ -1,12 +1,13 @@
 //! Resolves `--from` to a verified backup, and decrypts the keys of its snapshots.
 
+pub(crate) mod location;
+
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
 use clap::Args;
 use forest_core::backup::{
-    BackupAuthor, BackupDirectory, BackupError, BackupId, BackupIdentity, BackupManifest, BackupRepository,
-    BackupStorage, BackupTrust, VerifiedBackup,
+    BackupAuthor, BackupError, BackupId, BackupIdentity, BackupManifest, BackupRepository, BackupTrust,
+    BucketAccess, VerifiedBackup,
 };
 use forest_core::health::HealthStatus;
 use forest_core::id::ForestId;
@@ -17,6 +18,7 @@ use forest_core::signed_document::{ForestDocument, OperatorPublicKey, StatementA
 use forest_core::version::{MIN_SUPPORTED_VERSION, NatsVersion};
 use jiff::Timestamp;
 
+use self::location::BackupLocation;
 use crate::config::operator_key;
 use crate::error::CliError;
 use crate::machines::backups::find_backup_share;
@@ -59,6 +61,8 @@ pub struct BackupSignerArg {
 /// A backup that the operator is able to read.
 pub(crate) struct OpenedBackup {
     pub(crate) repository: BackupRepository,
+    /// The bucket that holds the repository, if one does.
+    pub(crate) bucket: Option<BucketAccess>,
     pub(crate) manifest: BackupManifest,
     author: BackupAuthor,
     pub(crate) trust: BackupTrust,
@@ -80,11 +84,8 @@ impl OpenedBackup {
         content: &BackupContentArgs,
         cx: &CliCommandContext<'_>,
     ) -> Result<Self, CliError> {
-        let on_share = parse_share_reference(forest, from);
-        let (repository, id) = match &on_share {
-            Some((owner, id)) => (find_backup_share(owner, id.as_ref(), cx)?.backups(owner), id.clone()),
-            None => open_path(forest, Path::new(from))?,
-        };
+        let BackupLocation { repository, bucket, id, is_explicit } =
+            BackupLocation::resolve(forest, from, cx)?;
         let trust = load_trust(&repository, content.signer.key.as_ref(), cx)?;
         let mut ignored = Vec::new();
         let VerifiedBackup { manifest, author } = match id {
@@ -111,11 +112,11 @@ impl OpenedBackup {
             Ok(UnlockedSnapshot { stream: stream.clone(), key })
         });
         let snapshots = unlocked.collect::<Result<_, BackupError>>()?;
-        let reference = match on_share {
-            Some((owner, _)) => format!("{owner}/{id}"),
-            None => repository.display_path(&id.manifest_path()),
+        let reference = match is_explicit {
+            false => format!("{}/{id}", repository.forest()),
+            true => repository.display_path(&id.manifest_path()),
         };
-        Ok(Self { repository, manifest, author, trust, ignored, identities, snapshots, reference })
+        Ok(Self { repository, bucket, manifest, author, trust, ignored, identities, snapshots, reference })
     }
 
     /// Fails if `document` has revoked the node that took the backup.
@@ -180,9 +181,9 @@ pub(crate) fn load_trust(
     Ok(trust)
 }
 
-/// Reports a forged or damaged manifest on the share that is newer than the last usable backup.
+/// Reports a forged or damaged manifest that is newer than the last usable backup.
 pub(crate) fn find_rejected_manifest(share: &RegistryClient, forest: &ForestId) -> Option<DoctorFinding> {
-    let repository = share.backups(forest);
+    let repository = BackupLocation::target(share, forest).ok()?.repository;
     let ids = repository.ids().ok().filter(|ids| !ids.is_empty())?;
     let document = share.read_signed(forest).ok().filter(|document| document.open_key.is_none())?;
     let trust = BackupTrust::of(&document);
@@ -197,7 +198,7 @@ pub(crate) fn find_rejected_manifest(share: &RegistryClient, forest: &ForestId) 
                     reason: Some(err.reason.into()),
                     message: sanitize::line(&err.message),
                     next: format!(
-                        "find out who changed the share; `morpheus backup list {forest}` shows the usable backups"
+                        "find out who changed the backups; `morpheus backup list {forest}` shows the usable backups"
                     ),
                 });
             }
@@ -205,61 +206,6 @@ pub(crate) fn find_rejected_manifest(share: &RegistryClient, forest: &ForestId) 
         }
     }
     None
-}
-
-/// Parses `ID`, `latest`, `FOREST/ID` or `FOREST/latest`. Anything else is a path.
-fn parse_share_reference(forest: &ForestId, text: &str) -> Option<(ForestId, Option<BackupId>)> {
-    let (owner, name) = text.split_once('/').unwrap_or((forest.as_str(), text));
-    let id = if name == LATEST { None } else { Some(name.parse().ok()?) };
-    Some((owner.parse().ok()?, id))
-}
-
-/// Opens the repository in the directory `dir`, or else the one on the share.
-pub(crate) fn open_repository(
-    forest: &ForestId,
-    dir: Option<&Path>,
-    cx: &CliCommandContext<'_>,
-) -> Result<BackupRepository, CliError> {
-    let Some(dir) = dir else { return Ok(find_backup_share(forest, None, cx)?.backups(forest)) };
-    let (repository, _) = open_path(forest, dir)?;
-    if repository.forest() != forest {
-        let message =
-            format!("{} holds the backups of {}, not of {forest}", dir.display(), repository.forest());
-        return Err(CliError::new(Reason::BackupUnknown, message));
-    }
-    Ok(repository)
-}
-
-/// Opens a manifest, a repository, or the directory of `--to`. Of the latter it takes the repository of `forest`, or else
-/// the only one.
-fn open_path(forest: &ForestId, given: &Path) -> Result<(BackupRepository, Option<BackupId>), CliError> {
-    let unknown = || {
-        let message =
-            format!("{} is neither the id of a backup nor a path with backups of {forest}", given.display());
-        CliError::from(BackupError::new(Reason::BackupUnknown, message))
-    };
-    let path = given.canonicalize().map_err(|_| unknown())?;
-    if path.is_file() {
-        let id = path.file_stem().and_then(|stem| stem.to_str()?.parse().ok()).ok_or_else(unknown)?;
-        return Ok((path.parent().and_then(repository_at).ok_or_else(unknown)?, Some(id)));
-    }
-    if let Some(repository) = repository_at(&path.join(forest.as_str())).or_else(|| repository_at(&path)) {
-        return Ok((repository, None));
-    }
-    let entries = path.read_dir().map_err(|err| CliError::local_io("list", &path, &err))?;
-    let mut repositories = entries.flatten().filter_map(|entry| repository_at(&entry.path()));
-    match (repositories.next(), repositories.next()) {
-        (Some(only), None) => Ok((only, None)),
-        _ => Err(unknown()),
-    }
-}
-
-/// Returns the repository at `path`, which is named after its forest, if it has a backup.
-fn repository_at(path: &Path) -> Option<BackupRepository> {
-    let forest: ForestId = path.file_name()?.to_str()?.parse().ok()?;
-    let storage: Arc<dyn BackupStorage> = Arc::new(BackupDirectory::at(path.parent()?).ok()?);
-    let repository = BackupRepository::in_directory(storage, &forest);
-    repository.ids().is_ok_and(|ids| !ids.is_empty()).then_some(repository)
 }
 
 pub(crate) fn require_backup(repository: &BackupRepository, id: &BackupId) -> Result<(), BackupError> {
@@ -273,7 +219,8 @@ pub(crate) fn require_backup(repository: &BackupRepository, id: &BackupId) -> Re
 }
 
 /// Returns the newest backup that has all `streams`, or without such a selection the newest that covers the whole forest.
-/// An empty backup is the last resort, because a forest that was planted again takes one before it is restored.
+/// An empty backup is the last resort, because a forest that was planted again takes one before it is restored. A safety
+/// backup is never chosen, because it holds what the operator wanted to replace.
 ///
 /// Forged and damaged manifests are added to `ignored`. The key of a node that has left can sign any date, so the
 /// operator must choose between its backup and an earlier one by a member.
@@ -287,6 +234,7 @@ fn find_latest(
     let mut last_resort: Option<VerifiedBackup> = None;
     for id in repository.ids()? {
         let found = match repository.verified(&id, trust) {
+            Ok(found) if found.manifest.backup.before_restore_of.is_some() => continue,
             Ok(found) => found,
             Err(_) if by_non_member.is_some() => continue,
             Err(err) if err.is_rejection() => {
@@ -326,7 +274,7 @@ fn find_latest(
                 return err.clone().into();
             }
             let message = format!(
-                "there are no backups in {}; pass a directory of backups with --from, or take one with \
+                "there are no backups in {}; pass a directory or an s3:// URL with --from, or take one with \
              `morpheus backup create {}`",
                 repository.display_path(""),
                 repository.forest()
@@ -369,22 +317,4 @@ fn require_matching_key(manifest: &BackupManifest, identities: &[BackupIdentity]
         own.join(", ")
     );
     Err(BackupError::new(Reason::BackupKey, message))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn backup_reference_names_the_share_only_if_it_ends_in_an_id_or_latest() {
-        let parse = |text| {
-            let reference = parse_share_reference(&"grove".parse().unwrap(), text);
-            reference.map(|(forest, id)| (forest.to_string(), id.is_some()))
-        };
-        assert_eq!(parse("latest"), Some(("grove".to_owned(), false)));
-        assert_eq!(parse("elm/20261227-071728-123"), Some(("elm".to_owned(), true)));
-        for path in ["./latest", "/latest", "backups", "elm/20261227-071728-123.json", "a/elm/latest"] {
-            assert_eq!(parse(path), None, "{path}");
-        }
-    }
 }

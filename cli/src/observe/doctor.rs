@@ -245,7 +245,7 @@ impl ObservedForestState<'_> {
             status: HealthStatus::Warn,
             nodes: Vec::new(),
             reason: Some(Reason::BackupLost.into()),
-            message: sanitize::line(&format!("the backup of {time} has disappeared from the share")),
+            message: sanitize::line(&format!("the backup of {time} has disappeared")),
             next: self.remedy(Reason::BackupLost),
         })
     }

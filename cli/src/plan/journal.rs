@@ -40,6 +40,7 @@ pub(crate) fn resumable(document: &ForestDocument) -> impl Iterator<Item = Opera
 fn set_remaining(record: &mut OperationRecord, operations: &[Operation], outcome: OperationOutcome) {
     record.remaining = operations.iter().map(|operation| json!(operation)).collect();
     record.suspends_nimsforest = operations.iter().any(Operation::suspends_nimsforest);
+    record.restore = operations.iter().find_map(Operation::unfinished_restore);
     record.stage = operations.first().map(Operation::stage).unwrap_or_default();
     record.outcome = operations.is_empty().then_some(outcome);
 }

@@ -3,7 +3,7 @@
 
 use forest_core::engine_files::EngineFiles;
 use forest_core::id::NodeId;
-
+use forest_core::signed_document::UnfinishedRestore;
 use forest_core::version::NatsVersion;
 use serde::{Deserialize, Serialize};
 
@@ -140,6 +140,12 @@ impl Operation {
     /// Returns whether NimsForest must be stopped until the operation has finished, if the forest has that engine.
     pub(crate) fn suspends_nimsforest(&self) -> bool {
         matches!(self, Self::Task(task) if task.changes_nimsforest_streams())
+    }
+
+    /// Returns what the agents must know until the operation has finished, if it is a restore.
+    pub(crate) fn unfinished_restore(&self) -> Option<UnfinishedRestore> {
+        let Self::Task(Task::Restore(restore)) = self else { return None };
+        Some(UnfinishedRestore { backup: restore.backup.clone(), closed_ports: restore.closed_ports })
     }
 
     /// Describes the operation as the stage of a command, such as `restarting grove-node-2`.

@@ -246,7 +246,7 @@ impl Planner<'_> {
 
 /// Returns whether the ingress server of the node that sent `report` has the users of `document`.
 pub(crate) fn has_loaded_clients(report: &HealthReport, document: &ForestDocument) -> bool {
-    let clients = document.clients();
+    let clients = document.served_clients();
     let expected_digest = (!clients.users.is_empty()).then(|| clients.digest());
     report.ingress.as_ref().map(|ingress| &ingress.users_digest) == expected_digest.as_ref()
 }
@@ -299,6 +299,7 @@ pub(super) fn describe_difference(
 ) -> PlannedChange {
     let unset = match key.as_str() {
         "backup.every" => "(no scheduled backups)",
+        "backup.to" => "(the share)",
         "clients.local_users" => "(every user)",
         _ => "(default)",
     };

@@ -7,7 +7,8 @@ use forest_core::binary::EngineKind;
 use forest_core::health::NimsforestRole;
 use forest_core::id::NodeId;
 use forest_core::reason::Reason;
-use forest_core::signed_document::OperatorPublicKey;
+use forest_core::signed_document::{ClosedPorts, OperatorPublicKey};
+use forest_core::spec::ClientProtocol;
 use forest_core::streams::declared::RemovedDeclaration;
 use forest_core::streams::sequence_gap::SequenceGap;
 use forest_core::streams::{ServerOperation, format_name_list, selects_nimsforest_stream};
@@ -15,9 +16,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::error::CliError;
 use crate::observe::doctor::root_ca::is_ca_used_by_clients;
-use crate::observe::state::node_names;
+use crate::observe::state::{ObservedForest, node_names};
 use crate::plan::summary::{ChangeAction, PlannedChange};
-use crate::plan::{Operation, Planner, journal};
+use crate::plan::{Operation, Planner, Target, journal};
 use crate::sanitize;
 
 /// An operation that is not derived from the target.
@@ -42,6 +43,8 @@ pub(crate) enum Task {
     SwitchRoot,
     /// Gives each node a new account for the share.
     RotateShareAccounts,
+    /// Tests the bucket of `backup.to` from a node.
+    CheckBucket,
     Restore(BackupRestore),
     /// Removes this node, whose key the signed document has revoked.
     LockOut(NodeId),
@@ -64,6 +67,9 @@ pub(crate) struct BackupRestore {
     /// Whether the operator has consented to a backup by a revoked node.
     pub(crate) accept_revoked: bool,
     pub(crate) overwrite: bool,
+    /// Whether the streams that are replaced are backed up first.
+    pub(crate) takes_safety_backup: bool,
+    pub(crate) closed_ports: ClosedPorts,
     /// Whether the streams stay that an interrupted run has restored. The planner decides this.
     pub(crate) is_resumed: bool,
 }
@@ -104,6 +110,7 @@ impl Task {
             Self::PinOperators => "pinning the operator keys".to_owned(),
             Self::SwitchRoot => "switching to the new root CA".to_owned(),
             Self::RotateShareAccounts => "rotating the share accounts".to_owned(),
+            Self::CheckBucket => "testing the bucket of the backups".to_owned(),
             Self::Restore(restore) => format!("restoring backup {}", restore.backup),
             Self::LockOut(node) => format!("locking out {node}"),
             Self::Stop(_) => "stopping the forest".to_owned(),
@@ -138,11 +145,15 @@ impl Task {
     /// deleted a stream, but its backup may be gone permanently.
     pub(crate) fn stays_unfinished_after(&self, error: &CliError) -> bool {
         match self {
-            // The snapshots are checked before the first stream is touched.
-            Self::Restore(restore) => restore.is_resumed || error.reason != Reason::BackupCorrupt,
+            // Both errors come before the first stream is touched. A recreated forest must not open without its streams.
+            Self::Restore(restore) => {
+                restore.is_resumed
+                    || restore.closed_ports == ClosedPorts::All
+                    || ![Reason::BackupCorrupt, Reason::SafetyBackupFailed].contains(&error.reason)
+            }
             // Only the record still knows what was to be deleted. Anything else is found by the next `apply`.
             Self::ApplyDeclarations(removed) => removed.iter().any(|removal| removal.key().is_some()),
-            Self::PassVariables(_) | Self::SwitchRoot => true,
+            Self::PassVariables(_) | Self::SwitchRoot | Self::CheckBucket => true,
             Self::RotateShareAccounts | Self::AdvanceStream(_) => error.reason != Reason::NotSupported,
             _ => false,
         }
@@ -167,6 +178,22 @@ pub(crate) fn describe_gap_obstacle(gap: &SequenceGap) -> Option<String> {
         format_name_list(&gap.consumers),
         gap.obstacle.as_ref()?
     )))
+}
+
+impl Target {
+    /// Has a node test the bucket of the backups if that or its credentials change, or if an earlier test has not passed.
+    pub(crate) fn check_changed_bucket(&mut self, observed: &ObservedForest) {
+        let is_untested = journal::resumable(&observed.document)
+            .any(|operation| operation == Operation::Task(Task::CheckBucket));
+        if self.document.membership.is_none() {
+            self.summary.notes.push(
+                "morpheus cannot test the bucket from a node; run `sudo forest-agent backup create` on one"
+                    .to_owned(),
+            );
+        } else if is_untested || self.document.backup_bucket() != observed.document.backup_bucket() {
+            self.tasks.push(Task::CheckBucket);
+        }
+    }
 }
 
 impl Planner<'_> {
@@ -196,12 +223,10 @@ impl Planner<'_> {
                         "each node gets a new one, and its old one is revoked",
                     );
                 }
-                Task::Restore(restore) => {
-                    self.require_no_other_restore()?;
-                    restore.is_resumed = self.inherited.iter().any(|operation| {
-                        matches!(operation, Operation::Task(Task::Restore(earlier)) if earlier.backup == restore.backup)
-                    });
+                Task::CheckBucket => {
+                    self.describe(ChangeAction::Change, "backup.to", "a node tests the bucket")
                 }
+                Task::Restore(restore) => self.plan_restore(restore)?,
                 Task::LockOut(node) => {
                     self.plan.summary.changes.push(describe_lockout(node));
                 }
@@ -220,6 +245,23 @@ impl Planner<'_> {
                 );
             }
             self.plan.operations.push(Operation::Task(task));
+        }
+        Ok(())
+    }
+
+    /// Makes `restore` continue the one that it takes over, and describes its effect on clients.
+    fn plan_restore(&mut self, restore: &mut BackupRestore) -> Result<(), CliError> {
+        self.require_no_other_restore()?;
+        for operation in &self.inherited {
+            if let Operation::Task(Task::Restore(earlier)) = operation {
+                restore.is_resumed |= earlier.backup == restore.backup;
+                restore.closed_ports = restore.closed_ports.max(earlier.closed_ports);
+            }
+        }
+        let clients = self.plan.document.clients();
+        if restore.closed_ports == ClosedPorts::Mqtt && clients.accepts(ClientProtocol::Mqtt) {
+            let detail = "before and after the restore, during which MQTT clients are refused; other external clients reconnect";
+            self.describe(ChangeAction::Restart, "ingress servers", detail);
         }
         Ok(())
     }

@@ -3,12 +3,13 @@
 //! The node may be compromised. Its messages are therefore bounded and sanitized. It can write only the files of the
 //! backup that it was asked for, and read only those of the snapshots that it was asked to restore.
 
+use std::collections::BTreeMap;
 use std::fs::File;
-use std::io::{self, Write as _};
+use std::io::{self, Write};
 use std::process::Stdio;
 use std::sync::mpsc::{self, Receiver, SyncSender};
 
-use forest_core::backup::{BackupError, BackupRepository, FileDigest, PendingBackup, ReserveKeepingFile};
+use forest_core::backup::{BackupError, BackupRepository, FileDigest, PendingBackup};
 use forest_core::output::ReportedError;
 use forest_core::reason::Reason;
 use forest_core::rpc::{self, AgentRequest, AnyAgentRequest, RpcFileWriter, RpcMessage, UnlockedSnapshot};
@@ -179,7 +180,8 @@ async fn receive_messages(
 ) -> Result<Vec<u8>, RpcFailure> {
     let violation = || RpcFailure::Connection(io::ErrorKind::InvalidData.into());
     let write_error = |err: io::Error| CliError::from(BackupError::io("write", "the backup", &err));
-    let mut file: Option<ReserveKeepingFile> = None;
+    let mut file: Option<Box<dyn Write + Send>> = None;
+    let mut readable_files: Option<BTreeMap<String, FileDigest>> = None;
     let mut note_bytes = 0;
     while note_bytes < MAX_NOTE_BYTES {
         let mut line = Vec::new();
@@ -207,8 +209,10 @@ async fn receive_messages(
             RpcMessage::EndOfFile => file.take().ok_or_else(violation)?.flush().map_err(write_error)?,
             RpcMessage::ReadFile(path) => {
                 let RpcFileAccess::Read(repository, snapshots) = files else { return Err(violation()) };
-                let mut allowed = snapshots.iter().flat_map(|snapshot| snapshot.stream.files());
-                let (_, digest) = allowed.find(|(allowed, _)| *allowed == path).ok_or_else(violation)?;
+                let allowed = readable_files.get_or_insert_with(|| {
+                    snapshots.iter().flat_map(|snapshot| snapshot.stream.files()).collect()
+                });
+                let digest = *allowed.get(&path).ok_or_else(violation)?;
                 let requested = RequestedFile { repository: repository.clone(), path, digest };
                 requested_files.try_send(requested).map_err(|_| violation())?;
             }

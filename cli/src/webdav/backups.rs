@@ -1,15 +1,15 @@
 //! Backup storage on a WebDAV server, from which morpheus lists, verifies and deletes backups.
 
-use std::io::{self, Cursor, Read};
+use std::io::{self, Read};
 use std::sync::Arc;
 
 use backon::{BlockingRetryable as _, ExponentialBuilder};
-use forest_core::backup::BackupStorage;
+use forest_core::backup::{BackupStorage, RangeReader};
 use forest_core::registry::{DirectoryStorage as _, RegistryBackendError, RegistryBackendErrorKind};
 
 use super::WebDavBackend;
 
-/// Number of bytes per request. Reading in ranges keeps the usual timeout, and lets a failed request be repeated.
+/// Number of bytes per request.
 const RANGE_BYTES: u64 = 1 << 20;
 
 /// The registry's directory on a WebDAV server, as a storage of backups.
@@ -25,14 +25,13 @@ impl BackupStorage for WebDavBackupStorage {
     }
 
     fn open(&self, path: &str) -> io::Result<Box<dyn Read + Send>> {
-        let mut reader = RangeReader {
-            backend: Arc::clone(&self.0),
-            path: path.to_owned(),
-            range: Cursor::default(),
-            offset: 0,
+        let (backend, path) = (Arc::clone(&self.0), path.to_owned());
+        let fetch_range = move |offset| {
+            let fetch = || backend.read_range(&path, offset, RANGE_BYTES);
+            let is_transient = |err: &RegistryBackendError| err.kind == RegistryBackendErrorKind::Ambiguous;
+            fetch.retry(ExponentialBuilder::default()).when(is_transient).call().map_err(to_io_error)
         };
-        reader.fetch_next_range()?;
-        Ok(Box::new(reader))
+        Ok(Box::new(RangeReader::open(RANGE_BYTES, fetch_range)?))
     }
 
     fn remove_file(&self, path: &str) -> io::Result<()> {
@@ -41,36 +40,6 @@ impl BackupStorage for WebDavBackupStorage {
 
     fn remove_empty_dir(&self, path: &str) -> io::Result<()> {
         self.0.rmdir(path).map_err(to_io_error)
-    }
-}
-
-struct RangeReader {
-    backend: Arc<WebDavBackend>,
-    path: String,
-    range: Cursor<Vec<u8>>,
-    /// The position in the file at which the next range starts.
-    offset: u64,
-}
-
-impl RangeReader {
-    fn fetch_next_range(&mut self) -> io::Result<()> {
-        let fetch = || self.backend.read_range(&self.path, self.offset, RANGE_BYTES);
-        let is_transient = |err: &RegistryBackendError| err.kind == RegistryBackendErrorKind::Ambiguous;
-        let bytes =
-            fetch.retry(ExponentialBuilder::default()).when(is_transient).call().map_err(to_io_error)?;
-        self.offset += bytes.len() as u64;
-        self.range = Cursor::new(bytes);
-        Ok(())
-    }
-}
-
-impl Read for RangeReader {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        // A shorter range is the last one.
-        if self.range.position() == RANGE_BYTES {
-            self.fetch_next_range()?;
-        }
-        self.range.read(buffer)
     }
 }
 

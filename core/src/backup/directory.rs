@@ -1,16 +1,19 @@
 //! Backup storage in a directory of a file system, such as the mounted share. No operation follows a symbolic link below
 //! that directory.
+//!
+//! Agents run as root, and the operator who reads and deletes their backups may not. So a new file gets the owner and
+//! group of its directory, and is open to whoever may write to that.
 
 use std::fs::File;
 use std::io::{self, Read, Write};
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd as _, OwnedFd};
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{AtFlags, Dir, Mode, OFlags};
+use rustix::fs::{AtFlags, Dir, Gid, Mode, OFlags, Uid};
 use rustix::io::Errno;
 
-use super::{BackupError, BackupStorage};
-use crate::platform::fs::sync_file;
+use super::{BackupError, BackupStorage, StoredFileInfo, WritableBackupStorage};
+use crate::platform::fs::{can_sync_file_system, sync_file, sync_file_system};
 use crate::reason::Reason;
 use crate::registry::safe_open;
 use crate::size::format_bytes;
@@ -33,13 +36,15 @@ const SPACE_CHECK_INTERVAL_BYTES: u64 = 8 << 20;
 pub struct BackupDirectory {
     dir: OwnedFd,
     path: PathBuf,
+    /// Whether one sync of the file system at the commit replaces those of all files and directories.
+    defers_syncs: bool,
 }
 
 impl BackupDirectory {
     /// Wraps the open directory `dir`, which messages call `path`.
     #[must_use]
     pub fn new(dir: OwnedFd, path: &Path) -> Self {
-        Self { dir, path: path.to_owned() }
+        Self { defers_syncs: can_sync_file_system(dir.as_fd()), dir, path: path.to_owned() }
     }
 
     /// Opens the directory at `path`.
@@ -52,30 +57,49 @@ impl BackupDirectory {
         Ok(Self::new(dir, path))
     }
 
-    pub(super) fn open_file(&self, path: &str, flags: OFlags) -> io::Result<File> {
+    fn open_file(&self, path: &str, flags: OFlags) -> io::Result<File> {
         safe_open::open(&self.dir, path, flags, FILE_MODE)
     }
 
-    /// Creates a file and any missing parents, and makes their names durable.
-    pub(super) fn create_file(&self, path: &str, flags: OFlags) -> io::Result<File> {
+    /// Creates a file and any missing parents.
+    fn create_file(&self, path: &str, flags: OFlags) -> io::Result<File> {
         for (end, _) in path.match_indices('/') {
             let (parent, name) = self.open_parent(&path[..end])?;
             match rustix::fs::mkdirat(&parent, name, DIR_MODE) {
-                Ok(()) => sync_dir(&parent)?,
+                Ok(()) => self.adopt(&parent, &safe_open::open_dir(&parent, name)?, DIR_MODE)?,
                 Err(Errno::EXIST) => {}
                 Err(errno) => return Err(errno.into()),
             }
         }
-        let file = self.open_file(path, OFlags::WRONLY | OFlags::CREATE | flags)?;
-        sync_dir(&self.open_parent(path)?.0)?;
-        Ok(file)
+        let file = self.open_file(path, OFlags::WRONLY | OFlags::CREATE | flags)?.into();
+        self.adopt(&self.open_parent(path)?.0, &file, FILE_MODE)?;
+        Ok(file.into())
     }
 
-    /// Durably gives a file another name in the same directory.
-    pub(super) fn rename(&self, path: &str, new_name: &str) -> io::Result<()> {
-        let (parent, name) = self.open_parent(path)?;
-        rustix::fs::renameat(&parent, name, &parent, new_name)?;
-        sync_dir(&parent)
+    /// Gives the new `entry` of `parent` its owner and group, and `owner_mode` to each class that may write to `parent`.
+    fn adopt(&self, parent: &OwnedFd, entry: &OwnedFd, owner_mode: Mode) -> io::Result<()> {
+        let (stat, own) = (rustix::fs::fstat(parent)?, rustix::fs::fstat(entry)?);
+        let parent_mode = Mode::from_raw_mode(stat.st_mode);
+        let mut mode = owner_mode;
+        for (may_write, shift) in [(Mode::WGRP, 3), (Mode::WOTH, 6)] {
+            if parent_mode.contains(may_write) {
+                mode |= Mode::from_raw_mode(owner_mode.as_raw_mode() >> shift);
+            }
+        }
+        if parent_mode.contains(Mode::SVTX) {
+            // Nobody may delete another's file in such a directory, so nobody may overwrite one either.
+            mode = if owner_mode == DIR_MODE { mode | Mode::SVTX } else { mode - Mode::WGRP - Mode::WOTH };
+        }
+        // An SMB mount has one owner and mode for all files, and only root can give a file away.
+        if mode != owner_mode {
+            let _ = rustix::fs::fchmod(entry, mode);
+        }
+        if (own.st_uid, own.st_gid) != (stat.st_uid, stat.st_gid) {
+            let (user, group) = (Some(Uid::from_raw(stat.st_uid)), Some(Gid::from_raw(stat.st_gid)));
+            let _ =
+                rustix::fs::fchown(entry, user, group).or_else(|_| rustix::fs::fchown(entry, None, group));
+        }
+        if self.defers_syncs { Ok(()) } else { sync_dir(parent) }
     }
 
     fn open_parent<'a>(&self, path: &'a str) -> io::Result<(OwnedFd, &'a str)> {
@@ -126,12 +150,51 @@ impl BackupStorage for BackupDirectory {
     }
 }
 
-/// A file of a backup in progress. It refuses to grow into the space that is reserved for the registry, and `flush` makes
-/// it durable. Its errors wrap a [`BackupError`].
-#[derive(Debug)]
-pub struct ReserveKeepingFile {
+impl WritableBackupStorage for BackupDirectory {
+    fn create(&self, path: &str) -> io::Result<Box<dyn Write + Send>> {
+        let file = self.create_file(path, OFlags::TRUNC)?;
+        Ok(Box::new(ReserveKeepingFile::new(file, self.display_path(path), !self.defers_syncs)))
+    }
+
+    fn info(&self, path: &str) -> io::Result<StoredFileInfo> {
+        let metadata = self.open_file(path, OFlags::RDONLY)?.metadata()?;
+        Ok(StoredFileInfo { bytes: metadata.len(), modified: metadata.modified()? })
+    }
+
+    fn create_marker(&self, path: &str, content: &[u8]) -> io::Result<()> {
+        let mut file = self.create_file(path, OFlags::EXCL)?;
+        file.write_all(content).inspect_err(|_| drop(self.remove_file(path)))
+    }
+
+    /// The file is closed after each write, because an SMB server updates the modification time only then.
+    fn rewrite_marker(&self, path: &str, content: &[u8]) -> io::Result<()> {
+        let mut file = self.open_file(path, OFlags::WRONLY)?;
+        file.write_all(content)?;
+        file.set_len(content.len() as u64)
+    }
+
+    /// The marker becomes the manifest, so that one rename both checks it and publishes the backup.
+    fn commit(&self, marker: &str, manifest: &str, content: &[u8]) -> io::Result<()> {
+        if self.defers_syncs {
+            sync_file_system(self.dir.as_fd())?;
+        }
+        let file = self.open_file(marker, OFlags::WRONLY | OFlags::TRUNC)?;
+        let mut file = ReserveKeepingFile::new(file, self.display_path(marker), true);
+        file.write_all(content)?;
+        file.flush()?;
+        drop(file);
+        let (parent, name) = self.open_parent(marker)?;
+        rustix::fs::renameat(&parent, name, &parent, self.open_parent(manifest)?.1)?;
+        sync_dir(&parent)
+    }
+}
+
+/// A file of a backup in progress. It refuses to grow into the space that is reserved for the registry. Its errors wrap a
+/// [`BackupError`].
+struct ReserveKeepingFile {
     file: File,
     path: String,
+    syncs_on_flush: bool,
     /// Number of bytes that may still be written. It never increases, because the free space that a file server reports
     /// does not count what this machine has yet to send.
     allowed_bytes: u64,
@@ -139,8 +202,8 @@ pub struct ReserveKeepingFile {
 }
 
 impl ReserveKeepingFile {
-    pub(super) fn new(file: File, path: String) -> Self {
-        Self { file, path, allowed_bytes: u64::MAX, bytes_until_check: 0 }
+    fn new(file: File, path: String, syncs_on_flush: bool) -> Self {
+        Self { file, path, syncs_on_flush, allowed_bytes: u64::MAX, bytes_until_check: 0 }
     }
 
     fn claim_space(&mut self, bytes: u64) -> io::Result<()> {
@@ -175,6 +238,9 @@ impl Write for ReserveKeepingFile {
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        Ok(sync_file(&self.file).map_err(|err| BackupError::io("write", &self.path, &err))?)
+        if self.syncs_on_flush {
+            sync_file(&self.file).map_err(|err| BackupError::io("write", &self.path, &err))?;
+        }
+        Ok(())
     }
 }

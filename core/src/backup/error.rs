@@ -41,6 +41,7 @@ impl BackupError {
         let reason = match err.kind() {
             io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof => return Self::corrupt(path, err),
             io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => Reason::BackupTargetFull,
+            io::ErrorKind::PermissionDenied => Reason::BackupDenied,
             _ => Reason::BackupStorage,
         };
         Self::new(reason, format!("failed to {operation} {path}: {}", format_chain(err)))

@@ -124,8 +124,11 @@ pub struct BackupSummary {
     pub started_at: Timestamp,
     /// Whether the schedule started the backup. Retention deletes only such backups.
     pub scheduled: bool,
-    /// Whether `--stream` limited the backup to some streams.
+    /// Whether the backup was limited to some streams.
     pub filtered: bool,
+    /// Set only in a safety backup: the backup whose restore was about to replace these streams.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub before_restore_of: Option<BackupId>,
     /// Number of streams in the backup.
     pub streams: usize,
     /// Number of those that had not changed, and whose snapshot is that of an earlier backup.
@@ -147,6 +150,16 @@ impl BackupSummary {
     #[must_use]
     pub fn is_good(&self) -> bool {
         !self.filtered && self.failed.is_empty()
+    }
+
+    /// Returns what has started the backup, for people.
+    #[must_use]
+    pub fn kind(&self) -> &'static str {
+        match (self.scheduled, &self.before_restore_of) {
+            (true, _) => "scheduled",
+            (false, Some(_)) => "safety",
+            (false, None) => "manual",
+        }
     }
 
     /// Returns whether the backup was dated by a wrong clock, and must therefore not count as the latest.

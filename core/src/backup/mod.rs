@@ -1,8 +1,8 @@
-//! The backup repository: a directory, on the share or elsewhere, that holds the backups of one forest.
+//! The backup repository: a directory or a place in a bucket that holds the backups of one forest.
 //!
 //! ```text
 //!   FOREST/ID.json                      the manifest; a backup exists once this file does
-//!          ID.running                   marks a backup in progress, and is renamed to its manifest
+//!          ID.running                   marks a backup or a restore in progress
 //!          data/ID/document.json        the signed document, with the spec and the sealed secrets
 //!          data/ID/N-STREAM/            one snapshot, to which later manifests may refer too
 //! ```
@@ -11,6 +11,7 @@
 //! parts, links are not followed, and a manifest counts only with a node's signature. All I/O here blocks. The agent
 //! produces and consumes the contents of snapshots.
 
+mod bucket;
 mod directory;
 mod encryption;
 mod error;
@@ -18,19 +19,26 @@ mod manifest;
 mod pending;
 mod repository;
 mod retention;
+#[cfg(feature = "async")]
+mod s3;
+mod storage;
 #[cfg(test)]
 mod tests;
 mod trust;
 
-pub use directory::{BackupDirectory, ReserveKeepingFile};
+pub use bucket::{BUCKET_SCHEME, BucketAccess, BucketCredentials, BucketUrl};
+pub use directory::BackupDirectory;
 pub use encryption::{BackupIdentity, BackupRecipient, EncryptingWriter, decrypt_reader, encrypt_writer};
 pub use error::BackupError;
 pub use manifest::{
     BackedUpStream, BackupId, BackupManifest, BackupSummary, DigestingWriter, FileDigest, MANIFEST_FORMAT,
     OmittedStream, SnapshotFileKind, snapshot_file_path,
 };
-pub use pending::PendingBackup;
-pub use repository::{BackupRepository, BackupStorage, LatestBackups};
+pub use pending::{PendingBackup, StoragePermissions};
+pub use repository::{BackupRepository, LatestBackups, WritableRepository};
+#[cfg(feature = "async")]
+pub use s3::S3Storage;
+pub use storage::{BackupStorage, RangeReader, StoredFileInfo, WritableBackupStorage, map_concurrently};
 pub use trust::{BackupAuthor, BackupTrust, VerifiedBackup};
 
 /// The directory of all forests' repositories, relative to the registry's directory.

@@ -4,39 +4,74 @@
 //! backup runs. It rewrites its marker regularly, and the next writer deletes a marker whose process has exited or that
 //! has not changed for a minute.
 //!
-//! The marker also fences its writer. To commit, the writer stores the manifest in the marker and renames it. A writer
-//! that was wrongly taken for dead has no marker left, so it cannot publish a backup whose data was cleaned up.
+//! The marker also fences its writer, because [a commit](super::WritableBackupStorage::commit) needs it. A writer that was
+//! wrongly taken for dead has no marker left, so it cannot publish a backup whose data was cleaned up.
+//!
+//! A writer may lack the permission to delete. Its marker then stays, but no longer counts once the backup has a manifest,
+//! or once the writer has emptied it.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::{self, Write as _};
+use std::io::{self, Write};
 use std::sync::Arc;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use rustix::fs::OFlags;
+use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
 
 use super::repository::MAX_MANIFEST_BYTES;
 use super::{
-    BackedUpStream, BackupAuthor, BackupDirectory, BackupError, BackupId, BackupManifest, BackupRepository,
-    BackupTrust, FileDigest, ReserveKeepingFile,
+    BackedUpStream, BackupAuthor, BackupError, BackupId, BackupManifest, BackupTrust, FileDigest,
+    StoredFileInfo, WritableRepository, map_concurrently,
 };
 use crate::id::NodeId;
 use crate::reason::Reason;
 use crate::registry::ProcessIdentity;
 
-const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
 /// Time without a heartbeat after which a backup counts as abandoned.
 const MARKER_TTL: Duration = Duration::from_mins(1);
+/// The content of a marker that its writer could not delete. It names no process.
+const RELEASED_MARKER: &[u8] = b"null";
+
+/// What a writer may do besides listing, reading and writing.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StoragePermissions {
+    /// Whether it may delete files, which retention needs.
+    pub can_delete: bool,
+}
 
 /// A backup in progress. Dropping it without a commit removes everything that it wrote.
 #[derive(Debug)]
 pub struct PendingBackup<'a> {
-    repository: &'a BackupRepository<BackupDirectory>,
+    repository: &'a WritableRepository,
     id: BackupId,
     /// The thread that rewrites the marker until the sender is dropped.
     heartbeat: Option<(mpsc::Sender<()>, JoinHandle<()>)>,
     may_be_committed: bool,
+}
+
+impl WritableRepository {
+    /// Makes each kind of request that a backup needs, on a marker.
+    ///
+    /// # Errors
+    /// Fails if the repository cannot be listed, written or read.
+    pub fn probe(&self) -> Result<StoragePermissions, BackupError> {
+        let mut pending = PendingBackup::hold(self, BackupId::at(Timestamp::now()), "a test of the storage")?;
+        pending.stop_heartbeat();
+        let marker = pending.id.marker_path();
+        self.read_json::<ProcessIdentity>(&marker)?;
+        Ok(StoragePermissions { can_delete: is_permitted(self.remove_file(&marker))? })
+    }
+}
+
+/// Returns `false` instead of the error if a removal was denied.
+fn is_permitted(removal: Result<(), BackupError>) -> Result<bool, BackupError> {
+    match removal {
+        Err(err) if err.reason == Reason::BackupDenied => Ok(false),
+        result => result.map(|()| true),
+    }
 }
 
 impl<'a> PendingBackup<'a> {
@@ -44,15 +79,11 @@ impl<'a> PendingBackup<'a> {
     ///
     /// # Errors
     /// Fails with `backup_running` if another backup is in progress, or if the repository cannot be written.
-    pub fn begin(
-        repository: &'a BackupRepository<BackupDirectory>,
-        id: BackupId,
-        label: &str,
-    ) -> Result<Self, BackupError> {
+    pub fn begin(repository: &'a WritableRepository, id: BackupId, label: &str) -> Result<Self, BackupError> {
         let pending = Self::hold(repository, id, label)?;
         pending.require_no_other_writer(&ProcessIdentity::current(label))?;
         // A file server refuses to delete files that a dead machine had open, which must not prevent a new backup.
-        if let Err(err) = repository.remove_unused_data(Some(&pending.id)) {
+        if let Err(err) = is_permitted(repository.remove_unused_data(Some(&pending.id))) {
             tracing::warn!(%err, "failed to remove unused backup data");
         }
         Ok(pending)
@@ -63,25 +94,21 @@ impl<'a> PendingBackup<'a> {
     ///
     /// # Errors
     /// Fails if the id is taken, or if the repository cannot be written.
-    pub fn hold(
-        repository: &'a BackupRepository<BackupDirectory>,
-        id: BackupId,
-        label: &str,
-    ) -> Result<Self, BackupError> {
+    pub fn hold(repository: &'a WritableRepository, id: BackupId, label: &str) -> Result<Self, BackupError> {
         let marker = id.marker_path();
         let is_taken = || BackupError::new(Reason::BackupRunning, format!("another backup has the id {id}"));
         if repository.ids()?.contains(&id) {
             return Err(is_taken());
         }
-        match repository.storage.create_file(&repository.storage_path(&marker), OFlags::EXCL) {
-            Ok(_) => {}
+        let write_error = |err: io::Error| repository.io_error("write", &marker, &err);
+        let content =
+            serde_json::to_vec(&ProcessIdentity::current(label)).map_err(|err| write_error(err.into()))?;
+        match repository.storage.create_marker(&repository.storage_path(&marker), &content) {
             Err(err) if err.kind() == io::ErrorKind::AlreadyExists => return Err(is_taken()),
-            Err(err) => return Err(repository.io_error("create", &marker, &err)),
+            result => result.map_err(write_error)?,
         }
         let mut pending = Self { repository, id, heartbeat: None, may_be_committed: false };
-        pending
-            .start_heartbeat(&ProcessIdentity::current(label))
-            .map_err(|err| repository.io_error("write", &marker, &err))?;
+        pending.start_heartbeat(content).map_err(write_error)?;
         Ok(pending)
     }
 
@@ -91,18 +118,14 @@ impl<'a> PendingBackup<'a> {
         &self.id
     }
 
-    fn start_heartbeat(&mut self, process: &ProcessIdentity) -> io::Result<()> {
+    fn start_heartbeat(&mut self, content: Vec<u8>) -> io::Result<()> {
         let storage = Arc::clone(&self.repository.storage);
         let path = self.repository.storage_path(&self.id.marker_path());
-        let content = serde_json::to_vec(process)?;
-        // The file is closed after each write, because an SMB server updates the modification time only then.
-        let beat = move || storage.open_file(&path, OFlags::WRONLY)?.write_all(&content);
-        beat()?;
         let (stop, stopped) = mpsc::channel::<()>();
         let thread = std::thread::Builder::new().name("backup-heartbeat".to_owned()).spawn(move || {
             while stopped.recv_timeout(HEARTBEAT_INTERVAL) == Err(RecvTimeoutError::Timeout) {
                 // If the marker is lost, the commit reports it.
-                let _ = beat();
+                let _ = storage.rewrite_marker(&path, &content);
             }
         })?;
         self.heartbeat = Some((stop, thread));
@@ -117,36 +140,54 @@ impl<'a> PendingBackup<'a> {
         }
     }
 
-    fn metadata(&self, path: &str) -> io::Result<std::fs::Metadata> {
-        self.repository.storage.open_file(&self.repository.storage_path(path), OFlags::RDONLY)?.metadata()
+    fn info(&self, path: &str) -> io::Result<StoredFileInfo> {
+        self.repository.storage.info(&self.repository.storage_path(path))
     }
 
     fn require_no_other_writer(&self, process: &ProcessIdentity) -> Result<(), BackupError> {
         let repository = self.repository;
-        let modified = |path: &str| self.metadata(path)?.modified();
         // Markers are compared with each other, because the storage's clock may differ from this machine's.
         let own_marker = self.id.marker_path();
-        let now = modified(&own_marker).map_err(|err| repository.io_error("read", &own_marker, &err))?;
-        for other in repository.list_ids("", ".running")?.iter().filter(|id| **id != self.id) {
+        let now =
+            self.info(&own_marker).map_err(|err| repository.io_error("read", &own_marker, &err))?.modified;
+        let mut others = repository.unfinished_ids()?;
+        others.retain(|id| *id != self.id);
+        let check = |other: &BackupId| {
             let marker = other.marker_path();
-            let age = match modified(&marker) {
-                Ok(time) => now.duration_since(time).unwrap_or_else(|ahead| ahead.duration()),
-                Err(err) if err.kind() == io::ErrorKind::NotFound => continue,
+            let age = match self.info(&marker) {
+                Ok(info) => now.duration_since(info.modified).unwrap_or_else(|ahead| ahead.duration()),
+                Err(err) if err.kind() == io::ErrorKind::NotFound => return Ok(()),
                 Err(err) => return Err(repository.io_error("read", &marker, &err)),
             };
             let writer =
-                repository.read_json::<ProcessIdentity>(&marker).ok().filter(|writer| writer.pid != 0);
-            if age < MARKER_TTL && !writer.as_ref().is_some_and(|writer| writer.has_exited(process)) {
-                let writer = writer.map_or_else(|| "another backup".to_owned(), |writer| writer.to_string());
-                return Err(BackupError::new(Reason::BackupRunning, format!("{writer} is in progress")));
+                match (age < MARKER_TTL).then(|| repository.read_json::<Option<ProcessIdentity>>(&marker)) {
+                    None | Some(Ok(None)) => None,
+                    Some(Ok(Some(writer))) if writer.pid != 0 => {
+                        (!writer.has_exited(process)).then(|| writer.to_string())
+                    }
+                    Some(_) => Some("another backup".to_owned()),
+                };
+            match writer {
+                Some(writer) => {
+                    Err(BackupError::new(Reason::BackupRunning, format!("{writer} is in progress")))
+                }
+                None => is_permitted(repository.remove_file(&marker)).map(drop),
             }
-            repository.remove_file(&marker)?;
-        }
-        Ok(())
+        };
+        map_concurrently(&others, check).map(drop)
     }
 
-    fn is_present(&self, path: &str, digest: FileDigest) -> bool {
-        self.metadata(path).is_ok_and(|metadata| metadata.len() == digest.bytes)
+    fn require_present(&self, path: &str, digest: FileDigest) -> Result<(), BackupError> {
+        match self.info(path) {
+            Ok(info) if info.bytes == digest.bytes => Ok(()),
+            Err(err) if err.kind() != io::ErrorKind::NotFound => {
+                Err(self.repository.io_error("read", path, &err))
+            }
+            _ => Err(BackupError::corrupt(
+                &self.repository.display_path(path),
+                "it is missing or has the wrong size",
+            )),
+        }
     }
 
     /// Returns the newest snapshot that the member `node` has taken of each stream of `instance`, if it is encrypted to
@@ -193,10 +234,11 @@ impl<'a> PendingBackup<'a> {
     }
 
     /// Creates or empties a file of this backup. `path` is relative to the repository, and may come from a node.
+    /// Flushing the writer completes the file.
     ///
     /// # Errors
     /// Fails if the path does not belong to this backup, or if the file cannot be created.
-    pub fn create_file(&self, path: &str) -> Result<ReserveKeepingFile, BackupError> {
+    pub fn create_file(&self, path: &str) -> Result<Box<dyn Write + Send>, BackupError> {
         let is_plain = |name: &str| {
             name.starts_with(|c: char| c.is_ascii_alphanumeric())
                 && name.chars().all(|c| c.is_ascii_alphanumeric() || "._-".contains(c))
@@ -214,9 +256,10 @@ impl<'a> PendingBackup<'a> {
             return Err(BackupError::new(Reason::BackupStorage, message));
         }
         let repository = self.repository;
-        let file = repository.storage.create_file(&repository.storage_path(path), OFlags::TRUNC);
-        let file = file.map_err(|err| repository.io_error("create", path, &err))?;
-        Ok(ReserveKeepingFile::new(file, repository.display_path(path)))
+        repository
+            .storage
+            .create(&repository.storage_path(path))
+            .map_err(|err| repository.io_error("create", path, &err))
     }
 
     /// Makes the backup visible. Its files must have been flushed.
@@ -227,25 +270,26 @@ impl<'a> PendingBackup<'a> {
     pub fn commit(mut self, manifest: &BackupManifest, trust: &BackupTrust) -> Result<(), BackupError> {
         let repository = self.repository;
         let marker = self.id.marker_path();
-        self.metadata(&marker).map_err(|err| self.commit_error(&err))?;
+        self.info(&marker).map_err(|err| self.commit_error(&err))?;
         repository.check_header(&self.id, manifest.format, &manifest.backup)?;
         let files = manifest.streams.iter().flat_map(BackedUpStream::files);
-        for (path, digest) in files.chain([(self.id.document_path(), manifest.document)]) {
-            if !self.is_present(&path, digest) {
-                return Err(BackupError::corrupt(
-                    &repository.display_path(&path),
-                    "it is missing or has the wrong size",
-                ));
-            }
-        }
+        let files: Vec<_> = files.chain([(self.id.document_path(), manifest.document)]).collect();
+        map_concurrently(&files, |(path, digest)| self.require_present(path, *digest))?;
         repository.author_of(manifest, trust)?;
-        self.remove_unfinished_snapshots(manifest)?;
+        is_permitted(self.remove_unfinished_snapshots(manifest))?;
+        let content = serde_json::to_vec_pretty(manifest).map_err(|err| self.commit_error(&err.into()))?;
+        if content.len() as u64 > MAX_MANIFEST_BYTES {
+            return Err(
+                self.commit_error(&io::Error::other("the backup has too many streams for one manifest"))
+            );
+        }
         self.stop_heartbeat();
-        self.write_to_marker(manifest).map_err(|err| self.commit_error(&err))?;
-        // A rename on a file server can take effect although it reports an error.
-        self.may_be_committed = true;
-        let renamed = repository.storage.rename(&repository.storage_path(&marker), &self.id.manifest_path());
-        renamed.map_err(|err| self.commit_error(&err))
+        let [marker, path] = [marker, self.id.manifest_path()].map(|path| repository.storage_path(&path));
+        let result =
+            repository.storage.commit(&marker, &path, &content).map_err(|err| self.commit_error(&err));
+        // A request to a server can take effect although it reports an error.
+        self.may_be_committed = !result.as_ref().is_err_and(|err| err.reason == Reason::BackupTargetFull);
+        result
     }
 
     fn remove_unfinished_snapshots(&self, manifest: &BackupManifest) -> Result<(), BackupError> {
@@ -256,21 +300,6 @@ impl<'a> PendingBackup<'a> {
         entries
             .filter(|path| !used.contains(path))
             .try_for_each(|dir| self.repository.remove_dir_with_files(&dir))
-    }
-
-    fn write_to_marker(&self, manifest: &BackupManifest) -> io::Result<()> {
-        let content = serde_json::to_vec_pretty(manifest)?;
-        if content.len() as u64 > MAX_MANIFEST_BYTES {
-            return Err(io::Error::other("the backup has too many streams for one manifest"));
-        }
-        let repository = self.repository;
-        let marker = self.id.marker_path();
-        let file = repository
-            .storage
-            .open_file(&repository.storage_path(&marker), OFlags::WRONLY | OFlags::TRUNC)?;
-        let mut file = ReserveKeepingFile::new(file, repository.display_path(&marker));
-        file.write_all(&content)?;
-        file.flush()
     }
 
     fn commit_error(&self, err: &io::Error) -> BackupError {
@@ -289,6 +318,12 @@ impl Drop for PendingBackup<'_> {
         if !self.may_be_committed {
             let _ = self.repository.remove_data(&self.id, &BTreeSet::new());
         }
-        let _ = self.repository.remove_file(&self.id.marker_path());
+        let marker = self.id.marker_path();
+        if is_permitted(self.repository.remove_file(&marker)) == Ok(false) && !self.may_be_committed {
+            let _ = self
+                .repository
+                .storage
+                .rewrite_marker(&self.repository.storage_path(&marker), RELEASED_MARKER);
+        }
     }
 }

@@ -1,6 +1,7 @@
 //! Reads a repository, on any storage.
 
 use std::collections::BTreeSet;
+use std::fmt;
 use std::io::{self, BufReader, Read, Write};
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,8 +11,8 @@ use serde::de::DeserializeOwned;
 use sha2::Digest as _;
 
 use super::{
-    BackupAuthor, BackupError, BackupId, BackupManifest, BackupSummary, BackupTrust, FileDigest,
-    MANIFEST_FORMAT, SHARE_BACKUP_DIR, VerifiedBackup,
+    BackupAuthor, BackupError, BackupId, BackupManifest, BackupStorage, BackupSummary, BackupTrust,
+    FileDigest, MANIFEST_FORMAT, SHARE_BACKUP_DIR, VerifiedBackup, WritableBackupStorage,
 };
 use crate::binary::Sha256;
 use crate::id::ForestId;
@@ -23,26 +24,7 @@ pub(super) const MAX_MANIFEST_BYTES: u64 = 32 << 20;
 const MIN_RETRY_DELAY: Duration = Duration::from_mins(1);
 const COPY_BUFFER_BYTES: usize = 256 << 10;
 
-/// The operations that reading and deleting backups needs. Paths are relative and separated by `/`.
-#[expect(
-    clippy::missing_errors_doc,
-    reason = "each method returns the storage's error, and `NotFound` for a missing path"
-)]
-pub trait BackupStorage: Send + Sync {
-    /// Returns the full path or URL of `path` for messages.
-    fn display_path(&self, path: &str) -> String;
-    /// Returns all names in a directory, in any order.
-    fn list(&self, path: &str) -> io::Result<Vec<String>>;
-    /// Opens a file of any size for reading.
-    fn open(&self, path: &str) -> io::Result<Box<dyn Read + Send>>;
-    /// Removes a file.
-    fn remove_file(&self, path: &str) -> io::Result<()>;
-    /// Removes a directory that has no entries.
-    fn remove_empty_dir(&self, path: &str) -> io::Result<()>;
-}
-
 /// The backups of one forest.
-#[derive(Debug)]
 pub struct BackupRepository<S: ?Sized = dyn BackupStorage> {
     pub(super) storage: Arc<S>,
     /// The repository's directory within the storage.
@@ -50,7 +32,22 @@ pub struct BackupRepository<S: ?Sized = dyn BackupStorage> {
     forest: ForestId,
 }
 
-impl Clone for BackupRepository {
+/// A repository to which backups can be written.
+pub type WritableRepository = BackupRepository<dyn WritableBackupStorage>;
+
+impl From<WritableRepository> for BackupRepository {
+    fn from(WritableRepository { storage, dir, forest }: WritableRepository) -> Self {
+        Self { storage, dir, forest }
+    }
+}
+
+impl<S: BackupStorage + ?Sized> fmt::Debug for BackupRepository<S> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.display_path(""))
+    }
+}
+
+impl<S: ?Sized> Clone for BackupRepository<S> {
     fn clone(&self) -> Self {
         Self { storage: Arc::clone(&self.storage), dir: self.dir.clone(), forest: self.forest.clone() }
     }
@@ -92,7 +89,7 @@ impl<S: BackupStorage + ?Sized> BackupRepository<S> {
         Self { storage, dir: format!("{SHARE_BACKUP_DIR}/{forest}"), forest: forest.clone() }
     }
 
-    /// Returns the repository of `forest` in a directory that the operator has chosen.
+    /// Returns the repository of `forest` in a directory or a bucket that the operator has chosen.
     #[must_use]
     pub fn in_directory(storage: Arc<S>, forest: &ForestId) -> Self {
         Self { storage, dir: forest.to_string(), forest: forest.clone() }
@@ -120,7 +117,8 @@ impl<S: BackupStorage + ?Sized> BackupRepository<S> {
 
     /// Returns the names in a directory. A missing directory is empty.
     pub(super) fn list(&self, dir: &str) -> Result<Vec<String>, BackupError> {
-        match self.storage.list(&self.storage_path(dir)) {
+        let path = self.storage_path(dir);
+        match if dir.is_empty() { self.storage.list_backups(&path) } else { self.storage.list(&path) } {
             Err(err) if err.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
             result => result.map_err(|err| self.io_error("list", dir, &err)),
         }
@@ -141,6 +139,14 @@ impl<S: BackupStorage + ?Sized> BackupRepository<S> {
     /// Fails with `backup_storage` if the repository exists and cannot be listed.
     pub fn ids(&self) -> Result<Vec<BackupId>, BackupError> {
         self.list_ids("", ".json")
+    }
+
+    /// Returns the ids of the markers that have no manifest. A writer that may not delete leaves the others behind.
+    pub(super) fn unfinished_ids(&self) -> Result<Vec<BackupId>, BackupError> {
+        let mut ids = self.list_ids("", ".running")?;
+        let finished = self.ids()?;
+        ids.retain(|id| !finished.contains(id));
+        Ok(ids)
     }
 
     /// Opens a file of a backup.

@@ -7,8 +7,9 @@ use std::io;
 use super::manifest::DATA_DIR;
 use super::{
     BackedUpStream, BackupAuthor, BackupError, BackupId, BackupRepository, BackupStorage, BackupSummary,
-    BackupTrust,
+    BackupTrust, map_concurrently,
 };
+use crate::signed_document::ForestDocument;
 
 /// Returns the scheduled backups of `instance` that are neither among its newest `keep` nor among its newest `keep` good
 /// ones. `backups` are ordered newest first. Those of nodes that are no longer members expire, but displace no other.
@@ -39,25 +40,41 @@ pub(super) fn expired_backups(
 }
 
 impl<S: BackupStorage + ?Sized> BackupRepository<S> {
-    /// Deletes the scheduled backups up to `newest` that exceed `keep`, and returns their ids. Backups with a later id,
-    /// which come from a wrong clock, do not count.
+    /// Returns the scheduled backups of the forest of `document` that exceed `keep`, except for one that an unfinished
+    /// restore needs. Backups after `newest`, which come from a wrong clock, do not count.
     ///
     /// # Errors
-    /// Fails with `backup_storage` if a file cannot be listed or removed.
-    pub fn apply_retention(
+    /// Fails with `backup_storage` if the repository cannot be listed.
+    pub fn expired(
         &self,
-        trust: &BackupTrust,
-        newest: &BackupSummary,
+        document: &ForestDocument,
+        newest: &BackupId,
         keep: usize,
     ) -> Result<Vec<BackupId>, BackupError> {
-        // A restore that began during the backup may be reading one that is about to expire.
-        if !self.list_ids("", ".running")?.is_empty() {
+        let trust = BackupTrust::of(document);
+        let ids = self.ids()?.into_iter().filter(|id| id <= newest);
+        let backups = ids.filter_map(|id| self.existing(&id, &trust).ok());
+        let backups: Vec<_> = backups.map(|backup| (backup.manifest.backup, backup.author)).collect();
+        let mut expired = expired_backups(&backups, &document.instance, keep);
+        expired.retain(|id| document.unfinished_restore().is_none_or(|restore| restore.backup != *id));
+        Ok(expired)
+    }
+
+    /// Deletes the [expired](Self::expired) backups, and returns their ids.
+    ///
+    /// # Errors
+    /// Fails like [`Self::delete`].
+    pub fn apply_retention(
+        &self,
+        document: &ForestDocument,
+        newest: &BackupId,
+        keep: usize,
+    ) -> Result<Vec<BackupId>, BackupError> {
+        // A restore into another forest may be reading a backup that is about to expire.
+        if !self.unfinished_ids()?.is_empty() {
             return Ok(Vec::new());
         }
-        let ids = self.ids()?.into_iter().filter(|id| *id <= newest.id);
-        let backups = ids.filter_map(|id| self.existing(&id, trust).ok());
-        let backups: Vec<_> = backups.map(|backup| (backup.manifest.backup, backup.author)).collect();
-        let expired = expired_backups(&backups, &newest.instance, keep);
+        let expired = self.expired(document, newest, keep)?;
         if !expired.is_empty() {
             self.delete(&expired)?;
         }
@@ -67,9 +84,10 @@ impl<S: BackupStorage + ?Sized> BackupRepository<S> {
     /// Deletes backups. While another backup is in progress, their data stays until the next one starts.
     ///
     /// # Errors
-    /// Fails with `backup_storage` if a file cannot be listed or removed.
+    /// Fails with `backup_denied` or `backup_storage` if a file cannot be listed or removed.
     pub fn delete(&self, ids: &[BackupId]) -> Result<(), BackupError> {
         for id in ids {
+            self.remove_file(&id.marker_path())?;
             self.remove_file(&id.manifest_path())?;
         }
         self.remove_unused_data(None)
@@ -80,7 +98,7 @@ impl<S: BackupStorage + ?Sized> BackupRepository<S> {
         // The order of the listings makes a lock unnecessary. A backup that starts after the first one writes to a
         // directory that is not in it, and one that finishes before the second has its manifest in the third.
         let mut candidates = self.list_ids(DATA_DIR, "")?;
-        if self.list_ids("", ".running")?.iter().any(|id| Some(id) != own) {
+        if self.unfinished_ids()?.iter().any(|id| Some(id) != own) {
             return Ok(());
         }
         let finished = self.ids()?;
@@ -106,7 +124,7 @@ impl<S: BackupStorage + ?Sized> BackupRepository<S> {
         let data_dir = id.data_dir();
         let dirs = self.list(&data_dir)?.into_iter().map(|name| format!("{data_dir}/{name}"));
         let (used, unused): (Vec<_>, Vec<_>) = dirs.partition(|dir| used_dirs.contains(dir));
-        unused.iter().try_for_each(|dir| self.remove_dir_with_files(dir))?;
+        map_concurrently(&unused, |dir| self.remove_dir_with_files(dir))?;
         if used.is_empty() { self.remove_dir_with_files(&data_dir) } else { Ok(()) }
     }
 

@@ -44,7 +44,7 @@ fn id(hour: i64) -> BackupId {
     BackupId::at(time(hour))
 }
 
-fn repository(dir: &Path) -> BackupRepository<BackupDirectory> {
+fn repository(dir: &Path) -> WritableRepository {
     BackupRepository::in_directory(Arc::new(BackupDirectory::at(dir).unwrap()), &forest())
 }
 
@@ -57,6 +57,7 @@ fn summary(hour: i64) -> BackupSummary {
         started_at: time(hour),
         scheduled: true,
         filtered: false,
+        before_restore_of: None,
         streams: 2,
         reused_streams: 0,
         recopied: Vec::new(),
@@ -118,7 +119,7 @@ fn write_files_as(
     manifest
 }
 
-fn back_up(repository: &BackupRepository<BackupDirectory>, hour: i64) -> BackupManifest {
+fn back_up(repository: &WritableRepository, hour: i64) -> BackupManifest {
     let pending = PendingBackup::begin(repository, id(hour), "test").unwrap();
     let manifest = write_files(&pending, hour);
     assert!(!repository.ids().unwrap().contains(&id(hour)), "the backup is visible before its commit");
@@ -126,7 +127,7 @@ fn back_up(repository: &BackupRepository<BackupDirectory>, hour: i64) -> BackupM
     manifest
 }
 
-fn is_intact(repository: &BackupRepository<BackupDirectory>, stream: &BackedUpStream) -> bool {
+fn is_intact(repository: &WritableRepository, stream: &BackedUpStream) -> bool {
     stream.files().iter().all(|(path, digest)| repository.copy_checked(path, *digest, io::sink()).is_ok())
 }
 
@@ -137,7 +138,7 @@ fn retention_keeps_a_reused_snapshot_until_its_last_backup_is_deleted() {
     let [first, _, third] = [1, 2, 3].map(|hour| back_up(&repository, hour));
     assert_eq!(third.streams[1].copied_by, id(1));
 
-    assert_eq!(repository.apply_retention(&TRUST, &third.backup, 1).unwrap(), [id(2), id(1)]);
+    assert_eq!(repository.apply_retention(&DOCUMENT, &third.backup.id, 1).unwrap(), [id(2), id(1)]);
     assert!(third.streams.iter().all(|stream| is_intact(&repository, stream)));
     assert!(!is_intact(&repository, &first.streams[0]));
 
@@ -217,7 +218,7 @@ fn backup_from_the_future_neither_suspends_the_schedule_nor_displaces_others() {
     let latest = repository.latest(&TRUST, "first", time(3)).unwrap();
     assert_eq!(latest.good, Some(time(1)));
     assert_eq!(latest.time_until_due(Duration::from_hours(6), time(3)), Duration::from_hours(4));
-    assert!(repository.apply_retention(&TRUST, &current.backup, 1).unwrap().is_empty());
+    assert!(repository.apply_retention(&DOCUMENT, &current.backup.id, 1).unwrap().is_empty());
 }
 
 #[test]
@@ -235,9 +236,9 @@ fn retention_waits_for_a_restore() {
     let repository = repository(dir.path());
     let [_, second] = [1, 2].map(|hour| back_up(&repository, hour));
     let marker = PendingBackup::hold(&repository, id(3), "restore").unwrap();
-    assert!(repository.apply_retention(&TRUST, &second.backup, 1).unwrap().is_empty());
+    assert!(repository.apply_retention(&DOCUMENT, &second.backup.id, 1).unwrap().is_empty());
     drop(marker);
-    assert_eq!(repository.apply_retention(&TRUST, &second.backup, 1).unwrap(), [id(1)]);
+    assert_eq!(repository.apply_retention(&DOCUMENT, &second.backup.id, 1).unwrap(), [id(1)]);
 }
 
 #[test]
@@ -300,7 +301,7 @@ fn forged_renamed_and_replayed_manifests_count_for_neither_the_schedule_nor_rete
             latest,
             LatestBackups { good: Some(time(1)), attempted: Some(time(1)), is_uncertain: false }
         );
-        assert!(repository.apply_retention(&TRUST, &summary(3), 1).unwrap().is_empty());
+        assert!(repository.apply_retention(&DOCUMENT, &id(3), 1).unwrap().is_empty());
     };
     let mut other_forest = DOCUMENT.clone();
     other_forest.first_instance = "other".to_owned();
@@ -345,7 +346,7 @@ fn backups_of_a_node_that_left_are_verified_but_neither_reused_nor_counted() {
     {
         assert_eq!(repository.verified(&id(2), &trust).unwrap().author, author);
         assert_eq!(repository.latest(&trust, "first", time(3)).unwrap().good, None);
-        assert!(repository.apply_retention(&trust, &second.backup, 1).unwrap().is_empty());
+        assert!(repository.apply_retention(&document, &second.backup.id, 1).unwrap().is_empty());
         let pending = PendingBackup::begin(&repository, id(3), "test").unwrap();
         assert!(pending.reusable_streams(&trust, &node(1), "first", &[]).unwrap().is_empty());
     }

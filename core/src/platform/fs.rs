@@ -75,6 +75,33 @@ pub fn sync_file(file: &File) -> io::Result<()> {
     })
 }
 
+/// Returns whether [`sync_file_system`] makes every file near `dir` durable, and reports any failed write. On a network
+/// file system, only the sync of each file does.
+pub(crate) fn can_sync_file_system(dir: BorrowedFd<'_>) -> bool {
+    #[cfg(target_os = "linux")]
+    if super::is_linux() {
+        // The magic numbers of ext4, XFS, Btrfs, tmpfs and overlayfs, from statfs(2).
+        const LOCAL_TYPES: [i128; 5] = [0xEF53, 0x5846_5342, 0x9123_683E, 0x0102_1994, 0x794C_7630];
+        return rustix::fs::fstatfs(dir).is_ok_and(|statfs| LOCAL_TYPES.contains(&statfs.f_type.into()));
+    }
+    let _ = dir;
+    false
+}
+
+/// Makes everything on the file system of `dir` durable, provided that [`can_sync_file_system`] says so.
+pub(crate) fn sync_file_system(dir: BorrowedFd<'_>) -> io::Result<()> {
+    #[cfg(target_os = "linux")]
+    // The descriptor may have been opened with `O_PATH`, which cannot be synced.
+    return Ok(rustix::fs::syncfs(rustix::fs::openat(
+        dir,
+        ".",
+        OFlags::RDONLY | OFlags::CLOEXEC,
+        Mode::empty(),
+    )?)?);
+    #[cfg(not(target_os = "linux"))]
+    Ok(rustix::fs::fsync(dir)?)
+}
+
 /// Returns whether `dir` is on a mounted CIFS (SMB) share.
 #[cfg(target_os = "macos")]
 pub(crate) fn is_on_cifs(dir: BorrowedFd<'_>) -> bool {

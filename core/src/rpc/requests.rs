@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::backup::{BackedUpStream, BackupId, BackupIdentity};
+use crate::backup::{BackedUpStream, BackupId, BackupIdentity, BucketAccess};
 use crate::binary::BinaryDownloadUrlAndDigest;
 use crate::id::{ForestId, NodeId};
 use crate::secret::{self, Secret};
@@ -234,9 +234,18 @@ pub struct ExportDeclarations {
     pub nodes: usize,
 }
 
-/// Writes a backup to the share.
+/// Tests a bucket from the node. The result is `None` for a test that only reads.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct BackUpToShare {
+pub struct CheckBucket {
+    /// The bucket, which the signed document need not name yet.
+    pub bucket: BucketAccess,
+    /// Whether the test must write nothing.
+    pub is_read_only: bool,
+}
+
+/// Writes a backup to the forest's target, which is the bucket of `backup.to` or else the share.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct BackUp {
     /// The streams to back up, or none for all.
     pub streams: Vec<String>,
     /// Whether unchanged streams are copied too.
@@ -267,13 +276,25 @@ pub struct UnlockedSnapshot {
     pub key: BackupIdentity,
 }
 
+/// The place from which a node reads the files of snapshots.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum SnapshotLocation {
+    /// The caller sends them.
+    Caller,
+    /// The repository of this forest on the node's share.
+    Share(ForestId),
+    /// The repository of this forest in the bucket of the node's own forest.
+    Bucket(ForestId),
+}
+
 /// Plans the restore of snapshots into the node's forest.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct PlanRestore {
     /// The snapshots to restore.
     pub snapshots: Vec<UnlockedSnapshot>,
-    /// The forest whose repository on the node's share has the files, or `None` if the caller sends them.
-    pub on_share_of: Option<ForestId>,
+    /// The place from which the node reads their files.
+    pub location: SnapshotLocation,
     /// Whether existing streams may be replaced.
     pub overwrite: bool,
     /// Whether streams that were already restored from these snapshots stay despite `overwrite`.
@@ -287,6 +308,10 @@ pub struct Restore {
     pub planned: PlanRestore,
     /// The streams whose replacement the operator has confirmed.
     pub confirmed_replacements: Vec<String>,
+    /// The backup that the snapshots come from.
+    pub backup: BackupId,
+    /// Whether the streams that are replaced are backed up first.
+    pub takes_safety_backup: bool,
 }
 
 /// Restores snapshots, which the caller sends, into a temporary server. It needs no node and no agent.yaml.

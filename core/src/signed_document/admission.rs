@@ -162,6 +162,21 @@ impl ForestDocument {
         Ok(())
     }
 
+    /// Takes over the roots of the `lost` forest that this one recreates, so that its clients accept the new nodes. This
+    /// document must have no members yet.
+    ///
+    /// # Errors
+    /// Fails if the private key of a root has not been unsealed.
+    pub fn adopt_roots_of(&mut self, lost: &Self) -> Result<(), AdmissionError> {
+        if !lost.roots().all(RootCa::has_key) {
+            return Err(AdmissionError::NoRootKey);
+        }
+        self.root = lost.root.clone();
+        self.next_root.clone_from(&lost.next_root);
+        self.roots_mut().for_each(|root| root.intermediates.clear());
+        Ok(())
+    }
+
     /// Replaces the root with the next one, if that is prepared.
     pub fn switch_root(&mut self) {
         if let Some(next) = self.next_root.take() {

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::ForestDocument;
+use crate::backup::BackupId;
 
 /// Number of finished records that the document keeps for `morpheus events`.
 const MAX_FINISHED_RECORDS: usize = 20;
@@ -36,10 +37,36 @@ pub struct OperationRecord {
     pub remaining: Vec<Value>,
     /// Whether a remaining operation changes NimsForest's streams, so that no node may run it.
     pub suspends_nimsforest: bool,
+    /// The restore among the remaining operations, if there is one.
+    pub restore: Option<UnfinishedRestore>,
     /// The error at which the command stopped, or `None` if it is running, was killed or has succeeded.
     pub error: Option<String>,
     /// The outcome of the operation, or `None` while it is unfinished.
     pub outcome: Option<OperationOutcome>,
+}
+
+/// What the agents must know about a restore that is running or was interrupted.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UnfinishedRestore {
+    /// The backup, which retention must keep.
+    pub backup: BackupId,
+    /// The ports that open only after the restore.
+    pub closed_ports: ClosedPorts,
+}
+
+/// The ports for external clients that a restore keeps closed. Each variant includes those before it.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ClosedPorts {
+    /// All ports stay open.
+    #[default]
+    None,
+    /// The restore replaces MQTT's streams. A server creates missing ones for its first MQTT client, and does not notice
+    /// that one was replaced. The ingress servers restart whenever this port opens or closes, which makes them read the
+    /// streams again.
+    Mqtt,
+    /// The forest is being recreated, and has none of its streams yet.
+    All,
 }
 
 /// The way in which an operation ended.
@@ -86,6 +113,20 @@ impl ForestDocument {
     #[must_use]
     pub fn suspends_nimsforest(&self) -> bool {
         self.unfinished_operations().any(|record| record.suspends_nimsforest && self.vouches_for(record))
+    }
+
+    /// Returns the restore that is running or can be resumed.
+    #[must_use]
+    pub fn unfinished_restore(&self) -> Option<&UnfinishedRestore> {
+        self.unfinished_operations()
+            .filter(|record| self.vouches_for(record))
+            .find_map(|record| record.restore.as_ref())
+    }
+
+    /// Returns the ports that an unfinished restore keeps closed.
+    #[must_use]
+    pub fn closed_ports(&self) -> ClosedPorts {
+        self.unfinished_restore().map(|restore| restore.closed_ports).unwrap_or_default()
     }
 
     /// Appends `record`, and drops the oldest finished ones, because every node keeps reading the document.

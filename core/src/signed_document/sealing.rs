@@ -31,8 +31,8 @@ struct Envelope {
 
 impl ForestDocument {
     /// Returns whether the secrets are missing, because no key has unsealed them. They are the variables, the server
-    /// options, NimsForest's files, the supplied certificate's key, the hashes of passwords, and the operation records,
-    /// which can quote any of those.
+    /// options, NimsForest's files, the supplied certificate's key, the hashes of passwords, the credentials of the
+    /// backups' bucket, and the operation records, which can quote any of those.
     #[must_use]
     pub fn is_sealed(&self) -> bool {
         self.is_sealed
@@ -41,6 +41,7 @@ impl ForestDocument {
     fn without_secrets(&self) -> Self {
         let mut public = self.clone();
         public.env.clear();
+        public.bucket_credentials = None;
         public.operations.clear();
         public.unknown_keys.clear();
         public.spec.server = ServerOptions::default();

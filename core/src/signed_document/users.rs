@@ -6,9 +6,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-use super::ForestDocument;
+use super::{ClosedPorts, ForestDocument};
 use crate::cluster_record::{ExternalClientSettings, ExternalNatsUser, PublicNkey};
-use crate::spec::{ANY_NETWORK, AccountSpec, ForestSpec};
+use crate::spec::{ANY_NETWORK, AccountSpec, ClientProtocol, ForestSpec};
 
 /// What the servers need in order to authenticate a user, besides the keys in the spec. It does not let anyone log in.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -48,6 +48,18 @@ impl ForestDocument {
         }
     }
 
+    /// Returns the part of [`Self::clients`] that the servers accept now. An unfinished restore closes some ports.
+    #[must_use]
+    pub fn served_clients(&self) -> ExternalClientSettings {
+        let mut clients = self.clients();
+        match self.closed_ports() {
+            ClosedPorts::None => {}
+            ClosedPorts::Mqtt => _ = clients.listeners.remove(&ClientProtocol::Mqtt),
+            ClosedPorts::All => clients.users.clear(),
+        }
+        clients
+    }
+
     /// Returns the [server options](AccountSpec::server_options) of every account that the servers have, by name.
     #[must_use]
     pub fn server_accounts(&self) -> BTreeMap<String, Map<String, Value>> {
@@ -72,6 +84,7 @@ impl ForestDocument {
         for (name, _) in users.into_iter().filter(|(_, (_, user))| !user.has_generated_key()) {
             self.user_credentials.entry(name.clone()).or_default();
         }
+        self.bucket_credentials.take_if(|_| spec.backup.as_ref().is_none_or(|backup| backup.to.is_none()));
         self.spec = spec;
     }
 

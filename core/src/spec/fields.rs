@@ -105,9 +105,13 @@ impl Field {
         Self { api_name, ..self }
     }
 
-    /// Returns the word for the value that the field has if it is omitted.
+    /// Returns the field's value in `values` for people, or the word for its default if it is omitted.
     #[must_use]
-    pub fn default_label(&self) -> &'static str {
+    pub fn format(&self, values: &FieldValues) -> String {
+        values.get(self.name).map_or_else(|| self.default_label().to_owned(), format_value)
+    }
+
+    fn default_label(&self) -> &'static str {
         match self.kind {
             FieldKind::Choice(words) => words[0],
             FieldKind::Flag => "false",

@@ -147,6 +147,15 @@ pub(super) fn secret_name(text: &str) -> Option<&str> {
     text.strip_prefix("${")?.strip_suffix('}').filter(|name| env_var::is_valid_name(name))
 }
 
+/// Parses `${NAME}`, for a secret that comes from the operator's environment.
+pub(super) fn parse_secret_reference(field: &ConfigField<'_>) -> Result<String, ConfigProblem> {
+    let text = field.text()?;
+    match secret_name(text) {
+        Some(name) if env_var::name_error(name).is_none() => Ok(text.to_owned()),
+        _ => Err(literal_secret_problem(field, "export NAME")),
+    }
+}
+
 fn parse_secret(field: &ConfigField<'_>) -> Result<Value, ConfigProblem> {
     match secret_name(field.text()?) {
         Some(_) => parse_scalar(field),

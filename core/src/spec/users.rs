@@ -9,10 +9,9 @@ use std::str::FromStr;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::server::{literal_secret_problem, secret_name};
+use super::server::{parse_secret_reference, secret_name};
 use super::{BucketName, flag, is_default, list, optional, parse_variant};
 use crate::cluster_record::{InboxPrefix, NatsSubject, NatsUserName, PublicNkey};
-use crate::env_var;
 use crate::yaml::{ConfigField, ConfigProblem, KeyCheckedYamlMapping};
 
 pub use permissions::{BucketAccess, ConsumerGrant, SubjectPermissions, SubjectRules, SubscriptionSubject};
@@ -136,7 +135,7 @@ impl UserSpec {
 
     fn parse(table: &KeyCheckedYamlMapping<'_>) -> Result<Self, ConfigProblem> {
         let user = Self {
-            password: optional(table, "password", parse_password)?,
+            password: optional(table, "password", parse_secret_reference)?,
             keys: list(table, "keys", parse_key)?,
             protocols: list(table, "protocols", parse_variant)?,
             publish: optional(table, "publish", SubjectRules::parse::<NatsSubject>)?.unwrap_or_default(),
@@ -182,14 +181,6 @@ impl UserSpec {
             });
         }
         Ok(user)
-    }
-}
-
-fn parse_password(field: &ConfigField<'_>) -> Result<String, ConfigProblem> {
-    let text = field.text()?;
-    match secret_name(text) {
-        Some(name) if env_var::name_error(name).is_none() => Ok(text.to_owned()),
-        _ => Err(literal_secret_problem(field, "export NAME")),
     }
 }
 

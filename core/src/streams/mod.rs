@@ -303,6 +303,12 @@ pub struct ConsumerSettings {
     pub mqtt_retained_feed: bool,
 }
 
+/// Returns whether the stream with the qualified `name` holds the state of MQTT clients. Each account has its own.
+#[must_use]
+pub fn is_mqtt_stream(name: &str) -> bool {
+    crate::account::unqualified(name).starts_with("$MQTT_")
+}
+
 /// The stream in which nats-server keeps retained MQTT messages.
 pub const MQTT_RETAINED_STREAM: &str = "$MQTT_rmsgs";
 

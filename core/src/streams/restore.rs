@@ -3,6 +3,8 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use crate::backup::BackupId;
+
 /// The progress of the work on one stream.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct TransferProgress {
@@ -67,6 +69,9 @@ pub struct PlannedStreamRestore {
     pub replicas: usize,
     /// The restored consumers.
     pub consumers: Vec<ConsumerRedelivery>,
+    /// The differences from the stream that is replaced, each as `FIELD: LIVE → RESTORED`, or as a sentence on a consumer.
+    #[serde(default)]
+    pub live_differences: Vec<String>,
     /// The lasting differences from the configuration in the backup.
     pub config_changes: Vec<String>,
     /// Consequences that the operator may have to act on.
@@ -114,6 +119,8 @@ pub struct ConsumerRedelivery {
 pub struct RestoreReport {
     /// The streams, with their messages and bytes as the forest counted them.
     pub streams: Vec<PlannedStreamRestore>,
+    /// The backup of the streams that were replaced, or `null` if none was taken.
+    pub safety_backup: Option<BackupId>,
 }
 
 /// The result of restoring one stream into a temporary server.

@@ -5,7 +5,7 @@
 //! to what it has created.
 
 use forest_core::nats_monitor::{ConsumerConfig, JetStreamServerLimits, StreamConfig, StreamOrigin};
-use forest_core::spec::{CONSUMER_FIELDS, DeclaredStream, FieldValues, StreamKind, StreamSpec};
+use forest_core::spec::{CONSUMER_FIELDS, DeclaredStream, Field, FieldValues, StreamKind, StreamSpec};
 use forest_core::streams::replica_count::ReplicaSetting;
 use serde_json::{Value, json};
 
@@ -156,6 +156,16 @@ pub(super) fn consumer_values(config: &ConsumerConfig, stream: &StreamConfig) ->
     let mut json = json!(config);
     json[REPLICAS_FIELD] = config.replica_setting().desired_for_consumer(stream.num_replicas).into();
     FieldValues::read_from(CONSUMER_FIELDS, &json)
+}
+
+/// Describes each declarable field in which two configurations of a stream differ, as `max_age: 1h → 2h`.
+pub(crate) fn describe_config_differences(before: &StreamConfig, after: &StreamConfig) -> Vec<String> {
+    let values = [before, after].map(|config| stream_values(StreamKind::Stream, config));
+    let describe = |field: &Field| {
+        let [from, to] = values.each_ref().map(|values| field.format(values));
+        (from != to).then(|| format!("{}: {from} → {to}", field.name))
+    };
+    StreamKind::Stream.fields().iter().filter_map(describe).collect()
 }
 
 /// Removes each of `values` without which `complete` gives the same result.

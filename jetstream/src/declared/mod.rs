@@ -37,6 +37,7 @@ use crate::client::NatsClient;
 use crate::error::NatsServerRequestError;
 use crate::mover::{ReplicaCountGoal, ReplicaGoal, ReplicaMover};
 use crate::snapshot::restore::stream::delete_stream;
+pub(crate) use config::describe_config_differences;
 use plan::{DeclarationSteps, ExistingStream, StreamStep, defaults_for};
 pub use reachability::await_streams;
 

@@ -291,8 +291,7 @@ impl DeclarationSteps {
             if old == new {
                 continue;
             }
-            let [from, to] =
-                [old, new].map(|value| value.map_or_else(|| field.default_label().to_owned(), format_value));
+            let [from, to] = [before, after].map(|values| field.format(values));
             let is_refused = match field.mutability {
                 Mutability::Free => false,
                 Mutability::Fixed => true,

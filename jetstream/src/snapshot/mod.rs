@@ -45,6 +45,15 @@ pub trait SnapshotSink {
 
 /// The snapshots of a backup. An I/O error that wraps a `Fault` is reported as that fault.
 pub trait SnapshotSource {
+    /// Returns the memory that [`Self::prefetch`] would take for the snapshot of `stream`, in bytes.
+    fn prefetch_bytes(&self, _stream: &str) -> u64 {
+        0
+    }
+
+    /// Announces that the snapshots of `streams` are about to be read at the same time, on one thread. A source whose
+    /// reads can wait for a network, or for each other, loads them now.
+    fn prefetch(&self, _streams: &[&str]) {}
+
     /// Opens the snapshot of `stream`. The reader may report damage as late as at the end of the file, because no
     /// restore is completed before that.
     ///

@@ -7,7 +7,7 @@ use forest_core::streams::restore::{TransferProgress, TransferStage};
 const MIN_REPORT_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Receives an event at the start of each stage, and then at most five per second.
-pub type ProgressCallback<'a> = &'a dyn Fn(&TransferProgress);
+pub type ProgressCallback<'a> = &'a (dyn Fn(&TransferProgress) + Sync);
 
 /// The progress of one stage of the work on one stream.
 pub(crate) struct TransferMeter<'a> {

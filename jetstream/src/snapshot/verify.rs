@@ -81,7 +81,7 @@ async fn verify_snapshot(
     config.max_age = 0;
     config.placement = None;
     let step = StreamRestoreStep::new(record, config, 1, server.max_payload as u64);
-    let restored = restorer.restore(&step).await?;
+    let restored = restorer.restore(&[&step]).await.remove(0)?;
     // The server takes store files over as they are, and their checksums have been verified on the way.
     if record.format == SnapshotFormat::Archive {
         let meter = TransferMeter::start(

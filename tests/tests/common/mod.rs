@@ -12,6 +12,7 @@ pub(crate) mod incompatible;
 pub(crate) mod meta_snapshot;
 pub(crate) mod quiet;
 pub(crate) mod registrars;
+pub(crate) mod s3;
 pub(crate) mod schema;
 pub(crate) mod server_options;
 pub(crate) mod ssh;

@@ -18,6 +18,7 @@ mod morpheus;
 mod network;
 mod nimsforest;
 mod privilege;
+mod s3;
 mod share;
 mod share_outage;
 mod ssh_forest;

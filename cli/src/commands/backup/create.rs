@@ -1,33 +1,34 @@
-//! `morpheus backup create`. A node copies and encrypts the streams. It writes them to the share itself, and sends them to
-//! this machine only for `--to`.
+//! `morpheus backup create`. A node copies and encrypts the streams. It writes them to the forest's target
+//! itself, and sends them to this machine only for `--to`.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 
 use clap::Args;
 use forest_core::backup::{
-    BackupDirectory, BackupId, BackupManifest, BackupRecipient, BackupRepository, BackupSummary, BackupTrust,
-    PendingBackup,
+    BUCKET_SCHEME, BackupDirectory, BackupId, BackupManifest, BackupRecipient, BackupSummary, BackupTrust,
+    PendingBackup, WritableRepository,
 };
 use forest_core::id::{ForestId, NodeId};
 use forest_core::output::ReportedError;
-use forest_core::rpc::{AgentRequest, BackUpToCaller, BackUpToShare};
+use forest_core::rpc::{AgentRequest, BackUp, BackUpToCaller};
 use forest_core::size::format_bytes;
 use jiff::Timestamp;
 use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::omission_lines;
-use crate::atomic_file;
 use crate::config::operator_key;
 use crate::error::CliError;
 use crate::machines::discovery::LocatedForest;
 use crate::machines::dispatch::{CliCommandContext, OpenedForest};
+use crate::observe::backup::location::{own_bucket, parse_url};
 use crate::sanitize;
 use crate::transport::rpc::RpcFileAccess;
 use crate::ui::interrupt::InterruptedCommandHint;
 use crate::ui::table::render_table;
 use crate::ui::{CliCommandResult, Ui, pluralize};
+use crate::{atomic_file, bucket};
 
 /// Arguments of `morpheus backup create`.
 #[derive(Debug, Args)]
@@ -37,9 +38,10 @@ use crate::ui::{CliCommandResult, Ui, pluralize};
 pub struct CreateBackupArgs {
     /// Name of the forest; optional if there is a default (see `morpheus use`)
     pub forest: ForestId,
-    /// Store the backup in this directory of this machine (default: on the share)
-    #[arg(long, value_name = "DIR")]
-    pub to: Option<PathBuf>,
+    /// Have this machine store the backup, in this directory or at this s3:// URL (default: a node stores it in backup.to, or
+    /// else on the share)
+    #[arg(long, value_name = "PLACE")]
+    pub to: Option<String>,
     /// Back up only this stream; can be repeated
     #[arg(long, value_name = "STREAM")]
     pub stream: Vec<String>,
@@ -80,37 +82,50 @@ impl CreateBackupArgs {
         let forest = opened.locate().await;
         let node = forest.select_working_node("take a backup").await?;
         let (manifest, path) = match &self.to {
-            Some(dir) => self.create_in_directory(&forest, &node, dir, cx.ui).await?,
+            Some(place) => self.create_in(&forest, &node, &self.open_place(place, cx)?, cx.ui).await?,
             None => {
-                let request = BackUpToShare { streams: self.stream.clone(), full: self.full };
+                let request = BackUp { streams: self.stream.clone(), full: self.full };
                 let manifest = run_on_node(&forest, &node, request, RpcFileAccess::None, cx.ui).await?;
-                let path = opened
-                    .provider
-                    .registry_client()
-                    .backups(&self.forest)
-                    .display_path(&manifest.backup.id.manifest_path());
+                let share = opened.provider.registry_client();
+                let file = manifest.backup.id.manifest_path();
+                let path = match share
+                    .read_signed(&self.forest)
+                    .ok()
+                    .and_then(|document| document.spec.backup?.to)
+                {
+                    Some(url) => format!("{url}/{}/{file}", self.forest),
+                    None => share.backups(&self.forest).display_path(&file),
+                };
                 (manifest, path)
             }
         };
         Ok(build_output(&manifest, &path, cx))
     }
 
+    fn open_place(&self, place: &str, cx: &CliCommandContext<'_>) -> Result<WritableRepository, CliError> {
+        if place.starts_with(BUCKET_SCHEME) {
+            let access = bucket::operator_access(parse_url(place)?, own_bucket(&self.forest, cx), cx.env)?;
+            return bucket::open(&access, &self.forest);
+        }
+        let dir = Path::new(place);
+        atomic_file::create_private_dir(dir)?;
+        Ok(WritableRepository::in_directory(Arc::new(BackupDirectory::at(dir)?), &self.forest))
+    }
+
     /// Returns the manifest of the new backup, and its path.
-    async fn create_in_directory(
+    async fn create_in(
         &self,
         forest: &LocatedForest<'_>,
         node: &NodeId,
-        dir: &Path,
+        repository: &WritableRepository,
         ui: &Ui,
     ) -> Result<(BackupManifest, String), CliError> {
         let document = forest.provider.registry_client().read_signed(&self.forest)?;
         let recipients: Vec<_> =
             BackupRecipient::all_of(&document)?.iter().map(ToString::to_string).collect();
-        atomic_file::create_private_dir(dir)?;
-        let repository = BackupRepository::in_directory(Arc::new(BackupDirectory::at(dir)?), &self.forest);
         let id = BackupId::at(Timestamp::now());
         let path = repository.display_path(&id.manifest_path());
-        let pending = PendingBackup::begin(&repository, id.clone(), "a backup by morpheus")?;
+        let pending = PendingBackup::begin(repository, id.clone(), "a backup by morpheus")?;
         let trust = &BackupTrust::of(&document);
         let mut reusable = if self.full {
             Vec::new()

@@ -1,33 +1,39 @@
 //! `morpheus backup delete`. Backups share snapshots, so deleting their files by hand can damage the remaining ones.
 
-use std::path::PathBuf;
-
 use clap::Args;
-use forest_core::backup::{BackupAuthor, BackupId};
+use forest_core::backup::{BackupAuthor, BackupId, BackupRepository, PendingBackup};
 use forest_core::id::ForestId;
-use forest_core::signed_document::AcknowledgedLoss;
+use forest_core::reason::Reason;
+use forest_core::signed_document::{AcknowledgedLoss, ForestDocument};
+use jiff::Timestamp;
 
+use crate::bucket;
 use crate::commands::change::ChangeReport;
 use crate::error::CliError;
 use crate::machines::backups::find_backup_share;
 use crate::machines::dispatch::{CliCommandContext, ForestAccess, open_forest};
-use crate::observe::backup::{load_trust, open_repository, require_backup};
+use crate::observe::backup::location::BackupLocation;
+use crate::observe::backup::{load_trust, require_backup};
 use crate::plan::summary::{ChangeAction, PlanSummary};
 use crate::ui::{CliCommandResult, pluralize};
 
 /// Arguments of `morpheus backup delete`.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
-  morpheus backup delete grove 20261227-060000-123")]
+  morpheus backup delete grove 20261227-060000-123
+  morpheus backup delete grove --expired")]
 pub struct DeleteBackupsArgs {
     /// Name of the forest, which need not exist any more
     pub forest: ForestId,
     /// The backups to delete, as `morpheus backup list` shows them
-    #[arg(required = true, value_name = "ID")]
+    #[arg(required_unless_present = "expired", value_name = "ID")]
     pub ids: Vec<BackupId>,
-    /// Delete them from this directory (default: from the share)
-    #[arg(long, value_name = "DIR")]
-    pub from: Option<PathBuf>,
+    /// Delete the scheduled backups that exceed backup.keep, for nodes whose credentials cannot delete
+    #[arg(long, conflicts_with = "ids")]
+    pub expired: bool,
+    /// Delete them from this directory, this s3:// URL, or the `share` (default: from backup.to, or else from the share)
+    #[arg(long, value_name = "PLACE")]
+    pub from: Option<String>,
     /// Show the plan, and change nothing
     #[arg(long)]
     pub dry_run: bool,
@@ -37,17 +43,27 @@ pub(super) async fn run(
     args: &DeleteBackupsArgs,
     cx: &CliCommandContext<'_>,
 ) -> Result<CliCommandResult, CliError> {
-    let repository = open_repository(&args.forest, args.from.as_deref(), cx)?;
-    args.ids.iter().try_for_each(|id| require_backup(&repository, id))?;
-    let remaining = repository.ids()?.iter().filter(|id| !args.ids.contains(id)).count();
-    let backups = pluralize(args.ids.len(), "backup");
+    let forest = &args.forest;
+    let from = args.from.clone().or_else(|| args.ids.first().map(ToString::to_string));
+    let BackupLocation { mut repository, bucket, .. } =
+        BackupLocation::resolve_own(forest, from.as_deref(), cx)?;
+    let bucket = bucket
+        .map(|found| bucket::open(&bucket::operator_access(found.url.clone(), Some(found), cx.env)?, forest));
+    let bucket = bucket.transpose()?;
+    if let Some(bucket) = &bucket {
+        repository = bucket.clone().into();
+    }
+    let share = find_backup_share(forest, None, cx);
+    let document = share.as_ref().ok().and_then(|share| share.read_signed(forest).ok());
+    let ids = args.select(&repository, document.as_ref())?;
+    let remaining = repository.ids()?.iter().filter(|id| !ids.contains(id)).count();
     let path = repository.display_path("");
     let mut summary = PlanSummary::default();
-    for id in &args.ids {
+    for id in &ids {
         summary.add(ChangeAction::Remove, id.to_string(), "this backup will be permanently deleted");
     }
     summary.notes.push(format!("that leaves {remaining} in {path}"));
-    let mut report = ChangeReport::propose(&args.forest, summary, args.dry_run, cx.ui);
+    let mut report = ChangeReport::propose(forest, summary, args.dry_run, cx.ui);
     if !report.is_approved() {
         return Ok(report.into_result());
     }
@@ -57,19 +73,56 @@ pub(super) async fn run(
             .verified(id, &trust)
             .is_ok_and(|found| found.author == BackupAuthor::Member && found.manifest.backup.is_good())
     };
-    let includes_last_good =
-        repository.ids()?.into_iter().find(is_good).is_some_and(|id| args.ids.contains(&id));
-    repository.delete(&args.ids)?;
-    // The nodes remember the last good backup on the share, and would report it as lost.
-    if includes_last_good && args.from.is_none() {
-        let share = find_backup_share(&args.forest, None, cx)?;
-        if share.read(&args.forest).is_ok_and(|registry| !registry.entries(&args.forest).is_empty()) {
-            let (opened, _) = open_forest(args.forest.as_str(), ForestAccess::Observe, cx).await?;
-            // A successor of a replayed document would take back the changes since.
-            opened.locate().await.refresh_signed_document().await?;
-            share.acknowledge(&args.forest, AcknowledgedLoss::Backup)?;
-        }
+    let includes_last_good = repository.ids()?.into_iter().find(is_good).is_some_and(|id| ids.contains(&id));
+    // Markers that the nodes could not delete would keep all data. Starting a backup removes those that are abandoned.
+    if let Some(Err(err)) = bucket
+        .as_ref()
+        .map(|bucket| PendingBackup::begin(bucket, BackupId::at(Timestamp::now()), "a cleanup by morpheus"))
+    {
+        tracing::info!(%err, "failed to remove what interrupted backups have left");
     }
-    report.add_line(&format!("deleted {backups}"));
+    repository.delete(&ids)?;
+    // The nodes remember the last good backup in their target, and would report it as lost.
+    if includes_last_good
+        && let Ok(share) = share
+        && BackupLocation::target(&share, forest)
+            .is_ok_and(|target| target.repository.display_path("") == path)
+        && share.read(forest).is_ok_and(|registry| !registry.entries(forest).is_empty())
+    {
+        let (opened, _) = open_forest(forest.as_str(), ForestAccess::Observe, cx).await?;
+        // A successor of a replayed document would take back the changes since.
+        opened.locate().await.refresh_signed_document().await?;
+        share.acknowledge(forest, AcknowledgedLoss::Backup)?;
+    }
+    report.add_line(&format!("deleted {}", pluralize(ids.len(), "backup")));
     Ok(report.into_result())
+}
+
+impl DeleteBackupsArgs {
+    /// Returns the backups to delete. `document` is that of the forest, if it still exists.
+    fn select(
+        &self,
+        repository: &BackupRepository,
+        document: Option<&ForestDocument>,
+    ) -> Result<Vec<BackupId>, CliError> {
+        let forest = &self.forest;
+        if self.expired {
+            // A sealed document does not show an unfinished restore.
+            let document = document.filter(|document| !document.is_sealed());
+            let (document, schedule) = document.and_then(|document| Some((document, document.spec.backup_schedule()?))).ok_or_else(|| {
+                CliError::usage(format!("--expired needs an operator key of forest {forest}, and backup.every in its spec; name the backups instead"))
+            })?;
+            return Ok(repository.expired(document, &BackupId::at(Timestamp::now()), schedule.keep)?);
+        }
+        self.ids.iter().try_for_each(|id| require_backup(repository, id))?;
+        let needed = document.and_then(ForestDocument::unfinished_restore).map(|restore| &restore.backup);
+        if let Some(id) = needed.filter(|id| self.ids.contains(id)) {
+            let message = format!(
+                "an unfinished restore needs backup {id}; nothing was deleted; finish it with `morpheus repair {forest}`, or give \
+                 it up with `morpheus repair {forest} --cancel`"
+            );
+            return Err(CliError::new(Reason::BackupRunning, message));
+        }
+        Ok(self.ids.clone())
+    }
 }

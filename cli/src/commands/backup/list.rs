@@ -1,7 +1,5 @@
 //! `morpheus backup list`. It verifies the manifests, but decrypts nothing and needs no node.
 
-use std::path::PathBuf;
-
 use clap::Args;
 use forest_core::backup::{BackupAuthor, BackupId, BackupSummary};
 use forest_core::id::ForestId;
@@ -14,7 +12,8 @@ use serde::Serialize;
 
 use crate::error::CliError;
 use crate::machines::dispatch::{CliCommandContext, list_forests};
-use crate::observe::backup::{BackupSignerArg, load_trust, open_repository};
+use crate::observe::backup::location::BackupLocation;
+use crate::observe::backup::{BackupSignerArg, load_trust};
 use crate::sanitize;
 use crate::ui::table::render_table;
 use crate::ui::{CliCommandResult, pluralize};
@@ -27,9 +26,9 @@ use crate::ui::{CliCommandResult, pluralize};
 pub struct ListBackupsArgs {
     /// Name of the forest, which need not exist any more; optional if there is a default (see `morpheus use`)
     pub forest: ForestId,
-    /// List the backups in this directory (default: on the share)
-    #[arg(long, value_name = "DIR")]
-    pub from: Option<PathBuf>,
+    /// List the backups in this directory, at this s3:// URL, or on the `share` (default: in backup.to, or else on the share)
+    #[arg(long, value_name = "PLACE")]
+    pub from: Option<String>,
     /// Another operator to trust
     #[command(flatten)]
     pub signer: BackupSignerArg,
@@ -57,7 +56,7 @@ struct UnreadableBackup {
 }
 
 pub(super) fn run(args: &ListBackupsArgs, cx: &CliCommandContext<'_>) -> Result<CliCommandResult, CliError> {
-    let repository = open_repository(&args.forest, args.from.as_deref(), cx)?;
+    let repository = BackupLocation::resolve_own(&args.forest, args.from.as_deref(), cx)?.repository;
     let trust = load_trust(&repository, args.signer.key.as_ref(), cx)?;
     let mut revoked = Vec::new();
     let mut backups = Vec::new();
@@ -98,7 +97,12 @@ fn require_known_forest(forest: &ForestId, cx: &CliCommandContext<'_>) -> Result
         return Ok(());
     }
     let error = CliError::not_found(Reason::ForestUnknown, forest.as_str(), &known);
-    Err(CliError::new(error.reason, format!("{error}; the share has no backups under that name either")))
+    Err(CliError::new(
+        error.reason,
+        format!(
+            "{error}; the share has no backups under that name either; for a bucket, pass its URL with --from"
+        ),
+    ))
 }
 
 fn table_row(backup: &BackupSummary) -> Vec<String> {
@@ -109,7 +113,7 @@ fn table_row(backup: &BackupSummary) -> Vec<String> {
     vec![
         backup.id.to_string(),
         format_duration(age.try_into().unwrap_or_default()),
-        if backup.scheduled { "scheduled" } else { "manual" }.to_owned(),
+        backup.kind().to_owned(),
         backup.streams.to_string(),
         backup.messages.to_string(),
         format_bytes(backup.stored_bytes),

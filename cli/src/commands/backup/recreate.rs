@@ -1,8 +1,8 @@
 //! Recreates a lost forest from the signed document in its backup.
 //!
 //! The node that took the backup could have stored any document, so an operator's signature is required too. The new
-//! forest gets the spec, the users' public keys, and the secrets and files that the operator supplied. It gets neither
-//! the members' keys nor the CA, because the lost machines may be in other hands.
+//! forest gets the identity that clients know: the root CA, the spec, the users' credentials, and the secrets and files that
+//! the operator supplied. Its nodes get new keys, because the lost machines may be in other hands.
 
 use std::path::PathBuf;
 
@@ -11,16 +11,20 @@ use forest_core::binary::EngineKind;
 use forest_core::reason::Reason;
 use forest_core::signed_document::{DocumentRejection, ForestDocument};
 use forest_core::spec::MachineProviderKind;
+use forest_core::streams::format_name_list;
+use forest_core::time::rfc3339;
 
 use crate::args::{EngineEnvAndFileArgs, NodeBinaryAndMachineArgs, TimeoutArg};
 use crate::binaries::cache::ArtifactCache;
 use crate::commands::backup::restore::{RestoreBackupArgs, RestoreOperation};
 use crate::commands::change::{Change, ChangeSource, NewForestInputs};
 use crate::commands::plant::load_config;
+use crate::config::operator_key;
 use crate::error::CliError;
 use crate::execute::ExecutionOptions;
 use crate::machines::dispatch::{self, CliCommandContext};
 use crate::observe::backup::OpenedBackup;
+use crate::observe::doctor::root_ca::{is_ca_used_by_clients, rotation_note};
 use crate::record::deployment::{self, SignedBinaries};
 use crate::ui::CliCommandResult;
 
@@ -34,6 +38,12 @@ pub struct RecreateForestArgs {
     /// Give NimsForest this file as with `plant`, instead of the files in the backup; repeatable
     #[arg(long = "file", value_name = "FILE")]
     pub files: Vec<PathBuf>,
+    /// Generate a new root CA, which every external client then needs, instead of keeping the one in the backup
+    #[arg(long)]
+    pub new_ca: bool,
+    /// Generate new keys for the users whose keys morpheus has generated, instead of accepting their old ones
+    #[arg(long)]
+    pub new_user_keys: bool,
     /// Plant a local NimsForest although it accepts NATS clients from the whole network without a password
     #[arg(long)]
     pub accept_exposure: bool,
@@ -54,9 +64,12 @@ pub(super) async fn recreate_if_lost(
         || dispatch::find_forest(&args.forest, cx)?
             .is_some_and(|forest| forest.status.as_deref() != Some("provisioning"))
     {
+        if args.recreate.new_ca || args.recreate.new_user_keys {
+            cx.ui.print_info("--new-ca and --new-user-keys are ignored, because a restore never changes an existing forest's identity");
+        }
         return Ok(None);
     }
-    let document = read_unsealed_document(backup)?;
+    let document = read_unsealed_document(backup, cx)?;
     let Some(kind) = document.spec.provider else {
         return Err(dispatch::unmanaged_forest_error(&args.forest));
     };
@@ -91,8 +104,16 @@ pub(super) async fn recreate_if_lost(
     if spec.engine.kind == Some(EngineKind::Nimsforest) && change.executor.is_new {
         find_nimsforest(&mut change, &document)?;
     }
+    // An interrupted recreation has already signed its root.
+    if change.executor.is_new && !recreate.new_ca {
+        keep_roots(&mut change.target.document, &document, backup)?;
+    }
     change.plant(spec, &inputs).await?;
-    change.target.summary.notes.extend(recreation_notes(&document));
+    if recreate.new_user_keys {
+        change.target.document.user_credentials.retain(|_, credentials| credentials.generated_key.is_none());
+    }
+    let notes = recreation_notes(&document, &change.target.document, backup);
+    change.target.summary.notes.extend(notes);
     restore.run_with(change).await.map(Some)
 }
 
@@ -125,7 +146,34 @@ fn find_nimsforest(change: &mut Change<'_>, lost: &ForestDocument) -> Result<(),
     Err(CliError::new(Reason::BinaryMissing, message))
 }
 
-fn read_unsealed_document(backup: &OpenedBackup) -> Result<ForestDocument, CliError> {
+/// Gives the `new` forest the root CA of the `lost` one.
+///
+/// # Errors
+/// Fails with `backup_key` if clients depend on that root, and only a recovery key has unsealed the document.
+fn keep_roots(
+    new: &mut ForestDocument,
+    lost: &ForestDocument,
+    backup: &OpenedBackup,
+) -> Result<(), CliError> {
+    if new.adopt_roots_of(lost).is_err() && is_ca_used_by_clients(lost) {
+        let message = format!(
+            "the root CA in backup {} is sealed to the operators of that time, and this machine has none of their keys; nothing \
+             was changed; use such a key, or add --new-ca and give the new ca.pem to every external client",
+            backup.manifest.backup.id
+        );
+        return Err(CliError::new(Reason::BackupKey, message));
+    }
+    // A node may have been revoked after the backup.
+    let has_revoked_member =
+        lost.member_keys().values().any(|key| backup.trust.revoked_keys.contains(key.identity()));
+    new.root.is_exposed |= has_revoked_member && new.root.certificate == lost.root.certificate;
+    Ok(())
+}
+
+fn read_unsealed_document(
+    backup: &OpenedBackup,
+    cx: &CliCommandContext<'_>,
+) -> Result<ForestDocument, CliError> {
     let summary = &backup.manifest.backup;
     let sealed = backup.repository.read_document(&backup.manifest, &backup.trust)?.map_err(|rejection| {
         let advice = match rejection {
@@ -138,21 +186,55 @@ fn read_unsealed_document(backup: &OpenedBackup) -> Result<ForestDocument, CliEr
             format!("cannot trust the spec in backup {}, because {rejection}; {advice}", summary.id);
         CliError::new(Reason::BackupUntrusted, message)
     })?;
-    backup.unseal(sealed)
+    // Beside a recovery key, the operator key may still unseal the root CA.
+    let own_key = operator_key::load(cx.config_path, cx.env)?;
+    backup.unseal(own_key.iter().fold(sealed, |document, key| document.unseal(key)))
 }
 
-fn recreation_notes(document: &ForestDocument) -> Vec<String> {
+/// Describes the identity that the `new` forest gets from the lost one's `document`.
+fn recreation_notes(document: &ForestDocument, new: &ForestDocument, backup: &OpenedBackup) -> Vec<String> {
     let ForestDocument { forest, counter, .. } = document;
+    let backed_up_at = rfc3339(backup.manifest.backup.started_at);
+    // Only this date is signed by an operator, so it reveals an old document in a new backup.
+    let changed_at = document.operations.iter().map(|record| record.updated_at).max();
+    let changed_at =
+        changed_at.map(|time| format!(", last changed at {}", rfc3339(time))).unwrap_or_default();
     let mut notes = vec![format!(
-        "forest {forest} does not exist, and will be recreated from version {counter} of its spec"
+        "forest {forest} does not exist, and will be recreated with its identity of {backed_up_at} (version {counter}{changed_at})"
     )];
-    if !document.spec.users().is_empty() {
-        notes.push(
-            "the users above keep their keys and passwords, so check that none of them is one that you have revoked"
-                .to_owned(),
-        );
-        notes.push("the forest gets a new CA, which you must give to external clients".to_owned());
+    let kept_users: Vec<_> = new.user_credentials.keys().map(ToString::to_string).collect();
+    if !kept_users.is_empty() {
+        notes.push(format!(
+            "these users come back with their keys and passwords, so check that you have revoked none of them since: {}",
+            kept_users.join(", ")
+        ));
     }
+    let renewed: Vec<_> = new
+        .spec
+        .users()
+        .into_keys()
+        .map(ToString::to_string)
+        .filter(|name| !kept_users.contains(name))
+        .collect();
+    if !renewed.is_empty() {
+        notes.push(format!("these users get new keys: {}", format_name_list(&renewed)));
+    }
+    if !new.spec.users().is_empty() {
+        notes.push("the ports for external clients open when the streams have been restored".to_owned());
+        if new.spec.provider == Some(MachineProviderKind::Hetzner) {
+            notes.push("the nodes get new addresses, so update the clients' URLs or the DNS records of clients.hostnames".to_owned());
+        }
+    }
+    if document.supplied_certificate.is_none() && !document.spec.users().is_empty() {
+        notes.push(match new.root.certificate == document.root.certificate {
+            true => format!(
+                "the root CA {} is kept, so clients keep their ca.pem; if a lost machine may be in other hands, add --new-ca",
+                new.root.fingerprint()
+            ),
+            false => "the forest gets a new root CA, which you must give to external clients".to_owned(),
+        });
+    }
+    notes.extend(rotation_note(new));
     if document.spec.declared_streams().next().is_some() {
         notes.push(
             "a declared stream that the backup lacks is created by the next `morpheus apply`".to_owned(),

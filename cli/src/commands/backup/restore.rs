@@ -3,10 +3,12 @@
 use std::rc::Rc;
 
 use clap::Args;
-use forest_core::backup::BackupSummary;
+use forest_core::backup::{BackupId, BackupSummary};
 use forest_core::id::ForestId;
 use forest_core::reason::Reason;
-use forest_core::streams::restore::PlannedStreamRestore;
+use forest_core::signed_document::ClosedPorts;
+use forest_core::streams::is_mqtt_stream;
+use forest_core::streams::restore::{PlannedStreamRestore, RestoreReport};
 use schemars::JsonSchema;
 use serde::Serialize;
 
@@ -26,19 +28,24 @@ use crate::ui::CliCommandResult;
 #[command(after_help = "Examples:
   morpheus backup restore grove --from latest --dry-run
   morpheus backup restore grove --from 20261227-060000-123 --stream ORDERS --overwrite
-  morpheus backup restore staging --from grove/latest")]
+  morpheus backup restore staging --from grove/latest
+  morpheus backup restore grove --from s3://bucket/prefix")]
 pub struct RestoreBackupArgs {
     /// Name of the forest to restore into; optional if there is a default (see `morpheus use`)
     pub forest: ForestId,
-    /// The backup: its id or `latest`, either of them after `OTHER_FOREST/`, or the path of its manifest or directory
+    /// The backup: its id or `latest`, either of them after `OTHER_FOREST/`, or the path or s3:// URL of its manifest or
+    /// directory
     #[arg(long, value_name = "BACKUP")]
     pub from: String,
     /// The streams and the key
     #[command(flatten)]
     pub content: BackupContentArgs,
-    /// Replace streams that already exist, which discards their current messages; no other option implies this
+    /// Replace streams that already exist, after backing them up; no other option implies this
     #[arg(long)]
     pub overwrite: bool,
+    /// Do not back up the streams that are replaced, which loses their current messages permanently
+    #[arg(long, requires = "overwrite")]
+    pub no_safety_backup: bool,
     /// Show the plan, and change nothing
     #[arg(long)]
     pub dry_run: bool,
@@ -53,6 +60,8 @@ pub(in crate::commands) struct BackupRestoreOutput<'a> {
     backup: &'a BackupSummary,
     /// The streams. The list is empty in a dry run for a forest that does not exist yet.
     streams: &'a [PlannedStreamRestore],
+    /// The backup of the streams that this run has replaced, or `null` if it has taken none.
+    safety_backup: Option<&'a BackupId>,
 }
 
 pub(super) async fn run(
@@ -101,6 +110,13 @@ impl RestoreOperation<'_> {
         let content = &self.args.content;
         let backup = &self.backup.manifest.backup;
         let identity = content.identity.as_ref().and_then(|path| std::path::absolute(path).ok());
+        let has_mqtt_stream =
+            self.backup.snapshots.iter().any(|snapshot| is_mqtt_stream(&snapshot.stream.name));
+        let closed_ports = match (change.target.is_planting(), has_mqtt_stream) {
+            (true, _) => ClosedPorts::All,
+            (false, true) => ClosedPorts::Mqtt,
+            (false, false) => ClosedPorts::None,
+        };
         change.executor.inputs.backup = Some(Rc::clone(&self.backup));
         change.target.tasks.push(Task::Restore(BackupRestore {
             backup: backup.id.clone(),
@@ -111,6 +127,8 @@ impl RestoreOperation<'_> {
             signer: content.signer.key.clone(),
             accept_revoked: content.accept_revoked,
             overwrite: self.args.overwrite,
+            takes_safety_backup: !self.args.no_safety_backup,
+            closed_ports,
             is_resumed: false,
         }));
         let mut report = change.run().await?;
@@ -122,7 +140,11 @@ impl RestoreOperation<'_> {
             }
             omission_lines(backup).for_each(|line| report.add_line(&line));
         }
-        Ok(report
-            .with_details(&BackupRestoreOutput { backup, streams: &change.executor.results.tasks.restored }))
+        let RestoreReport { streams, safety_backup } = &change.executor.results.tasks.restored;
+        Ok(report.with_details(&BackupRestoreOutput {
+            backup,
+            streams,
+            safety_backup: safety_backup.as_ref(),
+        }))
     }
 }

@@ -39,7 +39,7 @@ use crate::ui::{CliCommandResult, pluralize};
 pub struct VerifyBackupArgs {
     /// Name of the forest, which need not exist any more; optional if there is a default (see `morpheus use`)
     pub forest: ForestId,
-    /// The backup: its id, `latest`, or the path of its manifest or directory
+    /// The backup: its id, `latest`, or the path or s3:// URL of its manifest or directory
     #[arg(long, value_name = "BACKUP", default_value = LATEST)]
     pub from: String,
     /// The streams and the key

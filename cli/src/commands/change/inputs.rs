@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
+use forest_core::backup::BucketCredentials;
 use forest_core::binary::EngineKind;
 use forest_core::cluster_record::NatsUserName;
 use forest_core::engine_files::EngineFiles;
@@ -10,7 +11,7 @@ use forest_core::id::ForestId;
 use forest_core::jetstream_config::EMBEDDED_SERVER_RESTRICTION;
 use forest_core::reason::Reason;
 use forest_core::signed_document::{ForestDocument, Membership};
-use forest_core::spec::{EngineSpec, ForestSpec, MachineProviderKind};
+use forest_core::spec::{BackupSpec, EngineSpec, ForestSpec, MachineProviderKind};
 use forest_core::streams::InventoryCompleteness;
 use forest_core::version::NatsVersion;
 use serde_json::Value;
@@ -79,7 +80,7 @@ impl<'a> Change<'a> {
             return Self::open(provider, id, cx, options).await;
         }
         let record = provider.machines.new_record(&registry, id)?;
-        // A dry run creates no operator key, so the key and the root CA are replaced when the document is signed.
+        // A dry run creates no operator key, so the key is replaced when the document is signed.
         let mut document = first_document(id, record.provisioning_id.clone(), &operator_key::generate()?)?;
         document.membership = Some(Membership::default());
         record.write_identity(&mut document);
@@ -135,6 +136,7 @@ impl<'a> Change<'a> {
         let config = server_options::read(Some(source), &spec, self.executor.cx.upload_guard())?;
         let certificate = load_supplied_certificate(&spec.clients, Some(source))?;
         document.user_credentials.clone_from(&source.user_credentials);
+        document.bucket_credentials.clone_from(&source.bucket_credentials);
         // A backup may have streams that a cancelled removal has left in such an account.
         document.retired_accounts.clone_from(&source.retired_accounts);
         let summary = &mut self.target.summary;
@@ -170,7 +172,50 @@ impl<'a> Change<'a> {
         let source = source.spec.clone();
         self.target.set_settings(spec, certificate, &self.observed)?;
         // A forest is recreated as it was, whatever this machine's variables are.
+        if inputs.lost.is_none() {
+            self.set_bucket_credentials(&source)?;
+        }
         self.set_passwords(&source, |_| inputs.lost.is_none())
+    }
+
+    /// Reads the credentials for the target's bucket. If their variables are not set, the forest keeps its credentials,
+    /// provided that the spec `before` has named the same variables.
+    ///
+    /// # Errors
+    /// Fails with `usage` if they are missing, or must not be uploaded.
+    fn set_bucket_credentials(&mut self, before: &ForestSpec) -> Result<(), CliError> {
+        let ForestDocument { spec, bucket_credentials, .. } = &mut self.target.document;
+        let Some(names) = spec.backup.as_ref().and_then(BackupSpec::credential_variables) else {
+            return Ok(());
+        };
+        let is_known = bucket_credentials.is_some()
+            && before.backup.as_ref().and_then(BackupSpec::credential_variables) == Some(names);
+        let guard = self.executor.cx.upload_guard();
+        let [id, secret] = names;
+        match (guard.read_variable(id)?, guard.read_variable(secret)?) {
+            (Some(access_key_id), Some(secret_access_key)) => {
+                let credentials =
+                    Some(BucketCredentials { access_key_id, secret_access_key, session_token: None });
+                if *bucket_credentials != credentials {
+                    self.target.summary.changes.extend(names.map(PlannedChange::upload));
+                    *bucket_credentials = credentials;
+                }
+            }
+            (None, None) if is_known => {
+                self.target
+                    .summary
+                    .notes
+                    .push(format!("{id} and {secret} are not set, so the nodes keep their credentials"));
+            }
+            _ => {
+                return Err(CliError::usage(format!(
+                    "the credentials for backup.to are in {id} and {secret}, which must both be set; nothing was changed; run \
+                     `export {id}=… {secret}=…` first"
+                )));
+            }
+        }
+        self.target.check_changed_bucket(&self.observed);
+        Ok(())
     }
 
     /// Reads the passwords of the target's users that `is_selected`. A user whose variable is not set keeps its password,
@@ -264,11 +309,13 @@ impl<'a> Change<'a> {
         Ok(())
     }
 
-    /// Takes the users and settings from `spec`, and reads the certificate and the passwords that it names.
+    /// Takes the users and settings from `spec`, and reads the certificate and the credentials that it names.
     pub(crate) fn set_settings(&mut self, spec: ForestSpec) -> Result<(), CliError> {
         let certificate = load_supplied_certificate(&spec.clients, Some(&self.observed.document))?;
         self.target.set_settings(spec, certificate, &self.observed)?;
-        self.set_passwords(&self.observed.document.spec.clone(), |_| true)
+        let before = self.observed.document.spec.clone();
+        self.set_bucket_credentials(&before)?;
+        self.set_passwords(&before, |_| true)
     }
 
     /// Finds and checks the binaries of an upgrade, and makes their digests the target.

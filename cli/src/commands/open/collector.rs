@@ -24,6 +24,7 @@ use tokio::sync::watch;
 use crate::error::CliError;
 use crate::machines::discovery::{LocatedForest, NodeWithoutAddress};
 use crate::machines::shutdown::ForestShutdown;
+use crate::observe::backup::location::BackupLocation;
 use crate::observe::streams::stream_inventory;
 use crate::record::ForestRecord;
 use crate::registry_client::RegistryClient;
@@ -335,7 +336,7 @@ fn read_recent_backups(
     forest: &ForestId,
     known: &RecentBackups,
 ) -> Result<RecentBackups, CliError> {
-    let repository = share.backups(forest);
+    let repository = BackupLocation::target(share, forest)?.repository;
     let ids = repository.ids()?;
     if ids.is_empty() {
         return Ok(RecentBackups::default());

@@ -298,7 +298,7 @@ fn render_backups(
         (render_table(&BACKUP_COLUMNS, backups.readable.iter().map(|backup| backup_cells(backup, now))))
         @for (id, error) in &backups.unreadable { (messages.render_notice(StatusTone::Warn, &format!("Backup {id} is not usable: {error}"))) }
         @if backups.total == 0 {
-            p .empty { (messages.render("The share has no backup. To create one, run `morpheus backup create FOREST`")) }
+            p .empty { (messages.render("The forest has no backup. To create one, run `morpheus backup create FOREST`")) }
         } @else if backups.total > backups.readable.len() + backups.unreadable.len() {
             (messages.render_notice(StatusTone::Info, &format!("To list the older ones, run `morpheus backup list {forest}`")))
         }
@@ -323,7 +323,7 @@ fn backup_cells(backup: &BackupSummary, now: Timestamp) -> [Markup; 6] {
         StatusTone::Pass.render_badge("all streams")
     };
     [
-        html! { (backup.id.to_string()) small { @if backup.scheduled { "scheduled" } @else { "manual" } } },
+        html! { (backup.id.to_string()) small { (backup.kind()) } },
         contents,
         render_age(backup.started_at, now),
         html! { (backup.streams) },

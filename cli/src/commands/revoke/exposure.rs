@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use forest_core::server_config::ServerConfig;
 use forest_core::signed_document::ForestDocument;
+use forest_core::spec::BackupSpec;
 use forest_core::spec::ClientProtocol;
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -90,6 +91,11 @@ pub(in crate::commands) fn list(document: &ForestDocument, insider: FormerInside
         let activate = if document.server_rollout.uses(name) { apply } else { &restart };
         let advice = "Change it where it was issued, and export the new value.";
         add(&format!("variable {name}"), advice, &[&format!("morpheus env {forest} {name}"), activate]);
+    }
+    if let Some([id, secret]) = document.spec.backup.as_ref().and_then(BackupSpec::credential_variables) {
+        let advice =
+            format!("Create a new access key, export it as {id} and {secret}, and delete the old one.");
+        add("credentials for backup.to", &advice, &[apply]);
     }
     if document.engine_files.iter().next().is_some() {
         add("NimsForest's files", "Change any secret in them.", &[apply]);

@@ -1,6 +1,7 @@
 //! Checks the operator's setup for the SSH provider.
 
 use super::SshProvider;
+use crate::error::CliError;
 use crate::machines::checks::{SetupCheckArea, SetupCheckCollector};
 use crate::ui::pluralize;
 
@@ -26,10 +27,14 @@ pub(in crate::machines) async fn check_setup(
             .for_each(|result| checks.record("ssh", "machine", result));
     }
     if is_selected(SetupCheckArea::Storage) {
-        let forests = provider
-            .registry_client
-            .read_or_empty()
-            .map(|registry| pluralize(registry.forest_names().len(), "forest"));
-        checks.record("storage", "registry", forests);
+        let share = &provider.registry_client;
+        let forests = share.read_or_empty().map(|registry| registry.forest_names());
+        let counted = forests.clone().map(|forests| pluralize(forests.len(), "forest"));
+        checks.record("storage", "registry", counted);
+        // The agents write these as root.
+        let forests = forests.into_iter().flatten().filter_map(|name| name.parse().ok());
+        let backups: Result<usize, CliError> =
+            forests.map(|forest| Ok(share.backups(&forest).ids()?.len())).sum();
+        checks.record("storage", "backups", backups.map(|count| pluralize(count, "backup")));
     }
 }

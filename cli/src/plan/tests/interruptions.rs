@@ -6,6 +6,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use forest_core::backup::BackupId;
 use forest_core::binary::EngineKind;
 use forest_core::reason::Reason;
+use forest_core::signed_document::ClosedPorts;
 use jiff::Timestamp;
 
 use super::model::{
@@ -203,6 +204,8 @@ fn other_commands() -> Vec<ModelCommand> {
         signer: None,
         accept_revoked: false,
         overwrite: true,
+        takes_safety_backup: true,
+        closed_ports: ClosedPorts::None,
         is_resumed: false,
     };
     let tasks = [
@@ -349,6 +352,8 @@ fn restore_is_refused_unless_it_takes_over_all_of_an_interrupted_one() {
             signer: None,
             accept_revoked: false,
             overwrite: true,
+            takes_safety_backup: true,
+            closed_ports: ClosedPorts::None,
             is_resumed: false,
         });
         let observed = forest.observe();

@@ -345,6 +345,7 @@ impl ModelExecutor {
             updated_at: Timestamp::UNIX_EPOCH,
             accepts_data_loss: self.accepts_data_loss,
             suspends_nimsforest: false,
+            restore: None,
             stage: String::new(),
             remaining: Vec::new(),
             error: None,

@@ -14,7 +14,7 @@ mod copy;
 pub(super) mod keys;
 mod messages;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use forest_core::fault::Fault;
@@ -69,15 +69,15 @@ pub enum CaptureOutcome<W> {
     },
 }
 
-/// Lists the streams in the order in which to copy them: a mirror or a sourcing stream precedes its origins. If its copy
-/// were ahead of theirs, it would skip new messages after a restore. The streams in `excluded` are left out.
+/// Lists the streams in groups that must be copied one after the other: a mirror or a sourcing stream precedes its origins.
+/// If its copy were ahead of theirs, it would skip new messages after a restore. The streams in `excluded` are left out.
 ///
 /// # Errors
 /// Fails with `snapshot_failed` if the meta leader does not respond.
 pub async fn list_backup_candidates(
     nats: &NatsClient,
     excluded: &[&str],
-) -> Result<Vec<BackupCandidate>, Fault> {
+) -> Result<Vec<Vec<BackupCandidate>>, Fault> {
     let poller = Poller::new(AVAILABILITY_TIMEOUT, POLL_INTERVAL);
     let mut names = poller
         .until(|| nats.stream_names())
@@ -97,14 +97,23 @@ pub async fn list_backup_candidates(
         )
     });
     let facts: BTreeMap<_, _> = facts.collect();
-    let candidates = order_origins_first(&facts)
-        .into_iter()
-        .rev()
-        .map(|(name, _)| BackupCandidate { name: name.to_owned(), bytes: infos[name].state.bytes });
-    let mut candidates: Vec<BackupCandidate> = candidates.collect();
     // A stream that did not respond may turn out to read from any other.
-    candidates.sort_by_key(|candidate| !infos[&candidate.name].config.name.is_empty());
-    Ok(candidates)
+    let (unknown, known): (Vec<_>, Vec<_>) =
+        order_origins_first(&facts).into_iter().rev().partition(|(_, record)| record.config.name.is_empty());
+    let candidate = |name: &str| BackupCandidate { name: name.to_owned(), bytes: infos[name].state.bytes };
+    let mut groups = vec![unknown.into_iter().map(|(name, _)| candidate(name)).collect()];
+    let mut group = Vec::new();
+    let mut origins = BTreeSet::new();
+    for (name, record) in known {
+        if origins.contains(name) {
+            groups.push(std::mem::take(&mut group));
+            origins.clear();
+        }
+        origins.extend(record.local_origins());
+        group.push(candidate(name));
+    }
+    groups.push(group);
+    Ok(groups)
 }
 
 /// Returns a digest that changes with the messages, the configuration and the consumers of `stream`, without reading

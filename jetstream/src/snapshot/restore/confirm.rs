@@ -7,6 +7,7 @@ use forest_core::streams::{DataAvailability, InventoryStream, StreamContents};
 use forest_core::wait::Poller;
 use jiff::Timestamp;
 
+use super::stream::StreamFailures;
 use crate::client::NatsClient;
 use crate::hedge::hedge_request;
 use crate::observer::ClusterObserver;
@@ -78,34 +79,46 @@ async fn check_consumer(
     )))
 }
 
-/// Waits until each server itself reports that its replica has the data. A leader
-/// calls a follower `current` even while that is still empty.
-pub(crate) async fn wait_for_replicas(
+/// Waits until each server itself reports that its replicas have the data of `records`, and returns the streams for which
+/// that has not happened. A leader calls a follower `current` even while that is still empty.
+pub(super) async fn wait_for_replicas(
     observer: &dyn ClusterObserver,
-    record: &StreamBackupRecord,
-) -> Result<(), SnapshotError> {
-    let mut replicated_seqs = 0;
+    records: &[&StreamBackupRecord],
+) -> StreamFailures {
+    let mut pending = records.to_vec();
+    let mut best_progress = (0, 0);
     let mut progressed_at = Instant::now();
-    loop {
+    while !pending.is_empty() {
         let inventory = observer.inventory().await;
-        let stream = inventory.as_ref().ok().and_then(|inventory| inventory.stream(&record.name));
-        let shortfall = match stream {
-            Some(stream) => find_shortfall(record, stream),
-            None => Some("the forest does not list it".to_owned()),
-        };
-        let Some(shortfall) = shortfall else { return Ok(()) };
-        let replicas = stream.into_iter().flat_map(|stream| &stream.replication.replicas);
-        let contents: Vec<_> = replicas.map(|replica| replica.contents.unwrap_or_default()).collect();
-        let seqs: u128 =
-            contents.iter().map(|contents| u128::from(contents.last_seq.min(record.contents.last_seq))).sum();
-        if seqs > replicated_seqs {
-            replicated_seqs = seqs;
+        let mut shortfalls = StreamFailures::new();
+        let mut replicated_seqs = 0;
+        pending.retain(|record| {
+            let stream = inventory.as_ref().ok().and_then(|inventory| inventory.stream(&record.name));
+            let shortfall = match stream {
+                Some(stream) => find_shortfall(record, stream),
+                None => Some("the forest does not list it".to_owned()),
+            };
+            let Some(shortfall) = shortfall else { return false };
+            for replica in stream.into_iter().flat_map(|stream| &stream.replication.replicas) {
+                replicated_seqs +=
+                    u128::from(replica.contents.unwrap_or_default().last_seq.min(record.contents.last_seq));
+            }
+            let error =
+                inventory.as_ref().err().map_or(SnapshotError::Mismatch(shortfall), |err| err.clone().into());
+            shortfalls.insert(record.name.clone(), error);
+            true
+        });
+        let progress = (records.len() - pending.len(), replicated_seqs);
+        if progress > best_progress {
+            best_progress = progress;
             progressed_at = Instant::now();
         }
-        if !Poller::with_deadline(progressed_at + REPLICATION_STALL_TIMEOUT, POLL_INTERVAL).pause().await {
-            return Err(inventory.err().map_or(SnapshotError::Mismatch(shortfall), SnapshotError::from));
+        let poller = Poller::with_deadline(progressed_at + REPLICATION_STALL_TIMEOUT, POLL_INTERVAL);
+        if pending.is_empty() || !poller.pause().await {
+            return shortfalls;
         }
     }
+    StreamFailures::new()
 }
 
 /// Describes the first replica of `stream` or of its consumers that lacks data of `record`.

@@ -1,7 +1,7 @@
-//! Restores the streams of a backup into a forest, one after the other.
+//! Restores the streams of a backup into a forest. Small streams are restored in batches, and large ones singly.
 //!
 //! ```text
-//!  plan ─► read each snapshot that replaces a stream ─► for each stream, origins first:
+//!  plan ─► read each snapshot that replaces a stream ─► for each batch, origins first:
 //!            delete what it replaces ─► restore it without subjects ─► confirm every replica ─► add its subjects
 //! ```
 //!
@@ -24,11 +24,13 @@ use std::time::Duration;
 use forest_core::fault::Fault;
 use forest_core::nats_monitor::Varz;
 use forest_core::reason::Reason;
-use forest_core::streams::restore::{RestorePlan, RestoreReport, StreamRestoreAction};
-use forest_core::streams::{InventoryCompleteness, NODE_TAG_PREFIX, format_count};
+use forest_core::streams::restore::{PlannedStreamRestore, RestorePlan, RestoreReport, StreamRestoreAction};
+use forest_core::streams::{
+    InventoryCompleteness, NODE_TAG_PREFIX, StreamContents, format_count, format_name_list,
+};
 use forest_core::version::NatsVersion;
 use forest_core::wait::Poller;
-use futures::future::join_all;
+use futures::StreamExt as _;
 use jiff::Timestamp;
 use tokio_util::sync::CancellationToken;
 
@@ -40,10 +42,16 @@ use crate::source_position::SourcePinOutcome;
 pub use adjustments::{RestoreAdjustment, RestoreTarget, SourceProgress, StreamRestorePlan, plan_restores};
 use marker::{RESTORED_FROM_KEY, is_being_restored};
 use plan::{RestoreDestination, StreamRestoreStep, plan_backup_restore};
-use stream::{REQUEST_RETRY_TIMEOUT, StreamRestorer, delete_stream, read_existing_config};
+use stream::{
+    MAX_CONCURRENT_STREAMS, REQUEST_RETRY_TIMEOUT, StreamRestorer, delete_stream, read_existing_config,
+};
 
 /// Maximum wait for the sources of a restored stream to connect to their origins.
 const SOURCE_CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum number of streams in a batch. They are all unavailable until the last of them has been confirmed.
+const MAX_BATCH_STREAMS: usize = 250;
+/// Maximum total size of a batch of several streams, which bounds the memory for their snapshots.
+const MAX_BATCH_BYTES: u64 = 12 << 20;
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// A planned restore.
@@ -77,7 +85,8 @@ pub async fn prepare_restore(
         |cause: String| Fault::new(Reason::RestoreRefused, format!("failed to plan the restore: {cause}"));
     let mut names = nats.stream_names().await.map_err(|err| refusal(err.to_string()))?;
     names.retain(|name| records.iter().any(|record| record.name == *name));
-    let configs = join_all(names.iter().map(|name| read_existing_config(&nats, name))).await;
+    let reads = futures::stream::iter(&names).map(|name| read_existing_config(&nats, name));
+    let configs: Vec<_> = reads.buffered(MAX_CONCURRENT_STREAMS).collect().await;
     let existing: BTreeMap<_, _> =
         names.into_iter().zip(configs).filter_map(|(name, config)| Some((name, config?))).collect();
     let inventory = observer.inventory().await;
@@ -119,70 +128,151 @@ impl PreparedRestore {
         &self.plan
     }
 
-    /// Carries out the plan. It succeeds only when every replica of every stream holds the data. It can be resumed
-    /// until [`finish_restore`] is called.
+    /// Returns the names of the live streams that the plan deletes.
+    pub fn replaced_streams(&self) -> Vec<String> {
+        let replaced =
+            self.plan.streams.iter().filter(|stream| stream.action == StreamRestoreAction::Replace);
+        replaced.map(|stream| stream.name.clone()).collect()
+    }
+
+    /// Checks that the plan has no blockers, and reads each snapshot that replaces a stream to its end. It changes nothing.
+    ///
+    /// # Errors
+    /// Fails with `restore_refused`, or with the fault of `source`.
+    pub async fn check(
+        &self,
+        source: &dyn SnapshotSource,
+        progress: ProgressCallback<'_>,
+    ) -> Result<(), Fault> {
+        self.require_no_blockers()?;
+        for batch in self.batches(source, |action| action == StreamRestoreAction::Replace) {
+            source.prefetch(&batch.iter().map(|step| step.restored.name.as_str()).collect::<Vec<_>>());
+            for step in batch {
+                let stored = StreamBackupRecord { format: step.stored_format, ..step.restored.clone() };
+                send::check_readable(source, &stored, progress)
+                    .await
+                    .map_err(|err| failure(&stored.name, err))?;
+            }
+        }
+        Ok(())
+    }
+
+    fn require_no_blockers(&self) -> Result<(), Fault> {
+        match self.plan.blockers.is_empty() {
+            true => Ok(()),
+            false => Err(Fault::new(Reason::RestoreRefused, self.plan.blockers.join("; "))),
+        }
+    }
+
+    /// Splits the steps whose action `is_selected` into batches. No stream is in the batch of one of its origins.
+    fn batches(
+        &self,
+        source: &dyn SnapshotSource,
+        is_selected: impl Fn(StreamRestoreAction) -> bool,
+    ) -> Vec<Vec<&StreamRestoreStep>> {
+        let mut batches: Vec<Vec<&StreamRestoreStep>> = Vec::new();
+        let mut batch_bytes = 0;
+        for (_, step) in
+            self.plan.streams.iter().zip(&self.steps).filter(|(stream, _)| is_selected(stream.action))
+        {
+            let record = &step.restored;
+            let bytes = record.contents.bytes.max(source.prefetch_bytes(&record.name));
+            batch_bytes = bytes.saturating_add(batch_bytes);
+            let fits = |batch: &&mut Vec<&StreamRestoreStep>| {
+                batch.len() < MAX_BATCH_STREAMS
+                    && batch_bytes <= MAX_BATCH_BYTES
+                    && !record
+                        .local_origins()
+                        .any(|origin| batch.iter().any(|other| other.restored.name == origin))
+            };
+            if let Some(batch) = batches.last_mut().filter(fits) {
+                batch.push(step);
+            } else {
+                batches.push(vec![step]);
+                batch_bytes = bytes;
+            }
+        }
+        batches
+    }
+
+    /// Carries out the plan, which must have passed [`Self::check`] if it replaces a stream. It succeeds only when every
+    /// replica of every stream holds the data. It can be resumed until [`finish_restore`] is called.
     ///
     /// # Errors
     /// Fails with `restore_refused` if the plan has blockers, with `interrupted` after `cancel`, with the fault of
     /// `source` if a snapshot cannot be read, and otherwise with `restore_failed`.
     pub async fn run(
         &self,
-
         source: &dyn SnapshotSource,
         progress: ProgressCallback<'_>,
         cancel: &CancellationToken,
     ) -> Result<RestoreReport, Fault> {
-        if !self.plan.blockers.is_empty() {
-            return Err(Fault::new(Reason::RestoreRefused, self.plan.blockers.join("; ")));
-        }
-        let failure = |name: &str, err: SnapshotError| {
-            err.to_fault(Reason::RestoreFailed, &format!("failed to restore stream {name}"))
-        };
-        for (planned, step) in self.plan.streams.iter().zip(&self.steps) {
-            if planned.action == StreamRestoreAction::Replace {
-                let stored = StreamBackupRecord { format: step.stored_format, ..step.restored.clone() };
-                let result =
-                    cancel.run_until_cancelled(send::check_readable(source, &stored, progress)).await;
-                result.unwrap_or(Err(SnapshotError::Cancelled)).map_err(|err| failure(&planned.name, err))?;
-            }
-        }
+        self.require_no_blockers()?;
         let restorer =
             StreamRestorer { nats: &self.nats, observer: Some(&self.observer), source, progress, cancel };
-        let mut streams = self.plan.streams.clone();
-        let mut deleted: Vec<&str> = Vec::new();
-        for (stream, step) in streams.iter_mut().zip(&self.steps) {
-            if stream.action == StreamRestoreAction::Keep {
-                continue;
-            }
-            if cancel.is_cancelled() {
-                return Err(failure(&stream.name, SnapshotError::Cancelled));
-            }
-            self.delete_replaced_streams(step).await.map_err(|err| failure(&stream.name, err))?;
-            deleted.extend(step.delete_first.iter().map(String::as_str));
-            let restored = restorer.restore(step).await.map_err(|err| {
-                let mut fault = failure(&stream.name, err);
+        let mut restored = BTreeMap::new();
+        let mut deleted = Vec::new();
+        for batch in self.batches(source, |action| action != StreamRestoreAction::Keep) {
+            let result = self.restore_batch(&restorer, &batch, &mut deleted, &mut restored).await;
+            deleted.retain(|name| !restored.contains_key(name));
+            result.map_err(|mut fault| {
                 if !deleted.is_empty() {
-                    fault
-                        .message
-                        .push_str(&format!("; deleted and not restored yet: {}", deleted.join(", ")));
+                    fault.message +=
+                        &format!("; deleted and not restored yet: {}", format_name_list(&deleted));
                 }
                 fault
             })?;
-            deleted.retain(|name| *name != stream.name);
-            if restored.messages < stream.messages {
-                let dropped = format_count(stream.messages - restored.messages, "message");
+        }
+        let mut streams = self.plan.streams.clone();
+        for stream in &mut streams {
+            let Some(RestoredStream { contents, has_pinned_sources }) = restored.remove(&stream.name) else {
+                continue;
+            };
+            if contents.messages < stream.messages {
+                let dropped = format_count(stream.messages - contents.messages, "message");
                 stream
                     .warnings
                     .push(format!("the server dropped {dropped} as overwritten, consumed or expired"));
             }
-            if self.pin_source_positions(&step.restored).await {
+            if has_pinned_sources {
                 let change = "its sources now start at the time of its last message, so that a new leader does not copy them again";
                 stream.config_changes.push(change.to_owned());
             }
-            stream.messages = restored.messages;
-            stream.bytes = restored.bytes;
+            stream.messages = contents.messages;
+            stream.bytes = contents.bytes;
         }
-        Ok(RestoreReport { streams })
+        Ok(RestoreReport { streams, safety_backup: None })
+    }
+
+    /// Adds each stream to `deleted` and to `restored` as that happens, and returns the first failure.
+    async fn restore_batch(
+        &self,
+        restorer: &StreamRestorer<'_>,
+        batch: &[&StreamRestoreStep],
+        deleted: &mut Vec<String>,
+        restored: &mut BTreeMap<String, RestoredStream>,
+    ) -> Result<(), Fault> {
+        let mut outcome = Ok(());
+        let deletions = futures::stream::iter(batch.iter().flat_map(|step| &step.delete_first))
+            .map(async |name| (name, self.delete_replaced_stream(name, restorer.cancel).await));
+        for (name, result) in deletions.buffered(MAX_CONCURRENT_STREAMS).collect::<Vec<_>>().await {
+            match result {
+                Ok(()) => deleted.push(name.clone()),
+                Err(err) => outcome = outcome.and(Err(failure(name, err))),
+            }
+        }
+        outcome.clone()?;
+        for (step, result) in batch.iter().zip(restorer.restore(batch).await) {
+            let record = &step.restored;
+            match result {
+                Ok(contents) => {
+                    let has_pinned_sources = self.pin_source_positions(record).await;
+                    restored.insert(record.name.clone(), RestoredStream { contents, has_pinned_sources });
+                }
+                Err(err) => outcome = outcome.and(Err(failure(&record.name, err))),
+            }
+        }
+        outcome
     }
 
     /// The followers of a stream that was restored empty do not know the time of its last message, from which a leader
@@ -208,33 +298,46 @@ impl PreparedRestore {
         }
     }
 
-    async fn delete_replaced_streams(&self, step: &StreamRestoreStep) -> Result<(), SnapshotError> {
-        for name in &step.delete_first {
-            // Another restore may have finished the stream since this one was planned.
-            if !self.overwrite
-                && read_existing_config(&self.nats, name)
-                    .await
-                    .is_some_and(|config| !is_being_restored(&config))
-            {
-                return Err(SnapshotError::Mismatch(format!(
-                    "stream {name} has been created in the meantime"
-                )));
-            }
-            delete_stream(&self.nats, name).await?;
+    async fn delete_replaced_stream(
+        &self,
+        name: &str,
+        cancel: &CancellationToken,
+    ) -> Result<(), SnapshotError> {
+        if cancel.is_cancelled() {
+            return Err(SnapshotError::Cancelled);
         }
-        Ok(())
+        // Another restore may have finished the stream since this one was planned.
+        if !self.overwrite
+            && read_existing_config(&self.nats, name).await.is_some_and(|config| !is_being_restored(&config))
+        {
+            return Err(SnapshotError::Mismatch("it has been created in the meantime".to_owned()));
+        }
+        Ok(delete_stream(&self.nats, name).await?)
     }
+}
+
+/// The result for a stream that has been restored.
+struct RestoredStream {
+    contents: StreamContents,
+    has_pinned_sources: bool,
+}
+
+fn failure(stream: &str, err: SnapshotError) -> Fault {
+    err.to_fault(Reason::RestoreFailed, &format!("failed to restore stream {stream}"))
 }
 
 /// Removes the marks by which a resumed restore recognizes the streams in `report`, and adds a warning for each failure.
 /// With its mark, the server would refuse an application that creates the stream at every start, because the
 /// configuration differs.
 pub async fn finish_restore(nats: &NatsClient, report: &mut RestoreReport) {
-    for stream in &mut report.streams {
+    let finish = async |stream: &mut PlannedStreamRestore| {
         let unmark =
             || nats.update_stream(&stream.name, |config| config.metadata.set(RESTORED_FROM_KEY, None));
         if let Err(err) = Poller::new(REQUEST_RETRY_TIMEOUT, POLL_INTERVAL).until(unmark).await {
             stream.warnings.push(format!("failed to remove its metadata key {RESTORED_FROM_KEY}: {err}"));
         }
-    }
+    };
+    futures::stream::iter(&mut report.streams)
+        .for_each_concurrent(MAX_CONCURRENT_STREAMS, |stream| finish(stream))
+        .await;
 }

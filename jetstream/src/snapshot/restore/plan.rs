@@ -19,6 +19,7 @@ use super::replicate::with_replica_count;
 use super::send::select_format;
 use super::sourcing_consumers::acknowledge_sourced_messages;
 use super::space::StoreSpaceLedger;
+use crate::declared::describe_config_differences;
 use crate::mover::find_obstacle_to_growth;
 use crate::snapshot::StreamBackupRecord;
 use crate::snapshot::format::SnapshotFormat;
@@ -294,6 +295,7 @@ impl BackupRestorePlanner<'_> {
             bytes: record.contents.bytes,
             replicas: restored.config.num_replicas,
             consumers: consumers.collect(),
+            live_differences: self.compare_with_live_stream(record, restored),
             config_changes: adjustments
                 .iter()
                 .filter_map(RestoreAdjustment::describe_config_change)
@@ -326,6 +328,28 @@ impl BackupRestorePlanner<'_> {
             planned.warnings.extend(self.warn_about_related_streams(record));
         }
         planned
+    }
+
+    /// Describes how the stream that `record` replaces differs from the `restored` one.
+    fn compare_with_live_stream(
+        &self,
+        record: &StreamBackupRecord,
+        restored: &StreamBackupRecord,
+    ) -> Vec<String> {
+        // The configuration of an unavailable stream is empty.
+        let live = self.destination.existing.get(&record.name).filter(|live| !live.name.is_empty());
+        let Some(live) = live.filter(|_| self.action(record) == StreamRestoreAction::Replace) else {
+            return Vec::new();
+        };
+        let mut differences = describe_config_differences(live, &restored.config);
+        let live_consumers =
+            self.destination.inventory.stream(&record.name).into_iter().flat_map(|live| &live.consumers);
+        for consumer in live_consumers.filter(|consumer| !consumer.is_transient()) {
+            if restored.consumers.iter().all(|kept| kept.name != consumer.name) {
+                differences.push(format!("consumer {} is not in the backup, and is deleted", consumer.name));
+            }
+        }
+        differences
     }
 
     fn warn_about_contents(&self, restored: &StreamBackupRecord) -> Vec<String> {

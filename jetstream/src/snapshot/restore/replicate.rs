@@ -10,11 +10,14 @@
 
 use std::sync::Arc;
 
+use forest_core::nats_monitor::StreamConfig;
+use forest_core::streams::format_count;
 use forest_core::streams::replica_count::ReplicaSetting;
 use forest_core::streams::restore::TransferStage;
 
+use super::stream::StreamFailures;
 use crate::client::NatsClient;
-use crate::mover::{MoveError, ReplicaCountGoal, ReplicaGoal, ReplicaMover, ReplicaMoverOptions};
+use crate::mover::{ReplicaCountGoal, ReplicaGoal, ReplicaGoals, ReplicaMover, ReplicaMoverOptions};
 use crate::observer::ClusterObserver;
 use crate::snapshot::progress::TransferMeter;
 use crate::snapshot::{ProgressCallback, StreamBackupRecord};
@@ -30,29 +33,51 @@ pub(super) fn with_replica_count(mut record: StreamBackupRecord, count: usize) -
     record
 }
 
-/// Takes a stream that was restored with one replica to the count in `record`.
+/// Takes streams that were restored with one replica to the counts in `records`, and returns those that have failed.
 pub(super) async fn add_replicas(
     nats: &NatsClient,
     observer: &Arc<dyn ClusterObserver>,
-    record: &StreamBackupRecord,
+    records: &[&StreamBackupRecord],
     progress: ProgressCallback<'_>,
-) -> Result<(), MoveError> {
-    let name = &record.name;
-    let mut meter = TransferMeter::start(progress, name, TransferStage::Replicating, record.contents.bytes);
+) -> StreamFailures {
+    let label = match records {
+        [] => return StreamFailures::new(),
+        [only] => only.name.clone(),
+        _ => format_count(records.len() as u64, "stream"),
+    };
+    let total_bytes = records.iter().map(|record| record.contents.bytes).sum();
+    let mut meter = TransferMeter::start(progress, &label, TransferStage::Replicating, total_bytes);
     let mut mover = ReplicaMover::new(nats.clone(), Arc::clone(observer), ReplicaMoverOptions::default());
-    let goal = ReplicaGoal::with_count(ReplicaCountGoal::AtMost(record.config.num_replicas));
-    let mut follower = None;
-    let goals = [(name.clone(), goal.clone())].into();
+    let goal = |record: &StreamBackupRecord| {
+        ReplicaGoal::with_count(ReplicaCountGoal::AtMost(record.config.num_replicas))
+    };
+    let goals: ReplicaGoals = records.iter().map(|record| (record.name.clone(), goal(record))).collect();
+    let mut new_leaders = ReplicaGoals::new();
     let growth = mover.reach(&goals, |inventory, _| {
-        let Some(group) = inventory.stream(name).map(|stream| &stream.replication) else { return };
-        let copied_bytes = group.followers().map(|replica| replica.contents.unwrap_or_default().bytes);
-        meter.set(copied_bytes.min().unwrap_or_default());
-        follower = group.followers().next().map(|replica| replica.node_id.clone());
+        let mut copied_bytes = 0;
+        for record in records {
+            let Some(group) = inventory.stream(&record.name).map(|stream| &stream.replication) else {
+                continue;
+            };
+            let copies = group.followers().map(|replica| replica.contents.unwrap_or_default().bytes);
+            copied_bytes += copies.min().unwrap_or_default();
+            if let Some(follower) = group.followers().next().filter(|_| needs_new_leader(&record.config)) {
+                new_leaders.insert(record.name.clone(), goal(record).led_by(&follower.node_id));
+            }
+        }
+        meter.set(copied_bytes);
     });
-    growth.await?;
-    // A new leader resumes mirroring. See `findings/nats-server-stops-sourcing-when-a-stream-is-scaled.sh`.
-    if let Some(follower) = follower.filter(|_| record.config.mirror.is_some()) {
-        mover.reach(&[(name.clone(), goal.led_by(&follower))].into(), |_, _| {}).await?;
+    let mut result = growth.await;
+    if result.is_ok() && !new_leaders.is_empty() {
+        result = mover.reach(&new_leaders, |_, _| {}).await;
     }
-    Ok(())
+    // The mover takes all of its streams back if one fails.
+    let Err(error) = result else { return StreamFailures::new() };
+    goals.into_keys().map(|name| (name, error.clone().into())).collect()
+}
+
+/// Returns whether the stream has work that stops when it is scaled up, and that a new leader resumes. For a mirror, see
+/// `findings/nats-server-stops-sourcing-when-a-stream-is-scaled.sh`.
+fn needs_new_leader(config: &StreamConfig) -> bool {
+    config.mirror.is_some()
 }

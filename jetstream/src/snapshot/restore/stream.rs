@@ -1,5 +1,6 @@
-//! Restores one stream, and removes it again if that fails.
+//! Restores a batch of streams, and removes those again that fail.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -7,6 +8,7 @@ use forest_core::nats_monitor::{StreamConfig, StreamState};
 use forest_core::streams::StreamContents;
 use forest_core::streams::restore::TransferStage;
 use forest_core::wait::Poller;
+use futures::{StreamExt as _, stream};
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
@@ -20,7 +22,7 @@ use crate::error::{NatsApiErrorKind, NatsRequestErrorCause, NatsServerRequestErr
 use crate::hedge::hedge_request;
 use crate::observer::ClusterObserver;
 use crate::snapshot::capture::fetch_info_if_exists;
-use crate::snapshot::format::SnapshotFormat;
+use crate::snapshot::format::SnapshotMessage;
 use crate::snapshot::format::store_files::record_bytes;
 use crate::snapshot::progress::TransferMeter;
 use crate::snapshot::transfer::SnapshotUpload;
@@ -29,6 +31,8 @@ use crate::snapshot::{ProgressCallback, SnapshotError, SnapshotSource, StreamBac
 /// Number of attempts for one stream. A cluster occasionally loses a consumer's position, and a pause of this
 /// process makes the server give up.
 const MAX_ATTEMPTS: u32 = 3;
+/// Number of streams for which requests are in flight at once.
+pub(super) const MAX_CONCURRENT_STREAMS: usize = 32;
 /// Maximum time for which a request is repeated, which allows for a leader election.
 pub(super) const REQUEST_RETRY_TIMEOUT: Duration = Duration::from_secs(20);
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -50,92 +54,163 @@ pub(crate) struct StreamRestorer<'a> {
     pub cancel: &'a CancellationToken,
 }
 
+/// The streams for which a step has failed, by name.
+pub(super) type StreamFailures = BTreeMap<String, SnapshotError>;
+
+/// One attempt to restore a stream.
+struct RestoreAttempt<'a> {
+    step: &'a StreamRestoreStep,
+    /// Identifies the unfinished stream of this attempt.
+    id: String,
+    /// The stream as it is sent, with one replica and without its subjects.
+    sent: StreamBackupRecord,
+    /// What the server has counted once it has the snapshot, and after a failure the reason.
+    result: Result<StreamContents, SnapshotError>,
+}
+
+impl<'a> RestoreAttempt<'a> {
+    fn new(step: &'a StreamRestoreStep) -> Self {
+        let id = format!("{:016x}", rand::random::<u64>());
+        let unfinished =
+            StreamBackupRecord { config: unfinished_config(&step.restored, &id), ..step.restored.clone() };
+        Self { step, id, sent: with_replica_count(unfinished, 1), result: Ok(StreamContents::default()) }
+    }
+}
+
 impl StreamRestorer<'_> {
-    /// Restores a stream that does not exist, and gives it its subjects once it has been verified.
-    pub(crate) async fn restore(&self, step: &StreamRestoreStep) -> Result<StreamContents, SnapshotError> {
-        let mut attempts = 1;
-        loop {
-            match self.attempt(step).await {
-                Err(err) if attempts < MAX_ATTEMPTS && is_transient(&err) && !self.cancel.is_cancelled() => {
-                    tracing::warn!(stream = step.restored.name, "repeating the restore: {err}");
-                    attempts += 1;
+    /// Restores streams that do not exist and do not read from each other. Each gets its subjects once it has been
+    /// verified. Returns a result for each step.
+    pub(crate) async fn restore(
+        &self,
+        steps: &[&StreamRestoreStep],
+    ) -> Vec<Result<StreamContents, SnapshotError>> {
+        let mut attempts: Vec<_> = steps.iter().map(|step| RestoreAttempt::new(step)).collect();
+        self.run(attempts.iter_mut().collect()).await;
+        for _ in 1..MAX_ATTEMPTS {
+            let mut repeated = Vec::new();
+            for attempt in attempts.iter_mut().filter(|_| !self.cancel.is_cancelled()) {
+                if let Some(err) = attempt.result.as_ref().err().filter(|err| is_transient(err)) {
+                    tracing::warn!(stream = attempt.sent.name, "repeating the restore: {err}");
+                    *attempt = RestoreAttempt::new(attempt.step);
+                    repeated.push(attempt);
                 }
-                result => return result,
             }
+            self.run(repeated).await;
         }
+        attempts.into_iter().map(|attempt| attempt.result).collect()
     }
 
-    async fn attempt(&self, step: &StreamRestoreStep) -> Result<StreamContents, SnapshotError> {
-        let record = &step.restored;
-        let id = format!("{:016x}", rand::random::<u64>());
-        let unfinished = StreamBackupRecord { config: unfinished_config(record, &id), ..record.clone() };
-        let sent = with_replica_count(unfinished, 1);
-        let (nats, _) = self.nats.resolve(&record.name).await?;
-        let mut upload = SnapshotUpload::start(&nats, &sent.config, &sent.api_state()).await?;
-        let work = async {
-            let contents = self.load(step.stored_format, &sent, &mut upload).await?;
-            if let Some(observer) = self.observer.filter(|_| record.config.num_replicas > 1) {
-                add_replicas(self.nats, observer, record, self.progress).await?;
-                wait_for_replicas(&**observer, record).await?;
+    /// Takes all `attempts` through each stage before the next, so that one reading of the servers confirms them all.
+    async fn run(&self, mut attempts: Vec<&mut RestoreAttempt<'_>>) {
+        let names: Vec<_> = attempts.iter().map(|attempt| attempt.sent.name.as_str()).collect();
+        self.source.prefetch(&names);
+        let load = async |attempt: &mut &mut RestoreAttempt<'_>| attempt.result = self.load(attempt).await;
+        stream::iter(&mut attempts)
+            .for_each_concurrent(MAX_CONCURRENT_STREAMS, |attempt| load(attempt))
+            .await;
+
+        let loaded = attempts.iter().filter(|attempt| attempt.result.is_ok()).map(|attempt| &**attempt);
+        let mut failures = self.cancel.run_until_cancelled(self.confirm(loaded.collect())).await;
+        for attempt in attempts.iter_mut().filter(|attempt| attempt.result.is_ok()) {
+            let failure = failures
+                .as_mut()
+                .map_or(Some(SnapshotError::Cancelled), |failures| failures.remove(&attempt.sent.name));
+            if let Some(err) = failure {
+                attempt.result = Err(err);
             }
-            let open = || self.nats.update_stream(&record.name, |config| config.clone_from(&record.config));
-            Poller::new(REQUEST_RETRY_TIMEOUT, POLL_INTERVAL).until(open).await?;
-            Ok(contents)
+        }
+        attempts.retain(|attempt| attempt.result.is_err());
+        self.discard(&attempts).await;
+    }
+
+    /// Sends the snapshot, and returns what the server has counted.
+    async fn load(&self, attempt: &RestoreAttempt<'_>) -> Result<StreamContents, SnapshotError> {
+        let record = &attempt.sent;
+        if self.cancel.is_cancelled() {
+            return Err(SnapshotError::Cancelled);
+        }
+        let (nats, _) = self.nats.resolve(&record.name).await?;
+        let mut upload = SnapshotUpload::start(&nats, &record.config, &record.api_state()).await?;
+        let work = async {
+            let mut meter = TransferMeter::start(
+                self.progress,
+                &record.name,
+                TransferStage::Restoring,
+                record.contents.bytes,
+            );
+            let on_message = |message: &SnapshotMessage<'_>| meter.advance(record_bytes(message));
+            send_snapshot(self.source, attempt.step.stored_format, record, &mut upload, on_message).await?;
+            let StreamState { messages, bytes, first_seq, last_seq, .. } = upload.finish().await?.state;
+            let contents = StreamContents { messages, bytes, first_seq, last_seq };
+            check_contents(record, contents).map(|()| contents)
         };
         let result = self.cancel.run_until_cancelled(work).await.unwrap_or(Err(SnapshotError::Cancelled));
         if result.is_err() {
             upload.abort().await;
-            if let Err(err) = self.discard(&record.name, &id).await {
-                tracing::warn!(stream = record.name, "failed to delete the unfinished stream: {err}");
-            }
         }
         result
     }
 
-    /// Sends the snapshot, and confirms the result.
-    async fn load(
-        &self,
-        stored_format: SnapshotFormat,
-        record: &StreamBackupRecord,
-        upload: &mut SnapshotUpload,
-    ) -> Result<StreamContents, SnapshotError> {
-        let mut meter = TransferMeter::start(
-            self.progress,
-            &record.name,
-            TransferStage::Restoring,
-            record.contents.bytes,
-        );
-        send_snapshot(self.source, stored_format, record, &mut *upload, |message| {
-            meter.advance(record_bytes(message));
-        })
-        .await?;
-        let StreamState { messages, bytes, first_seq, last_seq, .. } = upload.finish().await?.state;
-        let contents = StreamContents { messages, bytes, first_seq, last_seq };
-        check_contents(record, contents)?;
-        wait_for_consumers(self.nats, record).await?;
+    /// Checks the consumers, adds and checks the replicas, and opens the streams to clients.
+    async fn confirm(&self, attempts: Vec<&RestoreAttempt<'_>>) -> StreamFailures {
+        let mut sent: Vec<_> = attempts.iter().map(|attempt| &attempt.sent).collect();
+        let mut failures = collect_failures(&sent, |record| wait_for_consumers(self.nats, record)).await;
+        let remaining = |failures: &StreamFailures, min_replicas| {
+            let records = attempts.iter().map(|attempt| &attempt.step.restored);
+            records
+                .filter(|record| {
+                    record.config.num_replicas >= min_replicas && !failures.contains_key(&record.name)
+                })
+                .collect::<Vec<_>>()
+        };
         if let Some(observer) = self.observer {
-            wait_for_replicas(&**observer, record).await?;
+            sent.retain(|record| !failures.contains_key(&record.name));
+            failures.extend(wait_for_replicas(&**observer, &sent).await);
+            failures.extend(add_replicas(self.nats, observer, &remaining(&failures, 2), self.progress).await);
+            failures.extend(wait_for_replicas(&**observer, &remaining(&failures, 2)).await);
         }
-        Ok(contents)
+        let open = async |record: &StreamBackupRecord| {
+            let update = || self.nats.update_stream(&record.name, |config| config.clone_from(&record.config));
+            Ok(Poller::new(REQUEST_RETRY_TIMEOUT, POLL_INTERVAL).until(update).await?)
+        };
+        failures.extend(collect_failures(&remaining(&failures, 0), open).await);
+        failures
     }
 
-    /// Deletes what the attempt `id` has left of a stream. A stream that has been opened to clients, or that a client has
-    /// created since, is kept. So is an unavailable mirror, which could be either.
+    /// Deletes what the `attempts` have left of their streams. A stream that has been opened to clients, or that a client
+    /// has created since, is kept. So is an unavailable mirror, which could be either.
     #[expect(
         clippy::disallowed_methods,
         reason = "nothing shows when the server has stopped proposing consumers"
     )]
-    async fn discard(&self, name: &str, id: &str) -> Result<(), NatsServerRequestError> {
-        tokio::time::sleep(CONSUMER_PROPOSAL_DELAY).await;
-        if has_restore_subject(self.nats, name, id).await {
-            return delete_stream(self.nats, name).await;
+    async fn discard(&self, attempts: &[&mut RestoreAttempt<'_>]) {
+        if !attempts.is_empty() {
+            tokio::time::sleep(CONSUMER_PROPOSAL_DELAY).await;
         }
-        // A mirror has no subjects.
-        match read_existing_config(self.nats, name).await {
-            Some(config) if restore_id(&config) == Some(id) => delete_stream(self.nats, name).await,
-            _ => Ok(()),
-        }
+        let discard = async |name: &str, id: &str| {
+            // A mirror has no subjects.
+            let is_own = has_restore_subject(self.nats, name, id).await
+                || read_existing_config(self.nats, name)
+                    .await
+                    .is_some_and(|config| restore_id(&config) == Some(id));
+            if is_own && let Err(err) = delete_stream(self.nats, name).await {
+                tracing::warn!(stream = name, "failed to delete the unfinished stream: {err}");
+            }
+        };
+        stream::iter(attempts)
+            .for_each_concurrent(MAX_CONCURRENT_STREAMS, |attempt| discard(&attempt.sent.name, &attempt.id))
+            .await;
     }
+}
+
+/// Runs `work` for several of `records` at once.
+async fn collect_failures<'a, F: Future<Output = Result<(), SnapshotError>>>(
+    records: &[&'a StreamBackupRecord],
+    work: impl Fn(&'a StreamBackupRecord) -> F,
+) -> StreamFailures {
+    let results =
+        stream::iter(records).map(async |record| Some((record.name.clone(), work(record).await.err()?)));
+    results.buffer_unordered(MAX_CONCURRENT_STREAMS).filter_map(std::future::ready).collect().await
 }
 
 /// Returns the configuration that a stream has until its restore is verified.

@@ -208,6 +208,13 @@ pub(super) fn back_up_and_restore_streams(scenario: &mut Scenario) {
     forest.run_ok(&format!("backup delete grove {id}"));
 }
 
+/// The check that follows publishes a new retained message, and reads it and the restored ones at every node.
+pub(super) fn restore_over_the_mqtt_streams(scenario: &mut Scenario) {
+    scenario.forest.run_ok("backup create grove");
+    scenario.forest.run_ok("backup restore grove --from latest --overwrite");
+}
+
+/// The probe keeps its login, because the forest keeps its identity.
 pub(super) fn tear_down_and_restore(scenario: &mut Scenario) {
     let forest = &scenario.forest;
     forest.run_ok("backup create grove");
@@ -217,7 +224,6 @@ pub(super) fn tear_down_and_restore(scenario: &mut Scenario) {
         "backup restore grove --from latest --engine-binary {} --timeout 5m",
         engine.display()
     ));
-    scenario.discard_login();
 }
 
 pub(super) fn tear_down_and_plant_again(scenario: &mut Scenario) {

@@ -15,6 +15,7 @@ use forest_tests::process::signal;
 use forest_tests::wait::{sleep_before_fault, wait_for_value};
 use futures::StreamExt as _;
 use rustix::process::Signal;
+use serde_json::json;
 
 use super::agreement::{Expectation, Scenario};
 use super::forest::ScenarioForest;
@@ -58,9 +59,13 @@ pub(super) fn killed_restore_leaves_a_stream_closed(scenario: &mut Scenario) {
     scenario.expect(Expectation::Healthy);
 }
 
-pub(super) fn restore_drops_the_mqtt_consumers(scenario: &mut Scenario) {
-    scenario.forest.run_ok("backup create grove");
-    scenario.forest.run_ok(RESTORE);
+pub(super) fn client_deletes_the_mqtt_consumers(scenario: &mut Scenario) {
+    let client = scenario.forest.connect();
+    let names = client.request(&format!("CONSUMER.NAMES.{RETAINED_STREAM}"), &json!({}));
+    for name in names["consumers"].as_array().unwrap() {
+        client
+            .request(&format!("CONSUMER.DELETE.{RETAINED_STREAM}.{}", name.as_str().unwrap()), &json!(null));
+    }
     scenario.assert_reported("consumer_missing", RETAINED_STREAM, Instant::now());
     scenario.expect(Expectation::Broken(RETAINED_STREAM));
     scenario.assert_agreement();

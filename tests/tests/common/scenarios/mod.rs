@@ -48,6 +48,7 @@ scenarios! {
     commands::stop_and_start:                       nats_server(3) in Slow, accounts(3) in Slow, local_nimsforest(1) in Slow;
     commands::verify_and_repair_a_replica:          nats_server(3) in Slow, nimsforest(3) in Slow;
     commands::back_up_and_restore_streams:          nats_server(3) in Slow, nimsforest(3) in Slow;
+    commands::restore_over_the_mqtt_streams:        nats_server(3) in Slow, accounts(1) in Slow;
     commands::tear_down_and_restore:                nats_server(1) in Slow, accounts(1) in Slow;
     commands::tear_down_and_plant_again:            nats_server(3) in Slow, nimsforest(1) in Slow;
     commands::change_the_operators:                 nats_server(1) in Slow, nimsforest(1) in Slow;
@@ -100,7 +101,7 @@ scenarios! {
     faults::limit_keeps_streams_from_loading:       nats_server(1) in Slow;
     faults::limit_stops_a_consumer_replica:         nats_server(3) in Slow;
     faults::killed_restore_leaves_a_stream_closed:  nats_server(3) in Slow;
-    faults::restore_drops_the_mqtt_consumers:       nats_server(3) in Slow;
+    faults::client_deletes_the_mqtt_consumers:      nats_server(3) in Slow;
     faults::old_disk_snapshot_rolls_a_stream_back:  nats_server(3) in Slow;
     faults::frozen_leader_answers_late:             nats_server(3) in Slow;
 

@@ -99,7 +99,6 @@ pub(super) fn restarted_survivor_needs_a_restore(scenario: &mut Scenario) {
     // The user's key was deleted with the user.
     forest.run_ok("user remove grove probe");
     forest.apply("").assert_exit_code(0);
-    scenario.discard_login();
 }
 
 /// Returns the node with the probe's single replica, and a majority of the nodes that does not include it.

@@ -1,6 +1,8 @@
 //! The backup repository, its schedule and its commands, under faults and on every provider.
 
+mod bucket;
 mod faults;
+mod overwrite;
 mod recreate;
 mod remote;
 mod schedule;

@@ -78,6 +78,10 @@ fn lost_forest_is_recreated_on_another_machine_only_from_a_spec_that_its_operato
         cli.engine.to_str().unwrap(),
     ]);
 
+    // A recovery key does not unseal the root CA, on which the user depends.
+    assert!(assert_failure(cli.run(&restore), "backup_key").contains("--new-ca"));
+    restore.insert(3, "--new-ca");
+
     let forged = add_forged_backup(&created);
     let from_forged: Vec<_> =
         restore.iter().map(|&word| if word == from { forged.as_str() } else { word }).collect();

@@ -1,14 +1,21 @@
 //! Backups of remote forests outlive a teardown, and bring the forest back.
 
+use std::fs;
+use std::process::Command;
+
 use forest_tests::client::BlockingJetStreamTestClient;
 use forest_tests::cloud::CloudServerSimulationMode;
 use forest_tests::cloud::cli_host::{run_command, stripped_agent_binary};
 use forest_tests::nats;
+use forest_tests::node::built_binary;
 use forest_tests::secret_scan::files_containing;
+use forest_tests::wait::wait_for_value;
 
 use crate::common::backup::{add_large_messages, stored_message_count};
 use crate::common::cloud::{assert_no_cloud_resources, cloud_with_backing};
 use crate::common::ssh::{dir_entry_names, machines_with_share, run_morpheus, run_plant};
+
+const UNPRIVILEGED_UID: u32 = 65534;
 
 /// Connects to the server of the node in whose network namespace the thread is.
 fn connect() -> BlockingJetStreamTestClient {
@@ -35,14 +42,14 @@ fn ssh_forest_is_backed_up_through_ssh_and_recreated_on_another_machine_without_
 
     // Record everything that morpheus sends to the agent.
     let agent = machines.disk_path(2, "usr-local-bin/forest-agent");
-    std::fs::rename(&agent, agent.with_file_name("real-agent")).unwrap();
+    fs::rename(&agent, agent.with_file_name("real-agent")).unwrap();
     let recorder = "#!/bin/sh\ntee -a /usr/local/bin/input | /usr/local/bin/real-agent \"$@\"\n";
     forest_tests::executables::write_script(&agent, recorder);
     assert_eq!(run("backup restore grove --from latest --overwrite")["details"]["streams"][0]["messages"], 6);
     run(&format!("backup key --to {dir}/key"));
-    let key_file = std::fs::read_to_string(format!("{dir}/key")).unwrap();
+    let key_file = fs::read_to_string(format!("{dir}/key")).unwrap();
     let operator_key = key_file.lines().last().unwrap();
-    let input = std::fs::read(agent.with_file_name("input")).unwrap();
+    let input = fs::read(agent.with_file_name("input")).unwrap();
     let input = String::from_utf8_lossy(&input);
     assert!(input.contains("AGE-SECRET-KEY-") && !input.contains(operator_key));
     assert_eq!(files_containing(&machines.path("share"), &["AGE-SECRET-KEY-"]), [""; 0]);
@@ -89,4 +96,51 @@ fn cloud_backup_outlives_the_teardown_and_is_verified_restored_and_deleted_over_
 
     run(&["backup", "delete", "grove", created["backup"]["id"].as_str().unwrap()]);
     assert_eq!(dir_entry_names(&cloud.share_dir().join("backups/grove/data")), [""; 0]);
+}
+
+#[test]
+#[ignore = "slow: make test-slow"]
+fn operator_who_is_not_root_can_use_the_scheduled_backups_on_a_directory_share() {
+    let machines = machines_with_share(1);
+    let give_to_operator = |arguments: &[&str]| {
+        let owner = format!("{UNPRIVILEGED_UID}:{UNPRIVILEGED_UID}");
+        let mut chown = Command::new("chown");
+        assert!(
+            chown
+                .args(["-R", &owner])
+                .args(arguments)
+                .current_dir(machines.path(""))
+                .status()
+                .unwrap()
+                .success()
+        );
+    };
+    give_to_operator(&["share"]);
+    fs::write(
+        machines.path("spec.yaml"),
+        "name: grove\nmachines: [root@m1]\nbackup: { every: 2s, keep: 100 }",
+    )
+    .unwrap();
+    run_plant(&machines, "plant ssh root@m1 --name grove --yes").assert_exit_code(0);
+    machines.network.in_namespace(2, || add_large_messages(&connect(), "orders", 1, 1));
+    // So far, root has stood in for the operator.
+    give_to_operator(&["."]);
+    fs::copy(built_binary("morpheus"), machines.path("bin/morpheus")).unwrap();
+    let run = |line: &str| {
+        let mut command = machines.command("setpriv");
+        command.args([format!("--reuid={UNPRIVILEGED_UID}"), format!("--regid={UNPRIVILEGED_UID}")]);
+        command.args(["--clear-groups", "morpheus"]).args(line.split(' ')).args(["--json", "--yes"]);
+        run_command(&mut command).assert_exit_code(0).json()
+    };
+
+    run("apply -f spec.yaml");
+    let backups = wait_for_value(
+        "there are two backups",
+        || run("backup list grove")["backups"].take(),
+        |backups| backups[1].is_object(),
+    );
+    run("check");
+    run("backup verify grove --checksums-only");
+    run(&format!("backup delete grove {}", backups[1]["id"].as_str().unwrap()));
+    assert_eq!(run("backup restore grove --from latest --overwrite")["details"]["streams"][0]["messages"], 1);
 }

@@ -153,12 +153,18 @@ impl BenchmarkCliSandbox {
     }
 
     /// Runs a morpheus command like [`Self::run_morpheus`], and watches the memory of the processes whose command lines
-    /// contain `worker`.
+    /// contain one of `workers`.
     #[expect(clippy::disallowed_methods, reason = "the memory is sampled periodically")]
-    pub(crate) fn measure_morpheus(&self, args: &[&str], worker: &str) -> anyhow::Result<MeasuredCommand> {
+    pub(crate) fn measure_morpheus(
+        &self,
+        args: &[&str],
+        workers: &[&str],
+    ) -> anyhow::Result<MeasuredCommand> {
         let find_worker = || {
             let mut processes = process::processes_using(self.state_dir.path()).into_iter();
-            processes.find(|(_, command_line)| command_line.contains(worker)).map(|(pid, _)| pid)
+            processes
+                .find(|(_, command_line)| workers.iter().any(|worker| command_line.contains(worker)))
+                .map(|(pid, _)| pid)
         };
         let mut peak_memory_bytes = 0;
         let (output, elapsed) = std::thread::scope(|scope| {
@@ -175,7 +181,7 @@ impl BenchmarkCliSandbox {
             command.join().expect("the thread that runs morpheus panicked")
         });
         let output = output?;
-        ensure!(peak_memory_bytes > 0, "no process with `{worker}` was found");
+        ensure!(peak_memory_bytes > 0, "no process with {workers:?} was found");
         Ok(MeasuredCommand { output, elapsed, peak_memory_bytes })
     }
 

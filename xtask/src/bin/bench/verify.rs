@@ -78,7 +78,7 @@ async fn read_stream(jetstream: Context) -> anyhow::Result<()> {
 
 /// Returns the duration of one verification, and the peak resident memory in bytes of the process that did the work.
 fn time_verify(cli: &BenchmarkCliSandbox) -> anyhow::Result<(Duration, u64)> {
-    let measured = cli.measure_morpheus(&["verify", "bench"], "forest-agent rpc")?;
+    let measured = cli.measure_morpheus(&["verify", "bench"], &["forest-agent rpc"])?;
     let result = &measured.output["streams"][0];
     let has_read_all = (0..3).all(|index| result["replicas"][index]["messages"] == MESSAGES);
     ensure!(result["outcome"] == "identical" && has_read_all, "unexpected result: {result}");

@@ -1,0 +1,93 @@
+//! The address of an S3-compatible bucket, and the credentials for it.
+
+use std::fmt;
+use std::str::FromStr;
+
+use serde::{Deserialize, Serialize};
+
+use super::BackupError;
+use crate::reason::Reason;
+use crate::secret::Secret;
+use crate::signed_document::ForestDocument;
+
+/// The start of every [`BucketUrl`].
+pub const BUCKET_SCHEME: &str = "s3://";
+
+/// A place in a bucket, written as `s3://BUCKET` or `s3://BUCKET/PREFIX`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BucketUrl {
+    /// The name of the bucket.
+    pub bucket: String,
+    /// The components of the prefix.
+    pub prefix: Vec<String>,
+}
+
+impl FromStr for BucketUrl {
+    type Err = BackupError;
+
+    fn from_str(text: &str) -> Result<Self, BackupError> {
+        let is_plain = |name: &String| {
+            name.chars().any(|c| c != '.')
+                && name.chars().all(|c| c.is_ascii_alphanumeric() || "._-".contains(c))
+        };
+        let path = text.strip_prefix(BUCKET_SCHEME).unwrap_or_default();
+        let mut names: Vec<_> = path.trim_end_matches('/').split('/').map(str::to_owned).collect();
+        if !names.iter().all(is_plain) {
+            // The text is not quoted, because a URL can contain a password.
+            let message =
+                "not a URL of the form s3://BUCKET/PREFIX, with names of letters, digits, `.`, `_` and `-`";
+            return Err(BackupError::new(Reason::BackupUnknown, message));
+        }
+        Ok(Self { bucket: names.remove(0), prefix: names })
+    }
+}
+
+impl fmt::Display for BucketUrl {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{BUCKET_SCHEME}{}", self.bucket)?;
+        self.prefix.iter().try_for_each(|name| write!(f, "/{name}"))
+    }
+}
+
+/// The credentials that sign requests to a bucket. They are serialized in plain text.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BucketCredentials {
+    /// The id of the access key.
+    #[serde(with = "crate::secret::exposed")]
+    pub access_key_id: Secret,
+    /// The secret of the access key.
+    #[serde(with = "crate::secret::exposed")]
+    pub secret_access_key: Secret,
+    /// The token of temporary credentials. Only an operator has those, so it is never stored or sent to a node.
+    #[serde(skip)]
+    pub session_token: Option<Secret>,
+}
+
+/// Everything that is needed to use a place in a bucket.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BucketAccess {
+    /// The place that holds one repository for each forest.
+    pub url: BucketUrl,
+    /// The URL of the server, or `None` for Amazon S3.
+    pub endpoint: Option<String>,
+    /// The region for which requests are signed, or `None` for `us-east-1`.
+    pub region: Option<String>,
+    /// The credentials.
+    pub credentials: BucketCredentials,
+}
+
+impl ForestDocument {
+    /// Returns the bucket of `backup.to`, or `None` if backups go to the share.
+    ///
+    /// # Errors
+    /// Fails with `backup_key` if the document is still sealed.
+    pub fn backup_bucket(&self) -> Result<Option<BucketAccess>, BackupError> {
+        let Some(backup) = &self.spec.backup else { return Ok(None) };
+        let Some(url) = &backup.to else { return Ok(None) };
+        let credentials = self.bucket_credentials.clone().ok_or_else(|| {
+            BackupError::new(Reason::BackupKey, format!("the credentials for {url} are sealed to other keys"))
+        })?;
+        let (endpoint, region) = (backup.endpoint.clone(), backup.region.clone());
+        Ok(Some(BucketAccess { url: url.parse()?, endpoint, region, credentials }))
+    }
+}

@@ -1,0 +1,222 @@
+//! Runs an S3-compatible server with one bucket until the test ends, behind a proxy that can break connections.
+//! `tools/install.sh s3` installs the servers.
+
+use std::fs;
+use std::io::{Read as _, Write as _};
+use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use forest_core::backup::{BucketAccess, BucketCredentials};
+use serde_json::json;
+use tempfile::TempDir;
+
+use crate::command::{RunningCommand, run_with_timeout};
+use crate::http;
+use crate::ports::{ReservedPort, reserve_port};
+use crate::wait::wait_until;
+
+/// The place of the backups, in the bucket that exists.
+pub const BACKUP_URL: &str = "s3://backups/forests";
+/// The id and the secret of the access key that may do everything.
+pub const ROOT_KEY: [&str; 2] = ["root-key-id", "root-secret-canary"];
+
+/// An S3 server implementation.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum S3Implementation {
+    /// MinIO, which follows Amazon S3 closely.
+    Minio,
+    /// `rclone serve s3`, which has the weakest guarantees.
+    Rclone,
+}
+
+/// The direction of the data in a connection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Direction {
+    /// From the client to the server.
+    Upload,
+    /// From the server to the client.
+    Download,
+}
+
+/// The connections that the proxy is yet to break.
+#[derive(Debug, Clone, Copy)]
+struct PlannedBreaks {
+    direction: Direction,
+    after_bytes: usize,
+    count: usize,
+}
+
+/// A running server, which is stopped on drop.
+pub struct S3Server {
+    proxy: SocketAddr,
+    breaks: Arc<Mutex<PlannedBreaks>>,
+    _process: RunningCommand,
+    _port: ReservedPort,
+    dir: TempDir,
+}
+
+impl S3Server {
+    /// Starts a server.
+    ///
+    /// # Panics
+    /// Panics if the server is not installed or does not start.
+    #[must_use]
+    pub fn start(implementation: S3Implementation) -> Self {
+        let dir = tempfile::tempdir().expect("failed to create a directory");
+        let data = dir.path().join("data");
+        fs::create_dir_all(data.join("backups")).expect("failed to create the bucket");
+        let port = reserve_port();
+        let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port.number));
+        let [id, secret] = ROOT_KEY;
+        let mut command = match implementation {
+            S3Implementation::Minio => {
+                let mut command = tool("minio", dir.path());
+                command.args(["server", "--quiet", "--address", &address.to_string()]);
+                command.envs([("MINIO_ROOT_USER", id), ("MINIO_ROOT_PASSWORD", secret)]);
+                command.envs([("MINIO_UPDATE", "off"), ("MINIO_BROWSER", "off")]);
+                command
+            }
+            S3Implementation::Rclone => {
+                let mut command = tool("rclone", dir.path());
+                command.args([
+                    "serve",
+                    "s3",
+                    "--addr",
+                    &address.to_string(),
+                    "--auth-key",
+                    &format!("{id},{secret}"),
+                ]);
+                command
+            }
+        };
+        let process = RunningCommand::new(command.arg(data));
+        // MinIO responds with 503 until it has initialized its drive.
+        wait_until("the S3 server responds", || {
+            http::get(address, "/backups").ok().filter(|response| response.code < 500)
+        });
+        let breaks =
+            Arc::new(Mutex::new(PlannedBreaks { direction: Direction::Upload, after_bytes: 0, count: 0 }));
+        Self { proxy: start_proxy(address, Arc::clone(&breaks)), breaks, _process: process, _port: port, dir }
+    }
+
+    /// Returns the URL of the server.
+    #[must_use]
+    pub fn endpoint(&self) -> String {
+        format!("http://{}", self.proxy)
+    }
+
+    /// Returns the access to `url` with `key`.
+    ///
+    /// # Panics
+    /// Panics if the URL is invalid.
+    #[must_use]
+    pub fn access(&self, url: &str, [id, secret]: [&str; 2]) -> BucketAccess {
+        let credentials = BucketCredentials {
+            access_key_id: id.into(),
+            secret_access_key: secret.into(),
+            session_token: None,
+        };
+        BucketAccess {
+            url: url.parse().expect("invalid URL"),
+            endpoint: Some(self.endpoint()),
+            region: None,
+            credentials,
+        }
+    }
+
+    /// Returns the environment of an operator who has [`ROOT_KEY`].
+    #[must_use]
+    pub fn operator_env(&self) -> [(&'static str, String); 3] {
+        let [id, secret] = ROOT_KEY.map(str::to_owned);
+        [("AWS_ENDPOINT_URL", self.endpoint()), ("AWS_ACCESS_KEY_ID", id), ("AWS_SECRET_ACCESS_KEY", secret)]
+    }
+
+    /// Adds an access key to MinIO that may list, read and write, but not delete, and returns its id and secret.
+    ///
+    /// # Panics
+    /// Panics if the server refuses.
+    #[must_use]
+    pub fn add_key_without_delete(&self) -> [&'static str; 2] {
+        let key = ["node-key-id", "node-secret-canary"];
+        let actions = ["s3:ListBucket", "s3:GetObject", "s3:PutObject", "s3:AbortMultipartUpload"];
+        let resources = ["arn:aws:s3:::backups", "arn:aws:s3:::backups/*"];
+        let statement = json!({"Effect": "Allow", "Action": actions, "Resource": resources});
+        let policy = json!({"Version": "2012-10-17", "Statement": [statement]});
+        fs::write(self.dir.path().join("policy.json"), policy.to_string())
+            .expect("failed to write the policy");
+        for arguments in [
+            format!("user add s {} {}", key[0], key[1]),
+            "policy create s nodes policy.json".to_owned(),
+            format!("policy attach s nodes --user {}", key[0]),
+        ] {
+            let mut command = tool("mc", self.dir.path());
+            command.env("MC_HOST_s", format!("http://{}:{}@{}", ROOT_KEY[0], ROOT_KEY[1], self.proxy));
+            let output = run_with_timeout(command.arg("admin").args(arguments.split(' ')));
+            assert!(output.status.success(), "{output:?}");
+        }
+        key
+    }
+
+    /// Breaks the next `count` connections that carry more than `after_bytes` in `direction` from now on.
+    pub fn break_connections(&self, direction: Direction, after_bytes: usize, count: usize) {
+        *self.breaks.lock().unwrap_or_else(PoisonError::into_inner) =
+            PlannedBreaks { direction, after_bytes, count };
+    }
+
+    /// Returns the number of connections that are yet to be broken.
+    #[must_use]
+    pub fn remaining_breaks(&self) -> usize {
+        self.breaks.lock().unwrap_or_else(PoisonError::into_inner).count
+    }
+}
+
+fn tool(name: &str, home: &Path) -> Command {
+    let path: PathBuf = [env!("CARGO_MANIFEST_DIR"), "../.tools/s3", name].iter().collect();
+    assert!(path.exists(), "{name} is missing; run `tools/install.sh s3`");
+    let mut command = Command::new(path);
+    command.env_clear().env("HOME", home).current_dir(home);
+    command
+}
+
+fn start_proxy(server: SocketAddr, breaks: Arc<Mutex<PlannedBreaks>>) -> SocketAddr {
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("failed to listen");
+    let address = listener.local_addr().expect("the listener has no address");
+    std::thread::spawn(move || {
+        for client in listener.incoming().flatten() {
+            let Ok(upstream) = TcpStream::connect(server) else { continue };
+            let [client, upstream] = [client, upstream].map(Arc::new);
+            for (from, to, direction) in
+                [(&client, &upstream, Direction::Upload), (&upstream, &client, Direction::Download)]
+            {
+                let (from, to, breaks) = (Arc::clone(from), Arc::clone(to), Arc::clone(&breaks));
+                std::thread::spawn(move || forward(&from, &to, direction, &breaks));
+            }
+        }
+    });
+    address
+}
+
+fn forward(mut from: &TcpStream, mut to: &TcpStream, direction: Direction, breaks: &Mutex<PlannedBreaks>) {
+    let _ = to.set_nodelay(true);
+    let mut buffer = vec![0; 64 << 10];
+    let mut counted_bytes = 0;
+    while let Ok(length @ 1..) = from.read(&mut buffer) {
+        let mut planned = breaks.lock().unwrap_or_else(PoisonError::into_inner);
+        if planned.count > 0 && planned.direction == direction {
+            counted_bytes += length;
+            if counted_bytes > planned.after_bytes {
+                planned.count -= 1;
+                break;
+            }
+        }
+        drop(planned);
+        if to.write_all(&buffer[..length]).is_err() {
+            break;
+        }
+    }
+    for stream in [from, to] {
+        let _ = stream.shutdown(Shutdown::Both);
+    }
+}

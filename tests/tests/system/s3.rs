@@ -1,0 +1,74 @@
+//! The storage of backups in a bucket, against real S3 servers.
+
+use std::io::{Read as _, Write as _};
+use std::sync::Arc;
+
+use forest_core::backup::{
+    BackupStorage as _, BucketAccess, S3Storage, WritableBackupStorage as _, WritableRepository,
+};
+use forest_core::http::TrustRoots;
+use forest_core::reason::Reason;
+use forest_tests::s3_server::{BACKUP_URL, Direction, ROOT_KEY, S3Implementation, S3Server};
+
+use crate::common::s3::recover_from_total_loss;
+
+fn open(access: &BucketAccess) -> S3Storage {
+    S3Storage::new(access, || TrustRoots::Empty).unwrap()
+}
+
+fn transfers_are_repeated_and_refusals_name_their_cause(implementation: S3Implementation) {
+    let server = S3Server::start(implementation);
+    let storage = open(&server.access(BACKUP_URL, ROOT_KEY));
+    // One object needs a single request, and the other has two parts and ends exactly with its second range.
+    for size in [1 << 20, 8 << 20] {
+        let content: Vec<u8> = (0..251).cycle().take(size).collect();
+        let path = format!("grove/data/{size}");
+        server.break_connections(Direction::Upload, 500_000, 2);
+        let mut writer = storage.create(&path).unwrap();
+        writer.write_all(&content).and_then(|()| writer.flush()).unwrap();
+        assert_eq!(server.remaining_breaks(), 0);
+
+        server.break_connections(Direction::Download, 300_000, 2);
+        let mut read = Vec::new();
+        storage.open(&path).unwrap().read_to_end(&mut read).unwrap();
+        assert!(read == content && server.remaining_breaks() == 0);
+    }
+    storage.create("grove/data/abandoned").unwrap().write_all(&vec![0; 6 << 20]).unwrap();
+    assert_eq!(storage.list("grove/data").unwrap(), ["1048576", "8388608"]);
+    assert_eq!(storage.list_backups("grove").unwrap(), [""; 0]);
+
+    let probe = |url, key| {
+        WritableRepository::in_directory(Arc::new(open(&server.access(url, key))), &"grove".parse().unwrap())
+            .probe()
+    };
+    assert!(probe(BACKUP_URL, ROOT_KEY).unwrap().can_delete);
+    for (url, key, reason, cause) in [
+        (BACKUP_URL, [ROOT_KEY[0], "wrong"], Reason::BackupDenied, "the secret access key is wrong"),
+        (BACKUP_URL, ["unknown", ROOT_KEY[1]], Reason::BackupDenied, "does not know the access key"),
+        ("s3://missing", ROOT_KEY, Reason::BackupStorage, "the bucket does not exist"),
+    ] {
+        let error = probe(url, key).unwrap_err();
+        assert!(
+            error.reason == reason && error.message.contains(cause) && error.message.contains(url),
+            "{error:?}"
+        );
+    }
+}
+
+#[test]
+#[ignore = "needs root and system packages: make test-system"]
+fn minio_transfers_are_repeated_and_refusals_name_their_cause() {
+    transfers_are_repeated_and_refusals_name_their_cause(S3Implementation::Minio);
+}
+
+#[test]
+#[ignore = "needs root and system packages: make test-system"]
+fn rclone_transfers_are_repeated_and_refusals_name_their_cause() {
+    transfers_are_repeated_and_refusals_name_their_cause(S3Implementation::Rclone);
+}
+
+#[test]
+#[ignore = "needs root and system packages: make test-system"]
+fn clients_continue_with_their_old_files_after_a_total_loss() {
+    recover_from_total_loss(&S3Server::start(S3Implementation::Minio), 1);
+}

@@ -49,6 +49,10 @@ jobs:
         with:
           persist-credentials: false
       - uses: Swatinem/rust-cache@v2
+      # It installs the S3 servers.
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
       - run: make "$TIER"
       - name: Upload the consoles and journals of failed virtual machines
         if: failure()

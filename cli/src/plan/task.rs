@@ -224,7 +224,7 @@ impl Planner<'_> {
                     );
                 }
                 Task::CheckBucket => {
-                    self.describe(ChangeAction::Change, "backup.to", "a node tests the bucket")
+                    self.describe(ChangeAction::Change, "backup.to", "a node tests the bucket");
                 }
                 Task::Restore(restore) => self.plan_restore(restore)?,
                 Task::LockOut(node) => {

@@ -337,7 +337,5 @@ pub async fn finish_restore(nats: &NatsClient, report: &mut RestoreReport) {
             stream.warnings.push(format!("failed to remove its metadata key {RESTORED_FROM_KEY}: {err}"));
         }
     };
-    futures::stream::iter(&mut report.streams)
-        .for_each_concurrent(MAX_CONCURRENT_STREAMS, |stream| finish(stream))
-        .await;
+    futures::stream::iter(&mut report.streams).for_each_concurrent(MAX_CONCURRENT_STREAMS, finish).await;
 }

@@ -105,9 +105,7 @@ impl StreamRestorer<'_> {
         let names: Vec<_> = attempts.iter().map(|attempt| attempt.sent.name.as_str()).collect();
         self.source.prefetch(&names);
         let load = async |attempt: &mut &mut RestoreAttempt<'_>| attempt.result = self.load(attempt).await;
-        stream::iter(&mut attempts)
-            .for_each_concurrent(MAX_CONCURRENT_STREAMS, |attempt| load(attempt))
-            .await;
+        stream::iter(&mut attempts).for_each_concurrent(MAX_CONCURRENT_STREAMS, load).await;
 
         let loaded = attempts.iter().filter(|attempt| attempt.result.is_ok()).map(|attempt| &**attempt);
         let mut failures = self.cancel.run_until_cancelled(self.confirm(loaded.collect())).await;

@@ -141,7 +141,7 @@ impl BackupRequest<'_> {
                 Err(err) if err.reason == Reason::BackupDenied && content.bucket_credentials.is_some() => {}
                 result => {
                     _ = result
-                        .map_err(|err| Fault::new(err.reason, format!("took backup {id}, but {err}")))?
+                        .map_err(|err| Fault::new(err.reason, format!("took backup {id}, but {err}")))?;
                 }
             }
         }

@@ -151,7 +151,7 @@ impl PreparedRestore {
                 let stored = StreamBackupRecord { format: step.stored_format, ..step.restored.clone() };
                 send::check_readable(source, &stored, progress)
                     .await
-                    .map_err(|err| failure(&stored.name, err))?;
+                    .map_err(|err| failure(&stored.name, &err))?;
             }
         }
         Ok(())
@@ -258,7 +258,7 @@ impl PreparedRestore {
         for (name, result) in deletions.buffered(MAX_CONCURRENT_STREAMS).collect::<Vec<_>>().await {
             match result {
                 Ok(()) => deleted.push(name.clone()),
-                Err(err) => outcome = outcome.and(Err(failure(name, err))),
+                Err(err) => outcome = outcome.and(Err(failure(name, &err))),
             }
         }
         outcome.clone()?;
@@ -269,7 +269,7 @@ impl PreparedRestore {
                     let has_pinned_sources = self.pin_source_positions(record).await;
                     restored.insert(record.name.clone(), RestoredStream { contents, has_pinned_sources });
                 }
-                Err(err) => outcome = outcome.and(Err(failure(&record.name, err))),
+                Err(err) => outcome = outcome.and(Err(failure(&record.name, &err))),
             }
         }
         outcome
@@ -322,7 +322,7 @@ struct RestoredStream {
     has_pinned_sources: bool,
 }
 
-fn failure(stream: &str, err: SnapshotError) -> Fault {
+fn failure(stream: &str, err: &SnapshotError) -> Fault {
     err.to_fault(Reason::RestoreFailed, &format!("failed to restore stream {stream}"))
 }
 

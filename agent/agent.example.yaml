@@ -25,6 +25,9 @@ certificate_lifetime: 2160h
 # accepts no external users and no variables from the share.
 # operator: { keys: [OPERATOR_KEY], instance: 5f0c1e9a7b3d2468, min_counter: 1 }
 
+# Whether a member keeps the share. `morpheus plant ssh` sets this in place of the `share` section.
+built_in_share: false
+
 # The CIFS share to mount. Omit this section if `registry` is in a local directory.
 share:
   source: //u12345.your-storagebox.de/backup/morpheus

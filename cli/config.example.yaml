@@ -6,7 +6,7 @@
 
 machine:
   # local: nodes are processes on this machine. No other settings are needed.
-  # ssh: nodes run on your existing machines. List them in `machines`, and configure a shared `registry`.
+  # ssh: nodes run on your existing machines. Without a `registry`, one of them keeps the share.
   # hetzner: nodes are Hetzner Cloud servers. Uncomment the settings below.
   provider: local
 

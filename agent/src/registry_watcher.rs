@@ -12,6 +12,7 @@
 //! directory's timestamp is polled, which every lease changes. That takes one request instead of three.
 //!
 //! A registry on a local disk needs no polling, so there the thread sleeps until the kernel reports a change.
+//! The host of a built-in share is asked for a stamp of its files instead.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -58,6 +59,10 @@ const SHARE_INTERVALS: RegistryPollIntervals = RegistryPollIntervals {
     full_poll: FULL_POLL_INTERVAL,
     may_have_events: false,
 };
+
+/// Poll intervals for a built-in share.
+const ACTIVE_STAMP_INTERVAL: Duration = Duration::from_millis(100);
+const IDLE_STAMP_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Delay after which a new write is certain to get a later whole-second mtime, provided the file server's clock runs at
 /// our rate.
@@ -107,6 +112,42 @@ impl RegistryWatcher {
             files,
             if settings.share.is_some() { SHARE_INTERVALS } else { LOCAL_DISK_INTERVALS },
         )
+    }
+
+    /// Like [`Self::start`], for a built-in share. `read_stamp` returns `None` while that is unavailable.
+    pub fn poll_stamp(
+        read_stamp: impl Fn() -> Option<String> + Send + 'static,
+    ) -> io::Result<(Self, RegistryChangeReceiver)> {
+        let (notify_tx, notifications) = mpsc::channel(1);
+        let (deadline_tx, poll_deadline) = watch::channel(Instant::now());
+        let (stop_tx, stop_rx) = thread_mpsc::sync_channel(1);
+        let work = move || {
+            let mut last_stamp = None;
+            let mut last_change = Instant::now();
+            let mut interval = Duration::ZERO;
+            while stop_rx.recv_timeout(interval) == Err(RecvTimeoutError::Timeout) {
+                let stamp = read_stamp();
+                if stamp != last_stamp {
+                    last_stamp = stamp;
+                    last_change = Instant::now();
+                    // A full channel means that a notification is already pending.
+                    let _ = notify_tx.try_send(());
+                }
+                interval = if last_change.elapsed() < FAST_POLL_TTL {
+                    ACTIVE_STAMP_INTERVAL
+                } else {
+                    IDLE_STAMP_INTERVAL
+                };
+                if last_stamp.is_some() {
+                    deadline_tx.send_replace(Instant::now() + interval + IDLE_STAMP_INTERVAL);
+                }
+            }
+        };
+        std::thread::Builder::new().name("registry-watch".to_owned()).spawn(work)?;
+        Ok((
+            Self { _stop_on_drop: Arc::new(stop_tx) },
+            RegistryChangeReceiver { notifications, poll_deadline },
+        ))
     }
 
     fn for_paths(

@@ -29,7 +29,7 @@ pub(crate) use self::file::describe_lock_holder;
 use self::file::{LockFile, LockHolder, RenewalOutcome};
 use crate::environment::EnvironmentVariables;
 use crate::error::CliError;
-use crate::registry_client::RegistryClient;
+use crate::registry_client::{RegistryClient, is_built_in_outage};
 
 const RENEW_INTERVAL: Duration = Duration::from_secs(5);
 /// Time without a renewal after which a command stops. It does so before others consider its lock expired.
@@ -67,6 +67,8 @@ enum LockState {
 /// The thread that renews a lock file. It deletes the file when `stop` is dropped.
 struct RenewalThread {
     forest: ForestId,
+    /// The generation of the share that has the file.
+    generation: u64,
     stop: mpsc::Sender<()>,
     thread: JoinHandle<()>,
 }
@@ -104,6 +106,11 @@ impl OperationLock {
         format!("{}@{}", self.user, LockHolder::current(self.command(), &self.user).process.host)
     }
 
+    /// Returns whether the command changes nothing.
+    pub(crate) fn is_never_needed(&self) -> bool {
+        self.policy == LockPolicy::Never
+    }
+
     /// Returns whether the command must get the lock before it reads the forest.
     pub(crate) fn is_needed_at_start(&self) -> bool {
         matches!(self.policy, LockPolicy::AtStart(_) | LockPolicy::Emergency(_))
@@ -119,7 +126,7 @@ impl OperationLock {
     /// # Errors
     /// Fails with `busy` and a description of the holder, or if the share cannot be written.
     pub(crate) async fn acquire(&self, share: &RegistryClient, forest: &ForestId) -> Result<(), CliError> {
-        let Some(holder) = self.new_holder(forest) else { return Ok(()) };
+        let Some(holder) = self.new_holder(share, forest) else { return Ok(()) };
         let attempt = || {
             let file = LockFile::create(share, forest, holder.clone(), self.state_dir.as_deref())?;
             file.require_no_other_holder().map(|()| file)
@@ -127,13 +134,15 @@ impl OperationLock {
         let poller = Poller::new(CONTENTION_TIMEOUT, Duration::from_millis(rand::random_range(50..400)));
         loop {
             match attempt() {
-                Ok(file) => return self.keep(forest, file),
+                Ok(file) => return self.keep(share, forest, file),
                 Err(error) if error.reason == Reason::Busy => poller.pause_or(error).await?,
                 // Machines cost money, so a full share must not prevent a teardown.
                 Err(error) if error.reason == Reason::RegistryFull => {
                     tracing::warn!(%error, "continuing without the operation lock, because the share is full");
                     return Ok(());
                 }
+                // Nobody can sign a change before the share has moved, and the members decide between two moves.
+                Err(error) if is_built_in_outage(&error) => return Ok(()),
                 Err(error) => return Err(error),
             }
         }
@@ -148,10 +157,10 @@ impl OperationLock {
         share: &RegistryClient,
         forest: &ForestId,
     ) -> Result<Option<String>, CliError> {
-        let Some(holder) = self.new_holder(forest) else { return Ok(None) };
+        let Some(holder) = self.new_holder(share, forest) else { return Ok(None) };
         let file = LockFile::create(share, forest, holder, self.state_dir.as_deref())?;
         let previous = file.evict_other_holders()?;
-        self.keep(forest, file)?;
+        self.keep(share, forest, file)?;
         if previous.is_some() {
             #[expect(clippy::disallowed_methods, reason = "a command on another machine cannot be observed")]
             tokio::time::sleep(TAKEOVER_DELAY).await;
@@ -197,7 +206,7 @@ impl OperationLock {
     }
 
     /// Describes this command as the holder of a lock, or returns `None` if it has no need to lock `forest`.
-    fn new_holder(&self, forest: &ForestId) -> Option<LockHolder> {
+    fn new_holder(&self, share: &RegistryClient, forest: &ForestId) -> Option<LockHolder> {
         let (LockPolicy::AtStart(command)
         | LockPolicy::OnDemand(command)
         | LockPolicy::Emergency(command)
@@ -208,12 +217,12 @@ impl OperationLock {
         let renewal = self.renewal.lock().unwrap_or_else(PoisonError::into_inner);
         renewal
             .as_ref()
-            .is_none_or(|held| held.forest != *forest)
+            .is_none_or(|held| held.forest != *forest || held.generation != share_generation(share, forest))
             .then(|| LockHolder::current(command, &self.user))
     }
 
     /// Renews `file` on a thread of its own, because the command's thread may block, for example at a prompt.
-    fn keep(&self, forest: &ForestId, mut file: LockFile) -> Result<(), CliError> {
+    fn keep(&self, share: &RegistryClient, forest: &ForestId, mut file: LockFile) -> Result<(), CliError> {
         let (stop, stopped) = mpsc::channel();
         let state = self.state.clone();
         state.send_replace(LockState::HeldUntil(Instant::now() + RENEW_TIMEOUT));
@@ -232,8 +241,17 @@ impl OperationLock {
         };
         let thread =
             thread::Builder::new().name("lock".to_owned()).spawn(renew).map_err(CliError::runtime_setup)?;
-        let renewal = RenewalThread { forest: forest.clone(), stop, thread };
+        let renewal = RenewalThread {
+            forest: forest.clone(),
+            generation: share_generation(share, forest),
+            stop,
+            thread,
+        };
         *self.renewal.lock().unwrap_or_else(PoisonError::into_inner) = Some(renewal);
         Ok(())
     }
+}
+
+fn share_generation(share: &RegistryClient, forest: &ForestId) -> u64 {
+    share.read_sealed_copy(forest).map_or(0, |document| document.content().share_generation())
 }

@@ -1,6 +1,7 @@
 //! The registry client of the commands. It reads and updates the registry and the secrets on any backend, with the same
 //! update algorithm as every other writer.
 
+mod cache;
 mod rebuild;
 pub(crate) mod revoked_keys;
 mod signed;
@@ -15,6 +16,7 @@ use forest_core::backup::{BackupDirectory, BackupRepository, BackupStorage};
 use forest_core::cluster_record;
 use forest_core::id::ForestId;
 use forest_core::reason::Reason;
+use forest_core::registry::remote::{RemoteBackend, ShareChannel, ShareFailure};
 use forest_core::registry::{
     Clock as _, DocumentReadError, DocumentUpdateError, DocumentUpdateOptions, DocumentUpdateOutcome,
     FsRegistryBackend, ProcessIdentity, Registry, RegistryBackend, RegistryBackendError,
@@ -24,6 +26,7 @@ use forest_core::registry::{
 use forest_core::signed_document;
 use serde_json::{Map, Value};
 
+pub(crate) use self::cache::{UnavailableShare, is_built_in_outage};
 use self::signed::OperatorProfile;
 pub(crate) use self::signed::takeover;
 pub(crate) use self::signed::{
@@ -52,6 +55,10 @@ pub struct RegistryClient {
     node_caches: Vec<Registry>,
     /// Where this machine keeps its operator key and its copies of signed documents.
     operator: OperatorProfile,
+    /// Whether a member keeps the share.
+    is_built_in: bool,
+    /// The error of the share, if this client reads only this machine's copies.
+    offline_cause: Option<CliError>,
 }
 
 impl RegistryClient {
@@ -61,45 +68,72 @@ impl RegistryClient {
     pub fn open_local(registry: &Path, queue: &Path, node_caches: Vec<Registry>) -> Result<Self, CliError> {
         atomic_file::create_private_dir(registry.parent().unwrap_or(Path::new("/")))?;
         let registry_client =
-            Self::open_directory(registry, Some(Arc::new(RegistryUpdateQueue::new(queue.to_owned()))))?;
+            Self::open_directory(registry, Some(Arc::new(RegistryUpdateQueue::new(queue.to_owned()))));
         Ok(Self { node_caches, ..registry_client })
     }
 
     /// Opens the configured registry. A remote server is not contacted yet.
     ///
     /// # Errors
-    /// Returns a [`CliError`] if the directory does not exist or the HTTP client cannot be created.
+    /// Returns a [`CliError`] if the HTTP client cannot be created.
     pub fn open_configured(config: RegistryConfig) -> Result<Self, CliError> {
         match config {
-            RegistryConfig::Directory(path) => Self::open_directory(&path, None),
+            RegistryConfig::Directory(path) => Ok(Self::open_directory(&path, None)),
             RegistryConfig::Storagebox(webdav_location, credentials) => {
                 let client = WebDavClient::new(&webdav_location, credentials)?;
                 let files = SharedDocumentPaths::new(webdav_location.file());
                 let backend = Arc::new(WebDavBackend::new(webdav_location, Box::new(client)));
-                Ok(Self {
-                    webdav: Some(Arc::clone(&backend)),
-                    backup_storage: Arc::new(WebDavBackupStorage(Arc::clone(&backend))),
-                    backend,
-                    files,
-                    node_caches: Vec::new(),
-                    operator: OperatorProfile::default(),
-                })
+                let backups = Arc::new(WebDavBackupStorage(Arc::clone(&backend)));
+                Ok(Self { webdav: Some(Arc::clone(&backend)), ..Self::new(backend, backups, files) })
             }
         }
     }
 
-    fn open_directory(file: &Path, queue: Option<Arc<RegistryUpdateQueue>>) -> Result<Self, CliError> {
+    /// Opens a share that a member keeps.
+    pub(crate) fn open_built_in(channel: impl ShareChannel + 'static) -> Self {
+        let failure =
+            ShareFailure::new(RegistryBackendErrorKind::NotFound, "a built-in share holds no backups");
+        let backups = Arc::new(UnavailableShare { prefix: channel.display_prefix(), failure });
+        Self {
+            is_built_in: true,
+            ..Self::new(Arc::new(RemoteBackend(channel)), backups, SharedDocumentPaths::default())
+        }
+    }
+
+    /// A directory that cannot be opened fails at its first use, like a server that is down.
+    fn open_directory(file: &Path, queue: Option<Arc<RegistryUpdateQueue>>) -> Self {
         let dir = file.parent().unwrap_or(Path::new("/"));
-        let name = file.file_name().unwrap_or_default().to_string_lossy();
-        let backend = FsRegistryBackend::open(dir, queue).map_err(|err| backend_error(&err))?;
-        Ok(Self {
-            backend: Arc::new(backend),
+        let files = SharedDocumentPaths::new(&file.file_name().unwrap_or_default().to_string_lossy());
+        let cause = match (FsRegistryBackend::open(dir, queue), BackupDirectory::at(dir)) {
+            (Ok(backend), Ok(backups)) => return Self::new(Arc::new(backend), Arc::new(backups), files),
+            (Err(err), _) => format_error_chain(&err),
+            (_, Err(err)) => err.message,
+        };
+        let failure = ShareFailure::new(RegistryBackendErrorKind::Unopened, cause);
+        let share = UnavailableShare { prefix: dir.join("").display().to_string(), failure };
+        Self::new(Arc::new(RemoteBackend(share.clone())), Arc::new(share), files)
+    }
+
+    fn new(
+        backend: Arc<dyn RegistryBackend>,
+        backup_storage: Arc<dyn BackupStorage>,
+        files: SharedDocumentPaths,
+    ) -> Self {
+        Self {
+            backend,
             webdav: None,
-            backup_storage: Arc::new(BackupDirectory::at(dir)?),
-            files: SharedDocumentPaths::new(&name),
+            backup_storage,
+            files,
             node_caches: Vec::new(),
             operator: OperatorProfile::default(),
-        })
+            is_built_in: false,
+            offline_cause: None,
+        }
+    }
+
+    /// Returns whether a member keeps the share.
+    pub(crate) fn is_built_in(&self) -> bool {
+        self.is_built_in
     }
 
     /// Returns the registry with lost data restored from the local nodes' caches, or `None` if nothing was lost.
@@ -111,17 +145,22 @@ impl RegistryClient {
 
     /// Reads the registry as any client of the share may have written it, for the names and descriptions of forests.
     /// A missing file counts as an empty registry, unless a last good copy exists. A missing directory is an error.
+    /// During an [outage](Self::outage), the result is this machine's copy.
     pub fn read_unverified(&self) -> Result<Registry, CliError> {
         let current = match read(&*self.backend, &SystemClock, &RegistryTimeouts::default(), &self.files) {
             Ok(snapshot) => {
                 let repaired = repair_from_last_good(&*self.backend, &self.files, &snapshot.doc)
                     .map_err(|err| backend_error(&err))?;
-                repaired.unwrap_or(snapshot.doc)
+                let registry = repaired.unwrap_or(snapshot.doc);
+                self.cache_registry(&registry);
+                registry
             }
             Err(DocumentReadError::Missing(missing)) if !missing.copy => {
                 self.backend.list("").map(|_| Registry::empty()).map_err(|err| backend_error(&err))?
             }
-            Err(DocumentReadError::Unreadable(err)) => return Err(backend_error(&err)),
+            Err(DocumentReadError::Unreadable(err)) => {
+                self.cached_instead(&self.files.file, backend_error(&err))?
+            }
             Err(err) => return Err(CliError::new(err.reason(), self.describe_error(&err))),
         };
         Ok(self.repair_from_caches(&current).unwrap_or(current))
@@ -189,10 +228,14 @@ impl RegistryClient {
         mut change: impl FnMut(&Registry) -> Result<Option<Registry>, CliError>,
     ) -> Result<(), CliError> {
         let options = DocumentUpdateOptions { create_missing: true, files: self.files.clone(), intent: None };
+        let mut written = None;
         self.update_document(&options, |current| {
             let repaired = self.repair_from_caches(current);
-            Ok(change(repaired.as_ref().unwrap_or(current))?.or(repaired))
-        })
+            written = change(repaired.as_ref().unwrap_or(current))?.or(repaired);
+            Ok(written.clone())
+        })?;
+        written.inspect(|registry| self.cache_registry(registry));
+        Ok(())
     }
 
     fn update_document<D: SharedDocument>(
@@ -210,6 +253,10 @@ impl RegistryClient {
     /// Returns a [`CliError`] that names the file that could not be deleted.
     pub fn delete_secrets(&self, forest: &ForestId) -> Result<(), CliError> {
         self.delete_own_copy(forest)?;
+        self.cache(&cluster_record::document_paths(forest).file, None);
+        if self.is_built_in {
+            self.cache(&self.files.file, None);
+        }
         let documents = [cluster_record::document_paths(forest), signed_document::document_paths(forest)];
         let names = match self.backend.list(cluster_record::RECORD_DIR) {
             Ok(names) => names,
@@ -304,6 +351,10 @@ pub fn backend_error(err: &RegistryBackendError) -> CliError {
     match reason {
         Reason::RegistryServerUnsupported | Reason::ShareFormat => {
             CliError::new(reason, format!("{message}; {}", reason.remedy()))
+        }
+        // The file that happened to be needed says nothing about the cause.
+        Reason::ShareHostUnreachable | Reason::ShareMoving => {
+            CliError::new(reason, format!("{}; {}", err.source, reason.remedy()))
         }
         _ => CliError::new(reason, message),
     }

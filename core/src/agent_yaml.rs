@@ -69,6 +69,8 @@ crate::config_sections! {
         operator: Option<OperatorSection>,
         /// The CIFS share to mount. Omit it if the registry is in a local or already mounted directory.
         share: Option<ShareSection>,
+        /// Whether the share is kept by the member that the signed document names. `registry` is then a read-only copy.
+        built_in_share: Option<bool> = false,
         /// The process that provides the NATS server.
         engine: Option<EngineSection>,
         /// Durability and size limits of the JetStream store. Each key overrides that of the forest's spec.
@@ -232,6 +234,7 @@ impl AgentYaml {
             certificate_lifetime: None,
             operator: None,
             share: None,
+            built_in_share: None,
             engine: None,
             jetstream: None,
             server: None,

@@ -79,7 +79,11 @@ pub fn pinned_tls_config(certificate: &CertificateDer<'_>) -> Result<ClientConfi
     public_key_tls_config(ParsedCertificate::try_from(certificate)?.subject_public_key_info().to_vec())
 }
 
-fn public_key_tls_config(spki: Vec<u8>) -> Result<ClientConfig, rustls::Error> {
+/// Returns the TLS configuration of a client that accepts only a server with this DER `SubjectPublicKeyInfo`.
+///
+/// # Errors
+/// Fails if the cryptography provider lacks TLS 1.3.
+pub fn public_key_tls_config(spki: Vec<u8>) -> Result<ClientConfig, rustls::Error> {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let verifier = PublicKeyVerifier { spki, algorithms: provider.signature_verification_algorithms };
     let config =

@@ -107,6 +107,11 @@ reasons! {
     ShareDead = "share_dead", "wait for the agent to remount the share";
     /// Nothing is mounted at the mountpoint.
     ShareNotMounted = "share_not_mounted", "start the agent with `forest-agent run`, which mounts the share";
+    /// The member that keeps the built-in share does not serve it. Streams keep working.
+    ShareHostUnreachable = "share_host_unreachable",
+        "bring that node back and allow TCP port 8223 between the nodes, or move the share with `morpheus repair FOREST`";
+    /// A move of the built-in share has begun, and a majority of the members has yet to confirm it.
+    ShareMoving = "share_moving", "unless a command is still running, finish the move with `morpheus repair FOREST`";
 
     section "Registry";
     /// registry.json does not exist.
@@ -589,6 +594,9 @@ reasons! {
     /// A backup does not fit. Its unfinished files are removed, and earlier backups are unchanged.
     BackupTargetFull = "backup_target_full",
         "add space, or delete backups with `morpheus backup delete FOREST ID` and lower backup.keep";
+    /// The forest has a built-in share, which holds no backups, and no bucket.
+    BackupTargetMissing = "backup_target_missing",
+        "set backup.to to a bucket in the spec, or run `morpheus backup create FOREST --to DIRECTORY`";
     /// A node that was revoked has taken the backup, so its content may be forged.
     BackupRevoked = "backup_revoked",
         "choose another one from `morpheus backup list FOREST`, or pass --accept-revoked if you accept that risk";

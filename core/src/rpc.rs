@@ -19,6 +19,7 @@
 //! new version if a field changes its meaning or must not be ignored. The agent refuses a name that it does not know.
 
 mod requests;
+mod share;
 
 use std::io::{self, BufRead, Write};
 
@@ -41,6 +42,7 @@ use crate::streams::verification::VerificationReport;
 use crate::streams::{BalancePlan, StreamInventory};
 
 pub use requests::*;
+pub use share::*;
 
 /// The subcommand of forest-agent that serves one request.
 pub const SUBCOMMAND: &str = "rpc";
@@ -102,6 +104,8 @@ agent_requests! {
     "export_document/1": ExportDocument -> Option<SignedForestDocument>,
     "open_gate/1": OpenGate -> (),
     "check_gate/1": CheckGate -> (),
+    "open_share/1": OpenShare -> (),
+    "move_share/1": MoveShare -> (),
     // A teardown must not need an upgrade first.
     "uninstall/1": Uninstall -> UninstallOutput,
 

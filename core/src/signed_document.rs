@@ -16,6 +16,7 @@ mod key;
 mod membership;
 mod operation;
 mod sealing;
+mod share;
 mod statement;
 mod users;
 mod view_token;
@@ -45,6 +46,7 @@ pub use admission::{AdmissionError, FormerMember};
 pub use key::{InvalidOperatorKey, OperatorKey, OperatorPublicKey};
 pub use membership::{ForestLifecycleStatus, Member, MemberState, Membership};
 pub use operation::{ClosedPorts, OperationOutcome, OperationRecord, UnfinishedRestore};
+pub use share::{COUNTERS_SKIPPED_BY_MOVE, ShareLocation};
 pub use statement::{InvalidSignature, StatementAuthor, StatementKey, StatementKind, StatementSignature};
 pub use users::UserCredentials;
 pub use view_token::ViewTokenAudience;
@@ -120,7 +122,7 @@ pub struct ForestDocument {
     member_keys: BTreeMap<NodeId, NodePublicKey>,
     former_members: Vec<FormerMember>,
     /// The node that was admitted first, for as long as it has that key.
-    first_member: Option<NodeId>,
+    founder: Option<NodeId>,
     acknowledged: BTreeMap<String, u64>,
     /// The root CA, with which external clients verify the servers.
     pub root: RootCa,
@@ -133,6 +135,8 @@ pub struct ForestDocument {
     pub retired_accounts: BTreeSet<String>,
     /// The members whose machines morpheus manages, or `None` for a forest that was set up by hand.
     pub membership: Option<Membership>,
+    /// The location of the built-in share, or `None` if the share is external.
+    pub share: Option<ShareLocation>,
     /// The records of the unfinished and the most recent operations, the oldest first.
     pub operations: Vec<OperationRecord>,
     /// The secrets of the spec's server options, and the nodes that are trying other options.
@@ -167,6 +171,7 @@ impl ForestDocument {
             instance,
             counter: 1,
             membership: None,
+            share: None,
             operations: Vec::new(),
             operators: vec![operator],
             former_operators: Vec::new(),
@@ -174,7 +179,7 @@ impl ForestDocument {
             open_key: None,
             member_keys: BTreeMap::new(),
             former_members: Vec::new(),
-            first_member: None,
+            founder: None,
             acknowledged: BTreeMap::new(),
             root,
             next_root: None,
@@ -275,12 +280,13 @@ impl ForestDocument {
             ("open_key", json!(self.open_key.as_ref().map(|key| key.seed().expose()))),
             ("member_keys", json!(self.member_keys)),
             ("former_members", json!(self.former_members)),
-            ("first_member", json!(self.first_member)),
+            ("founder", json!(self.founder)),
             ("acknowledged", json!(self.acknowledged)),
             ("root", json!(self.root)),
             ("next_root", json!(self.next_root)),
             ("spec", json!(self.spec)),
             ("membership", json!(self.membership)),
+            ("share", json!(self.share)),
             ("operations", json!(self.operations)),
             ("server_rollout", json!(self.server_rollout)),
             ("user_credentials", json!(self.user_credentials)),
@@ -321,12 +327,13 @@ impl ForestDocument {
             open_key: take("open_key")?.as_str().map(str::parse).transpose().ok()?,
             member_keys: serde_json::from_value(take("member_keys")?).ok()?,
             former_members: serde_json::from_value(take("former_members")?).ok()?,
-            first_member: serde_json::from_value(take("first_member")?).ok()?,
+            founder: serde_json::from_value(take("founder")?).ok()?,
             acknowledged: serde_json::from_value(take("acknowledged")?).ok()?,
             root: serde_json::from_value(take("root")?).ok()?,
             next_root: serde_json::from_value(take("next_root")?).ok()?,
             spec: serde_json::from_value(take("spec")?).ok()?,
             membership: serde_json::from_value(take("membership").unwrap_or_default()).ok()?,
+            share: serde_json::from_value(take("share").unwrap_or_default()).ok()?,
             operations: serde_json::from_value(take("operations").unwrap_or(json!([]))).ok()?,
             user_credentials: serde_json::from_value(take("user_credentials")?).ok()?,
             supplied_certificate: serde_json::from_value(take("supplied_certificate").unwrap_or_default())

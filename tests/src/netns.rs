@@ -5,6 +5,7 @@ use std::fs::File;
 use std::io;
 use std::net::{Ipv6Addr, SocketAddr, TcpListener, TcpStream};
 use std::os::fd::AsFd;
+use std::path::Path;
 use std::process::{Command, Output};
 use std::sync::Once;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -14,6 +15,7 @@ use anyhow::{Context, ensure};
 use rustix::process::Signal;
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
+use crate::command::RunningCommand;
 use crate::process;
 use crate::wait::wait_until;
 
@@ -246,6 +248,37 @@ impl SimulatedHostsBridgeNetwork {
         run_ip(&["-n", &self.switch_namespace(), "link", "set", &format!("p{n}"), "nomaster"]).map(drop)
     }
 
+    /// Starts delaying the link of host `n` by `delay` in each direction, with a socket in `dir`. The link is down
+    /// until the returned command is ready, and after it is dropped. It needs vde-switch and vde-wirefilter, because
+    /// not every kernel has netem.
+    ///
+    /// # Errors
+    /// Fails if an `ip` command fails.
+    pub fn delay_link(&self, n: usize, delay: Duration, dir: &Path) -> anyhow::Result<RunningCommand> {
+        // A neighbor lookup would add a round trip.
+        self.silence(n)?;
+        let script = format!(
+            "ip link add delayed up type bridge; ip link set p{n} master delayed
+ip tuntap add near mode tap; ip link set near master delayed up
+ip tuntap add far mode tap; ip link set far master br0 up
+vde_switch --daemon --hub --tap near --sock {hub}
+sleep infinity | wirefilter -v {hub}:tap://far -d {milliseconds}",
+            hub = dir.join("hub").display(),
+            milliseconds = delay.as_millis()
+        );
+        let mut command = Command::new("ip");
+        command.args([
+            "netns",
+            "exec",
+            &self.switch_namespace(),
+            "unshare",
+            "--pid",
+            "--fork",
+            "--kill-child",
+        ]);
+        Ok(RunningCommand::new(command.args(["sh", "-ec", &script])))
+    }
+
     /// Gives `host` a permanent entry for the link-layer address of `neighbor`.
     fn pin_neighbor(&self, host: usize, neighbor: usize) -> anyhow::Result<()> {
         let link = run_ip(&["-n", &self.namespace(neighbor), "-brief", "link", "show", "eth0"])?;
@@ -296,7 +329,10 @@ fn run_ip(args: &[&str]) -> anyhow::Result<String> {
 }
 
 /// Runs `work` like [`SimulatedHostsBridgeNetwork::in_namespace`], in the network namespace named `host`.
-pub(crate) fn run_in_namespace<T: Send>(host: &str, work: impl FnOnce() -> T + Send) -> T {
+///
+/// # Panics
+/// Panics if the namespace does not exist.
+pub fn run_in_namespace<T: Send>(host: &str, work: impl FnOnce() -> T + Send) -> T {
     let namespace = File::open(format!("/run/netns/{host}")).expect("failed to open the network namespace");
     std::thread::scope(|scope| {
         let thread = scope.spawn(|| {

@@ -17,6 +17,9 @@ use crate::netns::SimulatedHostsBridgeNetwork;
 use crate::node::built_binary;
 use crate::wait::wait_until;
 
+/// The directory on a machine's disk that has a subdirectory for each generation of the built-in share.
+pub const BUILT_IN_SHARE_DIR: &str = "var-lib/forest-agent/share";
+
 /// The sshd configuration. It selects a cheap key exchange, because the default one takes longer than most of the
 /// remote commands.
 const SSHD_CONFIG: &str = "HostKey /etc/ssh/host_key\nAuthorizedKeysFile /etc/ssh/authorized_keys\nStrictModes no\nUsePAM no\n\
@@ -73,6 +76,7 @@ exec sed 's/["\]/\&/g; s/[[:cntrl:]]/ /g; s/.*/{"MESSAGE":"&"}/' /run/journal
 /// A set of simulated machines, numbered from 1, and the operator's host, which reaches them as `m1`, `m2` and so on.
 pub struct SimulatedSshMachines {
     machines: Vec<SimulatedMachine>,
+    has_config: bool,
     /// The operator's home directory.
     pub home: TempDir,
     /// The network, on which machine `n` is host `n + 1`.
@@ -90,7 +94,7 @@ impl SimulatedSshMachines {
             tempfile::Builder::new().prefix("cli.").tempdir().expect("failed to create a home directory");
         let network = SimulatedHostsBridgeNetwork::new(count + 1)
             .expect("failed to create the test network, which needs root and iproute2");
-        let mut fixture = Self { machines: Vec::new(), home, network };
+        let mut fixture = Self { machines: Vec::new(), has_config: true, home, network };
         for dir in [".ssh", "bin"] {
             fs::create_dir(fixture.path(dir)).expect("failed to create a directory");
         }
@@ -130,6 +134,38 @@ impl SimulatedSshMachines {
             fixture.wait_for_sshd(n);
         }
         fixture
+    }
+
+    /// Like [`Self::new`], for an operator who has no configuration file and logs in as `ops`, who may use sudo. A
+    /// forest on these machines uses the built-in share.
+    #[must_use]
+    pub fn without_config(count: usize) -> Self {
+        let mut fixture = Self::new(count);
+        fixture.has_config = false;
+        (1..=count).for_each(|n| fixture.add_user(n, "ops", 4001, "/bin/sh"));
+        fixture.prepend_ssh_config("Host *\n  User ops");
+        fixture
+    }
+
+    /// Returns whether morpheus is told to read `config.yaml`.
+    #[must_use]
+    pub fn has_config(&self) -> bool {
+        self.has_config
+    }
+
+    /// Returns the number of the machine that has the newest confirmed share of `grove`, and its directory.
+    #[must_use]
+    pub fn find_built_in_share(&self) -> Option<(usize, PathBuf)> {
+        let generations = (1..=self.machines.len()).flat_map(|n| {
+            let entries = fs::read_dir(self.disk_path(n, BUILT_IN_SHARE_DIR)).into_iter().flatten().flatten();
+            entries.filter_map(move |entry| {
+                Some((entry.file_name().to_str()?.parse::<u64>().ok()?, n, entry.path()))
+            })
+        });
+        generations
+            .filter(|(_, _, dir)| dir.join("secrets/grove.signed.json").exists())
+            .max()
+            .map(|(_, n, dir)| (n, dir))
     }
 
     /// Creates the shared directory `share`, and configures morpheus to keep the registry there.
@@ -226,11 +262,11 @@ printf 'Defaults !fqdn, use_pty\\nops ALL=(ALL) NOPASSWD: ALL\\n' >/etc/sudoers;
         self.machines[n - 1].console_log().matches("Accepted publickey").count()
     }
 
-    /// Runs a shell command on machine `n` over ssh.
+    /// Runs a shell command as root on machine `n` over ssh.
     #[must_use]
     pub fn run(&self, n: usize, line: &str) -> CapturedCommandOutput {
         let mut command = self.command("ssh");
-        run_command(command.args(["-o", "BatchMode=yes", &format!("m{n}"), line]))
+        run_command(command.args(["-o", "BatchMode=yes", &format!("root@m{n}"), line]))
     }
 
     /// Returns a morpheus command that inherits none of the test's environment.
@@ -248,7 +284,9 @@ printf 'Defaults !fqdn, use_pty\\nops ALL=(ALL) NOPASSWD: ALL\\n' >/etc/sudoers;
         command.args(["netns", "exec", &self.network.namespace(1), "env"]);
         command.arg(format!("PATH={}:/usr/sbin:/usr/bin:/sbin:/bin", self.path("bin").display()));
         command.arg(binary).env_clear().current_dir(self.home.path()).stdin(Stdio::null());
-        command.env("HOME", self.home.path()).env("MORPHEUS_CONFIG", "config.yaml");
+        command
+            .env("HOME", self.home.path())
+            .envs(self.has_config.then_some(("MORPHEUS_CONFIG", "config.yaml")));
         command.env("MORPHEUS_OPERATOR_KEY", crate::signed::OPERATOR_KEY.seed().expose());
         command.env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin");
         command

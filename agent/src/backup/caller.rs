@@ -40,13 +40,18 @@ impl RpcCaller {
         let (requested_files, requests) = mpsc::channel();
         let cancel = CancellationToken::new();
         let cancel_on_drop = cancel.clone().drop_guard();
+        let caller = Self { cancel, requested_files: Mutex::new(requested_files) };
+        // This request reads the rest of the input itself.
+        if matches!(request, AnyAgentRequest::OpenShare(_)) {
+            return Ok((caller, request));
+        }
         let receive = move || {
             receive_files(&requests);
             drop(cancel_on_drop);
         };
         let thread = std::thread::Builder::new().name("rpc-caller".to_owned());
         thread.spawn(receive).map_err(|err| Fault::new(Reason::NoThread, err.to_string()))?;
-        Ok((Self { cancel, requested_files: Mutex::new(requested_files) }, request))
+        Ok((caller, request))
     }
 
     /// Sends a message that a request can do without if the caller is gone.

@@ -47,6 +47,9 @@ pub fn open_share_repository(
     settings: &AgentSettings,
     forest: &ForestId,
 ) -> Result<WritableRepository, Fault> {
+    if settings.has_built_in_share {
+        return Err(Fault::new(Reason::BackupTargetMissing, "a backup needs a target outside the forest"));
+    }
     let path = settings.registry.parent().unwrap_or(Path::new("/"));
     let directory = match &settings.share {
         None => BackupDirectory::at(path)?,

@@ -31,6 +31,7 @@ use tokio_util::sync::CancellationToken;
 use super::open_bucket_repository;
 use crate::config::AgentSettings;
 use crate::node::{BackupHistory, NodeStatusSnapshot, ObservedNodeState, ScheduledBackupStatus};
+use crate::share::OpenedShare;
 use crate::signals::with_signals_unblocked;
 use crate::state_file::{AgentStateFile, PersistedValue};
 
@@ -188,14 +189,14 @@ impl BackupScheduler {
         let forest = self.settings.forest.clone();
         let instance = schedule.instance.clone();
         let read = move || {
-            let repository = match (bucket, share) {
+            let repository = match (bucket, share.as_deref()) {
                 (Some(bucket), _) => open_bucket_repository(&bucket, &forest),
-                (None, Some(share)) => {
+                (None, Some(OpenedShare::Directory(share))) => {
                     let directory =
                         BackupDirectory::new(share.as_fd().try_clone_to_owned().ok()?, share.path());
                     Ok(WritableRepository::on_share(Arc::new(directory), &forest))
                 }
-                (None, None) => return None,
+                (None, _) => return None,
             };
             let latest = repository
                 .and_then(|repository| Ok(repository.latest(&trust, &instance, Timestamp::now())?));

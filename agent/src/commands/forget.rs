@@ -35,7 +35,7 @@ use crate::control::ControlRequest;
 use crate::engine::EngineProperties;
 use crate::fault::Fault;
 use crate::health::client::{self, AgentClusterObserver};
-use crate::share::ShareDir;
+use crate::share::OpenedShare;
 use crate::steps::{NodeRegistrar, SecretsStore};
 
 /// Interval between polls of the dead node's removal progress.
@@ -341,7 +341,7 @@ impl ForgetDeadNodeCommand<'_> {
 
     async fn read_cluster_state(
         &self,
-        dir: &ShareDir,
+        dir: &OpenedShare,
     ) -> Result<(Registry, SharedClusterRecord), AgentCliCommandError> {
         let registry = self.registrar.read_verified(dir).await?;
         let secrets = self.cluster_records.read_current(dir).await?;
@@ -425,7 +425,7 @@ impl ForgetDeadNodeCommand<'_> {
     }
 
     /// Records that `node` is dead, and waits until the agents have removed it.
-    async fn remove(&self, node: &NodeId, dir: &ShareDir) -> Result<(), AgentCliCommandError> {
+    async fn remove(&self, node: &NodeId, dir: &OpenedShare) -> Result<(), AgentCliCommandError> {
         let dead = node.clone();
         self.cluster_records
             .update(dir, move |secrets| Ok(secrets.mark_dead(&dead, Timestamp::now())))

@@ -65,6 +65,20 @@ fn serve(config: &Path, environment: &ProcessEnv) -> Result<(), AgentCliCommandE
             reply(request, Ok(node_key::load_or_create(&*settings()?)?.public_key().clone()))
         }
         Request::DeliverDocument(request) => reply(request, deliver_document(&*settings()?, &request.0)),
+        Request::OpenShare(request) => {
+            let share = steps::BuiltInShare::new(settings()?);
+            reply(request, Ok(()))?;
+            share
+                .serve_operator(io::stdin().lock(), io::stdout())
+                .map_err(|err| AgentCliCommandError::new(Reason::Interrupted, err))
+        }
+        Request::MoveShare(request) => {
+            let settings = settings()?;
+            steps::BuiltInShare::new(Arc::clone(&settings)).store_move(request)?;
+            // The vote counts once it is stored. A daemon that does not respond finds the document by itself.
+            let _ = forward(&settings, ControlRequest::Reconcile);
+            reply(request, Ok(()))
+        }
         Request::ExportSecrets(request) => {
             reply(request, Ok(rpc::ExportedSecrets(steps::export_secrets(&*settings()?, &request.0)?)))
         }

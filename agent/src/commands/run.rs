@@ -53,10 +53,10 @@ use crate::reconciler::{
     AgentStopOrReload, ChildSupervisors, Reconciler, ReconcilerInbox, ReconcilerOutputs, ReloadCheck,
     ShutdownRequests,
 };
-use crate::registry_watcher::RegistryWatcher;
+use crate::registry_watcher::{RegistryChangeReceiver, RegistryWatcher};
 use crate::signals::{BlockedSignals, SignalListener, StopOrReloadSignal, exec_replace};
 use crate::state_file::format;
-use crate::steps::{self, RegistryCache};
+use crate::steps::{self, BuiltInShare, RegistryCache};
 use crate::stream_inventory::{StreamHealthReceiver, StreamInventoryGatherer, run_stream_monitor};
 use crate::supervisor::{ChildLogFilter, PreStartHook, Redactor, SupervisorFactory, SupervisorLimits};
 use crate::{logging, probe, systemd};
@@ -231,12 +231,11 @@ async fn serve(
         proxy.as_ref().map(NimsforestClientTcpProxy::listen_error),
         (streams.clone(), stream_health),
     ));
-    let (_registry_watcher, registry_changes) =
-        RegistryWatcher::start(&settings).map_err(|err| AgentCliCommandError::new(Reason::NoThread, err))?;
     let (desired_tx, desired_runs) = mpsc::unbounded_channel();
     let step_deps = environment.step_deps(cache, &versions);
     let (steps, registrar) =
         steps::for_daemon(&settings, step_deps, &desired_tx, streams.clone(), restarts.clone());
+    let (_registry_watcher, registry_changes) = watch_registry(&settings, registrar.built_in_share.clone())?;
     tasks.spawn(client_gate::run_client_gate(Arc::clone(&settings), observed_rx.clone()));
     tasks.spawn(expedite_first_joins(Arc::clone(&settings), observed_rx.clone()));
     let handover = ShutdownHandover::new(&settings);
@@ -292,6 +291,17 @@ async fn serve(
     }
     listener.close().await;
     Ok(shutdown_mode)
+}
+
+fn watch_registry(
+    settings: &AgentSettings,
+    share: BuiltInShare,
+) -> Result<(RegistryWatcher, RegistryChangeReceiver), AgentCliCommandError> {
+    let started = match settings.has_built_in_share {
+        true => RegistryWatcher::poll_stamp(move || share.stamp().ok()),
+        false => RegistryWatcher::start(settings),
+    };
+    started.map_err(|err| AgentCliCommandError::new(Reason::NoThread, err))
 }
 
 /// Starts the task that fetches signed documents from peers. Returns the channel on which it requests a reconcile pass.
@@ -570,4 +580,7 @@ fn health_port_tls(
     TlsAcceptorCache::new(settings.node.clone(), move || {
         Some(observed.borrow().share.document.as_ref()?.key.clone())
     })
+    .with_member_handler(
+        settings.has_built_in_share.then(|| BuiltInShare::new(Arc::clone(settings)).connection_handler()),
+    )
 }

@@ -54,7 +54,7 @@ const STATE_DIR_FILES: &[&str] = &[
 /// The other files in `state_dir`, which hold secrets and are therefore always deleted. A server's log contains
 /// whatever the engine printed of its variables.
 const SECRET_STATE_DIR_FILES: &[&str] =
-    &["certificate", "files", "log", "node", "secrets", "signed-document"];
+    &["certificate", "files", "log", "node", "secrets", "share", "signed-document"];
 const RUNTIME_DIR_FILES: &[&str] = &[
     "admin-server",
     "children",
@@ -152,6 +152,9 @@ pub(super) fn perform(
             &format!("the mount at {mountpoint}"),
             block_on(ShareMountStep::new(share.clone()).detach())?,
         );
+    }
+    if settings.has_built_in_share {
+        report.delete(&settings.registry);
     }
     delete_downloaded_binaries(settings, &mut report);
     // An interrupted `remount` leaves this file behind.

@@ -50,6 +50,8 @@ pub struct AgentSettings {
     pub operator: OperatorPins,
     /// The share to mount, or `None` if the registry is in a plain directory.
     pub share: Option<ShareSettings>,
+    /// Whether a member keeps the share, in which case `registry` is only a copy.
+    pub has_built_in_share: bool,
     /// The child process that provides the NATS server.
     pub engine: EngineSettings,
     /// The small second nats-server that a forest with fewer than three nodes needs.

@@ -40,6 +40,7 @@ pub(super) fn parse_settings(node: &YamlNode) -> Result<AgentSettings, ConfigPro
         )?,
         operator: root.get("operator").map(parse_operator).transpose()?.unwrap_or_default(),
         share,
+        has_built_in_share: root.get_or_default("built_in_share").as_bool()?,
         engine: parse_engine(&root)?,
         witness: parse_witness(&root.section("witness")?)?,
         listen: parse_listen(&root.section("listen")?)?,
@@ -50,6 +51,14 @@ pub(super) fn parse_settings(node: &YamlNode) -> Result<AgentSettings, ConfigPro
         node_info: path("node_info")?,
     };
     // Check the cross-field rules only after each value is known to be valid.
+    if settings.has_built_in_share && (settings.share.is_some() || settings.operator.keys.is_empty()) {
+        let message = "needs an `operator` section, and excludes a `share` section";
+        return Err(root.problem(
+            "built_in_share",
+            message,
+            "remove it, unless `morpheus plant ssh` has set it",
+        ));
+    }
     check_port_conflicts(&root, &settings)?;
     check_paths(&root, &settings)?;
     check_witness_download(&root, &settings)?;

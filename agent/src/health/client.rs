@@ -32,8 +32,8 @@ const MAX_STREAMS_BYTES: usize = 64 << 20;
 /// which is for the local agent.
 #[derive(Debug, Clone)]
 pub struct AgentEndpoint {
-    address: SocketAddr,
-    key: Option<NodePublicKey>,
+    pub address: SocketAddr,
+    pub key: Option<NodePublicKey>,
 }
 
 impl AgentEndpoint {

@@ -6,6 +6,7 @@ mod caller;
 pub mod client;
 mod conn_limit;
 mod forest_cache;
+pub mod member_tls;
 pub mod metrics;
 mod report;
 mod report_cache;

@@ -5,6 +5,7 @@
 
 use std::sync::{Arc, Mutex, PoisonError};
 
+use anyhow::Context as _;
 use forest_core::ca::ServerCertificate;
 use forest_core::id::NodeId;
 use forest_core::node_key::NodeKey;
@@ -12,7 +13,12 @@ use jiff::Timestamp;
 use rustls::ServerConfig;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use tokio_rustls::TlsAcceptor;
+use rustls::server::{Acceptor, ParsedCertificate};
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
+use tokio_rustls::LazyConfigAcceptor;
+use tokio_rustls::server::TlsStream;
+
+use super::member_tls::{KeyPossessionVerifier, MemberConnectionHandler, MemberStream, SHARE_PROTOCOL};
 
 /// First byte of a TLS handshake. No HTTP request starts with it.
 pub(super) const TLS_HANDSHAKE_BYTE: u8 = 0x16;
@@ -22,40 +28,79 @@ pub(super) const TLS_HANDSHAKE_BYTE: u8 = 0x16;
 pub struct TlsAcceptorCache {
     node: NodeId,
     current_key: Arc<dyn Fn() -> Option<NodeKey> + Send + Sync>,
-    cached: Arc<Mutex<Option<(NodeKey, TlsAcceptor)>>>,
+    cached: Arc<Mutex<Option<(NodeKey, ServerConfigs)>>>,
+    member_handler: Option<MemberConnectionHandler>,
+}
+
+#[derive(Clone)]
+struct ServerConfigs {
+    http: Arc<ServerConfig>,
+    members: Arc<ServerConfig>,
 }
 
 impl TlsAcceptorCache {
     /// Creates an empty cache. `current_key` returns the node's key once it is known, and must not block.
     pub fn new(node: NodeId, current_key: impl Fn() -> Option<NodeKey> + Send + Sync + 'static) -> Self {
-        Self { node, current_key: Arc::new(current_key), cached: Arc::default() }
+        Self { node, current_key: Arc::new(current_key), cached: Arc::default(), member_handler: None }
     }
 
-    /// Returns an acceptor, or `None` if the node has no key.
-    pub(super) fn current_acceptor(&self) -> Option<TlsAcceptor> {
-        let key = (self.current_key)()?;
+    /// Passes the connections of [other agents](super::member_tls) to `handler`. Without one, they are refused.
+    #[must_use]
+    pub fn with_member_handler(self, handler: Option<MemberConnectionHandler>) -> Self {
+        Self { member_handler: handler, ..self }
+    }
+
+    /// Makes the handshake, and returns the connection if it carries HTTP. Any other is served to its end.
+    pub(super) async fn accept<S: MemberStream + 'static>(
+        &self,
+        stream: S,
+    ) -> anyhow::Result<Option<TlsStream<S>>> {
+        let configs = self.current_configs()?;
+        let handshake = LazyConfigAcceptor::new(Acceptor::default(), stream).await?;
+        let is_agent = handshake.client_hello().alpn().into_iter().flatten().eq([SHARE_PROTOCOL]);
+        let handler = self.member_handler.as_ref().filter(|_| is_agent);
+        let stream =
+            handshake.into_stream(if handler.is_some() { configs.members } else { configs.http }).await?;
+        let Some(handler) = handler else { return Ok(Some(stream)) };
+        let certificate =
+            stream.get_ref().1.peer_certificates().and_then(<[_]>::first).context("the caller has no key")?;
+        let spki = Arc::from(&*ParsedCertificate::try_from(certificate)?.subject_public_key_info());
+        handler(Box::new(stream), spki).await.map(|()| None)
+    }
+
+    fn current_configs(&self) -> anyhow::Result<ServerConfigs> {
+        let key = (self.current_key)().context("the node has no key")?;
         let mut cached = self.cached.lock().unwrap_or_else(PoisonError::into_inner);
-        if cached.as_ref().is_none_or(|(cached_key, _)| *cached_key != key) {
-            match self.build_acceptor(&key) {
-                Ok(acceptor) => *cached = Some((key, acceptor)),
-                // Any caller can trigger this, so it must not fill the log.
-                Err(err) => tracing::debug!(%err, "failed to issue the certificate of the health port"),
-            }
+        if let Some((_, configs)) = cached.as_ref().filter(|(cached_key, _)| *cached_key == key) {
+            return Ok(configs.clone());
         }
-        cached.as_ref().map(|(_, acceptor)| acceptor.clone())
+        let configs = self.build_configs(&key)?;
+        *cached = Some((key, configs.clone()));
+        Ok(configs)
     }
 
-    fn build_acceptor(&self, key: &NodeKey) -> anyhow::Result<TlsAcceptor> {
-        let ServerCertificate { certificate, key, .. } =
-            key.issue_agent_certificate(&self.node, Timestamp::now())?;
-        let certificate = CertificateDer::from_pem_slice(certificate.as_bytes())?;
-        let key = PrivateKeyDer::from_pem_slice(key.expose().as_bytes())?;
+    fn build_configs(&self, key: &NodeKey) -> anyhow::Result<ServerConfigs> {
+        let certificate = Arc::new(SingleCertAndKey::from(certified_key(&self.node, key)?));
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         // With TLS 1.2, a caller would choose the first bytes that the identity key signs.
-        let config = ServerConfig::builder_with_provider(provider)
+        let builder = ServerConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&rustls::version::TLS13])?;
-        let mut config = config.with_no_client_auth().with_single_cert(vec![certificate], key)?;
-        config.alpn_protocols = vec![b"http/1.1".to_vec()];
-        Ok(TlsAcceptor::from(Arc::new(config)))
+        let mut http = builder.clone().with_no_client_auth().with_cert_resolver(certificate.clone());
+        http.alpn_protocols = vec![b"http/1.1".to_vec()];
+        let mut members = builder
+            .with_client_cert_verifier(Arc::new(KeyPossessionVerifier))
+            .with_cert_resolver(certificate);
+        members.alpn_protocols = vec![SHARE_PROTOCOL.to_vec()];
+        // Agents resume no sessions.
+        members.send_tls13_tickets = 0;
+        Ok(ServerConfigs { http: Arc::new(http), members: Arc::new(members) })
     }
+}
+
+/// Issues a certificate for the identity key of `node`.
+pub(super) fn certified_key(node: &NodeId, key: &NodeKey) -> anyhow::Result<CertifiedKey> {
+    let ServerCertificate { certificate, key, .. } = key.issue_agent_certificate(node, Timestamp::now())?;
+    let certificate = CertificateDer::from_pem_slice(certificate.as_bytes())?;
+    let key = PrivateKeyDer::from_pem_slice(key.expose().as_bytes())?;
+    Ok(CertifiedKey::from_der(vec![certificate], key, &rustls::crypto::ring::default_provider())?)
 }

@@ -16,7 +16,7 @@ use crate::node::{
     AcceptedDocument, ClusterRecordSnapshot, NodeAddresses, NodeHealthProbeResult, ObservedChildProcess,
     ObservedCluster, ObservedEngine, ObservedNetwork, ObservedNimsforest, ObservedShare, RegistrySnapshot,
 };
-use crate::share::ShareDir;
+use crate::share::OpenedShare;
 
 /// Everything that the agent has observed. Cloning is cheap.
 #[derive(Debug, Clone, Default)]
@@ -72,7 +72,7 @@ pub enum ObservedStateUpdate {
     /// The node's advertised address and its other source addresses.
     Address(NodeAddresses),
     /// The share directory, and its latency if a share is configured.
-    ShareDir(Arc<ShareDir>, Option<Duration>),
+    ShareDir(Arc<OpenedShare>, Option<Duration>),
     /// The share directory is unavailable and must not be used.
     ShareDirUnavailable,
     /// A valid registry was read.

@@ -24,7 +24,7 @@ use crate::config::AgentSettings;
 use crate::engine::server_options::NodeServerOptions;
 use crate::fault::Fault;
 use crate::node::AcceptedDocument;
-use crate::share::ShareDir;
+use crate::share::OpenedShare;
 
 /// Limit on the number of witness names to generate, because the witness count is written by other nodes.
 const MAX_WITNESS_NAMES: usize = 10_000;
@@ -38,7 +38,7 @@ const REMOVED_BY_OPERATOR: &str = "an operator's request";
 #[derive(Debug, Clone, Default)]
 pub struct ObservedShare {
     /// The verified share directory.
-    pub dir: Option<Arc<ShareDir>>,
+    pub dir: Option<Arc<OpenedShare>>,
     /// Response time of the share, or `None` if no share is configured.
     pub latency: Option<Duration>,
     /// The last valid registry, read from the share or cached by a previous run.

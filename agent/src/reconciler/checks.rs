@@ -672,7 +672,7 @@ fn check_share(inputs: &HealthCheckInputs<'_>) -> HealthCheckResult {
             HealthCheckMeasurement::Millis(t.as_secs_f64() * 1e3)
         });
     let at = record.checked_at.unwrap_or(inputs.now);
-    if inputs.settings.share.is_none() {
+    if inputs.settings.share.is_none() && !inputs.settings.has_built_in_share {
         // The registry check covers a plain directory. There is no share that could fail.
         return HealthCheckResult::pass(HealthCheckMeasurement::Absent, "no share configured", inputs.now);
     }

@@ -268,7 +268,8 @@ impl Reconciler {
             && !self.steps.machine().is_in_pass();
         let unchanged = if is_registry_unchanged && is_host_unchanged {
             UnchangedStepInputs::All
-        } else if is_registry_unchanged && self.settings.share.is_some() {
+        } else if is_registry_unchanged && (self.settings.share.is_some() || self.settings.has_built_in_share)
+        {
             UnchangedStepInputs::Share
         } else {
             UnchangedStepInputs::Nothing

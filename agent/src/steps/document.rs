@@ -37,8 +37,9 @@ use crate::health::client::{AgentEndpoint, fetch_health};
 use crate::node::{AcceptedDocument, ObservedNodeState, ObservedShare, ObservedStateUpdate};
 use crate::node_key;
 use crate::removal_marker::{delete_credentials, removed_fault};
-use crate::share::ShareDir;
+use crate::share::OpenedShare;
 
+pub(super) use local_copy::stored_document_identity;
 pub use local_copy::{
     accepted_document, authorized_document, deliver_document, export_secrets, stored_document,
 };
@@ -86,7 +87,7 @@ impl SignedDocumentStore {
     ///
     /// # Errors
     /// Fails with `not_admitted`, `removed` or `id_conflict`, or if a file cannot be read, written or trusted.
-    pub async fn ensure_admitted(&self, dir: &ShareDir) -> Result<AcceptedDocument, Fault> {
+    pub async fn ensure_admitted(&self, dir: &OpenedShare) -> Result<AcceptedDocument, Fault> {
         let settings = &self.registrar.settings;
         let key = node_key::load_or_create(settings)?;
         let known = local_copy::newest(settings, &key, None);
@@ -100,7 +101,7 @@ impl SignedDocumentStore {
     }
 
     /// Like [`Self::ensure_admitted`], for a node that has a tombstone. It needs a listed key to override that.
-    pub async fn readmit(self, dir: &ShareDir) -> Result<AcceptedDocument, Fault> {
+    pub async fn readmit(self, dir: &OpenedShare) -> Result<AcceptedDocument, Fault> {
         Self { is_rejoining: true, ..self }.ensure_admitted(dir).await
     }
 
@@ -108,7 +109,7 @@ impl SignedDocumentStore {
     ///
     /// # Errors
     /// Fails like [`Self::ensure_admitted`].
-    pub async fn preview(&self, dir: Option<&ShareDir>) -> Result<AcceptedDocument, Fault> {
+    pub async fn preview(&self, dir: Option<&OpenedShare>) -> Result<AcceptedDocument, Fault> {
         let settings = &self.registrar.settings;
         let key = node_key::read(settings, None)?.map_or_else(node_key::generate, Ok)?;
         let known = local_copy::newest(settings, &key, None);
@@ -161,7 +162,7 @@ impl SignedDocumentStore {
     }
 
     /// Reads the registry without verifying it, because every client of an open forest's share could sign it anyway.
-    async fn read_registry(&self, dir: &ShareDir) -> Result<Registry, Fault> {
+    async fn read_registry(&self, dir: &OpenedShare) -> Result<Registry, Fault> {
         let settings = &self.registrar.settings;
         match self.registrar.read(dir).await?.0 {
             Ok(snapshot) => Ok(snapshot.doc),
@@ -235,7 +236,7 @@ impl SignedDocumentStore {
 
     async fn change_open_forest(
         &self,
-        dir: &ShareDir,
+        dir: &OpenedShare,
         comparison: &DocumentComparison,
         departed: Vec<NodeId>,
     ) -> Result<(), Fault> {
@@ -252,7 +253,7 @@ impl SignedDocumentStore {
     }
 
     /// Writes the node's closed document to the share, if that still has none or an earlier one.
-    async fn restore(&self, dir: &ShareDir, accepted: AcceptedDocument) -> Result<bool, Fault> {
+    async fn restore(&self, dir: &OpenedShare, accepted: AcceptedDocument) -> Result<bool, Fault> {
         let settings = Arc::clone(&self.registrar.settings);
         let paths = signed_document::document_paths(&settings.forest);
         let cached = Some(accepted.document.file().clone());

@@ -32,7 +32,7 @@ use crate::fault::Fault;
 use crate::node::{
     AcceptedDocument, ObservedClusterMember, ObservedNodeState, ObservedShare, SystemAccountEndpoint,
 };
-use crate::share::ShareDir;
+use crate::share::OpenedShare;
 use crate::steps::{ReconcileStep, ReconcileStepCheckOutcome, ReconcileStepSyncStatus};
 use crate::stream_inventory::StreamInventoryGatherer;
 
@@ -394,7 +394,7 @@ fn defer_quorum_refusal(
     }
 }
 
-fn share_dir(share: &ObservedShare) -> Result<&ShareDir, Fault> {
+fn share_dir(share: &ObservedShare) -> Result<&OpenedShare, Fault> {
     share.dir.as_deref().ok_or_else(|| leaving_fault("the share directory is no longer available"))
 }
 

@@ -4,6 +4,7 @@
 mod address;
 mod binaries;
 mod blocking;
+mod built_in_share;
 mod certificates;
 mod document;
 mod engine;
@@ -39,6 +40,7 @@ use crate::stream_inventory::StreamInventoryGatherer;
 pub use address::NodeAddressSelectionStep;
 pub use binaries::BinaryDownloadStep;
 pub use blocking::{DiskThreadQuota, ensure_dir_creatable, run_blocking};
+pub use built_in_share::BuiltInShare;
 pub use document::{
     SignedDocumentStore, accepted_document, authorized_document, deliver_document, export_secrets,
     fetch_documents_from_peers, stored_document,

@@ -11,18 +11,20 @@ use std::time::{Duration, Instant};
 
 use forest_core::cluster_record::{self, ClusterRecordDocument};
 use forest_core::reason::Reason;
+use forest_core::registry::remote::RemoteBackend;
 use forest_core::registry::{
     self, ComputedNodeRegistration, DocumentReadError, DocumentSnapshot, DocumentUpdateError,
     DocumentUpdateOptions, DocumentUpdateOutcome, FsRegistryBackend, NodeLivenessResults, NodePorts,
-    NodeRegistration, ProcessIdentity, RegistrationError, Registry, RegistryEntryAction, RegistryNodeEntry,
-    RegistryTimeouts, RegistryUpdateQueue, SharedDocument as _, SharedDocumentPaths, SystemClock,
-    VerifiedRegistry, register,
+    NodeRegistration, ProcessIdentity, RegistrationError, Registry, RegistryBackend, RegistryEntryAction,
+    RegistryNodeEntry, RegistryTimeouts, RegistryUpdateQueue, SharedDocument as _, SharedDocumentPaths,
+    SystemClock, VerifiedRegistry, register,
 };
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use jiff::Timestamp;
 use serde_json::Value;
 
+use super::BuiltInShare;
 use super::registry::cache::{RegistryCache, read_cached_record};
 use super::share::hung_fault;
 use crate::cluster::leave::removal_delay::NodeRemovalDelay;
@@ -33,7 +35,7 @@ use crate::node::{
     AcceptedDocument, NodeAddresses, ObservedNodeState, ObservedShare, ObservedStateUpdate, RegistrySnapshot,
 };
 use crate::removal_marker;
-use crate::share::ShareDir;
+use crate::share::OpenedShare;
 use crate::share::io_worker::IoWorker;
 use crate::steps::{ReconcileStep, ReconcileStepCheckOutcome, ReconcileStepSyncStatus};
 use duplicate_id::DuplicateNodeIdDetector;
@@ -54,6 +56,8 @@ const MAX_PROBE_ROUNDS: usize = 4;
 pub struct NodeRegistrar {
     /// Lets a command keep this node registered at the end of a leave.
     pub removal_delay: NodeRemovalDelay,
+    /// It is used only if agent.yaml selects it.
+    pub built_in_share: BuiltInShare,
     pub(super) settings: Arc<AgentSettings>,
     instance: Arc<str>,
     pub(super) timeouts: RegistryTimeouts,
@@ -86,6 +90,7 @@ impl NodeRegistrar {
         let was_in_sync = Arc::default();
         Self {
             removal_delay: NodeRemovalDelay::default(),
+            built_in_share: BuiltInShare::new(Arc::clone(&settings)),
             settings,
             instance,
             timeouts,
@@ -104,14 +109,20 @@ impl NodeRegistrar {
     }
 
     pub(super) fn files(&self) -> SharedDocumentPaths {
+        if self.settings.has_built_in_share {
+            return SharedDocumentPaths::default();
+        }
         SharedDocumentPaths::new(&self.settings.registry.file_name().unwrap_or_default().to_string_lossy())
     }
 
-    pub(super) fn backend(&self, dir: &ShareDir) -> Result<FsRegistryBackend, Fault> {
+    pub(super) fn backend(&self, dir: &OpenedShare) -> Result<Box<dyn RegistryBackend>, Fault> {
+        let OpenedShare::Directory(dir) = dir else {
+            return Ok(Box::new(RemoteBackend(self.built_in_share.clone())));
+        };
         let fd = dir.as_fd().try_clone_to_owned().map_err(|err| {
             Fault::new(Reason::RegistryUnreadable, format!("failed to open {}: {err}", dir.path().display()))
         })?;
-        Ok(FsRegistryBackend::new(fd, dir.path(), Some(Arc::clone(&self.queue))))
+        Ok(Box::new(FsRegistryBackend::new(fd, dir.path(), Some(Arc::clone(&self.queue)))))
     }
 
     /// Reads the registry without verifying it, and lists the quarantined corrupt copies next to it.
@@ -121,15 +132,15 @@ impl NodeRegistrar {
     /// result.
     pub async fn read(
         &self,
-        dir: &ShareDir,
+        dir: &OpenedShare,
     ) -> Result<(Result<DocumentSnapshot<Registry>, DocumentReadError>, Vec<String>), Fault> {
         let backend = self.backend(dir)?;
         let files = self.files();
         let timeouts = self.timeouts.clone();
         let operation = format!("reading {}", self.settings.registry.display());
         let read = move || {
-            let snapshot = registry::read::<Registry>(&backend, &SystemClock, &timeouts, &files);
-            let corrupt_copies = registry::list_quarantined(&backend, &files).unwrap_or_default();
+            let snapshot = registry::read::<Registry>(&*backend, &SystemClock, &timeouts, &files);
+            let corrupt_copies = registry::list_quarantined(&*backend, &files).unwrap_or_default();
             (snapshot, corrupt_copies)
         };
         self.read_worker.run(&operation, READ_TIMEOUT, read).await.map_err(|err| hung_fault(&err))
@@ -161,7 +172,7 @@ impl NodeRegistrar {
     /// Fails if the registration is refused or the update fails. No data is lost in that case.
     pub async fn register(
         &self,
-        dir: &ShareDir,
+        dir: &OpenedShare,
         addresses: &NodeAddresses,
         cached: Option<Arc<Registry>>,
     ) -> Result<AppliedNodeRegistration, Fault> {
@@ -189,7 +200,7 @@ impl NodeRegistrar {
     }
 
     /// Repairs a corrupt registry without registering. Used before the cluster record is known.
-    async fn repair(&self, dir: &ShareDir) -> Result<String, Fault> {
+    async fn repair(&self, dir: &OpenedShare) -> Result<String, Fault> {
         let outcome = self.update_unverified(dir, |_| Ok(None)).await?;
         Ok(repair_summary(&outcome).unwrap_or_else(|| "the registry is unchanged".to_owned()))
     }
@@ -201,7 +212,7 @@ impl NodeRegistrar {
     /// Fails if the update fails or times out. No data is lost in that case.
     pub async fn apply_change(
         &self,
-        dir: &ShareDir,
+        dir: &OpenedShare,
         change: impl Fn(&Registry, &AcceptedDocument) -> Option<Registry> + Send + 'static,
     ) -> Result<(), Fault> {
         let mut verifier = self.verifier(dir).await?;
@@ -215,7 +226,7 @@ impl NodeRegistrar {
 
     async fn update_unverified(
         &self,
-        dir: &ShareDir,
+        dir: &OpenedShare,
         change: impl FnMut(&Registry) -> Result<Option<Registry>, Fault> + Send + 'static,
     ) -> Result<DocumentUpdateOutcome, Fault> {
         let backend = self.backend(dir)?;
@@ -224,7 +235,7 @@ impl NodeRegistrar {
         let owner = ProcessIdentity::current(&format!("forest-agent {}", self.settings.node));
         let operation = format!("updating {}", self.settings.registry.display());
         let job_timeout = timeouts.overall + timeouts.overall / 2;
-        let job = move || registry::update(&backend, &SystemClock, &owner, &timeouts, &options, change);
+        let job = move || registry::update(&*backend, &SystemClock, &owner, &timeouts, &options, change);
         let result =
             self.update_worker.run(&operation, job_timeout, job).await.map_err(|err| hung_fault(&err))?;
         result.map_err(|err| match err {
@@ -237,7 +248,7 @@ impl NodeRegistrar {
     /// probed first.
     async fn try_register(
         &self,
-        dir: &ShareDir,
+        dir: &OpenedShare,
         registration: NodeRegistration,
         cached: Option<Arc<Registry>>,
     ) -> Result<Result<AppliedNodeRegistration, Vec<RegistryNodeEntry>>, Fault> {
@@ -255,7 +266,7 @@ impl NodeRegistrar {
             let mut action = RegistryEntryAction::None;
             let mut latest = Registry::empty();
             let create_missing = settings.share.is_none()
-                || (cached.is_some() && is_forest_directory(&backend, &settings, &timeouts));
+                || (cached.is_some() && is_forest_directory(&*backend, &settings, &timeouts));
             let options =
                 DocumentUpdateOptions { create_missing, files, intent: verifier.intent(&registration) };
             let change = |file: &Registry| {
@@ -275,7 +286,7 @@ impl NodeRegistrar {
             };
             let cached = cached.as_deref();
             let outcome = registry::update_with_cache(
-                &backend,
+                &*backend,
                 &SystemClock,
                 &owner,
                 &timeouts,
@@ -325,7 +336,7 @@ impl NodeRegistrar {
 /// Returns whether the registry directory has the same bootstrap id as this node's cached record, which proves that it
 /// is the forest's.
 fn is_forest_directory(
-    backend: &FsRegistryBackend,
+    backend: &dyn RegistryBackend,
     settings: &AgentSettings,
     timeouts: &RegistryTimeouts,
 ) -> bool {

@@ -28,7 +28,7 @@ use crate::node::{
     ClusterRecordSnapshot, ObservedClusterMember, ObservedNodeState, ObservedShare, ObservedStateUpdate,
 };
 use crate::removal_marker::removed_fault;
-use crate::share::ShareDir;
+use crate::share::OpenedShare;
 use crate::steps::{ReconcileStep, ReconcileStepCheckOutcome, ReconcileStepSyncStatus};
 
 /// The file in `state_dir` with which an administrator lets this node bootstrap a closed forest again, once.
@@ -64,7 +64,7 @@ impl SecretsStore {
     /// # Errors
     /// Fails with `secrets_lost` or `secrets_missing` if only another node can do that, with `removed` if this node was
     /// removed, or if the record cannot be written.
-    pub async fn ensure_bootstrapped(&self, dir: &ShareDir) -> Result<bool, Fault> {
+    pub async fn ensure_bootstrapped(&self, dir: &OpenedShare) -> Result<bool, Fault> {
         let store = self.clone();
         self.write(dir, move |verifier, record| match record.record() {
             Some(_) => Ok(None),
@@ -80,7 +80,7 @@ impl SecretsStore {
     /// Fails if `change` fails or the record cannot be written.
     pub async fn update(
         &self,
-        dir: &ShareDir,
+        dir: &OpenedShare,
         mut change: impl FnMut(&ClusterRecordDocument) -> Result<Option<ClusterRecordDocument>, Fault>
         + Send
         + 'static,
@@ -92,7 +92,7 @@ impl SecretsStore {
     ///
     /// # Errors
     /// Fails if the file is corrupt or unreadable.
-    pub async fn read_current(&self, dir: &ShareDir) -> Result<ClusterRecordDocument, Fault> {
+    pub async fn read_current(&self, dir: &OpenedShare) -> Result<ClusterRecordDocument, Fault> {
         let read = self.read(dir).await?;
         read.error.map_or(Ok(read.view.record), |err| Err(to_fault(&err)))
     }
@@ -101,24 +101,25 @@ impl SecretsStore {
         cluster_record::document_paths(&self.registrar.settings.forest)
     }
 
-    async fn read(&self, dir: &ShareDir) -> Result<ClusterRecordRead, Fault> {
+    async fn read(&self, dir: &OpenedShare) -> Result<ClusterRecordRead, Fault> {
         let mut verifier = self.registrar.verifier(dir).await?;
         let timeouts = self.registrar.timeouts.clone();
         let files = self.paths();
+        let path = verifier.backend.display_path(&files.file);
         let read = move || {
-            let (file, error) = match registry::read(&verifier.backend, &SystemClock, &timeouts, &files) {
+            let (file, error) = match registry::read(&*verifier.backend, &SystemClock, &timeouts, &files) {
                 Ok(snapshot) => (snapshot.doc, None),
                 Err(DocumentReadError::Missing(_)) => (ClusterRecordDocument::empty(), None),
                 Err(err) => (ClusterRecordDocument::empty(), Some(err)),
             };
             ClusterRecordRead { view: verifier.verify_record(&file), verifier, error }
         };
-        self.registrar.run_verification(&dir.path().join(self.paths().file).display().to_string(), read).await
+        self.registrar.run_verification(&path, read).await
     }
 
     async fn write(
         &self,
-        dir: &ShareDir,
+        dir: &OpenedShare,
         mut change: impl FnMut(
             &mut ShareVerifier,
             &ClusterRecordDocument,
@@ -144,7 +145,7 @@ impl SecretsStore {
     /// Returns the forest's first record, unless anything shows that it has had one. Runs under the lease.
     fn bootstrap(&self, verifier: &mut ShareVerifier) -> Result<Option<ClusterRecordDocument>, Fault> {
         let NodeRegistrar { settings, timeouts, .. } = &self.registrar;
-        let file = match registry::read(&verifier.backend, &SystemClock, timeouts, &self.registrar.files()) {
+        let file = match registry::read(&*verifier.backend, &SystemClock, timeouts, &self.registrar.files()) {
             Ok(snapshot) => snapshot.doc,
             // On a share the CLI creates the registry, so a missing one there means that the directory is wrong.
             Err(DocumentReadError::Missing(_)) if settings.share.is_none() => Registry::empty(),
@@ -282,7 +283,7 @@ fn to_fault(err: &DocumentReadError) -> Fault {
     Fault::new(err.reason(), format_chain(err))
 }
 
-fn share_dir(share: &ObservedShare) -> Result<&ShareDir, Fault> {
+fn share_dir(share: &ObservedShare) -> Result<&OpenedShare, Fault> {
     share
         .dir
         .as_deref()

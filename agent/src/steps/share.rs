@@ -1,23 +1,27 @@
-//! Step `share`: ensures that the registry's directory is available, either on the mounted share or locally.
+//! Step `share`: ensures that the registry's directory is available, on the mounted share, at a member or locally.
 
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use forest_core::reason::Reason;
+use forest_core::registry::RegistryBackendErrorKind;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use rustix::io::Errno;
 
 use super::blocking::{ensure_dir_creatable, run_blocking};
+use super::registry::READ_TIMEOUT;
 use crate::config::AgentSettings;
 use crate::fault::{Fault, SUDO_REMEDY, format_chain};
 use crate::node::{ObservedNodeState, ObservedStateUpdate};
 use crate::share::dir::ShareDirError;
 use crate::share::io_worker::{IoWorker, IoWorkerError};
-use crate::share::{ShareDir, ShareMountStep, mount_helper};
-use crate::steps::{NodeRegistrar, ReconcileStep, ReconcileStepCheckOutcome, ReconcileStepSyncStatus};
+use crate::share::{OpenedShare, ShareDir, ShareMountStep, mount_helper};
+use crate::steps::{
+    BuiltInShare, NodeRegistrar, ReconcileStep, ReconcileStepCheckOutcome, ReconcileStepSyncStatus,
+};
 
 /// Timeout for opening or creating a local directory.
 const LOCAL_DIR_TIMEOUT: Duration = Duration::from_secs(3);
@@ -32,6 +36,8 @@ pub enum RegistryDirReconcileStep {
         /// Socket of the mount helper, or `None` if this process mounts the share itself.
         helper_socket: Option<PathBuf>,
     },
+    /// A member keeps the registry's directory.
+    BuiltIn { share: BuiltInShare, io_worker: Arc<IoWorker> },
     /// The registry's directory is a local path.
     Local {
         path: PathBuf,
@@ -66,7 +72,7 @@ impl RegistryDirReconcileStep {
             Self::Mounted { share, relative_dir, .. } => {
                 Self::Mounted { share, relative_dir, helper_socket: socket.map(Path::to_owned) }
             }
-            local @ Self::Local { .. } => local,
+            other => other,
         }
     }
 }
@@ -77,7 +83,7 @@ impl NodeRegistrar {
     ///
     /// # Errors
     /// Fails if the share is not mounted or the directory cannot be opened.
-    pub async fn find_dir(&self) -> Result<Option<Arc<ShareDir>>, Fault> {
+    pub async fn find_dir(&self) -> Result<Option<Arc<OpenedShare>>, Fault> {
         let outcome = self.dir_step().check(None).await;
         match outcome.result? {
             ReconcileStepSyncStatus::Drifted(fault) if self.settings.share.is_some() => Err(fault),
@@ -92,7 +98,7 @@ impl NodeRegistrar {
     }
 
     /// Opens the registry's directory like [`Self::find_dir`], but creates a missing local directory.
-    pub async fn open_dir(&self) -> Result<Arc<ShareDir>, Fault> {
+    pub async fn open_dir(&self) -> Result<Arc<OpenedShare>, Fault> {
         if let Some(dir) = self.find_dir().await? {
             return Ok(dir);
         }
@@ -103,12 +109,18 @@ impl NodeRegistrar {
 
     /// Returns the reconcile step that provides the registry's directory.
     pub(super) fn dir_step(&self) -> RegistryDirReconcileStep {
+        if self.settings.has_built_in_share {
+            return RegistryDirReconcileStep::BuiltIn {
+                share: self.built_in_share.clone(),
+                io_worker: Arc::clone(&self.read_worker),
+            };
+        }
         RegistryDirReconcileStep::new(&self.settings, Arc::clone(&self.read_worker))
     }
 }
 
 impl ReconcileStep for RegistryDirReconcileStep {
-    type Inputs = Option<Arc<ShareDir>>;
+    type Inputs = Option<Arc<OpenedShare>>;
 
     fn select_inputs(observed: &ObservedNodeState) -> Self::Inputs {
         observed.share.dir.clone()
@@ -120,9 +132,11 @@ impl ReconcileStep for RegistryDirReconcileStep {
                 let share = Arc::clone(share);
                 async move { share.preflight().await }.boxed()
             }
-            (_, false, Some(dir)) => {
-                run_blocking(move || ensure_dir_creatable(dir.path(), Reason::RegistryReadOnly)).boxed()
-            }
+            (_, false, Some(dir)) => run_blocking(move || match &*dir {
+                OpenedShare::Directory(dir) => ensure_dir_creatable(dir.path(), Reason::RegistryReadOnly),
+                OpenedShare::BuiltIn => Ok(()),
+            })
+            .boxed(),
             _ => std::future::ready(Ok(())).boxed(),
         }
     }
@@ -131,6 +145,9 @@ impl ReconcileStep for RegistryDirReconcileStep {
         match self {
             Self::Mounted { share, relative_dir, .. } => {
                 check_mounted(Arc::clone(share), relative_dir.clone()).boxed()
+            }
+            Self::BuiltIn { share, io_worker } => {
+                check_built_in(share.clone(), Arc::clone(io_worker)).boxed()
             }
             Self::Local { path, io_worker } => check_local(path.clone(), Arc::clone(io_worker)).boxed(),
         }
@@ -149,6 +166,8 @@ impl ReconcileStep for RegistryDirReconcileStep {
                 }
                 .boxed()
             }
+            // Its check reports no drift, because only an operator moves the share.
+            Self::BuiltIn { .. } => std::future::ready(Ok(String::new())).boxed(),
             Self::Local { path, io_worker } => {
                 let path = path.clone();
                 let io_worker = Arc::clone(io_worker);
@@ -186,13 +205,41 @@ async fn check_mounted(share: Arc<ShareMountStep>, relative_dir: PathBuf) -> Rec
             );
             ReconcileStepCheckOutcome::new(
                 Ok(ReconcileStepSyncStatus::InSync(detail)),
-                vec![ObservedStateUpdate::ShareDir(Arc::new(dir), Some(status.latency))],
+                vec![ObservedStateUpdate::ShareDir(
+                    Arc::new(OpenedShare::Directory(dir)),
+                    Some(status.latency),
+                )],
             )
         }
         Err(fault) => {
             ReconcileStepCheckOutcome::new(Err(fault), vec![ObservedStateUpdate::ShareDirUnavailable])
         }
     }
+}
+
+async fn check_built_in(share: BuiltInShare, io_worker: Arc<IoWorker>) -> ReconcileStepCheckOutcome {
+    let started_at = Instant::now();
+    let checked = share.clone();
+    let status =
+        match io_worker.run("reaching the built-in share", READ_TIMEOUT, move || checked.check()).await {
+            Err(err) => Err(hung_fault(&err)),
+            Ok(result) => result.map_err(|failure| {
+                let is_moving = failure.kind == RegistryBackendErrorKind::Moving;
+                let reason = if is_moving { Reason::ShareMoving } else { Reason::ShareHostUnreachable };
+                // The message has the host's address, which is not for untrusted callers.
+                Fault::new(reason, failure.to_string()).with_public_message(reason.meaning().trim())
+            }),
+        };
+    let update = match status {
+        Ok(_) => ObservedStateUpdate::ShareDir(Arc::new(OpenedShare::BuiltIn), Some(started_at.elapsed())),
+        Err(_) => ObservedStateUpdate::ShareDirUnavailable,
+    };
+    ReconcileStepCheckOutcome::new(status.map(ReconcileStepSyncStatus::InSync), vec![update]).with_persist(
+        move || {
+            share.delete_earlier_generations();
+            Ok(Vec::new())
+        },
+    )
 }
 
 async fn check_local(path: PathBuf, io_worker: Arc<IoWorker>) -> ReconcileStepCheckOutcome {
@@ -206,7 +253,7 @@ async fn check_local(path: PathBuf, io_worker: Arc<IoWorker>) -> ReconcileStepCh
     match io_worker.run(&operation, LOCAL_DIR_TIMEOUT, open).await {
         Ok(Ok(Some(dir))) => ReconcileStepCheckOutcome::new(
             Ok(ReconcileStepSyncStatus::InSync(display_path)),
-            vec![ObservedStateUpdate::ShareDir(Arc::new(dir), None)],
+            vec![ObservedStateUpdate::ShareDir(Arc::new(OpenedShare::Directory(dir)), None)],
         ),
         Ok(Ok(None)) => {
             let fault =

@@ -1,6 +1,6 @@
 //! `morpheus apply`: creates or changes a forest so that it matches a spec file.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use clap::Args;
 use forest_core::binary::EngineKind;
@@ -9,7 +9,6 @@ use forest_core::reason::Reason;
 use forest_core::signed_document::ForestDocument;
 use forest_core::spec::{EngineSpec, ForestSpec, MachineProviderKind};
 use forest_core::streams::format_name_list;
-use forest_core::yaml::{self, ConfigError};
 
 use crate::args::{DataSafetyArgs, EngineEnvAndFileArgs, NodeBinaryAndMachineArgs, TimeoutArg};
 use crate::clients::supplied_certificate::has_local_files;
@@ -17,6 +16,7 @@ use crate::commands::change::{
     Change, ChangeReport, ChangeResult, ChangeSource, NewForestInputs, UpgradeInputs,
 };
 use crate::commands::plant::client_hint;
+use crate::config::load_spec;
 use crate::config::operator_key::backup_key_notice;
 use crate::error::CliError;
 use crate::execute::{ExecutionOptions, server_options};
@@ -77,6 +77,7 @@ pub(super) async fn run(
 ) -> Result<CliCommandResult, CliError> {
     let operation = ApplyOperation { args, spec: load_spec(&args.file)? };
     let ForestSpec { name, provider: requested, .. } = &operation.spec;
+    dispatch::find_on_machines(&operation.spec, cx).await?;
     let existing = match dispatch::find_forest(name, cx) {
         // A local forest does not depend on the configured share.
         Err(_) if *requested == Some(MachineProviderKind::Local) => None,
@@ -100,22 +101,8 @@ pub(super) async fn run(
     }
     let config = super::plant::load_config(cx)?;
     let target = requested.or(config.provider).unwrap_or(MachineProviderKind::Local);
-    let provider = dispatch::open_provider(target, config.engine, cx)?;
+    let provider = dispatch::open_provider(target, name, config.engine, cx)?;
     operation.apply(Change::open_or_create(&provider, name, cx, operation.options()).await?).await
-}
-
-/// Reads and validates the spec at `path`, where `-` is standard input.
-fn load_spec(path: &Path) -> Result<ForestSpec, CliError> {
-    let source = if path == Path::new("-") { Path::new("/dev/stdin") } else { path };
-    if !source.exists() || source.is_dir() {
-        let remedy = "pass a spec with --file; `morpheus export FOREST` prints that of an existing forest";
-        return Err(ConfigError::unreadable(path, "is not a file", remedy).into());
-    }
-    let mut spec =
-        ForestSpec::parse(&yaml::load(source)?).map_err(|problem| ConfigError::invalid(path, problem))?;
-    let absolute = std::path::absolute(path).map_err(|err| CliError::local_io("resolve", path, &err))?;
-    spec.resolve_paths(absolute.parent().unwrap_or(&absolute));
-    Ok(spec)
 }
 
 /// One run of `morpheus apply`.

@@ -1,13 +1,10 @@
 //! `morpheus check`: verifies that the operator's machine is set up for remote forests, and suggests a fix for each
 //! problem.
 
-use std::path::Path;
-
 use clap::Args;
 
-use crate::environment::EnvironmentVariables;
 use crate::machines::checks::SetupCheckArea;
-use crate::machines::dispatch;
+use crate::machines::dispatch::{self, CliCommandContext};
 use crate::ui::CliCommandResult;
 
 /// Arguments of `morpheus check`.
@@ -25,8 +22,7 @@ pub struct CheckSetupArgs {
 
 pub(super) async fn run(
     &CheckSetupArgs { part, fix }: &CheckSetupArgs,
-    config_path: Option<&Path>,
-    env: &EnvironmentVariables,
+    cx: &CliCommandContext<'_>,
 ) -> CliCommandResult {
-    dispatch::check_setup(part, fix, config_path, env).await
+    dispatch::check_setup(part, fix, cx).await
 }

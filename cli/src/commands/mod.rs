@@ -53,8 +53,8 @@ use serde::Serialize;
 use crate::args::GlobalArgs;
 use crate::environment::EnvironmentVariables;
 use crate::error::CliError;
-use crate::machines::dispatch::CliCommandContext;
 use crate::machines::dispatch::ForestAccess::{Manage, Observe, Sign};
+use crate::machines::dispatch::{CliCommandContext, SshConnections};
 use crate::operation_lock::OperationLock;
 use crate::ui::{CliCommandResult, Ui};
 
@@ -177,7 +177,7 @@ pub(crate) async fn run(
     if let Some(warning) = ignored_sections_warning(config_path, env) {
         ui.print_info(&warning);
     }
-    let cx = &CliCommandContext { config_path, env, ui, lock };
+    let cx = &CliCommandContext { config_path, env, ui, lock, ssh: SshConnections::default() };
     match cli.command {
         Command::Plant(args) => plant::run(&args, cx).boxed_local().await,
         Command::Apply(args) => apply::run(&args, cx).boxed_local().await,
@@ -219,7 +219,7 @@ pub(crate) async fn run(
         Command::Connect(args) => cx.with_forest(&args.forest, Manage, |forest| args.run(forest, cx)).await,
         Command::User(args) => cx.with_forest(args.forest(), Sign, |forest| args.run(forest, cx)).await,
         Command::Operator(args) => operator::run(&args, cx).boxed_local().await,
-        Command::Check(args) => Ok(check::run(&args, config_path, env).await),
+        Command::Check(args) => Ok(check::run(&args, cx).await),
         Command::Init(args) => init::run(&args, cx).boxed_local().await,
         Command::Config(args) => config::run(&args, config_path, env),
         Command::Schema(args) => schema::run(&args),

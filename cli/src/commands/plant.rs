@@ -3,13 +3,11 @@
 use std::ffi::OsStr;
 
 use clap::builder::{EnumValueParser, PossibleValue, TypedValueParser};
-use clap::error::{ContextKind, ContextValue};
 use clap::{Arg, Args, ValueEnum};
 use forest_core::id::ForestId;
 use forest_core::jetstream_config::{JetStreamSection, JetStreamSyncPolicy};
 use forest_core::platform;
 use forest_core::reason::Reason;
-use forest_core::registry::Registry;
 use forest_core::spec::{ForestSpec, HetznerSpec, MachineProviderKind};
 
 use crate::args::{self, DataSafetyArgs, MonitoringPortAccess, TimeoutArg};
@@ -31,7 +29,7 @@ pub enum PlantCommandPositionalArg {
     Cloud,
     /// Plant on this machine
     Local,
-    /// Plant on existing machines, listed as user@host; each becomes a node
+    /// Plant on existing machines, listed as host or user@host; each becomes a node
     Ssh,
     /// A forest of 1 node
     Small,
@@ -44,7 +42,7 @@ pub enum PlantCommandPositionalArg {
     Machine(String),
 }
 
-/// Parses a [`PlantCommandPositionalArg`]. An argument that contains `@` is an ssh destination.
+/// Parses a [`PlantCommandPositionalArg`]. An argument that is neither a target nor a size is an ssh destination.
 #[derive(Debug, Clone)]
 struct PlantTargetOrSizeParser;
 
@@ -57,17 +55,10 @@ impl TypedValueParser for PlantTargetOrSizeParser {
         arg: Option<&Arg>,
         value: &OsStr,
     ) -> Result<PlantCommandPositionalArg, clap::Error> {
-        match value.to_str().filter(|text| text.contains('@')) {
-            Some(machine) => Ok(PlantCommandPositionalArg::Machine(machine.to_owned())),
-            None => EnumValueParser::<PlantCommandPositionalArg>::new()
-                .parse_ref(command, arg, value)
-                .map_err(|mut err| {
-                    // The value may be a host name, for which a similar target or size would be bad advice.
-                    err.remove(ContextKind::SuggestedValue);
-                    err.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![MACHINE_TIP.into()]));
-                    err
-                }),
-        }
+        let parsed = EnumValueParser::<PlantCommandPositionalArg>::new().parse_ref(command, arg, value);
+        parsed.or_else(|err| {
+            value.to_str().map(|machine| PlantCommandPositionalArg::Machine(machine.to_owned())).ok_or(err)
+        })
     }
 
     fn possible_values(&self) -> Option<Box<dyn Iterator<Item = PossibleValue> + '_>> {
@@ -126,9 +117,7 @@ const MISSING_TARGET_MESSAGE: &str = "specify a target: local, ssh or cloud
   morpheus plant local                       on this machine; needs only nats-server
   morpheus plant ssh root@a root@b root@c    on existing machines
   morpheus plant cloud                       on new machines at a cloud provider
-ssh and cloud need a configuration file; create it with `morpheus init` or `morpheus init cloud`";
-/// The tip for a positional argument that is not a target, a size or an SSH destination.
-const MACHINE_TIP: &str = "to name a machine for `plant ssh`, write USER@HOST or --machine HOST";
+only cloud needs a configuration file; create it with `morpheus init cloud`";
 /// The error message for when a size is given together with a list of machines.
 const SIZE_WITH_MACHINES_MESSAGE: &str = "each listed machine becomes one node, so omit the size and --nodes";
 
@@ -146,7 +135,11 @@ pub(super) async fn run(
     let node_count = match u8::try_from(binaries.machines.len()).unwrap_or(u8::MAX) {
         0 => node_count(size, args.nodes)?,
         _ if target != Some(MachineProviderKind::Ssh) => {
-            return Err(CliError::usage("machines can be listed only with `morpheus plant ssh`"));
+            return Err(CliError::usage(format!(
+                "{} is neither a target (cloud, local, ssh) nor a size (small, medium, large), and machines can be \
+                 listed only with `morpheus plant ssh`",
+                binaries.machines[0]
+            )));
         }
         _ if size.or(args.nodes).is_some() => {
             return Err(CliError::usage(SIZE_WITH_MACHINES_MESSAGE));
@@ -169,9 +162,11 @@ pub(super) async fn run(
         locations: Vec::from_iter(args.cloud_servers.location.clone()),
     };
     let jetstream = JetStreamSection { sync: args.sync.or(config.jetstream.sync), ..config.jetstream };
-    let provider = dispatch::open_provider(target, config.engine, cx)?;
-    let taken_names = if provider.is_local() { Vec::new() } else { dispatch::local_forest_names(cx.env)? };
-    let forest = args.choose_name(&provider.registry_client().read_or_empty()?, &taken_names)?;
+    let mut forest = args.choose_name(target, cx)?;
+    let provider = dispatch::open_provider(target, &forest, config.engine, cx)?;
+    while args.name.is_none() && provider.registry_client().read_or_empty()?.forest(&forest).is_some() {
+        forest = args.choose_name(target, cx)?;
+    }
     let safety = DataSafetyArgs { dry_run: args.dry_run, accept_data_loss: false };
     let options = ExecutionOptions { safety, timeout: args.timeout, binaries: binaries.clone() };
     let mut change = Change::open_or_create(&provider, &forest, cx, options).await?;
@@ -254,20 +249,31 @@ pub(super) async fn client_hint(forest: &LocatedForest<'_>) -> String {
 }
 
 impl PlantForestArgs {
-    fn choose_name(&self, registry: &Registry, taken_names: &[String]) -> Result<ForestId, CliError> {
-        let is_taken_elsewhere = |name: &ForestId| taken_names.iter().any(|taken| taken == name.as_str());
+    /// Returns a name that no forest of another provider has on this machine.
+    fn choose_name(
+        &self,
+        target: MachineProviderKind,
+        cx: &CliCommandContext<'_>,
+    ) -> Result<ForestId, CliError> {
+        let local = dispatch::local_forest_names(cx.env)?;
+        let built_in = dispatch::built_in_forests(cx.env);
+        let is_local = |name: &ForestId| local.contains(&name.to_string());
         let Some(name) = &self.name else {
-            let existing = registry.forest_names();
-            let is_taken = |name: &ForestId| {
-                is_taken_elsewhere(name) || existing.iter().any(|other| other == name.as_str())
-            };
-            return Ok(name_generator::generate_unused(rand::random(), is_taken));
+            return Ok(name_generator::generate_unused(rand::random(), |name| {
+                is_local(name) || built_in.contains(name)
+            }));
         };
-        if is_taken_elsewhere(name) {
-            let message = format!("a local forest named {name} already exists; choose another --name");
-            return Err(CliError::new(Reason::NameTaken, message));
-        }
-        Ok(name.clone())
+        let other = if is_local(name) && target != MachineProviderKind::Local {
+            "a local"
+        } else if built_in.contains(name) && target != MachineProviderKind::Ssh {
+            "an ssh"
+        } else {
+            return Ok(name.clone());
+        };
+        Err(CliError::new(
+            Reason::NameTaken,
+            format!("{other} forest named {name} already exists; choose another --name"),
+        ))
     }
 
     /// Adds the options to `base`, which is the unfinished spec if the plant is resumed.

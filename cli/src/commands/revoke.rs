@@ -62,6 +62,7 @@ pub(super) async fn run(
     cx: &CliCommandContext<'_>,
 ) -> Result<CliCommandResult, CliError> {
     let RevokeNodeArgs { node, safety, timeout, .. } = args;
+    cx.ssh.avoid(node);
     let mut opened = open_from_machines(&args.forest, cx).await?;
     // The node may have replayed an earlier document, which may also list other machines.
     if locate_others(&opened, node).await.import_from_fastest_nodes().await? {

@@ -213,6 +213,7 @@ fn render_status(
     if let Some(encryption) = encryption_summary(probes) {
         text.push_str(&format!("\n{encryption}"));
     }
+    text.extend(report.share.host.iter().map(|host| format!("\nshare: built in, kept by {host}")));
     for note in report.share.notes.iter().chain(&collect_notes(probes)) {
         text.push_str(&format!("\nnote: {note}"));
     }

@@ -69,8 +69,9 @@ impl TeardownArgs {
             provider.registry_client().read_signed(id).ok().and_then(|document| document.spec.backup?.to);
         // Without a home directory, this machine has no client keys.
         let keyring = ClientCredentialStore::for_forest(id, cx.env).ok();
-        // A restore brings the users back, but no backup holds their private keys.
-        let keeps_user_keys = (has_backups || bucket.is_some())
+        // A restore brings the users back, but no backup holds their private keys. With a built-in share, the
+        // backups may be in any directory.
+        let keeps_user_keys = (has_backups || bucket.is_some() || provider.registry_client().is_built_in())
             && keyring.as_ref().is_some_and(|keyring| !keyring.users().is_empty());
         let delete_client_keys = || match &keyring {
             Some(keyring) if !keeps_user_keys => keyring.delete_all(),
@@ -88,6 +89,10 @@ impl TeardownArgs {
             undo_command: None,
         });
         let destroy_all = async |registry: &Registry| {
+            // A built-in share disappears with its host, and the lock with it.
+            if provider.registry_client().is_built_in() {
+                cx.lock.release();
+            }
             results.add_outcomes(
                 provider.machines.destroy_all(registry, &record, options, &mut progress).await?,
                 "removed",

@@ -39,7 +39,7 @@ fn selected_forest(env: &EnvironmentVariables) -> Option<String> {
 
 /// Returns the forest for a command that names none: the selected default, or else the only forest that can exist.
 pub(crate) fn default_forest(env: &EnvironmentVariables) -> Option<String> {
-    selected_forest(env).or_else(|| dispatch::sole_local_forest(env))
+    selected_forest(env).or_else(|| dispatch::sole_forest(env))
 }
 
 /// The default forest for commands that do not name one.

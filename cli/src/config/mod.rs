@@ -12,6 +12,7 @@ mod machine;
 pub mod operator_key;
 pub mod registry;
 mod show;
+mod spec_file;
 mod upload_guard;
 
 use std::path::{Path, PathBuf};
@@ -30,6 +31,7 @@ pub(crate) use keys::{DEFAULT_IMAGE, DEFAULT_LOCATION};
 pub use machine::{CloudMachineConfig, load_api_token, load_machine_config};
 pub use registry::RegistryConfig;
 pub use show::{display_value, display_values};
+pub(crate) use spec_file::load_spec;
 pub use upload_guard::UploadGuard;
 
 use crate::environment::EnvironmentVariables;

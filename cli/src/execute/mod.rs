@@ -28,6 +28,7 @@ mod rotation;
 mod sequence_gaps;
 pub(crate) mod server_options;
 mod settings;
+mod share;
 pub(crate) mod signing;
 mod start_nodes;
 pub(crate) mod task;
@@ -160,6 +161,7 @@ impl<'a> Executor<'a> {
         self.stage_binaries(plan).await?;
         let was_suspended = self.document.suspends_nimsforest();
         let had_closed_ports = self.document.closed_ports() != ClosedPorts::None;
+        let plan = &self.move_share_first(plan).await?;
         self.sign_target(plan).await?;
         let mut baseline = None;
         for operation in &plan.operations {
@@ -174,6 +176,7 @@ impl<'a> Executor<'a> {
                 return Err(self.handle_failure(operation, error).await);
             }
         }
+        self.require_same_share().await?;
         self.cx.ui.progress().set_resume_hint(InterruptedCommandHint {
             notice: "all changes have been made, but the final checks have not".to_owned(),
             resume_command: format!("morpheus doctor {}", self.document.forest),
@@ -237,6 +240,7 @@ impl<'a> Executor<'a> {
                 self.forest.provider.machines.reconcile(&self.forest.record, leftovers).await?;
                 self.share().clean_registry(&self.forest.record.id)?;
             }
+            Operation::MoveShare(share_move) => self.move_share(share_move, progress).await?,
             Operation::AwaitRecovery => self.await_recovery(progress).await?,
         }
         if operation.is_recorded() {

@@ -62,6 +62,7 @@ summary.notes.push(note.to_owned());
                 }
                 Operation::ApplySettings { .. }
                 | Operation::DeliverDocument { .. }
+                | Operation::MoveShare(_)
                 | Operation::CleanUp(_)
                 | Operation::AwaitRecovery => {}
             }

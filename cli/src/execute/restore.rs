@@ -100,6 +100,16 @@ impl Executor<'_> {
             }
             summary.notes.extend(remarks(stream));
         }
+        let has_bucket = self.document.spec.backup.as_ref().is_some_and(|backup| backup.to.is_some());
+        if restore.takes_safety_backup
+            && !self.inputs.replaced_streams.is_empty()
+            && self.share().is_built_in()
+            && !has_bucket
+        {
+            let message = "the streams cannot be backed up first, because the forest has no bucket; nothing was changed; run \
+                 `morpheus backup create FOREST --to DIRECTORY` with another directory, and add --no-safety-backup";
+            return Err(CliError::new(Reason::BackupTargetMissing, message));
+        }
         self.results.tasks.restored.streams = plan.streams;
         Ok(())
     }

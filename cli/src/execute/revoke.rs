@@ -21,6 +21,7 @@ use crate::execute::Executor;
 use crate::execute::signing::DocumentDestination;
 use crate::observe::members::{APPLY_TIMEOUT, MemberGap, await_members, require_applied};
 use crate::plan::members;
+use crate::plan::share::ShareMove;
 use crate::plan::summary::PlanSummary;
 use crate::plan::task::Task;
 use crate::registry_client::takeover::mark_roots_exposed;
@@ -49,6 +50,7 @@ impl Executor<'_> {
         self.begin_urgent_task(&task, summary, DocumentDestination::OwnCopy, revoke)?;
         let share_access = self.cut_off(node, progress).await;
 
+        self.renew_built_in_share(progress).await?;
         progress.set_status(node.as_str(), "publishing the revocation");
         self.share().make_usable(id)?;
         self.cx.take_over_lock(self.share(), id).await;
@@ -71,6 +73,20 @@ impl Executor<'_> {
         let advice = format!("next: `morpheus revoke {id} {node} --dry-run` lists the secrets to replace");
         self.results.tasks.lines.push(advice);
         Ok(())
+    }
+
+    /// Begins a new generation of a built-in share, which holds no lock and no other obstacle that the node has left.
+    async fn renew_built_in_share(&mut self, progress: &mut ProgressReporter) -> Result<(), CliError> {
+        let Some(location) = &self.document.share else { return Ok(()) };
+        let probes = self.forest.provider.http().probe_all(&self.forest.nodes.targets).await;
+        let running = probes.into_iter().filter(|probe| probe.health.is_ok()).map(|probe| probe.target.node);
+        let host = running.min_by_key(|node| location.host.as_ref() != Some(node)).ok_or_else(|| {
+            CliError::new(
+                Reason::AgentUnreachable,
+                "no other node responds that could keep the share; run `morpheus doctor FOREST`",
+            )
+        })?;
+        self.sign_move(&ShareMove { to: Some(host), lost: Vec::new() }, progress).await.map(drop)
     }
 
     /// Delivers the document, and returns the result of ending the node's access to the share.

@@ -31,6 +31,11 @@ impl Executor<'_> {
         let record = self.forest.record.clone();
         let order = self.inputs.order.as_ref().ok_or_else(|| unmanaged_forest_error(&record.id))?;
         let created = order.create(&record, &start.nodes, progress).await?;
+        if self.document.share.is_some() {
+            // The forest may have had no machines when it was last located.
+            self.locate().await?;
+            self.introduce_share(&start.nodes, progress).await?;
+        }
         // The provider has admitted new keys.
         provider.http().trust_forest(self.share(), &record.id);
         let targets: Vec<NodeProbeAddress> = created.iter().map(|awaited| awaited.target.clone()).collect();
@@ -50,6 +55,10 @@ impl Executor<'_> {
         self.locate().await?;
         for (node, outcome) in &outcomes {
             self.report_node(node, outcome.status_label());
+        }
+        if self.share().is_built_in() {
+            // The stores need this cluster record again if all machines are reinstalled.
+            self.share().copies(&record.id);
         }
         let Some(error) = unhealthy_nodes_error(&outcomes) else { return Ok(()) };
         let mut joined = start.joining.clone();

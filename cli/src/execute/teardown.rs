@@ -11,7 +11,7 @@ use jiff::Timestamp;
 
 use crate::error::CliError;
 use crate::record::{self, ForestRecord, deployment};
-use crate::registry_client::RegistryClient;
+use crate::registry_client::{RegistryClient, is_built_in_outage};
 
 /// Tears down the forest of `record`, with callbacks that destroy its machines and delete the named files.
 ///
@@ -34,7 +34,8 @@ pub async fn teardown(
         tracing::info!(%error, "failed to sign the start of the teardown");
     }
     let marked = share.update(|registry| Ok(record::mark_removing(registry, forest, Timestamp::now())));
-    if !marked.as_ref().is_err_and(|error| error.reason == Reason::RegistryFull) {
+    if !marked.as_ref().is_err_and(|error| error.reason == Reason::RegistryFull || is_built_in_outage(error))
+    {
         marked?;
     }
     // Without a document, only the entries tell which machines would be left running.

@@ -8,7 +8,7 @@ use forest_core::id::ForestId;
 use forest_core::reason::Reason;
 use forest_core::version::NatsVersion;
 
-use super::dispatch::{CliCommandContext, forest_members, open_configured_registry, open_local_provider};
+use super::dispatch::{CliCommandContext, forest_members, open_local_provider, share_of};
 use crate::binaries::binary_search::candidate_paths;
 use crate::binaries::cache::ArtifactCache;
 use crate::binaries::server_download::{NatsServerDownloadOutcome, NatsServerDownloader};
@@ -45,7 +45,7 @@ pub(crate) fn find_backup_share(
         }
         local_share = Some(local.registry_client);
     }
-    let Some(client) = open_configured_registry(cx)? else {
+    let Some(client) = share_of(forest, cx)? else {
         return local_share.ok_or_else(|| {
             CliError::new(
                 Reason::BackupUnknown,

@@ -110,7 +110,10 @@ impl<'a> SetupCheckCollector<'a> {
         }
     }
 
-    pub(super) fn into_output(self) -> CliCommandResult {
+    pub(super) fn into_output(mut self) -> CliCommandResult {
+        if self.results.is_empty() {
+            self.record("config", "providers", Ok("none of those in use needs this check".to_owned()));
+        }
         let first_failure = self.results.iter().find(|result| result.status == HealthStatus::Fail);
         let status = self.results.iter().map(|result| result.status).max().unwrap_or(HealthStatus::Pass);
         let problem = first_failure.map(|result| {

@@ -7,7 +7,7 @@ use forest_core::reason::Reason;
 use forest_core::registry::{Registry, SharedDocument as _};
 use forest_core::secret::Secret;
 use forest_core::signed_document::OperatorPublicKey;
-use forest_core::spec::MachineProviderKind;
+use forest_core::spec::{ForestSpec, MachineProviderKind};
 use futures::FutureExt as _;
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -23,7 +23,8 @@ use super::hetzner::storage_box::{self, DesiredStorageBox};
 use super::local::LocalForestProvider;
 use super::shutdown::ForestShutdown;
 use super::ssh::SshProvider;
-pub(crate) use super::ssh::describe_signed_machines;
+pub(crate) use super::ssh::share::{SshConnections, known_forests as built_in_forests};
+pub(crate) use super::ssh::{describe_signed_machines, signed_addresses};
 use super::{Machines as _, Provider, hetzner, ssh, unmanaged};
 use crate::config::{self, EngineBinarySelectionConfig, UploadGuard, locate_config, registry};
 use crate::environment::EnvironmentVariables;
@@ -44,6 +45,7 @@ pub(crate) struct CliCommandContext<'a> {
     pub(crate) env: &'a EnvironmentVariables,
     pub(crate) ui: &'a Ui,
     pub(crate) lock: &'a OperationLock,
+    pub(crate) ssh: SshConnections,
 }
 
 impl CliCommandContext<'_> {
@@ -53,14 +55,21 @@ impl CliCommandContext<'_> {
     }
 
     /// Reads the registry. If it has `forest` and the command changes it, the forest is locked and the registry is read
-    /// again, because the previous holder may have changed it.
+    /// again, because the previous holder may have changed it. A command that changes nothing takes `share` offline if that
+    /// fails and this machine's copy has the forest.
     async fn read_and_lock(
         &self,
-        share: &RegistryClient,
+        share: &mut RegistryClient,
         forest: Option<&ForestId>,
     ) -> Result<Registry, CliError> {
         let Some(forest) = forest else { return share.read_unverified() };
-        let registry = share.read(forest)?;
+        let registry = match share.read(forest) {
+            Err(error) if self.lock.is_never_needed() => {
+                *share = share.offline(error.clone());
+                share.read(forest).ok().filter(|copy| copy.forest(forest).is_some()).ok_or(error)?
+            }
+            result => result?,
+        };
         if registry.forest(forest).is_some() && self.lock_at_start(share, forest).await? {
             return share.read(forest);
         }
@@ -205,13 +214,13 @@ pub(crate) async fn provision_share(
     Ok(ProvisionedShare { name, url, username: share.username, password })
 }
 
-/// Checks the operator's setup for the configured provider.
+/// Checks the operator's setup for the providers that are in use.
 pub(crate) async fn check_setup(
     selected_area: Option<SetupCheckArea>,
     fix: bool,
-    config_path: Option<&Path>,
-    env: &EnvironmentVariables,
+    cx: &CliCommandContext<'_>,
 ) -> CliCommandResult {
+    let CliCommandContext { config_path, env, .. } = *cx;
     let mut checks = SetupCheckCollector::new(config_path, env);
     let is_selected = |area| selected_area.is_none_or(|selected_area| selected_area == area);
     let config =
@@ -223,12 +232,20 @@ pub(crate) async fn check_setup(
         let supported = crate::binaries::upgrade_check::require_supported_file(binary);
         checks.record("config", "engine.binary", supported.map(|()| binary.display().to_string()));
     }
-    match config.and_then(|config| config.provider) {
-        Some(MachineProviderKind::Ssh) => ssh::check::check_setup(&mut checks, is_selected).await,
-        // Without a remote provider, report what planting in the cloud would require.
-        Some(MachineProviderKind::Hetzner | MachineProviderKind::Local) | None => {
+    let has_api_token = || {
+        locate_config(config_path, env)
+            .path
+            .is_some_and(|path| !matches!(config::load_api_token(&path, env), Ok(None)))
+    };
+    match config.map(|config| config.provider) {
+        Some(Some(MachineProviderKind::Hetzner)) => {
             hetzner::check::check_setup(&mut checks, is_selected, fix).await;
         }
+        Some(None) if has_api_token() => hetzner::check::check_setup(&mut checks, is_selected, fix).await,
+        _ => ssh::check::check_setup(&mut checks, is_selected, cx).await,
+    }
+    if is_selected(SetupCheckArea::Storage) {
+        ssh::check::check_built_in_shares(&mut checks, cx);
     }
     checks.into_output()
 }
@@ -261,11 +278,12 @@ pub(crate) async fn open_forest(
     access: ForestAccess,
     cx: &CliCommandContext<'_>,
 ) -> Result<(OpenedForest, Option<ForestShutdown>), CliError> {
+    let name = &resolve_spec_file(name, cx).await?;
     cx.ui.set_forest(name);
     let mut known_names = Vec::new();
     let id = name.parse::<ForestId>().ok();
-    if let Some(local) = open_local_provider(cx.config_path, cx.env)? {
-        let registry = cx.read_and_lock(&local.registry_client, id.as_ref()).await?;
+    if let Some(mut local) = open_local_provider(cx.config_path, cx.env)? {
+        let registry = cx.read_and_lock(&mut local.registry_client, id.as_ref()).await?;
         if let Some(id) = &id
             && let Some(record) = ForestRecord::read(&local.registry_client, &registry, id)?
             && record.network.is_some()
@@ -279,14 +297,21 @@ pub(crate) async fn open_forest(
         }
         known_names.extend(registry.forest_names());
     }
-    if let Some(registry_client) = open_configured_registry(cx)? {
-        let registry = cx.read_and_lock(&registry_client, id.as_ref()).await?;
+    known_names.extend(built_in_forests(cx.env).iter().map(ToString::to_string));
+    if let Some(mut registry_client) = open_share_of(id.as_ref(), cx).await? {
+        let registry = cx.read_and_lock(&mut registry_client, id.as_ref()).await?;
         if let Some(id) = &id
             && let Some(record) = ForestRecord::read(&registry_client, &registry, id)?
         {
             let provider: Provider = match record.provider_kind() {
-                Some(MachineProviderKind::Ssh) => SshProvider::open(cx.config_path, cx.env)?.into(),
-                Some(MachineProviderKind::Hetzner) => HetznerProvider::open(cx.config_path, cx.env)?.into(),
+                Some(MachineProviderKind::Ssh) => SshProvider::open(registry_client, cx)?.into(),
+                Some(MachineProviderKind::Hetzner) => {
+                    let mut cloud = HetznerProvider::open(cx.config_path, cx.env)?;
+                    if let Some(error) = registry_client.outage() {
+                        cloud.registry_client = cloud.registry_client.offline(error);
+                    }
+                    cloud.into()
+                }
                 Some(MachineProviderKind::Local) | None => {
                     cx.ui.set_forest_reach(ForestReach::Unmanaged);
                     return Ok((unmanaged::open(registry_client, registry, record, access, cx.env)?, None));
@@ -350,6 +375,7 @@ pub(crate) async fn try_open_from_machines(
     name: &str,
     cx: &CliCommandContext<'_>,
 ) -> Result<Option<OpenedForest>, CliError> {
+    let name = &resolve_spec_file(name, cx).await?;
     cx.ui.set_forest(name);
     let Ok(id) = name.parse::<ForestId>() else { return Ok(None) };
     let read = |client: &RegistryClient| client.read(&id).unwrap_or_else(|_| Registry::empty());
@@ -364,7 +390,7 @@ pub(crate) async fn try_open_from_machines(
             return Ok(Some(OpenedForest { provider: local.into(), registry, record }));
         }
     }
-    let Some(registry_client) = open_configured_registry(cx)? else { return Ok(None) };
+    let Some(registry_client) = share_of(&id, cx)? else { return Ok(None) };
     cx.lock_at_start(&registry_client, &id).await?;
     let registry = read(&registry_client);
     if let Ok(document) = registry_client.read_signed(&id)
@@ -379,7 +405,7 @@ pub(crate) async fn try_open_from_machines(
         // The thief of a key must not be able to prevent a recovery by signing an invalid section.
         let record = identity.with_document(&document).unwrap_or(identity).with_members(nodes);
         return Ok(Some(OpenedForest {
-            provider: SshProvider::open(cx.config_path, cx.env)?.into(),
+            provider: SshProvider::open(registry_client, cx)?.into(),
             registry,
             record,
         }));
@@ -399,6 +425,7 @@ pub(crate) async fn try_open_from_machines(
 /// Returns a [`CliError`] if the provider is not configured.
 pub(crate) fn open_provider(
     kind: MachineProviderKind,
+    forest: &ForestId,
     engine: EngineBinarySelectionConfig,
     cx: &CliCommandContext<'_>,
 ) -> Result<Provider, CliError> {
@@ -411,7 +438,10 @@ pub(crate) fn open_provider(
             provider.api()?;
             provider.into()
         }
-        MachineProviderKind::Ssh => SshProvider::open(cx.config_path, cx.env)?.into(),
+        MachineProviderKind::Ssh => {
+            let share = share_of(forest, cx)?.map_or_else(|| ssh::share::open(forest, cx), Ok)?;
+            SshProvider::open(share, cx)?.into()
+        }
     })
 }
 
@@ -435,8 +465,8 @@ pub struct ForestListing {
     pub shutdown: Option<ForestShutdown>,
 }
 
-/// Lists the local forests and those in the configured registry. If that registry cannot be read, returns the local
-/// forests together with the error.
+/// Lists the local forests, those with a built-in share as they were last seen, and those in the configured registry. If
+/// that registry cannot be read, returns the others together with the error.
 ///
 /// # Errors
 /// Returns a [`CliError`] if the local registry cannot be read, or if local forests are unsupported and the configured
@@ -455,11 +485,18 @@ pub(crate) fn list_forests(
         forest.running = Some(nodes.iter().filter(|node| local.is_agent_running(&id, node)).count());
         forest.shutdown = local.detect_shutdown(&id);
     }
+    for id in built_in_forests(cx.env) {
+        forests.extend(
+            ssh::share::own_copies(&id, cx)
+                .read_unverified()
+                .map(|registry| summarize_forest(&registry, &id)),
+        );
+    }
     match open_configured_registry(cx)
         .and_then(|client| client.map(|client| client.read_unverified()).transpose())
     {
         Ok(registry) => forests.extend(registry.iter().flat_map(summarize_forests)),
-        Err(error) if local.is_none() => return Err(error),
+        Err(error) if local.is_none() && forests.is_empty() => return Err(error),
         Err(error) => return Ok((forests, Some(error))),
     }
     Ok((forests, None))
@@ -482,7 +519,7 @@ pub(crate) fn find_forest(
     {
         return Ok(Some(forest));
     }
-    let registry = open_configured_registry(cx)?.map(|client| client.read_or_empty()).transpose()?;
+    let registry = share_of(id, cx)?.map(|client| client.read_or_empty()).transpose()?;
     Ok(registry.as_ref().and_then(find))
 }
 
@@ -499,7 +536,7 @@ pub(crate) fn accept_signers(
         Some(local) if !local.nodes_with_directory(id).is_empty() => {
             local.registry_client.accept_signers(id, keys)
         }
-        _ => open_configured_registry(cx)?.map_or(Ok(()), |client| client.accept_signers(id, keys)),
+        _ => share_of(id, cx)?.map_or(Ok(()), |client| client.accept_signers(id, keys)),
     }
 }
 
@@ -530,11 +567,12 @@ pub(crate) fn forest_members(registry: &Registry, id: &ForestId) -> Option<Vec<N
     ForestRecord::from_registry(registry, id).map(|record| record.members)
 }
 
-/// Returns the name of the only local forest, if there is exactly one and no other registry is configured.
-pub(crate) fn sole_local_forest(env: &EnvironmentVariables) -> Option<String> {
+/// Returns the name of the only forest that this machine knows, unless a registry is configured.
+pub(crate) fn sole_forest(env: &EnvironmentVariables) -> Option<String> {
     let configured_registry =
         locate_config(None, env).path.filter(|path| path.exists()).map(|path| registry::load(&path, env));
     let mut names = local_forest_names(env).ok()?;
+    names.extend(built_in_forests(env).iter().map(ToString::to_string));
     (matches!(configured_registry, None | Some(Ok(None))) && names.len() == 1).then(|| names.remove(0))
 }
 
@@ -566,4 +604,70 @@ pub(crate) fn open_configured_registry(
     };
     let registry_client = registry::load(&path, cx.env)?.map(RegistryClient::open_configured).transpose()?;
     Ok(registry_client.map(|client| client.with_operator(Some(&path), cx.env).accepting_open_forests()))
+}
+
+/// Opens the share on which the remote forest `id` would be: its built-in one, or else the configured one.
+pub(crate) fn share_of(
+    id: &ForestId,
+    cx: &CliCommandContext<'_>,
+) -> Result<Option<RegistryClient>, CliError> {
+    if built_in_forests(cx.env).contains(id) {
+        ssh::share::open(id, cx).map(Some)
+    } else {
+        open_configured_registry(cx)
+    }
+}
+
+/// Like [`share_of`], for a command that is about to probe the nodes.
+async fn open_share_of(
+    id: Option<&ForestId>,
+    cx: &CliCommandContext<'_>,
+) -> Result<Option<RegistryClient>, CliError> {
+    let Some(id) = id else { return open_configured_registry(cx) };
+    let share = share_of(id, cx)?;
+    if let Some(share) = share.clone().filter(RegistryClient::is_built_in) {
+        SshProvider::open(share, cx)?.connect_early(id, ssh::share::own_copies(id, cx)).boxed_local().await;
+    }
+    Ok(share)
+}
+
+/// Returns `name`, or the name of the forest in the spec file of that name, which is [looked for](find_on_machines).
+async fn resolve_spec_file(name: &str, cx: &CliCommandContext<'_>) -> Result<String, CliError> {
+    if !matches!(name.rsplit_once('.'), Some((_, "yaml" | "yml"))) {
+        return Ok(name.to_owned());
+    }
+    let spec = config::load_spec(Path::new(name))?;
+    find_on_machines(&spec, cx).boxed_local().await?;
+    Ok(spec.name.to_string())
+}
+
+/// Asks the machines of `spec` for its forest, and keeps their copies of its files, unless a share that this machine can
+/// read has that forest.
+///
+/// # Errors
+/// Fails if the forest's signer is not trusted, or if it has an external share and none is configured.
+pub(crate) async fn find_on_machines(spec: &ForestSpec, cx: &CliCommandContext<'_>) -> Result<(), CliError> {
+    let id = &spec.name;
+    if spec.machines.is_empty() {
+        return Ok(());
+    }
+    let is_available = open_share_of(Some(id), cx).await?.is_none_or(|share| share.outage().is_none());
+    if is_available && matches!(find_forest(id, cx), Ok(Some(_))) {
+        return Ok(());
+    }
+    let Some((document, copies)) = ssh::share::discover(spec, cx).await? else { return Ok(()) };
+    let share = match document.content().share {
+Some(_) => ssh::share::remember(id, cx)?,
+None => open_configured_registry(cx)?.ok_or_else(|| {
+let message = format!("forest {id} has an external share; run `morpheus init`, and describe that share under `registry`");
+CliError::new(Reason::ConfigInvalid, message)
+})?,
+};
+    // A forest that this machine knows is never replaced by another one, nor signed by an operator who has been removed.
+    match share.read_sealed_copy(id) {
+        Some(_) => _ = share.import_signed(id, document.file())?,
+        None => share.save_own_copy(&document)?,
+    }
+    share.import_copies(id, copies);
+    Ok(())
 }

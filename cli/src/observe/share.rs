@@ -59,6 +59,8 @@ pub struct ShareAudit {
     pub notes: Vec<String>,
     /// Who can admit nodes. It is `null` for a planted forest, which is always closed, and without a verified document.
     pub admission: Option<ForestAdmission>,
+    /// The member that keeps the built-in share, or `null`.
+    pub host: Option<NodeId>,
     /// Whether this machine's view of the members may be wrong.
     #[serde(skip)]
     pub(crate) is_view_doubtful: bool,
@@ -130,8 +132,11 @@ impl ShareAudit {
                 format!("run `morpheus operator sign {id}` on the machine that last changed the forest");
             audit.add(Reason::DocumentOutdated, message, &next);
             audit.is_view_doubtful = true;
-        } else if let Err(error) = share.check_offered_document(id) {
+        } else if let Err(error) = share.outage().map_or_else(|| share.check_offered_document(id), Err) {
             audit.add_error(&error);
+        }
+        if let Ok(host) = document.share_host() {
+            audit.host = Some(host.clone());
         }
         // The forest may have been opened with a forged copy of its record, and therefore with the wrong provider.
         audit.is_view_doubtful |= document.membership.is_none() && forest.provider.kind().is_some();

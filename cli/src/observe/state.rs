@@ -34,6 +34,8 @@ pub(crate) struct ObservedForest {
     pub(crate) uses_global_account: bool,
     /// The drift that the provider would repair. It is read only for a repair, because that may take a login to each machine.
     pub(crate) drift: Option<MachineDrift>,
+    /// The reason why the share cannot be used. The registry was then read from a copy.
+    pub(crate) share_outage: Option<CliError>,
 }
 
 /// A node, according to the provider, the registry and its own agent.
@@ -62,6 +64,7 @@ impl ObservedForest {
             declarations: None,
             uses_global_account: false,
             drift: None,
+            share_outage: None,
         }
     }
 
@@ -104,7 +107,12 @@ impl ObservedForest {
             .as_ref()
             .and_then(|cluster| cluster.record())
             .is_some_and(|record| !record.has_named_accounts);
-        Self { nodes, uses_global_account, ..Self::new(document) }
+        Self {
+            nodes,
+            uses_global_account,
+            share_outage: forest.provider.registry_client().outage(),
+            ..Self::new(document)
+        }
     }
 
     /// Returns what is known about `node`, which is nothing if it is yet to be created.

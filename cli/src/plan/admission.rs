@@ -23,6 +23,13 @@ impl Target {
         key: &NodePublicKey,
         observed: &ObservedForest,
     ) -> Result<(), CliError> {
+        if self.document.share.is_some() && self.state_of(node).is_none() {
+            let message = format!(
+                "a node that is set up by hand needs an external share; add its machine with `morpheus grow {} --nodes 1 --machine USER@HOST`",
+                self.document.forest
+            );
+            return Err(CliError::new(Reason::NotSupported, message));
+        }
         self.applies_keys = true;
         let fingerprint = key.fingerprint();
         let (action, detail) = match self.document.member_keys().get(node) {

@@ -22,6 +22,7 @@ pub(crate) mod rescue;
 pub(crate) mod roll;
 mod server_config;
 pub(crate) mod settings;
+pub(crate) mod share;
 pub(crate) mod summary;
 mod target;
 pub(crate) mod task;
@@ -72,6 +73,7 @@ pub(crate) fn plan(target: &Target, observed: &ObservedForest) -> Result<Plan, C
     let inherited = journal::take_over(&mut document, |operation| target.covers(operation));
     let plan = Plan { document, operations: Vec::new(), summary: target.summary.clone() };
     let mut planner = Planner { target, observed, inherited, plan };
+    planner.check_backup_target()?;
     planner.apply_keys();
     planner.repair_keys();
     planner.clean_up();
@@ -92,6 +94,7 @@ pub(crate) fn plan(target: &Target, observed: &ObservedForest) -> Result<Plan, C
     planner.remove_nodes(running)?;
     planner.add_tasks()?;
     planner.await_recovery();
+    planner.move_share()?;
     planner.note_silent_nodes();
     Ok(planner.plan)
 }

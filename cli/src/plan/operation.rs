@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::machines::discovery::OrphanedResource;
 use crate::observe::state::node_names;
+use crate::plan::share::ShareMove;
 use crate::plan::task::Task;
 use crate::record::deployment::SignedBinaries;
 
@@ -42,6 +43,9 @@ pub(crate) enum Operation {
         /// Whether each node that responds must confirm that its servers follow the document.
         must_apply: bool,
     },
+    /// Gives the built-in share another host.
+    #[serde(skip)]
+    MoveShare(ShareMove),
     /// Deletes these resources of non-members, and restores the provider's firewall.
     #[serde(skip)]
     CleanUp(Vec<OrphanedResource>),
@@ -133,7 +137,9 @@ impl Operation {
             Self::ApplySettings { .. } | Self::Roll(_) | Self::RemoveNodes(_) | Self::Rescue(_) => true,
             Self::StartNodes(start) => !start.joining.is_empty(),
             Self::Task(task) => task.is_recorded(),
-            Self::DeliverDocument { .. } | Self::CleanUp(_) | Self::AwaitRecovery => false,
+            Self::DeliverDocument { .. } | Self::MoveShare(_) | Self::CleanUp(_) | Self::AwaitRecovery => {
+                false
+            }
         }
     }
 
@@ -170,6 +176,7 @@ impl Operation {
             Self::DeliverDocument { nodes, .. } => {
                 format!("delivering the signed document to {}", list(nodes))
             }
+            Self::MoveShare(_) => "moving the share".to_owned(),
             Self::CleanUp(_) => "deleting leftovers".to_owned(),
             Self::AwaitRecovery => "waiting for the nodes to recover".to_owned(),
         }

@@ -92,7 +92,10 @@ impl Target {
             Operation::RemoveNodes(removal) => includes(&self.leaving, &removal.nodes, MemberState::Leaving),
             Operation::Rescue(lost) => includes(&self.lost, lost, MemberState::Leaving),
             Operation::Task(earlier) => self.tasks.iter().any(|task| task.supersedes(earlier)),
-            Operation::DeliverDocument { .. } | Operation::CleanUp(_) | Operation::AwaitRecovery => true,
+            Operation::DeliverDocument { .. }
+            | Operation::CleanUp(_)
+            | Operation::MoveShare(_)
+            | Operation::AwaitRecovery => true,
         }
     }
 
@@ -113,7 +116,10 @@ impl Target {
             }
             Operation::Rescue(lost) => self.lost.extend(lost),
             Operation::Task(task) => self.tasks.push(task),
-            Operation::DeliverDocument { .. } | Operation::CleanUp(_) | Operation::AwaitRecovery => {}
+            Operation::DeliverDocument { .. }
+            | Operation::CleanUp(_)
+            | Operation::MoveShare(_)
+            | Operation::AwaitRecovery => {}
         }
     }
 
@@ -206,6 +212,7 @@ impl Target {
             Operation::ApplySettings { .. }
             | Operation::DeliverDocument { .. }
             | Operation::CleanUp(_)
+            | Operation::MoveShare(_)
             | Operation::AwaitRecovery => {}
         }
         Ok(())

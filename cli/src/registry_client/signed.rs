@@ -510,26 +510,23 @@ impl RegistryClient {
         )
     }
 
-    /// Returns the path of this machine's copy. Its name depends on the registry, because another registry may have a
-    /// forest of the same name.
     fn own_copy_path(&self, forest: &ForestId) -> Option<PathBuf> {
+        self.local_path(COPIES_DIR, forest.as_str())
+    }
+
+    /// Returns the path of a copy in `dir` of the state directory. Its name depends on the registry, because another
+    /// registry may have a forest of the same name.
+    pub(super) fn local_path(&self, dir: &str, name: &str) -> Option<PathBuf> {
         let registry = Sha256::digest(self.backend.display_path(&self.files.file)).hex_prefix(8);
-        Some(
-            self.operator
-                .env
-                .as_ref()?
-                .state_dir()
-                .ok()?
-                .join(COPIES_DIR)
-                .join(format!("{forest}-{registry}.json")),
-        )
+        Some(self.operator.env.as_ref()?.state_dir().ok()?.join(dir).join(format!("{name}-{registry}.json")))
     }
 
     fn read_own_copy(&self, forest: &ForestId) -> Option<TrustedDocument> {
         self.read_sealed_copy(forest).map(|copy| self.unseal(copy))
     }
 
-    fn read_sealed_copy(&self, forest: &ForestId) -> Option<TrustedDocument> {
+    /// Returns this machine's copy, without asking the share.
+    pub(crate) fn read_sealed_copy(&self, forest: &ForestId) -> Option<TrustedDocument> {
         let bytes = std::fs::read(self.own_copy_path(forest)?).ok()?;
         TrustedDocument::from_own_copy(SignedForestDocument::parse(&bytes).ok()?).ok()
     }
@@ -542,7 +539,8 @@ impl RegistryClient {
         self.read_sealed_copy(forest).filter(|copy| instance.is_none_or(|id| copy.content().instance == id))
     }
 
-    fn save_own_copy(&self, document: &TrustedDocument) -> Result<(), CliError> {
+    /// Makes `document` this machine's copy, unless that is a later one.
+    pub(crate) fn save_own_copy(&self, document: &TrustedDocument) -> Result<(), CliError> {
         let new = document.content();
         if let Some(env) = &self.operator.env {
             super::revoked_keys::remember(new, env)?;

@@ -61,9 +61,21 @@ impl RegistryClient {
     /// Fails if the share is not accessible, and like [`Self::read_signed`].
     pub(crate) fn read_cluster_record(&self, forest: &ForestId) -> Result<VerifiedClusterRecord, CliError> {
         let files = cluster_record::document_paths(forest);
-        let file = match read(&*self.backend, &SystemClock, &RegistryTimeouts::default(), &files) {
-            Ok(snapshot) => snapshot.doc,
-            Err(DocumentReadError::Unreadable(err)) => return Err(backend_error(&err)),
+        let file = match read::<ClusterRecordDocument>(
+            &*self.backend,
+            &SystemClock,
+            &RegistryTimeouts::default(),
+            &files,
+        ) {
+            Ok(snapshot) => {
+                if self.is_built_in {
+                    self.cache(&files.file, Some(snapshot.doc.render()));
+                }
+                snapshot.doc
+            }
+            Err(DocumentReadError::Unreadable(err)) => {
+                self.cached_instead(&files.file, backend_error(&err))?
+            }
             Err(_) => ClusterRecordDocument::empty(),
         };
         Ok(file.verified(&self.read_signed(forest)?, None))

@@ -8,6 +8,7 @@ pub mod logs;
 pub mod probe;
 pub(crate) mod remote_shell;
 pub(crate) mod rpc;
+pub(crate) mod share_session;
 pub(crate) mod ssh;
 
 use std::sync::Arc;

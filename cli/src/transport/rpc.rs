@@ -137,7 +137,7 @@ struct RequestedFile {
     digest: FileDigest,
 }
 
-async fn skip_to_greeting(output: &mut BufReader<ChildStdout>) -> io::Result<()> {
+pub(super) async fn skip_to_greeting(output: &mut BufReader<ChildStdout>) -> io::Result<()> {
     let mut noise = output.take(MAX_NOISE_BYTES);
     let mut line = Vec::new();
     while !line.ends_with(rpc::GREETING.as_bytes()) {

@@ -44,10 +44,11 @@ fn creating_a_cloud_cluster_reports_each_missing_config_setting() {
 #[test]
 fn check_command_reports_setup_problems_with_their_fixes() {
     let home = TempHome::new();
-    let output = home.run(&["check", "--json"]).assert_exit_code(1).json();
+    let output = home.run(&["check", "--json"]).assert_exit_code(0).json();
     assert_matches_schema("setup-check", &output);
-    assert_eq!(output["status"], "fail");
+    assert_eq!(output["checks"].as_array().unwrap().len(), 1, "no provider is in use: {output}");
     home.run(&["init"]).assert_exit_code(0);
+    home.run(&["config", "set", "machine.provider", "hetzner"]).assert_exit_code(0);
     let config = home.run(&["check", "config", "--json"]).assert_exit_code(1).json();
     assert_matches_schema("setup-check", &config);
     let item = |name: &str| {
@@ -200,9 +201,9 @@ fn init_cloud_without_a_token_names_the_environment_variable() {
 }
 
 #[test]
-fn plant_command_explains_how_to_name_a_host_without_a_user() {
-    let output = TempHome::new().run(&["plant", "ssh", "localhost"]).assert_exit_code(2);
-    assert!(output.stderr.contains("--machine HOST") && !output.stderr.contains("similar"), "{output:?}");
+fn plant_command_takes_an_unknown_word_for_a_machine_only_with_the_target_ssh() {
+    let output = TempHome::new().run(&["plant", "local", "meduim"]).assert_exit_code(2);
+    assert!(output.stderr.contains("meduim is neither") && output.stderr.contains("medium"), "{output:?}");
 }
 
 #[test]

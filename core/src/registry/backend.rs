@@ -1,5 +1,5 @@
 //! The storage backend of the registry: the directory operations that the update algorithm needs, each with one effect.
-//! A file system and WebDAV implement both traits, and all code above it is shared.
+//! A file system, WebDAV and the built-in share implement both traits, and all code above it is shared.
 //!
 //! Paths are relative to the directory and separated by `/`. The empty path is the directory itself. Every operation
 //! may block, and none retries. Operations are atomic except for `write_new` and `stage`, whose files are not read
@@ -9,6 +9,7 @@ use std::error::Error;
 use std::fmt;
 
 use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
 
 use super::clock::Clock;
 use super::flock::RegistryLeaseQueueHeadGuard;
@@ -228,7 +229,8 @@ impl fmt::Display for RegistryBackendOp {
 }
 
 /// The category of a failed registry storage operation.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
 pub enum RegistryBackendErrorKind {
     /// The path does not exist.
     NotFound,
@@ -246,6 +248,12 @@ pub enum RegistryBackendErrorKind {
     Unauthorized,
     /// The registry's WebDAV server is unreachable or untrusted, and no earlier request has reached it.
     Unreachable,
+    /// The directory itself could not be opened, so a retry does not help.
+    Unopened,
+    /// No node serves the built-in share to this caller. The operation had no effect.
+    HostUnavailable,
+    /// A move of the built-in share has begun, and has not been confirmed. The operation had no effect.
+    Moving,
     /// The file has changed since the commit was computed.
     Changed,
     /// The storage server's response was lost, so the operation may or may not have taken effect.
@@ -293,6 +301,8 @@ impl RegistryBackendError {
             RegistryBackendErrorKind::StorageFull => Reason::RegistryFull,
             RegistryBackendErrorKind::Unauthorized => Reason::RegistryWrongPassword,
             RegistryBackendErrorKind::Unreachable => Reason::RegistryUnreachable,
+            RegistryBackendErrorKind::HostUnavailable => Reason::ShareHostUnreachable,
+            RegistryBackendErrorKind::Moving => Reason::ShareMoving,
             RegistryBackendErrorKind::UnsupportedStorage => Reason::RegistryServerUnsupported,
             RegistryBackendErrorKind::DotNamesRejected => Reason::ShareDotNames,
             RegistryBackendErrorKind::UnknownFormat => Reason::ShareFormat,

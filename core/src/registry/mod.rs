@@ -6,7 +6,7 @@
 //! - [`Registry::verified`] reduces the file to what the members of a forest have signed. Only that may be acted on.
 //! - [`source_addresses`] determines the source addresses from which a node is accepted.
 //! - [`backend`] defines the storage backend trait, and [`fs`] implements it for a file system. The WebDAV backend is
-//!   in morpheus, because this crate has no HTTP.
+//!   in morpheus, because this crate has no HTTP. [`remote`] reaches the file system of another machine.
 //! - [`update()`] changes a document under the lease, including the changes of waiting updaters. [`read()`] reads a
 //!   document without the lease. [`rebuild`] makes a share usable again after an attacker has written to it.
 //! - [`clock`], [`owner`] and [`RegistryTimeouts`] provide time, process identity and timeouts.
@@ -34,6 +34,7 @@ mod quarantine;
 pub mod read;
 pub mod rebuild;
 pub mod register;
+pub mod remote;
 mod repair;
 mod revision;
 pub mod safe_open;

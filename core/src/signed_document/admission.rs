@@ -85,10 +85,14 @@ impl ForestDocument {
         }
         let is_only_member = self.member_keys.keys().eq([node]);
         let Some(membership) = &self.membership else {
-            return is_only_member || self.first_member.as_ref() == Some(node);
+            return is_only_member || self.founder.as_ref() == Some(node);
         };
         if membership.status != ForestLifecycleStatus::Provisioning {
             return is_only_member;
+        }
+        // The founder keeps a built-in share. Whoever takes its place would find an empty one, whatever has happened.
+        if self.share.is_some() && self.founder.as_ref() != Some(node) && membership.members.len() > 1 {
+            return false;
         }
         membership.in_state(MemberState::Active).is_empty()
             && membership.in_state(MemberState::Joining).first() == Some(node)
@@ -124,7 +128,7 @@ impl ForestDocument {
             return Err(AdmissionError::NoRootKey);
         }
         if self.member_keys.is_empty() && self.former_members.is_empty() {
-            self.first_member = Some(node.clone());
+            self.founder = Some(node.clone());
         }
         self.retire(node);
         self.former_members.retain(|former| former.key.identity() != key.identity());
@@ -136,7 +140,7 @@ impl ForestDocument {
     /// Makes `node` a former member, if it is a member.
     pub fn retire(&mut self, node: &NodeId) {
         let Some(key) = self.member_keys.remove(node) else { return };
-        self.first_member.take_if(|first| first == node);
+        self.founder.take_if(|first| first == node);
         self.former_members.push(FormerMember { id: node.clone(), key, is_revoked: false });
         for root in self.roots_mut() {
             root.intermediates.remove(node);

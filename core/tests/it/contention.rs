@@ -6,30 +6,32 @@ use std::sync::{Arc, Barrier};
 use std::thread;
 
 use forest_core::registry::{
-    DocumentUpdateOutcome, ProcessIdentity, Registry, RegistryTimeouts, RegistryUpdateQueue, SharedDocument,
-    SharedDocumentPaths, SystemClock, read, update,
+    DocumentUpdateOutcome, ProcessIdentity, Registry, RegistryBackend, RegistryTimeouts, RegistryUpdateQueue,
+    SharedDocument, SharedDocumentPaths, SystemClock, read, update,
 };
 
 use crate::faulty::TestInjectedFault;
 use crate::fixture::{
-    RegistryFixture, TempDirFixture, create_options, has_marker, remote_owner, write_marker,
+    RegistryFixture, TempDirFixture, create_options, has_marker, remote_backend, remote_owner, write_marker,
 };
 
 const THREADS: usize = 16;
 const UPDATES_PER_THREAD: usize = 20;
 
-/// Runs all writer threads while a reader polls the registry file. Unless `queued` is set, the writers contend directly
-/// for the lease.
-fn run_concurrent_updates(fixture: &TempDirFixture, queued: bool, updates: usize) {
-    let queue = || queued.then(|| Arc::new(RegistryUpdateQueue::new(fixture.dir().join("queue.lock"))));
+/// Runs all writer threads while a reader polls the registry file.
+fn run_concurrent_updates(
+    fixture: &TempDirFixture,
+    open: fn(&TempDirFixture) -> Box<dyn RegistryBackend>,
+    updates: usize,
+) {
     // The timeouts only detect hangs here, so allow for the slowest disk.
     let timeouts = RegistryTimeouts {
         overall: std::time::Duration::from_secs(600),
         queue_wait: std::time::Duration::from_secs(600),
         ..RegistryTimeouts::default()
     };
-    let backend = || fixture.backend_with_queue(queue());
-    write_marker(&backend(), &SystemClock, &ProcessIdentity::current("first"), &timeouts, "first").unwrap();
+    let backend = || open(fixture);
+    write_marker(&*backend(), &SystemClock, &ProcessIdentity::current("first"), &timeouts, "first").unwrap();
 
     let done = AtomicBool::new(false);
     let reads = AtomicUsize::new(0);
@@ -59,7 +61,7 @@ fn run_concurrent_updates(fixture: &TempDirFixture, queued: bool, updates: usize
                     let owner = ProcessIdentity::current(&format!("writer {thread}"));
                     for update in 0..updates {
                         write_marker(
-                            &backend,
+                            &*backend,
                             &SystemClock,
                             &owner,
                             timeouts,
@@ -84,20 +86,32 @@ fn run_concurrent_updates(fixture: &TempDirFixture, queued: bool, updates: usize
     assert_eq!(fixture.leftovers(), [""; 0]);
 }
 
+fn with_queue(fixture: &TempDirFixture) -> Box<dyn RegistryBackend> {
+    Box::new(
+        fixture
+            .backend_with_queue(Some(Arc::new(RegistryUpdateQueue::new(fixture.dir().join("queue.lock"))))),
+    )
+}
+
+#[test]
+fn concurrent_registry_updates_are_not_lost_on_a_built_in_share() {
+    run_concurrent_updates(&TempDirFixture::on_disk(), remote_backend, UPDATES_PER_THREAD / 5);
+}
+
 #[test]
 fn sixteen_threads_writing_the_registry_concurrently_lose_no_update() {
-    run_concurrent_updates(&TempDirFixture::on_disk(), true, UPDATES_PER_THREAD);
+    run_concurrent_updates(&TempDirFixture::on_disk(), with_queue, UPDATES_PER_THREAD);
 }
 
 /// The registry file is briefly missing during each replacement, which the registry's reader must not notice.
 #[test]
 fn concurrent_registry_updates_are_not_lost_with_two_step_file_replacement_on_cifs() {
-    run_concurrent_updates(&TempDirFixture::simulating_cifs(), true, UPDATES_PER_THREAD);
+    run_concurrent_updates(&TempDirFixture::simulating_cifs(), with_queue, UPDATES_PER_THREAD);
 }
 
 #[test]
 fn concurrent_registry_updates_are_not_lost_without_the_flock_queue_of_writers() {
-    run_concurrent_updates(&TempDirFixture::on_disk(), false, UPDATES_PER_THREAD / 5);
+    run_concurrent_updates(&TempDirFixture::on_disk(), TempDirFixture::backend, UPDATES_PER_THREAD / 5);
 }
 
 #[test]

@@ -8,7 +8,9 @@ use jiff::Timestamp;
 
 use crate::every_call::{INITIAL_STATES, inject_faults_at_every_call};
 use crate::faulty::{FaultInjector as _, FaultyBackend, TestInjectedFault};
-use crate::fixture::{RegistryFixture, TempDirFixture, has_marker, remote_owner, write_marker};
+use crate::fixture::{
+    RegistryFixture, RemoteFixture, TempDirFixture, has_marker, remote_owner, write_marker,
+};
 
 /// An abandoned registry lease is recognized as stale after a minute, however often the share is unresponsive.
 #[test]
@@ -90,6 +92,7 @@ fn registry_recovers_from_a_fault_injected_at_each_file_system_call_of_an_update
         for start in INITIAL_STATES {
             scope.spawn(move || inject_faults_at_every_call(&TempDirFixture::new, start));
             scope.spawn(move || inject_faults_at_every_call(&TempDirFixture::simulating_cifs, start));
+            scope.spawn(move || inject_faults_at_every_call(&|| RemoteFixture(TempDirFixture::new()), start));
         }
     });
 }

@@ -7,12 +7,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use forest_core::id::ForestId;
+use forest_core::registry::remote::{FileOperation, FileReply, RemoteBackend, ShareChannel, ShareFailure};
 use forest_core::registry::{
     Clock, DocumentUpdateError, DocumentUpdateOptions, DocumentUpdateOutcome, FsRegistryBackend,
     ProcessIdentity, Registry, RegistryBackend, RegistryTimeouts, RegistryUpdateQueue, SharedDocument,
     add_tombstone, register, update,
 };
 use forest_core::testing::unique_registration;
+use serde_json::json;
 
 use crate::faulty::{FaultInjector, FaultyBackend, TestInjectedFault};
 
@@ -100,6 +102,36 @@ impl RegistryFixture for TempDirFixture {
 
     fn dir(&self) -> PathBuf {
         self.0.path().to_owned()
+    }
+}
+
+/// A directory that is reached as a built-in share, with every request and response passing through JSON.
+pub(crate) struct RemoteFixture(pub(crate) TempDirFixture);
+
+struct JsonChannel(FsRegistryBackend);
+
+impl ShareChannel for JsonChannel {
+    fn display_prefix(&self) -> String {
+        "built-in:".to_owned()
+    }
+
+    fn send(&self, operation: FileOperation) -> Result<FileReply, ShareFailure> {
+        let received: FileOperation = serde_json::from_value(json!(operation)).unwrap();
+        serde_json::from_value(json!(received.execute(&self.0))).unwrap()
+    }
+}
+
+pub(crate) fn remote_backend(fixture: &TempDirFixture) -> Box<dyn RegistryBackend> {
+    Box::new(RemoteBackend(JsonChannel(fixture.backend_with_queue(None))))
+}
+
+impl RegistryFixture for RemoteFixture {
+    fn backend(&self) -> Box<dyn RegistryBackend> {
+        remote_backend(&self.0)
+    }
+
+    fn dir(&self) -> PathBuf {
+        self.0.dir()
     }
 }
 

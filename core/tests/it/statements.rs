@@ -316,6 +316,9 @@ fn at_most_one_node_of_a_closed_forest_may_bootstrap() {
     let members = NODES.map(|name| Member { id: id(name), state: MemberState::Joining, replaces: None });
     document.membership = Some(Membership { members: members.into(), ..Membership::default() });
     assert_eq!(founders(&document), [true, false, false]);
+    document.share = Some(Default::default());
+    assert_eq!(founders(&document), [false; 3], "it has lost a built-in share, which may have had a record");
+    document.share = None;
     document.membership.as_mut().unwrap().set_state(&id("b"), MemberState::Active);
     assert_eq!(founders(&document), [false; 3]);
 }

@@ -1,6 +1,7 @@
 //! Helpers that several test targets share. Each target compiles this module and uses a part of it.
 
 pub(crate) mod backup;
+pub(crate) mod built_in_share;
 pub(crate) mod chaos;
 pub(crate) mod cli_host;
 pub(crate) mod cloud;

@@ -7,6 +7,7 @@
 
 mod addresses;
 mod bare_machine;
+mod built_in_share;
 mod cluster;
 mod debian_package;
 mod durability;

@@ -18,7 +18,7 @@ use crate::config::AgentSettings;
 use crate::control::protocol::{ControlReply, ControlRequest};
 use crate::fault::Fault;
 use crate::removal_marker::RemovalMarker;
-use crate::share::ShareDir;
+use crate::share::OpenedShare;
 use crate::steps::{SecretsStore, SignedDocumentStore};
 
 /// Overall timeout of `rejoin`. It allows for the engine's lame duck period and for the few seconds between the agent's
@@ -78,7 +78,7 @@ impl ControlOperation {
 
     /// Waits until this node's engine has stopped and the other nodes have finished removing it. Until they finish,
     /// they would restore its tombstone in the registry.
-    async fn wait_until_left(&mut self, dir: &ShareDir, deadline: Instant) -> Result<(), Fault> {
+    async fn wait_until_left(&mut self, dir: &OpenedShare, deadline: Instant) -> Result<(), Fault> {
         loop {
             let request = self.run_blocking(|settings| Ok(LeaveRequestFile::new(settings).read())).await?;
             let is_leaving = request.is_some_and(|request| request.state == NodeLeaveStatus::Requested);
@@ -95,7 +95,7 @@ impl ControlOperation {
         }
     }
 
-    async fn is_removal_in_progress(&self, dir: &ShareDir) -> Result<bool, Fault> {
+    async fn is_removal_in_progress(&self, dir: &OpenedShare) -> Result<bool, Fault> {
         match SecretsStore::new(self.daemon.registrar.clone()).read_current(dir).await {
             Ok(secrets) => {
                 let leaving = secrets.record().and_then(|record| record.leaving.as_ref());

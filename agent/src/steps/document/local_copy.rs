@@ -13,6 +13,7 @@ use forest_core::signed_document::{
 use serde::{Deserialize, Serialize};
 
 use super::{rejection_fault, trust};
+use crate::atomic_file::{FileIdentity, file_identity};
 use crate::config::AgentSettings;
 use crate::fault::Fault;
 use crate::node::AcceptedDocument;
@@ -62,9 +63,14 @@ pub(super) fn newest(
 /// Stores `accepted`, unless another process has stored a successor in the meantime. Returns the stored document.
 pub(super) fn store(settings: &AgentSettings, accepted: AcceptedDocument) -> Result<AcceptedDocument, Fault> {
     let _lock = node_key::lock(settings)?;
-    let accepted = newest(settings, &accepted.key, Some(accepted.clone()))
-        .filter(|newest| newest.content().instance == accepted.content().instance)
-        .unwrap_or(accepted);
+    // The stored document is this node's vote in a move of the share, so it also wins against one of the same counter.
+    if let Some(stored) = newest(settings, &accepted.key, None)
+        && stored.content().instance == accepted.content().instance
+        && let Err(DocumentRejection::Outdated { .. }) =
+            trust::accept(settings, &accepted.key, Some(&stored), accepted.document.file())
+    {
+        return Ok(stored);
+    }
     AgentStateFile::new(settings).write(&StoredSignedDocument {
         forest_id: settings.forest.to_string(),
         node_id: settings.node.to_string(),
@@ -110,6 +116,11 @@ pub fn export_secrets(settings: &AgentSettings, file: &SignedForestDocument) -> 
 /// Returns the stored document with the node's key. It verifies and decrypts, so the daemon uses its observed state.
 pub fn stored_document(settings: &AgentSettings) -> Option<AcceptedDocument> {
     newest(settings, &node_key::load(settings).ok()?, None)
+}
+
+/// Returns a value that changes whenever another document is stored.
+pub(in crate::steps) fn stored_document_identity(settings: &AgentSettings) -> Option<FileIdentity> {
+    file_identity(AgentStateFile::<StoredSignedDocument>::new(settings).path())
 }
 
 /// Returns the newest signed document that this node has accepted, unsealed if it admits the node.

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use forest_core::health::{HealthCheckName, HealthStatus};
+use forest_core::signed_document::SignedForestDocument;
 use futures::StreamExt as _;
 use tokio::sync::{Notify, watch};
 
@@ -14,7 +15,7 @@ use super::deliver_document;
 use crate::config::AgentSettings;
 use crate::health::client::{AgentEndpoint, fetch_newer_document};
 use crate::node::{NodeStatusSnapshot, ObservedNodeState, ObservedShare};
-use crate::steps::run_blocking;
+use crate::steps::{BuiltInShare, run_blocking};
 
 /// Pause between two requests while a check suggests that the node has missed a change.
 const TROUBLED_INTERVAL: Duration = Duration::from_secs(3);
@@ -37,10 +38,10 @@ pub async fn fetch_documents_from_peers(
         if turn > first_turn && !agents.is_empty() {
             agents = vec![agents.swap_remove(turn % agents.len())];
         }
-        let requests = futures::stream::iter(agents).map(|agent| fetch_newer_document(agent, counter));
+        let requests = futures::stream::iter(agents).map(|agent| fetch(&settings, agent, counter));
         let mut responses = requests.buffer_unordered(MAX_CONCURRENT_REQUESTS);
         while let Some(response) = responses.next().await {
-            let Ok(Some(file)) = response else { continue };
+            let Some(file) = response else { continue };
             let settings = Arc::clone(&settings);
             match run_blocking(move || deliver_document(&settings, &file)).await {
                 Ok(_) => reconcile_requests.notify_one(),
@@ -51,6 +52,19 @@ pub async fn fetch_documents_from_peers(
         let _ =
             tokio::time::timeout(QUIET_INTERVAL, snapshots.wait_for(|snapshot| is_troubled(snapshot))).await;
     }
+}
+
+async fn fetch(
+    settings: &Arc<AgentSettings>,
+    agent: AgentEndpoint,
+    after: u64,
+) -> Option<SignedForestDocument> {
+    if !settings.has_built_in_share {
+        return fetch_newer_document(agent, after).await.ok()?;
+    }
+    // A removed node can read no built-in share and is no peer, so it needs its key to learn of its removal.
+    let share = BuiltInShare::new(Arc::clone(settings));
+    run_blocking(move || Ok(share.fetch_document(&agent, after))).await.ok()?
 }
 
 /// Returns the counter that a document must exceed, and the agents of the other members.

@@ -2,9 +2,9 @@
 
 use forest_core::reason::Reason;
 use forest_core::registry::{
-    self, DirectoryStorage as _, DocumentReadError, DocumentUpdateError, DocumentUpdateOptions,
-    DocumentUpdateOutcome, FsRegistryBackend, ProcessIdentity, RegistryBackendErrorKind, SharedDocument,
-    SharedDocumentPaths, SystemClock,
+    self, DocumentReadError, DocumentUpdateError, DocumentUpdateOptions, DocumentUpdateOutcome,
+    ProcessIdentity, RegistryBackend, RegistryBackendErrorKind, SharedDocument, SharedDocumentPaths,
+    SystemClock,
 };
 use forest_core::signed_document::{self, DocumentRejection, SignedForestDocument};
 use forest_core::{cluster_record, operation_lock};
@@ -12,7 +12,7 @@ use forest_core::{cluster_record, operation_lock};
 use super::trust;
 use crate::fault::{Fault, format_chain};
 use crate::node::AcceptedDocument;
-use crate::share::ShareDir;
+use crate::share::OpenedShare;
 use crate::steps::registry::{NodeRegistrar, READ_TIMEOUT, read_fault};
 use crate::steps::share::hung_fault;
 
@@ -26,7 +26,7 @@ impl NodeRegistrar {
     /// Fails if `change` fails or the file cannot be written.
     pub(in crate::steps) async fn update_file<D: SharedDocument + Send + 'static>(
         &self,
-        dir: &ShareDir,
+        dir: &OpenedShare,
         files: SharedDocumentPaths,
         cached: Option<D>,
         change: impl FnMut(&D) -> Result<Option<D>, Fault> + Send + 'static,
@@ -34,7 +34,7 @@ impl NodeRegistrar {
         let backend = self.backend(dir)?;
         let timeouts = self.timeouts.clone();
         let owner = ProcessIdentity::current(&format!("forest-agent {}", self.settings.node));
-        let operation = format!("updating {}", dir.path().join(&files.file).display());
+        let operation = format!("updating {}", backend.display_path(&files.file));
         let job_timeout = timeouts.overall + timeouts.overall / 2;
         let options = DocumentUpdateOptions { files, create_missing: true, intent: None };
         let job = move || {
@@ -44,7 +44,7 @@ impl NodeRegistrar {
                 return Err(Fault::new(err.reason(), format_chain(&err)));
             }
             registry::update_with_cache(
-                &backend,
+                &*backend,
                 &SystemClock,
                 &owner,
                 &timeouts,
@@ -65,7 +65,7 @@ impl NodeRegistrar {
     /// Returns the share's signed document if it is a successor of `known`. Blocks, and may run under the lease.
     pub(in crate::steps) fn newer_document(
         &self,
-        backend: &FsRegistryBackend,
+        backend: &dyn RegistryBackend,
         known: &AcceptedDocument,
     ) -> Option<AcceptedDocument> {
         let files = signed_document::document_paths(&self.settings.forest);
@@ -79,12 +79,12 @@ impl NodeRegistrar {
     ///
     /// # Errors
     /// Fails if the share hangs or reports an error.
-    pub(super) async fn read_signed(&self, dir: &ShareDir) -> Result<OfferedDocument, Fault> {
+    pub(super) async fn read_signed(&self, dir: &OpenedShare) -> Result<OfferedDocument, Fault> {
         let backend = self.backend(dir)?;
         let timeouts = self.timeouts.clone();
         let files = signed_document::document_paths(&self.settings.forest);
-        let operation = format!("reading {}", dir.path().join(&files.file).display());
-        let read = move || registry::read::<SignedForestDocument>(&backend, &SystemClock, &timeouts, &files);
+        let operation = format!("reading {}", backend.display_path(&files.file));
+        let read = move || registry::read::<SignedForestDocument>(&*backend, &SystemClock, &timeouts, &files);
         match self.read_worker.run(&operation, READ_TIMEOUT, read).await.map_err(|err| hung_fault(&err))? {
             Ok(snapshot) => Ok(Ok(snapshot.doc)),
             Err(DocumentReadError::Missing(_)) => Ok(Err(DocumentRejection::Missing)),
@@ -94,10 +94,10 @@ impl NodeRegistrar {
     }
 
     /// Returns whether a command is seen to hold the forest's operation lock.
-    pub(super) async fn is_forest_locked(&self, dir: &ShareDir) -> bool {
+    pub(super) async fn is_forest_locked(&self, dir: &OpenedShare) -> bool {
         let Ok(backend) = self.backend(dir) else { return false };
         let forest = self.settings.forest.clone();
-        let list = move || operation_lock::unexpired_files(&backend, &forest);
+        let list = move || operation_lock::unexpired_files(&*backend, &forest);
         let files = self.read_worker.run("reading the operation lock", READ_TIMEOUT, list).await;
         matches!(files, Ok(Ok(files)) if !files.is_empty())
     }

@@ -1,10 +1,13 @@
 use forest_core::ca::RootCa;
 use forest_core::registry::RegistryTimeouts;
-use forest_core::signed_document::{ForestDocument, OperatorKey, OperatorPins};
+use forest_core::registry::remote::FileOperation;
+use forest_core::rpc::{MoveShare, ShareCopies, ShareRequest};
+use forest_core::signed_document::{ForestDocument, OperatorKey, OperatorPins, ShareLocation};
 use jiff::Timestamp;
 use tempfile::TempDir;
 
 use super::*;
+use crate::steps::BuiltInShare;
 
 /// A node that keeps nothing in memory, as if its agent were restarted before every call.
 struct SimulatedNode {
@@ -199,4 +202,36 @@ fn concurrent_callers_create_one_key() {
             .map(|thread| thread.join().unwrap())
     });
     assert!(keys.iter().all(|key| *key == node_key::load(&node.settings).unwrap()));
+}
+
+#[test]
+fn host_votes_for_one_move_of_the_share_and_never_serves_or_accepts_an_older_generation_again() {
+    let mut node = SimulatedNode::new("n1");
+    let mut operator = SimulatedOperator::admitting(&node);
+    node.settings.operator = operator.document.pins();
+    let share = BuiltInShare::new(Arc::new(node.settings.clone()));
+    let mut stores = |counter, generation, is_proposed| {
+        let host = Some(node.settings.node.clone());
+        operator.document.share =
+            Some(ShareLocation { generation, host, addresses: Vec::new(), is_proposed });
+        share
+            .store_move(&MoveShare { document: operator.sign(counter), copies: ShareCopies::default() })
+            .is_ok()
+    };
+    let serves = |generation| {
+        let request =
+            serde_json::to_vec(&ShareRequest::File(generation, FileOperation::List(String::new()))).unwrap();
+        let mut response = Vec::new();
+        share.serve_operator(request.as_slice(), &mut response).unwrap();
+        response.starts_with(br#"{"Ok""#)
+    };
+    assert!(stores(1, 1, false) && serves(1));
+
+    assert!(stores(2, 2, true));
+    assert!(!serves(1) && !serves(2));
+    assert!(!stores(2, 2, true), "a second proposal has the same counter");
+    assert!(!stores(9, 1, false), "a later document has the older generation");
+
+    assert!(stores(3, 2, false));
+    assert!(!serves(1) && serves(2));
 }

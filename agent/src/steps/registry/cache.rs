@@ -8,7 +8,7 @@ use forest_core::cluster_record::ClusterRecordDocument;
 use forest_core::id::{ForestId, NodeId};
 use forest_core::registry::{Registry, SharedDocument};
 
-use crate::atomic_file::write_atomic;
+use crate::atomic_file::{create_parent_dirs, write_atomic};
 use crate::config::AgentSettings;
 use crate::fault::format_chain;
 use crate::removal_marker::RemovalMarker;
@@ -40,6 +40,8 @@ pub(in crate::steps) fn cache_record(state_dir: &Path, record: &ClusterRecordDoc
 #[derive(Debug, Clone)]
 pub struct RegistryCache {
     registry: PathBuf,
+    /// The fixed path at which other programs read the registry of a built-in share.
+    published_copy: Option<PathBuf>,
     marker: RemovalMarker,
     forest: ForestId,
     node: NodeId,
@@ -59,6 +61,7 @@ impl RegistryCache {
         let cached = std::fs::read(&path).ok().and_then(|bytes| Registry::parse(&bytes).ok());
         Self {
             registry: path,
+            published_copy: settings.has_built_in_share.then(|| settings.registry.clone()),
             marker: RemovalMarker::new(settings),
             forest: settings.forest.clone(),
             node: settings.node.clone(),
@@ -125,6 +128,12 @@ impl RegistryCache {
                 );
             }
             state.last_write_error = write_error;
+        }
+        if let Some(path) = &self.published_copy
+            && !std::fs::read(path).is_ok_and(|on_disk| on_disk == text)
+            && let Err(err) = create_parent_dirs(path).and_then(|()| write_atomic(path, text, 0o444))
+        {
+            tracing::warn!("failed to write the read-only copy of the registry: {}", format_chain(&err));
         }
         if let (Some(since), None) = (removed_at, self.marker.removed_at())
             && let Err(fault) = self.marker.record(since)

@@ -15,7 +15,7 @@ use crate::fault::Fault;
 use crate::health::client;
 use crate::instance_id;
 use crate::node::{NodeAddresses, ObservedEngine, ObservedShare};
-use crate::share::ShareDir;
+use crate::share::OpenedShare;
 
 /// Maximum number of concurrent liveness probes of nodes with conflicting registry entries.
 const MAX_CONCURRENT_PROBES: usize = 16;
@@ -27,7 +27,11 @@ impl NodeRegistrar {
 
     /// Records this machine's address in the registry entry that a live clone of this machine holds, so that the clone
     /// detects the conflict.
-    pub(super) async fn report_clone(&self, dir: &ShareDir, addresses: &NodeAddresses) -> Result<(), Fault> {
+    pub(super) async fn report_clone(
+        &self,
+        dir: &OpenedShare,
+        addresses: &NodeAddresses,
+    ) -> Result<(), Fault> {
         let registration = self.registration(addresses, NodeLivenessResults::default());
         self.apply_change(dir, move |registry, _| registry::record_clone_address(registry, &registration))
             .await

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use forest_core::cluster_record::{ClusterRecordDocument, VerifiedClusterRecord};
 use forest_core::reason::Reason;
-use forest_core::registry::{FsRegistryBackend, NodeRegistration, Registry, VerifiedRegistry};
+use forest_core::registry::{NodeRegistration, Registry, RegistryBackend, VerifiedRegistry};
 use jiff::Timestamp;
 
 use super::cache::{RegistryCache, read_cached_record};
@@ -14,7 +14,7 @@ use super::{NodeRegistrar, READ_TIMEOUT, read_fault};
 use crate::cluster::join_marker::JoinMarkerFile;
 use crate::fault::Fault;
 use crate::node::AcceptedDocument;
-use crate::share::ShareDir;
+use crate::share::OpenedShare;
 use crate::steps::share::hung_fault;
 use crate::steps::{run_blocking, stored_document};
 
@@ -35,7 +35,7 @@ pub(super) struct VerifiedShareState {
 /// file would otherwise look like a replay if it has changed in between. Its methods block on the share.
 pub(in crate::steps) struct ShareVerifier {
     registrar: NodeRegistrar,
-    pub(in crate::steps) backend: FsRegistryBackend,
+    pub(in crate::steps) backend: Box<dyn RegistryBackend>,
     pub(in crate::steps) document: AcceptedDocument,
     registry: Option<Arc<VerifiedRegistry>>,
     record: Option<Arc<VerifiedClusterRecord>>,
@@ -117,7 +117,7 @@ impl ShareVerifier {
     /// Reads the signed document again, and returns whether it has changed. A node is admitted before it signs anything,
     /// so a document that is read after a file knows every honest signer.
     fn refresh_document(&mut self) -> bool {
-        let newer = self.registrar.newer_document(&self.backend, &self.document);
+        let newer = self.registrar.newer_document(&*self.backend, &self.document);
         newer.map(|newer| self.document = newer).is_some()
     }
 }
@@ -141,7 +141,7 @@ impl NodeRegistrar {
     }
 
     /// Fails with `secrets_missing` if the node has no signed document.
-    pub(in crate::steps) async fn verifier(&self, dir: &ShareDir) -> Result<ShareVerifier, Fault> {
+    pub(in crate::steps) async fn verifier(&self, dir: &OpenedShare) -> Result<ShareVerifier, Fault> {
         let backend = self.backend(dir)?;
         let registrar = self.clone();
         let (document, registry, record) = {
@@ -182,7 +182,7 @@ impl NodeRegistrar {
     ///
     /// # Errors
     /// Fails if the registry cannot be read, or if the node has no signed document.
-    pub async fn read_verified(&self, dir: &ShareDir) -> Result<Registry, Fault> {
+    pub async fn read_verified(&self, dir: &OpenedShare) -> Result<Registry, Fault> {
         let mut verifier = self.verifier(dir).await?;
         let file = self.read(dir).await?.0.map_err(|err| read_fault(&self.settings, &err))?.doc;
         self.run_verification(&self.files().file, move || verifier.verify_registry(&file).registry).await

@@ -73,7 +73,7 @@ pub(super) async fn recreate_if_lost(
     let Some(kind) = document.spec.provider else {
         return Err(dispatch::unmanaged_forest_error(&args.forest));
     };
-    let provider = &dispatch::open_provider(kind, load_config(cx)?.engine, cx)?;
+    let provider = &dispatch::open_provider(kind, &args.forest, load_config(cx)?.engine, cx)?;
     let RestoreBackupArgs { forest, recreate, dry_run, .. } = args;
     let mut spec = document.spec.clone();
     // The backup may be older than the removal of an operator.

@@ -10,7 +10,7 @@ use forest_core::engine_files::EngineFiles;
 use forest_core::id::ForestId;
 use forest_core::jetstream_config::EMBEDDED_SERVER_RESTRICTION;
 use forest_core::reason::Reason;
-use forest_core::signed_document::{ForestDocument, Membership};
+use forest_core::signed_document::{ForestDocument, Membership, ShareLocation};
 use forest_core::spec::{BackupSpec, EngineSpec, ForestSpec, MachineProviderKind};
 use forest_core::streams::InventoryCompleteness;
 use forest_core::version::NatsVersion;
@@ -83,6 +83,7 @@ impl<'a> Change<'a> {
         // A dry run creates no operator key, so the key is replaced when the document is signed.
         let mut document = first_document(id, record.provisioning_id.clone(), &operator_key::generate()?)?;
         document.membership = Some(Membership::default());
+        document.share = provider.registry_client().is_built_in().then(ShareLocation::default);
         record.write_identity(&mut document);
         let forest = LocatedForest { provider, record, nodes: NodeDiscoveryResult::default() };
         let mut executor = Executor::new(cx, forest, document.clone(), options);

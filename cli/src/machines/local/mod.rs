@@ -31,8 +31,8 @@ use crate::transport::probe::{NodeProbeAddress, NodeProbeHttpClient};
 use layout::LocalForestDirLayout;
 
 /// How to get a first forest on a system that does not support local ones.
-pub(crate) const REMOTE_FOREST_ADVICE: &str = "run `morpheus init cloud` and `morpheus plant cloud`, or configure a \
-    registry and run `morpheus plant ssh USER@HOST` to use your own Linux machines";
+pub(crate) const REMOTE_FOREST_ADVICE: &str = "run `morpheus init cloud` and `morpheus plant cloud`, or run \
+    `morpheus plant ssh USER@HOST` to use your own Linux machines";
 
 /// Error message that explains why a host can run only one NimsForest node.
 pub const SINGLE_NIMSFOREST_NODE_MESSAGE: &str = "a local NimsForest forest can have only one node, because NimsForest binds \

@@ -1,33 +1,43 @@
 //! Checks the operator's setup for the SSH provider.
 
-use super::SshProvider;
+use super::{SshProvider, share};
+use crate::config::CliConfig;
 use crate::error::CliError;
 use crate::machines::checks::{SetupCheckArea, SetupCheckCollector};
+use crate::machines::dispatch::{CliCommandContext, open_configured_registry};
+use crate::name_generator;
 use crate::ui::pluralize;
 
-/// Checks that the configuration is valid, each machine is reachable and the registry is readable.
+/// Checks that the configuration is valid, and that the configured machines and the shares in use are reachable.
 pub(in crate::machines) async fn check_setup(
     checks: &mut SetupCheckCollector<'_>,
     is_selected: impl Fn(SetupCheckArea) -> bool,
+    cx: &CliCommandContext<'_>,
 ) {
-    let path = checks.find_config_file();
-    let provider = match SshProvider::open(checks.config_path, checks.env) {
-        Ok(provider) => provider,
+    let path = checks.find_config_file().ok();
+    let config = match path.as_ref().map(|path| CliConfig::load(path, cx.env)).transpose() {
+        Ok(config) => config.unwrap_or_default(),
+        Err(err) => return checks.record("config", "file", Err(err.into())),
+    };
+    let configured = match open_configured_registry(cx) {
+        Ok(share) => share,
         Err(err) => return checks.record("config", "registry", Err(err)),
     };
-    if let Some(path) = path.ok().filter(|_| is_selected(SetupCheckArea::Config)) {
-        checks.record("config", "file", Ok(path.display().to_string()));
-        checks.check_file_permissions(&path);
+    if is_selected(SetupCheckArea::Config) {
+        let none = "there is none, and only cloud forests need one".to_owned();
+        checks.record("config", "file", Ok(path.as_ref().map_or(none, |path| path.display().to_string())));
+        path.inspect(|path| checks.check_file_permissions(path));
     }
-    if is_selected(SetupCheckArea::Ssh) {
-        provider
-            .probe_configured_machines()
-            .await
-            .into_iter()
-            .for_each(|result| checks.record("ssh", "machine", result));
+    if is_selected(SetupCheckArea::Ssh) && !config.machines.is_empty() {
+        // Without a configured share, the machines are checked as those of a new forest.
+        let new_share = || share::own_copies(&name_generator::generate_unused(0, |_| false), cx);
+        let results = match SshProvider::open(configured.clone().unwrap_or_else(new_share), cx) {
+            Ok(provider) => provider.probe_configured_machines().await,
+            Err(err) => vec![Err(err)],
+        };
+        results.into_iter().for_each(|result| checks.record("ssh", "machine", result));
     }
-    if is_selected(SetupCheckArea::Storage) {
-        let share = &provider.registry_client;
+    if let Some(share) = configured.filter(|_| is_selected(SetupCheckArea::Storage)) {
         let forests = share.read_or_empty().map(|registry| registry.forest_names());
         let counted = forests.clone().map(|forests| pluralize(forests.len(), "forest"));
         checks.record("storage", "registry", counted);
@@ -36,5 +46,17 @@ pub(in crate::machines) async fn check_setup(
         let backups: Result<usize, CliError> =
             forests.map(|forest| Ok(share.backups(&forest).ids()?.len())).sum();
         checks.record("storage", "backups", backups.map(|count| pluralize(count, "backup")));
+    }
+}
+
+/// Checks that the host of each built-in share responds.
+pub(in crate::machines) fn check_built_in_shares(
+    checks: &mut SetupCheckCollector<'_>,
+    cx: &CliCommandContext<'_>,
+) {
+    for forest in share::known_forests(cx.env) {
+        let result = share::open(&forest, cx)
+            .and_then(|share| share.outage().map_or(Ok(format!("that of {forest} responds")), Err));
+        checks.record("storage", "built-in share", result);
     }
 }

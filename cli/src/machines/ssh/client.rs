@@ -32,8 +32,6 @@ const MAX_TEMP_DIR_BYTES: usize = 56;
 /// A login, which yields the time at which it finished and its result. If a caller stops waiting, the next one continues
 /// the same login.
 type SharedLogin = Shared<BoxFuture<'static, (Instant, Result<Arc<SshConnection>, CliError>)>>;
-/// The last login to a machine.
-type LastLogin = Arc<tokio::sync::Mutex<Option<SharedLogin>>>;
 
 /// SSH client for the operator's own machines, on which nodes are installed. Its clones share their connections.
 #[derive(Debug, Clone)]
@@ -47,7 +45,7 @@ pub(super) struct SshClient {
 
 #[derive(Debug, Default)]
 struct SshClientCache {
-    logins: BTreeMap<SshLoginTarget, LastLogin>,
+    logins: BTreeMap<SshLoginTarget, SharedLogin>,
     settings: BTreeMap<String, SshHostSettings>,
     /// The time at which each destination last accepted a TCP connection that only tested its port.
     accepted_at: BTreeMap<String, Instant>,
@@ -55,6 +53,18 @@ struct SshClientCache {
     machines: BTreeMap<NodeId, SshMachine>,
     /// The addresses that the nodes have written to the registry.
     registered_addresses: BTreeMap<NodeId, IpAddr>,
+}
+
+impl SshClientCache {
+    /// Returns the last login to `target` if it is in progress, still open, or has failed too recently to be repeated.
+    fn usable_login(&self, target: &SshLoginTarget) -> Option<SharedLogin> {
+        let is_usable = |login: &&SharedLogin| match login.peek() {
+            None => true,
+            Some((_, Ok(connection))) => connection.is_open(),
+            Some((failed_at, Err(_))) => failed_at.elapsed() < LOGIN_RETRY_DELAY,
+        };
+        self.logins.get(target).filter(is_usable).cloned()
+    }
 }
 
 impl SshClient {
@@ -115,7 +125,12 @@ impl SshClient {
         }
         let address = match machine.moved_to {
             Some(address) => address,
-            None => settings.resolve().await?,
+            None => {
+                let reached = self
+                    .find_open_connection(&machine.destination)
+                    .and_then(|connection| connection.reached_at);
+                settings.resolve(reached.or(machine.reached_at)).await?
+            }
         };
         (!address.is_loopback()).then_some(address)
     }
@@ -139,14 +154,9 @@ impl SshClient {
         moved_to: Option<IpAddr>,
     ) -> Result<Arc<SshConnection>, CliError> {
         let target = SshLoginTarget { destination: destination.to_owned(), moved_to };
-        let last_login = self.with_cache(|cache| Arc::clone(cache.logins.entry(target.clone()).or_default()));
-        let mut last_login = last_login.lock().await;
-        if let Some(login) = last_login.clone() {
-            match login.await {
-                (_, Ok(connection)) if connection.is_open() => return Ok(connection),
-                (failed_at, Err(error)) if failed_at.elapsed() < LOGIN_RETRY_DELAY => return Err(error),
-                _ => {}
-            }
+        // No lock is held while waiting, because a blocking request to a built-in share can interrupt this future.
+        if let Some(login) = self.with_cache(|cache| cache.usable_login(&target)) {
+            return login.await.1;
         }
         let mut settings = self.settings(destination).await;
         if let Some(machine) = self.machine_at(destination) {
@@ -154,12 +164,17 @@ impl SshClient {
         }
         let commands = self.commands.clone();
         let temp_dir = self.temp_dir.clone();
+        let key = target.clone();
         let login = async move {
             let result = SshConnection::open(&commands, target, &settings, &temp_dir).await;
             (Instant::now(), result.map(Arc::new))
         };
-        let (_, result) = last_login.insert(login.boxed().shared()).clone().await;
-        result
+        let login = self.with_cache(|cache| {
+            let login = cache.usable_login(&key).unwrap_or_else(|| login.boxed().shared());
+            cache.logins.insert(key, login.clone());
+            login
+        });
+        login.await.1
     }
 
     /// Returns whether the SSH port of `machine` accepts a TCP connection, or `false` if it is behind a proxy. A success
@@ -183,8 +198,7 @@ impl SshClient {
         self.with_cache(|cache| {
             let mut logins = cache.logins.iter().filter(|(target, _)| target.destination == destination);
             logins.find_map(|(_, last_login)| {
-                let last_login = last_login.try_lock().ok()?;
-                let (_, result) = last_login.as_ref()?.peek()?;
+                let (_, result) = last_login.peek()?;
                 result.as_ref().ok().filter(|connection| connection.is_open()).cloned()
             })
         })
@@ -209,7 +223,7 @@ impl SshClient {
         };
         let failed_address = match machine.moved_to {
             Some(address) => Some(address),
-            None => self.settings(&machine.destination).await.resolve().await,
+            None => self.settings(&machine.destination).await.resolve(machine.reached_at).await,
         };
         let was_own_address = failed_address.is_some_and(|address| machine.addresses.contains(&address));
         let registered = self.with_cache(|cache| cache.registered_addresses.get(node).copied());

@@ -39,6 +39,9 @@ const MAX_QUOTED_BYTES: u16 = 2000;
 /// Names of the control socket and of the control master's stderr in the connection's directory.
 const CONTROL_SOCKET: &str = "control";
 const STDERR_FILE: &str = "stderr";
+const AUTHENTICATED_LINE: &str = "Authenticated to ";
+/// The beginnings of the lines that ssh prints about every connection.
+const ROUTINE_LINES: [&str; 3] = [AUTHENTICATED_LINE, "Transferred: ", "Bytes per second: "];
 
 /// The session of the control master. It prints the machine-id and the installed node's ID on one line, and then waits.
 const IDENTIFY_AND_WAIT_SCRIPT: &str = r#"node=$(sed -n 's/^node_id: *//p' /etc/morpheus/agent.yaml 2>/dev/null | tr -d "\"'")
@@ -68,6 +71,8 @@ pub(super) struct MachineIdentity {
 pub(super) struct SshConnection {
     pub(super) target: SshLoginTarget,
     pub(super) identity: MachineIdentity,
+    /// The address to which ssh has connected, unless it went through a proxy.
+    pub(super) reached_at: Option<IpAddr>,
     pub(super) settings: SshHostSettings,
     commands: SshCommandBuilder,
     /// The values of the `-o` options of every ssh command for this machine.
@@ -96,6 +101,7 @@ impl SshConnection {
             options: settings.login_options(target.moved_to),
             target,
             identity: MachineIdentity::default(),
+            reached_at: None,
             settings: settings.clone(),
             commands: commands.clone(),
             master: Mutex::new(None),
@@ -121,13 +127,15 @@ impl SshConnection {
                 return Err(connection.login_error(&cause, &stdout));
             }
         };
+        connection.reached_at = parse_reached_address(&connection.master_stderr());
         connection.master = Mutex::new(Some(master));
         Ok(connection)
     }
 
     fn start_master(&self) -> io::Result<Child> {
-        // At this log level, ssh shows the host's banner and why a forwarded connection failed.
-        let options = ["ControlMaster=yes", "ControlPersist=no", "ClearAllForwardings=yes", "LogLevel=INFO"];
+        // At this log level, ssh shows the address that it reached, the host's banner and why a forwarded connection failed.
+        let options =
+            ["ControlMaster=yes", "ControlPersist=no", "ClearAllForwardings=yes", "LogLevel=VERBOSE"];
         let line = root_command_line(&["sh", "-c", IDENTIFY_AND_WAIT_SCRIPT]);
         let mut command = self.shared_command(&options, &[], Some(&line));
         let stderr = File::create(self.dir.path().join(STDERR_FILE))?;
@@ -137,7 +145,10 @@ impl SshConnection {
     fn login_error(&self, cause: &str, stdout: &[u8]) -> CliError {
         let stdout = &stdout[stdout.len().saturating_sub(MAX_QUOTED_BYTES.into())..];
         let printed = format!("{}\n{}", String::from_utf8_lossy(stdout), self.master_stderr());
-        let printed = sanitize::line(printed.trim());
+        let lines = printed
+            .split_inclusive('\n')
+            .filter(|line| !ROUTINE_LINES.iter().any(|start| line.starts_with(start)));
+        let printed = sanitize::line(lines.collect::<String>().trim());
         let (host, port) = split_port(&self.target.destination);
         let message = format!(
             "ssh to {} failed: {cause}{}; make sure that this works without a prompt: ssh {}{host} {}true",
@@ -271,6 +282,13 @@ impl SshConnection {
         }
         Ok(socket)
     }
+}
+
+/// Finds the address in `Authenticated to HOST ([ADDRESS]:PORT)`. The host's banner can imitate that line, so the result
+/// may only choose among the addresses of the host's name.
+fn parse_reached_address(stderr: &str) -> Option<IpAddr> {
+    let line = stderr.lines().rev().find(|line| line.starts_with(AUTHENTICATED_LINE))?;
+    line.split_once("([")?.1.split_once(']')?.0.parse().ok()
 }
 
 /// Reads the control master's stdout into `printed` until the machine's identity arrives. Returns `None` if it ends first.

@@ -27,6 +27,7 @@ const GATHER_FACTS_SCRIPT: &str = r#"echo "architecture $(uname -m)"
 echo "boot_id $(cat /proc/sys/kernel/random/boot_id)"
 [ ! -d /run/systemd/system ] || echo "init systemd"
 [ ! -d "$1" ] || echo "registry_dir exists"
+! findmnt /mnt/forest >/dev/null 2>&1 || echo "share mounted"
 { ip -o -4 route show default; ip -o -6 route show default; } | sed -n 's/.* dev \([^ ]*\).*/uplink \1/p'
 ip -o addr show up scope global | grep -Ev ' (temporary|deprecated|dadfailed)' |
     while read -r _ interface _ address _; do echo "address $interface $address"; done
@@ -112,6 +113,8 @@ pub(super) struct MachineFacts {
     /// The CPU architecture, as printed by `uname -m`.
     pub(super) architecture: String,
     pub(super) boot_id: String,
+    /// Whether a file system is mounted at `/mnt/forest`.
+    pub(super) has_mounted_share: bool,
     /// The machine's global addresses, starting with those on the interfaces of its default routes.
     pub(super) addresses: Vec<AssignedAddress>,
     pub(super) config: Option<InstalledAgentConfig>,
@@ -198,6 +201,7 @@ fn parse_facts(destination: &str, text: &str, registry_dir: &Path) -> Result<Mac
     Ok(MachineFacts {
         architecture: sanitize::line(values("architecture").next().unwrap_or_default()),
         boot_id: values("boot_id").collect(),
+        has_mounted_share: values("share").next().is_some(),
         addresses,
         config: (!config.trim().is_empty()).then(|| parse_config(destination, config)).transpose()?,
     })

@@ -81,7 +81,7 @@ const DELETE_FILES_SCRIPT: &str = r#"status=0
 agent=/usr/local/bin/forest-agent config=/etc/morpheus/agent.yaml
 state=/var/lib/forest-agent run=/run/forest-agent
 rm -rf /etc/morpheus/storagebox.password "$state"/secrets.* "$state"/signed-document.* "$state"/certificate.* \
-    "$state"/node.* "$state/files" "$state/log" /opt/nimsforest/binaries || status=1
+    "$state"/node.* "$state/files" "$state/log" "$state/share" /opt/nimsforest/binaries || status=1
 [ ! -d "$run" ] || find "$run" -mindepth 1 -maxdepth 1 ! -name 'children*' -exec rm -rf {} + || status=1
 [ $status = 0 ] || exit 1
 [ "$1" != keep-agent ] || exit 0
@@ -226,9 +226,11 @@ impl SshProvider {
                 (Some(ShareSection::new(smb_share.source.clone(), smb_share.username.clone())), None)
             }
             NodeRegistryAccessMethod::MountedPath(path) => (None, Some(path.clone())),
+            NodeRegistryAccessMethod::BuiltIn => (None, None),
         };
+        let built_in_share = self.registry_client.is_built_in().then_some(true);
         let node = AgentYaml::new(record.id.clone(), node.clone());
-        Ok(AgentYaml { address: machine.peer_address.ip(), share, registry, ..node }
+        Ok(AgentYaml { address: machine.peer_address.ip(), share, built_in_share, registry, ..node }
             .with_binaries(engine, witness))
     }
 }
@@ -250,7 +252,7 @@ mod tests {
         std::fs::write(home.path().join("ssh"), "").unwrap();
         let path = home.path().to_str().unwrap();
         let provider =
-            SshProvider::open(Some(&config), &EnvironmentVariables::from([("HOME", path), ("PATH", path)]))
+            SshProvider::for_config(&config, &EnvironmentVariables::from([("HOME", path), ("PATH", path)]))
                 .unwrap();
         let stored = serde_json::json!({
             "id": "grove", "provider": "ssh", "status": "active", "next_node": 2, "members": ["grove-node-1"],

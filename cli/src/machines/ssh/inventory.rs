@@ -31,6 +31,9 @@ pub(super) struct SshMachine {
     /// The address at which `repair` found the machine after the destination's own address had stopped working.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) moved_to: Option<IpAddr>,
+    /// The address at which ssh reached the machine when it was installed or repaired.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) reached_at: Option<IpAddr>,
     /// The contents of the machine's `/etc/machine-id`.
     pub(super) machine_id: String,
     /// The address at which the other nodes reach the machine.
@@ -73,6 +76,13 @@ impl DeploymentSection for SshMachineInventory {
 /// Returns the nodes that have a machine in the inventory of `document`.
 pub(crate) fn nodes_in_inventory(document: &ForestDocument) -> Result<Vec<NodeId>, CliError> {
     Ok(deployment::section::<SshMachineInventory>(document)?.machines.into_keys().collect())
+}
+
+/// Returns the addresses at which the other nodes may reach `node`, the most likely first.
+pub(crate) fn signed_addresses(document: &ForestDocument, node: &NodeId) -> Vec<IpAddr> {
+    let mut inventory: SshMachineInventory = deployment::section(document).unwrap_or_default();
+    let machine = inventory.machines.remove(node).unwrap_or_default();
+    machine.peer_address.ip().map_or(machine.addresses, |address| vec![address])
 }
 
 /// Returns one line for each machine in the inventory of `document`, with where a login leads and which keys it accepts.

@@ -19,17 +19,17 @@ mod plan;
 mod provider;
 mod provisioning;
 mod settings;
+pub(super) mod share;
 mod survey;
 mod transport;
 
 use std::path::{Path, PathBuf};
 
-use forest_core::reason::Reason;
-
 use self::client::SshClient;
-pub(crate) use self::inventory::describe_signed_machines;
 pub(super) use self::inventory::nodes_in_inventory;
+pub(crate) use self::inventory::{describe_signed_machines, signed_addresses};
 pub(super) use self::provider::unreachable_hint;
+use super::dispatch::CliCommandContext;
 use crate::config::registry::{SmbShare, load, load_storage_box};
 use crate::config::{CliConfig, EngineBinarySelectionConfig, RegistryConfig, locate_config};
 use crate::environment::EnvironmentVariables;
@@ -38,7 +38,10 @@ use crate::registry_client::RegistryClient;
 use crate::transport::probe::NodeProbeHttpClient;
 
 /// The way in which nodes access the registry.
+#[derive(Clone)]
 enum NodeRegistryAccessMethod {
+    /// One of the nodes keeps the share.
+    BuiltIn,
     /// The agents mount this SMB share.
     SmbShare(SmbShare),
     /// The registry's directory is already mounted at the same path on the CLI host and the machines. Holds the path of
@@ -47,6 +50,7 @@ enum NodeRegistryAccessMethod {
 }
 
 /// The SSH provider: its configuration and clients.
+#[derive(Clone)]
 pub struct SshProvider {
     /// The machines in the configuration, each as an SSH destination with options.
     configured_machines: Vec<String>,
@@ -59,40 +63,45 @@ pub struct SshProvider {
 }
 
 impl SshProvider {
-    /// Loads the configuration and creates the SSH provider's clients, without contacting any machine.
+    /// Opens the provider for the forests on `share`, without contacting any machine.
     ///
     /// # Errors
-    /// Returns a [`CliError`] that names the missing or invalid setting and how to set it.
-    pub(crate) fn open(config_path: Option<&Path>, env: &EnvironmentVariables) -> Result<Self, CliError> {
-        let path = locate_config(config_path, env).require_path()?;
-        let config = CliConfig::load(&path, env)?;
-        let (registry_config, node_access) = match (load_storage_box(&path, env)?, load(&path, env)?) {
-            (Some((location, credentials, share)), _) => {
-                (RegistryConfig::Storagebox(location, credentials), NodeRegistryAccessMethod::SmbShare(share))
+    /// Returns a [`CliError`] if the configuration is invalid or ssh is not installed.
+    pub(crate) fn open(share: RegistryClient, cx: &CliCommandContext<'_>) -> Result<Self, CliError> {
+        Self::new(share, &cx.ssh, cx.config_path, cx.env)
+    }
+
+    fn new(
+        registry_client: RegistryClient,
+        connections: &share::SshConnections,
+        config_path: Option<&Path>,
+        env: &EnvironmentVariables,
+    ) -> Result<Self, CliError> {
+        let path = locate_config(config_path, env).path;
+        let config = path.as_ref().map(|path| CliConfig::load(path, env)).transpose()?.unwrap_or_default();
+        let mut node_access = NodeRegistryAccessMethod::BuiltIn;
+        if let Some(path) = path.filter(|_| !registry_client.is_built_in()) {
+            if let Some((_, _, share)) = load_storage_box(&path, env)? {
+                node_access = NodeRegistryAccessMethod::SmbShare(share);
+            } else if let Some(RegistryConfig::Directory(file)) = load(&path, env)? {
+                node_access = NodeRegistryAccessMethod::MountedPath(file);
             }
-            (None, Some(RegistryConfig::Directory(file))) => {
-                (RegistryConfig::Directory(file.clone()), NodeRegistryAccessMethod::MountedPath(file))
-            }
-            _ => {
-                let message = format!(
-                    "{}: the nodes of a forest need a shared directory; either set registry.type to \
-                     storagebox with url, username and password, or mount a directory at the same path on \
-                     this machine and on every node, then set registry.type to local and registry.path to a \
-                     registry.json in it",
-                    path.display()
-                );
-                return Err(CliError::new(Reason::ConfigInvalid, message));
-            }
-        };
+        }
         Ok(Self {
             configured_machines: config.machines,
             engine: config.engine,
             node_access,
-            registry_client: RegistryClient::open_configured(registry_config)?
-                .with_operator(Some(&path), env),
-            http: NodeProbeHttpClient::new()?,
-            ssh: SshClient::new(env)?,
+            registry_client,
+            http: connections.http()?,
+            ssh: connections.client(env)?,
             env: env.clone(),
         })
+    }
+
+    #[cfg(test)]
+    fn for_config(path: &Path, env: &EnvironmentVariables) -> Result<Self, CliError> {
+        let share =
+            RegistryClient::open_configured(load(path, env)?.unwrap())?.with_operator(Some(path), env);
+        Self::new(share, &share::SshConnections::default(), Some(path), env)
     }
 }

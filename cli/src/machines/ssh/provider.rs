@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
+use std::pin::pin;
 use std::sync::Arc;
 
 use async_trait::async_trait;
@@ -9,15 +10,16 @@ use forest_core::id::{ForestId, NodeId};
 use forest_core::reason::Reason;
 use forest_core::registry::Registry;
 use forest_core::spec::MachineProviderKind;
-use futures::future::join_all;
+use futures::future::{Either, join_all, select};
 
-use super::NodeRegistryAccessMethod;
 use super::SshProvider;
 use super::client::SshNodePortForwarder;
 use super::inventory::{SshMachine, not_in_inventory_error};
 use super::provisioning::spec_item;
 use super::transport::SshTransport;
+use super::{NodeRegistryAccessMethod, share};
 use crate::args::NodeBinaryAndMachineArgs;
+use crate::atomic_file;
 use crate::binaries::cache::ArtifactCache;
 use crate::binaries::server_download::NatsServerDownloader;
 use crate::error::CliError;
@@ -27,6 +29,7 @@ use crate::machines::discovery::{LocatedForest, NodeDiscoveryResult};
 use crate::machines::{MachineDrift, MachineOrder, MachineTeardownOptions, Machines, NodeMachine, Provider};
 use crate::record::ForestRecord;
 use crate::record::artifacts::ShareArtifactRef;
+use crate::registry_client::RegistryClient;
 use crate::transport::Transport;
 use crate::transport::hosts::{ProviderReportedAddress, ProviderReportedAddresses};
 use crate::transport::probe::NodeProbeAddress;
@@ -192,8 +195,17 @@ impl Machines for SshProvider {
         Ok(node_outcomes)
     }
 
+    async fn forget_forest(&self, record: &ForestRecord) -> Result<(), CliError> {
+        match self.registry_client.is_built_in() {
+            true => atomic_file::remove_dir_if_exists(&share::local_dir(&record.id, &self.env)?),
+            false => Ok(()),
+        }
+    }
+
     async fn end_share_access(&self, _: &ForestRecord, _: &NodeId) -> Result<Option<String>, CliError> {
         let share_steps = match &self.node_access {
+            // The host refuses the node's key from the moment at which it has the revocation.
+            NodeRegistryAccessMethod::BuiltIn => return Ok(None),
             NodeRegistryAccessMethod::SmbShare(share) => format!(
                 "change the password of the account with which it mounted the share, probably {}. Set the password with \
                  `morpheus config set registry.password` if this machine uses the account, and run `sudo forest-agent \
@@ -231,6 +243,23 @@ impl Machines for SshProvider {
 }
 
 impl SshProvider {
+    /// Logs in to the host of a built-in share. Meanwhile it connects to the agents that this machine's `copies` name, so
+    /// that a command waits for only one of the two.
+    pub(crate) async fn connect_early(&self, forest: &ForestId, copies: RegistryClient) {
+        let share = self.registry_client.clone();
+        let login = tokio::task::spawn_blocking(move || share.outage());
+        let probe = async {
+            let registry = copies.read(forest).ok()?;
+            let record = ForestRecord::read(&copies, &registry, forest).ok()??;
+            self.http.trust_forest(&copies, forest);
+            let nodes = Self { registry_client: copies, ..self.clone() }.list(&registry, &record).await;
+            Some(join_all(nodes.targets.iter().map(|target| self.http.health(target))).await)
+        };
+        if let Either::Right((_, login)) = select(login, pin!(probe)).await {
+            let _ = login.await;
+        }
+    }
+
     /// Returns the address of each machine, and makes its node's health queries go through ssh where necessary.
     ///
     /// A machine is queried directly only at an address at which ssh reaches it and no other machine. Otherwise its peer
@@ -305,7 +334,7 @@ mod tests {
         fs::set_permissions(&config, std::os::unix::fs::PermissionsExt::from_mode(0o600)).unwrap();
         fs::write(dir.path().join("ssh"), "").unwrap();
         let env = EnvironmentVariables::from([("HOME", home), ("PATH", home)]);
-        let provider = SshProvider::open(Some(&config), &env).unwrap();
+        let provider = SshProvider::for_config(&config, &env).unwrap();
         let record: ForestRecord = serde_json::from_value(json!({
             "id": "grove", "provider": "ssh", "status": "active", "next_node": 2, "members": ["grove-node-1"],
         }))

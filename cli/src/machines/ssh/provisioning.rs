@@ -278,6 +278,7 @@ impl MachinePlan {
         recorded.is_some_and(|recorded| {
             let mut observed = self.machine.clone();
             observed.addresses.clone_from(&recorded.addresses);
+            observed.reached_at = recorded.reached_at;
             observed.alias_target.clone_from(&recorded.alias_target);
             if observed.host_keys.is_subset(&recorded.host_keys) {
                 observed.host_keys.clone_from(&recorded.host_keys);

@@ -165,10 +165,11 @@ impl SshHostSettings {
         Ok(())
     }
 
-    /// Resolves the host name on this machine.
-    pub(super) async fn resolve(&self) -> Option<IpAddr> {
+    /// Resolves the host name on this machine. Of several addresses, it prefers the one that ssh has `reached`.
+    pub(super) async fn resolve(&self, reached: Option<IpAddr>) -> Option<IpAddr> {
         let lookup = tokio::net::lookup_host((self.host_name.as_str(), 0));
-        Some(tokio::time::timeout(RESOLVE_TIMEOUT, lookup).await.ok()?.ok()?.next()?.ip())
+        let addresses = tokio::time::timeout(RESOLVE_TIMEOUT, lookup).await.ok()?.ok()?;
+        addresses.map(|address| address.ip()).min_by_key(|address| Some(*address) != reached)
     }
 
     /// Returns the values of the `-o` options for a login. With `moved_to`, ssh connects to that address instead, and

@@ -257,9 +257,18 @@ impl SshProvider {
         let facts = self.gather_facts(&connection).await?;
         if let Some(config) = &facts.config {
             let message = format!(
-                "{} already has forest-agent installed for {}; if that node is no longer needed, run as root on \
-                 that machine: forest-agent uninstall && rm /etc/morpheus/agent.yaml",
+                "{} already has forest-agent installed for {}; to manage that forest from here, pass its spec file \
+                 in place of its name; if that node is no longer needed, run as root on that machine: \
+                 forest-agent uninstall && rm /etc/morpheus/agent.yaml",
                 spec.destination, config.owner
+            );
+            return Err(CliError::new(Reason::NotSupported, message));
+        }
+        if self.registry_client.is_built_in() && facts.has_mounted_share {
+            let message = format!(
+                "{} has a file system mounted at /mnt/forest, where the node would write its copy of the registry; \
+                 unmount it, or use it as the share by setting registry.type and registry.path in the configuration",
+                spec.destination
             );
             return Err(CliError::new(Reason::NotSupported, message));
         }
@@ -274,7 +283,7 @@ impl SshProvider {
 
     async fn gather_facts(&self, connection: &SshConnection) -> Result<MachineFacts, CliError> {
         let registry_dir = match &self.node_access {
-            NodeRegistryAccessMethod::SmbShare(_) => None,
+            NodeRegistryAccessMethod::SmbShare(_) | NodeRegistryAccessMethod::BuiltIn => None,
             NodeRegistryAccessMethod::MountedPath(registry) => registry.parent(),
         };
         connection.gather_facts(registry_dir.unwrap_or(Path::new("/"))).await
@@ -307,6 +316,7 @@ async fn describe_machine(connection: &SshConnection, facts: &MachineFacts) -> S
         alias_target: connection.settings.alias_target.clone(),
         host_keys: connection.settings.host_keys().await,
         moved_to: connection.target.moved_to,
+        reached_at: connection.reached_at,
         machine_id: connection.identity.machine_id.clone(),
         addresses: facts.addresses.iter().map(|assigned| assigned.address.addr()).collect(),
         ..SshMachine::default()

@@ -300,7 +300,10 @@ impl ModelExecutor {
 
                 Operation::Rescue(lost) => lost.iter().for_each(|id| self.remove_node(id)),
                 Operation::Task(task) => self.run_task(task),
-                Operation::DeliverDocument { .. } | Operation::CleanUp(_) | Operation::AwaitRecovery => {}
+                Operation::DeliverDocument { .. }
+                | Operation::CleanUp(_)
+                | Operation::MoveShare(_)
+                | Operation::AwaitRecovery => {}
             }
             if operation.is_recorded() {
                 self.step(|forest| journal::complete_operation(&mut forest.document, operation));

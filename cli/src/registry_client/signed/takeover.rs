@@ -1,11 +1,13 @@
 //! Signs documents where the usual chain of trust is broken: in an open forest, after the loss of a key, and while an
-//! attacker holds the share.
+//! attacker holds the share or no node serves it.
 
 use forest_core::cluster_record::RECORD_DIR;
 use forest_core::id::{ForestId, NodeId};
 use forest_core::node_key::NodePublicKey;
 use forest_core::reason::Reason;
-use forest_core::signed_document::{self, ForestDocument, OperatorKey, TrustedDocument};
+use forest_core::registry::SharedDocument as _;
+use forest_core::rpc::{ShareCopies, document_files};
+use forest_core::signed_document::{self, ForestDocument, OperatorKey, ShareLocation, TrustedDocument};
 use jiff::Timestamp;
 
 use super::{BINARIES_SECTION, admit_node, first_document, sign};
@@ -25,6 +27,36 @@ impl RegistryClient {
         let signed = self.sign_successor(&current, next)?;
         self.save_own_copy(&signed)?;
         Ok(signed.content().clone())
+    }
+
+    /// Signs a successor of `current` with another `location` of the share, after `skipped` counters. It is stored nowhere.
+    pub(crate) fn sign_share_location(
+        &self,
+        current: &ForestDocument,
+        location: ShareLocation,
+        skipped: u64,
+    ) -> Result<TrustedDocument, CliError> {
+        let mut next = current.clone();
+        next.share = Some(location);
+        next.counter = next.counter.saturating_add(skipped);
+        self.sign_successor(&next.clone(), next)
+    }
+
+    /// Fills the directory in which this machine keeps a built-in share until a node is installed.
+    pub(crate) fn replace_local_files(
+        &self,
+        forest: &ForestId,
+        document: &TrustedDocument,
+        copies: ShareCopies,
+    ) -> Result<(), CliError> {
+        self.ensure_directory(RECORD_DIR)?;
+        let contents = [copies.registry, copies.cluster_record, Some(document.file().render())];
+        for (file, content) in document_files(forest).iter().zip(contents) {
+            let Some(content) = content else { continue };
+            self.discard(file)?;
+            self.backend.write_new(file, content.as_bytes()).map_err(|err| backend_error(&err))?;
+        }
+        Ok(())
     }
 
     /// Returns the first instance that the share's document names, regardless of its signer. The value grants nothing.
@@ -99,6 +131,7 @@ pub(crate) fn keep_infrastructure(previous: &ForestDocument, next: &mut ForestDo
     next.deployment.clone_from(&previous.deployment);
     next.deployment.remove(BINARIES_SECTION);
     next.membership.clone_from(&previous.membership);
+    next.share.clone_from(&previous.share);
     next.engine_files.clone_from(&previous.engine_files);
     next.spec.provider = previous.spec.provider;
     next.spec.hetzner.clone_from(&previous.spec.hetzner);

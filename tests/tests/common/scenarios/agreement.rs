@@ -4,11 +4,12 @@ use std::time::Instant;
 
 use forest_tests::application_probe::{ApplicationProbe, ExternalLogin, ProbeFailure, SINGLE_STREAM};
 use forest_tests::wait::wait_for_value;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::accounts::OrderCounts;
 use super::forest::{ScenarioForest, ScenarioNode};
 use crate::common::schema::assert_matches_schema;
+use crate::common::streams::replicated_stream_config;
 
 /// A planted forest with applications on it.
 pub(super) struct Scenario {
@@ -135,7 +136,17 @@ impl Scenario {
 }
 
 fn install_probe(forest: &ScenarioForest, nodes: usize) -> ApplicationProbe {
-    ApplicationProbe::install(&forest.connect(), nodes.min(3), forest.runs_nimsforest)
+    let client = forest.connect();
+    // The single replica is kept off the share's host, so that the rows which lose a node lose that one. The server
+    // that NimsForest embeds has no tags.
+    if forest.has_built_in_share() && nodes > 1 && !forest.runs_nimsforest {
+        let config = json!(replicated_stream_config(SINGLE_STREAM, 1));
+        let mut placed = config.clone();
+        placed["placement"] = json!({"tags": ["node:grove-node-2"]});
+        client.request(&format!("STREAM.CREATE.{SINGLE_STREAM}"), &placed);
+        client.request(&format!("STREAM.UPDATE.{SINGLE_STREAM}"), &config);
+    }
+    ApplicationProbe::install(&client, nodes.min(3), forest.runs_nimsforest)
 }
 
 /// Runs `doctor`, asserts that it fails exactly if it has findings, and returns them.

@@ -23,7 +23,7 @@ pub(super) fn grow_and_rebalance(scenario: &mut Scenario) {
     let forest = &scenario.forest;
     create_streams(&forest.connect(), 12);
     let grown =
-        forest.run_ok(&format!("grow grove --nodes 1 {} --timeout 5m", forest.if_ssh("--machine root@m4")));
+        forest.run_ok(&format!("grow grove --nodes 1 {} --timeout 5m", forest.if_ssh("--machine m4")));
     assert!(grown["notes"].to_string().contains("morpheus rebalance grove"), "{grown:#}");
 
     let planned = forest.run_ok("rebalance grove --dry-run")["details"].take();

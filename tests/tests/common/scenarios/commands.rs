@@ -13,23 +13,24 @@ use forest_tests::{executables, nats, nimsforest};
 use serde_json::{Value, json};
 
 use super::agreement::Scenario;
-use super::faults::add_messages;
+use super::faults::{add_messages, copy_dir};
 use super::forest::{ScenarioForest, ScenarioHosts, ScenarioNode};
 use crate::common::backup::{add_large_messages, flip_bit};
 use crate::common::schema::assert_matches_schema;
 
 pub(super) fn apply_settings_and_another_node(scenario: &mut Scenario) {
     let forest = &scenario.forest;
-    let machines = forest.if_ssh("machines: [root@m1, root@m2, root@m3, root@m4]");
+    let machines = forest.if_ssh("machines: [m1, m2, m3, m4]");
     // The server that NimsForest embeds takes no options.
     let options =
         if forest.runs_nimsforest { "" } else { "server: { max_payload: 2MB }\njetstream: { sync: 1s }" };
-    forest.apply(&format!("nodes: 4\n{machines}\n{options}\nbackup: {{ every: 6h }}")).assert_exit_code(0);
+    let backup = if forest.has_built_in_share() { "" } else { "backup: { every: 6h }" };
+    forest.apply(&format!("nodes: 4\n{machines}\n{options}\n{backup}")).assert_exit_code(0);
     assert_eq!(forest.nodes().len(), 4);
 }
 
 pub(super) fn grow_then_repair_a_killed_node(scenario: &mut Scenario) {
-    let machines = scenario.forest.if_ssh("--machine root@m2 --machine root@m3");
+    let machines = scenario.forest.if_ssh("--machine m2 --machine m3");
     scenario.forest.run_ok(&format!("grow grove --nodes 2 {machines} --timeout 5m"));
     let nodes = scenario.forest.nodes();
     assert_eq!(nodes.len(), 3);
@@ -64,20 +65,28 @@ pub(super) fn repair_after_all_nodes_are_killed(scenario: &mut Scenario) {
 }
 
 pub(super) fn shrink_to_one_node(scenario: &mut Scenario) {
-    scenario.forest.run_ok(&format!("shrink grove {}", scenario.forest.leader_of(SINGLE_STREAM).id));
+    scenario.forest.run_ok(&format!("shrink grove {}", busiest_node(&scenario.forest).id));
     scenario.assert_agreement();
-    scenario.forest.run_ok(&format!("shrink grove {}", scenario.forest.leader_of(SINGLE_STREAM).id));
+    scenario.forest.run_ok(&format!("shrink grove {}", busiest_node(&scenario.forest).id));
     assert_eq!(scenario.forest.nodes().len(), 1);
 }
 
 pub(super) fn replace_a_running_node(scenario: &mut Scenario) {
-    replace(&scenario.forest, &scenario.forest.leader_of(SINGLE_STREAM));
+    replace(&scenario.forest, &busiest_node(&scenario.forest));
 }
 
 pub(super) fn replace_a_dead_node(scenario: &mut Scenario) {
     let node = expendable_node(&scenario.forest);
     scenario.forest.kill(&node);
     replace(&scenario.forest, &node);
+}
+
+pub(super) fn shrink_by_a_dead_node(scenario: &mut Scenario) {
+    let forest = &mut scenario.forest;
+    let node = expendable_node(forest);
+    forest.kill(&node);
+    forest.run_ok(&format!("shrink grove {} --force", node.id));
+    assert!(!forest.nodes().contains(&node));
 }
 
 pub(super) fn tell_leftover_consumers_from_data(scenario: &mut Scenario) {
@@ -100,7 +109,7 @@ pub(super) fn tell_leftover_consumers_from_data(scenario: &mut Scenario) {
     create_consumer_on(forest, &node, json!({"name": "named", "ack_policy": "explicit"}));
     forest.kill(&node);
 
-    let dry_run = format!("replace grove {} {} --dry-run", node.id, forest.if_ssh("--machine root@m4"));
+    let dry_run = format!("replace grove {} {} --dry-run", node.id, forest.if_ssh("--machine m4"));
     let lost_consumers = || {
         let plan = forest.run(&dry_run).json();
         let losses = plan["streams"]["effects"]
@@ -140,8 +149,10 @@ pub(super) fn revoke_a_node(scenario: &mut Scenario) {
         forest.nodes().iter().map(|node| forest.health(node)["engine"]["pid"].take()).collect()
     };
     let before = engine_pids(forest);
+    let share_before = forest.share_dir();
     forest.kill(&node);
     forest.run_ok(&format!("revoke grove {} --timeout 5m", node.id));
+    assert_eq!(forest.share_dir() != share_before, forest.has_built_in_share());
     // NimsForest restarts whenever it has to drop replicas.
     assert!(forest.runs_nimsforest || engine_pids(forest).iter().all(|pid| before.contains(pid)));
     assert!(!forest.nodes().contains(&node));
@@ -208,6 +219,40 @@ pub(super) fn back_up_and_restore_streams(scenario: &mut Scenario) {
     forest.run_ok(&format!("backup delete grove {id}"));
 }
 
+/// The built-in share holds no backups.
+pub(super) fn back_up_only_outside_the_forest(scenario: &mut Scenario) {
+    let forest = &scenario.forest;
+    for refused in [forest.apply("backup: { every: 6h }"), forest.run("backup create grove")] {
+        assert_eq!(refused.json()["error"]["reason"], "backup_target_missing", "{refused:?}");
+    }
+    let messages = || forest.stream_info(REPLICATED_STREAM)["state"]["messages"].as_u64().unwrap();
+    let backed_up = messages();
+    forest.run_ok("backup create grove --to ./backups");
+    add_messages(forest, REPLICATED_STREAM, 100);
+
+    let restore = "backup restore grove --from ./backups --overwrite --timeout 5m";
+    let refused = forest.run(restore).json();
+    assert!(refused["error"].to_string().contains("--no-safety-backup"), "{refused:#}");
+    assert_eq!(messages(), backed_up + 100);
+    forest.run_ok(&format!("{restore} --no-safety-backup"));
+    assert_eq!(messages(), backed_up);
+    assert!(!forest.share_dir().join("backups").exists());
+}
+
+pub(super) fn recreate_from_a_directory(scenario: &mut Scenario) {
+    let forest = &scenario.forest;
+    forest.run_ok("backup create grove --to ./backups");
+    // No backup holds the users' private keys, and teardown knows of no backup to keep them for.
+    copy_dir(&forest.config_dir(), &forest.home().join("kept-config"));
+    forest.run_ok("teardown grove --data");
+    copy_dir(&forest.home().join("kept-config/."), &forest.config_dir());
+    forest.run_ok(&format!(
+        "backup restore grove --from ./backups --agent-binary {} --engine-binary {} --timeout 5m",
+        stripped_agent_binary().display(),
+        nats::server().display()
+    ));
+}
+
 /// The check that follows publishes a new retained message, and reads it and the restored ones at every node.
 pub(super) fn restore_over_the_mqtt_streams(scenario: &mut Scenario) {
     scenario.forest.run_ok("backup create grove");
@@ -257,10 +302,10 @@ pub(super) fn add_and_remove_a_user(scenario: &mut Scenario) {
     let permissions = json!({"publish": ["orders.>"], "respond": ["_INBOX"]});
     assert_eq!(forest.run_ok("user add grove shop")["details"]["permissions"], permissions);
     assert_eq!(forest.run_ok("user show grove shop"), before);
-    let context = fs::read(forest.home().join("config/nats/context/grove.shop.json")).unwrap();
+    let context = fs::read(forest.config_dir().join("nats/context/grove.shop.json")).unwrap();
     assert_eq!(serde_json::from_slice::<Value>(&context).unwrap()["inbox_prefix"], "_INBOX_shop");
 
-    forest.run_ok("user from grove 127.0.0.0/8");
+    forest.run_ok(&format!("user from grove 127.0.0.0/8 {}", forest.if_ssh("fd00::/8")));
     forest.run_ok("user remove grove shop");
 }
 
@@ -279,9 +324,7 @@ pub(super) fn change_the_sync_interval(scenario: &mut Scenario) {
     };
     let pids_before = engine_pids();
 
-    forest
-        .apply("nodes: 3\nmachines: [root@m1, root@m2, root@m3]\njetstream: { sync: 250ms }")
-        .assert_exit_code(0);
+    forest.apply("nodes: 3\nmachines: [m1, m2, m3]\njetstream: { sync: 250ms }").assert_exit_code(0);
 
     assert_eq!(engine_pids(), pids_before, "no server should restart");
     for health in reports() {
@@ -299,9 +342,14 @@ pub(super) fn promote_a_standby_node(scenario: &mut Scenario) {
 
 #[track_caller]
 fn replace(forest: &ScenarioForest, node: &ScenarioNode) {
-    forest.run_ok(&format!("replace grove {} {} --timeout 5m", node.id, forest.if_ssh("--machine root@m4")));
+    forest.run_ok(&format!("replace grove {} {} --timeout 5m", node.id, forest.if_ssh("--machine m4")));
     let nodes = forest.nodes();
     assert!(nodes.len() == 3 && !nodes.contains(node), "{nodes:?}");
+}
+
+/// Returns the node that has the most to hand over: the built-in share, or else the probe's single replica.
+fn busiest_node(forest: &ScenarioForest) -> ScenarioNode {
+    forest.share_host().unwrap_or_else(|| forest.leader_of(SINGLE_STREAM))
 }
 
 /// Returns a node whose loss costs no data, although it has the only replica of a client's leftover consumer.

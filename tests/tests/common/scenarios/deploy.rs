@@ -115,7 +115,7 @@ pub(super) fn second_device_ends_killed_deployments(scenario: &mut Scenario) {
     forest.run_ok("repair grove --cancel");
     assert_eq!(engine_pids(forest), pids, "files that were never loaded should need no restart");
 
-    forest.run_ok("grow grove --nodes 1 --machine root@m4 --timeout 5m");
+    forest.run_ok("grow grove --nodes 1 --machine m4 --timeout 5m");
     forest.run_ok("promote grove grove-node-4");
     assert_eq!(running_version(forest), 2);
 }

@@ -55,7 +55,7 @@ pub(super) fn every_protocol_passes_through_held(scenario: &mut Scenario) {
     let forest = &scenario.forest;
     forest.apply("clients: { websocket: true, mqtt: true, leafnodes: true }").assert_exit_code(0);
     pay_with_every_protocol(forest);
-    forest.run_ok("grow grove --nodes 1 --machine root@m2 --timeout 5m");
+    forest.run_ok("grow grove --nodes 1 --machine m2 --timeout 5m");
     assert_eq!(forest.nodes().len(), 2);
     pay_with_every_protocol(forest);
 }

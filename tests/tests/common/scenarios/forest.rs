@@ -56,7 +56,7 @@ impl ScenarioForest {
             }
             ScenarioHosts::Local(_) => format!("local --nodes {nodes}"),
             ScenarioHosts::Ssh(_) => {
-                let machines: Vec<_> = (1..=nodes).map(|n| format!("root@m{n}")).collect();
+                let machines: Vec<_> = (1..=nodes).map(|n| format!("m{n}")).collect();
                 format!("ssh {} --agent-binary {}", machines.join(" "), stripped_agent_binary().display())
             }
         };
@@ -68,7 +68,8 @@ impl ScenarioForest {
                 nats::oldest_supported().display()
             ));
         } else {
-            self.run_ok(&format!("{plant} --engine-binary {}", nats::server().display()));
+            let variable = self.if_ssh("--env ANTHROPIC_API_KEY");
+            self.run_ok(&format!("{plant} {variable} --engine-binary {}", nats::server().display()));
             self.apply("").assert_exit_code(0);
         }
     }
@@ -121,8 +122,26 @@ impl ScenarioForest {
     pub(super) fn share_dir(&self) -> PathBuf {
         match &self.hosts {
             ScenarioHosts::Local(cli) => cli.share_dir(),
-            ScenarioHosts::Ssh(machines) => machines.path("share"),
+            ScenarioHosts::Ssh(machines) => {
+                machines.find_built_in_share().map_or_else(|| machines.path("share"), |(_, dir)| dir)
+            }
         }
+    }
+
+    pub(super) fn has_built_in_share(&self) -> bool {
+        matches!(&self.hosts, ScenarioHosts::Ssh(machines) if !machines.has_config())
+    }
+
+    /// Returns the member that hosts the built-in share, if there is one.
+    pub(super) fn share_host(&self) -> Option<ScenarioNode> {
+        let ScenarioHosts::Ssh(machines) = &self.hosts else { return None };
+        let (number, _) = machines.find_built_in_share()?;
+        self.nodes().into_iter().find(|node| node.number() == number)
+    }
+
+    /// Returns the operator's XDG configuration directory.
+    pub(super) fn config_dir(&self) -> PathBuf {
+        self.home().join(if matches!(self.hosts, ScenarioHosts::Ssh(_)) { ".config" } else { "config" })
     }
 
     /// Returns `text` for a forest on ssh machines, and nothing for a local one.

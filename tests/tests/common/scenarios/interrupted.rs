@@ -63,6 +63,20 @@ pub(super) fn killed_changes_of_members(scenario: &mut Scenario) {
     assert_eq!(scenario.forest.run_ok("status grove")["orphans"], json!([]));
 }
 
+pub(super) fn killed_changes_of_the_host(scenario: &mut Scenario) {
+    kill_and_recover(
+        scenario,
+        &[
+            ("grow grove --nodes 1 --machine m4", NodeRegistered),
+            ("shrink grove grove-node-1", SignedAgain),
+            ("replace grove grove-node-2 --machine m5", SignedAgain),
+        ],
+    );
+    let nodes: Vec<_> = scenario.forest.nodes().into_iter().map(|node| node.id).collect();
+    assert_eq!(nodes, ["grove-node-3", "grove-node-4", "grove-node-5"]);
+    assert_eq!(scenario.forest.share_host().unwrap().id, "grove-node-3");
+}
+
 pub(super) fn killed_rolling_changes(scenario: &mut Scenario) {
     let home = scenario.forest.home().to_owned();
     copy_with_another_digest(&nats::server(), &home.join("engine-2"));
@@ -193,6 +207,10 @@ pub(super) fn second_device_resumes_an_upgrade(scenario: &mut Scenario) {
     kill_at(forest, "upgrade grove --agent-binary new-agent", SignedAgain);
     fs::remove_file(&agent).unwrap();
     fs::remove_dir_all(forest.home().join(".local")).unwrap();
+    if forest.has_built_in_share() {
+        fs::write(forest.home().join("grove.yaml"), "name: grove\nmachines: [m1, m2, m3]\n").unwrap();
+        forest.run("status grove.yaml").assert_exit_code(4);
+    }
 
     follow_doctor(forest);
 

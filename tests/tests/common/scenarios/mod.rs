@@ -34,60 +34,88 @@ macro_rules! scenarios {
 }
 
 scenarios! {
-    commands::apply_settings_and_another_node:      nats_server(3) in Slow, accounts(3) in Slow, nimsforest(3) in Slow;
-    commands::grow_then_repair_a_killed_node:       nats_server(1) in Default, nimsforest(1) in Slow;
+    commands::apply_settings_and_another_node:      nats_server(3) in Slow, accounts(3) in Slow, nimsforest(3) in Slow,
+                                                    built_in_share(3) in Slow, built_in_share_nimsforest(3) in Slow;
+    commands::grow_then_repair_a_killed_node:       nats_server(1) in Default, nimsforest(1) in Slow,
+                                                    built_in_share(1) in Slow, built_in_share_nimsforest(1) in Slow;
     commands::repair_a_grow_that_timed_out:         nats_server(1) in Slow;
-    commands::repair_after_all_nodes_are_killed:    nats_server(3) in Slow, accounts(3) in Slow, nimsforest(3) in Slow;
-    commands::shrink_to_one_node:                   nats_server(3) in Slow, accounts(3) in Slow, nimsforest(3) in Slow;
-    commands::replace_a_running_node:               nats_server(3) in Slow, accounts(3) in Slow, nimsforest(3) in Slow;
-    commands::replace_a_dead_node:                  nats_server(3) in Slow, accounts(3) in Slow, nimsforest(3) in Slow;
-    commands::tell_leftover_consumers_from_data:    nats_server(3) in Slow, nimsforest(3) in Slow;
-    commands::revoke_a_node:                        nats_server(3) in Slow, accounts(3) in Slow, nimsforest(3) in Slow;
-    commands::set_a_variable_and_restart:           nats_server(3) in Slow, accounts(3) in Slow, nimsforest(3) in Slow;
-    commands::upgrade_the_agent_and_the_engine:     nats_server(3) in Slow, accounts(3) in Slow, nimsforest(3) in Slow;
+    commands::repair_after_all_nodes_are_killed:    nats_server(3) in Slow, accounts(3) in Slow, nimsforest(3) in Slow,
+                                                    built_in_share(3) in Slow, built_in_share_nimsforest(3) in Slow;
+    commands::shrink_to_one_node:                   nats_server(3) in Slow, accounts(3) in Slow, nimsforest(3) in Slow,
+                                                    built_in_share(3) in Slow, built_in_share_nimsforest(3) in Slow;
+    commands::shrink_by_a_dead_node:                built_in_share(3) in Slow, built_in_share_nimsforest(3) in Slow;
+    commands::replace_a_running_node:               nats_server(3) in Slow, accounts(3) in Slow, nimsforest(3) in Slow,
+                                                    built_in_share(3) in Slow, built_in_share_nimsforest(3) in Slow;
+    commands::replace_a_dead_node:                  nats_server(3) in Slow, accounts(3) in Slow, nimsforest(3) in Slow,
+                                                    built_in_share(3) in Slow, built_in_share_nimsforest(3) in Slow;
+    commands::tell_leftover_consumers_from_data:    nats_server(3) in Slow, nimsforest(3) in Slow,
+                                                    built_in_share(3) in Slow;
+    commands::revoke_a_node:                        nats_server(3) in Slow, accounts(3) in Slow, nimsforest(3) in Slow,
+                                                    built_in_share(3) in Slow, built_in_share_nimsforest(3) in Slow;
+    commands::set_a_variable_and_restart:           nats_server(3) in Slow, accounts(3) in Slow, nimsforest(3) in Slow,
+                                                    built_in_share(3) in Slow, built_in_share_nimsforest(3) in Slow;
+    commands::upgrade_the_agent_and_the_engine:     nats_server(3) in Slow, accounts(3) in Slow, nimsforest(3) in Slow,
+                                                    built_in_share(3) in Slow, built_in_share_nimsforest(3) in Slow;
     commands::stop_and_start:                       nats_server(3) in Slow, accounts(3) in Slow, local_nimsforest(1) in Slow;
-    commands::verify_and_repair_a_replica:          nats_server(3) in Slow, nimsforest(3) in Slow;
+    commands::verify_and_repair_a_replica:          nats_server(3) in Slow, nimsforest(3) in Slow,
+                                                    built_in_share(3) in Slow, built_in_share_nimsforest(3) in Slow;
     commands::back_up_and_restore_streams:          nats_server(3) in Slow, nimsforest(3) in Slow;
+    commands::back_up_only_outside_the_forest:      built_in_share(3) in Slow, built_in_share_nimsforest(3) in Slow;
     commands::restore_over_the_mqtt_streams:        nats_server(3) in Slow, accounts(1) in Slow;
     commands::tear_down_and_restore:                nats_server(1) in Slow, accounts(1) in Slow;
-    commands::tear_down_and_plant_again:            nats_server(3) in Slow, nimsforest(1) in Slow;
-    commands::change_the_operators:                 nats_server(1) in Slow, nimsforest(1) in Slow;
+    commands::recreate_from_a_directory:            built_in_share(3) in Slow;
+    commands::tear_down_and_plant_again:            nats_server(3) in Slow, nimsforest(1) in Slow,
+                                                    built_in_share(3) in Slow, built_in_share_nimsforest(1) in Slow;
+    commands::change_the_operators:                 nats_server(1) in Slow, nimsforest(1) in Slow,
+                                                    built_in_share(3) in Slow, built_in_share_nimsforest(1) in Slow;
 
     accounts::restore_the_streams_of_two_accounts:  accounts(3) in Slow;
 
-    balance::grow_and_rebalance:                    nats_server(3) in Slow, accounts(3) in Slow, nimsforest(3) in Slow;
+    balance::grow_and_rebalance:                    nats_server(3) in Slow, accounts(3) in Slow, nimsforest(3) in Slow,
+                                                    built_in_share(3) in Slow, built_in_share_nimsforest(3) in Slow;
     balance::restart_leaves_the_leaders_even:       nats_server(3) in Slow;
     balance::rebalance_sixty_busy_streams:          nats_server(3) in Slow;
 
     // Only one engine offers these commands.
-    commands::add_and_remove_a_user:                nats_server(1) in Default;
-    commands::rotate_the_root_ca:                   nats_server(3) in Slow, accounts(3) in Slow;
-    commands::change_the_sync_interval:             nimsforest(3) in Slow;
-    commands::promote_a_standby_node:               nimsforest(3) in Slow;
+    commands::add_and_remove_a_user:                nats_server(1) in Default,
+                                                    built_in_share(1) in Slow;
+    commands::rotate_the_root_ca:                   nats_server(3) in Slow, accounts(3) in Slow,
+                                                    built_in_share(3) in Slow;
+    commands::change_the_sync_interval:             nimsforest(3) in Slow,
+                                                    built_in_share_nimsforest(3) in Slow;
+    commands::promote_a_standby_node:               nimsforest(3) in Slow,
+                                                    built_in_share_nimsforest(3) in Slow;
 
-    deploy::deployments_lose_no_payment:            nimsforest(3) in Slow;
+    deploy::deployments_lose_no_payment:            nimsforest(3) in Slow,
+                                                    built_in_share_nimsforest(3) in Slow;
     deploy::files_that_do_not_work_are_rolled_back: local_nimsforest(1) in Slow;
     deploy::second_device_ends_killed_deployments:  nimsforest(3) in Slow;
     deploy::killed_restore_keeps_nimsforest_stopped: nimsforest(3) in Slow;
     deploy::backup_brings_the_application_back:     nimsforest(3) in Slow, local_nimsforest(1) in Slow;
 
-    external::external_payments_outlast_restarts:   nimsforest(3) in Slow;
+    external::external_payments_outlast_restarts:   nimsforest(3) in Slow,
+                                                    built_in_share_nimsforest(3) in Slow;
     external::every_protocol_passes_through_held:   nimsforest(1) in Slow;
     external::ingress_server_waits_for_held:        nimsforest(3) in Slow;
     external::revoke_restarts_no_ingress_server:    nimsforest(3) in Slow;
 
     plans::shortcuts_plan_the_same_as_apply:        nats_server(3) in Slow;
-    plans::replace_plans_the_same_as_apply:         nimsforest(1) in Slow;
+    plans::replace_plans_the_same_as_apply:         nimsforest(1) in Slow,
+                                                    built_in_share_nimsforest(1) in Slow;
     plans::upgrade_asks_and_ends_at_the_leader:     nats_server(3) in Slow;
 
     interrupted::killed_changes_of_members:         nats_server(3) in Slow;
+    interrupted::killed_changes_of_the_host:        built_in_share(3) in Slow;
     interrupted::killed_rolling_changes:            nats_server(3) in Slow;
-    interrupted::killed_changes_of_credentials:     nats_server(3) in Slow;
+    interrupted::killed_changes_of_credentials:     nats_server(3) in Slow,
+                                                    built_in_share(3) in Slow;
     interrupted::killed_changes_of_streams:         nats_server(3) in Slow;
     interrupted::killed_revocations:                nats_server(5) in Slow;
     interrupted::killed_stops_teardowns_and_plants: nats_server(3) in Slow;
-    interrupted::killed_promotions:                 nimsforest(3) in Slow;
-    interrupted::second_device_resumes_an_upgrade:  nimsforest(3) in Slow;
+    interrupted::killed_promotions:                 nimsforest(3) in Slow,
+                                                    built_in_share_nimsforest(3) in Slow;
+    interrupted::second_device_resumes_an_upgrade:  nimsforest(3) in Slow,
+                                                    built_in_share(3) in Slow, built_in_share_nimsforest(3) in Slow;
 
     gate::limits_below_what_exists_are_refused:     nats_server(3) in Slow;
     gate::emptied_replica_stops_a_restart:          nats_server(3) in Slow;
@@ -95,6 +123,7 @@ scenarios! {
     gate::option_that_stops_a_stream_is_undone:     nats_server(3) in Slow;
 
     rescue::rescue_keeps_the_survivors_data:        nats_server(3) in Slow, accounts(3) in Slow;
+    rescue::rescue_moves_the_share:                 built_in_share(3) in Slow;
     rescue::killed_rescue_is_resumed:               nats_server(3) in Slow;
     rescue::restarted_survivor_needs_a_restore:     nats_server(3) in Slow;
 

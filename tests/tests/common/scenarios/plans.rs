@@ -42,8 +42,8 @@ pub(super) fn shortcuts_plan_the_same_as_apply(scenario: &mut Scenario) {
 
 /// Only a list of machines can say which node is to be replaced.
 pub(super) fn replace_plans_the_same_as_apply(scenario: &mut Scenario) {
-    let spec = json!({"name": "grove", "machines": ["root@m4"]});
-    assert_same_plan(&scenario.forest, "replace grove grove-node-1 --machine root@m4", &spec);
+    let spec = json!({"name": "grove", "machines": ["m4"]});
+    assert_same_plan(&scenario.forest, "replace grove grove-node-1 --machine m4", &spec);
 }
 
 pub(super) fn upgrade_asks_and_ends_at_the_leader(scenario: &mut Scenario) {

@@ -44,6 +44,27 @@ pub(super) fn rescue_keeps_the_survivors_data(scenario: &mut Scenario) {
     wait_for_value("the stream has three replicas again", info, |info| info["config"]["num_replicas"] == 3);
 }
 
+pub(super) fn rescue_moves_the_share(scenario: &mut Scenario) {
+    let forest = &mut scenario.forest;
+    wait_for_replicated_mqtt_feeds(forest);
+    let (survivor, lost) = choose_majority(forest);
+    assert!(lost.contains(&forest.share_host().unwrap()));
+    destroy(forest, &lost);
+    wait_for_advice(forest, &format!("`morpheus {}`", rescue_command(&lost)));
+    let refused = forest.run("repair grove --accept-data-loss").json();
+    assert!(
+        matches!(refused["error"]["reason"].as_str(), Some("share_moving" | "quorum_lost")),
+        "{refused:#}"
+    );
+    assert_eq!(forest.share_host(), None, "a minority should not serve the share");
+
+    forest.run_ok(&rescue_command(&lost));
+
+    assert_eq!(forest.share_host(), Some(survivor));
+    scenario.assert_agreement();
+    scenario.forest.run_ok("grow grove --nodes 2 --machine m4 --machine m5 --timeout 5m");
+}
+
 pub(super) fn killed_rescue_is_resumed(scenario: &mut Scenario) {
     let forest = &mut scenario.forest;
     wait_for_replicated_mqtt_feeds(forest);

@@ -1,6 +1,7 @@
 //! Runs one row of the scenario table on one kind of forest.
 
-use forest_tests::netns::SimulatedHostsBridgeNetwork;
+use forest_tests::netns::{SimulatedHostsBridgeNetwork, run_in_namespace};
+use forest_tests::ssh::SimulatedSshMachines;
 
 use super::agreement::Scenario;
 use super::forest::{ScenarioForest, ScenarioHosts};
@@ -39,6 +40,23 @@ pub(super) fn local_nimsforest(nodes: usize, tier: TestTier, steps: fn(&mut Scen
         let hosts = ScenarioHosts::Local(LocalForestCliFixture::new());
         run(ScenarioForest { hosts, runs_nimsforest: true, has_accounts: false }, nodes, tier, steps);
     });
+}
+
+/// Like [`nats_server`], on five simulated ssh machines with a sudo user, no configuration and no common directory. It
+/// needs root.
+pub(super) fn built_in_share(nodes: usize, tier: TestTier, steps: fn(&mut Scenario)) {
+    let machines = SimulatedSshMachines::without_config(5);
+    // The probe's external clients run on the operator's host.
+    run_in_namespace(&machines.network.namespace(1), || {
+        let hosts = ScenarioHosts::Ssh(machines);
+        run(ScenarioForest { hosts, runs_nimsforest: false, has_accounts: false }, nodes, tier, steps);
+    });
+}
+
+/// Like [`nimsforest`], with the machines of [`built_in_share`].
+pub(super) fn built_in_share_nimsforest(nodes: usize, tier: TestTier, steps: fn(&mut Scenario)) {
+    let hosts = ScenarioHosts::Ssh(SimulatedSshMachines::without_config(5));
+    run(ScenarioForest { hosts, runs_nimsforest: true, has_accounts: false }, nodes, tier, steps);
 }
 
 fn run(forest: ScenarioForest, nodes: usize, tier: TestTier, steps: fn(&mut Scenario)) {

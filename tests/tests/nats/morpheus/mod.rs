@@ -10,5 +10,6 @@ mod quiet;
 mod sealed_share;
 mod server_options;
 mod streams;
+mod unreadable_share;
 mod unsupported;
 mod users;

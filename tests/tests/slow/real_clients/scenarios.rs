@@ -397,7 +397,7 @@ fn assert_message_arrives(
         receiver.run(async |jetstream| jetstream.client().subscribe(subject.clone()).await.unwrap());
     let exchange = || {
         sender.run(async |jetstream| {
-            jetstream.client().publish(subject.clone(), vec![0; size].into()).await.unwrap()
+            jetstream.client().publish(subject.clone(), vec![0; size].into()).await.unwrap();
         });
         receiver.run(async |_| tokio::time::timeout(Duration::from_secs(1), messages.next()).await.is_ok())
     };

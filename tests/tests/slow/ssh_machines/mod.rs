@@ -1,6 +1,7 @@
 //! The ssh provider on the machines that people have: unusual logins, networks and reinstalled systems.
 
 mod apply;
+mod built_in_share;
 mod exposure;
 mod logins;
 mod networks;

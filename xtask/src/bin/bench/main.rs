@@ -20,6 +20,7 @@ mod routes;
 mod scale;
 mod shrink_streams;
 mod silent;
+mod ssh_latency;
 mod store_sync;
 mod verify;
 mod webdav;
@@ -80,6 +81,7 @@ fn run(names: &[String]) -> anyhow::Result<()> {
         ("backup-many", backup::run_many),
         ("killed", killed::run),
         ("silent", silent::run),
+        ("ssh-latency", ssh_latency::run),
         ("failover", failover::run),
         ("recovery", recovery::run),
         ("store-sync", store_sync::run),

@@ -45,6 +45,7 @@ const SCENARIOS: &[Scenario] = &[
     ("baseline", None, baseline::run),
     ("packages", None, packages::run),
     ("ssh", None, ssh::run),
+    ("ssh-built-in-share", None, ssh::run_with_built_in_share),
     ("cloud", None, cloud::run),
     ("release", None, cloud::release::run),
 ];

@@ -1,7 +1,8 @@
 //! End-to-end scenario for an existing machine: `morpheus plant ssh` as a user with sudo, then `upgrade`, a
 //! scheduled backup with its restore, and `teardown`.
 //!
-//! The VM has real systemd, sshd and sudo, a `.bashrc` that prints, and mounts the Storage Box over CIFS.
+//! The VM has real systemd, sshd and sudo, a `.bashrc` that prints, and mounts the Storage Box over CIFS. A second
+//! scenario has two such VMs, no configuration and the built-in share.
 
 use std::fs;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -72,6 +73,7 @@ pub(super) fn run(
     guest.power_on()?;
     guest.wait_until_booted()?;
     let operator = OperatorHome::create(fixture, guest)?;
+    operator.configure_storage_box()?;
 
     let agent = fixture.agent();
     let oldest = nats::oldest_supported();
@@ -103,13 +105,58 @@ pub(super) fn run(
     back_up_and_restore(&operator, guest)?;
 
     operator.run(&["teardown", FOREST], &[])?;
+    check_uninstalled(guest)?;
+    guest.sh("test -d /var/lib/nimsforest/jetstream/jetstream").context("teardown deleted the store")?;
+    print_observation("torn down", "no unit, process, mount or binary is left, and the store was kept");
+    Ok(())
+}
+
+/// Plants two nodes, reboots the host of their share, and moves the share by removing that node.
+pub(super) fn run_with_built_in_share(
+    fixture: &mut VmNetworkAndBinariesFixture,
+    guests: &mut Vec<GuestVm>,
+) -> anyhow::Result<()> {
+    for n in 1..=2 {
+        guests.push(fixture.lab.create_guest(n, USER_DATA)?);
+    }
+    guests.iter_mut().try_for_each(GuestVm::power_on)?;
+    guests.iter_mut().try_for_each(GuestVm::wait_until_booted)?;
+    let [host, peer] = &mut guests[..] else { anyhow::bail!("expected two VMs") };
+    let operator = OperatorHome::create(fixture, host)?;
+
+    let peer_destination = format!("ops@{}", peer.ip());
+    let plant = ["plant", "ssh", DESTINATION, &peer_destination, "--name", FOREST, "--timeout", "15m"];
+    operator.run(&plant, &[("--agent-binary", &fixture.agent()), ("--engine-binary", &nats::server())])?;
+    host.sh("test -s /var/lib/forest-agent/share/1/registry.json").context("the first node has no share")?;
+    for guest in [&mut *host, &mut *peer] {
+        guest.wait_until("the agent has copied the registry from within its sandbox", |guest| {
+            Ok(guest.sh("grep grove-node-2 /mnt/forest/registry.json").ok())
+        })?;
+    }
+    ensure!(publish_and_count(peer)? == 1, "the stream does not hold the first message");
+
+    host.reboot()?;
+    host.wait_until_booted()?;
+    host.wait_until_healthy()?;
+    peer.wait_until_healthy()?;
+    peer.wait_until("the forest is healthy", |_| Ok(operator.run(&["status", FOREST], &[]).ok()))?;
+    ensure!(publish_and_count(peer)? == 2, "the reboot lost a message");
+
+    operator.run(&["shrink", FOREST, "grove-node-1"], &[])?;
+    check_uninstalled(host)?;
+    peer.sh("test -s /var/lib/forest-agent/share/2/registry.json").context("the share has not moved")?;
+    ensure!(publish_and_count(peer)? == 3, "the shrink lost a message");
+
+    operator.run(&["teardown", FOREST], &[])?;
+    check_uninstalled(peer)
+}
+
+fn check_uninstalled(guest: &GuestVm) -> anyhow::Result<()> {
     let leftovers = guest.sh(
         "ls -d /usr/local/bin/forest-agent* /etc/morpheus/* /opt/nimsforest /etc/systemd/system/forest-*.service \
          2>/dev/null; pgrep -lx 'nats-server|forest-agent'; grep ' cifs ' /proc/self/mounts; true",
     )?;
-    ensure!(leftovers.is_empty(), "teardown left: {leftovers}");
-    guest.sh("test -d /var/lib/nimsforest/jetstream/jetstream").context("teardown deleted the store")?;
-    print_observation("torn down", "no unit, process, mount or binary is left, and the store was kept");
+    ensure!(leftovers.is_empty(), "the removal left: {leftovers}");
     Ok(())
 }
 
@@ -151,18 +198,11 @@ impl OperatorHome {
         let dir = fixture.dir.join("operator");
         let _ = fs::remove_dir_all(&dir);
         fs::create_dir_all(dir.join("bin"))?;
-        let config = format!(
-            "machine: {{ provider: ssh }}\nregistry:\n  type: storagebox\n  \
-             url: https://box.test/morpheus/registry.json\n  storagebox_host: box.test\n  username: {USER}\n  \
-             password: \"${{STORAGEBOX_PASSWORD}}\"\n"
-        );
-        fs::write(dir.join("config.yaml"), config)?;
-        fs::set_permissions(dir.join("config.yaml"), fs::Permissions::from_mode(0o600))?;
         let home = dir.display();
         let image = fixture.lab.image();
         // The default key exchange is slow in the VM.
         let ssh_config = format!(
-            "Host machine\n  HostName {}\n  IdentityFile {}/id\n  UserKnownHostsFile {home}/known_hosts\n  \
+            "Host machine\n  HostName {}\nHost *\n  IdentityFile {}/id\n  UserKnownHostsFile {home}/known_hosts\n  \
              StrictHostKeyChecking accept-new\n  ConnectTimeout 120\n  KexAlgorithms curve25519-sha256\n",
             guest.ip(),
             image.display()
@@ -176,6 +216,17 @@ impl OperatorHome {
         Ok(Self { dir, certificate: image.join("box.crt") })
     }
 
+    fn configure_storage_box(&self) -> anyhow::Result<()> {
+        let config = format!(
+            "machine: {{ provider: ssh }}\nregistry:\n  type: storagebox\n  \
+             url: https://box.test/morpheus/registry.json\n  storagebox_host: box.test\n  username: {USER}\n  \
+             password: \"${{STORAGEBOX_PASSWORD}}\"\n"
+        );
+        fs::write(self.dir.join("config.yaml"), config)?;
+        fs::set_permissions(self.dir.join("config.yaml"), fs::Permissions::from_mode(0o600))?;
+        Ok(())
+    }
+
     /// Runs morpheus with `args` and the options that name `files`. Prints and returns its output.
     fn run(&self, args: &[&str], files: &[(&str, &Path)]) -> anyhow::Result<String> {
         let mut command = Command::new(built_binary("morpheus"));
@@ -184,7 +235,8 @@ impl OperatorHome {
             command.arg(option).arg(std::path::absolute(path)?);
         }
         command.env("HOME", &self.dir).env("PATH", format!("{}/bin:/usr/bin:/bin", self.dir.display()));
-        command.env("MORPHEUS_CONFIG", "config.yaml").env("SSL_CERT_FILE", &self.certificate);
+        command.envs(self.dir.join("config.yaml").exists().then_some(("MORPHEUS_CONFIG", "config.yaml")));
+        command.env("SSL_CERT_FILE", &self.certificate);
         let started_at = Instant::now();
         let output =
             command.env("STORAGEBOX_PASSWORD", PASSWORD).output().context("failed to run morpheus")?;

@@ -1,0 +1,167 @@
+//! Finds the forests that have a built-in share. No common registry lists them, so this machine knows one because it has
+//! planted it, or has found it on the machines of a spec.
+
+mod channel;
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::{Mutex, OnceLock, PoisonError};
+
+use forest_core::id::{ForestId, NodeId};
+use forest_core::reason::Reason;
+use forest_core::registry::remote::ShareFailure;
+use forest_core::rpc::{ShareCopies, ShareOverview, ShareRequest};
+use forest_core::signed_document::{OperatorPins, TrustedDocument};
+use forest_core::spec::{ForestSpec, MachineSpec};
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
+
+use self::channel::SshShareChannel;
+use super::client::SshClient;
+use crate::atomic_file;
+use crate::environment::EnvironmentVariables;
+use crate::error::CliError;
+use crate::machines::dispatch::CliCommandContext;
+use crate::registry_client::{RegistryClient, UnavailableShare};
+use crate::transport::probe::NodeProbeHttpClient;
+use crate::transport::share_session::ShareSession;
+use crate::transport::ssh::RPC_COMMAND_LINE;
+
+/// The directory that has an entry for each known forest, relative to the state directory.
+const SHARES_DIR: &str = "shares";
+
+/// The connections of one run of morpheus, which opens a forest several times.
+#[derive(Default)]
+pub(crate) struct SshConnections {
+    client: OnceLock<Result<SshClient, CliError>>,
+    http: OnceLock<Result<NodeProbeHttpClient, CliError>>,
+    shares: Mutex<BTreeMap<ForestId, RegistryClient>>,
+    avoided: OnceLock<NodeId>,
+}
+
+impl SshConnections {
+    pub(super) fn client(&self, env: &EnvironmentVariables) -> Result<SshClient, CliError> {
+        self.client.get_or_init(|| SshClient::new(env)).clone()
+    }
+
+    pub(super) fn http(&self) -> Result<NodeProbeHttpClient, CliError> {
+        self.http.get_or_init(NodeProbeHttpClient::new).clone()
+    }
+
+    /// Keeps the shares that are opened from now on away from the compromised `node`, even if it is their host.
+    pub(crate) fn avoid(&self, node: &NodeId) {
+        self.avoided.get_or_init(|| node.clone());
+    }
+}
+
+pub(super) fn local_dir(forest: &ForestId, env: &EnvironmentVariables) -> Result<PathBuf, CliError> {
+    Ok(env.state_dir()?.join(SHARES_DIR).join(forest.as_str()))
+}
+
+/// Returns the forests with a built-in share that this machine knows, and contacts none of them.
+pub(crate) fn known_forests(env: &EnvironmentVariables) -> Vec<ForestId> {
+    let entries = env
+        .state_dir()
+        .ok()
+        .and_then(|dir| dir.join(SHARES_DIR).read_dir().ok())
+        .into_iter()
+        .flatten()
+        .flatten();
+    let mut forests: Vec<ForestId> =
+        entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect();
+    forests.sort();
+    forests
+}
+
+/// Returns a client that reads what this machine has last seen of the built-in share of `forest`.
+pub(crate) fn own_copies(forest: &ForestId, cx: &CliCommandContext<'_>) -> RegistryClient {
+    let share = UnavailableShare {
+        prefix: format!("built-in:{forest}/"),
+        failure: ShareFailure::no_host("the share has not been read yet"),
+    };
+    RegistryClient::open_built_in(share).with_operator(cx.config_path, cx.env)
+}
+
+/// Opens the built-in share of `forest`, which need not exist yet. No machine is contacted yet.
+pub(crate) fn open(forest: &ForestId, cx: &CliCommandContext<'_>) -> Result<RegistryClient, CliError> {
+    let channel = SshShareChannel {
+        forest: forest.clone(),
+        ssh: cx.ssh.client(cx.env)?,
+        copies: own_copies(forest, cx),
+        local_dir: local_dir(forest, cx.env)?,
+        avoided: cx.ssh.avoided.get().cloned(),
+        runtime: tokio::runtime::Handle::current(),
+        state: tokio::sync::Mutex::default(),
+    };
+    let mut shares = cx.ssh.shares.lock().unwrap_or_else(PoisonError::into_inner);
+    let open = || RegistryClient::open_built_in(channel).with_operator(cx.config_path, cx.env);
+    Ok(shares.entry(forest.clone()).or_insert_with(open).clone())
+}
+
+/// Makes the built-in share of `forest` known to this machine, and returns the client for its copies.
+pub(crate) fn remember(forest: &ForestId, cx: &CliCommandContext<'_>) -> Result<RegistryClient, CliError> {
+    atomic_file::create_private_dir(&local_dir(forest, cx.env)?)?;
+    Ok(own_copies(forest, cx))
+}
+
+/// Asks the machines of `spec` for its forest. Returns `None` if none of them has it.
+///
+/// The signer must be this machine's key, or one that the spec lists. If the spec lists none, it may be any key that most
+/// of the machines have as an operator's, because ssh has authenticated them.
+///
+/// # Errors
+/// Fails with `operator_key` if a machine has the forest, but no such key has signed it.
+pub(crate) async fn discover(
+    spec: &ForestSpec,
+    cx: &CliCommandContext<'_>,
+) -> Result<Option<(TrustedDocument, ShareCopies)>, CliError> {
+    let forest = &spec.name;
+    let ssh = cx.ssh.client(cx.env)?;
+    let ask = async |machine: &String| {
+        let connection = ssh.connect(&machine.parse::<MachineSpec>().ok()?.destination).await.ok()?;
+        let mut session = ShareSession::start(connection.root_command(&RPC_COMMAND_LINE)).ok()?;
+        // No node hosts generation 0, so each sends its copies.
+        let ShareOverview::Cached { document, copies, .. } =
+            session.request(&ShareRequest::Overview(0)).await.ok()?
+        else {
+            return None;
+        };
+        let pins = OperatorPins { keys: vec![document.signer()?], ..OperatorPins::default() };
+        Some((document.verify(forest, &pins, None).ok()?, copies))
+    };
+    let mut keys = spec.operator_keys();
+    keys.extend(own_copies(forest, cx).own_key()?.map(|key| key.public_key().clone()));
+    let is_majority = |count: usize| count * 2 > spec.machines.len();
+
+    let mut answers: FuturesUnordered<_> = spec.machines.iter().map(ask).collect();
+    let mut found: Vec<(TrustedDocument, ShareCopies)> = Vec::new();
+    while let Some(answer) = answers.next().await {
+        found.extend(answer);
+        let is_trusted = |(document, _): &&(TrustedDocument, ShareCopies)| {
+            let Some(signer) = document.file().signer() else { return false };
+            let content = document.content();
+            let agreeing = found
+                .iter()
+                .map(|(other, _)| other.content())
+                .filter(|other| other.instance == content.instance && other.operators.contains(&signer));
+            // A single node could replay an earlier forest of this name, so it counts only if no majority answers.
+            match is_majority(agreeing.count()) {
+                true => keys.contains(&signer) || spec.operators.is_empty(),
+                false => keys.contains(&signer) && answers.is_empty() && !is_majority(found.len()),
+            }
+        };
+        if let Some(newest) =
+            found.iter().filter(is_trusted).max_by_key(|(document, _)| document.content().counter)
+        {
+            return Ok(Some(newest.clone()));
+        }
+    }
+    if found.is_empty() {
+        return Ok(None);
+    }
+    let message = format!(
+        "the machines have a forest named {forest}, but its signer is not confirmed; run `sudo forest-agent pin` on a node \
+         to see the operators' keys, and list them under `operators` in the spec"
+    );
+    Err(CliError::new(Reason::OperatorKey, message))
+}

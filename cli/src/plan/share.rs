@@ -1,0 +1,196 @@
+//! Decides when the built-in share moves, and where to.
+//!
+//! A share that is unavailable moves before anything else, because the target is signed on it. One whose host leaves moves
+//! just before that, when any successor is running.
+
+use forest_core::health::{HealthCheckName, HealthReport};
+use forest_core::id::NodeId;
+use forest_core::reason::Reason;
+use forest_core::signed_document::{ForestDocument, MemberState};
+
+use super::summary::ChangeAction;
+use super::{Operation, Planner};
+use crate::error::CliError;
+use crate::observe::state::node_names;
+use crate::record::node_number;
+
+/// A move of the built-in share.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) struct ShareMove {
+    /// The new host. It is `None` if every machine has lost its node, and the share must wait for the first to be installed.
+    pub(crate) to: Option<NodeId>,
+    /// The members that the operator has given up, or whose machines have lost their keys.
+    pub(crate) lost: Vec<NodeId>,
+}
+
+impl ShareMove {
+    /// Checks that `nodes` are a majority of the members in `document`, or all that are not lost.
+    ///
+    /// # Errors
+    /// Fails with `quorum_lost`, and names the other members.
+    pub(crate) fn require_quorum(&self, document: &ForestDocument, nodes: &[NodeId]) -> Result<(), CliError> {
+        let (present, mut missing): (Vec<_>, Vec<_>) =
+            document.member_keys().keys().partition(|node| nodes.contains(node));
+        let has_majority = present.len() > missing.len();
+        missing.retain(|node| !self.lost.contains(node));
+        if has_majority || missing.is_empty() {
+            return Ok(());
+        }
+        let forest = &document.forest;
+        let options: String = missing.iter().map(|node| format!(" --lost {node}")).collect();
+        let give_up = match present.is_empty() {
+            true => format!("morpheus teardown {forest} --force"),
+            false => format!("morpheus repair {forest}{options} --accept-data-loss"),
+        };
+        let message = format!(
+            "the share cannot move without a majority of the members, and {} did not respond; bring them back, or if they \
+             will never return, run `{give_up}`",
+            node_names(missing).join(", ")
+        );
+        Err(CliError::new(Reason::QuorumLost, message))
+    }
+}
+
+impl Planner<'_> {
+    /// Adds a move to the finished plan, if it needs one.
+    pub(super) fn move_share(&mut self) -> Result<(), CliError> {
+        let Self { target, observed, .. } = *self;
+        let Some(mut host) = observed.document.share.as_ref().and_then(|share| share.host.clone()) else {
+            return Ok(());
+        };
+        let may_move = observed.drift.is_some() || target.is_planting() || !target.leaving.is_empty();
+        let changes_anything = !self.plan.operations.is_empty() || self.plan.document != observed.document;
+        if let Some(outage) = observed.share_outage.as_ref().filter(|_| changes_anything && !may_move) {
+            return Err(outage.clone());
+        }
+        if may_move && (observed.share_outage.is_some() || self.is_cut_off(&host)) {
+            let Some(to) = self.move_unavailable_share(&host)? else { return Ok(()) };
+            host = to;
+        }
+        let removes_host = |operation: &Operation| match operation {
+            Operation::RemoveNodes(removal) => removal.nodes.contains(&host),
+            Operation::Rescue(lost) => lost.contains(&host),
+            _ => false,
+        };
+        let Some(position) = self.plan.operations.iter().position(removes_host) else { return Ok(()) };
+        let started = self.plan.operations[..position].iter().flat_map(|operation| match operation {
+            Operation::StartNodes(start) => start.nodes.clone(),
+            _ => Vec::new(),
+        });
+        let to = self.able_members().into_iter().chain(started).find(|node| self.stays(node)).ok_or_else(|| {
+            let message = format!("{host} keeps the share, and no node that stays can take it over; run `morpheus doctor {}`", observed.document.forest);
+            CliError::new(Reason::AgentUnreachable, message)
+        })?;
+        self.describe(ChangeAction::Move, "share", format!("to {to}, before {host} leaves"));
+        let share_move = ShareMove { to: Some(to), lost: self.lost_members() };
+        self.plan.operations.insert(position, Operation::MoveShare(share_move));
+        Ok(())
+    }
+
+    /// Returns the new host.
+    fn move_unavailable_share(&mut self, host: &NodeId) -> Result<Option<NodeId>, CliError> {
+        let Self { target, observed, .. } = *self;
+        let document = &observed.document;
+        let able = self.able_members();
+        let awaits_founder = target.is_planting() && observed.reports().all(|report| report.leader.is_none());
+        if awaits_founder
+            && !able.iter().any(|node| document.may_bootstrap(node))
+            && document.member_keys().len() > 1
+        {
+            let message = format!(
+                "the plant is unfinished, and only its first node may bootstrap the cluster; bring {host} back and run \
+                 `morpheus repair {0}`, or start again after `morpheus teardown {0} --force`",
+                document.forest
+            );
+            return Err(CliError::new(Reason::ShareHostUnreachable, message));
+        }
+        // An interrupted move keeps its destination. Any other host has just failed.
+        let has_failed = |node: &NodeId| (node == host) != document.proposes_share_move();
+        let to = able.iter().min_by_key(|node| (!self.stays(node), has_failed(node))).cloned();
+        let share_move = ShareMove { to: to.clone(), lost: self.lost_members() };
+        share_move.require_quorum(document, &able)?;
+        let detail = match &to {
+            Some(to) if document.proposes_share_move() => {
+                format!("to {to}, because an earlier move was not finished")
+            }
+            Some(to) => format!("to {to}, because it is unavailable on {host}"),
+            None => "to the first node that is installed again".to_owned(),
+        };
+        self.describe(ChangeAction::Move, "share", detail);
+        self.plan.operations.insert(0, Operation::MoveShare(share_move));
+        Ok(to)
+    }
+
+    /// Returns whether the members cannot use the share, although this machine can.
+    fn is_cut_off(&self, host: &NodeId) -> bool {
+        let others: Vec<&HealthReport> =
+            self.observed.reports().filter(|report| report.node_id != host.as_str()).collect();
+        let count = |reason| {
+            others
+                .iter()
+                .filter(|report| report.checks[HealthCheckName::ShareMounted].has_reason(reason))
+                .count()
+        };
+        count(Reason::ShareMoving) > 0
+            || count(Reason::ShareHostUnreachable) * 2 > others.len()
+                && !self.plan.started_nodes().contains(host)
+    }
+
+    fn stays(&self, node: &NodeId) -> bool {
+        self.target.state_of(node).is_some_and(|state| state != MemberState::Leaving)
+            && !self.observed.node(node).is_departing
+    }
+
+    /// Returns the members that are known to have their keys: those whose agents run, the oldest first, and then the others.
+    fn able_members(&self) -> Vec<NodeId> {
+        let observed = self.observed;
+        let has_key = |node: &&NodeId| match observed.drift.as_ref().and_then(|drift| drift.keys.get(node)) {
+            Some(key) => observed.document.admits(node, key),
+            None => observed.node(node).report.as_ref().is_some_and(|report| {
+                !report.checks[HealthCheckName::RegistryEntry].has_reason(Reason::NotAdmitted)
+            }),
+        };
+        let mut nodes: Vec<NodeId> =
+            observed.document.member_keys().keys().filter(has_key).cloned().collect();
+        nodes.sort_by_key(|node| (observed.node(node).report.is_none(), node_number(node.as_str())));
+        nodes
+    }
+
+    fn lost_members(&self) -> Vec<NodeId> {
+        let Self { target, observed, .. } = *self;
+        let able = self.able_members();
+        let inspected = observed
+            .drift
+            .iter()
+            .flat_map(|drift| drift.stopped.iter().chain(&drift.without_store).chain(drift.keys.keys()));
+        target
+            .lost
+            .iter()
+            .chain(&target.leaving)
+            .chain(inspected)
+            .filter(|node| !able.contains(node))
+            .cloned()
+            .collect()
+    }
+
+    /// Refuses a schedule without a target, and tells the operator of a new forest that it has no backups.
+    pub(super) fn check_backup_target(&mut self) -> Result<(), CliError> {
+        let document = &self.target.document;
+        let backup = document.spec.backup.clone().unwrap_or_default();
+        if document.share.is_none() || backup.to.is_some() {
+            return Ok(());
+        }
+        let advice =
+            "scheduled backups need a target outside the forest; set backup.to to a bucket in the spec";
+        if backup.every.is_some() {
+            return Err(CliError::new(
+                Reason::BackupTargetMissing,
+                format!("nothing was changed, because {advice}"),
+            ));
+        }
+        if self.target.is_planting() {
+            self.note(format!("no share is configured, so the first node keeps a built-in one; {advice}"));
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,48 @@
+//! Three machines and ssh are enough for a forest.
+
+use std::fs;
+
+use forest_core::yaml::raw;
+use forest_tests::cloud::cli_host::run_command;
+use forest_tests::ssh::{BUILT_IN_SHARE_DIR, SimulatedSshMachines};
+
+use crate::common::backup::{add_message, stored_message_count};
+use crate::common::built_in_share::{assert_moved_to, connect_to_node, second_device_command, write_spec};
+use crate::common::ssh::{assert_uninstalled, dir_entry_names, morpheus_command, plant_command};
+
+const KEY_VARIABLE: &str = "MORPHEUS_OPERATOR_KEY";
+
+#[test]
+#[ignore = "needs root and system packages: make test-system"]
+fn forest_is_planted_from_an_empty_home_and_outlives_the_host_of_its_share() {
+    let mut machines = SimulatedSshMachines::without_config(3);
+    let check = run_command(morpheus_command(&machines, "check").env_remove(KEY_VARIABLE));
+    assert!(!format!("{check:?}").to_lowercase().contains("hetzner"), "{check:?}");
+    let mut plant = plant_command(&machines, "plant ssh ops@m1 ops@m2 ops@m3 --name grove --yes");
+    run_command(plant.env_remove(KEY_VARIABLE)).assert_exit_code(0);
+    let client = connect_to_node(&machines, 3);
+    add_message(&client, "orders", 3, "before");
+
+    let config = fs::read_to_string(machines.path(".config/morpheus/config.yaml")).unwrap();
+    let config = raw::parse(&config).unwrap();
+    let key = config.find("secrets.operator_key").unwrap().text().unwrap().to_owned();
+    write_spec(&machines);
+    let mut apply = second_device_command(&machines, "apply -f grove.yaml --json");
+    assert_eq!(run_command(apply.env(KEY_VARIABLE, &key)).assert_exit_code(0).json()["result"], "unchanged");
+
+    machines.kill(1);
+    let run = |line: &str| run_command(second_device_command(&machines, line).env(KEY_VARIABLE, &key));
+    let status = run("status grove --json").assert_exit_code(4).json();
+    assert!(!status["share"]["findings"][0].is_null(), "{status:#}");
+    // The repair cannot bring the machine back, so only the move is checked.
+    println!("{:?}", run("repair grove --yes --timeout 15s"));
+    assert_moved_to(&machines, 2, &[2, 3]);
+    client.publish_numbered("orders.new", 1);
+    assert_eq!(stored_message_count(&client, "orders"), 2);
+
+    // The first device does not know of the move yet.
+    run_command(morpheus_command(&machines, "teardown grove --force --yes").env_remove(KEY_VARIABLE))
+        .assert_exit_code(0);
+    (2..=3).for_each(|n| assert_uninstalled(&machines, n));
+    assert_eq!(dir_entry_names(&machines.disk_path(2, BUILT_IN_SHARE_DIR)), [""; 0]);
+}

@@ -3,9 +3,6 @@
 //! A stream of the default account goes by its own name, and any other by the *qualified name* `ACCOUNT/STREAM`. The
 //! server allows no slash in the name of a stream, so the two cannot be confused.
 
-use std::fmt;
-use std::str::FromStr;
-
 /// The account of local clients, and of the users and streams at the top level of a spec.
 pub const DEFAULT_ACCOUNT: &str = "default";
 /// The server's own default account. It loses JetStream as soon as another account exists, so a forest that keeps its
@@ -13,34 +10,6 @@ pub const DEFAULT_ACCOUNT: &str = "default";
 pub const GLOBAL_ACCOUNT: &str = "$G";
 /// The account through which servers talk to each other.
 pub const SYSTEM_ACCOUNT: &str = "$SYS";
-
-/// Maximum length of an account name, which becomes the name of a directory in the store.
-const MAX_NAME_LEN: usize = 64;
-
-/// The name of an account other than the default one.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct AccountName(String);
-
-impl FromStr for AccountName {
-    type Err = &'static str;
-
-    fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
-        if text == DEFAULT_ACCOUNT {
-            Err("write the keys of the default account at the top level of the spec")
-        } else if (1..=MAX_NAME_LEN).contains(&text.len()) && text.bytes().all(is_allowed) {
-            Ok(Self(text.to_owned()))
-        } else {
-            Err("an account name must be 1 to 64 letters, digits, - and _")
-        }
-    }
-}
-
-impl fmt::Display for AccountName {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
-    }
-}
 
 /// Returns the qualified name of `stream` in `account`.
 #[must_use]

@@ -596,7 +596,7 @@ reasons! {
         "add space, or delete backups with `morpheus backup delete FOREST ID` and lower backup.keep";
     /// The forest has a built-in share, which holds no backups, and no bucket.
     BackupTargetMissing = "backup_target_missing",
-        "set backup.to to a bucket in the spec, or run `morpheus backup create FOREST --to DIRECTORY`";
+        "set backup.to to a bucket in the spec, or pass --to DIRECTORY to `morpheus backup create FOREST`";
     /// A node that was revoked has taken the backup, so its content may be forged.
     BackupRevoked = "backup_revoked",
         "choose another one from `morpheus backup list FOREST`, or pass --accept-revoked if you accept that risk";

@@ -29,7 +29,6 @@ use super::{file_fault, interrupted_fault, open_target};
 use crate::config::AgentSettings;
 use crate::engine::nimsforest::stream_names::{HELD, HUMUS, LEASE_STREAM, RIVER, SOIL};
 use crate::fault::Fault;
-use crate::steps;
 
 /// Maximum time that an operator's backup waits for another one, such as a scheduled one that has little to copy.
 const OTHER_BACKUP_TIMEOUT: Duration = Duration::from_secs(15);
@@ -60,6 +59,8 @@ pub struct BackupRequest<'a> {
     pub settings: &'a AgentSettings,
     /// The document that this node follows. It names the keys, and is part of the backup.
     pub document: &'a TrustedDocument,
+    /// Returns the document that this node follows by now.
+    pub reread_document: fn(&AgentSettings) -> Option<TrustedDocument>,
     pub key: &'a NodeKey,
     pub logins: Option<AccountLogins>,
     /// The streams to back up, or none for all.
@@ -131,7 +132,7 @@ impl BackupRequest<'_> {
         if let Some(schedule) = schedule {
             let id = &manifest.backup.id;
             // A restore may have begun during the backup.
-            let newest = steps::accepted_document(self.settings);
+            let newest = (self.reread_document)(self.settings);
             match repository.apply_retention(
                 newest.as_ref().unwrap_or(self.document).content(),
                 id,

@@ -162,6 +162,7 @@ impl BackupScheduler {
                 if !until_due.is_zero() {
                     pause = until_due.min(MAX_IDLE_POLL_INTERVAL);
                 } else if let Some(rank) = self.rank()
+                    && (latest.good.is_some() || !self.is_command_running(every))
                     && waiting_since.get_or_insert_with(Instant::now).elapsed()
                         >= start_delay(every, rank, attempts)
                 {
@@ -222,6 +223,16 @@ impl BackupScheduler {
             .into_iter()
             .all(|name| checks[name].status != HealthStatus::Fail);
         is_serving.then_some(rank)
+    }
+
+    /// Returns whether a command has recently made progress. The one that adds the schedule may have streams yet to create.
+    fn is_command_running(&self, every: Duration) -> bool {
+        self.observed.borrow().share.secrets.as_ref().is_some_and(|secrets| {
+            secrets.document.content().unfinished_operations().any(|record| {
+                Timestamp::now().duration_since(record.updated_at).unsigned_abs()
+                    < (every / 2).min(MAX_IDLE_POLL_INTERVAL)
+            })
+        })
     }
 
     /// Runs a backup, reports its result, and returns whether it has failed.

@@ -52,6 +52,7 @@ pub(super) fn create(
     let request = BackupRequest {
         settings,
         document: &document,
+        reread_document: steps::accepted_document,
         key,
         logins: steps::account_logins(settings),
         streams: &args.stream,
@@ -101,6 +102,7 @@ pub(super) fn to_target(
     let backup = BackupRequest {
         settings,
         document,
+        reread_document: steps::accepted_document,
         key,
         logins: steps::account_logins(settings),
         streams: &request.streams,
@@ -125,6 +127,7 @@ pub(super) fn to_caller(
     let backup = BackupRequest {
         settings,
         document,
+        reread_document: steps::accepted_document,
         key,
         logins: steps::account_logins(settings),
         streams: &request.streams,
@@ -234,8 +237,16 @@ async fn take_safety_backup(
     };
     let key = &node_key::load(settings)?;
     let logins = steps::account_logins(settings);
-    let request =
-        BackupRequest { settings, document, key, logins, streams, progress: &send_progress, cancel };
+    let request = BackupRequest {
+        settings,
+        document,
+        reread_document: steps::accepted_document,
+        key,
+        logins,
+        streams,
+        progress: &send_progress,
+        cancel,
+    };
     let backup = match request.write_to_target(&BackupMode::BeforeRestore(restored.clone())).await {
         Err(fault) if !cancel.is_cancelled() => return Err(failure(fault.message)),
         result => result?.ok_or_else(interrupted_fault)?.backup,

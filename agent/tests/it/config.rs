@@ -113,7 +113,7 @@ fn unknown_config_keys_are_reported_with_their_position_and_a_suggestion() {
     insta::assert_snapshot!(parse_error_with_ids("data_dir: /x\n"), @"3:1: data_dir: unknown key; `data_dir` belongs under `engine`");
     insta::assert_snapshot!(parse_error_with_ids("listen: { gossip: \"[::]:1\" }\n"), @"3:11: listen.gossip: unknown key; valid keys: client, cluster, monitor, health");
     insta::assert_snapshot!(parse_error_with_ids("firewall:\n  witness: 1\n"), @"4:3: firewall.witness: unknown key; `witness` belongs at the top level");
-    insta::assert_snapshot!(parse_error_with_ids("? \"hunter2 and more\"\n: 1\n"), @"3:3: invalid key; valid keys: forest_id, node_id, address, registry, poll_interval, hung_after, certificate_lifetime, operator, share, engine, jetstream, server, witness, listen, ingress, firewall, state_dir, runtime_dir, node_info");
+    insta::assert_snapshot!(parse_error_with_ids("? \"hunter2 and more\"\n: 1\n"), @"3:3: invalid key; valid keys: forest_id, node_id, address, registry, poll_interval, hung_after, certificate_lifetime, operator, share, built_in_share, engine, jetstream, server, witness, listen, ingress, firewall, state_dir, runtime_dir, node_info");
 }
 
 #[test]

@@ -137,6 +137,16 @@ impl ApplyOperation<'_> {
 
     async fn apply(&self, mut change: Change<'_>) -> Result<CliCommandResult, CliError> {
         let cx = change.executor.cx;
+        if change.observed.document.unfinished_restore().is_some()
+            && self.spec.declared_streams().next().is_some()
+        {
+            let message = format!(
+                "a restore is unfinished, and empty declared streams would take the place of its own; nothing was \
+                 changed; finish it with `morpheus repair {0}`, or give it up with `morpheus repair {0} --cancel`",
+                self.spec.name
+            );
+            return Err(CliError::new(Reason::OperationInterrupted, message));
+        }
         change.source = ChangeSource::File { prune: self.args.prune };
         self.check_operators(&mut change)?;
         match change.target.is_planting() {

@@ -34,6 +34,10 @@ impl LocatedForest<'_> {
         let mut failures = Vec::new();
         for node in &forest.record.members {
             let result = forest.call(node, rpc::Pin(document.pins()), progress).await;
+            if result.is_ok() && document.share.is_some() {
+                // The node may be cut off from a built-in share. The wait below shows whether it has the document.
+                forest.deliver_document(std::slice::from_ref(node)).await;
+            }
             progress.finish(node.as_str(), if result.is_ok() { "keys pinned" } else { "keys not pinned" });
             failures.extend(result.err().map(|err| err.message));
         }

@@ -35,7 +35,8 @@ impl Executor<'_> {
         let started = plan.started_nodes();
         let Plan { document, operations, summary } = plan;
         if operations.iter().any(|operation| matches!(operation, Operation::Roll(roll) if roll.is_rollback && !roll.restarted.is_empty())) {
-let note = "the effects of a rollback are not listed: streams with one replica pause, and a memory stream that cannot be moved is lost";
+let note = "the effects of a rollback are not listed: streams with one replica pause, and a memory \
+                        stream that cannot be moved is lost";
 summary.notes.push(note.to_owned());
 }
         if !started.is_empty() {

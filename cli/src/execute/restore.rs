@@ -4,7 +4,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use forest_core::backup::{SnapshotFileKind, map_concurrently};
+use forest_core::backup::{BackupId, BackupTrust, SnapshotFileKind, map_concurrently};
 use forest_core::binary::EngineKind;
 use forest_core::reason::Reason;
 use forest_core::rpc::{self, SnapshotLocation, UnlockedSnapshot};
@@ -17,7 +17,8 @@ use forest_core::wait::Poller;
 use crate::binaries::upgrade_check::node_server_version;
 use crate::error::CliError;
 use crate::execute::Executor;
-use crate::observe::backup::{BackupContentArgs, BackupSignerArg, OpenedBackup};
+use crate::observe::backup::location::BackupLocation;
+use crate::observe::backup::{BackupContentArgs, BackupSignerArg, MAX_CHECKED_MANIFESTS, OpenedBackup};
 use crate::observe::state::is_working_member;
 use crate::plan::summary::{ChangeAction, PlanSummary};
 use crate::plan::task::BackupRestore;
@@ -106,8 +107,8 @@ impl Executor<'_> {
             && self.share().is_built_in()
             && !has_bucket
         {
-            let message = "the streams cannot be backed up first, because the forest has no bucket; nothing was changed; run \
-                 `morpheus backup create FOREST --to DIRECTORY` with another directory, and add --no-safety-backup";
+            let message = "the streams cannot be backed up first, because the forest has no bucket; nothing was changed; take a \
+                 backup into another directory with --to, and then add --no-safety-backup";
             return Err(CliError::new(Reason::BackupTargetMissing, message));
         }
         self.results.tasks.restored.streams = plan.streams;
@@ -156,7 +157,13 @@ impl Executor<'_> {
             backup: restore.backup.clone(),
             takes_safety_backup: restore.takes_safety_backup,
         };
-        let report = self.forest.call_with_files(&node, request, files, progress).await?;
+        let earlier_safety_backups =
+            restore.is_resumed.then(|| self.describe_safety_backups(restore)).flatten();
+        let report =
+            self.forest.call_with_files(&node, request, files, progress).await.map_err(|mut error| {
+                error.message.extend(self.describe_safety_backups(restore).map(|text| format!("\n{text}")));
+                error
+            })?;
         let streams = &report.streams;
         let lines = &mut self.results.tasks.lines;
         let count = pluralize(streams.len(), "stream");
@@ -178,6 +185,7 @@ impl Executor<'_> {
                  backup stays until you delete it"
             )
         }));
+        lines.extend(earlier_safety_backups.map(|text| format!("note:     before this attempt, {text}")));
         self.results.tasks.restored = report;
 
         // A forest that was planted for the restore has already taken an empty scheduled backup, which would count
@@ -192,13 +200,38 @@ impl Executor<'_> {
             let result = result
                 .and_then(|new| new.backup.incompleteness().map_or(Ok(new.backup.id), |err| Err(err.into())));
             lines.push(match result {
-Ok(id) => format!("note:     took backup {id} of the restored streams"),
-Err(err) => format!(
-"warning:  the restored streams may have no backup yet: {}; run `morpheus backup create {forest}`",
-sanitize::line(&err.message)),
-});
+                Ok(id) => format!("note:     took backup {id} of the restored streams"),
+                Err(err) => format!(
+                    "warning:  the restored streams may have no backup yet: {}; run `morpheus backup create {forest}`",
+                    sanitize::line(&err.message)
+                ),
+            });
         }
         Ok(())
+    }
+
+    /// Names the recent safety backups of `restore`. An attempt that did not finish has reported none.
+    fn describe_safety_backups(&self, restore: &BackupRestore) -> Option<String> {
+        if !restore.overwrite {
+            return None;
+        }
+        let repository = BackupLocation::target(self.share(), &self.document.forest).ok()?.repository;
+        let trust = BackupTrust::of(&self.document);
+        let is_own = |id: &&BackupId| {
+            repository
+                .verified(id, &trust)
+                .is_ok_and(|found| found.manifest.backup.before_restore_of.as_ref() == Some(&restore.backup))
+        };
+        let ids: Vec<_> = repository
+            .ids()
+            .ok()?
+            .iter()
+            .take(MAX_CHECKED_MANIFESTS)
+            .filter(is_own)
+            .map(ToString::to_string)
+            .collect();
+        (!ids.is_empty())
+            .then(|| format!("streams that this backup replaces were saved in {}", ids.join(", ")))
     }
 
     /// Waits until the ports that a restore has closed are open, and until the nodes that respond are healthy.

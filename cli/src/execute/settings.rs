@@ -33,6 +33,10 @@ impl Executor<'_> {
         changes_accounts: bool,
         progress: &mut ProgressReporter,
     ) -> Result<(), CliError> {
+        // If only a host that is cut off had the revocation, the next move of the built-in share would undo it.
+        if revoked.is_some() && self.document.share.is_some() {
+            self.offer_document(&self.forest.record.members).await;
+        }
         let problem = wait_for_nodes(
             &self.forest,
             &self.document,

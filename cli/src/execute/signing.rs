@@ -129,12 +129,13 @@ impl Executor<'_> {
     /// Signs a `change` that records progress. It may run repeatedly.
     pub(super) fn sign(&mut self, change: impl Fn(&mut ForestDocument)) -> Result<(), CliError> {
         let signed = self.share().update_signed(&self.document.forest, |document| {
-// A command that has taken the lock over has appended its own record, which this one must not edit.
-if document.operations != self.document.operations {
-    let message = "stopped, because another command has taken the forest over; run `morpheus doctor FOREST`";
-    return Err(CliError::new(Reason::Busy, message));
-}
-change(document);
+            // A command that has taken the lock over has appended its own record, which this one must not edit.
+            if document.operations != self.document.operations {
+                let message =
+                    "stopped, because another command has taken the forest over; run `morpheus doctor FOREST`";
+                return Err(CliError::new(Reason::Busy, message));
+            }
+            change(document);
             if document.membership != self.document.membership {
                 members::write_spec(document, &self.forest.nodes.machines);
             }

@@ -6,7 +6,7 @@ use forest_core::id::{ForestId, NodeId};
 use forest_core::reason::Reason;
 use forest_core::registry::{Registry, SharedDocument as _};
 use forest_core::secret::Secret;
-use forest_core::signed_document::OperatorPublicKey;
+use forest_core::signed_document::{ForestDocument, OperatorPublicKey};
 use forest_core::spec::{ForestSpec, MachineProviderKind};
 use futures::FutureExt as _;
 use schemars::JsonSchema;
@@ -29,6 +29,7 @@ use super::{Machines as _, Provider, hetzner, ssh, unmanaged};
 use crate::config::{self, EngineBinarySelectionConfig, UploadGuard, locate_config, registry};
 use crate::environment::EnvironmentVariables;
 use crate::error::CliError;
+use crate::machines::ssh::share::DiscoveredForest;
 use crate::operation_lock::OperationLock;
 use crate::record::artifacts::is_safe_file_name;
 use crate::record::{ForestLifecycleStatus, ForestRecord, deployment};
@@ -655,16 +656,27 @@ pub(crate) async fn find_on_machines(spec: &ForestSpec, cx: &CliCommandContext<'
     if is_available && matches!(find_forest(id, cx), Ok(Some(_))) {
         return Ok(());
     }
-    let Some((document, copies)) = ssh::share::discover(spec, cx).await? else { return Ok(()) };
+    let Some(DiscoveredForest { document, copies, has_majority }) = ssh::share::discover(spec, cx).await?
+    else {
+        return Ok(());
+    };
     let share = match document.content().share {
-Some(_) => ssh::share::remember(id, cx)?,
-None => open_configured_registry(cx)?.ok_or_else(|| {
-let message = format!("forest {id} has an external share; run `morpheus init`, and describe that share under `registry`");
-CliError::new(Reason::ConfigInvalid, message)
-})?,
-};
-    // A forest that this machine knows is never replaced by another one, nor signed by an operator who has been removed.
-    match share.read_sealed_copy(id) {
+        Some(_) => ssh::share::remember(id, cx)?,
+        None => open_configured_registry(cx)?.ok_or_else(|| {
+            let message = format!(
+                "forest {id} has an external share; run `morpheus init`, and describe that share under `registry`"
+            );
+            CliError::new(Reason::ConfigInvalid, message)
+        })?,
+    };
+    // A known forest is replaced only by its successor on the same machines, after a recovery or a new plant.
+    let is_superseded = |known: &ForestDocument| {
+        let machines = &known.spec.machines;
+        has_majority
+            && known.instance != document.content().instance
+            && machines.iter().filter(|machine| spec.machines.contains(machine)).count() * 2 > machines.len()
+    };
+    match share.read_sealed_copy(id).filter(|known| !is_superseded(known.content())) {
         Some(_) => _ = share.import_signed(id, document.file())?,
         None => share.save_own_copy(&document)?,
     }

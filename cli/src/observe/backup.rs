@@ -30,8 +30,8 @@ use crate::sanitize;
 /// The name that selects the newest backup.
 pub(crate) const LATEST: &str = "latest";
 const MAX_IDENTITY_FILE_BYTES: usize = 64 << 10;
-/// Maximum number of manifests that `doctor` reads.
-const MAX_CHECKED_MANIFESTS: usize = 20;
+/// Maximum number of manifests that are read for a diagnosis.
+pub(crate) const MAX_CHECKED_MANIFESTS: usize = 20;
 
 /// The options of the commands that read the contents of a backup.
 #[derive(Debug, Args)]
@@ -87,10 +87,18 @@ impl OpenedBackup {
         let BackupLocation { repository, bucket, id, is_explicit } =
             BackupLocation::resolve(forest, from, cx)?;
         let trust = load_trust(&repository, content.signer.key.as_ref(), cx)?;
+        if trust.operators.is_empty() && !repository.ids()?.is_empty() {
+            // Without any key to trust, every backup would look forged.
+            load_identities(content.identity.as_deref(), cx)?;
+        }
         let mut ignored = Vec::new();
         let VerifiedBackup { manifest, author } = match id {
             Some(id) => require_backup(&repository, &id).and_then(|()| repository.verified(&id, &trust))?,
-            None => find_latest(&repository, &trust, &content.stream, &mut ignored)?,
+            None => {
+                let latest = find_latest(&repository, &trust, &content.stream, &mut ignored)?;
+                require_no_hidden_predecessor(&repository, &trust, &latest.manifest)?;
+                latest
+            }
         };
         let id = &manifest.backup.id;
         if author == BackupAuthor::Revoked && !content.accept_revoked {
@@ -281,6 +289,30 @@ fn find_latest(
             );
             CliError::new(Reason::BackupUnknown, message)
         })
+}
+
+/// Fails if `latest` has only the empty declared streams of a forest that was planted again.
+fn require_no_hidden_predecessor(
+    repository: &BackupRepository,
+    trust: &BackupTrust,
+    latest: &BackupManifest,
+) -> Result<(), CliError> {
+    let latest = &latest.backup;
+    if latest.messages > 0 {
+        return Ok(());
+    }
+    let mut backups = repository
+        .ids()?
+        .into_iter()
+        .filter_map(|id| Some(repository.verified(&id, trust).ok()?.manifest.backup));
+    match backups.find(|backup| backup.messages > 0 && backup.before_restore_of.is_none()) {
+        Some(earlier) if earlier.instance != latest.instance => Err(CliError::usage(format!(
+            "the latest backup {} has no messages, unlike backup {} of an earlier forest of this name; pass one of \
+             them with --from",
+            latest.id, earlier.id
+        ))),
+        _ => Ok(()),
+    }
 }
 
 fn has_stream(manifest: &BackupManifest, name: &str) -> bool {

@@ -9,6 +9,7 @@
 //! `Deserialize` reads only what morpheus has stored, and ignores unknown keys so that an older agent can follow a newer
 //! spec. Doc comments of keys are shown to operators, in the JSON schema and on the reference page.
 
+mod account_name;
 mod accounts;
 mod backup;
 mod clients;
@@ -20,6 +21,11 @@ mod machines;
 mod networks;
 mod server;
 mod streams;
+/// Error returned for a name or a keyword that a spec does not allow. It says what is expected.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct InvalidSpecValue(pub(crate) &'static str);
+
 #[cfg(test)]
 mod tests;
 mod users;
@@ -33,10 +39,10 @@ use std::str::FromStr;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::account::AccountName;
 use crate::id::ForestId;
 use crate::jetstream_config::JetStreamSection;
 use crate::signed_document::OperatorPublicKey;
+use crate::spec::account_name::AccountName;
 use crate::suggest::closest_match;
 use crate::yaml::{ConfigField, ConfigFile, ConfigKey, ConfigProblem, KeyCheckedYamlMapping, raw};
 

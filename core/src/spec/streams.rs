@@ -18,6 +18,7 @@ use super::fields::FieldKind::{
 use super::fields::Mutability::{FixedPresence, OnlyOn};
 use super::fields::{Field, FieldKind, FieldValues, named_sections_schema, section_schema, to_schema};
 use super::{named_sections, optional};
+use crate::spec::InvalidSpecValue;
 use crate::yaml::{ConfigProblem, KeyCheckedYamlMapping};
 
 /// The prefixes of the streams that the servers and the agents create for themselves.
@@ -417,35 +418,37 @@ pub(super) struct ConsumerName(String);
 pub struct BucketName(String);
 
 impl FromStr for ConsumerName {
-    type Err = &'static str;
+    type Err = InvalidSpecValue;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let is_forbidden = |c: char| c.is_whitespace() || c.is_control() || ".*>/\\".contains(c);
         let is_valid = (1..=MAX_NAME_LEN).contains(&text.len()) && !text.contains(is_forbidden);
-        is_valid.then(|| Self(text.to_owned())).ok_or("a name must have no spaces and none of . * > / \\")
+        is_valid
+            .then(|| Self(text.to_owned()))
+            .ok_or(InvalidSpecValue("a name must have no spaces and none of . * > / \\"))
     }
 }
 
 impl FromStr for StreamName {
-    type Err = &'static str;
+    type Err = InvalidSpecValue;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         if RESERVED_STREAM_PREFIXES.iter().any(|prefix| text.starts_with(prefix)) {
-            return Err("the servers or the agents manage the streams with this prefix");
+            return Err(InvalidSpecValue("the servers or the agents manage the streams with this prefix"));
         }
         text.parse().map(|ConsumerName(name)| Self(name))
     }
 }
 
 impl FromStr for BucketName {
-    type Err = &'static str;
+    type Err = InvalidSpecValue;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
         let is_valid = (1..=MAX_NAME_LEN).contains(&text.len()) && text.bytes().all(is_allowed);
         is_valid
             .then(|| Self(text.to_owned()))
-            .ok_or("a bucket name must consist of letters, digits, - and _")
+            .ok_or(InvalidSpecValue("a bucket name must consist of letters, digits, - and _"))
     }
 }
 

@@ -63,7 +63,7 @@ fn spec_error_has_a_line_a_column_and_a_suggestion() {
         ),
         (
             "streams: { A: { consumers: { c: { max_deliver: 1, backoff: [1s, 2s] } } } }",
-            ":2:61: streams.A.consumers.c.backoff: has more",
+            ":2:60: streams.A.consumers.c.backoff: has more",
         ),
         (
             "streams: { A: { retention: workqueue, consumers: { c: {}, d: {} } } }",

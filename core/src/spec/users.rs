@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use super::server::{parse_secret_reference, secret_name};
 use super::{BucketName, flag, is_default, list, optional, parse_variant};
 use crate::cluster_record::{InboxPrefix, NatsSubject, NatsUserName, PublicNkey};
+use crate::spec::InvalidSpecValue;
 use crate::yaml::{ConfigField, ConfigProblem, KeyCheckedYamlMapping};
 
 pub use permissions::{BucketAccess, ConsumerGrant, SubjectPermissions, SubjectRules, SubscriptionSubject};
@@ -87,10 +88,11 @@ impl fmt::Display for UserProtocol {
 }
 
 impl FromStr for UserProtocol {
-    type Err = &'static str;
+    type Err = InvalidSpecValue;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        serde_json::from_value(text.into()).map_err(|_| "expected nats, websocket, mqtt or leafnodes")
+        serde_json::from_value(text.into())
+            .map_err(|_| InvalidSpecValue("expected nats, websocket, mqtt or leafnodes"))
     }
 }
 
@@ -194,7 +196,7 @@ fn parse_key(field: &ConfigField<'_>) -> Result<PublicNkey, ConfigProblem> {
 
 fn parse_buckets(field: &ConfigField<'_>) -> Result<BTreeMap<String, BucketAccess>, ConfigProblem> {
     let parse_grant = |(name, access): (&str, ConfigField<'_>)| {
-        name.parse::<BucketName>().map_err(|remedy| access.problem("has an invalid name", remedy))?;
+        name.parse::<BucketName>().map_err(|remedy| access.problem("has an invalid name", remedy.0))?;
         Ok((name.to_owned(), access.parse("")?))
     };
     field.pairs()?.into_iter().map(parse_grant).collect()

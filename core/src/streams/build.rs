@@ -387,7 +387,13 @@ pub(super) fn stream_settings(name: &str, stream: &StreamDetail) -> StreamSettin
         placement_cluster: Some(placement.cluster).filter(|cluster| !cluster.is_empty()),
         placement_tags: placement.tags,
         mirror: config.mirror.as_ref().map(|origin| qualify_beside(name, &origin.name)),
-        has_external_mirror: config.mirror.as_ref().is_some_and(|origin| origin.external.is_some()),
+        external_origins: config
+            .sources
+            .iter()
+            .chain(&config.mirror)
+            .filter(|origin| origin.external.is_some())
+            .map(|origin| origin.name.clone())
+            .collect(),
         sources: config.sources.iter().map(|origin| qualify_beside(name, &origin.name)).collect(),
         required_api_level: config.metadata.required_api_level(),
         restoring: config.metadata.get(RESTORING_KEY).is_some(),

@@ -225,9 +225,9 @@ pub struct StreamSettings {
     pub placement_tags: Vec<String>,
     /// The stream that this one mirrors, if any.
     pub mirror: Option<String>,
-    /// Whether the mirrored stream is in another account or domain.
-    #[serde(skip)]
-    pub has_external_mirror: bool,
+    /// The unqualified names of the mirrored or sourced streams that are in another account or domain.
+    #[serde(default)]
+    pub external_origins: Vec<String>,
     /// The streams from which this one sources messages.
     pub sources: Vec<String>,
     /// The JetStream API level that a server needs to load the stream.

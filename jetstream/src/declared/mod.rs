@@ -259,13 +259,13 @@ impl DeclaredStreams {
         for current in plan.steps.iter().map(phase).collect::<BTreeSet<_>>() {
             let steps = stream::iter(plan.steps.iter().filter(|step| phase(step) == current));
             let results = steps.map(|step| self.run_step(step)).buffer_unordered(MAX_CONCURRENT_STREAMS);
-            failures.extend(results.map(Result::err).collect::<Vec<_>>().await);
+            failures.extend(results.map(|result| Some(result.err()?.message)).collect::<Vec<_>>().await);
         }
         failures.into_iter().flatten().collect()
     }
 
-    async fn run_step(&self, step: &StreamStep) -> Result<(), String> {
-        let describe = |key: &str, err: NatsServerRequestError| format!("{key} ({})", err.cause);
+    async fn run_step(&self, step: &StreamStep) -> Result<(), Fault> {
+        let describe = |key: &str, err: NatsServerRequestError| failure(format!("{key} ({})", err.cause));
         let (nats, name) = self.nats.resolve(&step.stream).await.map_err(|err| describe(&step.key, err))?;
         let change_stream = async {
             let result = match step.action {

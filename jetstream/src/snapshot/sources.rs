@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::time::Duration;
 
+use forest_core::account::qualify_beside;
 use forest_core::nats_monitor::{StreamInfo, StreamOrigin, SubjectTransform};
 use forest_core::wait::Poller;
 use futures::future::join_all;
@@ -86,7 +87,7 @@ pub(super) async fn read_source_progress(
 
 /// Returns the present last sequence of `origin` once `stream` has read up to it, or `None` if it does not in time.
 async fn wait_until_caught_up(nats: &NatsClient, stream: &str, origin: &str) -> Option<u64> {
-    let last_seq = nats.stream_info(origin).await.ok()?.state.last_seq;
+    let last_seq = nats.stream_info(&qualify_beside(stream, origin)).await.ok()?.state.last_seq;
     let poller = Poller::new(CATCH_UP_TIMEOUT, POLL_INTERVAL);
     while poller.pause().await {
         // The lag is as old as the last contact with the origin, which must therefore be later than `last_seq`.

@@ -16,7 +16,8 @@ const FORBIDDEN_DEPENDENCIES: [(&str, &[&str]); 5] = [
 ];
 
 /// The modules of forest-core that its feature `async` enables.
-const ASYNC_CORE_MODULES: [&str; 3] = ["core/src/data_guard.rs", "core/src/http.rs", "core/src/wait.rs"];
+const ASYNC_CORE_MODULES: [&str; 4] =
+    ["core/src/backup/s3.rs", "core/src/data_guard.rs", "core/src/http.rs", "core/src/wait.rs"];
 
 /// The one module that may lock a file.
 const FLOCK_MODULE: &str = "core/src/registry/flock.rs";

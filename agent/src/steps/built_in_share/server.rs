@@ -25,7 +25,7 @@ use crate::steps::{RegistryCache, deliver_document};
 /// Maximum wait for the disk. The caller has given up by then.
 const DISK_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum size in bytes of a request from anyone but a member.
-const MAX_STRANGER_LINE_BYTES: u64 = 1024;
+const MAX_NON_MEMBER_LINE_BYTES: u64 = 1024;
 
 /// What the owner of a key may request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -79,9 +79,9 @@ impl BuiltInShare {
                 .map_or(CallerRights::Nothing, |document| CallerRights::of(&spki, document.content()))
         };
         let mut stream = BufReader::new(stream);
-        let mut max_bytes = MAX_STRANGER_LINE_BYTES;
+        let mut max_bytes = MAX_NON_MEMBER_LINE_BYTES;
         while !stream.fill_buf().await?.is_empty() {
-            if max_bytes == MAX_STRANGER_LINE_BYTES {
+            if max_bytes == MAX_NON_MEMBER_LINE_BYTES {
                 let share = self.clone();
                 let rights = rights.clone();
                 if worker.run("reading the members", DISK_TIMEOUT, move || rights(&share)).await?

@@ -89,8 +89,8 @@ fn parse_bucket_grant(text: &str) -> Result<(String, BucketAccess), CliError> {
     let (name, access) =
         text.split_once('=').ok_or_else(|| CliError::usage("expected NAME=read or NAME=write"))?;
     Ok((
-        name.parse::<BucketName>().map_err(CliError::usage)?.to_string(),
-        access.parse().map_err(CliError::usage)?,
+        name.parse::<BucketName>().map_err(|err| CliError::usage(err.to_string()))?.to_string(),
+        access.parse::<BucketAccess>().map_err(|err| CliError::usage(err.to_string()))?,
     ))
 }
 

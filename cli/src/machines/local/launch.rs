@@ -14,9 +14,15 @@ use crate::environment::EnvironmentVariables;
 use crate::error::CliError;
 
 /// Environment variables that the agent must not inherit, because they would point it to a service manager or another
-/// configuration.
-const EXCLUDED_ENV_VARS: [&str; 4] =
-    ["JOURNAL_STREAM", "NOTIFY_SOCKET", "WATCHDOG_USEC", "FOREST_AGENT_CONFIG"];
+/// configuration, or give it the operator's access to a bucket.
+const EXCLUDED_ENV_VARS: [&str; 6] = [
+    "JOURNAL_STREAM",
+    "NOTIFY_SOCKET",
+    "WATCHDOG_USEC",
+    "FOREST_AGENT_CONFIG",
+    "AWS_SECRET_ACCESS_KEY",
+    "AWS_SESSION_TOKEN",
+];
 
 /// Name of the internal subcommand that detaches and executes the remaining arguments.
 const DETACH_SUBCOMMAND: &str = "detach";

@@ -185,6 +185,23 @@ impl SshProvider {
         connection.call(AGENT_PATH, ShowKey).await
     }
 
+    /// Fails if `machine` runs another node than `node`, which suggests that this machine's inventory is outdated.
+    pub(super) async fn require_no_other_node(
+        &self,
+        node: &NodeId,
+        machine: &SshMachine,
+    ) -> Result<(), CliError> {
+        let Ok(connection) = self.ssh.connect_to_machine(node, machine).await else { return Ok(()) };
+        if connection.run_script(FIND_INSTALLATION_SCRIPT, &[node.as_str()], b"").await?.trim() != "other" {
+            return Ok(());
+        }
+        let message = format!(
+            "the machine of {node} now runs another node, so this device has an outdated copy of the forest; nothing was \
+             removed; pass the spec file in place of the forest's name, or --force to skip that machine"
+        );
+        Err(CliError::new(Reason::DocumentOutdated, message))
+    }
+
     /// Uninstalls a node from its machine. With `delete_data`, also deletes its data.
     pub(super) async fn uninstall(
         &self,

@@ -158,6 +158,10 @@ impl Machines for SshProvider {
             }
             inventory => inventory?.machines,
         };
+        if !options.force && self.registry_client.outage().is_some() {
+            let checks = machines.iter().map(|(node, machine)| self.require_no_other_node(node, machine));
+            join_all(checks).await.into_iter().collect::<Result<(), _>>()?;
+        }
         let entries = registry.entries(&record.id);
         let hosts = self.locate_machines(registry, record, &machines).await;
         let untracked = entries.iter().filter_map(|entry| {

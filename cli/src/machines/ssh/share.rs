@@ -104,6 +104,14 @@ pub(crate) fn remember(forest: &ForestId, cx: &CliCommandContext<'_>) -> Result<
     Ok(own_copies(forest, cx))
 }
 
+/// The newest state of a forest on the machines of its spec.
+pub(crate) struct DiscoveredForest {
+    pub(crate) document: TrustedDocument,
+    pub(crate) copies: ShareCopies,
+    /// Whether most machines follow this instance of the forest, so that no other can be the current one.
+    pub(crate) has_majority: bool,
+}
+
 /// Asks the machines of `spec` for its forest. Returns `None` if none of them has it.
 ///
 /// The signer must be this machine's key, or one that the spec lists. If the spec lists none, it may be any key that most
@@ -114,7 +122,7 @@ pub(crate) fn remember(forest: &ForestId, cx: &CliCommandContext<'_>) -> Result<
 pub(crate) async fn discover(
     spec: &ForestSpec,
     cx: &CliCommandContext<'_>,
-) -> Result<Option<(TrustedDocument, ShareCopies)>, CliError> {
+) -> Result<Option<DiscoveredForest>, CliError> {
     let forest = &spec.name;
     let ssh = cx.ssh.client(cx.env)?;
     let ask = async |machine: &String| {
@@ -153,7 +161,8 @@ pub(crate) async fn discover(
         if let Some(newest) =
             found.iter().filter(is_trusted).max_by_key(|(document, _)| document.content().counter)
         {
-            return Ok(Some(newest.clone()));
+            let (document, copies) = newest.clone();
+            return Ok(Some(DiscoveredForest { document, copies, has_majority: is_majority(found.len()) }));
         }
     }
     if found.is_empty() {

@@ -231,7 +231,7 @@ impl SshProvider {
             let in_use: String =
                 in_use.into_iter().map(|spec| format!("; {} is already a node", spec.destination)).collect();
             let message = format!(
-                "{} needed but only {} available; list machines as user@host on the command line or under \
+                "{} needed but only {} available; list machines as user@host with --machine or under \
                  `machines` in the configuration{in_use}",
                 pluralize(count, "machine"),
                 available.len()

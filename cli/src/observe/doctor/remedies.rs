@@ -80,7 +80,12 @@ pub(crate) fn fit_to_repair(
     let emptied = drift.without_store.iter().filter(|_| lost_quorum.is_none());
     let started = node_names(drift.stopped.iter().chain(emptied));
     for finding in findings.iter_mut().filter(|finding| finding.suggests_repair()) {
-        if finding.has_reason(Reason::OperationInterrupted) || finding.has_reason(Reason::ConsumerAhead) {
+        let moves_share = lost_quorum.is_none()
+            && (finding.has_reason(Reason::ShareHostUnreachable) || finding.has_reason(Reason::ShareMoving));
+        if moves_share
+            || finding.has_reason(Reason::OperationInterrupted)
+            || finding.has_reason(Reason::ConsumerAhead)
+        {
             continue;
         }
         if started.is_empty() && lost_quorum.is_some() {

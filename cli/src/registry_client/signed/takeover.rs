@@ -73,6 +73,11 @@ impl RegistryClient {
     pub(crate) fn publish_new_instance(&self, document: &ForestDocument) -> Result<ForestDocument, CliError> {
         let forest = &document.forest;
         let signed = sign(document, &self.require_key(forest)?)?;
+        // Only an operator can move a built-in share, so the recovery must not depend on its host.
+        if self.is_built_in() && self.outage().is_some() {
+            self.save_own_copy(&signed)?;
+            return Ok(signed.content().clone());
+        }
         // The update replaces the last good copy itself. A damaged copy can still show the key of an open forest.
         let published = self.publish(forest, None, &mut |_| Ok(signed.clone()))?;
         let damaged = format!("{}.corrupt-", signed_document::document_paths(forest).file);

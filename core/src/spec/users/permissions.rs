@@ -13,8 +13,8 @@ use serde::{Deserialize, Serialize};
 
 use super::UserSpec;
 use crate::cluster_record::{InboxPrefix, NatsSubject};
-use crate::spec::StreamKind;
 use crate::spec::streams::ConsumerName;
+use crate::spec::{InvalidSpecValue, StreamKind};
 use crate::subjects::{subject_covers, subjects_overlap};
 use crate::yaml::{ConfigField, ConfigProblem};
 
@@ -138,11 +138,12 @@ pub struct ConsumerGrant {
 }
 
 impl FromStr for ConsumerGrant {
-    type Err = &'static str;
+    type Err = InvalidSpecValue;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let (stream, consumer) =
-            text.split_once('/').ok_or("expected STREAM/CONSUMER, such as ORDERS/billing")?;
+        let (stream, consumer) = text
+            .split_once('/')
+            .ok_or(InvalidSpecValue("expected STREAM/CONSUMER, such as ORDERS/billing"))?;
         let parse_name = |name: &str| name.parse::<ConsumerName>().map(|name| name.to_string());
         Ok(Self { stream: parse_name(stream)?, consumer: parse_name(consumer)? })
     }
@@ -155,7 +156,7 @@ impl Display for ConsumerGrant {
 }
 
 impl TryFrom<String> for ConsumerGrant {
-    type Error = &'static str;
+    type Error = InvalidSpecValue;
 
     fn try_from(text: String) -> Result<Self, Self::Error> {
         text.parse()
@@ -179,13 +180,13 @@ pub enum BucketAccess {
 }
 
 impl FromStr for BucketAccess {
-    type Err = &'static str;
+    type Err = InvalidSpecValue;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         match text {
             "read" => Ok(Self::Read),
             "write" => Ok(Self::Write),
-            _ => Err("expected read or write"),
+            _ => Err(InvalidSpecValue("expected read or write")),
         }
     }
 }

@@ -182,7 +182,7 @@ fn position_problem(stream: &InventoryStream, consumer: &InventoryConsumer) -> O
 /// A mirror reads its origin like a consumer, and reports no lag while it waits for the origin to catch up.
 fn mirror_problem(inventory: &StreamInventory, stream: &InventoryStream) -> Option<ProblemSighting> {
     let origin =
-        stream.settings.as_ref().filter(|settings| !settings.has_external_mirror)?.mirror.as_ref()?;
+        stream.settings.as_ref().filter(|settings| settings.external_origins.is_empty())?.mirror.as_ref()?;
     let origin = inventory.working_origin(origin)?;
     let own = stream.contents.filter(|contents| contents.messages > 0)?.last_seq;
     let end = origin.contents?.last_seq;

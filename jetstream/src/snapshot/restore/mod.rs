@@ -7,6 +7,7 @@
 //!
 //! A stream that fails is deleted, and the finished ones stay. Running the same restore again resumes it.
 
+mod account_limits;
 pub(super) mod adjustments;
 mod confirm;
 pub(super) mod marker;
@@ -21,6 +22,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use forest_core::account::account_of;
 use forest_core::fault::Fault;
 use forest_core::nats_monitor::Varz;
 use forest_core::reason::Reason;
@@ -108,11 +110,22 @@ pub async fn prepare_restore(
         common_tags: varz.tags.into_iter().filter(|tag| !tag.starts_with(NODE_TAG_PREFIX)).collect(),
     };
     let limits = varz.jetstream.limits;
+    let mut accounts = BTreeMap::new();
+    for account in
+        nats.accounts().filter(|account| records.iter().any(|record| account_of(&record.name) == *account))
+    {
+        let read = async {
+            nats.in_account(account).await?.jetstream_request("INFO", &serde_json::Value::Null).await
+        };
+        let mut info = read.await.map_err(|err| refusal(err.to_string()))?;
+        let limits = serde_json::from_value(info["limits"].take()).map_err(|err| refusal(err.to_string()))?;
+        accounts.insert(account.to_owned(), limits);
+    }
     let destination = RestoreDestination {
         target,
         version,
         limits,
-        accounts: nats.accounts().map(str::to_owned).collect(),
+        accounts,
         inventory: Arc::unwrap_or_clone(inventory),
         existing,
         is_resumed,

@@ -13,6 +13,7 @@ use forest_core::subjects::subjects_overlap;
 use forest_core::version::NatsVersion;
 use jiff::{SignedDuration, Timestamp};
 
+use super::account_limits::AccountLimits;
 use super::adjustments::{RestoreAdjustment, RestoreTarget, final_config, plan_restores};
 use super::marker::{is_being_restored, mark_restored, restored_from};
 use super::replicate::with_replica_count;
@@ -30,7 +31,8 @@ pub(crate) struct RestoreDestination {
     pub target: RestoreTarget,
     pub version: NatsVersion,
     pub limits: JetStreamServerLimits,
-    pub accounts: BTreeSet<String>,
+    /// The accounts of the backup that the forest has.
+    pub accounts: BTreeMap<String, AccountLimits>,
     pub inventory: StreamInventory,
     /// The configuration of each stream that has the name of one in the backup. It is empty if the stream is unavailable.
     pub existing: BTreeMap<String, StreamConfig>,
@@ -124,6 +126,7 @@ pub(crate) fn plan_backup_restore(
         plan.streams.push(planned);
         steps.push(step);
     }
+    plan.blockers.extend(planner.check_account_limits(&steps));
     (plan, steps)
 }
 
@@ -198,10 +201,40 @@ impl BackupRestorePlanner<'_> {
             .collect()
     }
 
-    fn readers_of(&self, record: &StreamBackupRecord) -> Vec<&str> {
+    fn local_readers_of(&self, record: &StreamBackupRecord) -> Vec<&str> {
         self.other_streams(record, |other| {
             other.sources.iter().chain(&other.mirror).any(|origin| *origin == record.name)
         })
+    }
+
+    /// Returns the streams of all accounts that copy `record`. An external origin names no account, so any stream of
+    /// that name may be it, except for one that is itself such a copy.
+    fn readers_of(&self, record: &StreamBackupRecord) -> Vec<&str> {
+        let name = unqualified(&record.name);
+        let is_copy =
+            record.config.sources.iter().chain(&record.config.mirror).any(|origin| origin.name == name);
+        let external = self.destination.inventory.streams.iter().filter(|other| {
+            let mut origins = other.settings.iter().flat_map(|settings| &settings.external_origins);
+            !is_copy
+                && account_of(&other.name) != account_of(&record.name)
+                && origins.any(|origin| origin == name)
+        });
+        self.local_readers_of(record).into_iter().chain(external.map(|other| other.name.as_str())).collect()
+    }
+
+    fn check_account_limits(&self, steps: &[StreamRestoreStep]) -> Vec<String> {
+        let mut blockers = Vec::new();
+        for (account, limits) in &self.destination.accounts {
+            let mut restored: Vec<_> = steps.iter().map(|step| &step.restored).collect();
+            restored.retain(|stream| account_of(&stream.name) == account && self.is_written(&stream.name));
+            let mut kept: Vec<_> = self.destination.inventory.streams.iter().collect();
+            kept.retain(|stream| account_of(&stream.name) == account && !self.is_written(&stream.name));
+            for violation in limits.find_violations(&restored, &kept) {
+                blockers
+                    .push(format!("in the account {account}, {violation}; change its limits in the spec"));
+            }
+        }
+        blockers
     }
 
     /// A cluster does not check this on a restore, and both streams would store and acknowledge the same messages.
@@ -217,7 +250,7 @@ impl BackupRestorePlanner<'_> {
 
     fn streams_in_the_way(&self, record: &StreamBackupRecord) -> Vec<String> {
         let names = self
-            .readers_of(record)
+            .local_readers_of(record)
             .into_iter()
             .chain(self.overlapping_with(record))
             .chain([record.name.as_str()]);
@@ -230,7 +263,7 @@ impl BackupRestorePlanner<'_> {
     /// Returns sentences without their subject, which is the stream.
     fn find_blockers(&self, record: &StreamBackupRecord) -> Vec<String> {
         let account = account_of(&record.name);
-        if !self.destination.accounts.contains(account) {
+        if !self.destination.accounts.contains_key(account) {
             return vec![format!(
                 "belongs to the account {account}, which the forest lacks; add it to the spec, or select other streams with --stream"
             )];

@@ -73,6 +73,34 @@ fn replaced_stream_is_in_a_safety_backup_that_is_never_the_latest() {
 
 #[test]
 #[ignore = "slow: make test-slow"]
+fn replanted_forest_restores_neither_its_own_empty_backup_nor_beyond_its_limits() {
+    let spec = "name: grove\nstreams: { orders: { subjects: [orders.>] } }";
+    let (cli, client) = plant(spec);
+    client.publish_numbered("orders.new", 1);
+    add_message(&client, "invoices", 1, "first");
+    cli.run_ok(&["backup", "create", "grove"]);
+    let id = listed_backups(&cli)[0]["id"].as_str().unwrap().to_owned();
+    cli.run_ok(&["teardown", "grove"]);
+
+    cli.apply_expecting(
+        "applied",
+        &format!("{spec}\nlimits: {{ max_streams: 1 }}\nbackup: {{ every: 1h }}"),
+        &[],
+    );
+    let backups = wait_for_value("the schedule has begun", || listed_backups(&cli), |all| all.len() == 2);
+    assert_eq!(backups[0]["streams"], 1, "the first backup should wait for the declared stream");
+    assert!(assert_failure(cli.run(&OVERWRITE), "usage").contains(&id));
+    let restore = ["backup", "restore", "grove", "--from", &id, "--overwrite"];
+    assert!(assert_failure(cli.run(&restore), "restore_refused").contains("max_streams"));
+
+    cli.run_ok(&[&restore[..], &["--stream", "orders"]].concat());
+    let client = BlockingJetStreamTestClient::connect(&cli.addresses("grove", 4222));
+    client.publish_numbered("orders.new", 1);
+    assert_eq!(stored_message_count(&client, "orders"), 2);
+}
+
+#[test]
+#[ignore = "slow: make test-slow"]
 fn retention_and_delete_keep_the_backup_of_an_interrupted_restore() {
     let (cli, client) = plant("name: grove\nbackup: { every: 5s, keep: 2 }");
     add_large_messages(&client, "orders", 1, 10);
@@ -98,6 +126,10 @@ fn retention_and_delete_keep_the_backup_of_an_interrupted_restore() {
         },
     );
     assert_failure(cli.run(&["backup", "delete", "grove", &id]), "backup_running");
+
+    let spec = cli.state.path().join("declared.yaml");
+    fs::write(&spec, "name: grove\nstreams: { orders: {} }").unwrap();
+    assert_failure(cli.run(&["apply", "-f", spec.to_str().unwrap()]), "operation_interrupted");
 
     cli.run_ok(&["repair", "grove"]);
     assert_eq!(stored_message_count(&client, "orders"), 10);

@@ -264,6 +264,24 @@ fn moves_from_two_devices_at_once_end_with_one_share() {
 
 #[test]
 #[ignore = "slow: make test-slow"]
+fn operator_key_is_recovered_without_the_host_and_another_device_finds_the_new_instance() {
+    let forest = PlantedForest::new(3);
+    let machines = &forest.machines;
+    write_spec(machines);
+    run_command(&mut second_device_command(machines, "status grove.yaml")).assert_exit_code(0);
+    silence(machines, 1);
+
+    let recovery = run_morpheus(machines, "operator recover grove --yes --json").json();
+    assert_eq!(recovery["error"]["reason"], "agent_unreachable", "{recovery:#}");
+    run_plant(machines, "replace grove grove-node-1 --machine ops@m4 --yes").assert_exit_code(0);
+
+    let listed = run_command(&mut second_device_command(machines, "operator list grove.yaml --json")).json();
+    assert_eq!(listed, run_morpheus(machines, "operator list grove --json").assert_exit_code(0).json());
+    forest.assert_works(&[2, 3, 4]);
+}
+
+#[test]
+#[ignore = "slow: make test-slow"]
 fn reinstalled_host_rejoins_its_peers_without_a_second_bootstrap() {
     let mut forest = PlantedForest::new(3);
     forest.machines.reinstall(1);
@@ -354,7 +372,10 @@ fn forest_with_an_external_share_is_also_readable_without_it() {
     let client = connect_to_node(&machines, 1);
     add_message(&client, "kept", 1, "before");
 
-    fs::rename(machines.path("share"), machines.path("unmounted")).unwrap();
+    // The agent would create a missing directory again.
+    wait_until("a file has replaced the share", || {
+        fs::remove_dir_all(machines.path("share")).and_then(|()| fs::write(machines.path("share"), "")).ok()
+    });
 
     assert_readable_without_share(&machines, "grove-node-1");
     client.publish_numbered("kept.new", 1);

@@ -37,7 +37,7 @@ fn origins_are_restored_before_their_mirrors_and_sourcing_streams_even_with_cycl
         ("e", json!({"sources": [{"name": "d"}]})),
     ]);
     let names: Vec<_> = plans.iter().map(|plan| plan.name.as_str()).collect();
-    assert_eq!(names, ["c", "b", "a", "e", "d"]);
+    assert_eq!(names, ["c", "e", "b", "d", "a"]);
 }
 
 #[test]

@@ -40,7 +40,7 @@ fn forest(live: &[StreamBackupRecord]) -> RestoreDestination {
     let assigned =
         AssignedStreams::Listed(live.iter().map(|stream| (stream.name.clone(), Vec::new())).collect());
     RestoreDestination {
-        accounts: ["default".to_owned()].into(),
+        accounts: [("default".to_owned(), AccountLimits::default())].into(),
         is_resumed: false,
         limits: JetStreamServerLimits::default(),
         target: RestoreTarget {
@@ -105,6 +105,31 @@ fn origin_is_replaced_only_together_with_its_readers_which_are_deleted_first() {
     assert_eq!(steps[0].delete_first, ["A", "B"]);
     assert_eq!(steps[1].delete_first, [""; 0]);
     assert_eq!(steps[1].restored.config.sources[0].opt_start_seq, Some(4));
+}
+
+#[test]
+fn origin_of_a_stream_in_another_account_is_not_replaced_alone() {
+    let reader = record("A", &json!({"mirror": {"name": "B", "external": {"api": "hub"}}}));
+    let mut destination = forest(&[reader, plain("B")]);
+    destination.inventory.streams[0].name = "Audit/A".to_owned();
+    assert_blocked(&[plain("B")], &destination, true, "is an origin of Audit/A");
+}
+
+#[test]
+fn limits_of_the_account_count_the_kept_streams_but_not_the_replaced_ones() {
+    let with_limits = |limits: Value| RestoreDestination {
+        accounts: [("default".to_owned(), from_value(limits).unwrap())].into(),
+        ..forest(&[plain("A"), plain("B")])
+    };
+    for (limits, key) in [
+        (json!({"max_storage": 799}), "max_file"),
+        (json!({"max_streams": 1}), "max_streams"),
+        (json!({"max_bytes_required": true}), "max_bytes_required"),
+    ] {
+        assert_blocked(&[plain("A")], &with_limits(limits), true, key);
+    }
+    let sufficient = with_limits(json!({"max_storage": 800, "max_streams": 2, "max_consumers": -1}));
+    assert_eq!(plan_backup_restore(&[plain("A")], &sufficient, true).0.blockers, [""; 0]);
 }
 
 #[test]

@@ -234,16 +234,17 @@ pub(crate) async fn check_setup(
         checks.record("config", "engine.binary", supported.map(|()| binary.display().to_string()));
     }
     let has_api_token = || {
-        locate_config(config_path, env)
-            .path
-            .is_some_and(|path| !matches!(config::load_api_token(&path, env), Ok(None)))
+        env.get("HCLOUD_TOKEN").or(env.get("HETZNER_API_TOKEN")).is_some()
+            || config.is_some()
+                && locate_config(config_path, env)
+                    .path
+                    .is_some_and(|path| !matches!(config::load_api_token(&path, env), Ok(None)))
     };
-    match config.map(|config| config.provider) {
-        Some(Some(MachineProviderKind::Hetzner)) => {
-            hetzner::check::check_setup(&mut checks, is_selected, fix).await;
-        }
-        Some(None) if has_api_token() => hetzner::check::check_setup(&mut checks, is_selected, fix).await,
-        _ => ssh::check::check_setup(&mut checks, is_selected, cx).await,
+    let provider = config.as_ref().and_then(|config| config.provider);
+    if provider.map_or_else(has_api_token, |provider| provider == MachineProviderKind::Hetzner) {
+        hetzner::check::check_setup(&mut checks, is_selected, fix).await;
+    } else {
+        ssh::check::check_setup(&mut checks, is_selected, cx).await;
     }
     if is_selected(SetupCheckArea::Storage) {
         ssh::check::check_built_in_shares(&mut checks, cx);

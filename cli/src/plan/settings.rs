@@ -117,7 +117,8 @@ impl Planner<'_> {
 
     /// Describes the changed passwords, and notes what is probably a mistake in a new or changed user.
     fn describe_users(&mut self) {
-        let (before, after) = (&self.observed.document, &self.target.document);
+        let before = &self.observed.document;
+        let after = &self.target.document;
         let earlier_users = before.spec.users();
         for (name, (account, user)) in after.spec.users() {
             let key = account_key(account, &format!("users.{name}"));

@@ -25,7 +25,8 @@ impl BackupStorage for WebDavBackupStorage {
     }
 
     fn open(&self, path: &str) -> io::Result<Box<dyn Read + Send>> {
-        let (backend, path) = (Arc::clone(&self.0), path.to_owned());
+        let backend = Arc::clone(&self.0);
+        let path = path.to_owned();
         let fetch_range = move |offset| {
             let fetch = || backend.read_range(&path, offset, RANGE_BYTES);
             let is_transient = |err: &RegistryBackendError| err.kind == RegistryBackendErrorKind::Ambiguous;

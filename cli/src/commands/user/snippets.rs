@@ -75,7 +75,8 @@ fn path_literal(path: &Path) -> String {
 
 impl SnippetInputs<'_> {
     fn python(self) -> String {
-        let (servers, inbox) = (literal(self.servers), literal(self.inbox_prefix));
+        let servers = literal(self.servers);
+        let inbox = literal(self.inbox_prefix);
         let ca = self.ca_file.map(|path| format!("cafile={}", path_literal(path))).unwrap_or_default();
         let (imports, login) = match self.login {
             SnippetLogin::SeedFile(path) => {
@@ -105,7 +106,8 @@ async def connect():
     }
 
     fn javascript(self) -> String {
-        let (servers, inbox) = (literal(self.servers), literal(self.inbox_prefix));
+        let servers = literal(self.servers);
+        let inbox = literal(self.inbox_prefix);
         let ca = self.ca_file.map(|path| format!(" caFile: {} ", path_literal(path))).unwrap_or_default();
         let (imports, login) = match self.login {
             SnippetLogin::SeedFile(path) => (
@@ -134,7 +136,8 @@ const connect = () => nats.connect({{
     }
 
     fn go(self) -> String {
-        let (servers, inbox) = (literal(self.servers), literal(self.inbox_prefix));
+        let servers = literal(self.servers);
+        let inbox = literal(self.inbox_prefix);
         let ca =
             self.ca_file.map(|path| format!(" nats.RootCAs({}),", path_literal(path))).unwrap_or_default();
         let login = match self.login {
@@ -159,7 +162,8 @@ const connect = () => nats.connect({{
     }
 
     fn rust(self) -> String {
-        let (servers, inbox) = (literal(self.servers), literal(self.inbox_prefix));
+        let servers = literal(self.servers);
+        let inbox = literal(self.inbox_prefix);
         let ca = self
             .ca_file
             .map(|path| format!("\n        .add_root_certificates({}.into())", path_literal(path)));

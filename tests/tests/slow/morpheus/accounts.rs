@@ -72,7 +72,8 @@ fn account_is_added_only_to_all_servers_and_its_service_import_works_at_once() {
         "time",
         "--respond",
     ]);
-    let (service, shop) = (cli.connect_as("responder"), cli.connect_as("shop"));
+    let service = cli.connect_as("responder");
+    let shop = cli.connect_as("shop");
     service.run(async |jetstream| {
         let client = jetstream.client();
         let mut requests = client.subscribe("time").await.unwrap();
@@ -231,7 +232,8 @@ fn stream_sources_several_megabytes_from_another_account() {
         { service: { account: shop, subject: '$JS.FC.>' } }]";
     let spec = spec(&[("shop", &origin), ("audit", &reader.replace('\n', ""))]);
     cli.apply_expecting("applied", &spec, &[]);
-    let (shop, audit) = (cli.connect_as("shop"), cli.connect_as("audit"));
+    let shop = cli.connect_as("shop");
+    let audit = cli.connect_as("audit");
     for total in [10, 20] {
         shop.run(async |jetstream| {
             for _ in 0..10 {

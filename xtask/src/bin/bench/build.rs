@@ -181,7 +181,9 @@ impl BenchmarkCliSandbox {
             command.join().expect("the thread that runs morpheus panicked")
         });
         let output = output?;
-        ensure!(peak_memory_bytes > 0, "no process with {workers:?} was found");
+        // The worker of a short command can start and end between two samples.
+        let is_short = elapsed.as_secs() < 2;
+        ensure!(peak_memory_bytes > 0 || is_short, "no process with {workers:?} was found");
         Ok(MeasuredCommand { output, elapsed, peak_memory_bytes })
     }
 

@@ -141,7 +141,7 @@ impl OperationLock {
                     tracing::warn!(%error, "continuing without the operation lock, because the share is full");
                     return Ok(());
                 }
-                // Nobody can sign a change before the share has moved, and the members decide between two moves.
+                // No change can be signed before the share has moved, and the members decide between two moves.
                 Err(error) if is_built_in_outage(&error) => return Ok(()),
                 Err(error) => return Err(error),
             }

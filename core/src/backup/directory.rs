@@ -2,7 +2,7 @@
 //! that directory.
 //!
 //! Agents run as root, and the operator who reads and deletes their backups may not. So a new file gets the owner and
-//! group of its directory, and is open to whoever may write to that.
+//! group of its directory, and is open to all users who may write to that directory.
 
 use std::fs::File;
 use std::io::{self, Read, Write};
@@ -87,7 +87,7 @@ impl BackupDirectory {
             }
         }
         if parent_mode.contains(Mode::SVTX) {
-            // Nobody may delete another's file in such a directory, so nobody may overwrite one either.
+            // Only its owner may delete a file in such a directory, so only the owner may overwrite it.
             mode = if owner_mode == DIR_MODE { mode | Mode::SVTX } else { mode - Mode::WGRP - Mode::WOTH };
         }
         // An SMB mount has one owner and mode for all files, and only root can give a file away.

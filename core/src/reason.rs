@@ -109,7 +109,8 @@ reasons! {
     ShareNotMounted = "share_not_mounted", "start the agent with `forest-agent run`, which mounts the share";
     /// The member that keeps the built-in share does not serve it. Streams keep working.
     ShareHostUnreachable = "share_host_unreachable",
-        "bring that node back and allow TCP port 8223 between the nodes, or move the share with `morpheus repair FOREST`";
+        "bring that node back and allow TCP port 8223 between the nodes, or move the share with `morpheus repair FOREST`; \
+         if all machines are lost, run `morpheus teardown FOREST --force` and restore a backup";
     /// A move of the built-in share has begun, and a majority of the members has yet to confirm it.
     ShareMoving = "share_moving", "unless a command is still running, finish the move with `morpheus repair FOREST`";
 

@@ -9,6 +9,7 @@ use forest_core::data_guard::DataGuard;
 use forest_core::id::{ForestId, NodeId};
 use forest_core::reason::Reason;
 use forest_core::signed_document::ForestDocument;
+use forest_core::spec::MachineProviderKind;
 use forest_core::streams::ServerOperation;
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -103,10 +104,16 @@ pub(super) async fn run(
     let exposed = exposure::list(&executor.document, FormerInsider::Node);
     report.add_line(&exposure::render(node.as_str(), &exposed));
     let mut next_steps = executor.results.tasks.lines;
-    next_steps.push(format!("Restoring a backup that {node} has made needs --accept-revoked, so run `morpheus backup create {id}`."));
+    let has_backup_target =
+        executor.document.share.is_none() || executor.document.bucket_credentials.is_some();
+    let to = if has_backup_target { "" } else { " --to DIRECTORY" };
+    next_steps.push(format!("Restoring a backup that {node} has made needs --accept-revoked, so run `morpheus backup create {id}{to}`."));
     if report.has_succeeded() && record.members.contains(node) {
-        next_steps
-            .push(format!("Replace {node} before you restart anything: run `morpheus grow {id} --nodes 1`."));
+        let machine =
+            if provider.kind() == Some(MachineProviderKind::Ssh) { " --machine USER@HOST" } else { "" };
+        next_steps.push(format!(
+            "Replace {node} before you restart anything: run `morpheus grow {id} --nodes 1{machine}`."
+        ));
     }
     next_steps.iter().for_each(|step| report.add_line(&format!("next:     {step}")));
     if report.has_succeeded() && cx.ui.can_prompt() {

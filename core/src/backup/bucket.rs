@@ -87,7 +87,8 @@ impl ForestDocument {
         let credentials = self.bucket_credentials.clone().ok_or_else(|| {
             BackupError::new(Reason::BackupKey, format!("the credentials for {url} are sealed to other keys"))
         })?;
-        let (endpoint, region) = (backup.endpoint.clone(), backup.region.clone());
+        let endpoint = backup.endpoint.clone();
+        let region = backup.region.clone();
         Ok(Some(BucketAccess { url: url.parse()?, endpoint, region, credentials }))
     }
 }

@@ -78,7 +78,8 @@ impl BackupDirectory {
 
     /// Gives the new `entry` of `parent` its owner and group, and `owner_mode` to each class that may write to `parent`.
     fn adopt(&self, parent: &OwnedFd, entry: &OwnedFd, owner_mode: Mode) -> io::Result<()> {
-        let (stat, own) = (rustix::fs::fstat(parent)?, rustix::fs::fstat(entry)?);
+        let stat = rustix::fs::fstat(parent)?;
+        let own = rustix::fs::fstat(entry)?;
         let parent_mode = Mode::from_raw_mode(stat.st_mode);
         let mut mode = owner_mode;
         for (may_write, shift) in [(Mode::WGRP, 3), (Mode::WOTH, 6)] {
@@ -95,7 +96,8 @@ impl BackupDirectory {
             let _ = rustix::fs::fchmod(entry, mode);
         }
         if (own.st_uid, own.st_gid) != (stat.st_uid, stat.st_gid) {
-            let (user, group) = (Some(Uid::from_raw(stat.st_uid)), Some(Gid::from_raw(stat.st_gid)));
+            let user = Some(Uid::from_raw(stat.st_uid));
+            let group = Some(Gid::from_raw(stat.st_gid));
             let _ =
                 rustix::fs::fchown(entry, user, group).or_else(|_| rustix::fs::fchown(entry, None, group));
         }

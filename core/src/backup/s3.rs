@@ -209,7 +209,8 @@ impl BackupStorage for S3Storage {
     }
 
     fn open(&self, path: &str) -> io::Result<Box<dyn Read + Send>> {
-        let (storage, path) = (self.clone(), path.to_owned());
+        let storage = self.clone();
+        let path = path.to_owned();
         let mut size = u64::MAX;
         let fetch = move |offset: u64| {
             // A range that starts at the end is an error.
@@ -239,7 +240,8 @@ impl BackupStorage for S3Storage {
 
 impl WritableBackupStorage for S3Storage {
     fn create(&self, path: &str) -> io::Result<Box<dyn Write + Send>> {
-        let (storage, path) = (self.clone(), path.to_owned());
+        let storage = self.clone();
+        let path = path.to_owned();
         Ok(Box::new(ObjectWriter {
             storage,
             path,

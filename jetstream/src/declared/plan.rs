@@ -238,7 +238,8 @@ impl DeclarationSteps {
             let [before, after] = [present, &config].map(|config| consumer_values(config, &step.config));
             let changed = self.compare_fields(&key, CONSUMER_FIELDS, &before, &after);
             step.changes_replicas |= changed.contains(&"num_replicas");
-            let (old, new) = (present.inactive_threshold, config.inactive_threshold);
+            let old = present.inactive_threshold;
+            let new = config.inactive_threshold;
             if new > 0 && (old == 0 || new < old) {
                 let detail = "the server deletes it once it has no client for its inactive_threshold, with its position and \
                               any messages that only it needs";

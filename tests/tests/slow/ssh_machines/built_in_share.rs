@@ -282,6 +282,26 @@ fn operator_key_is_recovered_without_the_host_and_another_device_finds_the_new_i
 
 #[test]
 #[ignore = "slow: make test-slow"]
+fn outdated_device_does_not_believe_a_revoked_host() {
+    let forest = PlantedForest::new(3);
+    let machines = &forest.machines;
+    write_spec(machines);
+    run_command(&mut second_device_command(machines, "status grove.yaml")).assert_exit_code(0);
+    // A compromised host ignores the move. This one never hears of it, while ssh still reaches it.
+    let rules = "add table inet deaf; add chain inet deaf in { type filter hook input priority 0; }; \
+                 add rule inet deaf in iifname eth0 tcp dport != 22 drop";
+    machines.network.run(2, &["nft", rules]).unwrap();
+
+    run_morpheus(machines, "revoke grove grove-node-1 --yes").assert_exit_code(0);
+    forest.assert_works(&[2, 3]);
+
+    assert_eq!(stored_location(machines, 1)["generation"], 1);
+    let users = run_command(&mut second_device_command(machines, "user list grove")).assert_exit_code(0);
+    assert!(users.stdout.contains("shop"), "{users:?}");
+}
+
+#[test]
+#[ignore = "slow: make test-slow"]
 fn reinstalled_host_rejoins_its_peers_without_a_second_bootstrap() {
     let mut forest = PlantedForest::new(3);
     forest.machines.reinstall(1);

@@ -1,7 +1,7 @@
 //! Carries the operations on a built-in share to wherever this machine's signed document says that it is.
 //!
-//! If the host does not respond, the other members are asked. They may know of a move, and their copies of the files
-//! stand in for the share's.
+//! The other members are asked too, because a host that was revoked or cut off does not report a move. If the host does
+//! not respond, their copies of the files stand in for the share's.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -26,8 +26,8 @@ use crate::transport::probe::NodeProbeAddress;
 use crate::transport::share_session::ShareSession;
 use crate::transport::ssh::RPC_COMMAND_LINE;
 
-/// Time for which only the host is asked. Over a slow network, it keeps this lead over the other members.
-const HOST_HEAD_START: Duration = Duration::from_secs(2);
+/// Time for which a read waits for the host after another member has answered, and for the other members after the host.
+const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time for which an overview answers reads, because a command reads the same files dozens of times.
 const OVERVIEW_TTL: Duration = Duration::from_secs(1);
 /// Time for which a host that has failed is not asked again.
@@ -52,6 +52,8 @@ pub(super) struct ChannelState {
     /// The location to which the session and the outage apply.
     location: Option<ShareLocation>,
     session: Option<ShareSession>,
+    /// Whether the other members have had their chance to name a later location.
+    is_confirmed: bool,
     outage: Option<Outage>,
     overview: Option<Overview>,
     /// Whether the command has changed a document. It then waits for the nodes to react, so every read goes to the host.
@@ -170,24 +172,25 @@ impl SshShareChannel {
                 .ok_or_else(|| ShareFailure::no_host(format!("{host} keeps the share, and is not asked")))
         });
         let ask = |(node, machine), session| self.ask(node, machine, session, document.share_generation());
+        let is_host = |node: &NodeId| host.as_ref().is_ok_and(|(host, _)| *host == node);
         let mut answers: FuturesUnordered<_> =
             host.iter().map(|host| ask(*host, state.session.take())).collect();
-        let is_host = |node: &NodeId| host.as_ref().is_ok_and(|(host, _)| *host == node);
-        let mut cause = host.clone().err();
-        let mut has_copies = false;
-
-        let first = tokio::time::timeout(HOST_HEAD_START, answers.next()).await.ok().flatten();
+        let mut first = None;
+        if state.is_confirmed {
+            first = tokio::time::timeout(STRAGGLER_TIMEOUT, answers.next()).await.ok().flatten();
+        }
         // These start only when they are first polled.
         answers.extend(machines.iter().filter(|(node, _)| !is_host(node)).map(|other| ask(other, None)));
         let mut answers = futures::stream::iter(first).chain(answers);
-        while let Some((node, answer)) = answers.next().await {
+        let mut cause = host.clone().err();
+        let mut served = None;
+        let mut member_copies = Vec::new();
+        let mut agreeing_peers = 0;
+        let mut timeout = Duration::MAX;
+        while let Ok(Some((node, answer))) = tokio::time::timeout(timeout, answers.next()).await {
             match answer {
                 Ok((session, ShareOverview::Served(replies))) if is_host(node) => {
-                    state.overview =
-                        Some(Overview { read_at: Instant::now(), own_version: document.version(), replies });
-                    state.session = Some(session);
-                    state.outage = None;
-                    return;
+                    served = Some((session, replies))
                 }
                 Ok((_, ShareOverview::Cached { cause: refusal, document: file, copies })) => {
                     // A document that this machine does not accept changes nothing.
@@ -195,8 +198,8 @@ impl SshShareChannel {
                     if self.hosted_document().is_none_or(|newest| newest.share != document.share) {
                         return;
                     }
-                    self.copies.import_copies(&self.forest, copies);
-                    has_copies |= !is_host(node);
+                    member_copies.push(copies);
+                    agreeing_peers += usize::from(!is_host(node));
                     cause = cause.or(is_host(node).then(|| ShareFailure::no_host(refusal.message)));
                 }
                 Err(failure) if is_host(node) => {
@@ -206,9 +209,25 @@ impl SshShareChannel {
                 }
                 _ => {}
             }
-            if has_copies && (cause.is_some() || !waits_for_host) {
+            // A majority stores every move, so one member of any other majority would know of it.
+            let is_confirmed = state.is_confirmed || (agreeing_peers + 1) * 2 > machines.len();
+            if served.is_some() && is_confirmed || cause.is_some() && agreeing_peers > 0 {
                 break;
             }
+            if served.is_some() || agreeing_peers > 0 && !waits_for_host {
+                timeout = STRAGGLER_TIMEOUT;
+            }
+        }
+        if let Some((session, replies)) = served {
+            state.overview =
+                Some(Overview { read_at: Instant::now(), own_version: document.version(), replies });
+            state.session = Some(session);
+            state.outage = None;
+            state.is_confirmed = true;
+            return;
+        }
+        for copies in member_copies {
+            self.copies.import_copies(&self.forest, copies);
         }
         let is_certain = cause.is_some();
         let late = || {

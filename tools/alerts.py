@@ -27,6 +27,10 @@ DAY = 86400
 MIB = 1 << 20
 
 
+def morpheus(*args):
+    subprocess.run([MORPHEUS, *args, "--yes"], check=True, stdout=subprocess.DEVNULL)
+
+
 def status():
     return json.loads(subprocess.run([MORPHEUS, "status", "grove", "--json"], capture_output=True, check=False).stdout)
 
@@ -42,13 +46,10 @@ def wait_until(description, check, timeout=180):
 
 
 def check_dashboard(nodes, state):
-    """Runs Prometheus, and waits until every dashboard panel has data and no alert is active."""
-    config = {
-        "global": {"scrape_interval": "1s", "evaluation_interval": "1s"},
-        "rule_files": [str(RULES)],
-        "scrape_configs": [{"job_name": "forest", "static_configs": [{"targets": [f"{ip}:8223" for ip in nodes.values()]}]}],
-    }
-    (state / "prometheus.yml").write_text(json.dumps(config))
+    """Runs Prometheus with the sample configuration, and checks the dashboard and the discovery of a new node."""
+    config = RULES.with_name("prometheus.yaml").read_text().replace("alerts.yaml", str(RULES)).replace("30s", "2s")
+    config = config.replace("NODE", next(iter(nodes.values()))) + "global: {evaluation_interval: 1s}\n"
+    (state / "prometheus.yml").write_text(config)
     with socket.socket() as free:
         free.bind(("127.0.0.1", 0))
         address = f"127.0.0.1:{free.getsockname()[1]}"
@@ -61,16 +62,31 @@ def check_dashboard(nodes, state):
         except OSError:
             return {}
 
-    def query(panel):
-        return get("query?" + urllib.parse.urlencode({"query": panel["targets"][0]["expr"]})).get("result", [])
+    def query(expression):
+        return get("query?" + urllib.parse.urlencode({"query": expression})).get("result", [])
+
+    def lacks_data(target):
+        return len(query(target["expr"])) < (len(nodes) if "node_id" in target["legendFormat"] else 1)
+
+    def named_nodes():
+        return {alert["metric"]["node_id"] for alert in query('ALERTS{node_id!=""}')}
 
     def problems():
         alerts = {alert["labels"]["alertname"] for alert in get("alerts").get("alerts", [])}
-        return sorted(alerts) + [f"panel without data: {panel['title']}" for panel in panels if len(query(panel)) < 3]
+        empty = [panel["title"] for panel in panels if any(map(lacks_data, panel["targets"]))]
+        return sorted(alerts) + [f"panel without data: {title}" for title in empty]
 
     with open(state / "prometheus.log", "w") as log, subprocess.Popen([".tools/prometheus", *args], stderr=log) as server:
         try:
             wait_until("healthy: every panel has data and no alert is active", problems)
+            morpheus("grow", "grove", "--nodes", "1")
+            wait_until("a new node is scraped", lambda: not query('gnatsd_varz_mem{instance="grove-node-4"}'))
+            kill_node(state, "grove-node-4", signal.SIGSTOP)
+            wait_until("only a hung node is named", lambda: named_nodes() ^ {"grove-node-4"})
+            kill_node(state, "grove-node-4", signal.SIGCONT)
+            morpheus("status", "grove", "--wait")
+            morpheus("shrink", "grove", "grove-node-4")
+            wait_until("a removed node is no longer scraped", lambda: query('up{instance="grove-node-4"}'))
         finally:
             server.terminate()
 
@@ -88,7 +104,7 @@ def scrape(nodes, time_offset=0):
             continue
         series[up] = 1
         for line in text.splitlines():
-            sample = re.match(r"(\w+)(?:\{(.*)\})? (\S+)$", line)
+            sample = re.match(r"(forest_agent_\w+)(?:\{(.*)\})? (\S+)$", line)
             if sample:
                 name, labels, value = sample.groups()
                 value = float(value) - (now if "timestamp" in name else 0)
@@ -124,13 +140,13 @@ def expect_alerts(scenario, nodes, expected, time_offset=0):
     wait_until(f"{scenario}: {', '.join(expected) or 'no alerts'}", problems)
 
 
-def kill_node(state, node):
-    """Simulates a host failure by killing all processes of the node."""
+def kill_node(state, node, sent=signal.SIGKILL):
+    """Simulates a host failure by signalling all processes of the node."""
     for process in Path("/proc").glob("[0-9]*"):
         try:
             cmdline = (process / "cmdline").read_bytes()
             if str(state).encode() in cmdline and f"/{node}/".encode() in cmdline:
-                os.kill(int(process.name), signal.SIGKILL)
+                os.kill(int(process.name), sent)
         except OSError:
             pass
 
@@ -158,7 +174,7 @@ def check_backup_alert(state, nodes):
     spec = state / "backup.yaml"
     for interval, scenario, expected in [("5s", "backups fail", {"ForestBackupOverdue": 1}), ("6h", "backups work again", {})]:
         spec.write_text(f"name: grove\nbackup: {{ every: {interval} }}\n")
-        subprocess.run([MORPHEUS, "apply", "--file", spec, "--yes"], check=True, stdout=subprocess.DEVNULL)
+        morpheus("apply", "--file", spec)
         expect_alerts(scenario, nodes, expected)
         if expected:
             obstacle.unlink()
@@ -168,17 +184,21 @@ def main(state):
     nodes = {node["node_id"]: node["ip"] for node in status()["nodes"]}
     first, second, third = nodes
     create_stream(nodes[first], "ORDERS", "orders")
+    client = Client(nodes[first])
+    client.publish("$JS.API.CONSUMER.CREATE.ORDERS.billing", b'{"stream_name": "ORDERS", "config": {"durable_name": "billing"}}')
+    client.read_reply()
     check_dashboard(nodes, state)
+    Client(nodes[first]).publish("$JS.API.CONSUMER.DELETE.ORDERS.billing", b"")
     expect_alerts("healthy", nodes, {})
     expect_alerts("80 days later without certificate renewal", nodes, {"ForestCertificateExpiring": 3}, time_offset=80 * DAY)
     check_backup_alert(state, nodes)
     kill_node(state, third)
-    expect_alerts("one node is down", nodes, {"ForestNodeUnreachable": 2, "ForestStreamUnderReplicated": 1})
+    expect_alerts("one node is down", nodes, {"ForestNodeUnreachable": 1, "ForestStreamUnderReplicated": 1})
     kill_node(state, second)
-    expect_alerts("two nodes are down", nodes, {"ForestNodeUnreachable": 1, "ForestLeaderless": 1, "ForestStreamLeaderless": 1})
+    expect_alerts("two nodes are down", nodes, {"ForestNodeUnreachable": 2, "ForestLeaderless": 1, "ForestStreamLeaderless": 1})
     kill_node(state, first)
     expect_alerts("all nodes are down", nodes, {"ForestDown": 1})
-    subprocess.run([MORPHEUS, "repair", "grove"], check=True, stdout=subprocess.DEVNULL)
+    morpheus("repair", "grove")
     expect_alerts("all nodes are repaired", nodes, {})
     if os.path.ismount(state):
         fill_disk(state, nodes[first])

@@ -25,5 +25,6 @@ fi
 $morpheus plant local medium --name grove --yes --engine-binary "$PWD/.tools/nats-server-2.15.1"
 node=$($morpheus status grove --json | python3 -c 'import json, sys; print(json.load(sys.stdin)["nodes"][0]["ip"])')
 curl -fsS -H 'Accept: text/plain' "http://$node:8223/metrics" >"$dir/metrics"
-.tools/promtool check metrics <"$dir/metrics"
+# The other names are those of prometheus-nats-exporter, which do not follow the conventions that this checks.
+grep forest_agent_ "$dir/metrics" | .tools/promtool check metrics
 python3 tools/alerts.py "$dir"

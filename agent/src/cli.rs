@@ -225,6 +225,9 @@ pub enum AgentCliSubcommand {
         #[command(flatten)]
         common: CommonArgs,
     },
+    /// Send a test message and a heartbeat to the URLs under `notify` in the forest's spec
+    #[command(after_help = "Examples:\n  forest-agent notify")]
+    Notify(CommonArgs),
     /// Even out the stream replicas and the leaders among all nodes of the forest
     #[command(
         after_help = "Examples:\n  forest-agent rebalance --dry-run\n  forest-agent rebalance --leaders-only"
@@ -406,6 +409,9 @@ pub struct VerifyArgs {
     /// Repair even if that discards messages that the majority lacks
     #[arg(long, requires = "repair")]
     pub accept_data_loss: bool,
+    /// Pause between batches of messages, and stop when the standard input ends
+    #[arg(long, hide = true, conflicts_with = "repair")]
+    pub scheduled: bool,
 }
 
 impl AgentCliSubcommand {
@@ -434,6 +440,7 @@ impl AgentCliSubcommand {
             | Self::Check(common)
             | Self::Streams(common)
             | Self::Clients(common)
+            | Self::Notify(common)
             | Self::Remount(common) => common,
             Self::Register { common, .. }
             | Self::CheckState { common, .. }

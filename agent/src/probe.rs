@@ -39,7 +39,7 @@ use crate::poll_schedule::{IDLE_RECHECK_INTERVAL, idle_poll_interval, next_align
 use crate::stream_inventory::{LocalServerConnections, StreamHealthReceiver, StreamInventoryGatherer};
 use crate::supervisor::ChildProcessStatus;
 use engine::{EngineHealthProber, EngineProbeAddresses};
-use local_clients::EngineClientCounter;
+use local_clients::{EngineClientCounter, RateMeter};
 use member_lag::MemberLagTracker;
 use peers::PeerReachabilityTracker;
 use schedule::{ClusterMembershipFingerprint, MIN_PROBE_INTERVAL, fast_probe_interval, min_probe_pause};
@@ -173,6 +173,7 @@ struct NodeServerProber {
     monitor: MonitoringClient,
     system_client: CachedNatsClient,
     client_counter: EngineClientCounter,
+    message_rate: RateMeter,
     leader_search: PeerLeaderSearch,
     member_lag: MemberLagTracker,
     stalls: ServerStallMonitor,
@@ -188,6 +189,7 @@ impl NodeServerProber {
             member_lag: MemberLagTracker::default(),
             system_client: CachedNatsClient::default(),
             client_counter: EngineClientCounter::default(),
+            message_rate: RateMeter::default(),
             stalls: ServerStallMonitor::default(),
         })
     }
@@ -258,7 +260,11 @@ impl NodeServerProber {
         self.stalls.record_probe(started_at.elapsed(), &self.monitor, settings.listen.monitor);
         view.briefly_behind = self.member_lag.briefly_behind(view.meta_group.as_ref(), Instant::now());
         view.foreign_routes = servers.foreign_routes;
-        (engine, view, ClientCounts { local, external: servers.external_clients })
+        let messages = local
+            .and(servers.external_messages)
+            .map(|external| external.saturating_add(self.client_counter.messages));
+        let messages_per_second = messages.and_then(|total| self.message_rate.record(total));
+        (engine, view, ClientCounts { local, external: servers.external_clients, messages_per_second })
     }
 }
 

@@ -53,6 +53,10 @@ pub enum StateFileKind {
     StreamHistory,
     /// The time of the last good backup. If it is lost, it is read from the share again.
     BackupHistory,
+    /// The time and result of the last scheduled verification. If it is lost, the other nodes keep the schedule.
+    VerificationHistory,
+    /// The notifications that were sent. If it is lost, they are copied from the other nodes.
+    Notifications,
     /// Manifest of a store import. If it is lost during an import, the operator must intervene.
     StoreImport,
     /// Hash of the configuration that the engine was started with, kept until reboot. If it is lost, the process is
@@ -84,6 +88,8 @@ impl StateFileKind {
             Self::Gate => state_dir.join("gate.json"),
             Self::StreamHistory => state_dir.join("stream-history.json"),
             Self::BackupHistory => state_dir.join("backup-history.json"),
+            Self::VerificationHistory => state_dir.join("verification-history.json"),
+            Self::Notifications => state_dir.join("notifications.json"),
             Self::StoreImport => state_dir.join("store-import.json"),
             Self::EngineBinary => runtime_dir.join("engine-binary.json"),
             Self::LaunchDigest => runtime_dir.join("launch-digest.json"),

@@ -119,7 +119,7 @@ pub struct TimeoutArg {
 }
 
 /// Parses a timeout between one second and one hour, such as `60`, `60s` or `2m`.
-fn parse_timeout(text: &str) -> Result<Duration, CliError> {
+pub(crate) fn parse_timeout(text: &str) -> Result<Duration, CliError> {
     match time::parse_duration(text)? {
         timeout if (Duration::from_secs(1)..=Duration::from_hours(1)).contains(&timeout) => Ok(timeout),
         _ => Err(CliError::usage("the timeout must be between 1s and 1h")),
@@ -143,6 +143,14 @@ pub struct DataSafetyArgs {
     /// Proceed even if data would be lost or the streams cannot be read; no other option implies this
     #[arg(long)]
     pub accept_data_loss: bool,
+}
+
+/// The consent that a command needs to take away the last address of some clients.
+#[derive(Debug, Clone, Copy, Default, Args)]
+pub struct ClientSafetyArgs {
+    /// Proceed even if clients lose the last address that they were given; no other option implies this
+    #[arg(long)]
+    pub accept_address_change: bool,
 }
 
 /// The binaries that nodes run, and the existing machines to run them on.

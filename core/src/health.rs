@@ -8,6 +8,7 @@ mod backup;
 mod crash;
 mod headline;
 mod jetstream;
+mod monitoring;
 mod schema;
 
 use std::collections::BTreeMap;
@@ -28,9 +29,13 @@ use crate::time::Rfc3339Schema;
 pub use aggregate::{forest_status, role_labels};
 pub use backup::BackupHealthReport;
 pub use crash::EngineCrashReport;
-pub(crate) use headline::CONSEQUENCES_OF_AN_OUTAGE;
-pub use headline::{ForestHeadline, NodeObservation, forest_headline, unreachable_seconds};
+pub use headline::{
+    CONSEQUENCES_OF_AN_OUTAGE, ForestHeadline, NodeObservation, forest_headline, unreachable_seconds,
+};
 pub use jetstream::JetStreamUsageReport;
+pub use monitoring::{
+    ForestProblem, NotificationReport, NotificationStage, NotifiedProblem, ScheduledVerificationReport,
+};
 
 /// The media type of the health endpoint's response.
 pub const CONTENT_TYPE: &str = "application/health+json";
@@ -160,6 +165,12 @@ pub struct HealthReport {
     pub jetstream: Option<JetStreamUsageReport>,
     /// The forest's scheduled backups, or `null` if the spec schedules none.
     pub backup: Option<BackupHealthReport>,
+    /// The scheduled comparisons of the replicas. It is `null` without a schedule, and for untrusted callers.
+    pub verification: Option<ScheduledVerificationReport>,
+    /// The forest's notifications. It is `null` without a `notify` section, on all but three nodes, and for untrusted callers.
+    pub notifications: Option<NotificationReport>,
+    /// The current boot of the node's machine. It is `null` while it is unknown, and for untrusted callers.
+    pub boot: Option<MachineBootReport>,
     /// The certificate of this node's servers, or `null` if they do not use TLS.
     pub certificate: Option<CertificateReport>,
     /// The port of `listen.client`, or `null` if that is a loopback address, which other machines cannot reach.
@@ -173,6 +184,15 @@ pub struct HealthReport {
     pub notes: Vec<InformationalHealthNotice>,
     /// The results of the health checks, by key.
     pub checks: HealthChecks,
+}
+
+/// One boot of a node's machine.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct MachineBootReport {
+    /// The kernel's random boot ID.
+    pub id: String,
+    /// Whether `/run/reboot-required` exists, which Debian and Ubuntu create after an update that needs a reboot.
+    pub reboot_required: bool,
 }
 
 /// Who may admit nodes to a forest.
@@ -291,6 +311,10 @@ pub struct EngineLoad {
     /// Number of those clients that are connected to the ingress server.
     #[serde(default)]
     pub external_connections: Option<u64>,
+    /// Messages per second that the node's clients have sent since the previous probe, including requests and
+    /// acknowledgements. The traffic of the agents and between the servers is not counted.
+    #[schemars(range(min = 0))]
+    pub client_messages_per_second: Option<f64>,
 }
 
 /// The engine's most recent exit. For a process that an earlier agent started, only the time may be known.

@@ -682,6 +682,18 @@ reasons! {
     VerificationIncomplete = "verification_incomplete", "run `morpheus doctor FOREST`, and verify again";
     /// Replicas or leaders could not be evened out. The moves that have finished are kept.
     RebalanceIncomplete = "rebalance_incomplete", "run `morpheus doctor FOREST`, and then `morpheus rebalance FOREST`";
+    /// The last scheduled verification could not compare every stream. The nodes repeat it within six hours.
+    ScheduledVerificationFailed = "scheduled_verification_failed", "run `morpheus verify FOREST`, which names the streams";
+    /// A node could not deliver a notification or a heartbeat.
+    NotificationFailed = "notification_failed",
+        "check the URLs under `notify` and that the nodes can reach them, then test them with `morpheus notify FOREST`";
+    /// A machine did not reboot, or did not come back in time.
+    RebootFailed = "reboot_failed", "check the machine's console; once it runs, continue with `morpheus repair FOREST`";
+    /// The plan takes away the last address that some clients were given.
+    LastClientAddress = "last_client_address",
+        "pass --accept-address-change, and give those clients the new addresses; docs/clients.md describes a lasting address";
+    /// The DNS records of a name in `clients.hostnames` could not be updated.
+    DnsRecords = "dns_records", "check the zone in the Hetzner Console, and run `morpheus repair FOREST`";
     /// The forest has no such user.
     UserUnknown = "user_unknown", "choose one of the listed users";
     /// The command needs confirmation, but is not running interactively.

@@ -147,6 +147,8 @@ pub struct ForestDocument {
     pub supplied_certificate: Option<SuppliedCertificate>,
     /// The values of the variables that `backup.access_key_id` and `backup.secret_access_key` of the spec name.
     pub bucket_credentials: Option<BucketCredentials>,
+    /// The values of the variables that the spec's `notify` section names.
+    pub notify_variables: BTreeMap<String, Secret>,
     /// The environment variables of the engines, by name. An empty value marks a variable that the operator has unset,
     /// so that a node whose agent.yaml still lists it starts its engine without it, instead of waiting for a value.
     pub env: BTreeMap<String, Secret>,
@@ -186,6 +188,7 @@ impl ForestDocument {
             user_credentials: BTreeMap::new(),
             supplied_certificate: None,
             bucket_credentials: None,
+            notify_variables: BTreeMap::new(),
             env: BTreeMap::new(),
             engine_files: EngineFiles::default(),
             server_rollout: ServerConfigRollout::default(),
@@ -239,6 +242,7 @@ impl ForestDocument {
             .filter_map(|root| root.key.as_ref())
             .chain(self.supplied_certificate.iter().map(|certificate| &certificate.key))
             .chain(self.bucket_credentials.iter().map(|credentials| &credentials.secret_access_key))
+            .chain(self.notify_variables.values())
             .chain(self.open_key.iter().map(OperatorKey::seed));
         let lines = variables.chain(keys).flat_map(|secret| secret.expose().lines());
         lines.filter(|line| !line.starts_with("-----")).map(Secret::from).collect()
@@ -267,7 +271,9 @@ impl ForestDocument {
     }
 
     fn to_json(&self) -> Map<String, Value> {
-        let env: BTreeMap<_, _> = self.env.iter().map(|(name, value)| (name, value.expose())).collect();
+        let exposed = |variables: &BTreeMap<String, Secret>| -> Value {
+            variables.iter().map(|(name, value)| (name.as_str(), value.expose())).collect()
+        };
         let known = [
             ("forest", json!(self.forest)),
             ("instance", json!(self.instance)),
@@ -292,7 +298,8 @@ impl ForestDocument {
             ("user_credentials", json!(self.user_credentials)),
             ("supplied_certificate", json!(self.supplied_certificate)),
             ("bucket_credentials", json!(self.bucket_credentials)),
-            ("env", json!(env)),
+            ("notify_variables", exposed(&self.notify_variables)),
+            ("env", exposed(&self.env)),
             ("engine_files", json!(self.engine_files)),
         ];
         known
@@ -315,6 +322,7 @@ impl ForestDocument {
             keys.as_array()?.iter().map(|key| key.as_str()?.parse().ok()).collect::<Option<_>>()
         };
         let variable = |(name, value): (&String, &Value)| Some((name.clone(), Secret::from(value.as_str()?)));
+        let variables = |json: Value| json.as_object()?.iter().map(variable).collect::<Option<_>>();
         Some(Self {
             forest: take("forest")?.as_str()?.parse().ok()?,
             instance: take("instance")?.as_str()?.to_owned(),
@@ -341,7 +349,8 @@ impl ForestDocument {
             bucket_credentials: serde_json::from_value(take("bucket_credentials").unwrap_or_default())
                 .ok()?,
             server_rollout: serde_json::from_value(take("server_rollout")?).ok()?,
-            env: take("env")?.as_object()?.iter().map(variable).collect::<Option<_>>()?,
+            notify_variables: variables(take("notify_variables").unwrap_or(json!({})))?,
+            env: variables(take("env")?)?,
             engine_files: serde_json::from_value(take("engine_files").unwrap_or(json!({}))).ok()?,
             unknown_keys: json,
             is_sealed: false,

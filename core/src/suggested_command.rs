@@ -164,6 +164,7 @@ pub fn equivalent_for_unmanaged_forest(line: &str, forest: &str) -> Option<Adapt
         [command @ ("streams" | "verify" | "rebalance"), _, ref options @ ..] => {
             (agent(command, options), "a node")
         }
+        ["notify", _] => (agent("notify", &[]), "a node"),
         ["backup", "create", _, ref options @ ..] => (agent("backup create", options), "a node"),
         ["ssh", _, node, "--", ref command @ ..] => (command.join(" "), node),
         _ => return None,

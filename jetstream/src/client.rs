@@ -15,6 +15,7 @@ use forest_core::node_key::NodeKey;
 use forest_core::secret::Secret;
 use forest_core::wait::Poller;
 use futures::StreamExt as _;
+use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::time::timeout;
@@ -208,7 +209,7 @@ impl NatsClient {
     ) -> Result<Value, NatsServerRequestError> {
         let request = Request::new().payload(payload);
         let request = if headers.is_empty() { request } else { request.headers(headers) };
-        let reply = self.send(subject, request, request_timeout).await?;
+        let reply: Value = self.send(subject, request, request_timeout).await?;
         match NatsApiError::from_response(&reply) {
             Some(error) => Err(self.request_error(subject, error)),
             None => Ok(reply),
@@ -251,12 +252,38 @@ impl NatsClient {
         self.send(subject, Request::new().payload(payload), request_timeout).await
     }
 
-    async fn send(
+    /// Requests a monitoring endpoint, such as `$SYS.REQ.SERVER.ID.JSZ`, and decodes only the fields of `T` from its data.
+    ///
+    /// # Errors
+    /// Fails like [`Self::request`], and if the data does not have the shape of `T`.
+    pub async fn request_monitoring<T: DeserializeOwned>(
+        &self,
+        subject: &str,
+        options: &Value,
+        request_timeout: Duration,
+    ) -> Result<T, NatsServerRequestError> {
+        #[derive(Deserialize)]
+        struct Response<T> {
+            data: Option<T>,
+            #[serde(default)]
+            error: Value,
+        }
+        let request = Request::new().payload(options.to_string().into());
+        let Response { data, error } = self.send(subject, request, request_timeout).await?;
+        data.ok_or_else(|| {
+            self.request_error(
+                subject,
+                error["description"].as_str().unwrap_or("the response has no data").to_owned(),
+            )
+        })
+    }
+
+    async fn send<T: DeserializeOwned>(
         &self,
         subject: &str,
         request: Request,
         request_timeout: Duration,
-    ) -> Result<Value, NatsServerRequestError> {
+    ) -> Result<T, NatsServerRequestError> {
         let to_error = |cause| self.request_error(subject, cause);
         let message =
             match timeout(request_timeout, self.client.send_request(subject.to_owned(), request)).await {
@@ -271,10 +298,8 @@ impl NatsClient {
                 Ok(Ok(message)) => message,
             };
         // The server acknowledges a chunk of a larger transfer with an empty response.
-        if message.payload.is_empty() {
-            return Ok(Value::Null);
-        }
-        serde_json::from_slice(&message.payload).map_err(|err| to_error(NatsRequestErrorCause::other(err)))
+        let json: &[u8] = if message.payload.is_empty() { b"null" } else { &message.payload };
+        serde_json::from_slice(json).map_err(|err| to_error(NatsRequestErrorCause::other(err)))
     }
 
     /// Sends a request and returns the response, or `None` if there are no responders or `request_timeout` passes.

@@ -6,7 +6,7 @@ use std::time::Duration;
 use forest_core::error::{format_chain, root_cause_message};
 use forest_core::http::{self, BodyReadError};
 use forest_core::nats_monitor::{
-    Connz, ConnzEntry, Healthz, HealthzDetails, Jsz, Raftz, Routez, StreamDetail, Varz,
+    Accstatz, Connz, ConnzEntry, Healthz, HealthzDetails, Jsz, Raftz, Routez, StreamDetail, Varz,
 };
 use futures::future::try_join_all;
 use reqwest::{Client, StatusCode};
@@ -25,6 +25,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of `/healthz` requests while the response is inconclusive.
 const MAX_HEALTHZ_ATTEMPTS: usize = 5;
 const CONNZ_PATH: &str = "/connz?limit=256";
+const CLOSED_CONNZ_PATH: &str = "/connz?state=closed&sort=stop&limit=256";
 const ROUTEZ_PATH: &str = "/routez";
 const JSZ_STREAMS_WITH_CONFIG_PATH: &str = "/jsz?accounts=true&streams=true&config=true";
 const JSZ_CONSUMERS_PATH: &str = "/jsz?accounts=true&streams=true&consumers=true&config=true&raft=true";
@@ -227,11 +228,15 @@ impl MonitoringClient {
         Ok(self.get_json::<Jsz>(addr, JSZ_STREAMS_WITH_CONFIG_PATH).await?.into_streams().collect())
     }
 
-    /// Fetches `/jsz` with all streams, consumers and their configurations from the server at `addr`.
+    /// Fetches `/jsz` with all streams, consumers and their configurations from the server at `addr`, and decodes the
+    /// fields of `T`.
     ///
     /// # Errors
     /// Fails if no valid response arrives in time.
-    pub async fn jsz_with_consumers(&self, addr: SocketAddr) -> Result<Jsz, NatsServerRequestError> {
+    pub async fn jsz_with_consumers<T: DeserializeOwned>(
+        &self,
+        addr: SocketAddr,
+    ) -> Result<T, NatsServerRequestError> {
         self.get_json(addr, JSZ_CONSUMERS_PATH).await
     }
 
@@ -249,6 +254,30 @@ impl MonitoringClient {
     /// Fails if no valid response arrives in time.
     pub async fn connz(&self, addr: SocketAddr) -> Result<Connz, NatsServerRequestError> {
         self.get_json(addr, CONNZ_PATH).await
+    }
+
+    /// Fetches `/connz` with the 256 connections that were closed last from the server at `addr`.
+    ///
+    /// # Errors
+    /// Fails if no valid response arrives in time.
+    pub async fn closed_connections(&self, addr: SocketAddr) -> Result<Connz, NatsServerRequestError> {
+        self.get_json(addr, CLOSED_CONNZ_PATH).await
+    }
+
+    /// Fetches `/accstatz` with all accounts from the server at `addr`.
+    ///
+    /// # Errors
+    /// Fails if no valid response arrives in time.
+    pub async fn account_traffic(&self, addr: SocketAddr) -> Result<Accstatz, NatsServerRequestError> {
+        self.get_json(addr, "/accstatz?unused=true").await
+    }
+
+    /// Fetches `/varz` with all of its fields from the server at `addr`.
+    ///
+    /// # Errors
+    /// Fails if no valid response arrives in time.
+    pub async fn complete_varz(&self, addr: SocketAddr) -> Result<serde_json::Value, NatsServerRequestError> {
+        self.get_json(addr, "/varz").await
     }
 
     /// Fetches `/connz` with the newest `limit` connections and their users from the server at `addr`.
@@ -279,9 +308,11 @@ impl MonitoringClient {
         let url = format!("http://{}{path}", dial_address(addr));
         let max_bytes = match path {
             _ if path == JSZ_CONSUMERS_PATH || path.starts_with(RAFTZ_PATH) => MAX_CONSUMERS_RESPONSE_BYTES,
-            CONNZ_PATH | ROUTEZ_PATH | JSZ_STREAMS_WITH_CONFIG_PATH | HEALTHZ_DETAILS_PATH => {
-                MAX_LOCAL_RESPONSE_BYTES
-            }
+            CONNZ_PATH
+            | CLOSED_CONNZ_PATH
+            | ROUTEZ_PATH
+            | JSZ_STREAMS_WITH_CONFIG_PATH
+            | HEALTHZ_DETAILS_PATH => MAX_LOCAL_RESPONSE_BYTES,
             _ => MAX_PEER_RESPONSE_BYTES,
         };
         let (status, body) = self.get_bytes(&url, max_bytes).await?;

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use forest_core::nats_monitor::{Connz, Jsz, Routez, ServerPingInfo};
+use forest_core::nats_monitor::{Accstatz, Connz, Jsz, Routez, ServerPingInfo};
 use forest_core::version::NatsVersion;
 use forest_core::wait::Poller;
 use serde::Serialize;
@@ -166,9 +166,7 @@ pub async fn fetch_routes(
     server_id: &str,
     request_timeout: Duration,
 ) -> Result<Routez, NatsServerRequestError> {
-    let subject = format!("$SYS.REQ.SERVER.{server_id}.ROUTEZ");
-    let mut reply = nats.request(&subject, "".into(), request_timeout).await?;
-    nats.parse_response(&subject, reply.get_mut("data").map(Value::take).unwrap_or_default())
+    nats.request_monitoring(&format!("$SYS.REQ.SERVER.{server_id}.ROUTEZ"), &json!({}), request_timeout).await
 }
 
 /// Fetches the number of client connections of the server with the id `server_id`, and the newest `limit` of them.
@@ -182,9 +180,25 @@ pub async fn fetch_newest_connections(
     request_timeout: Duration,
 ) -> Result<Connz, NatsServerRequestError> {
     let subject = format!("$SYS.REQ.SERVER.{server_id}.CONNZ");
-    let request = json!({"sort": "uptime", "limit": limit, "auth": true}).to_string();
-    let mut reply = nats.request(&subject, request.into(), request_timeout).await?;
-    nats.parse_response(&subject, reply.get_mut("data").map(Value::take).unwrap_or_default())
+    nats.request_monitoring(
+        &subject,
+        &json!({"sort": "uptime", "limit": limit, "auth": true}),
+        request_timeout,
+    )
+    .await
+}
+
+/// Fetches the traffic in all accounts from the server called `server`.
+///
+/// # Errors
+/// Fails if the request is refused or times out.
+pub async fn fetch_account_traffic(
+    nats: &NatsClient,
+    server: &str,
+    request_timeout: Duration,
+) -> Result<Accstatz, NatsServerRequestError> {
+    let options = json!({"server_name": server, "exact_match": true, "include_unused": true});
+    nats.request_monitoring("$SYS.REQ.ACCOUNT.PING.STATZ", &options, request_timeout).await
 }
 
 /// Asks the meta leader to step down.

@@ -1,10 +1,5 @@
 # Prometheus alert rules for a forest. `make alerts` tests them by injecting faults into a real three-node forest.
-# To use them, add this to your Prometheus configuration:
-#
-#     rule_files: [alerts.yaml]
-#     scrape_configs:
-#       - job_name: forest
-#         static_configs: [{targets: ["[NODE]:8223", ...]}]
+# prometheus.yaml shows how to load them.
 #
 # Use one job for each forest, with a name that starts with "forest". ForestDown relies on this, because a forest that
 # is completely down exports no metrics that could identify it.
@@ -26,11 +21,14 @@ groups:
           summary: "{{ $labels.node_id }} is failing its health checks and cannot serve clients"
           next: "morpheus doctor {{ $labels.forest_id }}"
       - alert: ForestNodeUnreachable
-        expr: (forest_agent_peers_known - forest_agent_peers_reachable > 0) * on (instance, job) group_left (forest_id, node_id) forest_agent_node_info
+        # The ports of a hung node still accept its peers' connections, but its scrapes fail.
+        expr: >-
+          max by (forest_id, node_id) (label_replace(forest_agent_peer_up * on (instance, job) group_left (forest_id) forest_agent_node_info, "node_id", "$1", "peer", "(.*)")) == 0
+          or max by (forest_id, node_id) (last_over_time(forest_agent_node_info[7d]) and on (instance, job) up == 0 and on (job) up == 1)
         for: 2m
         labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.node_id }} cannot reach {{ $value }} of its peers"
+          summary: "{{ $labels.node_id }} does not respond"
           next: "morpheus doctor {{ $labels.forest_id }}"
       - alert: ForestLeaderless
         expr: (forest_agent_check_reason{reason=~"quorum_lost|jetstream_no_leader"} == 1) * on (instance, job) group_left (forest_id, node_id) forest_agent_node_info
@@ -177,7 +175,8 @@ groups:
           summary: "{{ $labels.node_id }} has not read the registry for {{ $value | humanizeDuration }}"
           next: "morpheus doctor {{ $labels.forest_id }}"
       - alert: ForestNodeDegraded
-        expr: (forest_agent_health_status == 1) * on (instance, job) group_left (forest_id, node_id) forest_agent_node_info
+        # Every node warns about a dead one, which has its own alert.
+        expr: (forest_agent_health_status == 1) * on (instance, job) group_left (forest_id, node_id) forest_agent_node_info unless on (job) (max by (job, peer) (forest_agent_peer_up) == 0 or up == 0)
         for: 30m
         labels: { severity: warning }
         annotations:

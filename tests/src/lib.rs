@@ -45,3 +45,4 @@ pub mod stream_contents;
 pub mod terminal;
 pub mod volume;
 pub mod wait;
+pub mod webhook;

@@ -29,7 +29,9 @@ const SSHD_CONFIG: &str = "HostKey /etc/ssh/host_key\nAuthorizedKeysFile /etc/ss
 /// The boot script of a simulated machine. It clears the runtime state in `/run` and starts the agent if it is
 /// installed.
 const BOOT_SCRIPT: &str = "mount -t proc proc /proc
-rm -rf /run/units /run/forest-agent
+rm -rf /run/units /run/forest-agent /run/reboot-required
+cat /proc/sys/kernel/random/uuid >/run/boot_id
+mount --bind /run/boot_id /proc/sys/kernel/random/boot_id
 export PATH=/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin
 [ ! -e /etc/systemd/system/forest-agent.service ] || systemctl start forest-agent
 exec /usr/sbin/sshd -D -e -f /etc/ssh/sshd_config
@@ -65,6 +67,7 @@ disable | stop)
     rm -f "$at.wanted"
     is_running && kill "$main"
     while [ -e "$at" ]; do sleep 0.05; done ;;
+reboot) setsid sh -c "$0 stop forest-agent; touch /run/shut-down" </dev/null >/dev/null 2>&1 & ;;
 kill) is_running && kill -KILL "$main" ;;
 esac
 "#;
@@ -203,8 +206,15 @@ impl SimulatedSshMachines {
         machine.start(&host, &["--mount", "--pid", "--fork", "--kill-child"], &boot, &[]);
     }
 
+    /// Returns the machines on which `systemctl reboot` has stopped the agent. The test kills them and powers them on.
+    #[must_use]
+    pub fn awaiting_reboot(&self) -> Vec<usize> {
+        (1..=self.machines.len()).filter(|n| self.disk_path(*n, "run/shut-down").exists()).collect()
+    }
+
     /// Kills all processes on simulated machine `n` at once.
     pub fn kill(&mut self, n: usize) {
+        let _ = fs::remove_file(self.disk_path(n, "run/shut-down"));
         self.machines[n - 1].kill();
     }
 

@@ -1,11 +1,10 @@
 //! Backups of the forest's streams. These modules connect [`forest_jetstream::snapshot`] to the node and to the
-//! encrypted files of a repository ([`forest_core::backup`]). Only [`schedule`] runs in the daemon.
+//! encrypted files of a repository ([`forest_core::backup`]). No backup runs in the daemon.
 
 pub mod caller;
 pub mod create;
 pub mod data;
 mod pipeline;
-pub mod schedule;
 pub mod source;
 pub mod temp_server;
 

@@ -24,7 +24,6 @@ use forest_jetstream::monitor::MonitoringClient;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::cluster::ingress::INGRESS_NAME_PREFIX;
 use crate::cluster::reload::ServerReloader;
 use crate::cluster::stale_raft_logs::RaftLogsAtStart;
 use crate::config::AgentSettings;
@@ -34,6 +33,7 @@ use crate::engine::nats_server::CLIENT_GATE_FILE_NAME;
 use crate::engine::store::{self, JetStreamStoreContentKind};
 use crate::fault::Fault;
 use crate::node::ObservedNodeState;
+use crate::node::ingress::INGRESS_NAME_PREFIX;
 
 const GATE_CLOSED_CONFIG: &str = "max_connections: -1\n";
 const GATE_OPEN_CONFIG: &str = "# open\n";

@@ -3,12 +3,11 @@
 //! It is an ordinary member of the cluster. The engine still accepts only local clients. Anyone can
 //! reach this server, so it runs as a user that cannot read the store, and what clients can make it allocate is limited.
 
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use forest_core::address::NodeAddress;
 use forest_core::cluster_record::ExternalClientSettings;
-use forest_core::id::NodeId;
 use forest_core::node_key::NodeKey;
 use forest_core::server_config::ConfiguredServer;
 use forest_core::spec::MIN_UNPRIVILEGED_PORT;
@@ -23,18 +22,10 @@ use crate::engine::route_pooling::RoutePooling;
 use crate::engine::server_options::NodeServerOptions;
 use crate::engine::tls_files::ServerTlsFiles;
 use crate::engine::{EngineProperties, nats_server, staged_config};
+use crate::node::ingress::{ingress_monitor_address, ingress_server_name};
 
 /// Name of the file with the operator's own certificate and key. Routes never use it.
 const SUPPLIED_CERT_FILE_NAME: &str = "ingress.supplied.pem";
-
-/// The ingress server's monitoring port. It is fixed, like the ports of NimsForest.
-const MONITOR_PORT: u16 = 8224;
-
-/// Returns the loopback address of the ingress server's monitoring port. It has one only if the agent cannot ask it
-/// through the engine's system account.
-pub fn ingress_monitor_address(settings: &AgentSettings) -> Option<SocketAddr> {
-    (!EngineProperties::of(settings).has_system_user).then(|| (Ipv4Addr::LOCALHOST, MONITOR_PORT).into())
-}
 
 /// Returns the file with the certificate that the ingress server presents to `clients`, and its key.
 pub fn client_certificate_path(settings: &AgentSettings, clients: &ExternalClientSettings) -> PathBuf {
@@ -43,14 +34,6 @@ pub fn client_certificate_path(settings: &AgentSettings, clients: &ExternalClien
         None => ServerTlsFiles::of_ingress(settings).cert_and_key,
     }
 }
-
-/// Returns the server name of a node's ingress server, the nats-server that accepts external clients.
-pub fn ingress_server_name(node: &NodeId) -> String {
-    format!("{INGRESS_NAME_PREFIX}{node}")
-}
-
-/// The text that precedes the node id in the name of an ingress server.
-pub const INGRESS_NAME_PREFIX: &str = "i-";
 
 /// Inputs for the command line and configuration of the ingress nats-server, which accepts external clients.
 #[derive(Clone, Copy)]

@@ -22,7 +22,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
 use super::output::{print, print_diagnostic, print_json};
-use super::{AgentCliCommandError, CommandResult, connect};
+use super::{AgentCliCommandError, CommandResult, cancel_when_input_ends, connect};
 use crate::backup::caller::RpcCaller;
 use crate::backup::create::{BackupDestination, BackupMode, BackupRequest};
 use crate::backup::data;
@@ -41,8 +41,7 @@ pub(super) fn create(
 ) -> CommandResult {
     let cancel = CancellationToken::new();
     let mode = if args.scheduled {
-        cancel_when_input_ends(cancel.clone())
-            .map_err(|err| AgentCliCommandError::new(Reason::NoThread, err))?;
+        cancel_when_input_ends(cancel.clone())?;
         BackupMode::Scheduled
     } else {
         BackupMode::Manual { full: args.full }
@@ -359,15 +358,6 @@ fn run_cancellable<T>(
     future: impl Future<Output = Result<T, Fault>>,
 ) -> Result<T, AgentCliCommandError> {
     Ok(block_on_with_signals(cancel, until_cancelled(cancel, future))?)
-}
-
-fn cancel_when_input_ends(cancel: CancellationToken) -> io::Result<()> {
-    let wait = move || {
-        // An error ends the input too.
-        let _ = io::copy(&mut io::stdin(), &mut io::sink());
-        cancel.cancel();
-    };
-    std::thread::Builder::new().name("backup-parent".to_owned()).spawn(wait).map(drop)
 }
 
 async fn until_cancelled<T>(

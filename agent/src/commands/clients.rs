@@ -20,9 +20,9 @@ use tokio::time::{Instant, timeout_at};
 use super::output::{print, print_json};
 use super::{AgentCliCommandError, CommandResult, block_on};
 use crate::cli::CommonArgs;
-use crate::cluster::ingress::INGRESS_NAME_PREFIX;
 use crate::config::AgentSettings;
 use crate::fault::Fault;
+use crate::node::ingress::INGRESS_NAME_PREFIX;
 use crate::steps;
 
 /// Every server responds on this subject with the connections of the requester's own account. It needs no system user

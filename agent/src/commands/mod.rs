@@ -17,6 +17,7 @@ mod install;
 mod key;
 mod leave;
 mod mount;
+mod notify;
 mod output;
 mod pin;
 mod preflight;
@@ -46,6 +47,7 @@ use forest_core::reason::Reason;
 use forest_core::registry::RegistryTimeouts;
 use forest_core::rpc::Promote;
 use forest_jetstream::client::NatsClient;
+use tokio_util::sync::CancellationToken;
 
 use crate::cli::{AgentCli, AgentCliSubcommand, BackupSubcommand};
 use crate::completion;
@@ -250,6 +252,7 @@ fn run_one_shot(
             backup::create(settings, common, args)
         }
         AgentCliSubcommand::Streams(common) => streams::run(settings, common),
+        AgentCliSubcommand::Notify(common) => notify::run(settings, common),
         AgentCliSubcommand::Clients(common) => clients::run(settings, common),
         AgentCliSubcommand::Rebalance { args, common } => rebalance::run(settings, common, args),
         AgentCliSubcommand::Verify { args, common } => verify::run(settings, common, args),
@@ -350,6 +353,17 @@ async fn connect(settings: &AgentSettings, reason: Reason) -> Result<NatsClient,
 fn block_on<T>(future: impl Future<Output = T>) -> Result<T, AgentCliCommandError> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     Ok(runtime.map_err(|err| AgentCliCommandError::new(Reason::NoRuntime, err))?.block_on(future))
+}
+
+/// Cancels a scheduled job when the daemon closes the job's standard input, or dies.
+fn cancel_when_input_ends(cancel: CancellationToken) -> Result<(), AgentCliCommandError> {
+    let wait = move || {
+        // An error ends the input too.
+        let _ = std::io::copy(&mut std::io::stdin(), &mut std::io::sink());
+        cancel.cancel();
+    };
+    let thread = std::thread::Builder::new().name("scheduler-input".to_owned()).spawn(wait);
+    thread.map(drop).map_err(|err| AgentCliCommandError::new(Reason::NoThread, err))
 }
 
 /// Sends `request` to the daemon, and prints its progress to stderr.

@@ -14,7 +14,7 @@ use forest_jetstream::sequence_gap::{close_gap, find_gap};
 
 use super::{
     AgentCliCommandError, ProcessEnv, backup, block_on, call_daemon, check_options, check_state, clients,
-    connect, declarations, forget, install, leave, output, pin, promote, rebalance, rejoin, remount,
+    connect, declarations, forget, install, leave, notify, output, pin, promote, rebalance, rejoin, remount,
     require_readable_state, restart, streams, uninstall, upgrade, verify,
 };
 use crate::backup::caller::RpcCaller;
@@ -103,6 +103,9 @@ fn serve(config: &Path, environment: &ProcessEnv) -> Result<(), AgentCliCommandE
         Request::Restart(request) => {
             reply(request, restart::perform(&*settings()?, request.0).map(|report| (&report).into()))
         }
+        Request::PrepareReboot(request) => reply(request, prepare_reboot(&*settings()?, request.0)),
+        Request::Reboot(request) => reply(request, reboot()),
+        Request::TestNotifications(request) => reply(request, notify::perform(&*settings()?)),
         Request::Promote(request) => reply(request, promote::perform(&*settings()?, *request)),
         Request::Leave(request) => reply(request, leave::perform(&*settings()?, *request)),
         Request::Forget(request) => reply(request, forget::perform(&settings()?, environment, request)),
@@ -111,7 +114,7 @@ fn serve(config: &Path, environment: &ProcessEnv) -> Result<(), AgentCliCommandE
         Request::Rebalance(request) => {
             reply(request, rebalance::perform(&*settings()?, request, &caller.cancel))
         }
-        Request::VerifyStreams(request) => reply(request, verify::perform(&*settings()?, request)),
+        Request::VerifyStreams(request) => reply(request, verify::perform(&*settings()?, request, false)),
         Request::CloseSequenceGap(request) => reply(request, close_sequence_gap(&*settings()?, request)),
         Request::PlanDeclarations(request) => reply(request, declarations::plan(&unchecked()?, request)),
         Request::ApplyDeclarations(request) => reply(request, declarations::apply(&*settings()?, request)),
@@ -172,6 +175,18 @@ fn close_sequence_gap(
             Fault::new(Reason::ConsumerAhead, format!("failed to {verb} the consumers of {stream}: {err}"))
         })
     })??)
+}
+
+fn prepare_reboot(
+    settings: &AgentSettings,
+    options: rpc::RestartOptions,
+) -> Result<(), AgentCliCommandError> {
+    restart::approve(settings, options)?;
+    forward(settings, ControlRequest::PrepareReboot(options)).map(drop)
+}
+
+fn reboot() -> Result<(), AgentCliCommandError> {
+    install::systemctl(&["reboot"]).map_err(|err| AgentCliCommandError::new(Reason::RebootFailed, err))
 }
 
 fn self_report(settings: &AgentSettings) -> Result<SelfReportOutput, AgentCliCommandError> {

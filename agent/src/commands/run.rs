@@ -18,7 +18,6 @@ use tokio_util::sync::CancellationToken;
 
 use super::{AgentCliCommandError, CommandResult, ProcessEnv};
 use crate::atomic_file::{allow_traversal, create_trusted_dir};
-use crate::backup::schedule::BackupScheduler;
 use crate::cli::CommonArgs;
 use crate::cluster::first_joins::expedite_first_joins;
 use crate::cluster::gate::NodeGate;
@@ -42,11 +41,12 @@ use crate::nimsforest::shutdown::ShutdownHandover;
 use crate::nimsforest::store_sync::{run_store_sync, sync_after_shutdown};
 use crate::nimsforest::webhooks::NimsforestWebhookRelay;
 use crate::node::{
-    AgentInstanceInfo, BinaryDigests, CheckResults, ClusterStatusSnapshot, EngineStatusSnapshot,
-    FailoverStatusReceiver, HealthCheckResult, NimsforestFailoverStatus, NodeStatusSnapshot, ObservedNetwork,
-    ObservedNodeState, ObservedShare, PendingGate, ReconcileStatsByStep, RegistrySnapshot,
-    ScheduledBackupStatus,
+    AgentInstanceInfo, BackgroundStatus, BinaryDigests, CheckResults, ClusterStatusSnapshot,
+    EngineStatusSnapshot, FailoverStatusReceiver, HealthCheckResult, NimsforestFailoverStatus,
+    NodeStatusSnapshot, ObservedNetwork, ObservedNodeState, ObservedShare, PendingGate, ReconcileStatsByStep,
+    RegistrySnapshot,
 };
+use crate::notifier::Notifier;
 use crate::poll_schedule::idle_poll_interval;
 use crate::probe::binaries::publish_digests;
 use crate::reconciler::{
@@ -54,6 +54,7 @@ use crate::reconciler::{
     ShutdownRequests,
 };
 use crate::registry_watcher::{RegistryChangeReceiver, RegistryWatcher};
+use crate::schedule::Scheduler;
 use crate::signals::{BlockedSignals, SignalListener, StopOrReloadSignal, exec_replace};
 use crate::state_file::format;
 use crate::steps::{self, BuiltInShare, RegistryCache};
@@ -180,9 +181,9 @@ async fn serve(
     let factory = open_supervisor_factory(&settings, environment)?;
     let (gate_tx, gate_rx) = watch::channel(None);
     let (digests_tx, digests_rx) = watch::channel(BinaryDigests::default());
-    let (backup_tx, backup_rx) = watch::channel(None);
+    let (background_tx, background_rx) = watch::channel(BackgroundStatus::default());
     let (snapshots, snapshot_rx) =
-        watch::channel(Arc::new(initial_snapshot(&settings, backup_rx, gate_rx, digests_rx)));
+        watch::channel(Arc::new(initial_snapshot(&settings, background_rx, gate_rx, digests_rx)));
     let proxy = start_client_proxy(&settings, &snapshot_rx, &stop)?;
     let versions = BinaryVersionCache::default();
     let (webhooks, webhook_port) = NimsforestWebhookRelay::new();
@@ -197,20 +198,21 @@ async fn serve(
         event_log::run_event_writer(settings.state_dir.clone(), snapshot_rx.clone(), stop.clone());
     let event_log_task = tokio::spawn(event_writer);
     let (events, background_events) = mpsc::unbounded_channel();
-    let scheduler = BackupScheduler {
-        settings: Arc::clone(&settings),
-        config: common.config.clone(),
-        observed: observed_rx.clone(),
-        snapshots: snapshot_rx.clone(),
-        status: backup_tx,
-        events: events.clone(),
-        stop: stop.clone(),
-    };
-    let backup_task = tokio::spawn(scheduler.run());
     let (streams, stream_health, stream_task) =
         watch_streams(&settings, &observed_rx, &snapshot_rx, events.clone());
     let (forest_health, restarts) =
         coordinate_restarts(&settings, &observed_rx, &snapshot_rx, &streams, gate_tx, &mut tasks);
+    let scheduler = Scheduler {
+        settings: Arc::clone(&settings),
+        config: common.config.clone(),
+        observed: observed_rx.clone(),
+        snapshots: snapshot_rx.clone(),
+        forest_health: forest_health.clone(),
+        status: background_tx,
+        events: events.clone(),
+        stop: stop.clone(),
+    };
+    let scheduler_task = start_shared_work(scheduler, &mut tasks);
     let server = HealthServer::start(
         settings.listen.health,
         snapshot_rx.clone(),
@@ -282,7 +284,7 @@ async fn serve(
     stop.cancel();
     server.wait_until_stopped().await;
     // These tasks exit by themselves after the cancellation.
-    let _ = tokio::join!(event_log_task, backup_task);
+    let _ = tokio::join!(event_log_task, scheduler_task);
     if let Some(proxy) = proxy {
         proxy.join().await;
     }
@@ -291,6 +293,18 @@ async fn serve(
     }
     listener.close().await;
     Ok(shutdown_mode)
+}
+
+/// Starts the notifier and `scheduler`, and returns the task of the latter.
+fn start_shared_work(scheduler: Scheduler, tasks: &mut JoinSet<()>) -> JoinHandle<()> {
+    let notifier = Notifier {
+        settings: Arc::clone(&scheduler.settings),
+        observed: scheduler.observed.clone(),
+        snapshots: scheduler.snapshots.clone(),
+        status: scheduler.status.clone(),
+    };
+    tasks.spawn(notifier.run());
+    tokio::spawn(scheduler.run())
 }
 
 fn watch_registry(
@@ -491,7 +505,7 @@ fn restore_cached_share(settings: &AgentSettings, cache: &RegistryCache) -> Obse
 
 fn initial_snapshot(
     settings: &AgentSettings,
-    backup: watch::Receiver<Option<ScheduledBackupStatus>>,
+    background: watch::Receiver<BackgroundStatus>,
     gate: watch::Receiver<PendingGate>,
     binaries: watch::Receiver<BinaryDigests>,
 ) -> NodeStatusSnapshot {
@@ -519,7 +533,8 @@ fn initial_snapshot(
         proxy_target: None,
         checks: CheckResults::new(|_| HealthCheckResult::starting()),
         cluster: ClusterStatusSnapshot::default(),
-        backup,
+        boot: None,
+        background,
         binaries,
         gate,
         events,

@@ -11,24 +11,32 @@ use forest_core::rpc::VerifyStreams;
 use forest_core::streams::selects_nimsforest_stream;
 use forest_core::streams::verification::{StreamVerification, VerificationReport};
 use forest_jetstream::verify::{VerificationOptions, verify_streams};
+use tokio_util::sync::CancellationToken;
 
 use super::output::{print, print_diagnostic, print_json};
-use super::{AgentCliCommandError, CommandResult, block_on, connect};
+use super::{AgentCliCommandError, CommandResult, block_on, cancel_when_input_ends, connect};
 use crate::cli::{CommonArgs, VerifyArgs};
 use crate::config::AgentSettings;
 use crate::engine::EngineProperties;
 use crate::fault::Fault;
 use crate::health::client::{AgentClusterObserver, fetch_identity, local_address};
+use crate::schedule::record_manual_verification;
 use crate::steps;
 
 pub(super) fn perform(
     settings: &AgentSettings,
     request: &VerifyStreams,
+    is_scheduled: bool,
 ) -> Result<VerificationReport, AgentCliCommandError> {
+    let cancel = CancellationToken::new();
+    if is_scheduled {
+        cancel_when_input_ends(cancel.clone())?;
+    }
     let options = VerificationOptions {
         streams: &request.streams,
         repair: request.repair,
         accept_data_loss: request.accept_data_loss,
+        is_throttled: is_scheduled,
     };
     let observer = Arc::new(AgentClusterObserver(local_address(settings.listen.health)));
     let report = block_on(async {
@@ -37,8 +45,18 @@ pub(super) fn perform(
             .await
             .map_err(|err| Fault::new(Reason::AgentUnreachable, err.to_string()))?;
         let nats = connect(settings, Reason::VerificationIncomplete).await?;
-        verify_streams(nats, observer, options, print_diagnostic).await
+        // The servers delete the readers of a cancelled comparison by themselves.
+        let result =
+            cancel.run_until_cancelled(verify_streams(nats, observer, options, print_diagnostic)).await;
+        result.unwrap_or_else(|| Err(Fault::new(Reason::Interrupted, "the verification was cancelled")))
     })??;
+    if !is_scheduled
+        && request.streams.is_empty()
+        && report.problem().is_none()
+        && let Err(fault) = record_manual_verification(settings)
+    {
+        print_diagnostic(&fault.message);
+    }
     Ok(report)
 }
 
@@ -62,7 +80,7 @@ pub(super) fn run(settings: &AgentSettings, common: &CommonArgs, args: &VerifyAr
         repair: args.repair,
         accept_data_loss: args.accept_data_loss,
     };
-    let report = perform(settings, &request)?;
+    let report = perform(settings, &request, args.scheduled)?;
     if common.json {
         print_json(&report);
     } else {

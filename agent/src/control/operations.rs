@@ -86,6 +86,9 @@ impl ControlOperation {
             ControlRequest::Leave { force } => self.leave(force).await,
             ControlRequest::AwaitLeave { request_id } => self.wait_for_leave(&request_id).await,
             ControlRequest::DelayRemoval => self.daemon.registrar.removal_delay.hold().await,
+            ControlRequest::PrepareReboot(options) => {
+                self.prepare_reboot(options).await.map(|()| ControlReply::Done)
+            }
             ControlRequest::PrepareRestart { node, timeout } => {
                 self.prepare_restart(&node, timeout).await.map(|()| ControlReply::Done)
             }

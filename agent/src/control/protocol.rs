@@ -62,6 +62,8 @@ pub enum ControlRequest {
     /// Restarts the engine, and returns the health report once the new process is healthy and its replicas have caught
     /// up. With `accept_data_loss`, it restarts even if memory streams cannot be moved or other replicas are behind.
     Restart(RestartOptions),
+    /// Does all that precedes a `Restart`, and leaves the engine running.
+    PrepareReboot(RestartOptions),
     /// Records the state of this node's replicas before a change.
     OpenGate(OpenGate),
     /// Waits until this node's replicas have passed the gate, or have failed it.
@@ -100,7 +102,9 @@ impl ControlRequest {
             | Self::PrepareRestart { timeout, .. }
             | Self::Promote { timeout }
             | Self::AwaitImportTarget { timeout } => *timeout,
-            Self::Restart(restart) | Self::FinishUpgrade { restart, .. } => restart.wait,
+            Self::Restart(restart) | Self::PrepareReboot(restart) | Self::FinishUpgrade { restart, .. } => {
+                restart.wait
+            }
             _ => Duration::ZERO,
         }
     }

@@ -178,7 +178,10 @@ fn register_engine_metrics(registry: &mut Registry, report: &HealthReport, up: b
     restarts.inc_by(engine.restarts);
     let help = "Engine restarts since the agent started";
     registry.register("engine_restarts", help, restarts);
-    let EngineLoad { cpu_percent, mem_mb, connections, external_connections } = report.load;
+    let EngineLoad { cpu_percent, mem_mb, connections, external_connections, client_messages_per_second } =
+        report.load;
+    let help = "Rate at which this node's clients send messages, without the agents' own";
+    register_gauge(registry, "client_messages_per_second", help, client_messages_per_second);
     register_gauge(
         registry,
         "engine_cpu_percent",
@@ -275,15 +278,18 @@ fn register_peer_metrics(registry: &mut Registry, report: &HealthReport) {
     );
     let reachable = observed_value(report, HealthCheckName::PeersReachable);
     register_gauge(registry, "peers_reachable", "Peers whose cluster port accepts connections", reachable);
+    let ports = Family::<PeerMetricLabels, Gauge>::default();
     let routes = Family::<PeerMetricLabels, Gauge>::default();
     let latencies = Family::<PeerMetricLabels, FloatGauge>::default();
-    for PeerConnectivityReport { node_id, route, rtt_ms, .. } in peers.unwrap_or_default() {
+    for PeerConnectivityReport { node_id, tcp, route, rtt_ms, .. } in peers.unwrap_or_default() {
         let peer = PeerMetricLabels { peer: node_id.clone() };
+        ports.get_or_create(&peer).set(i64::from(*tcp));
         routes.get_or_create(&peer).set(i64::from(*route));
         if let Some(rtt) = rtt_ms {
             latencies.get_or_create(&peer).set(rtt / 1e3);
         }
     }
+    registry.register("peer_up", "1 if the peer's cluster port accepts connections, otherwise 0", ports);
     registry.register("peer_route", "1 if a route to the peer is connected, otherwise 0", routes);
     let help = "Round-trip time of the route to the peer";
     registry.register_with_unit("peer_rtt", help, Unit::Seconds, latencies);
@@ -317,6 +323,13 @@ fn register_host_metrics(registry: &mut Registry, report: &HealthReport) {
     );
     let latency = observed_value(report, HealthCheckName::ShareMounted).map(|ms| ms / 1e3);
     register_seconds_gauge(registry, "share_latency", "Duration of the last probe of the share", latency);
+    let needs_reboot = report.boot.as_ref().map(|boot| f64::from(u8::from(boot.reboot_required)));
+    register_gauge(
+        registry,
+        "reboot_required",
+        "1 if an update of the operating system needs a reboot, otherwise 0",
+        needs_reboot,
+    );
     let rules = observed_value(report, HealthCheckName::FirewallRules);
     register_gauge(registry, "firewall_rules", "Active firewall rules managed by the agent", rules);
     let not_after: Option<Timestamp> =

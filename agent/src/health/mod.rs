@@ -1,5 +1,5 @@
 //! The agent's HTTP endpoints, such as `/health`. Reports are built from the snapshot that the reconciler publishes, so
-//! the server responds from memory. Only the views of the whole forest query other nodes.
+//! the server responds from memory. Only the NATS metrics and the views of the whole forest query servers or other nodes.
 
 mod accept;
 mod caller;
@@ -8,6 +8,7 @@ mod conn_limit;
 mod forest_cache;
 pub mod member_tls;
 pub mod metrics;
+mod nats_metrics;
 mod report;
 mod report_cache;
 mod server;

@@ -56,6 +56,7 @@ pub fn build_report(
 ) -> HealthReport {
     let checks = build_checks(snapshot, trust, now, wall_clock);
     let client_listen = snapshot.agent.client_listen;
+    let background = snapshot.background.borrow().clone();
     let report = HealthReport {
         status: checks.overall_status(),
         version: "1".to_owned(),
@@ -96,7 +97,10 @@ pub fn build_report(
         founder: snapshot.cluster.is_founder,
         witness: snapshot.cluster.runs_witness,
         jetstream: snapshot.cluster.jetstream.as_deref().cloned(),
-        backup: snapshot.backup.borrow().as_ref().map(|status| status.report(wall_clock)),
+        backup: background.backup.map(|status| status.report(wall_clock)),
+        verification: background.verification,
+        notifications: background.notifications,
+        boot: snapshot.boot.clone(),
         certificate: snapshot.network.certificate.clone(),
         remote_client_port: (!client_listen.ip().is_loopback()).then_some(client_listen.port()),
         local_users: snapshot.network.local_users.clone(),
@@ -163,6 +167,9 @@ fn strip_private_fields(mut report: HealthReport) -> HealthReport {
     // The digest of a published binary identifies its version.
     report.binaries = RunningBinaries::default();
     report.local_users = None;
+    report.verification = None;
+    report.notifications = None;
+    report.boot = None;
     report.address = None;
     report.engine.log_tail.clear();
     report.engine.pid = None;

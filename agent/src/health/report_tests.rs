@@ -69,7 +69,8 @@ pub(crate) fn healthy_snapshot(now: Instant) -> NodeStatusSnapshot {
             ..ClusterStatusSnapshot::default()
         },
         gate: tokio::sync::watch::channel(None).1,
-        backup: tokio::sync::watch::channel(None).1,
+        boot: None,
+        background: tokio::sync::watch::channel(crate::node::BackgroundStatus::default()).1,
         events: AgentEventLog::default(),
         step_stats: ReconcileStatsByStep::default(),
     }

@@ -1,5 +1,5 @@
 //! The agent's HTTP server. Responses about this node come from the last published snapshot, so they never wait for the
-//! share or the engine.
+//! share. Only the NATS metrics wait for the engine.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -7,12 +7,13 @@ use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use axum::body::Body;
 use axum::extract::{ConnectInfo, FromRef, RawQuery, Request, State};
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
-use axum::middleware;
 use axum::response::sse::{self, KeepAlive, Sse};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
+use axum::{Extension, middleware};
 use axum::{Json, Router};
 use backon::{BackoffBuilder, ExponentialBuilder};
 use forest_core::health::{CONTENT_TYPE, HealthCheckName, HealthReport, HealthStatus, NodeObservation};
@@ -29,7 +30,8 @@ use futures::future::BoxFuture;
 use futures::{Stream, StreamExt as _, stream};
 use jiff::Timestamp;
 use serde::Serialize;
-use tokio::sync::watch;
+use serde_json::json;
+use tokio::sync::{Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 
 use crate::health::accept::{HealthListenerLimits, accept, listen};
@@ -38,7 +40,7 @@ use crate::health::forest_cache::{ForestHealthCache, NodeHealth};
 use crate::health::metrics::{self, render_metrics};
 use crate::health::report_cache::HealthReportCache;
 use crate::health::tls::TlsAcceptorCache;
-use crate::health::{HttpCallerTrustLevel, build_report, redact_peer_report};
+use crate::health::{HttpCallerTrustLevel, build_report, nats_metrics, redact_peer_report};
 use crate::node::NodeStatusSnapshot;
 use crate::stream_inventory::StreamInventoryGatherer;
 
@@ -57,6 +59,7 @@ struct HealthHandlerState {
     forest_cache: Arc<ForestHealthCache>,
     report_cache: Arc<HealthReportCache>,
     streams: StreamInventoryGatherer,
+    scrapes: Arc<Semaphore>,
 }
 
 impl FromRef<HealthHandlerState> for SnapshotReceiver {
@@ -65,6 +68,8 @@ impl FromRef<HealthHandlerState> for SnapshotReceiver {
     }
 }
 
+/// Number of scrapes whose data may be in memory at once. It allows for a pair of Prometheus servers and a person.
+const MAX_CONCURRENT_SCRAPES: usize = 3;
 /// Keep-alive interval of an event stream. It must be below the 30 s idle timeout.
 const SSE_KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
 /// Time without a reconciler heartbeat after which `/livez` fails. An idle node has one at least every ten seconds.
@@ -140,14 +145,25 @@ pub fn router(
         .route("/streams", get(get_streams))
         .route("/document", get(get_document))
         .route("/metrics", get(get_metrics))
+        .route("/targets", get(get_targets))
         .fallback(not_found)
         .layer(middleware::map_request(guard_against_dns_rebinding))
-        .with_state(HealthHandlerState { snapshots, forest_cache, report_cache: Arc::default(), streams })
+        .with_state(HealthHandlerState {
+            snapshots,
+            forest_cache,
+            report_cache: Arc::default(),
+            streams,
+            scrapes: Arc::new(Semaphore::new(MAX_CONCURRENT_SCRAPES)),
+        })
 }
 
 /// Distrusts a request's address if its `Host` header is a name other than `localhost`. This prevents DNS rebinding: a
 /// foreign page in a local browser could otherwise point its own name at this host and read the full report.
-async fn guard_against_dns_rebinding(mut request: Request) -> Request {
+async fn guard_against_dns_rebinding(
+    ConnectInfo(source): ConnectInfo<SocketAddr>,
+    mut request: Request,
+) -> Request {
+    request.extensions_mut().insert(SourceAddress(source.ip()));
     let host = request.headers().get(header::HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
     if !is_trusted_host_header(host)
         && let Some(ConnectInfo(caller)) = request.extensions_mut().get_mut::<ConnectInfo<SocketAddr>>()
@@ -186,24 +202,79 @@ async fn get_health(State(state): State<HealthHandlerState>, caller: HttpCaller)
     (code, headers, body).into_response()
 }
 
-/// `GET /metrics`: the health report for Prometheus. It contains no log lines or addresses. An untrusted caller sees
-/// whether the engine runs, but not its pid.
+/// The address from which a request comes, whatever its `Host` header is.
+#[derive(Clone, Copy)]
+struct SourceAddress(IpAddr);
+
+impl HealthHandlerState {
+    /// Returns the trust in a caller that asks for metrics. A monitoring host needs no protection from DNS rebinding here,
+    /// because the engine's monitoring port has none either.
+    fn scraper_trust(&self, caller: &HttpCaller, source: SourceAddress) -> HttpCallerTrustLevel {
+        let snapshot = self.snapshots.borrow();
+        match nats_metrics::is_monitoring_source(source.0, &self.streams.settings, &snapshot) {
+            true => HttpCallerTrustLevel::Trusted,
+            false => caller.trust(&snapshot),
+        }
+    }
+}
+
+/// `GET /metrics`: the health report for Prometheus, and the NATS metrics for a caller that may see stream names.
 async fn get_metrics(
-    State(snapshots): State<SnapshotReceiver>,
+    State(state): State<HealthHandlerState>,
+    Extension(source): Extension<SourceAddress>,
     caller: HttpCaller,
     headers: HeaderMap,
 ) -> Response {
-    let (snapshot, report) = current_report(&snapshots, &caller);
+    let trust = state.scraper_trust(&caller, source);
+    let snapshot = Arc::clone(&state.snapshots.borrow());
+    let report = build_report(&snapshot, trust, Instant::now(), Timestamp::now());
     let accepts = headers.get(header::ACCEPT).and_then(|types| types.to_str().ok()).unwrap_or_default();
     let wants_plain = accepts.contains("text/plain") && !accepts.contains("application/openmetrics-text");
-    match render_metrics(&report, &snapshot) {
-        Ok(text) if wants_plain => {
-            ([(header::CONTENT_TYPE, metrics::PROMETHEUS_CONTENT_TYPE)], metrics::to_prometheus_text(&text))
-                .into_response()
-        }
-        Ok(text) => ([(header::CONTENT_TYPE, metrics::CONTENT_TYPE)], text).into_response(),
-        Err(err) => (StatusCode::INTERNAL_SERVER_ERROR, err.to_string()).into_response(),
+    let (content_type, own) = match render_metrics(&report, &snapshot) {
+        Ok(text) if wants_plain => (metrics::PROMETHEUS_CONTENT_TYPE, metrics::to_prometheus_text(&text)),
+        Ok(text) => (metrics::CONTENT_TYPE, text),
+        Err(err) => return (StatusCode::INTERNAL_SERVER_ERROR, err.to_string()).into_response(),
+    };
+    let headers = [(header::CONTENT_TYPE, content_type)];
+    if trust == HttpCallerTrustLevel::Untrusted {
+        return (headers, own).into_response();
     }
+    let permit = Arc::clone(&state.scrapes).acquire_owned().await;
+    // The agent's own metrics come last, because they end with the marker that OpenMetrics requires.
+    let pieces =
+        nats_metrics::scrape(&state.streams, &snapshot).await.chain(std::iter::once_with(move || {
+            drop(permit);
+            own
+        }));
+    (headers, Body::from_stream(stream::iter(pieces.map(Ok::<_, Infallible>)))).into_response()
+}
+
+/// `GET /targets`: the health ports of all nodes, in the format of Prometheus's HTTP service discovery.
+async fn get_targets(
+    State(state): State<HealthHandlerState>,
+    Extension(source): Extension<SourceAddress>,
+    caller: HttpCaller,
+) -> Response {
+    if state.scraper_trust(&caller, source) == HttpCallerTrustLevel::Untrusted {
+        let message = format!(
+            "{} may not list the nodes; add it to monitoring_from in the forest's spec",
+            source.0.to_canonical()
+        );
+        return (StatusCode::FORBIDDEN, Json(ErrorOutput::new(Reason::StreamsHidden, message)))
+            .into_response();
+    }
+    let settings = &state.streams.settings;
+    let observed = state.streams.observed.borrow();
+    // After an error, Prometheus keeps the targets that it has. An incomplete list would replace them.
+    let Some(own) = observed.network.address().filter(|_| observed.share.registry.is_some()) else {
+        return StatusCode::SERVICE_UNAVAILABLE.into_response();
+    };
+    let peers = observed.share.peers();
+    let nodes = peers.peers.iter().map(|peer| (peer.id.as_str(), peer.agent_addr()));
+    let nodes =
+        nodes.chain([(settings.node.as_str(), SocketAddr::new(own.ip(), settings.listen.health.port()))]);
+    let groups = nodes.map(|(node, address)| json!({"targets": [address], "labels": {"instance": node}}));
+    Json(groups.collect::<Vec<_>>()).into_response()
 }
 
 /// `GET /livez`: reports whether the agent itself is making progress. The body identifies the agent, so that another
@@ -400,7 +471,7 @@ fn redact_events(
 async fn not_found(request: Request) -> Response {
     let message = format!(
         "unknown path {}; the endpoints are / (status page), /health, /livez, /readyz, /events, /forest, \
-         /streams and /metrics",
+         /streams, /metrics and /targets",
         request.uri().path()
     );
     (StatusCode::NOT_FOUND, Json(ErrorOutput::new(Reason::NotFound, message))).into_response()

@@ -13,6 +13,7 @@ mod events;
 mod foreign_routes;
 mod gate;
 mod hang;
+pub mod ingress;
 mod join_slots;
 pub mod nats_checks;
 mod network;
@@ -47,8 +48,8 @@ pub use probe_result::{
 };
 pub use share::{ClusterRecordSnapshot, ObservedShare, RegistrySnapshot, SecretsSnapshot};
 pub use snapshot::{
-    AgentInstanceInfo, BinaryDigests, CheckResults, ClientProxyTarget, ClusterStatusSnapshot,
-    EngineStatusSnapshot, HealthCheckMeasurement, HealthCheckResult, NodeStatusSnapshot, PeerOutage,
-    PeerReachabilityResult,
+    AgentInstanceInfo, BackgroundStatus, BinaryDigests, CheckResults, ClientProxyTarget,
+    ClusterStatusSnapshot, EngineStatusSnapshot, HealthCheckMeasurement, HealthCheckResult,
+    NodeStatusSnapshot, PeerOutage, PeerReachabilityResult,
 };
 pub use step_stats::ReconcileStatsByStep;

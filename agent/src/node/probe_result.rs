@@ -29,6 +29,8 @@ pub struct ClientCounts {
     pub local: Option<u64>,
     /// The clients of the ingress server.
     pub external: Option<u64>,
+    /// The rate at which all of them send messages.
+    pub messages_per_second: Option<f64>,
 }
 
 /// A message from the prober to the reconciler.
@@ -94,6 +96,10 @@ impl NodeHealthProbeResult {
                     .zip(self.clients.external)
                     .map(|(local, external)| local.saturating_add(external)),
                 external_connections: self.clients.external,
+                client_messages_per_second: self
+                    .clients
+                    .messages_per_second
+                    .map(|rate| (rate * 10.0).round() / 10.0),
             },
             None => EngineLoad::default(),
         }

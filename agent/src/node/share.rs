@@ -60,6 +60,14 @@ pub struct ObservedShare {
 }
 
 impl ObservedShare {
+    /// Returns whether a command of an operator is changing the forest.
+    #[must_use]
+    pub fn is_command_running(&self) -> bool {
+        self.document.as_ref().is_some_and(|accepted| {
+            !accepted.has_interrupted_operation && accepted.content().unfinished_operations().next().is_some()
+        })
+    }
+
     /// Returns the signed document if it admits this node.
     #[must_use]
     pub fn admitted(&self) -> Option<&AcceptedDocument> {

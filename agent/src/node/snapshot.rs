@@ -8,13 +8,14 @@ use std::time::{Duration, Instant};
 use forest_core::binary::Sha256;
 use forest_core::clock_skew::ClockSkew;
 use forest_core::health::{
-    EngineLoad, HealthCheckName, HealthStatus, JetStreamUsageReport, LastEngineExit, NimsforestRole,
-    NimsforestStartResult, PerHealthCheck,
+    EngineLoad, HealthCheckName, HealthStatus, JetStreamUsageReport, LastEngineExit, MachineBootReport,
+    NimsforestRole, NimsforestStartResult, NotificationReport, PerHealthCheck, ScheduledVerificationReport,
 };
 use forest_core::id::{ForestId, NodeId};
 use forest_core::reason::Reason;
 use forest_core::server_config::ServerConfigProgress;
 use forest_core::signed_document::{OperatorPublicKey, SignedDocumentVersion};
+use forest_core::spec::ForestSpec;
 use tokio::sync::watch;
 
 use crate::engine::EngineProperties;
@@ -42,8 +43,10 @@ pub struct NodeStatusSnapshot {
     pub proxy_target: Option<ClientProxyTarget>,
     /// Results of the seven health checks.
     pub checks: CheckResults,
-    /// The state of scheduled backups, which the scheduler publishes itself. It is `None` without a schedule.
-    pub backup: watch::Receiver<Option<ScheduledBackupStatus>>,
+    /// The current boot of the machine, once it is known.
+    pub boot: Option<MachineBootReport>,
+    /// The state of the scheduler and the notifier, which they publish themselves.
+    pub background: watch::Receiver<BackgroundStatus>,
     /// The change that has not passed the gate, which the gate publishes itself.
     pub gate: watch::Receiver<PendingGate>,
     /// The digests of the binaries, which the task that hashes them publishes itself.
@@ -52,6 +55,21 @@ pub struct NodeStatusSnapshot {
     pub events: AgentEventLog,
     /// Counts and durations of the reconcile steps applied so far.
     pub step_stats: ReconcileStatsByStep,
+}
+
+impl NodeStatusSnapshot {
+    /// Returns the forest's spec, if a pinned key has signed it.
+    pub fn authorized_spec(&self) -> Option<&ForestSpec> {
+        Some(&self.cluster.signed_document.as_ref().filter(|accepted| accepted.is_pinned)?.content().spec)
+    }
+}
+
+/// The state of the work that the nodes share. Each field is `None` while this node takes no part in that work.
+#[derive(Debug, Clone, Default)]
+pub struct BackgroundStatus {
+    pub backup: Option<ScheduledBackupStatus>,
+    pub verification: Option<ScheduledVerificationReport>,
+    pub notifications: Option<NotificationReport>,
 }
 
 /// The digests of a node's binaries. Each is `None` while it is unknown.

@@ -12,9 +12,9 @@ use forest_jetstream::monitor::MonitoringClient;
 use forest_jetstream::system;
 use tokio::time::timeout;
 
-use crate::cluster::ingress::{ingress_monitor_address, ingress_server_name};
 use crate::cluster::membership::witness_assignment_for;
 use crate::config::AgentSettings;
+use crate::node::ingress::{ingress_monitor_address, ingress_server_name};
 use crate::node::{EngineProbeResult, ForeignRoutes, ObservedNodeState, SystemAccountEndpoint};
 
 /// Timeout for a request to a server on this node. It is short, because a hung server must not delay the probe.
@@ -28,6 +28,8 @@ pub(super) struct LocalServersProbeResult {
     pub(super) foreign_routes: ForeignRoutes,
     /// Number of clients of the ingress server, or `None` if it is unknown.
     pub(super) external_clients: Option<u64>,
+    /// Number of messages that such clients have sent since that server started, or `None` if it is unknown.
+    pub(super) external_messages: Option<u64>,
 }
 
 /// Probes the servers on this node. `engine` is the current probe of the engine.
@@ -64,8 +66,18 @@ pub(super) async fn probe(
             ),
         }
     };
-    let (witness_routes, (ingress_routes, connections)) =
-        tokio::join!(list_routes(nats.as_ref(), witness_id), inspect_ingress);
+    let count_messages = async {
+        let Some(name) = &ingress else { return Some(0) };
+        let traffic = match ingress_monitor_address(settings) {
+            Some(address) => timeout(REQUEST_TIMEOUT, monitor.account_traffic(address)).await.ok()?,
+            None => {
+                system::fetch_account_traffic(ingress_id.and(nats.as_ref())?, name, REQUEST_TIMEOUT).await
+            }
+        };
+        Some(traffic.ok()?.client_messages())
+    };
+    let (witness_routes, (ingress_routes, connections), external_messages) =
+        tokio::join!(list_routes(nats.as_ref(), witness_id), inspect_ingress, count_messages);
     let ingress_clients =
         connections.map(|connz| connz.count_except(|connection| connection.authorized_user.is_empty()));
 
@@ -76,6 +88,7 @@ pub(super) async fn probe(
     LocalServersProbeResult {
         foreign_routes: ForeignRoutes::find(settings, observed, routes, is_complete),
         external_clients: if ingress.is_some() { ingress_clients } else { Some(0) },
+        external_messages,
     }
 }
 

@@ -1,9 +1,10 @@
 //! Publishes the reconciler's state as the snapshot, events, systemd's status line and log messages.
 
+use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use forest_core::health::{HealthStatus, JetStreamUsageReport, NimsforestRole};
+use forest_core::health::{HealthStatus, JetStreamUsageReport, MachineBootReport, NimsforestRole};
 use forest_core::jetstream_config::JetStreamSyncPolicy;
 use forest_core::reason::Reason;
 use tokio::sync::watch;
@@ -104,6 +105,7 @@ impl NodeStatusPublisher {
         let unreachable_since = previous.cluster.next_unreachable_since(&checks, inputs.now);
         let snapshot = NodeStatusSnapshot {
             last_heartbeat: inputs.now,
+            boot: read_boot(previous.boot.as_ref()),
             network: inputs.observed.network.clone(),
             step,
             engine: EngineStatusSnapshot {
@@ -255,4 +257,12 @@ fn log_and_record(event: &NodeEvent, events: &mut AgentEventLog) {
         None => tracing::info!("{subject}: {message}"),
     }
     events.push(subject, status.map_or("info", HealthStatus::as_str), *reason, message);
+}
+
+/// Returns the machine's current boot. It does not block, because both files are in memory.
+fn read_boot(previous: Option<&MachineBootReport>) -> Option<MachineBootReport> {
+    Some(MachineBootReport {
+        id: previous.map(|boot| boot.id.clone()).or_else(|| forest_core::platform::proc::boot_id().ok())?,
+        reboot_required: Path::new("/run/reboot-required").exists(),
+    })
 }

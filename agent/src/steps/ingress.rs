@@ -43,6 +43,7 @@ use crate::engine::route_pooling::RoutePooling;
 use crate::engine::server_options::LoadedServerOptionsFile;
 use crate::engine::version::{BinaryVersionCache, runs_different_binary};
 use crate::fault::Fault;
+use crate::node::ingress::ingress_server_name;
 use crate::node::{
     ChildProcessName, DesiredRunSender, NodeAddresses, ObservedChildProcess, ObservedEngine,
     ObservedNodeState, ObservedShare, ObservedStateUpdate,
@@ -331,7 +332,7 @@ impl IngressServerReconcileStep {
         clients: &ExternalClientSettings,
     ) -> Result<(), Fault> {
         let address = self.settings.ingress_listen().client;
-        let name = cluster::ingress::ingress_server_name(&self.settings.node);
+        let name = ingress_server_name(&self.settings.node);
         let greeted = client_port::connect(address, &name, GREETING_TIMEOUT).await;
         let is_responding = greeted.is_some();
         if let Some(connection) = greeted {

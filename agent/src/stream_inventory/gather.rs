@@ -31,6 +31,7 @@ use tokio::time::{sleep, timeout};
 use crate::config::AgentSettings;
 use crate::engine::EngineProperties;
 use crate::engine::store::meta_log::MetaGroupLog;
+use crate::node::ingress::{ingress_monitor_address, ingress_server_name};
 use crate::node::{NodeStatusSnapshot, ObservedNodeState, SystemAccountEndpoint};
 
 /// Timeout for reading the servers, and again for listing the consumers. Both together must stay below the five seconds
@@ -53,8 +54,8 @@ const MAX_CONCURRENT_LISTINGS: usize = 32;
 /// Gathers stream inventories on request. Clones share the most recent one.
 #[derive(Debug, Clone)]
 pub struct StreamInventoryGatherer {
-    pub(super) settings: Arc<AgentSettings>,
-    pub(super) observed: watch::Receiver<ObservedNodeState>,
+    pub settings: Arc<AgentSettings>,
+    pub observed: watch::Receiver<ObservedNodeState>,
     snapshots: watch::Receiver<Arc<NodeStatusSnapshot>>,
     latest: Arc<Mutex<Option<CachedInventory>>>,
     shared_connections: watch::Sender<Option<LocalServerConnections>>,
@@ -120,8 +121,10 @@ impl StreamInventoryGatherer {
         if let Some(cached) = latest.as_ref().filter(|cached| is_reusable(cached)) {
             return Arc::clone(&cached.inventory);
         }
+        *latest = None;
         let started_at = Instant::now();
         let inventory = Arc::new(self.read_inventory(&[]).await);
+        tokio::spawn(expire(Arc::clone(&self.latest)));
         *latest = Some(CachedInventory {
             started_at,
             finished_at: Instant::now(),
@@ -359,6 +362,16 @@ impl StreamInventoryGatherer {
         counts
     }
 
+    /// Returns the `/varz` of this node's ingress server, if that responds.
+    pub async fn read_ingress_varz(&self) -> Option<Value> {
+        let reader = self.connect_reader().await.ok()?;
+        let name = ingress_server_name(&self.settings.node);
+        match ingress_monitor_address(&self.settings) {
+            Some(address) => reader.monitor.complete_varz(address).await.ok(),
+            None => reader.request(reader.system.as_ref()?, &name, "VARZ", json!({})).await.ok(),
+        }
+    }
+
     async fn connect_reader(&self) -> Result<ServerStreamReader<'_>, NatsServerRequestError> {
         let settings = &*self.settings;
         let local_error = |cause: String| {
@@ -489,9 +502,15 @@ impl ServerStreamReader<'_> {
         // Every server has to read a request to `PING`, so a server whose id is known is addressed directly.
         let subject =
             format!("$SYS.REQ.SERVER.{}.{endpoint}", self.routez.server_id(server).unwrap_or("PING"));
-        let mut response = system.request(&subject, options.to_string().into(), PHASE_TIMEOUT).await?;
-        system.parse_response(&subject, response.get_mut("data").map(Value::take).unwrap_or_default())
+        system.request_monitoring(&subject, &options, PHASE_TIMEOUT).await
     }
+}
+
+/// Frees the cached inventory once nobody can reuse it. That of a large forest would be most of the agent's memory.
+#[expect(clippy::disallowed_methods, reason = "the delay is the lifetime of the cached value")]
+async fn expire(latest: Arc<Mutex<Option<CachedInventory>>>) {
+    sleep(CACHE_TTL).await;
+    latest.lock().await.take_if(|cached| cached.finished_at.elapsed() >= CACHE_TTL);
 }
 
 /// Returns the ids of the peers that the health probe reports as down.

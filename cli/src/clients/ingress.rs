@@ -80,7 +80,10 @@ impl LocatedForest<'_> {
         let fetch_urls = || async {
             let reports = self.health_reports().await;
             let nodes = self.nodes.targets.iter().zip(&reports);
-            client_endpoints(hostnames, nodes.map(|(target, report)| (target.ip, report.as_ref().ok())))
+            let addresses = nodes.flat_map(|(target, report)| {
+                self.nodes.client_addresses(&target.node).into_iter().map(|ip| (ip, report.as_ref().ok()))
+            });
+            client_endpoints(hostnames, addresses)
                 .ok_or_else(|| no_ingress_error(self.record.id.as_str(), &reports))
         };
         Poller::new(INGRESS_TIMEOUT, POLL_INTERVAL).until(fetch_urls).await

@@ -10,7 +10,9 @@ use forest_core::signed_document::ForestDocument;
 use forest_core::spec::{EngineSpec, ForestSpec, MachineProviderKind};
 use forest_core::streams::format_name_list;
 
-use crate::args::{DataSafetyArgs, EngineEnvAndFileArgs, NodeBinaryAndMachineArgs, TimeoutArg};
+use crate::args::{
+    ClientSafetyArgs, DataSafetyArgs, EngineEnvAndFileArgs, NodeBinaryAndMachineArgs, TimeoutArg,
+};
 use crate::clients::supplied_certificate::has_local_files;
 use crate::commands::change::{
     Change, ChangeReport, ChangeResult, ChangeSource, NewForestInputs, UpgradeInputs,
@@ -57,6 +59,9 @@ pub struct ApplySpecArgs {
     /// Proceed even if the plan loses data or the streams cannot be read; no other option implies this
     #[arg(long)]
     pub accept_data_loss: bool,
+    /// Whether clients may lose their last address
+    #[command(flatten)]
+    pub clients: ClientSafetyArgs,
     /// Allow an older nats-server, provided that it can read all streams
     #[arg(long)]
     pub downgrade: bool,
@@ -132,7 +137,12 @@ impl ApplyOperation<'_> {
             hetzner: self.spec.hetzner.clone(),
             ..NodeBinaryAndMachineArgs::default()
         };
-        ExecutionOptions { safety: DataSafetyArgs { dry_run, accept_data_loss }, timeout, binaries }
+        ExecutionOptions {
+            clients: self.args.clients,
+            safety: DataSafetyArgs { dry_run, accept_data_loss },
+            timeout,
+            binaries,
+        }
     }
 
     async fn apply(&self, mut change: Change<'_>) -> Result<CliCommandResult, CliError> {

@@ -197,7 +197,13 @@ impl<'a> Change<'a> {
         let plan = self.plan().await?;
         let summary = &plan.summary;
         let Executor { options, cx, .. } = &self.executor;
-        let refusal = self.require_flags(&plan).err();
+        let approve_clients = |()| {
+            summary
+                .clients
+                .iter()
+                .try_for_each(|effects| effects.approve(options.clients.accept_address_change))
+        };
+        let refusal = self.require_flags(&plan).and_then(approve_clients).err();
         let mut report = ChangeReport::review(
             &plan.document.forest,
             summary.clone(),

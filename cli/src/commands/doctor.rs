@@ -204,7 +204,7 @@ async fn preview_repair(
     Box::pin(RepairPreview::plan(&mut change, findings, probes)).await
 }
 
-/// Adds the states that pass without any action to `notes`.
+/// Adds the states that are no faults to `notes`.
 fn collect_notes(
     mut notes: Vec<String>,
     operations: &[UnfinishedOperation],
@@ -218,6 +218,17 @@ fn collect_notes(
         let note = "the quorum is lowered for five minutes after a rescue; keep the lost machines off, because a \
                     partition could now split the forest";
         notes.push(note.to_owned());
+    }
+    let needs_reboot = |probe: &&NodeProbeResult| {
+        let boot = probe.health.as_ref().ok().and_then(|health| health.report.boot.as_ref());
+        !probe.target.ip.is_loopback() && boot.is_some_and(|boot| boot.reboot_required)
+    };
+    let nodes: Vec<_> = probes.iter().filter(needs_reboot).map(|probe| probe.target.node.as_str()).collect();
+    if !nodes.is_empty() {
+        notes.push(format!(
+            "a reboot is pending on {}; run `morpheus restart FOREST --reboot --if-required`",
+            nodes.join(", ")
+        ));
     }
     notes
 }

@@ -118,7 +118,12 @@ impl GrowForestArgs {
     ) -> Result<ChangeReport, CliError> {
         cx.lock.acquire(provider.registry_client(), id).await?;
         let safety = DataSafetyArgs { dry_run: self.dry_run, accept_data_loss: false };
-        let options = ExecutionOptions { safety, timeout: self.timeout, binaries: self.binaries.clone() };
+        let options = ExecutionOptions {
+            safety,
+            timeout: self.timeout,
+            binaries: self.binaries.clone(),
+            ..ExecutionOptions::default()
+        };
         let mut change = Change::open(provider, id, cx, options).await?;
         if self.auto {
             change.source = ChangeSource::Automatic;

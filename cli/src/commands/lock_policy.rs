@@ -59,6 +59,7 @@ impl Command {
             | Self::Watch(_)
             | Self::Doctor(_)
             | Self::Events(_)
+            | Self::Notify(_)
             | Self::Open(_)
             | Self::Logs(_)
             | Self::Ssh(_)

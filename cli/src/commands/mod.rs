@@ -17,6 +17,7 @@ mod init;
 mod list;
 mod lock_policy;
 mod logs;
+mod notify;
 mod open;
 mod operator;
 mod plant;
@@ -92,7 +93,7 @@ pub enum Command {
     Repair(repair::RepairForestArgs),
     /// Permanently remove nodes from a forest, after moving their stream replicas to other nodes
     Shrink(shrink::ShrinkForestArgs),
-    /// Restart the engines of a forest, one node at a time and without losing data
+    /// Restart the engines of a forest or reboot its machines, one node at a time and without losing data
     Restart(restart::RestartEnginesArgs),
     /// Replace a running or dead node: add a new node, move or rebuild the replicas, then remove the old node
     Replace(replace::ReplaceNodeArgs),
@@ -130,6 +131,8 @@ pub enum Command {
     Watch(watch::WatchDashboardArgs),
     /// Diagnose a forest and list its problems with remedies, the most urgent first
     Doctor(doctor::DoctorArgs),
+    /// Send a test message and a heartbeat to the URLs in the spec's `notify` section
+    Notify(notify::TestNotificationsArgs),
     /// Show the recent events of all nodes in chronological order
     Events(events::EventsArgs),
     /// Show a forest's nodes, streams, clients and backups in a browser, until you press Ctrl-C
@@ -213,6 +216,7 @@ pub(crate) async fn run(
         Command::Watch(args) => cx.with_forest(&args.forest, Observe, |forest| args.run(forest, cx)).await,
         Command::Open(args) => cx.with_forest(&args.forest, Observe, |forest| args.run(forest, cx)).await,
         Command::Doctor(args) => cx.with_forest(&args.forest, Observe, |forest| args.run(forest, cx)).await,
+        Command::Notify(args) => cx.with_forest(&args.forest, Manage, |forest| notify::run(forest, cx)).await,
         Command::Events(args) => cx.with_forest(&args.forest, Observe, |forest| args.run(forest, ui)).await,
         Command::Logs(args) => cx.with_forest(&args.forest, Manage, |forest| args.run(forest, cx)).await,
         Command::Promote(args) => cx.with_forest(&args.forest, Manage, |forest| args.run(forest, cx)).await,

@@ -168,7 +168,12 @@ pub(super) async fn run(
         forest = args.choose_name(target, cx)?;
     }
     let safety = DataSafetyArgs { dry_run: args.dry_run, accept_data_loss: false };
-    let options = ExecutionOptions { safety, timeout: args.timeout, binaries: binaries.clone() };
+    let options = ExecutionOptions {
+        safety,
+        timeout: args.timeout,
+        binaries: binaries.clone(),
+        ..ExecutionOptions::default()
+    };
     let mut change = Change::open_or_create(&provider, &forest, cx, options).await?;
     let is_resumed = !change.executor.is_new && change.target.is_planting();
     let base = match is_resumed {

@@ -11,7 +11,7 @@ use forest_core::streams::StreamHealthReport;
 use forest_core::streams::sequence_gap::SequenceGap;
 use futures::future::join_all;
 
-use crate::args::{DataSafetyArgs, NodeBinaryAndMachineArgs, TimeoutArg};
+use crate::args::{ClientSafetyArgs, DataSafetyArgs, NodeBinaryAndMachineArgs, TimeoutArg};
 use crate::commands::change::{Change, ChangeResult};
 use crate::observe::doctor::remedies::member_findings;
 use crate::observe::state::is_working_member;
@@ -48,6 +48,9 @@ pub struct RepairForestArgs {
     /// Options of the safety check
     #[command(flatten)]
     pub safety: DataSafetyArgs,
+    /// Whether clients may lose their last address
+    #[command(flatten)]
+    pub clients: ClientSafetyArgs,
 }
 
 impl RepairForestArgs {
@@ -57,8 +60,12 @@ impl RepairForestArgs {
         cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
         let OpenedForest { provider, record, .. } = &opened;
-        let options =
-            ExecutionOptions { safety: self.safety, timeout: self.timeout, binaries: self.binaries.clone() };
+        let options = ExecutionOptions {
+            clients: self.clients,
+            safety: self.safety,
+            timeout: self.timeout,
+            binaries: self.binaries.clone(),
+        };
         let mut change = Change::open(provider, &record.id, cx, options.clone()).await?;
         if self.cancel {
             change.target.cancel_all(&change.observed)?;

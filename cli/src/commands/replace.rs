@@ -2,7 +2,7 @@
 
 use clap::Args;
 
-use crate::args::{self, DataSafetyArgs, TimeoutArg};
+use crate::args::{self, ClientSafetyArgs, DataSafetyArgs, TimeoutArg};
 use crate::commands::change::Change;
 use crate::error::CliError;
 use crate::execute::ExecutionOptions;
@@ -23,6 +23,9 @@ pub struct ReplaceNodeArgs {
     /// The check of the forest's data
     #[command(flatten)]
     pub safety: DataSafetyArgs,
+    /// Whether clients may lose their last address
+    #[command(flatten)]
+    pub clients: ClientSafetyArgs,
     /// How long to wait for the new node, and again for its replicas
     #[command(flatten)]
     pub timeout: TimeoutArg,
@@ -37,8 +40,12 @@ impl ReplaceNodeArgs {
         opened: OpenedForest,
         cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
-        let options =
-            ExecutionOptions { safety: self.safety, timeout: self.timeout, binaries: self.binaries.clone() };
+        let options = ExecutionOptions {
+            clients: self.clients,
+            safety: self.safety,
+            timeout: self.timeout,
+            binaries: self.binaries.clone(),
+        };
         let mut change = Change::open(&opened.provider, &opened.record.id, cx, options).await?;
         change.target.replace_member(&change.observed.resolve(&self.node)?, &change.observed)?;
         Ok(change.run().await?.into_result())

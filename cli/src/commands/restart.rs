@@ -1,6 +1,7 @@
-//! `morpheus restart`: restarts the engines of a forest, one node at a time.
+//! `morpheus restart`: restarts the engines of a forest or reboots its machines, one node at a time.
 
 use clap::Args;
+use forest_core::reason::Reason;
 
 use crate::args::{DataSafetyArgs, TimeoutArg};
 use crate::commands::change::Change;
@@ -14,6 +15,7 @@ use crate::ui::CliCommandResult;
 #[command(after_help = "Examples:
   morpheus restart grove
   morpheus restart grove grove-node-2
+  morpheus restart grove --reboot --if-required
   morpheus restart grove --dry-run")]
 pub struct RestartEnginesArgs {
     /// Name of the forest; optional if there is a default (see `morpheus use`)
@@ -21,6 +23,12 @@ pub struct RestartEnginesArgs {
     /// Nodes to restart; by default, all of them
     #[arg(value_name = "NODE")]
     pub nodes: Vec<String>,
+    /// Reboot the machines, and wait up to 15 minutes for each to come back
+    #[arg(long)]
+    pub reboot: bool,
+    /// Reboot only the machines on which an update has created /run/reboot-required
+    #[arg(long, requires = "reboot")]
+    pub if_required: bool,
     /// Whether to show the effect on streams only, and whether data may be lost
     #[command(flatten)]
     pub safety: DataSafetyArgs,
@@ -35,14 +43,21 @@ impl RestartEnginesArgs {
         opened: OpenedForest,
         cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
+        if self.reboot && opened.provider.is_local() {
+            let message =
+                "a local forest has no machines of its own to reboot; run `morpheus restart FOREST`";
+            return Err(CliError::new(Reason::NotSupported, message));
+        }
         let options =
             ExecutionOptions { safety: self.safety, timeout: self.timeout, ..ExecutionOptions::default() };
         let mut change = Change::open(&opened.provider, &opened.record.id, cx, options).await?;
+        let mut nodes = if self.nodes.is_empty() { change.observed.members() } else { Vec::new() };
         for name in &self.nodes {
-            change.target.restarted.push(change.executor.forest.target(name)?.node);
+            nodes.push(change.executor.forest.target(name)?.node);
         }
-        if self.nodes.is_empty() {
-            change.target.restarted = change.observed.members();
+        match self.reboot {
+            true => change.target.reboot(nodes, self.if_required, &change.observed)?,
+            false => change.target.restarted = nodes,
         }
         Ok(change.run().await?.into_result())
     }

@@ -24,6 +24,7 @@ use crate::execute::{ExecutionOptions, Executor};
 use crate::machines::discovery::LocatedForest;
 use crate::machines::dispatch::{CliCommandContext, ForestAccess, OpenedForest, open_from_machines};
 use crate::observe::state::node_names;
+use crate::plan::client_addresses::{ClientEffects, has_published_addresses};
 use crate::plan::summary::PlanSummary;
 use crate::plan::task::describe_lockout;
 use crate::ui::CliCommandResult;
@@ -77,6 +78,10 @@ pub(super) async fn run(
     let mut executor = Executor::new(cx, locate_others(&opened, node).await, document, options);
 
     let mut summary = PlanSummary { changes: vec![describe_lockout(node)], ..PlanSummary::default() };
+    if has_published_addresses(&executor.document) && record.members.contains(node) {
+        summary.clients =
+            Some(ClientEffects::of_removal([node], |node| executor.forest.nodes.client_addresses(node)));
+    }
     // The node can slow down the reading of the streams, so a real run leaves that check to the agents.
     if safety.dry_run {
         let removal = ServerOperation::Remove { nodes: node_names([node]) };
@@ -112,7 +117,7 @@ pub(super) async fn run(
         let machine =
             if provider.kind() == Some(MachineProviderKind::Ssh) { " --machine USER@HOST" } else { "" };
         next_steps.push(format!(
-            "Replace {node} before you restart anything: run `morpheus grow {id} --nodes 1{machine}`."
+            "Replace {node} before you restart anything: run `morpheus grow {id}{machine} --nodes 1`."
         ));
     }
     next_steps.iter().for_each(|step| report.add_line(&format!("next:     {step}")));

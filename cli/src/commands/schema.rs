@@ -19,8 +19,8 @@ use serde::Serialize;
 use super::change::ChangeReport;
 use super::user::output::{UserAddOutput, UserFromOutput, UserListOutput, UserShowOutput};
 use super::{
-    VersionOutput, backup, config, connect, doctor, env, events, list, open, operator, revoke, streams,
-    use_forest, verify,
+    VersionOutput, backup, config, connect, doctor, env, events, list, notify, open, operator, revoke,
+    streams, use_forest, verify,
 };
 use crate::config::ConfigYaml;
 use crate::error::CliError;
@@ -92,6 +92,7 @@ const OUTPUT_SCHEMAS: &[NamedSchema] = &[
     output::<UserFromOutput<'_>>("user-from", "details of morpheus user from"),
     output::<UserListOutput<'_>>("user-list", "morpheus user list"),
     output::<UserShowOutput<'_>>("user-show", "morpheus user show"),
+    output::<notify::NotifyOutput>("notify", "morpheus notify"),
     output::<verify::VerifyOutput<'_>>("verify", "morpheus verify"),
     output::<VersionOutput>("version", "morpheus version"),
     output::<events::NodeEventOutput<'_>>("watch", "one line of morpheus watch"),

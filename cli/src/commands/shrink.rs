@@ -2,7 +2,7 @@
 
 use clap::Args;
 
-use crate::args::DataSafetyArgs;
+use crate::args::{ClientSafetyArgs, DataSafetyArgs};
 use crate::commands::change::Change;
 use crate::error::CliError;
 use crate::execute::ExecutionOptions;
@@ -27,6 +27,9 @@ pub struct ShrinkForestArgs {
     /// Options of the safety check
     #[command(flatten)]
     pub safety: DataSafetyArgs,
+    /// Whether clients may lose their last address
+    #[command(flatten)]
+    pub clients: ClientSafetyArgs,
 }
 
 impl ShrinkForestArgs {
@@ -35,7 +38,8 @@ impl ShrinkForestArgs {
         opened: OpenedForest,
         cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
-        let options = ExecutionOptions { safety: self.safety, ..ExecutionOptions::default() };
+        let options =
+            ExecutionOptions { clients: self.clients, safety: self.safety, ..ExecutionOptions::default() };
         let mut change = Change::open(&opened.provider, &opened.record.id, cx, options).await?;
         let Change { target, observed, .. } = &mut change;
         let mut managed = Vec::new();

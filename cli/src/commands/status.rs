@@ -11,8 +11,10 @@ use clap::Args;
 use forest_core::health::{ForestHeadline, HealthStatus, InformationalHealthNotice, NimsforestRole};
 use forest_core::reason::Reason;
 use forest_core::streams::{InventoryCompleteness, StreamHealthReport, StreamProblem};
+use forest_core::wait::Poller;
 use jiff::Timestamp;
 
+use crate::args::parse_timeout;
 use crate::error::CliError;
 use crate::machines::dispatch::{CliCommandContext, ForestAccess, OpenedForest};
 use crate::machines::shutdown::ForestShutdown;
@@ -33,6 +35,7 @@ use crate::ui::{CliCommandResult, suggestions};
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   morpheus status grove
+  morpheus status grove --wait 10m
   morpheus status grove -o wide --watch")]
 pub struct StatusArgs {
     /// Name of the forest; optional if there is a default (see `morpheus use`)
@@ -40,9 +43,13 @@ pub struct StatusArgs {
     /// Refresh the status until Ctrl-C
     #[arg(long, short)]
     pub watch: bool,
+    /// Wait until the forest is healthy, for at most this long (without a value: 5m)
+    #[arg(long, value_name = "DURATION", num_args = 0..=1, default_missing_value = "5m")]
+    #[arg(value_parser = parse_timeout, conflicts_with = "watch")]
+    pub wait: Option<Duration>,
 }
 
-/// Refresh interval of `status --watch`.
+/// Refresh interval of `status --watch` and `status --wait`.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 
 impl StatusArgs {
@@ -53,6 +60,9 @@ impl StatusArgs {
         cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
         let show = || cx.with_forest(&self.forest, ForestAccess::Observe, |forest| self.run(forest, cx));
+        if let Some(timeout) = self.wait {
+            return wait_until_healthy(&self.forest, timeout, show, cx).await;
+        }
         if !self.watch {
             return show().await;
         }
@@ -135,6 +145,24 @@ impl StatusArgs {
         };
         Ok(render_status(&report, &headline, &probes, &client_hint, &advice, details))
     }
+}
+
+/// Returns the first healthy result of `show`, or the last one before the timeout.
+async fn wait_until_healthy<F: Future<Output = Result<CliCommandResult, CliError>>>(
+    forest: &str,
+    timeout: Duration,
+    show: impl Fn() -> F,
+    cx: &CliCommandContext<'_>,
+) -> Result<CliCommandResult, CliError> {
+    let poller = Poller::new(timeout, REFRESH_INTERVAL);
+    let mut result = show().await?;
+    if result.error.is_some() {
+        cx.ui.print_info(&format!("waiting up to {} s for {forest} to become healthy", timeout.as_secs()));
+    }
+    while result.error.is_some() && poller.pause().await {
+        result = show().await?;
+    }
+    Ok(result)
 }
 
 /// Returns whether the node's warnings merely repeat that a peer is missing, which the headline has said.

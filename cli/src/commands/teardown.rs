@@ -12,6 +12,7 @@ use crate::execute::teardown::teardown;
 use crate::machines::MachineTeardownOptions;
 use crate::machines::discovery::LocatedForest;
 use crate::machines::dispatch::{CliCommandContext, OpenedForest};
+use crate::plan::client_addresses::{ClientEffects, has_published_addresses};
 use crate::plan::members;
 use crate::plan::summary::{ChangeAction, PlanSummary};
 use crate::ui::interrupt::InterruptedCommandHint;
@@ -55,6 +56,11 @@ impl TeardownArgs {
             id.as_str(),
             format!("the data of {} {fate}", format_node_list(&record.members)),
         );
+        let document = provider.registry_client().read_sealed_copy(id);
+        if document.is_some_and(|document| has_published_addresses(document.content())) {
+            summary.clients =
+                Some(ClientEffects::of_removal(&record.members, |node| nodes.client_addresses(node)));
+        }
         let mut report = ChangeReport::propose(id, summary, self.dry_run, cx.ui);
         if !report.is_approved() {
             return Ok(report.into_result());

@@ -12,6 +12,7 @@
 pub(crate) mod acknowledge;
 mod balance;
 pub(crate) mod binaries;
+mod client_addresses;
 mod data_guard;
 mod delivery;
 mod monitoring_access;
@@ -42,7 +43,7 @@ use forest_core::streams::{DataSafetyPlan, DataSafetyReport};
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use crate::args::{DataSafetyArgs, NodeBinaryAndMachineArgs, TimeoutArg};
+use crate::args::{ClientSafetyArgs, DataSafetyArgs, NodeBinaryAndMachineArgs, TimeoutArg};
 use crate::binaries::server_download::NatsServerDownloader;
 use crate::error::CliError;
 use crate::execute::binaries::NewBinaries;
@@ -54,6 +55,7 @@ use crate::machines::dispatch::CliCommandContext;
 use crate::observe::backup::OpenedBackup;
 use crate::observe::report::PerNodeCommandResult;
 use crate::observe::state::ObservedForest;
+use crate::plan::summary::ChangeAction;
 use crate::plan::task::Task;
 use crate::plan::{self, NodeChange, NodeRemoval, Operation, Plan, RollingChange, Target, journal};
 use crate::registry_client::RegistryClient;
@@ -64,6 +66,7 @@ use crate::ui::interrupt::InterruptedCommandHint;
 #[derive(Debug, Clone, Default)]
 pub(crate) struct ExecutionOptions {
     pub(crate) safety: DataSafetyArgs,
+    pub(crate) clients: ClientSafetyArgs,
     pub(crate) timeout: TimeoutArg,
     /// The binaries and machines for nodes that are created.
     pub(crate) binaries: NodeBinaryAndMachineArgs,
@@ -176,6 +179,10 @@ impl<'a> Executor<'a> {
                 return Err(self.handle_failure(operation, error).await);
             }
         }
+        // A cancelled removal has no operation of its own.
+        if plan.summary.has_any(&[ChangeAction::Cancel]) {
+            self.publish_addresses(&[]).await?;
+        }
         self.require_same_share().await?;
         self.cx.ui.progress().set_resume_hint(InterruptedCommandHint {
             notice: "all changes have been made, but the final checks have not".to_owned(),
@@ -251,6 +258,8 @@ impl<'a> Executor<'a> {
                 binaries::delete_unused(&self.forest)?;
             }
             Operation::Rescue(_) | Operation::RemoveNodes(_) => self.locate().await?,
+            // The new nodes have just become active.
+            Operation::StartNodes(_) => _ = self.publish_addresses(&[]).await?,
             _ => {}
         }
         Ok(())
@@ -263,7 +272,9 @@ impl<'a> Executor<'a> {
         self.record_error(&error);
         match operation {
             Operation::Roll(roll)
-                if is_harmful && !roll.is_rollback && roll.change != NodeChange::Restart =>
+                if is_harmful
+                    && !roll.is_rollback
+                    && !matches!(roll.change, NodeChange::Restart | NodeChange::Reboot(_)) =>
             {
                 let outcome = match self.undo(operation, OperationOutcome::RolledBack).await {
                     Ok(()) if self.document.server_rollout.is_finished() => "the change was rolled back on all nodes, and no later step was run; users and client settings stay as signed".to_owned(),
@@ -309,7 +320,9 @@ impl<'a> Executor<'a> {
         target.undo_failed(operation, outcome, &observed)?;
         let plan = plan::plan(&target, &observed)?;
         if plan.operations.is_empty() {
-            return self.sign(|document| document.clone_from(&plan.document));
+            self.sign(|document| document.clone_from(&plan.document))?;
+            // A node that stays after all gets its DNS records back.
+            return self.publish_addresses(&[]).await.map(drop);
         }
         self.inputs.new_binaries = None;
         // This is where each node's downgrade guard decides whether the previous binary may open its store.

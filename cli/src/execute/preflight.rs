@@ -80,6 +80,9 @@ summary.notes.push(note.to_owned());
         if document.spec.hetzner != self.document.spec.hetzner {
             self.order_machines(document, &[], registry).await?;
         }
+        if !summary.changes.is_empty() {
+            self.assess_clients(plan).await?;
+        }
         Ok(())
     }
 

@@ -54,6 +54,7 @@ impl Executor<'_> {
         removal: &NodeRemoval,
         progress: &mut ProgressReporter,
     ) -> Result<(), CliError> {
+        self.withdraw_addresses(&removal.nodes, progress).await?;
         for node in &removal.nodes {
             let force = match removal.successor {
                 Some(_) => replacement::is_dead(&self.forest, node).await?,
@@ -128,6 +129,7 @@ impl Executor<'_> {
         progress.set_status(survivor.as_str(), "restoring the quorum");
         self.forest.call(&survivor, request, progress).await?;
         progress.finish(survivor.as_str(), "has a quorum");
+        self.publish_addresses(lost).await?;
         for node in lost {
             self.remove_node(node, true, progress).await?;
             progress.finish(node.as_str(), "removed");

@@ -10,6 +10,7 @@
 //! change has stopped may need several nodes to be back.
 
 mod engine_files;
+mod reboot;
 mod turn;
 
 use std::time::Duration;

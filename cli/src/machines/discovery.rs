@@ -2,6 +2,7 @@
 //! commands through it.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::time::Duration;
 
 use forest_core::health::HealthStatus;
@@ -56,6 +57,8 @@ pub(crate) struct NodeDiscoveryResult {
     pub(crate) hosts: Result<ProviderReportedAddresses, CliError>,
     /// All machines of the forest, including those of nodes that have left. It is empty if `hosts` is an error.
     pub(crate) machines: BTreeMap<NodeId, NodeMachine>,
+    /// The public addresses of the cloud servers, one of each family.
+    pub(crate) public_addresses: BTreeMap<NodeId, Vec<IpAddr>>,
     /// The nodes whose machines the provider would refuse to delete.
     pub(crate) protected: Vec<NodeId>,
     /// How the processes of a local forest ended, if none is running.
@@ -70,9 +73,20 @@ impl Default for NodeDiscoveryResult {
             orphans: Vec::new(),
             hosts: Ok(ProviderReportedAddresses::default()),
             machines: BTreeMap::new(),
+            public_addresses: BTreeMap::new(),
             protected: Vec::new(),
             shutdown: None,
         }
+    }
+}
+
+impl NodeDiscoveryResult {
+    /// Returns the addresses at which clients reach `node`, beginning with the one that this machine uses.
+    pub(crate) fn client_addresses(&self, node: &NodeId) -> Vec<IpAddr> {
+        let probed = self.targets.iter().find(|target| target.node == *node).map(|target| target.ip);
+        let others =
+            self.public_addresses.get(node).into_iter().flatten().copied().filter(|ip| Some(*ip) != probed);
+        probed.into_iter().chain(others).collect()
     }
 }
 

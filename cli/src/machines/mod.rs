@@ -155,10 +155,20 @@ pub(crate) trait Machines {
         Ok(MachineDrift::default())
     }
 
-    /// Deletes exactly the given leftovers, and makes the cloud firewall and the share accounts match the signed
+    /// Deletes exactly the given leftovers, and makes the cloud firewall, DNS records and share accounts match the signed
     /// document. It never prompts.
     async fn reconcile(&self, _: &ForestRecord, _: &[OrphanedResource]) -> Result<(), CliError> {
         Ok(())
+    }
+
+    /// Returns those of the given host names whose DNS records the provider can keep current.
+    async fn managed_hostnames(&self, _: &ForestRecord, _: &[String]) -> Result<ManagedHostnames, CliError> {
+        Ok(ManagedHostnames::default())
+    }
+
+    /// Makes those records follow the signed members, and withdraws the given nodes. Returns the records' longest TTL.
+    async fn publish_addresses(&self, _: &ForestRecord, _: &[NodeId]) -> Result<Duration, CliError> {
+        Ok(Duration::ZERO)
     }
 
     /// Checks that the given nodes can be created, finished or started again, and changes nothing but caches.
@@ -330,6 +340,14 @@ pub(crate) fn unmanaged_share_accounts_error(forest: &ForestId) -> CliError {
     let message =
         format!("morpheus does not manage the share accounts of forest {forest}, so it cannot rotate them");
     CliError::new(Reason::NotSupported, message)
+}
+
+/// The names in `clients.hostnames` that follow the forest's nodes.
+#[derive(Default)]
+pub(crate) struct ManagedHostnames {
+    pub(crate) names: Vec<String>,
+    /// Remarks about their existing records, for the plan.
+    pub(crate) notes: Vec<String>,
 }
 
 /// The machines and binaries of an order.

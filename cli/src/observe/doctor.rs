@@ -8,6 +8,7 @@ use forest_core::binary::EngineKind;
 use forest_core::clock_skew::ClockSkew;
 use forest_core::health::{
     BackupHealthReport, HealthCheckName, HealthReport, HealthStatus, ReportedHealthCheckResult,
+    ScheduledVerificationReport,
 };
 use forest_core::reason::{Reason, ReceivedReasonCode};
 use forest_core::streams::StreamProblem;
@@ -137,6 +138,7 @@ impl ObservedForestState<'_> {
         findings.extend_from_slice(self.client_url_findings);
         findings.extend(self.backup_finding());
         findings.extend(self.lost_backup_finding());
+        findings.extend(self.monitoring_findings());
         findings.extend(self.version_skew_findings());
         let repair = format!("run `morpheus repair {}`", self.forest);
         findings.extend(self.orphans.iter().map(|orphan| DoctorFinding::for_orphan(orphan, &repair)));
@@ -247,6 +249,26 @@ impl ObservedForestState<'_> {
             reason: Some(Reason::BackupLost.into()),
             message: sanitize::line(&format!("the backup of {time} has disappeared")),
             next: self.remedy(Reason::BackupLost),
+        })
+    }
+
+    /// Reports the notifications and the scheduled verification that have failed.
+    fn monitoring_findings(&self) -> impl Iterator<Item = DoctorFinding> {
+        let undelivered = self.reports().find_map(|report| {
+            Some(format!("{}: {}", report.node_id, report.notifications.as_ref()?.last_error.as_ref()?))
+        });
+        let unverified = ScheduledVerificationReport::newest(self.reports())
+            .and_then(ScheduledVerificationReport::describe_error);
+        let problems =
+            [(Reason::NotificationFailed, undelivered), (Reason::ScheduledVerificationFailed, unverified)];
+        problems.into_iter().filter_map(|(reason, message)| {
+            Some(DoctorFinding {
+                status: HealthStatus::Warn,
+                nodes: Vec::new(),
+                reason: Some(reason.into()),
+                message: sanitize::line(&message?),
+                next: self.remedy(reason),
+            })
         })
     }
 

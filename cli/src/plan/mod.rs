@@ -11,6 +11,7 @@
 
 mod admission;
 mod binaries;
+pub(crate) mod client_addresses;
 pub(crate) mod declarations;
 pub(crate) mod engine_files;
 pub(crate) mod journal;
@@ -132,7 +133,8 @@ impl Planner<'_> {
         self.roll_binaries()?;
         // New scripts may need the new binary. Its start loads them too, so they cause no second restart.
         self.roll_engine_files()?;
-        self.restart_engines()
+        self.restart_engines()?;
+        self.reboot_machines()
     }
 
     fn describe(&mut self, action: ChangeAction, subject: impl Into<String>, detail: impl Into<String>) {

@@ -1,6 +1,8 @@
 //! The operations of a plan. Each can be repeated after an interruption at any point. They are stored in the operation
 //! record, so they hold no secret and nothing that only one of the operator's devices has.
 
+use std::collections::BTreeMap;
+
 use forest_core::engine_files::EngineFiles;
 use forest_core::id::NodeId;
 use forest_core::signed_document::UnfinishedRestore;
@@ -71,6 +73,8 @@ pub(crate) struct RollingChange {
 #[serde(rename_all = "snake_case")]
 pub(crate) enum NodeChange {
     Restart,
+    /// The node's machine reboots, unless it has left the boot with the given ID.
+    Reboot(BTreeMap<NodeId, String>),
     /// The node gets the target of the document's server rollout, or without one the committed configuration.
     ServerConfig {
         /// Whether no server restarts, not even an ingress server.
@@ -163,6 +167,7 @@ impl Operation {
                 let activity = match roll.change {
                     _ if roll.is_rollback => "rolling back",
                     NodeChange::Restart => "restarting",
+                    NodeChange::Reboot(_) => "rebooting",
                     NodeChange::ServerConfig { .. } => "changing the server configuration of",
                     NodeChange::Binaries(_) => "upgrading",
                     NodeChange::EngineFiles(_) => "deploying NimsForest's files on",

@@ -5,8 +5,9 @@ use forest_core::id::NodeId;
 use forest_core::reason::Reason;
 use forest_core::signed_document::MemberState;
 
+use super::{Target, journal};
 use crate::error::CliError;
-use crate::observe::state::node_names;
+use crate::observe::state::{ObservedForest, node_names};
 use crate::plan::summary::ChangeAction;
 use crate::plan::{NodeChange, Operation, Planner, RollingChange};
 
@@ -33,6 +34,47 @@ impl TurnRank {
             _ if report.leader.as_ref() == Some(&report.node_id) => Self::MetaLeader,
             _ => Self::Follower,
         }
+    }
+}
+
+impl Target {
+    /// Reboots the machines of `nodes`, or with `if_required` those that ask for it, and finishes an interrupted reboot.
+    ///
+    /// # Errors
+    /// Fails with `agent_unreachable` if a node does not report its boot, so that no reboot could be confirmed.
+    pub(crate) fn reboot(
+        &mut self,
+        nodes: Vec<NodeId>,
+        if_required: bool,
+        observed: &ObservedForest,
+    ) -> Result<(), CliError> {
+        let mut already_planned = Vec::new();
+        for operation in journal::resumable(&observed.document) {
+            if let Operation::Roll(RollingChange { change: NodeChange::Reboot(boots), .. }) = &operation {
+                already_planned.extend(boots.keys().cloned());
+                self.summary.notes.push(
+                    "an interrupted reboot continues, without the machines that have rebooted since it began"
+                        .to_owned(),
+                );
+                self.resume(operation);
+            }
+        }
+        for node in nodes {
+            let Some(boot) = observed.node(&node).report.as_ref().and_then(|report| report.boot.as_ref())
+            else {
+                let message = format!(
+                    "{node} does not report the state of its machine; nothing was changed; run `morpheus doctor FOREST`"
+                );
+                return Err(CliError::new(Reason::AgentUnreachable, message));
+            };
+            if boot.reboot_required || !if_required && !already_planned.contains(&node) {
+                self.rebooted.insert(node, boot.id.clone());
+            }
+        }
+        if self.rebooted.is_empty() {
+            self.summary.notes.push("no selected machine has the file /run/reboot-required".to_owned());
+        }
+        Ok(())
     }
 }
 
@@ -84,15 +126,24 @@ impl Planner<'_> {
     pub(super) fn restart_engines(&mut self) -> Result<(), CliError> {
         let nodes = self.order_turns(|node| self.target.restarted.contains(node), false)?;
         self.describe_restarts("engines", &nodes, "");
+        self.add_restarts(NodeChange::Restart, nodes);
+        Ok(())
+    }
+
+    pub(super) fn reboot_machines(&mut self) -> Result<(), CliError> {
+        let nodes = self.order_turns(|node| self.target.rebooted.contains_key(node), false)?;
+        self.describe_restarts("machines", &nodes, "; each reboots, and its clients reconnect");
+        if let Some(node) = nodes.iter().find(|node| self.observed.node(node).hosts_witness) {
+            self.note(format!("{node} also runs the witness, so JetStream has no quorum while it reboots"));
+        }
+        self.add_restarts(NodeChange::Reboot(self.target.rebooted.clone()), nodes);
+        Ok(())
+    }
+
+    fn add_restarts(&mut self, change: NodeChange, nodes: Vec<NodeId>) {
         if !nodes.is_empty() {
-            let roll = RollingChange {
-                change: NodeChange::Restart,
-                restarted: nodes.clone(),
-                nodes,
-                is_rollback: false,
-            };
+            let roll = RollingChange { change, restarted: nodes.clone(), nodes, is_rollback: false };
             self.plan.operations.push(Operation::Roll(roll));
         }
-        Ok(())
     }
 }

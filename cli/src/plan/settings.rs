@@ -7,8 +7,8 @@ use forest_core::reason::Reason;
 use forest_core::server_config::ServerConfigState;
 use forest_core::signed_document::ForestDocument;
 use forest_core::spec::{
-    ClientProtocol, EngineSpec, ForestSpec, MachineProviderKind, SpecDifference, SpecDifferenceKind,
-    UserProtocol, account_key, format_value,
+    ClientProtocol, EngineSpec, ForestSpec, MachineProviderKind, NotifySpec, SpecDifference,
+    SpecDifferenceKind, UserProtocol, account_key, format_value,
 };
 use serde_json::Value;
 
@@ -300,11 +300,16 @@ pub(super) fn describe_difference(
 ) -> PlannedChange {
     let unset = match key.as_str() {
         "backup.every" => "(no scheduled backups)",
+        "notify.url" | "notify.heartbeat_url" => "(none)",
         "backup.to" => "(the share)",
         "clients.local_users" => "(every user)",
         _ => "(default)",
     };
-    let text = |value: Option<&Value>| value.map_or_else(|| unset.to_owned(), format_value);
+    let text = |value: Option<&Value>| match value.and_then(Value::as_str).and_then(NotifySpec::origin_of) {
+        // The path of a webhook is its password.
+        Some(origin) if key.starts_with("notify.") => format!("{origin}/…"),
+        _ => value.map_or_else(|| unset.to_owned(), format_value),
+    };
     match (kind, before.as_ref(), after.as_ref()) {
         (SpecDifferenceKind::User, None, after) => PlannedChange::new(ChangeAction::Add, key, text(after)),
         (SpecDifferenceKind::User, _, None) => {

@@ -4,6 +4,7 @@ use forest_core::streams::{DataSafetyPlan, format_name_list};
 use schemars::JsonSchema;
 use serde::Serialize;
 
+use super::client_addresses::ClientEffects;
 use crate::machines::plant_preview::{CloudPlantPreview, CloudServerOffer, PlannedMachineInstall};
 use crate::ui::pluralize;
 use crate::ui::table::render_table;
@@ -147,6 +148,8 @@ pub(crate) struct PlanSummary {
     pub(crate) machine_details: Option<String>,
     /// The effects on streams and consumers, or `null` if no server is stopped or removed.
     pub(crate) streams: Option<DataSafetyPlan>,
+    /// The effects on clients, or `null` if the plan is empty or the forest has published no address.
+    pub(crate) clients: Option<ClientEffects>,
     /// Remarks for people, which may change in any release.
     pub(crate) notes: Vec<String>,
 }
@@ -209,6 +212,7 @@ impl PlanSummary {
                 .filter(|streams| !interrupts || !streams.is_empty())
                 .map(DataSafetyPlan::render),
         );
+        lines.extend(self.clients.as_ref().map(ClientEffects::render));
         lines.extend(self.notes.iter().map(|note| format!("note:     {note}")));
         lines.join("\n")
     }

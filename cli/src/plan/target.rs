@@ -3,6 +3,8 @@
 //! A shortcut converges only its own subject. `user remove` therefore works while an upgrade is stuck, and leaves that
 //! upgrade in the operation record. The methods that edit a target are in the file of their subject.
 
+use std::collections::BTreeMap;
+
 use forest_core::id::NodeId;
 use forest_core::reason::Reason;
 use forest_core::signed_document::{ForestDocument, ForestLifecycleStatus, MemberState, OperationOutcome};
@@ -30,6 +32,8 @@ pub(crate) struct Target {
     pub(super) file_deployment: Option<FileDeployment>,
     /// The nodes whose engines are to restart.
     pub(crate) restarted: Vec<NodeId>,
+    /// The nodes whose machines are to reboot, each with the ID of the boot that is to end.
+    pub(super) rebooted: BTreeMap<NodeId, String>,
     /// The joining members to create.
     pub(super) joining: Vec<NodeId>,
     /// The nodes to remove.
@@ -53,6 +57,7 @@ impl Target {
             upgrade: None,
             file_deployment: None,
             restarted: Vec::new(),
+            rebooted: BTreeMap::new(),
             joining: Vec::new(),
             leaving: Vec::new(),
             forced: Vec::new(),
@@ -84,6 +89,9 @@ impl Target {
             Operation::ApplySettings { .. } => self.applies_settings,
             Operation::Roll(roll) => match roll.change {
                 NodeChange::Restart => includes(&self.restarted, &roll.nodes, MemberState::Active),
+                NodeChange::Reboot(_) => {
+                    includes(&Vec::from_iter(self.rebooted.keys().cloned()), &roll.nodes, MemberState::Active)
+                }
                 NodeChange::ServerConfig { .. } => self.rolls_server_config,
                 NodeChange::Binaries(_) => self.upgrade.is_some(),
                 NodeChange::EngineFiles(_) => self.file_deployment.is_some(),
@@ -105,6 +113,9 @@ impl Target {
             Operation::ApplySettings { .. } => self.applies_settings = true,
             Operation::Roll(roll) => match roll.change {
                 NodeChange::Restart => self.restarted.extend(roll.nodes),
+                NodeChange::Reboot(boots) => {
+                    self.rebooted.extend(boots.into_iter().filter(|(node, _)| roll.nodes.contains(node)));
+                }
                 NodeChange::ServerConfig { .. } => self.rolls_server_config = true,
                 NodeChange::Binaries(upgrade) => self.upgrade = Some(*upgrade),
                 NodeChange::EngineFiles(deployment) => self.file_deployment = Some(deployment),
@@ -169,7 +180,7 @@ impl Target {
         };
         match operation {
             Operation::Roll(roll) => match &roll.change {
-                NodeChange::Restart => {}
+                NodeChange::Restart | NodeChange::Reboot(_) => {}
                 NodeChange::EngineFiles(deployment) => self.undo_engine_files(deployment),
                 NodeChange::ServerConfig { .. } => {
                     self.set_server_config(self.document.committed_server_config());

@@ -217,7 +217,7 @@ fn varz_load(varz: &Varz) -> EngineLoad {
         cpu_percent: Some(varz.cpu),
         mem_mb: Some(varz.memory_mib()),
         connections: Some(varz.connections),
-        external_connections: None,
+        ..EngineLoad::default()
     }
 }
 

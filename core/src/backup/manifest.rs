@@ -8,9 +8,9 @@ use std::io::{self, Write};
 use std::str::FromStr;
 
 use jiff::{SignedDuration, Timestamp};
+use ring::digest;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use sha2::Digest as _;
 
 use super::BackupError;
 use crate::binary::Sha256;
@@ -291,22 +291,24 @@ pub struct FileDigest {
 }
 
 /// A writer that computes the [`FileDigest`] of what passes through it.
-#[derive(Debug)]
 pub struct DigestingWriter<W> {
     inner: W,
-    hasher: sha2::Sha256,
+    /// On a CPU without SHA instructions, this implementation is much faster than that of the crate `sha2`.
+    hasher: digest::Context,
     bytes: u64,
 }
 
 impl<W> DigestingWriter<W> {
     /// Wraps `inner`.
     pub fn new(inner: W) -> Self {
-        Self { inner, hasher: sha2::Sha256::new(), bytes: 0 }
+        Self { inner, hasher: digest::Context::new(&digest::SHA256), bytes: 0 }
     }
 
     /// Returns the inner writer, and the digest of everything that it has accepted.
     pub fn finish(self) -> (W, FileDigest) {
-        (self.inner, FileDigest { bytes: self.bytes, sha256: Sha256(self.hasher.finalize().into()) })
+        let mut sha256 = Sha256([0; 32]);
+        sha256.0.copy_from_slice(self.hasher.finish().as_ref());
+        (self.inner, FileDigest { bytes: self.bytes, sha256 })
     }
 }
 

@@ -7,14 +7,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::Timestamp;
+use ring::digest;
 use serde::de::DeserializeOwned;
-use sha2::Digest as _;
 
 use super::{
     BackupAuthor, BackupError, BackupId, BackupManifest, BackupStorage, BackupSummary, BackupTrust,
     FileDigest, MANIFEST_FORMAT, SHARE_BACKUP_DIR, VerifiedBackup, WritableBackupStorage,
 };
-use crate::binary::Sha256;
 use crate::id::ForestId;
 use crate::reason::Reason;
 
@@ -272,7 +271,7 @@ impl<S: BackupStorage + ?Sized> BackupRepository<S> {
             input: self.open(path)?,
             path: self.display_path(path),
             expected,
-            hasher: sha2::Sha256::new(),
+            hasher: digest::Context::new(&digest::SHA256),
             bytes: 0,
         }))
     }
@@ -282,7 +281,7 @@ struct DigestCheckingReader {
     input: Box<dyn Read + Send>,
     path: String,
     expected: FileDigest,
-    hasher: sha2::Sha256,
+    hasher: digest::Context,
     bytes: u64,
 }
 
@@ -292,7 +291,7 @@ impl Read for DigestCheckingReader {
         self.hasher.update(&buffer[..length]);
         self.bytes += length as u64;
         let is_at_end = self.bytes >= self.expected.bytes || (length == 0 && !buffer.is_empty());
-        if is_at_end && Sha256(self.hasher.clone().finalize().into()) != self.expected.sha256 {
+        if is_at_end && self.hasher.clone().finish().as_ref() != self.expected.sha256.0 {
             return Err(BackupError::corrupt(&self.path, "its digest differs from the manifest's").into());
         }
         Ok(length)

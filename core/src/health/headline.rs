@@ -16,7 +16,7 @@ use crate::time::format_duration;
 const MAX_NAMED_NODES: usize = 2;
 
 /// The reasons that a working node reports because other nodes are down.
-pub(crate) const CONSEQUENCES_OF_AN_OUTAGE: [Reason; 8] = [
+pub const CONSEQUENCES_OF_AN_OUTAGE: [Reason; 8] = [
     Reason::PeerUnreachable,
     Reason::PeerNoRoute,
     Reason::MemberNotCurrent,

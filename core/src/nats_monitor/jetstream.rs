@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use jiff::Timestamp;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Map, Value};
 
 use crate::account::qualify;
@@ -217,13 +217,15 @@ pub struct StreamDetail {
     pub name: String,
     /// Creation time of the stream.
     pub created: Option<Timestamp>,
-    /// The default value unless the request has `config=true`.
+    /// The default value unless the request has `config=true`. It lacks most of `other`, so it cannot serve as an update.
+    #[serde(deserialize_with = "lean_stream_config")]
     pub config: StreamConfig,
     /// The contents of this replica.
     pub state: StreamState,
     /// The stream's leader and replicas. `None` on a standalone server.
     pub cluster: Option<RaftGroup>,
-    /// Empty unless the request has `consumers=true`.
+    /// Empty unless the request has `consumers=true`. The configurations lack `other`.
+    #[serde(deserialize_with = "lean_consumers")]
     pub consumer_detail: Vec<ConsumerInfo>,
     /// The name of the stream's Raft group. `None` unless the request has `raft=true`.
     pub stream_raft_group: Option<String>,
@@ -231,6 +233,28 @@ pub struct StreamDetail {
     pub mirror: Option<StreamOriginState>,
     /// The state of the connection to each source. Only the leader's is meaningful.
     pub sources: Vec<StreamOriginState>,
+}
+
+/// Drops the uninterpreted fields as soon as a stream has been decoded. They would be most of a large `/jsz` in memory.
+fn lean_stream_config<'de, D: Deserializer<'de>>(deserializer: D) -> Result<StreamConfig, D::Error> {
+    let mut config = StreamConfig::deserialize(deserializer)?;
+    config.other = config.other.remove_entry("first_seq").into_iter().collect();
+    Ok(config)
+}
+
+/// Like [`lean_stream_config`], for the consumers of one stream.
+fn lean_consumers<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<ConsumerInfo>, D::Error> {
+    let mut consumers = Vec::<ConsumerInfo>::deserialize(deserializer)?;
+    for consumer in &mut consumers {
+        consumer.config.other = Map::new();
+        // The server annotates every consumer with its own version and level.
+        let is_annotated = consumer.config.metadata.0.keys().any(|key| !key.starts_with("_nats."));
+        if !is_annotated && consumer.config.metadata.required_api_level() == 0 {
+            consumer.config.metadata = JetStreamMetadata::default();
+        }
+    }
+    consumers.shrink_to_fit();
+    Ok(consumers)
 }
 
 /// A stream's connection to one of its sources, or to the stream that it mirrors.

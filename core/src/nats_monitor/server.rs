@@ -130,15 +130,52 @@ impl Connz {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 pub struct ConnzEntry {
+    /// The number of the connection. A later connection has a higher one.
+    pub cid: u64,
     /// The name that the client has given itself.
     pub name: String,
     /// The client's user name or public nkey. It is empty before the login, and unless the request has set `auth`.
     pub authorized_user: String,
-
+    /// Number of messages that the client has sent.
+    pub in_msgs: u64,
     /// Number of messages that the client has been sent.
     pub out_msgs: usize,
     /// The subjects to which the client subscribes. The list is empty unless the request has set `subs`.
     pub subscriptions_list: Vec<String>,
+}
+
+/// The `/accstatz` response: one server's traffic in each account.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+#[serde(default)]
+pub struct Accstatz {
+    account_statz: Vec<AccountTraffic>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+#[serde(default)]
+struct AccountTraffic {
+    acc: String,
+    received: ReceivedMessages,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+#[serde(default)]
+struct ReceivedMessages {
+    msgs: u64,
+    /// The part that other servers of the cluster have sent.
+    routes: Option<Box<ReceivedMessages>>,
+}
+
+impl Accstatz {
+    /// Returns the number of messages that the server has received from clients and leaf nodes since it started.
+    #[must_use]
+    pub fn client_messages(&self) -> u64 {
+        let accounts = self.account_statz.iter().filter(|account| account.acc != "$SYS");
+        let from_clients = |AccountTraffic { received, .. }: &AccountTraffic| {
+            received.msgs.saturating_sub(received.routes.as_ref().map_or(0, |routes| routes.msgs))
+        };
+        accounts.map(from_clients).fold(0, u64::saturating_add)
+    }
 }
 
 /// The `/routez` response.

@@ -32,6 +32,18 @@ pub struct RestartOptions {
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub struct Restart(pub RestartOptions);
 
+/// Does what precedes a [`Restart`]: memory streams and NimsForest move to other nodes, and the gate opens.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub struct PrepareReboot(pub RestartOptions);
+
+/// Has systemd reboot the machine. The connection may end before the result arrives.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub struct Reboot;
+
+/// Sends a test message and a heartbeat. The result has the keys of the spec whose URLs have accepted them.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub struct TestNotifications;
+
 /// Switches to other binaries. Only another engine causes a restart. Repeating it skips what is already done.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Upgrade {

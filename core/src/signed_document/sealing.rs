@@ -16,7 +16,7 @@ use crate::node_key::NodePublicKey;
 use crate::seal::{self, UnsealingKey};
 use crate::secret::Secret;
 use crate::server_config::ServerConfigRollout;
-use crate::spec::ServerOptions;
+use crate::spec::{NotifySpec, ServerOptions};
 
 /// The text inside a sealed part.
 #[derive(Serialize, Deserialize)]
@@ -32,7 +32,7 @@ struct Envelope {
 impl ForestDocument {
     /// Returns whether the secrets are missing, because no key has unsealed them. They are the variables, the server
     /// options, NimsForest's files, the supplied certificate's key, the hashes of passwords, the credentials of the
-    /// backups' bucket, and the operation records, which can quote any of those.
+    /// backups' bucket, the URLs for notifications, and the operation records, which can quote any of those.
     #[must_use]
     pub fn is_sealed(&self) -> bool {
         self.is_sealed
@@ -42,6 +42,8 @@ impl ForestDocument {
         let mut public = self.clone();
         public.env.clear();
         public.bucket_credentials = None;
+        public.notify_variables.clear();
+        public.spec.notify = NotifySpec::default();
         public.operations.clear();
         public.unknown_keys.clear();
         public.spec.server = ServerOptions::default();

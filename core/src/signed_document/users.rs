@@ -85,6 +85,7 @@ impl ForestDocument {
             self.user_credentials.entry(name.clone()).or_default();
         }
         self.bucket_credentials.take_if(|_| spec.backup.as_ref().is_none_or(|backup| backup.to.is_none()));
+        self.notify_variables.retain(|name, _| spec.notify.variables().any(|used| used == name));
         self.spec = spec;
     }
 

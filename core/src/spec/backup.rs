@@ -102,7 +102,7 @@ impl BackupSpec {
     }
 }
 
-fn parse_interval(text: &str) -> Option<Duration> {
+pub(super) fn parse_interval(text: &str) -> Option<Duration> {
     let duration = text.parse::<Span>().ok()?.to_duration(SpanRelativeTo::days_are_24_hours()).ok()?;
     Duration::try_from(duration).ok().filter(|duration| INTERVAL_RANGE.contains(duration))
 }

@@ -18,6 +18,7 @@ mod engine;
 mod fields;
 mod hetzner;
 mod machines;
+mod monitoring;
 mod networks;
 mod server;
 mod streams;
@@ -56,6 +57,7 @@ pub use engine::EngineSpec;
 pub use fields::{Field, FieldValues, Mutability, format_value};
 pub use hetzner::HetznerSpec;
 pub use machines::{InvalidMachineSpec, MachineSpec};
+pub use monitoring::{MetricsSpec, NotifySpec, NotifyUrls, VerifySpec};
 pub use networks::ANY_NETWORK;
 pub use server::{OPTION_BLOCKS, REFUSED_SERVER_OPTIONS, RefusedServerOptions, ServerOptions};
 pub use streams::{BucketName, CONSUMER_FIELDS, StreamKind, StreamName, StreamSpec};
@@ -119,8 +121,8 @@ pub struct ForestSpec {
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(extend("x-type" = "map of accounts"))]
     pub accounts: BTreeMap<String, AccountSpec>,
-    /// Networks besides the forest's nodes that may reach the NATS monitoring port, which has no authentication. `[]`
-    /// closes the port, and `[any]` opens it to everyone. Default: the current networks, and for a new forest the
+    /// Networks besides the forest's nodes that may read the NATS metrics and the NATS monitoring port, which have no
+    /// authentication. `[]` allows none, and `[any]` everyone. Default: the current networks, and for a new forest the
     /// address that it is planted from.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(extend("x-type" = "list of networks"))]
@@ -128,6 +130,15 @@ pub struct ForestSpec {
     /// Scheduled backups.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backup: Option<BackupSpec>,
+    /// Messages about problems, and a heartbeat.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub notify: NotifySpec,
+    /// Scheduled comparisons of the streams' replicas.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub verify: VerifySpec,
+    /// Metrics for Prometheus.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub metrics: MetricsSpec,
 }
 
 /// The kind of provider that supplies machines for nodes.
@@ -197,6 +208,9 @@ impl ForestSpec {
             accounts: BTreeMap::new(),
             monitoring_from: None,
             backup: None,
+            notify: NotifySpec::default(),
+            verify: VerifySpec::default(),
+            metrics: MetricsSpec::default(),
         }
     }
 
@@ -232,6 +246,9 @@ impl ForestSpec {
             .unwrap_or_default(),
             monitoring_from: optional(&root, "monitoring_from", networks::parse)?,
             backup: root.get("backup").map(|field| BackupSpec::parse(&field.table()?)).transpose()?,
+            notify: NotifySpec::parse(&root.section("notify")?)?,
+            verify: VerifySpec::parse(&root.section("verify")?)?,
+            metrics: MetricsSpec::parse(&root.section("metrics")?)?,
         };
         spec.provider = spec.provider.or(spec.implied_provider());
         validate::check_combinations(&spec, &root)?;

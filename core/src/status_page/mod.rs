@@ -230,10 +230,15 @@ impl StatusPage<'_> {
             .filter_map(|report| report.jetstream.as_ref())
             .map(|usage| usage.storage_bytes)
             .reduce(u64::saturating_add);
+        let rate = self
+            .reports()
+            .filter_map(|report| report.load.client_messages_per_second)
+            .reduce(|sum, rate| sum + rate);
         let totals = [
             ("leader", "Meta leader", self.meta_leader().map(str::to_owned)),
             ("versions", "nats-server", Some(versions).filter(|versions| !versions.is_empty())),
             ("client-count", "Clients", clients.map(format_number)),
+            ("message-rate", "Client messages", rate.map(|rate| format!("{rate:.0}/s"))),
             ("stored", "Stored, all replicas", stored.map(format_bytes)),
         ];
         html! {

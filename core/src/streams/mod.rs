@@ -479,6 +479,16 @@ impl InventoryStream {
         self.consumers.iter().find(|consumer| consumer.name == name)
     }
 
+    /// Returns the consumer that is furthest behind, with the number of messages that it has yet to receive or acknowledge.
+    #[must_use]
+    pub fn largest_consumer_lag(&self) -> Option<(&str, u64)> {
+        let lags = self.consumers.iter().filter_map(|consumer| {
+            let progress = consumer.progress.filter(|_| consumer.replication.leader.is_some())?;
+            Some((consumer.name.as_str(), progress.undelivered.saturating_add(progress.ack_pending)))
+        });
+        lags.max_by_key(|(_, lag)| *lag)
+    }
+
     /// Returns the names of the streams that this one mirrors or sources from.
     pub fn origins(&self) -> impl Iterator<Item = &String> {
         self.settings.iter().flat_map(|settings| settings.sources.iter().chain(&settings.mirror))

@@ -45,6 +45,10 @@ const COUNT_CONFIRMATION_DELAY: Duration = Duration::from_secs(3);
 /// Number of consecutive attempts to read the replicas that may fail without comparing a single message.
 const MAX_FRUITLESS_ATTEMPTS: u32 = 3;
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Ratio of a throttled comparison's pauses to its work.
+const THROTTLE_FACTOR: u32 = 4;
+/// Upper limit of such a pause. It is far below the time after which the servers delete an idle reader.
+const MAX_THROTTLE_PAUSE: Duration = Duration::from_secs(5);
 /// Minimum interval between two progress reports about the same step.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -57,6 +61,8 @@ pub struct VerificationOptions<'a> {
     pub repair: bool,
     /// Whether a repair may discard messages that the majority lacks.
     pub accept_data_loss: bool,
+    /// Whether to pause between batches, so that the servers spend about a fifth of the time on the comparison.
+    pub is_throttled: bool,
 }
 
 /// The reason why one stream could not be verified or repaired.
@@ -103,7 +109,8 @@ pub async fn verify_streams(
     }
     let progress =
         VerificationProgress { print: progress, prefix: String::new(), printed_at: Instant::now() };
-    let mut verifier = StreamVerifier { nats, observer, inventory, progress };
+    let throttle = Throttle { working_since: options.is_throttled.then(Instant::now) };
+    let mut verifier = StreamVerifier { nats, observer, inventory, progress, throttle };
     let mut streams = Vec::new();
     for (number, name) in (1..).zip(&names) {
         verifier.progress.prefix =
@@ -138,12 +145,29 @@ impl VerificationProgress {
     }
 }
 
+/// Slows a comparison down in proportion to the time that its work takes, so it yields more on a busy forest.
+struct Throttle {
+    /// The end of the last pause, or `None` if the comparison is not throttled.
+    working_since: Option<Instant>,
+}
+
+impl Throttle {
+    #[expect(clippy::disallowed_methods, reason = "the pause limits the load on the servers")]
+    async fn pause(&mut self) {
+        if let Some(since) = &mut self.working_since {
+            tokio::time::sleep((since.elapsed() * THROTTLE_FACTOR).min(MAX_THROTTLE_PAUSE)).await;
+            *since = Instant::now();
+        }
+    }
+}
+
 struct StreamVerifier {
     nats: NatsClient,
     observer: Arc<dyn ClusterObserver>,
     /// The latest inventory. It is renewed only when it is too old for a stream, because it covers the whole forest.
     inventory: Arc<StreamInventory>,
     progress: VerificationProgress,
+    throttle: Throttle,
 }
 
 impl StreamVerifier {
@@ -327,9 +351,11 @@ impl StreamVerifier {
                 }
             };
             let progress = &mut self.progress;
+            let throttle = &mut self.throttle;
             let pass = async {
                 let mut digests = Vec::new();
                 loop {
+                    throttle.pause().await;
                     try_join_all(readers.iter_mut().map(|reader| reader.fill(last_seq))).await?;
                     while readers.iter().all(ReplicaReader::is_ready) {
                         let Some(seq) = readers.iter().filter_map(ReplicaReader::next_seq).min() else {

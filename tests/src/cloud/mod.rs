@@ -136,6 +136,7 @@ impl SimulatedCloud {
         );
         let host = format!("{USER}.{STORAGE_BOX_DOMAIN}:{PORT}");
         api.add_storage_box("files", USER, &host);
+        dns.serve_zones_of(&api);
         api.enable_storage_box_access();
         api.project().storage_box_names.new_box = (USER.to_owned(), host);
         api.project().storage_box_names.subaccount_port = Some(SUBACCOUNT_PORT);

@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use super::SubaccountCallback;
+use super::{FakeHetzner, FakeHetznerHandlerState, SubaccountCallback};
 
 /// The domain of the host names of simulated Storage Boxes and their subaccounts.
 pub const STORAGE_BOX_DOMAIN: &str = "your-storagebox.test";
@@ -50,6 +50,7 @@ struct StorageBoxDnsState {
     delays: SubaccountDelays,
     accounts: BTreeMap<String, SimulatedSubaccount>,
     set_login: SubaccountCallback,
+    api: Weak<FakeHetznerHandlerState>,
 }
 
 /// A running DNS server for a simulated Storage Box. It stops on drop.
@@ -75,12 +76,18 @@ impl StorageBoxDnsServer {
             delays,
             accounts: BTreeMap::new(),
             set_login,
+            api: Weak::new(),
         }));
         let running = Arc::new(());
         let thread_state = Arc::clone(&state);
         let is_running = Arc::downgrade(&running);
         let thread = std::thread::spawn(move || serve(&socket, &thread_state, &is_running));
         Self { state, running: Some(running), thread: Some(thread) }
+    }
+
+    /// Also serves the IPv6 records in the DNS zones of `api`.
+    pub fn serve_zones_of(&self, api: &FakeHetzner) {
+        lock(&self.state).api = Arc::downgrade(&api.shared);
     }
 
     /// Changes the delays of all subaccounts. A login that has been activated stays active.
@@ -126,7 +133,7 @@ fn serve(socket: &UdpSocket, state: &Mutex<StorageBoxDnsState>, is_running: &Wea
     let mut query = [0; 512];
     while is_running.strong_count() > 0 {
         if let Ok((length, client)) = socket.recv_from(&mut query)
-            && let Some(response) = lock(state).respond(&query[..length])
+            && let Some(response) = respond(state, &query[..length])
         {
             // A client that has gone away needs no response.
             let _ = socket.send_to(&response, client);
@@ -154,38 +161,45 @@ impl StorageBoxDnsState {
             None => self.delays.main_name_resolves && !username.contains("-sub"),
         }
     }
+}
 
-    /// Returns the response to a query with one question, or `None` if the query is malformed.
-    fn respond(&mut self, query: &[u8]) -> Option<Vec<u8>> {
-        let mut labels = Vec::new();
-        let mut offset = HEADER_BYTES;
-        while let length @ 1.. = usize::from(*query.get(offset)?) {
-            labels.push(std::str::from_utf8(query.get(offset + 1..=offset + length)?).ok()?);
-            offset += 1 + length;
-        }
-        let mut response = query.get(..offset + 1 + AAAA_QUESTION.len())?.to_vec();
-        let exists = self.name_exists(&labels.join("."));
-        let has_answer = exists && response.ends_with(&AAAA_QUESTION);
-        // The flags mark an authoritative response from a recursive server. The four section counts follow.
-        let code = if exists { 0 } else { NXDOMAIN };
-        response[2..HEADER_BYTES].copy_from_slice(&[
-            0x85,
-            0x80 | code,
-            0,
-            1,
-            0,
-            u8::from(has_answer),
-            0,
-            0,
-            0,
-            0,
-        ]);
-        if has_answer {
-            let pointer_to_question = [0xc0, 12];
-            let zero_ttl_and_length = [0, 0, 0, 0, 0, 16];
-            response.extend(pointer_to_question.into_iter().chain(AAAA_QUESTION).chain(zero_ttl_and_length));
-            response.extend(self.address.octets());
-        }
-        Some(response)
+/// Returns the response to a query with one question, or `None` if the query is malformed.
+fn respond(state: &Mutex<StorageBoxDnsState>, query: &[u8]) -> Option<Vec<u8>> {
+    let mut labels = Vec::new();
+    let mut offset = HEADER_BYTES;
+    while let length @ 1.. = usize::from(*query.get(offset)?) {
+        labels.push(std::str::from_utf8(query.get(offset + 1..=offset + length)?).ok()?);
+        offset += 1 + length;
     }
+    let mut response = query.get(..offset + 1 + AAAA_QUESTION.len())?.to_vec();
+    let name = labels.join(".");
+    // The API calls this server with the project locked, so the two locks are never held together here.
+    let api = lock(state).api.upgrade();
+    let records = api.map(|api| api.project().resolve(&name, "AAAA")).unwrap_or_default();
+    let mut addresses: Vec<Ipv6Addr> = records.iter().filter_map(|value| value.parse().ok()).collect();
+    let mut state = lock(state);
+    addresses.extend(state.name_exists(&name).then_some(state.address));
+    let exists = !addresses.is_empty();
+    addresses.retain(|_| response.ends_with(&AAAA_QUESTION));
+    // The flags mark an authoritative response from a recursive server. The four section counts follow.
+    let code = if exists { 0 } else { NXDOMAIN };
+    response[2..HEADER_BYTES].copy_from_slice(&[
+        0x85,
+        0x80 | code,
+        0,
+        1,
+        0,
+        u8::try_from(addresses.len()).ok()?,
+        0,
+        0,
+        0,
+        0,
+    ]);
+    for address in addresses {
+        let pointer_to_question = [0xc0, 12];
+        let zero_ttl_and_length = [0, 0, 0, 0, 0, 16];
+        response.extend(pointer_to_question.into_iter().chain(AAAA_QUESTION).chain(zero_ttl_and_length));
+        response.extend(address.octets());
+    }
+    Some(response)
 }

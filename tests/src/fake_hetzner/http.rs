@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 
 use super::faults::InjectedApiFault;
 use super::world::{ApiErrorResponse, FakeHetznerProject, RecordedApiRequest};
-use super::{FakeHetznerHandlerState, TOKEN, boxes, catalogue, keys, servers};
+use super::{FakeHetznerHandlerState, TOKEN, boxes, catalogue, keys, servers, zones};
 
 /// Interval at which a request held back by fault injection checks whether it has been released.
 const HOLD_POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -140,6 +140,15 @@ fn dispatch(
             servers::power_on(&mut shared.project(), number(id))
         }
         ("POST", ["servers", id, "actions", "rebuild"]) => servers::rebuild(shared, number(id), body),
+        ("GET", ["zones", id, kind @ "rrsets"]) => {
+            let zone_query = [query, &[("zone".to_owned(), (*id).to_owned())]].concat();
+            Ok((200, list_page(&shared.project(), kind, &zone_query)))
+        }
+        ("POST", ["zones", id, "rrsets", name, kind, "actions", action]) => {
+            zones::change_records(&mut shared.project(), number(id), [name, kind, action], body)
+        }
+        ("POST", ["zones"]) => zones::create(&mut shared.project(), body),
+        ("DELETE", ["zones", id]) => zones::delete(&mut shared.project(), number(id)),
         ("POST", ["ssh_keys"]) => keys::create_key(&mut shared.project(), body),
         ("POST", ["firewalls"]) => keys::create_firewall(&mut shared.project(), body),
         ("POST", ["firewalls", id, "actions", action_name]) => {

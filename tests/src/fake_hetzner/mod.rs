@@ -15,6 +15,7 @@ mod http;
 mod keys;
 mod servers;
 pub mod world;
+mod zones;
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

@@ -281,6 +281,7 @@ impl FakeHetznerProject {
             (names.is_empty() || names.iter().any(has_name))
                 && (ids.is_empty() || ids.contains(&resource_id(resource).to_string().as_str()))
                 && boxes.iter().all(|id| resource["storage_box"].as_u64() == id.parse().ok())
+                && query_values("zone").iter().all(|id| resource["zone"].as_u64() == id.parse().ok())
                 && selectors.iter().all(|selector| matches_selector(selector, &resource["labels"]))
         };
         self.resources(kind).into_iter().filter(is_match).collect()

@@ -11,9 +11,10 @@ use forest_core::wait::Poller;
 use reqwest::{Client, Method, StatusCode, Url};
 use serde_json::{Value, json};
 
-/// The kinds of resources that morpheus creates, in an order in which they can be deleted. A Storage Box's subaccounts
+/// The kinds of resources that the check creates, in an order in which they can be deleted. A Storage Box's subaccounts
 /// and a server's addresses are deleted with it.
-const RESOURCE_KINDS: [&str; 5] = ["servers", "firewalls", "placement_groups", "ssh_keys", "storage_boxes"];
+const RESOURCE_KINDS: [&str; 6] =
+    ["servers", "zones", "firewalls", "placement_groups", "ssh_keys", "storage_boxes"];
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 const CLEANUP_TIMEOUT: Duration = Duration::from_mins(15);
 /// Pause between two rounds of the cleanup, which saves requests. Hetzner allows 3,600 per hour.
@@ -95,12 +96,22 @@ impl HetznerProject {
         Ok(self.request(Method::GET, "pricing", None).await?["pricing"].clone())
     }
 
-    /// Returns all items of the collection `kind`.
-    pub(super) async fn list(&self, kind: &str) -> anyhow::Result<Vec<Value>> {
+    /// Creates a DNS zone, which is free, with the labels by which the cleanup finds it. Returns its id.
+    pub(super) async fn create_zone(&self, name: &str, forest: &str) -> anyhow::Result<u64> {
+        let body =
+            json!({"name": name, "mode": "primary", "labels": {"managed-by": "morpheus", "forest": forest}});
+        self.request(Method::POST, "zones", Some(body)).await?["zone"]["id"]
+            .as_u64()
+            .context("the new zone has no id")
+    }
+
+    /// Returns all items of the collection at `path`.
+    pub(super) async fn list(&self, path: &str) -> anyhow::Result<Vec<Value>> {
+        let kind = path.rsplit('/').next().unwrap_or(path);
         let mut items = Vec::new();
         for page in 1..=MAX_PAGES {
             let response =
-                self.request(Method::GET, &format!("{kind}?per_page=50&page={page}"), None).await?;
+                self.request(Method::GET, &format!("{path}?per_page=50&page={page}"), None).await?;
             items.extend_from_slice(
                 response[kind].as_array().with_context(|| format!("the API lists no {kind}"))?,
             );

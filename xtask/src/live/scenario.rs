@@ -1,12 +1,12 @@
 //! The steps of the live check. After each change to the forest, it must be healthy, still hold every message and
 //! accept new ones.
 
-use std::net::{Ipv4Addr, TcpListener};
+use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener};
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use async_nats::{ConnectOptions, jetstream};
-use forest_core::wait::Poller;
 
 use super::project::{CreatedResourceFilter, HetznerProject, describe};
 use super::session::LiveCheckSession;
@@ -15,9 +15,6 @@ use crate::sample_stream::{count_messages, create_stream, publish};
 
 /// How many messages are published after each change to the forest.
 const BATCH_SIZE: u64 = 100;
-/// Maximum wait for `morpheus status` to pass after a change.
-const HEALTH_TIMEOUT: Duration = Duration::from_mins(3);
-const HEALTH_POLL_INTERVAL: Duration = Duration::from_secs(3);
 /// Timeout of each command that collects diagnostics, during which the servers are still billed.
 const DIAGNOSTICS_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -37,6 +34,8 @@ pub(super) async fn run(
     session.run(&["check"]).await?;
 
     let forest = session.forest.clone();
+    // The zone is never delegated, so its domain need not be registered.
+    let zone = project.create_zone(&format!("morpheus-{forest}.com"), &forest).await?;
     let first_node = format!("{forest}-node-1");
     let agent = session.agent.clone();
     let engine = session.engine.clone();
@@ -63,15 +62,66 @@ pub(super) async fn run(
     for mut change in changes {
         change.push("--yes");
         session.run(&change).await?;
-        wait_until_healthy(session).await?;
+        if published == 0 {
+            publish_name(session, &server_addresses(project, created).await?).await?;
+        }
+        check_records_and_placement(project, created, zone).await?;
+        session.run(&["status", &forest, "--wait", "3m"]).await?;
         verify_and_publish(session, published).await?;
         published += BATCH_SIZE;
     }
 
     session.run(&["teardown", &forest, "--yes"]).await?;
     let mut leftovers = project.created_resources(created).await?;
-    leftovers.retain(|resource| resource.kind != "storage_boxes");
+    leftovers.retain(|resource| !["storage_boxes", "zones"].contains(&resource.kind));
     ensure!(leftovers.is_empty(), "`morpheus teardown` left {}", describe(&leftovers));
+    check_records_and_placement(project, created, zone).await
+}
+
+/// Checks that a user gets a URL for each of the `addresses`, and then gives the forest a name in the check's zone.
+async fn publish_name(session: &mut LiveCheckSession, addresses: &BTreeSet<IpAddr>) -> anyhow::Result<()> {
+    let forest = session.forest.clone();
+    session.run(&["user", "add", &forest, "live", "--json"]).await?;
+    let output = session.last_output()?;
+    for ip in addresses {
+        ensure!(
+            output.contains(&format!("tls://{}", SocketAddr::new(*ip, 4224))),
+            "no client URL has the address {ip}"
+        );
+    }
+    let clients = format!("clients: {{ hostnames: [nats.morpheus-{forest}.com] }}");
+    session.write_file("spec.yaml", &format!("name: {forest}\nusers: {{ live: {{}} }}\n{clients}\n"))?;
+    session.run(&["apply", "-f", "spec.yaml", "--yes"]).await
+}
+
+async fn server_addresses(
+    project: &HetznerProject,
+    created: &CreatedResourceFilter,
+) -> anyhow::Result<BTreeSet<IpAddr>> {
+    let resources = project.created_resources(created).await?;
+    let networks = resources
+        .iter()
+        .flat_map(|resource| ["ipv4", "ipv6"].map(|family| &resource.body["public_net"][family]["ip"]));
+    Ok(networks.filter_map(|ip| ip.as_str()?.replace("::/64", "::1").parse().ok()).collect())
+}
+
+/// Checks that the zone has exactly the addresses of the servers, and that those are all in one placement group.
+async fn check_records_and_placement(
+    project: &HetznerProject,
+    created: &CreatedResourceFilter,
+    zone: u64,
+) -> anyhow::Result<()> {
+    let sets = project.list(&format!("zones/{zone}/rrsets")).await?;
+    let records = sets.iter().filter_map(|set| set["records"].as_array()).flatten();
+    let published: BTreeSet<IpAddr> =
+        records.filter_map(|record| record["value"].as_str()?.parse().ok()).collect();
+    let expected = server_addresses(project, created).await?;
+    ensure!(published == expected, "the DNS zone has {published:?}, but the servers have {expected:?}");
+    let resources = project.created_resources(created).await?;
+    let servers = resources.iter().filter(|resource| resource.kind == "servers").count();
+    let largest_group =
+        resources.iter().filter_map(|resource| resource.body["servers"].as_array().map(Vec::len)).max();
+    ensure!(largest_group.unwrap_or(0) == servers, "the {servers} servers are not in one placement group");
     Ok(())
 }
 
@@ -83,15 +133,6 @@ pub(super) async fn collect_diagnostics(session: &mut LiveCheckSession) {
         let _ = tokio::time::timeout(DIAGNOSTICS_TIMEOUT, session.run(&[command, &forest])).await;
         session.record_unfinished_command();
     }
-}
-
-async fn wait_until_healthy(session: &mut LiveCheckSession) -> anyhow::Result<()> {
-    let forest = session.forest.clone();
-    let poller = Poller::new(HEALTH_TIMEOUT, HEALTH_POLL_INTERVAL);
-    while let Err(error) = session.run(&["status", &forest]).await {
-        poller.pause_or(error).await?;
-    }
-    Ok(())
 }
 
 /// Connects through an ssh tunnel, checks that the stream holds `expected` messages, and publishes another batch.

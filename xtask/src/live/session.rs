@@ -132,6 +132,16 @@ impl LiveCheckSession {
         Ok(())
     }
 
+    /// Returns the output of the last command.
+    pub(super) fn last_output(&self) -> std::io::Result<String> {
+        fs::read_to_string(self.home.path().join(OUTPUT_FILE))
+    }
+
+    /// Writes a file to the directory in which morpheus runs.
+    pub(super) fn write_file(&self, name: &str, text: &str) -> std::io::Result<()> {
+        fs::write(self.home.path().join(name), text)
+    }
+
     /// Starts morpheus in its own process group, so that Ctrl-C reaches only this process.
     pub(super) fn start(&mut self, args: &[&str]) -> anyhow::Result<RunningMorpheus> {
         let command_line = format!("morpheus {}", args.join(" "));

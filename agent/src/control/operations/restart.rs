@@ -28,8 +28,7 @@ const MAX_ENGINE_STARTS: u64 = 5;
 impl ControlOperation {
     /// Restarts the engine, or follows the restart that is already pending.
     pub(super) async fn restart(&mut self, options: RestartOptions) -> Result<HealthReport, Fault> {
-        let RestartOptions { wait: timeout, allow_downgrade: downgrade, accept_data_loss, is_rollback } =
-            options;
+        let timeout = options.wait;
         let deadline = Instant::now() + timeout;
         let removed_at = self.run_blocking(|settings| Ok(RemovalMarker::new(settings).removed_at())).await?;
         if let Some(removed_at) = removed_at {
@@ -42,22 +41,7 @@ impl ControlOperation {
             let not_running =
                 || Fault::new(Reason::EngineStarting, "cannot restart the engine: it is not running");
             previous.engine.pid.ok_or_else(not_running)?;
-            self.check_engine_can_start(downgrade).await?;
-            let restarts = self.daemon.restarts.clone();
-            if !is_rollback {
-                restarts.gate.require_intact_peers().await?;
-            }
-            let prepared = match is_rollback {
-                true => restarts.prepare_rollback(|note| self.note(note)).await,
-                false => self.prepare_restart(&previous.node_id, timeout).await,
-            };
-            match prepared {
-                Err(fault) if accept_data_loss || is_rollback => {
-                    self.note(format!("restarting anyway: {}", fault.message));
-                }
-                result => result?,
-            }
-            restarts.gate.open(&DataSafetyPlan::default(), is_rollback).await?;
+            self.prepare_stop(options).await?;
             if must_be_active && self.switch_over(timeout).await {
                 // The switchover started a new server here with the current configuration, which serves as the restart.
                 must_be_active = false;
@@ -72,6 +56,39 @@ impl ControlOperation {
         }
         self.acknowledge(ControlRequest::AwaitHealthyEngine { timeout, must_be_active });
         self.finish_restart(timeout, must_be_active).await
+    }
+
+    /// Makes it safe to reboot this machine. Stopping the agent's unit then drains the clients.
+    pub(super) async fn prepare_reboot(&mut self, options: RestartOptions) -> Result<(), Fault> {
+        self.prepare_stop(options).await?;
+        if self.report().role == NimsforestRole::Active {
+            self.switch_over(options.wait).await;
+        }
+        Ok(())
+    }
+
+    /// Checks that the engine can start again and that its peers can carry on, and opens the gate.
+    async fn prepare_stop(&mut self, options: RestartOptions) -> Result<(), Fault> {
+        let RestartOptions { wait: timeout, allow_downgrade: downgrade, accept_data_loss, is_rollback } =
+            options;
+        let node = self.daemon.settings.node.clone();
+        self.check_engine_can_start(downgrade).await?;
+        let restarts = self.daemon.restarts.clone();
+        if !is_rollback {
+            restarts.gate.require_intact_peers().await?;
+        }
+        let prepared = match is_rollback {
+            true => restarts.prepare_rollback(|note| self.note(note)).await,
+            false => self.prepare_restart(node.as_str(), timeout).await,
+        };
+        match prepared {
+            Err(fault) if accept_data_loss || is_rollback => {
+                self.note(format!("restarting anyway: {}", fault.message));
+            }
+            result => result?,
+        }
+        restarts.gate.open(&DataSafetyPlan::default(), is_rollback).await?;
+        Ok(())
     }
 
     /// Moves the memory streams and consumers off `node`, and waits until the other replicas have caught up.

@@ -11,7 +11,7 @@ use forest_core::id::ForestId;
 use forest_core::jetstream_config::EMBEDDED_SERVER_RESTRICTION;
 use forest_core::reason::Reason;
 use forest_core::signed_document::{ForestDocument, Membership, ShareLocation};
-use forest_core::spec::{BackupSpec, EngineSpec, ForestSpec, MachineProviderKind};
+use forest_core::spec::{BackupSpec, EngineSpec, ForestSpec, MachineProviderKind, NotifySpec};
 use forest_core::streams::InventoryCompleteness;
 use forest_core::version::NatsVersion;
 use serde_json::Value;
@@ -138,6 +138,7 @@ impl<'a> Change<'a> {
         let certificate = load_supplied_certificate(&spec.clients, Some(source))?;
         document.user_credentials.clone_from(&source.user_credentials);
         document.bucket_credentials.clone_from(&source.bucket_credentials);
+        document.notify_variables.clone_from(&source.notify_variables);
         // A backup may have streams that a cancelled removal has left in such an account.
         document.retired_accounts.clone_from(&source.retired_accounts);
         let summary = &mut self.target.summary;
@@ -175,6 +176,7 @@ impl<'a> Change<'a> {
         // A forest is recreated as it was, whatever this machine's variables are.
         if inputs.lost.is_none() {
             self.set_bucket_credentials(&source)?;
+            self.set_notify_variables()?;
         }
         self.set_passwords(&source, |_| inputs.lost.is_none())
     }
@@ -216,6 +218,34 @@ impl<'a> Change<'a> {
             }
         }
         self.target.check_changed_bucket(&self.observed);
+        Ok(())
+    }
+
+    /// Reads the variables of the target's `notify` section. One that is not set keeps its value.
+    ///
+    /// # Errors
+    /// Fails with `usage` if one has no value yet, is not a URL, or must not be uploaded.
+    fn set_notify_variables(&mut self) -> Result<(), CliError> {
+        let ForestDocument { spec, notify_variables, .. } = &mut self.target.document;
+        let summary = &mut self.target.summary;
+        for name in spec.notify.variables() {
+            match self.executor.cx.upload_guard().read_variable(name)? {
+                Some(url) if NotifySpec::origin_of(url.expose()).is_some() => {
+                    if notify_variables.insert(name.to_owned(), url.clone()) != Some(url) {
+                        summary.changes.push(PlannedChange::upload(name));
+                    }
+                }
+                None if notify_variables.contains_key(name) => {
+                    summary.notes.push(format!("{name} is not set, so the nodes keep its URL"));
+                }
+                _ => {
+                    let problem = format!("notify needs an HTTP or HTTPS URL in {name}");
+                    return Err(CliError::usage(format!(
+                        "{problem}; nothing was changed; run `export {name}=…` first"
+                    )));
+                }
+            }
+        }
         Ok(())
     }
 
@@ -316,6 +346,7 @@ impl<'a> Change<'a> {
         self.target.set_settings(spec, certificate, &self.observed)?;
         let before = self.observed.document.spec.clone();
         self.set_bucket_credentials(&before)?;
+        self.set_notify_variables()?;
         self.set_passwords(&before, |_| true)
     }
 

@@ -30,11 +30,12 @@ const NOTABLE_AGE_SECONDS: u64 = 10;
 /// The heading of a table column, and the CSS class that lays it out.
 type TableColumn = (&'static str, &'static str);
 
-const STREAM_COLUMNS: [TableColumn; 6] = [
+const STREAM_COLUMNS: [TableColumn; 7] = [
     ("Stream", "text"),
     ("State", "state"),
     ("Replicas", "wide"),
     ("Consumers", "number"),
+    ("Consumer lag", "number"),
     ("Messages", "number"),
     ("Size", "number"),
 ];
@@ -201,7 +202,7 @@ fn stream_tone(stream: &InventoryStream) -> StatusTone {
     }
 }
 
-fn stream_cells(stream: &InventoryStream) -> [Markup; 6] {
+fn stream_cells(stream: &InventoryStream) -> [Markup; 7] {
     let replication = &stream.replication;
     let subjects = stream.settings.as_ref().map_or(&[][..], |settings| &settings.subjects);
     let (shown, hidden) = subjects.split_at(MAX_SUBJECTS.min(subjects.len()));
@@ -217,6 +218,10 @@ fn stream_cells(stream: &InventoryStream) -> [Markup; 6] {
             }
         },
         html! { @if stream.settings.is_some() { (stream.consumers.len()) } @else { (MISSING_VALUE) } },
+        match stream.largest_consumer_lag() {
+            Some((consumer, lag)) => html! { (format_number(lag)) @if lag > 0 { small { (consumer) } } },
+            None => html! { (MISSING_VALUE) },
+        },
         html! { @if let Some(contents) = stream.contents { (format_number(contents.messages)) } @else { (MISSING_VALUE) } },
         html! { @if let Some(contents) = stream.contents { (format_bytes(contents.bytes)) } @else { (MISSING_VALUE) } },
     ]

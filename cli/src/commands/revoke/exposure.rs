@@ -97,6 +97,9 @@ pub(in crate::commands) fn list(document: &ForestDocument, insider: FormerInside
             format!("Create a new access key, export it as {id} and {secret}, and delete the old one.");
         add("credentials for backup.to", &advice, &[apply]);
     }
+    if document.notify_urls().is_some() {
+        add("URLs under notify", "Create new ones, and delete the old ones.", &[apply]);
+    }
     if document.engine_files.iter().next().is_some() {
         add("NimsForest's files", "Change any secret in them.", &[apply]);
     }

@@ -1,27 +1,34 @@
 //! The live data of the dashboard: a probe of all nodes every second, and each node's events as they occur.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use forest_core::health::HealthCheckName;
 use forest_core::id::NodeId;
 use forest_core::output::AgentEventLogEntry;
+use forest_core::streams::{InventoryCompleteness, StreamInventory};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval, sleep};
 
 use crate::machines::discovery::NodeWithoutAddress;
 use crate::transport::probe::{
-    FetchedAgentHealthReport, NodeProbeAddress, NodeProbeHttpClient, NodeProbeResult,
+    FetchedAgentHealthReport, NodeProbeAddress, NodeProbeError, NodeProbeHttpClient, NodeProbeResult,
 };
 
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+/// Minimum pause between two readings of the streams.
+const STREAMS_INTERVAL: Duration = Duration::from_secs(3);
+/// Minimum ratio of that pause to the duration of a successful reading, which limits the load on a large forest.
+const STREAMS_PAUSE_FACTOR: u32 = 5;
 /// Delay before reconnecting to the event stream of a node.
 const RECONNECT_DELAY: Duration = Duration::from_secs(5);
 
 pub(super) enum DashboardFeedUpdate {
     /// The results of one probe of all nodes.
     Probes(Vec<NodeProbeResult>),
+    /// A reading of the streams.
+    Streams(Result<StreamInventory, NodeProbeError>),
     /// The event history of a node, fetched on connecting. It may repeat known events.
     History(NodeId, Vec<AgentEventLogEntry>),
     /// A live event of a node. It may repeat an event from the history.
@@ -35,11 +42,18 @@ pub(super) struct LiveDashboardFeed {
 }
 
 impl LiveDashboardFeed {
-    pub(super) fn spawn(http: &NodeProbeHttpClient, targets: &[NodeProbeAddress]) -> Self {
+    pub(super) fn spawn(
+        http: &NodeProbeHttpClient,
+        targets: &[NodeProbeAddress],
+        with_streams: bool,
+    ) -> Self {
         let (sender, updates) = mpsc::channel(16);
         let mut tasks = JoinSet::new();
         for target in targets {
             tasks.spawn(follow_events(http.clone(), target.clone(), sender.clone()));
+        }
+        if with_streams {
+            tasks.spawn(read_streams_periodically(http.clone(), targets.to_vec(), sender.clone()));
         }
         tasks.spawn(probe_periodically(http.clone(), targets.to_vec(), sender));
         Self { updates, _tasks: tasks }
@@ -63,6 +77,28 @@ async fn probe_periodically(
         if sender.send(DashboardFeedUpdate::Probes(http.probe_for_display(&targets).await)).await.is_err() {
             return;
         }
+    }
+}
+
+/// Asks one node for the streams, and the next one whenever that cannot list them.
+#[expect(clippy::disallowed_methods, reason = "reading the streams is a periodic task")]
+async fn read_streams_periodically(
+    http: NodeProbeHttpClient,
+    mut targets: Vec<NodeProbeAddress>,
+    sender: mpsc::Sender<DashboardFeedUpdate>,
+) {
+    while let Some(target) = targets.first() {
+        let started_at = Instant::now();
+        let result = http.streams(target).await;
+        let mut pause = STREAMS_INTERVAL;
+        match result.as_ref().is_ok_and(|streams| streams.completeness != InventoryCompleteness::Unknown) {
+            true => pause = pause.max(started_at.elapsed() * STREAMS_PAUSE_FACTOR),
+            false => targets.rotate_left(1),
+        }
+        if sender.send(DashboardFeedUpdate::Streams(result)).await.is_err() {
+            return;
+        }
+        sleep(pause).await;
     }
 }
 

@@ -30,7 +30,7 @@ pub(super) async fn print_changes(
     interrupted: impl Future<Output = ()>,
 ) -> Result<(), CliError> {
     let mut interrupted = pin!(interrupted);
-    let mut feed = LiveDashboardFeed::spawn(source.http(), &nodes.targets);
+    let mut feed = LiveDashboardFeed::spawn(source.http(), &nodes.targets, false);
     let mut history = NodeEventHistory::default();
     let mut health_tracker = HealthChangeTracker::default();
     let mut stream_tracker = StreamProblemChangeTracker::default();
@@ -47,7 +47,7 @@ pub(super) async fn print_changes(
                 if probe_count >= PROBES_PER_LOCATE && has_membership_changed(&probes, &nodes.absent) {
                     probe_count = 0;
                     if let Some(located) = source.nodes().await.filter(|located| *located != nodes) {
-                        feed = LiveDashboardFeed::spawn(source.http(), &located.targets);
+                        feed = LiveDashboardFeed::spawn(source.http(), &located.targets, false);
                         nodes = located;
                     }
                 }
@@ -61,6 +61,7 @@ pub(super) async fn print_changes(
                 last_stream_summary = headline.streams;
                 changes
             }
+            DashboardFeedUpdate::Streams(_) => continue,
             DashboardFeedUpdate::History(node, events) => {
                 // Skip the history from before the watch began. `morpheus events` shows it.
                 let is_first = !history.contains_node(&node);

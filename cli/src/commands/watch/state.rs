@@ -2,18 +2,18 @@
 
 use std::cmp::Reverse;
 use std::collections::VecDeque;
-use std::time::Instant;
 
 use crossterm::event::KeyCode;
 use forest_core::health::{HealthCheckName, HealthReport, HealthStatus};
 use forest_core::id::NodeId;
 use forest_core::output::AgentEventLogEntry;
+use forest_core::streams::StreamInventory;
 
 use super::DashboardNodeList;
 use super::feed::{self, DashboardFeedUpdate, NodeEventHistory};
 use crate::commands::events::sort_and_filter_events;
 use crate::machines::discovery::NodeWithoutAddress;
-use crate::transport::probe::NodeProbeResult;
+use crate::transport::probe::{NodeProbeError, NodeProbeResult};
 use crate::ui::suggestions::SuggestionContext;
 
 /// Number of load samples that the dashboard keeps per node, at one sample per second.
@@ -28,7 +28,7 @@ pub(super) struct NodeLoadSample {
     pub(super) cpu_percent: Option<f64>,
     /// The engine's memory use, in MB.
     pub(super) memory_mb: Option<f64>,
-    /// Messages received by the NATS server per second.
+    /// Messages that the node's clients send per second.
     pub(super) messages_per_sec: Option<f64>,
     /// Round-trip time from the agent to its NATS server, in milliseconds.
     pub(super) round_trip_ms: Option<f64>,
@@ -39,8 +39,6 @@ pub(super) struct TerminalDashboardNodeState {
     pub(super) probe: NodeProbeResult,
     /// The node's recent load samples, oldest first.
     pub(super) samples: VecDeque<NodeLoadSample>,
-    /// The time and value of the last reading of the server's message counter.
-    last_message_count: Option<(Instant, u64)>,
 }
 
 /// The sort order of the dashboard's node table.
@@ -86,6 +84,8 @@ pub(super) struct TerminalDashboardState {
     pub(super) absent: Vec<NodeWithoutAddress>,
     /// Whether a probe has finished. Only then does an empty list mean that the forest has no nodes.
     pub(super) has_probed: bool,
+    /// The last reading of the streams.
+    pub(super) streams: Option<Result<StreamInventory, NodeProbeError>>,
     nodes: Vec<TerminalDashboardNodeState>,
     history: NodeEventHistory,
     /// The node that is selected in the dashboard.
@@ -99,25 +99,23 @@ impl TerminalDashboardState {
 
     pub(super) fn apply_update(&mut self, update: DashboardFeedUpdate) {
         match update {
-            DashboardFeedUpdate::Probes(probes) => self.record_probes(probes, Instant::now()),
+            DashboardFeedUpdate::Probes(probes) => self.record_probes(probes),
+            DashboardFeedUpdate::Streams(streams) => self.streams = Some(streams),
             DashboardFeedUpdate::History(node, events) => _ = self.history.record(&node, events),
             DashboardFeedUpdate::Event(node, event) => _ = self.history.record(&node, vec![event]),
         }
     }
 
-    fn record_probes(&mut self, probes: Vec<NodeProbeResult>, now: Instant) {
+    fn record_probes(&mut self, probes: Vec<NodeProbeResult>) {
         self.has_probed = true;
         for probe in probes {
             let existing = self.nodes.iter_mut().find(|node| node.probe.target.node == probe.target.node);
             match existing {
-                Some(node) => node.record_probe(probe, now),
+                Some(node) => node.record_probe(probe),
                 None => {
-                    let mut node = TerminalDashboardNodeState {
-                        probe: probe.clone(),
-                        samples: VecDeque::new(),
-                        last_message_count: None,
-                    };
-                    node.record_probe(probe, now);
+                    let mut node =
+                        TerminalDashboardNodeState { probe: probe.clone(), samples: VecDeque::new() };
+                    node.record_probe(probe);
                     self.nodes.push(node);
                 }
             }
@@ -268,14 +266,8 @@ impl TerminalDashboardNodeState {
         self.samples.back().copied().unwrap_or_default()
     }
 
-    fn record_probe(&mut self, probe: NodeProbeResult, now: Instant) {
+    fn record_probe(&mut self, probe: NodeProbeResult) {
         let load = probe.load();
-        let message_count = probe.varz.as_ref().ok().map(|varz| (now, varz.in_msgs));
-        let rate = |((previous_time, previous_count), (now, count)): ((Instant, u64), (Instant, u64))| {
-            let seconds = now.duration_since(previous_time).as_secs_f64();
-            // A server restart resets the counter, so a decrease yields no rate.
-            Some(f64::from(u32::try_from(count.checked_sub(previous_count)?).ok()?) / seconds.max(0.001))
-        };
         let round_trip_ms = probe
             .health
             .as_ref()
@@ -284,7 +276,7 @@ impl TerminalDashboardNodeState {
         let sample = NodeLoadSample {
             cpu_percent: load.cpu_percent,
             memory_mb: load.mem_mb,
-            messages_per_sec: self.last_message_count.zip(message_count).and_then(rate),
+            messages_per_sec: load.client_messages_per_second,
             round_trip_ms,
         };
         self.samples.push_back(sample);
@@ -292,23 +284,20 @@ impl TerminalDashboardNodeState {
             self.samples.pop_front();
         }
         self.probe = probe;
-        self.last_message_count = message_count;
     }
 }
 
 #[cfg(test)]
 pub(super) mod tests {
-    use std::time::Duration;
-
     use forest_core::nats_monitor::Varz;
 
     use super::*;
-    use crate::transport::probe::{NodeProbeAddress, NodeProbeError};
+    use crate::transport::probe::NodeProbeAddress;
 
-    fn fake_probe(n: u64, cpu: Option<f64>, in_msgs: u64) -> NodeProbeResult {
+    fn fake_probe(n: u64, cpu: Option<f64>) -> NodeProbeResult {
         let node: NodeId = format!("grove-node-{n}").parse().unwrap();
         let ip = format!("127.0.0.{n}").parse().unwrap();
-        let varz = cpu.map(|cpu| Varz { cpu, in_msgs, connections: n, ..Varz::default() });
+        let varz = cpu.map(|cpu| Varz { cpu, connections: n, ..Varz::default() });
         NodeProbeResult {
             target: NodeProbeAddress::with_default_ports(node, ip),
             health: Err(NodeProbeError::refused()),
@@ -319,15 +308,14 @@ pub(super) mod tests {
     /// Returns a dashboard with two samples of three nodes, the third of which is down.
     pub(in crate::commands::watch) fn sample_dashboard() -> TerminalDashboardState {
         let mut dashboard = TerminalDashboardState::new("grove", Vec::new());
-        let now = Instant::now();
-        for (seconds, messages) in [(0, 100), (2, 300)] {
-            let probes = vec![
-                fake_probe(1, Some(3.0), messages),
-                fake_probe(2, Some(40.0), 5),
-                fake_probe(3, None, 0),
-            ];
-            dashboard.record_probes(probes, now + Duration::from_secs(seconds));
+        for _ in 0..2 {
+            dashboard.record_probes(vec![
+                fake_probe(1, Some(3.0)),
+                fake_probe(2, Some(40.0)),
+                fake_probe(3, None),
+            ]);
         }
+        dashboard.nodes[0].samples[1].messages_per_sec = Some(100.0);
         let event = AgentEventLogEntry {
             time: "2026-11-22T20:16:55Z".to_owned(),
             step: "engine".to_owned(),
@@ -338,11 +326,8 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn dashboard_message_rate_is_per_second_and_absent_for_an_unreachable_node() {
+    fn dashboard_has_empty_samples_for_an_unreachable_node() {
         let dashboard = sample_dashboard();
-        let last: Vec<_> =
-            dashboard.nodes().iter().map(|node| node.latest_sample().messages_per_sec).collect();
-        assert_eq!(last, [Some(100.0), Some(0.0), None]);
         assert_eq!(dashboard.nodes()[2].samples, [NodeLoadSample::default(); 2]);
     }
 

@@ -54,7 +54,7 @@ pub(super) async fn run(
     dashboard.suggestions = suggestions;
     let screen_task = DashboardRenderTask {
         dashboard,
-        feed: LiveDashboardFeed::spawn(&http, &nodes.targets),
+        feed: LiveDashboardFeed::spawn(&http, &nodes.targets, true),
         http,
         nodes,
         request_tx,
@@ -149,7 +149,7 @@ impl DashboardRenderTask {
             DashboardBackgroundResult::LogLine(node, line) => self.dashboard.append_log_line(&node, line),
             DashboardBackgroundResult::Nodes(nodes) if nodes != self.nodes => {
                 self.dashboard.retain_nodes(&nodes);
-                self.feed = LiveDashboardFeed::spawn(&self.http, &nodes.targets);
+                self.feed = LiveDashboardFeed::spawn(&self.http, &nodes.targets, true);
                 self.nodes = nodes;
             }
             DashboardBackgroundResult::Nodes(_) => {}

@@ -1,5 +1,7 @@
 //! Draws the dashboard. Text that comes from nodes is sanitized first.
 
+use std::cmp::Reverse;
+
 use forest_core::health::{HealthCheckName, ReportedHealthCheckResult};
 use forest_core::streams::StreamHealthReport;
 use ratatui::Frame;
@@ -16,6 +18,7 @@ use crate::commands::status::node_health_summary;
 use crate::observe::report;
 use crate::sanitize;
 use crate::ui::suggestions;
+use crate::ui::table::{or_dash, render_table};
 
 /// The header and width of each column of the dashboard's node table. On a narrow terminal, columns are dropped from
 /// the right.
@@ -140,13 +143,19 @@ fn draw_forest_page(dashboard: &TerminalDashboardState, frame: &mut Frame<'_>, a
     });
     let problems: Vec<_> = absent.chain(stream_problems).collect();
     let problems_height = u16::try_from(problems.len()).unwrap_or(u16::MAX).min(area.height / 4);
+    let streams = stream_lines(
+        dashboard,
+        usize::from(area.height.saturating_sub(height + problems_height + 2)) * 2 / 3,
+    );
     let rows = [
         Constraint::Length(height),
         Constraint::Length(problems_height),
         Constraint::Length(2),
+        Constraint::Length(u16::try_from(streams.len()).unwrap_or(u16::MAX)),
         Constraint::Fill(1),
     ];
-    let [table, problems_area, detail, events] = Layout::vertical(rows).areas(area);
+    let [table, problems_area, detail, streams_area, events] = Layout::vertical(rows).areas(area);
+    frame.render_widget(Paragraph::new(streams), streams_area);
     frame.render_widget(Paragraph::new(problems), problems_area);
     draw_node_table(dashboard, &nodes, frame, table);
     if let Some(node) = nodes.get(dashboard.selected()) {
@@ -157,6 +166,32 @@ fn draw_forest_page(dashboard: &TerminalDashboardState, frame: &mut Frame<'_>, a
         Line::from(sanitize_line(&dashboard.suggestions.adapt(&format_event(node, &event)))).dim()
     });
     frame.render_widget(Paragraph::new(event_lines.collect::<Vec<_>>()), events);
+}
+
+/// Returns a table of the streams in at most `height` lines: the least available first, and then those that lag most.
+fn stream_lines(dashboard: &TerminalDashboardState, height: usize) -> Vec<Line<'static>> {
+    let mut streams = match &dashboard.streams {
+        Some(Ok(inventory)) if height > 2 && !inventory.streams.is_empty() => inventory.streams_by_urgency(),
+        Some(Err(err)) => return vec![Line::from(sanitize_line(&format!("the streams are unknown: {err}")))],
+        _ => return Vec::new(),
+    };
+    streams.sort_by_key(|stream| {
+        (stream.replication.availability, Reverse(stream.largest_consumer_lag().map(|(_, lag)| lag)))
+    });
+    let rows = streams.iter().take(height - 2).map(|stream| {
+        let [name, state, replicas, _, _, _, messages, size, consumers] = stream.table_row();
+        let lag = stream.largest_consumer_lag().map(|(consumer, lag)| format!("{lag} ({consumer})"));
+        [name, state, replicas, messages, size, consumers, or_dash(lag)]
+            .map(|cell| sanitize_line(&cell))
+            .to_vec()
+    });
+    let table =
+        render_table(&["stream", "state", "replicas", "messages", "size", "consumers", "largest lag"], rows);
+    let rest = match streams.len().saturating_sub(height - 2) {
+        0 => String::new(),
+        omitted => format!("and {omitted} more"),
+    };
+    table.lines().map(str::to_owned).chain([rest]).map(Line::from).collect()
 }
 
 fn draw_node_table(

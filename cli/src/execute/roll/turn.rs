@@ -98,6 +98,9 @@ impl<'a> NodeTurn<'a> {
         let change = async {
             match (&self.roll.change, &executor.forest.record.binaries) {
                 (NodeChange::Restart, _) => self.restart(executor, progress).await,
+                (NodeChange::Reboot(boots), _) => {
+                    Ok(executor.reboot(self.node(), &boots[self.node()], self.roll, progress).await?)
+                }
                 (NodeChange::ServerConfig { .. }, _) => self.load_server_config(executor, progress).await,
                 (NodeChange::EngineFiles(_), _) => executor.load_engine_files(self.roll, progress).await,
                 (NodeChange::Binaries(upgrade), Some(binaries)) => {
@@ -139,6 +142,7 @@ impl<'a> NodeTurn<'a> {
         }
         let result = match self.roll.change {
             NodeChange::Restart => "restarted",
+            NodeChange::Reboot(_) => "rebooted",
             _ if self.roll.is_rollback => "rolled back",
 
             NodeChange::ServerConfig { .. } => "has the new server configuration",

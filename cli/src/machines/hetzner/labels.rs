@@ -4,12 +4,9 @@
 use forest_core::id::{ForestId, NodeId};
 
 use super::api::types::ResourceLabels;
-use crate::record::node_number;
 
 /// Label on every Hetzner resource that morpheus manages.
 pub const MANAGED_BY_LABEL: (&str, &str) = ("managed-by", "morpheus");
-/// Maximum number of servers in a placement group.
-const MAX_PLACEMENT_GROUP_SIZE: u64 = 10;
 
 /// Identifies one instance of a forest in the labels of Hetzner resources.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -58,23 +55,8 @@ impl ForestCloudLabels {
         format!("morpheus-{}", self.forest)
     }
 
-    /// Returns the name of a node's placement group. Node numbers are never reused, so a group cannot overflow.
-    pub fn placement_group_name(&self, node: &NodeId) -> String {
-        let number = node_number(node.as_str()).unwrap_or(1);
-        format!("morpheus-{}-{}", self.forest, number.saturating_sub(1) / MAX_PLACEMENT_GROUP_SIZE + 1)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn ten_consecutive_nodes_share_a_hetzner_placement_group() {
-        let forest_labels =
-            ForestCloudLabels { forest: "grove".parse().unwrap(), instance_id: "p".to_owned() };
-        let group = |n: u64| forest_labels.placement_group_name(&format!("grove-node-{n}").parse().unwrap());
-        assert_eq!((group(1), group(10)), ("morpheus-grove-1".to_owned(), "morpheus-grove-1".to_owned()));
-        assert_eq!(group(11), "morpheus-grove-2");
+    /// Returns the name of the forest's placement group with this number, from 1.
+    pub fn placement_group_name(&self, number: usize) -> String {
+        format!("morpheus-{}-{number}", self.forest)
     }
 }

@@ -22,6 +22,7 @@ pub mod context;
 mod cost;
 pub mod create;
 pub mod destroy;
+mod dns;
 pub mod firewall;
 pub mod host_key;
 pub mod hosts;

@@ -21,7 +21,6 @@ use super::ssh::{self, CloudSshClient};
 use crate::args::NodeBinaryAndMachineArgs;
 use crate::binaries::server_download::NatsServerDownloader;
 use crate::error::CliError;
-use crate::machines::NodeOutcome;
 use crate::machines::cost::MonthlyCost;
 use crate::machines::discovery::NodeWithoutAddress;
 use crate::machines::discovery::OrphanedResource;
@@ -29,6 +28,7 @@ use crate::machines::discovery::{LocatedForest, NodeDiscoveryResult};
 use crate::machines::{
     MachineDrift, MachineOrder, MachineQuote, MachineTeardownOptions, Machines, NodeMachine, Provider,
 };
+use crate::machines::{ManagedHostnames, NodeOutcome};
 use crate::record::ForestRecord;
 use crate::record::artifacts::ShareArtifactRef;
 use crate::transport::hosts::ProviderReportedAddress;
@@ -106,6 +106,7 @@ impl Machines for HetznerProvider {
             }
             // A server that was renamed in the console keeps its label, and a teardown would still delete it.
             let node = server.name.parse::<NodeId>().ok();
+            result.public_addresses.extend(node.clone().map(|node| (node, server.addresses())));
             if server.protection.delete {
                 result.protected.extend(node.clone().or_else(|| server.labels.get("node")?.parse().ok()));
             }
@@ -125,7 +126,30 @@ impl Machines for HetznerProvider {
     }
 
     async fn reconcile(&self, record: &ForestRecord, leftovers: &[OrphanedResource]) -> Result<(), CliError> {
-        self.repair_resources(record, leftovers).await
+        self.repair_resources(record, leftovers).await?;
+        self.update_dns(record, &[]).await.map(drop)
+    }
+
+    async fn managed_hostnames(
+        &self,
+        record: &ForestRecord,
+        hostnames: &[String],
+    ) -> Result<ManagedHostnames, CliError> {
+        self.find_managed_hostnames(record, hostnames).await
+    }
+
+    async fn publish_addresses(
+        &self,
+        record: &ForestRecord,
+        withdrawn: &[NodeId],
+    ) -> Result<Duration, CliError> {
+        self.update_dns(record, withdrawn).await
+    }
+
+    /// The records go first, because Hetzner gives the server's addresses to other customers.
+    async fn discard_machine(&self, record: &ForestRecord, node: &NodeId) -> Result<(), CliError> {
+        let dns_result = self.update_dns(record, std::slice::from_ref(node)).await;
+        self.destroy(record, node).await.and(dns_result).map(drop)
     }
 
     async fn order<'a>(
@@ -203,7 +227,10 @@ impl Machines for HetznerProvider {
     ) -> Result<Vec<NodeOutcome>, CliError> {
         let name = record.id.as_str();
         progress.set_status(name, "deleting servers, firewall, registry entries and secrets");
+        // The servers cost money, so they are deleted even if the records are not.
+        let dns_result = self.delete_dns_records(record).await;
         let outcomes = self.destroy_servers_and_accounts(registry, record).await;
+        let outcomes = outcomes.and_then(|outcomes| dns_result.map(|()| outcomes));
         progress.finish(name, if outcomes.is_ok() { "removed" } else { "forest not fully removed" });
         outcomes
     }

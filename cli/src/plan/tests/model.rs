@@ -363,7 +363,7 @@ impl ModelExecutor {
         assert!(at_gate.iter().all(|other| *other == id), "{id} has its turn while {at_gate:?} is unchecked");
         self.step(|forest| forest.node_mut(id).gate = Some(GateState::Open));
         match &roll.change {
-            NodeChange::Restart => {
+            NodeChange::Restart | NodeChange::Reboot(_) => {
                 self.step(|forest| forest.completed_work.insert(format!("restarting {id}")));
             }
             NodeChange::ServerConfig { .. } => {

@@ -284,7 +284,9 @@ impl StreamCopy<'_> {
     /// Reads the stream again after the copy.
     async fn read_end_state(&self) -> Result<LiveStream, SnapshotError> {
         let poller = Poller::new(AVAILABILITY_TIMEOUT, POLL_INTERVAL);
-        let end = poller.until(|| LiveStream::read(self.nats, &self.live.name)).await?;
+        // Listing the consumers is a large part of the cost of a small stream, and they matter only in this case.
+        let with_consumers = self.copies_blocks && !self.live.config().has_limits_retention();
+        let end = poller.until(|| LiveStream::read(self.nats, &self.live.name, with_consumers)).await?;
         end.filter(|end| end.info.state.last_seq >= self.record.contents.last_seq)
             .ok_or_else(|| SnapshotError::BrokenOff("the stream was deleted".to_owned()))
     }

@@ -120,7 +120,7 @@ pub async fn list_backup_candidates(
 /// any message. Returns `None` if the stream or one of its consumers does not respond.
 pub async fn stream_fingerprint(nats: &NatsClient, stream: &str) -> Option<String> {
     let (nats, name) = nats.resolve(stream).await.ok()?;
-    let live = LiveStream::read(&nats, name).await.ok()??;
+    let live = LiveStream::read(&nats, name, true).await.ok()??;
     live.unavailable_consumers.is_empty().then(|| live.fingerprint())
 }
 
@@ -205,13 +205,21 @@ struct LiveStream {
 
 impl LiveStream {
     /// Returns `None` if the stream does not exist.
-    async fn read(nats: &NatsClient, name: &str) -> Result<Option<Self>, NatsServerRequestError> {
+    async fn read(
+        nats: &NatsClient,
+        name: &str,
+        with_consumers: bool,
+    ) -> Result<Option<Self>, NatsServerRequestError> {
         let subject = format!("STREAM.INFO.{name}");
         let Some(info) = fetch_info_if_exists(nats, name).await? else { return Ok(None) };
         let version = info.config.metadata.get("_nats.ver").and_then(|version| version.parse().ok());
         let leader_version =
             version.ok_or_else(|| nats.request_error(&subject, "the response has no server version"))?;
-        let (consumers, unavailable_consumers) = consumers::list_lasting_consumers(nats, name).await?;
+        let (consumers, unavailable_consumers) = if with_consumers {
+            consumers::list_lasting_consumers(nats, name).await?
+        } else {
+            Default::default()
+        };
         Ok(Some(Self { name: name.to_owned(), info, leader_version, consumers, unavailable_consumers }))
     }
 
@@ -222,7 +230,7 @@ impl LiveStream {
     ) -> Result<Option<Self>, NatsServerRequestError> {
         let poller = Poller::new(AVAILABILITY_TIMEOUT, POLL_INTERVAL);
         loop {
-            let live = poller.until(|| Self::read(nats, name)).await?;
+            let live = poller.until(|| Self::read(nats, name, true)).await?;
             if live.as_ref().is_none_or(|live| live.unavailable_consumers.is_empty()) || !poller.pause().await
             {
                 return Ok(live);

@@ -54,7 +54,7 @@ pub(super) fn killed_changes_of_members(scenario: &mut Scenario) {
             ("rebalance grove", Signed),
             ("shrink grove grove-node-1", Signed),
             ("shrink grove grove-node-2", EngineStopped),
-            ("replace grove grove-node-3", NodeRegistered),
+            ("replace grove grove-node-3 --accept-address-change", NodeRegistered),
             ("replace grove grove-node-4", SignedAgain),
         ],
     );

@@ -5,6 +5,7 @@ mod backup;
 mod declarations;
 mod doctor;
 mod lifecycle;
+mod monitoring;
 mod operator;
 mod quiet;
 mod sealed_share;

@@ -17,8 +17,8 @@ use serde_json::{Value, json};
 
 use crate::common::cloud::cloud_with_backing;
 
-const RESOURCE_KINDS: [&str; 6] =
-    ["servers", "firewalls", "placement_groups", "ssh_keys", "storage_boxes", "subaccounts"];
+const RESOURCE_KINDS: [&str; 7] =
+    ["servers", "firewalls", "placement_groups", "ssh_keys", "storage_boxes", "subaccounts", "zones"];
 
 /// A project that contains a Storage Box and an ssh key of its owner, which the check must not touch.
 struct LiveCheckFixture {
@@ -51,7 +51,7 @@ impl LiveCheckFixture {
         self.cloud.api.project().table("ssh_keys").insert(id, key);
     }
 
-    fn resources(&self) -> [Vec<Value>; 6] {
+    fn resources(&self) -> [Vec<Value>; 7] {
         let project = self.cloud.api.project();
         RESOURCE_KINDS.map(|kind| project.resources(kind))
     }
@@ -106,7 +106,7 @@ fn live_check_runs_every_step_and_leaves_the_project_as_it_was() {
 
     let steps =
         ["morpheus init", "morpheus plant", "morpheus grow", "morpheus replace", "--ca", "morpheus teardown"];
-    fixture.assert_report_contains(&["Result: passed", "found 400 messages", "Cleanup: nothing is left"]);
+    fixture.assert_report_contains(&["Result: passed", "found 300 messages", "Cleanup: nothing is left"]);
     fixture.assert_report_contains(&steps);
     output.assert_exit_code(0);
     assert_eq!(fixture.resources(), before);

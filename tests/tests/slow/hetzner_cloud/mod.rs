@@ -1,6 +1,7 @@
 //! morpheus against the fake Hetzner API, with Apache as the Storage Box and simulated machines behind the servers.
 
 mod apply;
+mod dns;
 mod exposure;
 mod first_run;
 mod killed;

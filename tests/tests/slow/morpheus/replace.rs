@@ -96,7 +96,7 @@ fn running_node_of_a_small_forest_is_replaced_without_a_change_to_any_stream() {
         let original = JetStreamSnapshot::take(&connect(&cli));
 
         assert_eq!(cli.run(&["replace", "grove", "grove-node-9"]).0, Some(3));
-        let result = cli.run_ok(&["replace", "grove", "grove-node-1"]);
+        let result = cli.run_ok(&["replace", "grove", "grove-node-1", "--accept-address-change"]);
         assert_matches_schema("change", &result);
         assert_eq!([&result["nodes"][0]["status"], &result["nodes"][1]["status"]], ["pass", "removed"]);
         assert_eq!(cli.run_ok(&["replace", "grove", "grove-node-1"])["result"], "unchanged");

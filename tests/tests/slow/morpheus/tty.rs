@@ -4,6 +4,7 @@ use std::io::{BufRead as _, BufReader};
 use std::os::unix::process::ExitStatusExt as _;
 use std::process::{Command, Stdio};
 
+use forest_tests::client::BlockingJetStreamTestClient;
 use forest_tests::node::{agent_binary, built_binary};
 use forest_tests::process::signal;
 use forest_tests::screen;
@@ -102,6 +103,9 @@ fn watch_is_interactive_on_a_terminal_and_prints_json_lines_to_a_pipe() {
     cli.run_ok(&["plant", "local", "small", "--name", "grove"]);
     let mut watch = PtySession::start(&mut with_controlling_terminal(&cli.raw_command(&["watch", "grove"])));
     watch.wait_for_screen_text("1 of 1 node up");
+    cli.apply_expecting("applied", "name: grove\nstreams: { orders: { consumers: { billing: {} } } }", &[]);
+    BlockingJetStreamTestClient::connect(&cli.addresses("grove", 4222)).publish_numbered("orders", 7);
+    watch.wait_for_screen_text("7 (billing)");
     watch.press_keys("l");
     watch.wait_for_screen_text("agent | ");
     let command = cli.raw_command(&["watch", "grove", "--json"]).stdout(Stdio::piped()).spawn();

@@ -1,6 +1,7 @@
 //! Damaged replicas are noticed, are never copied, and are found and repaired by `morpheus verify`.
 
 use std::fs;
+use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -10,6 +11,7 @@ use forest_tests::client::{
 };
 use forest_tests::process::{self, signal};
 use forest_tests::wait::{wait_for_value, wait_until};
+use forest_tests::webhook::WebhookReceiver;
 use forest_tests::{http, nats};
 use futures::StreamExt as _;
 use rustix::process::Signal;
@@ -398,4 +400,58 @@ fn busy_bucket_and_expiring_stream_raise_no_alarm_and_queues_are_not_consumed() 
         || cli.run(&["verify", "grove", "--stream", "bucket"]),
         names_the_node,
     );
+}
+
+#[test]
+#[ignore = "slow: make test-slow"]
+fn scheduled_verification_finds_a_damaged_replica_and_the_operator_is_told() {
+    let forest = VerifiedForest::plant(nats::server());
+    let cli = &forest.cli;
+    let webhook = WebhookReceiver::start(TcpListener::bind("127.0.0.1:0").unwrap());
+    forest.fill(replicated_stream_config("orders", 3));
+    forest.damage(3, &[("orders", BlockDamage::FlippedBit)]);
+    let spec = format!(
+        "name: grove\njetstream: {{ sync: 2m }}\nverify: {{ every: 20s }}\nnotify: {{ url: '{}' }}",
+        webhook.url
+    );
+
+    cli.apply_expecting("applied", &spec, &[]);
+
+    let events = || cli.run_ok(&["events", "grove"]).to_string();
+    wait_for_value("a node has compared the replicas", events, |text| {
+        text.contains("verification has failed: the replicas")
+    });
+    wait_for_value(
+        "the divergence is reported",
+        || webhook.summary(),
+        |sent| *sent == ["firing stream_diverged"],
+    );
+    cli.run_ok(&["verify", "grove", "--repair"]);
+    wait_for_value("a later comparison passes", events, |text| {
+        text.contains("verification of 1 stream has passed")
+    });
+    wait_for_value(
+        "the repair is reported",
+        || webhook.summary(),
+        |sent| sent[1..] == ["resolved stream_diverged"],
+    );
+    forest.client.publish_numbered("orders.new", 1);
+}
+
+#[test]
+#[ignore = "slow: make test-slow"]
+fn manual_verification_ends_the_warning_about_an_incomplete_scheduled_one() {
+    let cli = LocalForestCliFixture::new();
+    cli.apply_expecting("applied", "name: grove\nnodes: 1", &[]);
+    kill_matching(&cli, "grove-node-1");
+    let history = json!({"finished_at": jiff::Timestamp::now(), "error": "1 stream could not be verified"});
+    let path = cli.share_dir().join("forests/grove/grove-node-1/state/verification-history.json");
+    fs::write(path, history.to_string()).unwrap();
+    cli.run_ok(&["repair", "grove"]);
+    let findings = || cli.run(&["doctor", "grove"]).1.to_string();
+    wait_for_value("doctor warns", findings, |text| text.contains("scheduled_verification_failed"));
+
+    cli.run_ok(&["verify", "grove"]);
+
+    wait_for_value("the warning ends", findings, |text| !text.contains("scheduled_verification_failed"));
 }

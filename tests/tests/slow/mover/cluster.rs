@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use forest_agent::testing::supervisor::ChildCommand;
+use forest_core::nats_monitor::Jsz;
 use forest_core::streams::{AssignedStreams, StreamInventory, StreamServerResponses};
 use forest_jetstream::client::NatsClient;
 use forest_jetstream::error::NatsServerRequestError;
@@ -88,7 +89,7 @@ impl ClusterObserver for PlainCluster {
             let monitor = MonitoringClient::new(WAIT_TIMEOUT).unwrap();
             let mut responses = StreamServerResponses::default();
             for (name, ip) in NODES.into_iter().zip(self.ips) {
-                let mut jsz = monitor.jsz_with_consumers((ip, 8222).into()).await?;
+                let mut jsz: Jsz = monitor.jsz_with_consumers((ip, 8222).into()).await?;
                 jsz.raftz = monitor.raftz((ip, 8222).into(), "$G").await?;
                 responses.servers.insert(name.to_owned(), jsz);
             }

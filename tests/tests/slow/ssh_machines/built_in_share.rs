@@ -288,8 +288,8 @@ fn outdated_device_does_not_believe_a_revoked_host() {
     write_spec(machines);
     run_command(&mut second_device_command(machines, "status grove.yaml")).assert_exit_code(0);
     // A compromised host ignores the move. This one never hears of it, while ssh still reaches it.
-    let rules = "add table inet deaf; add chain inet deaf in { type filter hook input priority 0; }; \
-                 add rule inet deaf in iifname eth0 tcp dport != 22 drop";
+    let rules = "add table inet isolation; add chain inet isolation in { type filter hook input priority 0; }; \
+                 add rule inet isolation in iifname eth0 tcp dport != 22 drop";
     machines.network.run(2, &["nft", rules]).unwrap();
 
     run_morpheus(machines, "revoke grove grove-node-1 --yes").assert_exit_code(0);

@@ -8,6 +8,7 @@ mod networks;
 mod operator_view;
 mod reinstall;
 mod silent;
+mod upkeep;
 
 use forest_tests::cloud::CapturedCommandOutput;
 use forest_tests::ssh::SimulatedSshMachines;

@@ -13,6 +13,7 @@ mod grow;
 mod health;
 mod killed;
 mod lifecycle;
+mod metrics;
 mod recovery;
 mod register;
 mod revoke;
@@ -79,6 +80,7 @@ fn run(names: &[String]) -> anyhow::Result<()> {
         ("verify", verify::run),
         ("backup", backup::run_large),
         ("backup-many", backup::run_many),
+        ("metrics", metrics::run),
         ("killed", killed::run),
         ("silent", silent::run),
         ("ssh-latency", ssh_latency::run),

@@ -135,11 +135,19 @@ pub(super) fn run_with_built_in_share(
     }
     ensure!(publish_and_count(peer)? == 1, "the stream does not hold the first message");
 
-    host.reboot()?;
-    host.wait_until_booted()?;
-    host.wait_until_healthy()?;
-    peer.wait_until_healthy()?;
-    peer.wait_until("the forest is healthy", |_| Ok(operator.run(&["status", FOREST], &[]).ok()))?;
+    // User-Mode Linux cannot start itself again, so its reboot ends with the power off.
+    host.sh("mkdir /run/systemd/system/systemd-reboot.service.d; cd /run/systemd/system/systemd-reboot.service.d; \
+         printf '[Unit]\\nSuccessAction=poweroff-force\\n' >lab.conf; systemctl daemon-reload; touch /run/reboot-required")?;
+    host.wait_for_health("the agent reports the pending reboot", |health| {
+        health["boot"]["reboot_required"] == true
+    })?;
+    std::thread::scope(|scope| {
+        let reboot = scope.spawn(|| operator.run(&["restart", FOREST, "--reboot", "--if-required"], &[]));
+        host.wait_until_off()?;
+        host.power_on()?;
+        reboot.join().expect("the thread that runs morpheus panicked")
+    })?;
+    operator.run(&["status", FOREST, "--wait"], &[])?;
     ensure!(publish_and_count(peer)? == 2, "the reboot lost a message");
 
     operator.run(&["shrink", FOREST, "grove-node-1"], &[])?;

@@ -11,6 +11,7 @@
 
 pub mod actions;
 pub mod credentials;
+pub mod dns;
 pub mod endpoints;
 pub mod error;
 mod rate_limit;

@@ -85,6 +85,11 @@ pub struct HetznerServerPublicIp {
 }
 
 impl CloudServer {
+    /// Returns the server's public address of each family.
+    pub fn addresses(&self) -> Vec<IpAddr> {
+        self.address_v6().into_iter().chain(self.address_v4()).collect()
+    }
+
     /// Returns the server's address: the first in its IPv6 network, or else its IPv4 address.
     pub fn address(&self) -> Option<IpAddr> {
         self.address_v6().or(self.address_v4())

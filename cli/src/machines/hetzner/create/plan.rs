@@ -1,7 +1,8 @@
 //! Plans the creation of a forest's servers. A pure function maps the desired and the observed state to steps that can
 //! run concurrently. An empty plan means that everything exists.
 
-use std::collections::BTreeSet;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
 
 use forest_core::binary::Sha256;
 use forest_core::id::NodeId;
@@ -15,6 +16,9 @@ use crate::machines::hetzner::api::{HetznerApiError, HetznerErrorCode};
 use crate::machines::hetzner::firewall::{CloudFirewallPolicy, are_rules_equivalent};
 use crate::machines::hetzner::inventory::CloudInventory;
 use crate::machines::hetzner::labels::ForestCloudLabels;
+
+/// Maximum number of servers in a placement group.
+const MAX_PLACEMENT_GROUP_SIZE: usize = 10;
 
 /// The desired Hetzner resources of a forest: servers, firewall rules and SSH key.
 #[derive(Debug, Clone, PartialEq)]
@@ -211,8 +215,7 @@ impl<'a> CloudServerPrerequisites<'a> {
         if matches!(key, Some(None)) {
             missing.push(ServerCreationStep::UploadSshKey);
         }
-        let groups: BTreeSet<String> =
-            desired.nodes.iter().map(|node| desired.forest_labels.placement_group_name(node)).collect();
+        let groups: BTreeSet<String> = assign_placement_groups(desired, inventory).into_values().collect();
         let exists = |name: &String| inventory.placement_groups.iter().any(|group| group.name == *name);
         missing.extend(
             groups.into_iter().filter(|name| !exists(name)).map(ServerCreationStep::CreatePlacementGroup),
@@ -233,6 +236,29 @@ impl<'a> CloudServerPrerequisites<'a> {
     }
 }
 
+/// Returns the name of the placement group for each node without a server. The fullest group with room comes first,
+/// because Hetzner keeps only the servers of one group on different hosts.
+fn assign_placement_groups<'a>(
+    desired: &'a DesiredCloudResources,
+    inventory: &CloudInventory,
+) -> BTreeMap<&'a NodeId, String> {
+    let mut existing: Vec<_> =
+        inventory.placement_groups.iter().map(|group| (group.name.clone(), group.servers.len())).collect();
+    existing.sort_by_key(|(name, size)| (Reverse(*size), name.clone()));
+    let new = (1..)
+        .map(|number| (desired.forest_labels.placement_group_name(number), 0))
+        .filter(|(name, _)| inventory.placement_groups.iter().all(|group| group.name != *name));
+    let places = existing
+        .into_iter()
+        .chain(new)
+        .flat_map(|(name, size)| std::iter::repeat_n(name, MAX_PLACEMENT_GROUP_SIZE.saturating_sub(size)));
+    let unplaced = desired
+        .nodes
+        .iter()
+        .filter(|node| inventory.servers.iter().all(|server| server.name != node.as_str()));
+    unplaced.zip(places).collect()
+}
+
 fn server_steps(
     desired: &DesiredCloudResources,
     offer_count: usize,
@@ -240,6 +266,7 @@ fn server_steps(
     failed_attempts: &SoldOutOffersAndTakenNames,
     prerequisites: &CloudServerPrerequisites<'_>,
 ) -> Result<Vec<ServerCreationStep>, ServerCreationBlocker> {
+    let groups = assign_placement_groups(desired, inventory);
     let mut steps = Vec::new();
     for node in &desired.nodes {
         if let Some(server) = inventory.servers.iter().find(|server| server.name == node.as_str()) {
@@ -249,11 +276,11 @@ fn server_steps(
         let offer = (0..offer_count)
             .find(|offer| !failed_attempts.sold_out_offers.contains(offer))
             .ok_or(ServerCreationBlocker::SoldOut)?;
-        let group = desired.forest_labels.placement_group_name(node);
+
         let group = inventory
             .placement_groups
             .iter()
-            .find(|candidate| candidate.name == group)
+            .find(|candidate| Some(&candidate.name) == groups.get(node))
             .map_or(0, |candidate| candidate.id);
         let firewall = prerequisites.firewall.id;
         let key = prerequisites.key;

@@ -190,7 +190,7 @@ impl SshShareChannel {
         while let Ok(Some((node, answer))) = tokio::time::timeout(timeout, answers.next()).await {
             match answer {
                 Ok((session, ShareOverview::Served(replies))) if is_host(node) => {
-                    served = Some((session, replies))
+                    served = Some((session, replies));
                 }
                 Ok((_, ShareOverview::Cached { cause: refusal, document: file, copies })) => {
                     // A document that this machine does not accept changes nothing.

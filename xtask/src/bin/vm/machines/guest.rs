@@ -164,6 +164,14 @@ impl GuestVm {
     pub(crate) fn shut_down(&mut self) -> anyhow::Result<()> {
         // The shutdown cuts the ssh connection, so ignore the result.
         let _ = self.ssh("systemctl poweroff", "")?;
+        self.wait_until_off()
+    }
+
+    /// Waits until the VM has shut down.
+    ///
+    /// # Errors
+    /// Fails if it keeps running.
+    pub(crate) fn wait_until_off(&mut self) -> anyhow::Result<()> {
         let mut child = self.process.take().context("the VM is powered off")?;
         let started_at = Instant::now();
         while child.try_wait()?.is_none() {

@@ -122,10 +122,18 @@ impl InMemoryHetznerProject {
                     servers: Vec::new(),
                 });
             }
-            ServerCreationStep::CreateServer { node, offer, .. } => {
-                return self.create_server(desired, id, node, *offer);
+            ServerCreationStep::CreateServer { node, offer, group, .. } => {
+                let created = self.create_server(desired, id, node, *offer)?;
+                let group =
+                    self.inventory.placement_groups.iter_mut().find(|other| other.id == *group).unwrap();
+                group.servers.push(id);
+                return Ok(created);
             }
             ServerCreationStep::DeleteFailedServer(id) => {
+                self.inventory
+                    .placement_groups
+                    .iter_mut()
+                    .for_each(|group| group.servers.retain(|server| server != id));
                 let count_before = self.inventory.servers.len();
                 self.inventory
                     .servers
@@ -377,4 +385,26 @@ fn hetzner_provisioning_powers_on_servers_awaits_deletions_and_repairs_firewall_
     assert_eq!(next(&project), [], "the order of rules must not matter");
     project.inventory.firewalls[0].rules.pop();
     assert_eq!(next(&project), [ServerCreationStep::SetFirewallRules(project.inventory.firewalls[0].id)]);
+}
+
+#[test]
+fn new_servers_join_the_fullest_placement_group_with_room_whatever_their_numbers_are() {
+    let mut desired = desired_servers(14);
+    desired.nodes.drain(..11);
+    let assign = |sizes: &[usize]| -> Vec<String> {
+        let groups = (1..).zip(sizes).map(|(id, size)| HetznerPlacementGroup {
+            id,
+            name: format!("morpheus-grove-{id}"),
+            labels: ResourceLabels::new(),
+            servers: vec![0; *size],
+        });
+        let inventory = CloudInventory { placement_groups: groups.collect(), ..CloudInventory::default() };
+        assign_placement_groups(&desired, &inventory)
+            .into_values()
+            .map(|name| name.replace("morpheus-grove-", ""))
+            .collect()
+    };
+    assert_eq!(assign(&[3]), ["1", "1", "1"]);
+    assert_eq!(assign(&[1, 8]), ["2", "2", "1"]);
+    assert_eq!(assign(&[9]), ["1", "2", "2"]);
 }

@@ -1,0 +1,34 @@
+//! `forest-agent notify`: sends a test message and a heartbeat from this node.
+
+use std::process::ExitCode;
+
+use forest_core::reason::Reason;
+use serde_json::json;
+
+use super::output::{print, print_json};
+use super::{AgentCliCommandError, CommandResult, block_on};
+use crate::cli::CommonArgs;
+use crate::config::AgentSettings;
+use crate::fault::Fault;
+use crate::notifier::webhook;
+use crate::steps;
+
+/// Returns the keys of the spec whose URLs have accepted a request.
+pub(super) fn perform(settings: &AgentSettings) -> Result<Vec<String>, AgentCliCommandError> {
+    let urls = steps::authorized_document(settings).and_then(|document| document.content().notify_urls());
+    let urls = urls.ok_or_else(|| {
+        Fault::new(Reason::NotificationFailed, format!("forest {} has no URL to notify", settings.forest))
+            .with_remedy("set notify.url in its spec, and run `morpheus apply -f FILE`")
+    })?;
+    Ok(block_on(webhook::send_test(&urls, settings))??)
+}
+
+pub(super) fn run(settings: &AgentSettings, common: &CommonArgs) -> CommandResult {
+    let delivered_to = perform(settings)?;
+    if common.json {
+        print_json(&json!({"delivered_to": delivered_to}));
+    } else {
+        print(&format!("delivered a test to {}", delivered_to.join(" and ")));
+    }
+    Ok(ExitCode::SUCCESS)
+}

@@ -1,0 +1,162 @@
+//! The `notify`, `verify` and `metrics` sections of the forest spec.
+
+use std::time::Duration;
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use url::Url;
+
+use super::backup::parse_interval;
+use super::server::{parse_secret_reference, secret_name};
+use super::{is_default, optional};
+use crate::secret::Secret;
+use crate::signed_document::ForestDocument;
+use crate::yaml::{ConfigField, ConfigProblem, KeyCheckedYamlMapping};
+
+const DEFAULT_VERIFY_INTERVAL: Duration = Duration::from_hours(7 * 24);
+/// Enough for 1,000 streams and 5,000 consumers on one node.
+const DEFAULT_MAX_SERIES: usize = 60_000;
+
+/// The URLs at which the nodes report problems.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(deny_unknown_fields)]
+pub struct NotifySpec {
+    /// A Slack-compatible webhook, or the variable with its URL as `"${NAME}"`. It gets one POST when a problem starts,
+    /// and one when it ends.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub url: Option<String>,
+    /// A URL, or its variable as `"${NAME}"`, that gets a GET every minute while the forest is healthy.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub heartbeat_url: Option<String>,
+}
+
+/// The values of [`NotifySpec`], with its variables resolved.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct NotifyUrls {
+    /// The value of `notify.url`.
+    pub webhook: Option<Secret>,
+    /// The value of `notify.heartbeat_url`.
+    pub heartbeat: Option<Secret>,
+}
+
+impl NotifySpec {
+    /// Returns the names of the variables that hold a URL.
+    pub fn variables(&self) -> impl Iterator<Item = &str> {
+        self.url.iter().chain(&self.heartbeat_url).filter_map(|text| secret_name(text))
+    }
+
+    /// Returns the scheme, host and port of `url`, which are not secret, or `None` unless it is an HTTP or HTTPS URL.
+    #[must_use]
+    pub fn origin_of(url: &str) -> Option<String> {
+        let url = Url::parse(url).ok().filter(|url| ["http", "https"].contains(&url.scheme()))?;
+        Some(url.origin().ascii_serialization())
+    }
+
+    pub(super) fn parse(table: &KeyCheckedYamlMapping<'_>) -> Result<Self, ConfigProblem> {
+        Ok(Self {
+            url: optional(table, "url", parse_url)?,
+            heartbeat_url: optional(table, "heartbeat_url", parse_url)?,
+        })
+    }
+}
+
+impl ForestDocument {
+    /// Returns the URLs of the spec's `notify` section, or `None` if it has none or the document is sealed.
+    #[must_use]
+    pub fn notify_urls(&self) -> Option<NotifyUrls> {
+        let resolve = |text: &str| match secret_name(text) {
+            Some(name) => self.notify_variables.get(name).cloned(),
+            None => Some(text.into()),
+        };
+        let urls = NotifyUrls {
+            webhook: self.spec.notify.url.as_deref().and_then(resolve),
+            heartbeat: self.spec.notify.heartbeat_url.as_deref().and_then(resolve),
+        };
+        (!is_default(&urls)).then_some(urls)
+    }
+}
+
+fn parse_url(field: &ConfigField<'_>) -> Result<String, ConfigProblem> {
+    match field.text()? {
+        text if text.contains("${") => parse_secret_reference(field),
+        text if NotifySpec::origin_of(text).is_some() => Ok(text.to_owned()),
+        _ => Err(field.problem("is not a valid URL", "use https://HOST/PATH, or a variable as \"${NAME}\"")),
+    }
+}
+
+/// The schedule on which a node compares the replicas of all streams.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(deny_unknown_fields)]
+pub struct VerifySpec {
+    /// Time between two comparisons, such as `1d`, or `never`. Default: `7d`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub every: Option<String>,
+}
+
+impl VerifySpec {
+    /// Returns the time between two comparisons, or `None` if none is scheduled.
+    #[must_use]
+    pub fn interval(&self) -> Option<Duration> {
+        self.every.as_deref().map_or(Some(DEFAULT_VERIFY_INTERVAL), parse_interval)
+    }
+
+    pub(super) fn parse(table: &KeyCheckedYamlMapping<'_>) -> Result<Self, ConfigProblem> {
+        let every = optional(table, "every", |field| match field.text()? {
+            text if text == "never" || parse_interval(text).is_some() => Ok(text.to_owned()),
+            _ => Err(field.problem("is not a valid interval", "use a duration from 1s to 365d, or `never`")),
+        })?;
+        Ok(Self { every })
+    }
+}
+
+/// The metrics that each node serves to Prometheus.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(deny_unknown_fields)]
+pub struct MetricsSpec {
+    /// Maximum number of stream and consumer series in the scrape of one node. Streams come first. Default: 60000.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub max_series: Option<usize>,
+}
+
+impl MetricsSpec {
+    /// Returns `max_series`, or its default.
+    #[must_use]
+    pub fn series_limit(&self) -> usize {
+        self.max_series.unwrap_or(DEFAULT_MAX_SERIES)
+    }
+
+    pub(super) fn parse(table: &KeyCheckedYamlMapping<'_>) -> Result<Self, ConfigProblem> {
+        Ok(Self {
+            max_series: optional(table, "max_series", |field| {
+                field.parse("use a whole number, or 0 for none")
+            })?,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::spec::ForestSpec;
+
+    fn parse(line: &str) -> Result<ForestSpec, ConfigProblem> {
+        ForestSpec::parse(&format!("name: grove\n{line}\n"))
+    }
+
+    #[test]
+    fn verification_is_weekly_unless_the_spec_says_otherwise() {
+        let interval = |line| parse(line).unwrap().verify.interval();
+        assert_eq!(interval(""), Some(Duration::from_hours(168)));
+        assert_eq!(interval("verify: { every: 1d }"), Some(Duration::from_hours(24)));
+        assert_eq!(interval("verify: { every: never }"), None);
+        assert!(parse("verify: { every: weekly }").is_err());
+    }
+
+    #[test]
+    fn invalid_notification_url_is_refused_without_being_quoted() {
+        for url in ["example.org/canary", "ftp://example.org/canary", "https://example.org/canary/${TOKEN}"] {
+            let problem = parse(&format!("notify: {{ url: '{url}' }}")).unwrap_err();
+            assert!(!format!("{problem:?}").contains("canary"), "{problem:?}");
+        }
+    }
+}

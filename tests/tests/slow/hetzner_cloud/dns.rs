@@ -76,7 +76,7 @@ fn client_with_only_the_name_keeps_publishing_while_all_nodes_are_replaced() {
             login["servers"] = json!(format!("tls://[{address}]:4224"));
             let login = serde_json::from_value(login.clone()).unwrap();
             cloud.network().in_namespace(CLI_HOST, || {
-                BlockingJetStreamTestClient::connect_as(&login).publish_numbered("orders", 1)
+                BlockingJetStreamTestClient::connect_as(&login).publish_numbered("orders", 1);
             });
             published += 1;
         }

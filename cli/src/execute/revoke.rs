@@ -86,7 +86,7 @@ impl Executor<'_> {
                 "no other node responds that could keep the share; run `morpheus doctor FOREST`",
             )
         })?;
-        self.sign_move(&ShareMove { to: Some(host), lost: Vec::new() }, progress).await.map(drop)
+        self.sign_move(&ShareMove { to: Some(host), ..ShareMove::default() }, progress).await.map(drop)
     }
 
     /// Delivers the document, and returns the result of ending the node's access to the share.

@@ -32,14 +32,16 @@ const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(2);
 const REACH_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Executor<'_> {
-    /// Runs a move that begins `plan`, because the target may have no other share to be signed on. Returns the rest.
+    /// Runs a move that begins `plan`, if the target has no other share to be signed on. Returns the rest.
     pub(super) async fn move_share_first(&mut self, plan: &Plan) -> Result<Plan, CliError> {
         let mut rest = plan.clone();
         if self.document.share.is_some() && !self.is_new {
             // The share may have returned or moved since the command asked for its lock.
             self.cx.lock.acquire(self.share(), &plan.document.forest).await?;
         }
-        if let Some(Operation::MoveShare(share_move)) = plan.operations.first() {
+        if let Some(Operation::MoveShare(share_move)) = plan.operations.first()
+            && share_move.precedes_target
+        {
             if self.share().read_signed(&plan.document.forest)?.version() != self.document.version() {
                 return Err(overtaken_error());
             }
@@ -89,7 +91,8 @@ impl Executor<'_> {
         progress: &mut ProgressReporter,
     ) -> Result<(), CliError> {
         if self.document.share.as_ref().is_some_and(|location| location.host.is_none()) {
-            self.sign_move(&ShareMove { to: started.first().cloned(), lost: Vec::new() }, progress).await?;
+            self.sign_move(&ShareMove { to: started.first().cloned(), ..ShareMove::default() }, progress)
+                .await?;
         }
         self.forest.deliver_document(started).await.into_iter().try_for_each(|(_, result)| result)
     }

@@ -15,12 +15,15 @@ use crate::observe::state::node_names;
 use crate::record::node_number;
 
 /// A move of the built-in share.
-#[derive(Debug, Clone, PartialEq)]
+#[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct ShareMove {
     /// The new host. It is `None` if every machine has lost its node, and the share must wait for the first to be installed.
     pub(crate) to: Option<NodeId>,
     /// The members that the operator has given up, or whose machines have lost their keys.
     pub(crate) lost: Vec<NodeId>,
+    /// Whether the move must precede the signing of the target, because the present host cannot be relied on to store
+    /// that. Otherwise the target comes first, so that a command which is killed during the move can be resumed.
+    pub(crate) precedes_target: bool,
 }
 
 impl ShareMove {
@@ -82,7 +85,8 @@ impl Planner<'_> {
             CliError::new(Reason::AgentUnreachable, message)
         })?;
         self.describe(ChangeAction::Move, "share", format!("to {to}, before {host} leaves"));
-        let share_move = ShareMove { to: Some(to), lost: self.lost_members() };
+        let lost = self.lost_members();
+        let share_move = ShareMove { to: Some(to), precedes_target: lost.contains(&host), lost };
         self.plan.operations.insert(position, Operation::MoveShare(share_move));
         Ok(())
     }
@@ -107,7 +111,7 @@ impl Planner<'_> {
         // An interrupted move keeps its destination. Any other host has just failed.
         let has_failed = |node: &NodeId| (node == host) != document.proposes_share_move();
         let to = able.iter().min_by_key(|node| (!self.stays(node), has_failed(node))).cloned();
-        let share_move = ShareMove { to: to.clone(), lost: self.lost_members() };
+        let share_move = ShareMove { to: to.clone(), lost: self.lost_members(), precedes_target: true };
         share_move.require_quorum(document, &able)?;
         let detail = match &to {
             Some(to) if document.proposes_share_move() => {

@@ -18,7 +18,7 @@ PROGRAMS = $(if $(NON_LINUX_SYSTEM),,forest-agent) morpheus
 # macOS or Android, where only morpheus runs. It is empty on Linux. Older versions of macOS have no `uname -o`.
 NON_LINUX_SYSTEM := $(subst Darwin,macOS,$(filter Darwin Android,$(shell uname -o 2>/dev/null || uname -s)))
 NEEDS_LINUX = `make $(MAKECMDGOALS)` needs Linux, because forest-agent does not run on $(NON_LINUX_SYSTEM). Run it in a \
-	Linux virtual machine, or install morpheus as docs/platforms.md describes and use `morpheus plant cloud` or \
+	Linux virtual machine, or install morpheus as docs/guides/install.md describes and use `morpheus plant cloud` or \
 	`morpheus plant ssh`
 
 .PHONY: help build install demo test test-system test-slow test-full test-live vm lint fmt doc deny tools manual book \
@@ -78,7 +78,7 @@ deny: ## check dependencies for banned crates, licences, sources and (if the dat
 tools: build-dev ## install the pinned nats-servers into .tools/
 	target/debug/xtask tools
 
-manual: require-linux ## regenerate docs/commands.md from the command lines of both binaries
+manual: require-linux ## regenerate docs/reference/commands.md from the command lines of both binaries
 	$(BUILD_DEV) --bin xtask --example demo --features xtask/manual
 	target/debug/xtask manual
 

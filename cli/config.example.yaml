@@ -1,4 +1,4 @@
-# morpheus configuration: where forests are planted and which engine they run. Validate it with `morpheus check`.
+# morpheus configuration: where forests are planted and which engine they run. Validate it with `morpheus config check`.
 #
 # Prefer environment variables for secrets, written as "${HETZNER_API_TOKEN}". The allowed variables are
 # STORAGEBOX_PASSWORD, HETZNER_API_TOKEN, HCLOUD_TOKEN and any name that starts with MORPHEUS_.

@@ -1,6 +1,6 @@
 # NimsForest on three Hetzner Cloud servers, which are billed until `morpheus teardown nims`.
 #
-# Run `morpheus init cloud` first, put NimsForest and its configuration next to this file, and export the variable.
+# Run `morpheus config init cloud` first, put NimsForest and its configuration next to this file, and export the variable.
 # To see the price: morpheus apply -f hetzner-nimsforest.yaml --dry-run
 name: nims
 provider: hetzner

@@ -126,7 +126,7 @@ sha256() {
 # fetch PATTERN: copies the release file whose name matches PATTERN to $tmp, verifies its digest, and sets $name.
 fetch() {
     line=$(echo "$digests" | grep "  $1\$") ||
-        fail "this release has no build for $system on $architecture; build from source as docs/install.md describes"
+        fail "this release has no build for $system on $architecture; build from source as docs/guides/install.md describes"
     name=${line##* }
     origin=$(locate "$name")/$name
     case $origin in
@@ -157,7 +157,7 @@ stage() {
 # check_staged_binary BINARY: fails unless it can replace the installed one.
 check_staged_binary() {
     "$prefix/bin/.$1.new" --version >/dev/null ||
-        fail "$1 failed to run from $prefix/bin, so nothing was installed; see docs/install.md for the requirements"
+        fail "$1 failed to run from $prefix/bin, so nothing was installed; see docs/guides/install.md for the requirements"
     config=${FOREST_AGENT_CONFIG:-/etc/morpheus/agent.yaml}
     # A user who cannot write the node's config does not own its agent, and cannot read its state.
     if [ "$1" = forest-agent ] && [ -e "$prefix/bin/$1" ] && [ -w "$config" ]; then

@@ -198,7 +198,7 @@ def main(state):
     expect_alerts("two nodes are down", nodes, {"ForestNodeUnreachable": 2, "ForestLeaderless": 1, "ForestStreamLeaderless": 1})
     kill_node(state, first)
     expect_alerts("all nodes are down", nodes, {"ForestDown": 1})
-    morpheus("repair", "grove")
+    morpheus("node", "repair", "grove")
     expect_alerts("all nodes are repaired", nodes, {})
     if os.path.ismount(state):
         fill_disk(state, nodes[first])

@@ -6,7 +6,7 @@ tools/install.sh book
 rm -rf target/book
 "$(ls -d "$PWD"/.tools/mdbook-*)" build
 # Copy the files outside docs/ that the pages link to.
-for path in agent/agent.example.yaml packaging/prometheus; do
+for path in agent/agent.example.yaml cli/config.example.yaml examples packaging/prometheus; do
     mkdir -p "target/book/$(dirname "$path")"
     cp -r "$path" "target/book/$path"
 done

@@ -20,7 +20,9 @@ record() {
 }
 
 commands >"$HOME/commands"
-if ! grep -q '^make demo' "$HOME/commands" || ! grep -q '^morpheus plant ' "$HOME/commands"; then
+# The spec is the code block that follows the mention of its file name.
+awk '/`grove.yaml`:$/ { is_next = 1 } is_next && /^```/ { if (in_block++) exit; next } in_block' README.md >grove.yaml
+if ! grep -q '^make demo' "$HOME/commands" || ! grep -q '^morpheus apply ' "$HOME/commands"; then
     echo "newcomer.sh: failed to find the commands in README.md; check its section headings" >&2
     exit 1
 fi
@@ -34,7 +36,7 @@ while IFS= read -r line <&3; do
             ;;
         *)
             # Run it in a terminal. `shrink` and `teardown` prompt for the forest's name.
-            case $line in *" shrink "* | *" teardown "* | *" apply "*) answer=grove ;; *) answer= ;; esac
+            case $line in *" shrink "* | *" teardown "*) answer=grove ;; *) answer=y ;; esac
             { echo "$answer" | script -qec "$line" /dev/null || touch "$HOME/failed"; } | record
             [ ! -e "$HOME/failed" ] || exit 1
             ;;

@@ -31,9 +31,15 @@ doc_dir=$root/usr/share/doc/$binary
 mkdir -p "$root/DEBIAN" "$root/usr/bin" "$doc_dir" "$root/usr/share/bash-completion/completions" \
     "$root/usr/share/zsh/vendor-completions" "$root/usr/share/fish/vendor_completions.d" "$root/usr/share/man/man1"
 install -m 755 "$build_dir/$binary" "$root/usr/bin/$binary"
-"$host_dir/$binary" completions bash >"$root/usr/share/bash-completion/completions/$binary"
-"$host_dir/$binary" completions zsh >"$root/usr/share/zsh/vendor-completions/_$binary"
-"$host_dir/$binary" completions fish >"$root/usr/share/fish/vendor_completions.d/$binary.fish"
+print_completions() {
+    case $binary in
+        morpheus) "$host_dir/$binary" config completions "$1" ;;
+        *) "$host_dir/$binary" completions "$1" ;;
+    esac
+}
+print_completions bash >"$root/usr/share/bash-completion/completions/$binary"
+print_completions zsh >"$root/usr/share/zsh/vendor-completions/_$binary"
+print_completions fish >"$root/usr/share/fish/vendor_completions.d/$binary.fish"
 "$host_dir/xtask" man-pages "$staging/man"
 for page in "$staging/man/$binary.1" "$staging/man/$binary"-*.1; do
     gzip -9nc "$page" >"$root/usr/share/man/man1/$(basename "$page").gz"

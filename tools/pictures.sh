@@ -51,7 +51,7 @@ run_tmux kill-server
 tmux_socket=forest-$$-commands
 
 cat >"$dir/commands" <<'END'
-for args in "status grove" "repair grove --yes"; do
+for args in "status grove" "node repair grove --yes"; do
     printf '\033[1m$ morpheus %s\033[0m\n' "$args"
     morpheus $args
 done

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Plots the output of `make bench`: it renders each docs/benchmarks/NAME.txt as NAME.svg in the same directory.
+"""Plots the output of `make bench`: it renders each docs/design/benchmarks/NAME.txt as NAME.svg in the same directory.
 
 A bar shows the median, and its thin line extends to the maximum. The results of `BENCH=scale` become curves, which show
 the median where a point was measured more than once. The script needs only the standard library.
@@ -128,7 +128,7 @@ def svg_document(parts, width, height):
 
 
 def main():
-    directory = Path(__file__).parent.parent / "docs/benchmarks"
+    directory = Path(__file__).parent.parent / "docs/design/benchmarks"
     for source in sorted(directory.glob("*.txt")):
         text = source.read_text()
         if panels := curves(text):

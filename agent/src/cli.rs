@@ -260,7 +260,7 @@ pub struct PinArgs {
     /// Public key of an operator; can be repeated, and replaces all pinned keys
     #[arg(long, value_name = "KEY")]
     pub key: Vec<OperatorPublicKey>,
-    /// Instance that the signed document must name, as `morpheus operator list` prints it
+    /// Instance that the signed document must name, as `morpheus auth operator list` prints it
     #[arg(long, value_name = "ID", requires = "key")]
     pub instance: Option<String>,
     /// Lowest version of the signed document to accept
@@ -364,6 +364,9 @@ pub struct CreateBackupArgs {
     pub scheduled: bool,
 }
 
+/// The heading under which the help lists [`CommonArgs`].
+const GLOBAL_HEADING: &str = "Global options";
+
 /// Options that every command takes.
 #[derive(Debug, Clone, Args)]
 pub struct CommonArgs {
@@ -372,11 +375,12 @@ pub struct CommonArgs {
         long,
         value_name = "FILE",
         env = "FOREST_AGENT_CONFIG",
-        default_value = DEFAULT_CONFIG_PATH
+        default_value = DEFAULT_CONFIG_PATH,
+        help_heading = GLOBAL_HEADING
     )]
     pub config: PathBuf,
     /// Print JSON to stdout
-    #[arg(long)]
+    #[arg(long, help_heading = GLOBAL_HEADING)]
     pub json: bool,
 }
 

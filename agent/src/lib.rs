@@ -1,4 +1,8 @@
 //! forest-agent: turns a bare machine into a node of a NATS cluster, and keeps it healthy.
+//!
+//! [`main`] dispatches to `commands`. The daemon is `commands::run`, which starts the `reconciler`. Its steps do the work:
+//! `share` mounts the share, `local_files` writes node-info.json, `registry` registers the node, and `engine` has
+//! `servers::supervisor` run the server. `health` serves the result. `docs/ARCHITECTURE.md` is the map of the rest.
 #![expect(
     unreachable_pub,
     missing_docs,
@@ -6,45 +10,23 @@
     reason = "this library has no external users, and self-explanatory items need no docs"
 )]
 
-mod atomic_file;
-mod backup;
+mod agent_client;
 mod cli;
-mod cluster;
 mod commands;
-mod completion;
 mod config;
 mod control;
-mod engine;
-mod engine_dir;
-mod event_log;
+mod data;
 mod fault;
-mod file_events;
 mod firewall;
 mod health;
-mod instance_id;
-mod log_line;
-mod log_repeats;
+mod host;
 mod logging;
-mod network;
+mod membership;
 mod nimsforest;
 mod node;
-mod node_key;
-mod notifier;
 mod poll_schedule;
-mod probe;
 mod reconciler;
-mod registry_watcher;
-mod removal_marker;
-mod schedule;
-mod service_user;
-mod share;
-mod signals;
-mod state_file;
-mod steps;
-mod store_import;
-mod stream_inventory;
-mod supervisor;
-mod systemd;
+mod servers;
 #[doc(hidden)]
 pub mod testing;
 
@@ -56,7 +38,7 @@ pub use commands::ProcessEnv;
 
 /// Parses the command line and runs the command.
 pub fn main(environment: &ProcessEnv) -> ExitCode {
-    if let Some(code) = completion::handle_request() {
+    if let Some(code) = commands::completion::handle_request() {
         return code;
     }
     // This must precede any use of TLS. Unless reqwest and async-nats use the same crypto provider, rustls panics at

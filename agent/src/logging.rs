@@ -1,6 +1,7 @@
 //! Logging setup. The agent logs to journald under systemd and to stderr otherwise.
 
 mod journal;
+pub mod repeats;
 
 use std::io::IsTerminal;
 use std::os::fd::AsFd;

@@ -6,38 +6,41 @@ pub fn command_line() -> clap::Command {
 }
 
 pub mod supervisor {
-    pub use crate::supervisor::{
+    pub use crate::servers::supervisor::{
         ChildCommand, ChildProcessControlRequest, ChildProcessPhase, ChildProcessStatus,
         ChildProcessSupervisorHandle, OperatorChildProcessOptions, SpawnErrorKind, SupervisorFactory,
         SupervisorLimits,
     };
 }
 pub mod engine {
-    pub use crate::engine::Engine;
+    pub use crate::servers::engine::Engine;
     pub mod diagnose {
-        pub use crate::engine::diagnose::{EngineExitEvidence, diagnose, find_address_in_use};
+        pub use crate::servers::engine::diagnose::{EngineExitEvidence, diagnose, find_address_in_use};
     }
     pub mod lame_duck {
-        pub use crate::engine::lame_duck::shut_down;
+        pub use crate::servers::engine::lame_duck::shut_down;
     }
     pub mod nats_config {
-        pub use crate::engine::nats_config::{NatsServerConfigInputs, NatsServerRole, StoreOptionsSource};
-        pub use crate::engine::store::options::JetStreamStoreOptions;
+        pub use crate::servers::engine::nats_config::{
+            NatsServerConfigInputs, NatsServerRole, StoreOptionsSource,
+        };
+        pub use crate::servers::engine::store::options::JetStreamStoreOptions;
     }
     pub mod nats_server {
-        pub use crate::engine::nats_server::{CONFIG_FILE_NAME, NatsServerEngine, check_config, command};
+        pub use crate::servers::engine::config_files::CONFIG_FILE_NAME;
+        pub use crate::servers::engine::nats_server::{NatsServerEngine, check_config, command};
     }
     pub mod nimsforest {
-        pub use crate::engine::launch_spec::SingleNodeClusterPortMode;
-        pub use crate::engine::nimsforest::{
+        pub use crate::nimsforest::engine::{
             NimsforestEngine, NimsforestPaths, command, own_ipv6, render_registry_view,
         };
+        pub use crate::servers::engine::launch_spec::SingleNodeClusterPortMode;
     }
     pub mod ports {
-        pub use crate::engine::ports::{PortOwner, find_owner};
+        pub use crate::servers::engine::ports::{PortOwner, find_owner};
     }
     pub mod probe {
-        pub use crate::probe::engine::{EngineHealthProber, EngineProbeAddresses};
+        pub use crate::reconciler::probe::engine::{EngineHealthProber, EngineProbeAddresses};
     }
 }
 pub mod fault {
@@ -71,17 +74,17 @@ pub mod config {
     };
 }
 pub mod share {
-    pub use crate::share::{ShareMountStep, ShareProbeResult, ShareTimeouts};
+    pub use crate::host::share::{ShareMountStep, ShareProbeResult, ShareTimeouts};
     pub mod dir {
-        pub use crate::share::dir::ShareDir;
+        pub use crate::host::share::dir::ShareDir;
     }
     pub mod mounter {
-        pub use crate::share::mounter::{KernelMounter, MountSyscalls};
+        pub use crate::host::share::mounter::{KernelMounter, MountSyscalls};
     }
     pub mod resolve {
-        pub use crate::share::resolve::HostResolver;
+        pub use crate::host::share::resolve::HostResolver;
     }
 }
 pub mod steps {
-    pub use crate::steps::queue_lock_path;
+    pub use crate::reconciler::steps::queue_lock_path;
 }

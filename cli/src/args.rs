@@ -28,8 +28,11 @@ pub enum OutputFormat {
 
 /// Options that every command accepts.
 #[derive(Debug, Clone, Default, Args)]
+#[command(next_help_heading = "Global options")]
 pub struct GlobalArgs {
-    /// Output format
+    /// Output format: table (default), wide, json or yaml
+    // With a list of described values, clap would spread every option of `--help` over three lines.
+    #[arg(hide_possible_values = true, hide_default_value = true)]
     #[arg(long, short, global = true, value_enum, value_name = "FORMAT", default_value_t)]
     pub output: OutputFormat,
     /// Shorthand for -o json
@@ -172,8 +175,8 @@ pub struct NodeBinaryAndMachineArgs {
     #[arg(long, value_name = "FILE", conflicts_with = "engine_binary")]
     pub standby_binary: Option<PathBuf>,
     /// An existing machine, for a forest created with `plant ssh`, as USER@HOST:PORT,address=IP,data_dir=PATH. Only
-    /// HOST is required. With `repair`, the new location of a node's machine; add ,node=NAME if the machine is empty.
-    /// Repeatable (default: the machines in the configuration)
+    /// HOST is required. With `node repair`, the new location of a node's machine; add ,node=NAME if the machine is
+    /// empty. Repeatable (default: the machines in the configuration)
     #[arg(long = "machine", value_name = "USER@HOST")]
     pub machines: Vec<String>,
     /// The release of nats-server that a spec asks for, instead of a path.

@@ -5,9 +5,9 @@ use std::io;
 use std::process::ExitCode;
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
-use clap::{CommandFactory as _, Parser};
+use clap::{CommandFactory as _, FromArgMatches as _};
 
-use crate::commands::{Cli, Command};
+use crate::commands::{Cli, Command, with_grouped_help};
 use crate::error::{CliError, CliExitCode};
 use crate::ui;
 
@@ -19,8 +19,8 @@ const FOREIGN_VERBS: [(&[&str], &[&str]); 7] = [
     (&["scale", "resize"], &["grow", "shrink"]),
     (&["ls", "ps"], &["list"]),
     (&["shell", "exec"], &["ssh"]),
-    (&["up"], &["plant", "start"]),
-    (&["down"], &["stop"]),
+    (&["up"], &["plant", "node start"]),
+    (&["down"], &["node stop"]),
 ];
 
 /// A command line that runs no command: a request for help or the version, or a usage error.
@@ -33,7 +33,7 @@ pub struct CliParseEarlyExit {
 /// Parses the command line, and returns it together with the effective arguments.
 ///
 /// If only the forest name is missing, the default forest that the callback returns is appended. `teardown`,
-/// `shrink` and `replace` destroy data, so they always require an explicit name.
+/// `shrink` and `node replace` destroy data, so they always require an explicit name.
 ///
 /// # Errors
 /// Returns a [`CliParseEarlyExit`] for a usage error, and also if help or the version was requested.
@@ -42,12 +42,12 @@ pub fn parse(
     default_forest: impl FnOnce() -> Option<String>,
 ) -> Result<(Cli, Vec<OsString>), Box<CliParseEarlyExit>> {
     let mut arguments: Vec<OsString> = arguments.into_iter().collect();
-    let parsed = Cli::try_parse_from(&arguments);
+    let parsed = try_parse(&arguments);
     if parsed.as_ref().is_err_and(is_missing_forest_error)
         && let Some(forest) = default_forest()
     {
         arguments.push(forest.into());
-        let with_default = Cli::try_parse_from(&arguments).ok();
+        let with_default = try_parse(&arguments).ok();
         if let Some(cli) =
             with_default.filter(|cli| !matches!(cli.command, Command::Teardown(_) | Command::Shrink(_)))
         {
@@ -57,28 +57,44 @@ pub fn parse(
     match parsed {
         Ok(cli) => Ok((cli, arguments)),
         Err(mut error) => {
-            suggest_for_foreign_verb(&mut error, &arguments);
+            suggest_commands(&mut error, &arguments);
             Err(Box::new(CliParseEarlyExit { error, json: requests_structured_output(&arguments) }))
         }
     }
 }
 
-/// Replaces clap's suggestion, which is based on spelling, if the unknown subcommand is a verb of another tool.
-fn suggest_for_foreign_verb(error: &mut clap::Error, arguments: &[OsString]) {
+fn try_parse(arguments: &[OsString]) -> Result<Cli, clap::Error> {
+    Cli::from_arg_matches(&with_grouped_help(Cli::command()).try_get_matches_from(arguments)?)
+}
+
+/// Replaces clap's suggestion, which is based on spelling, if the unknown subcommand is a verb of another tool or the
+/// name of a nested command.
+fn suggest_commands(error: &mut clap::Error, arguments: &[OsString]) {
     let Some(ContextValue::String(typed)) = error.get(ContextKind::InvalidSubcommand) else { return };
-    let root = Cli::command();
+    let mut root = Cli::command().disable_help_subcommand(true);
+    // This gives each command its full name, such as `morpheus backup restore`.
+    root.build();
     let preceding = arguments.iter().take_while(|argument| argument.to_str() != Some(typed.as_str()));
     let parent = preceding.fold(&root, |parent, argument| parent.find_subcommand(argument).unwrap_or(parent));
-    let suggestions: Vec<String> = FOREIGN_VERBS
+    let equivalents = FOREIGN_VERBS
         .into_iter()
         .filter(|(verbs, _)| verbs.contains(&typed.as_str()))
         .flat_map(|(_, subcommands)| subcommands)
-        .filter(|name| parent.find_subcommand(name).is_some())
-        .map(|name| (*name).to_owned())
+        .filter_map(|path| path.split(' ').try_fold(parent, clap::Command::find_subcommand));
+    let suggestions: Vec<String> = equivalents
+        .chain(find_nested_commands(parent, typed))
+        .filter_map(clap::Command::get_bin_name)
+        .map(str::to_owned)
         .collect();
     if !suggestions.is_empty() {
         error.insert(ContextKind::SuggestedSubcommand, ContextValue::Strings(suggestions));
     }
+}
+
+/// Returns the commands called `name` at any depth below `parent`.
+fn find_nested_commands<'a>(parent: &'a clap::Command, name: &str) -> Vec<&'a clap::Command> {
+    let deeper = parent.get_subcommands().flat_map(|command| find_nested_commands(command, name));
+    parent.find_subcommand(name).into_iter().chain(deeper).collect()
 }
 
 /// Returns whether an unparsable command line requests JSON or YAML. A JSON error serves both, because JSON is valid

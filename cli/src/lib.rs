@@ -11,31 +11,22 @@
 )]
 
 mod args;
-mod atomic_file;
 mod binaries;
-mod bucket;
 mod clients;
 mod command_line;
 mod commands;
 mod config;
-mod download;
-mod elf;
-mod environment;
 mod error;
 mod execute;
 #[cfg(test)]
 mod golden;
+mod host;
 mod machines;
-mod name_generator;
-pub mod nats_release;
 mod observe;
-mod operation_lock;
 mod plan;
 mod record;
-mod registry_client;
 mod runtime;
-mod shell_quote;
-mod system_roots;
+mod share;
 #[doc(hidden)]
 pub mod testing;
 mod transport;
@@ -45,9 +36,10 @@ mod webdav;
 use std::ffi::OsString;
 use std::process::ExitCode;
 
+pub use binaries::nats_release;
 use commands::completions;
-use environment::EnvironmentVariables;
 use forest_core::{platform, sanitize};
+use host::environment::EnvironmentVariables;
 use machines::local::launch;
 
 /// Parses the command line, runs the command, prints its outcome and returns the exit code.

@@ -15,9 +15,9 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::oneshot;
 
 use crate::commands::Cli;
-use crate::environment::EnvironmentVariables;
 use crate::error::CliError;
-use crate::operation_lock::OperationLock;
+use crate::host::environment::EnvironmentVariables;
+use crate::share::operation_lock::OperationLock;
 use crate::ui::interrupt::wait_for_registry_updates;
 use crate::ui::{CliCommandResult, Ui};
 

@@ -11,7 +11,7 @@ pub mod config {
     pub use crate::config::{CliConfig, CloudMachineConfig, ConfigYaml, RegistryConfig};
 }
 pub mod environment {
-    pub use crate::environment::EnvironmentVariables;
+    pub use crate::host::environment::EnvironmentVariables;
 }
 pub mod error {
     pub use crate::error::CliError;
@@ -71,7 +71,7 @@ pub mod provider {
     }
 }
 pub mod registry_client {
-    pub use crate::registry_client::RegistryClient;
+    pub use crate::share::registry_client::RegistryClient;
 }
 pub mod ui {
     pub mod progress {

@@ -12,6 +12,7 @@ mod agent_yaml;
 mod curl;
 mod document;
 mod plan;
+mod render;
 mod script;
 
 pub use plan::{

@@ -79,12 +79,6 @@ impl NodeAddress {
             IpAddr::V4(ip) => classify_v4(ip),
         }
     }
-
-    /// Returns `host:port`, with an IPv6 address in brackets.
-    #[must_use]
-    pub fn with_port(self, port: u16) -> String {
-        std::net::SocketAddr::new(self.0, port).to_string()
-    }
 }
 
 fn classify_v6(ip: Ipv6Addr) -> IpAddressScope {
@@ -185,7 +179,6 @@ mod tests {
     fn ip_address_is_displayed_in_canonical_form() {
         assert_eq!(address("2A01:04f8:0000::0001").to_string(), "2a01:4f8::1");
         assert_eq!(address("::ffff:203.0.113.7").to_string(), "203.0.113.7");
-        assert_eq!(address("fd00::2").with_port(8223), "[fd00::2]:8223");
     }
 
     #[test]

@@ -95,7 +95,7 @@ crate::config_sections! {
 
     /// The `operator` section of agent.yaml.
     OperatorSection {
-        /// Public keys of the operators, as `morpheus operator list` prints them.
+        /// Public keys of the operators, as `morpheus auth operator list` prints them.
         keys: Vec<String>,
         /// Instance that the signed document must name. Default: that of the first accepted document.
         instance: Option<String>,

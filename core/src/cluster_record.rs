@@ -145,7 +145,7 @@ impl ClusterRecordDocument {
     pub fn assign_witness(&self, node: &NodeId) -> Option<Self> {
         let record = self.record.as_ref().filter(|record| record.bootstrap_peer().is_none())?;
         let mut json = self.json.clone();
-        json.shift_remove(bootstrap_pair::BOOTSTRAP_PAIR_KEY);
+        json.shift_remove(join_slots::BOOTSTRAP_PAIR_KEY);
         if let Some(assignment) = &record.witness {
             let leaving = record.leaving.clone()?;
             if leaving.node != assignment.node || leaving.node == node.as_str() || leaving.witness.is_some() {

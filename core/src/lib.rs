@@ -22,6 +22,7 @@ pub mod engine_files;
 pub mod env_var;
 pub mod error;
 pub mod fault;
+pub mod format_version;
 pub mod health;
 #[cfg(feature = "async")]
 pub mod http;

@@ -1,9 +1,9 @@
 //! The machine-readable output of forest-agent: what its commands print with `--json`, and the bodies of its HTTP
 //! endpoints. The body of `/health` is in [`crate::health`].
 //!
-//! These types are a public contract. Keys appear in the order of the fields, and `morpheus schema` generates the JSON
-//! schemas from the types, so the doc comments here are also the descriptions that users read. Readers ignore unknown
-//! keys, which a newer agent may add.
+//! These types are a public contract. Keys appear in the order of the fields, and `morpheus config schema` generates
+//! the JSON schemas from the types, so the doc comments here are also the descriptions that users read. Readers ignore
+//! unknown keys, which a newer agent may add.
 
 mod clients;
 mod commands;

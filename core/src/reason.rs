@@ -1,7 +1,7 @@
 //! Reason codes: stable, machine-readable identifiers of the failures that a program may need to distinguish. The
 //! message that accompanies a code may change in any release, but the code may not.
 //!
-//! Every code that either program reports is in the table below, from which `docs/health.md` is generated. Errors
+//! Every code that either program reports is in the table below, from which `docs/reference/health.md` is generated. Errors
 //! carry a [`Reason`], and a code that was read from another program is a [`ReceivedReasonCode`].
 
 use std::fmt;
@@ -109,10 +109,10 @@ reasons! {
     ShareNotMounted = "share_not_mounted", "start the agent with `forest-agent run`, which mounts the share";
     /// The member that keeps the built-in share does not serve it. Streams keep working.
     ShareHostUnreachable = "share_host_unreachable",
-        "bring that node back and allow TCP port 8223 between the nodes, or move the share with `morpheus repair FOREST`; \
+        "bring that node back and allow TCP port 8223 between the nodes, or move the share with `morpheus node repair FOREST`; \
          if all machines are lost, run `morpheus teardown FOREST --force` and restore a backup";
     /// A move of the built-in share has begun, and a majority of the members has yet to confirm it.
-    ShareMoving = "share_moving", "unless a command is still running, finish the move with `morpheus repair FOREST`";
+    ShareMoving = "share_moving", "unless a command is still running, finish the move with `morpheus node repair FOREST`";
 
     section "Registry";
     /// registry.json does not exist.
@@ -131,7 +131,7 @@ reasons! {
     /// The registry or the cluster record holds something that no member has signed, or did so in the last minute. It is
     /// ignored, and the agents remove it.
     ShareTampered = "share_tampered", "find out who can write to the share, and change its password";
-    /// The registry or the cluster record on the share has a format that this build cannot read. The file is
+    /// A document on the share or a backup has a format that this build cannot read. The file is
     /// left unchanged, and running servers continue.
     ShareFormat = "share_format", "upgrade forest-agent and morpheus to a version that reads this format";
     /// registry.json or its directory cannot be read.
@@ -145,7 +145,7 @@ reasons! {
     RegistryWrongPassword = "registry_wrong_password", "check registry.username and registry.password";
     /// The registry's WebDAV server lacks the guarantees that prevent lost updates.
     RegistryServerUnsupported = "registry_server_unsupported",
-        "serve the directory with another WebDAV server; docs/registry.md lists the tested ones";
+        "serve the directory with another WebDAV server; docs/design/registry.md lists the tested ones";
     /// The registry's file system is full.
     RegistryFull = "registry_full", "free up space on the share";
     /// The registry's file system is read-only.
@@ -242,7 +242,7 @@ reasons! {
         "wait for the restart; if this happens again, check the engine's log and its disk";
     /// The engine's configuration has changed in a way that requires a restart.
     EngineRestartNeeded = "engine_restart_needed",
-        "run `morpheus restart FOREST` (on a single node, `sudo forest-agent restart`) when convenient";
+        "run `morpheus node restart FOREST` (on a single node, `sudo forest-agent restart`) when convenient";
     /// The engine is logging at an excessive rate.
     EngineLogFlood = "engine_log_flood",
         "check the engine's log; its size is limited, so the oldest lines have been dropped";
@@ -265,7 +265,7 @@ reasons! {
         "delete the forest's streams if they are not needed, or skip those of the old store with --leave-behind \
          STREAM; then run `forest-agent import-store` again";
     /// A stream or one of its consumers could not be read for a backup.
-    SnapshotFailed = "snapshot_failed", "check the stream with `morpheus streams FOREST`, then repeat the backup";
+    SnapshotFailed = "snapshot_failed", "check the stream with `morpheus stream list FOREST`, then repeat the backup";
     /// A backup cannot be restored into the forest as it is.
     RestoreRefused = "restore_refused", "fix the reported problem, then repeat the restore; nothing was changed";
     /// The streams that a restore would replace could not be backed up first, so none of them was deleted.
@@ -295,32 +295,32 @@ reasons! {
         "start the agent on a node that has a cached copy, or restore secrets/FOREST.json";
     /// The node does not pin the operator keys of the closed forest on its share.
     OperatorUnpinned = "operator_unpinned",
-        "if you are closing the forest, run `morpheus operator init FOREST` again, and then its pin command on each \
-         node; otherwise a client of the share is compromised (docs/operators.md)";
+        "if you are closing the forest, run `morpheus auth operator init FOREST` again, and then its pin command on each \
+         node; otherwise a client of the share is compromised (docs/guides/runbook.md)";
     /// The share holds a document that no trusted operator key has signed. It is ignored.
     UnsignedChange = "unsigned_change",
-        "run `morpheus operator sign FOREST` to restore the signed document; if no operator made the change, a \
-         client of the share is compromised (docs/operators.md)";
+        "run `morpheus auth operator sign FOREST` to restore the signed document; if no operator made the change, a \
+         client of the share is compromised (docs/guides/runbook.md)";
     /// The signed document on the share is older than one that was already accepted. It is ignored.
     DocumentOutdated = "document_outdated",
-        "run `morpheus operator sign FOREST`; unless the share was restored from a backup, a client of the share is \
-         compromised (docs/operators.md)";
+        "run `morpheus auth operator sign FOREST`; unless the share was restored from a backup, a client of the share is \
+         compromised (docs/guides/runbook.md)";
     /// The signed document on the share belongs to another forest, or to another instance of this one. It is ignored.
     DocumentForeign = "document_foreign",
-        "run `morpheus operator sign FOREST`; after a recovery, pin the new instance on this node \
-         (docs/operators.md)";
+        "run `morpheus auth operator sign FOREST`; after a recovery, pin the new instance on this node \
+         (docs/guides/operators.md)";
     /// The forest's signed document is not on the share.
     DocumentMissing = "document_missing",
-        "run `morpheus operator sign FOREST`, or `morpheus operator init FOREST` for nodes that were set up by hand";
+        "run `morpheus auth operator sign FOREST`, or `morpheus auth operator init FOREST` for nodes that were set up by hand";
     /// The signed document does not list the node's key, so the node starts no server.
     NotAdmitted = "not_admitted", "run `forest-agent key`, and then the command that it prints";
     /// A node presents the prepared root CA, because it joined after the key of the current one was lost.
     RotationUnfinished = "rotation_unfinished",
-        "run `morpheus rotate-secrets FOREST --ca`, give its bundle to the clients, and finish the rotation";
+        "run `morpheus auth rotate FOREST --ca`, give its bundle to the clients, and finish the rotation";
     /// This machine has no operator key, or the forest does not list its key.
     OperatorKey = "operator_key",
         "copy secrets.operator_key from the machine that planted the forest, have an operator run `morpheus \
-         operator add FOREST KEY`, or run `morpheus operator recover FOREST` if the key is lost";
+         auth operator add FOREST KEY`, or run `morpheus auth operator recover FOREST` if the key is lost";
     /// The store is empty, and the meta group that the node must join has no leader yet.
     WaitsForFounder = "waits_for_founder", "wait for a meta leader, or start the forest's existing nodes";
     /// This node bootstrapped the forest, its store is empty, and no member reports a meta leader. Waiting
@@ -336,7 +336,7 @@ reasons! {
         "back up its data, move engine.data_dir aside, then run `forest-agent restart --accept-empty-store`";
     /// The meta group has lost its quorum.
     QuorumLost = "quorum_lost",
-        "start the missing members, or restore the network between the nodes; docs/scaling.md describes the \
+        "start the missing members, or restore the network between the nodes; docs/guides/runbook.md describes the \
          recovery from machines that are permanently lost";
     /// A member of the meta group is lagging or unreachable.
     MemberNotCurrent = "member_not_current",
@@ -370,16 +370,16 @@ reasons! {
     DeclarationRefused = "declaration_refused",
         "keep the current value, which `morpheus export FOREST --streams` shows, or declare another name";
     /// A declared stream or consumer could not be read, created, changed or reached.
-    DeclarationFailed = "declaration_failed", "correct the spec or check `morpheus streams FOREST`, then apply it again";
+    DeclarationFailed = "declaration_failed", "correct the spec or check `morpheus stream list FOREST`, then apply it again";
     /// `apply --check` found that the forest differs from the spec.
     SpecDrift = "spec_drift", "run `morpheus apply -f FILE`, or update the file from `morpheus export FOREST`";
     /// After an operation, a stream or a consumer is worse off than its plan announced.
     DataRegression = "data_regression",
-        "unless clients deleted that data meanwhile, check `morpheus streams FOREST` and the logs before the next \
+        "unless clients deleted that data meanwhile, check `morpheus stream list FOREST` and the logs before the next \
          operation";
     /// A compromised node has not been locked out completely yet.
     RevocationUnfinished = "revocation_unfinished",
-        "fix the reported problem, then run `morpheus revoke FOREST NODE` again";
+        "fix the reported problem, then run `morpheus auth revoke FOREST NODE` again";
     /// The node to be removed as dead is still running.
     NodeAlive = "node_alive", "run `sudo forest-agent leave` on that node instead";
     /// The ingress server on this node is not accepting external clients.
@@ -404,7 +404,7 @@ reasons! {
         "wait for NimsForest to start, which it does as soon as its store is ready";
     /// NimsForest is stopped while a command restores or repairs its streams.
     NimsforestSuspended = "nimsforest_suspended",
-        "wait for the command to finish; if it was interrupted, run `morpheus repair FOREST`";
+        "wait for the command to finish; if it was interrupted, run `morpheus node repair FOREST`";
     /// NimsForest is running, but its application is not fully operational.
     NimsforestNotReady = "nimsforest_not_ready", "wait; if this persists, check the NimsForest log";
     /// No nats-server with the minor version that NimsForest embeds is available to prepare its store.
@@ -455,7 +455,7 @@ reasons! {
     /// Another process uses the port for NimsForest's webhooks or its management API.
     NimsforestPortTaken = "nimsforest_port_taken",
         "stop that process, or set NIMSFOREST_WEBHOOK_ADDR or NIMSFOREST_API to a free port, then run `morpheus \
-         restart FOREST` (on a single node, `sudo forest-agent restart`)";
+         node restart FOREST` (on a single node, `sudo forest-agent restart`)";
     /// NimsForest cannot decode a message in one of its streams, and receives it again without end.
     NimsforestUndecodableMessage = "nimsforest_undecodable_message",
         "find the message with `nats stream view RIVER` (or HUMUS) and delete it with `nats stream rmm STREAM \
@@ -467,7 +467,7 @@ reasons! {
     /// NimsForest has no API key for an AI service, and falls back to simple rules.
     NimsforestNoKey = "nimsforest_no_key",
         "set ANTHROPIC_API_KEY or OPENAI_API_KEY (in engine.env_file, or with `morpheus env FOREST \
-         ANTHROPIC_API_KEY`), then run `morpheus restart FOREST` (on a single node, `sudo forest-agent restart`)";
+         ANTHROPIC_API_KEY`), then run `morpheus node restart FOREST` (on a single node, `sudo forest-agent restart`)";
 
     section "NATS and JetStream";
     /// The NATS monitoring port does not respond.
@@ -481,7 +481,7 @@ reasons! {
     NatsNoRoundTrip = "nats_no_round_trip", "check the engine's log";
     /// The NATS server works, but keeps responding late.
     ServerSlow = "server_slow",
-        "check the machine for a lack of CPU or memory and for a slow disk; if there is none, run `forest-agent restart`; `morpheus rebalance FOREST` moves its leaders away";
+        "check the machine for a lack of CPU or memory and for a slow disk; if there is none, run `forest-agent restart`; `morpheus stream rebalance FOREST` moves its leaders away";
     /// JetStream is not enabled.
     JetstreamDisabled = "jetstream_disabled", "check the engine's log; the store may be full or unreadable";
     /// The meta group has no leader.
@@ -492,30 +492,30 @@ reasons! {
     section "Streams and consumers";
     /// A stream exists, but no responding server runs a replica of it.
     StreamOffline = "stream_offline",
-        "bring its node back with `morpheus repair FOREST`; the messages are lost if the node is removed, or \
+        "bring its node back with `morpheus node repair FOREST`; the messages are lost if the node is removed, or \
          recreated without its store; if all nodes are up, look for the stream's name in `morpheus \
          logs FOREST`";
     /// A stream has had no leader for ten seconds, and cannot accept messages.
     StreamLeaderless = "stream_leaderless",
-        "bring back a majority of its nodes with `morpheus repair FOREST`; if they are all up and no store is full, \
+        "bring back a majority of its nodes with `morpheus node repair FOREST`; if they are all up and no store is full, \
          look for the stream's name in `morpheus logs FOREST`";
     /// A stream works, but one of its replicas is on an unreachable node or is not running.
     StreamReplicaDown = "stream_replica_down",
-        "run `morpheus repair FOREST` before you stop another node; if the node is up, look for the stream's name \
+        "run `morpheus node repair FOREST` before you stop another node; if the node is up, look for the stream's name \
          in `morpheus logs FOREST`";
     /// A stream is assigned to fewer nodes than its configured number of replicas.
     StreamUnderReplicated = "stream_under_replicated",
         "add a node with `morpheus grow FOREST --nodes 1`, and the server places the missing replica on it";
     /// A replica of a stream lacks messages that another one has, or has other contents.
     StreamDiverged = "stream_diverged",
-        "run `morpheus verify FOREST --repair` before you add, remove or replace a node";
+        "run `morpheus stream verify FOREST --repair` before you add, remove or replace a node";
     /// A stream has stopped reading a source or the stream that it mirrors, although that stream works.
     StreamSourceStalled = "stream_source_stalled",
         "if the stream has several replicas, run `nats stream cluster step-down STREAM`, after which a work queue \
-         may repeat finished jobs; if it has one, restart its node with `morpheus restart FOREST NODE`";
+         may repeat finished jobs; if it has one, restart its node with `morpheus node restart FOREST NODE`";
     /// A restore has kept a stream closed to publishers for 20 seconds. It is still running, or was interrupted.
     StreamClosed = "stream_closed",
-        "wait for the restore; if it was interrupted, run `morpheus repair FOREST`";
+        "wait for the restore; if it was interrupted, run `morpheus node repair FOREST`";
     /// A stream has lost its newest messages and assigns their sequence numbers again, as after a power loss or a
     /// return to an old disk snapshot.
     StreamRolledBack = "stream_rolled_back",
@@ -525,14 +525,14 @@ reasons! {
     MirrorAhead = "mirror_ahead", "save the messages that only the mirror has, and then create the mirror again";
     /// For 20 seconds, no server that answered has led a stream, and another one has not answered in time.
     StreamUnreadable = "stream_unreadable",
-        "run `morpheus streams FOREST` to see why a server was not read, and check the load of its machine";
+        "run `morpheus stream list FOREST` to see why a server was not read, and check the load of its machine";
     /// A stream has fewer than three replicas in a forest of three or more nodes. This is only a notice.
     StreamNotFaultTolerant = "stream_not_fault_tolerant",
         "to keep a stream available when a node fails, run `nats stream edit STREAM --replicas 3`, or set its num_replicas \
          if the spec declares it";
     /// A consumer has been offline or without a leader for 20 seconds, although its stream works.
     ConsumerUnavailable = "consumer_unavailable",
-        "bring its node back with `morpheus repair FOREST`; if all nodes are up, look for the consumer's name in \
+        "bring its node back with `morpheus node repair FOREST`; if all nodes are up, look for the consumer's name in \
          `morpheus logs FOREST`";
     /// A consumer works, but a server has not run the replica that is assigned to it for 20 seconds.
     ConsumerReplicaDown = "consumer_replica_down",
@@ -540,11 +540,11 @@ reasons! {
          otherwise look for its name in `morpheus logs FOREST`";
     /// A consumer that NimsForest or an MQTT server needs has been missing or without its subscriber for 20 seconds.
     ConsumerMissing = "consumer_missing",
-        "for RIVER, wait until the agent has restarted NimsForest; for HUMUS, run `morpheus restart FOREST`; for MQTT, \
+        "for RIVER, wait until the agent has restarted NimsForest; for HUMUS, run `morpheus node restart FOREST`; for MQTT, \
          apply the spec once without clients.mqtt and once with it, which restarts the ingress servers";
     /// A consumer's position is beyond the end of its stream, so it skips new messages until the stream reaches it.
     ConsumerAhead = "consumer_ahead",
-        "run `morpheus repair FOREST`, and then repeat the work that the consumer has skipped";
+        "run `morpheus node repair FOREST`, and then repeat the work that the consumer has skipped";
     /// A consumer has been at `max_ack_pending` for a minute without progress, and delivers no new messages.
     ConsumerStuck = "consumer_stuck",
         "check that its application is running and acknowledges messages, or raise the limit with `nats consumer \
@@ -562,7 +562,7 @@ reasons! {
          restart`";
     /// The stream inventory was requested by a caller that is not the node itself, a peer or an operator.
     StreamsHidden = "streams_hidden",
-        "run `morpheus streams FOREST` with an operator key that the nodes pin and a correct clock, or `sudo \
+        "run `morpheus stream list FOREST` with an operator key that the nodes pin and a correct clock, or `sudo \
          forest-agent streams` on a node";
 
     section "Backup storage and schedule";
@@ -621,7 +621,7 @@ reasons! {
     /// A server on this node has a route to a server that belongs to no member of the forest, and that can read all messages.
     RouteToNonMember = "route_to_non_member",
         "stop that server if it is yours; otherwise compare its address with those of your machines, and see \
-         docs/revoke.md";
+         docs/guides/runbook.md";
     /// The clocks of two machines differ. A large difference makes them reject each other's TLS certificates.
     ClockSkew = "clock_skew",
         "compare `date -u` on the machines, and run `sudo timedatectl set-ntp true` where it is wrong; the nodes \
@@ -677,23 +677,23 @@ reasons! {
     /// The forest has no such node.
     NodeUnknown = "node_unknown", "choose one of the listed nodes";
     /// The forest has no such stream.
-    StreamUnknown = "stream_unknown", "run `morpheus streams FOREST` to list the streams";
+    StreamUnknown = "stream_unknown", "run `morpheus stream list FOREST` to list the streams";
     /// The replicas of some streams could not be compared, for example because one is not running.
     VerificationIncomplete = "verification_incomplete", "run `morpheus doctor FOREST`, and verify again";
     /// Replicas or leaders could not be evened out. The moves that have finished are kept.
-    RebalanceIncomplete = "rebalance_incomplete", "run `morpheus doctor FOREST`, and then `morpheus rebalance FOREST`";
+    RebalanceIncomplete = "rebalance_incomplete", "run `morpheus doctor FOREST`, and then `morpheus stream rebalance FOREST`";
     /// The last scheduled verification could not compare every stream. The nodes repeat it within six hours.
-    ScheduledVerificationFailed = "scheduled_verification_failed", "run `morpheus verify FOREST`, which names the streams";
+    ScheduledVerificationFailed = "scheduled_verification_failed", "run `morpheus stream verify FOREST`, which names the streams";
     /// A node could not deliver a notification or a heartbeat.
     NotificationFailed = "notification_failed",
         "check the URLs under `notify` and that the nodes can reach them, then test them with `morpheus notify FOREST`";
     /// A machine did not reboot, or did not come back in time.
-    RebootFailed = "reboot_failed", "check the machine's console; once it runs, continue with `morpheus repair FOREST`";
+    RebootFailed = "reboot_failed", "check the machine's console; once it runs, continue with `morpheus node repair FOREST`";
     /// The plan takes away the last address that some clients were given.
     LastClientAddress = "last_client_address",
-        "pass --accept-address-change, and give those clients the new addresses; docs/clients.md describes a lasting address";
+        "pass --accept-address-change, and give those clients the new addresses; docs/guides/clients.md describes a lasting address";
     /// The DNS records of a name in `clients.hostnames` could not be updated.
-    DnsRecords = "dns_records", "check the zone in the Hetzner Console, and run `morpheus repair FOREST`";
+    DnsRecords = "dns_records", "check the zone in the Hetzner Console, and run `morpheus node repair FOREST`";
     /// The forest has no such user.
     UserUnknown = "user_unknown", "choose one of the listed users";
     /// The command needs confirmation, but is not running interactively.
@@ -712,11 +712,9 @@ reasons! {
     PortTaken = "port_taken", "stop the process that uses the port";
     /// An agent could not be started.
     AgentStart = "agent_start", "fix the reported error";
-    /// An agent exited unexpectedly.
-    AgentExited = "agent_exited", "check the agent's log";
     /// A node's agent is unreachable.
     AgentUnreachable = "agent_unreachable",
-        "run `morpheus repair FOREST`; if that does not help, `morpheus doctor FOREST` finds out whether the node \
+        "run `morpheus node repair FOREST`; if that does not help, `morpheus doctor FOREST` finds out whether the node \
          is down";
     /// A process is still running after it was killed.
     StillRunning = "still_running", "inspect the reported process";
@@ -724,10 +722,10 @@ reasons! {
     NotHealthy = "not_healthy", "check the listed nodes";
     /// Replicas of streams or consumers did not catch up with their leaders in time.
     ReplicasBehind = "replicas_behind",
-        "check the listed replicas with `morpheus streams FOREST`, then run the command again with a longer timeout";
+        "check the listed replicas with `morpheus stream list FOREST`, then run the command again with a longer timeout";
     /// A replica on a node has stopped or lost data since a planned change to that node.
     GateFailed = "gate_failed",
-        "rebuild the replicas with `morpheus verify FOREST --repair`, or accept the loss with \
+        "rebuild the replicas with `morpheus stream verify FOREST --repair`, or accept the loss with \
          `morpheus doctor FOREST --acknowledge`";
     /// A stream or consumer that exists only in a server's memory could not be moved before a restart.
     MemoryStateNotMoved = "memory_state_not_moved",
@@ -736,7 +734,7 @@ reasons! {
     LocalState = "local_state", "check the path and its permissions";
 
     /// The command was interrupted.
-    Interrupted = "interrupted", "finish the work with `morpheus repair FOREST`, or run the command again if it had changed nothing yet";
+    Interrupted = "interrupted", "finish the work with `morpheus node repair FOREST`, or run the command again if it had changed nothing yet";
     /// Another command tore down the forest or some of its nodes in the meantime.
     TornDown = "torn_down", "find out who tore it down, and plant it again if it is still needed";
     /// A check of this machine's setup found a problem.
@@ -755,14 +753,14 @@ reasons! {
     /// No SSH public key was found for logging in to new machines.
     SshNoKey = "ssh_no_key", "create one with `ssh-keygen -t ed25519`, or set machine.ssh.key_path";
     /// ssh to a node failed.
-    SshFailed = "ssh_failed", "fix the error that ssh reports; run `morpheus check ssh` to see what is required";
+    SshFailed = "ssh_failed", "fix the error that ssh reports; run `morpheus config check ssh` to see what is required";
     /// This machine has no IPv6 connectivity, and the nodes have only IPv6 addresses.
     NoIpv6 = "no_ipv6",
         "use a network with IPv6, or set machine.ipv4.enabled to true (for a small extra charge)";
 
     section "Commands on a node";
     /// No agent is running on this machine.
-    NoAgent = "no_agent", "run `morpheus repair FOREST`, or start the agent with `forest-agent run`";
+    NoAgent = "no_agent", "run `morpheus node repair FOREST`, or start the agent with `forest-agent run`";
     /// The agent that responds on the control socket uses a different state directory.
     OtherAgent = "other_agent",
         "pass that agent's agent.yaml with --config, or set another `runtime_dir`";
@@ -821,7 +819,7 @@ reasons! {
     HetznerProtected = "hetzner_protected",
         "disable the protection in the Hetzner console, then run the command again";
     /// The Storage Box has an access setting disabled that morpheus or the nodes need.
-    StorageboxAccessDisabled = "storagebox_access_disabled", "run `morpheus check storage --fix` to enable it";
+    StorageboxAccessDisabled = "storagebox_access_disabled", "run `morpheus config check storage --fix` to enable it";
     /// Hetzner has locked the Storage Box.
     StorageboxLocked = "storagebox_locked",
         "look for the cause in the Hetzner console or ask Hetzner's support, then run the command again";
@@ -902,7 +900,7 @@ impl Serialize for Reason {
 /// A reason code received from another program, which may be newer and use codes that this build does not know.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(from = "String", into = "String")]
-#[schemars(rename = "ReasonCode", description = "A stable reason code. See docs/health.md.")]
+#[schemars(rename = "ReasonCode", description = "A stable reason code. See docs/reference/health.md.")]
 #[schemars(extend("pattern" = "^[a-z0-9_]+$"))]
 pub enum ReceivedReasonCode {
     /// A known reason code, one of [`Reason::ALL`].
@@ -977,7 +975,7 @@ mod tests {
     #[test]
     fn no_fixed_remedy_advises_removing_another_node() {
         for reason in Reason::ALL {
-            for command in ["morpheus replace", "morpheus shrink", "forest-agent forget", "--rescue"] {
+            for command in ["morpheus node replace", "morpheus shrink", "forest-agent forget", "--rescue"] {
                 assert!(!reason.remedy().contains(command), "{reason}: {}", reason.remedy());
             }
         }

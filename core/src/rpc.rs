@@ -17,6 +17,8 @@
 //!
 //! Each request has its own version, which is part of its name. Both sides ignore unknown fields, so a request gets a
 //! new version if a field changes its meaning or must not be ignored. The agent refuses a name that it does not know.
+//!
+//! The requests of `morpheus upgrade` must never change, so that it can always end a mismatch of versions.
 
 mod requests;
 mod share;

@@ -9,6 +9,9 @@
 //! The content of a file is available only through [`SignedForestDocument::verify`]. It accepts a document that a pinned
 //! key has signed, that names this forest and this instance of it, and that is not older than one accepted before. The
 //! signature covers the compact JSON form of the `document` key, with the keys of every object sorted.
+//!
+//! The format version is inside `document`, so that a client of the share cannot lock the operator out by claiming a later
+//! format. Every format must therefore be signed in this way.
 
 mod acknowledgements;
 mod admission;
@@ -33,6 +36,7 @@ use crate::backup::BucketCredentials;
 use crate::ca::{RootCa, SuppliedCertificate};
 use crate::cluster_record::{self, NatsUserName, RECORD_DIR};
 use crate::engine_files::EngineFiles;
+use crate::format_version;
 use crate::id::{ForestId, NodeId};
 use crate::node_key::NodePublicKey;
 use crate::reason::Reason;
@@ -379,6 +383,9 @@ pub enum DocumentRejection {
     /// The file cannot be read, or its content is not that of a signed document.
     #[error("it is damaged or unreadable")]
     Unreadable,
+    /// A later release has signed the document. It must not be replaced with an older copy.
+    #[error("it has a format that this build cannot read")]
+    UnknownFormat,
     /// The signature is missing or does not match the content.
     #[error("it has no valid signature")]
     NotSigned,
@@ -407,6 +414,7 @@ impl DocumentRejection {
     pub fn reason(&self) -> Reason {
         match self {
             Self::Missing => Reason::DocumentMissing,
+            Self::UnknownFormat => Reason::ShareFormat,
             Self::Sealed => Reason::OperatorKey,
             Self::Unreadable | Self::NotSigned | Self::UnknownSigner(_) => Reason::UnsignedChange,
             Self::OtherForest => Reason::DocumentForeign,
@@ -522,8 +530,11 @@ impl TrustedDocument {
     /// other machine can write. The result is sealed.
     ///
     /// # Errors
-    /// Fails if the content is invalid.
+    /// Fails if the content is invalid or has another format.
     pub fn from_own_copy(file: SignedForestDocument) -> Result<Self, DocumentRejection> {
+        if let Some(version) = file.part(format_version::KEY) {
+            format_version::check(&version.to_string()).map_err(|_| DocumentRejection::UnknownFormat)?;
+        }
         let public =
             file.part("public").and_then(ForestDocument::from_json).ok_or(DocumentRejection::Unreadable)?;
         Ok(Self { content: ForestDocument { is_sealed: true, ..public }, file })

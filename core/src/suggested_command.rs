@@ -146,14 +146,14 @@ pub fn equivalent_for_unmanaged_forest(line: &str, forest: &str) -> Option<Adapt
         ["connect", _] => return Some("ssh -N -L 4222:127.0.0.1:4222 USER@HOST".to_owned().into()),
         // For an existing user, this only writes the contexts and shows how to connect.
         ["connect", _, "--context"] => return Some(format!("morpheus user add {forest} NAME").into()),
-        ["repair", ..] => ("systemctl start forest-agent".to_owned(), "the affected node"),
+        ["node", "repair", ..] => ("systemctl start forest-agent".to_owned(), "the affected node"),
         ["logs", _] => ("journalctl -u forest-agent".to_owned(), "the affected node"),
         ["logs", _, node] => ("journalctl -u forest-agent".to_owned(), node),
-        ["restart", _, node] => (agent("restart", &[]), node),
-        ["restart", ..] => (agent("restart", &[]), IN_TURN),
-        ["grow", ..] => (agent("install", &[]), "a new machine (see docs/node.md)"),
+        ["node", "restart", _, node] => (agent("restart", &[]), node),
+        ["node", "restart", ..] => (agent("restart", &[]), IN_TURN),
+        ["grow", ..] => (agent("install", &[]), "a new machine (see docs/guides/node.md)"),
         ["shrink", _, node, ref options @ ..] => (agent("leave", options), node),
-        ["replace", _, node, ..] => (agent("forget", &[node]), "another node"),
+        ["node", "replace", _, node, ..] => (agent("forget", &[node]), "another node"),
         // Unlike `teardown`, `uninstall --data` would delete the streams without asking.
         ["teardown", ..] => (agent("uninstall", &[]), "every node"),
         ["upgrade", _, "--agent-binary", _] => {
@@ -161,7 +161,8 @@ pub fn equivalent_for_unmanaged_forest(line: &str, forest: &str) -> Option<Adapt
         }
         ["upgrade", ..] => (agent("upgrade", &["--engine", "URL", "--engine-sha256", "HEX"]), IN_TURN),
         // An agent lists its streams only for its own machine and its peers.
-        [command @ ("streams" | "verify" | "rebalance"), _, ref options @ ..] => {
+        ["stream", "list", _, ref options @ ..] => (agent("streams", options), "a node"),
+        ["stream", command @ ("verify" | "rebalance"), _, ref options @ ..] => {
             (agent(command, options), "a node")
         }
         ["notify", _] => (agent("notify", &[]), "a node"),
@@ -204,10 +205,13 @@ mod tests {
 
     #[test]
     fn commands_are_found_in_backticks_and_after_labels() {
-        let text = "locked by `morpheus grow`; set `address`, or run `morpheus list`\nnext:  morpheus check\nnote: morpheus waits";
+        let text = "locked by `morpheus grow`; set `address`, or run `morpheus list`\nnext:  morpheus config check\nnote: morpheus waits";
         let found: Vec<_> =
             find_commands(text).iter().map(|command| (command.line, command.is_instruction)).collect();
-        assert_eq!(found, [("morpheus grow", false), ("morpheus list", true), ("morpheus check", true)]);
+        assert_eq!(
+            found,
+            [("morpheus grow", false), ("morpheus list", true), ("morpheus config check", true)]
+        );
     }
 
     #[test]

@@ -1,14 +1,17 @@
-//! Test helpers for all crates: a virtual clock, a backend that behaves as on CIFS, unique node registrations and
-//! executable files.
+//! Test helpers for all crates: a virtual clock, a backend that behaves as on CIFS, unique node registrations,
+//! executable files and the samples of formats.
 
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::net::Ipv6Addr;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use jiff::Timestamp;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
 
 use crate::address::NodeAddress;
 use crate::id::ForestId;
@@ -112,4 +115,54 @@ fn replace_via_shell(path: &Path, commands: &str, argument: &std::ffi::OsStr) {
     let mut shell = Command::new("/bin/sh");
     let status = shell.args(["-c", commands, "sh"]).args([&temp, path]).arg(argument).status();
     assert!(status.expect("failed to run /bin/sh").success(), "failed to write {}", path.display());
+}
+
+/// Returns the path of a frozen sample of a format, such as `0.1/share/registry.json`.
+#[must_use]
+pub fn sample_path(name: &str) -> PathBuf {
+    // Cargo runs a crate's tests in its directory. An absolute path would be compiled into this library.
+    Path::new("../tests/formats").join(name)
+}
+
+/// Returns the text of a frozen sample.
+///
+/// # Panics
+/// Panics if the file cannot be read.
+#[must_use]
+pub fn read_sample(name: &str) -> String {
+    std::fs::read_to_string(sample_path(name)).unwrap_or_else(|err| panic!("failed to read {name}: {err}"))
+}
+
+/// Parses `json`, and asserts that the result is written with all of its values. Parsing alone would not notice that an
+/// optional key was renamed.
+///
+/// # Panics
+/// Panics if the text is not a `T`, or if a value is lost or changed.
+#[track_caller]
+pub fn parse_losslessly<T: Serialize + DeserializeOwned>(json: &str) -> T {
+    let parsed = serde_json::from_str(json).unwrap_or_else(|err| panic!("failed to parse {json}: {err}"));
+    assert_json_includes(&serde_json::json!(parsed), &json.parse().expect("the sample should be JSON"));
+    parsed
+}
+
+/// Asserts that `actual` equals `sample`, except that its objects may have further keys.
+///
+/// # Panics
+/// Panics at the first difference.
+#[track_caller]
+pub fn assert_json_includes(actual: &Value, sample: &Value) {
+    match (actual, sample) {
+        (Value::Object(actual), Value::Object(sample)) => {
+            for (key, value) in sample {
+                assert!(actual.contains_key(key), "the key `{key}` of the sample is no longer written");
+                assert_json_includes(&actual[key], value);
+            }
+        }
+        (Value::Array(actual), Value::Array(sample)) if actual.len() == sample.len() => {
+            for (actual, sample) in actual.iter().zip(sample) {
+                assert_json_includes(actual, sample);
+            }
+        }
+        _ => assert_eq!(actual, sample),
+    }
 }

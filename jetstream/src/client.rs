@@ -422,7 +422,7 @@ fn end_connection_task() -> ! {
 }
 
 #[cfg(not(panic = "unwind"))]
-compile_error!("forest-agent needs `panic = \"unwind\"`; see docs/footprint.md");
+compile_error!("forest-agent needs `panic = \"unwind\"`, which ends abandoned NATS connections");
 
 fn connect_error(addr: SocketAddr, cause: impl Into<NatsRequestErrorCause>) -> NatsServerRequestError {
     NatsServerRequestError::new(format!("failed to connect to nats://{addr}"), cause)

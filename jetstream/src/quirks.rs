@@ -7,7 +7,7 @@ use forest_core::version::{MIN_SUPPORTED_VERSION, NatsVersion};
 const FIRST_RESTART_SAFE_VERSION: NatsVersion = NatsVersion::new(2, 15, 0);
 
 /// Returns whether a server of this version must catch up with its peers before it accepts clients.
-/// See `cluster::client_gate`.
+/// See `membership::client_gate` in the agent.
 pub fn needs_client_gate(version: NatsVersion) -> bool {
     (MIN_SUPPORTED_VERSION..FIRST_RESTART_SAFE_VERSION).contains(&version)
 }

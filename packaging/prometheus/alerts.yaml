@@ -85,7 +85,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "streams whose replicas differ in {{ $labels.forest_id }}: {{ $value }}"
-          next: "morpheus verify {{ $labels.forest_id }} --repair"
+          next: "morpheus stream verify {{ $labels.forest_id }} --repair"
       - alert: ForestStreamSourceStalled
         expr: max by (forest_id) (forest_agent_stream_problems{reason="stream_source_stalled"} * on (instance, job) group_left (forest_id) forest_agent_node_info) > 0
         for: 3m
@@ -99,7 +99,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "stream replicas that have not caught up in {{ $labels.forest_id }}: {{ $value }}"
-          next: "morpheus streams {{ $labels.forest_id }}"
+          next: "morpheus stream list {{ $labels.forest_id }}"
       - alert: ForestConsumerUnavailable
         expr: max by (forest_id) (forest_agent_stream_problems{reason="consumer_unavailable"} * on (instance, job) group_left (forest_id) forest_agent_node_info) > 0
         for: 3m

@@ -50,6 +50,7 @@ struct PlannedBreaks {
 
 /// A running server, which is stopped on drop.
 pub struct S3Server {
+    address: SocketAddr,
     proxy: SocketAddr,
     breaks: Arc<Mutex<PlannedBreaks>>,
     _process: RunningCommand,
@@ -98,13 +99,21 @@ impl S3Server {
         });
         let breaks =
             Arc::new(Mutex::new(PlannedBreaks { direction: Direction::Upload, after_bytes: 0, count: 0 }));
-        Self { proxy: start_proxy(address, Arc::clone(&breaks)), breaks, _process: process, _port: port, dir }
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("failed to listen");
+        let proxy = start_proxy(listener, address, Arc::clone(&breaks));
+        Self { address, proxy, breaks, _process: process, _port: port, dir }
     }
 
     /// Returns the URL of the server.
     #[must_use]
     pub fn endpoint(&self) -> String {
         format!("http://{}", self.proxy)
+    }
+
+    /// Also serves on `listener`, which may be in another network namespace, and returns its URL.
+    #[must_use]
+    pub fn add_endpoint(&self, listener: TcpListener) -> String {
+        format!("http://{}", start_proxy(listener, self.address, Arc::clone(&self.breaks)))
     }
 
     /// Returns the access to `url` with `key`.
@@ -180,8 +189,7 @@ fn tool(name: &str, home: &Path) -> Command {
     command
 }
 
-fn start_proxy(server: SocketAddr, breaks: Arc<Mutex<PlannedBreaks>>) -> SocketAddr {
-    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("failed to listen");
+fn start_proxy(listener: TcpListener, server: SocketAddr, breaks: Arc<Mutex<PlannedBreaks>>) -> SocketAddr {
     let address = listener.local_addr().expect("the listener has no address");
     std::thread::spawn(move || {
         for client in listener.incoming().flatten() {

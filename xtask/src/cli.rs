@@ -17,7 +17,7 @@ pub(crate) enum XtaskSubcommand {
     Live(crate::live::LiveCheckArgs),
     /// Install the newest and the oldest supported nats-server into .tools/ and print their paths.
     Tools,
-    /// Regenerate docs/commands.md from the command lines of both programs.
+    /// Regenerate docs/reference/commands.md from the command lines of both programs.
     #[cfg(feature = "manual")]
     Manual,
     /// Write a man page for every command of both programs.

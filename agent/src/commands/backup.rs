@@ -23,15 +23,16 @@ use tokio_util::sync::CancellationToken;
 
 use super::output::{print, print_diagnostic, print_json};
 use super::{AgentCliCommandError, CommandResult, cancel_when_input_ends, connect};
-use crate::backup::caller::RpcCaller;
-use crate::backup::create::{BackupDestination, BackupMode, BackupRequest};
-use crate::backup::data;
-use crate::backup::source::EncryptedSnapshots;
-use crate::backup::{interrupted_fault, open_bucket_repository, open_share_repository, open_target};
 use crate::cli::{CommonArgs, CreateBackupArgs};
 use crate::config::AgentSettings;
+use crate::data::backup::caller::RpcCaller;
+use crate::data::backup::create::{BackupDestination, BackupMode, BackupRequest};
+use crate::data::backup::data;
+use crate::data::backup::source::EncryptedSnapshots;
+use crate::data::backup::{interrupted_fault, open_bucket_repository, open_share_repository, open_target};
 use crate::fault::Fault;
-use crate::{node_key, steps};
+use crate::host::node_key;
+use crate::reconciler::steps;
 
 /// Runs `forest-agent backup create`.
 pub(super) fn create(
@@ -327,7 +328,7 @@ fn require_document(settings: &AgentSettings) -> Result<TrustedDocument, Fault> 
                 Reason::BackupKey,
                 "this node knows no operator, so it has no key to encrypt a backup to",
             )
-            .with_remedy("run with sudo, or pin an operator key as docs/operators.md describes")
+            .with_remedy("run with sudo, or pin an operator key as docs/guides/node.md describes")
         },
     )
 }

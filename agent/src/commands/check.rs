@@ -12,22 +12,22 @@ use forest_core::sanitize;
 use forest_core::server_config::ConfiguredServer;
 
 use super::output::{print_json, print_sanitized, should_use_colour};
-use super::preflight;
-use super::{CommandResult, ProcessEnv, block_on, call_daemon};
+use super::{CommandResult, ProcessEnv, block_on, call_daemon, preflight};
 use crate::cli::CommonArgs;
 use crate::config::AgentSettings;
 use crate::control::{ControlReply, ControlRequest};
-use crate::engine::EngineProperties;
-use crate::engine::launch_spec::EngineOrWitnessLaunchSpec;
-use crate::engine::nats_config::{NatsServerConfigInputs, NatsServerRole, StoreOptionsSource};
-use crate::engine::nats_server;
-use crate::engine::server_options::NodeServerOptions;
-use crate::engine::store::downgrade_guard::StoreDowngradeGuard;
-use crate::engine::version::BinaryVersionCache;
 use crate::fault::{Fault, format_chain};
 use crate::node::{ObservedNodeState, RegistrySnapshot};
-use crate::steps::{self, ErasedReconcileStep, ReconcileStepName, ReconcileStepSyncStatus, RegistryCache};
-use crate::supervisor::ChildCommand;
+use crate::reconciler::steps::{
+    self, ErasedReconcileStep, ReconcileStepName, ReconcileStepSyncStatus, RegistryCache,
+};
+use crate::servers::engine::launch_spec::ServerLaunchSpec;
+use crate::servers::engine::nats_config::{NatsServerConfigInputs, NatsServerRole, StoreOptionsSource};
+use crate::servers::engine::server_options::NodeServerOptions;
+use crate::servers::engine::store::downgrade_guard::StoreDowngradeGuard;
+use crate::servers::engine::version::BinaryVersionCache;
+use crate::servers::engine::{EngineProperties, config_files, nats_server};
+use crate::servers::supervisor::ChildCommand;
 
 /// Returns the prediction for the step `name`, given the result of its check.
 fn prediction(name: &str, result: Result<ReconcileStepSyncStatus, Fault>) -> DryRunStepPrediction {
@@ -309,12 +309,12 @@ async fn validate_server_config(settings: &AgentSettings) -> Result<(), Fault> {
         cluster: None,
     };
     let command = ChildCommand::new(&settings.engine.binary);
-    let config_path = dir.path().join(nats_server::CONFIG_FILE_NAME);
+    let config_path = dir.path().join(config_files::CONFIG_FILE_NAME);
     let launch_spec =
-        EngineOrWitnessLaunchSpec { command, config_path, config: config.render(), extra_files: Vec::new() };
+        ServerLaunchSpec { command, config_path, config: config.render(), extra_files: Vec::new() };
     launch_spec.write()?;
     nats_server::check_config(&launch_spec.command, &launch_spec.config_path).await?;
-    options.validate(&settings.engine.binary, ConfiguredServer::Engine).await
+    nats_server::check_options(&options, &settings.engine.binary, ConfiguredServer::Engine).await
 }
 
 fn render(lines: &[DryRunStepPrediction], colour: bool) -> String {

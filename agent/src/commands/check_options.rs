@@ -5,11 +5,11 @@ use forest_core::server_config::{CheckOptionsOutput, ConfiguredServer, ServerCon
 
 use super::{AgentCliCommandError, ProcessEnv, block_on};
 use crate::config::AgentSettings;
-use crate::engine::configured_engine;
-use crate::engine::server_options::NodeServerOptions;
-use crate::engine::store::options::JetStreamStoreOptions;
 use crate::fault::Fault;
-use crate::steps;
+use crate::reconciler::steps;
+use crate::servers::engine::server_options::NodeServerOptions;
+use crate::servers::engine::store::options::JetStreamStoreOptions;
+use crate::servers::engine::{configured_engine, nats_server};
 
 pub(super) fn perform(
     settings: &AgentSettings,
@@ -29,9 +29,9 @@ pub(super) fn perform(
         let auxiliary = engine.witness_binary(settings, environment.search_path())?.path;
         let auxiliary = if auxiliary.exists() { &auxiliary } else { &settings.engine.binary };
         block_on(futures::future::try_join3(
-            options.validate(&settings.engine.binary, ConfiguredServer::Engine),
-            options.validate(auxiliary, ConfiguredServer::Ingress),
-            options.validate(auxiliary, ConfiguredServer::Witness),
+            nats_server::check_options(&options, &settings.engine.binary, ConfiguredServer::Engine),
+            nats_server::check_options(&options, auxiliary, ConfiguredServer::Ingress),
+            nats_server::check_options(&options, auxiliary, ConfiguredServer::Witness),
         ))??;
     }
     let store =

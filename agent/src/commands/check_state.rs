@@ -10,7 +10,7 @@ use forest_core::reason::Reason;
 use super::output::{print, print_json};
 use super::{AgentCliCommandError, CommandResult};
 use crate::fault::Fault;
-use crate::state_file::format;
+use crate::host::state_file::format;
 
 pub(super) fn perform(state_dir: &Path) -> Result<CheckStateOutput, AgentCliCommandError> {
     super::require_readable_state(state_dir)?;

@@ -22,8 +22,8 @@ use super::{AgentCliCommandError, CommandResult, block_on};
 use crate::cli::CommonArgs;
 use crate::config::AgentSettings;
 use crate::fault::Fault;
-use crate::node::ingress::INGRESS_NAME_PREFIX;
-use crate::steps;
+use crate::reconciler::steps;
+use crate::servers::ingress::INGRESS_NAME_PREFIX;
 
 /// Every server responds on this subject with the connections of the requester's own account. It needs no system user
 /// (see `registerSystemImports` in nats-server's events.go).

@@ -14,10 +14,10 @@ use tokio::time::timeout;
 
 use super::AgentCliCommandError;
 use super::output::{print, print_diagnostic, print_json, print_plan};
+use crate::agent_client::{self, AgentEndpoint, AgentRequestError};
 use crate::config::AgentSettings;
 use crate::fault::Fault;
-use crate::health::client::{self, AgentEndpoint, AgentRequestError};
-use crate::steps::{RegistryCache, accepted_document};
+use crate::reconciler::steps::{RegistryCache, accepted_document};
 
 /// Number of other agents that are asked for the inventory if the local one cannot list all streams.
 const MAX_PEERS_ASKED: usize = 3;
@@ -33,7 +33,7 @@ pub(super) struct NodeDataGuard {
 impl NodeDataGuard {
     /// Reads the streams and plans `operation`. If they cannot be read, the plan says so.
     pub(super) async fn check(settings: &AgentSettings, operation: &ServerOperation) -> Self {
-        let mut agents = vec![client::local_address(settings.listen.health).into()];
+        let mut agents = vec![agent_client::local_address(settings.listen.health).into()];
         agents.extend(peer_agents(settings, operation.nodes()));
         let guard = DataGuard::check(operation, async || read_streams(&agents).await).await;
         Self { guard, agents }
@@ -41,8 +41,10 @@ impl NodeDataGuard {
 
     /// Plans a restart of the local server. A server that is not running has nothing to lose.
     pub(super) async fn check_restart(settings: &AgentSettings) -> Self {
-        let connection =
-            timeout(CONNECT_TIMEOUT, TcpStream::connect(client::local_address(settings.listen.monitor)));
+        let connection = timeout(
+            CONNECT_TIMEOUT,
+            TcpStream::connect(agent_client::local_address(settings.listen.monitor)),
+        );
         let is_down = matches!(connection.await, Ok(Err(err)) if err.kind() == ErrorKind::ConnectionRefused);
         let nodes = if is_down { Vec::new() } else { vec![settings.node.to_string()] };
         Self::check(settings, &ServerOperation::Restart { nodes }).await
@@ -137,7 +139,7 @@ enum InventoryReadError {
 async fn read_streams(agents: &[AgentEndpoint]) -> Result<StreamInventory, InventoryReadError> {
     let mut best = Err(InventoryReadError::NoAgent);
     for agent in agents {
-        match client::fetch_streams(agent.clone()).await {
+        match agent_client::fetch_streams(agent.clone()).await {
             Ok(inventory) if inventory.completeness != InventoryCompleteness::Unknown => {
                 return Ok(inventory);
             }

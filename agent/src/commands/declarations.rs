@@ -14,10 +14,10 @@ use forest_jetstream::monitor::MonitoringClient;
 use forest_jetstream::mover::{ReplicaMover, ReplicaMoverOptions};
 
 use super::{AgentCliCommandError, block_on, connect};
+use crate::agent_client::{AgentClusterObserver, local_address};
 use crate::config::AgentSettings;
-use crate::engine::EngineProperties;
 use crate::fault::Fault;
-use crate::health::client::{AgentClusterObserver, local_address};
+use crate::servers::engine::EngineProperties;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 

@@ -27,16 +27,16 @@ use jiff::Timestamp;
 use super::data_guard::NodeDataGuard;
 use super::output::{print, print_json};
 use super::{AgentCliCommandError, CommandResult, ProcessEnv, block_on, call_daemon, register};
-use crate::atomic_file::create_trusted_dir;
+use crate::agent_client::{self, AgentClusterObserver};
 use crate::cli::{CommonArgs, DataSafetyArgs};
-use crate::cluster::{rescue, stray_voters};
 use crate::config::AgentSettings;
 use crate::control::ControlRequest;
-use crate::engine::EngineProperties;
 use crate::fault::Fault;
-use crate::health::client::{self, AgentClusterObserver};
-use crate::share::OpenedShare;
-use crate::steps::{NodeRegistrar, SecretsStore};
+use crate::host::atomic_file::create_trusted_dir;
+use crate::host::share::OpenedShare;
+use crate::membership::{rescue, stray_voters};
+use crate::reconciler::steps::{NodeRegistrar, SecretsStore};
+use crate::servers::engine::EngineProperties;
 
 /// Interval between polls of the dead node's removal progress.
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
@@ -291,14 +291,15 @@ impl ForgetDeadNodeCommand<'_> {
             return Ok(mover);
         }
         let nats = super::connect(self.settings, Reason::NatsUnreachable).await?;
-        let observer = Arc::new(AgentClusterObserver(client::local_address(self.settings.listen.health)));
+        let observer =
+            Arc::new(AgentClusterObserver(agent_client::local_address(self.settings.listen.health)));
         // A source may have been lost with the node, and would then never catch up.
         let options = ReplicaMoverOptions { force: true, ..ReplicaMoverOptions::default() };
         Ok(slot.insert(ReplicaMover::new(nats, observer, options)))
     }
 
     async fn inventory(&self) -> anyhow::Result<StreamInventory> {
-        Ok(client::fetch_streams(client::local_address(self.settings.listen.health)).await?)
+        Ok(agent_client::fetch_streams(agent_client::local_address(self.settings.listen.health)).await?)
     }
 
     /// Prepares the streams with a replica on the node for its removal, which reassigns them and their consumers.
@@ -414,7 +415,7 @@ impl ForgetDeadNodeCommand<'_> {
     /// Returns which of the supposedly dead node's processes still responds, if any: its agent or its server.
     async fn find_live_process(&self, entry: &RegistryNodeEntry) -> Option<&'static str> {
         let ip = entry.address()?.ip();
-        let agent = client::fetch_identity((ip, entry.health_port()).into()).await;
+        let agent = agent_client::fetch_identity((ip, entry.health_port()).into()).await;
         if agent.is_ok_and(|identity| {
             identity.node_id == entry.id && identity.forest_id == self.settings.forest.as_str()
         }) {

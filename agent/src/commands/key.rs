@@ -8,8 +8,9 @@ use super::CommandResult;
 use super::output::{print, print_json};
 use crate::cli::CommonArgs;
 use crate::config::AgentSettings;
+use crate::host::node_key;
 use crate::node::AcceptedDocument;
-use crate::{node_key, steps};
+use crate::reconciler::steps;
 
 pub(super) fn run(settings: &AgentSettings, common: &CommonArgs) -> CommandResult {
     let key = node_key::load_or_create(settings)?;

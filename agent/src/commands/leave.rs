@@ -15,10 +15,10 @@ use super::data_guard::{NodeDataGuard, require_no_regression};
 use super::output::{print, print_diagnostic, print_json};
 use super::{AgentCliCommandError, CommandResult, block_on, call_daemon};
 use crate::cli::{CommonArgs, DataSafetyArgs};
-use crate::cluster::leave::request::{LeaveRequestFile, NodeLeaveRequest, NodeLeaveStatus};
 use crate::config::AgentSettings;
 use crate::control::{ControlReply, ControlRequest, already_left, unexpected_reply_fault};
 use crate::fault::Fault;
+use crate::membership::leave::request::{LeaveRequestFile, NodeLeaveRequest, NodeLeaveStatus};
 
 /// Interval at which the leave request is read, to notice the end of the evacuation.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);

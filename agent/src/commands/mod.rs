@@ -9,6 +9,7 @@ mod check;
 mod check_options;
 mod check_state;
 mod clients;
+pub mod completion;
 mod data_guard;
 mod declarations;
 mod forget;
@@ -50,14 +51,13 @@ use forest_jetstream::client::NatsClient;
 use tokio_util::sync::CancellationToken;
 
 use crate::cli::{AgentCli, AgentCliSubcommand, BackupSubcommand};
-use crate::completion;
 use crate::config::{AgentSettings, ConfigError};
 use crate::control::{self, ControlReply, ControlRequest};
-use crate::engine::version::BinaryVersionCache;
 use crate::fault::{Fault, SUDO_REMEDY, format_chain};
+use crate::host::state_file::format;
 use crate::logging::LoggingEnvVars;
-use crate::state_file::format;
-use crate::steps::{ReconcileStepDeps, RegistryCache};
+use crate::reconciler::steps::{ReconcileStepDeps, RegistryCache};
+use crate::servers::engine::version::BinaryVersionCache;
 use output::{print_diagnostic, print_json};
 use suggestions::AgentSuggestionContext;
 
@@ -101,7 +101,7 @@ impl ProcessEnv {
             },
             no_colour: std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty()),
             is_under_sudo: std::env::var_os("SUDO_USER").is_some(),
-            child_env: crate::supervisor::inherited_env(std::env::vars_os()),
+            child_env: crate::servers::supervisor::inherited_env(std::env::vars_os()),
             engine_user: std::env::var("FOREST_AGENT_ENGINE_USER").ok().filter(|user| !user.is_empty()),
             share_socket: std::env::var_os("FOREST_AGENT_SHARE_SOCKET").map(PathBuf::from),
             registry_timeouts: RegistryTimeouts::default(),
@@ -126,7 +126,10 @@ impl ProcessEnv {
     fn complete_settings(&self, mut settings: AgentSettings) -> AgentSettings {
         settings.engine.user = settings.engine.user.or_else(|| self.engine_user.clone());
         if settings.engine.user.is_some() && rustix::process::geteuid().is_root() {
-            settings.ingress.user.get_or_insert_with(|| crate::service_user::INGRESS_USER_NAME.to_owned());
+            settings
+                .ingress
+                .user
+                .get_or_insert_with(|| crate::host::service_user::INGRESS_USER_NAME.to_owned());
         }
         settings
     }
@@ -335,9 +338,9 @@ impl From<Fault> for AgentCliCommandError {
     }
 }
 
-impl From<crate::atomic_file::FileError> for AgentCliCommandError {
+impl From<crate::host::atomic_file::FileError> for AgentCliCommandError {
     /// Converts an error on a file in `state_dir` or `runtime_dir`.
-    fn from(err: crate::atomic_file::FileError) -> Self {
+    fn from(err: crate::host::atomic_file::FileError) -> Self {
         let is_denied = err.source.kind() == std::io::ErrorKind::PermissionDenied;
         let fault = Fault::new(Reason::StateDir, format_chain(&err));
         if is_denied { fault.with_remedy(SUDO_REMEDY).into() } else { fault.into() }
@@ -346,7 +349,8 @@ impl From<crate::atomic_file::FileError> for AgentCliCommandError {
 
 /// Connects to the node's own server with a client that reaches every account, or fails with `reason`.
 async fn connect(settings: &AgentSettings, reason: Reason) -> Result<NatsClient, Fault> {
-    crate::backup::data::connect(settings, crate::steps::account_logins(settings), reason).await
+    crate::data::backup::data::connect(settings, crate::reconciler::steps::account_logins(settings), reason)
+        .await
 }
 
 /// Runs a future to completion on a new single-threaded runtime. Used by the short-lived commands.

@@ -16,8 +16,8 @@ use super::{AgentCliCommandError, CommandResult, ProcessEnv, block_on};
 use crate::cli::CommonArgs;
 use crate::config::{AgentSettings, ShareSettings};
 use crate::fault::Fault;
+use crate::host::share::{ShareMountStep, mount_helper};
 use crate::logging;
-use crate::share::{ShareMountStep, mount_helper};
 
 /// Idle time after which the helper process that mounts the share exits. An agent whose mount failed retries sooner
 /// than this.

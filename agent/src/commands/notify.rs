@@ -10,8 +10,8 @@ use super::{AgentCliCommandError, CommandResult, block_on};
 use crate::cli::CommonArgs;
 use crate::config::AgentSettings;
 use crate::fault::Fault;
-use crate::notifier::webhook;
-use crate::steps;
+use crate::health::notifier::webhook;
+use crate::reconciler::steps;
 
 /// Returns the keys of the spec whose URLs have accepted a request.
 pub(super) fn perform(settings: &AgentSettings) -> Result<Vec<String>, AgentCliCommandError> {

@@ -12,7 +12,7 @@ use serde::Serialize;
 
 use super::ProcessEnv;
 use super::suggestions::AgentSuggestionContext;
-use crate::backup::caller::RpcCaller;
+use crate::data::backup::caller::RpcCaller;
 
 /// Set if writing a command's result to stdout has failed.
 static STDOUT_FAILED: AtomicBool = AtomicBool::new(false);

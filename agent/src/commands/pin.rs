@@ -14,10 +14,10 @@ use forest_core::signed_document::OperatorPins;
 
 use super::output::{print, print_json};
 use super::{AgentCliCommandError, CommandResult, block_on, call_daemon, upgrade};
-use crate::atomic_file;
 use crate::cli::{CommonArgs, PinArgs};
 use crate::config::AgentSettings;
 use crate::control::ControlRequest;
+use crate::host::atomic_file;
 
 /// Maximum wait for another command that edits agent.yaml.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(120);

@@ -7,15 +7,15 @@ use std::net::SocketAddr;
 
 use forest_core::reason::Reason;
 
-use crate::atomic_file;
 use crate::config::AgentSettings;
-use crate::engine::configured_engine;
-use crate::engine::nats_server::NatsServerEngine;
-use crate::engine::ports::{PortOwner, find_owner};
-use crate::engine::version::BinaryVersionCache;
 use crate::fault::{Fault, format_chain};
-use crate::state_file::format;
-use crate::steps::{ReconcileStepSyncStatus, ensure_dir_creatable};
+use crate::host::atomic_file;
+use crate::host::state_file::format;
+use crate::reconciler::steps::{ReconcileStepSyncStatus, ensure_dir_creatable};
+use crate::servers::engine::configured_engine;
+use crate::servers::engine::nats_server::NatsServerEngine;
+use crate::servers::engine::ports::{PortOwner, find_owner};
+use crate::servers::engine::version::BinaryVersionCache;
 
 /// Checks that `state_dir` and `runtime_dir` can be created or belong to this user, and that the state format is
 /// readable.

@@ -10,11 +10,11 @@ use serde_json::Value;
 
 use super::output::{print, print_json};
 use super::{AgentCliCommandError, CommandResult, EXIT_CONFIG, ProcessEnv, block_on};
-use crate::atomic_file::create_trusted_dir;
 use crate::cli::CommonArgs;
 use crate::config::AgentSettings;
 use crate::fault::{Fault, SUDO_REMEDY};
-use crate::steps::{
+use crate::host::atomic_file::create_trusted_dir;
+use crate::reconciler::steps::{
     self, NodeAddressSelectionStep, NodeRegistrar, RegistryCache, SecretsStore, SignedDocumentStore,
 };
 

@@ -20,11 +20,11 @@ use tokio::time::timeout;
 
 use super::output::{print, print_diagnostic, print_json};
 use super::{AgentCliCommandError, CommandResult, block_on, call_daemon, upgrade};
-use crate::atomic_file;
 use crate::cli::CommonArgs;
 use crate::config::{AgentSettings, ShareSettings};
 use crate::control::ControlRequest;
-use crate::share::ShareMountStep;
+use crate::host::atomic_file;
+use crate::host::share::ShareMountStep;
 
 /// Maximum number of bytes read from standard input.
 const MAX_INPUT_BYTES: u64 = 4 << 10;

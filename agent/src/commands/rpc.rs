@@ -17,11 +17,12 @@ use super::{
     connect, declarations, forget, install, leave, notify, output, pin, promote, rebalance, rejoin, remount,
     require_readable_state, restart, streams, uninstall, upgrade, verify,
 };
-use crate::backup::caller::RpcCaller;
 use crate::config::AgentSettings;
 use crate::control::{ControlReply, ControlRequest, unexpected_reply_fault};
+use crate::data::backup::caller::RpcCaller;
 use crate::fault::Fault;
-use crate::{node_key, steps};
+use crate::host::node_key;
+use crate::reconciler::steps;
 
 /// Serves the request on the standard input. Its error is sent to the caller, and is not printed as well.
 #[inline(never)] // The large futures of the requests must not become part of a stack frame of the daemon.

@@ -17,50 +17,53 @@ use tokio::task::{JoinHandle, JoinSet};
 use tokio_util::sync::CancellationToken;
 
 use super::{AgentCliCommandError, CommandResult, ProcessEnv};
-use crate::atomic_file::{allow_traversal, create_trusted_dir};
 use crate::cli::CommonArgs;
-use crate::cluster::first_joins::expedite_first_joins;
-use crate::cluster::gate::NodeGate;
-use crate::cluster::health_fanout::NatsHealthReportExchange;
-use crate::cluster::planned_restart::PlannedRestartCoordinator;
-use crate::cluster::replica_restore::ReplicaCountRestorer;
-use crate::cluster::{client_gate, store_identity, witness};
 use crate::config::AgentSettings;
 use crate::control::{self, DaemonHandles};
-use crate::engine::EngineProperties;
-use crate::engine::staged_config;
-use crate::engine::version::BinaryVersionCache;
-use crate::engine::{diagnose, launch_options, store::downgrade_guard};
-use crate::event_log;
+use crate::data::replica_restore::ReplicaCountRestorer;
+use crate::data::schedule::Scheduler;
+use crate::data::stream_inventory::{StreamHealthReceiver, StreamInventoryGatherer, run_stream_monitor};
 use crate::fault::{Fault, SUDO_REMEDY, format_chain};
+use crate::health::fanout::NatsHealthReportExchange;
+use crate::health::notifier::Notifier;
 use crate::health::{HealthServer, TlsAcceptorCache};
+use crate::host::atomic_file::{allow_traversal, create_trusted_dir};
+use crate::host::signals::{BlockedSignals, SignalListener, StopOrReloadSignal, exec_replace};
+use crate::host::state_file::format;
+use crate::logging;
+use crate::membership::first_joins::expedite_first_joins;
+use crate::membership::gate::NodeGate;
+use crate::membership::planned_restart::PlannedRestartCoordinator;
+use crate::membership::{client_gate, store_identity};
 use crate::nimsforest::controller;
+use crate::nimsforest::engine::log_patterns;
 use crate::nimsforest::holding::relay;
+use crate::nimsforest::observed::role::{FailoverStatusReceiver, NimsforestFailoverStatus};
 use crate::nimsforest::proxy::{NimsforestClientTcpProxy, ProxyPortReleaseHandle};
 use crate::nimsforest::shutdown::ShutdownHandover;
 use crate::nimsforest::store_sync::{run_store_sync, sync_after_shutdown};
 use crate::nimsforest::webhooks::NimsforestWebhookRelay;
 use crate::node::{
     AgentInstanceInfo, BackgroundStatus, BinaryDigests, CheckResults, ClusterStatusSnapshot,
-    EngineStatusSnapshot, FailoverStatusReceiver, HealthCheckResult, NimsforestFailoverStatus,
-    NodeStatusSnapshot, ObservedNetwork, ObservedNodeState, ObservedShare, PendingGate, ReconcileStatsByStep,
-    RegistrySnapshot,
+    EngineStatusSnapshot, HealthCheckResult, NodeStatusSnapshot, ObservedNetwork, ObservedNodeState,
+    ObservedShare, PendingGate, ReconcileStatsByStep, RegistrySnapshot,
 };
-use crate::notifier::Notifier;
 use crate::poll_schedule::idle_poll_interval;
-use crate::probe::binaries::publish_digests;
+use crate::reconciler::probe::binaries::publish_digests;
+use crate::reconciler::registry_watcher::{RegistryChangeReceiver, RegistryWatcher};
+use crate::reconciler::steps::{self, BuiltInShare, RegistryCache};
 use crate::reconciler::{
     AgentStopOrReload, ChildSupervisors, Reconciler, ReconcilerInbox, ReconcilerOutputs, ReloadCheck,
-    ShutdownRequests,
+    ShutdownRequests, event_log, probe, systemd,
 };
-use crate::registry_watcher::{RegistryChangeReceiver, RegistryWatcher};
-use crate::schedule::Scheduler;
-use crate::signals::{BlockedSignals, SignalListener, StopOrReloadSignal, exec_replace};
-use crate::state_file::format;
-use crate::steps::{self, BuiltInShare, RegistryCache};
-use crate::stream_inventory::{StreamHealthReceiver, StreamInventoryGatherer, run_stream_monitor};
-use crate::supervisor::{ChildLogFilter, PreStartHook, Redactor, SupervisorFactory, SupervisorLimits};
-use crate::{logging, probe, systemd};
+use crate::servers::engine::nats_server::supported_version_hook;
+use crate::servers::engine::store::downgrade_guard;
+use crate::servers::engine::version::BinaryVersionCache;
+use crate::servers::engine::{EngineProperties, launch_options, staged_config};
+use crate::servers::supervisor::{
+    ChildLogFilter, PreStartHook, Redactor, SupervisorFactory, SupervisorLimits,
+};
+use crate::servers::witness;
 
 /// Timeout for a new agent binary to print its version. Ten seconds proved too short on a machine with a slow disk and
 /// a busy CPU, where the old agent then kept running permanently.
@@ -253,7 +256,7 @@ async fn serve(
     let reconcile_requests = watch_peer_documents(&settings, &observed_rx, &snapshot_rx, &mut tasks);
     let control_task = tokio::spawn(control::serve(DaemonHandles {
         settings: Arc::clone(&settings),
-        process_id: crate::instance_id::process_instance_id(),
+        process_id: crate::host::instance_id::process_instance_id(),
         snapshots: snapshot_rx,
         observed: observed_rx,
         reconcile_requests: Arc::clone(&reconcile_requests),
@@ -439,11 +442,11 @@ fn start_supervisors(
             downgrade_guard::witness_downgrade_hook(settings, versions),
         ),
         admin_server: factory.supervise_with_hook(
-            Some(versions.supported_version_hook()),
+            Some(supported_version_hook(versions)),
             "admin-server",
             SupervisorLimits::default(),
         ),
-        ingress: supervise("ingress", ConfiguredServer::Ingress, versions.supported_version_hook()),
+        ingress: supervise("ingress", ConfiguredServer::Ingress, supported_version_hook(versions)),
     }
 }
 
@@ -486,7 +489,7 @@ fn build_log_filter(settings: &AgentSettings) -> ChildLogFilter {
     redactor.add_secrets(variables.iter().map(|(_, value)| value));
     let document = steps::accepted_document(settings);
     redactor.add_secrets(&document.map(|document| document.content().secret_values()).unwrap_or_default());
-    ChildLogFilter { redactor, classify: diagnose::classify_line }
+    ChildLogFilter { redactor, classify: log_patterns::classify_line }
 }
 
 /// Restores what a previous run cached from the share: the registry, the cluster secrets and the marker that says that

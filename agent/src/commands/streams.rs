@@ -10,13 +10,14 @@ use forest_core::streams::{InventoryStream, StreamInventory};
 
 use super::output::{print, print_json};
 use super::{AgentCliCommandError, CommandResult, block_on};
+use crate::agent_client;
 use crate::cli::CommonArgs;
 use crate::config::AgentSettings;
 use crate::fault::Fault;
-use crate::health::client;
 
 pub(super) fn perform(settings: &AgentSettings) -> Result<StreamInventory, AgentCliCommandError> {
-    let inventory = block_on(client::fetch_streams(client::local_address(settings.listen.health)))?;
+    let inventory =
+        block_on(agent_client::fetch_streams(agent_client::local_address(settings.listen.health)))?;
     inventory.map_err(|err| Fault::new(Reason::AgentUnreachable, err.to_string()).into())
 }
 

@@ -86,8 +86,8 @@ mod tests {
         ] {
             let context = AgentSuggestionContext::new("grove", config.as_ref(), is_under_sudo, is_root);
             assert_eq!(
-                context.adapt("run `forest-agent restart` or `morpheus restart FOREST`"),
-                format!("run `{expected}` or `morpheus restart grove`")
+                context.adapt("run `forest-agent restart` or `morpheus node restart FOREST`"),
+                format!("run `{expected}` or `morpheus node restart grove`")
             );
         }
     }

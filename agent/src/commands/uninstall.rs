@@ -20,13 +20,13 @@ use super::output::{print, print_diagnostic, print_json};
 use super::{AgentCliCommandError, CommandResult, ProcessEnv, block_on};
 use crate::cli::CommonArgs;
 use crate::config::{AgentSettings, ConfigError};
-use crate::engine_dir::{EngineOwnedDir, remove_path};
 use crate::fault::{Fault, SUDO_REMEDY, format_chain};
 use crate::firewall::tools::SystemFirewallTools;
-use crate::removal_marker::RemovalMarker;
-use crate::share::ShareMountStep;
-use crate::steps::remove_firewall_rules;
-use crate::supervisor::{SupervisorFactory, SupervisorLimits};
+use crate::host::engine_dir::{EngineOwnedDir, remove_path};
+use crate::host::share::ShareMountStep;
+use crate::membership::removal_marker::RemovalMarker;
+use crate::reconciler::steps::remove_firewall_rules;
+use crate::servers::supervisor::{SupervisorFactory, SupervisorLimits};
 
 /// Names of the agent's files in `state_dir`. Separate lists cover `runtime_dir` and `data_dir`. An entry matches a
 /// file name up to its first dot, or as a prefix if the entry ends with a dash. Nothing else is deleted from the

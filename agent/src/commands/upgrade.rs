@@ -25,17 +25,17 @@ use tokio::time::timeout;
 use super::data_guard::NodeDataGuard;
 use super::output::{print, print_diagnostic, print_json, print_warning};
 use super::{AgentCliCommandError, CommandResult, ProcessEnv, block_on, call_daemon, install, restart};
-use crate::atomic_file;
 use crate::cli::{CommonArgs, UpgradeArgs};
 use crate::config::{AgentSettings, BinaryDownloadUrlAndDigest};
 use crate::control::ControlRequest;
-use crate::engine::binary::{BinaryInspectionResult, BinaryInspector};
-use crate::engine::download::{DownloadLimits, copy, fetch_http, file_path};
-use crate::engine::require_configured_engine;
-use crate::engine::store::downgrade_guard::StoreDowngradeGuard;
-use crate::engine::version::BinaryVersionCache;
 use crate::fault::{Fault, SUDO_REMEDY, format_chain};
-use crate::state_file::format;
+use crate::host::atomic_file;
+use crate::host::state_file::format;
+use crate::servers::engine::binary::{BinaryInspectionResult, BinaryInspector};
+use crate::servers::engine::download::{DownloadLimits, copy, fetch_http, file_path};
+use crate::servers::engine::require_configured_engine;
+use crate::servers::engine::store::downgrade_guard::StoreDowngradeGuard;
+use crate::servers::engine::version::BinaryVersionCache;
 
 const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Timeout for a binary to print its version.

@@ -15,13 +15,13 @@ use tokio_util::sync::CancellationToken;
 
 use super::output::{print, print_diagnostic, print_json};
 use super::{AgentCliCommandError, CommandResult, block_on, cancel_when_input_ends, connect};
+use crate::agent_client::{AgentClusterObserver, fetch_identity, local_address};
 use crate::cli::{CommonArgs, VerifyArgs};
 use crate::config::AgentSettings;
-use crate::engine::EngineProperties;
+use crate::data::schedule::record_manual_verification;
 use crate::fault::Fault;
-use crate::health::client::{AgentClusterObserver, fetch_identity, local_address};
-use crate::schedule::record_manual_verification;
-use crate::steps;
+use crate::reconciler::steps;
+use crate::servers::engine::EngineProperties;
 
 pub(super) fn perform(
     settings: &AgentSettings,
@@ -66,8 +66,10 @@ fn refuse_if_nimsforest_is_managed(settings: &AgentSettings) -> Result<(), Fault
         return Ok(());
     }
     let message = "NimsForest must be stopped while its streams are repaired; nothing was changed";
-    let remedy =
-        format!("run `morpheus verify {} --repair`, or select other streams with --stream", settings.forest);
+    let remedy = format!(
+        "run `morpheus stream verify {} --repair`, or select other streams with --stream",
+        settings.forest
+    );
     Err(Fault::new(Reason::DataAtRisk, message).with_remedy(remedy))
 }
 

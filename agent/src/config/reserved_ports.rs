@@ -1,11 +1,10 @@
 //! Ports that NimsForest opens regardless of agent.yaml, and that no other server on the node may use.
 
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use forest_core::yaml::{ConfigProblem, KeyCheckedYamlMapping};
 
 use super::AgentSettings;
-use super::validate::addresses_conflict;
 
 /// NimsForest's monitoring and cluster ports, which it binds on all addresses.
 const WILDCARD_PORTS: [(&str, u16); 2] = [("listen.monitor", 8222), ("listen.cluster", 6222)];
@@ -43,6 +42,12 @@ pub(super) fn check_nimsforest_ports(
         }
     }
     Ok(())
+}
+
+/// Returns whether binding both addresses would fail. `::` also covers IPv4.
+pub(super) fn addresses_conflict(a: SocketAddr, b: SocketAddr) -> bool {
+    let covers = |a: IpAddr, b: IpAddr| a == b || (a.is_unspecified() && (a.is_ipv6() || b.is_ipv4()));
+    a.port() == b.port() && (covers(a.ip(), b.ip()) || covers(b.ip(), a.ip()))
 }
 
 #[cfg(test)]

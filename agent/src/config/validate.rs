@@ -1,23 +1,21 @@
 //! Converts the YAML tree to [`AgentSettings`], applying the defaults and all cross-field rules.
 
-use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 
 use forest_core::agent_yaml::AgentYaml;
 use forest_core::binary::EngineKind;
-use forest_core::jetstream_config::EMBEDDED_SERVER_RESTRICTION;
-use forest_core::jetstream_config::{JetStreamSection, StoreSizeLimit};
+use forest_core::jetstream_config::{EMBEDDED_SERVER_RESTRICTION, JetStreamSection, StoreSizeLimit};
 use forest_core::signed_document::{InvalidOperatorKey, OperatorPins};
 use forest_core::spec::ServerOptions;
 use forest_core::yaml::raw::YamlNode;
 use forest_core::yaml::{ConfigField, ConfigFile, ConfigProblem, KeyCheckedYamlMapping};
 
+use super::reserved_ports::{self, addresses_conflict};
 use super::{
     AgentSettings, AuxServerListenAddresses, BinaryDownloadUrlAndDigest, BinaryPathAndDownloadSource,
     EngineSettings, FirewallAllowedSources, FirewallSettings, IngressClientLimits, IngressServerSettings,
-    ListenAddresses, NodeAddressSetting, QuorumWitnessSettings, ShareSettings,
+    ListenAddresses, NodeAddressSetting, QuorumWitnessSettings, ShareSettings, launch_options, share, value,
 };
-use super::{launch_options, reserved_ports, share, value};
 
 /// Validates all of agent.yaml, stopping at the first problem.
 pub(super) fn parse_settings(node: &YamlNode) -> Result<AgentSettings, ConfigProblem> {
@@ -83,7 +81,7 @@ fn parse_address(field: &ConfigField<'_>) -> Result<NodeAddressSetting, ConfigPr
 }
 
 fn parse_operator(field: ConfigField<'_>) -> Result<OperatorPins, ConfigProblem> {
-    const KEY_REMEDY: &str = "list the keys that `morpheus operator list FOREST` prints";
+    const KEY_REMEDY: &str = "list the keys that `morpheus auth operator list FOREST` prints";
     let table = field.table()?;
     let keys_field = table.require("keys", "[OPERATOR_KEY]")?;
     // The generic error for a value would repeat it, and it may be a seed that was pasted by mistake.
@@ -346,12 +344,6 @@ fn check_port_conflicts(
         EngineKind::NatsServer => Ok(()),
         EngineKind::Nimsforest => reserved_ports::check_nimsforest_ports(root, settings, &addresses),
     }
-}
-
-/// Returns whether binding both addresses would fail. `::` also covers IPv4.
-pub(super) fn addresses_conflict(a: SocketAddr, b: SocketAddr) -> bool {
-    let covers = |a: IpAddr, b: IpAddr| a == b || (a.is_unspecified() && (a.is_ipv6() || b.is_ipv4()));
-    a.port() == b.port() && (covers(a.ip(), b.ip()) || covers(b.ip(), a.ip()))
 }
 
 /// Checks that the state and runtime directories differ, that the registry is on the share if there is one, and that no

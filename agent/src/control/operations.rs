@@ -24,14 +24,15 @@ use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::{Instant, sleep_until};
 
 use super::protocol::{ControlProgress, ControlReply, ControlRequest};
-use crate::cluster::planned_restart::PlannedRestartCoordinator;
+use crate::agent_client::ForestHealthSource;
 use crate::config::AgentSettings;
+use crate::data::stream_inventory::StreamInventoryGatherer;
 use crate::fault::Fault;
-use crate::health::{ForestHealthSource, HttpCallerTrustLevel, build_report};
+use crate::health::{HttpCallerTrustLevel, build_report};
+use crate::host::signals::StopOrReloadSignal;
+use crate::membership::planned_restart::PlannedRestartCoordinator;
 use crate::node::{NodeStatusSnapshot, ObservedNodeState};
-use crate::signals::StopOrReloadSignal;
-use crate::steps::{NodeRegistrar, run_blocking};
-use crate::stream_inventory::StreamInventoryGatherer;
+use crate::reconciler::steps::{NodeRegistrar, run_blocking};
 
 pub use leave::already_left;
 

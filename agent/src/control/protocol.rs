@@ -1,7 +1,7 @@
 //! The messages of the control socket. Each is one line of JSON.
 //!
 //! During an upgrade, the old `forest-agent upgrade` talks to the new daemon. Both sides therefore ignore unknown
-//! fields, and a new field needs a default.
+//! fields, and a new field needs a default. A request that changes its meaning needs a new name.
 
 use std::fmt::Display;
 use std::io;
@@ -19,10 +19,10 @@ use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::UnixStream;
 
-use crate::cluster::leave::request::NodeLeaveRequest;
 use crate::config::AgentSettings;
 use crate::fault::Fault;
-use crate::steps;
+use crate::membership::leave::request::NodeLeaveRequest;
+use crate::reconciler::steps;
 
 /// Timeout for the daemon to exec its successor, which includes the minute that it allows for the version check. The
 /// successor has the same time to start.

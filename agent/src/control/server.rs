@@ -15,8 +15,8 @@ use tokio::time::timeout;
 use super::operations::{ControlOperation, DaemonHandles};
 use super::protocol::{ControlConnection, ControlProgress, DaemonIdentity, DaemonMessage};
 use super::socket;
-use crate::atomic_file::device_and_inode;
 use crate::fault::Fault;
+use crate::host::atomic_file::device_and_inode;
 use crate::poll_schedule::aligned_interval;
 
 /// Maximum size of a request in bytes. The largest one contains a path.

@@ -10,6 +10,7 @@ use std::time::Duration;
 use forest_core::reason::Reason;
 use forest_core::registry::RegistryTimeouts;
 use forest_core::rpc::RestartOptions;
+use forest_core::testing::{parse_losslessly, read_sample};
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use serde_json::json;
@@ -20,17 +21,18 @@ use tokio::task::JoinHandle;
 
 use super::protocol::{ControlConnection, ControlProgress, DaemonMessage};
 use super::*;
-use crate::cluster::gate::NodeGate;
-use crate::cluster::leave::request::{LeaveRequestFile, NodeLeaveRequest, NodeLeaveStatus};
-use crate::cluster::planned_restart::PlannedRestartCoordinator;
+use crate::agent_client::{ForestHealthSource, NodeHealth};
 use crate::config::AgentSettings;
+use crate::data::stream_inventory::StreamInventoryGatherer;
 use crate::fault::Fault;
-use crate::health::{ForestHealthSource, NodeHealth, test_snapshot};
+use crate::health::test_snapshot;
+use crate::host::signals::StopOrReloadSignal;
+use crate::membership::gate::NodeGate;
+use crate::membership::leave::request::{LeaveRequestFile, NodeLeaveRequest, NodeLeaveStatus};
+use crate::membership::planned_restart::PlannedRestartCoordinator;
+use crate::membership::removal_marker::RemovalMarker;
 use crate::node::{NodeStatusSnapshot, ObservedNodeState};
-use crate::removal_marker::RemovalMarker;
-use crate::signals::StopOrReloadSignal;
-use crate::steps::NodeRegistrar;
-use crate::stream_inventory::StreamInventoryGatherer;
+use crate::reconciler::steps::NodeRegistrar;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// A request that waits for the socket to appear. The test snapshot is healthy, so it returns at once.
@@ -92,7 +94,7 @@ impl TestDaemon {
 
 fn node_settings() -> (TempDir, Arc<AgentSettings>) {
     let dir = tempfile::tempdir().unwrap();
-    let settings = Arc::new(crate::state_file::tests::settings(dir.path()));
+    let settings = Arc::new(crate::host::state_file::tests::settings(dir.path()));
     (dir, settings)
 }
 
@@ -137,7 +139,7 @@ async fn control_socket_works_in_a_directory_whose_path_exceeds_the_address_limi
     let dir = tempfile::tempdir().unwrap();
     let nested = dir.path().join("x".repeat(200));
     fs::create_dir(&nested).unwrap();
-    let settings = Arc::new(crate::state_file::tests::settings(&nested));
+    let settings = Arc::new(crate::host::state_file::tests::settings(&nested));
     let _daemon = TestDaemon::start(&settings).await;
     assert_eq!(request(&settings, ControlRequest::Reconcile).await, Ok(ControlReply::Done));
 }
@@ -149,7 +151,7 @@ async fn request_fails_with_the_socket_path_if_no_daemon_runs_and_succeeds_once_
         let fault = request(&settings, ControlRequest::REPORT).await.unwrap_err();
         assert_eq!(fault.reason, Reason::NoAgent);
         assert!(fault.message.contains("control.sock") && fault.remedy().contains("forest-agent run"));
-        assert!(fault.remedy().contains("morpheus repair") && !fault.remedy().contains("systemctl"));
+        assert!(fault.remedy().contains("morpheus node repair") && !fault.remedy().contains("systemctl"));
     };
     assert_no_agent().await;
     TestDaemon::start(&settings).await.kill().await;
@@ -274,4 +276,15 @@ async fn restart_of_a_removed_node_fails_without_waiting_for_an_engine() {
     RemovalMarker::new(&settings).record("2026-11-22T20:16:55Z").unwrap();
     let restart = ControlRequest::Restart(RestartOptions { wait: 10 * TIMEOUT, ..RestartOptions::default() });
     assert_eq!(request(&settings, restart).await.unwrap_err().reason, Reason::Removed);
+}
+
+#[test]
+fn sample_control_messages_are_understood() {
+    let requests: Vec<ControlRequest> =
+        read_sample("0.1/wire/control-requests.jsonl").lines().map(parse_losslessly).collect();
+    assert_eq!(requests[0], ControlRequest::Status { wait: Duration::from_mins(1) });
+
+    let messages: Vec<DaemonMessage> =
+        read_sample("0.1/wire/control-messages.jsonl").lines().map(parse_losslessly).collect();
+    assert!(matches!(&messages[0], DaemonMessage::Hello(daemon) if daemon.node_id == "grove-node-1"));
 }

@@ -7,10 +7,10 @@ use std::collections::BTreeSet;
 
 use forest_core::health::LocalUsersReport;
 
-use super::random_port::ClosedPortRange;
 use crate::config::AgentSettings;
-use crate::engine::EngineProperties;
-use crate::service_user::find_in_passwd;
+use crate::host::service_user::find_in_passwd;
+use crate::nimsforest::engine::random_port::ClosedPortRange;
+use crate::servers::engine::EngineProperties;
 
 const ROOT_UID: u32 = 0;
 

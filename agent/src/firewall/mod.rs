@@ -8,14 +8,13 @@
 //!
 //! The modules in the diagram are pure. [`sync`] compares and applies the rules, and only [`tools`] runs commands.
 //!
-//! Inbound rules cover only the forest's ports and the unused ones that NimsForest may pick ([`random_port`]). Outbound
+//! Inbound rules cover only the forest's ports and the unused ones that NimsForest may pick. Outbound
 //! rules cover only the same ports ([`local_users`]) and the cloud metadata service, so ssh and SMB are never blocked.
 //! The table is replaced as a whole, in one transaction.
 
 pub mod conflicts;
 pub mod local_users;
 pub mod policy;
-pub mod random_port;
 pub mod simulate;
 pub mod sync;
 pub mod table;

@@ -10,10 +10,10 @@ use forest_core::spec::ANY_NETWORK;
 use ipnet::IpNet;
 
 use super::local_users::LocalUserPolicy;
-use super::random_port::ClosedPortRange;
 use crate::config::{AgentSettings, AuxServerListenAddresses, FirewallAllowedSources};
-use crate::engine::EngineProperties;
+use crate::nimsforest::engine::random_port::ClosedPortRange;
 use crate::node::NodeAddresses;
+use crate::servers::engine::EngineProperties;
 
 /// Maximum total number of additional peer addresses, beyond each node's primary address. The limit exists because
 /// anyone with access to the share can add addresses.

@@ -4,24 +4,14 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use forest_core::health::HealthReport;
-use forest_core::output::AgentEventLogEntry;
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, Shared};
 use tokio::time::Instant;
 
-use crate::health::ForestHealthSource;
+use crate::agent_client::{ForestHealthSource, NodeHealth};
 
 /// Time for which the result of querying every node's health is reused.
 const CACHE_TTL: Duration = Duration::from_secs(1);
-
-/// One node's health report and events.
-#[derive(Debug, Clone)]
-pub struct NodeHealth {
-    pub report: HealthReport,
-    /// The node's recent events, oldest first.
-    pub events: Vec<AgentEventLogEntry>,
-}
 
 /// The response of each node by name, as returned by [`ForestHealthSource::query_all_nodes`].
 pub(super) type HealthByNode = Arc<BTreeMap<String, Option<NodeHealth>>>;

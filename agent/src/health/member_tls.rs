@@ -5,18 +5,19 @@
 
 use std::sync::Arc;
 
+use forest_core::ca::ServerCertificate;
 use forest_core::id::NodeId;
 use forest_core::node_key::{NodeKey, NodePublicKey};
 use futures::future::BoxFuture;
+use jiff::Timestamp;
 use rustls::client::danger::HandshakeSignatureValid;
 use rustls::crypto::verify_tls13_signature;
-use rustls::pki_types::{CertificateDer, UnixTime};
+use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
-use rustls::sign::SingleCertAndKey;
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{ClientConfig, DigitallySignedStruct, DistinguishedName, PeerIncompatible, SignatureScheme};
 use tokio::io::{AsyncRead, AsyncWrite};
-
-use super::tls::certified_key;
 
 /// The ALPN name of the protocol of [`forest_core::rpc::ShareRequest`].
 pub(super) const SHARE_PROTOCOL: &[u8] = b"forest-share/1";
@@ -78,4 +79,12 @@ impl ClientCertVerifier for KeyPossessionVerifier {
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
         vec![SignatureScheme::ED25519]
     }
+}
+
+/// Issues a certificate for the identity key of `node`.
+pub(super) fn certified_key(node: &NodeId, key: &NodeKey) -> anyhow::Result<CertifiedKey> {
+    let ServerCertificate { certificate, key, .. } = key.issue_agent_certificate(node, Timestamp::now())?;
+    let certificate = CertificateDer::from_pem_slice(certificate.as_bytes())?;
+    let key = PrivateKeyDer::from_pem_slice(key.expose().as_bytes())?;
+    Ok(CertifiedKey::from_der(vec![certificate], key, &rustls::crypto::ring::default_provider())?)
 }

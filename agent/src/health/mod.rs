@@ -1,14 +1,18 @@
 //! The agent's HTTP endpoints, such as `/health`. Reports are built from the snapshot that the reconciler publishes, so
 //! the server responds from memory. Only the NATS metrics and the views of the whole forest query servers or other nodes.
+//!
+//! The checks themselves are evaluated in `reconciler::checks`. [`fanout`] collects the reports of all agents, and
+//! [`notifier`] sends notifications and heartbeats without using the share or NATS.
 
 mod accept;
 mod caller;
-pub mod client;
 mod conn_limit;
+pub mod fanout;
 mod forest_cache;
 pub mod member_tls;
 pub mod metrics;
 mod nats_metrics;
+pub mod notifier;
 mod report;
 mod report_cache;
 mod server;
@@ -16,9 +20,8 @@ mod timeout;
 mod tls;
 
 pub use accept::{listen, serve_plain_http};
-pub use forest_cache::NodeHealth;
 pub use report::{HttpCallerTrustLevel, build_report, redact_peer_report};
-pub use server::{ForestHealthSource, HealthServer};
+pub use server::HealthServer;
 pub use tls::TlsAcceptorCache;
 
 #[cfg(test)]

@@ -4,15 +4,15 @@ use std::time::Duration;
 use forest_core::health::CertificateReport;
 
 use super::*;
-use crate::engine::Engine;
-use crate::engine::nats_server::NatsServerEngine;
-use crate::engine::nimsforest::NimsforestEngine;
 use crate::fault::Fault;
 use crate::health::report_cache::HealthReportCache;
+use crate::nimsforest::engine::NimsforestEngine;
 use crate::node::{
     AgentEventLog, AgentInstanceInfo, CheckResults, ClusterStatusSnapshot, EngineStatusSnapshot,
     HealthCheckResult, NodeAddresses, ObservedNetwork, PeerReachabilityResult, ReconcileStatsByStep,
 };
+use crate::servers::engine::Engine;
+use crate::servers::engine::nats_server::NatsServerEngine;
 
 pub(crate) fn healthy_snapshot(now: Instant) -> NodeStatusSnapshot {
     let pass = |observed| HealthCheckResult::pass(observed, "fine", now);

@@ -13,8 +13,7 @@ use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::response::sse::{self, KeepAlive, Sse};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
-use axum::{Extension, middleware};
-use axum::{Json, Router};
+use axum::{Extension, Json, Router, middleware};
 use backon::{BackoffBuilder, ExponentialBuilder};
 use forest_core::health::{CONTENT_TYPE, HealthCheckName, HealthReport, HealthStatus, NodeObservation};
 use forest_core::output::{
@@ -26,7 +25,6 @@ use forest_core::status_page::widgets::MessageRenderer;
 use forest_core::status_page::{StatusPage, StatusPageNode, StatusPageServer};
 use forest_core::streams::StreamHealthReport;
 use forest_core::suggested_command::fill_placeholder;
-use futures::future::BoxFuture;
 use futures::{Stream, StreamExt as _, stream};
 use jiff::Timestamp;
 use serde::Serialize;
@@ -34,23 +32,18 @@ use serde_json::json;
 use tokio::sync::{Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 
+use crate::agent_client::{ForestHealthSource, NodeHealth};
+use crate::data::stream_inventory::StreamInventoryGatherer;
 use crate::health::accept::{HealthListenerLimits, accept, listen};
 use crate::health::caller::HttpCaller;
-use crate::health::forest_cache::{ForestHealthCache, NodeHealth};
+use crate::health::forest_cache::ForestHealthCache;
 use crate::health::metrics::{self, render_metrics};
 use crate::health::report_cache::HealthReportCache;
 use crate::health::tls::TlsAcceptorCache;
 use crate::health::{HttpCallerTrustLevel, build_report, nats_metrics, redact_peer_report};
 use crate::node::NodeStatusSnapshot;
-use crate::stream_inventory::StreamInventoryGatherer;
 
 type SnapshotReceiver = watch::Receiver<Arc<NodeStatusSnapshot>>;
-
-/// Source of health data for the whole forest.
-pub trait ForestHealthSource: Send + Sync {
-    /// Queries every node. A node that does not respond in time maps to `None`.
-    fn query_all_nodes(&self) -> BoxFuture<'static, BTreeMap<String, Option<NodeHealth>>>;
-}
 
 /// State shared by the health server's request handlers.
 #[derive(Clone)]
@@ -290,7 +283,7 @@ async fn get_livez(
         forest_id: snapshot.agent.forest.to_string(),
         node_id: snapshot.agent.node.to_string(),
         instance: snapshot.agent.instance.to_string(),
-        process: crate::instance_id::process_instance_id().to_owned(),
+        process: crate::host::instance_id::process_instance_id().to_owned(),
         caller: caller.ip().to_canonical(),
         time: forest_core::time::rfc3339(Timestamp::now()),
     };

@@ -6,19 +6,17 @@
 use std::sync::{Arc, Mutex, PoisonError};
 
 use anyhow::Context as _;
-use forest_core::ca::ServerCertificate;
 use forest_core::id::NodeId;
 use forest_core::node_key::NodeKey;
-use jiff::Timestamp;
 use rustls::ServerConfig;
-use rustls::pki_types::pem::PemObject as _;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::{Acceptor, ParsedCertificate};
-use rustls::sign::{CertifiedKey, SingleCertAndKey};
+use rustls::sign::SingleCertAndKey;
 use tokio_rustls::LazyConfigAcceptor;
 use tokio_rustls::server::TlsStream;
 
-use super::member_tls::{KeyPossessionVerifier, MemberConnectionHandler, MemberStream, SHARE_PROTOCOL};
+use super::member_tls::{
+    KeyPossessionVerifier, MemberConnectionHandler, MemberStream, SHARE_PROTOCOL, certified_key,
+};
 
 /// First byte of a TLS handshake. No HTTP request starts with it.
 pub(super) const TLS_HANDSHAKE_BYTE: u8 = 0x16;
@@ -95,12 +93,4 @@ impl TlsAcceptorCache {
         members.send_tls13_tickets = 0;
         Ok(ServerConfigs { http: Arc::new(http), members: Arc::new(members) })
     }
-}
-
-/// Issues a certificate for the identity key of `node`.
-pub(super) fn certified_key(node: &NodeId, key: &NodeKey) -> anyhow::Result<CertifiedKey> {
-    let ServerCertificate { certificate, key, .. } = key.issue_agent_certificate(node, Timestamp::now())?;
-    let certificate = CertificateDer::from_pem_slice(certificate.as_bytes())?;
-    let key = PrivateKeyDer::from_pem_slice(key.expose().as_bytes())?;
-    Ok(CertifiedKey::from_der(vec![certificate], key, &rustls::crypto::ring::default_provider())?)
 }

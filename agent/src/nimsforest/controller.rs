@@ -36,14 +36,13 @@ use super::shutdown::ShutdownHandover;
 use super::stop_preparation::NimsforestStopPreparation;
 use super::streams::{self, DECOMPOSER, HUMUS, NimsforestStreamAndConsumerState};
 use super::watchdog::run_watchdog;
-use crate::cluster::planned_restart::PlannedRestartCoordinator;
 use crate::config::AgentSettings;
-use crate::engine::EngineProperties;
+use crate::data::stream_inventory::StreamInventoryGatherer;
+use crate::membership::planned_restart::PlannedRestartCoordinator;
+use crate::nimsforest::observed::role::{DesiredNimsforestRole, NimsforestFailoverStatus};
 use crate::nimsforest::stream_status::StreamStatus;
-use crate::node::{
-    DesiredNimsforestRole, DesiredRunSender, NimsforestFailoverStatus, ObservedNodeState, ProbedClusterState,
-};
-use crate::stream_inventory::StreamInventoryGatherer;
+use crate::node::{DesiredRunSender, ObservedNodeState, ProbedClusterState};
+use crate::servers::engine::EngineProperties;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Poll interval while another node holds the lease. The lease runs out that much later if a renewal is seen late.

@@ -10,8 +10,9 @@ use tokio::time::sleep;
 
 use super::lease::LeaderLeaseTracker;
 use super::own_thread::run_on_own_thread;
-use crate::node::{ChildProcessName, DesiredRunSender, HeldMessageRelayHandle, ObservedNodeState};
-use crate::supervisor::ChildProcessControlRequest;
+use crate::nimsforest::observed::relay::HeldMessageRelayHandle;
+use crate::node::{ChildProcessName, DesiredRunSender, ObservedNodeState};
+use crate::servers::supervisor::ChildProcessControlRequest;
 
 /// Interval for checking whether NimsForest's leader lease has expired, far shorter than the lease's safety margin. The
 /// boot-time clock is polled because timers do not advance while the host is suspended.

@@ -1,4 +1,7 @@
-//! NimsForest failover: chooses the node that runs NimsForest and prepares its start.
+//! Support for NimsForest as the engine. [`engine`] starts the program and reads its log, [`observed`] is its part of the
+//! node's state, and [`probe`] and [`run_tracking`] update that. [`proxy`] and [`webhooks`] carry its traffic.
+//!
+//! The rest is failover. The [`controller`] chooses the node that runs NimsForest and prepares its start.
 //!
 //! ```text
 //!   leader lease ──┐
@@ -14,15 +17,19 @@
 
 pub mod controller;
 mod down_nodes;
+pub mod engine;
 mod fence;
 pub mod holding;
 mod leader_announcement;
 pub mod lease;
+pub mod observed;
 mod own_thread;
 mod pending_leaders;
 pub mod plan;
 mod port_discovery;
+pub mod probe;
 pub(crate) mod proxy;
+pub mod run_tracking;
 pub(crate) mod shutdown;
 pub mod stale_routes;
 mod startup_requests;

@@ -9,10 +9,11 @@ use forest_jetstream::monitor::{MonitoringClient, dial_address};
 use tokio::sync::watch;
 
 use super::fence::nimsforest_pid;
-use crate::cluster::client_gate::varz_once_listening;
 use crate::config::AgentSettings;
-use crate::engine::nimsforest::client_port;
-use crate::node::{ClientProxyTarget, NimsforestFailoverStatus, ObservedNodeState};
+use crate::membership::client_gate::varz_once_listening;
+use crate::nimsforest::engine::client_port;
+use crate::nimsforest::observed::role::NimsforestFailoverStatus;
+use crate::node::{ClientProxyTarget, ObservedNodeState};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);

@@ -9,8 +9,8 @@ use tokio::time::{sleep, timeout};
 use super::fence::nimsforest_pid;
 use super::lease::LeaderLeaseTracker;
 use crate::config::AgentSettings;
-use crate::engine::EngineProperties;
 use crate::node::ObservedNodeState;
+use crate::servers::engine::EngineProperties;
 
 /// Maximum wait for the planned stop of NimsForest. With the release and the stop of the standby server, it stays within
 /// the `TimeoutStopSec` of the agent's unit.

@@ -3,7 +3,7 @@
 
 use tokio::task::JoinSet;
 
-use crate::cluster::planned_restart::PlannedRestartCoordinator;
+use crate::membership::planned_restart::PlannedRestartCoordinator;
 
 /// The preparation of one stop of NimsForest.
 pub(super) struct NimsforestStopPreparation {

@@ -14,11 +14,11 @@ use tokio::sync::watch;
 
 use super::own_thread::run_on_own_thread;
 use crate::config::AgentSettings;
-use crate::engine::EngineProperties;
-use crate::engine::store::STORE_SUBDIR;
-use crate::engine_dir::{EngineOwnedDir, ListingBudget, if_exists};
 use crate::fault::Fault;
+use crate::host::engine_dir::{EngineOwnedDir, ListingBudget, if_exists};
 use crate::node::ObservedNodeState;
+use crate::servers::engine::EngineProperties;
+use crate::servers::engine::store::STORE_SUBDIR;
 
 /// Limit for the names that one search for changes reads, in bytes. That is about 2,000 files. A larger store is synced
 /// at every interval.

@@ -9,7 +9,6 @@
 use std::time::Duration;
 
 use forest_core::nats_monitor::{ConsumerInfo, JetStreamListPage, StreamInfo};
-pub use forest_core::streams::NIMSFOREST_STREAMS;
 use forest_core::streams::is_observer_name;
 use forest_core::wait::Poller;
 use forest_jetstream::client::NatsClient;
@@ -19,10 +18,18 @@ use forest_jetstream::sequence_gap::close_gap;
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
-pub use crate::engine::nimsforest::stream_names::{
+use crate::nimsforest::engine::stream_names::{HELD_NEW_PREFIX, HELD_OLD_PREFIX, RIVER_SUBJECTS};
+use crate::nimsforest::stream_status::StreamStatus;
+
+pub use forest_core::streams::NIMSFOREST_STREAMS;
+
+pub use crate::nimsforest::engine::stream_names::{
     DECOMPOSER, HELD, HOLDER_MANAGED_STREAMS, HUMUS, RIVER, SOIL,
 };
-use crate::nimsforest::stream_status::StreamStatus;
+
+/// The subjects on which `HELD` announces each message that it has stored. A subscription to the stream's own subjects
+/// would keep publishers from getting `no responders` while the stream is unavailable.
+pub(super) const STORED_NOTICE_SUBJECTS: &str = "_HELD.>";
 
 /// Timeout of a JetStream query about NimsForest's streams. No response arrives during a leader change, so retrying is
 /// faster than waiting.
@@ -270,7 +277,7 @@ pub(super) fn stream_configs(replicas: usize) -> [(&'static str, Value); 4] {
         "retention": "limits", "storage": "file", "discard": "new", "max_msgs_per_subject": 10,
         "allow_direct": true, "deny_delete": true, "allow_rollup_hdrs": true, "num_replicas": replicas,
     });
-    [(RIVER, river), (HUMUS, humus), (SOIL, soil), (HELD, super::holding::stream_config(replicas))]
+    [(RIVER, river), (HUMUS, humus), (SOIL, soil), (HELD, holding_stream_config(replicas))]
 }
 
 /// Sends a JetStream API request. Returns `None` if the server responds with the error `not_found`.
@@ -286,6 +293,19 @@ async fn request_optional(
         Err(err) if err.is(not_found) => Ok(None),
         result => result.map(Some),
     }
+}
+
+/// Returns the configuration of `HELD`.
+///
+/// The stream has no limits of its own. It empties only while NimsForest runs, and NimsForest starts only after the
+/// stream has accepted the backlog of `RIVER`, so a full stream would block both.
+pub(super) fn holding_stream_config(replicas: usize) -> Value {
+    let subjects = [HELD_OLD_PREFIX, HELD_NEW_PREFIX].map(|prefix| format!("{prefix}{RIVER_SUBJECTS}"));
+    json!({
+        "name": HELD, "description": "Messages that wait until NimsForest can process them", "subjects": subjects,
+        "retention": "workqueue", "storage": "file", "num_replicas": replicas,
+        "republish": {"src": "held.>", "dest": STORED_NOTICE_SUBJECTS, "headers_only": true},
+    })
 }
 
 #[cfg(test)]

@@ -11,8 +11,8 @@ use tokio::sync::{mpsc, watch};
 
 use super::fence::{STORE_CLOSE_TIMEOUT, nimsforest_pid, stop_nimsforest_when_idle};
 use super::{startup_requests, streams};
-use crate::cluster::planned_restart::PlannedRestartCoordinator;
 use crate::config::AgentSettings;
+use crate::membership::planned_restart::PlannedRestartCoordinator;
 use crate::node::{DesiredRunSender, ObservedNodeState};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(3);

@@ -9,7 +9,7 @@ use forest_core::time::rfc3339;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use crate::state_file::{AgentStateFileContents, StateFileKind};
+use crate::host::state_file::{AgentStateFileContents, StateFileKind};
 
 /// Time beyond two intervals after which a backup is overdue. It covers a takeover if the interval is short.
 const OVERDUE_MARGIN: Duration = Duration::from_mins(1);

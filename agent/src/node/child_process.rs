@@ -2,11 +2,11 @@
 
 use tokio::sync::mpsc;
 
-use crate::atomic_file::FileIdentity;
 use crate::config::AgentSettings;
-use crate::engine::{Engine, configured_engine};
+use crate::host::atomic_file::FileIdentity;
 use crate::node::DetectedServerHang;
-use crate::supervisor::{ChildProcessControlRequest, ChildProcessPhase, ChildProcessStatus};
+use crate::servers::engine::{Engine, configured_engine};
+use crate::servers::supervisor::{ChildProcessControlRequest, ChildProcessPhase, ChildProcessStatus};
 
 /// Identifies a child process of the agent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -133,8 +133,8 @@ impl ObservedEngine {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::engine::nats_server::NatsServerEngine;
-    use crate::engine::nimsforest::NimsforestEngine;
+    use crate::nimsforest::engine::NimsforestEngine;
+    use crate::servers::engine::nats_server::NatsServerEngine;
 
     #[test]
     fn engine_with_a_standby_server_has_no_running_program_until_its_current_process_is_identified() {

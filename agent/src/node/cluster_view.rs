@@ -8,10 +8,8 @@ use forest_core::version::NatsVersion;
 use forest_jetstream::system::MetaGroup;
 use jiff::Timestamp;
 
-use crate::config::AgentSettings;
-use crate::engine::EngineProperties;
-use crate::engine::store::options::ReportedJetStreamStore;
-use crate::node::{ForeignRoutes, ObservedClusterMember};
+use crate::node::ForeignRoutes;
+use crate::servers::engine::store::options::ReportedJetStreamStore;
 
 /// The state of the cluster as one health probe of the servers observed it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -52,28 +50,4 @@ pub struct SystemAccountEndpoint {
     pub key: NodeKey,
     /// Name of the witness, if system account requests go to it instead of the engine.
     pub witness: Option<String>,
-}
-
-impl SystemAccountEndpoint {
-    /// Returns the endpoint for system account requests, which is normally the engine. If that has no system user,
-    /// the node uses the local witness or the standby server. Returns `None` if neither is available or there is no
-    /// cluster record yet.
-    #[must_use]
-    pub fn select(settings: &AgentSettings, observed: &ObservedClusterMember) -> Option<Self> {
-        let record = observed.share.cluster_record()?;
-        let is_standby_serving = observed.engine.runs_generated_config(settings)
-            && observed.cluster.view.responding_pid == observed.engine.pid();
-        let (address, witness) = if EngineProperties::of(settings).has_system_user {
-            (settings.listen.client, None)
-        } else if observed.witness.pid.is_some() {
-            let assignment =
-                record.witness.as_ref().filter(|assignment| assignment.node == settings.node.as_str());
-            (settings.witness_listen().client, assignment.map(|assignment| assignment.name.clone()))
-        } else if is_standby_serving {
-            (settings.listen.client, None)
-        } else {
-            return None;
-        };
-        Some(Self { address, key: observed.share.node_key()?.clone(), witness })
-    }
 }

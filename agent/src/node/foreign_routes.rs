@@ -13,7 +13,7 @@ use forest_core::streams::format_name_list;
 
 use crate::config::AgentSettings;
 use crate::fault::Fault;
-use crate::node::ObservedNodeState;
+use crate::node::{ObservedNetwork, ObservedShare};
 
 /// Time for which a route to an unknown server is tolerated. A new node may connect before this one has read its entry.
 const UNKNOWN_SERVER_GRACE_PERIOD: Duration = Duration::from_secs(10);
@@ -36,19 +36,19 @@ impl ForeignRoutes {
     /// Finds the foreign routes among `routes`. Without a registry there are no members to compare with.
     pub fn find<'a>(
         settings: &AgentSettings,
-        observed: &ObservedNodeState,
+        share: &ObservedShare,
+        network: &ObservedNetwork,
         routes: impl IntoIterator<Item = &'a RoutezEntry>,
-        is_complete: bool,
+        complete_for: Option<SignedDocumentVersion>,
     ) -> Self {
-        let Some(snapshot) = &observed.share.registry else { return Self::default() };
-        let peers = observed.share.peers();
+        let Some(snapshot) = &share.registry else { return Self::default() };
+        let peers = share.peers();
         let mut members = peers.node_ids();
         members.insert(settings.node.to_string());
         // A client of the share can hide a member's entry, which must not make that member look like an intruder.
-        let admitted =
-            observed.share.document.iter().flat_map(|document| document.content().member_keys().keys());
+        let admitted = share.document.iter().flat_map(|document| document.content().member_keys().keys());
         members.extend(admitted.map(ToString::to_string));
-        let own = observed.network.addresses.iter().map(|own| (&own.address, &own.source_addresses[..]));
+        let own = network.addresses.iter().map(|own| (&own.address, &own.source_addresses[..]));
         let others = peers.peers.iter().map(|peer| (&peer.address, &peer.source_addresses[..]));
         let addresses = own.chain(others).flat_map(|(main, sources)| sources.iter().chain([main]));
         let addresses: Vec<IpAddr> = addresses.map(|address| address.ip()).collect();
@@ -58,8 +58,7 @@ impl ForeignRoutes {
         let is_removed = |name: &str| {
             name.parse().is_ok_and(|node| snapshot.registry.tombstone(&settings.forest, &node).is_some())
         };
-        let mut found =
-            Self { complete_for: observed.applied_document().filter(|_| is_complete), ..Self::default() };
+        let mut found = Self { complete_for, ..Self::default() };
         for route in routes {
             let has_member_name = possible_hosts(&route.remote_name).any(|node| members.contains(node));
             if !has_member_name
@@ -117,10 +116,10 @@ mod tests {
             "nodes": {"f": [{"id": "n1", "ip": "192.0.2.1"}, {"id": "n2", "ip": "192.0.2.2"}]},
         });
         let registry = Registry::parse(registry.to_string().as_bytes()).unwrap();
-        let mut observed = ObservedNodeState::default();
-        observed.share.registry = Some(Arc::new(RegistrySnapshot::new(&settings, registry, None)));
+        let registry = Some(Arc::new(RegistrySnapshot::new(&settings, registry, None)));
+        let share = ObservedShare { registry, ..ObservedShare::default() };
         let route = RoutezEntry { remote_name: name.to_owned(), ip: ip.to_owned(), ..RoutezEntry::default() };
-        ForeignRoutes::find(&settings, &observed, &[route.clone(), route], true)
+        ForeignRoutes::find(&settings, &share, &ObservedNetwork::default(), &[route.clone(), route], None)
     }
 
     #[test]

@@ -7,7 +7,7 @@ use forest_core::streams::GateBaseline;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use crate::state_file::{AgentStateFileContents, StateFileKind};
+use crate::host::state_file::{AgentStateFileContents, StateFileKind};
 
 /// The record of the node's gate, or `None` if the last change has passed it.
 pub type PendingGate = Option<Arc<GateRecord>>;

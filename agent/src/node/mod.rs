@@ -13,11 +13,9 @@ mod events;
 mod foreign_routes;
 mod gate;
 mod hang;
-pub mod ingress;
 mod join_slots;
 pub mod nats_checks;
 mod network;
-pub(crate) mod nimsforest;
 mod observed;
 mod probe_result;
 mod share;
@@ -35,17 +33,10 @@ pub use foreign_routes::ForeignRoutes;
 pub use gate::{GateFailure, GateRecord, PendingGate};
 pub use hang::{DetectedServerHang, NatsServerHangKind};
 pub use join_slots::ClusterJoinSlotTracker;
+pub use nats_checks::EngineProbeResult;
 pub use network::{NodeAddresses, ObservedNetwork};
-pub use nimsforest::ObservedNimsforest;
-pub use nimsforest::relay::{HeldMessageRelayHandle, NIMSFOREST_DRAIN_TIMEOUT};
-pub use nimsforest::role::{DesiredNimsforestRole, FailoverStatusReceiver, NimsforestFailoverStatus};
-pub use nimsforest::runs::{NimsforestApplicationProbeResult, NimsforestRunHistory};
-pub use nimsforest::startup::{NimsforestStartupState, parse_go_listen_address};
-pub use nimsforest::store_sync::StoreSyncStatus;
 pub use observed::{ObservedClusterMember, ObservedNodeState, ObservedStateUpdate};
-pub use probe_result::{
-    ClientCounts, EngineProbeResult, MAX_PROBE_DURATION, NodeHealthProbeResult, ProberReport,
-};
+pub use probe_result::{ClientCounts, MAX_PROBE_DURATION, NodeHealthProbeResult, ProberReport};
 pub use share::{ClusterRecordSnapshot, ObservedShare, RegistrySnapshot, SecretsSnapshot};
 pub use snapshot::{
     AgentInstanceInfo, BackgroundStatus, BinaryDigests, CheckResults, ClientProxyTarget,

@@ -1,12 +1,14 @@
 //! Computes the `nats:server` and `nats:jetstream` checks from a probe of the engine. This module does no I/O.
 
-use forest_core::health::HealthStatus;
-use forest_core::nats_monitor::{Healthz, Jsz};
+use forest_core::health::{HealthStatus, JetStreamUsageReport};
+use forest_core::id::NodeId;
+use forest_core::nats_monitor::{Healthz, Jsz, Routez, Varz};
 use forest_core::reason::Reason;
-use forest_core::streams::format_count;
+use forest_core::streams::{StreamHealthReport, format_count};
+use forest_jetstream::client::PubSubRoundTripResult;
+use forest_jetstream::error::NatsServerRequestError;
+use forest_jetstream::liveness::{LivenessProbeResult, PortProbeResult};
 use serde_json::Value;
-
-use crate::node::EngineProbeResult;
 
 /// The outcome of one health check of the NATS server.
 #[derive(Debug, Clone, PartialEq)]
@@ -118,6 +120,59 @@ fn format_usage(jsz: &Jsz) -> String {
         mib(jsz.memory),
         mib(jsz.config.max_memory)
     )
+}
+
+/// The responses from one probe of the engine.
+#[derive(Debug, Clone, PartialEq)]
+pub struct EngineProbeResult {
+    /// The expected `server_name`.
+    pub node: NodeId,
+    pub varz: Result<Varz, NatsServerRequestError>,
+    pub healthz: Result<Healthz, NatsServerRequestError>,
+    pub jsz: Result<Jsz, NatsServerRequestError>,
+    pub routez: Result<Routez, NatsServerRequestError>,
+    /// See [`JetStreamUsageReport::started_alone`].
+    pub started_alone: bool,
+    pub round_trip: Result<PubSubRoundTripResult, NatsServerRequestError>,
+    /// Result of a JetStream API request over the probe's client connection.
+    pub api: Result<(), NatsServerRequestError>,
+    /// Whether the engine's ports respond at all.
+    pub port_status: PortProbeResult,
+}
+
+impl EngineProbeResult {
+    /// Returns whether any request failed. The JetStream API is asked last, and only if `/healthz`, `/varz`, `/jsz` and
+    /// the round trip have succeeded.
+    pub fn has_failed_request(&self) -> bool {
+        self.api.is_err() || self.routez.is_err()
+    }
+
+    /// Returns the JetStream section of `/health`. Returns `None` if the probe failed, JetStream is disabled, or the
+    /// server is not this node's.
+    pub fn jetstream_usage(&self, stream_health: Option<StreamHealthReport>) -> Option<JetStreamUsageReport> {
+        self.varz.as_ref().ok().filter(|varz| varz.server_name == self.node.as_str())?;
+        let jsz = self.jsz.as_ref().ok().filter(|jsz| !jsz.disabled)?;
+        Some(JetStreamUsageReport {
+            storage_bytes: jsz.storage,
+            storage_limit_bytes: jsz.config.max_storage,
+            memory_bytes: jsz.memory,
+            memory_limit_bytes: jsz.config.max_memory,
+            sync: jsz.config.sync_policy().map(String::from),
+            streams: jsz.streams,
+            consumers: jsz.consumers,
+            messages: jsz.messages,
+            quorum_lowered: jsz.meta_cluster.as_ref().is_some_and(|meta| meta.rescue),
+            started_alone: self.started_alone,
+            stream_health,
+        })
+    }
+
+    /// Returns the liveness signals that the watchdog evaluates to detect a hung server.
+    pub fn liveness(&self) -> LivenessProbeResult {
+        let is_serving = self.healthz.as_ref().is_ok_and(|health| !health.is_starting());
+        let jetstream_available = is_serving.then(|| self.jsz.as_ref().is_ok_and(|jsz| !jsz.disabled));
+        LivenessProbeResult { port_status: self.port_status, jetstream_available }
+    }
 }
 
 #[cfg(test)]

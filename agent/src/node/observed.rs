@@ -9,14 +9,16 @@ use forest_core::health::{CertificateReport, IngressServerReport, LocalUsersRepo
 use forest_core::server_config::{ServerConfigProgress, ServerConfigState};
 use forest_core::signed_document::SignedDocumentVersion;
 
-use crate::atomic_file::FileIdentity;
 use crate::config::AgentSettings;
 use crate::fault::Fault;
+use crate::host::atomic_file::FileIdentity;
+use crate::host::share::OpenedShare;
+use crate::nimsforest::observed::ObservedNimsforest;
 use crate::node::{
     AcceptedDocument, ClusterRecordSnapshot, NodeAddresses, NodeHealthProbeResult, ObservedChildProcess,
-    ObservedCluster, ObservedEngine, ObservedNetwork, ObservedNimsforest, ObservedShare, RegistrySnapshot,
+    ObservedCluster, ObservedEngine, ObservedNetwork, ObservedShare, RegistrySnapshot, SystemAccountEndpoint,
 };
-use crate::share::OpenedShare;
+use crate::servers::engine::EngineProperties;
 
 /// Everything that the agent has observed. Cloning is cheap.
 #[derive(Debug, Clone, Default)]
@@ -63,6 +65,28 @@ impl ObservedClusterMember {
     #[must_use]
     pub fn address(&self) -> Option<NodeAddress> {
         self.addresses.as_ref().map(|addresses| addresses.address)
+    }
+
+    /// Returns the endpoint for system account requests, which is normally the engine. If that has no system user,
+    /// the node uses the local witness or the standby server. Returns `None` if neither is available or there is no
+    /// cluster record yet.
+    #[must_use]
+    pub fn system_account_endpoint(&self, settings: &AgentSettings) -> Option<SystemAccountEndpoint> {
+        let record = self.share.cluster_record()?;
+        let is_standby_serving = self.engine.runs_generated_config(settings)
+            && self.cluster.view.responding_pid == self.engine.pid();
+        let (address, witness) = if EngineProperties::of(settings).has_system_user {
+            (settings.listen.client, None)
+        } else if self.witness.pid.is_some() {
+            let assignment =
+                record.witness.as_ref().filter(|assignment| assignment.node == settings.node.as_str());
+            (settings.witness_listen().client, assignment.map(|assignment| assignment.name.clone()))
+        } else if is_standby_serving {
+            (settings.listen.client, None)
+        } else {
+            return None;
+        };
+        Some(SystemAccountEndpoint { address, key: self.share.node_key()?.clone(), witness })
     }
 }
 

@@ -21,10 +21,10 @@ use forest_jetstream::accounts::AccountLogins;
 use serde_json::{Map, Value};
 
 use crate::config::AgentSettings;
-use crate::engine::server_options::NodeServerOptions;
 use crate::fault::Fault;
+use crate::host::share::OpenedShare;
 use crate::node::AcceptedDocument;
-use crate::share::OpenedShare;
+use crate::servers::engine::server_options::NodeServerOptions;
 
 /// Limit on the number of witness names to generate, because the witness count is written by other nodes.
 const MAX_WITNESS_NAMES: usize = 10_000;

@@ -18,12 +18,12 @@ use forest_core::signed_document::{OperatorPublicKey, SignedDocumentVersion};
 use forest_core::spec::ForestSpec;
 use tokio::sync::watch;
 
-use crate::engine::EngineProperties;
 use crate::fault::Fault;
 use crate::node::{
     AcceptedDocument, AgentEventLog, CpuHistory, ObservedNetwork, PendingGate, ReconcileStatsByStep,
     ScheduledBackupStatus,
 };
+use crate::servers::engine::EngineProperties;
 
 /// A published state of the node. Cloning is cheap, because large fields are shared.
 #[derive(Debug, Clone)]

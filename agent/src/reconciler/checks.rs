@@ -8,17 +8,17 @@ use forest_core::health::{HealthCheckName, HealthStatus};
 use forest_core::reason::Reason;
 
 use crate::config::AgentSettings;
-use crate::engine::{EngineProperties, configured_engine};
 use crate::fault::Fault;
+use crate::membership::removal_marker;
 use crate::node::nats_checks::{NatsHealthCheckResult, check_jetstream, check_server};
 use crate::node::{
     CheckResults, HealthCheckMeasurement, HealthCheckResult, NodeHealthProbeResult, ObservedNodeState,
     ObservedShare, ProbedClusterState,
 };
 use crate::reconciler::state_machine::{ReconcileStateMachine, ReconcileStepState};
-use crate::removal_marker;
-use crate::steps::{ReconcileStepName, unprotected_start_fault};
-use crate::supervisor::{ChildProcessPhase, ChildProcessStatus, SpawnError, SpawnErrorKind};
+use crate::reconciler::steps::{ReconcileStepName, unprotected_start_fault};
+use crate::servers::engine::{EngineProperties, configured_engine};
+use crate::servers::supervisor::{ChildProcessPhase, ChildProcessStatus, SpawnError, SpawnErrorKind};
 
 mod nimsforest;
 

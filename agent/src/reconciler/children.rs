@@ -3,7 +3,7 @@
 use tokio::sync::watch;
 
 use crate::node::ChildProcessName;
-use crate::supervisor::{ChildProcessStatus, ChildProcessSupervisorHandle};
+use crate::servers::supervisor::{ChildProcessStatus, ChildProcessSupervisorHandle};
 
 #[derive(Debug)]
 pub struct ChildSupervisors {

@@ -5,14 +5,14 @@ use std::time::Instant;
 use forest_core::reason::Reason;
 use tokio::task::JoinSet;
 
-use crate::engine::Engine;
-use crate::engine::diagnose::{
-    EngineExitEvidence, SpawnFailureKind, diagnose as diagnose_evidence, find_address_in_use,
-};
-use crate::engine::ports;
 use crate::fault::Fault;
 use crate::reconciler::crash_cause::LastEngineCrashCause;
-use crate::supervisor::{ChildProcessPhase, ChildProcessStatus, SpawnError, SpawnErrorKind};
+use crate::servers::engine::Engine;
+use crate::servers::engine::diagnose::{
+    EngineExitEvidence, SpawnFailureKind, diagnose as diagnose_evidence, find_address_in_use,
+};
+use crate::servers::engine::ports;
+use crate::servers::supervisor::{ChildProcessPhase, ChildProcessStatus, SpawnError, SpawnErrorKind};
 
 /// Owner of the diagnosis of an engine that is not running. It may scan `/proc` for the owner of a port, which blocks,
 /// so it works in the background.

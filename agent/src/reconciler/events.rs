@@ -23,8 +23,8 @@ use self::problems::ProblemTracker;
 use crate::node::CheckResults;
 use crate::reconciler::checks::HealthCheckInputs;
 use crate::reconciler::state_machine::ReconcileStepState;
-use crate::steps::ReconcileStepName;
-use crate::supervisor::ChildProcessStatus;
+use crate::reconciler::steps::ReconcileStepName;
+use crate::servers::supervisor::ChildProcessStatus;
 
 /// An event that is to be recorded and logged.
 #[derive(Debug, Clone, PartialEq, Eq)]

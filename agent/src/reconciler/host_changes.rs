@@ -14,12 +14,12 @@ use tokio::sync::Notify;
 use tokio::task::{JoinHandle, spawn_blocking};
 
 use crate::config::AgentSettings;
-use crate::engine;
-use crate::engine::store::META_GROUP_SUBDIR;
-use crate::file_events::FileChangeSubscriber;
 use crate::firewall::tools::UFW_CONF_PATH;
+use crate::host::file_events::FileChangeSubscriber;
+use crate::host::service_user::PASSWD_PATH;
 use crate::reconciler::kernel_events::{self, HostChange, KernelEventStream};
-use crate::service_user::PASSWD_PATH;
+use crate::servers::engine;
+use crate::servers::engine::store::META_GROUP_SUBDIR;
 
 /// Time for which passes continue after a change. It exceeds the 15 s for which the node waits for a lost address.
 const SETTLE_DELAY: Duration = Duration::from_secs(20);

@@ -5,10 +5,10 @@ use std::time::{Duration, Instant};
 
 use forest_core::reason::Reason;
 
-use crate::engine::Engine;
-use crate::engine::diagnose::find_store_errors;
 use crate::fault::Fault;
-use crate::log_line::has_message;
+use crate::servers::engine::Engine;
+use crate::servers::engine::diagnose::find_store_errors;
+use crate::servers::log_line::has_message;
 
 /// Time for which an error line in a server's log stays relevant after it was first seen. The line's own timestamp is
 /// not used, because it has no time zone.
@@ -151,7 +151,7 @@ fn is_store_message(line: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::engine::nats_server::NatsServerEngine;
+    use crate::servers::engine::nats_server::NatsServerEngine;
 
     const PID: Option<u32> = Some(7);
     const WRITE_ERROR: &str =

@@ -5,24 +5,43 @@
 //! passes, [`children`] holds the supervisors, [`server_monitor`] detects hung servers, [`diagnosis`] explains why the
 //! engine is not running, [`shutdown`] decides when to exit, and [`publish`] publishes the health [`checks`] in a
 //! [`crate::node::NodeStatusSnapshot`] for the rest of the agent to read.
+//!
+//! The [`steps`] make most changes to the node. These components act independently, so consider them when you reason
+//! about concurrent changes:
+//!
+//! | Component | Why it is separate |
+//! | --- | --- |
+//! | `servers::supervisor` | A crashed server must restart while a step is blocked. |
+//! | `membership::client_gate`, `membership::first_joins` | They must react as soon as a server is ready. |
+//! | `membership::planned_restart` | A command, a step and the failover controller all need it. |
+//! | `data::replica_restore`, `data::schedule` | They take long, which must not delay a step. |
+//! | `data::stream_inventory` | It moves leadership off a suspect replica before the server copies from it. |
+//! | The loops in `nimsforest` | The lease and the store sync have deadlines, and the relay carries clients' messages. |
+//! | The server in `steps::built_in_share` | Other nodes wait for it. |
+//! | `control` | It records an operator's request, and waits for the reconciler's result. |
+//! | One-shot `commands` | They must work without a daemon, and never write its state files while it runs. |
 
 mod checks;
 mod children;
 mod crash_cause;
 mod diagnosis;
+pub mod event_log;
 mod events;
 mod host_changes;
 mod kernel_events;
 mod log_errors;
-mod nimsforest_runs;
 mod peer_changes;
+pub mod probe;
 mod publish;
+pub mod registry_watcher;
 mod schedule;
 mod server_monitor;
 mod shutdown;
 pub mod state_machine;
 mod step_runner;
+pub mod steps;
 mod store_probe;
+pub mod systemd;
 mod task;
 mod timers;
 mod watchdog;

@@ -9,7 +9,6 @@ use forest_core::jetstream_config::JetStreamSyncPolicy;
 use forest_core::reason::Reason;
 use tokio::sync::watch;
 
-use crate::engine::EngineProperties;
 use crate::firewall::policy::peer_addresses;
 use crate::node::{
     AgentEventLog, CheckResults, ClientProxyTarget, ClusterStatusSnapshot, EngineStatusSnapshot,
@@ -17,9 +16,10 @@ use crate::node::{
 };
 use crate::reconciler::checks::{HealthCheckInputs, compute_checks};
 use crate::reconciler::events::{NodeEvent, NodeEventDetector, NodeEventInputs};
-use crate::steps::ReconcileStepName;
-use crate::supervisor::ChildProcessStatus;
-use crate::systemd;
+use crate::reconciler::steps::ReconcileStepName;
+use crate::reconciler::systemd;
+use crate::servers::engine::EngineProperties;
+use crate::servers::supervisor::ChildProcessStatus;
 
 /// Step name that `/health` shows while the child processes are being stopped.
 pub(super) const STOPPING_STEP: &str = "stopping";

@@ -10,16 +10,16 @@ use std::time::Instant;
 use forest_core::reason::Reason;
 use tokio::task::{JoinHandle, spawn_blocking};
 
-use crate::atomic_file::device_and_inode;
 use crate::config::AgentSettings;
-use crate::engine::Engine;
-use crate::engine::nats_server::NatsServerEngine;
 use crate::fault::Fault;
+use crate::host::atomic_file::device_and_inode;
 use crate::node::{NodeHealthProbeResult, ObservedChildProcess};
 use crate::reconciler::children::ChildStatusReceivers;
 use crate::reconciler::log_errors::{StoreErrorHintTracker, StoreWriteErrorHint};
 use crate::reconciler::store_probe::{is_disk_unwritable, server_reports_write_error};
 use crate::reconciler::watchdog::{FreeDiskSpaceLevel, ServerHangWatchdog};
+use crate::servers::engine::Engine;
+use crate::servers::engine::nats_server::NatsServerEngine;
 
 /// Free bytes below which JetStream's next writes are likely to fail.
 const DISK_FULL_THRESHOLD: u64 = 32 << 20;

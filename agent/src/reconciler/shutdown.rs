@@ -8,7 +8,7 @@ use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt};
 use tokio::sync::mpsc;
 
-use crate::signals::StopOrReloadSignal;
+use crate::host::signals::StopOrReloadSignal;
 
 /// The way in which the reconciler exits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -21,7 +21,7 @@ use forest_core::reason::Reason;
 use forest_core::storage_box::login_retry_delay;
 
 use crate::fault::Fault;
-use crate::steps::{ReconcileStepName, ReconcileStepSyncStatus};
+use crate::reconciler::steps::{ReconcileStepName, ReconcileStepSyncStatus};
 
 /// Maximum delay between retries of a failing reconcile step, unless the share refused the login.
 pub const MAX_RETRY_DELAY: Duration = Duration::from_secs(60);

@@ -9,12 +9,12 @@ use futures::future::{BoxFuture, FutureExt};
 use futures::stream::{FuturesUnordered, StreamExt};
 
 use crate::fault::Fault;
-use crate::log_repeats::RepeatedLogFilter;
+use crate::logging::repeats::RepeatedLogFilter;
 use crate::node::ObservedNodeState;
 use crate::reconciler::state_machine::{
     ReconcileAction, ReconcileEvent, ReconcileStateMachine, ReconcileStepState,
 };
-use crate::steps::{
+use crate::reconciler::steps::{
     DiskThreadQuota, OrderedSteps, ReconcileStepCheckOutcome, ReconcileStepName, ReconcileStepSyncStatus,
 };
 

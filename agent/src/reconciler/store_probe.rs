@@ -13,8 +13,8 @@ use serde_json::json;
 use tokio::task::spawn_blocking;
 
 use crate::config::AgentSettings;
-use crate::engine_dir::EngineOwnedDir;
-use crate::steps;
+use crate::host::engine_dir::EngineOwnedDir;
+use crate::reconciler::steps;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// A sequence number that no stream reaches.

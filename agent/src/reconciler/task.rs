@@ -9,25 +9,27 @@ use futures::FutureExt;
 use tokio::sync::{Notify, mpsc};
 
 use crate::config::AgentSettings;
-use crate::engine::configured_engine;
+use crate::nimsforest::run_tracking::track_runs;
 use crate::node::{ChildProcessName, NodeHealthProbeResult, ObservedNodeState, ProberReport};
 use crate::reconciler::checks::HealthCheckInputs;
 use crate::reconciler::children::{ChildStatusReceivers, ChildSupervisors};
 use crate::reconciler::diagnosis::EngineExitDiagnoser;
 use crate::reconciler::host_changes::HostChangeDetector;
 use crate::reconciler::kernel_events::HostChange;
-use crate::reconciler::nimsforest_runs::track_runs;
 use crate::reconciler::peer_changes::PendingPeerChanges;
 use crate::reconciler::publish::{NodeStatusPublisher, ReconcilerOutputs, STOPPING_STEP};
+use crate::reconciler::registry_watcher::RegistryChangeReceiver;
 use crate::reconciler::schedule::{PeriodicPassSchedule, PeriodicWork, UnchangedStepInputs};
 use crate::reconciler::server_monitor::RunningServerMonitor;
 use crate::reconciler::shutdown::{AgentStopOrReload, ShutdownRequests};
 use crate::reconciler::step_runner::{FinishedStepJob, ReconcileStepRunner, ShareAccess};
+use crate::reconciler::steps::{
+    OrderedSteps, ReconcileStepCheckOutcome, ReconcileStepName, ReconcileStepSyncStatus,
+};
+use crate::reconciler::systemd::SystemdNotifier;
 use crate::reconciler::timers::{HEARTBEAT_INTERVAL, ReconcilerTimers};
-use crate::registry_watcher::RegistryChangeReceiver;
-use crate::steps::{OrderedSteps, ReconcileStepCheckOutcome, ReconcileStepName, ReconcileStepSyncStatus};
-use crate::supervisor::ChildProcessControlRequest;
-use crate::systemd::SystemdNotifier;
+use crate::servers::engine::configured_engine;
+use crate::servers::supervisor::ChildProcessControlRequest;
 
 /// The steps that lock a revoked node out. They do not wait for a pass, which may hang on the share.
 const LOCKOUT_STEPS: [ReconcileStepName; 2] = [ReconcileStepName::Certificates, ReconcileStepName::Firewall];

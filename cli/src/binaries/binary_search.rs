@@ -16,10 +16,9 @@ use std::path::{Path, PathBuf};
 
 use forest_core::reason::Reason;
 
-use crate::binaries::upgrade_check;
-use crate::elf;
-use crate::environment::EnvironmentVariables;
+use crate::binaries::{elf, server_version};
 use crate::error::CliError;
+use crate::host::environment::EnvironmentVariables;
 use crate::record::artifacts::NodeBinaryKind;
 
 /// The directory of the agents that a release includes, relative to the installation prefix.
@@ -71,7 +70,7 @@ pub(crate) fn search_binary(
         let contents = std::fs::read(&path).map_err(|err| CliError::local_io("read", &path, &err))?;
         match elf::parse_requirements(&contents) {
             Ok(requirements) if requirements.architecture.name() == architecture => {
-                match upgrade_check::require_supported_contents(&path.display().to_string(), &contents) {
+                match server_version::require_supported_contents(&path.display().to_string(), &contents) {
                     Err(too_old) if name == "nats-server" => unsupported = Some(too_old),
                     _ => return Ok(path),
                 }
@@ -99,7 +98,7 @@ pub(crate) async fn search_local_binary(
         if role == NodeBinaryKind::Agent {
             return Ok(path);
         }
-        match upgrade_check::query_binary_version(&path)
+        match server_version::query_binary_version(&path)
             .await
             .map(|version| version.require_supported(path.display()))
         {
@@ -123,7 +122,7 @@ fn missing_binary_error(name: &str, architecture: &str, rejected: &[String]) -> 
              and engine.sha256"
         ),
         _ => format!(
-            "install a release of morpheus, which includes it, or build it for Linux (see docs/install.md) and put \
+            "install a release of morpheus, which includes it, or build it for Linux (see docs/guides/install.md) and put \
              it next to morpheus as {name}-{architecture}, or pass its path with --agent-binary"
         ),
     };

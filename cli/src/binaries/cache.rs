@@ -14,9 +14,9 @@ use forest_core::platform::fs::sync_file;
 use forest_core::reason::Reason;
 use tempfile::NamedTempFile;
 
-use crate::atomic_file;
-use crate::environment::EnvironmentVariables;
 use crate::error::CliError;
+use crate::host::atomic_file;
+use crate::host::environment::EnvironmentVariables;
 use crate::record::ForestRecord;
 use crate::record::artifacts::ShareArtifactRef;
 use crate::transport::StagingArea;

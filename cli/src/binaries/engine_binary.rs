@@ -11,10 +11,10 @@ use forest_core::version::NatsVersion;
 
 use crate::args::{NodeBinaryAndMachineArgs, engine_option};
 use crate::binaries::binary_search::{candidate_paths, runs_on_linux};
+use crate::binaries::nats_release::NIMSFOREST_VERSION;
 use crate::binaries::server_download::{NatsServerDownloadOutcome, NatsServerDownloader};
-use crate::binaries::upgrade_check;
+use crate::binaries::server_version::{query_binary_version, require_supported_contents};
 use crate::error::CliError;
-use crate::nats_release::NIMSFOREST_VERSION;
 
 /// Reads a binary into memory.
 ///
@@ -30,7 +30,7 @@ pub(crate) fn read_binary(path: &Path) -> Result<Vec<u8>, CliError> {
 /// Fails with `binary_kind` or `engine_unsupported`.
 pub(crate) fn require_engine(kind: EngineKind, source: &str, contents: &[u8]) -> Result<(), CliError> {
     kind.require_matching_binary(source, contents)?;
-    upgrade_check::require_supported_contents(source, contents)
+    require_supported_contents(source, contents)
 }
 
 /// Checks that the binaries on the command line suit an existing forest whose engine is of this `kind`.
@@ -186,7 +186,7 @@ pub(crate) async fn find_or_download_release(
 async fn server_version(path: &Path, contents: &[u8]) -> Option<NatsVersion> {
     match NatsVersion::from_go_build_info(contents) {
         Ok(Some(version)) => Some(version),
-        _ => upgrade_check::query_binary_version(path).await,
+        _ => query_binary_version(path).await,
     }
 }
 
@@ -195,7 +195,7 @@ mod tests {
     use std::env::consts::ARCH;
 
     use super::*;
-    use crate::environment::EnvironmentVariables;
+    use crate::host::environment::EnvironmentVariables;
     use crate::ui::Ui;
 
     fn embedding(version: &str) -> StandbyServerRequirement {

@@ -5,8 +5,8 @@ use std::time::Duration;
 use forest_core::binary::{Sha256, redact_url};
 use forest_core::reason::Reason;
 
+use crate::binaries::download;
 use crate::config::BinaryDownloadUrlAndDigest;
-use crate::download;
 use crate::error::CliError;
 use crate::ui::progress::ProgressReporter;
 

@@ -2,8 +2,12 @@
 
 pub(crate) mod binary_search;
 pub(crate) mod cache;
+pub mod download;
+pub mod elf;
 pub(crate) mod engine_binary;
 pub(crate) mod fetch;
+pub mod nats_release;
 pub(crate) mod server_download;
+pub mod server_version;
 pub(crate) mod set;
 pub mod upgrade_check;

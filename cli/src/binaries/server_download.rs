@@ -7,12 +7,13 @@ use forest_core::reason::Reason;
 use forest_core::version::NatsVersion;
 use url::Url;
 
-use crate::atomic_file;
-use crate::binaries::upgrade_check;
-use crate::elf;
-use crate::environment::EnvironmentVariables;
+use crate::binaries::nats_release::{
+    self, BASE_URL_VARIABLE, NatsReleaseDownloadError, NatsServerReleaseArchive,
+};
+use crate::binaries::{elf, server_version};
 use crate::error::{CliError, format_error_chain};
-use crate::nats_release::{self, BASE_URL_VARIABLE, NatsReleaseDownloadError, NatsServerReleaseArchive};
+use crate::host::atomic_file;
+use crate::host::environment::EnvironmentVariables;
 use crate::ui::Ui;
 
 /// Maximum wait for a connection, and for each read, while downloading nats-server.
@@ -122,7 +123,7 @@ impl NatsServerDownloader<'_> {
 /// A binary that does not run on this machine may still run on the nodes, so it is judged by its contents.
 async fn require_usable(path: &Path, source: &str, architecture: &str) -> Result<(), CliError> {
     if architecture == std::env::consts::ARCH
-        && let Some(version) = upgrade_check::query_binary_version(path).await
+        && let Some(version) = server_version::query_binary_version(path).await
     {
         return Ok(version.require_supported(source)?);
     }
@@ -133,7 +134,7 @@ async fn require_usable(path: &Path, source: &str, architecture: &str) -> Result
         let message = format!("{source} is truncated or is not a nats-server for Linux on {architecture}");
         return Err(CliError::new(Reason::DownloadFailed, message));
     }
-    upgrade_check::require_supported_contents(source, &contents)
+    server_version::require_supported_contents(source, &contents)
 }
 
 fn download_failure(err: &NatsReleaseDownloadError, not_found: &CliError) -> CliError {

@@ -12,8 +12,8 @@ use futures::future::join_all;
 
 use crate::clients::client_endpoints::ClientEndpoints;
 use crate::clients::keyring::ClientCredentialStore;
-use crate::environment::EnvironmentVariables;
 use crate::error::CliError;
+use crate::host::environment::EnvironmentVariables;
 use crate::machines::Provider;
 use crate::machines::discovery::LocatedForest;
 use crate::transport::health_text::describe_worst_check;

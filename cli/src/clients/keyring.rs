@@ -16,11 +16,11 @@ use forest_core::spec::ClientProtocol;
 use nkeys::KeyPair;
 use serde_json::{Value, json};
 
-use crate::atomic_file;
 use crate::clients::client_endpoints::{ClientEndpoints, render_leaf_config};
 use crate::clients::passwords;
-use crate::environment::EnvironmentVariables;
 use crate::error::CliError;
+use crate::host::atomic_file;
+use crate::host::environment::EnvironmentVariables;
 
 /// The name prefix of temporary files.
 const TEMP_FILE_PREFIX: &str = ".new.";

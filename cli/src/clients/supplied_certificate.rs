@@ -22,7 +22,7 @@ use rustls::{CertificateError, ClientConfig, OtherError, RootCertStore};
 use webpki::EndEntityCert;
 
 use crate::error::CliError;
-use crate::system_roots;
+use crate::host::system_roots;
 
 const CERTIFICATE_BEGIN: &str = "-----BEGIN CERTIFICATE-----";
 const CERTIFICATE_END: &str = "-----END CERTIFICATE-----";
@@ -232,7 +232,7 @@ mod tests {
     use forest_core::signed_document::OperatorKey;
 
     use super::*;
-    use crate::registry_client::first_document;
+    use crate::share::registry_client::first_document;
 
     /// Writes a CA, and one file with a certificate for nats.example.org and its key. Returns a spec that uses them.
     fn write_files(dir: &Path, issued_at: Timestamp) -> ClientsSpec {

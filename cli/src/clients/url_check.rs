@@ -26,8 +26,8 @@ use crate::clients::client_endpoints::{format_url, url_scheme};
 use crate::clients::ingress::client_endpoints;
 use crate::clients::supplied_certificate::client_tls_config;
 use crate::observe::doctor::DoctorFinding;
-use crate::registry_client::RegistryClient;
 use crate::sanitize;
+use crate::share::registry_client::RegistryClient;
 use crate::transport::probe::{NodeProbeHttpClient, NodeProbeResult};
 
 /// Timeout of each step: the DNS lookup, the TCP connection and the handshake.

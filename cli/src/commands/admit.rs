@@ -1,4 +1,5 @@
-//! `morpheus admit`: lists the key of a node that was set up by hand, or that has lost its key, in the signed document.
+//! `morpheus auth admit`: lists the key of a node that was set up by hand, or that has lost its key, in the signed
+//! document.
 
 use clap::Args;
 use forest_core::id::NodeId;
@@ -12,10 +13,10 @@ use crate::execute::ExecutionOptions;
 use crate::machines::dispatch::{CliCommandContext, OpenedForest};
 use crate::ui::CliCommandResult;
 
-/// Arguments of `morpheus admit`.
+/// Arguments of `morpheus auth admit`.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
-  morpheus admit grove edge-1 KEY")]
+  morpheus auth admit grove edge-1 KEY")]
 pub struct AdmitNodeArgs {
     /// Name of the forest
     pub forest: String,

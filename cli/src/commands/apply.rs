@@ -27,7 +27,7 @@ use crate::machines::unmanaged;
 use crate::observe::state::ObservedForest;
 use crate::plan::settings::enforces_local_users;
 use crate::plan::summary::ChangeAction;
-use crate::shell_quote;
+use crate::transport::shell_quote;
 use crate::ui::{CliCommandResult, format_node_list};
 
 /// Arguments of `morpheus apply`.
@@ -152,12 +152,16 @@ impl ApplyOperation<'_> {
         {
             let message = format!(
                 "a restore is unfinished, and empty declared streams would take the place of its own; nothing was \
-                 changed; finish it with `morpheus repair {0}`, or give it up with `morpheus repair {0} --cancel`",
+                 changed; finish it with `morpheus node repair {0}`, or give it up with `morpheus node repair {0} --cancel`",
                 self.spec.name
             );
             return Err(CliError::new(Reason::OperationInterrupted, message));
         }
         change.source = ChangeSource::File { prune: self.args.prune };
+        // Standard input and pipes cannot be updated later.
+        if self.args.file.is_file() {
+            change.spec_file = self.args.file.file_name().map(|name| name.to_string_lossy().into_owned());
+        }
         self.check_operators(&mut change)?;
         match change.target.is_planting() {
             true => self.edit_new_forest(&mut change).await?,
@@ -217,23 +221,23 @@ impl ApplyOperation<'_> {
             if own.is_some_and(|own| listed.contains(own.public_key())) {
                 return Ok(());
             }
-            "lacks this machine's key; add the output of `morpheus operator key` to it".to_owned()
+            "lacks this machine's key; add the output of `morpheus auth operator key` to it".to_owned()
         } else {
             let current = &change.observed.document.operators;
             let added = listed
                 .iter()
                 .filter(|key| !current.contains(key))
-                .map(|key| format!("`morpheus operator add {forest} {key}`"));
+                .map(|key| format!("`morpheus auth operator add {forest} {key}`"));
             let removed = current
                 .iter()
                 .filter(|key| !listed.contains(key))
-                .map(|key| format!("`morpheus operator remove {forest} {key}`"));
+                .map(|key| format!("`morpheus auth operator remove {forest} {key}`"));
             let commands: Vec<_> = added.chain(removed).collect();
             if commands.is_empty() {
                 return Ok(());
             }
             format!(
-                "differs from the keys that the nodes of {forest} pin; update it from `morpheus operator list {forest}`, or have \
+                "differs from the keys that the nodes of {forest} pin; update it from `morpheus auth operator list {forest}`, or have \
                  an operator run {}",
                 commands.join(" and ")
             )
@@ -321,7 +325,7 @@ fn unconfirmed_nodes_error(observed: &ObservedForest, result: ChangeResult) -> O
     if result == ChangeResult::Unchanged && !silent.is_empty() {
         let message = format!(
             "there is nothing to change, but {} did not respond and may still have earlier users and settings; run \
-             `morpheus repair {forest}`",
+             `morpheus node repair {forest}`",
             format_node_list(&silent)
         );
         return Some(CliError::new(Reason::NotHealthy, message));
@@ -340,7 +344,7 @@ fn unconfirmed_nodes_error(observed: &ObservedForest, result: ChangeResult) -> O
     }
     (result != ChangeResult::Planned && !unpinned.is_empty()).then(|| {
         let message = format!(
-            "the spec has no effect on {}, where no operator key is pinned; run the pin_command of `morpheus operator \
+            "the spec has no effect on {}, where no operator key is pinned; run the pin_command of `morpheus auth operator \
              list {forest} --json` there",
             format_node_list(&unpinned)
         );

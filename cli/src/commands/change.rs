@@ -8,14 +8,16 @@ use forest_core::id::ForestId;
 use forest_core::output::ReportedError;
 use forest_core::reason::Reason;
 use forest_core::registry::Registry;
-use forest_core::signed_document::MemberState;
-use forest_core::spec::MachineProviderKind;
+use forest_core::sanitize;
+use forest_core::signed_document::{ForestDocument, MemberState, OperatorKey};
+use forest_core::spec::{ForestSpec, MachineProviderKind};
 use forest_core::streams::DataSafetyReport;
 use futures::FutureExt as _;
 use schemars::JsonSchema;
 use serde::{Serialize, Serializer};
 use serde_json::Value;
 
+use crate::config::operator_key;
 use crate::error::CliError;
 use crate::execute::{ExecutionOptions, ExecutionResults, Executor};
 use crate::machines::Provider;
@@ -25,7 +27,8 @@ use crate::machines::dispatch::CliCommandContext;
 use crate::observe::state::{ObservedForest, is_listed_by_peers};
 use crate::plan::summary::{ChangeAction, PlanSummary};
 use crate::plan::{self, Operation, Plan, Target, limits};
-use crate::registry_client::require_closed;
+use crate::record::deployment::{self, SpecFileName};
+use crate::share::registry_client::require_closed;
 use crate::ui::progress::ProgressReporter;
 use crate::ui::table::render_table;
 use crate::ui::{CliCommandResult, Ui, print_stderr};
@@ -39,6 +42,8 @@ pub(super) struct Change<'a> {
     pub(super) observed: ObservedForest,
     pub(super) target: Target,
     pub(super) source: ChangeSource,
+    /// The name of the file that `apply` has read.
+    pub(super) spec_file: Option<String>,
 }
 
 /// The source of a change, which decides how much the operator is assumed to know about it.
@@ -63,7 +68,7 @@ pub(super) struct ChangeReport {
     pub(super) results: ExecutionResults,
     /// The current cost of the resources at a cloud provider, if the command has changed them.
     pub(super) cost: Option<MonthlyCost>,
-    /// The results that only this command reports, or `null`. `morpheus schema` lists the schemas.
+    /// The results that only this command reports, or `null`. `morpheus config schema` lists the schemas.
     pub(super) details: Value,
     /// The reason for the result `refused` or `failed`, the drift that `apply --check` has found, and otherwise `null`.
     #[serde(serialize_with = "serialize_error")]
@@ -160,6 +165,7 @@ impl<'a> Change<'a> {
             target: Target::new(&observed),
             observed,
             source: ChangeSource::CommandLine,
+            spec_file: None,
         }
     }
 
@@ -194,7 +200,11 @@ impl<'a> Change<'a> {
     /// # Errors
     /// Fails if there is no plan. Later failures are part of the report.
     pub(super) async fn run(&mut self) -> Result<ChangeReport, CliError> {
-        let plan = self.plan().await?;
+        let mut plan = self.plan().await?;
+        // The name alone is no reason to sign a new document.
+        if self.spec_file.is_some() && !plan.summary.changes.is_empty() {
+            deployment::set(&mut plan.document, &SpecFileName(self.spec_file.clone()));
+        }
         let summary = &plan.summary;
         let Executor { options, cx, .. } = &self.executor;
         let approve_clients = |()| {
@@ -220,7 +230,7 @@ impl<'a> Change<'a> {
             return Ok(report);
         }
         if self.executor.is_new {
-            super::operator::ensure_key(self.executor.cx).await?;
+            ensure_key(self.executor.cx).await?;
         }
         if let Err(error) = self.executor.execute(&plan).boxed_local().await {
             report.fail(error);
@@ -229,6 +239,13 @@ impl<'a> Change<'a> {
             || self.executor.results.nodes.iter().any(|node| node.status == "removed")
         {
             report.cost = self.executor.forest.provider.machines.cost().await;
+        }
+        // A command that resumes an operation may be completing the work of `apply`.
+        if !matches!(self.source, ChangeSource::File { .. })
+            && self.observed.document.unfinished_operations().next().is_none()
+            && let Some(advice) = spec_file_advice(&self.observed.document.spec, &self.executor.document)
+        {
+            self.executor.cx.ui.print_info(&format!("note:     {advice}"));
         }
         report.add_results(self.executor.results.clone());
         Ok(report)
@@ -393,7 +410,26 @@ impl ChangeReport {
     }
 }
 
+/// Returns how to update the file from which the forest was applied, if there is one and the spec in `document` differs
+/// from the `previous` one.
+pub(super) fn spec_file_advice(previous: &ForestSpec, document: &ForestDocument) -> Option<String> {
+    let file = sanitize::line(&deployment::section::<SpecFileName>(document).ok()?.0?);
+    let forest = &document.forest;
+    (document.spec != *previous).then(|| {
+        format!("Update {file} from `morpheus export {forest}`, or the next apply may undo this change.")
+    })
+}
+
 #[expect(clippy::ref_option, reason = "serde passes a reference to the field")]
 fn serialize_error<S: Serializer>(error: &Option<CliError>, serializer: S) -> Result<S::Ok, S::Error> {
     error.as_ref().map(CliError::to_reported).serialize(serializer)
+}
+
+/// Returns this machine's operator key, and tells the operator if it had to be created.
+pub(super) async fn ensure_key(cx: &CliCommandContext<'_>) -> Result<OperatorKey, CliError> {
+    let (key, created_in) = operator_key::load_or_create(cx.config_path, cx.env).await?;
+    if let Some(path) = created_in {
+        cx.ui.print_info(&format!("created an operator key in {}; keep a copy of this file", path.display()));
+    }
+    Ok(key)
 }

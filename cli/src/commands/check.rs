@@ -1,5 +1,5 @@
-//! `morpheus check`: verifies that the operator's machine is set up for remote forests, and suggests a fix for each
-//! problem.
+//! `morpheus config check`: verifies that the operator's machine is set up for remote forests, and suggests a fix for
+//! each problem.
 
 use clap::Args;
 
@@ -7,11 +7,11 @@ use crate::machines::checks::SetupCheckArea;
 use crate::machines::dispatch::{self, CliCommandContext};
 use crate::ui::CliCommandResult;
 
-/// Arguments of `morpheus check`.
+/// Arguments of `morpheus config check`.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
-  morpheus check
-  morpheus check storage --fix")]
+  morpheus config check
+  morpheus config check storage --fix")]
 pub struct CheckSetupArgs {
     /// Check only this part of the setup for remote forests
     pub part: Option<SetupCheckArea>,

@@ -1,7 +1,7 @@
 //! Shell completion for commands, options, and the forest and node names that are currently in the registries.
 //!
-//! The script that `morpheus completions` prints requests candidates by running morpheus with an environment variable
-//! set.
+//! The script that `morpheus config completions` prints requests candidates by running morpheus with an environment
+//! variable set.
 
 use std::ffi::{OsStr, OsString};
 use std::process::ExitCode;
@@ -13,21 +13,23 @@ use clap::{Args, CommandFactory as _};
 use clap_complete::engine::{ArgValueCompleter, CompletionCandidate};
 use clap_complete::env::Shells;
 use clap_complete::{CompleteEnv, Shell};
+use forest_core::output::CompletionsOutput;
 use forest_core::registry::Registry;
 
 use super::Cli;
 use crate::clients::keyring::ClientCredentialStore;
 use crate::config::{locate_config, registry};
-use crate::environment::EnvironmentVariables;
+use crate::host::environment::EnvironmentVariables;
 use crate::machines::dispatch::forest_members;
 use crate::machines::local::{layout, open_registry};
-use crate::registry_client::RegistryClient;
+use crate::share::registry_client::RegistryClient;
+use crate::ui::CliCommandResult;
 
-/// Arguments of `morpheus completions`.
+/// Arguments of `morpheus config completions`.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
-  morpheus completions bash >> ~/.bashrc
-  morpheus completions fish > ~/.config/fish/completions/morpheus.fish")]
+  morpheus config completions bash >> ~/.bashrc
+  morpheus config completions fish > ~/.config/fish/completions/morpheus.fish")]
 pub struct CompletionsArgs {
     /// Shell to generate the completion script for
     pub shell: Shell,
@@ -38,8 +40,13 @@ const COMPLETION_VARIABLE: &str = "COMPLETE";
 /// Maximum wait for a remote registry while completing a command line.
 const REGISTRY_READ_TIMEOUT: Duration = Duration::from_secs(1);
 
+pub(super) fn run(args: &CompletionsArgs) -> CliCommandResult {
+    let output = CompletionsOutput { shell: args.shell.to_string(), script: registration_script(args.shell) };
+    CliCommandResult::new(&output, &output.script)
+}
+
 /// Returns the script that registers morpheus as its own completer in `shell`.
-pub fn registration_script(shell: Shell) -> String {
+fn registration_script(shell: Shell) -> String {
     let mut script = Vec::new();
     let name = "morpheus";
     if let Some(shell) = Shells::builtins().completer(&shell.to_string()) {

@@ -13,19 +13,16 @@ use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use crate::atomic_file;
 use crate::config::{self, CONFIG_KEYS, CliConfig, edit, is_secret, legacy, locate_config};
-use crate::environment::EnvironmentVariables;
 use crate::error::CliError;
+use crate::host::atomic_file;
+use crate::host::environment::EnvironmentVariables;
 use crate::ui::table::render_table;
 use crate::ui::{CliCommandResult, print_stderr};
 
-/// Arguments of `morpheus config`.
+/// The subcommands of `morpheus config` that read or edit the configuration file.
 #[derive(Debug, Subcommand)]
-#[command(after_help = "Examples:
-  morpheus config list
-  morpheus config set machine.provider hetzner")]
-pub enum ConfigCommand {
+pub enum ConfigFileCommand {
     /// Print the path of the configuration file in use
     #[command(after_help = "Examples:\n  morpheus config path")]
     Path,
@@ -54,7 +51,7 @@ pub enum ConfigCommand {
 #[derive(Debug, Serialize, JsonSchema)]
 pub(super) struct ConfigPathOutput {
     pub(super) path: String,
-    /// The name of the Storage Box that holds the registry. Only `init cloud` prints it.
+    /// The name of the Storage Box that holds the registry. Only `config init cloud` prints it.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "String")]
     pub(super) storage_box: Option<String>,
@@ -96,18 +93,18 @@ pub(super) struct ConfigSetOutput<'a> {
 }
 
 pub(super) fn run(
-    args: &ConfigCommand,
+    args: &ConfigFileCommand,
     config_path: Option<&Path>,
     env: &EnvironmentVariables,
 ) -> Result<CliCommandResult, CliError> {
     let path = active_config_path(config_path, env)?;
     match args {
-        ConfigCommand::Path => {
+        ConfigFileCommand::Path => {
             Ok(CliCommandResult::new(&ConfigPathOutput::new(&path), path.display().to_string()))
         }
-        ConfigCommand::Get { key } => get(&path, key),
-        ConfigCommand::Set { key, value } => set(&path, key, value.as_deref(), env),
-        ConfigCommand::List => list(&path, env),
+        ConfigFileCommand::Get { key } => get(&path, key),
+        ConfigFileCommand::Set { key, value } => set(&path, key, value.as_deref(), env),
+        ConfigFileCommand::List => list(&path, env),
     }
 }
 

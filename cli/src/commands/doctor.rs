@@ -41,7 +41,7 @@ use crate::observe::share::AuditedForest;
 use crate::observe::state::ObservedForest;
 use crate::observe::streams::reported_stream_health;
 use crate::record;
-use crate::registry_client::RegistryClient;
+use crate::share::registry_client::RegistryClient;
 use crate::transport::logs::LogLine;
 use crate::transport::logs::LogQuery;
 use crate::transport::probe::{NodeProbeAddress, NodeProbeError, NodeProbeHttpClient, NodeProbeResult};
@@ -54,7 +54,7 @@ use crate::ui::{CliCommandResult, pluralize, print_stderr};
   morpheus doctor grove --acknowledge
   morpheus doctor grove --bundle grove-support.json")]
 pub struct DoctorArgs {
-    /// Name of the forest; optional if there is a default (see `morpheus use`)
+    /// Name of the forest; optional if there is a default (see `morpheus config use`)
     pub forest: String,
     /// Stop reporting the messages, replicas and backups that have been lost so far; a later loss is reported again
     #[arg(long)]
@@ -75,7 +75,7 @@ pub(super) struct DoctorOutput<'a> {
     notices: Vec<&'a StreamProblem>,
     /// Remarks that require no action, such as a running operation or a client URL that could not be checked.
     notes: Vec<String>,
-    /// The plan of `morpheus repair`.
+    /// The plan of `morpheus node repair`.
     repair: RepairPreview,
     /// The scheduled backups, or `null` if no node reports a schedule.
     backup: Option<BackupHealthReport>,
@@ -226,7 +226,7 @@ fn collect_notes(
     let nodes: Vec<_> = probes.iter().filter(needs_reboot).map(|probe| probe.target.node.as_str()).collect();
     if !nodes.is_empty() {
         notes.push(format!(
-            "a reboot is pending on {}; run `morpheus restart FOREST --reboot --if-required`",
+            "a reboot is pending on {}; run `morpheus node restart FOREST --reboot --if-required`",
             nodes.join(", ")
         ));
     }
@@ -280,7 +280,7 @@ impl DoctorArgs {
         });
         let mut text = match findings.len() {
             0 if !are_streams_known => format!(
-                "{forest}: no problems found on {}, but not all streams are known to work yet; run `morpheus streams \
+                "{forest}: no problems found on {}, but not all streams are known to work yet; run `morpheus stream list \
                  {forest}`",
                 pluralize(probes.len(), "node")
             ),

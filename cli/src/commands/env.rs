@@ -86,7 +86,9 @@ impl EngineEnvArgs {
                     name,
                     "its value is deleted",
                 ));
-                advice.insert(format!("running engines keep an unset variable; run `morpheus restart {id}`"));
+                advice.insert(format!(
+                    "running engines keep an unset variable; run `morpheus node restart {id}`"
+                ));
                 continue;
             }
             summary.changes.push(PlannedChange::upload(name));
@@ -98,7 +100,7 @@ impl EngineEnvArgs {
                 );
             } else if change.observed.engine_kind() == Some(EngineKind::Nimsforest) {
                 advice.insert(format!(
-                    "NimsForest gets the new values at its next start; run `morpheus restart {id}`"
+                    "NimsForest gets the new values at its next start; run `morpheus node restart {id}`"
                 ));
             } else {
                 passed.push(name.clone());

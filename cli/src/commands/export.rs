@@ -11,8 +11,8 @@ use forest_core::rpc::ExportDeclarations;
 use forest_core::signed_document::ForestDocument;
 use forest_core::yaml::to_yaml;
 
-use crate::atomic_file;
 use crate::error::CliError;
+use crate::host::atomic_file;
 use crate::machines::dispatch::OpenedForest;
 use crate::observe::state::ObservedForest;
 use crate::plan::declarations::remaining_nodes;
@@ -31,7 +31,7 @@ const FILES_DIR: &str = "files";
   morpheus export grove --dir grove
   morpheus export grove --json")]
 pub struct ExportSpecArgs {
-    /// Name of the forest; optional if there is a default (see `morpheus use`)
+    /// Name of the forest; optional if there is a default (see `morpheus config use`)
     pub forest: String,
     /// Write the spec and NimsForest's files to this new or empty directory
     #[arg(long, value_name = "DIR")]

@@ -1,4 +1,4 @@
-//! `morpheus init`: writes a configuration template, or a working cloud configuration from only an API token.
+//! `morpheus config init`: writes a configuration template, or a working cloud configuration from only an API token.
 
 use std::path::Path;
 
@@ -8,11 +8,11 @@ use forest_core::reason::Reason;
 use forest_core::secret::Secret;
 
 use super::config::{ConfigPathOutput, absolute_path, prompt_for_value};
-use crate::atomic_file;
 use crate::config::{
     self, CliConfig, edit, load_api_token, load_machine_config, locate_config, operator_key,
 };
 use crate::error::CliError;
+use crate::host::atomic_file;
 use crate::machines::dispatch::{CliCommandContext, ProvisionedShare};
 use crate::machines::local::REMOTE_FOREST_ADVICE;
 use crate::ui::CliCommandResult;
@@ -21,11 +21,11 @@ use crate::ui::CliCommandResult;
 const TOKEN_PROMPT: &str =
     "Hetzner Cloud API token (console.hetzner.cloud > your project > Security > API tokens, Read & Write)";
 
-/// Arguments of `morpheus init`.
+/// Arguments of `morpheus config init`.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
-  morpheus init
-  morpheus init cloud --location fsn1")]
+  morpheus config init
+  morpheus config init cloud --location fsn1")]
 pub struct InitConfigArgs {
     /// Pass `cloud` to create a Storage Box and a complete configuration from an API token; omit it to write
     /// a template
@@ -39,7 +39,7 @@ pub struct InitConfigArgs {
     pub location: Option<String>,
 }
 
-/// The kind of setup that `init` performs.
+/// The kind of setup that `config init` performs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum InitCommandSetupKind {
     /// Set up Hetzner Cloud
@@ -68,7 +68,7 @@ fn write_template(cx: &CliCommandContext<'_>) -> Result<CliCommandResult, CliErr
     let existing = if path.exists() { config::read_config_file(&path)? } else { String::new() };
     write_config(&path, &with_operator_key(config::TEMPLATE, &existing, &path, cx)?)?;
     let next = match platform::is_linux() {
-        true => "run `morpheus plant local`, or `morpheus init cloud` to set up Hetzner Cloud",
+        true => "run `morpheus plant local`, or `morpheus config init cloud` to set up Hetzner Cloud",
         false => REMOTE_FOREST_ADVICE,
     };
     let text = format!("wrote {}; next: {next}", path.display());
@@ -114,8 +114,10 @@ impl InitConfigArgs {
         let original = if exists { config::read_config_file(&path)? } else { config::TEMPLATE.to_owned() };
         CliConfig::parse(&original, &path, cx.env)?;
         if is_key_set(&original, "registry.type") {
-            let message =
-                format!("{} already configures a registry; verify it with `morpheus check`", path.display());
+            let message = format!(
+                "{} already configures a registry; verify it with `morpheus config check`",
+                path.display()
+            );
             return Err(CliError::new(Reason::NameTaken, message));
         }
         let original = with_operator_key(&original, &original, &path, cx)?;
@@ -162,7 +164,7 @@ impl InitConfigArgs {
         write_config(&path, &with_values(&original, &path, &values)?)?;
         crate::machines::dispatch::wait_for_share(cx).await?;
         let text = format!(
-            "wrote {}; the registry is on the Storage Box {name}\nnext:     run `morpheus check`, then \
+            "wrote {}; the registry is on the Storage Box {name}\nnext:     run `morpheus config check`, then \
          `morpheus plant cloud medium --name grove --dry-run`",
             path.display()
         );

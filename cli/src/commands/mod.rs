@@ -13,10 +13,12 @@ mod env;
 mod events;
 mod export;
 mod grow;
+mod help;
 mod init;
 mod list;
 mod lock_policy;
 mod logs;
+mod nested;
 mod notify;
 mod open;
 mod operator;
@@ -46,17 +48,17 @@ use std::path::Path;
 
 use clap::{Parser, Subcommand};
 use forest_core::build;
-use forest_core::output::CompletionsOutput;
 use futures::FutureExt as _;
 use schemars::JsonSchema;
 use serde::Serialize;
 
+use self::help::HelpGroup;
 use crate::args::GlobalArgs;
-use crate::environment::EnvironmentVariables;
 use crate::error::CliError;
+use crate::host::environment::EnvironmentVariables;
 use crate::machines::dispatch::ForestAccess::{Manage, Observe, Sign};
 use crate::machines::dispatch::{CliCommandContext, SshConnections};
-use crate::operation_lock::OperationLock;
+use crate::share::operation_lock::OperationLock;
 use crate::ui::{CliCommandResult, Ui};
 
 /// Create, grow, monitor and tear down NATS clusters, called forests
@@ -77,93 +79,88 @@ pub struct Cli {
 /// The subcommands of morpheus.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Create a forest (a NATS cluster) on this machine, over SSH or in the cloud
+    /// Create a forest on this machine, over SSH or in the cloud
+    #[command(display_order = HelpGroup::Everyday as usize)]
     Plant(plant::PlantForestArgs),
     /// Create or change a forest so that it matches a spec file
+    #[command(display_order = HelpGroup::Everyday as usize)]
     Apply(apply::ApplySpecArgs),
-    /// Print the spec of a forest, for `morpheus apply`
-    Export(export::ExportSpecArgs),
-    /// Show the load of a forest, or add nodes
-    Grow(grow::GrowForestArgs),
-    /// Admit a node that was set up by hand, or that has lost its key
-    Admit(admit::AdmitNodeArgs),
-    /// Even out the stream replicas and the leaders among the nodes of a forest
-    Rebalance(rebalance::RebalanceForestArgs),
-    /// Restart stopped agents, recreate missing machines and clean up leftovers
-    Repair(repair::RepairForestArgs),
-    /// Permanently remove nodes from a forest, after moving their stream replicas to other nodes
-    Shrink(shrink::ShrinkForestArgs),
-    /// Restart the engines of a forest or reboot its machines, one node at a time and without losing data
-    Restart(restart::RestartEnginesArgs),
-    /// Replace a running or dead node: add a new node, move or rebuild the replicas, then remove the old node
-    Replace(replace::ReplaceNodeArgs),
-    /// Upgrade forest-agent or nats-server, one node at a time
-    Upgrade(upgrade::UpgradeArgs),
-    /// List, set or unset the environment variables of a forest's engines
-    Env(env::EngineEnvArgs),
-    /// Switch NimsForest over to a standby node
-    Promote(promote::PromoteStandbyNodeArgs),
-    /// Rotate the root CA of a forest, or the share accounts of its nodes
-    RotateSecrets(rotate::RotateSecretsArgs),
-    /// Lock a compromised node out: revoke its key, close its routes and remove it
-    Revoke(revoke::RevokeNodeArgs),
-    /// Stop a local forest, and keep its data on disk
-    Stop(stop::StopForestArgs),
-    /// Start a local forest after `morpheus stop` or a reboot
-    Start(start::StartForestArgs),
-    /// Destroy a forest, including its machines or processes and its data
-    Teardown(teardown::TeardownArgs),
+    /// Show the health of a forest
+    #[command(display_order = HelpGroup::Everyday as usize)]
+    Status(status::StatusArgs),
     /// List all forests
+    #[command(display_order = HelpGroup::Everyday as usize)]
     #[command(after_help = "Examples:\n  morpheus list\n  morpheus list --json")]
     List,
-    /// Show or set the default forest for commands that do not name one
-    Use(use_forest::SetDefaultForestArgs),
-    /// Show the health of a forest
-    Status(status::StatusArgs),
-    /// List the streams and consumers of a forest, and the state of their replicas
-    Streams(streams::ListStreamsArgs),
-    /// Compare the contents of each stream's replicas, and optionally repair them
-    Verify(verify::VerifyStreamsArgs),
+    /// Print a client URL, and open an SSH tunnel to a remote forest
+    #[command(display_order = HelpGroup::Everyday as usize)]
+    Connect(connect::ConnectToForestCommandArgs),
+    /// Manage the users of external clients
+    #[command(subcommand, display_order = HelpGroup::Everyday as usize)]
+    User(user::UserCommand),
     /// Create, list, verify and restore encrypted backups of a forest
-    #[command(subcommand)]
+    #[command(subcommand, display_order = HelpGroup::Everyday as usize)]
     Backup(backup::BackupCommand),
-    /// Show a live dashboard of a forest's nodes, load and events
-    Watch(watch::WatchDashboardArgs),
-    /// Diagnose a forest and list its problems with remedies, the most urgent first
+    /// Diagnose a forest, and list its problems with remedies
+    #[command(display_order = HelpGroup::Everyday as usize)]
     Doctor(doctor::DoctorArgs),
-    /// Send a test message and a heartbeat to the URLs in the spec's `notify` section
-    Notify(notify::TestNotificationsArgs),
-    /// Show the recent events of all nodes in chronological order
-    Events(events::EventsArgs),
-    /// Show a forest's nodes, streams, clients and backups in a browser, until you press Ctrl-C
+    /// Destroy a forest, including its machines and its data
+    #[command(display_order = HelpGroup::Everyday as usize)]
+    Teardown(teardown::TeardownArgs),
+
+    /// Show a live dashboard of a forest's nodes, load and events
+    #[command(display_order = HelpGroup::Monitoring as usize)]
+    Watch(watch::WatchDashboardArgs),
+    /// Show a forest's nodes, streams, clients and backups in a browser
+    #[command(display_order = HelpGroup::Monitoring as usize)]
     Open(open::OpenStatusPageArgs),
     /// Print the logs of a forest's agents and engines
+    #[command(display_order = HelpGroup::Monitoring as usize)]
     Logs(logs::LogsArgs),
+    /// Show the recent events of all nodes in chronological order
+    #[command(display_order = HelpGroup::Monitoring as usize)]
+    Events(events::EventsArgs),
+    /// List streams, and verify or rebalance their replicas
+    #[command(subcommand, display_order = HelpGroup::Monitoring as usize)]
+    Stream(nested::StreamCommand),
     /// Open a shell on a node, or run a command there
+    #[command(display_order = HelpGroup::Monitoring as usize)]
     Ssh(ssh::NodeShellArgs),
-    /// Print a client URL for a forest, opening an SSH tunnel if its nodes are remote
-    Connect(connect::ConnectToForestCommandArgs),
-    /// Manage the users of external clients, which connect with TLS and an nkey
-    #[command(subcommand)]
-    User(user::UserCommand),
-    /// Manage the operator keys, which sign a forest's members and settings, and unseal its secrets
-    Operator(operator::OperatorArgs),
-    /// Check this machine's setup for remote forests, and suggest fixes
-    Check(check::CheckSetupArgs),
-    /// Write a configuration template, or set up Hetzner Cloud from an API token
-    Init(init::InitConfigArgs),
-    /// Show or edit the configuration
-    #[command(subcommand)]
-    Config(config::ConfigCommand),
-    /// List the JSON schemas of morpheus and forest-agent, or print one
-    Schema(schema::SchemaArgs),
+    /// Send a test notification and a heartbeat to the URLs in the spec
+    #[command(display_order = HelpGroup::Monitoring as usize)]
+    Notify(notify::TestNotificationsArgs),
+
+    /// Show the load of a forest, or add nodes
+    #[command(display_order = HelpGroup::Administration as usize)]
+    Grow(grow::GrowForestArgs),
+    /// Move the stream replicas off nodes, and remove those nodes
+    #[command(display_order = HelpGroup::Administration as usize)]
+    Shrink(shrink::ShrinkForestArgs),
+    /// Upgrade forest-agent or nats-server, one node at a time
+    #[command(display_order = HelpGroup::Administration as usize)]
+    Upgrade(upgrade::UpgradeArgs),
+    /// Start, stop, restart, repair, replace or promote nodes
+    #[command(subcommand, display_order = HelpGroup::Administration as usize)]
+    Node(nested::NodeCommand),
+    /// List, set or unset the environment variables of the engines
+    #[command(display_order = HelpGroup::Administration as usize)]
+    Env(env::EngineEnvArgs),
+    /// Print the spec of a forest, for `morpheus apply`
+    #[command(display_order = HelpGroup::Administration as usize)]
+    Export(export::ExportSpecArgs),
+    /// Manage operator keys, admit or revoke nodes, and rotate secrets
+    #[command(subcommand, display_order = HelpGroup::Administration as usize)]
+    Auth(nested::AuthCommand),
+    /// Create, check and edit this machine's configuration
+    #[command(subcommand, display_order = HelpGroup::Administration as usize)]
+    Config(nested::ConfigCommand),
+
     /// Print the version (same as --version)
-    #[command(after_help = "Examples:\n  morpheus version\n  morpheus version --json")]
+    #[command(hide = true, after_help = "Examples:\n  morpheus version\n  morpheus version --json")]
     Version,
-    /// Print a shell script that completes commands, forest names and node names
-    Completions(completions::CompletionsArgs),
 }
 
+pub(crate) use help::with_grouped_help;
 pub(crate) use use_forest::default_forest;
 
 /// Runs the morpheus subcommand that was given on the command line.
@@ -186,32 +183,18 @@ pub(crate) async fn run(
         Command::Apply(args) => apply::run(&args, cx).boxed_local().await,
         Command::Export(args) => cx.with_forest(&args.forest, Sign, |forest| args.run(forest)).await,
         Command::Grow(args) => cx.with_forest(&args.forest, Observe, |forest| args.run(forest, cx)).await,
-        Command::Admit(args) => cx.with_forest(&args.forest, Sign, |forest| args.run(forest, cx)).await,
-        Command::Rebalance(args) => cx.with_forest(&args.forest, Manage, |forest| args.run(forest, cx)).await,
-        Command::Repair(args) => cx.with_forest(&args.forest, Sign, |forest| args.run(forest, cx)).await,
         Command::Upgrade(args) if !args.selects_a_binary() => {
             let message = "specify what to upgrade: the agent (--bundled-agent or --agent-binary FILE), the engine \
                            (--engine-version VERSION or --engine-binary FILE), or both";
             Err(CliError::usage(message))
         }
         Command::Upgrade(args) => cx.with_forest(&args.forest, Manage, |forest| args.run(forest, cx)).await,
-        Command::Restart(args) => cx.with_forest(&args.forest, Manage, |forest| args.run(forest, cx)).await,
-        Command::RotateSecrets(args) => {
-            cx.with_forest(&args.forest, Sign, |forest| args.run(forest, cx)).await
-        }
-        Command::Revoke(args) => revoke::run(&args, cx).boxed_local().await,
         Command::Env(args) => cx.with_forest(&args.forest, Sign, |forest| args.run(forest, cx)).await,
         Command::Shrink(args) => cx.with_forest(&args.forest, Sign, |forest| args.run(forest, cx)).await,
-        Command::Replace(args) => cx.with_forest(&args.forest, Manage, |forest| args.run(forest, cx)).await,
         Command::Teardown(args) => cx.with_forest(&args.forest, Manage, |forest| args.run(forest, cx)).await,
-        Command::Stop(args) => cx.with_forest(&args.forest, Manage, |forest| args.run(forest, cx)).await,
-        Command::Start(args) => cx.with_forest(&args.forest, Manage, |forest| args.run(forest, cx)).await,
         Command::Ssh(args) => cx.with_forest(&args.forest, Manage, |forest| args.run(forest, cx)).await,
         Command::List => list::run(cx),
-        Command::Use(args) => use_forest::run(&args, cx),
         Command::Status(args) => args.run_or_watch(cx).await,
-        Command::Streams(args) => cx.with_forest(&args.forest, Observe, |forest| args.run(forest, cx)).await,
-        Command::Verify(args) => cx.with_forest(&args.forest, Manage, |forest| args.run(forest, cx)).await,
         Command::Backup(command) => backup::run(&command, cx).boxed_local().await,
         Command::Watch(args) => cx.with_forest(&args.forest, Observe, |forest| args.run(forest, cx)).await,
         Command::Open(args) => cx.with_forest(&args.forest, Observe, |forest| args.run(forest, cx)).await,
@@ -219,22 +202,13 @@ pub(crate) async fn run(
         Command::Notify(args) => cx.with_forest(&args.forest, Manage, |forest| notify::run(forest, cx)).await,
         Command::Events(args) => cx.with_forest(&args.forest, Observe, |forest| args.run(forest, ui)).await,
         Command::Logs(args) => cx.with_forest(&args.forest, Manage, |forest| args.run(forest, cx)).await,
-        Command::Promote(args) => cx.with_forest(&args.forest, Manage, |forest| args.run(forest, cx)).await,
         Command::Connect(args) => cx.with_forest(&args.forest, Manage, |forest| args.run(forest, cx)).await,
         Command::User(args) => cx.with_forest(args.forest(), Sign, |forest| args.run(forest, cx)).await,
-        Command::Operator(args) => operator::run(&args, cx).boxed_local().await,
-        Command::Check(args) => Ok(check::run(&args, cx).await),
-        Command::Init(args) => init::run(&args, cx).boxed_local().await,
-        Command::Config(args) => config::run(&args, config_path, env),
-        Command::Schema(args) => schema::run(&args),
+        Command::Stream(command) => command.run(cx).await,
+        Command::Node(command) => command.run(cx).await,
+        Command::Auth(command) => command.run(cx).await,
+        Command::Config(command) => command.run(cx).await,
         Command::Version => Ok(version_output()),
-        Command::Completions(args) => {
-            let output = CompletionsOutput {
-                shell: args.shell.to_string(),
-                script: completions::registration_script(args.shell),
-            };
-            Ok(CliCommandResult::new(&output, &output.script))
-        }
     }
 }
 

@@ -1,4 +1,4 @@
-//! `morpheus operator`: manages the keys that may sign a forest's document.
+//! `morpheus auth operator`: manages the keys that may sign a forest's document.
 //!
 //! The document lists the operators, but a node trusts only the keys in its own agent.yaml. A change of keys therefore
 //! signs the new list first, and then pins it on each node as root. Every subcommand is safe to run again.
@@ -10,11 +10,12 @@ mod recover;
 
 use clap::{Args, Subcommand};
 use forest_core::id::{ForestId, NodeId};
-use forest_core::signed_document::{ForestDocument, OperatorKey, OperatorPublicKey};
+use forest_core::signed_document::{ForestDocument, OperatorPublicKey};
 use schemars::JsonSchema;
 use serde::Serialize;
 
 use self::recover::Recovery;
+use super::change::ensure_key;
 use crate::clients::ingress::refresh_client_contexts;
 use crate::commands::change::ChangeReport;
 use crate::commands::revoke::exposure::{self, ExposedSecret, FormerInsider};
@@ -25,14 +26,14 @@ use crate::execute::{ExecutionOptions, Executor};
 use crate::machines::dispatch::{self, CliCommandContext, ForestAccess, OpenedForest};
 use crate::plan::summary::{ChangeAction, PlanSummary};
 use crate::plan::task::Task;
-use crate::registry_client::require_closed;
-use crate::registry_client::takeover::mark_roots_exposed;
+use crate::share::registry_client::require_closed;
+use crate::share::registry_client::takeover::mark_roots_exposed;
 use crate::ui::CliCommandResult;
 
 /// The note of a plan that takes members from a document that an attacker may have signed.
 const COMPARE_FINGERPRINTS: &str = "compare each fingerprint with `sudo forest-agent key` on its node, and pass --without NODE for any other";
 
-/// Arguments of `morpheus operator`.
+/// Arguments of `morpheus auth operator`.
 #[derive(Debug, Args)]
 pub struct OperatorArgs {
     /// The subcommand
@@ -43,19 +44,19 @@ pub struct OperatorArgs {
     pub dry_run: bool,
 }
 
-/// The subcommands of `morpheus operator`.
+/// The subcommands of `morpheus auth operator`.
 #[derive(Debug, Subcommand)]
 #[command(after_help = "Examples:
-  morpheus operator key
-  morpheus operator list grove")]
+  morpheus auth operator key
+  morpheus auth operator list grove")]
 pub enum OperatorCommand {
     /// Print this machine's public operator key, and create the key if there is none
-    #[command(after_help = "Examples:\n  morpheus operator key")]
+    #[command(after_help = "Examples:\n  morpheus auth operator key")]
     Key,
     /// Close an open forest, or create the signed document for nodes that you will set up by hand
     ///
     /// The document has a new root CA and the members that you confirm. The forest is closed once every node pins the key.
-    #[command(after_help = "Examples:\n  morpheus operator init grove")]
+    #[command(after_help = "Examples:\n  morpheus auth operator init grove")]
     Init {
         /// Name of the forest
         forest: ForestId,
@@ -67,28 +68,28 @@ pub enum OperatorCommand {
     Forest(ForestOperatorCommand),
 }
 
-/// The subcommands of `morpheus operator` for a forest that exists.
+/// The subcommands of `morpheus auth operator` for a forest that exists.
 #[derive(Debug, Subcommand)]
 pub enum ForestOperatorCommand {
     /// List the operator keys of a forest
-    #[command(after_help = "Examples:\n  morpheus operator list grove")]
+    #[command(after_help = "Examples:\n  morpheus auth operator list grove")]
     List {
         /// Name of the forest
         forest: String,
     },
     /// Let another key sign and read the secrets, and pin it on every node
     #[command(
-        after_help = "Examples:\n  morpheus operator add grove ODLVVGABQKYQVN6VJP7NHSLEA45A5YLS6PNKMIZFV4BBU2HXA5IRVH7S"
+        after_help = "Examples:\n  morpheus auth operator add grove ODLVVGABQKYQVN6VJP7NHSLEA45A5YLS6PNKMIZFV4BBU2HXA5IRVH7S"
     )]
     Add {
         /// Name of the forest
         forest: String,
-        /// Public key, as `morpheus operator key` prints it on the other operator's machine
+        /// Public key, as `morpheus auth operator key` prints it on the other operator's machine
         key: OperatorPublicKey,
     },
     /// Remove a key from the forest and from every node
     #[command(
-        after_help = "Examples:\n  morpheus operator remove grove ODLVVGABQKYQVN6VJP7NHSLEA45A5YLS6PNKMIZFV4BBU2HXA5IRVH7S"
+        after_help = "Examples:\n  morpheus auth operator remove grove ODLVVGABQKYQVN6VJP7NHSLEA45A5YLS6PNKMIZFV4BBU2HXA5IRVH7S"
     )]
     Remove {
         /// Name of the forest
@@ -98,7 +99,7 @@ pub enum ForestOperatorCommand {
     },
     /// Make this machine accept the document that another operator signed
     #[command(
-        after_help = "Examples:\n  morpheus operator trust grove ODLVVGABQKYQVN6VJP7NHSLEA45A5YLS6PNKMIZFV4BBU2HXA5IRVH7S"
+        after_help = "Examples:\n  morpheus auth operator trust grove ODLVVGABQKYQVN6VJP7NHSLEA45A5YLS6PNKMIZFV4BBU2HXA5IRVH7S"
     )]
     Trust {
         /// Name of the forest
@@ -107,13 +108,13 @@ pub enum ForestOperatorCommand {
         key: OperatorPublicKey,
     },
     /// Sign and publish the newest valid document again
-    #[command(after_help = "Examples:\n  morpheus operator sign grove")]
+    #[command(after_help = "Examples:\n  morpheus auth operator sign grove")]
     Sign {
         /// Name of the forest
         forest: String,
     },
     /// Replace all operator keys with this machine's key, using root access to the nodes
-    #[command(after_help = "Examples:\n  morpheus operator recover grove")]
+    #[command(after_help = "Examples:\n  morpheus auth operator recover grove")]
     Recover {
         /// Name of the forest
         forest: String,
@@ -145,19 +146,10 @@ pub(super) struct OperatorListOutput {
     counter: u64,
     /// The command that pins these keys, to run as root on each node that was set up by hand.
     pin_command: String,
-    /// After `operator init`, the members that have not confirmed that they pin the key.
+    /// After `auth operator init`, the members that have not confirmed that they pin the key.
     unpinned: Vec<NodeId>,
-    /// After `operator remove`, the secrets that the former operator could read.
+    /// After `auth operator remove`, the secrets that the former operator could read.
     exposed: Vec<ExposedSecret>,
-}
-
-/// Returns this machine's operator key, and tells the operator if it had to be created.
-pub(super) async fn ensure_key(cx: &CliCommandContext<'_>) -> Result<OperatorKey, CliError> {
-    let (key, created_in) = operator_key::load_or_create(cx.config_path, cx.env).await?;
-    if let Some(path) = created_in {
-        cx.ui.print_info(&format!("created an operator key in {}; keep a copy of this file", path.display()));
-    }
-    Ok(key)
 }
 
 pub(super) async fn run(
@@ -167,7 +159,7 @@ pub(super) async fn run(
     let dry_run = args.dry_run;
     match &args.command {
         OperatorCommand::Key if dry_run => {
-            Err(CliError::usage("`operator key` changes no forest, so it has no --dry-run"))
+            Err(CliError::usage("`auth operator key` changes no forest, so it has no --dry-run"))
         }
         OperatorCommand::Key => {
             let key = ensure_key(cx).await?.public_key().to_string();
@@ -374,14 +366,14 @@ impl ForestOperatorCommand {
         }
         match self {
             Self::Add { forest, .. } => lines.push(format!(
-                "next:     the new operator runs `morpheus operator trust {forest} KEY` with this machine's key"
+                "next:     the new operator runs `morpheus auth operator trust {forest} KEY` with this machine's key"
             )),
             Self::Remove { .. } => {
                 output.exposed = exposure::list(document, FormerInsider::Operator);
                 lines.push(exposure::render("the former operator", &output.exposed));
             }
             Self::Recover { forest, from_scratch: false, .. } => lines.push(format!(
-                "next:     a new root CA is prepared; continue its rotation with `morpheus rotate-secrets {forest} --ca`"
+                "next:     a new root CA is prepared; continue its rotation with `morpheus auth rotate {forest} --ca`"
             )),
             _ => {}
         }

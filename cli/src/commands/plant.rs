@@ -18,7 +18,7 @@ use crate::execute::ExecutionOptions;
 use crate::machines::discovery::LocatedForest;
 use crate::machines::dispatch::{self, CliCommandContext};
 use crate::machines::local::REMOTE_FOREST_ADVICE;
-use crate::name_generator;
+use crate::machines::name_generator;
 use crate::observe::report::client_urls;
 use crate::ui::CliCommandResult;
 
@@ -117,7 +117,7 @@ const MISSING_TARGET_MESSAGE: &str = "specify a target: local, ssh or cloud
   morpheus plant local                       on this machine; needs only nats-server
   morpheus plant ssh root@a root@b root@c    on existing machines
   morpheus plant cloud                       on new machines at a cloud provider
-only cloud needs a configuration file; create it with `morpheus init cloud`";
+only cloud needs a configuration file; create it with `morpheus config init cloud`";
 /// The error message for when a size is given together with a list of machines.
 const SIZE_WITH_MACHINES_MESSAGE: &str = "each listed machine becomes one node, so omit the size and --nodes";
 

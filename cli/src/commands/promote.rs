@@ -1,4 +1,4 @@
-//! `morpheus promote`: switches NimsForest over to another node. The agent of that node performs the switchover.
+//! `morpheus node promote`: switches NimsForest over to another node. The agent of that node performs the switchover.
 
 use clap::Args;
 
@@ -10,10 +10,10 @@ use crate::machines::dispatch::{CliCommandContext, OpenedForest};
 use crate::plan::task::Task;
 use crate::ui::CliCommandResult;
 
-/// Arguments of `morpheus promote`.
+/// Arguments of `morpheus node promote`.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
-  morpheus promote grove grove-node-2")]
+  morpheus node promote grove grove-node-2")]
 pub struct PromoteStandbyNodeArgs {
     /// Name of the forest
     pub forest: String,

@@ -1,4 +1,4 @@
-//! `morpheus rebalance`: evens out the replicas and leaders of a forest's nodes.
+//! `morpheus stream rebalance`: evens out the replicas and leaders of a forest's nodes.
 
 use clap::Args;
 use forest_core::rpc;
@@ -14,14 +14,14 @@ use crate::plan::task::Task;
 use crate::plan::{Operation, Target, journal};
 use crate::ui::CliCommandResult;
 
-/// Arguments of `morpheus rebalance`.
+/// Arguments of `morpheus stream rebalance`.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
-  morpheus rebalance grove --dry-run
-  morpheus rebalance grove")]
+  morpheus stream rebalance grove --dry-run
+  morpheus stream rebalance grove")]
 #[command(mut_arg("limit", |arg| arg.help("Maximum time for all moves (default: 1h)")))]
 pub struct RebalanceForestArgs {
-    /// Name of the forest; optional if there is a default (see `morpheus use`)
+    /// Name of the forest; optional if there is a default (see `morpheus config use`)
     pub forest: String,
     /// Show what would move, without changing anything
     #[arg(long)]

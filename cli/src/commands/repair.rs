@@ -1,4 +1,4 @@
-//! `morpheus repair`: makes a forest match its signed document. It starts nodes that are down, deletes leftovers,
+//! `morpheus node repair`: makes a forest match its signed document. It starts nodes that are down, deletes leftovers,
 //! admits machines again that have lost their keys, corrects consumers that are ahead of their streams, and
 //! finishes or cancels interrupted commands.
 
@@ -22,15 +22,15 @@ use crate::execute::{ExecutionOptions, Executor};
 use crate::machines::dispatch::{CliCommandContext, OpenedForest};
 use crate::ui::CliCommandResult;
 
-/// Arguments of `morpheus repair`.
+/// Arguments of `morpheus node repair`.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
-  morpheus repair grove
-  morpheus repair grove --dry-run
-  morpheus repair grove --cancel
-  morpheus repair grove --lost grove-node-2 --lost grove-node-3 --accept-data-loss")]
+  morpheus node repair grove
+  morpheus node repair grove --dry-run
+  morpheus node repair grove --cancel
+  morpheus node repair grove --lost grove-node-2 --lost grove-node-3 --accept-data-loss")]
 pub struct RepairForestArgs {
-    /// Name of the forest; optional if there is a default (see `morpheus use`)
+    /// Name of the forest; optional if there is a default (see `morpheus config use`)
     pub forest: String,
     /// Give up the unfinished operations instead, and take back what they have left half done
     #[arg(long)]

@@ -1,4 +1,4 @@
-//! `morpheus replace`: adds a node, and then removes another one, whether it is running or dead.
+//! `morpheus node replace`: adds a node, and then removes another one, whether it is running or dead.
 
 use clap::Args;
 
@@ -9,12 +9,12 @@ use crate::execute::ExecutionOptions;
 use crate::machines::dispatch::{CliCommandContext, OpenedForest};
 use crate::ui::CliCommandResult;
 
-/// Arguments of `morpheus replace`.
+/// Arguments of `morpheus node replace`.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
-  morpheus replace grove grove-node-3
-  morpheus replace grove grove-node-3 --dry-run
-  morpheus replace grove grove-node-3 --machine root@d")]
+  morpheus node replace grove grove-node-3
+  morpheus node replace grove grove-node-3 --dry-run
+  morpheus node replace grove grove-node-3 --machine root@d")]
 pub struct ReplaceNodeArgs {
     /// Name of the forest
     pub forest: String,

@@ -1,4 +1,4 @@
-//! `morpheus restart`: restarts the engines of a forest or reboots its machines, one node at a time.
+//! `morpheus node restart`: restarts the engines of a forest or reboots its machines, one node at a time.
 
 use clap::Args;
 use forest_core::reason::Reason;
@@ -10,15 +10,15 @@ use crate::execute::ExecutionOptions;
 use crate::machines::dispatch::{CliCommandContext, OpenedForest};
 use crate::ui::CliCommandResult;
 
-/// Arguments of `morpheus restart`.
+/// Arguments of `morpheus node restart`.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
-  morpheus restart grove
-  morpheus restart grove grove-node-2
-  morpheus restart grove --reboot --if-required
-  morpheus restart grove --dry-run")]
+  morpheus node restart grove
+  morpheus node restart grove grove-node-2
+  morpheus node restart grove --reboot --if-required
+  morpheus node restart grove --dry-run")]
 pub struct RestartEnginesArgs {
-    /// Name of the forest; optional if there is a default (see `morpheus use`)
+    /// Name of the forest; optional if there is a default (see `morpheus config use`)
     pub forest: String,
     /// Nodes to restart; by default, all of them
     #[arg(value_name = "NODE")]
@@ -45,7 +45,7 @@ impl RestartEnginesArgs {
     ) -> Result<CliCommandResult, CliError> {
         if self.reboot && opened.provider.is_local() {
             let message =
-                "a local forest has no machines of its own to reboot; run `morpheus restart FOREST`";
+                "a local forest has no machines of its own to reboot; run `morpheus node restart FOREST`";
             return Err(CliError::new(Reason::NotSupported, message));
         }
         let options =

@@ -1,4 +1,4 @@
-//! `morpheus revoke`: locks a compromised node out of its forest, and lists what the node could have seen.
+//! `morpheus auth revoke`: locks a compromised node out of its forest, and lists what the node could have seen.
 
 pub(super) mod exposure;
 
@@ -17,23 +17,24 @@ use serde::Serialize;
 use self::exposure::{ExposedSecret, FormerInsider};
 use crate::args::{DataSafetyArgs, TimeoutArg};
 use crate::clients::ingress::refresh_client_contexts;
-use crate::commands::change::ChangeReport;
+use crate::commands::change::{ChangeReport, spec_file_advice};
 use crate::commands::rotate::RotateSecretsArgs;
 use crate::error::CliError;
 use crate::execute::{ExecutionOptions, Executor};
 use crate::machines::discovery::LocatedForest;
 use crate::machines::dispatch::{CliCommandContext, ForestAccess, OpenedForest, open_from_machines};
 use crate::observe::state::node_names;
-use crate::plan::client_addresses::{ClientEffects, has_published_addresses};
+use crate::plan::client_addresses::has_published_addresses;
+use crate::plan::client_effects::ClientEffects;
 use crate::plan::summary::PlanSummary;
 use crate::plan::task::describe_lockout;
 use crate::ui::CliCommandResult;
 
-/// Arguments of `morpheus revoke`.
+/// Arguments of `morpheus auth revoke`.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
-  morpheus revoke grove grove-node-2
-  morpheus revoke grove grove-node-2 --dry-run")]
+  morpheus auth revoke grove grove-node-2
+  morpheus auth revoke grove grove-node-2 --dry-run")]
 pub struct RevokeNodeArgs {
     /// Name of the forest
     pub forest: String,
@@ -47,7 +48,7 @@ pub struct RevokeNodeArgs {
     pub timeout: TimeoutArg,
 }
 
-/// The result of `morpheus revoke`.
+/// The result of `morpheus auth revoke`.
 #[derive(Debug, Serialize, JsonSchema)]
 pub(super) struct RevokeOutput {
     forest_id: ForestId,
@@ -75,6 +76,7 @@ pub(super) async fn run(
     let document = provider.registry_client().read_unsealed(id)?;
     require_revocable(&document, &record.members, node)?;
     let options = ExecutionOptions { safety: *safety, timeout: *timeout, ..ExecutionOptions::default() };
+    let previous_spec = document.spec.clone();
     let mut executor = Executor::new(cx, locate_others(&opened, node).await, document, options);
 
     let mut summary = PlanSummary { changes: vec![describe_lockout(node)], ..PlanSummary::default() };
@@ -120,6 +122,7 @@ pub(super) async fn run(
             "Replace {node} before you restart anything: run `morpheus grow {id}{machine} --nodes 1`."
         ));
     }
+    next_steps.extend(spec_file_advice(&previous_spec, &executor.document));
     next_steps.iter().for_each(|step| report.add_line(&format!("next:     {step}")));
     if report.has_succeeded() && cx.ui.can_prompt() {
         offer_root_rotation(args, &mut report, cx).await;
@@ -147,7 +150,7 @@ fn require_revocable(document: &ForestDocument, machines: &[NodeId], node: &Node
     }
     if document.open_key.is_some() {
         let message = format!(
-            "forest {id} is open, so {node} could admit itself again; run `morpheus operator init {id} --without {node}`"
+            "forest {id} is open, so {node} could admit itself again; run `morpheus auth operator init {id} --without {node}`"
         );
         return Err(CliError::new(Reason::NotSupported, message));
     }
@@ -160,7 +163,7 @@ fn require_revocable(document: &ForestDocument, machines: &[NodeId], node: &Node
     Ok(())
 }
 
-/// Runs `rotate-secrets --ca` if the operator agrees. The revocation has succeeded whatever comes of that.
+/// Runs `auth rotate --ca` if the operator agrees. The revocation has succeeded whatever comes of that.
 async fn offer_root_rotation(args: &RevokeNodeArgs, report: &mut ChangeReport, cx: &CliCommandContext<'_>) {
     let question = format!(
         "{} can pose as the forest to clients until the root CA is rotated. Start that now?",
@@ -172,7 +175,7 @@ async fn offer_root_rotation(args: &RevokeNodeArgs, report: &mut ChangeReport, c
     let rotate = RotateSecretsArgs { ca: true, ..RotateSecretsArgs::default() };
     let result = cx.with_forest(&args.forest, ForestAccess::Sign, |forest| rotate.run(forest, cx)).await;
     report.add_line(&match result.and_then(|result| result.error.map_or(Ok(result.text), Err)) {
-        Ok(text) => format!("ran `morpheus rotate-secrets {} --ca`:\n{text}", args.forest),
+        Ok(text) => format!("ran `morpheus auth rotate {} --ca`:\n{text}", args.forest),
         Err(error) => format!("note:     the root CA was not rotated: {error}"),
     });
 }

@@ -1,4 +1,4 @@
-//! `morpheus rotate-secrets`: rotates a forest's root CA, or the share accounts of its nodes.
+//! `morpheus auth rotate`: rotates a forest's root CA, or the share accounts of its nodes.
 //!
 //! A client rejects a certificate from a CA that it does not know. If there are external clients, `--ca` therefore only
 //! publishes a bundle with both CAs, and `--switch-ca` changes the servers' certificates once the clients have it.
@@ -14,17 +14,17 @@ use crate::observe::doctor::root_ca::is_ca_used_by_clients;
 use crate::plan::summary::ChangeAction;
 use crate::plan::task::Task;
 use crate::plan::{Operation, Target, journal};
-use crate::registry_client::takeover::prepare_next_root;
+use crate::share::registry_client::takeover::prepare_next_root;
 use crate::ui::CliCommandResult;
 
-/// Arguments of `morpheus rotate-secrets`.
+/// Arguments of `morpheus auth rotate`.
 #[derive(Debug, Default, Args)]
 #[command(group = ArgGroup::new("secret").required(true).args(["ca", "switch_ca", "share"]))]
 #[command(after_help = "Examples:
-  morpheus rotate-secrets grove --ca
-  morpheus rotate-secrets grove --switch-ca")]
+  morpheus auth rotate grove --ca
+  morpheus auth rotate grove --switch-ca")]
 pub struct RotateSecretsArgs {
-    /// Name of the forest; optional if there is a default (see `morpheus use`)
+    /// Name of the forest; optional if there is a default (see `morpheus config use`)
     pub forest: String,
     /// Replace the root certificate authority (CA); if external clients use it, only publish a bundle with both CAs
     #[arg(long)]
@@ -75,7 +75,7 @@ impl RotateSecretsArgs {
             tasks.push(Task::SwitchRoot);
         } else {
             return Err(CliError::usage(format!(
-                "forest {id} has no prepared CA to switch to; run `morpheus rotate-secrets {id} --ca` first"
+                "forest {id} has no prepared CA to switch to; run `morpheus auth rotate {id} --ca` first"
             )));
         }
         Ok(change.run().await?.with_details(&change.executor.results.tasks.ca_bundle))
@@ -103,7 +103,7 @@ async fn prepare_ca(mut change: Change<'_>) -> Result<CliCommandResult, CliError
         "{outcome}; the servers still use the current CA\n\
          bundle:   {} (both CAs)\n\
          next:     give the bundle to every external client and restart the client, then run \
-         `morpheus rotate-secrets {forest} --switch-ca`",
+         `morpheus auth rotate {forest} --switch-ca`",
         bundle.ca_file
     );
     Ok(report.with_details(&bundle))

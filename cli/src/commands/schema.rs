@@ -1,6 +1,9 @@
-//! `morpheus schema`: lists and prints the JSON schemas of morpheus and forest-agent.
+//! `morpheus config schema`: lists and prints the JSON schemas of morpheus and forest-agent.
 //!
 //! The schemas are generated from the types that the programs read and write, so they always describe this version.
+//!
+//! `cli/tests/golden/json-contract.txt` records every key and its type, so that a change shows up in review. To update that
+//! file, delete it and run `cargo test -p morpheus --lib schema`.
 
 use clap::Args;
 use forest_core::agent_yaml::AgentYaml;
@@ -30,11 +33,11 @@ use crate::transport::logs::LogLine;
 use crate::ui::CliCommandResult;
 use crate::ui::table::render_table;
 
-/// Arguments of `morpheus schema`.
+/// Arguments of `morpheus config schema`.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
-  morpheus schema
-  morpheus schema status > status.schema.json")]
+  morpheus config schema
+  morpheus config schema status > status.schema.json")]
 pub struct SchemaArgs {
     /// Name of the schema to print (default: list the names)
     pub name: Option<String>,
@@ -57,10 +60,10 @@ const OUTPUT_SCHEMAS: &[NamedSchema] = &[
         "details of morpheus backup restore",
     ),
     output::<backup::verify::BackupVerifyOutput<'_>>("backup-verify", "morpheus backup verify"),
-    output::<CompletionsOutput>("completions", "morpheus completions, forest-agent completions"),
+    output::<CompletionsOutput>("completions", "morpheus config completions, forest-agent completions"),
     output::<config::ConfigValueOutput<'_>>("config-get", "morpheus config get"),
     output::<config::ConfigListOutput<'_>>("config-list", "morpheus config list"),
-    output::<config::ConfigPathOutput>("config-path", "morpheus config path, morpheus init"),
+    output::<config::ConfigPathOutput>("config-path", "morpheus config path, morpheus config init"),
     output::<config::ConfigSetOutput<'_>>("config-set", "morpheus config set"),
     output::<connect::ConnectOutput<'_>>("connect", "morpheus connect"),
     output::<connect::ConnectContextOutput<'_>>("connect-context", "morpheus connect --context"),
@@ -78,25 +81,25 @@ const OUTPUT_SCHEMAS: &[NamedSchema] = &[
     output::<open::OpenOutput<'_>>("open", "morpheus open"),
     output::<operator::OperatorListOutput>(
         "operator",
-        "morpheus operator list, details of the changing operator commands",
+        "morpheus auth operator list, details of the changing operator commands",
     ),
-    output::<operator::OperatorKeyOutput>("operator-key", "morpheus operator key"),
-    output::<revoke::RevokeOutput>("revoke", "details of morpheus revoke"),
-    output::<ClientCaBundleReport>("rotate-secrets", "details of morpheus rotate-secrets"),
-    output::<SchemaListOutput>("schema", "morpheus schema"),
-    output::<SetupCheckOutput>("setup-check", "morpheus check"),
+    output::<operator::OperatorKeyOutput>("operator-key", "morpheus auth operator key"),
+    output::<revoke::RevokeOutput>("revoke", "details of morpheus auth revoke"),
+    output::<ClientCaBundleReport>("rotate", "details of morpheus auth rotate"),
+    output::<SchemaListOutput>("schema", "morpheus config schema"),
+    output::<SetupCheckOutput>("setup-check", "morpheus config check"),
     output::<StatusReport>("status", "morpheus status"),
-    output::<streams::StreamsOutput<'_>>("streams", "morpheus streams"),
-    output::<use_forest::UseOutput<'_>>("use", "morpheus use"),
+    output::<streams::StreamsOutput<'_>>("streams", "morpheus stream list"),
+    output::<use_forest::UseOutput<'_>>("use", "morpheus config use"),
     output::<UserAddOutput<'_>>("user-add", "details of morpheus user add"),
     output::<UserFromOutput<'_>>("user-from", "details of morpheus user from"),
     output::<UserListOutput<'_>>("user-list", "morpheus user list"),
     output::<UserShowOutput<'_>>("user-show", "morpheus user show"),
     output::<notify::NotifyOutput>("notify", "morpheus notify"),
-    output::<verify::VerifyOutput<'_>>("verify", "morpheus verify"),
+    output::<verify::VerifyOutput<'_>>("verify", "morpheus stream verify"),
     output::<VersionOutput>("version", "morpheus version"),
     output::<events::NodeEventOutput<'_>>("watch", "one line of morpheus watch"),
-    output::<BalancePlan>("balance-plan", "forest-agent rebalance, details of morpheus rebalance"),
+    output::<BalancePlan>("balance-plan", "forest-agent rebalance, details of morpheus stream rebalance"),
     output::<agent::CheckOutput>("check", "forest-agent check"),
     output::<agent::CheckStateOutput>("check-state", "forest-agent check-state"),
     output::<agent::ForgetOutput>("forget", "forest-agent forget"),
@@ -106,7 +109,7 @@ const OUTPUT_SCHEMAS: &[NamedSchema] = &[
     output::<agent::NodeBackupOutput>("node-backup", "forest-agent backup create"),
     output::<agent::NodeKeyOutput>("key", "forest-agent key"),
     output::<agent::PinOutput>("pin", "forest-agent pin"),
-    output::<agent::PromoteOutput>("promote", "forest-agent promote, details of morpheus promote"),
+    output::<agent::PromoteOutput>("promote", "forest-agent promote, details of morpheus node promote"),
     output::<agent::RegisterOutput>("register", "forest-agent register"),
     output::<agent::RejoinOutput>("rejoin", "forest-agent rejoin"),
     output::<agent::RemountOutput>("remount", "forest-agent remount"),
@@ -116,7 +119,7 @@ const OUTPUT_SCHEMAS: &[NamedSchema] = &[
     output::<agent::UpgradeOutput>("upgrade", "forest-agent upgrade"),
     output::<VerificationReport>(
         "verification-report",
-        "forest-agent verify, details of morpheus verify --repair",
+        "forest-agent verify, details of morpheus stream verify --repair",
     ),
     output::<agent::AgentEventsResponse>("events", "GET /events"),
     output::<agent::ForestHealthResponse>("forest", "GET /forest"),
@@ -126,7 +129,7 @@ const OUTPUT_SCHEMAS: &[NamedSchema] = &[
     output::<StreamInventory>("stream-inventory", "GET /streams, forest-agent streams"),
 ];
 
-/// The schemas that `morpheus schema` can print.
+/// The schemas that `morpheus config schema` can print.
 #[derive(Debug, Serialize, JsonSchema)]
 struct SchemaListOutput {
     schemas: Vec<&'static NamedSchema>,
@@ -135,7 +138,7 @@ struct SchemaListOutput {
 /// A JSON schema and its name.
 #[derive(Debug, Serialize, JsonSchema)]
 struct NamedSchema {
-    /// The argument for `morpheus schema`.
+    /// The argument for `morpheus config schema`.
     name: &'static str,
     /// What the schema describes.
     title: &'static str,
@@ -178,7 +181,7 @@ pub fn find_schema(name: &str) -> Result<Schema, CliError> {
         let suggestion = closest_match(name, all_schemas().map(|named| named.name));
         let suggestion = suggestion.map(|name| format!(" (did you mean `{name}`?)")).unwrap_or_default();
         let message = format!(
-            "there is no schema `{}`{suggestion}; to list the names, run `morpheus schema`",
+            "there is no schema `{}`{suggestion}; to list the names, run `morpheus config schema`",
             name.escape_default()
         );
         return Err(CliError::usage(message));

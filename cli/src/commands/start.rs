@@ -1,4 +1,5 @@
-//! `morpheus start`: starts a local forest after `morpheus stop` or a reboot. Unlike a repair, it resumes no command.
+//! `morpheus node start`: starts a local forest after `morpheus node stop` or a reboot. Unlike a repair, it resumes no
+//! command.
 
 use clap::Args;
 
@@ -10,13 +11,13 @@ use crate::execute::ExecutionOptions;
 use crate::machines::dispatch::{CliCommandContext, OpenedForest};
 use crate::ui::CliCommandResult;
 
-/// Arguments of `morpheus start`.
+/// Arguments of `morpheus node start`.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
-  morpheus start grove
-  morpheus start grove --timeout 5m")]
+  morpheus node start grove
+  morpheus node start grove --timeout 5m")]
 pub struct StartForestArgs {
-    /// Name of the forest; optional if there is a default (see `morpheus use`)
+    /// Name of the forest; optional if there is a default (see `morpheus config use`)
     pub forest: String,
     /// How long to wait until the nodes are healthy, and then until the replicas have caught up
     #[command(flatten)]
@@ -37,7 +38,7 @@ impl StartForestArgs {
         super::stop::require_local(
             provider,
             id,
-            &format!("to bring its nodes back, run `morpheus repair {id}`"),
+            &format!("to bring its nodes back, run `morpheus node repair {id}`"),
         )?;
         let options =
             ExecutionOptions { safety: self.safety, timeout: self.timeout, ..ExecutionOptions::default() };

@@ -38,7 +38,7 @@ use crate::ui::{CliCommandResult, suggestions};
   morpheus status grove --wait 10m
   morpheus status grove -o wide --watch")]
 pub struct StatusArgs {
-    /// Name of the forest; optional if there is a default (see `morpheus use`)
+    /// Name of the forest; optional if there is a default (see `morpheus config use`)
     pub forest: String,
     /// Refresh the status until Ctrl-C
     #[arg(long, short)]
@@ -113,7 +113,7 @@ impl StatusArgs {
                 None => format!("run `morpheus doctor {name}` or `morpheus logs {name}`"),
             },
             false if has_stream_problem => format!("run `morpheus doctor {name}`"),
-            false => format!("run `morpheus repair {name}`, then check `morpheus logs {name}`"),
+            false => format!("run `morpheus node repair {name}`, then check `morpheus logs {name}`"),
         };
         let headline = report::headline(&probes, &forest.nodes.absent);
         let listed_provider =

@@ -1,4 +1,4 @@
-//! `morpheus stop`: stops all processes of a local forest, and keeps its files.
+//! `morpheus node stop`: stops all processes of a local forest, and keeps its files.
 //!
 //! Nothing records that a forest is stopped. It is in the same state as after a reboot, so no record can become wrong.
 
@@ -15,13 +15,13 @@ use crate::machines::dispatch::{CliCommandContext, OpenedForest};
 use crate::plan::task::Task;
 use crate::ui::CliCommandResult;
 
-/// Arguments of `morpheus stop`.
+/// Arguments of `morpheus node stop`.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
-  morpheus stop grove
-  morpheus stop grove --dry-run")]
+  morpheus node stop grove
+  morpheus node stop grove --dry-run")]
 pub struct StopForestArgs {
-    /// Name of the forest; optional if there is a default (see `morpheus use`)
+    /// Name of the forest; optional if there is a default (see `morpheus config use`)
     pub forest: String,
     /// Options of the safety check
     #[command(flatten)]
@@ -36,7 +36,7 @@ impl StopForestArgs {
     ) -> Result<CliCommandResult, CliError> {
         let OpenedForest { provider, record, .. } = &opened;
         let id = &record.id;
-        require_local(provider, id, &format!("to restart its engines, run `morpheus restart {id}`"))?;
+        require_local(provider, id, &format!("to restart its engines, run `morpheus node restart {id}`"))?;
         let options = ExecutionOptions { safety: self.safety, ..ExecutionOptions::default() };
         let mut change = Change::open_without_key(provider, &record.id, cx, options).await?;
         let was_stopped = provider.machines.detect_shutdown(id).is_some();
@@ -45,7 +45,7 @@ impl StopForestArgs {
         let mut report = change.run().await?;
         if report.has_succeeded() {
             let state = if was_stopped { "already stopped" } else { "stopped, and its files are kept" };
-            report.text = format!("{id} is {state}; start it with `morpheus start {id}`");
+            report.text = format!("{id} is {state}; start it with `morpheus node start {id}`");
         }
         Ok(report.into_result())
     }

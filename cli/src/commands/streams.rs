@@ -1,4 +1,4 @@
-//! `morpheus streams`: lists every stream and consumer of a forest, with the state of their replicas.
+//! `morpheus stream list`: lists every stream and consumer of a forest, with the state of their replicas.
 
 use clap::Args;
 use forest_core::reason::Reason;
@@ -13,17 +13,17 @@ use crate::sanitize;
 use crate::ui::CliCommandResult;
 use crate::ui::table::{or_dash, render_table};
 
-/// Maximum number of characters shown of a stream name outside `morpheus streams`.
+/// Maximum number of characters shown of a stream name outside `morpheus stream list`.
 const MAX_SHORT_NAME_CHARS: usize = 40;
 
-/// Arguments of `morpheus streams`.
+/// Arguments of `morpheus stream list`.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
-  morpheus streams grove
-  morpheus streams grove --consumers
-  morpheus streams grove -o wide")]
+  morpheus stream list grove
+  morpheus stream list grove --consumers
+  morpheus stream list grove -o wide")]
 pub struct ListStreamsArgs {
-    /// Name of the forest; optional if there is a default (see `morpheus use`)
+    /// Name of the forest; optional if there is a default (see `morpheus config use`)
     pub forest: String,
     /// Also list the consumers and their positions (JSON output always has them)
     #[arg(long)]

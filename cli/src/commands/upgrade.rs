@@ -8,9 +8,9 @@ use forest_core::version::NatsVersion;
 use crate::args::{DataSafetyArgs, TimeoutArg};
 use crate::binaries::binary_search::search_binary;
 use crate::commands::change::{Change, UpgradeInputs};
-use crate::environment::EnvironmentVariables;
 use crate::error::CliError;
 use crate::execute::ExecutionOptions;
+use crate::host::environment::EnvironmentVariables;
 use crate::machines::dispatch::{CliCommandContext, OpenedForest};
 use crate::ui::CliCommandResult;
 
@@ -21,7 +21,7 @@ use crate::ui::CliCommandResult;
   morpheus upgrade grove --engine-binary ./nats-server
   morpheus upgrade grove --agent-binary ./forest-agent")]
 pub struct UpgradeArgs {
-    /// Name of the forest; optional if there is a default (see `morpheus use`)
+    /// Name of the forest; optional if there is a default (see `morpheus config use`)
     pub forest: String,
     /// Upgrade to the forest-agent that was installed with this morpheus, for the nodes' architecture
     #[arg(long, conflicts_with = "agent_binary")]

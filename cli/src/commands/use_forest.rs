@@ -1,21 +1,21 @@
-//! `morpheus use`: selects the default forest for commands that do not name one.
+//! `morpheus config use`: selects the default forest for commands that do not name one.
 
 use clap::Args;
 use forest_core::reason::Reason;
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use crate::atomic_file;
-use crate::environment::EnvironmentVariables;
 use crate::error::CliError;
+use crate::host::atomic_file;
+use crate::host::environment::EnvironmentVariables;
 use crate::machines::dispatch::{self, CliCommandContext};
 use crate::ui::CliCommandResult;
 
-/// Arguments of `morpheus use`.
+/// Arguments of `morpheus config use`.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
-  morpheus use grove
-  morpheus use")]
+  morpheus config use grove
+  morpheus config use")]
 pub struct SetDefaultForestArgs {
     /// Forest to make the default; omit it to print the current default
     pub forest: Option<String>,
@@ -57,7 +57,7 @@ pub(super) fn run(
         let current = selected_forest(cx.env);
         let text = current
             .clone()
-            .unwrap_or_else(|| "no default forest; set one with `morpheus use FOREST`".to_owned());
+            .unwrap_or_else(|| "no default forest; set one with `morpheus config use FOREST`".to_owned());
         return Ok(CliCommandResult::new(&UseOutput { forest_id: current.as_deref() }, text));
     };
     let (forests, problem) = dispatch::list_forests(cx)?;

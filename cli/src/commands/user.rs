@@ -31,9 +31,9 @@ use crate::commands::user::output::{
     UserAddOutput, UserDetails, UserFromOutput, UserListEntry, UserListOutput, UserShowOutput,
 };
 use crate::commands::user::permissions::UserSpecArgs;
-use crate::environment::EnvironmentVariables;
 use crate::error::CliError;
 use crate::execute::{ExecutionOptions, Executor};
+use crate::host::environment::EnvironmentVariables;
 use crate::machines::dispatch::{CliCommandContext, OpenedForest};
 use crate::plan::{Operation, journal};
 use crate::ui::table::render_table;

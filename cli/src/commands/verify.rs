@@ -1,5 +1,5 @@
-//! `morpheus verify`: compares the contents of each stream's replicas, and repairs them on request. The agent of one
-//! node does the work, so no message passes through the operator's machine.
+//! `morpheus stream verify`: compares the contents of each stream's replicas, and repairs them on request. The agent of
+//! one node does the work, so no message passes through the operator's machine.
 
 use clap::Args;
 use forest_core::id::ForestId;
@@ -22,13 +22,13 @@ use crate::sanitize;
 use crate::ui::CliCommandResult;
 use crate::ui::table::render_table;
 
-/// Arguments of `morpheus verify`.
+/// Arguments of `morpheus stream verify`.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
-  morpheus verify grove
-  morpheus verify grove --stream ORDERS --repair")]
+  morpheus stream verify grove
+  morpheus stream verify grove --stream ORDERS --repair")]
 pub struct VerifyStreamsArgs {
-    /// Name of the forest; optional if there is a default (see `morpheus use`)
+    /// Name of the forest; optional if there is a default (see `morpheus config use`)
     pub forest: String,
     /// Verify only this stream; can be repeated
     #[arg(long, value_name = "STREAM")]

@@ -31,7 +31,7 @@ use tasks::DashboardBackgroundResult;
   morpheus watch grove
   morpheus watch grove --json")]
 pub struct WatchDashboardArgs {
-    /// Name of the forest; optional if there is a default (see `morpheus use`)
+    /// Name of the forest; optional if there is a default (see `morpheus config use`)
     pub forest: String,
 }
 

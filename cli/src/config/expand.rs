@@ -4,7 +4,7 @@
 
 use forest_core::yaml::{ConfigField, ConfigProblem, KeyCheckedYamlMapping};
 
-use crate::environment::{EnvironmentVariables, is_reserved};
+use crate::host::environment::{EnvironmentVariables, is_reserved};
 
 /// Returns a configuration field's text with every `${NAME}` expanded.
 pub(super) fn expand_field(

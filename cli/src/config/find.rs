@@ -10,8 +10,8 @@ use forest_core::reason::Reason;
 use forest_core::yaml::{self, ConfigError};
 use rustix::process::geteuid;
 
-use crate::environment::EnvironmentVariables;
 use crate::error::CliError;
+use crate::host::environment::EnvironmentVariables;
 
 /// Path of the system-wide configuration file.
 const SYSTEM_CONFIG_PATH: &str = "/etc/morpheus/config.yaml";
@@ -65,8 +65,8 @@ impl ConfigFileSearchResult {
                 false => "",
             };
             let message = format!(
-                "no configuration file found (searched {}); run `morpheus init` to create one, or \
-                 `morpheus init cloud` to set up Hetzner Cloud{cwd_hint}",
+                "no configuration file found (searched {}); run `morpheus config init` to create one, or \
+                 `morpheus config init cloud` to set up Hetzner Cloud{cwd_hint}",
                 searched.join(", ")
             );
             CliError::new(Reason::ConfigUnreadable, message)

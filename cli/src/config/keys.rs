@@ -107,8 +107,8 @@ forest_core::config_sections! {
     SecretsSection {
         /// Hetzner Cloud API token with Read & Write access.
         hetzner_api_token: Option<String>,
-        /// Seed of the operator key, which signs documents and unseals secrets. `init` or the first `plant` creates it.
-        /// `MORPHEUS_OPERATOR_KEY` overrides it.
+        /// Seed of the operator key, which signs documents and unseals secrets. `config init` or the first `plant`
+        /// creates it. `MORPHEUS_OPERATOR_KEY` overrides it.
         operator_key: Option<String>,
     }
 }

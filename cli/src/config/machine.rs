@@ -9,7 +9,7 @@ use forest_core::yaml::{ConfigError, ConfigProblem, KeyCheckedYamlMapping};
 use super::expand::{expand_field, expand_optional};
 use super::keys::{DEFAULT_IMAGE, DEFAULT_LOCATION};
 use super::{load_with, with_root};
-use crate::environment::EnvironmentVariables;
+use crate::host::environment::EnvironmentVariables;
 
 /// Settings for new cloud servers and for SSH access to them.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -34,9 +34,9 @@ pub use show::{display_value, display_values};
 pub(crate) use spec_file::load_spec;
 pub use upload_guard::UploadGuard;
 
-use crate::environment::EnvironmentVariables;
+use crate::host::environment::EnvironmentVariables;
 
-/// The configuration template that `morpheus init` writes.
+/// The configuration template that `morpheus config init` writes.
 pub const TEMPLATE: &str = include_str!("../../config.example.yaml");
 
 /// The general settings in the morpheus configuration file: provider, machines, engine and JetStream. The other

@@ -11,9 +11,9 @@ use forest_core::wait::Poller;
 
 use super::expand::expand_optional;
 use super::{edit, load_with, locate_config, read_config_file, with_root};
-use crate::atomic_file;
-use crate::environment::EnvironmentVariables;
 use crate::error::{CliError, format_error_chain};
+use crate::host::atomic_file;
+use crate::host::environment::EnvironmentVariables;
 
 /// The key's name in the configuration file.
 pub const CONFIG_KEY: &str = "secrets.operator_key";
@@ -89,7 +89,7 @@ pub async fn load_or_create(
         None => create(config_path, env).map_err(|err| {
             let message = format!(
                 "failed to store a new operator key: {}; make the file writable, or create a key with `morpheus \
-                 --config FILE operator key` and pass its seed in {ENV_VAR}",
+                 --config FILE auth operator key` and pass its seed in {ENV_VAR}",
                 err.message
             );
             CliError::new(err.reason, message)

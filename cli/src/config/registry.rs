@@ -8,7 +8,7 @@ use forest_core::yaml::{ConfigError, ConfigProblem, KeyCheckedYamlMapping};
 
 use super::keys::RegistryStorageKind;
 use super::{expand, load_with, parse_choice, with_root};
-use crate::environment::EnvironmentVariables;
+use crate::host::environment::EnvironmentVariables;
 use crate::webdav::{WebDavCredentials, WebDavRegistryUrl};
 
 /// Location of the registry.

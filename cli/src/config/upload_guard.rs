@@ -12,8 +12,8 @@ use forest_core::yaml::raw::YamlValue;
 
 use super::expand::{expand, referenced_variables};
 use super::{CONFIG_KEYS, is_secret, legacy, load_with, locate_config};
-use crate::environment::{CREDENTIAL_VARIABLES, EnvironmentVariables, is_reserved};
 use crate::error::CliError;
+use crate::host::environment::{CREDENTIAL_VARIABLES, EnvironmentVariables, is_reserved};
 
 /// A credential with fewer bytes must equal the whole value, because it could be a part of one by chance.
 const MIN_SUBSTRING_BYTES: usize = 8;
@@ -136,7 +136,7 @@ mod tests {
     use forest_core::backup::BackupIdentity;
 
     use super::*;
-    use crate::atomic_file;
+    use crate::host::atomic_file;
 
     #[test]
     fn credentials_from_every_source_are_refused_inside_a_value_and_never_shown() {

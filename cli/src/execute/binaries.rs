@@ -12,11 +12,11 @@ use jiff::Timestamp;
 
 use crate::args::NodeBinaryAndMachineArgs;
 use crate::binaries::cache::ArtifactCache;
+use crate::binaries::elf::{self, CpuArchitecture};
 use crate::binaries::engine_binary::read_binary;
 use crate::binaries::server_download::NatsServerDownloader;
 use crate::binaries::set::{BinaryWithSource, NodeBinarySet, TargetPlatform};
 use crate::config::EngineBinarySelectionConfig;
-use crate::elf::{self, CpuArchitecture};
 use crate::error::CliError;
 use crate::machines::Provider;
 use crate::machines::binary_selection::{missing_binary_error, unsigned_binaries_error};

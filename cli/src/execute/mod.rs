@@ -8,6 +8,9 @@
 //! ```
 //!
 //! An operation succeeds only when it has observed its result. The caller holds the forest's lock.
+//!
+//! Tearing down a forest, revoking a node, managing operators and deleting a backup must work with a missing or forged
+//! document. They therefore bypass the planner, and share only its display and confirmation.
 
 pub(crate) mod acknowledge;
 mod balance;
@@ -58,7 +61,7 @@ use crate::observe::state::ObservedForest;
 use crate::plan::summary::ChangeAction;
 use crate::plan::task::Task;
 use crate::plan::{self, NodeChange, NodeRemoval, Operation, Plan, RollingChange, Target, journal};
-use crate::registry_client::RegistryClient;
+use crate::share::registry_client::RegistryClient;
 use crate::transport::hosts::ProviderReportedAddress;
 use crate::ui::interrupt::InterruptedCommandHint;
 
@@ -307,12 +310,12 @@ impl<'a> Executor<'a> {
             error.message = format!("{error}\nnext: resume with `{}`{undo}", hint.resume_command);
         } else if let Operation::StartNodes(_) = operation {
             error.message =
-                format!("{error}\nnext: try again with `morpheus repair {}`", self.document.forest);
+                format!("{error}\nnext: try again with `morpheus node repair {}`", self.document.forest);
         }
         error
     }
 
-    /// Plans and runs the reverse of the running `operation`, as `repair --cancel` would.
+    /// Plans and runs the reverse of the running `operation`, as `node repair --cancel` would.
     async fn undo(&mut self, operation: &Operation, outcome: OperationOutcome) -> Result<(), CliError> {
         let registry = self.share().read(&self.forest.record.id)?;
         let observed = ObservedForest::read(&self.forest, &registry).await?;

@@ -85,7 +85,7 @@ impl Executor<'_> {
         if let Some(name) = NIMSFOREST_STREAMS.into_iter().find(|name| is_closed(*name)) {
             let message = format!(
                 "NimsForest cannot work while {name} is half restored; nothing was changed; finish the restore with \
-                 `morpheus repair {forest}`, or first delete the stream with `nats stream rm {name}`"
+                 `morpheus node repair {forest}`, or first delete the stream with `nats stream rm {name}`"
             );
             return Err(CliError::new(Reason::StreamClosed, message));
         }
@@ -104,7 +104,7 @@ impl Executor<'_> {
             return Ok(());
         }
         let message = format!(
-            "{loss}; nothing was changed; finish the operation with `morpheus repair {forest}`, or add --accept-data-loss"
+            "{loss}; nothing was changed; finish the operation with `morpheus node repair {forest}`, or add --accept-data-loss"
         );
         Err(CliError::new(Reason::DataAtRisk, message))
     }

@@ -195,7 +195,7 @@ fn require_planned_stores(start: &NodeStart, quote: &MachineQuote) -> Result<(),
     };
     let message = format!(
         "{destination} does not hold the store of {node_id}, which was not known when the plan was made; no node was \
-         started; run `morpheus repair FOREST`"
+         started; run `morpheus node repair FOREST`"
     );
     Err(CliError::new(Reason::StoreMissing, message))
 }

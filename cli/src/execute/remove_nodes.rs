@@ -16,7 +16,7 @@ use crate::execute::{Executor, replacement};
 use crate::observe::liveness::NodeLiveness;
 use crate::plan::rescue::answering_node_error;
 use crate::plan::{NodeRemoval, Operation, journal};
-use crate::registry_client::is_retired;
+use crate::share::registry_client::is_retired;
 use crate::ui::progress::ProgressReporter;
 
 /// Default wait for the replicas of a replaced node to be rebuilt.

@@ -23,9 +23,9 @@ use crate::observe::state::is_working_member;
 use crate::plan::summary::{ChangeAction, PlanSummary};
 use crate::plan::task::BackupRestore;
 use crate::sanitize;
-use crate::shell_quote::quote;
 use crate::transport::health_text::describe_root_cause;
 use crate::transport::rpc::RpcFileAccess;
+use crate::transport::shell_quote::quote;
 use crate::ui::pluralize;
 use crate::ui::progress::ProgressReporter;
 use crate::ui::table::render_table;
@@ -296,7 +296,7 @@ impl Executor<'_> {
         words.extend(restore.overwrite.then(|| "--overwrite".to_owned()));
         words.extend((!restore.takes_safety_backup).then(|| "--no-safety-backup".to_owned()));
         format!(
-            "\nnext: adapt and run `{}`, or give up with `morpheus repair {forest} --cancel`",
+            "\nnext: adapt and run `{}`, or give up with `morpheus node repair {forest} --cancel`",
             words.join(" ")
         )
     }

@@ -20,12 +20,11 @@ use crate::error::CliError;
 use crate::execute::Executor;
 use crate::execute::signing::DocumentDestination;
 use crate::observe::members::{APPLY_TIMEOUT, MemberGap, await_members, require_applied};
-use crate::plan::members;
-use crate::plan::share::ShareMove;
 use crate::plan::summary::PlanSummary;
 use crate::plan::task::Task;
-use crate::registry_client::takeover::mark_roots_exposed;
+use crate::plan::{ShareMove, members};
 use crate::sanitize;
+use crate::share::registry_client::takeover::mark_roots_exposed;
 use crate::ui::progress::ProgressReporter;
 
 impl Executor<'_> {
@@ -70,7 +69,8 @@ impl Executor<'_> {
         let share_access = self.cut_off(node, progress).await;
         self.remove_revoked(node, share_access, progress).await?;
         let id = &self.document.forest;
-        let advice = format!("next: `morpheus revoke {id} {node} --dry-run` lists the secrets to replace");
+        let advice =
+            format!("next: `morpheus auth revoke {id} {node} --dry-run` lists the secrets to replace");
         self.results.tasks.lines.push(advice);
         Ok(())
     }
@@ -254,7 +254,7 @@ fn lockout_gap(report: &SelfReportOutput, members: &[NodeId]) -> Option<String> 
             Some(format!("a non-member has a vote in the meta group: {:.80}", sanitize::line(voter)))
         }
         Some(servers) => Some(format!(
-            "a route leads to a non-member ({}), so run `morpheus restart FOREST`",
+            "a route leads to a non-member ({}), so run `morpheus node restart FOREST`",
             sanitize::line(&servers.join(", "))
         )),
     }

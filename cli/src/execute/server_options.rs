@@ -114,7 +114,7 @@ mod tests {
     use forest_core::signed_document::OperatorKey;
 
     use super::*;
-    use crate::environment::EnvironmentVariables;
+    use crate::host::environment::EnvironmentVariables;
 
     fn document_with_two_secrets() -> ForestDocument {
         let operator = OperatorKey::generate().unwrap().public_key().clone();

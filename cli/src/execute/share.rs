@@ -22,8 +22,7 @@ use crate::execute::Executor;
 use crate::machines::dispatch::signed_addresses;
 use crate::observe::members::{MemberGap, await_members};
 use crate::observe::signed_document::confirms;
-use crate::plan::share::ShareMove;
-use crate::plan::{Operation, Plan};
+use crate::plan::{Operation, Plan, ShareMove};
 use crate::ui::progress::ProgressReporter;
 
 /// Time for which the other members may still answer once a quorum has. They learn of the move from their peers.

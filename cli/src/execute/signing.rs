@@ -183,7 +183,7 @@ impl Executor<'_> {
             undo_command: Some(match self.forest.record.status {
                 // A forest that has been healthy may hold data, so its teardown is never advised.
                 ForestLifecycleStatus::Provisioning => format!("morpheus teardown {forest}"),
-                _ => format!("morpheus repair {forest} --cancel"),
+                _ => format!("morpheus node repair {forest} --cancel"),
             }),
         }
     }

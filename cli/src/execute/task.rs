@@ -32,7 +32,7 @@ pub(crate) const REBALANCE_TIMEOUT: Duration = Duration::from_hours(1);
 /// The results of tasks, from which their commands build the details of the report.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct TaskResults {
-    /// The results for people, which `repair` prints too.
+    /// The results for people, which `node repair` prints too.
     pub(crate) lines: Vec<String>,
     pub(crate) switchover: Option<PromoteOutput>,
     pub(crate) moves: Option<BalancePlan>,
@@ -208,7 +208,7 @@ pub(crate) fn verification_error(
     let (reason, message) = report.problem()?;
     let next = match reason {
         Reason::StreamDiverged if is_repair => {
-            "see \"When a repair is refused\" in docs/streams.md".to_owned()
+            "see \"When a repair is refused\" in docs/guides/streams.md".to_owned()
         }
         _ => reason.remedy().replace("FOREST", forest.as_str()),
     };

@@ -11,7 +11,7 @@ use jiff::Timestamp;
 
 use crate::error::CliError;
 use crate::record::{self, ForestRecord, deployment};
-use crate::registry_client::{RegistryClient, is_built_in_outage};
+use crate::share::registry_client::{RegistryClient, is_built_in_outage};
 
 /// Tears down the forest of `record`, with callbacks that destroy its machines and delete the named files.
 ///

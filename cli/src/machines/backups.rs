@@ -12,11 +12,11 @@ use super::dispatch::{CliCommandContext, forest_members, open_local_provider, sh
 use crate::binaries::binary_search::candidate_paths;
 use crate::binaries::cache::ArtifactCache;
 use crate::binaries::server_download::{NatsServerDownloadOutcome, NatsServerDownloader};
-use crate::binaries::upgrade_check::query_binary_version;
+use crate::binaries::server_version::query_binary_version;
 use crate::config::EngineBinarySelectionConfig;
 use crate::error::CliError;
 use crate::record::ForestRecord;
-use crate::registry_client::RegistryClient;
+use crate::share::registry_client::RegistryClient;
 use crate::ui::suggestions::ForestReach;
 
 /// Returns the share that has the backup `id` of `forest`, or else the share that has the forest. For a forest that no

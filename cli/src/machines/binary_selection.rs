@@ -137,7 +137,7 @@ pub(crate) fn missing_binary_error(
 ) -> CliError {
     let message = format!(
         "found no verified copy of {}, which forest {forest} runs; copy the binary to {}, and run this command \
-         again; `morpheus repair {forest} {option} FILE` also supplies it to unfinished work",
+         again; `morpheus node repair {forest} {option} FILE` also supplies it to unfinished work",
         artifact.file,
         cache.path(artifact).display(),
         option = role.cli_option(),

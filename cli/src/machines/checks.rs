@@ -9,12 +9,12 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 use crate::config::locate_config;
-use crate::environment::EnvironmentVariables;
 use crate::error::CliError;
+use crate::host::environment::EnvironmentVariables;
 use crate::ui::table::render_table;
 use crate::ui::{CliCommandResult, pluralize};
 
-/// The area that `morpheus check` examines.
+/// The area that `morpheus config check` examines.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum SetupCheckArea {
     /// The configuration file
@@ -36,7 +36,7 @@ pub struct SetupCheckOutput {
     checks: Vec<OperatorSetupCheckResult>,
 }
 
-/// Result of one check of the operator's setup by `morpheus check`.
+/// Result of one check of the operator's setup by `morpheus config check`.
 #[derive(Debug, Serialize, JsonSchema)]
 struct OperatorSetupCheckResult {
     #[schemars(extend("enum" = ["config", "network", "ssh", "storage"]))]
@@ -47,7 +47,7 @@ struct OperatorSetupCheckResult {
     reason: Option<ReceivedReasonCode>,
 }
 
-/// Collector of the results of `morpheus check`.
+/// Collector of the results of `morpheus config check`.
 pub(super) struct SetupCheckCollector<'a> {
     results: Vec<OperatorSetupCheckResult>,
     pub(super) config_path: Option<&'a Path>,

@@ -160,7 +160,7 @@ impl<'a> LocatedForest<'a> {
         let hosts = self.nodes.hosts.as_ref().map_err(Clone::clone)?;
         hosts.get(node).ok_or_else(|| {
             let message = format!(
-                "{node} is missing or not running; run `morpheus repair {}` to restore it",
+                "{node} is missing or not running; run `morpheus node repair {}` to restore it",
                 self.record.id
             );
             CliError::new(Reason::AgentUnreachable, message)

@@ -27,13 +27,13 @@ pub(crate) use super::ssh::share::{SshConnections, known_forests as built_in_for
 pub(crate) use super::ssh::{describe_signed_machines, signed_addresses};
 use super::{Machines as _, Provider, hetzner, ssh, unmanaged};
 use crate::config::{self, EngineBinarySelectionConfig, UploadGuard, locate_config, registry};
-use crate::environment::EnvironmentVariables;
 use crate::error::CliError;
+use crate::host::environment::EnvironmentVariables;
 use crate::machines::ssh::share::DiscoveredForest;
-use crate::operation_lock::OperationLock;
 use crate::record::artifacts::is_safe_file_name;
 use crate::record::{ForestLifecycleStatus, ForestRecord, deployment};
-use crate::registry_client::RegistryClient;
+use crate::share::operation_lock::OperationLock;
+use crate::share::registry_client::RegistryClient;
 use crate::ui::interrupt::InterruptedCommandHint;
 use crate::ui::progress::ProgressReporter;
 use crate::ui::suggestions::ForestReach;
@@ -260,7 +260,7 @@ pub(crate) async fn wait_for_share(cx: &CliCommandContext<'_>) -> Result<(), Cli
     let provider = HetznerProvider::open(cx.config_path, cx.env)?;
     let mut progress = cx.ui.progress().with_resume_hint(InterruptedCommandHint {
         notice: "the configuration is complete, but its Storage Box subaccount does not work yet".to_owned(),
-        resume_command: "morpheus check storage".to_owned(),
+        resume_command: "morpheus config check storage".to_owned(),
         undo_command: None,
     });
     let attempt = async |_: &mut ProgressReporter| provider.registry_client.directory_exists().map(drop);
@@ -671,7 +671,7 @@ pub(crate) async fn find_on_machines(spec: &ForestSpec, cx: &CliCommandContext<'
         Some(_) => ssh::share::remember(id, cx)?,
         None => open_configured_registry(cx)?.ok_or_else(|| {
             let message = format!(
-                "forest {id} has an external share; run `morpheus init`, and describe that share under `registry`"
+                "forest {id} has an external share; run `morpheus config init`, and describe that share under `registry`"
             );
             CliError::new(Reason::ConfigInvalid, message)
         })?,

@@ -11,6 +11,7 @@ pub(crate) mod discovery;
 pub(crate) mod dispatch;
 pub mod hetzner;
 pub mod local;
+pub mod name_generator;
 pub mod plant_preview;
 pub mod shutdown;
 pub mod ssh;
@@ -37,14 +38,14 @@ use self::shutdown::ForestShutdown;
 use crate::args::{NodeBinaryAndMachineArgs, engine_option};
 use crate::binaries::cache::ArtifactCache;
 use crate::binaries::server_download::NatsServerDownloader;
-use crate::environment::EnvironmentVariables;
 use crate::error::CliError;
+use crate::host::environment::EnvironmentVariables;
 use crate::machines::discovery::OrphanedResource;
 use crate::machines::discovery::{LocatedForest, NodeDiscoveryResult};
 use crate::record::artifacts::{NodeBinaries, ShareArtifactRef};
 use crate::record::launch_options::restart_instructions;
 use crate::record::{ForestLifecycleStatus, ForestRecord, deployment};
-use crate::registry_client::RegistryClient;
+use crate::share::registry_client::RegistryClient;
 use crate::transport::Transport;
 use crate::transport::probe::{NodeProbeAddress, NodeProbeHttpClient};
 use crate::ui::progress::ProgressReporter;
@@ -332,7 +333,7 @@ fn generate_node_key() -> Result<NodeKey, CliError> {
 
 /// Returns the advice for a member whose machine is off or does not answer.
 fn silent_machine_advice(forest: &ForestId, node: &NodeId) -> String {
-    format!("power the machine on, or replace it with `morpheus replace {forest} {node}`")
+    format!("power the machine on, or replace it with `morpheus node replace {forest} {node}`")
 }
 
 /// Returns the refusal to rotate share accounts that the operator has created.
@@ -372,7 +373,7 @@ impl MachineQuote {
             && let Some(kind) = document.spec.engine.kind.filter(|kind| *kind != self.binaries.engine_kind)
         {
             let message = format!(
-                "forest {0} runs {1}; nothing was changed; name its binary, as in `morpheus repair {0} {option} FILE`",
+                "forest {0} runs {1}; nothing was changed; name its binary, as in `morpheus node repair {0} {option} FILE`",
                 document.forest,
                 kind.display_name(),
                 option = engine_option(kind)

@@ -32,7 +32,7 @@ impl ForestShutdown {
 
     /// Returns the next step for `forest`.
     pub fn remedy(self, forest: &str) -> String {
-        let start = format!("start it with `morpheus start {forest}`");
+        let start = format!("start it with `morpheus node start {forest}`");
         match self {
             Self::Stopped => start,
             Self::Crashed => format!("{start}, and look for the cause in `morpheus logs {forest}`"),

@@ -11,12 +11,12 @@ use forest_core::spec::{ForestSpec, HetznerSpec};
 
 use super::dispatch::{ForestAccess, OpenedForest, unmanaged_forest_error};
 use super::{Machines, Provider};
-use crate::environment::EnvironmentVariables;
 use crate::error::CliError;
+use crate::host::environment::EnvironmentVariables;
 use crate::machines::discovery::NodeDiscoveryResult;
 use crate::machines::discovery::NodeWithoutAddress;
 use crate::record::ForestRecord;
-use crate::registry_client::RegistryClient;
+use crate::share::registry_client::RegistryClient;
 use crate::transport::probe::{NodeProbeAddress, NodeProbeHttpClient};
 use crate::ui::{CliCommandResult, Ui};
 
@@ -53,7 +53,7 @@ fn require_signed_document(registry_client: &RegistryClient, forest: &ForestId) 
             return error;
         }
         let message = format!(
-            "forest {forest} was not planted by morpheus and has no signed document; run `morpheus operator init \
+            "forest {forest} was not planted by morpheus and has no signed document; run `morpheus auth operator init \
              {forest}`, and pin its key on every node"
         );
         CliError::new(Reason::NotSupported, message)
@@ -66,7 +66,7 @@ pub(super) fn explain_missing_pins(result: &Result<CliCommandResult, CliError>, 
     if error.is_some_and(|error| matches!(error.reason, Reason::NotHealthy | Reason::AgentUnreachable)) {
         ui.print_info(&format!(
             "note: a node that was set up by hand follows the spec only if it pins an operator key; run the \
-             pin_command of `morpheus operator list {forest} --json` on each"
+             pin_command of `morpheus auth operator list {forest} --json` on each"
         ));
     }
 }

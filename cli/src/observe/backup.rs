@@ -24,8 +24,8 @@ use crate::error::CliError;
 use crate::machines::backups::find_backup_share;
 use crate::machines::dispatch::CliCommandContext;
 use crate::observe::doctor::DoctorFinding;
-use crate::registry_client::{RegistryClient, revoked_keys};
 use crate::sanitize;
+use crate::share::registry_client::{RegistryClient, revoked_keys};
 
 /// The name that selects the newest backup.
 pub(crate) const LATEST: &str = "latest";

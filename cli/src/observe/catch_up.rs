@@ -48,7 +48,7 @@ impl LocatedForest<'_> {
                     progress.set_status(label, phase);
                     progress.set_wait(label, WaitKind::Normal, &format!("{phase}: {names}"));
                     let message = format!(
-                        "these replicas did not catch up within {} s: {names}\nnext: morpheus streams {}",
+                        "these replicas did not catch up within {} s: {names}\nnext: morpheus stream list {}",
                         timeout.as_secs(),
                         self.record.id
                     );

@@ -140,7 +140,7 @@ impl ObservedForestState<'_> {
         findings.extend(self.lost_backup_finding());
         findings.extend(self.monitoring_findings());
         findings.extend(self.version_skew_findings());
-        let repair = format!("run `morpheus repair {}`", self.forest);
+        let repair = format!("run `morpheus node repair {}`", self.forest);
         findings.extend(self.orphans.iter().map(|orphan| DoctorFinding::for_orphan(orphan, &repair)));
         // The sort is stable, so causes stay ahead of their consequences.
         findings.sort_by_key(|finding| std::cmp::Reverse(finding.status));
@@ -463,7 +463,9 @@ impl ObservedForestState<'_> {
         let kinds = self.skew_finding(
             "engines",
             |report| Some(report.engine.kind.clone()),
-            format!("replace each node that runs the wrong engine with `morpheus replace {forest} NODE`"),
+            format!(
+                "replace each node that runs the wrong engine with `morpheus node replace {forest} NODE`"
+            ),
         );
         let is_nimsforest =
             self.reports().any(|report| report.engine.kind == EngineKind::Nimsforest.as_str());

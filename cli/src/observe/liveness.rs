@@ -6,7 +6,6 @@
 
 use forest_core::health::HealthCheckName;
 
-use crate::observe::report::unreachable_node_remedy;
 use crate::transport::probe::{NodeProbeError, NodeProbeResult};
 
 /// What is known about a node whose health report could not be fetched.
@@ -66,14 +65,24 @@ pub fn remedy(forest: &str, node: &str, probes: &[NodeProbeResult]) -> String {
              otherwise check `morpheus logs {forest} {node}`"
         ),
         NodeLiveness::Responding => format!("{node} responds, so check `morpheus logs {forest} {node}`"),
-        NodeLiveness::ServerOnly => format!("run `morpheus repair {forest}`"),
+        NodeLiveness::ServerOnly => format!("run `morpheus node repair {forest}`"),
         NodeLiveness::SeenByPeers => format!(
             "its peers reached {node} at their last check, so check the network from this machine; if the node \
-             has just stopped, run `morpheus repair {forest}`, and if it hangs, restart its machine"
+             has just stopped, run `morpheus node repair {forest}`, and if it hangs, restart its machine"
         ),
         NodeLiveness::Unconfirmed => format!(
-            "run `morpheus repair {forest}`; if {node} is running, test this machine's network with `morpheus check`"
+            "run `morpheus node repair {forest}`; if {node} is running, test this machine's network with `morpheus config check`"
         ),
         NodeLiveness::Down => unreachable_node_remedy(forest, node),
     }
+}
+
+/// Returns the suggested commands for a node that is known to be down. The warning is unconditional, because the
+/// stream health can be late or incomplete.
+pub(crate) fn unreachable_node_remedy(forest: &str, node: &str) -> String {
+    format!(
+        "run `morpheus node repair {forest}`; if the machine is permanently lost, check `morpheus stream list \
+         {forest}` first, because offline streams and consumers are lost with it, and then run `morpheus \
+         node replace {forest} {node}`"
+    )
 }

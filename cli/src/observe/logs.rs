@@ -8,8 +8,10 @@ use futures::future::join_all;
 
 use crate::error::CliError;
 use crate::machines::discovery::LocatedForest;
-use crate::registry_client::RegistryClient;
-use crate::transport::logs::{LogLine, LogQuery, LogSource, MAX_SECRETS_AGE};
+use crate::share::registry_client::RegistryClient;
+use crate::transport::log_source::LogSource;
+use crate::transport::logs::LogQuery;
+use crate::transport::logs::{LogLine, MAX_SECRETS_AGE};
 use crate::transport::{journal, log_files};
 
 /// Returns a redactor for the keys and variables of a forest.

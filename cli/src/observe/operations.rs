@@ -6,10 +6,10 @@ use forest_core::time::rfc3339;
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use crate::environment::EnvironmentVariables;
-use crate::operation_lock::describe_lock_holder;
-use crate::registry_client::RegistryClient;
+use crate::host::environment::EnvironmentVariables;
 use crate::sanitize;
+use crate::share::operation_lock::describe_lock_holder;
+use crate::share::registry_client::RegistryClient;
 use crate::ui::Ui;
 
 /// A command that has begun to change the forest, and has not finished.
@@ -56,7 +56,7 @@ impl UnfinishedOperation {
         let Some(riskiest) = records().max_by_key(|record| record.accepts_data_loss) else {
             return Vec::new();
         };
-        let cancel = format!("morpheus repair {} --cancel", document.forest);
+        let cancel = format!("morpheus node repair {} --cancel", document.forest);
         let next = if records().all(|record| document.vouches_for(record)) {
             format!("run `{}` to resume it", riskiest.resume_command(document.forest.as_str()))
         } else {

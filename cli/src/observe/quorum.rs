@@ -123,7 +123,7 @@ impl LostQuorum {
     pub(crate) fn remedy(&self, observed: &ObservedForest) -> String {
         let last_resort = observed.obstacle_to_rescue().unwrap_or_else(|| {
             format!(
-                "run `morpheus repair {} --lost {} --accept-data-loss`, which keeps what the survivors hold",
+                "run `morpheus node repair {} --lost {} --accept-data-loss`, which keeps what the survivors hold",
                 observed.document.forest,
                 node_names(&self.missing).join(" --lost ")
             )

@@ -1,5 +1,5 @@
 //! The JSON reports of the commands, and the pure functions that build them from probe results. The formats are a
-//! public contract, and `morpheus schema` generates their schemas from these types.
+//! public contract, and `morpheus config schema` generates their schemas from these types.
 
 use forest_core::health::{
     ForestHeadline, HealthReport, HealthStatus, NodeObservation, forest_headline, forest_status,
@@ -26,7 +26,8 @@ pub struct StatusReport {
     /// The forest's overall health: `pass` if all nodes pass and no stream or store has a problem, `fail` without a
     /// working majority, otherwise `warn`.
     pub status: HealthStatus,
-    /// Whether this is a local forest that was stopped, as by `morpheus stop` or a reboot. It is false after a crash.
+    /// Whether this is a local forest that was stopped, as by `morpheus node stop` or a reboot. It is false after a
+    /// crash.
     pub stopped: bool,
     /// The provider of the forest's machines.
     pub provider: String,
@@ -121,16 +122,6 @@ pub struct GrowCommandNodeEntry {
     pub error: Option<String>,
 }
 
-/// Returns the suggested commands for a node that is known to be down. The warning is unconditional, because the
-/// stream health can be late or incomplete.
-pub(crate) fn unreachable_node_remedy(forest: &str, node: &str) -> String {
-    format!(
-        "run `morpheus repair {forest}`; if the machine is permanently lost, check `morpheus streams \
-         {forest}` first, because offline streams and consumers are lost with it, and then run `morpheus \
-         replace {forest} {node}`"
-    )
-}
-
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct PerNodeCommandResult {
     pub node_id: String,
@@ -145,7 +136,7 @@ pub struct PerNodeCommandResult {
 pub struct ClientCaBundleReport {
     /// Path of the PEM file on this machine.
     pub ca_file: String,
-    /// Whether the servers keep their current CA until `rotate-secrets --switch-ca` is run.
+    /// Whether the servers keep their current CA until `auth rotate --switch-ca` is run.
     pub switch_pending: bool,
 }
 
@@ -242,7 +233,7 @@ impl GrowCommandReport {
     pub fn with_absent(mut self, absent: Vec<NodeWithoutAddress>) -> Self {
         self.total_nodes += absent.len();
         if !absent.is_empty() {
-            self.problems.unreachable_remedy = Some(format!("run `morpheus repair {}`", self.forest_id));
+            self.problems.unreachable_remedy = Some(format!("run `morpheus node repair {}`", self.forest_id));
         }
         self.nodes.extend(absent.into_iter().map(|node| GrowCommandNodeEntry {
             node_id: node.node_id,

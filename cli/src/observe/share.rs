@@ -20,17 +20,17 @@ use crate::machines::dispatch::OpenedForest;
 use crate::observe::doctor::DoctorFinding;
 use crate::observe::signed_document::{confirms, exported_content};
 use crate::observe::state::{is_listed_by_peers, node_names};
-use crate::operation_lock::describe_lock_holder;
 use crate::record::ForestRecord;
 use crate::sanitize;
+use crate::share::operation_lock::describe_lock_holder;
 use crate::transport::probe::{NodeProbeError, NodeProbeResult};
 
 /// The parts of a remedy by which it removes a node or data.
 const DESTRUCTIVE_ADVICE: [&str; 9] = [
     "morpheus teardown",
-    "morpheus replace",
+    "morpheus node replace",
     "morpheus shrink",
-    "morpheus revoke",
+    "morpheus auth revoke",
     "forest-agent forget",
     "--prune",
     "--accept-data-loss",
@@ -129,7 +129,7 @@ impl ShareAudit {
             let message =
                 "the nodes do not confirm this machine's signed document, which may be a replayed one";
             let next =
-                format!("run `morpheus operator sign {id}` on the machine that last changed the forest");
+                format!("run `morpheus auth operator sign {id}` on the machine that last changed the forest");
             audit.add(Reason::DocumentOutdated, message, &next);
             audit.is_view_doubtful = true;
         } else if let Err(error) = share.outage().map_or_else(|| share.check_offered_document(id), Err) {
@@ -204,7 +204,7 @@ impl ShareAudit {
                 message: "the node does not pin exactly the forest's operator keys, so it ignores an operator or trusts a \
                           removed one"
                     .to_owned(),
-                next: format!("run the pin_command of `morpheus operator list {} --json` on it", document.forest),
+                next: format!("run the pin_command of `morpheus auth operator list {} --json` on it", document.forest),
             });
         }
     }
@@ -228,7 +228,7 @@ impl ShareAudit {
             (
                 ForestAdmission::Open,
                 format!(
-                    "open: every client of the share can add nodes; `morpheus operator init {id}` closes it"
+                    "open: every client of the share can add nodes; `morpheus auth operator init {id}` closes it"
                 ),
             )
         } else if unpinned.is_empty() {
@@ -237,7 +237,7 @@ impl ShareAudit {
             (
                 ForestAdmission::PartlyPinned,
                 format!(
-                    "partly pinned: no operator key is confirmed on {unpinned}; see the pin_command of `morpheus operator \
+                    "partly pinned: no operator key is confirmed on {unpinned}; see the pin_command of `morpheus auth operator \
                      list {id} --json`"
                 ),
             )
@@ -252,7 +252,7 @@ impl ShareAudit {
             _ if self.is_view_doubtful => "remove nothing until the share and the nodes agree again",
             // On a machine without a copy, an attacker can pass any forest off as an open one with nodes of their own.
             Some(ForestAdmission::Open) => {
-                "run `sudo forest-agent check` on the nodes, and see docs/troubleshooting.md"
+                "run `sudo forest-agent check` on the nodes, and see docs/guides/runbook.md"
             }
             _ => return,
         };
@@ -340,7 +340,8 @@ fn may_have_other_members(forest: &LocatedForest<'_>, probes: &[NodeProbeResult]
         && (probes.iter().any(has_unknown_key) || forest.unknown_machines().next().is_some())
 }
 
-/// Returns the versions that the nodes follow, except the open document that an unpinned node keeps after `operator init`.
+/// Returns the versions that the nodes follow, except the open document that an unpinned node keeps after
+/// `auth operator init`.
 fn reported_versions(probes: &[NodeProbeResult]) -> impl Iterator<Item = SignedDocumentVersion> {
     let pinned = reports(probes).filter(|report| report.admission != Some(AdmissionPolicy::Open));
     pinned.filter_map(|report| report.signed_document.clone())
@@ -377,8 +378,8 @@ mod tests {
 
     use super::*;
     use crate::observe::doctor::tests::{healthy_probe, report_mut};
-    use crate::observe::report::unreachable_node_remedy;
-    use crate::registry_client::first_document;
+    use crate::observe::liveness::unreachable_node_remedy;
+    use crate::share::registry_client::first_document;
 
     #[test]
     fn hand_made_forest_is_closed_only_if_every_node_confirms_its_pin() {

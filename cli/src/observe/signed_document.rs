@@ -99,7 +99,7 @@ impl LocatedForest<'_> {
         {
             let message = format!(
                 "most nodes of {id} follow a signed document that this machine cannot accept, because {rejection}; \
-                 run `sudo forest-agent pin` on a node to see its keys, then `morpheus operator trust {id} KEY`; if this \
+                 run `sudo forest-agent pin` on a node to see its keys, then `morpheus auth operator trust {id} KEY`; if this \
                  error remains, delete secrets/.{id}.signed.last-good.json and secrets/{id}.signed.json from the \
                  share, so that the nodes restore theirs, and trust the key again; \
                  nothing was changed"
@@ -233,8 +233,8 @@ impl LocatedForest<'_> {
         let message = format!(
             "the nodes of {id} do not confirm the content of this machine's signed document, which may be a \
              replayed one; make sure that they are reachable, run `sudo forest-agent pin` on a node to see its keys, \
-             then `morpheus operator trust {id} KEY`, or discard all users and variables with \
-             `morpheus operator recover {id} --from-scratch`; nothing was changed"
+             then `morpheus auth operator trust {id} KEY`, or discard all users and variables with \
+             `morpheus auth operator recover {id} --from-scratch`; nothing was changed"
         );
         Err(CliError::new(Reason::OperatorKey, message))
     }

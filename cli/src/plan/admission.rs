@@ -10,7 +10,7 @@ use crate::observe::doctor::root_ca::is_ca_used_by_clients;
 use crate::observe::state::{ObservedForest, ObservedNode, is_working_member};
 use crate::plan::summary::{ChangeAction, PlannedChange};
 use crate::plan::{Operation, Planner, Target};
-use crate::registry_client::{admit_machine, admit_node};
+use crate::share::registry_client::{admit_machine, admit_node};
 
 impl Target {
     /// Makes `node` a member with `key`, in place of any key that it has lost.
@@ -58,7 +58,7 @@ impl Target {
     pub(super) fn note_lost_root_key(&mut self) {
         let Self { document, summary, .. } = self;
         let note = format!(
-            "clients reject new nodes until they have the bundle of `morpheus rotate-secrets {} --ca`, because the key \
+            "clients reject new nodes until they have the bundle of `morpheus auth rotate {} --ca`, because the key \
              of the current root CA was lost",
             document.forest
         );

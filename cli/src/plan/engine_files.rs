@@ -48,7 +48,7 @@ impl Planner<'_> {
         }
         if target.document.suspends_nimsforest() {
             let message = "the files cannot be tested while an unfinished command keeps NimsForest stopped; nothing was changed; \
-                 finish that command with `morpheus repair FOREST`, or run it again";
+                 finish that command with `morpheus node repair FOREST`, or run it again";
             return Err(CliError::new(Reason::NotHealthy, message));
         }
         let is_active = |node: &NodeId| {

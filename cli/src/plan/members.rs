@@ -221,7 +221,7 @@ impl Planner<'_> {
             self.order_removals().iter().filter_map(|old| target.successor_of(old)).collect();
         if !is_plant && joining.iter().any(|node| !successors.contains(node)) {
             self.note(format!(
-                "to move existing streams to the new nodes, run `morpheus rebalance {}` afterwards",
+                "to move existing streams to the new nodes, run `morpheus stream rebalance {}` afterwards",
                 target.document.forest
             ));
         }
@@ -279,7 +279,7 @@ impl Planner<'_> {
             self.plan.summary.changes.push(match &successor {
                 None => PlannedChange::new(ChangeAction::Remove, node.as_str(), describe_removal(machine)),
                 Some(new) => PlannedChange {
-                    // Otherwise an outdated list of machines would undo a `replace`.
+                    // Otherwise an outdated list of machines would undo a `node replace`.
                     requires_prune: matches!(machine, Some(NodeMachine::Ssh(_))),
                     ..PlannedChange::new(
                         ChangeAction::Replace,
@@ -381,7 +381,7 @@ fn require_same_machine_options(spec: &ForestSpec, observed: &ObservedForest) ->
             && listed.split(',').any(|option| current.split(',').all(|other| other != option))
         {
             let message = format!(
-                "the machine of {node} is `{current}`, and `apply` cannot change it to `{listed}`; run `morpheus repair \
+                "the machine of {node} is `{current}`, and `apply` cannot change it to `{listed}`; run `morpheus node repair \
                  {} --machine {listed}` first; nothing was changed",
                 spec.name
             );

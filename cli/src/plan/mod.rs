@@ -12,6 +12,7 @@
 mod admission;
 mod binaries;
 pub(crate) mod client_addresses;
+pub mod client_effects;
 pub(crate) mod declarations;
 pub(crate) mod engine_files;
 pub(crate) mod journal;
@@ -27,6 +28,7 @@ pub(crate) mod share;
 pub(crate) mod summary;
 mod target;
 pub(crate) mod task;
+mod task_planning;
 #[cfg(test)]
 mod tests;
 
@@ -40,6 +42,7 @@ use crate::ui::format_node_list;
 
 pub(crate) use self::operation::{
     BinaryRoles, BinaryUpgrade, FileDeployment, NodeChange, NodeRemoval, NodeStart, Operation, RollingChange,
+    ShareMove,
 };
 pub(crate) use self::target::Target;
 

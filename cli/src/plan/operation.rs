@@ -5,13 +5,14 @@ use std::collections::BTreeMap;
 
 use forest_core::engine_files::EngineFiles;
 use forest_core::id::NodeId;
-use forest_core::signed_document::UnfinishedRestore;
+use forest_core::reason::Reason;
+use forest_core::signed_document::{ForestDocument, UnfinishedRestore};
 use forest_core::version::NatsVersion;
 use serde::{Deserialize, Serialize};
 
+use crate::error::CliError;
 use crate::machines::discovery::OrphanedResource;
 use crate::observe::state::node_names;
-use crate::plan::share::ShareMove;
 use crate::plan::task::Task;
 use crate::record::deployment::SignedBinaries;
 
@@ -184,6 +185,60 @@ impl Operation {
             Self::MoveShare(_) => "moving the share".to_owned(),
             Self::CleanUp(_) => "deleting leftovers".to_owned(),
             Self::AwaitRecovery => "waiting for the nodes to recover".to_owned(),
+        }
+    }
+}
+
+/// A move of the built-in share.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub(crate) struct ShareMove {
+    /// The new host. It is `None` if every machine has lost its node, and the share must wait for the first to be installed.
+    pub(crate) to: Option<NodeId>,
+    /// The members that the operator has given up, or whose machines have lost their keys.
+    pub(crate) lost: Vec<NodeId>,
+    /// Whether the move must precede the signing of the target, because the present host cannot be relied on to store
+    /// that. Otherwise the target comes first, so that a command which is killed during the move can be resumed.
+    pub(crate) precedes_target: bool,
+}
+
+impl ShareMove {
+    /// Checks that `nodes` are a majority of the members in `document`, or all that are not lost.
+    ///
+    /// # Errors
+    /// Fails with `quorum_lost`, and names the other members.
+    pub(crate) fn require_quorum(&self, document: &ForestDocument, nodes: &[NodeId]) -> Result<(), CliError> {
+        let (present, mut missing): (Vec<_>, Vec<_>) =
+            document.member_keys().keys().partition(|node| nodes.contains(node));
+        let has_majority = present.len() > missing.len();
+        missing.retain(|node| !self.lost.contains(node));
+        if has_majority || missing.is_empty() {
+            return Ok(());
+        }
+        let forest = &document.forest;
+        let options: String = missing.iter().map(|node| format!(" --lost {node}")).collect();
+        let give_up = match present.is_empty() {
+            true => format!("morpheus teardown {forest} --force"),
+            false => format!("morpheus node repair {forest}{options} --accept-data-loss"),
+        };
+        let message = format!(
+            "the share cannot move without a majority of the members, and {} did not respond; bring them back, or if they \
+             will never return, run `{give_up}`",
+            node_names(missing).join(", ")
+        );
+        Err(CliError::new(Reason::QuorumLost, message))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use forest_core::testing::{parse_losslessly, read_sample};
+
+    use super::*;
+
+    #[test]
+    fn sample_operations_can_be_resumed() {
+        for line in read_sample("0.1/share/operations.jsonl").lines() {
+            assert!(parse_losslessly::<Operation>(line).is_recorded(), "{line}");
         }
     }
 }

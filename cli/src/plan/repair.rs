@@ -164,7 +164,7 @@ fn require_vouched(document: &ForestDocument, record: &OperationRecord) -> Resul
     }
     let message = format!(
         "the unfinished {} by {} is not resumed, because it was signed before a recovery or by a key that is no longer \
-         an operator's; give it up with `morpheus repair {} --cancel`",
+         an operator's; give it up with `morpheus node repair {} --cancel`",
         record.command, record.user, document.forest
     );
     Err(CliError::new(Reason::DocumentForeign, message))

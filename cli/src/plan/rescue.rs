@@ -86,7 +86,7 @@ impl Planner<'_> {
             )
         } else if !is_resumed && observed.has_quorum_without(&target.lost) {
             let message = format!(
-                "the other nodes have a quorum, so no rescue is needed; run `morpheus replace {forest} NODE` for each lost node"
+                "the other nodes have a quorum, so no rescue is needed; run `morpheus node replace {forest} NODE` for each lost node"
             );
             (Reason::NotSupported, message)
         } else if let Some(obstacle) = observed.obstacle_to_rescue() {

@@ -44,7 +44,7 @@ impl Planner<'_> {
         if document.server_rollout.is_finished() && !is_resumed {
             for node in observed.nodes.keys().filter(|node| report(node).is_some_and(awaits_restart)) {
                 self.note(format!(
-                    "{node} is waiting for a restart; run `morpheus restart {} {node}`",
+                    "{node} is waiting for a restart; run `morpheus node restart {} {node}`",
                     document.forest
                 ));
             }

@@ -168,7 +168,7 @@ impl Planner<'_> {
                 // A server that starts without an account never catches up on its streams after a mere reload.
                 None => (
                     Reason::AgentUnreachable,
-                    format!("does not respond; run `morpheus repair {forest}` first"),
+                    format!("does not respond; run `morpheus node repair {forest}` first"),
                 ),
                 Some(report) if report.ignores_spec => (
                     Reason::OperatorKey,
@@ -181,7 +181,7 @@ impl Planner<'_> {
                 {
                     (
                         Reason::EngineRestartNeeded,
-                        format!("waits for a restart; run `morpheus restart {forest}` first"),
+                        format!("waits for a restart; run `morpheus node restart {forest}` first"),
                     )
                 }
                 Some(_) => continue,

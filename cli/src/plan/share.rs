@@ -6,53 +6,13 @@
 use forest_core::health::{HealthCheckName, HealthReport};
 use forest_core::id::NodeId;
 use forest_core::reason::Reason;
-use forest_core::signed_document::{ForestDocument, MemberState};
+use forest_core::signed_document::MemberState;
 
+use super::operation::ShareMove;
 use super::summary::ChangeAction;
 use super::{Operation, Planner};
 use crate::error::CliError;
-use crate::observe::state::node_names;
 use crate::record::node_number;
-
-/// A move of the built-in share.
-#[derive(Debug, Clone, Default, PartialEq)]
-pub(crate) struct ShareMove {
-    /// The new host. It is `None` if every machine has lost its node, and the share must wait for the first to be installed.
-    pub(crate) to: Option<NodeId>,
-    /// The members that the operator has given up, or whose machines have lost their keys.
-    pub(crate) lost: Vec<NodeId>,
-    /// Whether the move must precede the signing of the target, because the present host cannot be relied on to store
-    /// that. Otherwise the target comes first, so that a command which is killed during the move can be resumed.
-    pub(crate) precedes_target: bool,
-}
-
-impl ShareMove {
-    /// Checks that `nodes` are a majority of the members in `document`, or all that are not lost.
-    ///
-    /// # Errors
-    /// Fails with `quorum_lost`, and names the other members.
-    pub(crate) fn require_quorum(&self, document: &ForestDocument, nodes: &[NodeId]) -> Result<(), CliError> {
-        let (present, mut missing): (Vec<_>, Vec<_>) =
-            document.member_keys().keys().partition(|node| nodes.contains(node));
-        let has_majority = present.len() > missing.len();
-        missing.retain(|node| !self.lost.contains(node));
-        if has_majority || missing.is_empty() {
-            return Ok(());
-        }
-        let forest = &document.forest;
-        let options: String = missing.iter().map(|node| format!(" --lost {node}")).collect();
-        let give_up = match present.is_empty() {
-            true => format!("morpheus teardown {forest} --force"),
-            false => format!("morpheus repair {forest}{options} --accept-data-loss"),
-        };
-        let message = format!(
-            "the share cannot move without a majority of the members, and {} did not respond; bring them back, or if they \
-             will never return, run `{give_up}`",
-            node_names(missing).join(", ")
-        );
-        Err(CliError::new(Reason::QuorumLost, message))
-    }
-}
 
 impl Planner<'_> {
     /// Adds a move to the finished plan, if it needs one.
@@ -103,7 +63,7 @@ impl Planner<'_> {
         {
             let message = format!(
                 "the plant is unfinished, and only its first node may bootstrap the cluster; bring {host} back and run \
-                 `morpheus repair {0}`, or start again after `morpheus teardown {0} --force`",
+                 `morpheus node repair {0}`, or start again after `morpheus teardown {0} --force`",
                 document.forest
             );
             return Err(CliError::new(Reason::ShareHostUnreachable, message));

@@ -4,7 +4,7 @@ use forest_core::streams::{DataSafetyPlan, format_name_list};
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use super::client_addresses::ClientEffects;
+use super::client_effects::ClientEffects;
 use crate::machines::plant_preview::{CloudPlantPreview, CloudServerOffer, PlannedMachineInstall};
 use crate::ui::pluralize;
 use crate::ui::table::render_table;

@@ -172,7 +172,7 @@ impl Target {
     pub(crate) fn undo(&mut self, operation: &Operation, observed: &ObservedForest) -> Result<(), CliError> {
         let refusal = |obstacle: String| {
             let message = format!(
-                "cannot cancel {}, because {obstacle}; nothing was changed; finish it with `morpheus repair {}`",
+                "cannot cancel {}, because {obstacle}; nothing was changed; finish it with `morpheus node repair {}`",
                 operation.stage(),
                 observed.document.forest
             );
@@ -209,12 +209,11 @@ impl Target {
                 nodes.iter().for_each(|node| self.keep_member(node));
             }
             Operation::Task(Task::Restore(_)) => {
-                let note = "a stream that the restore has deleted or left closed lacks its messages until you restore it; check `morpheus streams FOREST`";
+                let note = "a stream that the restore has deleted or left closed lacks its messages until you restore it; check `morpheus stream list FOREST`";
                 self.summary.notes.push(note.replace("FOREST", self.document.forest.as_str()));
             }
             Operation::Task(Task::AdvanceStream(_)) => {
-                let note =
-                    "consumers that the correction has paused stay so until you run `morpheus repair FOREST`";
+                let note = "consumers that the correction has paused stay so until you run `morpheus node repair FOREST`";
                 self.summary.notes.push(note.replace("FOREST", self.document.forest.as_str()));
             }
             Operation::Task(task) => {

@@ -3,22 +3,17 @@
 use std::path::PathBuf;
 
 use forest_core::backup::BackupId;
-use forest_core::binary::EngineKind;
-use forest_core::health::NimsforestRole;
 use forest_core::id::NodeId;
 use forest_core::reason::Reason;
 use forest_core::signed_document::{ClosedPorts, OperatorPublicKey};
-use forest_core::spec::ClientProtocol;
 use forest_core::streams::declared::RemovedDeclaration;
 use forest_core::streams::sequence_gap::SequenceGap;
 use forest_core::streams::{ServerOperation, format_name_list, selects_nimsforest_stream};
 use serde::{Deserialize, Serialize};
 
 use crate::error::CliError;
-use crate::observe::doctor::root_ca::is_ca_used_by_clients;
-use crate::observe::state::{ObservedForest, node_names};
+use crate::observe::state::node_names;
 use crate::plan::summary::{ChangeAction, PlannedChange};
-use crate::plan::{Operation, Planner, Target, journal};
 use crate::sanitize;
 
 /// An operation that is not derived from the target.
@@ -81,7 +76,7 @@ pub(crate) fn describe_lockout(node: &NodeId) -> PlannedChange {
 }
 
 impl Task {
-    /// See [`Operation::is_recorded`]. A stopped forest is in the same state as after a reboot, which has no record.
+    /// See [`super::Operation::is_recorded`]. A stopped forest is in the same state as after a reboot, which has no record.
     pub(super) fn is_recorded(&self) -> bool {
         !matches!(self, Self::Stop(_))
     }
@@ -96,7 +91,7 @@ impl Task {
         }
     }
 
-    /// See [`Operation::stage`].
+    /// See [`super::Operation::stage`].
     pub(super) fn stage(&self) -> String {
         match self {
             Self::ApplyDeclarations(_) => "applying the declared streams".to_owned(),
@@ -173,156 +168,9 @@ impl Task {
 /// Returns the message for a gap that cannot be closed, or `None` if it can.
 pub(crate) fn describe_gap_obstacle(gap: &SequenceGap) -> Option<String> {
     Some(sanitize::line(&format!(
-        "{} cannot be advanced to {}, because {}; see \"Correct a consumer that is ahead\" in docs/streams.md",
+        "{} cannot be advanced to {}, because {}; see \"Correct a consumer that is ahead\" in docs/guides/streams.md",
         gap.stream,
         format_name_list(&gap.consumers),
         gap.obstacle.as_ref()?
     )))
-}
-
-impl Target {
-    /// Has a node test the bucket of the backups if that or its credentials change, or if an earlier test has not passed.
-    pub(crate) fn check_changed_bucket(&mut self, observed: &ObservedForest) {
-        let is_untested = journal::resumable(&observed.document)
-            .any(|operation| operation == Operation::Task(Task::CheckBucket));
-        if self.document.membership.is_none() {
-            self.summary.notes.push(
-                "morpheus cannot test the bucket from a node; run `sudo forest-agent backup create` on one"
-                    .to_owned(),
-            );
-        } else if is_untested || self.document.backup_bucket() != observed.document.backup_bucket() {
-            self.tasks.push(Task::CheckBucket);
-        }
-    }
-}
-
-impl Planner<'_> {
-    /// Checks and describes the target's tasks. Those that a node plans are described when it has been asked.
-    pub(super) fn add_tasks(&mut self) -> Result<(), CliError> {
-        for mut task in self.target.tasks.clone() {
-            match &mut task {
-                Task::ApplyDeclarations(removed) => {
-                    if !self.describe_declarations(removed)? {
-                        continue;
-                    }
-                }
-                Task::Promote(node) if self.promotable_role(node)? == NimsforestRole::Active => continue,
-                Task::Promote(node) => {
-                    self.describe(ChangeAction::Promote, node.as_str(), "NimsForest switches over to it");
-                }
-                Task::AdvanceStream(gap) => self.describe_advance(gap),
-                Task::PinOperators => {
-                    let keys = self.plan.document.pins().to_section().keys.join(", ");
-                    self.describe(ChangeAction::Change, "operators", format!("every node pins {keys}"));
-                }
-                Task::SwitchRoot => self.describe_root_switch(),
-                Task::RotateShareAccounts => {
-                    self.describe(
-                        ChangeAction::Rotate,
-                        "share accounts",
-                        "each node gets a new one, and its old one is revoked",
-                    );
-                }
-                Task::CheckBucket => {
-                    self.describe(ChangeAction::Change, "backup.to", "a node tests the bucket");
-                }
-                Task::Restore(restore) => self.plan_restore(restore)?,
-                Task::LockOut(node) => {
-                    self.plan.summary.changes.push(describe_lockout(node));
-                }
-                Task::Stop(nodes) if !nodes.is_empty() => {
-                    self.describe(ChangeAction::Stop, "nodes", node_names(&*nodes).join(", "));
-                }
-                Task::Stop(_) | Task::Rebalance | Task::RepairReplicas(_) | Task::PassVariables(_) => {}
-            }
-            if task.changes_nimsforest_streams()
-                && self.observed.reports().any(|report| report.role != NimsforestRole::None)
-            {
-                self.describe(
-                    ChangeAction::Restart,
-                    "NimsForest",
-                    "it finishes its work, and stays stopped while its streams are changed",
-                );
-            }
-            self.plan.operations.push(Operation::Task(task));
-        }
-        Ok(())
-    }
-
-    /// Makes `restore` continue the one that it takes over, and describes its effect on clients.
-    fn plan_restore(&mut self, restore: &mut BackupRestore) -> Result<(), CliError> {
-        self.require_no_other_restore()?;
-        for operation in &self.inherited {
-            if let Operation::Task(Task::Restore(earlier)) = operation {
-                restore.is_resumed |= earlier.backup == restore.backup;
-                restore.closed_ports = restore.closed_ports.max(earlier.closed_ports);
-            }
-        }
-        let clients = self.plan.document.clients();
-        if restore.closed_ports == ClosedPorts::Mqtt && clients.accepts(ClientProtocol::Mqtt) {
-            let detail = "before and after the restore, during which MQTT clients are refused; other external clients reconnect";
-            self.describe(ChangeAction::Restart, "ingress servers", detail);
-        }
-        Ok(())
-    }
-
-    /// Refuses a restore that would leave an earlier one unfinished. Resuming that one later would replace the streams
-    /// again, together with what clients have written to them since.
-    fn require_no_other_restore(&self) -> Result<(), CliError> {
-        let document = &self.plan.document;
-        if !journal::resumable(document)
-            .any(|operation| matches!(operation, Operation::Task(Task::Restore(_))))
-        {
-            return Ok(());
-        }
-        let message = format!(
-            "an earlier restore that includes other streams is unfinished; nothing was changed; finish it with `morpheus \
-         repair {0}`, or give it up with `morpheus repair {0} --cancel`",
-            document.forest
-        );
-        Err(CliError::new(Reason::RestoreRefused, message))
-    }
-
-    /// Returns the current role of `node`, or the reason why it cannot be promoted.
-    fn promotable_role(&self, node: &NodeId) -> Result<NimsforestRole, CliError> {
-        let forest = &self.plan.document.forest;
-        if self.observed.engine_kind() == Some(EngineKind::NatsServer) {
-            let message = format!(
-                "forest {forest} runs nats-server on every node, so there is no NimsForest to switch over"
-            );
-            return Err(CliError::new(Reason::NotSupported, message));
-        }
-        self.observed.node(node).report.as_ref().map(|report| report.role).ok_or_else(|| {
-            let message =
-                format!("{node} does not respond; nothing was changed; run `morpheus doctor {forest}`");
-            CliError::new(Reason::AgentUnreachable, message)
-        })
-    }
-
-    fn describe_advance(&mut self, gap: &SequenceGap) {
-        let detail = if gap.consumers.is_empty() {
-            "an interrupted correction is finished, and its consumers resume".to_owned()
-        } else {
-            format!(
-                "advances from sequence {} to {}, so that {} will skip no more messages; its consumers pause \
-                 meanwhile, and what was skipped is not delivered",
-                gap.last_seq,
-                gap.delivered_seq,
-                sanitize::line(&format_name_list(&gap.consumers))
-            )
-        };
-        self.describe(ChangeAction::Change, format!("stream {}", sanitize::line(&gap.stream)), detail);
-    }
-
-    fn describe_root_switch(&mut self) {
-        let document = &self.target.document;
-        if document.root == self.observed.document.root || !is_ca_used_by_clients(document) {
-            return self.describe(ChangeAction::Rotate, "the root CA", "the servers get new certificates");
-        }
-        let detail = format!(
-            "with {}; an external client that has not loaded the bundle will be locked out when it next connects",
-            document.root.fingerprint()
-        );
-        self.describe(ChangeAction::Replace, "the root CA", detail);
-    }
 }

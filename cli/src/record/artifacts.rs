@@ -3,15 +3,20 @@
 use std::path::Path;
 
 use forest_core::binary::{BinaryDownloadUrlAndDigest, ParseSha256Error, Sha256};
+use forest_core::id::ForestId;
 use forest_core::reason::Reason;
 use forest_core::registry::Registry;
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 use url::Url;
 
 use crate::args::{NodeBinaryAndMachineArgs, engine_option};
 use crate::config::EngineKind;
 use crate::error::CliError;
-use crate::record::{self, ForestRecord};
+use crate::record::ForestRecord;
+
+/// The key that lists the files which a forest's nodes use or may roll back to, so that no other forest deletes them.
+pub(super) const ARTIFACTS_KEY: &str = "artifacts";
 
 /// The binaries that a forest's nodes run.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -150,9 +155,8 @@ pub fn is_safe_file_name(text: &str) -> bool {
 /// Returns the artifacts among `files` that no forest in the registry uses.
 #[must_use]
 pub fn unused_artifacts(registry: &Registry, files: &[String]) -> Vec<String> {
-    let used: Vec<String> = ForestRecord::all(registry)
-        .flat_map(|record| record::listed_artifacts(registry, &record.id))
-        .collect();
+    let used: Vec<String> =
+        ForestRecord::all(registry).flat_map(|record| listed_artifacts(registry, &record.id)).collect();
     files.iter().filter(|file| !used.contains(file)).cloned().collect()
 }
 
@@ -160,6 +164,13 @@ pub fn unused_artifacts(registry: &Registry, files: &[String]) -> Vec<String> {
 #[must_use]
 pub fn share_connection_count(registry: &Registry) -> usize {
     ForestRecord::all(registry).map(|record| record.members.len()).sum()
+}
+
+/// Returns the names of the files that the registry lists as used by `forest`. They are safe as part of a path.
+pub fn listed_artifacts(registry: &Registry, forest: &ForestId) -> Vec<String> {
+    let listed = registry.forest(forest).and_then(|stored| stored.get(ARTIFACTS_KEY)?.as_array());
+    let names = listed.into_iter().flatten().filter_map(Value::as_str);
+    names.filter(|name| is_safe_file_name(name)).map(str::to_owned).collect()
 }
 
 #[cfg(test)]

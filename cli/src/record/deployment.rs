@@ -16,7 +16,7 @@ use crate::record::artifacts::NodeBinaries;
 use crate::record::launch_options::StoredEngineLaunchOptions;
 use crate::record::loopback::LoopbackNetwork;
 use crate::record::{ForestLifecycleStatus, ForestRecord};
-use crate::registry_client::{BINARIES_SECTION, RegistryClient};
+use crate::share::registry_client::{BINARIES_SECTION, RegistryClient};
 
 /// A section of [`ForestDocument::deployment`]. An absent section has its default value.
 pub(crate) trait DeploymentSection: Default + PartialEq + Serialize + DeserializeOwned {
@@ -24,7 +24,7 @@ pub(crate) trait DeploymentSection: Default + PartialEq + Serialize + Deserializ
     const KEY: &'static str;
 }
 
-/// The forest's provisioning ID. Unlike the document's instance, it survives `morpheus operator recover`.
+/// The forest's provisioning ID. Unlike the document's instance, it survives `morpheus auth operator recover`.
 #[derive(Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct ProvisioningId(pub(super) String);
 
@@ -49,6 +49,14 @@ impl DeploymentSection for SignedBinaries {
 
 impl DeploymentSection for StoredEngineLaunchOptions {
     const KEY: &'static str = "launch_options";
+}
+
+/// The name of the spec file with which `apply` last changed the forest, without its directory.
+#[derive(Default, PartialEq, Serialize, Deserialize)]
+pub(crate) struct SpecFileName(pub(crate) Option<String>);
+
+impl DeploymentSection for SpecFileName {
+    const KEY: &'static str = "spec_file";
 }
 
 /// Returns the provisioning ID of the forest that `document` describes, unless nothing has been deployed to it.
@@ -129,8 +137,8 @@ pub(crate) fn require_same_forest(document: &ForestDocument, record: &ForestReco
     let forest = &record.id;
     let message = format!(
         "this machine's signed document and the registry describe different forests named {forest}; if the forest was \
-         planted again from another machine, run `morpheus operator trust {forest} KEY` with the key that `morpheus \
-         operator key` prints there; otherwise run `morpheus operator sign {forest}`"
+         planted again from another machine, run `morpheus auth operator trust {forest} KEY` with the key that `morpheus \
+         auth operator key` prints there; otherwise run `morpheus auth operator sign {forest}`"
     );
     Err(CliError::new(Reason::DocumentForeign, message))
 }

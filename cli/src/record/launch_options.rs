@@ -40,7 +40,7 @@ pub fn restart_instructions(
 ) -> String {
     let unknown = values.iter().filter(|(name, _)| !launch_options.secrets.contains(name));
     let unknown: Vec<&str> = unknown.map(|(name, _)| name.as_str()).collect();
-    let advice = "the new values take effect when an engine restarts; run `morpheus restart FOREST`";
+    let advice = "the new values take effect when an engine restarts; run `morpheus node restart FOREST`";
     if unknown.is_empty() {
         return advice.to_owned();
     }
@@ -213,7 +213,7 @@ mod tests {
     use forest_core::reason::Reason;
 
     use super::*;
-    use crate::environment::EnvironmentVariables;
+    use crate::host::environment::EnvironmentVariables;
 
     #[test]
     fn env_variables_for_the_server_are_read_from_the_cli_environment_and_errors_hide_values() {

@@ -27,11 +27,12 @@ use serde::{Deserialize, Serialize};
 
 use self::deployment::{ProvisioningId, SignedBinaries};
 use self::loopback::LoopbackNetwork;
-pub use self::status::{known_nodes, listed_artifacts, mark_removing, publish_status, release_old_artifacts};
+pub use self::status::{known_nodes, mark_removing, publish_status, release_old_artifacts};
 use crate::error::CliError;
 use crate::record::artifacts::{NodeBinaries, ShareArtifactRef, is_safe_file_name};
 use crate::record::launch_options::StoredEngineLaunchOptions;
-use crate::registry_client::RegistryClient;
+use crate::share::registry_client::RegistryClient;
+pub use artifacts::listed_artifacts;
 
 /// The members, binaries and status of a forest. Its serialized form is the registry's copy.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -202,8 +203,10 @@ impl ForestRecord {
         // Another operator may have signed these names, and must not choose a path on this machine.
         if !is_safe_file_name(&record.provisioning_id) || !record.artifacts().all(ShareArtifactRef::is_valid)
         {
-            let message =
-                format!("the signed document of {} names an invalid file; see docs/revoke.md", self.id);
+            let message = format!(
+                "the signed document of {} names an invalid file; see docs/guides/runbook.md",
+                self.id
+            );
             return Err(CliError::new(Reason::ShareFormat, message));
         }
         Ok(record)

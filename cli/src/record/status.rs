@@ -11,13 +11,11 @@ use jiff::Timestamp;
 use serde::Deserialize as _;
 use serde_json::{Map, Value, json};
 
+use super::artifacts::{ARTIFACTS_KEY, listed_artifacts};
 use super::{ForestLifecycleStatus, ForestRecord, size_name};
 use crate::error::CliError;
 use crate::record::artifacts::is_safe_file_name;
-use crate::registry_client::RegistryClient;
-
-/// The key that lists the files which a forest's nodes use or may roll back to, so that no other forest deletes them.
-const ARTIFACTS_KEY: &str = "artifacts";
+use crate::share::registry_client::RegistryClient;
 
 impl ForestRecord {
     /// Returns the registry's copy, which has no binaries and no launch options, or `None` if there is no valid one.
@@ -113,13 +111,6 @@ fn with_status(
         ForestRecord { grown_at, ..record.clone() }
             .write_into(stored, listed_artifacts(registry, &record.id));
     })
-}
-
-/// Returns the names of the files that the registry lists as used by `forest`. They are safe as part of a path.
-pub fn listed_artifacts(registry: &Registry, forest: &ForestId) -> Vec<String> {
-    let listed = registry.forest(forest).and_then(|stored| stored.get(ARTIFACTS_KEY)?.as_array());
-    let names = listed.into_iter().flatten().filter_map(Value::as_str);
-    names.filter(|name| is_safe_file_name(name)).map(str::to_owned).collect()
 }
 
 /// Returns the registry in which the forest lists only its signed files, or `None` if nothing changes.

@@ -3,13 +3,14 @@ use std::fs;
 use forest_core::node_key::NodeKey;
 use forest_core::registry::{add_signed_tombstone, add_tombstone, edit_forest};
 use forest_core::signed_document::{Member, Membership, OperatorKey, StatementKey};
+use forest_core::testing::read_sample;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use super::*;
 use crate::config::RegistryConfig;
-use crate::environment::EnvironmentVariables;
-use crate::registry_client::takeover::{fresh_instance, keep_infrastructure};
+use crate::host::environment::EnvironmentVariables;
+use crate::share::registry_client::takeover::{fresh_instance, keep_infrastructure};
 
 const NOW: Timestamp = Timestamp::UNIX_EPOCH;
 
@@ -226,4 +227,17 @@ fn forged_copy_does_not_make_a_hand_made_forest_a_planted_one() {
     let record = share.read(&share.forged(&json!({"status": "removing"})));
     assert_eq!((record.provider_kind(), record.status), (None, ForestLifecycleStatus::Active));
     assert_eq!(record.members, [node(7)]);
+}
+
+#[test]
+fn sample_document_and_registry_describe_the_same_planted_forest() {
+    let file = serde_json::from_str(&read_sample("0.1/share/secrets/grove.signed.json")).unwrap();
+    let document = forest_core::signed_document::TrustedDocument::from_own_copy(file).unwrap();
+    let registry = Registry::parse(read_sample("0.1/share/registry.json").as_bytes()).unwrap();
+
+    let record = ForestRecord::planted(document.content(), &registry).unwrap().unwrap();
+
+    assert_eq!(record.provider, "local");
+    assert_eq!(record.artifacts().count(), 2);
+    assert_eq!(record.members, ForestRecord::from_registry(&registry, &record.id).unwrap().members);
 }

@@ -14,7 +14,8 @@ use tokio::task::JoinSet;
 
 use crate::error::CliError;
 use crate::sanitize;
-use crate::transport::logs::{LogLine, LogQuery};
+use crate::transport::logs::LogLine;
+use crate::transport::logs::LogQuery;
 
 /// Default number of log lines shown per node without `--since`.
 const DEFAULT_TAIL_LINES: &str = "1000";

@@ -10,47 +10,12 @@ use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp};
 use schemars::JsonSchema;
 use serde::{Serialize, Serializer};
-use tokio::process::Command;
 
-use super::journal;
-use super::log_files::NodeLogFiles;
 use crate::error::CliError;
 
 /// Maximum age of the secrets with which raw logs are redacted. A provider pauses for longer between two reads of such
 /// logs, so the secrets are always read after the line that might contain them.
 pub(crate) const MAX_SECRETS_AGE: Duration = Duration::from_millis(100);
-
-/// The selection of log lines to show.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct LogQuery {
-    /// The time of the oldest log line to include.
-    pub(crate) from: Option<Timestamp>,
-    /// Whether to keep streaming new log lines.
-    pub(crate) follow: bool,
-    /// Number of newest log lines to show per node. `None` selects the provider's default.
-    pub(crate) tail: Option<usize>,
-}
-
-/// The place where a node's logs are read.
-pub(crate) enum LogSource {
-    /// An SSH destination, and the command that prints the journal there. The agent has redacted the journal.
-    Journal(String, Box<Command>),
-    /// The servers' own files on this machine, which nothing has redacted.
-    Files(NodeLogFiles),
-}
-
-impl LogSource {
-    /// Returns the journal of `destination`, where `root_command` runs a command line.
-    pub(crate) fn journal(
-        destination: String,
-        query: LogQuery,
-        root_command: impl FnOnce(&[&str]) -> Command,
-    ) -> Self {
-        let args = journal::journalctl_args(query);
-        let args: Vec<&str> = args.iter().map(String::as_str).collect();
-        Self::Journal(destination, Box::new(root_command(&args)))
-    }
-}
 
 /// One line of a node's logs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
@@ -117,6 +82,17 @@ pub fn parse_since(text: &str, now: Timestamp) -> Result<Timestamp, CliError> {
     };
     let duration: SignedDuration = text.parse().map_err(|_| invalid())?;
     now.checked_sub(duration).map_err(|_| invalid())
+}
+
+/// The selection of log lines to show.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct LogQuery {
+    /// The time of the oldest log line to include.
+    pub(crate) from: Option<Timestamp>,
+    /// Whether to keep streaming new log lines.
+    pub(crate) follow: bool,
+    /// Number of newest log lines to show per node. `None` selects the provider's default.
+    pub(crate) tail: Option<usize>,
 }
 
 #[cfg(test)]

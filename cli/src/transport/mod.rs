@@ -4,11 +4,13 @@ pub(crate) mod health_text;
 pub mod hosts;
 pub(crate) mod journal;
 pub(crate) mod log_files;
+pub mod log_source;
 pub mod logs;
 pub mod probe;
 pub(crate) mod remote_shell;
 pub(crate) mod rpc;
 pub(crate) mod share_session;
+pub mod shell_quote;
 pub(crate) mod ssh;
 
 use std::sync::Arc;
@@ -16,10 +18,11 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use tokio::process::Command;
 
-use self::logs::{LogQuery, LogSource};
 use crate::error::CliError;
 use crate::record::artifacts::ShareArtifactRef;
 use crate::ui::progress::ProgressReporter;
+use log_source::LogSource;
+use logs::LogQuery;
 
 /// The way to the machine of one node. Where it leads never depends on data that nodes can write.
 pub(crate) trait Transport {

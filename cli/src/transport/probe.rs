@@ -38,7 +38,7 @@ use serde_json::Value;
 use self::trust::{ForestTrust, ForestTrustCache};
 use super::health_text::{describe_fault, describe_root_cause};
 use crate::error::CliError;
-use crate::registry_client::RegistryClient;
+use crate::share::registry_client::RegistryClient;
 
 pub(crate) use route::NodePortForwarder;
 

@@ -6,7 +6,7 @@
 
 use std::fmt::Write as _;
 
-use crate::shell_quote::quote;
+use crate::transport::shell_quote::quote;
 
 const OUTPUT_START: &str = "\nmorpheus-output-start\n";
 const OUTPUT_END: &str = "\nmorpheus-output-end\n";

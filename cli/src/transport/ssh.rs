@@ -8,9 +8,9 @@ use forest_core::platform::OperatingSystem;
 use forest_core::reason::Reason;
 use tokio::process::Command;
 
-use crate::environment::EnvironmentVariables;
 use crate::error::CliError;
-use crate::shell_quote;
+use crate::host::environment::EnvironmentVariables;
+use crate::transport::shell_quote;
 
 /// Path of the agent binary on a remote node.
 pub(crate) const AGENT_PATH: &str = "/usr/local/bin/forest-agent";

@@ -2,7 +2,7 @@
 
 use std::io::IsTerminal;
 
-use crate::environment::EnvironmentVariables;
+use crate::host::environment::EnvironmentVariables;
 
 const RED: &str = "31";
 const GREEN: &str = "32";

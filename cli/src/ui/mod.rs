@@ -21,8 +21,8 @@ use serde_json::Value;
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::args::{GlobalArgs, OutputFormat};
-use crate::environment::EnvironmentVariables;
 use crate::error::{CliError, CliExitCode};
+use crate::host::environment::EnvironmentVariables;
 use crate::sanitize;
 use forest_core::reason::Reason;
 use interrupt::CtrlCHandlerState;
@@ -49,7 +49,8 @@ pub struct CliCommandResult {
 }
 
 impl CliCommandResult {
-    /// Creates the result of a command that succeeded. `output` is one of the types that `morpheus schema` describes.
+    /// Creates the result of a command that succeeded. `output` is one of the types that `morpheus config schema`
+    /// describes.
     pub fn new(output: &impl Serialize, text: impl Into<String>) -> Self {
         Self {
             json: to_json(output),

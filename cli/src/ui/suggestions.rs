@@ -11,7 +11,7 @@ use forest_core::suggested_command::{
 };
 use serde_json::Value;
 
-use crate::environment::EnvironmentVariables;
+use crate::host::environment::EnvironmentVariables;
 
 /// The keys of JSON output whose values are sentences for the operator.
 const MESSAGE_KEYS: [&str; 2] = ["message", "next"];

@@ -20,7 +20,7 @@ use url::Url;
 use super::blocking::AsyncRuntimeThread;
 use super::location::WebDavRegistryUrl;
 use crate::error::CliError;
-use crate::system_roots::{self, with_tls_hint};
+use crate::host::system_roots::{self, with_tls_hint};
 
 /// Timeout for a whole WebDAV request. It is much shorter than the age at which the registry lease is considered
 /// abandoned.

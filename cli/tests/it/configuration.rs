@@ -1,4 +1,4 @@
-//! Tests of `morpheus init` and `morpheus config`.
+//! Tests of `morpheus config init` and `morpheus config`.
 
 use std::io::Write;
 use std::os::unix::fs::PermissionsExt;
@@ -13,10 +13,10 @@ const SECRET: &str = "hunter2";
 fn config_can_be_created_located_changed_and_listed() {
     let home = TempHome::new();
     let no_config = home.run(&["config", "path"]).assert_exit_code(78);
-    assert!(no_config.stderr.contains("morpheus init"), "{no_config:?}");
-    let path = home.run(&["init", "--json"]).assert_exit_code(0).json();
+    assert!(no_config.stderr.contains("morpheus config init"), "{no_config:?}");
+    let path = home.run(&["config", "init", "--json"]).assert_exit_code(0).json();
     assert_matches_schema("config-path", &path);
-    home.run(&["init"]).assert_exit_code(1);
+    home.run(&["config", "init"]).assert_exit_code(1);
     let path = home.run(&["config", "path"]).assert_exit_code(0).stdout;
     assert!(path.trim().ends_with(".config/morpheus/config.yaml"), "{path}");
     assert_eq!(home.run(&["config", "get", "machine.provider"]).assert_exit_code(0).stdout, "local\n");
@@ -35,7 +35,7 @@ fn config_can_be_created_located_changed_and_listed() {
 #[test]
 fn legacy_config_is_read_and_its_unused_sections_are_reported() {
     let home = TempHome::new();
-    home.run(&["init"]).assert_exit_code(0);
+    home.run(&["config", "init"]).assert_exit_code(0);
     let path = home.run(&["config", "path"]).assert_exit_code(0).stdout.trim().to_owned();
     let text =
         "infrastructure: { provider: local, ssh: { key_path: \"\" } }\nprovisioning: { ssh_port: 22 }\n";
@@ -49,7 +49,7 @@ fn legacy_config_is_read_and_its_unused_sections_are_reported() {
 #[test]
 fn config_set_reads_a_secret_from_stdin_and_never_prints_it() {
     let home = TempHome::new();
-    home.run(&["init"]).assert_exit_code(0);
+    home.run(&["config", "init"]).assert_exit_code(0);
     let refused = home.run(&["config", "set", "secrets.hetzner_api_token", SECRET]).assert_exit_code(2);
     assert!(refused.stderr.contains("command line") && !refused.stderr.contains(SECRET), "{refused:?}");
     let mut set = home.command(&["config", "set", "secrets.hetzner_api_token"]);

@@ -184,7 +184,7 @@ fn repair_restarts_dead_agents_and_leaves_running_ones_alone() {
     let before = home.agent_pids("grove");
     kill(before[0]);
     wait_until("the killed agent has exited", || home.agent_pids("grove").len() == 2);
-    home.run(&["repair", "grove"]).assert_exit_code(0);
+    home.run(&["node", "repair", "grove"]).assert_exit_code(0);
     let after = home.agent_pids("grove");
     assert_eq!(after.len(), 3);
     assert!(before[1..].iter().all(|pid| after.contains(pid)));
@@ -194,7 +194,7 @@ fn repair_restarts_dead_agents_and_leaves_running_ones_alone() {
     }
     wait_until("all killed processes have exited", || home.pids_using("forests/").is_empty());
     home.run(&["status", "grove"]).assert_exit_code(4);
-    home.run(&["repair", "grove"]).assert_exit_code(0);
+    home.run(&["node", "repair", "grove"]).assert_exit_code(0);
     home.run(&["status", "grove"]).assert_exit_code(0);
 }
 
@@ -205,7 +205,7 @@ fn repair_reports_only_warnings_that_last_and_gives_no_advice_on_the_load() {
     let repair = |stale_reports: &str, timeout: &str| {
         let file = home.state_dir().join("forests/grove/grove-node-1/state/stale-reports");
         std::fs::write(file, stale_reports).unwrap();
-        let output = home.run(&["repair", "grove", "--timeout", timeout]).assert_exit_code(0);
+        let output = home.run(&["node", "repair", "grove", "--timeout", timeout]).assert_exit_code(0);
         output.stdout + &output.stderr
     };
     let recovered = repair("10", "1m");
@@ -341,9 +341,9 @@ fn machine_without_an_operator_key_observes_and_tears_down_but_never_takes_seale
     home.run_plant(&["--name", "grove"]).assert_exit_code(0);
     std::fs::remove_file(home.path().join(".config/morpheus/config.yaml")).unwrap();
 
-    for command in ["export", "env", "repair", "restart"] {
-        let refused = home.run(&[command, "grove", "--json"]).json();
-        assert_eq!(refused["error"]["reason"], "operator_key", "{command}: {refused:#}");
+    for command in [&["export"][..], &["env"], &["node", "repair"], &["node", "restart"]] {
+        let refused = home.run(&[command, &["grove", "--json"]].concat()).json();
+        assert_eq!(refused["error"]["reason"], "operator_key", "{command:?}: {refused:#}");
     }
     for command in ["status", "logs"] {
         let output = home.run(&[command, "grove"]).assert_exit_code(0);

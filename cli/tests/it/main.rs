@@ -4,6 +4,7 @@
 #![cfg(test)]
 
 mod configuration;
+mod help;
 mod interrupted;
 mod kit;
 mod local;

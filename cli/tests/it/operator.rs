@@ -1,4 +1,4 @@
-//! Tests of what `morpheus operator` tells the operator, on a forest whose nodes are set up by hand.
+//! Tests of what `morpheus auth operator` tells the operator, on a forest whose nodes are set up by hand.
 
 use std::fs;
 
@@ -16,19 +16,20 @@ fn home_with_signed_forest() -> TempHome {
     fs::create_dir(home.path().join(".morpheus")).unwrap();
     let config = format!("registry:\n  type: local\n  path: {}\n", registry.display());
     fs::write(home.path().join(".morpheus/config.yaml"), config).unwrap();
-    home.run(&["operator", "init", "grove"]).assert_exit_code(0);
+    home.run(&["auth", "operator", "init", "grove"]).assert_exit_code(0);
     home
 }
 
 #[test]
 fn operator_commands_mark_the_own_key_and_report_a_key_that_was_not_listed() {
     let home = home_with_signed_forest();
-    home.run(&["operator", "add", "grove", OTHER_KEY]).assert_exit_code(0);
-    let own_key = home.run(&["operator", "key"]).stdout;
-    let list = home.run(&["operator", "list", "grove"]).stdout;
+    home.run(&["auth", "operator", "add", "grove", OTHER_KEY]).assert_exit_code(0);
+    let own_key = home.run(&["auth", "operator", "key"]).stdout;
+    let list = home.run(&["auth", "operator", "list", "grove"]).stdout;
     assert!(list.contains(&format!("{} (this machine)\noperator: {OTHER_KEY}\n", own_key.trim())), "{list}");
     for is_rerun in [false, true] {
-        let output = home.run(&["operator", "remove", "grove", OTHER_KEY, "--yes"]).assert_exit_code(0);
+        let output =
+            home.run(&["auth", "operator", "remove", "grove", OTHER_KEY, "--yes"]).assert_exit_code(0);
         assert_eq!(output.stderr.contains("was not listed"), is_rerun, "{output:?}");
         assert!(output.stdout.contains("forest-agent pin"), "{output:?}");
     }
@@ -40,7 +41,11 @@ fn publishing_warns_once_when_it_replaces_a_replayed_edited_or_damaged_document(
     let file = home.path().join("secrets/grove.signed.json");
     let first = fs::read_to_string(&file).unwrap();
     let count_warnings = || {
-        home.run(&["operator", "sign", "grove"]).assert_exit_code(0).stderr.matches("docs/revoke.md").count()
+        home.run(&["auth", "operator", "sign", "grove"])
+            .assert_exit_code(0)
+            .stderr
+            .matches("docs/guides/runbook.md")
+            .count()
     };
     for tampered in [first.clone(), first.replace("grove", "canary"), "{".to_owned()] {
         assert_eq!(count_warnings(), 0);

@@ -8,7 +8,7 @@ use crate::kit::TempHome;
 fn stdout_write_error_is_a_failure_but_a_closed_pipe_is_not() {
     let home = TempHome::new();
     for arguments in
-        [&["list"][..], &["list", "--json"], &["--help"], &["--version"], &["completions", "bash"]]
+        [&["list"][..], &["list", "--json"], &["--help"], &["--version"], &["config", "completions", "bash"]]
     {
         let full = File::options().write(true).open("/dev/full").expect("failed to open /dev/full");
         let output = home.command(arguments).stdout(full).output().expect("failed to run morpheus");

@@ -28,10 +28,10 @@ fn local_forest_is_refused_with_the_alternatives_on_macos_and_android() {
 #[test]
 fn first_commands_do_not_suggest_a_local_forest_where_it_is_unsupported() {
     let home = TempHome::new();
-    for (command, code) in [("list", 0), ("plant", 2), ("init", 0)] {
-        let output = run_on("macos", &home, &[command]).assert_exit_code(code);
+    for (command, code) in [(&["list"][..], 0), (&["plant"], 2), (&["config", "init"], 0)] {
+        let output = run_on("macos", &home, command).assert_exit_code(code);
         let text = output.stdout + &output.stderr;
-        assert!(text.contains("morpheus init cloud") && !text.contains("plant local"), "{text}");
+        assert!(text.contains("morpheus config init cloud") && !text.contains("plant local"), "{text}");
     }
 }
 

@@ -1,4 +1,4 @@
-//! Validates JSON output against the schemas that `morpheus schema` prints.
+//! Validates JSON output against the schemas that `morpheus config schema` prints.
 
 use serde_json::Value;
 
@@ -34,10 +34,11 @@ fn json_schema_check_rejects_unknown_keys_and_null_in_place_of_an_absent_key() {
 #[test]
 fn schema_command_prints_a_valid_schema_for_every_name_that_it_lists() {
     let home = TempHome::new();
-    let listing = home.run(&["schema", "--json"]).assert_exit_code(0).json();
+    let listing = home.run(&["config", "schema", "--json"]).assert_exit_code(0).json();
     assert_matches_schema("schema", &listing);
     for entry in listing["schemas"].as_array().unwrap() {
-        let schema = home.run(&["schema", entry["name"].as_str().unwrap()]).assert_exit_code(0).json();
+        let schema =
+            home.run(&["config", "schema", entry["name"].as_str().unwrap()]).assert_exit_code(0).json();
         assert_eq!(schema["title"], entry["title"]);
         assert!(jsonschema::validator_for(&schema).is_ok(), "{schema:#}");
     }
@@ -45,6 +46,6 @@ fn schema_command_prints_a_valid_schema_for_every_name_that_it_lists() {
 
 #[test]
 fn schema_command_suggests_the_closest_name_for_an_unknown_one() {
-    let output = TempHome::new().run(&["schema", "helth"]).assert_exit_code(2);
+    let output = TempHome::new().run(&["config", "schema", "helth"]).assert_exit_code(2);
     assert!(output.stderr.contains("did you mean `health`?"), "{}", output.stderr);
 }

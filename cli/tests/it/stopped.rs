@@ -42,7 +42,7 @@ fn ctrl_c_during_cluster_creation_prints_working_resume_and_undo_commands() {
     let resume = value_after(&stderr, "to resume:");
     let undo = value_after(&stderr, "to undo:");
     let name = undo.strip_prefix("morpheus teardown ").expect(undo).to_owned();
-    assert_eq!(resume, format!("morpheus repair {name}"));
+    assert_eq!(resume, format!("morpheus node repair {name}"));
     // Run the printed commands verbatim in a shell, as an operator would.
     let run_in_shell = |line: &str| {
         let dir = Path::new(env!("CARGO_BIN_EXE_morpheus"))
@@ -73,7 +73,7 @@ fn command_waiting_for_the_registry_write_lease_can_be_interrupted_by_a_signal()
         entries.any(|entry| entry.file_name().to_string_lossy().starts_with("grove.operation-"))
     };
     wait_until("teardown holds the operation lock", is_locked);
-    let refused = home.command(&["restart", "grove"]).output().unwrap();
+    let refused = home.command(&["node", "restart", "grove"]).output().unwrap();
     assert!(
         String::from_utf8_lossy(&refused.stderr).contains("locked by `morpheus teardown`"),
         "{refused:?}"

@@ -25,13 +25,16 @@ fn creating_a_cloud_cluster_reports_each_missing_config_setting() {
         (error["reason"].as_str().unwrap().to_owned(), error["message"].as_str().unwrap().to_owned())
     };
     let (reason_code, message) = plant_error(78);
-    assert!(reason_code == "config_unreadable" && message.contains("morpheus init cloud"), "{message}");
+    assert!(
+        reason_code == "config_unreadable" && message.contains("morpheus config init cloud"),
+        "{message}"
+    );
     let config = home.path().join(".morpheus/config.yaml");
     std::fs::create_dir(home.path().join(".morpheus")).unwrap();
     std::fs::write(&config, "machine: { provider: hetzner }\n").unwrap();
     let (reason_code, message) = plant_error(78);
     assert!(reason_code == "config_invalid" && message.contains("registry.type"), "{message}");
-    assert!(message.contains("morpheus init cloud"), "{message}");
+    assert!(message.contains("morpheus config init cloud"), "{message}");
     let storage =
         "{ type: storagebox, url: \"https://127.0.0.1:9/registry.json\", username: u, password: p }";
     std::fs::write(&config, format!("machine: {{ provider: hetzner }}\nregistry: {storage}\n")).unwrap();
@@ -44,12 +47,12 @@ fn creating_a_cloud_cluster_reports_each_missing_config_setting() {
 #[test]
 fn check_command_reports_setup_problems_with_their_fixes() {
     let home = TempHome::new();
-    let output = home.run(&["check", "--json"]).assert_exit_code(0).json();
+    let output = home.run(&["config", "check", "--json"]).assert_exit_code(0).json();
     assert_matches_schema("setup-check", &output);
     assert_eq!(output["checks"].as_array().unwrap().len(), 1, "no provider is in use: {output}");
-    home.run(&["init"]).assert_exit_code(0);
+    home.run(&["config", "init"]).assert_exit_code(0);
     home.run(&["config", "set", "machine.provider", "hetzner"]).assert_exit_code(0);
-    let config = home.run(&["check", "config", "--json"]).assert_exit_code(1).json();
+    let config = home.run(&["config", "check", "config", "--json"]).assert_exit_code(1).json();
     assert_matches_schema("setup-check", &config);
     let item = |name: &str| {
         let checks = config["checks"].as_array().unwrap();
@@ -63,9 +66,9 @@ fn check_command_reports_setup_problems_with_their_fixes() {
         (&item("file")["status"], &item("registry")["reason"]),
         (&"pass".into(), &"config_invalid".into())
     );
-    let ssh = home.run(&["check", "ssh"]).assert_exit_code(1);
+    let ssh = home.run(&["config", "check", "ssh"]).assert_exit_code(1);
     assert!(ssh.stdout.contains("ssh-keygen -t ed25519"), "{ssh:?}");
-    assert!(home.run(&["check", "weather"]).assert_exit_code(2).stderr.contains("possible values"));
+    assert!(home.run(&["config", "check", "weather"]).assert_exit_code(2).stderr.contains("possible values"));
 }
 
 #[test]
@@ -96,13 +99,13 @@ fn commands_without_a_forest_name_use_the_only_forest_or_the_selected_default() 
     );
     home.run_plant(&["--name", "elm"]).assert_exit_code(0);
     assert!(home.run(&["status"]).assert_exit_code(2).stderr.contains("<FOREST>"));
-    let no_default = home.run(&["use", "--json"]).assert_exit_code(0).json();
+    let no_default = home.run(&["config", "use", "--json"]).assert_exit_code(0).json();
     assert_matches_schema("use", &no_default);
-    home.run(&["use", "pine"]).assert_exit_code(3);
-    assert_matches_schema("use", &home.run(&["use", "grove", "--json"]).assert_exit_code(0).json());
-    assert_eq!(home.run(&["use"]).assert_exit_code(0).stdout.trim(), "grove");
+    home.run(&["config", "use", "pine"]).assert_exit_code(3);
+    assert_matches_schema("use", &home.run(&["config", "use", "grove", "--json"]).assert_exit_code(0).json());
+    assert_eq!(home.run(&["config", "use"]).assert_exit_code(0).stdout.trim(), "grove");
     assert_eq!(home.run(&["status", "--json"]).json()["forest_id"], "grove");
-    let from_env = home.command(&["use"]).env("MORPHEUS_FOREST", "elm").output().unwrap();
+    let from_env = home.command(&["config", "use"]).env("MORPHEUS_FOREST", "elm").output().unwrap();
     assert_eq!(
         String::from_utf8_lossy(&from_env.stdout).trim(),
         "elm",
@@ -177,10 +180,10 @@ fn new_local_cluster_avoids_a_loopback_subnet_that_already_has_a_listener() {
 #[test]
 fn completions_command_prints_a_shell_completion_script() {
     let home = TempHome::new();
-    assert!(home.run(&["completions", "bash"]).assert_exit_code(0).stdout.contains("_morpheus"));
+    assert!(home.run(&["config", "completions", "bash"]).assert_exit_code(0).stdout.contains("_morpheus"));
     assert_matches_schema(
         "completions",
-        &home.run(&["completions", "zsh", "--json"]).assert_exit_code(0).json(),
+        &home.run(&["config", "completions", "zsh", "--json"]).assert_exit_code(0).json(),
     );
 }
 
@@ -196,7 +199,7 @@ fn version_command_matches_the_version_flag() {
 
 #[test]
 fn init_cloud_without_a_token_names_the_environment_variable() {
-    let output = TempHome::new().run(&["init", "cloud"]).assert_exit_code(2);
+    let output = TempHome::new().run(&["config", "init", "cloud"]).assert_exit_code(2);
     assert!(output.stderr.contains("HCLOUD_TOKEN") && !output.stderr.contains("argument"), "{output:?}");
 }
 

@@ -1,4 +1,4 @@
-//! Tests of the script from `morpheus completions bash`, sourced by a real bash.
+//! Tests of the script from `morpheus config completions bash`, sourced by a real bash.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -11,7 +11,7 @@ fn completions(home: &TempHome, words: &[&str]) -> Vec<String> {
         .parent()
         .expect("the morpheus binary has no parent directory");
     let script = format!(
-        "source <(morpheus completions bash); COMP_WORDS=({words}); COMP_CWORD={last}; COMP_TYPE=9
+        "source <(morpheus config completions bash); COMP_WORDS=({words}); COMP_CWORD={last}; COMP_TYPE=9
          _clap_complete_morpheus morpheus {current:?} {before:?} 2>/dev/null; printf '%s\\n' \"${{COMPREPLY[@]}}\"",
         words = words.iter().map(|word| format!("{word:?}")).collect::<Vec<_>>().join(" "),
         last = words.len() - 1,
@@ -44,6 +44,7 @@ fn bash_completes_commands_forests_and_nodes_but_not_hidden_commands() {
     assert_eq!(nodes(&[""]), ["grove-node-1", "grove-node-2", "grove-node-3"]);
     assert_eq!(nodes(&["grove-node-2", "grove-n"]), ["grove-node-1", "grove-node-3"]);
     assert_eq!(completions(&home, &["morpheus", "env", "g"]), ["grove"]);
+    assert_eq!(completions(&home, &["morpheus", "node", "restart", "g"]), ["grove"]);
     assert_eq!(completions(&home, &["morpheus", "te"]), ["teardown"]);
     assert_eq!(completions(&home, &["morpheus", "det"]), [""; 0]);
 }

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use ring::digest;
+use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
 use super::{
@@ -22,6 +23,12 @@ pub(super) const MAX_MANIFEST_BYTES: u64 = 32 << 20;
 /// Delay before the first retry after a backup that lacks streams.
 const MIN_RETRY_DELAY: Duration = Duration::from_mins(1);
 const COPY_BUFFER_BYTES: usize = 256 << 10;
+
+/// The one key that a manifest has in every format.
+#[derive(Deserialize)]
+struct ManifestVersion {
+    format: u32,
+}
 
 /// The backups of one forest.
 pub struct BackupRepository<S: ?Sized = dyn BackupStorage> {
@@ -168,7 +175,14 @@ impl<S: BackupStorage + ?Sized> BackupRepository<S> {
 
     /// Reads a manifest that anyone may have written.
     pub(super) fn unverified_manifest(&self, id: &BackupId) -> Result<BackupManifest, BackupError> {
-        let manifest: BackupManifest = self.read_json(&id.manifest_path())?;
+        let parsed = self.read_json::<BackupManifest>(&id.manifest_path());
+        // A manifest in a later format need not have this format's keys, and must not be reported as damaged.
+        if parsed.as_ref().is_err_and(BackupError::is_rejection)
+            && let Ok(ManifestVersion { format }) = self.read_json(&id.manifest_path())
+        {
+            self.check_format(id, format)?;
+        }
+        let manifest = parsed?;
         self.check_header(id, manifest.format, &manifest.backup)?;
         // A restore releases the key of every entry, so a node must not be able to list a stream's whole history.
         let mut names = BTreeSet::new();
@@ -189,18 +203,22 @@ impl<S: BackupStorage + ?Sized> BackupRepository<S> {
         self.open(&id.document_path()).map(|_| backup)
     }
 
+    fn check_format(&self, id: &BackupId, format: u32) -> Result<(), BackupError> {
+        if format == MANIFEST_FORMAT {
+            return Ok(());
+        }
+        let path = self.display_path(&id.manifest_path());
+        let message = format!("{path} has format {format}, but this version reads format {MANIFEST_FORMAT}");
+        Err(BackupError::new(Reason::ShareFormat, message))
+    }
+
     pub(super) fn check_header(
         &self,
         id: &BackupId,
         format: u32,
         backup: &BackupSummary,
     ) -> Result<(), BackupError> {
-        let path = self.display_path(&id.manifest_path());
-        if format != MANIFEST_FORMAT {
-            let message =
-                format!("{path} has format {format}, but this version reads format {MANIFEST_FORMAT}");
-            return Err(BackupError::new(Reason::ShareFormat, message));
-        }
+        self.check_format(id, format)?;
         if backup.id != *id || backup.forest_id != self.forest {
             return Err(
                 self.untrusted(id, &format!("it describes backup {}/{}", backup.forest_id, backup.id))

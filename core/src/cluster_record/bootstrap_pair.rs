@@ -11,12 +11,9 @@
 
 use serde_json::{Map, Value};
 
-use super::{ClusterRecordDocument, SharedClusterRecord, join_slots};
+use super::join_slots::{self, BOOTSTRAP_PAIR_KEY};
+use super::{ClusterRecordDocument, SharedClusterRecord};
 use crate::id::NodeId;
-
-/// Cluster record key that is `true` until the forest's first two nodes have elected a leader or the founder has
-/// started a witness.
-pub(super) const BOOTSTRAP_PAIR_KEY: &str = "bootstrap_pair";
 
 /// Returns whether the meta group is still waiting to be bootstrapped by a pair of nodes.
 pub(super) fn is_pair_bootstrap(json: &Map<String, Value>) -> bool {

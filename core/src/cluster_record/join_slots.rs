@@ -7,9 +7,13 @@
 
 use serde_json::{Map, Value, json};
 
-use super::{ClusterRecordDocument, bootstrap_pair, parse_url_safe};
+use super::{ClusterRecordDocument, parse_url_safe};
 use crate::id::NodeId;
 use crate::registry::CorruptDocumentError;
+
+/// Cluster record key that is `true` until the forest's first two nodes have elected a leader or the founder has
+/// started a witness.
+pub(super) const BOOTSTRAP_PAIR_KEY: &str = "bootstrap_pair";
 
 /// The cluster record's key for the permits to join the meta group: a list of `{"node", "expected_voters",
 /// "granted"}`, oldest first.
@@ -57,7 +61,7 @@ pub(super) fn parse_slots(json: &Map<String, Value>) -> Result<Vec<ClusterJoinSl
 /// Replaces the join slots (permits to join the meta group) in the cluster record `json`. Also ends the two-node
 /// bootstrap, so no later slot holder counts as the bootstrap peer.
 pub(super) fn write_slots(json: &mut Map<String, Value>, join_slots: &[ClusterJoinSlot]) {
-    json.shift_remove(bootstrap_pair::BOOTSTRAP_PAIR_KEY);
+    json.shift_remove(BOOTSTRAP_PAIR_KEY);
     let slots =
         join_slots.iter().map(|slot| json!({"node": slot.node, "expected_voters": slot.expected_voters, "granted": slot.is_granted}));
     json.insert(JOIN_SLOTS_KEY.to_owned(), slots.collect());

@@ -271,7 +271,7 @@ pub enum RejoinOutcome {
 pub struct NodeKeyOutput {
     /// The node id.
     pub node_id: NodeId,
-    /// The key, as `morpheus admit` takes it.
+    /// The key, as `morpheus auth admit` takes it.
     pub key: String,
     /// A digest of the key, for people to compare.
     pub fingerprint: String,
@@ -299,7 +299,7 @@ pub struct NodeBackupOutput {
     pub error: Option<ReportedError>,
 }
 
-/// A description of a node and its servers by the node itself. `morpheus revoke` verifies its result with it.
+/// A description of a node and its servers by the node itself. `morpheus auth revoke` verifies its result with it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SelfReportOutput {
     /// Whether the node was removed and has no store, as after `forest-agent leave`.

@@ -3,18 +3,16 @@
 
 use jiff::Timestamp;
 
-use super::backend::{RegistryBackend, RegistryBackendError, ignore_not_found};
-use super::document::join;
+use super::backend::{RegistryBackendError, ignore_not_found};
 use super::fs::REPLACED_PREFIX;
 use super::group_commit::INTENT_PREFIX;
 use super::lease::{MOVED_OUT_PREFIX, PREPARED_PREFIX, RegistryUpdateContext};
 use super::quarantine::QUARANTINE_TEMP_PREFIX;
+use super::remove::remove_recursively;
 
 /// Maximum number of leftover files of dead lease holders to examine in one pass, because other updaters are waiting
 /// for the registry lease.
 const MAX_LEFTOVERS_PER_PASS: usize = 100;
-/// Maximum depth of recursive removal of leftover directories. A lease directory has only one level.
-const MAX_REMOVAL_DEPTH: usize = 4;
 
 /// Removes old files that dead holders of the registry lease left behind. Runs under the lease, after a commit.
 /// `listing` is a recent directory listing, if there is one. A failed removal is left to the next pass.
@@ -46,27 +44,4 @@ fn remove_if_expired(cx: &RegistryUpdateContext<'_>, name: &str) -> Result<(), R
 fn is_expired(modified: Timestamp, cx: &RegistryUpdateContext<'_>) -> bool {
     let age = cx.clock.now().duration_since(modified);
     age.try_into().is_ok_and(|age: std::time::Duration| age >= cx.timeouts.leftover_ttl)
-}
-
-/// Removes a file or a directory tree. Backends report different errors when asked to remove a directory as a file, so
-/// a successful listing identifies a directory.
-pub(super) fn remove_recursively(
-    backend: &dyn RegistryBackend,
-    path: &str,
-) -> Result<(), RegistryBackendError> {
-    match ignore_not_found(backend.remove(path)) {
-        Err(err) if backend.list(path).is_err() => Err(err),
-        Err(_) => remove_dir_tree(backend, path),
-        Ok(_) => Ok(()),
-    }
-}
-
-fn remove_dir_tree(backend: &dyn RegistryBackend, dir: &str) -> Result<(), RegistryBackendError> {
-    // Deeper trees were not created by an updater and stay in place.
-    let is_deep = dir.matches('/').count() >= MAX_REMOVAL_DEPTH;
-    let names = if is_deep { None } else { ignore_not_found(backend.list(dir))? };
-    for name in names.unwrap_or_default() {
-        remove_recursively(backend, &join(dir, &name))?;
-    }
-    ignore_not_found(backend.rmdir(dir)).map(drop)
 }

@@ -20,9 +20,9 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::backend::{RegistryBackend, RegistryBackendError, RegistryBackendErrorKind, ignore_not_found};
-use super::cleanup::remove_recursively;
 use super::clock::{Backoff, Clock};
 use super::owner::ProcessIdentity;
+use super::remove::remove_recursively;
 use super::timeouts::RegistryTimeouts;
 
 /// Name of the directory that represents the held registry lease.

@@ -35,6 +35,7 @@ pub mod read;
 pub mod rebuild;
 pub mod register;
 pub mod remote;
+mod remove;
 mod repair;
 mod revision;
 pub mod safe_open;

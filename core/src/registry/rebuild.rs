@@ -4,11 +4,11 @@
 //! neither, so they are only for the response to an attack. No document is deleted: it is moved aside.
 
 use super::backend::{RegistryBackend, RegistryBackendError, RegistryBackendErrorKind, ignore_not_found};
-use super::cleanup::remove_recursively;
 use super::document::SharedDocumentPaths;
 use super::format::check_format_version;
 use super::group_commit::INTENT_PREFIX;
 use super::lease::{LEASE_DIR, is_nonce, new_nonce};
+use super::remove::remove_recursively;
 
 /// Removes the queued registrations, which the next update would apply. Moves aside those that cannot be removed, a lease
 /// that no updater can have written, and anything other than a directory that is in the place of `directory`.

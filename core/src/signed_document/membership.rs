@@ -39,7 +39,7 @@ pub struct Member {
     pub id: NodeId,
     /// Whether the node is joining, active or leaving.
     pub state: MemberState,
-    /// The node whose successor this one is. It is kept, so that a repeated `replace` adds no second successor.
+    /// The node whose successor this one is. It is kept, so that a repeated `node replace` adds no second successor.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replaces: Option<NodeId>,
 }

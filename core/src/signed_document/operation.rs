@@ -86,11 +86,20 @@ pub enum OperationOutcome {
 }
 
 impl OperationRecord {
+    /// The name under which the revocation of a node is recorded.
+    pub const REVOKE_COMMAND: &str = "auth revoke";
+
+    /// Returns whether the command revokes a node.
+    #[must_use]
+    pub fn is_revocation(&self) -> bool {
+        self.command == Self::REVOKE_COMMAND
+    }
+
     /// Returns the command that resumes the operation in `forest`.
     #[must_use]
     pub fn resume_command(&self, forest: &str) -> String {
         let flag = if self.accepts_data_loss { " --accept-data-loss" } else { "" };
-        format!("morpheus repair {forest}{flag}")
+        format!("morpheus node repair {forest}{flag}")
     }
 }
 

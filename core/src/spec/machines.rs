@@ -28,7 +28,7 @@ pub struct MachineSpec {
     pub address: Option<IpAddr>,
     /// The directory of the JetStream store.
     pub data_dir: Option<PathBuf>,
-    /// The node that `repair` binds to the machine.
+    /// The node that `node repair` binds to the machine.
     pub node: Option<NodeId>,
 }
 
@@ -75,7 +75,9 @@ pub(super) fn parse(field: &ConfigField<'_>) -> Result<Vec<String>, ConfigProble
     field.parse_list(|item| {
         let machine: MachineSpec = item.parse("write it as USER@HOST[:PORT][,address=IP][,data_dir=PATH]")?;
         if machine.node.is_some() {
-            return Err(item.problem("names a node", "remove node=, which applies only to `morpheus repair`"));
+            return Err(
+                item.problem("names a node", "remove node=, which applies only to `morpheus node repair`")
+            );
         }
         if !destinations.borrow_mut().insert(machine.destination) {
             return Err(

@@ -357,8 +357,9 @@ fn unknown_value_problem(field: &ConfigField<'_>, text: &str, allowed: &[&str]) 
 fn parse_operators(field: &ConfigField<'_>) -> Result<BTreeMap<String, String>, ConfigProblem> {
     let mut operators = BTreeMap::new();
     for (name, field) in field.pairs()? {
-        let key =
-            field.parse::<OperatorPublicKey>("`morpheus operator list FOREST` prints the keys")?.to_string();
+        let key = field
+            .parse::<OperatorPublicKey>("`morpheus auth operator list FOREST` prints the keys")?
+            .to_string();
         if operators.values().any(|other| *other == key) {
             return Err(field.problem("repeats the key of another operator", "keep only one of them"));
         }

@@ -178,7 +178,7 @@ impl StatusPage<'_> {
                 div .verdict .info {
                     (StatusTone::Info.render_icon())
                     div { h1 aria-live="polite" { "Stopped" } p { "The nodes were stopped on request or by a reboot." } }
-                    p .next-step { small { "Next step" } (self.messages.render("`morpheus start FOREST`")) }
+                    p .next-step { small { "Next step" } (self.messages.render("`morpheus node start FOREST`")) }
                 }
             }
         }

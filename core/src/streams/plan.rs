@@ -228,7 +228,7 @@ impl DataSafetyPlan {
         if !blockers.is_empty() {
             return Err(DataAtRiskError(format!(
                 "the operation would spread the damage of a diverged replica ({}); nothing was changed; run \
-                 `morpheus verify FOREST --repair` first",
+                 `morpheus stream verify FOREST --repair` first",
                 blockers.join("; ")
             )));
         }

@@ -224,7 +224,7 @@ impl StreamProblem {
             Some(reason) if Self::NOT_RUNNING_REASONS.contains(&reason) && self.detail.is_some() => {
                 LOAD_FAILURE_REMEDY
             }
-            reason => reason.map_or("run `morpheus streams FOREST`", Reason::remedy),
+            reason => reason.map_or("run `morpheus stream list FOREST`", Reason::remedy),
         };
         let mut remedy = fill_placeholder(remedy, "FOREST", forest);
         if let [node] = self.nodes.as_slice() {

@@ -6,9 +6,10 @@
 use schemars::generate::SchemaSettings;
 use schemars::{JsonSchema, Schema};
 use serde::Serialize;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::raw::YamlNode;
+use crate::format_version;
 
 /// Stands for the name of a section that the operator chooses, as in the dotted key `users.NAME.publish`.
 pub(super) const NAME_PLACEHOLDER: &str = "NAME";
@@ -53,19 +54,31 @@ pub trait ConfigFile: JsonSchema + Sized {
     /// Generates the file's JSON schema. It has no references, and uses draft 7, which editors support best.
     #[must_use]
     fn file_schema() -> Schema {
-        let settings = SchemaSettings::draft07().with(|settings| settings.inline_subschemas = true);
-        settings.into_generator().into_root_schema_for::<Self>()
+        let mut schema = settings_schema::<Self>();
+        if let Some(properties) = schema.ensure_object().get_mut("properties") {
+            properties[format_version::KEY] = json!({
+                "description": "Version of the file's format.",
+                "const": format_version::SUPPORTED_VERSION,
+            });
+        }
+        schema
     }
 
     /// Generates the list of the file's keys. It is not cached, so that a daemon frees it after reading the file.
     #[must_use]
     fn key_schema() -> ConfigKeySchema {
         ConfigKeySchema {
-            keys: keys_below("", Self::file_schema().as_value()),
+            keys: keys_below("", settings_schema::<Self>().as_value()),
             empty_file_remedy: Self::EMPTY_FILE_REMEDY,
             unsupported_keys: Self::UNSUPPORTED_KEYS,
         }
     }
+}
+
+/// Generates the schema of a file's settings, which do not include its format version.
+fn settings_schema<T: JsonSchema>() -> Schema {
+    let settings = SchemaSettings::draft07().with(|settings| settings.inline_subschemas = true);
+    settings.into_generator().into_root_schema_for::<T>()
 }
 
 /// The valid keys of one kind of configuration file.

@@ -8,6 +8,7 @@ use super::error::{ConfigProblem, YamlLineAndColumn};
 use super::raw::{self, YamlKey, YamlNode, YamlValue};
 use super::schema::{ConfigKey, ConfigKeySchema, NAME_PLACEHOLDER, join};
 use crate::env_var::is_valid_name;
+use crate::format_version;
 use crate::suggest::closest_match;
 
 /// Stands in for a value that is neither in the file nor has a default.
@@ -34,8 +35,14 @@ impl<'a> KeyCheckedYamlMapping<'a> {
     /// Returns the configuration file's top-level mapping. `schema` defines its keys and those of all nested mappings.
     ///
     /// # Errors
-    /// Returns [`ConfigProblem`] if the top level is not a mapping or has an unknown key.
+    /// Returns [`ConfigProblem`] if the top level is not a mapping, declares another format or has an unknown key.
     pub fn root(node: &'a YamlNode, schema: &'a ConfigKeySchema) -> Result<Self, ConfigProblem> {
+        // The version comes first, because the keys of a later format would be reported as mistakes.
+        if let Some(version) = node.find(format_version::KEY) {
+            let field = ConfigField { schema, path: format_version::KEY.to_owned(), node: version };
+            format_version::check(field.text()?)
+                .map_err(|err| field.problem(err.to_string(), "install a release that reads this format"))?;
+        }
         let path = String::new();
         ConfigField { schema, path, node }.table()
     }
@@ -259,7 +266,9 @@ impl<'a> ConfigField<'a> {
             return Err(self.type_mismatch("a mapping of `key: value` lines"));
         };
         let valid_keys = valid_keys(self.schema, &self.path);
-        match entries.iter().find(|(key, _)| !valid_keys.contains(&key.name.as_str())) {
+        let is_valid =
+            |name: &str| valid_keys.contains(&name) || (self.path.is_empty() && name == format_version::KEY);
+        match entries.iter().find(|(key, _)| !is_valid(&key.name)) {
             Some((key, _)) => Err(unknown_key_problem(self.schema, &self.path, key, &valid_keys)),
             None => Ok(KeyCheckedYamlMapping {
                 schema: self.schema,

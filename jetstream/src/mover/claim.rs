@@ -216,3 +216,16 @@ pub async fn wait_for_departed_mover(nats: &NatsClient) {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use forest_core::testing::{parse_losslessly, read_sample};
+
+    use super::*;
+
+    #[test]
+    fn sample_announcement_claims_its_stream() {
+        let claim: ClaimAnnouncement = parse_losslessly(&read_sample("0.1/wire/mover-claim.json"));
+        assert!(claim.stream == "ORDERS" && !claim.is_released);
+    }
+}

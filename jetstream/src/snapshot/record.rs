@@ -5,13 +5,12 @@ use std::collections::BTreeMap;
 use forest_core::account::qualify_beside;
 use forest_core::nats_monitor::{ConsumerConfig, StreamConfig};
 use forest_core::streams::StreamContents;
+use forest_core::version::NatsVersion;
 use jiff::{SignedDuration, Timestamp};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::format::SnapshotFormat;
 use super::format::consumer_state::StoredConsumerState;
-use super::restore::adjustments::SourceProgress;
 
 /// The description of one stream's snapshot. It holds configurations and counts, and no message data.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -110,4 +109,48 @@ impl StreamBackupRecord {
         max_age.is_positive()
             && self.first_message_at.is_some_and(|first| now.duration_since(first) >= max_age)
     }
+}
+
+/// The format of a snapshot's uncompressed content.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum SnapshotFormat {
+    /// A list of consumers and messages, which nats-server writes and reads since 2.15.
+    #[default]
+    Archive,
+    /// A tar file of the stream's store. Servers before 2.15 write it, and all supported versions read it.
+    StoreFiles,
+}
+
+impl SnapshotFormat {
+    /// Returns the format that a server of this version writes.
+    pub(crate) fn written_by(version: NatsVersion) -> Self {
+        if version >= NatsVersion::new(2, 15, 0) { Self::Archive } else { Self::StoreFiles }
+    }
+}
+
+/// The evidence of how far a stream has read one of its sources. All sequence numbers are those of the origin.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SourceProgress {
+    /// The last sourced sequence according to the store's own record, which servers before 2.15 do not keep, or
+    /// according to a running server.
+    pub recorded_seq: Option<u64>,
+    /// The newest message from this source that the stream still holds.
+    pub(crate) newest_message: Option<SourcedMessage>,
+    /// The first sequence that is newer than the stream's last message. Set only if messages were removed from the
+    /// stream, in which case the server itself falls back to this position.
+    pub first_newer_seq: Option<u64>,
+    /// The last sequence that the origin has after the restore.
+    pub origin_last_seq: u64,
+}
+
+/// A stored message that came from a source, according to its `Nats-Stream-Source` header.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct SourcedMessage {
+    pub origin_seq: u64,
+    /// Whether the header identifies the origin's incarnation, as it does since 2.15. If it does not, the server
+    /// resumes after this message and ignores `opt_start_seq`.
+    pub identifies_origin: bool,
+    /// Whether consumers have removed later messages from the stream.
+    pub precedes_consumed_messages: bool,
 }

@@ -13,7 +13,7 @@ use sha2::{Digest as _, Sha256};
 
 use super::StreamBackupRecord;
 use super::format::varint::take_unsigned;
-use super::restore::adjustments::{SourceProgress, SourcedMessage};
+use super::record::{SourceProgress, SourcedMessage};
 use crate::client::NatsClient;
 
 /// The header that names the origin of a sourced message.

@@ -11,9 +11,10 @@ use forest_core::account::unqualified;
 use forest_core::streams::restore::{SnapshotVerification, TransferStage};
 use tokio_util::sync::CancellationToken;
 
+use super::format::archive;
 use super::format::frames::{ChunkSource, FrameReader, SnapshotFile};
-use super::format::{SnapshotFormat, archive};
 use super::progress::TransferMeter;
+use super::record::SnapshotFormat;
 use super::restore::plan::{StreamRestoreStep, check_server_version};
 use super::restore::stream::{StreamRestorer, delete_stream};
 use super::transfer::SnapshotDownload;

@@ -33,9 +33,12 @@ impl LocalForestCliFixture {
             command.arg("--engine-binary").arg(&self.engine);
         }
         // The default timeout of one minute is too short under load. Only a hang reaches this one.
-        let has_timeout_flag =
-            ["plant", "grow", "repair", "restart", "replace", "revoke", "rotate-secrets", "upgrade"]
-                .contains(&args[0]);
+        let has_timeout_flag = matches!(
+            args,
+            ["plant" | "grow" | "upgrade", ..]
+                | ["node", "repair" | "restart" | "replace", ..]
+                | ["auth", "revoke" | "rotate", ..]
+        );
         if has_timeout_flag && !args.contains(&"--timeout") {
             command.args(["--timeout", "5m"]);
         }

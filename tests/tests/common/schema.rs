@@ -1,4 +1,4 @@
-//! Validates JSON output against the schemas that `morpheus schema` prints.
+//! Validates JSON output against the schemas that `morpheus config schema` prints.
 
 use serde_json::Value;
 

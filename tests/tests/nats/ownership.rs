@@ -24,7 +24,7 @@ fn written_files_have_safe_permissions_regardless_of_umask() {
             let output = command::run_with_timeout(&mut command(args));
             assert!(output.status.success(), "{args:?}: {output:?}");
         };
-        run_ok(&["init"]);
+        run_ok(&["config", "init"]);
         let mut set = command(&["config", "set", "secrets.hetzner_api_token"]);
         let mut set = set.stdin(Stdio::piped()).stdout(Stdio::null()).spawn().unwrap();
         set.stdin.take().unwrap().write_all(b"t0ken-of-the-cli\n").unwrap();
@@ -43,7 +43,7 @@ fn written_files_have_safe_permissions_regardless_of_umask() {
             "--timeout",
             "10m",
         ]);
-        run_ok(&["rotate-secrets", "grove", "--ca", "--yes", "--timeout", "10m"]);
+        run_ok(&["auth", "rotate", "grove", "--ca", "--yes", "--timeout", "10m"]);
 
         let node = home.path().join("state/morpheus/local/forests/grove/grove-node-1");
         let key = signed::read_node_key(&node.join("state"));

@@ -1,4 +1,4 @@
-//! Format versions of the agent's local state and of the documents on the share (docs/state.md).
+//! Format versions of the agent's local state and of the documents on the share (docs/reference/compatibility.md).
 
 use std::collections::BTreeMap;
 use std::fs;

@@ -23,16 +23,18 @@ const ASYNC_CORE_MODULES: [&str; 4] =
 const FLOCK_MODULE: &str = "core/src/registry/flock.rs";
 
 /// Path prefixes of the implementations of the agent's `Engine` trait.
-const ENGINE_IMPLEMENTATIONS: [&str; 3] =
-    ["agent/src/engine/nats_server", "agent/src/engine/nimsforest", "agent/src/nimsforest/"];
+const ENGINE_IMPLEMENTATIONS: [&str; 2] = ["agent/src/servers/engine/nats_server", "agent/src/nimsforest/"];
+
+/// The parts of the agent's `nimsforest` module that extend a lower module, and therefore count as part of it.
+const NIMSFOREST_EXTENSIONS: [(&str, &str); 2] = [("engine", "servers"), ("observed", "node")];
 
 /// Path prefixes of the agent's modules that work inside a store, even where they do not name its directory.
 const STORE_MODULES: [&str; 5] = [
-    "agent/src/engine/store",
-    "agent/src/store_import/",
+    "agent/src/servers/engine/store",
+    "agent/src/data/store_import/",
     "agent/src/commands/import_store",
-    "agent/src/cluster/store_identity",
-    "agent/src/service_user.rs",
+    "agent/src/membership/store_identity",
+    "agent/src/host/service_user.rs",
 ];
 
 /// The calls that open, list, change or delete a file by its path.
@@ -54,14 +56,15 @@ const PATH_BASED_CALLS: [&str; 13] = [
 
 /// The path-based calls in code that knows a store's directory, by file. Each concerns `/proc` or a file of root.
 const CALLS_OUTSIDE_STORES: &[(&str, &[&str])] = &[
-    ("firewall/random_port.rs", &["read_to_string(PORT_RANGE_FILE)"]),
-    ("cluster/client_gate.rs", &["fs::read(&self.file)"]),
-    ("cluster/store_identity.rs", &["/proc/self/mountinfo"]),
+    ("engine/random_port.rs", &["read_to_string(PORT_RANGE_FILE)"]),
+    ("membership/client_gate.rs", &["fs::read(&self.file)"]),
+    ("membership/store_identity.rs", &["/proc/self/mountinfo"]),
     ("reconciler/host_changes.rs", &["/proc/self/mountinfo"]),
     ("commands/uninstall.rs", &["fs::remove_dir(dir)"]),
-    ("engine/nimsforest.rs", &["File::open(binary)"]),
+    ("nimsforest/engine.rs", &["File::open(binary)"]),
     ("store/downgrade_guard.rs", &["let files = fs::read_dir", "log_files", "fs::read_dir(root)"]),
     ("store/options_file.rs", &["fs::read_to_string(path)"]),
+    ("engine/nats_server.rs", &["fs::write(file.path()"]),
     ("service_user.rs", &["PASSWD_PATH"]),
     ("steps/secrets.rs", &["BOOTSTRAP_CONSENT_FILE"]),
     ("steps/local_files.rs", &["fs::read(&self.path)", "fs::create_dir_all(parent)"]),
@@ -152,11 +155,20 @@ fn modules_import_only_from_lower_layers() {
     for (folder, layers) in documented {
         let layer = |module: &str| layers.iter().position(|layer| layer.iter().any(|name| name == module));
         for file in sources() {
-            let Some(module) = file.strip_prefix(&format!("{folder}/")).and_then(module_of) else { continue };
+            let Some(mut module) = file.strip_prefix(&format!("{folder}/")).and_then(module_of) else {
+                continue;
+            };
+            let mut code = read(&file);
+            for (part, extended) in NIMSFOREST_EXTENSIONS {
+                code = code.replace(&format!("crate::nimsforest::{part}"), &format!("crate::{extended}"));
+                if file.starts_with(&format!("agent/src/nimsforest/{part}")) {
+                    module = extended;
+                }
+            }
             let own = layer(module).unwrap_or_else(|| {
                 panic!("{folder}/{module} is in no layer: add it to docs/ARCHITECTURE.md, above its imports")
             });
-            for other in imports(&read(&file)).iter().filter(|other| *other != module) {
+            for other in imports(&code).iter().filter(|other| *other != module) {
                 assert!(
                     layer(other).is_none_or(|below| below > own),
                     "{file} imports crate::{other}, which is not in a lower layer than {module}. Move the \
@@ -165,6 +177,17 @@ fn modules_import_only_from_lower_layers() {
                 );
             }
         }
+    }
+}
+
+#[test]
+fn paths_in_the_architecture_map_exist() {
+    let text = read("docs/ARCHITECTURE.md");
+    let is_path = |span: &&str| span.contains("/src/") && !span.contains(char::is_whitespace);
+    let paths: Vec<_> = text.split('`').filter(is_path).collect();
+    assert!(!paths.is_empty(), "the search no longer finds the paths");
+    for path in paths {
+        assert!(root().join(path).exists(), "docs/ARCHITECTURE.md names {path}, which does not exist");
     }
 }
 
@@ -214,7 +237,7 @@ fn at_most_four_agent_files_outside_the_engine_implementations_mention_the_engin
         .filter_map(|line| line.split(':').next())
         .filter(|file| !ENGINE_IMPLEMENTATIONS.iter().any(|prefix| file.starts_with(prefix)))
         .collect();
-    assert!(files.contains("agent/src/engine/mod.rs"), "the search no longer finds the engine kind");
+    assert!(files.contains("agent/src/servers/engine/mod.rs"), "the search no longer finds the engine kind");
     assert!(
         files.len() <= 4,
         "{files:?} mention the engine kind; use a method of `Engine` or a field of `EngineProperties` instead"
@@ -250,7 +273,7 @@ fn agent_accesses_the_engines_directories_only_through_engine_dir() {
         let code = text.split("#[cfg(test)]\nmod tests").next().unwrap_or_default();
         let knows_store = STORE_MODULES.iter().any(|prefix| file.starts_with(prefix))
             || ["data_dir", "store_dir", "stores_dir"].iter().any(|name| code.contains(name));
-        if !knows_store || module.is_none_or(|module| module == "engine_dir") {
+        if !knows_store || module.is_none() || file == "agent/src/host/engine_dir.rs" {
             continue;
         }
         let allowed = CALLS_OUTSIDE_STORES.iter().filter(|(name, _)| file.ends_with(name));
@@ -289,7 +312,8 @@ fn documented_layers() -> BTreeMap<String, Vec<Vec<String>>> {
     let diagram = |diagram: &str| {
         let mut lines = diagram.lines().take_while(|line| *line != "```");
         let folder = lines.next().unwrap_or_default().to_owned();
-        let modules = |line: &str| line.split_whitespace().map(str::to_owned).collect();
+        let modules =
+            |line: &str| line.split_whitespace().take_while(|word| *word != "#").map(str::to_owned).collect();
         (folder, lines.map(modules).collect())
     };
     diagrams.map(diagram).collect()

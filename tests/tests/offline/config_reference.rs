@@ -11,10 +11,10 @@ use crate::repository::{assert_generated, files, read};
 
 #[test]
 fn config_reference_tables_match_the_definitions_of_the_files() {
-    let page = read("docs/configuration.md");
+    let page = read("docs/reference/configuration.md");
     let page = fill_key_tables(&page, "config.yaml", &ConfigYaml::key_schema());
     let page = fill_key_tables(&page, "agent.yaml", &AgentYaml::key_schema());
-    assert_generated("docs/configuration.md", &page, "config_reference");
+    assert_generated("docs/reference/configuration.md", &page, "config_reference");
 }
 
 #[test]
@@ -33,8 +33,8 @@ fn example_config_files_match_their_schemas_unless_a_key_or_value_is_wrong() {
 
 #[test]
 fn spec_reference_tables_match_the_definition_of_the_spec() {
-    let page = fill_key_tables(&read("docs/spec.md"), "the spec", &ForestSpec::key_schema());
-    assert_generated("docs/spec.md", &page, "config_reference");
+    let page = fill_key_tables(&read("docs/reference/spec.md"), "the spec", &ForestSpec::key_schema());
+    assert_generated("docs/reference/spec.md", &page, "config_reference");
 }
 
 #[test]
@@ -126,9 +126,9 @@ fn plain_yaml(value: &Value) -> String {
 
 #[test]
 fn every_refused_server_option_is_documented_with_its_reason() {
-    let page = read("docs/server-options.md").to_lowercase();
+    let page = read("docs/reference/spec.md").to_lowercase();
     for refused in forest_core::spec::REFUSED_SERVER_OPTIONS {
         let row = format!("| `{}` | {}. | {}. |", refused.names.join("`, `"), refused.reason, refused.remedy);
-        assert!(page.contains(&row.to_lowercase()), "docs/server-options.md lacks this row: {row}");
+        assert!(page.contains(&row.to_lowercase()), "docs/reference/spec.md lacks this row: {row}");
     }
 }

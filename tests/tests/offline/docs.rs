@@ -10,8 +10,9 @@ const TABLE_MARKER: &str = "<!-- The tables below are generated. To update them,
 
 #[test]
 fn health_reason_code_table_in_the_docs_matches_the_reason_enum() {
-    let text = read("docs/health.md");
-    let (before, _) = text.split_once(TABLE_MARKER).expect("docs/health.md should contain the table marker");
+    let text = read("docs/reference/health.md");
+    let (before, _) =
+        text.split_once(TABLE_MARKER).expect("docs/reference/health.md should contain the table marker");
     let mut expected = format!("{before}{TABLE_MARKER}\n");
     for (title, reasons) in Reason::SECTIONS {
         expected.push_str(&format!("\n### {title}\n\n| Code | Meaning | Remedy |\n| --- | --- | --- |\n"));
@@ -21,7 +22,7 @@ fn health_reason_code_table_in_the_docs_matches_the_reason_enum() {
             expected.push_str(&format!("| `{reason}` | {meaning} | {remedy} |\n"));
         }
     }
-    assert_generated("docs/health.md", &expected, "reason_code_table");
+    assert_generated("docs/reference/health.md", &expected, "reason_code_table");
 }
 
 #[test]
@@ -48,7 +49,8 @@ fn documentation_pages_referenced_in_source_files_exist() {
     for file in files() {
         let text = std::fs::read_to_string(root().join(&file)).unwrap_or_default();
         for rest in text.split("docs/").skip(1) {
-            let name_length = rest.find(|c: char| !c.is_ascii_alphabetic() && c != '-').unwrap_or(rest.len());
+            let name_length =
+                rest.find(|c: char| !c.is_ascii_alphabetic() && !"-/".contains(c)).unwrap_or(rest.len());
             let (name, suffix) = rest.split_at(name_length);
             if suffix.starts_with(".md") && !root().join(format!("docs/{name}.md")).exists() {
                 missing.push(format!("{file}: {name}.md"));
@@ -69,9 +71,8 @@ fn readme_shows_the_generated_cloud_init_file() {
 
 #[test]
 fn docs_table_of_contents_lists_every_markdown_page() {
-    let summary = std::fs::read_to_string(root().join("docs/SUMMARY.md")).unwrap();
-    for entry in std::fs::read_dir(root().join("docs")).unwrap() {
-        let name = entry.unwrap().file_name().into_string().unwrap();
+    let summary = read("docs/SUMMARY.md");
+    for name in files().iter().filter_map(|file| file.strip_prefix("docs/")) {
         let is_chapter = name.ends_with(".md") && name != "SUMMARY.md";
         assert!(
             !is_chapter || summary.contains(&format!("({name})")),
@@ -81,15 +82,21 @@ fn docs_table_of_contents_lists_every_markdown_page() {
 }
 
 #[test]
+fn production_guide_has_fewer_than_3000_words() {
+    let words = read("docs/guides/production.md").split_whitespace().count();
+    assert!(words < 3000, "the guide has {words} words; move details to another guide");
+}
+
+#[test]
 fn every_promise_of_the_threat_model_names_a_test_that_exists() {
     let sources: Vec<String> =
         files().iter().filter(|file| file.ends_with(".rs")).map(|file| read(file)).collect();
     let scenarios = read("tests/tests/common/scenarios/mod.rs");
-    let page = read("docs/security.md");
+    let page = read("docs/design/security.md");
     let tables = page.split("| Promise | Tests |\n| --- | --- |\n").skip(1);
     let rows: Vec<&str> =
         tables.flat_map(|table| table.lines().take_while(|line| line.starts_with('|'))).collect();
-    assert!(!rows.is_empty(), "docs/security.md has no table of promises");
+    assert!(!rows.is_empty(), "docs/design/security.md has no table of promises");
     for row in rows {
         let cell = row.trim_end_matches('|').rsplit('|').next().unwrap();
         let names: Vec<&str> = cell.split('`').skip(1).step_by(2).collect();

@@ -10,6 +10,7 @@ mod cloud_init;
 mod config_reference;
 mod docs;
 mod engine_kind;
+mod formats;
 mod hetzner;
 mod install_script;
 mod repository;

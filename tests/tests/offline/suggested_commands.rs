@@ -109,8 +109,8 @@ fn every_suggested_command_is_accepted_by_its_parser() {
 #[test]
 fn every_suggestion_that_needs_a_machine_has_an_equivalent_for_a_forest_set_up_by_hand() {
     let need_no_machine = [
-        "admit",
         "apply",
+        "auth",
         "backup delete",
         "backup list",
         "backup verify",
@@ -120,15 +120,11 @@ fn every_suggestion_that_needs_a_machine_has_an_equivalent_for_a_forest_set_up_b
         "events",
         "export",
         "open",
-        "operator",
-        "revoke",
-        "rotate-secrets",
         "status",
-        "use",
         "user",
         "watch",
     ];
-    let only_suggested_for_planted_forests = ["backup restore", "plant", "start"];
+    let only_suggested_for_planted_forests = ["backup restore", "plant", "node start"];
     let mut checked = 0;
     let mut rejected = Vec::new();
     for (file, message) in messages() {

@@ -140,7 +140,7 @@ fn cloud_forest_is_applied_upgraded_and_replaced_with_the_binaries_of_a_release(
         dir_entry_names(&bin).iter().any(|file| fs::read(bin.join(file)).is_ok_and(|bytes| bytes == agent))
     );
 
-    let args = ["replace", "grove", "grove-node-1", "--yes"];
+    let args = ["node", "replace", "grove", "grove-node-1", "--yes"];
     let replace = RunningCommand::new(&mut cli.command_with_binary(&release.morpheus(), &args));
     wait_until("the new server runs", || (cloud.server_hosts().len() == 2).then_some(()));
     cloud.grant_ssh_access(&cli);
@@ -166,7 +166,7 @@ fn ssh_forest_is_applied_upgraded_replaced_and_grown_with_the_binaries_of_a_rele
 
     // New nodes get the forest's own agent, even after another release has been installed.
     release.update_agent();
-    run("replace grove grove-node-1 --machine root@m2 --yes");
+    run("node replace grove grove-node-1 --machine root@m2 --yes");
     run("grow grove --nodes 1 --machine root@m3 --yes");
     assert!(has_new_agent(2) && has_new_agent(3));
 }

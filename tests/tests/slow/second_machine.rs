@@ -54,8 +54,16 @@ fn run_every_command(home: &Path, new_machines: [&str; 3], run: impl Fn(&str) ->
         output.stdout
     };
     assert!(succeed("list").contains("grove"));
-    for command in ["streams", "verify", "events", "doctor", "env", "grow", "operator sign", "connect --json"]
-    {
+    for command in [
+        "stream list",
+        "stream verify",
+        "events",
+        "doctor",
+        "env",
+        "grow",
+        "auth operator sign",
+        "connect --json",
+    ] {
         succeed(&format!("{command} grove"));
     }
     succeed(&format!("grow grove --nodes 1 {}", new_machines[0]));
@@ -65,7 +73,7 @@ fn run_every_command(home: &Path, new_machines: [&str; 3], run: impl Fn(&str) ->
         stripped_agent_binary().display()
     );
     succeed(&format!("upgrade grove --yes {upgrade}"));
-    succeed(&format!("replace grove grove-node-1 --yes {}", new_machines[1]));
+    succeed(&format!("node replace grove grove-node-1 --yes {}", new_machines[1]));
     for node in run_afresh("status grove --json").json()["nodes"].as_array().unwrap() {
         assert_eq!(node["health"]["engine"]["version"], nats::NEWEST_VERSION, "{node:#}");
     }
@@ -74,15 +82,15 @@ fn run_every_command(home: &Path, new_machines: [&str; 3], run: impl Fn(&str) ->
     succeed("user add grove shop --publish orders");
     assert!(succeed("user show grove shop").contains("orders"));
     for line in [
-        "rotate-secrets grove --ca --yes",
+        "auth rotate grove --ca --yes",
         "user remove grove shop --yes",
         "backup create grove",
         "backup restore grove --from latest --yes",
-        "restart grove grove-node-2 --yes",
-        "repair grove --yes",
+        "node restart grove grove-node-2 --yes",
+        "node repair grove --yes",
         &format!("grow grove --nodes 1 {}", new_machines[2]),
         "shrink grove grove-node-5 --yes",
-        "operator recover grove --yes",
+        "auth operator recover grove --yes",
     ] {
         succeed(line);
     }
@@ -105,7 +113,7 @@ fn every_command_works_on_an_ssh_forest_without_local_state_aliases_or_host_keys
     run_every_command(&home, new_machines, |line| run_morpheus(&machines, line));
 
     machines.kill(3);
-    for line in ["logs grove grove-node-2", "revoke grove grove-node-3 --yes", "teardown grove --yes"] {
+    for line in ["logs grove grove-node-2", "auth revoke grove grove-node-3 --yes", "teardown grove --yes"] {
         clear_home(&home);
         run_morpheus(&machines, line).assert_exit_code(0);
     }
@@ -124,7 +132,7 @@ fn every_command_works_on_a_cloud_forest_without_local_state() {
         cloud.grant_ssh_access(&second);
         let command = RunningCommand::new(&mut second.command(&line.split(' ').collect::<Vec<_>>()));
         // This command logs in to the server that it creates, which the simulated ssh does not know yet.
-        if line.starts_with("replace") {
+        if line.starts_with("node replace") {
             wait_until("the successor has registered", || {
                 cloud.registry()["nodes"]["grove"].to_string().contains("grove-node-4").then_some(())
             });
@@ -134,7 +142,7 @@ fn every_command_works_on_a_cloud_forest_without_local_state() {
     };
     run_every_command(second.home.path(), [""; 3], run);
 
-    for line in ["revoke grove grove-node-3 --yes", "teardown grove --yes"] {
+    for line in ["auth revoke grove grove-node-3 --yes", "teardown grove --yes"] {
         clear_home(second.home.path());
         run(line).assert_exit_code(0);
     }
@@ -185,10 +193,11 @@ fn lock_is_renewed_while_its_command_waits_and_revoke_stops_that_command() {
     let first_file = wait_until("the forest is locked", lock_file);
     wait_until("the lock is renewed", || lock_file().filter(|name| *name != first_file));
     assert!(run_morpheus(&machines, "user add grove shop").stderr.contains("locked by `morpheus teardown`"));
-    run_morpheus(&machines, "restart grove --dry-run").assert_exit_code(0);
+    run_morpheus(&machines, "node restart grove --dry-run").assert_exit_code(0);
 
     machines.kill(3);
-    let revoke = RunningCommand::new(&mut morpheus_command(&machines, "revoke grove grove-node-3 --yes"));
+    let revoke =
+        RunningCommand::new(&mut morpheus_command(&machines, "auth revoke grove grove-node-3 --yes"));
     teardown.wait_for_text("has lost the forest's operation lock");
     assert_eq!(teardown.wait_with_output().0.code(), Some(1));
     let revoked = wait_for_output(revoke).assert_exit_code(0);
@@ -204,7 +213,7 @@ fn emergency_command_takes_a_held_lock_only_when_it_is_confirmed() {
     let holder = PtySession::start(&mut morpheus_command(&machines, "teardown grove"));
     holder.wait_for_text("type grove to confirm");
 
-    let unconfirmed = run_morpheus(&machines, "operator recover grove --from-scratch");
+    let unconfirmed = run_morpheus(&machines, "auth operator recover grove --from-scratch");
     for text in ["grove-node-1 on m1, an alias of", "host key ssh-", "--yes"] {
         assert!(unconfirmed.stderr.contains(text), "{unconfirmed:?}");
     }

@@ -25,7 +25,7 @@ fn ssh_forest_supports_logs_connect_upgrade_and_teardown() {
 
     let key = signed::OPERATOR_KEY.public_key().to_string();
     assert!(machines.run(2, "forest-agent pin").assert_exit_code(0).stdout.contains(&key));
-    let _ = run_morpheus(&machines, "operator recover grove --yes").assert_exit_code(0);
+    let _ = run_morpheus(&machines, "auth operator recover grove --yes").assert_exit_code(0);
 
     let logs = run_morpheus(&machines, "logs grove grove-node-2").assert_exit_code(0).stdout;
     assert!(logs.contains("grove-node-2") && logs.contains("registry"), "{logs}");
@@ -131,7 +131,7 @@ fn upgrade_and_repair_over_ssh_keep_the_installed_agent_if_the_new_binary_is_ref
     let _ = machines.run(1, "systemctl stop forest-agent").assert_exit_code(0);
     let version_file = machines.disk_path(1, "var-lib/forest-agent/format.json");
     fs::write(&version_file, r#"{"format_version":2}"#).unwrap();
-    let repair = "repair grove --json --yes";
+    let repair = "node repair grove --json --yes";
     let refused = run_plant(&machines, repair).assert_exit_code(1).json();
     assert_eq!(refused["error"]["reason"], "state_format", "{refused:#}");
     assert_eq!(inodes(), installed);

@@ -1,6 +1,6 @@
 //! Truncates, empties, deletes or rolls back every state file of a node, both while it runs and before it starts. The
 //! node must recover on its own, without restarting a running server, and restore the contents as the table in
-//! `docs/state.md` describes.
+//! `docs/reference/state.md` describes.
 
 use std::convert::Infallible;
 use std::fs;

@@ -16,7 +16,7 @@ const KEY_VARIABLE: &str = "MORPHEUS_OPERATOR_KEY";
 #[ignore = "needs root and system packages: make test-system"]
 fn forest_is_planted_from_an_empty_home_and_outlives_the_host_of_its_share() {
     let mut machines = SimulatedSshMachines::without_config(3);
-    let check = run_command(morpheus_command(&machines, "check").env_remove(KEY_VARIABLE));
+    let check = run_command(morpheus_command(&machines, "config check").env_remove(KEY_VARIABLE));
     assert!(!format!("{check:?}").to_lowercase().contains("hetzner"), "{check:?}");
     let mut plant = plant_command(&machines, "plant ssh ops@m1 ops@m2 ops@m3 --name grove --yes");
     run_command(plant.env_remove(KEY_VARIABLE)).assert_exit_code(0);
@@ -35,7 +35,7 @@ fn forest_is_planted_from_an_empty_home_and_outlives_the_host_of_its_share() {
     let status = run("status grove --json").assert_exit_code(4).json();
     assert!(!status["share"]["findings"][0].is_null(), "{status:#}");
     // The repair cannot bring the machine back, so only the move is checked.
-    println!("{:?}", run("repair grove --yes --timeout 15s"));
+    println!("{:?}", run("node repair grove --yes --timeout 15s"));
     assert_moved_to(&machines, 2, &[2, 3]);
     client.publish_numbered("orders.new", 1);
     assert_eq!(stored_message_count(&client, "orders"), 2);

@@ -24,9 +24,9 @@ fn cluster_on_existing_machines_is_created_grown_shrunk_and_torn_down_over_ssh()
     wait_for_value(
         "the node is known to be down",
         || run_morpheus(&machines, "status grove").assert_exit_code(4),
-        |status| status.stderr.contains("morpheus replace grove grove-node-3"),
+        |status| status.stderr.contains("morpheus node replace grove grove-node-3"),
     );
-    let replaced = run_plant(&machines, "replace grove grove-node-3 --machine root@m4 --json --yes")
+    let replaced = run_plant(&machines, "node replace grove grove-node-3 --machine root@m4 --json --yes")
         .assert_exit_code(0)
         .json();
     assert_eq!(replaced["nodes"][0]["node_id"], json!("grove-node-4"), "{replaced:#}");

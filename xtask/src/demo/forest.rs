@@ -44,7 +44,7 @@ pub(super) async fn show(sandbox: &DemoSandbox) -> anyhow::Result<()> {
     ensure!(!status.success(), "`morpheus status` did not report the failed node");
 
     print_heading("Run the suggested command to restart the failed node.");
-    sandbox.show(MORPHEUS, &["repair", "grove"]).await?;
+    sandbox.show(MORPHEUS, &["node", "repair", "grove"]).await?;
     let forest = wait_until_healthy(sandbox).await?;
 
     super::agent::show(sandbox, &forest["nodes"][2]).await?;

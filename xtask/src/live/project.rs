@@ -47,8 +47,8 @@ pub(super) struct CreatedResourceFilter {
     pub(super) forest: String,
     /// The Base64 part of the ssh key that was generated for the run.
     pub(super) public_key: String,
-    /// The id of the Storage Box, once `morpheus init` has finished. Until then, any managed box is the run's, because
-    /// the project had none before.
+    /// The id of the Storage Box, once `morpheus config init` has finished. Until then, any managed box is the run's,
+    /// because the project had none before.
     pub(super) storage_box: Option<u64>,
 }
 
@@ -79,7 +79,7 @@ impl HetznerProject {
         })
     }
 
-    /// Fails if morpheus manages anything in the project. `morpheus init` would share such a Storage Box, and
+    /// Fails if morpheus manages anything in the project. `morpheus config init` would share such a Storage Box, and
     /// `morpheus teardown` could delete such an ssh key.
     pub(super) async fn ensure_unused(&self) -> anyhow::Result<()> {
         let existing = self.managed_resources().await?;

@@ -25,13 +25,13 @@ pub(super) async fn run(
     created: &mut CreatedResourceFilter,
     skip_share_rotation: bool,
 ) -> anyhow::Result<()> {
-    session.run(&["init", "cloud", "--yes"]).await?;
+    session.run(&["config", "init", "cloud", "--yes"]).await?;
     let resources = project.created_resources(created).await?;
     created.storage_box = resources
         .iter()
         .find(|resource| resource.kind == "storage_boxes")
         .and_then(|resource| resource.body["id"].as_u64());
-    session.run(&["check"]).await?;
+    session.run(&["config", "check"]).await?;
 
     let forest = session.forest.clone();
     // The zone is never delegated, so its domain need not be registered.
@@ -52,11 +52,11 @@ pub(super) async fn run(
             &engine,
         ],
         vec!["grow", &forest, "--nodes", "1"],
-        vec!["replace", &forest, &first_node],
-        vec!["rotate-secrets", &forest, "--ca"],
+        vec!["node", "replace", &forest, &first_node],
+        vec!["auth", "rotate", &forest, "--ca"],
     ];
     if !skip_share_rotation {
-        changes.push(vec!["rotate-secrets", &forest, "--share"]);
+        changes.push(vec!["auth", "rotate", &forest, "--share"]);
     }
     let mut published = 0;
     for mut change in changes {

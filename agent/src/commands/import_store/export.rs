@@ -19,25 +19,25 @@ use forest_jetstream::snapshot::restore::{RestoreAdjustment, RestoreTarget, plan
 
 use super::survey::{LoadedStream, capture_streams};
 use super::{ImportStoreCommand, REQUEST_TIMEOUT};
-use crate::backup::temp_server::TempNatsServer;
 use crate::commands::data_guard::NodeDataGuard;
 use crate::commands::output::print_diagnostic;
 use crate::commands::{AgentCliCommandError, call_daemon};
 use crate::config::AgentSettings;
 use crate::control::ControlRequest;
-use crate::engine::configured_engine;
-use crate::engine::store::free_space;
-use crate::engine::store::options::JetStreamStoreOptions;
-use crate::engine::version::BinaryVersionCache;
-use crate::engine::{store, store::format};
-use crate::engine_dir::EngineOwnedDir;
-use crate::fault::Fault;
-use crate::store_import::manifest::{SNAPSHOT_DIR_NAME, StoreImportManifest};
-use crate::store_import::preflight::{
+use crate::data::backup::temp_server::TempNatsServer;
+use crate::data::store_import::manifest::{SNAPSHOT_DIR_NAME, StoreImportManifest};
+use crate::data::store_import::preflight::{
     IMPORTABLE_ACCOUNT, StoreImportBlocker, StoreImportPreflightFacts, select_streams,
 };
-use crate::store_import::store_copy::{IsolatedStream, isolate_streams};
-use crate::store_import::temp_server::{self, COPY_DIR_NAME};
+use crate::data::store_import::store_copy::{IsolatedStream, isolate_streams};
+use crate::data::store_import::temp_server::{self, COPY_DIR_NAME};
+use crate::fault::Fault;
+use crate::host::engine_dir::EngineOwnedDir;
+use crate::servers::engine::configured_engine;
+use crate::servers::engine::store::free_space;
+use crate::servers::engine::store::options::JetStreamStoreOptions;
+use crate::servers::engine::store::{self, format};
+use crate::servers::engine::version::BinaryVersionCache;
 
 impl ImportStoreCommand<'_> {
     pub(super) async fn export_store(&self) -> Result<StoreImportManifest, AgentCliCommandError> {

@@ -6,7 +6,7 @@ use forest_core::streams::restore::PlannedStreamRestore;
 use forest_core::time::rfc3339;
 
 use crate::config::AgentSettings;
-use crate::store_import::manifest::StoreImportManifest;
+use crate::data::store_import::manifest::StoreImportManifest;
 
 /// Returns the `--json` output of `import-store`.
 pub(super) fn to_output(

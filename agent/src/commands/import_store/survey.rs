@@ -11,11 +11,11 @@ use jiff::Timestamp;
 use serde_json::json;
 
 use super::print_stage;
-use crate::backup::temp_server::TempNatsServer;
-use crate::engine_dir::EngineOwnedDir;
+use crate::data::backup::temp_server::TempNatsServer;
+use crate::data::store_import::snapshot::LocalSnapshots;
+use crate::data::store_import::store_copy::IsolatedStream;
 use crate::fault::Fault;
-use crate::store_import::snapshot::LocalSnapshots;
-use crate::store_import::store_copy::IsolatedStream;
+use crate::host::engine_dir::EngineOwnedDir;
 
 /// A stream that the temporary server has loaded.
 pub(super) struct LoadedStream {

@@ -6,9 +6,9 @@ use std::path::{Path, PathBuf};
 use anyhow::bail;
 
 use super::run_tool;
-use crate::atomic_file;
 use crate::config::AgentSettings;
-use crate::service_user::{INGRESS_USER_NAME, SERVICE_USER_NAME, ServiceUser};
+use crate::host::atomic_file;
+use crate::host::service_user::{INGRESS_USER_NAME, SERVICE_USER_NAME, ServiceUser};
 
 /// Definition of the service users for `systemd-sysusers`.
 const SYSUSERS_CONFIG: &str = include_str!("../../../../systemd/nimsforest.conf");
@@ -36,7 +36,7 @@ pub(super) fn prepare(settings: &AgentSettings) -> anyhow::Result<()> {
         let standby_binary = engine.server.as_ref().map(|server| &server.path);
         let binary = standby_binary.or(settings.witness.binary.as_ref()).unwrap_or(&engine.binary);
         let dirs = ingress_user.inaccessible_ancestors(binary);
-        for dir in dirs.iter().filter(|dir| !super::unit::is_hidden_by_protect_home(dir)) {
+        for dir in dirs.iter().filter(|dir| !is_hidden_by_protect_home(dir)) {
             atomic_file::allow_traversal(dir)?;
         }
     }
@@ -46,7 +46,7 @@ pub(super) fn prepare(settings: &AgentSettings) -> anyhow::Result<()> {
         [Some(&engine.binary), settings.witness.binary.as_ref(), server, Some(&engine.data_dir)];
     for dir in required_paths.into_iter().flatten().flat_map(|path| service_user.inaccessible_ancestors(path))
     {
-        if super::unit::is_hidden_by_protect_home(&dir) {
+        if is_hidden_by_protect_home(&dir) {
             let dir = dir.display();
             bail!(
                 "the engine's user {name} cannot access {dir}; move the paths configured in agent.yaml out \
@@ -77,4 +77,9 @@ pub(super) fn writable_dirs(settings: &AgentSettings) -> Vec<PathBuf> {
     let agent_dirs =
         [&settings.state_dir, &settings.runtime_dir, &settings.engine.data_dir].map(Clone::clone);
     agent_dirs.into_iter().chain([parent_of(&settings.node_info), registry]).chain(binaries).collect()
+}
+
+/// Returns whether `ProtectHome` hides `path`.
+pub(super) fn is_hidden_by_protect_home(path: &Path) -> bool {
+    ["/home", "/root", "/run/user"].iter().any(|top| path.starts_with(top))
 }

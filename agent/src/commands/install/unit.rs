@@ -4,7 +4,7 @@ use std::path::Path;
 
 use anyhow::{Context, bail};
 
-use super::prerequisites::writable_dirs;
+use super::prerequisites::{is_hidden_by_protect_home, writable_dirs};
 use crate::config::AgentSettings;
 
 /// The systemd unit files from the repository.
@@ -99,11 +99,6 @@ fn relax_sandbox(
         unit = unit.replace(strict, relaxed);
     }
     Ok(unit)
-}
-
-/// Returns whether `ProtectHome` hides `path`.
-pub(super) fn is_hidden_by_protect_home(path: &Path) -> bool {
-    ["/home", "/root", "/run/user"].iter().any(|top| path.starts_with(top))
 }
 
 /// Formats `path` as an optional (`-` prefixed) item of a systemd path list, quoted if necessary.

@@ -7,12 +7,12 @@ use forest_core::health::HealthCheckName;
 use forest_core::reason::Reason;
 
 use super::ControlOperation;
-use crate::cluster::leave::request::{LeaveRequestFile, NodeLeaveRequest, NodeLeaveStatus};
 use crate::config::AgentSettings;
 use crate::control::protocol::{ControlReply, ControlRequest};
-use crate::engine::store::{self, JetStreamStoreContentKind};
 use crate::fault::Fault;
-use crate::removal_marker::RemovalMarker;
+use crate::membership::leave::request::{LeaveRequestFile, NodeLeaveRequest, NodeLeaveStatus};
+use crate::membership::removal_marker::RemovalMarker;
+use crate::servers::engine::store::{self, JetStreamStoreContentKind};
 
 /// Time that a stage of the leave may take before its note says what it is waiting for.
 const STAGE_DETAIL_DELAY: Duration = Duration::from_secs(30);

@@ -14,12 +14,12 @@ use tokio::time::Instant;
 use super::{ControlOperation, STATUS_REMEDY};
 use crate::config::AgentSettings;
 use crate::control::protocol::ControlReply;
-use crate::engine::EngineProperties;
 use crate::fault::Fault;
 use crate::nimsforest::lease::stream::{LeaderLeaseStreamClient, NimsforestSwitchoverRequest};
 use crate::nimsforest::plan::MIN_NODES_FOR_FAILOVER;
 use crate::nimsforest::stream_status::StreamStatus;
 use crate::nimsforest::streams;
+use crate::servers::engine::EngineProperties;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum wait for leader elections to finish and replicas to catch up.

@@ -13,9 +13,9 @@ use forest_jetstream::mover::{MoveStatus, ReplicaGoal, ReplicaGoals, ReplicaMove
 
 use super::ControlOperation;
 use crate::control::protocol::ControlReply;
-use crate::engine::EngineProperties;
-use crate::engine::nimsforest::stream_names::HOLDER_MANAGED_STREAMS;
 use crate::fault::Fault;
+use crate::nimsforest::engine::stream_names::HOLDER_MANAGED_STREAMS;
+use crate::servers::engine::EngineProperties;
 
 /// Number of streams that are copied at once. The copies compete with the applications for disks and the network.
 const MAX_CONCURRENT_MOVES: usize = 4;

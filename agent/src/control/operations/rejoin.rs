@@ -12,14 +12,14 @@ use jiff::Timestamp;
 use tokio::time::Instant;
 
 use super::{ControlOperation, STATUS_REMEDY};
-use crate::cluster::leave::request::{LeaveRequestFile, NodeLeaveRequest, NodeLeaveStatus};
-use crate::cluster::store_identity::NodeStoreIdentityChecker;
 use crate::config::AgentSettings;
 use crate::control::protocol::{ControlReply, ControlRequest};
 use crate::fault::Fault;
-use crate::removal_marker::RemovalMarker;
-use crate::share::OpenedShare;
-use crate::steps::{SecretsStore, SignedDocumentStore};
+use crate::host::share::OpenedShare;
+use crate::membership::leave::request::{LeaveRequestFile, NodeLeaveRequest, NodeLeaveStatus};
+use crate::membership::removal_marker::RemovalMarker;
+use crate::membership::store_identity::NodeStoreIdentityChecker;
+use crate::reconciler::steps::{SecretsStore, SignedDocumentStore};
 
 /// Overall timeout of `rejoin`. It allows for the engine's lame duck period and for the few seconds between the agent's
 /// registry reads.

@@ -12,10 +12,10 @@ use jiff::Timestamp;
 use tokio::time::Instant;
 
 use super::ControlOperation;
-use crate::cluster::store_identity::NodeStoreIdentityChecker;
 use crate::config::AgentSettings;
 use crate::control::protocol::ControlReply;
 use crate::fault::{Fault, format_chain};
+use crate::membership::store_identity::NodeStoreIdentityChecker;
 
 /// Timeout of a request to the engine.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);

@@ -12,14 +12,14 @@ use forest_core::streams::DataSafetyPlan;
 use tokio::time::Instant;
 
 use super::{ControlOperation, STATUS_REMEDY};
-use crate::cluster::leader_transfer::{self, LeaderTransferOutcome};
 use crate::control::protocol::ControlRequest;
-use crate::engine::EngineProperties;
-use crate::engine::restart_request::{EngineRestartRequest, RestartRequestFile};
-use crate::engine::store::downgrade_guard::StoreDowngradeGuard;
-use crate::engine::version::BinaryVersionCache;
 use crate::fault::Fault;
-use crate::removal_marker::{RemovalMarker, removed_fault};
+use crate::membership::leader_transfer::{self, LeaderTransferOutcome};
+use crate::membership::removal_marker::{RemovalMarker, removed_fault};
+use crate::servers::engine::EngineProperties;
+use crate::servers::engine::restart_request::{EngineRestartRequest, RestartRequestFile};
+use crate::servers::engine::store::downgrade_guard::StoreDowngradeGuard;
+use crate::servers::engine::version::BinaryVersionCache;
 
 /// Number of starts after which an engine that is still unhealthy counts as failed. Waiting for the timeout instead would
 /// keep the node down, because a rollback can begin only when this request has ended.

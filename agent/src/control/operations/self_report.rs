@@ -5,8 +5,8 @@ use forest_core::output::SelfReportOutput;
 use super::ControlOperation;
 use super::leave::is_store_empty;
 use crate::control::protocol::ControlReply;
-use crate::engine::EngineProperties;
 use crate::fault::Fault;
+use crate::servers::engine::EngineProperties;
 
 impl ControlOperation {
     pub(super) async fn self_report(&self) -> Result<ControlReply, Fault> {

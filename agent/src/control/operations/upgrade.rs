@@ -11,10 +11,10 @@ use tokio::time::Instant;
 
 use super::ControlOperation;
 use crate::control::protocol::{ControlReply, ControlRequest, RELOAD_TIMEOUT};
-use crate::engine::store::downgrade_guard::StoreDowngradeGuard;
-use crate::engine::version::BinaryVersionCache;
 use crate::fault::Fault;
-use crate::signals::StopOrReloadSignal;
+use crate::host::signals::StopOrReloadSignal;
+use crate::servers::engine::store::downgrade_guard::StoreDowngradeGuard;
+use crate::servers::engine::version::BinaryVersionCache;
 
 /// Timeout for a new agent to find its engine.
 const ADOPTION_TIMEOUT: Duration = Duration::from_secs(10);

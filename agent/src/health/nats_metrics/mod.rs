@@ -17,8 +17,8 @@ use tokio::time::timeout;
 
 use self::jetstream::JetStreamSamples;
 use crate::config::{AgentSettings, FirewallAllowedSources};
+use crate::data::stream_inventory::StreamInventoryGatherer;
 use crate::node::NodeStatusSnapshot;
-use crate::stream_inventory::StreamInventoryGatherer;
 
 /// Timeout for reading the servers. The health port must begin its response within five seconds.
 const READ_TIMEOUT: Duration = Duration::from_secs(3);

@@ -28,12 +28,8 @@ use forest_jetstream::mover::release_placement;
 use serde_json::{Value, json};
 
 use self::transfer::MessageTransfer;
-use super::streams::{self, HELD};
-use crate::engine::nimsforest::stream_names::{HELD_NEW_PREFIX, HELD_OLD_PREFIX, RIVER_SUBJECTS};
+use super::streams;
 
-/// The subjects on which `HELD` announces each message that it has stored. A subscription to the stream's own subjects
-/// would keep publishers from getting `no responders` while the stream is unavailable.
-const STORED_NOTICE_SUBJECTS: &str = "_HELD.>";
 /// Timeout of one request. No response arrives during a leader change, so retrying is faster than waiting.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time for which a failed step is retried before a start is postponed. It covers an election, and the delay with which
@@ -42,19 +38,6 @@ const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// Number of messages that are moved out of `RIVER` at a time.
 const SET_ASIDE_BATCH_SIZE: usize = 50;
-
-/// Returns the configuration of `HELD`.
-///
-/// The stream has no limits of its own. It empties only while NimsForest runs, and NimsForest starts only after the
-/// stream has accepted the backlog of `RIVER`, so a full stream would block both.
-pub(super) fn stream_config(replicas: usize) -> Value {
-    let subjects = [HELD_OLD_PREFIX, HELD_NEW_PREFIX].map(|prefix| format!("{prefix}{RIVER_SUBJECTS}"));
-    json!({
-        "name": HELD, "description": "Messages that wait until NimsForest can process them", "subjects": subjects,
-        "retention": "workqueue", "storage": "file", "num_replicas": replicas,
-        "republish": {"src": "held.>", "dest": STORED_NOTICE_SUBJECTS, "headers_only": true},
-    })
-}
 
 /// Creates the missing streams, moves the messages that match `watched_subjects` from `RIVER` to `HELD`, and returns their
 /// number. `nats` must be connected to the standby server of the node `node`, and NimsForest must not be running anywhere.

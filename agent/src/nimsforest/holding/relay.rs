@@ -21,15 +21,14 @@ use tokio::time::timeout;
 
 use super::drain::{self, NimsforestIdleDetector};
 use super::transfer::MessageTransfer;
-use super::{REQUEST_TIMEOUT, RETRY_INTERVAL, STORED_NOTICE_SUBJECTS, ensure_stream, request, stream_config};
+use super::{REQUEST_TIMEOUT, RETRY_INTERVAL, ensure_stream, request};
 use crate::config::AgentSettings;
-use crate::engine::EngineProperties;
-use crate::engine::nimsforest::stream_names::{HELD, HELD_NEW_PREFIX, HELD_OLD_PREFIX, RIVER_SUBJECTS};
-use crate::engine::nimsforest::watched_subjects::BUILT_IN_SUBJECTS;
-use crate::node::{
-    ClientProxyTarget, HeldMessageRelayHandle, NIMSFOREST_DRAIN_TIMEOUT, NodeStatusSnapshot,
-    ObservedNodeState,
-};
+use crate::nimsforest::engine::stream_names::{HELD, HELD_NEW_PREFIX, HELD_OLD_PREFIX, RIVER_SUBJECTS};
+use crate::nimsforest::engine::watched_subjects::BUILT_IN_SUBJECTS;
+use crate::nimsforest::observed::relay::{HeldMessageRelayHandle, NIMSFOREST_DRAIN_TIMEOUT};
+use crate::nimsforest::streams::{STORED_NOTICE_SUBJECTS, holding_stream_config};
+use crate::node::{ClientProxyTarget, NodeStatusSnapshot, ObservedNodeState};
+use crate::servers::engine::EngineProperties;
 
 /// Interval between checks of `HELD` while it announces no message.
 const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -205,7 +204,7 @@ impl HeldMessageRelay {
     async fn release_messages(&mut self, target: ClientProxyTarget) -> Result<(), NatsServerRequestError> {
         let nats = self.cached_client.get_or_connect(target.address, None, REQUEST_TIMEOUT).await?;
         // Without the stream, the standby servers have nowhere to store their clients' messages.
-        ensure_stream(&nats, HELD, &stream_config(1), &self.tags_excluding_other_nodes()).await?;
+        ensure_stream(&nats, HELD, &holding_stream_config(1), &self.tags_excluding_other_nodes()).await?;
         let notices = nats.client().subscribe(STORED_NOTICE_SUBJECTS).await;
         let mut notices = notices
             .map_err(|err| nats.request_error(STORED_NOTICE_SUBJECTS, NatsRequestErrorCause::other(err)))?;

@@ -14,8 +14,8 @@ use tokio::sync::{Mutex, watch};
 
 use super::stream::LeaderLeaseStreamClient;
 use super::{HeldNimsforestLeaderLease, LeaderLease, LeaderLeaseTracker};
-use crate::atomic_file;
 use crate::config::AgentSettings;
+use crate::host::atomic_file;
 use crate::nimsforest::plan::MIN_NODES_FOR_FAILOVER;
 use crate::node::ObservedNodeState;
 

@@ -23,11 +23,12 @@ use tokio::sync::{mpsc, oneshot, watch};
 
 use super::proxy::ProxyPortReleaseHandle;
 use crate::config::AgentSettings;
-use crate::engine::nimsforest::watched_subjects::DEFAULT_CONFIG_PATHS;
-use crate::engine::{EngineProperties, launch_options};
 use crate::fault::Fault;
 use crate::health;
-use crate::node::{NodeStatusSnapshot, ObservedNodeState, parse_go_listen_address};
+use crate::nimsforest::engine::watched_subjects::DEFAULT_CONFIG_PATHS;
+use crate::nimsforest::observed::startup::parse_go_listen_address;
+use crate::node::{NodeStatusSnapshot, ObservedNodeState};
+use crate::servers::engine::{EngineProperties, launch_options};
 
 const ADDRESS_VARIABLE: &str = "NIMSFOREST_WEBHOOK_ADDR";
 const DEFAULT_ADDRESS: &str = "127.0.0.1:8081";

@@ -182,6 +182,8 @@ fn webhook_url(webhooks: SocketAddr, target: &str) -> anyhow::Result<String> {
 
 #[cfg(test)]
 mod tests {
+    use forest_core::testing::read_sample;
+
     use super::*;
 
     #[test]
@@ -200,5 +202,13 @@ mod tests {
         let webhooks = "127.0.0.1:8081".parse().unwrap();
         assert_eq!(webhook_url(webhooks, "/shop?a=1").unwrap(), "http://127.0.0.1:8081/shop?a=1");
         assert!(webhook_url(webhooks, "@canary.invalid/").is_err());
+    }
+
+    #[test]
+    fn sample_relayed_request_is_understood() {
+        let message = Bytes::from(read_sample("0.1/wire/relayed-webhook.txt"));
+        let (head, body) = decode::<RelayedRequestHead>(&message).unwrap();
+        assert_eq!(head.target, "/shop");
+        assert_eq!(&body[..], b"order\n");
     }
 }

@@ -8,8 +8,9 @@ use forest_core::reason::Reason;
 
 use super::{HealthCheckInputs, failed_step_fault};
 use crate::fault::Fault;
-use crate::node::{HealthCheckMeasurement, HealthCheckResult, ObservedNimsforest};
-use crate::steps::ReconcileStepName;
+use crate::nimsforest::observed::ObservedNimsforest;
+use crate::node::{HealthCheckMeasurement, HealthCheckResult};
+use crate::reconciler::steps::ReconcileStepName;
 
 /// NimsForest's fixed monitoring port, on which it listens on all addresses.
 const NIMSFOREST_MONITOR_PORT: u16 = 8222;

@@ -11,7 +11,7 @@ use super::*;
 use crate::node::PeerReachabilityResult;
 use crate::node::nats_checks::tests::healthy_probe;
 use crate::reconciler::state_machine::{ReconcileAction, ReconcileEvent};
-use crate::steps::ReconcileStepSyncStatus;
+use crate::reconciler::steps::ReconcileStepSyncStatus;
 
 struct HealthCheckFixture {
     settings: AgentSettings,

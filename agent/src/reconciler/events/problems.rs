@@ -10,8 +10,8 @@ use forest_core::reason::Reason;
 use super::activity::ForestActivityTracker;
 use super::{NodeEvent, NodeEventInputs};
 use crate::node::{CheckResults, HealthCheckResult};
-use crate::steps::ReconcileStepName;
-use crate::supervisor::ChildProcessStatus;
+use crate::reconciler::steps::ReconcileStepName;
+use crate::servers::supervisor::ChildProcessStatus;
 
 /// Time for which a transient state may last in a forest that is not changing. It covers a leader election.
 const STEADY_REPORT_DELAY: Duration = Duration::from_secs(10);

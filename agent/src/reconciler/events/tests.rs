@@ -10,7 +10,7 @@ use jiff::Timestamp;
 use super::*;
 use crate::fault::Fault;
 use crate::node::{HealthCheckMeasurement, HealthCheckResult, PeerReachabilityResult};
-use crate::supervisor::ChildProcessPhase;
+use crate::servers::supervisor::ChildProcessPhase;
 
 struct EventTimeline<'a> {
     detector: NodeEventDetector,

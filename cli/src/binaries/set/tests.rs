@@ -4,7 +4,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use tempfile::TempDir;
 
 use super::*;
-use crate::environment::EnvironmentVariables;
+use crate::host::environment::EnvironmentVariables;
 use crate::ui::Ui;
 
 /// Returns a minimal executable for this ELF machine number: just a 64-bit ELF header.

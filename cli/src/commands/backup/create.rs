@@ -20,15 +20,16 @@ use serde::Serialize;
 use super::omission_lines;
 use crate::config::operator_key;
 use crate::error::CliError;
+use crate::host::atomic_file;
 use crate::machines::discovery::LocatedForest;
 use crate::machines::dispatch::{CliCommandContext, OpenedForest};
 use crate::observe::backup::location::{own_bucket, parse_url};
 use crate::sanitize;
+use crate::share::bucket;
 use crate::transport::rpc::RpcFileAccess;
 use crate::ui::interrupt::InterruptedCommandHint;
 use crate::ui::table::render_table;
 use crate::ui::{CliCommandResult, Ui, pluralize};
-use crate::{atomic_file, bucket};
 
 /// Arguments of `morpheus backup create`.
 #[derive(Debug, Args)]
@@ -36,7 +37,7 @@ use crate::{atomic_file, bucket};
   morpheus backup create grove
   morpheus backup create grove --to ./backups --stream ORDERS")]
 pub struct CreateBackupArgs {
-    /// Name of the forest; optional if there is a default (see `morpheus use`)
+    /// Name of the forest; optional if there is a default (see `morpheus config use`)
     pub forest: ForestId,
     /// Have this machine store the backup, in this directory or at this s3:// URL (default: a node stores it in backup.to, or
     /// else on the share)

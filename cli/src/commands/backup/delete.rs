@@ -7,7 +7,6 @@ use forest_core::reason::Reason;
 use forest_core::signed_document::{AcknowledgedLoss, ForestDocument};
 use jiff::Timestamp;
 
-use crate::bucket;
 use crate::commands::change::ChangeReport;
 use crate::error::CliError;
 use crate::machines::backups::find_backup_share;
@@ -15,6 +14,7 @@ use crate::machines::dispatch::{CliCommandContext, ForestAccess, open_forest};
 use crate::observe::backup::location::BackupLocation;
 use crate::observe::backup::{load_trust, require_backup};
 use crate::plan::summary::{ChangeAction, PlanSummary};
+use crate::share::bucket;
 use crate::ui::{CliCommandResult, pluralize};
 
 /// Arguments of `morpheus backup delete`.
@@ -118,8 +118,8 @@ impl DeleteBackupsArgs {
         let needed = document.and_then(ForestDocument::unfinished_restore).map(|restore| &restore.backup);
         if let Some(id) = needed.filter(|id| self.ids.contains(id)) {
             let message = format!(
-                "an unfinished restore needs backup {id}; nothing was deleted; finish it with `morpheus repair {forest}`, or give \
-                 it up with `morpheus repair {forest} --cancel`"
+                "an unfinished restore needs backup {id}; nothing was deleted; finish it with `morpheus node repair {forest}`, or give \
+                 it up with `morpheus node repair {forest} --cancel`"
             );
             return Err(CliError::new(Reason::BackupRunning, message));
         }

@@ -24,7 +24,7 @@ use crate::ui::{CliCommandResult, pluralize};
   morpheus backup list grove
   morpheus backup list grove --from ./backups")]
 pub struct ListBackupsArgs {
-    /// Name of the forest, which need not exist any more; optional if there is a default (see `morpheus use`)
+    /// Name of the forest, which need not exist any more; optional if there is a default (see `morpheus config use`)
     pub forest: ForestId,
     /// List the backups in this directory, at this s3:// URL, or on the `share` (default: in backup.to, or else on the share)
     #[arg(long, value_name = "PLACE")]

@@ -242,7 +242,8 @@ fn recreation_notes(document: &ForestDocument, new: &ForestDocument, backup: &Op
     }
     if document.operators.len() > 1 {
         notes.push(
-            "you become the only operator; add the others with `morpheus operator add FOREST KEY`".to_owned(),
+            "you become the only operator; add the others with `morpheus auth operator add FOREST KEY`"
+                .to_owned(),
         );
     }
     notes

@@ -31,7 +31,7 @@ use crate::ui::CliCommandResult;
   morpheus backup restore staging --from grove/latest
   morpheus backup restore grove --from s3://bucket/prefix")]
 pub struct RestoreBackupArgs {
-    /// Name of the forest to restore into; optional if there is a default (see `morpheus use`)
+    /// Name of the forest to restore into; optional if there is a default (see `morpheus config use`)
     pub forest: ForestId,
     /// The backup: its id or `latest`, either of them after `OTHER_FOREST/`, or the path or s3:// URL of its manifest or
     /// directory

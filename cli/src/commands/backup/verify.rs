@@ -18,11 +18,11 @@ use serde::Serialize;
 use tokio::process::Command;
 
 use super::omission_lines;
-use crate::atomic_file;
 use crate::binaries::binary_search::search_local_binary;
 use crate::binaries::set::resolve_file;
 use crate::commands::plant::load_config;
 use crate::error::CliError;
+use crate::host::atomic_file;
 use crate::machines::backups::find_server_for_snapshots;
 use crate::machines::dispatch::CliCommandContext;
 use crate::observe::backup::{BackupContentArgs, LATEST, OpenedBackup};
@@ -37,7 +37,7 @@ use crate::ui::{CliCommandResult, pluralize};
   morpheus backup verify grove
   morpheus backup verify grove --from ./backups --stream ORDERS")]
 pub struct VerifyBackupArgs {
-    /// Name of the forest, which need not exist any more; optional if there is a default (see `morpheus use`)
+    /// Name of the forest, which need not exist any more; optional if there is a default (see `morpheus config use`)
     pub forest: ForestId,
     /// The backup: its id, `latest`, or the path or s3:// URL of its manifest or directory
     #[arg(long, value_name = "BACKUP", default_value = LATEST)]

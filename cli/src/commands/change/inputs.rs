@@ -34,7 +34,7 @@ use crate::plan::summary::{ChangeAction, PlannedChange};
 use crate::plan::{BinaryRoles, engine_files};
 use crate::record::deployment;
 use crate::record::launch_options::{EngineEnvAndFiles, StoredEngineLaunchOptions};
-use crate::registry_client::first_document;
+use crate::share::registry_client::first_document;
 
 /// The error message for a local NimsForest forest whose open ports the operator has not accepted.
 const EXPOSURE_MESSAGE: &str = "NimsForest listens on all of this machine's addresses without a password, so anyone who can \
@@ -108,7 +108,7 @@ impl<'a> Change<'a> {
         }
         if founders > 0 && founders != count {
             let message = format!(
-                "forest {id} has an unfinished plant with {founders} nodes; finish it with `morpheus repair {id}`, or tear the forest down"
+                "forest {id} has an unfinished plant with {founders} nodes; finish it with `morpheus node repair {id}`, or tear the forest down"
             );
             return Err(CliError::new(Reason::NameTaken, message));
         }
@@ -166,7 +166,7 @@ impl<'a> Change<'a> {
         {
             let message = format!(
                 "forest {id} is unfinished but already serves JetStream, and a plant cannot change `server` or `jetstream` \
-                 one node at a time; nothing was changed; finish it with `morpheus repair {id}`, then run this command again"
+                 one node at a time; nothing was changed; finish it with `morpheus node repair {id}`, then run this command again"
             );
             return Err(CliError::new(Reason::NotSupported, message));
         }

@@ -1,4 +1,4 @@
-//! The dry run of `morpheus repair` that `doctor` shows. It reuses the probes of `doctor`, and has a time limit.
+//! The dry run of `morpheus node repair` that `doctor` shows. It reuses the probes of `doctor`, and has a time limit.
 
 use std::time::Duration;
 
@@ -19,10 +19,10 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(20);
 /// That limit if the peers report a machine as silent. It lets a provider's API answer, but no login time out.
 const SILENT_STEP_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The plan of `morpheus repair`. Exactly one of the keys is not `null`.
+/// The plan of `morpheus node repair`. Exactly one of the keys is not `null`.
 #[derive(Debug, Serialize, JsonSchema)]
 pub(super) struct RepairPreview {
-    /// The plan, as `morpheus repair --dry-run` reports it.
+    /// The plan, as `morpheus node repair --dry-run` reports it.
     plan: Option<PlanSummary>,
     /// The reason why there is no plan, for people.
     no_plan: Option<String>,

@@ -27,7 +27,7 @@ use crate::machines::shutdown::ForestShutdown;
 use crate::observe::backup::location::BackupLocation;
 use crate::observe::streams::stream_inventory;
 use crate::record::ForestRecord;
-use crate::registry_client::RegistryClient;
+use crate::share::registry_client::RegistryClient;
 use crate::transport::probe::NodeProbeResult;
 use crate::ui::progress::ProgressReporter;
 

@@ -173,7 +173,7 @@ fn status_page_suggests_running_a_nodes_command_on_that_node() {
 fn status_page_of_a_stopped_forest_suggests_starting_it() {
     let mut snapshot = PageSnapshot { is_stopped: true, ..healthy_forest(1) };
     kill_node(&mut snapshot.probes, 0);
-    assert_in_order(&render(&snapshot), &[">Stopped<", "morpheus start grove"]);
+    assert_in_order(&render(&snapshot), &[">Stopped<", "morpheus node start grove"]);
 }
 
 #[tokio::test]

@@ -182,7 +182,7 @@ fn render_streams(
     let body = html! {
         (render_table(&STREAM_COLUMNS, streams.iter().copied().take(MAX_ROWS).map(stream_cells)))
         @if streams.len() > MAX_ROWS {
-            (messages.render_notice(StatusTone::Info, &format!("The first {MAX_ROWS} are shown. To list all, run `morpheus streams {forest}`")))
+            (messages.render_notice(StatusTone::Info, &format!("The first {MAX_ROWS} are shown. To list all, run `morpheus stream list {forest}`")))
         }
         @if let Some(gaps) = inventory.describe_gaps() {
             (messages.render_notice(StatusTone::Info, &gaps))

@@ -1,4 +1,4 @@
-//! `morpheus operator init`: closes an open forest, or signs the first document of one that has no nodes yet.
+//! `morpheus auth operator init`: closes an open forest, or signs the first document of one that has no nodes yet.
 //!
 //! Every client of the share can sign an open forest's document. Nothing in it is therefore taken over, except for the
 //! keys that the operator confirms.
@@ -10,15 +10,16 @@ use forest_core::registry::{Registry, edit_forest};
 use forest_core::signed_document::ForestDocument;
 use futures::future::join_all;
 
-use super::{COMPARE_FINGERPRINTS, OperatorListOutput, ensure_key};
+use super::{COMPARE_FINGERPRINTS, OperatorListOutput};
 use crate::commands::change::ChangeReport;
+use crate::commands::change::ensure_key;
 use crate::error::CliError;
 use crate::machines::dispatch::{self, CliCommandContext};
 use crate::observe::state::node_names;
 use crate::plan::summary::{ChangeAction, PlanSummary};
-use crate::registry_client::takeover::fresh_instance;
-use crate::registry_client::{RegistryClient, require_closed};
 use crate::sanitize;
+use crate::share::registry_client::takeover::fresh_instance;
+use crate::share::registry_client::{RegistryClient, require_closed};
 use crate::transport::probe::{NodeProbeAddress, NodeProbeHttpClient};
 use crate::ui::CliCommandResult;
 
@@ -29,13 +30,14 @@ pub(super) async fn run(
     cx: &CliCommandContext<'_>,
 ) -> Result<CliCommandResult, CliError> {
     let share = &dispatch::open_configured_registry(cx)?.ok_or_else(|| {
-        let message = "no registry is configured; run `morpheus init`, and set `registry` to the one that the nodes use";
+        let message = "no registry is configured; run `morpheus config init`, and set `registry` to the one that the nodes use";
         CliError::new(Reason::ConfigInvalid, message)
     })?;
     let registry = share.read_or_empty()?;
     if dispatch::forest_members(&registry, forest).is_some() {
-        let message =
-            format!("morpheus planted {forest} and has signed it; see `morpheus operator list {forest}`");
+        let message = format!(
+            "morpheus planted {forest} and has signed it; see `morpheus auth operator list {forest}`"
+        );
         return Err(CliError::new(Reason::NameTaken, message));
     }
     let current = match share.read_signed(forest) {
@@ -52,7 +54,7 @@ pub(super) async fn run(
     }
     let key = ensure_key(cx).await?;
     share.create_directories(&[])?;
-    // Nodes on a share wait for the registry to exist, and `admit` must find a forest that has no nodes yet.
+    // Nodes on a share wait for the registry to exist, and `auth admit` must find a forest that has no nodes yet.
     share.update(|current| Ok(edit_forest(current, forest, jiff::Timestamp::now(), |_| ())))?;
     let document = match current {
         Some(open) if open.open_key.is_some() => {
@@ -71,7 +73,7 @@ pub(super) async fn run(
     let pin = &output.pin_command;
     let mut lines = vec![if document.member_keys().is_empty() {
         format!(
-            "next:     admit each node with `morpheus admit {forest} NODE KEY`, and run as root on it: {pin}"
+            "next:     admit each node with `morpheus auth admit {forest} NODE KEY`, and run as root on it: {pin}"
         )
     } else if output.unpinned.is_empty() {
         format!("forest {forest} is closed: every node pins an operator key")
@@ -82,11 +84,9 @@ pub(super) async fn run(
             node_names(&output.unpinned).join(", ")
         )
     }];
-    lines.extend(
-        without.iter().map(|node| {
-            format!("next:     once the forest is closed, run `morpheus revoke {forest} {node}`")
-        }),
-    );
+    lines.extend(without.iter().map(|node| {
+        format!("next:     once the forest is closed, run `morpheus auth revoke {forest} {node}`")
+    }));
     Ok(report.with_output(output.into_result(&lines, cx)))
 }
 
@@ -102,7 +102,7 @@ fn describe(
     if current.is_some_and(|document| document.open_key.is_none()) {
         return without.iter().find(|node| members.contains_key(*node)).map_or(Ok(summary), |node| {
             Err(CliError::usage(format!(
-                "an operator has admitted {node} already; run `morpheus revoke {forest} {node}`"
+                "an operator has admitted {node} already; run `morpheus auth revoke {forest} {node}`"
             )))
         });
     }

@@ -1,4 +1,4 @@
-//! `morpheus operator recover`: builds a new instance of the document from what root can learn on the nodes.
+//! `morpheus auth operator recover`: builds a new instance of the document from what root can learn on the nodes.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +17,7 @@ use crate::machines::dispatch;
 use crate::observe::state::node_names;
 use crate::plan::summary::{ChangeAction, PlanSummary};
 use crate::record::ForestRecord;
-use crate::registry_client::takeover::{fresh_instance, keep_infrastructure, recovered_instance};
+use crate::share::registry_client::takeover::{fresh_instance, keep_infrastructure, recovered_instance};
 use crate::ui::progress::ProgressReporter;
 
 /// The inputs of a recovery. They are gathered before the confirmation, so that exactly what was shown is signed.
@@ -49,7 +49,7 @@ impl Recovery {
             if previous.is_sealed() {
                 let message = format!(
                     "the secrets of {id} are sealed to other keys, and morpheus could get them from no node; nothing was \
-                     changed; restore a node that it manages, or discard them with `morpheus operator recover {id} --from-scratch`"
+                     changed; restore a node that it manages, or discard them with `morpheus auth operator recover {id} --from-scratch`"
                 );
                 return Err(CliError::new(Reason::OperatorKey, message));
             }
@@ -118,7 +118,7 @@ impl Recovery {
         let known = listed.filter(|node| !record.members.contains(node)).chain(&record.members);
         for node in known.filter(|node| !keys.contains_key(*node)) {
             let detail = format!(
-                "its key is not confirmed; if the node is yours, run `morpheus admit {} {node} KEY` afterwards",
+                "its key is not confirmed; if the node is yours, run `morpheus auth admit {} {node} KEY` afterwards",
                 record.id
             );
             summary.add(ChangeAction::Remove, node.as_str(), detail);
@@ -175,7 +175,7 @@ async fn read_through_nodes(forest: &LocatedForest<'_>) -> Result<ForestDocument
 fn describe_discarded(document: Option<&ForestDocument>) -> String {
     let Some(document) = document else {
         return "no document can be verified, so the spec, users, variables and any store key will be discarded; \
-                to keep more, run `morpheus operator trust FOREST KEY` with the lost key first".to_owned();
+                to keep more, run `morpheus auth operator trust FOREST KEY` with the lost key first".to_owned();
     };
     let mut text = format!(
         "the users and variables will be discarded, and so will `clients`, `monitoring_from`, `backup`, `notify` and `server` in the spec{}",

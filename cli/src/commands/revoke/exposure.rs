@@ -43,10 +43,10 @@ pub(in crate::commands) fn list(document: &ForestDocument, insider: FormerInside
     let ca_key =
         if insider == FormerInsider::Node { "key of its intermediate CA" } else { "key of the root CA" };
     let risk = "Its holder can pose as the forest to clients until the root is rotated.";
-    let prepare = format!("morpheus rotate-secrets {forest} --ca");
+    let prepare = format!("morpheus auth rotate {forest} --ca");
     if is_ca_used_by_clients(document) {
         let advice = format!("{risk} Give the clients the new ca.pem after each command.");
-        add(ca_key, &advice, &[&prepare, &format!("morpheus rotate-secrets {forest} --switch-ca")]);
+        add(ca_key, &advice, &[&prepare, &format!("morpheus auth rotate {forest} --switch-ca")]);
     } else {
         add(ca_key, risk, &[&prepare]);
     }
@@ -86,7 +86,7 @@ pub(in crate::commands) fn list(document: &ForestDocument, insider: FormerInside
     let encryption =
         document.server_configs().map(|config| ServerConfig::default().rolled_back_from(&config));
     let store_keys: BTreeSet<String> = encryption.flat_map(|config| config.secrets.into_keys()).collect();
-    let restart = format!("morpheus restart {forest}");
+    let restart = format!("morpheus node restart {forest}");
     for name in document.variables().into_keys().filter(|name| !store_keys.contains(*name)) {
         let activate = if document.server_rollout.uses(name) { apply } else { &restart };
         let advice = "Change it where it was issued, and export the new value.";

@@ -204,7 +204,7 @@ impl ConnectionTestResults {
         }
         let failure = self.failures().into_iter().next()?;
         let repair = if may_be_filtered {
-            format!("if a firewall blocks the port, open it or run `morpheus repair {forest}`; ")
+            format!("if a firewall blocks the port, open it or run `morpheus node repair {forest}`; ")
         } else {
             String::new()
         };

@@ -12,7 +12,7 @@ use forest_core::spec::{
 };
 
 use crate::error::CliError;
-use crate::shell_quote;
+use crate::transport::shell_quote;
 
 /// Requested changes to a user. Each flag has the meaning and the default of its key in a spec.
 #[derive(Debug, Args)]

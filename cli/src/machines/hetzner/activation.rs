@@ -8,8 +8,8 @@ use forest_core::storage_box::login_retry_delay;
 use forest_core::wait::Poller;
 
 use super::api::{HetznerApiTiming, credentials};
-use crate::environment::EnvironmentVariables;
 use crate::error::CliError;
+use crate::host::environment::EnvironmentVariables;
 use crate::ui::progress::{ProgressReporter, WaitKind};
 
 /// Delay between attempts that did not get as far as a login.

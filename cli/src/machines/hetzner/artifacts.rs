@@ -9,7 +9,6 @@ use forest_core::{cluster_record, size};
 use jiff::{SignedDuration, Timestamp};
 
 use super::context::HetznerProvider;
-use super::user_data::mounted_bin_dir;
 use crate::error::CliError;
 use crate::record::artifacts::{self, ShareArtifactRef};
 use crate::transport::StagingArea;
@@ -17,6 +16,8 @@ use crate::ui::progress::ProgressReporter;
 use crate::webdav::WebDavArtifactStore;
 use crate::webdav::upload::PARTIAL_UPLOAD_PREFIX;
 
+/// Mount point of the share on nodes.
+const MOUNTPOINT: &str = "/mnt/forest";
 /// Directory of binaries on the share.
 pub const SHARE_BIN_DIR: &str = "bin";
 
@@ -84,4 +85,9 @@ impl HetznerProvider {
             _ => {}
         }
     }
+}
+
+/// Returns the directory of the share's binaries on a node.
+pub(super) fn mounted_bin_dir() -> String {
+    format!("{MOUNTPOINT}/{SHARE_BIN_DIR}")
 }

@@ -19,13 +19,13 @@ use crate::config::{
 use crate::error::CliError;
 use crate::machines::checks::{SetupCheckArea, SetupCheckCollector};
 use crate::record::artifacts;
-use crate::registry_client::{RegistryClient, run_trial_update};
+use crate::share::registry_client::{RegistryClient, run_trial_update};
 use crate::transport::probe::has_ipv6;
 use crate::transport::ssh::find_ssh_binary;
 use crate::ui::pluralize;
 
-/// Timeout for the Hetzner API requests of `morpheus check`. It is short because an operator who is troubleshooting
-/// should not have to wait.
+/// Timeout for the Hetzner API requests of `morpheus config check`. It is short because an operator who is
+/// troubleshooting should not have to wait.
 const API_CHECK_TIMEOUT: Duration = Duration::from_secs(12);
 
 /// Runs the selected checks of the operator's Hetzner setup. With `fix`, also enables the Storage Box access settings
@@ -261,7 +261,7 @@ fn describe_machine_config(machine: &CloudMachineConfig) -> String {
     format!("{server_type} in {}, {}{ipv4}", machine.location, machine.image)
 }
 
-/// Runs Hetzner API requests under the short timeout of `morpheus check`.
+/// Runs Hetzner API requests under the short timeout of `morpheus config check`.
 async fn with_check_timeout<T>(future: impl Future<Output = Result<T, CliError>>) -> Result<T, CliError> {
     tokio::time::timeout(API_CHECK_TIMEOUT, future).await.unwrap_or_else(|_| {
         let reason = Reason::HetznerUnreachable;

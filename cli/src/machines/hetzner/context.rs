@@ -14,10 +14,10 @@ use crate::config::{
     CliConfig, CloudMachineConfig, EngineBinarySelectionConfig, RegistryConfig, load_api_token,
     load_machine_config, locate_config,
 };
-use crate::environment::EnvironmentVariables;
 use crate::error::CliError;
+use crate::host::environment::EnvironmentVariables;
 use crate::machines::MachineDrift;
-use crate::registry_client::RegistryClient;
+use crate::share::registry_client::RegistryClient;
 use crate::transport::probe::NodeProbeHttpClient;
 use crate::webdav::{WebDavArtifactStore, WebDavRegistryUrl};
 
@@ -60,7 +60,7 @@ impl HetznerProvider {
         let Some((location, credentials, share)) = load_storage_box(&config_path, env)? else {
             let message = format!(
                 "{}: cloud forests need a share that both the CLI and the nodes can reach; run \
-                 `morpheus init cloud`, or set registry.type to storagebox, with url, username and password",
+                 `morpheus config init cloud`, or set registry.type to storagebox, with url, username and password",
                 config_path.display()
             );
             return Err(CliError::new(Reason::ConfigInvalid, message));

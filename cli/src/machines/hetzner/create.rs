@@ -20,13 +20,13 @@ use super::api::types::{
     CloudFirewallRef, CloudServer, CreateServerRequest, FirewallRule, HetznerAction, NewServerIpFamilies,
 };
 use super::api::{HetznerApiError, HetznerClient};
+use super::destroy::timeout_error;
 use super::destroy::{delete_servers, delete_unused_ssh_keys, destroy_resources};
 use super::inventory::CloudInventory;
 use super::labels::ForestCloudLabels;
 use super::offers::HetznerServerOffer;
 use super::record::NewNodesConcurrentRemovalStatus;
 use crate::error::CliError;
-use crate::ui::pluralize;
 use crate::ui::progress::ProgressReporter;
 
 /// Poll interval while waiting for a server to be deleted.
@@ -395,14 +395,4 @@ fn removed_concurrently_error(
     };
     let message = format!("{event} while servers were being created; {}", reason.remedy());
     CliError::new(reason, message)
-}
-
-pub(super) fn timeout_error(forest_labels: &ForestCloudLabels, timeout: Duration) -> CliError {
-    let seconds = pluralize(usize::try_from(timeout.as_secs()).unwrap_or(usize::MAX), "second");
-    let message = format!(
-        "Hetzner operations for forest {} timed out after {seconds}; {}",
-        forest_labels.forest,
-        Reason::HetznerSlow.remedy()
-    );
-    CliError::new(Reason::HetznerSlow, message)
 }

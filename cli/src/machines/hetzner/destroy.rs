@@ -5,6 +5,7 @@ pub mod plan;
 
 use std::time::Duration;
 
+use forest_core::reason::Reason;
 use forest_core::registry::Registry;
 use forest_core::wait::Poller;
 use futures::future::join_all;
@@ -12,13 +13,15 @@ use futures::future::join_all;
 use self::plan::CloudTeardownStep;
 use super::api::types::HetznerAction;
 use super::api::{HetznerApiError, HetznerClient, HetznerErrorCode, endpoints};
-use super::create::timeout_error;
 use super::inventory::CloudInventory;
 use super::labels::{ForestCloudLabels, MANAGED_BY_LABEL};
 use crate::error::CliError;
 use crate::machines::NodeOutcome;
-use crate::record::ForestRecord;
-use crate::record::known_nodes;
+use crate::record::{ForestRecord, known_nodes};
+use crate::ui::pluralize;
+
+/// Timeout for deleting servers.
+pub(super) const SERVER_DELETE_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Poll interval while waiting for a Hetzner resource to be deleted or released.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -130,4 +133,14 @@ pub async fn delete_unused_ssh_keys(api: &HetznerClient) -> Result<(), HetznerAp
         api.delete_ssh_key(key).await?;
     }
     Ok(())
+}
+
+pub(super) fn timeout_error(forest_labels: &ForestCloudLabels, timeout: Duration) -> CliError {
+    let seconds = pluralize(usize::try_from(timeout.as_secs()).unwrap_or(usize::MAX), "second");
+    let message = format!(
+        "Hetzner operations for forest {} timed out after {seconds}; {}",
+        forest_labels.forest,
+        Reason::HetznerSlow.remedy()
+    );
+    CliError::new(Reason::HetznerSlow, message)
 }

@@ -18,7 +18,7 @@ use super::context::HetznerProvider;
 use super::inventory::CloudInventory;
 use crate::error::CliError;
 use crate::record::ForestRecord;
-use crate::registry_client::RegistryClient;
+use crate::share::registry_client::RegistryClient;
 use crate::transport::probe::NodeProbeAddress;
 
 /// Maximum number of source networks in one rule, according to Hetzner's API reference.

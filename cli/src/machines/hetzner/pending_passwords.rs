@@ -12,9 +12,9 @@ use forest_core::secret::Secret;
 
 use super::labels::ForestCloudLabels;
 use super::storage_box::{generate_password, is_generated_password};
-use crate::atomic_file;
-use crate::environment::EnvironmentVariables;
 use crate::error::CliError;
+use crate::host::atomic_file;
+use crate::host::environment::EnvironmentVariables;
 
 /// The way in which a node gets a new subaccount. Each has its own password, so that a rotation never reuses the
 /// account that an interrupted `plant` has already given to the node.

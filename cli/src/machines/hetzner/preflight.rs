@@ -18,10 +18,10 @@ use super::offers::{HetznerServerCatalogue, HetznerServerOffer, rank_offers_for_
 use super::ssh_key;
 use super::storage_box::require_unlocked;
 use crate::args;
+use crate::binaries::elf::CpuArchitecture;
 use crate::binaries::server_download::NatsServerDownloader;
 use crate::binaries::set::{NodeBinarySet, TargetPlatform};
 use crate::config::EngineKind;
-use crate::elf::CpuArchitecture;
 use crate::error::CliError;
 use crate::machines::binary_selection::BinarySelection;
 use crate::record::ForestRecord;

@@ -11,7 +11,7 @@ use tokio::process::Command;
 
 use super::api::types::{CloudServer, CloudServerStatus};
 use super::context::HetznerProvider;
-use super::destroy::delete_servers;
+use super::destroy::{SERVER_DELETE_TIMEOUT, delete_servers};
 use super::hosts::node_hosts;
 use super::inventory::CloudInventory;
 use super::order::HetznerOrder;
@@ -22,17 +22,16 @@ use crate::args::NodeBinaryAndMachineArgs;
 use crate::binaries::server_download::NatsServerDownloader;
 use crate::error::CliError;
 use crate::machines::cost::MonthlyCost;
-use crate::machines::discovery::NodeWithoutAddress;
-use crate::machines::discovery::OrphanedResource;
-use crate::machines::discovery::{LocatedForest, NodeDiscoveryResult};
+use crate::machines::discovery::{LocatedForest, NodeDiscoveryResult, NodeWithoutAddress, OrphanedResource};
 use crate::machines::{
-    MachineDrift, MachineOrder, MachineQuote, MachineTeardownOptions, Machines, NodeMachine, Provider,
+    MachineDrift, MachineOrder, MachineQuote, MachineTeardownOptions, Machines, ManagedHostnames,
+    NodeMachine, NodeOutcome, Provider,
 };
-use crate::machines::{ManagedHostnames, NodeOutcome};
 use crate::record::ForestRecord;
 use crate::record::artifacts::ShareArtifactRef;
 use crate::transport::hosts::ProviderReportedAddress;
-use crate::transport::logs::{LogQuery, LogSource};
+use crate::transport::log_source::LogSource;
+use crate::transport::logs::LogQuery;
 use crate::transport::probe::{NodeProbeAddress, has_ipv6};
 use crate::transport::ssh::{RPC_COMMAND_LINE, forwarding_options};
 use crate::transport::{NodeSession, StagingArea, Transport, TunnelUse};
@@ -41,14 +40,12 @@ use crate::webdav::WebDavArtifactStore;
 
 /// Timeout for fetching the project's monthly cost from the Hetzner API.
 const COST_QUERY_TIMEOUT: Duration = Duration::from_secs(10);
-/// Timeout for deleting servers.
-pub(super) const SERVER_DELETE_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Returns troubleshooting advice for a machine that does not respond.
 pub(crate) fn unreachable_hint(node: &NodeId) -> String {
     format!(
         "; check the server's console in the Hetzner Cloud Console, or run `morpheus ssh FOREST {node} -- tail \
-             /var/log/cloud-init-output.log`; `morpheus repair FOREST` rebuilds a server whose first boot failed"
+             /var/log/cloud-init-output.log`; `morpheus node repair FOREST` rebuilds a server whose first boot failed"
     )
 }
 
@@ -183,7 +180,8 @@ impl Machines for HetznerProvider {
         node: &NodeId,
     ) -> Result<Box<dyn Transport + 'a>, CliError> {
         let server = self.located_server(record, node).ok_or_else(|| {
-            let message = format!("{node} has no server; run `morpheus repair {}` to restore it", record.id);
+            let message =
+                format!("{node} has no server; run `morpheus node repair {}` to restore it", record.id);
             CliError::new(Reason::AgentUnreachable, message)
         })?;
         Ok(Box::new(CloudTransport { ssh: self.ssh_client(record, &server)?, share: &self.artifact_store }))
@@ -211,7 +209,7 @@ impl Machines for HetznerProvider {
         account_result.and(firewall_result).map_err(|err| {
             let context = format!(
                 "{node} was removed, but its Storage Box subaccount or firewall rules were not deleted (run \
-                 `morpheus repair {}` to retry)",
+                 `morpheus node repair {}` to retry)",
                 record.id
             );
             CliError::new(err.reason, format!("{context}: {}", err.message))
@@ -346,7 +344,7 @@ impl HetznerProvider {
 /// no server.
 fn absent_node(node: &NodeId, host: Option<Option<ProviderReportedAddress>>) -> NodeWithoutAddress {
     let error = match host {
-        Some(None) => "the node has no server; run `morpheus repair FOREST` to create one".to_owned(),
+        Some(None) => "the node has no server; run `morpheus node repair FOREST` to create one".to_owned(),
         Some(Some(host)) => format!("the node's server at {} has not registered itself yet", host.ip()),
         None => "the node has not registered itself yet".to_owned(),
     };

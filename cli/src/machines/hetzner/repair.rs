@@ -6,9 +6,9 @@ use futures::future::join_all;
 
 use super::api::types::CloudServer;
 use super::context::HetznerProvider;
+use super::destroy::SERVER_DELETE_TIMEOUT;
 use super::destroy::delete_servers;
 use super::hosts::probe_target;
-use super::provider::SERVER_DELETE_TIMEOUT;
 use super::rebuild::ServerCondition;
 use crate::error::CliError;
 use crate::machines::discovery::LocatedForest;
@@ -38,7 +38,7 @@ impl HetznerProvider {
                 ServerCondition::PoweredOff => {
                     drift.powered_off.push(node.clone());
                     drift.stopped.push(node.clone());
-                    drift.notes.push(format!("the server of {node} is off; let `morpheus repair {}` {advice}", record.id));
+                    drift.notes.push(format!("the server of {node} is off; let `morpheus node repair {}` {advice}", record.id));
                 }
                 ServerCondition::Silent(error) => drift.notes.push(format!(
                     "{node} is not rebuilt, because it may hold a store: {error}; check it in the Hetzner Cloud Console, \

@@ -8,9 +8,9 @@ use forest_core::spec::MachineProviderKind;
 use super::accounts::ACCOUNT_LABEL;
 use super::api::types::{CloudServer, CloudServerStatus, HetznerAction};
 use super::context::HetznerProvider;
+use super::destroy::SERVER_DELETE_TIMEOUT;
 use super::instance::select_instance;
 use super::labels::ForestCloudLabels;
-use super::provider::SERVER_DELETE_TIMEOUT;
 use crate::error::CliError;
 use crate::record::ForestRecord;
 

@@ -11,10 +11,10 @@ use super::create::plan::{DesiredCloudResources, SshPublicKey};
 use super::create::{CloudInitUserDataGenerator, CloudServerCreation, ServerPriceConfirmation};
 use super::firewall::CloudFirewallPolicy;
 use super::offers::HetznerServerOffer;
-use super::record::{self};
+use super::record;
 use crate::error::CliError;
 use crate::record::ForestRecord;
-use crate::registry_client::RegistryClient;
+use crate::share::registry_client::RegistryClient;
 use crate::ui::progress::ProgressReporter;
 
 /// Settings shared by all of a forest's new Hetzner servers.

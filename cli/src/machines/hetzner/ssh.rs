@@ -11,10 +11,10 @@ use super::api::types::CloudServer;
 use super::host_key::published_host_keys;
 use super::hosts::server_host;
 use super::labels::ForestCloudLabels;
-use crate::atomic_file;
 use crate::config::CloudMachineConfig;
-use crate::environment::EnvironmentVariables;
 use crate::error::CliError;
+use crate::host::atomic_file;
+use crate::host::environment::EnvironmentVariables;
 use crate::transport::hosts::ProviderReportedAddress;
 use crate::transport::probe::has_ipv6;
 use crate::transport::ssh::{SshCommandBuilder, quote_option_path};
@@ -65,7 +65,7 @@ impl CloudSshClient {
         if keys.is_empty() {
             return Err(refused(&format!(
                 "the server has lost the label with its SSH host key; delete the server in the Hetzner Cloud \
-                 Console once its streams have other replicas, and run `morpheus repair {}`",
+                 Console once its streams have other replicas, and run `morpheus node repair {}`",
                 forest_labels.forest
             )));
         }

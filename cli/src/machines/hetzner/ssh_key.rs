@@ -7,8 +7,8 @@ use forest_core::reason::Reason;
 
 use super::create::plan::SshPublicKey;
 use crate::config::CloudMachineConfig;
-use crate::environment::EnvironmentVariables;
 use crate::error::CliError;
+use crate::host::environment::EnvironmentVariables;
 
 /// Default paths of the SSH public key, relative to the home directory.
 const DEFAULT_KEY_PATHS: [&str; 3] = [".ssh/id_ed25519.pub", ".ssh/id_ecdsa.pub", ".ssh/id_rsa.pub"];

@@ -10,7 +10,7 @@ use forest_core::reason::Reason;
 use forest_core::secret::Secret;
 use url::Url;
 
-use super::artifacts::SHARE_BIN_DIR;
+use super::artifacts::{SHARE_BIN_DIR, mounted_bin_dir};
 use crate::config::registry::SmbShare;
 use crate::error::CliError;
 use crate::record::artifacts::{NodeBinaries, ShareArtifactRef};
@@ -19,8 +19,6 @@ use crate::webdav::WebDavRegistryUrl;
 
 /// Placeholder displayed instead of a secret.
 pub const MASK: &str = "********";
-/// Mount point of the share on nodes.
-const MOUNTPOINT: &str = "/mnt/forest";
 
 /// Inputs to the cloud-init user data that all nodes of a forest have in common.
 pub struct CloudInitDataInputs<'a> {
@@ -82,11 +80,6 @@ impl CloudInitDataInputs<'_> {
 /// Returns a [`CliError`] if the binary's record is corrupt.
 fn download_from_share(binary: &ShareArtifactRef) -> Result<BinaryDownloadUrlAndDigest, CliError> {
     binary.to_download(&mounted_bin_dir())
-}
-
-/// Returns the directory of the share's binaries on a node.
-pub(super) fn mounted_bin_dir() -> String {
-    format!("{MOUNTPOINT}/{SHARE_BIN_DIR}")
 }
 
 fn download_with_digest(url: Url, binary: &ShareArtifactRef) -> Result<BinaryDownloadUrlAndDigest, CliError> {

@@ -10,8 +10,8 @@ use std::process::{Child, Command, ExitCode, Stdio};
 use forest_core::reason::Reason;
 
 use super::layout::LocalForestNodeDir;
-use crate::environment::EnvironmentVariables;
 use crate::error::CliError;
+use crate::host::environment::EnvironmentVariables;
 
 /// Environment variables that the agent must not inherit, because they would point it to a service manager or another
 /// configuration, or give it the operator's access to a bucket.

@@ -20,18 +20,18 @@ use forest_core::wait::Poller;
 
 use crate::binaries::cache::ArtifactCache;
 use crate::config::{EngineBinarySelectionConfig, EngineKind};
-use crate::environment::EnvironmentVariables;
 use crate::error::CliError;
+use crate::host::environment::EnvironmentVariables;
 use crate::machines::NodeAwaitingReadiness;
-use crate::name_generator;
+use crate::machines::name_generator;
 use crate::record::ForestRecord;
 use crate::record::loopback::LoopbackNetwork;
-use crate::registry_client::RegistryClient;
+use crate::share::registry_client::RegistryClient;
 use crate::transport::probe::{NodeProbeAddress, NodeProbeHttpClient};
 use layout::LocalForestDirLayout;
 
 /// How to get a first forest on a system that does not support local ones.
-pub(crate) const REMOTE_FOREST_ADVICE: &str = "run `morpheus init cloud` and `morpheus plant cloud`, or run \
+pub(crate) const REMOTE_FOREST_ADVICE: &str = "run `morpheus config init cloud` and `morpheus plant cloud`, or run \
     `morpheus plant ssh USER@HOST` to use your own Linux machines";
 
 /// Error message that explains why a host can run only one NimsForest node.

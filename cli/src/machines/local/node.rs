@@ -9,9 +9,9 @@ use std::fs;
 
 use super::layout::{LocalForestDirLayout, LocalForestNodeDir};
 use super::probe_target;
-use crate::atomic_file;
 use crate::binaries::cache::ArtifactCache;
 use crate::error::CliError;
+use crate::host::atomic_file;
 use crate::machines::binary_selection::unsigned_binaries_error;
 use crate::machines::generate_node_key;
 use crate::record::ForestRecord;
@@ -23,7 +23,8 @@ pub(super) fn ensure_key(dir: &LocalForestNodeDir) -> Result<NodePublicKey, CliE
     let path = dir.state().join(NODE_KEY_FILE);
     let key = match fs::read_to_string(&path) {
         Ok(text) => text.parse::<NodeKey>().map_err(|err| {
-            let message = format!("{} is {err}; delete it, and run `morpheus repair FOREST`", path.display());
+            let message =
+                format!("{} is {err}; delete it, and run `morpheus node repair FOREST`", path.display());
             CliError::new(Reason::LocalState, message)
         })?,
         Err(err) if err.kind() == std::io::ErrorKind::NotFound => {

@@ -16,14 +16,14 @@ use tokio::process::Command;
 use super::layout::LocalForestNodeDir;
 use super::{LocalForestProvider, SINGLE_NIMSFOREST_NODE_MESSAGE, probe_target, process};
 use crate::args::NodeBinaryAndMachineArgs;
-use crate::atomic_file;
 use crate::binaries::cache::ArtifactCache;
+use crate::binaries::elf::CpuArchitecture;
 use crate::binaries::server_download::NatsServerDownloader;
 use crate::binaries::set::{NodeBinarySet, TargetPlatform, resolve_file};
 use crate::config::EngineKind;
-use crate::elf::CpuArchitecture;
-use crate::environment::EnvironmentVariables;
 use crate::error::CliError;
+use crate::host::atomic_file;
+use crate::host::environment::EnvironmentVariables;
 use crate::machines::NodeAwaitingReadiness;
 use crate::machines::NodeOutcome;
 use crate::machines::binary_selection::BinarySelection;
@@ -42,7 +42,8 @@ use crate::record::{self, deployment};
 use crate::transport::hosts::ProviderReportedAddress;
 use crate::transport::hosts::ProviderReportedAddresses;
 use crate::transport::log_files::NodeLogFiles;
-use crate::transport::logs::{LogQuery, LogSource};
+use crate::transport::log_source::LogSource;
+use crate::transport::logs::LogQuery;
 use crate::transport::rpc;
 use crate::transport::{NodeSession, StagingArea, Transport, TunnelUse};
 use crate::ui::progress::ProgressReporter;
@@ -305,7 +306,7 @@ impl Machines for LocalForestProvider {
             }
         }
         let change = if has_no_new_names { "the changed values" } else { "the new variables" };
-        Ok(format!("run `morpheus restart {forest}` to apply {change}"))
+        Ok(format!("run `morpheus node restart {forest}` to apply {change}"))
     }
 }
 

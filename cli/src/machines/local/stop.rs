@@ -8,8 +8,8 @@ use futures::future::join_all;
 
 use super::LocalForestProvider;
 use super::process::{self, ProcessPidfdHandle};
-use crate::atomic_file;
 use crate::error::CliError;
+use crate::host::atomic_file;
 
 /// Grace period for an agent to stop its children and exit.
 const AGENT_STOP_TIMEOUT: Duration = Duration::from_secs(45);

@@ -5,7 +5,7 @@ use crate::config::CliConfig;
 use crate::error::CliError;
 use crate::machines::checks::{SetupCheckArea, SetupCheckCollector};
 use crate::machines::dispatch::{CliCommandContext, open_configured_registry};
-use crate::name_generator;
+use crate::machines::name_generator;
 use crate::ui::pluralize;
 
 /// Checks that the configuration is valid, and that the configured machines and the shares in use are reachable.

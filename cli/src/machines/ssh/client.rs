@@ -19,8 +19,8 @@ use tokio::net::TcpStream;
 use super::connection::{SshConnection, SshLoginTarget};
 use super::inventory::SshMachine;
 use super::settings::SshHostSettings;
-use crate::environment::EnvironmentVariables;
 use crate::error::CliError;
+use crate::host::environment::EnvironmentVariables;
 use crate::transport::probe::NodePortForwarder;
 use crate::transport::ssh::SshCommandBuilder;
 

@@ -324,7 +324,7 @@ impl MachineIdentity {
 
 fn wrong_machine_error(node: &NodeId, machine: &SshMachine, cause: &str) -> CliError {
     let message = format!(
-        "{} is not the machine on which {node} was installed: {cause}; after a reinstall, run `morpheus repair FOREST`, \
+        "{} is not the machine on which {node} was installed: {cause}; after a reinstall, run `morpheus node repair FOREST`, \
          and add `--machine USER@HOST` if the machine has another address now",
         machine.destination
     );

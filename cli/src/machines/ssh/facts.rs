@@ -10,13 +10,11 @@ use ipnet::IpNet;
 use serde::Deserialize;
 
 use super::connection::SshConnection;
-use super::install::{AGENT_CONFIG_PATH, REMOTE_ARTIFACT_DIR};
+use super::paths::{AGENT_CONFIG_PATH, REMOTE_ARTIFACT_DIR};
 use super::peer_address::AssignedAddress;
 use crate::error::CliError;
 use crate::sanitize;
 
-/// The default of `engine.data_dir` in agent.yaml.
-pub(super) const DEFAULT_DATA_DIR: &str = "/var/lib/nimsforest/jetstream";
 /// The directories from which a node runs binaries.
 const EXECUTABLE_DIRS: [&str; 3] = [REMOTE_ARTIFACT_DIR, "/opt/nimsforest/bin", "/usr/local/bin"];
 /// The other directories to which an installation writes, apart from the store's.

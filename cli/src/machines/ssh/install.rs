@@ -8,6 +8,7 @@ use forest_core::rpc::{AgentRequest, CheckState, Install, SUBCOMMAND, ShowKey, U
 
 use super::connection::SshConnection;
 use super::inventory::SshMachine;
+use super::paths::{AGENT_CONFIG_PATH, REMOTE_ARTIFACT_DIR};
 use super::survey::MachinePlan;
 use super::{NodeRegistryAccessMethod, SshProvider};
 use crate::binaries::cache::ArtifactCache;
@@ -19,10 +20,6 @@ use crate::transport::rpc::{self, RpcFileAccess};
 use crate::transport::ssh::AGENT_PATH;
 use crate::ui::progress::ProgressReporter;
 
-/// Directory on a machine from which its agent fetches binaries.
-pub(super) const REMOTE_ARTIFACT_DIR: &str = "/opt/nimsforest/binaries";
-/// Path of the agent's configuration file.
-pub(super) const AGENT_CONFIG_PATH: &str = "/etc/morpheus/agent.yaml";
 const AGENT_STATE_DIR: &str = "/var/lib/forest-agent";
 
 /// Script that waits up to 60 s for the file `$2` to contain `$1`, because writes to a network share may appear with a
@@ -256,7 +253,7 @@ impl SshProvider {
 mod tests {
     use super::*;
     use crate::config::EngineKind;
-    use crate::environment::EnvironmentVariables;
+    use crate::host::environment::EnvironmentVariables;
 
     #[test]
     fn agent_config_for_an_ssh_host_names_the_shared_storage_and_binaries() {

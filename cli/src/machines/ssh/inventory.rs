@@ -11,7 +11,7 @@ use forest_core::spec::MachineProviderKind;
 use serde::{Deserialize, Serialize};
 
 use super::SshProvider;
-use super::facts::DEFAULT_DATA_DIR;
+use super::paths::DEFAULT_DATA_DIR;
 use super::peer_address::PeerAddress;
 use super::settings::SshAliasTarget;
 use crate::error::CliError;
@@ -28,7 +28,7 @@ pub(super) struct SshMachine {
     pub(super) alias_target: Option<SshAliasTarget>,
     /// The entries that the operator's `known_hosts` files had for the machine, each with `*` as its host pattern.
     pub(super) host_keys: BTreeSet<String>,
-    /// The address at which `repair` found the machine after the destination's own address had stopped working.
+    /// The address at which `node repair` found the machine after the destination's own address had stopped working.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) moved_to: Option<IpAddr>,
     /// The address at which ssh reached the machine when it was installed or repaired.
@@ -56,7 +56,7 @@ impl SshMachine {
 /// Returns the error for a node whose machine is not known.
 pub(super) fn not_in_inventory_error(node: &NodeId) -> CliError {
     let message = format!(
-        "{node} is not in the forest's SSH inventory; first name its machine with `morpheus repair FOREST --machine USER@HOST`"
+        "{node} is not in the forest's SSH inventory; first name its machine with `morpheus node repair FOREST --machine USER@HOST`"
     );
     CliError::new(Reason::AgentUnreachable, message)
 }
@@ -107,7 +107,8 @@ impl SshProvider {
     /// Fails if the signed document cannot be verified.
     pub(super) fn load_inventory(&self, record: &ForestRecord) -> Result<SshMachineInventory, CliError> {
         let inventory: SshMachineInventory = deployment::read(&self.registry_client, record).map_err(|mut error| {
-            // `operator sign` needs the inventory to reach the nodes, but the nodes replace a missing document themselves.
+            // `auth operator sign` needs the inventory to reach the nodes, but the nodes replace a missing document
+            // themselves.
             if error.reason == Reason::UnsignedChange {
                 error.message.push_str(&format!(
                     "; if that fails, delete the file and .{}.signed.last-good.json next to it, so that the nodes \
@@ -140,5 +141,18 @@ impl SshProvider {
             .filter(|record| record.provider_kind() == Some(MachineProviderKind::Ssh));
         let inventories = records.filter_map(|record| self.load_inventory(&record).ok());
         inventories.flat_map(|inventory| inventory.machines.into_values()).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use forest_core::testing::{parse_losslessly, read_sample};
+
+    use super::*;
+
+    #[test]
+    fn sample_inventory_locates_the_store_of_its_machine() {
+        let inventory: SshMachineInventory = parse_losslessly(&read_sample("0.1/share/ssh-inventory.json"));
+        assert_eq!(inventory.machines.values().next().unwrap().data_dir(), Path::new("/data"));
     }
 }

@@ -10,8 +10,8 @@ use std::process::Stdio;
 use forest_core::binary::Sha256;
 use tokio::process::Command;
 
-use crate::atomic_file;
 use crate::error::CliError;
+use crate::host::atomic_file;
 
 /// Returns the entries for `host` in the `known_hosts` `files`, each with `*` as its host pattern. ssh-keygen does the
 /// search, because it understands hashed names and patterns. A file that cannot be searched has no entries.

@@ -14,6 +14,7 @@ mod facts;
 mod install;
 mod inventory;
 mod known_hosts;
+pub mod paths;
 mod peer_address;
 mod plan;
 mod provider;
@@ -32,9 +33,9 @@ pub(super) use self::provider::unreachable_hint;
 use super::dispatch::CliCommandContext;
 use crate::config::registry::{SmbShare, load, load_storage_box};
 use crate::config::{CliConfig, EngineBinarySelectionConfig, RegistryConfig, locate_config};
-use crate::environment::EnvironmentVariables;
 use crate::error::CliError;
-use crate::registry_client::RegistryClient;
+use crate::host::environment::EnvironmentVariables;
+use crate::share::registry_client::RegistryClient;
 use crate::transport::probe::NodeProbeHttpClient;
 
 /// The way in which nodes access the registry.

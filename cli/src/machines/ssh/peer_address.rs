@@ -24,7 +24,7 @@ pub(super) enum PeerAddress {
     /// The agent selects the address.
     #[default]
     Auto,
-    /// morpheus selected the address, and `repair` selects another if the machine loses it.
+    /// morpheus selected the address, and `node repair` selects another if the machine loses it.
     Selected(IpAddr),
     /// The operator set the address.
     Configured(IpAddr),
@@ -131,7 +131,7 @@ fn conflict_error(destination: &str, ip: IpAddr) -> CliError {
     let message = format!(
         "{destination} and another machine of the forest both have the address {ip}, and morpheus found no other \
          network that all nodes use; name the address at which the other nodes reach each machine, as in \
-         {destination},address=IP (for an existing node, with `morpheus repair FOREST --machine {destination},address=IP`)"
+         {destination},address=IP (for an existing node, with `morpheus node repair FOREST --machine {destination},address=IP`)"
     );
     CliError::new(Reason::AddressConflict, message)
 }

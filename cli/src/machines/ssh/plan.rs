@@ -66,7 +66,7 @@ pub(super) fn with_address(config: &InstalledAgentConfig, address: Option<IpAddr
     kept.chain(address.map(|ip| format!("address: \"{ip}\""))).map(|line| line + "\n").collect()
 }
 
-/// The evidence for the node to which a machine on the command line of `repair` belongs.
+/// The evidence for the node to which a machine on the command line of `node repair` belongs.
 pub(super) struct MachineOwnerEvidence<'a> {
     pub(super) spec: &'a MachineSpec,
     pub(super) machine_id: &'a str,

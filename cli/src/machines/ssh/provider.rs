@@ -19,17 +19,17 @@ use super::provisioning::spec_item;
 use super::transport::SshTransport;
 use super::{NodeRegistryAccessMethod, share};
 use crate::args::NodeBinaryAndMachineArgs;
-use crate::atomic_file;
 use crate::binaries::cache::ArtifactCache;
 use crate::binaries::server_download::NatsServerDownloader;
 use crate::error::CliError;
+use crate::host::atomic_file;
 use crate::machines::NodeOutcome;
 use crate::machines::discovery::NodeWithoutAddress;
 use crate::machines::discovery::{LocatedForest, NodeDiscoveryResult};
 use crate::machines::{MachineDrift, MachineOrder, MachineTeardownOptions, Machines, NodeMachine, Provider};
 use crate::record::ForestRecord;
 use crate::record::artifacts::ShareArtifactRef;
-use crate::registry_client::RegistryClient;
+use crate::share::registry_client::RegistryClient;
 use crate::transport::Transport;
 use crate::transport::hosts::{ProviderReportedAddress, ProviderReportedAddresses};
 use crate::transport::probe::NodeProbeAddress;
@@ -327,7 +327,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::environment::EnvironmentVariables;
+    use crate::host::environment::EnvironmentVariables;
 
     #[tokio::test]
     async fn damaged_inventory_is_reported_and_kept_until_a_forced_teardown() {

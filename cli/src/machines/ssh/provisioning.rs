@@ -14,8 +14,8 @@ use futures::future::join_all;
 
 use super::SshProvider;
 use super::facts::InstalledAgentConfig;
-use super::install::REMOTE_ARTIFACT_DIR;
 use super::inventory::{SshMachine, SshMachineInventory};
+use super::paths::REMOTE_ARTIFACT_DIR;
 use super::peer_address::PeerAddress;
 use super::plan::with_address;
 use super::survey::{MachinePlan, SurveyScope};

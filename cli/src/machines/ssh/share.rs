@@ -18,11 +18,11 @@ use futures::stream::FuturesUnordered;
 
 use self::channel::SshShareChannel;
 use super::client::SshClient;
-use crate::atomic_file;
-use crate::environment::EnvironmentVariables;
 use crate::error::CliError;
+use crate::host::atomic_file;
+use crate::host::environment::EnvironmentVariables;
 use crate::machines::dispatch::CliCommandContext;
-use crate::registry_client::{RegistryClient, UnavailableShare};
+use crate::share::registry_client::{RegistryClient, UnavailableShare};
 use crate::transport::probe::NodeProbeHttpClient;
 use crate::transport::share_session::ShareSession;
 use crate::transport::ssh::RPC_COMMAND_LINE;

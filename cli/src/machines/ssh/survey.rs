@@ -12,12 +12,13 @@ use forest_core::spec::MachineSpec;
 use futures::future::{join_all, try_join_all};
 
 use super::connection::SshConnection;
-use super::facts::{DEFAULT_DATA_DIR, FoundStore, InstalledAgentConfig, MachineFacts};
+use super::facts::{FoundStore, InstalledAgentConfig, MachineFacts};
 use super::inventory::{SshMachine, not_in_inventory_error};
+use super::paths::DEFAULT_DATA_DIR;
 use super::peer_address::{MachineAddresses, PeerAddress, select_peer_addresses};
 use super::plan::{MachineOwnerEvidence, identify_node, merge_peer_address, plan_member_store};
 use super::{NodeRegistryAccessMethod, SshProvider};
-use crate::elf::CpuArchitecture;
+use crate::binaries::elf::CpuArchitecture;
 use crate::error::CliError;
 use crate::machines::plant_preview::PlannedStoreUse;
 use crate::record::ForestRecord;
@@ -170,7 +171,7 @@ impl SshProvider {
         if let Some(other) = config.filter(|config| !config.owner.is(&record.id, node)) {
             let message = format!(
                 "{destination} hosts {}, not {node}; if addresses have changed, name each machine with \
-                 `morpheus repair {} --machine USER@HOST`",
+                 `morpheus node repair {} --machine USER@HOST`",
                 other.owner, record.id
             );
             return Err(CliError::new(Reason::IdConflict, message));
@@ -181,7 +182,7 @@ impl SshProvider {
         if is_running && is_other_machine && (config.is_none() || is_other_destination) {
             let message = format!(
                 "{node} is still running on a machine other than {destination}; to move it, use \
-                 `morpheus replace FOREST {node} --machine {destination}`"
+                 `morpheus node replace FOREST {node} --machine {destination}`"
             );
             return Err(CliError::new(Reason::IdConflict, message));
         }
@@ -339,7 +340,7 @@ async fn check_new_machine(
         let destination = &machine.destination;
         let message = format!(
             "{destination} holds the store of the member {member}; nothing was changed; to bring that node back, \
-             run `morpheus repair {} --machine {destination}`; if the store is from an earlier forest of the same \
+             run `morpheus node repair {} --machine {destination}`; if the store is from an earlier forest of the same \
              name, move the contents of {} away",
             record.id,
             machine.data_dir().display()
@@ -374,7 +375,7 @@ async fn check_member_machine(
         let message = format!(
             "{destination}: the store of {node} is in {found}, not in {}; nothing was changed; to use it there, \
              run \
-                 `morpheus repair {} --machine {destination},data_dir={found}`",
+                 `morpheus node repair {} --machine {destination},data_dir={found}`",
             data_dir.display(),
             record.id
         );

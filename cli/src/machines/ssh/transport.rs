@@ -10,10 +10,11 @@ use tokio::io::AsyncReadExt as _;
 use tokio::process::Command;
 
 use super::connection::SshConnection;
-use super::install::REMOTE_ARTIFACT_DIR;
+use super::paths::REMOTE_ARTIFACT_DIR;
 use crate::error::CliError;
 use crate::record::artifacts::ShareArtifactRef;
-use crate::transport::logs::{LogQuery, LogSource};
+use crate::transport::log_source::LogSource;
+use crate::transport::logs::LogQuery;
 use crate::transport::remote_shell::command_output;
 use crate::transport::ssh::{RPC_COMMAND_LINE, forwarding_options};
 use crate::transport::{NodeSession, StagingArea, Transport, TunnelUse};

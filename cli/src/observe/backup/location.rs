@@ -11,11 +11,11 @@ use forest_core::id::ForestId;
 use forest_core::reason::Reason;
 
 use super::LATEST;
-use crate::bucket;
 use crate::error::CliError;
 use crate::machines::backups::find_backup_share;
 use crate::machines::dispatch::CliCommandContext;
-use crate::registry_client::RegistryClient;
+use crate::share::bucket;
+use crate::share::registry_client::RegistryClient;
 
 /// The value of `--from` that selects the share, although the forest's backups now go to a bucket.
 const SHARE: &str = "share";

@@ -1,5 +1,5 @@
-//! Fits the findings of `doctor` to the forest as a whole, so that the first suggestion makes progress, and `repair` is
-//! suggested only if it has work to do. This module does no I/O.
+//! Fits the findings of `doctor` to the forest as a whole, so that the first suggestion makes progress, and
+//! `node repair` is suggested only if it has work to do. This module does no I/O.
 
 use forest_core::health::{HealthCheckName, HealthStatus};
 use forest_core::reason::Reason;
@@ -12,7 +12,7 @@ use crate::observe::state::{ObservedForest, is_listed_by_peers, node_names, repo
 use crate::transport::probe::NodeProbeResult;
 
 /// The text by which a remedy suggests a repair.
-pub(super) const REPAIR_COMMAND: &str = "`morpheus repair ";
+pub(super) const REPAIR_COMMAND: &str = "`morpheus node repair ";
 
 /// Puts the interrupted `operations` ahead of their consequences, but after a failed gate, which would stop them again.
 pub(crate) fn add_operations(findings: &mut Vec<DoctorFinding>, operations: &[UnfinishedOperation]) {
@@ -43,7 +43,9 @@ pub(crate) fn member_findings(observed: &ObservedForest) -> Vec<DoctorFinding> {
                 ("has left the forest, but is still a signed member", shrink)
             }
             MemberState::Leaving => ("is to be removed, but no command is removing it", shrink),
-            MemberState::Joining => ("has not finished joining", format!("run `morpheus repair {forest}`")),
+            MemberState::Joining => {
+                ("has not finished joining", format!("run `morpheus node repair {forest}`"))
+            }
             MemberState::Active => return None,
         };
         Some(DoctorFinding {
@@ -150,7 +152,7 @@ fn explain_lost_keys(findings: &mut Vec<DoctorFinding>, observed: &ObservedFores
         message: "the machine has lost the key that the signed document lists, so it cannot start a server or follow changes"
             .to_owned(),
         next: format!(
-            "run `morpheus repair {}`, which admits its new key and keeps its store",
+            "run `morpheus node repair {}`, which admits its new key and keeps its store",
             observed.document.forest
         ),
     };
@@ -168,14 +170,14 @@ fn silent_node_remedy(forest: &str, node: &str, probes: &[NodeProbeResult]) -> S
     match NodeLiveness::of(node, probes) {
         NodeLiveness::SeenByPeers if is_behind => format!(
             "{node} accepts connections but answers neither this machine nor its peers; restart its machine, or power it off and \
-             run `morpheus replace {forest} {node}`"
+             run `morpheus node replace {forest} {node}`"
         ),
         NodeLiveness::Down => format!(
-            "power the machine on; if it is permanently lost, check `morpheus streams {forest}` first, because offline \
-             streams and consumers are lost with it, and then run `morpheus replace {forest} {node}`"
+            "power the machine on; if it is permanently lost, check `morpheus stream list {forest}` first, because offline \
+             streams and consumers are lost with it, and then run `morpheus node replace {forest} {node}`"
         ),
         NodeLiveness::Unconfirmed => {
-            "power the machine on; if it is running, test this machine's network with `morpheus check`"
+            "power the machine on; if it is running, test this machine's network with `morpheus config check`"
                 .to_owned()
         }
         NodeLiveness::SeenByPeers => {

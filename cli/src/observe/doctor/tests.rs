@@ -290,8 +290,8 @@ fn doctor_command_names_an_offline_stream_and_warns_before_advising_to_remove_it
     };
     let actual = state.findings();
     assert_eq!(actual.len(), 2, "a notice is not a finding: {actual:?}");
-    let (warning, _) = actual[0].next.split_once("morpheus replace grove grove-node-3").unwrap();
-    assert!(warning.contains("`morpheus streams grove` first") && warning.contains("consumers are lost"));
+    let (warning, _) = actual[0].next.split_once("morpheus node replace grove grove-node-3").unwrap();
+    assert!(warning.contains("`morpheus stream list grove` first") && warning.contains("consumers are lost"));
     assert_eq!(actual[1].message, "1 stream is offline: LOGS");
 }
 

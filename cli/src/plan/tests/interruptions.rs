@@ -242,7 +242,7 @@ fn outcome(forest: &ModelForest) -> impl PartialEq + Debug {
     (&document.membership, &document.spec, nodes, created, completed_work)
 }
 
-/// Returns the stages of `repair --cancel`. There are none if it is refused, or if nothing is unfinished.
+/// Returns the stages of `node repair --cancel`. There are none if it is refused, or if nothing is unfinished.
 fn cancel(forest: &ModelForest) -> Vec<ModelForest> {
     match plan_edit(&forest.observe(), &Target::cancel_all) {
         Ok(plan) if plan.summary.changes.is_empty() => Vec::new(),

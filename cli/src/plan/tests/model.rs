@@ -29,7 +29,7 @@ use crate::plan::{
 };
 use crate::record::artifacts::{NodeBinaries, ShareArtifactRef};
 use crate::record::deployment::{self, SignedBinaries};
-use crate::registry_client::{admit_machine, first_document};
+use crate::share::registry_client::{admit_machine, first_document};
 
 /// A node whose engine has this digest fails its gate.
 pub(super) const HARMFUL_ENGINE: &str = "harmful";

@@ -133,7 +133,7 @@ fn operation_from_before_a_recovery_is_to_be_cancelled() {
     assert!(
         UnfinishedOperation::list(&document, false)[0]
             .next
-            .starts_with("run `morpheus repair grove --cancel`")
+            .starts_with("run `morpheus node repair grove --cancel`")
     );
 }
 

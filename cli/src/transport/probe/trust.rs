@@ -14,7 +14,7 @@ use forest_core::signed_document::{ForestDocument, OperatorKey, ViewTokenAudienc
 use jiff::Timestamp;
 
 use crate::error::CliError;
-use crate::registry_client::RegistryClient;
+use crate::share::registry_client::RegistryClient;
 
 /// Minimum time between two reads, which limits the load on the share while a node keeps failing its handshakes.
 const MIN_RELOAD_INTERVAL: Duration = Duration::from_secs(2);

@@ -20,7 +20,7 @@ pub struct RefusedServerOptions {
     pub remedy: &'static str,
 }
 
-/// All refused options. A test compares this list with `docs/server-options.md`.
+/// All refused options. A test compares this list with `docs/reference/spec.md`.
 pub const REFUSED_SERVER_OPTIONS: &[RefusedServerOptions] = &[
     RefusedServerOptions {
         names: &["accounts"],

@@ -137,5 +137,5 @@ fn diverged_stream_is_reported_with_its_node_once_the_suspicion_has_lasted() {
     assert_eq!(tracker.observe(&inventory, start).problems, []);
     let problems = tracker.observe(&inventory, start + Duration::from_secs(10)).problems;
     assert_eq!(problems[0].describe_with_nodes(), "n3: 1 stream has replicas that differ: ORDERS");
-    assert!(problems[0].remedy("grove").contains("morpheus verify grove --repair"));
+    assert!(problems[0].remedy("grove").contains("morpheus stream verify grove --repair"));
 }

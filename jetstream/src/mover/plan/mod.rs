@@ -394,7 +394,9 @@ impl MoveInputs<'_> {
 }
 
 fn diverged(node: &str) -> MoveStep {
-    MoveStep::Blocked(format!("its replica on {node} has diverged; run `morpheus verify FOREST --repair`"))
+    MoveStep::Blocked(format!(
+        "its replica on {node} has diverged; run `morpheus stream verify FOREST --repair`"
+    ))
 }
 
 fn ensure_group_steady(subject: &str, group: &ReplicationState) -> Condition {

@@ -19,8 +19,9 @@ use crate::snapshot::format::frames::{
     ChunkSink, DEFAULT_FRAME_BYTES, FrameReader, FrameWriter, SnapshotFile,
 };
 use crate::snapshot::format::store_files::{self, record_bytes};
-use crate::snapshot::format::{SnapshotFormat, SnapshotMessage, SnapshotWriter, archive};
+use crate::snapshot::format::{SnapshotMessage, SnapshotWriter, archive};
 use crate::snapshot::progress::TransferMeter;
+use crate::snapshot::record::SnapshotFormat;
 use crate::snapshot::sources::{MessageScan, find_source_header, read_source_progress};
 use crate::snapshot::transfer::SnapshotDownload;
 use crate::snapshot::{ProgressCallback, SnapshotError, StreamBackupRecord};
@@ -179,7 +180,7 @@ impl StreamCopy<'_> {
         let end = self.read_end_state().await?;
         if missed > count_removed(start, &end.info.state) {
             return Err(SnapshotError::Mismatch(format!(
-                "its leader counts {} messages, but did not return {missed} of them; run `morpheus verify FOREST`",
+                "its leader counts {} messages, but did not return {missed} of them; run `morpheus stream verify FOREST`",
                 start.messages
             )));
         }

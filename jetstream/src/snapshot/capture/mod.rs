@@ -26,7 +26,7 @@ use futures::StreamExt as _;
 use serde_json::json;
 use sha2::{Digest as _, Sha256};
 
-use super::format::SnapshotFormat;
+use super::record::SnapshotFormat;
 use super::restore::adjustments::order_origins_first;
 use super::restore::marker::is_being_restored;
 use super::{ProgressCallback, SnapshotError, SnapshotSink, StreamBackupRecord};

@@ -9,31 +9,11 @@ mod tests;
 pub(crate) mod varint;
 
 use forest_core::account::unqualified;
-use forest_core::version::NatsVersion;
-use serde::{Deserialize, Serialize};
 
 use super::SnapshotError;
-use super::record::StreamBackupRecord;
+use super::record::{SnapshotFormat, StreamBackupRecord};
 use frames::{ChunkSink, FrameWriter};
 use store_files::MessageBlockBuilder;
-
-/// The format of a snapshot's uncompressed content.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub(crate) enum SnapshotFormat {
-    /// A list of consumers and messages, which nats-server writes and reads since 2.15.
-    #[default]
-    Archive,
-    /// A tar file of the stream's store. Servers before 2.15 write it, and all supported versions read it.
-    StoreFiles,
-}
-
-impl SnapshotFormat {
-    /// Returns the format that a server of this version writes.
-    pub(crate) fn written_by(version: NatsVersion) -> Self {
-        if version >= NatsVersion::new(2, 15, 0) { Self::Archive } else { Self::StoreFiles }
-    }
-}
 
 /// A message in a snapshot.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]

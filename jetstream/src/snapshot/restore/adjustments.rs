@@ -10,11 +10,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use forest_core::nats_monitor::{StreamConfig, StreamOrigin, StreamPlacement};
-use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use crate::api::node_tag;
 use crate::snapshot::StreamBackupRecord;
+use crate::snapshot::record::SourceProgress;
 
 /// The forest into which snapshots are restored.
 #[derive(Debug, Clone, Default)]
@@ -29,32 +29,6 @@ pub struct RestoreTarget {
     pub max_payload_bytes: u64,
     /// The server tags that every node has.
     pub common_tags: Vec<String>,
-}
-
-/// The evidence of how far a stream has read one of its sources. All sequence numbers are those of the origin.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SourceProgress {
-    /// The last sourced sequence according to the store's own record, which servers before 2.15 do not keep, or
-    /// according to a running server.
-    pub recorded_seq: Option<u64>,
-    /// The newest message from this source that the stream still holds.
-    pub(crate) newest_message: Option<SourcedMessage>,
-    /// The first sequence that is newer than the stream's last message. Set only if messages were removed from the
-    /// stream, in which case the server itself falls back to this position.
-    pub first_newer_seq: Option<u64>,
-    /// The last sequence that the origin has after the restore.
-    pub origin_last_seq: u64,
-}
-
-/// A stored message that came from a source, according to its `Nats-Stream-Source` header.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct SourcedMessage {
-    pub origin_seq: u64,
-    /// Whether the header identifies the origin's incarnation, as it does since 2.15. If it does not, the server
-    /// resumes after this message and ignores `opt_start_seq`.
-    pub identifies_origin: bool,
-    /// Whether consumers have removed later messages from the stream.
-    pub precedes_consumed_messages: bool,
 }
 
 /// A way in which the restore of a stream differs from a plain one, or a consequence that the operator must know.

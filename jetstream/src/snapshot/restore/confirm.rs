@@ -1,5 +1,6 @@
 //! Confirms that a restored stream matches its backup, on every replica.
 
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use forest_core::nats_monitor::ConsumerInfo;
@@ -7,7 +8,6 @@ use forest_core::streams::{DataAvailability, InventoryStream, StreamContents};
 use forest_core::wait::Poller;
 use jiff::Timestamp;
 
-use super::stream::StreamFailures;
 use crate::client::NatsClient;
 use crate::hedge::hedge_request;
 use crate::observer::ClusterObserver;
@@ -157,3 +157,6 @@ fn find_shortfall(record: &StreamBackupRecord, stream: &InventoryStream) -> Opti
         Some(format!("the replica of consumer {} on {} lacks its position", consumer.name, behind.node_id))
     })
 }
+
+/// The streams for which a step has failed, by name.
+pub(super) type StreamFailures = BTreeMap<String, SnapshotError>;

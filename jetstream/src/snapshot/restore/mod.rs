@@ -40,8 +40,9 @@ use super::{ProgressCallback, SnapshotError, SnapshotSource, StreamBackupRecord}
 use crate::client::NatsClient;
 use crate::observer::ClusterObserver;
 use crate::quirks::restarts_sourcing_after_restore;
+pub use crate::snapshot::record::SourceProgress;
 use crate::source_position::SourcePinOutcome;
-pub use adjustments::{RestoreAdjustment, RestoreTarget, SourceProgress, StreamRestorePlan, plan_restores};
+pub use adjustments::{RestoreAdjustment, RestoreTarget, StreamRestorePlan, plan_restores};
 use marker::{RESTORED_FROM_KEY, is_being_restored};
 use plan::{RestoreDestination, StreamRestoreStep, plan_backup_restore};
 use stream::{

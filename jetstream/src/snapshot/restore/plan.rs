@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use forest_core::account::{account_of, qualify_beside, unqualified};
 use forest_core::nats_monitor::{JetStreamServerLimits, StreamConfig};
 use forest_core::size::format_bytes;
+use forest_core::streams::replica_count::ReplicaSetting;
 use forest_core::streams::restore::{
     ConsumerRedelivery, PlannedStreamRestore, RestorePlan, StreamRestoreAction,
 };
@@ -16,14 +17,13 @@ use jiff::{SignedDuration, Timestamp};
 use super::account_limits::AccountLimits;
 use super::adjustments::{RestoreAdjustment, RestoreTarget, final_config, plan_restores};
 use super::marker::{is_being_restored, mark_restored, restored_from};
-use super::replicate::with_replica_count;
 use super::send::select_format;
 use super::sourcing_consumers::acknowledge_sourced_messages;
 use super::space::StoreSpaceLedger;
 use crate::declared::describe_config_differences;
 use crate::mover::find_obstacle_to_growth;
 use crate::snapshot::StreamBackupRecord;
-use crate::snapshot::format::SnapshotFormat;
+use crate::snapshot::record::SnapshotFormat;
 
 /// The forest into which a backup is restored.
 #[derive(Debug, Clone)]
@@ -483,6 +483,17 @@ pub(crate) fn check_server_version(record: &StreamBackupRecord, version: NatsVer
     (version < writer && !version.has_same_minor(writer)).then(|| {
         format!("was backed up by nats-server {writer} and cannot be restored by {version}; upgrade to {} or later", writer.minor())
     })
+}
+
+/// Gives the stream in `record` `count` replicas, and its consumers at most as many. The journals keep the user's counts.
+pub(super) fn with_replica_count(mut record: StreamBackupRecord, count: usize) -> StreamBackupRecord {
+    let original = record.config.replica_setting();
+    record.config.set_replica_setting(ReplicaSetting::new(count, original.desired_for_stream()));
+    for consumer in &mut record.consumers {
+        let desired = consumer.config.replica_setting().desired_for_consumer(original.count);
+        consumer.config.set_replica_setting(ReplicaSetting::new(desired.min(count), desired));
+    }
+    record
 }
 
 #[cfg(test)]

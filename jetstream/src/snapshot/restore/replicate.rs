@@ -12,26 +12,14 @@ use std::sync::Arc;
 
 use forest_core::nats_monitor::StreamConfig;
 use forest_core::streams::format_count;
-use forest_core::streams::replica_count::ReplicaSetting;
 use forest_core::streams::restore::TransferStage;
 
-use super::stream::StreamFailures;
+use super::confirm::StreamFailures;
 use crate::client::NatsClient;
 use crate::mover::{ReplicaCountGoal, ReplicaGoal, ReplicaGoals, ReplicaMover, ReplicaMoverOptions};
 use crate::observer::ClusterObserver;
 use crate::snapshot::progress::TransferMeter;
 use crate::snapshot::{ProgressCallback, StreamBackupRecord};
-
-/// Gives the stream in `record` `count` replicas, and its consumers at most as many. The journals keep the user's counts.
-pub(super) fn with_replica_count(mut record: StreamBackupRecord, count: usize) -> StreamBackupRecord {
-    let original = record.config.replica_setting();
-    record.config.set_replica_setting(ReplicaSetting::new(count, original.desired_for_stream()));
-    for consumer in &mut record.consumers {
-        let desired = consumer.config.replica_setting().desired_for_consumer(original.count);
-        consumer.config.set_replica_setting(ReplicaSetting::new(desired.min(count), desired));
-    }
-    record
-}
 
 /// Takes streams that were restored with one replica to the counts in `records`, and returns those that have failed.
 pub(super) async fn add_replicas(

@@ -12,9 +12,10 @@ use crate::snapshot::format::frames::{
     ChunkSink, DEFAULT_FRAME_BYTES, FrameReader, FrameWriter, SnapshotFile,
 };
 use crate::snapshot::format::store_files::{self, record_bytes};
-use crate::snapshot::format::{SnapshotFormat, SnapshotMessage, SnapshotWriter, archive};
+use crate::snapshot::format::{SnapshotMessage, SnapshotWriter, archive};
 use crate::snapshot::progress::TransferMeter;
 use crate::snapshot::record::ConsumerBackupRecord;
+use crate::snapshot::record::SnapshotFormat;
 use crate::snapshot::{ProgressCallback, SnapshotError, SnapshotSource, StreamBackupRecord};
 
 /// Maximum number of messages in a frame if the server may sync them one by one. It accepts the next chunk only after it

@@ -1,6 +1,5 @@
 //! Restores a batch of streams, and removes those again that fail.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,10 +11,11 @@ use futures::{StreamExt as _, stream};
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
-use super::confirm::{check_contents, wait_for_consumers, wait_for_replicas};
+use super::confirm::{StreamFailures, check_contents, wait_for_consumers, wait_for_replicas};
 use super::marker::{mark_unfinished, restore_id, restore_subject};
 use super::plan::StreamRestoreStep;
-use super::replicate::{add_replicas, with_replica_count};
+use super::plan::with_replica_count;
+use super::replicate::add_replicas;
 use super::send::send_snapshot;
 use crate::client::NatsClient;
 use crate::error::{NatsApiErrorKind, NatsRequestErrorCause, NatsServerRequestError};
@@ -53,9 +53,6 @@ pub(crate) struct StreamRestorer<'a> {
     pub progress: ProgressCallback<'a>,
     pub cancel: &'a CancellationToken,
 }
-
-/// The streams for which a step has failed, by name.
-pub(super) type StreamFailures = BTreeMap<String, SnapshotError>;
 
 /// One attempt to restore a stream.
 struct RestoreAttempt<'a> {

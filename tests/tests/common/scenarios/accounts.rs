@@ -81,7 +81,7 @@ pub(super) fn restore_the_streams_of_two_accounts(scenario: &mut Scenario) {
     forest.run_ok("backup restore grove --from latest --stream staging/ORDERS");
     forest.run_ok("backup restore grove --from latest --stream production/ORDERS --overwrite");
 
-    let verified = forest.run_ok("verify grove --stream production/ORDERS --stream staging/ORDERS");
+    let verified = forest.run_ok("stream verify grove --stream production/ORDERS --stream staging/ORDERS");
     assert!(
         verified["streams"].as_array().unwrap().iter().all(|stream| stream["outcome"] == "identical"),
         "{verified:#}"

@@ -24,11 +24,11 @@ pub(super) fn grow_and_rebalance(scenario: &mut Scenario) {
     create_streams(&forest.connect(), 12);
     let grown =
         forest.run_ok(&format!("grow grove --nodes 1 {} --timeout 5m", forest.if_ssh("--machine m4")));
-    assert!(grown["notes"].to_string().contains("morpheus rebalance grove"), "{grown:#}");
+    assert!(grown["notes"].to_string().contains("morpheus stream rebalance grove"), "{grown:#}");
 
-    let planned = forest.run_ok("rebalance grove --dry-run")["details"].take();
+    let planned = forest.run_ok("stream rebalance grove --dry-run")["details"].take();
     assert_eq!(count_by_node(forest, replicas)[3], 0);
-    let result = forest.run_ok("rebalance grove")["details"].take();
+    let result = forest.run_ok("stream rebalance grove")["details"].take();
 
     assert_matches_schema("balance-plan", &result);
     assert_ne!(planned["replica_moves"], json!([]), "{planned:#}");
@@ -41,7 +41,7 @@ pub(super) fn grow_and_rebalance(scenario: &mut Scenario) {
 pub(super) fn restart_leaves_the_leaders_even(scenario: &mut Scenario) {
     let forest = &scenario.forest;
     create_streams(&forest.connect(), 18);
-    forest.run_ok("restart grove --timeout 5m");
+    forest.run_ok("node restart grove --timeout 5m");
     assert_even("stream leaders", &count_by_node(forest, stream_leaders));
     assert_even("consumer leaders", &count_by_node(forest, consumer_leaders));
 }
@@ -53,12 +53,12 @@ pub(super) fn rebalance_sixty_busy_streams(scenario: &mut Scenario) {
 
     let rounds = with_traffic(&client, &streams, || {
         forest.run_ok("grow grove --nodes 2 --timeout 5m");
-        forest.run_ok("rebalance grove");
+        forest.run_ok("stream rebalance grove");
 
         assert_even("replicas", &count_by_node(forest, replicas));
         assert_even("stream leaders", &count_by_node(forest, stream_leaders));
         assert_even("consumer leaders", &count_by_node(forest, consumer_leaders));
-        let second = forest.run_ok("rebalance grove")["details"].take();
+        let second = forest.run_ok("stream rebalance grove")["details"].take();
         assert_eq!([&second["replica_moves"], &second["leader_transfers"]], [&json!([]); 2], "{second:#}");
     });
 
@@ -123,7 +123,8 @@ async fn pass_message(js: &Context, stream: &str, round: u64) -> Option<()> {
 
 fn count_by_node(forest: &ScenarioForest, count: fn(&InventoryStream, &str) -> usize) -> Vec<usize> {
     let inventory = wait_until("all servers are read", || {
-        let inventory: StreamInventory = serde_json::from_value(forest.run("streams grove").json()).ok()?;
+        let inventory: StreamInventory =
+            serde_json::from_value(forest.run("stream list grove").json()).ok()?;
         inventory.describe_gaps().is_none().then_some(inventory)
     });
     inventory

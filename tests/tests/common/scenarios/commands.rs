@@ -51,7 +51,7 @@ pub(super) fn repair_a_grow_that_timed_out(scenario: &mut Scenario) {
     assert_eq!(grown["error"]["reason"], "not_healthy", "{grown:#}");
     assert!(grown["error"]["message"].as_str().unwrap().contains("grove-node-2: "), "{grown:#}");
 
-    assert_matches_schema("change", &forest.run_ok("repair grove --timeout 5m"));
+    assert_matches_schema("change", &forest.run_ok("node repair grove --timeout 5m"));
     assert_eq!(forest.nodes().len(), 2);
 }
 
@@ -94,7 +94,7 @@ pub(super) fn tell_leftover_consumers_from_data(scenario: &mut Scenario) {
     let node = expendable_node(forest);
     // A server that stops moves its meta log into a snapshot, so that both places are searched.
     for other in forest.nodes().iter().filter(|other| **other != node) {
-        forest.run_ok(&format!("restart grove {} --timeout 5m", other.id));
+        forest.run_ok(&format!("node restart grove {} --timeout 5m", other.id));
     }
     create_consumer_on(
         forest,
@@ -109,7 +109,7 @@ pub(super) fn tell_leftover_consumers_from_data(scenario: &mut Scenario) {
     create_consumer_on(forest, &node, json!({"name": "named", "ack_policy": "explicit"}));
     forest.kill(&node);
 
-    let dry_run = format!("replace grove {} {} --dry-run", node.id, forest.if_ssh("--machine m4"));
+    let dry_run = format!("node replace grove {} {} --dry-run", node.id, forest.if_ssh("--machine m4"));
     let lost_consumers = || {
         let plan = forest.run(&dry_run).json();
         let losses = plan["streams"]["effects"]
@@ -151,7 +151,7 @@ pub(super) fn revoke_a_node(scenario: &mut Scenario) {
     let before = engine_pids(forest);
     let share_before = forest.share_dir();
     forest.kill(&node);
-    forest.run_ok(&format!("revoke grove {} --timeout 5m", node.id));
+    forest.run_ok(&format!("auth revoke grove {} --timeout 5m", node.id));
     assert_eq!(forest.share_dir() != share_before, forest.has_built_in_share());
     // NimsForest restarts whenever it has to drop replicas.
     assert!(forest.runs_nimsforest || engine_pids(forest).iter().all(|pid| before.contains(pid)));
@@ -166,7 +166,7 @@ pub(super) fn set_a_variable_and_restart(scenario: &mut Scenario) {
     wait_until("a node asks for a restart", || {
         forest.run("status grove").stdout.contains("engine_restart_needed").then_some(())
     });
-    forest.run_ok("restart grove --timeout 5m");
+    forest.run_ok("node restart grove --timeout 5m");
 }
 
 pub(super) fn upgrade_the_agent_and_the_engine(scenario: &mut Scenario) {
@@ -180,14 +180,14 @@ pub(super) fn upgrade_the_agent_and_the_engine(scenario: &mut Scenario) {
 }
 
 pub(super) fn stop_and_start(scenario: &mut Scenario) {
-    scenario.forest.run_ok("stop grove");
+    scenario.forest.run_ok("node stop grove");
     assert_eq!(scenario.forest.local().processes(), []);
-    scenario.forest.run_ok("start grove --timeout 5m");
+    scenario.forest.run_ok("node start grove --timeout 5m");
 }
 
 pub(super) fn verify_and_repair_a_replica(scenario: &mut Scenario) {
     damage_a_replica(&scenario.forest);
-    scenario.forest.run_ok(&format!("verify grove --stream {REPLICATED_STREAM} --repair"));
+    scenario.forest.run_ok(&format!("stream verify grove --stream {REPLICATED_STREAM} --repair"));
 }
 
 /// Flips a bit in a follower's copy of the replicated stream.
@@ -199,9 +199,9 @@ pub(super) fn damage_a_replica(forest: &ScenarioForest) {
     let blocks = forest.blocks_dir(&follower, REPLICATED_STREAM);
     wait_until("the follower has a second block", || blocks.join("2.blk").exists().then_some(()));
     flip_bit(&blocks.join("1.blk"));
-    forest.run_ok(&format!("restart grove {} --timeout 5m", follower.id));
+    forest.run_ok(&format!("node restart grove {} --timeout 5m", follower.id));
 
-    let verify = format!("verify grove --stream {REPLICATED_STREAM}");
+    let verify = format!("stream verify grove --stream {REPLICATED_STREAM}");
     assert_ne!(forest.run(&verify).code, Some(0), "the replica should be damaged");
 }
 
@@ -286,10 +286,10 @@ pub(super) fn tear_down_and_plant_again(scenario: &mut Scenario) {
 pub(super) fn change_the_operators(scenario: &mut Scenario) {
     let forest = &scenario.forest;
     let key = OperatorKey::generate().unwrap().public_key().to_string();
-    forest.run_ok(&format!("operator add grove {key}"));
-    forest.run_ok(&format!("operator remove grove {key}"));
-    forest.run_ok("operator sign grove");
-    forest.run_ok("operator recover grove");
+    forest.run_ok(&format!("auth operator add grove {key}"));
+    forest.run_ok(&format!("auth operator remove grove {key}"));
+    forest.run_ok("auth operator sign grove");
+    forest.run_ok("auth operator recover grove");
 }
 
 pub(super) fn add_and_remove_a_user(scenario: &mut Scenario) {
@@ -310,8 +310,8 @@ pub(super) fn add_and_remove_a_user(scenario: &mut Scenario) {
 }
 
 pub(super) fn rotate_the_root_ca(scenario: &mut Scenario) {
-    scenario.forest.run_ok("rotate-secrets grove --ca --timeout 5m");
-    scenario.forest.run_ok("rotate-secrets grove --switch-ca --timeout 5m");
+    scenario.forest.run_ok("auth rotate grove --ca --timeout 5m");
+    scenario.forest.run_ok("auth rotate grove --switch-ca --timeout 5m");
 }
 
 pub(super) fn change_the_sync_interval(scenario: &mut Scenario) {
@@ -336,13 +336,13 @@ pub(super) fn change_the_sync_interval(scenario: &mut Scenario) {
 pub(super) fn promote_a_standby_node(scenario: &mut Scenario) {
     let forest = &scenario.forest;
     let standby = forest.nodes().into_iter().find(|node| forest.health(node)["role"] == "standby").unwrap();
-    forest.run_ok(&format!("promote grove {} --timeout 5m", standby.id));
+    forest.run_ok(&format!("node promote grove {} --timeout 5m", standby.id));
     assert_eq!(forest.health(&standby)["role"], "active");
 }
 
 #[track_caller]
 fn replace(forest: &ScenarioForest, node: &ScenarioNode) {
-    forest.run_ok(&format!("replace grove {} {} --timeout 5m", node.id, forest.if_ssh("--machine m4")));
+    forest.run_ok(&format!("node replace grove {} {} --timeout 5m", node.id, forest.if_ssh("--machine m4")));
     let nodes = forest.nodes();
     assert!(nodes.len() == 3 && !nodes.contains(node), "{nodes:?}");
 }
@@ -372,7 +372,7 @@ pub(super) fn copy_with_another_digest(from: &Path, to: &Path) {
 /// MQTT's feeds are not data, but a server that loses its feed stops serving new retained messages.
 pub(super) fn wait_for_replicated_mqtt_feeds(forest: &ScenarioForest) {
     wait_until("an agent has replicated the feeds of MQTT", || {
-        let inventory = forest.run("streams grove").json();
+        let inventory = forest.run("stream list grove").json();
         let streams = inventory["streams"].as_array()?.iter();
         streams
             .filter(|stream| stream["name"] == RETAINED_STREAM)

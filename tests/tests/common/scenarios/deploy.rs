@@ -46,7 +46,7 @@ pub(super) fn deployments_lose_no_payment(scenario: &mut Scenario) {
     assert_rolled_back(deploy(forest, BROKEN_SCRIPT), "failed to create tree orders");
     assert_eq!(running_version(forest), 2);
 
-    forest.run_ok(&format!("promote grove {}", last_standby(forest).id));
+    forest.run_ok(&format!("node promote grove {}", last_standby(forest).id));
     assert_eq!(running_version(forest), 2);
     assert_all_payments_finish(forest, publisher);
 }
@@ -107,16 +107,16 @@ pub(super) fn second_device_ends_killed_deployments(scenario: &mut Scenario) {
     assert_eq!(running_version(forest), 2);
 
     kill_deployment(BROKEN_SCRIPT);
-    assert_rolled_back(forest.run("repair grove --timeout 5m"), "failed to create tree orders");
+    assert_rolled_back(forest.run("node repair grove --timeout 5m"), "failed to create tree orders");
     assert_eq!(running_version(forest), 2);
 
     let pids = engine_pids(forest);
     kill_deployment(&script(3));
-    forest.run_ok("repair grove --cancel");
+    forest.run_ok("node repair grove --cancel");
     assert_eq!(engine_pids(forest), pids, "files that were never loaded should need no restart");
 
     forest.run_ok("grow grove --nodes 1 --machine m4 --timeout 5m");
-    forest.run_ok("promote grove grove-node-4");
+    forest.run_ok("node promote grove grove-node-4");
     assert_eq!(running_version(forest), 2);
 }
 
@@ -175,10 +175,10 @@ pub(super) fn killed_restore_keeps_nimsforest_stopped(scenario: &mut Scenario) {
 
     // This is what a kill in the middle of the restore leaves.
     forest.connect().run(async |jetstream| jetstream.delete_stream("KV_SOIL").await.unwrap());
-    let error = forest.run("repair grove --cancel").assert_exit_code(1).json()["error"].take();
+    let error = forest.run("node repair grove --cancel").assert_exit_code(1).json()["error"].take();
     assert!(error["message"].as_str().unwrap().contains("come back empty: KV_SOIL"), "{error}");
 
-    forest.run_ok("repair grove --timeout 5m");
+    forest.run_ok("node repair grove --timeout 5m");
     wait_until_in_soil(forest, &publisher.stop().acknowledged);
 }
 

@@ -31,7 +31,7 @@ pub(super) fn external_payments_outlast_restarts(scenario: &mut Scenario) {
         let nodes = forest.nodes();
         let total = || nodes.iter().map(count).sum::<Option<u64>>();
         wait_for_value("every node counts its external clients", total, |total| *total == Some(1));
-        forest.run_ok(&format!("promote grove {} --timeout 5m", node_with_role(forest, "standby").id));
+        forest.run_ok(&format!("node promote grove {} --timeout 5m", node_with_role(forest, "standby").id));
     });
     wait_for_soil(forest, &payments, &HashSet::new());
     println!("switchover: all {} payments reached KV_SOIL", payments.len());

@@ -269,7 +269,7 @@ impl ScenarioForest {
         wait_until("the agent has exited", || self.health(node).is_null().then_some(()));
     }
 
-    /// Boots the machines of the `killed` nodes, if they have any, and runs `morpheus repair`.
+    /// Boots the machines of the `killed` nodes, if they have any, and runs `morpheus node repair`.
     #[track_caller]
     pub(super) fn repair(&mut self, killed: &[ScenarioNode]) -> Value {
         if let ScenarioHosts::Ssh(machines) = &mut self.hosts {
@@ -278,6 +278,6 @@ impl ScenarioForest {
                 machines.wait_for_sshd(node.number());
             }
         }
-        self.run_ok("repair grove --timeout 5m")
+        self.run_ok("node repair grove --timeout 5m")
     }
 }

@@ -17,7 +17,7 @@ use crate::common::backup::add_large_messages;
 use crate::common::cli_host::kill_matching;
 
 const STREAM: &str = "LEDGER";
-const RESTART: &str = "restart grove --timeout 2m";
+const RESTART: &str = "node restart grove --timeout 2m";
 
 pub(super) fn limits_below_what_exists_are_refused(scenario: &mut Scenario) {
     let forest = &scenario.forest;
@@ -39,7 +39,7 @@ pub(super) fn emptied_replica_stops_a_restart(scenario: &mut Scenario) {
 
     // The failure outlasts the agents, and protects the other nodes from any further restart.
     kill_matching(scenario.forest.local(), "agent.yaml");
-    scenario.forest.run("start grove --timeout 2m");
+    scenario.forest.run("node start grove --timeout 2m");
     let forest = &scenario.forest;
     wait_for_value(
         "the failure is reported again",
@@ -55,7 +55,7 @@ pub(super) fn emptied_replica_stops_a_restart(scenario: &mut Scenario) {
     assert_leadership_is_given_up(forest, &damaged);
 
     set_first_sequence(forest, 0);
-    forest.run_ok("verify grove --repair");
+    forest.run_ok("stream verify grove --repair");
     forest.run_ok(RESTART);
     assert_eq!(message_counts(forest), [10, 10, 10]);
 }
@@ -109,7 +109,7 @@ fn empty_one_replica(forest: &ScenarioForest) -> ScenarioNode {
 
     assert_fails_with(
         &forest.run(RESTART),
-        &["gate_failed", STREAM, "first_seq", "morpheus verify grove --repair"],
+        &["gate_failed", STREAM, "first_seq", "morpheus stream verify grove --repair"],
     );
     assert_eq!(message_counts(forest), [0, 10, 10]);
     forest.nodes().into_iter().find(|node| forest.health(node)["gate"] == "failed").unwrap()

@@ -23,10 +23,10 @@ const CLUSTER_RECORD: [&str; 2] = ["secrets/grove.json", "secrets/.grove.last-go
 const DOCUMENT: [&str; 2] = ["secrets/grove.signed.json", "secrets/.grove.signed.last-good.json"];
 const DESTRUCTIVE: [&str; 9] = [
     "teardown",
-    "replace grove",
+    "node replace grove",
     "shrink",
     "forget",
-    "revoke grove",
+    "auth revoke grove",
     "--prune",
     "--accept-data-loss",
     "--from-scratch",
@@ -78,11 +78,11 @@ pub(super) fn forgeries_change_nothing(scenario: &mut Scenario) {
     fs::write(&lock, holder.to_string()).unwrap();
     let notes = forest.run("doctor grove").json()["notes"].to_string();
     assert!(notes.contains("the operation lock is held") && notes.contains("canary"), "{notes}");
-    assert_eq!(forest.run("repair grove").json()["error"]["reason"], "busy");
+    assert_eq!(forest.run("node repair grove").json()["error"]["reason"], "busy");
     fs::remove_file(lock).unwrap();
     attacker.release_lease();
 
-    assert_eq!(forest.run_ok("repair grove --timeout 5m")["changes"], json!([]));
+    assert_eq!(forest.run_ok("node repair grove --timeout 5m")["changes"], json!([]));
     assert!(!read(forest, REGISTRY).to_string().contains("canary"));
     wait_for_value(
         "the leave record is gone",
@@ -98,7 +98,7 @@ pub(super) fn replays_and_deletions_only_delay(scenario: &mut Scenario) {
     let share = forest.share_dir();
     // The old copy has a member that is gone, and an unfinished operation that may lose data.
     let replacement = RunningCommand::new(
-        &mut forest.command("replace grove grove-node-3 --accept-data-loss --timeout 5m"),
+        &mut forest.command("node replace grove grove-node-3 --accept-data-loss --timeout 5m"),
     );
     wait_until("the replacement is signed", || signed::unfinished_stage(&share, "grove"));
     let old = [REGISTRY, CLUSTER_RECORD, DOCUMENT].map(|files| (files, read(forest, files)));
@@ -119,7 +119,7 @@ pub(super) fn replays_and_deletions_only_delay(scenario: &mut Scenario) {
     }
     signed::write_document(&share, &predecessor, &signed::local_operator_key(&share).unwrap());
     attacker.assert_harmless_reports("document_foreign");
-    let trust = format!("operator trust grove {}", current.operators[0]);
+    let trust = format!("auth operator trust grove {}", current.operators[0]);
     assert_eq!(forest.run(&trust).json()["error"]["reason"], "document_foreign");
     delete_own_copy(forest);
     attacker.assert_harmless_reports("document_outdated");
@@ -130,7 +130,7 @@ pub(super) fn replays_and_deletions_only_delay(scenario: &mut Scenario) {
     assert_eq!((&status["orphans"], &status["operations"]), (&json!([]), &json!([])));
     assert_eq!(forest.nodes(), nodes);
     delete_own_copy(forest);
-    assert_eq!(forest.run_ok("repair grove --dry-run")["changes"], json!([]));
+    assert_eq!(forest.run_ok("node repair grove --dry-run")["changes"], json!([]));
     attacker.release_lease();
     wait_until_share_is_restored(forest, current.counter);
 

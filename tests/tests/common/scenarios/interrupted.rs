@@ -50,12 +50,12 @@ pub(super) fn killed_changes_of_members(scenario: &mut Scenario) {
         &[
             ("grow grove --nodes 1", Signed),
             ("grow grove --nodes 1", NodeRegistered),
-            ("rebalance grove", Locked),
-            ("rebalance grove", Signed),
+            ("stream rebalance grove", Locked),
+            ("stream rebalance grove", Signed),
             ("shrink grove grove-node-1", Signed),
             ("shrink grove grove-node-2", EngineStopped),
-            ("replace grove grove-node-3 --accept-address-change", NodeRegistered),
-            ("replace grove grove-node-4", SignedAgain),
+            ("node replace grove grove-node-3 --accept-address-change", NodeRegistered),
+            ("node replace grove grove-node-4", SignedAgain),
         ],
     );
     let nodes: Vec<_> = scenario.forest.nodes().into_iter().map(|node| node.id).collect();
@@ -69,7 +69,7 @@ pub(super) fn killed_changes_of_the_host(scenario: &mut Scenario) {
         &[
             ("grow grove --nodes 1 --machine m4", NodeRegistered),
             ("shrink grove grove-node-1", SignedAgain),
-            ("replace grove grove-node-2 --machine m5", SignedAgain),
+            ("node replace grove grove-node-2 --machine m5", SignedAgain),
         ],
     );
     let nodes: Vec<_> = scenario.forest.nodes().into_iter().map(|node| node.id).collect();
@@ -89,8 +89,8 @@ pub(super) fn killed_rolling_changes(scenario: &mut Scenario) {
     for case in [
         ("apply -f 8000.yaml", Signed),
         ("apply -f 9000.yaml", EngineStopped),
-        ("restart grove", EngineStopped),
-        ("restart grove", SignedAgain),
+        ("node restart grove", EngineStopped),
+        ("node restart grove", SignedAgain),
         ("upgrade grove --engine-binary engine-2", EngineStopped),
         ("upgrade grove --engine-binary engine-3", SignedAgain),
     ] {
@@ -112,17 +112,17 @@ pub(super) fn killed_changes_of_credentials(scenario: &mut Scenario) {
             ("user remove grove shop", Locked),
             ("user remove grove shop", Signed),
             ("env grove ANTHROPIC_API_KEY", Locked),
-            (&format!("operator add grove {key}"), Locked),
-            (&format!("operator add grove {key}"), SignedOrDone),
-            (&format!("operator remove grove {key}"), SignedOrDone),
-            ("rotate-secrets grove --ca", SignedOrDone),
+            (&format!("auth operator add grove {key}"), Locked),
+            (&format!("auth operator add grove {key}"), SignedOrDone),
+            (&format!("auth operator remove grove {key}"), SignedOrDone),
+            ("auth rotate grove --ca", SignedOrDone),
         ],
     );
     // The killed command may not have written the bundle that the probe needs.
-    scenario.forest.run_ok("rotate-secrets grove --ca");
+    scenario.forest.run_ok("auth rotate grove --ca");
     let prepared = document(&scenario.forest).unwrap().next_root;
-    kill_at(&scenario.forest, "rotate-secrets grove --switch-ca", Signed);
-    kill_and_recover(scenario, &[("repair grove", SignedOrDone)]);
+    kill_at(&scenario.forest, "auth rotate grove --switch-ca", Signed);
+    kill_and_recover(scenario, &[("node repair grove", SignedOrDone)]);
 
     let ForestDocument { root, spec, operators, .. } = document(&scenario.forest).unwrap();
     assert_eq!(Some(root), prepared);
@@ -134,7 +134,7 @@ pub(super) fn killed_changes_of_credentials(scenario: &mut Scenario) {
 
 pub(super) fn killed_changes_of_streams(scenario: &mut Scenario) {
     damage_a_replica(&scenario.forest);
-    let verify = format!("verify grove --stream {REPLICATED_STREAM}");
+    let verify = format!("stream verify grove --stream {REPLICATED_STREAM}");
     kill_at(&scenario.forest, &format!("{verify} --repair"), Locked);
     kill_and_recover(scenario, &[(&format!("{verify} --repair"), Signed)]);
     scenario.forest.run_ok(&verify);
@@ -161,7 +161,7 @@ pub(super) fn killed_revocations(scenario: &mut Scenario) {
         let forest = &mut scenario.forest;
         let node = expendable_node(forest);
         forest.kill(&node);
-        kill_at(forest, &format!("revoke grove {}", node.id), stage);
+        kill_at(forest, &format!("auth revoke grove {}", node.id), stage);
         follow_doctor(forest);
         assert!(!forest.nodes().contains(&node));
         scenario.assert_agreement();
@@ -169,10 +169,10 @@ pub(super) fn killed_revocations(scenario: &mut Scenario) {
 }
 
 pub(super) fn killed_stops_teardowns_and_plants(scenario: &mut Scenario) {
-    kill_and_recover(scenario, &[("stop grove", Locked), ("stop grove", EngineStopped)]);
+    kill_and_recover(scenario, &[("node stop grove", Locked), ("node stop grove", EngineStopped)]);
     for stage in [Locked, ProcessStarted] {
-        scenario.forest.run_ok("stop grove");
-        kill_and_recover(scenario, &[("start grove", stage)]);
+        scenario.forest.run_ok("node stop grove");
+        kill_and_recover(scenario, &[("node start grove", stage)]);
     }
     let plant = format!("plant local medium --name grove --engine-binary {}", nats::server().display());
     for (teardown_stage, plant_stage) in [(Signed, ProcessStarted), (EngineStopped, NodeRegistered)] {
@@ -194,7 +194,7 @@ pub(super) fn killed_stops_teardowns_and_plants(scenario: &mut Scenario) {
 pub(super) fn killed_promotions(scenario: &mut Scenario) {
     let forest = &scenario.forest;
     let standby = forest.nodes().into_iter().find(|node| forest.health(node)["role"] == "standby").unwrap();
-    let promote = format!("promote grove {}", standby.id);
+    let promote = format!("node promote grove {}", standby.id);
     kill_and_recover(scenario, &[(&promote, Locked), (&promote, Signed)]);
     assert_eq!(scenario.forest.health(&standby)["role"], "active");
 }
@@ -327,5 +327,8 @@ pub(super) fn follow_doctor(forest: &ScenarioForest) {
 /// Returns the arguments of the first command in the first finding, if that command changes the forest.
 fn first_suggestion(report: &Value) -> Option<&str> {
     let line = report["findings"][0]["next"].as_str()?.split('`').nth(1)?.strip_prefix("morpheus ")?;
-    ["repair", "restart", "start", "teardown"].iter().any(|command| line.starts_with(command)).then_some(line)
+    ["node repair", "node restart", "node start", "teardown"]
+        .iter()
+        .any(|command| line.starts_with(command))
+        .then_some(line)
 }

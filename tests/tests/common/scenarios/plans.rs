@@ -43,7 +43,7 @@ pub(super) fn shortcuts_plan_the_same_as_apply(scenario: &mut Scenario) {
 /// Only a list of machines can say which node is to be replaced.
 pub(super) fn replace_plans_the_same_as_apply(scenario: &mut Scenario) {
     let spec = json!({"name": "grove", "machines": ["m4"]});
-    assert_same_plan(&scenario.forest, "replace grove grove-node-1 --machine m4", &spec);
+    assert_same_plan(&scenario.forest, "node replace grove grove-node-1 --machine m4", &spec);
 }
 
 pub(super) fn upgrade_asks_and_ends_at_the_leader(scenario: &mut Scenario) {
@@ -66,7 +66,7 @@ pub(super) fn upgrade_asks_and_ends_at_the_leader(scenario: &mut Scenario) {
     // If the last node led, the order of the names would pass too.
     let first = &forest.nodes()[0];
     while forest.health(first)["leader"] == "grove-node-3" {
-        forest.run_ok("restart grove grove-node-3 --timeout 5m");
+        forest.run_ok("node restart grove grove-node-3 --timeout 5m");
     }
     let leader = forest.health(first)["leader"].take();
     let planned = cli.run_ok(&[&upgrade[..], &["--dry-run"]].concat());

@@ -38,7 +38,7 @@ pub(super) fn nimsforest_skips_no_task(scenario: &mut Scenario) {
 pub(super) fn killed_agent_finishes_advancing(scenario: &mut Scenario) {
     let (nodes, deliveries) = lose_tasks(scenario);
     let forest = &mut scenario.forest;
-    let mut start = RunningCommand::new(&mut forest.command("start grove --timeout 5m"));
+    let mut start = RunningCommand::new(&mut forest.command("node start grove --timeout 5m"));
     // This reaches the standby server, before it has a meta leader.
     let client = forest.connect_to(&nodes[0]);
     client.run(async |js| {
@@ -53,7 +53,7 @@ pub(super) fn killed_agent_finishes_advancing(scenario: &mut Scenario) {
     forest.kill(&nodes[0]);
 
     // Unlike a repair, this command leaves the correction to the agent.
-    forest.run_ok("start grove --timeout 5m");
+    forest.run_ok("node start grove --timeout 5m");
     assert_only_new_tasks_are_delivered(forest, deliveries);
 }
 
@@ -69,12 +69,15 @@ pub(super) fn repair_corrects_a_consumer(scenario: &mut Scenario) {
 
     // One repair starts the nodes and corrects the consumer.
     lose_end_of(forest, ORDERS, |forest| bill_orders(forest, LOST));
-    assert_eq!(planned_subjects(&forest.run_ok("repair grove --timeout 5m"), "change"), ["stream ORDERS"]);
+    assert_eq!(
+        planned_subjects(&forest.run_ok("node repair grove --timeout 5m"), "change"),
+        ["stream ORDERS"]
+    );
     bill_orders(forest, 1);
 
     // In a running forest, doctor names the repair, which is then killed.
     lose_end_of(forest, ORDERS, |forest| bill_orders(forest, LOST));
-    forest.run_ok("start grove --timeout 5m");
+    forest.run_ok("node start grove --timeout 5m");
     scenario.assert_reported("consumer_ahead", "ORDERS > billing", Instant::now());
     let forest = &scenario.forest;
     assert_eq!(
@@ -84,7 +87,7 @@ pub(super) fn repair_corrects_a_consumer(scenario: &mut Scenario) {
     forest.connect().run(async |js| {
         let mut updates = js.client().subscribe("$JS.API.STREAM.UPDATE.ORDERS").await.unwrap();
         let mut fillers = js.client().subscribe(filler_subject(ORDERS)).await.unwrap();
-        let mut repair = RunningCommand::new(&mut forest.command("repair grove"));
+        let mut repair = RunningCommand::new(&mut forest.command("node repair grove"));
         tokio::time::timeout(WAIT_TIMEOUT, updates.next()).await.unwrap();
         let job = process_with(forest, "forest-agent rpc");
         tokio::time::timeout(WAIT_TIMEOUT, fillers.next()).await.unwrap();
@@ -93,10 +96,13 @@ pub(super) fn repair_corrects_a_consumer(scenario: &mut Scenario) {
     });
     assert_eq!(consumer_info(forest, "ORDERS.billing")["paused"], true, "the correction has already ended");
 
-    assert_eq!(planned_subjects(&forest.run_ok("repair grove --timeout 5m"), "change"), ["stream ORDERS"]);
+    assert_eq!(
+        planned_subjects(&forest.run_ok("node repair grove --timeout 5m"), "change"),
+        ["stream ORDERS"]
+    );
     bill_orders(forest, 1);
     assert_eq!(forest.stream_info(ORDERS)["state"]["messages"], 3);
-    assert_eq!(forest.run_ok("repair grove")["result"], "unchanged");
+    assert_eq!(forest.run_ok("node repair grove")["result"], "unchanged");
     acknowledge_loss(forest, ORDERS);
 }
 
@@ -123,7 +129,7 @@ fn lose_end_of(
     work(forest);
     if matches!(forest.hosts, ScenarioHosts::Local(_)) {
         // A clean stop ensures that the position of a consumer without a Raft log is on disk.
-        forest.run_ok("stop grove");
+        forest.run_ok("node stop grove");
     } else {
         nodes.iter().for_each(|node| forest.kill(node));
     }

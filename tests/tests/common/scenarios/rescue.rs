@@ -23,10 +23,10 @@ pub(super) fn rescue_keeps_the_survivors_data(scenario: &mut Scenario) {
 
     let finding = wait_for_advice(forest, &format!("`morpheus {rescue}`"));
     assert!(finding["message"].as_str().unwrap().contains(&format!("do not restart {}", survivor.id)));
-    assert_refused(forest, "repair grove --accept-data-loss", "quorum_lost");
+    assert_refused(forest, "node repair grove --accept-data-loss", "quorum_lost");
     assert_refused(
         forest,
-        &format!("restart grove {} --accept-data-loss --timeout 1s", survivor.id),
+        &format!("node restart grove {} --accept-data-loss --timeout 1s", survivor.id),
         "not_healthy",
     );
     assert_refused(forest, rescue.trim_end_matches("--accept-data-loss"), "data_at_risk");
@@ -51,7 +51,7 @@ pub(super) fn rescue_moves_the_share(scenario: &mut Scenario) {
     assert!(lost.contains(&forest.share_host().unwrap()));
     destroy(forest, &lost);
     wait_for_advice(forest, &format!("`morpheus {}`", rescue_command(&lost)));
-    let refused = forest.run("repair grove --accept-data-loss").json();
+    let refused = forest.run("node repair grove --accept-data-loss").json();
     assert!(
         matches!(refused["error"]["reason"].as_str(), Some("share_moving" | "quorum_lost")),
         "{refused:#}"
@@ -80,8 +80,8 @@ pub(super) fn killed_rescue_is_resumed(scenario: &mut Scenario) {
     drop(rescue);
 
     assert_eq!(forest.run("status grove").assert_exit_code(4).json()["operations"][0]["running"], false);
-    wait_for_advice(forest, "run `morpheus repair grove --accept-data-loss`");
-    assert_refused(forest, "repair grove --cancel", "not_supported");
+    wait_for_advice(forest, "run `morpheus node repair grove --accept-data-loss`");
+    assert_refused(forest, "node repair grove --cancel", "not_supported");
     let wait_for_metric = |value: u8| {
         let sample = format!("\nforest_agent_operation_interrupted {value}");
         wait_until(sample.trim(), || forest.get(&survivor, "/metrics").contains(&sample).then_some(()));
@@ -90,7 +90,7 @@ pub(super) fn killed_rescue_is_resumed(scenario: &mut Scenario) {
     let doctor = forest.run("doctor grove").json();
     assert_matches_schema("doctor", &doctor);
 
-    let repair = forest.run_ok("repair grove --accept-data-loss");
+    let repair = forest.run_ok("node repair grove --accept-data-loss");
 
     assert_eq!(doctor["repair"]["plan"]["changes"], repair["changes"]);
     wait_for_metric(0);
@@ -106,7 +106,7 @@ pub(super) fn restarted_survivor_needs_a_restore(scenario: &mut Scenario) {
     destroy(forest, &lost);
     forest.kill(&survivor);
 
-    forest.run("repair grove --accept-data-loss --timeout 5s").assert_exit_code(4);
+    forest.run("node repair grove --accept-data-loss --timeout 5s").assert_exit_code(4);
 
     assert!(lost.iter().all(|node| !forest.state_dir(node).exists()));
     let finding = wait_for_advice(forest, "has restarted");
@@ -139,7 +139,7 @@ fn destroy(forest: &mut ScenarioForest, nodes: &[ScenarioNode]) {
 
 fn rescue_command(lost: &[ScenarioNode]) -> String {
     let names: Vec<&str> = lost.iter().map(|node| node.id.as_str()).collect();
-    format!("repair grove --lost {} --accept-data-loss", names.join(" --lost "))
+    format!("node repair grove --lost {} --accept-data-loss", names.join(" --lost "))
 }
 
 /// Waits until the first suggestion of `doctor` contains `text`, and returns that finding.

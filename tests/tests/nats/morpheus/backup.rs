@@ -46,7 +46,7 @@ fn backup_is_encrypted_and_restores_and_a_wrong_key_or_damaged_file_changes_no_s
     assert_eq!(stored_message_count(&client, "orders"), 4);
 
     assert_eq!(
-        cli.run_ok(&["repair", "grove", "--dry-run"])["changes"],
+        cli.run_ok(&["node", "repair", "grove", "--dry-run"])["changes"],
         serde_json::json!([]),
         "a refusal leaves no record"
     );

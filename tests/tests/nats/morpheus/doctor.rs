@@ -53,7 +53,7 @@ fn doctor_command_reports_the_root_cause_and_redacts_secrets_in_the_support_bund
     wait_for_value(
         "doctor advises a repair",
         || wait_for_findings(&cli, 1),
-        |findings| findings[0]["next"].as_str().unwrap().starts_with("run `morpheus repair grove`"),
+        |findings| findings[0]["next"].as_str().unwrap().starts_with("run `morpheus node repair grove`"),
     );
 
     let status =
@@ -89,7 +89,7 @@ fn doctor_command_reports_the_root_cause_and_redacts_secrets_in_the_support_bund
     assert_eq!(cli.run(&args).1["error"]["reason"], "local_state");
     assert_eq!(fs::read_to_string(&path).unwrap(), text);
 
-    cli.run_ok(&["repair", "grove"]);
+    cli.run_ok(&["node", "repair", "grove"]);
     wait_for_findings(&cli, 0);
     assert!(status().contains("grove-node-2: an unclean stop of the engine"), "{}", status());
     // Events from before the node was killed are still reported.
@@ -156,7 +156,7 @@ fn forest_without_nodes_is_not_healthy() {
     let config = cli.config_path();
     fs::write(&config, format!("registry: {{ type: local, path: {} }}", registry.display())).unwrap();
 
-    cli.run_ok(&["operator", "init", "grove", "--config", &config]);
+    cli.run_ok(&["auth", "operator", "init", "grove", "--config", &config]);
 
     let (code, doctor) = cli.run(&["doctor", "grove", "--config", &config]);
     assert_eq!(

@@ -56,8 +56,8 @@ fn list_and_status_commands_and_confirmation_prompts_reflect_the_actual_cluster_
         let output = text(args);
         assert!(output.contains("crashed") && !output.contains("stopped"), "{output}");
     }
-    assert!(text(&["status", "grove"]).contains("morpheus start grove"));
-    cli.run_ok(&["stop", "grove"]);
+    assert!(text(&["status", "grove"]).contains("morpheus node start grove"));
+    cli.run_ok(&["node", "stop", "grove"]);
     assert!(text(&["list"]).contains("stopped"));
     // Simulate an interrupted teardown.
     let config = std::fs::read_to_string(cli.state.path().join("config/morpheus/config.yaml")).unwrap();
@@ -68,6 +68,9 @@ fn list_and_status_commands_and_confirmation_prompts_reflect_the_actual_cluster_
     document.membership.as_mut().unwrap().status = ForestLifecycleStatus::Removing;
     signed::write_document(&cli.share_dir(), &document, &key);
     let status = text(&["status", "grove"]);
-    assert!(status.contains("morpheus teardown grove") && !status.contains("morpheus repair"), "{status}");
+    assert!(
+        status.contains("morpheus teardown grove") && !status.contains("morpheus node repair"),
+        "{status}"
+    );
     cli.run_ok(&["teardown", "grove"]);
 }

@@ -34,7 +34,7 @@ fn root_that_an_attacker_wrote_to_the_share_is_reported_and_never_takes_effect()
         "{findings:#}"
     );
 
-    cli.run_ok(&["rotate-secrets", "grove", "--ca"]);
+    cli.run_ok(&["auth", "rotate", "grove", "--ca"]);
     let new_ca = signed::read_document(&share, "grove").root;
     assert!(!forged.client_ca_bundle().contains(&new_ca.certificate));
     let health = health();

@@ -96,7 +96,7 @@ fn assert_engine_restarts_without_an_unset_variable(cli: &LocalForestCliFixture)
     wait_until("the node reports engine_restart_needed", || {
         cli.run(&["status", "grove"]).1.to_string().contains("engine_restart_needed").then_some(())
     });
-    cli.run_ok(&["restart", "grove"]);
+    cli.run_ok(&["node", "restart", "grove"]);
     assert!(!engine_has_variable());
     assert_eq!(
         files_containing(cli.state.path(), &["token-canary", "rack-canary", "engine-canary"]),

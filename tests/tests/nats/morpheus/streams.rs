@@ -1,4 +1,4 @@
-//! `morpheus streams` lists the replicas and consumers of a healthy forest, and new streams raise no alarm.
+//! `morpheus stream list` lists the replicas and consumers of a healthy forest, and new streams raise no alarm.
 
 use async_nats::jetstream::consumer::pull;
 use forest_tests::client::{BlockingJetStreamTestClient, create_stream_with_retry, publish_with_retry};
@@ -49,15 +49,19 @@ fn streams_command_lists_replicas_and_consumer_positions_and_new_streams_raise_n
             && (0..3).all(has_all_messages)
             && orders["consumers"][0]["progress"] == progress
     };
-    let result =
-        wait_for_value("all replicas have the messages", || cli.run(&["streams", "grove"]).1, is_settled);
+    let result = wait_for_value(
+        "all replicas have the messages",
+        || cli.run(&["stream", "list", "grove"]).1,
+        is_settled,
+    );
     assert_matches_schema("streams", &result);
     let orders = &result["streams"][0];
     assert_eq!(result["streams"].as_array().unwrap().len(), 5);
     assert_eq!(orders["settings"]["storage"], "file");
     assert_eq!(orders["consumers"][0]["settings"]["max_ack_pending"], 1);
     assert_eq!(orders["consumers"][0]["replication"]["desired_replicas"], 3);
-    let output = run_with_timeout(&mut cli.raw_command(&["streams", "grove", "--consumers", "-o", "wide"]));
+    let output =
+        run_with_timeout(&mut cli.raw_command(&["stream", "list", "grove", "--consumers", "-o", "wide"]));
     let text = String::from_utf8_lossy(&output.stdout);
     assert!(text.contains("orders > mail") && text.contains("RETENTION"), "{text}");
 

@@ -32,7 +32,7 @@ fn morpheus_check_reports_a_configured_nats_server_binary_that_is_too_old() {
     std::fs::write(&binary, build_info).unwrap();
     std::fs::write(cli.config_path(), format!("engine: {{ binary: {} }}\n", binary.display())).unwrap();
 
-    let (_, result) = cli.run(&["check", "config", "--config", &cli.config_path()]);
+    let (_, result) = cli.run(&["config", "check", "config", "--config", &cli.config_path()]);
 
     let checks = result["checks"].as_array().unwrap();
     let check = checks.iter().find(|check| check["name"] == "engine.binary").unwrap();

@@ -240,14 +240,14 @@ fn external_clients_need_their_key_and_are_limited_to_their_permissions() {
         let (code, failed) = cli.run(&add_args);
         assert_eq!((code, &failed["error"]["reason"]), (Some(1), &"agent_unreachable".into()), "{failed:#}");
         assert_eq!(NatsCliContextFile::load(&cli, "grove.shop").0, context_before);
-        cli.run_ok(&["repair", "grove"]);
+        cli.run_ok(&["node", "repair", "grove"]);
         cli.wait_until_healthy("grove", 3);
         assert_eq!(ingress_pids(&cli), before);
         // `user remove` fails if no agent can disconnect the user.
         kill_agents();
         let (code, remove_result) = cli.run(&["user", "remove", "grove", "shop"]);
         assert!(code.is_some_and(|code| code > 0), "{remove_result:#}");
-        cli.run_ok(&["repair", "grove"]);
+        cli.run_ok(&["node", "repair", "grove"]);
         cli.run_ok(&["user", "add", "grove", "shop", "--publish", "orders.>"]);
         let limited = shop.connect(true).await.unwrap();
 

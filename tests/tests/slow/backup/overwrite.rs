@@ -131,7 +131,7 @@ fn retention_and_delete_keep_the_backup_of_an_interrupted_restore() {
     fs::write(&spec, "name: grove\nstreams: { orders: {} }").unwrap();
     assert_failure(cli.run(&["apply", "-f", spec.to_str().unwrap()]), "operation_interrupted");
 
-    cli.run_ok(&["repair", "grove"]);
+    cli.run_ok(&["node", "repair", "grove"]);
     assert_eq!(stored_message_count(&client, "orders"), 10);
     wait_until("the backup has expired", || {
         listed_backups(&cli).iter().all(|backup| backup["id"] != id.as_str()).then_some(())
@@ -190,5 +190,5 @@ fn scheduled_messages_fire(engine: PathBuf) {
     cli.run_ok(&OVERWRITE);
     wait_until_fired("early");
     wait_until_fired("late");
-    cli.run_ok(&["verify", "grove"]);
+    cli.run_ok(&["stream", "verify", "grove"]);
 }

@@ -63,7 +63,7 @@ fn lost_forest_is_recreated_on_another_machine_only_from_a_spec_that_its_operato
     drop(lost);
 
     let cli = LocalForestCliFixture::new();
-    cli.run_ok(&["operator", "key"]);
+    cli.run_ok(&["auth", "operator", "key"]);
     let identity = cli.state.path().join("recovery.key");
     fs::write(&identity, recovery_key.to_secret().expose()).unwrap();
     let signer = before.operators[0].to_string();

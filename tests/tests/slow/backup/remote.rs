@@ -84,9 +84,9 @@ fn cloud_backup_outlives_the_teardown_and_is_verified_restored_and_deleted_over_
         .arg("--engine-binary")
         .arg(&engine);
     let output = run_command(&mut recreate);
-    assert!(output.stderr.contains("resume with `morpheus repair grove`"), "{output:?}");
+    assert!(output.stderr.contains("resume with `morpheus node repair grove`"), "{output:?}");
     cloud.grant_ssh_access(&cli);
-    run(&["repair", "grove"]);
+    run(&["node", "repair", "grove"]);
     assert_eq!(
         cloud
             .network()
@@ -139,7 +139,7 @@ fn operator_who_is_not_root_can_use_the_scheduled_backups_on_a_directory_share()
         || run("backup list grove")["backups"].take(),
         |backups| backups[1].is_object(),
     );
-    run("check");
+    run("config check");
     run("backup verify grove --checksums-only");
     run(&format!("backup delete grove {}", backups[1]["id"].as_str().unwrap()));
     assert_eq!(run("backup restore grove --from latest --overwrite")["details"]["streams"][0]["messages"], 1);

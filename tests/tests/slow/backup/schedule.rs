@@ -138,9 +138,9 @@ fn backup_that_disappears_is_reported_until_it_is_acknowledged_unless_morpheus_d
 
     let created = cli.run_ok(&["backup", "create", "grove"]);
     let (repository, _) = read_manifest(&created);
-    cli.run_ok(&["stop", "grove"]);
+    cli.run_ok(&["node", "stop", "grove"]);
     std::fs::remove_dir_all(repository).unwrap();
-    cli.run_ok(&["start", "grove"]);
+    cli.run_ok(&["node", "start", "grove"]);
     wait_for_known_backup();
     assert_eq!(cli.run(&["doctor", "grove"]).1["findings"][0]["reason"], "backup_lost");
     assert!(http::get(health_port, "/metrics").unwrap().body.contains("\nforest_agent_backup_lost 1"));

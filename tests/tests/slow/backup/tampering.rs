@@ -79,7 +79,7 @@ fn backup_of_a_revoked_node_is_not_reused_and_needs_consent_even_after_a_teardow
     add_message(&BlockingJetStreamTestClient::connect(&cli.addresses("grove", 4222)), "orders", 3, "first");
     let suspect = run_ok("backup create grove");
 
-    run_ok(&format!("revoke grove {}", suspect["backup"]["node_id"].as_str().unwrap()));
+    run_ok(&format!("auth revoke grove {}", suspect["backup"]["node_id"].as_str().unwrap()));
     assert_failure(run("backup verify grove"), "backup_revoked");
     let later = run_ok("backup create grove");
     assert_eq!(later["backup"]["reused_streams"], 0);

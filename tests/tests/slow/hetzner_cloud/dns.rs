@@ -88,7 +88,7 @@ fn client_with_only_the_name_keeps_publishing_while_all_nodes_are_replaced() {
     assert!(addresses.len() == 3 && addresses.is_disjoint(&first_addresses), "{addresses:?}");
     assert_eq!(cached.len(), 6);
     assert_eq!(cloud.api.project().resolve(NAME, "A").len(), 4);
-    let streams = cli.run(&["streams", "grove", "--json"]).json();
+    let streams = cli.run(&["stream", "list", "grove", "--json"]).json();
     assert!(streams["streams"][0]["contents"]["messages"].as_u64() >= Some(published), "{streams:#}");
     cli.run(&["doctor", "grove"]).assert_exit_code(0);
 

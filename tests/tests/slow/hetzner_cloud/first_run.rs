@@ -71,12 +71,13 @@ fn init_and_plant_succeed_although_no_subaccount_name_ever_resolves() {
     let (cloud, cli) = cloud_with_backing(CloudServerSimulationMode::Machine);
     cloud.dns.set_delays(SubaccountDelays { name: Duration::MAX, ..SubaccountDelays::default() });
     cli.write_config("machine:\n  provider: hetzner\n");
-    cli.run(&["init", "cloud", "--storage-box", "files", "--yes"]).assert_exit_code(0);
+    cli.run(&["config", "init", "cloud", "--storage-box", "files", "--yes"]).assert_exit_code(0);
     run_command(&mut plant(&cli, &[])).assert_exit_code(0);
     assert_eq!(values(&cloud, "servers", "/server_type/name"), ["cpx22"]);
     assert_eq!(values(&cloud, "servers", "/image/name"), ["debian-13"]);
 
-    // Unlike `init`, `list` does not wait for a subaccount. It works only as long as the Storage Box's name resolves.
+    // Unlike `config init`, `list` does not wait for a subaccount. It works only as long as the Storage Box's name
+    // resolves.
     cli.run(&["list"]).assert_exit_code(0);
     cloud.dns.set_delays(NEVER_ACTIVE);
     let without_fallback = cli.run(&["list"]).assert_exit_code(1);
@@ -100,7 +101,7 @@ fn repair_rebuilds_a_server_whose_first_boot_failed_only_if_it_reports_no_store(
     let rebuilds =
         || cloud.api.project().count_requests("POST", &format!("/servers/{}/actions/rebuild", server_ids[0]));
 
-    let without_ssh = cli.run(&["repair", "grove", "--timeout", "1"]).assert_exit_code(4);
+    let without_ssh = cli.run(&["node", "repair", "grove", "--timeout", "1"]).assert_exit_code(4);
     assert!(without_ssh.stderr.contains("not rebuilt, because it may hold a store"), "{without_ssh:?}");
 
     cloud.grant_ssh_access(&cli);
@@ -108,7 +109,7 @@ fn repair_rebuilds_a_server_whose_first_boot_failed_only_if_it_reports_no_store(
     fs::create_dir_all(&store).unwrap();
     fs::write(store.join("1.blk"), "messages").unwrap();
     // The repair tries to start the agent of such a server instead, which fails without systemd.
-    cli.run(&["repair", "grove", "--timeout", "1"]).assert_exit_code(1);
+    cli.run(&["node", "repair", "grove", "--timeout", "1"]).assert_exit_code(1);
     assert_eq!(rebuilds(), 0);
     fs::remove_file(store.join("1.blk")).unwrap();
 
@@ -116,18 +117,18 @@ fn repair_rebuilds_a_server_whose_first_boot_failed_only_if_it_reports_no_store(
     let store_record = disk.join("var-lib/forest-agent/store.json");
     fs::create_dir_all(store_record.parent().unwrap()).unwrap();
     fs::write(&store_record, "{}").unwrap();
-    cli.run(&["repair", "grove", "--timeout", "1"]).assert_exit_code(1);
+    cli.run(&["node", "repair", "grove", "--timeout", "1"]).assert_exit_code(1);
     assert_eq!(rebuilds(), 0);
     fs::remove_file(&store_record).unwrap();
 
     let config = disk.join("etc/morpheus/agent.yaml");
     fs::rename(&config, disk.join("agent.yaml")).unwrap();
-    let in_rescue = cli.run(&["repair", "grove", "--timeout", "1"]).assert_exit_code(4);
+    let in_rescue = cli.run(&["node", "repair", "grove", "--timeout", "1"]).assert_exit_code(4);
     assert!(in_rescue.stderr.contains("may be running a rescue system"), "{in_rescue:?}");
     fs::rename(disk.join("agent.yaml"), &config).unwrap();
     assert_eq!(rebuilds(), 0);
 
-    cli.run(&["repair", "grove"]).assert_exit_code(0);
+    cli.run(&["node", "repair", "grove"]).assert_exit_code(0);
     assert_eq!((rebuilds(), values(&cloud, "servers", "/id")), (1, server_ids.clone()));
     assert_eq!(values(&cloud, "subaccounts", "/username"), ["u12345-sub2"]);
     assert_exact_resources(&cloud, 1);
@@ -161,7 +162,7 @@ fn plant_uses_its_type_and_location_options_avoids_a_taken_key_name_and_warns_ab
     cloud.api.add_unmanaged_ssh_key("laptop");
     cli.replace_in_config("  provider: hetzner\n", "  provider: hetzner\n  ssh: { key_name: laptop }\n");
     cli.replace_in_config("debian-12", "ubuntu-22.04");
-    let check = cli.run(&["check", "network"]);
+    let check = cli.run(&["config", "check", "network"]);
     assert!(check.stdout.contains("deprecated the image ubuntu-22.04"), "{check:?}");
     cli.replace_in_config("ubuntu-22.04", "debian-13");
     cli.run(&["plant", "local", "--location", "ash"]).assert_exit_code(2);
@@ -184,7 +185,7 @@ fn share_rotation_waits_for_the_new_subaccount_and_a_rerun_reuses_it() {
     write_script(&cli.path("bin/ssh"), FAKE_REMOUNT_SSH);
     let rotate = |failures: &str| {
         fs::write(cli.path("failures"), failures).unwrap();
-        cli.run(&["rotate-secrets", "grove", "--share", "--yes"])
+        cli.run(&["auth", "rotate", "grove", "--share", "--yes"])
     };
     for _ in 0..2 {
         rotate("share_mount_failed\n").assert_exit_code(1);

@@ -122,7 +122,7 @@ fn ctrl_c_during_cluster_creation_keeps_cloud_servers_and_prints_how_to_resume_o
     assert_matches_schema("error", &interrupted);
     assert_eq!(interrupted["error"]["reason"], "interrupted");
     let message = interrupted["error"]["message"].as_str().unwrap();
-    for hint in ["morpheus repair grove", "morpheus teardown grove"] {
+    for hint in ["morpheus node repair grove", "morpheus teardown grove"] {
         assert!(message.contains(hint), "{message}");
     }
     assert_eq!(cloud.api.project().resources("servers").len(), 2);

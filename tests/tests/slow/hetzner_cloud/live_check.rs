@@ -104,8 +104,14 @@ fn live_check_runs_every_step_and_leaves_the_project_as_it_was() {
 
     let output = fixture.run_with_ssh();
 
-    let steps =
-        ["morpheus init", "morpheus plant", "morpheus grow", "morpheus replace", "--ca", "morpheus teardown"];
+    let steps = [
+        "morpheus config init",
+        "morpheus plant",
+        "morpheus grow",
+        "morpheus node replace",
+        "--ca",
+        "morpheus teardown",
+    ];
     fixture.assert_report_contains(&["Result: passed", "found 300 messages", "Cleanup: nothing is left"]);
     fixture.assert_report_contains(&steps);
     output.assert_exit_code(0);

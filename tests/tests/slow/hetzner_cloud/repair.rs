@@ -39,16 +39,18 @@ fn repair_recreates_missing_cloud_servers_and_removes_orphaned_servers_and_forge
     assert_eq!(status["orphans"], json!([{"kind": "server", "id": "grove-node-9"}]));
     assert_eq!(status["share"]["findings"][0]["reason"], "share_tampered", "{status:#}");
     // The fake agents list no streams, so what was on the missing server is unknown.
-    let refused = cli.run(&["repair", "grove", "--yes", "--json"]).assert_exit_code(1).json();
+    let refused = cli.run(&["node", "repair", "grove", "--yes", "--json"]).assert_exit_code(1).json();
     assert_eq!(refused["error"]["reason"], "data_at_risk", "{refused:#}");
-    let unconfirmed = cli.run(&["repair", "grove", "--accept-data-loss"]).assert_exit_code(2);
+    let unconfirmed = cli.run(&["node", "repair", "grove", "--accept-data-loss"]).assert_exit_code(2);
     assert!(
         unconfirmed.stderr.lines().any(|line| line.contains("grove-node-9") && line.contains("is deleted")),
         "{unconfirmed:?}"
     );
     assert!(cloud.api.project().resources("servers").iter().any(|server| server["id"] == orphan));
-    let repaired =
-        cli.run(&["repair", "grove", "--yes", "--accept-data-loss", "--json"]).assert_exit_code(0).json();
+    let repaired = cli
+        .run(&["node", "repair", "grove", "--yes", "--accept-data-loss", "--json"])
+        .assert_exit_code(0)
+        .json();
     assert_matches_schema("change", &repaired);
     assert_eq!(reported_node_ids(&repaired), ["grove-node-2"]);
     assert_exact_resources(&cloud, 3);
@@ -63,7 +65,7 @@ fn repair_recreates_missing_cloud_servers_and_removes_orphaned_servers_and_forge
         .iter()
         .any(|request| request.body.to_string().contains("2001:db8::8/"));
     assert!(!is_admitted, "the cloud firewall has admitted the forged entry");
-    let second_repair = cli.run(&["repair", "grove", "--json"]).assert_exit_code(0).json();
+    let second_repair = cli.run(&["node", "repair", "grove", "--json"]).assert_exit_code(0).json();
     assert_eq!(second_repair["result"], "unchanged");
 }
 
@@ -75,7 +77,7 @@ fn repair_powers_on_a_cloud_server_and_fails_if_its_node_stays_unreachable() {
     let id = *cloud.api.project().table("servers").keys().next().unwrap();
     cloud.api.project().table("servers").get_mut(&id).unwrap()["status"] = json!("off");
 
-    let failed = cli.run(&["repair", "grove", "--timeout", "1"]).assert_exit_code(4);
+    let failed = cli.run(&["node", "repair", "grove", "--timeout", "1"]).assert_exit_code(4);
 
     assert!(failed.stderr.contains("did not become healthy in time:\n  grove-node-1: "), "{failed:?}");
     assert_eq!(cloud.api.project().count_requests("POST", &format!("/servers/{id}/actions/poweron")), 1);
@@ -91,15 +93,17 @@ fn failed_repair_creates_no_additional_nodes_and_can_be_rerun() {
         "/servers",
         InjectedApiFault::Reject(403, "forbidden"),
     ));
-    let failed = cli.run(&["repair", "grove", "--yes", "--accept-data-loss"]).assert_exit_code(1);
-    assert!(failed.stderr.contains("morpheus repair grove"), "{failed:?}");
+    let failed = cli.run(&["node", "repair", "grove", "--yes", "--accept-data-loss"]).assert_exit_code(1);
+    assert!(failed.stderr.contains("morpheus node repair grove"), "{failed:?}");
     assert_eq!(
         cloud.api.project().names("servers"),
         ["grove-node-1", "grove-node-3"].map(str::to_owned).into()
     );
     assert_eq!(cloud.registry()["forests"]["grove"]["next_node"], 4);
-    let repaired =
-        cli.run(&["repair", "grove", "--yes", "--accept-data-loss", "--json"]).assert_exit_code(0).json();
+    let repaired = cli
+        .run(&["node", "repair", "grove", "--yes", "--accept-data-loss", "--json"])
+        .assert_exit_code(0)
+        .json();
     assert_eq!(reported_node_ids(&repaired), ["grove-node-2"]);
     let grown = cli.run(&["grow", "grove", "--nodes", "1", "--json"]).assert_exit_code(0).json();
     assert_eq!(reported_node_ids(&grown), ["grove-node-4"]);
@@ -185,7 +189,7 @@ fn agent_with_an_unlisted_key_is_not_believed_until_repair_has_asked_its_machine
         signal(machine.pid(), Signal::HUP);
     });
     wait_for_value("the new key is refused", status, |status| status.stdout.contains("lists another key"));
-    cli.run(&["repair", "grove", "--yes", "--timeout", "5m"]).assert_exit_code(0);
+    cli.run(&["node", "repair", "grove", "--yes", "--timeout", "5m"]).assert_exit_code(0);
 
     wait_for_value("the forest is healthy", status, |status| status.code == Some(0));
     assert_eq!(signed::read_document(&cloud.share_dir(), "grove").former_members().len(), 1);

@@ -21,10 +21,11 @@ fn second_operator_rotates_the_root_of_a_cloud_forest_over_webdav() {
     // The second key reaches the nodes over SSH, and signs the rotation.
     cloud.grant_ssh_access(&cli);
     let second = OperatorKey::generate().unwrap();
-    cli.run(&["operator", "add", "grove", &second.public_key().to_string(), "--json"]).assert_exit_code(0);
+    cli.run(&["auth", "operator", "add", "grove", &second.public_key().to_string(), "--json"])
+        .assert_exit_code(0);
     let root = || forest_tests::signed::read_document(&cloud.share_dir(), "grove").root.fingerprint();
     let old = root();
-    let mut rotate = cli.command(&["rotate-secrets", "grove", "--ca", "--yes", "--json"]);
+    let mut rotate = cli.command(&["auth", "rotate", "grove", "--ca", "--yes", "--json"]);
     let output = forest_tests::cloud::cli_host::run_command(
         rotate.env("MORPHEUS_OPERATOR_KEY", second.seed().expose()),
     );

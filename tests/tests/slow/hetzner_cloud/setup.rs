@@ -1,5 +1,5 @@
-//! `morpheus init cloud` turns an API token into a working config. It reuses or orders a Storage Box, and never orders
-//! two.
+//! `morpheus config init cloud` turns an API token into a working config. It reuses or orders a Storage Box, and never
+//! orders two.
 
 use std::fs;
 
@@ -50,14 +50,14 @@ impl<'a> FirstTimeUserFixture<'a> {
 fn init_and_plant_commands_create_a_three_node_cluster_from_only_a_hetzner_api_token() {
     let (cloud, cli) = cloud_with_backing(CloudServerSimulationMode::Machine);
     let operator = FirstTimeUserFixture::new(&cloud, &cli);
-    let prompt = operator.run(&["init", "cloud"]).assert_exit_code(2);
+    let prompt = operator.run(&["config", "init", "cloud"]).assert_exit_code(2);
     assert!(
         prompt.stderr.contains("bx11 (1 TB) in fsn1, 3.20 EUR per month and a setup fee of 1.50 EUR"),
         "{prompt:?}"
     );
     assert_eq!(operator.boxes(), [Value::Null; 0], "no Storage Box should be ordered without confirmation");
 
-    operator.run(&["init", "cloud", "--yes"]).assert_exit_code(0);
+    operator.run(&["config", "init", "cloud", "--yes"]).assert_exit_code(0);
     let [ordered] = &operator.boxes()[..] else { panic!("expected exactly one Storage Box") };
     assert_eq!(ordered["labels"], json!({"managed-by": "morpheus"}));
     assert_eq!(ordered["protection"]["delete"], true);
@@ -69,7 +69,7 @@ fn init_and_plant_commands_create_a_three_node_cluster_from_only_a_hetzner_api_t
         "the CLI's subaccount should be confined to its directory"
     );
     assert!(config.contains(account["username"].as_str().unwrap()), "{config}");
-    operator.run(&["init", "cloud", "--yes"]).assert_exit_code(1);
+    operator.run(&["config", "init", "cloud", "--yes"]).assert_exit_code(1);
 
     operator
         .run_without_storage_password(&mut cli.plant_command(&nats::server(), &["medium", "--name", "grove"]))
@@ -96,7 +96,7 @@ fn cloud_setup_resumes_after_any_failed_api_call_without_ordering_a_second_stora
         cloud.api.inject(
             ApiFaultInjectionRule::next_request(InjectedApiFault::Reject(403, "forbidden")).after(calls),
         );
-        let code = operator.run(&["init", "cloud", "--yes"]).code;
+        let code = operator.run(&["config", "init", "cloud", "--yes"]).code;
         assert_eq!(operator.boxes().len().max(1), 1);
         cloud.api.project().fault_rules.clear();
         if code == Some(0) {
@@ -108,17 +108,19 @@ fn cloud_setup_resumes_after_any_failed_api_call_without_ordering_a_second_stora
     }
     assert!(failures > 3 && operator.boxes().len() == 1, "{failures}");
     assert_eq!(operator.accounts().len(), 1);
-    operator.run(&["check", "storage"]).assert_exit_code(0);
+    operator.run(&["config", "check", "storage"]).assert_exit_code(0);
     cloud.api.disable_webdav();
-    let disabled = operator.run(&["check", "storage"]).assert_exit_code(1);
+    let disabled = operator.run(&["config", "check", "storage"]).assert_exit_code(1);
     assert!(
-        disabled.stdout.contains("disabled on the Storage Box: WebDAV; run `morpheus check storage --fix"),
+        disabled
+            .stdout
+            .contains("disabled on the Storage Box: WebDAV; run `morpheus config check storage --fix"),
         "{disabled:?}"
     );
-    operator.run(&["check", "storage", "--fix"]).assert_exit_code(0);
-    operator.run(&["check", "storage"]).assert_exit_code(0);
+    operator.run(&["config", "check", "storage", "--fix"]).assert_exit_code(0);
+    operator.run(&["config", "check", "storage"]).assert_exit_code(0);
     cloud.api.lock_storage_boxes();
-    let locked = operator.run(&["check", "storage"]).assert_exit_code(1);
+    let locked = operator.run(&["config", "check", "storage"]).assert_exit_code(1);
     assert!(locked.stdout.contains("Hetzner has locked the Storage Box morpheus"), "{locked:?}");
 }
 
@@ -130,7 +132,9 @@ fn init_enables_access_to_an_existing_storage_box_only_after_confirmation() {
     let operator = FirstTimeUserFixture::new(&cloud, &cli);
     let host = cloud.api.project().storage_box_names.new_box.1.clone();
     cloud.api.add_storage_box("files", USER, &host);
-    let run = |args: &[&str]| operator.run(&[&["init", "cloud", "--storage-box", "files"], args].concat());
+    let run = |args: &[&str]| {
+        operator.run(&[&["config", "init", "cloud", "--storage-box", "files"], args].concat())
+    };
     let prompt = run(&[]).assert_exit_code(2);
     assert!(prompt.stderr.contains("enable WebDAV, SMB, external reachability"), "{prompt:?}");
     assert_eq!(operator.boxes()[0]["access_settings"]["webdav_enabled"], false);

@@ -80,7 +80,10 @@ fn shrink_removes_the_node_deletes_its_cloud_server_and_revokes_its_storage_box_
     let failed = cli.run(&shrink).assert_exit_code(1).json();
     assert_matches_schema("change", &failed);
     assert_eq!(failed["error"]["reason"], "hetzner_forbidden");
-    assert!(failed["error"]["message"].as_str().unwrap().contains("morpheus repair grove"), "{failed:#}");
+    assert!(
+        failed["error"]["message"].as_str().unwrap().contains("morpheus node repair grove"),
+        "{failed:#}"
+    );
     assert_eq!(cloud.api.project().resources("servers").len(), 3);
     let status = cli.run(&["status", "grove", "--json"]).assert_exit_code(4);
     assert!(status.stdout.contains("removing grove-node-1"), "{status:?}");
@@ -159,7 +162,8 @@ fn forced_shrink_deletes_the_server_of_a_node_that_never_registered() {
 fn replace_command_creates_a_server_and_deletes_that_of_the_dead_node() {
     let (cloud, cli) = plant_three_nodes();
     cloud.crash_machine("grove-node-3");
-    let result = cli.run(&["replace", "grove", "grove-node-3", "--yes", "--json"]).assert_exit_code(0).json();
+    let result =
+        cli.run(&["node", "replace", "grove", "grove-node-3", "--yes", "--json"]).assert_exit_code(0).json();
     assert_matches_schema("change", &result);
     assert_members(&cloud, &cli, &["grove-node-1", "grove-node-2", "grove-node-4"]);
 }
@@ -183,7 +187,7 @@ fn delete_protection_refuses_a_teardown_a_shrink_and_a_replacement_before_the_fi
     for command in [
         &["teardown", "grove"][..],
         &["shrink", "grove", "grove-node-2", "grove-node-3"],
-        &["replace", "grove", "grove-node-3"],
+        &["node", "replace", "grove", "grove-node-3"],
     ] {
         for flag in ["--dry-run", "--yes"] {
             let refused = cli.run(&[command, &[flag, "--json"]].concat()).assert_exit_code(1).json();

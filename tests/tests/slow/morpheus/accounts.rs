@@ -26,7 +26,7 @@ fn spec(accounts: &[(&str, &str)]) -> String {
 }
 
 fn restart(cli: &LocalForestCliFixture) {
-    cli.run_ok(&["restart", "grove"]);
+    cli.run_ok(&["node", "restart", "grove"]);
     cli.wait_until_healthy("grove", 3);
 }
 
@@ -55,7 +55,7 @@ fn account_is_added_only_to_all_servers_and_its_service_import_works_at_once() {
     cli.apply_expecting("applied", &first, &[]);
     kill_matching(&cli, "/grove-node-3/");
     assert_eq!(cli.apply_error(&both, &[])["reason"], "agent_unreachable");
-    cli.run_ok(&["repair", "grove"]);
+    cli.run_ok(&["node", "repair", "grove"]);
     let engines = cli.engine_pids();
 
     cli.apply_expecting("applied", &both, &[]);
@@ -307,7 +307,7 @@ fn unavailable_stream_holds_up_no_other_and_streams_of_a_cancelled_removal_can_s
         signed::read_document(&cli.share_dir(), "grove").retired_accounts.pop_first()
     });
     removal.kill();
-    cli.run_ok(&["repair", "grove", "--cancel"]);
+    cli.run_ok(&["node", "repair", "grove", "--cancel"]);
 
     assert_eq!(
         planned_subjects(&cli.apply_expecting("refused", &remaining, &[]), "remove"),

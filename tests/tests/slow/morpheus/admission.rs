@@ -34,7 +34,7 @@ fn repair_admits_a_machine_again_that_has_lost_its_key_and_shrink_retires_that_k
         || cli.run(&["doctor", "grove"]).1,
         |doctor| doctor["findings"][0]["reason"] == "not_admitted",
     );
-    let repaired = cli.run_ok(&["repair", "grove"]);
+    let repaired = cli.run_ok(&["node", "repair", "grove"]);
 
     assert_eq!(planned_subjects(&repaired, "change"), ["grove-node-3"]);
     assert_eq!(cli.wait_for_members("grove").len(), 3);
@@ -63,10 +63,10 @@ fn agent_logs_in_with_its_new_key_while_its_engine_waits_for_a_restart() {
 
     fs::remove_file(cli.share_dir().join("forests/grove/grove-node-1/state/node.key")).unwrap();
     wait_for_value("doctor names the key", first_reason, |reason| reason == "not_admitted");
-    cli.run_ok(&["repair", "grove"]);
+    cli.run_ok(&["node", "repair", "grove"]);
 
     // The restart is refused unless the agent can read the streams.
-    cli.run_ok(&["restart", "grove"]);
+    cli.run_ok(&["node", "restart", "grove"]);
     assert_second_message_is_stored(&connect());
 }
 
@@ -82,9 +82,9 @@ fn hand_made_nodes_join_a_closed_forest_only_after_admit_and_shrink_retires_one_
     let run = |args: &[&str]| cli.run_ok(&[args, &["--config", &config]].concat());
     let admit = |node: &Node| {
         let shown: Value = serde_json::from_slice(&node.run(&["key", "--json"]).stdout).unwrap();
-        run(&["admit", "grove", &node.id, shown["key"].as_str().unwrap()])
+        run(&["auth", "admit", "grove", &node.id, shown["key"].as_str().unwrap()])
     };
-    let initialized = run(&["operator", "init", "grove"]);
+    let initialized = run(&["auth", "operator", "init", "grove"]);
     let pin: Vec<&str> = initialized["details"]["pin_command"].as_str().unwrap().split(' ').skip(1).collect();
     for node in [&mut first, &mut second] {
         assert!(node.run(&pin).status.success());

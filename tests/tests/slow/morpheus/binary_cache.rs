@@ -44,7 +44,7 @@ fn forest_is_repaired_and_grown_after_the_original_binaries_are_deleted() {
     ]);
     fs::remove_dir_all(dir).unwrap();
     kill_matching(&cli, "/grove");
-    cli.run_ok(&["repair", "grove"]);
+    cli.run_ok(&["node", "repair", "grove"]);
     assert_eq!(cli.wait_for_members("grove"), numbered_node_ids("grove", 1..=3));
     cli.run_ok(&["grow", "grove", "--nodes", "1"]);
     assert_eq!(cli.wait_for_members("grove"), numbered_node_ids("grove", 1..=4));
@@ -74,15 +74,15 @@ fn lost_binary_comes_from_another_node_or_else_from_the_command_line() {
     };
 
     lose_servers(&[2]);
-    cli.run_ok(&["repair", "grove"]);
+    cli.run_ok(&["node", "repair", "grove"]);
     cli.wait_until_healthy("grove", 2);
 
     lose_servers(&[1, 2]);
-    let (code, result) = cli.run(&["repair", "grove"]);
+    let (code, result) = cli.run(&["node", "repair", "grove"]);
     assert_eq!((code, &result["error"]["reason"]), (Some(1), &"binary_missing".into()), "{result:#}");
     assert!(result["error"]["message"].as_str().unwrap().contains("--engine-binary FILE"), "{result:#}");
     copy_executable(&nats::server(), &binaries[1]);
-    let repaired = cli.run_ok(&[&["repair", "grove"], &binary_flags(&binaries)[..]].concat());
+    let repaired = cli.run_ok(&[&["node", "repair", "grove"], &binary_flags(&binaries)[..]].concat());
     schema::assert_matches_schema("change", &repaired);
     cli.wait_until_healthy("grove", 2);
     cli.run_ok(&["teardown", "grove"]);

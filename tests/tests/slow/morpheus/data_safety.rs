@@ -89,7 +89,7 @@ fn forced_shrink_of_a_dead_node_loses_its_one_replica_stream_only_if_that_is_acc
 
     kill_matching(&cli, "grove-node-3");
     assert_fails(&cli, &shrink, "data_at_risk", "logs");
-    cli.run_ok(&["repair", "grove"]);
+    cli.run_ok(&["node", "repair", "grove"]);
     cli.wait_until_healthy("grove", 3);
     assert_eq!(last_seq(&client, "logs"), 1);
 
@@ -113,8 +113,8 @@ fn shrink_of_a_healthy_node_is_refused_while_the_replica_of_another_node_is_not_
         replication["replicas"][1]["contents"]["messages"] == 1
     });
     damage_raft_snapshot(&cli, "grove-node-2");
-    // `repair` starts the node, and then waits in vain for the damaged replica.
-    let (code, repair) = cli.run(&["repair", "grove", "--timeout", "30s"]);
+    // `node repair` starts the node, and then waits in vain for the damaged replica.
+    let (code, repair) = cli.run(&["node", "repair", "grove", "--timeout", "30s"]);
     assert_eq!(json!([code, repair["error"]["reason"]]), json!([4, "replicas_behind"]), "{repair:#}");
     wait_for_value("only that replica is stopped", replication, |replication| {
         replication["availability"] == "under_replicated" && replication["replicas"][1]["state"] == "stopped"
@@ -223,7 +223,7 @@ fn busy_source_and_mirror_keep_reading_after_a_shrink_to_one_node_and_a_grow() {
             |stream: &Value| stream["replication"]["replicas"][replicas - 1]["state"] == "current";
         wait_for_value(
             "the streams are scaled",
-            || cli.run(&["streams", "grove"]).1,
+            || cli.run(&["stream", "list", "grove"]).1,
             |report| report["streams"].as_array().is_some_and(|streams| streams.iter().all(is_scaled)),
         );
         let _ = publisher.stop();

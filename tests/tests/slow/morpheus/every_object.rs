@@ -52,7 +52,7 @@ fn run_all_operations(cli: &LocalForestCliFixture, upgraded_engine: &Path) {
     run_and_compare(&["grow", "grove", "--nodes", "2"]);
 
     // Everything with one replica is on node 4. A consumer with two replicas would have no quorum without its other node.
-    let streams = cli.run_ok(&["streams", "grove"]);
+    let streams = cli.run_ok(&["stream", "list", "grove"]);
     let orders =
         streams["streams"].as_array().unwrap().iter().find(|stream| stream["name"] == "ORDERS").unwrap();
     let two =
@@ -60,8 +60,8 @@ fn run_all_operations(cli: &LocalForestCliFixture, upgraded_engine: &Path) {
     let dead =
         if two["replication"].to_string().contains("grove-node-5") { "grove-node-6" } else { "grove-node-5" };
     kill_matching(cli, dead);
-    run_and_compare(&["replace", "grove", dead]);
+    run_and_compare(&["node", "replace", "grove", dead]);
 
     run_and_compare(&["upgrade", "grove", "--engine-binary", upgraded_engine.to_str().unwrap()]);
-    run_and_compare(&["restart", "grove"]);
+    run_and_compare(&["node", "restart", "grove"]);
 }

@@ -150,20 +150,20 @@ fn ca_is_switched_only_after_a_bundle_with_both_cas_was_published_and_the_switch
     let server = forest.servers[0];
     forest.create_stream();
     let old_ca = fs::read_to_string(&forest.ca_file).unwrap();
-    let switch = ["rotate-secrets", "grove", "--switch-ca"];
+    let switch = ["auth", "rotate", "grove", "--switch-ca"];
     assert_eq!(cli.run(&switch).0, Some(2), "no CA is prepared yet");
 
-    let prepared = cli.run_ok(&["rotate-secrets", "grove", "--ca"]);
+    let prepared = cli.run_ok(&["auth", "rotate", "grove", "--ca"]);
     assert_matches_schema("change", &prepared);
     assert_eq!(prepared["details"]["switch_pending"], true);
     let read_published = || fs::read_to_string(prepared["details"]["ca_file"].as_str().unwrap()).unwrap();
     let discarded_bundle = read_published();
-    cli.run_ok(&["rotate-secrets", "grove", "--ca", "--discard-prepared"]);
+    cli.run_ok(&["auth", "rotate", "grove", "--ca", "--discard-prepared"]);
     let bundle = read_published();
     assert_ne!(bundle, discarded_bundle);
 
     // Neither a repetition nor an unconfirmed switch changes the CA or the bundle.
-    cli.run_ok(&["rotate-secrets", "grove", "--ca"]);
+    cli.run_ok(&["auth", "rotate", "grove", "--ca"]);
     let unconfirmed = command::run_with_timeout(&mut cli.raw_command(&switch));
     assert!(!unconfirmed.status.success());
     assert!(String::from_utf8_lossy(&unconfirmed.stderr).contains("locked out"), "{unconfirmed:?}");

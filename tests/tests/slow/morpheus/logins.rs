@@ -153,7 +153,7 @@ fn stateless_runner_applies_a_checkout_whoever_has_signed_last() {
     assert_eq!(apply(&laptop, &spec(&both, 3), &[])["result"], "applied");
 
     for (operators, command) in
-        [(&[&laptop, &runner, &unlisted][..], "operator add"), (&[&laptop], "operator remove")]
+        [(&[&laptop, &runner, &unlisted][..], "auth operator add"), (&[&laptop], "auth operator remove")]
     {
         let error = apply(&runner, &spec(operators, 3), &[])["error"].take();
         assert!(error["message"].as_str().unwrap().contains(command), "{error}");

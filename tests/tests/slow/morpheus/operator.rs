@@ -77,7 +77,7 @@ fn replayed_or_deleted_document_does_not_bring_back_a_removed_user() {
 fn operator_keys_can_be_added_and_removed_and_root_access_replaces_a_lost_one() {
     let cli = LocalForestCliFixture::new();
     cli.run_ok(&["plant", "local", "small", "--name", "grove"]);
-    let first = cli.run_ok(&["operator", "key"]);
+    let first = cli.run_ok(&["auth", "operator", "key"]);
     assert_matches_schema("operator-key", &first);
     let second = OperatorKey::generate().unwrap();
     let third = signed::OPERATOR_KEY.clone();
@@ -88,18 +88,18 @@ fn operator_keys_can_be_added_and_removed_and_root_access_replaces_a_lost_one() 
         assert!(output.status.success(), "{output:?}");
     };
     set_variable();
-    cli.run_ok(&["restart", "grove"]);
+    cli.run_ok(&["node", "restart", "grove"]);
     let engines = cli.engine_pids();
     let second_public = second.public_key().to_string();
     let add_user = |key, name| cli.run_as(key, &["user", "add", "grove", name])["error"]["reason"].clone();
     assert_eq!(add_user(&second, "app"), "operator_key");
 
-    let added = cli.run_ok(&["operator", "add", "grove", &second_public]);
+    let added = cli.run_ok(&["auth", "operator", "add", "grove", &second_public]);
     assert_matches_schema("operator", &added["details"]);
     assert_eq!(added["details"]["keys"], json!([first["key"], second_public]));
     assert_eq!(add_user(&second, "app"), Value::Null);
 
-    let removed = cli.run_ok(&["operator", "remove", "grove", &second_public]);
+    let removed = cli.run_ok(&["auth", "operator", "remove", "grove", &second_public]);
     assert!(removed["details"]["exposed"].to_string().contains("morpheus env grove TOKEN"), "{removed:#}");
     assert_eq!(cli.run_as(&second, &["env", "grove"])["error"]["reason"], "operator_key");
     assert_eq!(add_user(&second, "shop"), "operator_key");
@@ -107,7 +107,7 @@ fn operator_keys_can_be_added_and_removed_and_root_access_replaces_a_lost_one() 
     by_removed_key.counter += 1;
     signed::write_document(&cli.share_dir(), &by_removed_key, &second);
     cli.wait_for_registry_reason(&json!("unsigned_change"));
-    cli.run_ok(&["operator", "sign", "grove"]);
+    cli.run_ok(&["auth", "operator", "sign", "grove"]);
     cli.wait_for_registry_reason(&Value::Null);
 
     // The machine with the first key is lost.
@@ -115,9 +115,12 @@ fn operator_keys_can_be_added_and_removed_and_root_access_replaces_a_lost_one() 
     for dir in ["config", "morpheus/documents"] {
         fs::remove_dir_all(cli.state.path().join(dir)).unwrap();
     }
-    assert_eq!(cli.run_as(&third, &["operator", "recover", "grove"])["error"]["reason"], "unsigned_change");
-    cli.run_ok(&["operator", "trust", "grove", first["key"].as_str().unwrap()]);
-    let recovered = cli.run_as(&third, &["operator", "recover", "grove"]);
+    assert_eq!(
+        cli.run_as(&third, &["auth", "operator", "recover", "grove"])["error"]["reason"],
+        "unsigned_change"
+    );
+    cli.run_ok(&["auth", "operator", "trust", "grove", first["key"].as_str().unwrap()]);
+    let recovered = cli.run_as(&third, &["auth", "operator", "recover", "grove"]);
     assert_eq!(
         (&recovered["details"]["keys"], &recovered["error"]),
         (&json!([third.public_key().to_string()]), &Value::Null)
@@ -132,7 +135,7 @@ fn operator_keys_can_be_added_and_removed_and_root_access_replaces_a_lost_one() 
     let doctor = cli.run_as(&third, &["doctor", "grove"]);
     assert!(doctor["findings"].to_string().contains("rotation_unfinished"), "{doctor:#}");
     assert!(doctor["notes"].to_string().contains("a removed operator can pose"), "{doctor:#}");
-    assert_eq!(cli.run_as(&third, &["rotate-secrets", "grove", "--switch-ca"])["error"], Value::Null);
+    assert_eq!(cli.run_as(&third, &["auth", "rotate", "grove", "--switch-ca"])["error"], Value::Null);
     assert_eq!(cli.run_as(&third, &["doctor", "grove"])["notes"], json!([]));
     assert_eq!(cli.run_as(&third, &["shrink", "grove", "grove-node-2"])["error"], Value::Null);
     assert!(!after.root.has_key() && document().root.has_key());
@@ -143,7 +146,7 @@ fn operator_keys_can_be_added_and_removed_and_root_access_replaces_a_lost_one() 
     by_thief.counter += 1;
     by_thief.admit(&"canary".parse().unwrap(), NodeKey::generate().unwrap().public_key()).unwrap();
     signed::write_document(&cli.share_dir(), &by_thief, &third);
-    cli.run_ok(&["operator", "recover", "grove", "--from-scratch"]);
+    cli.run_ok(&["auth", "operator", "recover", "grove", "--from-scratch"]);
     assert_eq!(cli.user_names(), [""; 0]);
     assert_eq!(document().member_keys(), before.member_keys());
     assert_ne!(document().root.certificate, by_thief.root.certificate);
@@ -177,7 +180,7 @@ fn open_forest_is_closed_once_all_nodes_pin_the_key_and_then_follows_a_spec_and_
     let open = signed::read_document(&share, "grove");
     let engine_pids = || nodes.map(|node| node.health()["engine"]["pid"].take());
     let engines = engine_pids();
-    let init = || run(&["operator", "init", "grove"]);
+    let init = || run(&["auth", "operator", "init", "grove"]);
 
     let initialized = init();
     let is_shown = |key: &NodePublicKey| initialized["changes"].to_string().contains(&key.fingerprint());
@@ -213,12 +216,12 @@ fn open_forest_is_closed_once_all_nodes_pin_the_key_and_then_follows_a_spec_and_
     assert_eq!(run(&["export", "grove"])["users"].as_object().unwrap().len(), 2);
 
     for step in ["--ca", "--switch-ca"] {
-        assert_eq!(run(&["rotate-secrets", "grove", step])["error"], Value::Null);
+        assert_eq!(run(&["auth", "rotate", "grove", step])["error"], Value::Null);
     }
     let root = signed::read_document(&share, "grove").root.fingerprint();
     assert!(nodes.iter().all(|node| node.health()["certificate"]["ca_fingerprint"] == root));
 
-    let mut revoke = cli.command(&["revoke", "grove", "grove-node-2", "--config", &config]);
+    let mut revoke = cli.command(&["auth", "revoke", "grove", "grove-node-2", "--config", &config]);
     let output =
         command::run_with_timeout(revoke.env("MORPHEUS_OPERATOR_KEY", signed::OPERATOR_KEY.seed().expose()));
     assert!(
@@ -259,10 +262,10 @@ fn hand_made_forest_keeps_its_members_and_its_bootstrap_in_a_recovery_and_report
         };
         wait_for_value(&format!("doctor reports {reasons}"), found, |found| *found == reasons);
     };
-    pin_all(run_as(&lost, &["operator", "init", "grove"]));
+    pin_all(run_as(&lost, &["auth", "operator", "init", "grove"]));
     let removed = removed.public_key().to_string();
-    pin_all(run_as(&lost, &["operator", "add", "grove", &removed]));
-    let removal = run_as(&lost, &["operator", "remove", "grove", &removed]);
+    pin_all(run_as(&lost, &["auth", "operator", "add", "grove", &removed]));
+    let removal = run_as(&lost, &["auth", "operator", "remove", "grove", &removed]);
     wait_for_findings(&lost, json!(["operator_unpinned"]));
     pin_all(removal);
     wait_for_findings(&lost, json!([]));
@@ -270,7 +273,7 @@ fn hand_made_forest_keeps_its_members_and_its_bootstrap_in_a_recovery_and_report
     let record = || fs::read(first.path("share/secrets/grove.json")).unwrap();
     let bootstrap_id = || serde_json::from_slice::<Value>(&record()).unwrap()["bootstrap_id"].take();
     let before = bootstrap_id();
-    pin_all(run_as(&new, &["operator", "recover", "grove", "--from-scratch"]));
+    pin_all(run_as(&new, &["auth", "operator", "recover", "grove", "--from-scratch"]));
 
     wait_for_findings(&new, json!([]));
     assert_eq!(run_as(&new, &["status", "grove"])["nodes"].as_array().unwrap().len(), 2);
@@ -291,7 +294,7 @@ fn nimsforest_forest_that_was_set_up_by_hand_gets_a_user_and_a_new_root() {
         .unwrap();
     let run = |args: &[&str]| cli.run_as(&signed::OPERATOR_KEY, &[args, &["--config", &config]].concat());
     forest.network.in_namespace(1, || {
-        let initialized = run(&["operator", "init", "grove"]);
+        let initialized = run(&["auth", "operator", "init", "grove"]);
         let pin: Vec<&str> =
             initialized["details"]["pin_command"].as_str().unwrap().split(' ').skip(1).collect();
         assert!(forest.nodes[0].run(&pin).status.success());
@@ -301,7 +304,7 @@ fn nimsforest_forest_that_was_set_up_by_hand_gets_a_user_and_a_new_root() {
         assert_eq!(added["result"], "applied", "{added:#}");
         assert!(forest.nodes[0].health()["ingress"].is_object());
         for step in ["--ca", "--switch-ca"] {
-            assert_eq!(run(&["rotate-secrets", "grove", step])["error"], Value::Null);
+            assert_eq!(run(&["auth", "rotate", "grove", step])["error"], Value::Null);
         }
         // This logs in, and trusts only the new root.
         assert_eq!(run(&["user", "add", "grove", "shop"])["error"], Value::Null);

@@ -22,7 +22,7 @@ fn grow_rotation_and_shrink_report_no_problem_but_a_dead_node_does() {
     let count_phase = |phase: &str| lines.iter().filter(|line| line.ends_with(phase)).count();
     assert_eq!(count_phase("change applied"), count_phase("applying the change").max(1), "{lines:#?}");
     run_quietly(&cli, &["grow", "grove", "--nodes", "1", "--timeout", "5m"]);
-    run_quietly(&cli, &["rotate-secrets", "grove", "--ca", "--timeout", "5m"]);
+    run_quietly(&cli, &["auth", "rotate", "grove", "--ca", "--timeout", "5m"]);
     run_quietly(&cli, &["shrink", "grove", "grove-node-1"]);
 
     for message in ["the node is ready", "removed from the registry: grove-node-1"] {
@@ -42,5 +42,5 @@ fn grow_rotation_and_shrink_report_no_problem_but_a_dead_node_does() {
         || cli.run_ok(&["events", "grove"]),
         |output| output["events"].as_array().unwrap().iter().any(names_dead_node),
     );
-    run_quietly(&cli, &["repair", "grove", "--timeout", "5m"]);
+    run_quietly(&cli, &["node", "repair", "grove", "--timeout", "5m"]);
 }

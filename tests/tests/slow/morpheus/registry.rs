@@ -53,7 +53,7 @@ fn deleted_registry_is_restored_from_node_caches_and_recreating_the_cluster_keep
     // Recovery also works when no process is running, as after a reboot.
     crate::common::cli_host::kill_matching(&cli, "");
     cli.registry_files().iter().for_each(|file| drop(fs::remove_file(file)));
-    cli.run_ok(&["repair", "grove"]);
+    cli.run_ok(&["node", "repair", "grove"]);
     assert_eq!(cli.wait_for_members("grove"), numbered_node_ids("grove", 1..=3));
     cli.run_ok(&["teardown", "grove"]);
     assert_eq!(cli.run_ok(&["list"])["forests"], json!([]));
@@ -74,7 +74,7 @@ fn rolled_back_registry_does_not_bring_back_a_removed_node() {
     for (file, text) in cli.registry_files().iter().zip(&old) {
         fs::write(file, text).unwrap();
     }
-    cli.run_ok(&["repair", "grove"]);
+    cli.run_ok(&["node", "repair", "grove"]);
     cli.wait_until_healthy("grove", 2);
     // If the repair had nothing to do, the agents correct the record instead, so wait for it.
     let is_repaired = |record: &Value| record["members"].as_array().is_some_and(|members| members.len() == 2);

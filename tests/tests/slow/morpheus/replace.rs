@@ -1,4 +1,4 @@
-//! `morpheus replace` in forests of one, two and three nodes, and the restore of replica counts after a shrink.
+//! `morpheus node replace` in forests of one, two and three nodes, and the restore of replica counts after a shrink.
 
 use async_nats::jetstream::stream;
 use forest_tests::client::{BlockingJetStreamTestClient, create_stream_with_retry, publish_with_retry};
@@ -34,7 +34,8 @@ fn members(cli: &LocalForestCliFixture) -> Value {
     status["nodes"].as_array().unwrap().iter().map(|node| node["node_id"].clone()).collect()
 }
 
-/// Waits until `morpheus streams` shows `[name, replicas, configured count, count before a scale-down]` for each stream.
+/// Waits until `morpheus stream list` shows `[name, replicas, configured count, count before a scale-down]` for each
+/// stream.
 #[track_caller]
 fn wait_for_replica_counts(cli: &LocalForestCliFixture, expected: &Value) {
     let counts = |stream: &Value| {
@@ -69,7 +70,8 @@ fn replica_counts_return_after_a_shrink_to_one_and_a_grow_to_three_unless_the_us
     cli.run_ok(&["shrink", "grove", "grove-node-2"]);
     // An application that declares its stream sends a configuration without the agent's metadata.
     connect(&cli).run(async |js| update_stream(&js, "reapplied", &json!({"metadata": null})).await);
-    let table = forest_tests::command::run_with_timeout(&mut cli.raw_command(&["streams", "grove"])).stdout;
+    let table =
+        forest_tests::command::run_with_timeout(&mut cli.raw_command(&["stream", "list", "grove"])).stdout;
     assert_eq!(String::from_utf8(table).unwrap().matches("1/1 (scaled down from 3)").count(), 1);
 
     cli.run_ok(&["grow", "grove", "--nodes", "2"]);
@@ -95,11 +97,11 @@ fn running_node_of_a_small_forest_is_replaced_without_a_change_to_any_stream() {
         );
         let original = JetStreamSnapshot::take(&connect(&cli));
 
-        assert_eq!(cli.run(&["replace", "grove", "grove-node-9"]).0, Some(3));
-        let result = cli.run_ok(&["replace", "grove", "grove-node-1", "--accept-address-change"]);
+        assert_eq!(cli.run(&["node", "replace", "grove", "grove-node-9"]).0, Some(3));
+        let result = cli.run_ok(&["node", "replace", "grove", "grove-node-1", "--accept-address-change"]);
         assert_matches_schema("change", &result);
         assert_eq!([&result["nodes"][0]["status"], &result["nodes"][1]["status"]], ["pass", "removed"]);
-        assert_eq!(cli.run_ok(&["replace", "grove", "grove-node-1"])["result"], "unchanged");
+        assert_eq!(cli.run_ok(&["node", "replace", "grove", "grove-node-1"])["result"], "unchanged");
         assert_eq!(members(&cli), expected_members);
         original.wait_until_matched(&connect(&cli), "after the replacement", |_| false);
     }
@@ -114,7 +116,7 @@ fn dead_node_with_the_only_replica_of_a_stream_is_replaced_only_if_the_loss_is_a
     cli.wait_for_members("grove");
     kill_matching(&cli, "grove-node-3");
 
-    let (code, refused) = cli.run(&["replace", "grove", "grove-node-3"]);
+    let (code, refused) = cli.run(&["node", "replace", "grove", "grove-node-3"]);
     let refusal = refused.to_string();
     assert!(
         code == Some(1) && refusal.contains("logs") && refusal.contains("--accept-data-loss"),
@@ -122,9 +124,9 @@ fn dead_node_with_the_only_replica_of_a_stream_is_replaced_only_if_the_loss_is_a
     );
     assert_eq!(members(&cli), json!(["grove-node-1", "grove-node-2", "grove-node-3"]));
 
-    cli.run_ok(&["replace", "grove", "grove-node-3", "--accept-data-loss"]);
+    cli.run_ok(&["node", "replace", "grove", "grove-node-3", "--accept-data-loss"]);
     assert_eq!(members(&cli), json!(["grove-node-1", "grove-node-2", "grove-node-4"]));
-    let streams = cli.run_ok(&["streams", "grove"]);
+    let streams = cli.run_ok(&["stream", "list", "grove"]);
     let orders = streams["streams"].as_array().unwrap().last().unwrap();
     let replicas = orders["replication"]["replicas"].as_array().unwrap().iter();
     assert_eq!(
@@ -148,7 +150,7 @@ fn dead_node_of_two_is_replaced_unless_the_quorum_died_with_it() {
 
     let dead = node_with_witness(false);
     kill_matching(&cli, &dead);
-    cli.run_ok(&["replace", "grove", &dead]);
+    cli.run_ok(&["node", "replace", "grove", &dead]);
     original.wait_until_matched(&connect(&cli), "after the replacement", |_| false);
 
     cli.wait_until_healthy("grove", 2);
@@ -160,7 +162,7 @@ fn dead_node_of_two_is_replaced_unless_the_quorum_died_with_it() {
         |status| status.contains("quorum_lost"),
     );
     for flag in ["--dry-run", "--accept-data-loss"] {
-        let (_, refused) = cli.run(&["replace", "grove", &dead, flag]);
+        let (_, refused) = cli.run(&["node", "replace", "grove", &dead, flag]);
         assert_eq!(refused["error"]["reason"], "quorum_lost", "{flag}: {refused:#}");
     }
     assert_eq!(members(&cli), before);

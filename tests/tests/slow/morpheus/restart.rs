@@ -201,17 +201,17 @@ fn restart_under_a_steady_publisher_loses_nothing_and_restarts_the_meta_leader_l
     wait_until("a message is acknowledged", || (publisher.acknowledged_count() > 0).then_some(()));
     let engines = cli.engine_pids();
     let leader = cli.run_ok(&["status", "grove"])["nodes"][0]["health"]["leader"].clone();
-    cli.run_ok(&["restart", "grove", "--dry-run"]);
-    assert_eq!(cli.run(&["restart", "grove", "grove-node-9"]).0, Some(3));
+    cli.run_ok(&["node", "restart", "grove", "--dry-run"]);
+    assert_eq!(cli.run(&["node", "restart", "grove", "grove-node-9"]).0, Some(3));
     cli.assert_engines_not_restarted(&engines);
 
-    let result = cli.run_ok(&["restart", "grove"]);
+    let result = cli.run_ok(&["node", "restart", "grove"]);
 
     assert_matches_schema("change", &result);
     assert_eq!(result["nodes"][2]["node_id"], leader, "{result:#}");
     let restarted = cli.engine_pids();
     assert!(restarted.iter().all(|pid| !engines.contains(pid)), "an engine was not restarted");
-    cli.run_ok(&["restart", "grove", "grove-node-2"]);
+    cli.run_ok(&["node", "restart", "grove", "grove-node-2"]);
     let is_unchanged: Vec<_> = cli.engine_pids().iter().map(|pid| restarted.contains(pid)).collect();
     assert_eq!(is_unchanged, [true, false, true]);
     assert_none_lost(&client, &publisher.stop().acknowledged);
@@ -226,7 +226,7 @@ fn another_node_restores_the_replica_count_if_an_agent_is_killed_in_the_middle_o
     let before = describe(&client, "cache");
     let stream_info = || request(&client, "STREAM.INFO.cache", &json!({}));
     let node = stream_info()["cluster"]["leader"].as_str().unwrap().to_owned();
-    let mut restart = cli.start(&["restart", "grove", &node]);
+    let mut restart = cli.start(&["node", "restart", "grove", &node]);
     wait_until("the stream is scaled up", || (stream_info()["config"]["num_replicas"] == 2).then_some(()));
 
     restart.kill();
@@ -253,21 +253,22 @@ fn restart_is_refused_if_it_would_empty_a_stream_or_cost_the_quorum() {
     let before = describe(&client, "pinned");
     let engines = cli.engine_pids();
 
-    let (code, result) = cli.run(&["restart", "grove", "grove-node-1"]);
+    let (code, result) = cli.run(&["node", "restart", "grove", "grove-node-1"]);
     assert_eq!(code, Some(1), "{result:#}");
     assert!(result["error"]["message"].as_str().unwrap().contains("pinned"), "{result:#}");
     cli.assert_engines_not_restarted(&engines);
     assert_eq!(describe(&client, "pinned"), before);
 
-    cli.run_ok(&["restart", "grove", "grove-node-1", "--accept-data-loss"]);
+    cli.run_ok(&["node", "restart", "grove", "grove-node-1", "--accept-data-loss"]);
     assert_ne!(cli.engine_pids()[0], engines[0]);
 
     kill_matching(&cli, "grove-node-3");
     let (code, result) =
-        cli.run(&["restart", "grove", "grove-node-2", "--accept-data-loss", "--timeout", "3s"]);
+        cli.run(&["node", "restart", "grove", "grove-node-2", "--accept-data-loss", "--timeout", "3s"]);
     assert_eq!(code, Some(4), "{result:#}");
     assert!(result["error"]["message"].as_str().unwrap().contains("no quorum"), "{result:#}");
-    let (code, dry_run) = cli.run(&["restart", "grove", "grove-node-2", "--dry-run", "--timeout", "3s"]);
+    let (code, dry_run) =
+        cli.run(&["node", "restart", "grove", "grove-node-2", "--dry-run", "--timeout", "3s"]);
     assert_eq!(code, Some(4), "{dry_run:#}");
     assert!(dry_run["error"]["message"].as_str().unwrap().contains("no quorum"), "{dry_run:#}");
 }

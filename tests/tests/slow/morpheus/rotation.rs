@@ -113,7 +113,7 @@ fn root_rotation_fails_no_publish_closes_no_route_and_does_not_wait_for_a_node_t
     let routes_before = routes(&monitors);
 
     let publishers = start_publishers(&clients);
-    assert_matches_schema("change", &cli.run_ok(&["rotate-secrets", "grove", "--ca"]));
+    assert_matches_schema("change", &cli.run_ok(&["auth", "rotate", "grove", "--ca"]));
     let second_root = cli.presented_root().unwrap();
     assert_no_publish_failed(publishers, "during the rotation");
     assert_ne!(second_root, first_root);
@@ -124,9 +124,9 @@ fn root_rotation_fails_no_publish_closes_no_route_and_does_not_wait_for_a_node_t
     }
 
     cli.node_pids("grove-node-3").iter().for_each(|pid| signal(*pid, Signal::KILL));
-    let off = cli.run_ok(&["rotate-secrets", "grove", "--ca"])["nodes"][2].take();
+    let off = cli.run_ok(&["auth", "rotate", "grove", "--ca"])["nodes"][2].take();
     assert_eq!([&off["node_id"], &off["status"]], ["grove-node-3", "unreachable"]);
-    cli.run_ok(&["repair", "grove"]);
+    cli.run_ok(&["node", "repair", "grove"]);
     assert_ne!(wait_until("the node has switched too", || cli.presented_root()), second_root);
     let publisher = BackgroundPublisher::start_with_timeout(vec![clients[0]], "three.new", REQUEST_TIMEOUT);
     wait_until("the node stores new messages", || (publisher.acknowledged_count() > 0).then_some(()));

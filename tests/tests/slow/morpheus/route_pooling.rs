@@ -51,7 +51,7 @@ fn growing_and_shrinking_across_the_pooling_threshold_closes_no_route_and_loses_
     assert_eq!(wait_for_connections(monitor, 8, 1), single);
     assert_none_lost(&client, &publisher.stop().acknowledged);
 
-    cli.run_ok(&["rotate-secrets", "grove", "--ca"]);
+    cli.run_ok(&["auth", "rotate", "grove", "--ca"]);
     cli.wait_until_healthy("grove", 7);
     assert_eq!(wait_for_connections(monitor, 8, 1), single);
 }

@@ -91,7 +91,7 @@ fn route_traffic_contains_no_plaintext_messages() {
     cli.wait_for_members("grove");
     create_streams(&cli);
     let first = publish_canaries(&cli);
-    cli.run_ok(&["rotate-secrets", "grove", "--ca"]);
+    cli.run_ok(&["auth", "rotate", "grove", "--ca"]);
     cli.run_ok(&["grow", "grove", "--nodes", "1"]);
     cli.wait_until_healthy("grove", 4);
     let mut texts = [first.clone(), publish_canaries(&cli)].concat();
@@ -132,7 +132,7 @@ fn root_rotation_changes_the_chain_of_every_server_without_a_restart_or_a_failed
     let first_node = cli.addresses("grove", 4222)[..1].to_vec();
     let publisher = BackgroundPublisher::start_with_timeout(first_node, "on2.new", REQUEST_TIMEOUT);
 
-    cli.run_ok(&["rotate-secrets", "grove", "--ca"]);
+    cli.run_ok(&["auth", "rotate", "grove", "--ca"]);
 
     for address in cli.addresses("grove", 6222) {
         assert!(has_chain_to(address, &root()) && !has_chain_to(address, &old_root), "{address}");

@@ -98,7 +98,7 @@ fn assert_stalls_are_reported_and_remedied(engine: PathBuf) {
         || cli.run(&["doctor", "grove"]).1["findings"].to_string(),
         |findings| findings.contains("a mirrored stream: copy, jobs, mirror, tasks"),
     );
-    assert!(findings.contains("step-down") && findings.contains("morpheus restart grove"), "{findings}");
+    assert!(findings.contains("step-down") && findings.contains("morpheus node restart grove"), "{findings}");
 
     let published = last_sequence(&client, "origin");
     let wait_for_jobs = |name: &str| {
@@ -110,7 +110,7 @@ fn assert_stalls_are_reported_and_remedied(engine: PathBuf) {
     };
     api(&client, "STREAM.LEADER.STEPDOWN.tasks", &json!({}));
     wait_for_jobs("tasks");
-    cli.run_ok(&["restart", "grove"]);
+    cli.run_ok(&["node", "restart", "grove"]);
     wait_for_jobs("jobs");
     assert!(last_sequence(&client, "jobs") <= published, "finished jobs were repeated");
     for name in ["copy", "mirror"] {

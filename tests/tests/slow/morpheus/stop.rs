@@ -1,4 +1,4 @@
-//! A local forest keeps its data across `stop` and `start`, and `status` tells a stop from a crash.
+//! A local forest keeps its data across `node stop` and `node start`, and `status` tells a stop from a crash.
 
 use async_nats::jetstream::stream;
 use forest_tests::client::{
@@ -36,22 +36,22 @@ fn stop_keeps_file_streams_and_refuses_to_lose_a_memory_stream() {
     create_with_one_message(&cli, replicated_stream_config("ONE", 1));
     let spec = cli.run_ok(&["export", "grove"]);
     assert!(spec["engine"]["version"].is_string(), "{spec:#}");
-    cli.run_ok(&["stop", "grove"]);
+    cli.run_ok(&["node", "stop", "grove"]);
     assert_eq!(cli.run_ok(&["export", "grove"]), spec);
     assert_eq!(cli.processes(), []);
     assert_eq!(cli.run(&["status", "grove"]).1["stopped"], true);
-    cli.run_ok(&["start", "grove", "--timeout", "5m"]);
+    cli.run_ok(&["node", "start", "grove", "--timeout", "5m"]);
 
     let cache =
         stream::Config { storage: stream::StorageType::Memory, ..replicated_stream_config("CACHE", 3) };
     create_with_one_message(&cli, cache);
     let engines = cli.engine_pids();
-    let (_, refused) = cli.run(&["stop", "grove"]);
+    let (_, refused) = cli.run(&["node", "stop", "grove"]);
     assert_eq!(refused["error"]["reason"], "data_at_risk", "{refused:#}");
     assert!(refused["error"]["message"].as_str().unwrap().contains("CACHE"), "{refused:#}");
     cli.assert_engines_not_restarted(&engines);
-    cli.run_ok(&["stop", "grove", "--accept-data-loss"]);
-    cli.run_ok(&["start", "grove", "--timeout", "5m"]);
+    cli.run_ok(&["node", "stop", "grove", "--accept-data-loss"]);
+    cli.run_ok(&["node", "start", "grove", "--timeout", "5m"]);
 
     connect(&cli).run(async |js| {
         for (name, messages) in [("THREE", 1), ("ONE", 1), ("CACHE", 0)] {
@@ -71,7 +71,7 @@ fn status_shows_a_crash_after_recovery_but_no_planned_stop_or_restart() {
     let cli = LocalForestCliFixture::new();
     cli.run_ok(&["plant", "local", "--name", "grove"]);
     for command in ["stop", "start", "restart"] {
-        cli.run_ok(&[command, "grove"]);
+        cli.run_ok(&["node", command, "grove"]);
     }
     let engine = cli.run(&["status", "grove"]).1["nodes"][0]["health"]["engine"].take();
     assert!(engine["last_crash"].is_null(), "{engine:#}");

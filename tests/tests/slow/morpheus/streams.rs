@@ -38,7 +38,7 @@ fn one_replica_stream_on_a_dead_node_is_reported_as_offline_until_the_node_retur
     let status =
         wait_for_value("status names both streams", || cli.run(&["status", "grove"]).1, names_both_streams);
     assert_matches_schema("status", &status);
-    let result = cli.run_ok(&["streams", "grove"]);
+    let result = cli.run_ok(&["stream", "list", "grove"]);
     assert_matches_schema("streams", &result);
     assert_eq!(result["completeness"], "partial");
     assert_eq!(result["streams"][0]["replication"]["availability"], "offline", "{result:#}");
@@ -60,14 +60,14 @@ fn one_replica_stream_on_a_dead_node_is_reported_as_offline_until_the_node_retur
     kill_matching(&cli, "grove-node-2");
     let (_, result) = wait_for_value(
         "the list is reported as incomplete without a quorum",
-        || cli.run(&["streams", "grove"]),
+        || cli.run(&["stream", "list", "grove"]),
         |(code, result)| *code == Some(4) && result["completeness"] == "unknown",
     );
     assert_eq!(result["streams"][0]["name"], "orders", "{result:#}");
 
-    cli.run_ok(&["repair", "grove"]);
+    cli.run_ok(&["node", "repair", "grove"]);
     cli.wait_until_healthy("grove", 3);
     let is_available =
         |result: &Value| (0..2).all(|n| result["streams"][n]["replication"]["availability"] == "available");
-    wait_for_value("both streams are available", || cli.run(&["streams", "grove"]).1, is_available);
+    wait_for_value("both streams are available", || cli.run(&["stream", "list", "grove"]).1, is_available);
 }

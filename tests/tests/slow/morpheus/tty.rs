@@ -61,7 +61,7 @@ fn ctrl_c_in_cluster_creation_prints_resume_and_undo_commands_and_a_rerun_leaves
     let lines = screen::render_screen(&rendered);
     let has_line = |text: &str| lines.iter().any(|line| line == text);
     assert!(has_line("interrupted: the nodes of forest grove keep running"), "{lines:#?}");
-    assert!(has_line("to resume: morpheus repair grove"), "{lines:#?}");
+    assert!(has_line("to resume: morpheus node repair grove"), "{lines:#?}");
     assert!(has_line("to undo:   morpheus teardown grove"), "{lines:#?}");
 
     let plant = PtySession::start(&mut with_controlling_terminal(&cli.raw_command(&args)));

@@ -1,4 +1,4 @@
-//! Damaged replicas are noticed, are never copied, and are found and repaired by `morpheus verify`.
+//! Damaged replicas are noticed, are never copied, and are found and repaired by `morpheus stream verify`.
 
 use std::fs;
 use std::net::TcpListener;
@@ -109,7 +109,7 @@ impl VerifiedForest {
             }
             fs::write(path, block).unwrap();
         }
-        self.cli.run_ok(&["repair", "grove"]);
+        self.cli.run_ok(&["node", "repair", "grove"]);
         for (stream, _) in damages {
             let is_available = |stream: &Value| stream["replication"]["availability"] == "available";
             self.wait_for_stream(stream, "the damaged replica runs", is_available);
@@ -210,7 +210,7 @@ fn assert_damage_is_found_and_repaired(engine: PathBuf) {
     let before = state();
     let publisher = BackgroundPublisher::start(forest.cli.addresses("grove", 4222), "truncated.live");
 
-    let (code, report) = forest.cli.run(&["verify", "grove"]);
+    let (code, report) = forest.cli.run(&["stream", "verify", "grove"]);
     assert_eq!((code, &report["error"]["reason"]), (Some(4), &json!("stream_diverged")), "{report:#}");
     assert_matches_schema("verify", &report);
     assert_eq!(findings(&report, "flipped"), (json!("diverged"), vec![0, 0, 1]), "{report:#}");
@@ -219,12 +219,12 @@ fn assert_damage_is_found_and_repaired(engine: PathBuf) {
         assert!(outcome == "diverged" && matches!(missing[..], [0, 0, 10..MESSAGES]), "{report:#}");
     }
 
-    let report = forest.cli.run_ok(&["verify", "grove", "--repair"])["details"].take();
+    let report = forest.cli.run_ok(&["stream", "verify", "grove", "--repair"])["details"].take();
     for name in ["flipped", "truncated", "jobs"] {
         assert_eq!(findings(&report, name).0, "repaired", "{report:#}");
     }
     let acknowledged = u64::try_from(publisher.stop().acknowledged.len()).unwrap();
-    let report = forest.cli.run_ok(&["verify", "grove"]);
+    let report = forest.cli.run_ok(&["stream", "verify", "grove"]);
     let messages = |name| named(&report["streams"], name)["replicas"][2]["messages"].as_u64().unwrap();
     assert_eq!((messages("flipped"), messages("jobs")), (MESSAGES, MESSAGES - 1), "{report:#}");
     assert!(messages("truncated") >= MESSAGES + acknowledged, "{acknowledged}: {report:#}");
@@ -270,7 +270,7 @@ fn truncated_block_is_reported_by_health_and_a_replacement_node_copies_no_damage
         |metrics| metrics.contains("forest_agent_stream_problems{reason=\"stream_diverged\"} 1"),
     );
 
-    let (code, report) = cli.run(&["verify", "grove", "--stream", "flipped"]);
+    let (code, report) = cli.run(&["stream", "verify", "grove", "--stream", "flipped"]);
     assert_eq!(code, Some(4), "{report:#}");
     for name in ["flipped", "truncated"] {
         forest.make_leader(name, "grove-node-3");
@@ -284,7 +284,7 @@ fn truncated_block_is_reported_by_health_and_a_replacement_node_copies_no_damage
         forest.wait_for_stream(name, "the inventory shows the new leader", has_intact_leader);
     }
     // Any replica can come to lead while a running node is evacuated, so that is refused.
-    let (code, refusal) = cli.run(&["replace", "grove", "grove-node-1"]);
+    let (code, refusal) = cli.run(&["node", "replace", "grove", "grove-node-1"]);
     assert!(code != Some(0) && refusal.to_string().contains("diverged"), "{refusal:#}");
     assert_eq!(cli.addresses("grove", 4222).len(), 3);
     kill_matching(cli, "grove-node-1");
@@ -293,9 +293,9 @@ fn truncated_block_is_reported_by_health_and_a_replacement_node_copies_no_damage
             stream["replication"]["leader"] == "grove-node-2"
         });
     }
-    cli.run_ok(&["replace", "grove", "grove-node-1"]);
+    cli.run_ok(&["node", "replace", "grove", "grove-node-1"]);
 
-    let (_, report) = cli.run(&["verify", "grove"]);
+    let (_, report) = cli.run(&["stream", "verify", "grove"]);
     assert_eq!(findings(&report, "flipped").1, [0, 1, 0], "{report:#}");
     assert!(matches!(findings(&report, "truncated").1[..], [0, 10..MESSAGES, 0]), "{report:#}");
 }
@@ -310,7 +310,7 @@ fn repair_is_refused_without_a_majority_that_has_every_message() {
     forest.damage(2, &[("copied", BlockDamage::Truncation), ("split", BlockDamage::FlippedBit)]);
     forest.damage(3, &[("copied", BlockDamage::Truncation), ("split", BlockDamage::Truncation)]);
 
-    let (code, report) = forest.cli.run(&["verify", "grove", "--repair"]);
+    let (code, report) = forest.cli.run(&["stream", "verify", "grove", "--repair"]);
     let report = report["details"].clone();
     assert_eq!(code, Some(4), "{report:#}");
     let detail = |name| named(&report["streams"], name)["detail"].to_string();
@@ -318,12 +318,12 @@ fn repair_is_refused_without_a_majority_that_has_every_message() {
         detail("split").contains("no majority") && detail("copied").contains("--accept-data-loss"),
         "{report:#}"
     );
-    let (_, unchanged) = forest.cli.run(&["verify", "grove"]);
+    let (_, unchanged) = forest.cli.run(&["stream", "verify", "grove"]);
     for name in ["copied", "split"] {
         assert_eq!(findings(&unchanged, name), findings(&report, name));
     }
 
-    let (code, report) = forest.cli.run(&["verify", "grove", "--repair", "--accept-data-loss"]);
+    let (code, report) = forest.cli.run(&["stream", "verify", "grove", "--repair", "--accept-data-loss"]);
     let report = report["details"].clone();
     let outcomes = [findings(&report, "copied").0, findings(&report, "split").0];
     assert_eq!((code, outcomes), (Some(4), [json!("repaired"), json!("diverged")]), "{report:#}");
@@ -376,10 +376,10 @@ fn busy_bucket_and_expiring_stream_raise_no_alarm_and_queues_are_not_consumed() 
             stream["contents"]["last_seq"].as_u64() > Some(1000)
         });
         for _ in 0..5 {
-            let report = cli.run_ok(&["verify", "grove"]);
+            let report = cli.run_ok(&["stream", "verify", "grove"]);
             let outcomes = ["bucket", "expiring", "jobs", "single"].map(|name| findings(&report, name).0);
             assert_eq!(outcomes, ["identical", "identical", "skipped", "skipped"], "{report:#}");
-            let inventory = cli.run_ok(&["streams", "grove"]);
+            let inventory = cli.run_ok(&["stream", "list", "grove"]);
             assert!(!inventory.to_string().contains("\"suspicion\":\""), "{inventory:#}");
         }
     });
@@ -388,7 +388,7 @@ fn busy_bucket_and_expiring_stream_raise_no_alarm_and_queues_are_not_consumed() 
         assert_eq!(forest.request(&format!("CONSUMER.NAMES.{name}"), &json!({}))["total"], 0, "{name}");
     }
     assert_eq!(forest.request("STREAM.INFO.jobs", &json!({}))["state"]["messages"], 1);
-    let (code, refusal) = cli.run(&["verify", "grove", "--stream", "absent"]);
+    let (code, refusal) = cli.run(&["stream", "verify", "grove", "--stream", "absent"]);
     assert_eq!(code, Some(3), "{refusal:#}");
 
     kill_matching(cli, "grove-node-3");
@@ -397,7 +397,7 @@ fn busy_bucket_and_expiring_stream_raise_no_alarm_and_queues_are_not_consumed() 
     };
     wait_for_value(
         "the check is incomplete",
-        || cli.run(&["verify", "grove", "--stream", "bucket"]),
+        || cli.run(&["stream", "verify", "grove", "--stream", "bucket"]),
         names_the_node,
     );
 }
@@ -426,7 +426,7 @@ fn scheduled_verification_finds_a_damaged_replica_and_the_operator_is_told() {
         || webhook.summary(),
         |sent| *sent == ["firing stream_diverged"],
     );
-    cli.run_ok(&["verify", "grove", "--repair"]);
+    cli.run_ok(&["stream", "verify", "grove", "--repair"]);
     wait_for_value("a later comparison passes", events, |text| {
         text.contains("verification of 1 stream has passed")
     });
@@ -447,11 +447,11 @@ fn manual_verification_ends_the_warning_about_an_incomplete_scheduled_one() {
     let history = json!({"finished_at": jiff::Timestamp::now(), "error": "1 stream could not be verified"});
     let path = cli.share_dir().join("forests/grove/grove-node-1/state/verification-history.json");
     fs::write(path, history.to_string()).unwrap();
-    cli.run_ok(&["repair", "grove"]);
+    cli.run_ok(&["node", "repair", "grove"]);
     let findings = || cli.run(&["doctor", "grove"]).1.to_string();
     wait_for_value("doctor warns", findings, |text| text.contains("scheduled_verification_failed"));
 
-    cli.run_ok(&["verify", "grove"]);
+    cli.run_ok(&["stream", "verify", "grove"]);
 
     wait_for_value("the warning ends", findings, |text| !text.contains("scheduled_verification_failed"));
 }

@@ -55,7 +55,7 @@ fn repeated_kills_of_the_active_nimsforest_process_lose_no_messages() {
 #[ignore = "slow: make test-slow"]
 fn kill_of_the_host_running_nimsforest_loses_no_messages() {
     // Only `make test-full FOREST_CHAOS=long` runs more than one round, because a second host failure occasionally
-    // leaves RIVER without a leader (`docs/limits.md`).
+    // leaves RIVER without a leader (`docs/guides/nimsforest.md`).
     assert_failover_loses_nothing(round_count(1, 30), kill_host, |forest, n| {
         forest.network.reconnect(n).unwrap();
         forest.nodes[n - 1].start();

@@ -111,7 +111,7 @@ fn plant_doctor_grow_upgrade_promote_and_shrink_succeed_on_a_healthy_nimsforest_
     assert_eq!(read_registry(&machines)["forests"]["grove"]["members"].as_array().unwrap().len(), 3);
     let _ = run_morpheus(&machines, grow).assert_exit_code(0);
     assert_runs_binary(&machines, 4, "forest-1");
-    let _ = run_morpheus(&machines, "promote grove grove-node-4 --yes").assert_exit_code(0);
+    let _ = run_morpheus(&machines, "node promote grove grove-node-4 --yes").assert_exit_code(0);
     let script = machines.disk_path(4, "var-lib/forest-agent/files/scripts/trees/orders.lua");
     assert_eq!(fs::read_to_string(script).unwrap(), SCRIPT);
 
@@ -127,7 +127,7 @@ fn plant_doctor_grow_upgrade_promote_and_shrink_succeed_on_a_healthy_nimsforest_
     (1..=4).for_each(|n| assert_runs_binary(&machines, n, "forest-2"));
 
     let target = if active_node(&machines) == "grove-node-4" { "grove-node-3" } else { "grove-node-4" };
-    let _ = run_morpheus(&machines, &format!("promote grove {target} --yes")).assert_exit_code(0);
+    let _ = run_morpheus(&machines, &format!("node promote grove {target} --yes")).assert_exit_code(0);
     assert_eq!(active_node(&machines), target);
 
     let _ = run_morpheus(&machines, &format!("shrink grove {target} --yes")).assert_exit_code(0);

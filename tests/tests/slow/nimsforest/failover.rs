@@ -54,7 +54,7 @@ pub(super) fn kill_host(forest: &mut NimsforestFixture, n: usize) {
 }
 
 /// Waits until the server on host `n`, which held the only stream replicas, has become meta leader after the streams
-/// were scaled up. Killing it earlier may lose messages (`docs/nimsforest.md`).
+/// were scaled up. Killing it earlier may lose messages (`docs/guides/nimsforest.md`).
 #[track_caller]
 pub(super) fn wait_for_meta_leadership_after_scale_up(forest: &NimsforestFixture, n: usize) {
     let log = forest.nodes[n - 1].path("state/log/engine.log");

@@ -231,7 +231,7 @@ fn mqtt_state_gets_three_replicas_when_the_forest_grows_and_outlives_the_first_n
         assert_message_is_retained(&sensor, &sensor, "sensors/before");
         wait_for_replicated_mqtt_state(&cli, 3);
         cli.wait_until_healthy("grove", 3);
-        cli.run_ok(&["replace", "grove", "grove-node-1", "--accept-address-change"]);
+        cli.run_ok(&["node", "replace", "grove", "grove-node-1", "--accept-address-change"]);
 
         sensor.expect_mosquitto(1, &format!("{session} -C 1 -W 10"), "open\n");
         assert_message_is_retained(&sensor, &sensor, "sensors/after");

@@ -20,7 +20,7 @@ use crate::common::cli_host::LocalForestCliFixture;
 use crate::common::schema::assert_matches_schema;
 use crate::common::streams::{assert_none_lost, create_orders_stream, orders_message_count};
 
-const REVOKE: [&str; 3] = ["revoke", "grove", "grove-node-3"];
+const REVOKE: [&str; 4] = ["auth", "revoke", "grove", "grove-node-3"];
 const SURVIVORS: [&str; 2] = ["grove-node-1", "grove-node-2"];
 
 fn three_node_forest() -> (LocalForestCliFixture, AttackedShare) {
@@ -103,7 +103,7 @@ fn revoking_a_former_member_lists_commands_that_replace_the_root_and_the_mqtt_pa
         cli.apply_command(spec, &[]).env("STORE_KEY", "canary-key").env("RACK", "canary-rack"),
     );
     assert!(applied.status.success(), "{applied:?}");
-    cli.run_ok(&["rotate-secrets", "grove", "--ca"]);
+    cli.run_ok(&["auth", "rotate", "grove", "--ca"]);
     let seen = signed::read_document(&cli.share_dir(), "grove");
     cli.run_ok(&["shrink", "grove", "grove-node-2"]);
     let new_login = cli.run_ok(&["user", "add", "grove", "sensor"])["details"].take();
@@ -116,7 +116,7 @@ fn revoking_a_former_member_lists_commands_that_replace_the_root_and_the_mqtt_pa
     };
     wait_until("the stolen password works", || publish(&old_login).ok());
 
-    let details = cli.run_ok(&["revoke", "grove", "grove-node-2"])["details"].take();
+    let details = cli.run_ok(&["auth", "revoke", "grove", "grove-node-2"])["details"].take();
 
     assert_matches_schema("revoke", &details);
     let commands_for = |name: &str| {
@@ -153,7 +153,7 @@ fn revoke_removes_the_key_but_keeps_the_only_copy_of_a_stream_until_the_loss_is_
     let key_count = || signed::read_document(&share.0, "grove").member_keys().len();
     let store = node_dir(&cli, 3).join("data");
 
-    assert_eq!(cli.run(&["revoke", "grove", "grove-node-7"]).0, Some(3));
+    assert_eq!(cli.run(&["auth", "revoke", "grove", "grove-node-7"]).0, Some(3));
     assert_matches_schema("change", &cli.run_ok(&[&REVOKE[..], &["--dry-run"]].concat()));
     assert_eq!(key_count(), 3);
 
@@ -161,9 +161,9 @@ fn revoke_removes_the_key_but_keeps_the_only_copy_of_a_stream_until_the_loss_is_
     assert_eq!((code, &refused["error"]["reason"]), (Some(1), &json!("data_at_risk")), "{refused:#}");
     assert!(store.exists() && key_count() == 2);
 
-    assert_eq!(cli.run(&["repair", "grove"]).1["error"]["reason"], "data_at_risk");
+    assert_eq!(cli.run(&["node", "repair", "grove"]).1["error"]["reason"], "data_at_risk");
     assert!(store.exists(), "repair should not take the node's directory for a leftover");
-    cli.run_ok(&["repair", "grove", "--accept-data-loss"]);
+    cli.run_ok(&["node", "repair", "grove", "--accept-data-loss"]);
     assert!(!store.exists());
     share.assert_members(&SURVIVORS);
 }

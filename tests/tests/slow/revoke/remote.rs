@@ -37,8 +37,8 @@ fn revoke_deletes_the_share_account_and_the_cloud_server_although_the_forest_rec
     share.edit(REGISTRY, |registry| registry["forests"]["grove"]["network"] = "canary".into());
     share.obstruct_updates();
 
-    cli.run(&["revoke", "grove", FORGED_NODE, "--yes"]).assert_exit_code(3);
-    cli.run(&["revoke", "grove", "grove-node-3", "--yes"]).assert_exit_code(0);
+    cli.run(&["auth", "revoke", "grove", FORGED_NODE, "--yes"]).assert_exit_code(3);
+    cli.run(&["auth", "revoke", "grove", "grove-node-3", "--yes"]).assert_exit_code(0);
 
     assert_eq!(read_share(), "401");
     assert_eq!(Vec::from_iter(cloud.api.project().names("servers")), SURVIVORS);
@@ -46,7 +46,7 @@ fn revoke_deletes_the_share_account_and_the_cloud_server_although_the_forest_rec
     assert_eq!(reported_node_ids(&healthy_status().json()), SURVIVORS);
 
     // The command can be repeated although the server is gone.
-    cli.run(&["revoke", "grove", "grove-node-3", "--yes"]).assert_exit_code(0);
+    cli.run(&["auth", "revoke", "grove", "grove-node-3", "--yes"]).assert_exit_code(0);
 }
 
 #[test]
@@ -64,7 +64,7 @@ fn revoke_removes_a_node_that_still_runs_and_reaches_the_share_and_offers_to_rot
     share.forge_membership("grove-node-2", "192.0.2.99");
     share.obstruct_updates();
 
-    let mut revoke = PtySession::start(&mut morpheus_command(&machines, "revoke grove grove-node-3"));
+    let mut revoke = PtySession::start(&mut morpheus_command(&machines, "auth revoke grove grove-node-3"));
     for (prompt, answer) in
         [("type grove to confirm", "grove"), ("Start that now?", "y"), ("apply this plan?", "y")]
     {
@@ -96,7 +96,7 @@ fn revoke_locks_the_active_nimsforest_node_out_with_the_firewall() {
     let _ = run_command(&mut plant).assert_exit_code(0);
     let share = AttackedShare(machines.path("share"));
     let replayed = share.read(SIGNED_DOCUMENT);
-    let _ = run_morpheus(&machines, "operator sign grove").assert_exit_code(0);
+    let _ = run_morpheus(&machines, "auth operator sign grove").assert_exit_code(0);
     let status = retry_until_success(&machines, "status grove --json").json();
     let mut survivors = status["nodes"].as_array().unwrap().clone();
     let active = survivors.iter().position(|node| node["health"]["role"] == "active").unwrap();
@@ -113,7 +113,7 @@ fn revoke_locks_the_active_nimsforest_node_out_with_the_firewall() {
     share.replay(&replayed);
     share.obstruct_updates();
 
-    let revoke = format!("revoke grove grove-node-{machine} --yes --json");
+    let revoke = format!("auth revoke grove grove-node-{machine} --yes --json");
     let _ = run_morpheus(&machines, &revoke).assert_exit_code(0);
 
     share.assert_members(&survivors.iter().map(|node| node["node_id"].as_str().unwrap()).collect::<Vec<_>>());
@@ -133,14 +133,14 @@ fn operator_keys_are_pinned_on_the_providers_machines_although_the_forest_record
     let share = AttackedShare(machines.path("share"));
     let genuine = share.read(REGISTRY)["forests"]["grove"].clone();
     let key = OperatorKey::generate().unwrap().public_key().to_string();
-    let remove = format!("operator remove grove {key} --yes");
+    let remove = format!("auth operator remove grove {key} --yes");
     let is_pinned = || machines.run(1, "forest-agent pin").assert_exit_code(0).stdout.contains(&key);
     for (forged, command) in [
         (json!({"provider": "canary"}), remove.as_str()),
         (json!({"provisioning": "canary", "members": []}), remove.as_str()),
-        (json!({"status": "removing"}), "operator recover grove --yes"),
+        (json!({"status": "removing"}), "auth operator recover grove --yes"),
     ] {
-        let _ = run_morpheus(&machines, &format!("operator add grove {key}")).assert_exit_code(0);
+        let _ = run_morpheus(&machines, &format!("auth operator add grove {key}")).assert_exit_code(0);
         assert!(is_pinned());
         share.edit(REGISTRY, |registry| {
             let record = &mut registry["forests"]["grove"];

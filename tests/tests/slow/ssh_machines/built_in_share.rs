@@ -25,8 +25,8 @@ use crate::common::ssh::{
 use crate::common::streams::{assert_none_lost, create_orders_stream};
 
 /// A repair that moves the share while a machine is down. It cannot make the forest healthy.
-const MOVE: &str = "repair grove --yes --json --timeout 20s";
-const REPAIR: &str = "repair grove --yes --json --timeout 5m";
+const MOVE: &str = "node repair grove --yes --json --timeout 20s";
+const REPAIR: &str = "node repair grove --yes --json --timeout 5m";
 
 /// A planted forest with one message in the stream `kept`, and a spare machine.
 struct PlantedForest {
@@ -113,7 +113,7 @@ fn assert_readable_without_share(machines: &SimulatedSshMachines, running_node: 
     let status = run_morpheus(machines, "status grove --json").assert_exit_code(4).json();
     assert!(!status["share"]["findings"][0].is_null(), "{status:#}");
     run_morpheus(machines, "doctor grove").assert_exit_code(4);
-    assert!(retry_until_success(machines, "streams grove").stdout.contains("kept"));
+    assert!(retry_until_success(machines, "stream list grove").stdout.contains("kept"));
     run_morpheus(machines, &format!("ssh grove {running_node} -- true")).assert_exit_code(0);
 }
 
@@ -139,7 +139,7 @@ fn silent_host_is_replaced_under_traffic_and_its_return_changes_nothing() {
     let refused = run_morpheus(machines, "user add grove shop --json --yes").json();
     assert_eq!(refused["error"]["reason"], "share_host_unreachable", "{refused:#}");
 
-    let replaced = run_plant(machines, "replace grove grove-node-1 --machine ops@m4 --json --yes")
+    let replaced = run_plant(machines, "node replace grove grove-node-1 --machine ops@m4 --json --yes")
         .assert_exit_code(0)
         .json();
     assert!(
@@ -180,7 +180,7 @@ fn founder_that_goes_silent_during_the_bootstrap_is_awaited_and_not_replaced() {
     silence(&machines, 1);
     drop(plant);
 
-    for line in [MOVE, "replace grove grove-node-1 --machine ops@m4 --json --yes --timeout 20s"] {
+    for line in [MOVE, "node replace grove grove-node-1 --machine ops@m4 --json --yes --timeout 20s"] {
         let refused = run_plant(&machines, line).json();
         assert!(refused["error"].to_string().contains("teardown"), "{line}: {refused:#}");
     }
@@ -271,12 +271,13 @@ fn operator_key_is_recovered_without_the_host_and_another_device_finds_the_new_i
     run_command(&mut second_device_command(machines, "status grove.yaml")).assert_exit_code(0);
     silence(machines, 1);
 
-    let recovery = run_morpheus(machines, "operator recover grove --yes --json").json();
+    let recovery = run_morpheus(machines, "auth operator recover grove --yes --json").json();
     assert_eq!(recovery["error"]["reason"], "agent_unreachable", "{recovery:#}");
-    run_plant(machines, "replace grove grove-node-1 --machine ops@m4 --yes").assert_exit_code(0);
+    run_plant(machines, "node replace grove grove-node-1 --machine ops@m4 --yes").assert_exit_code(0);
 
-    let listed = run_command(&mut second_device_command(machines, "operator list grove.yaml --json")).json();
-    assert_eq!(listed, run_morpheus(machines, "operator list grove --json").assert_exit_code(0).json());
+    let listed =
+        run_command(&mut second_device_command(machines, "auth operator list grove.yaml --json")).json();
+    assert_eq!(listed, run_morpheus(machines, "auth operator list grove --json").assert_exit_code(0).json());
     forest.assert_works(&[2, 3, 4]);
 }
 
@@ -292,7 +293,7 @@ fn outdated_device_does_not_believe_a_revoked_host() {
                  add rule inet isolation in iifname eth0 tcp dport != 22 drop";
     machines.network.run(2, &["nft", rules]).unwrap();
 
-    run_morpheus(machines, "revoke grove grove-node-1 --yes").assert_exit_code(0);
+    run_morpheus(machines, "auth revoke grove grove-node-1 --yes").assert_exit_code(0);
     forest.assert_works(&[2, 3]);
 
     assert_eq!(stored_location(machines, 1)["generation"], 1);

@@ -55,7 +55,7 @@ fn forest_behind_a_jump_host_is_planted_and_monitored_through_ssh() {
     let _ = assert_one_login_each(&machines, &[1, 2], || run_plant(&machines, plant));
     let status = retry_until_success(&machines, "status grove --json").json();
     assert_eq!(status["nodes"][1]["ip"], second.to_string(), "{status:#}");
-    for line in ["events grove", "streams grove", "repair grove"] {
+    for line in ["events grove", "stream list grove", "node repair grove"] {
         let _ = assert_one_login_each(&machines, &[1], || run_morpheus(&machines, line));
     }
 
@@ -118,7 +118,7 @@ ip addr add 10.0.2.15/24 dev nat; ip route add default via 10.0.2.2";
     // An address that morpheus selected follows the machine.
     let moved = change_address(&machines, 3);
     machines.prepend_ssh_config(&format!("Host m3\n  HostName {moved}\n  HostKeyAlias {}", expected[2]));
-    let _ = run_morpheus(&machines, "repair grove").assert_exit_code(0);
+    let _ = run_morpheus(&machines, "node repair grove").assert_exit_code(0);
     assert!(read_agent_yaml(&machines, 3).contains(&moved.to_string()));
     let _ = retry_until_success(&machines, "status grove");
 }
@@ -138,7 +138,7 @@ fn machine_stays_manageable_after_its_address_changes_and_another_machine_is_nev
     });
     let _ = retry_until_success(&machines, "status grove");
     let _ = run_morpheus(&machines, "logs grove grove-node-2").assert_exit_code(0);
-    let _ = run_morpheus(&machines, "repair grove").assert_exit_code(0);
+    let _ = run_morpheus(&machines, "node repair grove").assert_exit_code(0);
     assert_eq!(retry_until_success(&machines, "status grove --json").json()["nodes"][1]["ip"], moved);
 
     // The name of the first machine now leads to the third.
@@ -147,10 +147,10 @@ fn machine_stays_manageable_after_its_address_changes_and_another_machine_is_nev
     machines.prepend_ssh_config(&format!("Host m1\n  HostName {third}"));
     let refused = run_morpheus(&machines, "logs grove grove-node-1").assert_exit_code(1).stderr;
     assert!(refused.contains("it has a different machine-id"), "{refused}");
-    let _ = run_morpheus(&machines, &format!("repair grove --machine root@{first}")).assert_exit_code(0);
+    let _ = run_morpheus(&machines, &format!("node repair grove --machine root@{first}")).assert_exit_code(0);
     let _ = run_morpheus(&machines, "logs grove grove-node-1").assert_exit_code(0);
     let refused =
-        run_plant(&machines, "repair grove --machine root@m3,node=grove-node-1").assert_exit_code(1);
+        run_plant(&machines, "node repair grove --machine root@m3,node=grove-node-1").assert_exit_code(1);
     assert!(refused.stderr.contains("grove-node-1 is still running"), "{refused:?}");
     assert_uninstalled(&machines, 3);
 

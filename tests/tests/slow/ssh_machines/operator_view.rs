@@ -27,7 +27,8 @@ fn operator_gets_the_full_view_without_ssh_until_its_key_is_removed() {
         });
     });
     let key = OperatorKey::generate().unwrap();
-    let _ = run_morpheus(&machines, &format!("operator add grove {}", key.public_key())).assert_exit_code(0);
+    let _ =
+        run_morpheus(&machines, &format!("auth operator add grove {}", key.public_key())).assert_exit_code(0);
     let _ = retry_until_success(&machines, "status grove");
     let command = |line: &str| {
         let mut command = morpheus_command(&machines, line);
@@ -42,7 +43,7 @@ fn operator_gets_the_full_view_without_ssh_until_its_key_is_removed() {
     let message = first_message();
     assert_ne!(message, "");
     assert_eq!(run("status grove --json").json()["nodes"][0]["health"]["address"], address.to_string());
-    for line in ["streams grove", "status grove -o wide"] {
+    for line in ["stream list grove", "status grove -o wide"] {
         wait_for_value(line, || run(line), |output| output.stdout.contains("CANARY"));
     }
     assert_eq!(machines.login_count(1), logins);
@@ -57,7 +58,7 @@ fn operator_gets_the_full_view_without_ssh_until_its_key_is_removed() {
     // Live events arrive on a connection of their own.
     let watch = PtySession::start(&mut command("watch grove --json"));
     watch.wait_for_text("grove-node-1");
-    let _ = run("restart grove --yes").assert_exit_code(0);
+    let _ = run("node restart grove --yes").assert_exit_code(0);
     watch.wait_for_text("ready after a restart of its engine");
     drop(watch);
 
@@ -66,10 +67,10 @@ fn operator_gets_the_full_view_without_ssh_until_its_key_is_removed() {
         |path| machines.network.in_namespace(1, || http::get((address, 8223).into(), path)).unwrap();
     assert_eq!(anonymous("/streams").code, 403);
     assert_eq!(anonymous("/events").json()["events"][0]["message"], "");
-    let _ = retry_until_success(&machines, &format!("operator remove grove {} --yes", key.public_key()));
+    let _ = retry_until_success(&machines, &format!("auth operator remove grove {} --yes", key.public_key()));
     let _ = retry_until_success(&machines, "status grove");
     assert_eq!(first_message(), "");
-    assert_eq!(run("streams grove --json").json()["error"]["reason"], "streams_hidden");
+    assert_eq!(run("stream list grove --json").json()["error"]["reason"], "streams_hidden");
 }
 
 #[test]

@@ -63,7 +63,7 @@ fn repair_after_a_reinstall_uses_the_members_own_store_and_never_silently_starts
     let grow = format!("grow grove --nodes 1 --yes --machine ssh://root@m{n}");
     let refused = run_plant(&machines, &grow).assert_exit_code(1).stderr;
     assert!(refused.contains(&format!("holds the store of the member grove-node-{n}")), "{refused}");
-    let _ = run_plant(&machines, "repair grove --yes").assert_exit_code(0);
+    let _ = run_plant(&machines, "node repair grove --yes").assert_exit_code(0);
     assert_eq!(count_orders(&machines), MESSAGES);
     assert!(!dir_entry_names(&machines.disk_path(n, DATA_DIR)).concat().contains("before"));
     let _ = run_morpheus(&machines, &format!("logs grove grove-node-{n}")).assert_exit_code(0);
@@ -72,18 +72,18 @@ fn repair_after_a_reinstall_uses_the_members_own_store_and_never_silently_starts
     machines.reinstall(n);
     let unmounted = machines.path("unmounted");
     fs::rename(machines.disk_path(n, DATA_DIR), &unmounted).unwrap();
-    let refused = run_plant(&machines, "repair grove --yes").assert_exit_code(1);
+    let refused = run_plant(&machines, "node repair grove --yes").assert_exit_code(1);
     assert!(format!("{refused:?}").contains("ORDERS"), "{refused:?}");
     assert!(!machines.disk_path(n, "etc/morpheus/agent.yaml").exists());
     fs::rename(&unmounted, machines.disk_path(n, DATA_DIR)).unwrap();
-    let _ = run_plant(&machines, "repair grove --yes").assert_exit_code(0);
+    let _ = run_plant(&machines, "node repair grove --yes").assert_exit_code(0);
     assert_eq!(count_orders(&machines), MESSAGES);
 
     // A machine that held no stream alone needs no store.
     let other = n % 3 + 1;
     machines.reinstall(other);
     fs::remove_dir_all(machines.disk_path(other, DATA_DIR)).unwrap();
-    let _ = run_plant(&machines, "repair grove --yes").assert_exit_code(0);
+    let _ = run_plant(&machines, "node repair grove --yes").assert_exit_code(0);
     let _ = retry_until_success(&machines, "status grove");
     assert_eq!(count_orders(&machines), MESSAGES);
 }
@@ -99,17 +99,17 @@ fn repair_of_a_single_node_keeps_manual_settings_and_finds_its_store_on_another_
     let edited = format!("{}# Set by hand.\nhung_after: 5m\n", read_agent_yaml(&machines, 1));
     fs::write(machines.disk_path(1, "etc/morpheus/agent.yaml"), &edited).unwrap();
     let _ = machines.run(1, "systemctl stop forest-agent").assert_exit_code(0);
-    let _ = run_plant(&machines, "repair birch --yes").assert_exit_code(0);
+    let _ = run_plant(&machines, "node repair birch --yes").assert_exit_code(0);
     assert_eq!(read_agent_yaml(&machines, 1), edited);
 
     // The new system mounts the data volume at another path, and the inventory is lost too.
     machines.reinstall(1);
     fs::rename(machines.disk_path(1, DATA_DIR), machines.disk_path(1, "mnt/data")).unwrap();
-    let refused = run_plant(&machines, "repair birch --yes").assert_exit_code(1).stderr;
+    let refused = run_plant(&machines, "node repair birch --yes").assert_exit_code(1).stderr;
     assert!(refused.contains("--machine root@m1,data_dir=/mnt/data"), "{refused}");
     remove_inventory(&machines, "birch");
-    let _ =
-        run_plant(&machines, "repair birch --yes --machine root@m1,data_dir=/mnt/data").assert_exit_code(0);
+    let _ = run_plant(&machines, "node repair birch --yes --machine root@m1,data_dir=/mnt/data")
+        .assert_exit_code(0);
     assert_eq!(count_orders(&machines), MESSAGES);
 
     // A new forest with the same names does not take over the store.

@@ -21,7 +21,7 @@ fn doctor_names_the_offline_stream_of_a_silent_machine() {
     let doctor = forest.run("doctor grove --json").assert_exit_code(4).json();
     let findings = doctor["findings"].as_array().unwrap();
     assert!(findings[0]["next"].as_str().unwrap().starts_with("power the machine on"), "{doctor:#}");
-    assert!(!doctor["findings"].to_string().contains("morpheus repair"), "{doctor:#}");
+    assert!(!doctor["findings"].to_string().contains("morpheus node repair"), "{doctor:#}");
     let offline = findings.iter().find(|finding| finding["reason"] == "stream_offline");
     let message = offline.and_then(|finding| finding["message"].as_str()).unwrap_or_default();
     assert!(message.contains(SINGLE_REPLICA_STREAM) && !message.contains("REPLICATED"), "{doctor:#}");

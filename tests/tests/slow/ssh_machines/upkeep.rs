@@ -150,11 +150,11 @@ fn await_shutdown(machines: &mut SimulatedSshMachines, command: &mut RunningComm
 #[ignore = "slow: make test-slow"]
 fn reboots_keep_memory_streams_and_reach_each_selected_machine_once_despite_a_kill() {
     let (mut machines, webhook) = plant();
-    let if_required = "restart grove --reboot --if-required --yes --json";
+    let if_required = "node restart grove --reboot --if-required --yes --json";
     assert_eq!(run_morpheus(&machines, if_required).json()["result"], "unchanged");
 
     let mut all =
-        RunningCommand::new(&mut morpheus_command(&machines, "restart grove --reboot --yes --json"));
+        RunningCommand::new(&mut morpheus_command(&machines, "node restart grove --reboot --yes --json"));
     let mut rebooted = [0; 3].map(|_| {
         let n = await_shutdown(&mut machines, &mut all);
         machines.power_on(n);

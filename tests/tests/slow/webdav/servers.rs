@@ -1,5 +1,5 @@
 //! Compatibility with different WebDAV servers. Each server either loses no update while both backends are in use, or
-//! is refused before anything is written. The results form the table in `docs/registry.md`.
+//! is refused before anything is written. The results form the table in `docs/design/registry.md`.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
@@ -56,10 +56,10 @@ fn leftovers(dir: &Path) -> Vec<String> {
         .collect()
 }
 
-/// Runs `morpheus check storage` and returns the status and reason of its write check.
+/// Runs `morpheus config check storage` and returns the status and reason of its write check.
 fn run_storage_check(server: &WebDavServer) -> (String, Option<String>) {
-    let (_, report) =
-        WebDavCliFixture::for_url(&server.url("registry.json")).run_json(PASSWORD, &["check", "storage"]);
+    let (_, report) = WebDavCliFixture::for_url(&server.url("registry.json"))
+        .run_json(PASSWORD, &["config", "check", "storage"]);
     let items = report["checks"].as_array().unwrap_or_else(|| panic!("{report}"));
     let write_check =
         items.iter().find(|item| item["name"] == "write access").unwrap_or_else(|| panic!("{report}"));
@@ -73,7 +73,11 @@ fn test_server(server_kind: WebDavImplementation, updates: usize) -> WebDavCompa
     let backend = server.backend("registry.json");
     let started_at = Instant::now();
     let (status, reason) = run_storage_check(&server);
-    assert_eq!(leftovers(server.root()), [""; 0], "{server_kind:?}: `check storage` left files behind");
+    assert_eq!(
+        leftovers(server.root()),
+        [""; 0],
+        "{server_kind:?}: `config check storage` left files behind"
+    );
     let first = write_marker(
         &backend,
         &SystemClock,
@@ -104,7 +108,7 @@ fn test_server(server_kind: WebDavImplementation, updates: usize) -> WebDavCompa
             assert_eq!(
                 reason.as_deref(),
                 Some(err.reason().code()),
-                "{server_kind:?}: `check storage` should report the same reason"
+                "{server_kind:?}: `config check storage` should report the same reason"
             );
             assert!(
                 started_at.elapsed() < REFUSAL_TIMEOUT,
@@ -288,10 +292,10 @@ fn webdav_server_compatibility_table_in_the_docs_matches_observed_behaviour() {
         failed.is_empty(),
         "servers that neither work nor are refused: {failed:?}; other results:\n{table}"
     );
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/registry.md");
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/design/registry.md");
     let text = fs::read_to_string(&path).unwrap();
     let (before, rest) =
-        text.split_once(TABLE_MARKER).expect("docs/registry.md should contain the table marker");
+        text.split_once(TABLE_MARKER).expect("docs/design/registry.md should contain the table marker");
     let after = rest.trim_start().split_once("\n\n").map_or("", |(_, after)| after);
     let expected = format!("{before}{TABLE_MARKER}\n\n{table}\n{after}");
     if std::env::var_os("FOREST_WRITE_DOCS").is_some() {
@@ -299,6 +303,6 @@ fn webdav_server_compatibility_table_in_the_docs_matches_observed_behaviour() {
     }
     assert!(
         fs::read_to_string(&path).unwrap() == expected,
-        "docs/registry.md is out of date; expected:\n{table}"
+        "docs/design/registry.md is out of date; expected:\n{table}"
     );
 }

@@ -1,4 +1,4 @@
-//! Commands that do not change a forest: `--dry-run`, `list`, `status`, `connect`, `logs` and `check`.
+//! Commands that do not change a forest: `--dry-run`, `list`, `status`, `connect`, `logs` and `config check`.
 
 use std::fs;
 use std::io::{BufRead as _, BufReader};
@@ -162,7 +162,7 @@ fn list_status_connect_and_logs_work_on_a_cloud_forest() {
     assert!(!cli.path("ssh.log").exists(), "connect --json should not run ssh");
     let refused = ssh(&["connect", "grove", "grove-node-2"]).assert_exit_code(1);
     assert!(
-        refused.stderr.contains("Permission denied") && refused.stderr.contains("morpheus check ssh"),
+        refused.stderr.contains("Permission denied") && refused.stderr.contains("morpheus config check ssh"),
         "{refused:?}"
     );
     assert!(
@@ -223,7 +223,7 @@ fn morpheus_check_reports_a_result_for_each_part_of_the_cloud_setup() {
         .map(|entry| entry.unwrap().file_name().into_string().unwrap());
     assert!(
         names.into_iter().all(|name| !name.starts_with(".registry.gone.")),
-        "`check` left files on the share"
+        "`config check` left files on the share"
     );
     cli.replace_in_config("${STORAGEBOX_PASSWORD}", "wrong");
     let wrong = check(1);
@@ -237,7 +237,7 @@ fn morpheus_check_times_out_when_the_cloud_provider_api_hangs() {
     let (cloud, cli) = healthy_cloud();
     // A token in the environment is enough.
     let check = || {
-        let mut command = cli.command(&["check", "network", "--json"]);
+        let mut command = cli.command(&["config", "check", "network", "--json"]);
         run_command(command.env_remove("MORPHEUS_CONFIG"))
     };
     assert_eq!(check().assert_exit_code(0).json()["status"], "pass");

@@ -88,7 +88,7 @@ fn binary_injected_into_the_registry_by_a_compromised_node_is_not_installed_on_o
         binaries["engine"] = binaries["agent"].clone();
         binaries["engine_kind"] = json!("nimsforest");
     });
-    cli.run(&["repair", "grove", "--yes", "--accept-data-loss"]).assert_exit_code(0);
+    cli.run(&["node", "repair", "grove", "--yes", "--accept-data-loss"]).assert_exit_code(0);
     let create_request = cloud
         .api
         .project()
@@ -111,7 +111,7 @@ fn repair_keeps_a_cloud_server_missing_from_the_registry_even_if_its_agent_is_do
     let (cloud, cli) = plant_nodes("2");
     cloud.edit_registry(|registry| registry["forests"]["grove"]["members"] = json!(["grove-node-1"]));
     cloud.crash_machine("grove-node-2");
-    let repaired = cli.run(&["repair", "grove", "--yes", "--timeout", "1"]).assert_exit_code(4);
+    let repaired = cli.run(&["node", "repair", "grove", "--yes", "--timeout", "1"]).assert_exit_code(4);
     assert!(repaired.stderr.contains("grove-node-2"), "{repaired:?}");
     assert_eq!(cloud.api.project().resources("servers").len(), 2);
     assert_eq!(cloud.registry()["forests"]["grove"]["members"], json!(["grove-node-1", "grove-node-2"]));
@@ -141,7 +141,7 @@ fn forged_node_removal_in_the_registry_does_not_get_the_cloud_server_deleted() {
         fs::write(cli.path("result"), response.replace('\n', "")).unwrap();
     };
     set_leave_response("");
-    let repaired = cli.run(&["repair", "grove", "--yes"]);
+    let repaired = cli.run(&["node", "repair", "grove", "--yes"]);
     assert_eq!(cloud.api.project().resources("servers").len(), 2, "{repaired:?}");
     // Only an explicit confirmation from the agent allows the deletion.
     for text in ["", r#", "evacuated": false"#] {
@@ -149,7 +149,7 @@ fn forged_node_removal_in_the_registry_does_not_get_the_cloud_server_deleted() {
         let refused = shrink(&[]).assert_exit_code(1).json();
         assert_eq!(refused["error"]["reason"], "leave_streams", "{refused:#}");
         assert!(refused["error"]["message"].as_str().unwrap().contains("--force"), "{refused:#}");
-        let resumed = cli.run(&["repair", "grove", "--yes"]).assert_exit_code(1);
+        let resumed = cli.run(&["node", "repair", "grove", "--yes"]).assert_exit_code(1);
         assert!(resumed.stderr.contains("the machine was kept"), "{resumed:?}");
         assert_eq!(cloud.api.project().resources("servers").len(), 2);
     }

@@ -1,5 +1,5 @@
 //! Runs a cloud forest of real agents and engines from plant to teardown. The output becomes the transcript in
-//! `docs/cloud.md`. Every disk, console and argument list is scanned for secrets.
+//! `docs/guides/cloud.md`. Every disk, console and argument list is scanned for secrets.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -153,7 +153,7 @@ fn nimsforest_cloud_cluster_also_gets_a_nats_server_binary_for_its_quorum_witnes
         status["nodes"][0]["health"]["address"].is_string(),
         "the operator's view is redacted: {status:#}"
     );
-    cli.run(&["streams", "grove"]).assert_exit_code(0);
+    cli.run(&["stream", "list", "grove"]).assert_exit_code(0);
     let artifacts: Vec<String> =
         files(&cloud.share_dir().join("bin")).iter().map(|file| file_name(file)).collect();
     for name in ["forest-agent-x86_64-", "forest-x86_64-", "nats-server-x86_64-"] {
@@ -163,7 +163,7 @@ fn nimsforest_cloud_cluster_also_gets_a_nats_server_binary_for_its_quorum_witnes
     assert_no_leftovers(&cloud);
 }
 
-/// `morpheus promote` moves NimsForest to another of three nodes.
+/// `morpheus node promote` moves NimsForest to another of three nodes.
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
 fn morpheus_promote_command_moves_nimsforest_to_another_node() {
@@ -189,7 +189,7 @@ fn morpheus_promote_command_moves_nimsforest_to_another_node() {
     let node = wait_until("another node is a standby", || role("standby"));
     // Retry, because right after planting the leader lease may not be recorded yet and the request is refused.
     let promote = || {
-        let request = || cli.run(&["promote", "grove", &node, "--json", "--yes"]);
+        let request = || cli.run(&["node", "promote", "grove", &node, "--json", "--yes"]);
         wait_for_value("promote succeeds", request, |output| output.code == Some(0)).json()
     };
     let result = promote();
@@ -202,7 +202,7 @@ fn morpheus_promote_command_moves_nimsforest_to_another_node() {
         "the command should wait until NimsForest is operational"
     );
     assert_eq!(promote()["result"], "unchanged", "promoting the active node should do nothing");
-    let refused = cli.run(&["promote", "grove", "grove-node-9", "--json"]).assert_exit_code(3).json();
+    let refused = cli.run(&["node", "promote", "grove", "grove-node-9", "--json"]).assert_exit_code(3).json();
     assert_eq!(refused["error"]["reason"], "node_unknown", "{refused}");
     cli.run(&["teardown", "grove", "--yes"]).assert_exit_code(0);
     assert_no_leftovers(&cloud);

@@ -38,7 +38,7 @@ fn shrink_loses_no_messages_even_if_it_is_killed_and_rerun() {
     crate::common::cli_host::kill_matching(&cli, "/grove-node-2/");
     let (code, result) = cli.run(&["shrink", "grove", "grove-node-2"]);
     assert_eq!((code, &result["error"]["reason"]), (Some(1), &"agent_unreachable".into()), "{result:#}");
-    cli.run_ok(&["repair", "grove"]);
+    cli.run_ok(&["node", "repair", "grove"]);
     cli.run_ok(&["shrink", "grove", "grove-node-2"]);
     cli.wait_until_healthy("grove", 1);
     assert_none_lost(&client, &published.acknowledged);

@@ -1,5 +1,5 @@
 //! Measures `morpheus apply` with 500 declared streams and 1,000 consumers on a local three-node forest: their creation,
-//! against a client that creates them one by one, and a run without changes, against `morpheus streams`.
+//! against a client that creates them one by one, and a run without changes, against `morpheus stream list`.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -27,11 +27,11 @@ pub(crate) fn run() -> anyhow::Result<()> {
     for _ in 0..PAIRS {
         unchanged.push(time_apply(&cli, STREAMS, "unchanged")?);
         let started_at = Instant::now();
-        cli.run_morpheus(&["streams", "bench"])?;
+        cli.run_morpheus(&["stream", "list", "bench"])?;
         listed.push(started_at.elapsed());
     }
     print_latency_row("morpheus apply without a change", &mut unchanged);
-    print_latency_row("morpheus streams", &mut listed);
+    print_latency_row("morpheus stream list", &mut listed);
     Ok(())
 }
 

@@ -1,4 +1,4 @@
-//! Measures how soon `morpheus revoke` closes the routes of a node whose attacker keeps a server running. It also
+//! Measures how soon `morpheus auth revoke` closes the routes of a node whose attacker keeps a server running. It also
 //! reports the time of the plant, which includes creating and admitting the keys.
 
 use std::net::{IpAddr, SocketAddr};
@@ -48,7 +48,7 @@ fn time_revocation(cli: &BenchmarkCliSandbox) -> anyhow::Result<(Duration, Durat
     std::thread::scope(|scope| {
         let started_at = Instant::now();
         let command = scope.spawn(move || {
-            cli.run_morpheus(&["revoke", "grove", REVOKED_NODE]).map(|_| started_at.elapsed())
+            cli.run_morpheus(&["auth", "revoke", "grove", REVOKED_NODE]).map(|_| started_at.elapsed())
         });
         wait_until("the routes are closed", || {
             (command.is_finished() || !addresses[..2].iter().any(has_route)).then_some(())

@@ -1,4 +1,4 @@
-//! Compares `morpheus verify` of a 1 GB R3 stream with reading that stream three times through one consumer.
+//! Compares `morpheus stream verify` of a 1 GB R3 stream with reading that stream three times through one consumer.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -45,7 +45,7 @@ pub(crate) fn run() -> anyhow::Result<()> {
         println!("  verify {elapsed:.1?} in {} MB, baseline {baseline:.1?}", memory / 1_000_000);
         baseline_times.push(baseline);
     }
-    print_latency_row("morpheus verify", &mut times);
+    print_latency_row("morpheus stream verify", &mut times);
     print_latency_row("one consumer, three times", &mut baseline_times);
     println!(
         "  ratio of the medians {:.2} (target: at most 1.5), peak RSS {} MB (target: under 64)",
@@ -78,7 +78,7 @@ async fn read_stream(jetstream: Context) -> anyhow::Result<()> {
 
 /// Returns the duration of one verification, and the peak resident memory in bytes of the process that did the work.
 fn time_verify(cli: &BenchmarkCliSandbox) -> anyhow::Result<(Duration, u64)> {
-    let measured = cli.measure_morpheus(&["verify", "bench"], &["forest-agent rpc"])?;
+    let measured = cli.measure_morpheus(&["stream", "verify", "bench"], &["forest-agent rpc"])?;
     let result = &measured.output["streams"][0];
     let has_read_all = (0..3).all(|index| result["replicas"][index]["messages"] == MESSAGES);
     ensure!(result["outcome"] == "identical" && has_read_all, "unexpected result: {result}");

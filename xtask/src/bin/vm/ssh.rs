@@ -142,7 +142,8 @@ pub(super) fn run_with_built_in_share(
         health["boot"]["reboot_required"] == true
     })?;
     std::thread::scope(|scope| {
-        let reboot = scope.spawn(|| operator.run(&["restart", FOREST, "--reboot", "--if-required"], &[]));
+        let reboot =
+            scope.spawn(|| operator.run(&["node", "restart", FOREST, "--reboot", "--if-required"], &[]));
         host.wait_until_off()?;
         host.power_on()?;
         reboot.join().expect("the thread that runs morpheus panicked")

@@ -7,9 +7,9 @@ use forest_core::reason::Reason;
 use forest_core::secret::Secret;
 use url::{Host, Url};
 
-use super::transport::HetznerApiTiming;
-use crate::environment::EnvironmentVariables;
+use super::timing::HetznerApiTiming;
 use crate::error::CliError;
+use crate::host::environment::EnvironmentVariables;
 
 /// Default endpoint of the Hetzner Cloud API.
 const CLOUD_API_ENDPOINT: &str = "https://api.hetzner.cloud/v1";

@@ -8,7 +8,8 @@ use serde_json::{Map, Value, json};
 
 use super::credentials::HetznerApiCredentials;
 use super::error::{HetznerApiError, HetznerErrorCode};
-use super::transport::{HetznerApiRequest, HetznerApiTiming, HetznerHttpTransport};
+use super::timing::HetznerApiTiming;
+use super::transport::{HetznerApiRequest, HetznerHttpTransport};
 use super::types::{
     CloudFirewall, CloudServer, CreateServerRequest, DatacenterLocation, FirewallRule, HetznerAction,
     HetznerPlacementGroup, HetznerServerType, HetznerSshPublicKey, OsImage, ResourceLabels,

@@ -7,7 +7,6 @@ use forest_core::reason::Reason;
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::transport::HttpMethodAndUrl;
 use crate::error::CliError;
 
 /// Message of the 422 `invalid_input` with which the API also refuses a server type that is sold out. No code
@@ -288,6 +287,25 @@ impl fmt::Display for HetznerErrorCode {
             Self::Other(code) => f.write_str(code),
             known => write!(f, "{known:?}"),
         }
+    }
+}
+
+/// Method and URL of a Hetzner API request, for error and log messages.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct HttpMethodAndUrl {
+    method: String,
+    pub(super) url: String,
+}
+
+impl HttpMethodAndUrl {
+    pub(super) fn new(method: impl Into<String>, url: impl Into<String>) -> Self {
+        Self { method: method.into(), url: url.into() }
+    }
+}
+
+impl fmt::Display for HttpMethodAndUrl {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} {}", self.method, self.url)
     }
 }
 

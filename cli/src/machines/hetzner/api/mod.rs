@@ -17,10 +17,11 @@ pub mod error;
 mod rate_limit;
 pub mod storage;
 pub mod subaccounts;
+pub mod timing;
 mod transport;
 pub mod types;
 
 pub use credentials::HetznerApiCredentials;
 pub use endpoints::HetznerClient;
 pub use error::{HetznerApiError, HetznerErrorCode};
-pub use transport::HetznerApiTiming;
+pub use timing::HetznerApiTiming;

@@ -11,7 +11,7 @@ use serde_json::json;
 use super::credentials::HetznerApiCredentials;
 use super::endpoints::HetznerClient;
 use super::error::HetznerApiError;
-use super::transport::HetznerApiTiming;
+use super::timing::HetznerApiTiming;
 use super::types::{
     DeprecationNotice, HetznerAction, HetznerLocationPrice, NamedHetznerResource, ResourceLabels,
 };

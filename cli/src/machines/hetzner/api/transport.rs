@@ -1,10 +1,9 @@
 //! Sends API requests, with authentication, rate limiting, retries, and limits on time, response size and concurrency.
 
-use std::fmt;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use backon::{BackoffBuilder as _, ConstantBuilder, ExponentialBackoff, ExponentialBuilder, Retryable as _};
+use backon::{ExponentialBackoff, Retryable as _};
 use forest_core::error::root_cause_message;
 use forest_core::http::{self, BodyReadError, ProxyPolicy, TrustRoots};
 use reqwest::{Client, Method};
@@ -13,90 +12,16 @@ use tokio::sync::Semaphore;
 use url::Url;
 
 use super::credentials::HetznerApiCredentials;
-use super::error::{HetznerApiError, HetznerErrorCode, HttpNoResponseCause};
+use super::error::{HetznerApiError, HetznerErrorCode, HttpMethodAndUrl, HttpNoResponseCause};
 use super::rate_limit::HetznerRateLimiter;
+use super::timing::HetznerApiTiming;
 use crate::error::CliError;
-use crate::system_roots::{self, with_tls_hint};
+use crate::host::system_roots::{self, with_tls_hint};
 
 /// Maximum size of a Hetzner API response body, in bytes.
 const MAX_BODY_BYTES: usize = 16 << 20;
 /// Maximum number of concurrent requests. Hetzner may suspend an account whose traffic looks like an attack.
 const MAX_CONCURRENT_REQUESTS: usize = 6;
-
-/// Timeouts and retry delays of the Hetzner API client. Tests use shorter ones.
-#[derive(Debug, Clone, Copy)]
-pub struct HetznerApiTiming {
-    /// Timeout for one Hetzner API request, including its response.
-    pub request_timeout: Duration,
-    /// Delay before the first retry of a Hetzner API request. It doubles with each further retry.
-    pub min_retry_delay: Duration,
-    /// Maximum delay between retries of a Hetzner API request.
-    pub max_retry_delay: Duration,
-    /// Minimum interval between polls of running asynchronous Hetzner actions.
-    pub poll_interval: Duration,
-    /// Delay between retries while a Hetzner resource is locked by another action.
-    pub locked_retry_delay: Duration,
-}
-
-impl Default for HetznerApiTiming {
-    fn default() -> Self {
-        Self {
-            request_timeout: Duration::from_secs(30),
-            min_retry_delay: Duration::from_secs(1),
-            max_retry_delay: Duration::from_secs(30),
-            poll_interval: Duration::from_millis(500),
-            locked_retry_delay: Duration::from_secs(2),
-        }
-    }
-}
-
-impl HetznerApiTiming {
-    /// Returns the Hetzner API client's timing for a custom poll interval, with all retry delays scaled in proportion.
-    pub fn from_poll_interval(poll_interval: Duration) -> Self {
-        let defaults = Self::default();
-        let scale = poll_interval.as_secs_f64() / defaults.poll_interval.as_secs_f64();
-        Self {
-            request_timeout: defaults.request_timeout,
-            min_retry_delay: defaults.min_retry_delay.mul_f64(scale),
-            max_retry_delay: defaults.max_retry_delay.mul_f64(scale),
-            poll_interval,
-            locked_retry_delay: defaults.locked_retry_delay.mul_f64(scale),
-        }
-    }
-
-    /// Returns a backoff of five retries, with jitter so that clients do not retry in step.
-    fn backoff(&self) -> ExponentialBackoff {
-        let builder = ExponentialBuilder::new()
-            .with_min_delay(self.min_retry_delay)
-            .with_max_delay(self.max_retry_delay);
-        builder.with_max_times(5).with_jitter().build()
-    }
-
-    /// Returns the retry policy for a locked Hetzner resource. An action usually holds its lock for seconds, and rarely
-    /// for a minute.
-    fn locked_retry_policy(&self) -> ConstantBuilder {
-        ConstantBuilder::new().with_delay(self.locked_retry_delay).with_max_times(45)
-    }
-}
-
-/// Method and URL of a Hetzner API request, for error and log messages.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct HttpMethodAndUrl {
-    method: String,
-    url: String,
-}
-
-impl HttpMethodAndUrl {
-    pub(super) fn new(method: impl Into<String>, url: impl Into<String>) -> Self {
-        Self { method: method.into(), url: url.into() }
-    }
-}
-
-impl fmt::Display for HttpMethodAndUrl {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} {}", self.method, self.url)
-    }
-}
 
 pub(super) struct HetznerApiRequest<'a> {
     pub(super) method: Method,

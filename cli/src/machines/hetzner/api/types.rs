@@ -220,8 +220,6 @@ pub struct DeprecationNotice {
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 pub struct DatacenterLocation {
     pub name: String,
-    #[serde(default, deserialize_with = "or_default")]
-    pub city: String,
     /// Hetzner network zone, which nearby locations share.
     #[serde(default, deserialize_with = "or_default")]
     pub network_zone: String,

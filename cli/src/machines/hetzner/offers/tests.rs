@@ -20,11 +20,8 @@ fn sample_server_type(name: &str, arch: &str, price: &str, location_names: &[&st
 }
 
 fn catalogue() -> HetznerServerCatalogue {
-    let location = |name: &str, zone: &str| DatacenterLocation {
-        name: name.to_owned(),
-        city: String::new(),
-        network_zone: zone.to_owned(),
-    };
+    let location =
+        |name: &str, zone: &str| DatacenterLocation { name: name.to_owned(), network_zone: zone.to_owned() };
     let image = |id: u64, arch: &str| OsImage {
         id,
         name: Some("debian-13".to_owned()),
@@ -182,7 +179,7 @@ fn deprecated_image_is_reported_in_both_formats_of_the_api() {
 
 #[test]
 fn default_image_runs_binaries_that_were_built_on_ubuntu_24_04() {
-    let glibc = |image| crate::elf::image_glibc_version(image).unwrap();
+    let glibc = |image| crate::binaries::elf::image_glibc_version(image).unwrap();
     assert!(glibc(DEFAULT_IMAGE) >= glibc("ubuntu-24.04"));
 }
 

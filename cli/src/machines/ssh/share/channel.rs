@@ -17,11 +17,11 @@ use futures::stream::FuturesUnordered;
 use tokio::runtime::Handle;
 use tokio::sync::Mutex;
 
-use crate::atomic_file;
+use crate::host::atomic_file;
 use crate::machines::ssh::client::SshClient;
 use crate::machines::ssh::inventory::{SshMachine, SshMachineInventory};
 use crate::record::deployment;
-use crate::registry_client::RegistryClient;
+use crate::share::registry_client::RegistryClient;
 use crate::transport::probe::NodeProbeAddress;
 use crate::transport::share_session::ShareSession;
 use crate::transport::ssh::RPC_COMMAND_LINE;

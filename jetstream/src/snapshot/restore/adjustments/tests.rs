@@ -1,6 +1,7 @@
 use serde_json::{Value, from_value};
 
 use super::*;
+use crate::snapshot::record::SourcedMessage;
 
 fn target() -> RestoreTarget {
     RestoreTarget {

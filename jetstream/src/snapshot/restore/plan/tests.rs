@@ -5,7 +5,7 @@ use serde_json::{Value, from_value, json};
 
 use super::*;
 use crate::snapshot::record::ConsumerBackupRecord;
-use crate::snapshot::restore::adjustments::SourceProgress;
+use crate::snapshot::record::SourceProgress;
 
 /// Returns a stream of 400 bytes with `settings`.
 fn record(name: &str, settings: &Value) -> StreamBackupRecord {

@@ -78,12 +78,12 @@ fn back_up_destroy_and_restore(engine: PathBuf, unsupported: &[&str]) {
 
     let client = plant(&cli, "three", &["medium"]);
     cli.run_ok(&["backup", "restore", "three", "--from", "grove/latest"]);
-    assert_replicas_are_equal(&cli.run_ok(&["streams", "three"]));
+    assert_replicas_are_equal(&cli.run_ok(&["stream", "list", "three"]));
     original.wait_until_matched(&client, "on three nodes", is_changed_by_restore);
     assert_consumers_have_the_same_work(&original, &client);
     assert_traffic_is_restored(&traffic, &client);
     // The restored files must also survive a restart, and new leaders must not read the sources again.
-    cli.run_ok(&["restart", "three", "--timeout", "2m"]);
+    cli.run_ok(&["node", "restart", "three", "--timeout", "2m"]);
     assert_traffic_is_restored(&traffic, &client);
     original.wait_until_matched(&client, "after a restart", is_changed_by_restore);
     cli.run_ok(&["teardown", "three"]);

@@ -1,4 +1,4 @@
-//! A restore that is stopped or killed leaves no stream that looks complete, and `repair` finishes it.
+//! A restore that is stopped or killed leaves no stream that looks complete, and `node repair` finishes it.
 
 use std::path::PathBuf;
 
@@ -63,11 +63,11 @@ fn interrupt_and_resume(engine: PathBuf, settings: &Value) {
 
     let plan = cli.run_ok(&[&RESTORE[..], &["--overwrite", "--dry-run"]].concat());
     assert_eq!(named(&plan["details"]["streams"], "FIRST")["action"], "keep");
-    cli.run_ok(&["repair", "grove"]);
+    cli.run_ok(&["node", "repair", "grove"]);
     // An application that creates its stream at every start needs the configuration to be unchanged.
     create_stream(&client, &config);
     assert_eq!(stream_info(&client, "FIRST")["state"]["messages"], 1);
-    let inventory = cli.run_ok(&["streams", "grove"]);
+    let inventory = cli.run_ok(&["stream", "list", "grove"]);
     let replicas = named(&inventory["streams"], "LARGE")["replication"]["replicas"].as_array().unwrap();
     assert_eq!(settings["num_replicas"], replicas.len());
     assert!(replicas.iter().all(|replica| replica["contents"]["messages"] == MESSAGES), "{replicas:?}");

@@ -68,7 +68,7 @@ impl ScaleResults {
         Ok(())
     }
 
-    /// Prints a Markdown table of the targets in docs/benchmarks.md.
+    /// Prints a Markdown table of the targets.
     pub(super) fn print_targets(&self, restart_count: u16) {
         // Each target has a metric, a size, the subject and size of its reference, and the highest ratio to it.
         let targets = [

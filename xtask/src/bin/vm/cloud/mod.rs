@@ -1,9 +1,9 @@
 //! End-to-end scenario for a Hetzner Cloud forest, from only an API token to teardown. The API is fake, but its servers
 //! are full VMs.
 //!
-//! It runs the real `morpheus init cloud` and `morpheus plant cloud medium`. cloud-init executes the user data,
+//! It runs the real `morpheus config init cloud` and `morpheus plant cloud medium`. cloud-init executes the user data,
 //! binaries are downloaded over TLS and CIFS, and three agents under systemd form one cluster. It then runs `status`,
-//! `logs` over ssh, `rotate-secrets --share`, `shrink` and `teardown`.
+//! `logs` over ssh, `auth rotate --share`, `shrink` and `teardown`.
 //!
 //! The cloud is hostile. All CX types are sold out, the name of each node's subaccount resolves 120 s late, and its
 //! first logins are refused. One VM is also rebooted while it waits.
@@ -97,9 +97,9 @@ fn init_and_plant(
     project: &mut FakeHetznerCloudProject,
 ) -> anyhow::Result<()> {
     project.dns.set_delays(LATER_DELAYS);
-    let mut init = project.morpheus(&["init", "cloud", "--yes"])?;
+    let mut init = project.morpheus(&["config", "init", "cloud", "--yes"])?;
     let result = project.run(fixture, guests, &mut init)?;
-    report_and_check_success(&result, "morpheus init cloud --yes")?;
+    report_and_check_success(&result, "morpheus config init cloud --yes")?;
     project.dns.set_delays(FIRST_BOOT_DELAYS);
     project.reboots_waiting_guest = true;
     let mut plant = project.morpheus(&["plant", "cloud", "medium", "--name", FOREST, "--timeout", "30m"])?;
@@ -263,9 +263,9 @@ fn check_subaccounts(
         "{old_account:?} cannot access the share"
     );
     project.dns.set_delays(LATER_DELAYS);
-    let mut rotate = project.morpheus(&["rotate-secrets", FOREST, "--share", "--yes"])?;
+    let mut rotate = project.morpheus(&["auth", "rotate", FOREST, "--share", "--yes"])?;
     let result = project.run(fixture, guests, &mut rotate)?;
-    report_and_check_success(&result, "morpheus rotate-secrets grove --share")?;
+    report_and_check_success(&result, "morpheus auth rotate grove --share")?;
     ensure!(result.output.contains("waiting for the new subaccount"), "the rotation met no refused login");
     let new_account =
         project.api.subaccount(&last_node).context("the node has no subaccount after the rotation")?;

@@ -25,7 +25,7 @@ use crate::machines::lab::STORAGE_BOX_IP;
 use crate::machines::{self, GuestKernel, GuestVm};
 use crate::nimsforest::connect_client;
 
-/// A task that finished this long before a power failure must survive it (docs/durability.md).
+/// A task that finished this long before a power failure must survive it (docs/design/data-safety.md).
 const DURABLE_AFTER: Duration = Duration::from_secs(2);
 /// An address of the host that is in neither the operator's /64 nor a node's.
 const UNTRUSTED_IP: &str = "fd77:0:0:ffff::1";
@@ -69,8 +69,8 @@ fn plant(
     fs::remove_dir_all(fixture.lab.storage.forest_dir())?;
     override_name_resolution(fixture)?;
     let mut project = FakeHetznerCloudProject::new(fixture, GuestKernel::Debian)?;
-    let mut init = project.morpheus(&["init", "cloud", "--yes"])?;
-    report_and_check_success(&project.run(fixture, guests, &mut init)?, "morpheus init cloud --yes")?;
+    let mut init = project.morpheus(&["config", "init", "cloud", "--yes"])?;
+    report_and_check_success(&project.run(fixture, guests, &mut init)?, "morpheus config init cloud --yes")?;
 
     print_observation("NimsForest", nimsforest::binary().display());
     let engine = fixture.dir.join("forest");

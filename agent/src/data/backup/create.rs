@@ -1,0 +1,402 @@
+//! Takes a backup: copies each stream that has changed into encrypted files, and signs the manifest.
+
+use std::io::{self, Write};
+use std::time::Duration;
+
+use forest_core::backup::{
+    BackedUpStream, BackupError, BackupId, BackupIdentity, BackupManifest, BackupRecipient, BackupSummary,
+    BackupTrust, DigestingWriter, EncryptingWriter, FileDigest, MANIFEST_FORMAT, OmittedStream,
+    PendingBackup, SnapshotFileKind, encrypt_writer, map_concurrently, snapshot_file_path,
+};
+use forest_core::node_key::NodeKey;
+use forest_core::reason::Reason;
+use forest_core::registry::SharedDocument as _;
+use forest_core::signed_document::TrustedDocument;
+use forest_core::wait::Poller;
+use forest_jetstream::accounts::AccountLogins;
+use forest_jetstream::client::NatsClient;
+use forest_jetstream::snapshot::{
+    self, BackupCandidate, CaptureOutcome, CopyMethod, ProgressCallback, SnapshotSink,
+};
+use jiff::Timestamp;
+use tokio::runtime::Handle;
+use tokio::sync::Semaphore;
+use tokio_util::sync::CancellationToken;
+
+use super::data;
+use super::pipeline::BackgroundWriter;
+use super::{file_fault, interrupted_fault, open_target};
+use crate::config::AgentSettings;
+use crate::fault::Fault;
+use crate::nimsforest::engine::stream_names::{HELD, HUMUS, LEASE_STREAM, RIVER, SOIL};
+
+/// Maximum time that an operator's backup waits for another one, such as a scheduled one that has little to copy.
+const OTHER_BACKUP_TIMEOUT: Duration = Duration::from_secs(15);
+const OTHER_BACKUP_POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Maximum total size of the streams that are copied at once. A larger stream is copied alone, with buffers of a fixed size.
+const MAX_CONCURRENT_BYTES: u32 = 8 << 20;
+/// The order in which work moves through NimsForest's streams. If they were copied in any other, work could leave a
+/// stream that is yet to be copied for one that has been, and be in neither copy.
+const NIMSFOREST_ORDER: [&str; 4] = [HELD, RIVER, HUMUS, SOIL];
+
+/// Creates or empties the file at a path of the repository. Flushing the writer completes the file.
+pub type FileCreator<'a> = &'a (dyn Fn(&str) -> Result<Box<dyn Write + Send>, BackupError> + Sync);
+
+/// The place to which a backup is written.
+pub struct BackupDestination<'a> {
+    pub id: &'a BackupId,
+    /// This node's earlier snapshots in that place.
+    pub reusable: &'a [BackedUpStream],
+    /// Returns whether the files of one of those still have their digests.
+    pub is_intact: &'a (dyn Fn(&BackedUpStream) -> bool + Sync),
+    pub create_file: FileCreator<'a>,
+    pub mode: &'a BackupMode,
+}
+
+/// The inputs of a backup, wherever it is stored.
+pub struct BackupRequest<'a> {
+    pub settings: &'a AgentSettings,
+    /// The document that this node follows. It names the keys, and is part of the backup.
+    pub document: &'a TrustedDocument,
+    /// Returns the document that this node follows by now.
+    pub reread_document: fn(&AgentSettings) -> Option<TrustedDocument>,
+    pub key: &'a NodeKey,
+    pub logins: Option<AccountLogins>,
+    /// The streams to back up, or none for all.
+    pub streams: &'a [String],
+    pub progress: ProgressCallback<'a>,
+    pub cancel: &'a CancellationToken,
+}
+
+/// The reason for a backup.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum BackupMode {
+    /// An operator has asked for the backup. With `full`, no snapshot is reused.
+    Manual { full: bool },
+    /// The backup is taken only if the schedule says that one is due, and retention follows it.
+    Scheduled,
+    /// The restore of this backup is about to replace the streams.
+    BeforeRestore(BackupId),
+}
+
+enum StreamCopyOutcome {
+    Copied { stream: Box<BackedUpStream>, unavailable_consumers: Vec<String>, replaces_damaged: bool },
+    Skipped { reason: String },
+    Failed { reason: String },
+}
+
+impl BackupRequest<'_> {
+    /// Writes the backup to the forest's target. Returns `None` if a scheduled backup is not due. Dropping the future removes the
+    /// unfinished backup.
+    ///
+    /// # Errors
+    /// Fails like [`Self::write_files`], and if the target is unavailable or another backup is running.
+    pub async fn write_to_target(&self, mode: &BackupMode) -> Result<Option<BackupManifest>, Fault> {
+        let content = self.document.content();
+        let trust = &BackupTrust::of(content);
+        let repository = open_target(self.settings, content)?;
+        let label = format!("a backup by {}", self.settings.node);
+        let poller = Poller::new(OTHER_BACKUP_TIMEOUT, OTHER_BACKUP_POLL_INTERVAL);
+        let pending = loop {
+            match PendingBackup::begin(&repository, BackupId::at(Timestamp::now()), &label) {
+                Err(err) if err.reason == Reason::BackupRunning && *mode != BackupMode::Scheduled => {
+                    poller.pause_or(err).await?;
+                }
+                result => break result?,
+            }
+        };
+        let schedule = content.spec.backup_schedule().filter(|_| *mode == BackupMode::Scheduled);
+        if *mode == BackupMode::Scheduled {
+            // Another node may have finished a backup since the daemon read the manifests.
+            let now = Timestamp::now();
+            let latest = repository.latest(trust, &content.instance, now)?;
+            if !schedule.is_some_and(|schedule| latest.time_until_due(schedule.every, now).is_zero()) {
+                return Ok(None);
+            }
+        }
+        let recipients: Vec<_> = BackupRecipient::all_of(content)?.iter().map(ToString::to_string).collect();
+        let reusable = match mode {
+            BackupMode::Manual { full: true } => Vec::new(),
+            _ => pending.reusable_streams(trust, &self.settings.node, &content.instance, &recipients)?,
+        };
+        let destination = BackupDestination {
+            id: pending.id(),
+            reusable: &reusable,
+            is_intact: &|stream| pending.is_intact(stream),
+            create_file: &|path| Ok(Box::new(pending.create_file(path)?)),
+            mode,
+        };
+        let manifest = self.write_files(destination).await?;
+        pending.commit(&manifest, trust)?;
+        if let Some(schedule) = schedule {
+            let id = &manifest.backup.id;
+            // A restore may have begun during the backup.
+            let newest = (self.reread_document)(self.settings);
+            match repository.apply_retention(
+                newest.as_ref().unwrap_or(self.document).content(),
+                id,
+                schedule.keep,
+            ) {
+                // Retention is then left to the operator.
+                Err(err) if err.reason == Reason::BackupDenied && content.bucket_credentials.is_some() => {}
+                result => {
+                    _ = result
+                        .map_err(|err| Fault::new(err.reason, format!("took backup {id}, but {err}")))?;
+                }
+            }
+        }
+        Ok(Some(manifest))
+    }
+
+    /// Writes the files of a backup and returns its manifest. A stream that cannot be copied is named in the manifest,
+    /// so that it does not prevent the backup of all others.
+    ///
+    /// # Errors
+    /// Fails if the streams cannot be listed, a requested stream does not exist, or a file cannot be written.
+    pub async fn write_files(&self, destination: BackupDestination<'_>) -> Result<BackupManifest, Fault> {
+        let BackupDestination { id, create_file, mode, .. } = destination;
+        let started_at = Timestamp::now();
+        let recipients = BackupRecipient::all_of(self.document.content())?;
+        let nats = data::connect(self.settings, self.logins.clone(), Reason::SnapshotFailed).await?;
+        let groups = self.select_streams(&nats).await?;
+        let document = self.write_document(&id.document_path(), create_file)?;
+        let mut recopied = Vec::new();
+        let mut streams = Vec::new();
+        let mut skipped = Vec::new();
+        let mut failed = Vec::new();
+        for (name, outcome) in self.copy_groups(&nats, groups, &destination, &recipients)? {
+            match outcome {
+                StreamCopyOutcome::Copied { stream, unavailable_consumers, replaces_damaged } => {
+                    failed.extend(unavailable_consumers.iter().map(|consumer| OmittedStream {
+                        name: format!("{name} > {consumer}"),
+                        reason: "the consumer did not respond; its stream was copied without it".to_owned(),
+                    }));
+                    recopied.extend(replaces_damaged.then_some(name));
+                    streams.push(*stream);
+                }
+                StreamCopyOutcome::Skipped { reason } => skipped.push(OmittedStream { name, reason }),
+                StreamCopyOutcome::Failed { reason } => failed.push(OmittedStream { name, reason }),
+            }
+        }
+        let backup = BackupSummary {
+            id: id.clone(),
+            forest_id: self.settings.forest.clone(),
+            instance: self.document.content().instance.clone(),
+            node_id: self.settings.node.to_string(),
+            started_at,
+            scheduled: *mode == BackupMode::Scheduled,
+            before_restore_of: match mode {
+                BackupMode::BeforeRestore(restored) => Some(restored.clone()),
+                _ => None,
+            },
+            filtered: !self.streams.is_empty(),
+            streams: streams.len(),
+            reused_streams: streams.iter().filter(|stream| stream.copied_by != *id).count(),
+            messages: streams.iter().map(|stream| stream.messages).fold(0, u64::saturating_add),
+            stored_bytes: streams.iter().map(|stream| stream.archive.bytes).sum(),
+            recopied,
+            skipped,
+            failed,
+        };
+        let recipients = recipients.iter().map(ToString::to_string).collect();
+        let mut manifest = BackupManifest {
+            format: MANIFEST_FORMAT,
+            backup,
+            recipients,
+            document,
+            streams,
+            signature: None,
+        };
+        manifest.sign(self.document.content(), self.key);
+        Ok(manifest)
+    }
+
+    /// Stores the document as it was signed. Its secrets are already sealed to the backup's recipients.
+    fn write_document(&self, path: &str, create_file: FileCreator<'_>) -> Result<FileDigest, Fault> {
+        write_whole_file(path, self.document.file().render().as_bytes(), create_file)
+            .map_err(|err| file_fault("write", path, &err))
+    }
+
+    /// Returns the streams to back up, in groups that must be copied one after the other.
+    async fn select_streams(&self, nats: &NatsClient) -> Result<Vec<Vec<BackupCandidate>>, Fault> {
+        // A restored leader lease would name a node of another time or forest.
+        let mut groups = snapshot::list_backup_candidates(nats, &[LEASE_STREAM]).await?;
+        let exists = |name: &String| groups.iter().flatten().any(|stream| stream.name == *name);
+        if let Some(unknown) = self.streams.iter().find(|name| !exists(name)) {
+            return Err(Fault::new(Reason::StreamUnknown, format!("stream {unknown} does not exist")));
+        }
+        for group in &mut groups {
+            group.retain(|stream| self.streams.is_empty() || self.streams.contains(&stream.name));
+        }
+        for name in NIMSFOREST_ORDER {
+            let own = groups
+                .iter_mut()
+                .flat_map(|group| group.extract_if(.., |stream| stream.name == name))
+                .collect();
+            groups.push(own);
+        }
+        Ok(groups)
+    }
+
+    /// Copies the streams of each group concurrently. Each copy has a thread, because it blocks on its files.
+    fn copy_groups(
+        &self,
+        nats: &NatsClient,
+        groups: Vec<Vec<BackupCandidate>>,
+        destination: &BackupDestination<'_>,
+        recipients: &[BackupRecipient],
+    ) -> Result<Vec<(String, StreamCopyOutcome)>, Fault> {
+        let runtime = Handle::current();
+        let budget = Semaphore::new(MAX_CONCURRENT_BYTES as usize);
+        let copy = |(index, stream): &(usize, BackupCandidate)| {
+            let work = async {
+                let bytes = u32::try_from(stream.bytes).unwrap_or(u32::MAX).min(MAX_CONCURRENT_BYTES);
+                let _permit = budget.acquire_many(bytes).await;
+                self.copy_stream(nats, destination, *index, &stream.name, recipients).await
+            };
+            let outcome =
+                runtime.block_on(self.cancel.run_until_cancelled(work)).ok_or_else(interrupted_fault)??;
+            Ok::<_, Fault>((stream.name.clone(), outcome))
+        };
+        let mut outcomes = Vec::new();
+        for group in groups {
+            let numbered: Vec<_> = (outcomes.len()..).zip(group).collect();
+            outcomes.extend(tokio::task::block_in_place(|| map_concurrently(&numbered, copy))?);
+        }
+        Ok(outcomes)
+    }
+
+    /// Copies the stream `name`, unless an earlier snapshot has it unchanged.
+    async fn copy_stream(
+        &self,
+        nats: &NatsClient,
+        &BackupDestination { id, reusable, is_intact, create_file, .. }: &BackupDestination<'_>,
+        index: usize,
+        name: &str,
+        recipients: &[BackupRecipient],
+    ) -> Result<StreamCopyOutcome, Fault> {
+        let mut replaces_damaged = false;
+        if let Some(earlier) = reusable.iter().find(|earlier| earlier.name == name)
+            && snapshot::stream_fingerprint(nats, name).await.as_ref() == Some(&earlier.fingerprint)
+        {
+            if is_intact(earlier) {
+                let stream = Box::new(earlier.clone());
+                return Ok(StreamCopyOutcome::Copied {
+                    stream,
+                    unavailable_consumers: Vec::new(),
+                    replaces_damaged,
+                });
+            }
+            replaces_damaged = true;
+        }
+        let key = BackupIdentity::generate();
+        let readers = [recipients, &[key.recipient()]].concat();
+        let file = |kind| EncryptedFile {
+            path: snapshot_file_path(id, index, name, kind),
+            recipients: &readers,
+            create_file,
+        };
+        let mut archive = file(SnapshotFileKind::Archive);
+        let (record, writer) =
+            match snapshot::capture_stream(nats, name, CopyMethod::Snapshot, &mut archive, self.progress)
+                .await
+            {
+                Ok(CaptureOutcome::Captured { record, writer }) => (record, writer),
+                Ok(CaptureOutcome::Skipped { reason }) => return Ok(StreamCopyOutcome::Skipped { reason }),
+                Err(fault) if fault.reason == Reason::SnapshotFailed => {
+                    return Ok(StreamCopyOutcome::Failed { reason: fault.message });
+                }
+                Err(fault) => return Err(fault),
+            };
+        let write_fault = |err: io::Error| file_fault("write", &archive.path, &err);
+        let record_json = serde_json::to_vec(&record).map_err(|err| write_fault(err.into()))?;
+        let stream = Box::new(BackedUpStream {
+            archive: writer.finish().map_err(write_fault)?,
+            metadata: file(SnapshotFileKind::Metadata).write(&record.metadata_file())?,
+            record: file(SnapshotFileKind::Record).write(&record_json)?,
+            wrapped_key: key.wrap(&self.settings.forest, id, name, recipients).map_err(write_fault)?,
+            name: name.to_owned(),
+            copied_by: id.clone(),
+            index,
+            messages: record.contents.messages,
+            consumers: record.consumers.len(),
+            fingerprint: record.fingerprint,
+            server_version: record.server_version,
+        });
+        Ok(StreamCopyOutcome::Copied {
+            stream,
+            unavailable_consumers: record.unavailable_consumers,
+            replaces_damaged,
+        })
+    }
+}
+
+fn write_whole_file(path: &str, content: &[u8], create_file: FileCreator<'_>) -> io::Result<FileDigest> {
+    let mut file = DigestingWriter::new(create_file(path)?);
+    file.write_all(content)?;
+    file.flush()?;
+    Ok(file.finish().1)
+}
+
+/// A file of the backup that has yet to be written.
+struct EncryptedFile<'a> {
+    path: String,
+    recipients: &'a [BackupRecipient],
+    create_file: FileCreator<'a>,
+}
+
+impl EncryptedFile<'_> {
+    fn open(&self) -> io::Result<EncryptedFileWriter> {
+        let stored = BackgroundWriter::spawn(DigestingWriter::new((self.create_file)(&self.path)?))?;
+        let pipeline = BackgroundWriter::spawn(encrypt_writer(self.recipients, stored)?)?;
+        Ok(EncryptedFileWriter { path: self.path.clone(), pipeline })
+    }
+
+    /// Writes a file that is too small to be worth the threads of [`Self::open`].
+    fn write(&self, content: &[u8]) -> Result<FileDigest, Fault> {
+        let write = || -> io::Result<FileDigest> {
+            let mut encrypted = encrypt_writer(self.recipients, Vec::new())?;
+            encrypted.write_all(content)?;
+            write_whole_file(&self.path, &encrypted.finish()?, self.create_file)
+        };
+        write().map_err(|err| file_fault("write", &self.path, &err))
+    }
+}
+
+impl SnapshotSink for EncryptedFile<'_> {
+    type Writer = EncryptedFileWriter;
+
+    fn create(&mut self) -> io::Result<EncryptedFileWriter> {
+        self.open().map_err(|err| io::Error::other(file_fault("create", &self.path, &err)))
+    }
+}
+
+/// The stage that hashes and stores encrypted bytes.
+type StorageStage = BackgroundWriter<DigestingWriter<Box<dyn Write + Send>>>;
+
+/// Encrypts on one thread, and hashes and stores on another.
+struct EncryptedFileWriter {
+    path: String,
+    pipeline: BackgroundWriter<EncryptingWriter<StorageStage>>,
+}
+
+impl EncryptedFileWriter {
+    fn finish(self) -> io::Result<FileDigest> {
+        let storage_stage = self.pipeline.finish()?.finish()?;
+        let (mut file, digest) = storage_stage.finish()?.finish();
+        file.flush()?;
+        Ok(digest)
+    }
+}
+
+impl Write for EncryptedFileWriter {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.pipeline.write(bytes).map_err(|err| io::Error::other(file_fault("write", &self.path, &err)))
+    }
+
+    /// Does nothing, because an encrypted file is of no use before it is finished.
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}

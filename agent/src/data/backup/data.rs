@@ -1,0 +1,89 @@
+//! Gives snapshots and restores the servers that they need: the node's own, or a temporary one.
+
+use std::io;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use forest_core::reason::Reason;
+use forest_core::streams::restore::SnapshotVerification;
+use forest_jetstream::accounts::AccountLogins;
+use forest_jetstream::client::NatsClient;
+use forest_jetstream::monitor::MonitoringClient;
+use forest_jetstream::snapshot::restore::{self, PreparedRestore};
+use forest_jetstream::snapshot::{self, ProgressCallback, SnapshotSource, StreamBackupRecord};
+
+use super::temp_server::{TempNatsServer, TempServerOptions};
+use crate::agent_client::{AgentClusterObserver, local_address};
+use crate::config::AgentSettings;
+use crate::fault::Fault;
+use crate::host::engine_dir::EngineOwnedDir;
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+const VERIFICATION_ACCOUNT: &str = "verify";
+
+/// Connects to the node's own server with a client that reaches the accounts in `logins` too, or fails with `reason`.
+pub async fn connect(
+    settings: &AgentSettings,
+    logins: Option<AccountLogins>,
+    reason: Reason,
+) -> Result<NatsClient, Fault> {
+    let nats = NatsClient::connect(settings.listen.client, CONNECT_TIMEOUT).await;
+    let nats = nats.map_err(|err| Fault::new(reason, err.to_string()))?;
+    Ok(nats.with_accounts(logins))
+}
+
+/// Plans the restore of `records` into this node's forest. See [`restore::prepare_restore`].
+pub async fn prepare_restore(
+    settings: &AgentSettings,
+    nats: &NatsClient,
+    records: &[StreamBackupRecord],
+    overwrite: bool,
+    is_resumed: bool,
+) -> Result<PreparedRestore, Fault> {
+    let refusal =
+        |cause: String| Fault::new(Reason::RestoreRefused, format!("failed to plan the restore: {cause}"));
+    let monitor = MonitoringClient::new(CONNECT_TIMEOUT).map_err(|err| refusal(err.to_string()))?;
+    let varz = monitor.varz(settings.listen.monitor).await.map_err(|err| refusal(err.to_string()))?;
+    let observer = Arc::new(AgentClusterObserver(local_address(settings.listen.health)));
+    restore::prepare_restore(nats.clone(), observer, varz, records, overwrite, is_resumed).await
+}
+
+/// Restores each of `records` into a temporary server, which runs `server_binary` in a private directory within
+/// `scratch_dir`. The server and the directory are removed when the future ends or is dropped.
+///
+/// # Errors
+/// Fails if the server cannot be started. A failure that concerns one stream is part of the result.
+pub async fn verify_snapshots(
+    server_binary: &Path,
+    scratch_dir: &Path,
+    records: &[StreamBackupRecord],
+    source: &dyn SnapshotSource,
+    progress: ProgressCallback<'_>,
+) -> Result<Vec<SnapshotVerification>, Fault> {
+    let dir_fault = |err: io::Error| {
+        Fault::new(
+            Reason::DataDir,
+            format!("failed to create a directory in {}: {err}", scratch_dir.display()),
+        )
+    };
+    let private = std::fs::Permissions::from_mode(0o700);
+    let dir = tempfile::Builder::new()
+        .prefix("backup-verify-")
+        .permissions(private)
+        .tempdir_in(scratch_dir)
+        .map_err(dir_fault)?;
+    let server = TempNatsServer::start(TempServerOptions {
+        name: "backup-verify",
+        binary: server_binary,
+        dir: Arc::new(EngineOwnedDir::open(dir.path()).map_err(dir_fault)?),
+        log: dir.path().join("server.log"),
+        accounts: &[VERIFICATION_ACCOUNT],
+        user: None,
+    })
+    .await?;
+    let nats = server.connect(VERIFICATION_ACCOUNT).await?;
+    let results = snapshot::verify_snapshots(&nats, dir.path(), records, source, progress).await;
+    results.map_err(|err| server.fault_with_log_tail(&format!("the temporary server failed: {err}")))
+}

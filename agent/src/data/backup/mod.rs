@@ -1,0 +1,72 @@
+//! Backups of the forest's streams. These modules connect [`forest_jetstream::snapshot`] to the node and to the
+//! encrypted files of a repository ([`forest_core::backup`]). No backup runs in the daemon.
+
+pub mod caller;
+pub mod create;
+pub mod data;
+mod pipeline;
+pub mod source;
+pub mod temp_server;
+
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+
+use forest_core::backup::{BackupDirectory, BackupError, BucketAccess, S3Storage, WritableRepository};
+use forest_core::http::TrustRoots;
+use forest_core::id::ForestId;
+use forest_core::reason::Reason;
+use forest_core::registry::safe_open;
+use forest_core::signed_document::ForestDocument;
+
+use crate::config::AgentSettings;
+use crate::fault::Fault;
+use crate::host::share::dir::{ShareDir, ShareDirError};
+
+/// Opens the repository to which the backups of this node's forest go: that in the bucket of `backup.to`, or else that on
+/// the share.
+pub fn open_target(settings: &AgentSettings, document: &ForestDocument) -> Result<WritableRepository, Fault> {
+    match document.backup_bucket()? {
+        Some(bucket) => open_bucket_repository(&bucket, &settings.forest),
+        None => open_share_repository(settings, &settings.forest),
+    }
+}
+
+/// Opens the repository of `forest` in `bucket`. It sends no request.
+pub fn open_bucket_repository(bucket: &BucketAccess, forest: &ForestId) -> Result<WritableRepository, Fault> {
+    Ok(WritableRepository::in_directory(Arc::new(S3Storage::new(bucket, || TrustRoots::System)?), forest))
+}
+
+/// Opens the repository of `forest` next to this node's registry. It blocks if the share hangs.
+///
+/// # Errors
+/// Fails if the directory cannot be opened. That includes a share that is not mounted, so that no backup goes to the
+/// node's own disk.
+pub fn open_share_repository(
+    settings: &AgentSettings,
+    forest: &ForestId,
+) -> Result<WritableRepository, Fault> {
+    if settings.has_built_in_share {
+        return Err(Fault::new(Reason::BackupTargetMissing, "a backup needs a target outside the forest"));
+    }
+    let path = settings.registry.parent().unwrap_or(Path::new("/"));
+    let directory = match &settings.share {
+        None => BackupDirectory::at(path)?,
+        Some(share) => {
+            let root = ShareDir::open_mountpoint(&share.mountpoint).map_err(ShareDirError::into_fault)?;
+            let relative = path.strip_prefix(&share.mountpoint).unwrap_or(path);
+            let dir = safe_open::open_dir(&root, &relative.to_string_lossy());
+            BackupDirectory::new(dir.map_err(|err| file_fault("open", &path.to_string_lossy(), &err))?, path)
+        }
+    };
+    Ok(WritableRepository::on_share(Arc::new(directory), forest))
+}
+
+/// Returns the fault of a command that was cancelled before it changed a stream or a backup.
+pub fn interrupted_fault() -> Fault {
+    Fault::new(Reason::BackupInterrupted, "the command was interrupted, and has changed nothing")
+}
+
+fn file_fault(operation: &str, path: &str, err: &io::Error) -> Fault {
+    BackupError::io(operation, path, err).into()
+}

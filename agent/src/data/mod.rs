@@ -1,0 +1,19 @@
+//! The streams and consumers of the forest. The requests that change them are in forest-jetstream.
+//!
+//! ```text
+//!  each server's /jsz ─────┐                              ┌─► GET /streams ──► morpheus
+//!                          ├─► stream_inventory::gather ──┤
+//!  the meta leader's names ┘                              └─► stream_inventory::monitor ──► /health, /metrics
+//! ```
+//!
+//! - [`stream_inventory`] gathers the model of all streams, and records what it could not read.
+//! - [`replica_restore`] and [`witness_replicas`] correct the count and the placement of replicas.
+//! - [`backup`] writes and reads backups, and [`schedule`] starts backups and verifications on one node at a time.
+//! - [`store_import`] imports the streams of a standalone store, and keeps the old store.
+
+pub mod backup;
+pub mod replica_restore;
+pub mod schedule;
+pub mod store_import;
+pub mod stream_inventory;
+pub mod witness_replicas;

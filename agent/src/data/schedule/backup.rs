@@ -1,0 +1,177 @@
+//! Scheduled backups. Every node reads the manifests in the target, and tracks the age of the last good backup. The
+//! repository admits one writer at a time.
+
+use std::os::fd::AsFd as _;
+use std::sync::Arc;
+use std::time::Duration;
+
+use forest_core::backup::{
+    BackupDirectory, BackupSummary, BackupTrust, BucketAccess, LatestBackups, WritableRepository,
+};
+use forest_core::output::{NodeBackupOutput, ReportedError};
+use forest_core::reason::Reason;
+use forest_core::signed_document::AcknowledgedLoss;
+use jiff::Timestamp;
+
+use super::{JobState, MAX_IDLE_POLL_INTERVAL, Schedule, ScheduledJob, Scheduler};
+use crate::data::backup::open_bucket_repository;
+use crate::host::share::OpenedShare;
+use crate::host::state_file::{AgentStateFile, PersistedValue};
+use crate::node::{BackupHistory, ObservedNodeState, ScheduledBackupStatus};
+
+/// The parts of the signed document and the registry on which the backups depend.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct BackupJobSettings {
+    instance: String,
+    /// The bucket of the backups, or `None` for the share.
+    bucket: Option<BucketAccess>,
+    acknowledgement: u64,
+    /// The backups of a node stop counting when it leaves, so another one may be due at once.
+    former_members: usize,
+}
+
+pub(super) struct BackupJob<'a> {
+    scheduler: &'a Scheduler,
+    history: PersistedValue<BackupHistory>,
+    every: Option<Duration>,
+    latest: LatestBackups,
+    last_error: Option<ReportedError>,
+}
+
+impl<'a> BackupJob<'a> {
+    pub(super) async fn load(scheduler: &'a Scheduler) -> Self {
+        let history = PersistedValue::load(AgentStateFile::new(&scheduler.settings)).await;
+        Self { scheduler, history, every: None, latest: LatestBackups::default(), last_error: None }
+    }
+
+    fn publish(&self) {
+        let backup = self.every.map(|every| ScheduledBackupStatus {
+            every,
+            history: self.history.value.clone(),
+            last_error: self.last_error.clone(),
+        });
+        self.scheduler.status.send_modify(|status| status.backup = backup);
+    }
+
+    /// Reads the manifests, or returns `None` if the share is unavailable. It waits for as long as the share hangs, so
+    /// that at most one thread is blocked.
+    async fn read_latest(&self, schedule: &BackupJobSettings) -> Option<LatestBackups> {
+        let previous = self.latest;
+        let share = self.scheduler.observed.borrow().share.dir.clone();
+        let bucket = schedule.bucket.clone();
+        let trust =
+            BackupTrust::of(self.scheduler.observed.borrow().share.secrets.as_ref()?.document.content());
+        let forest = self.scheduler.settings.forest.clone();
+        let instance = schedule.instance.clone();
+        let read = move || {
+            let repository = match (bucket, share.as_deref()) {
+                (Some(bucket), _) => open_bucket_repository(&bucket, &forest),
+                (None, Some(OpenedShare::Directory(share))) => {
+                    let directory =
+                        BackupDirectory::new(share.as_fd().try_clone_to_owned().ok()?, share.path());
+                    Ok(WritableRepository::on_share(Arc::new(directory), &forest))
+                }
+                (None, _) => return None,
+            };
+            let latest = repository
+                .and_then(|repository| Ok(repository.latest(&trust, &instance, Timestamp::now())?));
+            // If the repository stays unreadable, the next backup that is due reports the cause.
+            Some(latest.unwrap_or(LatestBackups { is_uncertain: true, ..previous }))
+        };
+        tokio::task::spawn_blocking(read).await.ok()?
+    }
+
+    /// Returns whether a command has recently made progress. The one that adds the schedule may have streams yet to create.
+    fn has_recent_command(&self, every: Duration) -> bool {
+        self.scheduler.observed.borrow().share.secrets.as_ref().is_some_and(|secrets| {
+            secrets.document.content().unfinished_operations().any(|record| {
+                Timestamp::now().duration_since(record.updated_at).unsigned_abs()
+                    < (every / 2).min(MAX_IDLE_POLL_INTERVAL)
+            })
+        })
+    }
+}
+
+impl ScheduledJob for BackupJob<'_> {
+    type Settings = BackupJobSettings;
+
+    fn schedule(observed: &ObservedNodeState) -> Option<Schedule<BackupJobSettings>> {
+        let secrets = observed.share.secrets.as_ref().filter(|_| observed.share.removed_at.is_none())?;
+        let document = secrets.document.content();
+        Some(Schedule {
+            every: document.spec.backup_schedule().filter(|_| document.open_key.is_none())?.every,
+            settings: BackupJobSettings {
+                instance: document.instance.clone(),
+                bucket: document.backup_bucket().ok()?,
+                former_members: document.former_members().len(),
+                acknowledgement: observed.share.acknowledgement(AcknowledgedLoss::Backup),
+            },
+        })
+    }
+
+    fn follow(&mut self, schedule: Option<&Schedule<BackupJobSettings>>) {
+        if let Some(Schedule { settings, .. }) = schedule {
+            // The backups in an earlier target have not disappeared, but no longer count.
+            let place = settings.bucket.as_ref().map(|bucket| format!(" {}", bucket.url)).unwrap_or_default();
+            self.history.value.follow(&format!("{}{place}", settings.instance), Timestamp::now());
+        } else if self.every.is_some() {
+            // The time without a schedule must not make the first backup of the next one overdue.
+            self.history.value = BackupHistory::default();
+            self.history.save();
+        }
+        self.every = schedule.map(|schedule| schedule.every);
+        self.latest = LatestBackups::default();
+        self.last_error = None;
+        self.publish();
+    }
+
+    async fn read_state(&mut self, schedule: &Schedule<BackupJobSettings>) -> Option<JobState> {
+        self.latest = self.read_latest(&schedule.settings).await?;
+        if self.latest.good > self.history.value.last_good_at() {
+            self.last_error = None;
+        }
+        if let Some(time) = self.history.value.record(self.latest, schedule.settings.acknowledgement) {
+            self.scheduler.record_event(format!("the backup of {time:.0} has disappeared"));
+        }
+        self.history.save();
+        self.publish();
+        Some(JobState {
+            last_run: self.latest.attempted,
+            until_due: self.latest.time_until_due(schedule.every, Timestamp::now()),
+            is_postponed: self.latest.good.is_none() && self.has_recent_command(schedule.every),
+        })
+    }
+
+    async fn attempt(&mut self) -> bool {
+        let scheduler = self.scheduler;
+        let output = match scheduler.run_child(&["backup", "create"], scheduler.stop.cancelled()).await {
+            Ok(Some(output)) => output,
+            Ok(None) => return false,
+            Err(err) => {
+                let message = format!("the backup process failed: {err}");
+                NodeBackupOutput {
+                    backup: None,
+                    error: Some(ReportedError { reason: Reason::BackupInterrupted.into(), message }),
+                }
+            }
+        };
+        if let Some(warning) = output.backup.as_ref().and_then(BackupSummary::damage_warning) {
+            tracing::warn!("{warning}");
+            // Events are also shown to callers who may not see the names of streams.
+            scheduler.record_event("a snapshot of an earlier backup is damaged or was replaced".to_owned());
+        }
+        if let Some(backup) = output.backup.filter(BackupSummary::is_good) {
+            tracing::info!(id = %backup.id, streams = backup.streams, "took a scheduled backup");
+            scheduler.record_event(format!("took the scheduled backup {}", backup.id));
+        }
+        let Some(error) = output.error.filter(|error| error.reason.known() != Some(Reason::BackupRunning))
+        else {
+            return false;
+        };
+        tracing::warn!(reason = error.reason.as_str(), err = error.message, "a scheduled backup failed");
+        scheduler.record_event(format!("a scheduled backup failed with {}", error.reason.as_str()));
+        self.last_error = Some(error);
+        self.publish();
+        true
+    }
+}

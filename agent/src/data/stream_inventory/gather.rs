@@ -1,0 +1,584 @@
+//! Reads the streams and consumers of every server of the forest.
+//!
+//! The details come from each server's `/jsz`, and the names from the meta leader. `STREAM.LIST` and `CONSUMER.LIST`
+//! are not used: while a node is dead, each takes four seconds and adds only the names under `missing`, which
+//! `STREAM.NAMES` and `CONSUMER.NAMES` return at once (measured with 2.12.8 and 2.15.1).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use forest_core::account::{DEFAULT_ACCOUNT, GLOBAL_ACCOUNT, account_of};
+use forest_core::health::HealthCheckName;
+use forest_core::nats_monitor::{HealthzDetails, Jsz, Routez};
+use forest_core::registry::RegisteredNode;
+use forest_core::streams::{
+    AssignedStreams, StreamInventory, StreamServerResponses, UnreadNode, is_mqtt_stream,
+};
+use forest_jetstream::api::BOOTSTRAP_STREAM;
+use forest_jetstream::client::NatsClient;
+use forest_jetstream::error::{NatsApiErrorKind, NatsRequestErrorCause, NatsServerRequestError};
+use forest_jetstream::monitor::{MonitoringClient, check_all_caught_up};
+use forest_jetstream::mover::{ReplicaMover, ReplicaMoverOptions};
+use forest_jetstream::observer::ClusterObserver;
+use forest_jetstream::quirks;
+use futures::future::{BoxFuture, join_all};
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+use tokio::sync::{Mutex, watch};
+use tokio::time::{sleep, timeout};
+
+use crate::config::AgentSettings;
+use crate::node::{NodeStatusSnapshot, ObservedNodeState, SystemAccountEndpoint};
+use crate::servers::engine::EngineProperties;
+use crate::servers::engine::store::meta_log::MetaGroupLog;
+use crate::servers::ingress::{ingress_monitor_address, ingress_server_name};
+
+/// Timeout for reading the servers, and again for listing the consumers. Both together must stay below the five seconds
+/// in which the health server has to respond.
+const PHASE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout for a server whose machine is reported as down. Its route lingers for over a minute. It is still asked, because
+/// it may have returned since that report.
+const DOWN_PEER_TIMEOUT: Duration = Duration::from_millis(250);
+/// Timeout for asking a server whether it serves MQTT. One that does not answer is not counted.
+const MQTT_QUERY_TIMEOUT: Duration = Duration::from_millis(500);
+/// Pause between the two readings that confirm unequal message counts. Followers apply a change within milliseconds.
+const SECOND_READING_DELAY: Duration = Duration::from_millis(500);
+/// Timeout for reading the meta group's log from the local disk.
+const META_LOG_TIMEOUT: Duration = Duration::from_millis(500);
+/// Time for which an inventory is reused, so that many callers put no more load on the servers than one.
+const CACHE_TTL: Duration = Duration::from_secs(1);
+/// Number of `CONSUMER.NAMES` requests that are in flight at once.
+const MAX_CONCURRENT_LISTINGS: usize = 32;
+
+/// Gathers stream inventories on request. Clones share the most recent one.
+#[derive(Debug, Clone)]
+pub struct StreamInventoryGatherer {
+    pub settings: Arc<AgentSettings>,
+    pub observed: watch::Receiver<ObservedNodeState>,
+    snapshots: watch::Receiver<Arc<NodeStatusSnapshot>>,
+    latest: Arc<Mutex<Option<CachedInventory>>>,
+    shared_connections: watch::Sender<Option<LocalServerConnections>>,
+}
+
+/// Open connections to the local server. In a small forest, connecting costs more than the rest of an inventory.
+#[derive(Debug, Clone)]
+pub struct LocalServerConnections {
+    pub monitor: MonitoringClient,
+    /// A client of the default account.
+    pub client: NatsClient,
+    /// A client of the system account.
+    pub system: NatsClient,
+}
+
+#[derive(Debug)]
+struct CachedInventory {
+    started_at: Instant,
+    finished_at: Instant,
+    inventory: Arc<StreamInventory>,
+}
+
+impl StreamInventoryGatherer {
+    pub fn new(
+        settings: Arc<AgentSettings>,
+        observed: watch::Receiver<ObservedNodeState>,
+        snapshots: watch::Receiver<Arc<NodeStatusSnapshot>>,
+    ) -> Self {
+        Self {
+            settings,
+            observed,
+            snapshots,
+            latest: Arc::default(),
+            shared_connections: watch::Sender::new(None),
+        }
+    }
+
+    /// Sets the connections that inventories use. With `None`, each inventory opens its own.
+    pub fn share_connections(&self, connections: Option<LocalServerConnections>) {
+        self.shared_connections.send_replace(connections);
+    }
+
+    fn shared_connections(&self) -> Option<LocalServerConnections> {
+        let connections = self.shared_connections.borrow().clone();
+        connections.filter(|shared| shared.client.is_reliable() && shared.system.is_reliable())
+    }
+
+    /// Returns an inventory that was finished at most a second ago. It takes at most four seconds, and records in the
+    /// inventory whatever could not be read.
+    pub async fn gather(&self) -> Arc<StreamInventory> {
+        self.gather_unless(|cached| cached.finished_at.elapsed() < CACHE_TTL).await
+    }
+
+    /// Returns an inventory whose reading starts after this call, because an operation must not be planned from an older
+    /// one. Callers that wait at the same time still share one reading.
+    pub async fn gather_current(&self) -> Arc<StreamInventory> {
+        let requested_at = Instant::now();
+        self.gather_unless(move |cached| cached.started_at >= requested_at).await
+    }
+
+    async fn gather_unless(&self, is_reusable: impl Fn(&CachedInventory) -> bool) -> Arc<StreamInventory> {
+        let mut latest = self.latest.lock().await;
+        if let Some(cached) = latest.as_ref().filter(|cached| is_reusable(cached)) {
+            return Arc::clone(&cached.inventory);
+        }
+        *latest = None;
+        let started_at = Instant::now();
+        let inventory = Arc::new(self.read_inventory(&[]).await);
+        tokio::spawn(expire(Arc::clone(&self.latest)));
+        *latest = Some(CachedInventory {
+            started_at,
+            finished_at: Instant::now(),
+            inventory: Arc::clone(&inventory),
+        });
+        inventory
+    }
+
+    /// Returns a current inventory that also covers the witness, if that can get replicas and this node can read it.
+    pub async fn gather_with_witness(&self) -> Arc<StreamInventory> {
+        match &self.eligible_witnesses()[..] {
+            [] => self.gather_current().await,
+            witnesses => Arc::new(self.read_inventory(witnesses).await),
+        }
+    }
+
+    pub(super) fn is_nimsforest_suspended(&self) -> bool {
+        self.observed.borrow().share.suspends_nimsforest()
+    }
+
+    /// Returns the witnesses on which the meta leader could place a replica, because the engine has no placement tags.
+    pub fn eligible_witnesses(&self) -> Vec<String> {
+        if EngineProperties::of(&self.settings).has_placement_tags {
+            return Vec::new();
+        }
+        let observed = self.observed.borrow();
+        let record = observed.share.cluster_record();
+        let current = record.and_then(|record| record.witness.as_ref());
+        let retiring = record.and_then(|record| record.leaving.as_ref()?.witness.as_ref());
+        current.into_iter().chain(retiring).map(|witness| witness.name.clone()).collect()
+    }
+
+    async fn read_inventory(&self, witnesses: &[String]) -> StreamInventory {
+        let (mut responses, witness_reports, names) = tokio::join!(
+            self.read_servers(PHASE_TIMEOUT),
+            join_all(
+                witnesses.iter().map(|name| within_timeout(self.read_witness(name))).collect::<Vec<_>>()
+            ),
+            within_timeout(self.list_streams())
+        );
+        responses.servers.extend(witness_reports.into_iter().flatten().flatten());
+        let listing = async {
+            match names {
+                Ok((nats, names)) => list_consumers(&nats, names, &responses).await,
+                Err(err) => AssignedStreams::Unlisted(err.cause.to_string()),
+            }
+        };
+        let (assigned, later) = tokio::join!(listing, self.read_again_if_counts_differ(&responses));
+        let mut inventory = StreamInventory::build(&responses, &assigned);
+        // This stream exists for milliseconds, and must not be reported for having only one replica.
+        inventory.streams.retain(|stream| stream.name != BOOTSTRAP_STREAM);
+        inventory.nimsforest_node = {
+            let observed = self.observed.borrow();
+            observed.nimsforest.active_node(&self.settings, &observed.share)
+        };
+        if let Some(later) = later {
+            inventory.mark_unequal_counts(&responses, &later);
+        }
+        self.identify_transient_consumers(&mut inventory).await;
+        inventory
+    }
+
+    /// Returns the name and the report of a witness, or `None` if there is no way to it.
+    async fn read_witness(&self, name: &str) -> Result<Option<(String, Jsz)>, NatsServerRequestError> {
+        let reader = self.connect_reader().await?;
+        match self.connect_system().await?.filter(|_| reader.routed.contains(name)) {
+            Some(system) => Ok(Some((name.to_owned(), reader.request_jsz(&system, name).await?))),
+            None => Ok(None),
+        }
+    }
+
+    /// Looks up the consumers that no responding server runs, so that the leftovers of clients do not count as data.
+    async fn identify_transient_consumers(&self, inventory: &mut StreamInventory) {
+        let has_unknown_consumer = inventory
+            .streams
+            .iter()
+            .flat_map(|stream| &stream.consumers)
+            .any(|consumer| consumer.settings.is_none());
+        if !has_unknown_consumer {
+            return;
+        }
+        let store_dir = self.settings.engine.data_dir.clone();
+        let reading = tokio::task::spawn_blocking(move || MetaGroupLog::read(&store_dir));
+        // Without the log, the consumers stay unknown, which errs on the side of the data.
+        if let Ok(Ok(Ok(log))) = timeout(META_LOG_TIMEOUT, reading).await {
+            log.identify_transient_consumers(inventory);
+        }
+    }
+
+    /// Returns a second reading if one is needed to tell a diverged replica from traffic.
+    #[expect(clippy::disallowed_methods, reason = "the comparison needs a minimum time between the readings")]
+    async fn read_again_if_counts_differ(
+        &self,
+        first: &StreamServerResponses,
+    ) -> Option<StreamServerResponses> {
+        if !first.has_unequal_counts() {
+            return None;
+        }
+        sleep(SECOND_READING_DELAY).await;
+        Some(self.read_servers(PHASE_TIMEOUT.saturating_sub(SECOND_READING_DELAY)).await)
+    }
+
+    /// Connects to the local server with a client that reaches every account.
+    pub async fn connect(&self) -> Result<NatsClient, NatsServerRequestError> {
+        // NimsForest listens on a random port.
+        let address =
+            self.snapshots.borrow().proxy_target.map_or(self.settings.listen.client, |target| target.address);
+        Ok(self.with_accounts(NatsClient::connect(address, PHASE_TIMEOUT).await?))
+    }
+
+    fn with_accounts(&self, nats: NatsClient) -> NatsClient {
+        nats.with_accounts(self.observed.borrow().share.secrets.as_ref().map(|read| read.account_logins()))
+    }
+
+    /// Connects to the system account. Returns `None` if no local server has a user in it.
+    pub async fn connect_system(&self) -> Result<Option<NatsClient>, NatsServerRequestError> {
+        let endpoint = self.observed.borrow().cluster_member().system_account_endpoint(&self.settings);
+        let Some(SystemAccountEndpoint { address, key, .. }) = endpoint else { return Ok(None) };
+        NatsClient::connect_as(address, Some(&key), PHASE_TIMEOUT).await.map(Some)
+    }
+
+    /// Returns the mover in `slot`. If there is none, connects one with `options`, and with the system account if the
+    /// servers have placement tags.
+    pub async fn ensure_mover<'a>(
+        &self,
+        slot: &'a mut Option<ReplicaMover>,
+        mut options: ReplicaMoverOptions,
+    ) -> Result<&'a mut ReplicaMover, NatsServerRequestError> {
+        if let Some(mover) = slot {
+            return Ok(mover);
+        }
+        if EngineProperties::of(&self.settings).has_placement_tags {
+            options.system = self.connect_system().await?;
+        }
+        Ok(slot.insert(ReplicaMover::new(self.connect().await?, Arc::new(self.clone()), options)))
+    }
+
+    /// Asks the meta leader for the names of all streams, and returns them with the connection that was used.
+    async fn list_streams(&self) -> Result<(NatsClient, Vec<String>), NatsServerRequestError> {
+        let nats = match self.shared_connections() {
+            Some(shared) => self.with_accounts(shared.client),
+            None => self.connect().await?,
+        };
+        let names = nats.stream_names().await?;
+        Ok((nats, names))
+    }
+
+    async fn read_servers(&self, time_limit: Duration) -> StreamServerResponses {
+        let peers = self.observed.borrow().share.peers().peers.clone();
+        let started_at = Instant::now();
+        let reader = timeout(time_limit, self.connect_reader()).await.unwrap_or_else(|_| Err(timed_out()));
+        let remaining = time_limit.saturating_sub(started_at.elapsed());
+        let local = (self.settings.node.to_string(), None);
+        let nodes = peers.iter().map(|peer| (peer.id.to_string(), Some(peer))).chain([local]);
+        let down = down_peers(&self.snapshots.borrow());
+        let mut reads = Vec::new();
+        for (node, peer) in nodes {
+            let reader = &reader;
+            let remaining = if down.contains(&node) { remaining.min(DOWN_PEER_TIMEOUT) } else { remaining };
+            reads.push(async move {
+                let result = match reader {
+                    Ok(reader) => {
+                        timeout(remaining, reader.read(peer)).await.unwrap_or_else(|_| Err(timed_out()))
+                    }
+                    Err(err) => Err(err.clone()),
+                };
+                (node, result)
+            });
+        }
+        let mut responses = StreamServerResponses::default();
+        if let Ok(reader) = &reader {
+            responses.routed_servers.clone_from(&reader.routed);
+        }
+        for (node_id, result) in join_all(reads).await {
+            let (error, may_be_running) = match result {
+                Ok(jsz) if jsz.disabled => ("JetStream is not enabled".to_owned(), false),
+                Ok(jsz) => {
+                    responses.servers.insert(node_id, jsz);
+                    continue;
+                }
+                Err(_) if down.contains(&node_id) && responses.routed_servers.contains(&node_id) => {
+                    ("its machine does not answer".to_owned(), false)
+                }
+                Err(err) => {
+                    let is_local = node_id == self.settings.node.as_str();
+                    let is_routed = responses.routed_servers.contains(&node_id);
+                    (err.cause.to_string(), reader.is_err() || is_local || is_routed)
+                }
+            };
+            responses.unread_nodes.push(UnreadNode { node_id, error, may_be_running });
+        }
+        responses
+    }
+
+    /// Asks the servers why they do not run `object`, which has the form `STREAM` or `STREAM > CONSUMER`.
+    pub(super) async fn find_cause(&self, inventory: &StreamInventory, object: &str) -> Option<String> {
+        let reader = within_timeout(self.connect_reader()).await.ok()?;
+        let peers = self.observed.borrow().share.peers();
+        let mut checks = vec![reader.check_assignments(None)];
+        for peer in &peers.peers {
+            if inventory.has_read(peer.id.as_str()) {
+                checks.push(reader.check_assignments(Some(peer)));
+            }
+        }
+        let results = join_all(checks).await;
+        // The server that has failed to create the object says the most about it.
+        let causes = results.iter().flatten().filter_map(|details| details.cause(object));
+        causes.max_by_key(|cause| cause.len()).map(str::to_owned)
+    }
+
+    /// Counts, for each account, the ingress servers that have served one of its MQTT clients. The others need no consumer
+    /// of retained messages yet.
+    pub(super) async fn count_mqtt_servers(&self, inventory: &StreamInventory) -> BTreeMap<String, usize> {
+        let streams = inventory.streams.iter().filter(|stream| is_mqtt_stream(&stream.name));
+        let mut counts: BTreeMap<_, _> =
+            streams.map(|stream| (account_of(&stream.name).to_owned(), 0)).collect();
+        if counts.is_empty() {
+            return counts;
+        }
+        let Ok(reader) = within_timeout(self.connect_reader()).await else { return counts };
+        let uses_global_account =
+            self.observed.borrow().share.cluster_record().is_none_or(|record| !record.has_named_accounts);
+        for (account, count) in &mut counts {
+            let account =
+                if uses_global_account && account == DEFAULT_ACCOUNT { GLOBAL_ACCOUNT } else { account };
+            let mut queries = Vec::new();
+            for server in &reader.routed {
+                if inventory.node_ids().all(|node| node != server) {
+                    queries.push(timeout(MQTT_QUERY_TIMEOUT, reader.serves_mqtt(server, account)));
+                }
+            }
+            *count = join_all(queries).await.into_iter().filter(|answer| *answer == Ok(true)).count();
+        }
+        counts
+    }
+
+    /// Returns the `/varz` of this node's ingress server, if that responds.
+    pub async fn read_ingress_varz(&self) -> Option<Value> {
+        let reader = self.connect_reader().await.ok()?;
+        let name = ingress_server_name(&self.settings.node);
+        match ingress_monitor_address(&self.settings) {
+            Some(address) => reader.monitor.complete_varz(address).await.ok(),
+            None => reader.request(reader.system.as_ref()?, &name, "VARZ", json!({})).await.ok(),
+        }
+    }
+
+    async fn connect_reader(&self) -> Result<ServerStreamReader<'_>, NatsServerRequestError> {
+        let settings = &*self.settings;
+        let local_error = |cause: String| {
+            NatsServerRequestError::new(
+                "/routez",
+                format!("the server of {} is unavailable: {cause}", settings.node),
+            )
+        };
+        let (monitor, shared_system) = match self.shared_connections() {
+            Some(shared) => (shared.monitor, Some(shared.system)),
+            None => (MonitoringClient::new(PHASE_TIMEOUT).map_err(|err| local_error(err.to_string()))?, None),
+        };
+        let routez = monitor
+            .routez(settings.listen.monitor)
+            .await
+            .map_err(|err| local_error(err.cause.to_string()))?;
+        let routed: BTreeSet<_> = routez.routes.iter().map(|route| route.remote_name.clone()).collect();
+        let system = match shared_system {
+            None if EngineProperties::of(settings).has_system_user && !routed.is_empty() => {
+                self.connect_system().await?
+            }
+            shared => shared,
+        };
+        Ok(ServerStreamReader { settings, monitor, system, routed, routez })
+    }
+}
+
+impl ClusterObserver for StreamInventoryGatherer {
+    fn inventory(&self) -> BoxFuture<'_, Result<Arc<StreamInventory>, NatsServerRequestError>> {
+        Box::pin(async { Ok(self.gather_with_witness().await) })
+    }
+
+    fn check_ready_for_replicas(&self) -> BoxFuture<'_, Result<(), NatsServerRequestError>> {
+        let observed = self.observed.borrow();
+        // Only the failover of NimsForest drops the replica of a node that is down and will return.
+        let servers = match EngineProperties::of(&self.settings).has_standby_server {
+            true => observed.cluster.monitor_addresses(&self.settings, &observed.share),
+            false => Vec::new(),
+        };
+        Box::pin(check_all_caught_up(servers))
+    }
+}
+
+/// The connections through which the servers' `/jsz` is read.
+struct ServerStreamReader<'a> {
+    settings: &'a AgentSettings,
+    monitor: MonitoringClient,
+    /// The system account is preferred, because its requests travel over the encrypted routes. NimsForest's server has
+    /// no user in it, so there the peers' monitoring ports are read instead.
+    system: Option<NatsClient>,
+    /// Names of the servers to which the local server has a route.
+    routed: BTreeSet<String>,
+    routez: Routez,
+}
+
+impl ServerStreamReader<'_> {
+    /// Reads the server of `peer`, or the local one.
+    async fn read(&self, peer: Option<&RegisteredNode>) -> Result<Jsz, NatsServerRequestError> {
+        const SUBJECT: &str = "$SYS.REQ.SERVER.PING.JSZ";
+        let mut jsz: Jsz = match (peer, &self.system) {
+            (None, _) => self.monitor.jsz_with_consumers(self.settings.listen.monitor).await?,
+            // A request to a dead server would only time out.
+            (Some(peer), _) if !self.routed.contains(peer.id.as_str()) => {
+                return Err(NatsServerRequestError::new(SUBJECT, "there is no route to its server"));
+            }
+            (Some(peer), None) => self.monitor.jsz_with_consumers(peer.monitor_addr()).await?,
+            (Some(peer), Some(system)) => self.request_jsz(system, peer.id.as_str()).await?,
+        };
+        if jsz.streams > 0 && quirks::keeps_stale_voters(jsz.api.level) {
+            for account in jsz.account_details.iter().map(|account| account.name.as_str()) {
+                let raftz = match (peer, &self.system) {
+                    (None, _) => self.monitor.raftz(self.settings.listen.monitor, account).await,
+                    (Some(peer), None) => self.monitor.raftz(peer.monitor_addr(), account).await,
+                    (Some(peer), Some(system)) => {
+                        self.request(system, peer.id.as_str(), "RAFTZ", json!({"account": account})).await
+                    }
+                };
+                // A server without a cluster has no Raft groups to report.
+                jsz.raftz.extend(raftz.unwrap_or_default());
+            }
+        }
+        Ok(jsz)
+    }
+
+    async fn request_jsz(&self, system: &NatsClient, server: &str) -> Result<Jsz, NatsServerRequestError> {
+        let options =
+            json!({"accounts": true, "streams": true, "consumer": true, "config": true, "raft": true});
+        self.request(system, server, "JSZ", options).await
+    }
+
+    /// Asks the server of `peer`, or the local one, to compare what it is assigned with what it runs.
+    async fn check_assignments(
+        &self,
+        peer: Option<&RegisteredNode>,
+    ) -> Result<HealthzDetails, NatsServerRequestError> {
+        match (peer, &self.system) {
+            (None, _) => self.monitor.healthz_details(self.settings.listen.monitor).await,
+            (Some(peer), None) => self.monitor.healthz_details(peer.monitor_addr()).await,
+            (Some(peer), Some(system)) => {
+                self.request(system, peer.id.as_str(), "HEALTHZ", json!({"details": true})).await
+            }
+        }
+    }
+
+    /// For its first MQTT client, a server subscribes to the session updates of the others and creates its consumer of
+    /// retained messages (`mqttCreateAccountSessionManager` in its source). Only the subscription cannot get lost.
+    async fn serves_mqtt(&self, server: &str, account: &str) -> bool {
+        const SESSION_UPDATES: &str = "$MQTT.JSA.*.SP.*.*";
+        let Some(system) = &self.system else { return false };
+        let options =
+            json!({"account": account, "subscriptions": true, "test": SESSION_UPDATES.replace('*', "x")});
+        let subsz: Value = self.request(system, server, "SUBSZ", options).await.unwrap_or_default();
+        let mut subscriptions = subsz["subscriptions_list"].as_array().into_iter().flatten();
+        subscriptions.any(|subscription| subscription["subject"] == SESSION_UPDATES)
+    }
+
+    /// Reads a monitoring `endpoint` of the server called `server` through the system account.
+    async fn request<T: DeserializeOwned>(
+        &self,
+        system: &NatsClient,
+        server: &str,
+        endpoint: &str,
+        mut options: Value,
+    ) -> Result<T, NatsServerRequestError> {
+        options["server_name"] = server.into();
+        // Without this, the name `node-1` would also select `node-10`.
+        options["exact_match"] = true.into();
+        // Every server has to read a request to `PING`, so a server whose id is known is addressed directly.
+        let subject =
+            format!("$SYS.REQ.SERVER.{}.{endpoint}", self.routez.server_id(server).unwrap_or("PING"));
+        system.request_monitoring(&subject, &options, PHASE_TIMEOUT).await
+    }
+}
+
+/// Frees the cached inventory once nobody can reuse it. That of a large forest would be most of the agent's memory.
+#[expect(clippy::disallowed_methods, reason = "the delay is the lifetime of the cached value")]
+async fn expire(latest: Arc<Mutex<Option<CachedInventory>>>) {
+    sleep(CACHE_TTL).await;
+    latest.lock().await.take_if(|cached| cached.finished_at.elapsed() >= CACHE_TTL);
+}
+
+/// Returns the ids of the peers that the health probe reports as down.
+fn down_peers(snapshot: &NodeStatusSnapshot) -> BTreeSet<String> {
+    let peers = snapshot.checks[HealthCheckName::PeersReachable].peers.iter().flatten();
+    peers.filter(|peer| peer.is_down()).map(|peer| peer.node.clone()).collect()
+}
+
+/// Lists the consumers of all streams, because even a running server omits a consumer that it failed to load. An error
+/// or a timeout keeps all stream names and the consumer names that have arrived.
+async fn list_consumers(
+    nats: &NatsClient,
+    mut streams: Vec<String>,
+    responses: &StreamServerResponses,
+) -> AssignedStreams {
+    responses.sort_doubtful_first(&mut streams);
+    let mut consumers: BTreeMap<String, Vec<String>> =
+        streams.iter().map(|name| (name.clone(), Vec::new())).collect();
+    let started_at = Instant::now();
+    let mut error = None;
+    let mut not_found = BTreeSet::new();
+    for batch in streams.chunks(MAX_CONCURRENT_LISTINGS) {
+        let remaining = PHASE_TIMEOUT.saturating_sub(started_at.elapsed());
+        if remaining.is_zero() {
+            error = Some(timed_out());
+            break;
+        }
+        let listings: Vec<_> =
+            batch.iter().map(|stream| timeout(remaining, consumer_names(nats, stream))).collect();
+        for (stream, result) in batch.iter().zip(join_all(listings).await) {
+            match result.unwrap_or_else(|_| Err(timed_out())) {
+                Ok(Some(names)) => drop(consumers.insert(stream.clone(), names)),
+                Ok(None) => drop(not_found.insert(stream)),
+                Err(err) => error = Some(err),
+            }
+        }
+    }
+    // The meta leader also denies knowing a stream that a server has failed to load, but keeps listing its name.
+    if !not_found.is_empty() {
+        let remaining = PHASE_TIMEOUT.saturating_sub(started_at.elapsed());
+        match timeout(remaining, nats.stream_names()).await.unwrap_or_else(|_| Err(timed_out())) {
+            Ok(listed) => consumers.retain(|name, _| !not_found.contains(name) || listed.contains(name)),
+            Err(err) => error = Some(err),
+        }
+    }
+    match error {
+        Some(err) => AssignedStreams::PartlyListed(consumers, err.cause.to_string()),
+        None => AssignedStreams::Listed(consumers),
+    }
+}
+
+/// Returns the names of a stream's consumers, or `None` if the stream has just been deleted or has failed to load.
+async fn consumer_names(
+    nats: &NatsClient,
+    stream: &str,
+) -> Result<Option<Vec<String>>, NatsServerRequestError> {
+    let (nats, name) = nats.resolve(stream).await?;
+    match nats.fetch_all_pages(&format!("CONSUMER.NAMES.{name}")).await {
+        Err(err) if err.is(NatsApiErrorKind::StreamNotFound) => Ok(None),
+        result => result.map(Some),
+    }
+}
+
+async fn within_timeout<T>(
+    requests: impl Future<Output = Result<T, NatsServerRequestError>>,
+) -> Result<T, NatsServerRequestError> {
+    timeout(PHASE_TIMEOUT, requests).await.unwrap_or_else(|_| Err(timed_out()))
+}
+
+fn timed_out() -> NatsServerRequestError {
+    NatsServerRequestError::new("the stream inventory", NatsRequestErrorCause::TimedOut(PHASE_TIMEOUT))
+}

@@ -1,0 +1,211 @@
+//! Gathers the stream inventory periodically and publishes its lasting problems for `/health`.
+//!
+//! An inventory costs every server a response, so only two nodes of a forest do this: the first two by id among those
+//! whose servers are connected. The second one covers for an agent that is down while its server runs, and remembers
+//! what the first one forgets if its disk goes back. A node that has seen a rollback continues until that is acknowledged.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use forest_core::health::{HealthCheckName, HealthStatus};
+use forest_core::signed_document::AcknowledgedLoss;
+use forest_core::streams::{
+    InventoryCompleteness, StreamHealthReport, StreamHistory, StreamInventory, StreamProblem,
+    StreamProblemTracker,
+};
+use tokio::sync::{mpsc, watch};
+use tokio::time::{sleep, timeout};
+
+use super::StreamInventoryGatherer;
+use super::stalled_origins::StalledOriginGuard;
+use super::suspect_leaders::SuspectLeaderGuard;
+use crate::host::state_file::PersistedValue;
+use crate::node::NodeStatusSnapshot;
+
+/// Number of nodes of a forest that monitor its streams.
+const MONITORING_NODES: usize = 2;
+/// Minimum interval between two inventories. It applies while a problem is new or a failure, or the forest is changing.
+const MIN_GATHER_INTERVAL: Duration = Duration::from_secs(2);
+/// Minimum ratio of the pause after an inventory to its duration, which limits the load on a large or slow forest.
+const PAUSE_FACTOR: u32 = 10;
+/// Upper limit of that pause. An inventory is also slow when a node has just frozen, which must be reported soon.
+const MAX_PAUSE: Duration = Duration::from_secs(10);
+/// Interval between two inventories while nothing changes.
+const IDLE_GATHER_INTERVAL: Duration = Duration::from_secs(30);
+/// Time for which a server's reason is reused, because the server logs a warning whenever it is asked.
+const CAUSE_TTL: Duration = Duration::from_mins(1);
+
+/// The latest stream health, or `None` if this node does not monitor the streams.
+pub type StreamHealthReceiver = watch::Receiver<Option<StreamHealthReport>>;
+
+/// The facts from the regular health probe whose change suggests that the state of the streams has changed.
+#[derive(Debug, PartialEq, Eq)]
+struct StreamChangeIndicators {
+    is_monitoring_node: bool,
+    routed_peers: Vec<String>,
+    acknowledgement: u64,
+    meta_leader: Option<String>,
+    local_streams: Option<u64>,
+    /// Whether the file store and the memory store are nearly full, and whether they are full.
+    store_pressure: Option<[(bool, bool); 2]>,
+}
+
+impl StreamChangeIndicators {
+    fn new(snapshot: &NodeStatusSnapshot, monitor: &StreamMonitor) -> Self {
+        let peers = snapshot.checks[HealthCheckName::PeersReachable].peers.iter().flatten();
+        let routed_peers: Vec<_> =
+            peers.filter(|peer| peer.has_route && !peer.is_down()).map(|peer| peer.node.clone()).collect();
+        let rank = routed_peers.iter().filter(|peer| peer.as_str() < snapshot.agent.node.as_str()).count();
+        let usage = snapshot.cluster.jetstream.as_deref();
+        let is_serving =
+            usage.is_some() && snapshot.checks[HealthCheckName::NatsServer].status != HealthStatus::Fail;
+        Self {
+            is_monitoring_node: is_serving && (rank < MONITORING_NODES || monitor.has_rollback()),
+            routed_peers,
+            acknowledgement: monitor.gatherer.acknowledgement(AcknowledgedLoss::Messages),
+            meta_leader: snapshot.cluster.leader.clone(),
+            local_streams: usage.map(|usage| usage.streams),
+            store_pressure: usage
+                .map(|usage| usage.stores().map(|(_, store)| (store.is_nearly_full(), store.is_full()))),
+        }
+    }
+}
+
+/// The state that a node carries over from one inventory to the next.
+struct StreamMonitor {
+    gatherer: StreamInventoryGatherer,
+    tracker: StreamProblemTracker,
+    history: PersistedValue<StreamHistory>,
+    events: mpsc::UnboundedSender<String>,
+    /// The servers' reasons for not running a stream or a consumer, by its name, with the time at which they were asked.
+    causes: BTreeMap<String, (Instant, Option<String>)>,
+}
+
+impl StreamMonitor {
+    fn has_rollback(&self) -> bool {
+        !self.history.value.rollbacks.is_empty() || self.history.value.has_suspicion()
+    }
+
+    async fn assess(&mut self, mut inventory: StreamInventory) -> StreamHealthReport {
+        inventory.mqtt_servers = self.gatherer.count_mqtt_servers(&inventory).await;
+        for message in self.gatherer.update_history(&mut self.history.value, &inventory).await {
+            tracing::warn!("{message}");
+            // An event is lost only if the agent is stopping.
+            let _ = self.events.send(message);
+        }
+        self.history.save();
+        // A suspended NimsForest is not expected to have consumers.
+        inventory.nimsforest_node.take_if(|_| self.gatherer.is_nimsforest_suspended());
+        self.tracker.set_rollbacks(self.history.value.rollbacks.clone());
+        let mut report = self.tracker.observe(&inventory, Instant::now());
+        self.add_causes(&inventory, &mut report).await;
+        report
+    }
+
+    /// Adds the server's reason to each problem that no unread node explains.
+    async fn add_causes(&mut self, inventory: &StreamInventory, report: &mut StreamHealthReport) {
+        self.causes.retain(|_, (asked_at, _)| asked_at.elapsed() < CAUSE_TTL);
+        for problem in &mut report.problems {
+            if problem
+                .reason
+                .known()
+                .is_some_and(|reason| StreamProblem::NOT_RUNNING_REASONS.contains(&reason))
+                && problem.nodes.iter().all(|node| inventory.has_read(node))
+                && let Some(name) = problem.names.first()
+            {
+                if !self.causes.contains_key(name) {
+                    let cause = self.gatherer.find_cause(inventory, name).await;
+                    self.causes.insert(name.clone(), (Instant::now(), cause));
+                }
+                problem.detail.clone_from(&self.causes[name].1);
+            }
+        }
+    }
+
+    /// Returns the time between `report` and the next inventory, unless the forest changes.
+    fn interval_after(&self, report: &StreamHealthReport) -> Duration {
+        // A failure makes `doctor` fail, so its end must be noticed soon, however long it has lasted.
+        let has_failure = report.problems.iter().any(|problem| problem.status == HealthStatus::Fail);
+        // The listing fails while a server starts, and the streams count as unknown until it is repeated.
+        let is_unlisted = report.completeness == InventoryCompleteness::Unknown;
+        if has_failure || is_unlisted || self.history.value.has_suspicion() {
+            return Duration::ZERO;
+        }
+        self.tracker.recheck_delay(Instant::now()).unwrap_or(IDLE_GATHER_INTERVAL)
+    }
+}
+
+/// Monitors the forest's streams until the task is aborted, and publishes their health on `health`. Each rollback is
+/// also sent to `events`.
+#[expect(clippy::disallowed_methods, reason = "monitoring is a periodic task")]
+pub async fn run_stream_monitor(
+    gatherer: StreamInventoryGatherer,
+    mut snapshots: watch::Receiver<Arc<NodeStatusSnapshot>>,
+    health: watch::Sender<Option<StreamHealthReport>>,
+    events: mpsc::UnboundedSender<String>,
+) {
+    let mut monitor = StreamMonitor {
+        gatherer: gatherer.clone(),
+        tracker: StreamProblemTracker::default(),
+        history: gatherer.load_history().await,
+        events,
+        causes: BTreeMap::new(),
+    };
+    let mut suspects = SuspectLeaderGuard::default();
+    let mut stalls = StalledOriginGuard::default();
+    loop {
+        let indicators = StreamChangeIndicators::new(&snapshots.borrow(), &monitor);
+        let mut interval = IDLE_GATHER_INTERVAL;
+        if indicators.is_monitoring_node {
+            let started_at = Instant::now();
+            let inventory = gatherer.gather().await;
+            // Waiting for a meta leader has put no load on the forest.
+            let pause = match inventory.completeness {
+                InventoryCompleteness::Unknown => MIN_GATHER_INTERVAL,
+                _ => pause_after(started_at.elapsed()),
+            };
+            suspects.observe(&inventory);
+            stalls.observe(&inventory);
+            let report = monitor.assess(Arc::unwrap_or_clone(inventory)).await;
+            interval = monitor.interval_after(&report).saturating_sub(pause);
+            publish(&health, Some(report));
+            suspects.transfer_leadership(&gatherer).await;
+            stalls.restart_stalled(&gatherer).await;
+            sleep(pause).await;
+        } else {
+            // Nothing is known about the time in between, so no problem can count as having lasted through it.
+            monitor.tracker = StreamProblemTracker::default();
+            publish(&health, None);
+        }
+        let change =
+            snapshots.wait_for(|snapshot| StreamChangeIndicators::new(snapshot, &monitor) != indicators);
+        let is_stopping = matches!(timeout(interval, change).await, Ok(Err(_)));
+        if is_stopping {
+            return;
+        }
+    }
+}
+
+fn publish(health: &watch::Sender<Option<StreamHealthReport>>, report: Option<StreamHealthReport>) {
+    if *health.borrow() != report {
+        health.send_replace(report);
+    }
+}
+
+/// Returns the minimum pause after an inventory that took `duration`.
+fn pause_after(duration: Duration) -> Duration {
+    duration.saturating_mul(PAUSE_FACTOR).clamp(MIN_GATHER_INTERVAL, MAX_PAUSE)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pause_is_ten_times_the_duration_of_an_inventory_within_two_to_ten_seconds() {
+        assert_eq!(pause_after(Duration::from_millis(5)), Duration::from_secs(2));
+        assert_eq!(pause_after(Duration::from_millis(500)), Duration::from_secs(5));
+        assert_eq!(pause_after(Duration::from_secs(4)), Duration::from_secs(10));
+    }
+}

@@ -1,0 +1,175 @@
+//! Collects the health of the whole forest with one request.
+//!
+//! Every agent subscribes to a subject in the system account through its local server. NimsForest's servers have no
+//! user in that account, so there each agent is queried over HTTP. A node that does not respond in time is reported as
+//! unreachable, and one that is known to be down is not waited for.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use forest_core::health::HealthCheckName;
+use forest_core::output::AgentEventsResponse;
+use forest_core::registry::RegisteredNode;
+use forest_jetstream::client::{CachedNatsClient, NatsClient};
+use forest_jetstream::error::NatsServerRequestError;
+use futures::StreamExt;
+use futures::future::{BoxFuture, join_all};
+use jiff::Timestamp;
+use tokio::sync::{Mutex, watch};
+use tokio::time::{timeout, timeout_at};
+
+use crate::agent_client;
+use crate::agent_client::{ForestHealthSource, NodeHealth};
+use crate::config::AgentSettings;
+use crate::health::{HttpCallerTrustLevel, build_report};
+use crate::node::{NodeStatusSnapshot, ObservedNodeState, PeerReachabilityResult, SystemAccountEndpoint};
+use crate::servers::engine::EngineProperties;
+
+/// Timeout for collecting the health reports of all nodes.
+const FANOUT_TIMEOUT: Duration = Duration::from_secs(1);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+/// Number of recent events that each node includes in its response to a health request.
+const MAX_RECENT_EVENTS: usize = 30;
+const RECONNECT_DELAY: Duration = Duration::from_secs(1);
+
+/// One agent's side of collecting all nodes' health reports over NATS. It both sends and serves health requests.
+#[derive(Debug, Clone)]
+pub struct NatsHealthReportExchange {
+    settings: Arc<AgentSettings>,
+    observed: watch::Receiver<ObservedNodeState>,
+    snapshots: watch::Receiver<Arc<NodeStatusSnapshot>>,
+    cached_client: Arc<Mutex<CachedNatsClient>>,
+}
+
+impl NatsHealthReportExchange {
+    pub fn new(
+        settings: Arc<AgentSettings>,
+        observed: watch::Receiver<ObservedNodeState>,
+        snapshots: watch::Receiver<Arc<NodeStatusSnapshot>>,
+    ) -> Self {
+        Self { settings, observed, snapshots, cached_client: Arc::default() }
+    }
+
+    fn subject(&self) -> String {
+        format!("forest-agent.{}.health", self.settings.forest)
+    }
+
+    /// Serves health requests forever, reconnecting after the server has been down.
+    #[expect(clippy::disallowed_methods, reason = "the delay limits the rate of reconnects")]
+    pub async fn serve_requests(self) {
+        loop {
+            if let Ok(nats) = self.system_client().await
+                && let Ok(mut requests) = nats.client().subscribe(self.subject()).await
+            {
+                while let Some(request) = requests.next().await {
+                    let Some(reply) = request.reply else { continue };
+                    let body = encode_response(&self.local_health());
+                    // The requester may have disconnected by now.
+                    let _ = nats.client().publish(reply, body.into()).await;
+                }
+            }
+            tokio::time::sleep(RECONNECT_DELAY).await;
+        }
+    }
+
+    fn local_health(&self) -> NodeHealth {
+        let snapshot = Arc::clone(&self.snapshots.borrow());
+        let report = build_report(&snapshot, HttpCallerTrustLevel::Trusted, Instant::now(), Timestamp::now());
+        let skip_count = snapshot.events.count().saturating_sub(MAX_RECENT_EVENTS);
+        NodeHealth { report, events: snapshot.events.after(skip_count) }
+    }
+
+    async fn system_client(&self) -> Result<NatsClient, NatsServerRequestError> {
+        let sys = self.observed.borrow().cluster_member().system_account_endpoint(&self.settings);
+        let SystemAccountEndpoint { address, key, .. } = sys.ok_or_else(|| {
+            NatsServerRequestError::new(
+                "failed to connect to the system account",
+                "no local server accepts system requests yet",
+            )
+        })?;
+        self.cached_client.lock().await.get_or_connect(address, Some(&key), CONNECT_TIMEOUT).await
+    }
+
+    /// Returns the ids of the peers whose latest probe meets `condition`.
+    fn peers_where(&self, condition: fn(&PeerReachabilityResult) -> bool) -> BTreeSet<String> {
+        let snapshot = self.snapshots.borrow();
+        let peers = snapshot.checks[HealthCheckName::PeersReachable].peers.iter().flatten();
+        peers.filter(|peer| condition(peer)).map(|peer| peer.node.clone()).collect()
+    }
+
+    async fn query_over_nats(&self, responses: &mut BTreeMap<String, Option<NodeHealth>>) -> Option<()> {
+        let nats = self.system_client().await.ok()?;
+        let client = nats.client();
+        let inbox = client.new_inbox();
+        let mut replies = client.subscribe(inbox.clone()).await.ok()?;
+        client.publish_with_reply(self.subject(), inbox, "".into()).await.ok()?;
+        let deadline = tokio::time::Instant::now() + FANOUT_TIMEOUT;
+        let down = self.peers_where(PeerReachabilityResult::is_down);
+        while responses.iter().any(|(node, response)| response.is_none() && !down.contains(node)) {
+            let reply = timeout_at(deadline, replies.next()).await.ok()??;
+            if let Some(node_health) = decode_response(&reply.payload) {
+                responses.insert(node_health.report.node_id.clone(), Some(node_health));
+            }
+        }
+        Some(())
+    }
+
+    async fn collect_all(self) -> BTreeMap<String, Option<NodeHealth>> {
+        let peers = self.observed.borrow().share.peers().peers.clone().into_iter();
+        let local = self.local_health();
+        let has_system_user = EngineProperties::of(&self.settings).has_system_user;
+        let mut responses: BTreeMap<_, _> = peers.clone().map(|node| (node.id.into(), None)).collect();
+        responses.insert(local.report.node_id.clone(), Some(local));
+        if has_system_user {
+            // If the request fails, the other nodes are reported as unreachable.
+            let _ = self.query_over_nats(&mut responses).await;
+        } else {
+            // Over HTTP, an agent responds even if its server is down.
+            let silent = self.peers_where(PeerReachabilityResult::is_silent);
+            let document = self.observed.borrow().share.document.clone();
+            let queries = peers.filter(|node| !silent.contains(node.id.as_str())).filter_map(|node| {
+                let agent = agent_client::AgentEndpoint::of_peer(&node, document.as_ref()?.content())?;
+                Some(query_over_http(node, agent))
+            });
+            responses.extend(join_all(queries).await);
+        }
+        responses
+    }
+}
+
+/// Serializes the health report with the recent events under the extra key `events`.
+fn encode_response(node_health: &NodeHealth) -> Vec<u8> {
+    let mut body = serde_json::to_value(&node_health.report).unwrap_or_default();
+    body["events"] = serde_json::to_value(&node_health.events).unwrap_or_default();
+    serde_json::to_vec(&body).unwrap_or_default()
+}
+
+fn decode_response(body: &[u8]) -> Option<NodeHealth> {
+    let report = serde_json::from_slice(body).ok()?;
+    let AgentEventsResponse { events } = serde_json::from_slice(body).ok()?;
+    Some(NodeHealth { report, events })
+}
+
+/// Queries another node's agent over HTTP. A report with a different node id is discarded.
+async fn query_over_http(
+    node: RegisteredNode,
+    agent: agent_client::AgentEndpoint,
+) -> (String, Option<NodeHealth>) {
+    let requests = async {
+        tokio::join!(agent_client::fetch_health(agent.clone()), agent_client::fetch_events(agent.clone()))
+    };
+    let (report, events) = match timeout(FANOUT_TIMEOUT, requests).await {
+        Ok((report, events)) => (report.ok(), events.unwrap_or_default()),
+        Err(_) => (None, Vec::new()),
+    };
+    let report = report.filter(|report| report.node_id == node.id.as_str());
+    let events = events[events.len().saturating_sub(MAX_RECENT_EVENTS)..].to_vec();
+    (node.id.into(), report.map(|report| NodeHealth { report, events }))
+}
+
+impl ForestHealthSource for NatsHealthReportExchange {
+    fn query_all_nodes(&self) -> BoxFuture<'static, BTreeMap<String, Option<NodeHealth>>> {
+        Box::pin(self.clone().collect_all())
+    }
+}

@@ -1,0 +1,213 @@
+//! Tells the operator's webhook when a problem starts and ends, and sends the heartbeat. It uses neither the share nor NATS.
+//!
+//! ```text
+//!   every 5 s:  each agent's /health ──► problems ──► ledger ──on the sender──► webhook
+//!                         └──────── the other nodes' ledgers ──┘
+//! ```
+//!
+//! The sender is the responding node with the lowest name among those whose requests succeed. The others copy its ledger,
+//! so a new sender continues where the last one stopped.
+
+mod ledger;
+mod problems;
+pub mod webhook;
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use forest_core::health::{HealthCheckName, HealthReport, NotificationReport};
+use forest_core::secret::Secret;
+use forest_core::signed_document::MemberState;
+use forest_core::spec::NotifyUrls;
+use futures::future::join_all;
+use jiff::Timestamp;
+use tokio::sync::watch;
+use tokio::time::{MissedTickBehavior, interval};
+
+use self::ledger::{NotificationLedger, ProblemSightings};
+use self::problems::ForestObservation;
+use crate::agent_client::{AgentEndpoint, fetch_health};
+use crate::config::AgentSettings;
+use crate::fault::Fault;
+use crate::health::{HttpCallerTrustLevel, build_report};
+use crate::host::state_file::{AgentStateFile, PersistedValue};
+use crate::node::{BackgroundStatus, NodeStatusSnapshot, ObservedNodeState};
+
+const ROUND_INTERVAL: Duration = Duration::from_secs(5);
+/// Number of rounds from one heartbeat to the next.
+const HEARTBEAT_ROUNDS: u32 = 12;
+/// Number of rounds from a failed request to the next attempt.
+const RETRY_ROUNDS: u32 = 3;
+/// Time for which a node whose request has failed leaves the sending to the others.
+const FAILURE_TTL: Duration = Duration::from_mins(2);
+/// Number of nodes that watch the forest. With all of them, the requests would grow with the square of its size.
+const WATCHING_NODES: usize = 3;
+
+/// The task that sends notifications.
+pub struct Notifier {
+    pub settings: Arc<AgentSettings>,
+    pub observed: watch::Receiver<ObservedNodeState>,
+    pub snapshots: watch::Receiver<Arc<NodeStatusSnapshot>>,
+    /// Receives the ledger for `/health`.
+    pub status: watch::Sender<BackgroundStatus>,
+}
+
+/// The state of the requests to one URL.
+#[derive(Default)]
+struct Destination {
+    rounds_to_wait: u32,
+    last_failure: Option<(Instant, String)>,
+}
+
+impl Destination {
+    /// Counts a round, and returns whether a request may be sent in it.
+    fn begin_round(&mut self) -> bool {
+        self.last_failure.take_if(|(time, _)| time.elapsed() > FAILURE_TTL);
+        self.rounds_to_wait = self.rounds_to_wait.saturating_sub(1);
+        self.rounds_to_wait == 0
+    }
+
+    /// Records the result of a request, and returns whether it has succeeded.
+    fn record(&mut self, result: Result<(), Fault>) -> bool {
+        if let Err(fault) = &result {
+            self.rounds_to_wait = RETRY_ROUNDS;
+            if self.last_failure.is_none() {
+                tracing::warn!(err = fault.message, "failed to send a notification; retrying");
+            }
+        }
+        self.last_failure = result.err().map(|fault| (Instant::now(), fault.message));
+        self.last_failure.is_none()
+    }
+}
+
+fn configured_urls(observed: &ObservedNodeState) -> Option<NotifyUrls> {
+    let accepted = observed.share.admitted().filter(|accepted| accepted.is_pinned)?;
+    accepted.content().notify_urls().filter(|_| observed.share.removed_at.is_none())
+}
+
+impl Notifier {
+    /// Follows the spec's `notify` section until the task is aborted.
+    pub async fn run(mut self) {
+        let mut ledger = PersistedValue::load(AgentStateFile::new(&self.settings)).await;
+        while self.observed.wait_for(|observed| configured_urls(observed).is_some()).await.is_ok() {
+            let urls = configured_urls(&self.observed.borrow()).unwrap_or_default();
+            self.follow(&urls, &mut ledger).await;
+            self.status.send_modify(|status| status.notifications = None);
+        }
+    }
+
+    /// Returns when the URLs have changed.
+    async fn follow(&self, urls: &NotifyUrls, ledger: &mut PersistedValue<NotificationLedger>) {
+        let mut sightings = ProblemSightings::default();
+        let mut messages = Destination::default();
+        let mut heartbeats = Destination::default();
+        let mut responding_nodes = Vec::new();
+        let mut rounds = interval(ROUND_INTERVAL);
+        rounds.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            let is_watching = self.is_watching();
+            let failure = messages.last_failure.as_ref().or(heartbeats.last_failure.as_ref());
+            let report = is_watching.then(|| NotificationReport {
+                problems: ledger.value.problems.clone(),
+                responding_nodes: std::mem::take(&mut responding_nodes),
+                last_error: failure.map(|(_, message)| message.clone()),
+            });
+            self.status.send_modify(|status| status.notifications = report);
+            rounds.tick().await;
+            if configured_urls(&self.observed.borrow()).as_ref() != Some(urls) {
+                return;
+            }
+            let forest = if is_watching { self.observe(urls).await } else { None };
+            let Some(forest) = forest else {
+                sightings = ProblemSightings::default();
+                continue;
+            };
+            responding_nodes = forest.reports().map(|report| report.node_id.clone()).collect();
+            let problems = forest.problems();
+            let is_healthy = problems.is_empty();
+            sightings.record(problems, self.observed.borrow().share.is_command_running());
+            ledger.value.merge(forest.reports().filter_map(|report| report.notifications.as_ref()));
+            let is_sender = forest.sender() == Some(self.settings.node.as_str());
+            if is_sender {
+                ledger.value.open(sightings.lasting());
+            }
+            if messages.begin_round() && is_sender {
+                let delivery = self.deliver(urls.webhook.as_ref(), &mut ledger.value, &sightings, &forest);
+                if let Some(result) = delivery.await {
+                    messages.record(result);
+                }
+            }
+            ledger.save();
+            if heartbeats.begin_round()
+                && let Some(url) = urls.heartbeat.as_ref().filter(|_| is_sender && is_healthy)
+                && heartbeats.record(webhook::send_heartbeat(url).await)
+            {
+                heartbeats.rounds_to_wait = HEARTBEAT_ROUNDS;
+            }
+        }
+    }
+
+    /// Sends the next message that is due, if there is one. One for each round stays within the rate limits of chat services.
+    async fn deliver(
+        &self,
+        url: Option<&Secret>,
+        ledger: &mut NotificationLedger,
+        sightings: &ProblemSightings,
+        forest: &ForestObservation,
+    ) -> Option<Result<(), Fault>> {
+        let url = url?;
+        let (id, next) =
+            ledger.next_message(|id, problem| sightings.has_cleared(id) && forest.would_show(problem))?;
+        let result = webhook::send_problem(url, &self.settings, &id, &next).await;
+        Some(result.map(|()| ledger.store(id, next.problem, next.stage)))
+    }
+
+    fn is_watching(&self) -> bool {
+        let snapshot = self.snapshots.borrow();
+        let peers = snapshot.checks[HealthCheckName::PeersReachable].peers.iter().flatten();
+        let earlier = peers.filter(|peer| {
+            peer.has_route && !peer.is_down() && peer.node.as_str() < self.settings.node.as_str()
+        });
+        earlier.count() < WATCHING_NODES
+    }
+
+    /// Asks all members for their health. Returns `None` if this node reaches neither most of them nor the webhook. It is
+    /// then the one that is cut off, and must not report the others as down when it returns.
+    async fn observe(&self, urls: &NotifyUrls) -> Option<ForestObservation> {
+        let share = self.observed.borrow().share.clone();
+        let document = share.document.as_ref()?.content();
+        let peers = share.peers();
+        // A node that is joining or leaving is expected to be down for a while.
+        let members = document.member_keys().keys().filter(|node| {
+            let state = document.membership.as_ref().and_then(|membership| membership.state_of(node));
+            state.is_none_or(|state| state == MemberState::Active)
+        });
+        let mut queries = Vec::new();
+        let mut nodes = Vec::new();
+        for node in members {
+            if *node == self.settings.node {
+                nodes.push((node.to_string(), Some(self.own_report())));
+            } else if let Some(peer) = peers.peers.iter().find(|peer| peer.id.as_str() == node.as_str()) {
+                let agent = AgentEndpoint::of_peer(peer, document)?;
+                queries.push(async move { (node.to_string(), fetch_health(agent).await.ok()) });
+            }
+        }
+        nodes.extend(join_all(queries).await);
+        let forest = ForestObservation {
+            name: self.settings.forest.to_string(),
+            nodes: nodes.into_iter().collect(),
+            has_interrupted_operation: self.snapshots.borrow().cluster.has_interrupted_operation,
+        };
+        let has_majority = forest.reports().count() * 2 > forest.nodes.len();
+        (has_majority || webhook::is_reachable(urls.webhook.as_ref()?).await).then_some(forest)
+    }
+
+    fn own_report(&self) -> HealthReport {
+        build_report(
+            &self.snapshots.borrow(),
+            HttpCallerTrustLevel::Trusted,
+            Instant::now(),
+            Timestamp::now(),
+        )
+    }
+}

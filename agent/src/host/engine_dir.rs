@@ -1,0 +1,461 @@
+//! The only way for the agent to access a directory that the engine's user can write: `engine.data_dir`, a witness's
+//! store, and that user's home.
+//!
+//! The agent runs as root, and a compromised engine controls everything inside these directories. An [`EngineOwnedDir`]
+//! is therefore a file descriptor and not a path. It never follows a symbolic link, never blocks on a special file, and
+//! limits the size of every file and listing and the depth of every traversal. Only the configured path of the top
+//! directory is trusted, because its parents belong to root.
+//!
+//! `tests/tests/offline/architecture.rs` checks that the code that handles these directories uses no other file API.
+
+use std::ffi::{OsStr, OsString};
+use std::fs::File;
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+use std::io::{self, Read as _, Write as _};
+use std::os::fd::OwnedFd;
+use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+
+use forest_core::registry::safe_open::{self, FileReadRefusalReason};
+use rustix::fs::{AtFlags, Dir, FileType, Gid, Mode, OFlags, Stat, Uid};
+use rustix::io::Errno;
+
+use crate::host::atomic_file::{self, FileError};
+
+/// Maximum size in bytes of a file that is read into memory. The largest is a stream's configuration, which arrives in
+/// a single message.
+const MAX_FILE_BYTES: u64 = 8 << 20;
+/// Maximum memory for the names that one operation collects, in bytes. That is enough for a million message blocks.
+const MAX_LISTING_BYTES: usize = 48 << 20;
+/// Maximum depth of a traversal. A JetStream store has seven levels.
+const MAX_DEPTH: u32 = 32;
+/// Number of bytes that [`EngineOwnedDir::test_write`] writes.
+const WRITE_TEST_BYTES: usize = 1 << 20;
+
+/// The numeric user and group that own a file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct FileOwner {
+    pub uid: u32,
+    pub gid: u32,
+}
+
+impl FileOwner {
+    fn of(stat: &Stat) -> Self {
+        Self { uid: stat.st_uid, gid: stat.st_gid }
+    }
+}
+
+/// The bytes that an operation may still use for the names that it collects. An operation that keeps the names of
+/// several directories uses one budget for all of them, because the engine chooses how many directories there are.
+#[derive(Debug)]
+pub struct ListingBudget(pub usize);
+
+impl Default for ListingBudget {
+    fn default() -> Self {
+        Self(MAX_LISTING_BYTES)
+    }
+}
+
+impl ListingBudget {
+    /// Accounts for keeping one copy of `name`.
+    ///
+    /// # Errors
+    /// Fails with [`io::ErrorKind::OutOfMemory`] if the budget is used up.
+    pub fn charge(&mut self, name: &str) -> io::Result<()> {
+        let remaining = self.0.checked_sub(size_of::<String>() + name.len());
+        self.0 = remaining
+            .ok_or_else(|| io::Error::new(io::ErrorKind::OutOfMemory, "there are too many entries"))?;
+        Ok(())
+    }
+}
+
+/// An open directory whose contents are untrusted. Its methods take one name, unless they say that they take a path.
+/// They return the system's errors, and [`FileReadRefusalReason::NotRegular`] for a link or a special file.
+#[derive(Debug)]
+pub struct EngineOwnedDir {
+    fd: OwnedFd,
+    path: PathBuf,
+    /// Number of levels below the top directory.
+    depth: u32,
+}
+
+/// Converts the error for a file or directory that does not exist into `None`.
+pub fn if_exists<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Err(err) if matches!(err.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => Ok(None),
+        result => result.map(Some),
+    }
+}
+
+/// Atomically and durably replaces the file `name` directly inside the top directory `dir`, with mode 0600. This is
+/// safe by path, because neither an exclusive creation nor a rename follows a link.
+pub fn replace_file(dir: &Path, name: &str, bytes: &[u8]) -> Result<(), FileError> {
+    atomic_file::write_atomic(&dir.join(name), bytes, 0o600)
+}
+
+/// Deletes the file or directory tree at `path`, whose parent must be trusted or a top directory.
+pub fn remove_path(path: &Path) -> io::Result<()> {
+    let name = path.file_name().and_then(|name| name.to_str()).ok_or(Errno::INVAL)?;
+    EngineOwnedDir::open(path.parent().ok_or(Errno::INVAL)?)?.remove(name)
+}
+
+impl EngineOwnedDir {
+    /// Opens the top directory at `path`, which comes from the configuration and may therefore contain links.
+    pub fn open(path: &Path) -> io::Result<Self> {
+        let fd = rustix::fs::open(path, OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?;
+        Ok(Self { fd, path: path.to_owned(), depth: 0 })
+    }
+
+    /// Returns the path that the directory had when it was opened. It is for messages and for processes that run as the
+    /// engine's user, because it may lead elsewhere by now.
+    pub fn untrusted_path(&self) -> &Path {
+        &self.path
+    }
+
+    pub fn owner(&self) -> io::Result<FileOwner> {
+        Ok(FileOwner::of(&rustix::fs::fstat(&self.fd)?))
+    }
+
+    /// Opens the directory at the relative `path`. A link on the way is an error, and never counts as missing.
+    pub fn subdir(&self, path: &str) -> io::Result<Self> {
+        let (name, rest) = path.split_once('/').unwrap_or((path, ""));
+        let dir = self.open_child(name.as_ref())?;
+        if rest.is_empty() { Ok(dir) } else { dir.subdir(rest) }
+    }
+
+    /// Opens the directory `name`, which contains no slash and need not be UTF-8.
+    fn open_child(&self, name: &OsStr) -> io::Result<Self> {
+        if name == ".." {
+            return Err(Errno::XDEV.into());
+        }
+        if self.depth >= MAX_DEPTH {
+            return Err(io::Error::other(format!(
+                "directories are nested more than {MAX_DEPTH} levels deep"
+            )));
+        }
+        let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        let fd = rustix::fs::openat(&self.fd, name, flags, Mode::empty()).map_err(|err| {
+            match self.file_type(name) {
+                Ok(FileType::Symlink) => io::Error::other(format!(
+                    "{} is a symbolic link, which the agent does not follow; use a bind mount instead",
+                    self.path.join(name).display()
+                )),
+                _ => err.into(),
+            }
+        })?;
+        Ok(Self { fd, path: self.path.join(name), depth: self.depth + 1 })
+    }
+
+    /// Creates the directory `name` with mode 0700, and opens it. It must not exist yet.
+    pub fn create_subdir(&self, name: &str) -> io::Result<Self> {
+        rustix::fs::mkdirat(&self.fd, name, Mode::RWXU)?;
+        self.subdir(name)
+    }
+
+    /// Lets other users reach the entries that they have access to, without listing the directory.
+    pub fn allow_traversal(&self) -> io::Result<()> {
+        Ok(rustix::fs::fchmod(&self.fd, Mode::RWXU | Mode::XGRP | Mode::XOTH)?)
+    }
+
+    /// Returns the names of the directory's entries, in no particular order.
+    pub fn list(&self) -> io::Result<Vec<String>> {
+        self.list_within(&mut ListingBudget::default())
+    }
+
+    /// Like [`Self::list`], but charges the names to `budget` and fails if that is used up.
+    pub fn list_within(&self, budget: &mut ListingBudget) -> io::Result<Vec<String>> {
+        let mut names = Vec::new();
+        for name in self.entries()? {
+            let name = name?.to_string_lossy().into_owned();
+            budget.charge(&name)?;
+            names.push(name);
+        }
+        Ok(names)
+    }
+
+    /// Iterates over the exact names of the directory's entries, in constant memory.
+    fn entries(&self) -> io::Result<impl Iterator<Item = io::Result<OsString>>> {
+        Ok(Dir::read_from(&self.fd)?.filter_map(|entry| match entry {
+            Ok(entry) => {
+                let name = OsStr::from_bytes(entry.file_name().to_bytes());
+                (name != "." && name != "..").then(|| Ok(name.to_owned()))
+            }
+            Err(err) => Some(Err(err.into())),
+        }))
+    }
+
+    /// Returns whether the directory has an entry `name` of any type.
+    pub fn contains(&self, name: &str) -> bool {
+        self.file_type(name).is_ok()
+    }
+
+    /// Returns the size in bytes of the entry `name` itself, even if it is a link.
+    pub fn size_of(&self, name: &str) -> io::Result<u64> {
+        Ok(self.stat(name)?.st_size.unsigned_abs())
+    }
+
+    /// Opens the regular file at the relative `path` for reading.
+    pub fn open_file(&self, path: &str) -> io::Result<File> {
+        if let Some((parent, name)) = path.rsplit_once('/') {
+            return self.subdir(parent)?.open_file(name);
+        }
+        let file = safe_open::open(&self.fd, path, OFlags::RDONLY, Mode::empty())?;
+        let metadata = file.metadata()?;
+        // Without `fs.protected_hardlinks`, any user can link to a file that only root can read.
+        if metadata.nlink() > 1 && metadata.uid() != self.owner()?.uid {
+            return Err(FileReadRefusalReason::NotRegular("a hard link to another user's file").into());
+        }
+        Ok(file)
+    }
+
+    /// Reads the regular file at the relative `path`. Fails without reading it if it is larger than 8 MiB.
+    pub fn read(&self, path: &str) -> io::Result<Vec<u8>> {
+        let file = self.open_file(path)?;
+        let size = file.metadata()?.len();
+        if size > MAX_FILE_BYTES {
+            let message = format!("{size} bytes exceed the limit of {MAX_FILE_BYTES}");
+            return Err(io::Error::new(io::ErrorKind::FileTooLarge, message));
+        }
+        let mut bytes = Vec::new();
+        file.take(size).read_to_end(&mut bytes)?;
+        Ok(bytes)
+    }
+
+    /// Creates the file `name` with mode 0600, and opens it for writing. It must not exist yet.
+    pub fn create_file(&self, name: &str) -> io::Result<File> {
+        let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL;
+        safe_open::open(&self.fd, name, flags, Mode::RUSR | Mode::WUSR)
+    }
+
+    /// Moves the entry `name` into the directory `target` as `new_name`.
+    pub fn rename(&self, name: &str, target: &Self, new_name: &str) -> io::Result<()> {
+        Ok(rustix::fs::renameat(&self.fd, name, &target.fd, new_name)?)
+    }
+
+    /// Deletes the entry `name`, and everything in it if it is a directory, whatever its size, depth and names are.
+    pub fn remove(&self, name: &str) -> io::Result<()> {
+        if self.file_type(name)? != FileType::Directory {
+            return Ok(rustix::fs::unlinkat(&self.fd, name, AtFlags::empty())?);
+        }
+        let root = Self { depth: 0, ..self.subdir(name)? };
+        let mut moved_count = 0;
+        loop {
+            let moved_before = moved_count;
+            root.remove_entries(&root, &mut moved_count)?;
+            if moved_count == moved_before {
+                return Ok(rustix::fs::unlinkat(&self.fd, name, AtFlags::REMOVEDIR)?);
+            }
+        }
+    }
+
+    /// Empties the directory. A directory beyond the depth limit moves up into `root` for another pass, so that neither
+    /// the stack nor the number of open descriptors grows with the depth of the tree.
+    fn remove_entries(&self, root: &Self, moved_count: &mut u64) -> io::Result<()> {
+        self.entries()?.try_for_each(|name| if_exists(self.remove_entry(&name?, root, moved_count)).map(drop))
+    }
+
+    fn remove_entry(&self, name: &OsStr, root: &Self, moved_count: &mut u64) -> io::Result<()> {
+        if self.file_type(name)? != FileType::Directory {
+            return Ok(rustix::fs::unlinkat(&self.fd, name, AtFlags::empty())?);
+        }
+        if self.depth < MAX_DEPTH {
+            self.open_child(name)?.remove_entries(root, moved_count)?;
+            return Ok(rustix::fs::unlinkat(&self.fd, name, AtFlags::REMOVEDIR)?);
+        }
+        loop {
+            *moved_count += 1;
+            let new_name = format!("deleting-{moved_count}");
+            if !root.contains(&new_name) {
+                return Ok(rustix::fs::renameat(&self.fd, name, &root.fd, new_name)?);
+            }
+        }
+    }
+
+    /// Copies the directory's contents into the empty directory `target`, without using extra space if the file system
+    /// supports reflinks. Fails at anything but a directory or a regular file, and names it.
+    pub fn copy_into(&self, target: &Self) -> io::Result<()> {
+        for name in self.entries()? {
+            let name = name?.into_string().map_err(|name| {
+                io::Error::other(format!("{}: the name is not UTF-8", self.path.join(name).display()))
+            })?;
+            if self.file_type(&name)? == FileType::Directory {
+                self.subdir(&name)?.copy_into(&target.create_subdir(&name)?)?;
+                continue;
+            }
+            let copied = self.open_file(&name).and_then(|file| {
+                let size = file.metadata()?.len();
+                io::copy(&mut file.take(size), &mut target.create_file(&name)?)
+            });
+            copied.map_err(|err| {
+                io::Error::new(err.kind(), format!("{}: {err}", self.path.join(&name).display()))
+            })?;
+        }
+        Ok(())
+    }
+
+    /// Changes the owner of the directory itself.
+    pub fn chown(&self, owner: FileOwner) -> io::Result<()> {
+        chown_if_different(&self.fd, owner)
+    }
+
+    /// Changes the owner of the directory and of all directories and regular files in it. A file with several links
+    /// changes its owner only if it belongs to the user `previous_uid`, because it may be someone else's file.
+    pub fn chown_tree(&self, owner: FileOwner, previous_uid: u32) -> io::Result<()> {
+        for name in self.entries()? {
+            let name = name?;
+            // Open the entry before inspecting it, so that it cannot be swapped between the check and the change.
+            let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+            let fd = match rustix::fs::openat(&self.fd, &name, flags, Mode::empty()) {
+                Err(Errno::NOENT) => continue,
+                fd => fd?,
+            };
+            let stat = rustix::fs::fstat(&fd)?;
+            match FileType::from_raw_mode(stat.st_mode) {
+                FileType::Directory => self.open_child(&name)?.chown_tree(owner, previous_uid)?,
+                FileType::RegularFile if stat.st_nlink == 1 || stat.st_uid == previous_uid => {
+                    chown_if_different(&fd, owner)?;
+                }
+                _ => {}
+            }
+        }
+        self.chown(owner)
+    }
+
+    /// Returns a hash of the names, sizes and change times of everything below the directory. Fails once the names have
+    /// used up `budget`, or if an entry disappears meanwhile.
+    pub fn fingerprint(&self, budget: &mut ListingBudget) -> io::Result<u64> {
+        let mut hasher = DefaultHasher::new();
+        for name in self.list_within(budget)? {
+            let stat = self.stat(&name)?;
+            (&name, stat.st_size, stat.st_ctime, stat.st_ctime_nsec).hash(&mut hasher);
+            if FileType::from_raw_mode(stat.st_mode) == FileType::Directory {
+                self.subdir(&name)?.fingerprint(budget)?.hash(&mut hasher);
+            }
+        }
+        Ok(hasher.finish())
+    }
+
+    /// Makes the directory's entries durable.
+    pub fn sync(&self) -> io::Result<()> {
+        Ok(rustix::fs::fsync(&self.fd)?)
+    }
+
+    /// Makes all files on the directory's file system durable.
+    pub fn sync_file_system(&self) -> io::Result<()> {
+        Ok(rustix::fs::syncfs(&self.fd)?)
+    }
+
+    /// Writes and syncs 1 MiB in the top directory `dir`, leaving no file behind.
+    pub fn test_write(dir: &Path) -> io::Result<()> {
+        let mut file = tempfile::tempfile_in(dir)?;
+        file.write_all(&vec![1; WRITE_TEST_BYTES])?;
+        file.sync_all()
+    }
+
+    fn stat(&self, name: impl AsRef<OsStr>) -> io::Result<Stat> {
+        Ok(rustix::fs::statat(&self.fd, name.as_ref(), AtFlags::SYMLINK_NOFOLLOW)?)
+    }
+
+    fn file_type(&self, name: impl AsRef<OsStr>) -> io::Result<FileType> {
+        Ok(FileType::from_raw_mode(self.stat(name)?.st_mode))
+    }
+}
+
+fn chown_if_different(fd: &OwnedFd, owner: FileOwner) -> io::Result<()> {
+    if FileOwner::of(&rustix::fs::fstat(fd)?) == owner {
+        return Ok(());
+    }
+    let user = Uid::from_raw(owner.uid);
+    let group = Gid::from_raw(owner.gid);
+    Ok(rustix::fs::chownat(fd, "", Some(user), Some(group), AtFlags::EMPTY_PATH)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::os::unix::fs::{chown, symlink};
+
+    use super::*;
+
+    /// A store with one regular file, next to a directory with a canary that the store's links lead to.
+    fn store_with_canary() -> (tempfile::TempDir, EngineOwnedDir) {
+        let root = tempfile::tempdir().unwrap();
+        fs::create_dir_all(root.path().join("store/inner")).unwrap();
+        fs::create_dir(root.path().join("outside")).unwrap();
+        fs::write(root.path().join("outside/canary"), "canary").unwrap();
+        fs::write(root.path().join("store/inner/block"), "data").unwrap();
+        let store = EngineOwnedDir::open(&root.path().join("store")).unwrap();
+        (root, store)
+    }
+
+    #[test]
+    fn links_pipes_and_large_files_are_refused_and_never_count_as_missing() {
+        let (root, store) = store_with_canary();
+        let path = |name: &str| root.path().join(name);
+        symlink(path("outside"), path("store/linked-dir")).unwrap();
+        symlink(path("outside/canary"), path("store/linked-file")).unwrap();
+        rustix::fs::mknodat(&store.fd, "pipe", FileType::Fifo, Mode::RUSR, 0).unwrap();
+        File::create(path("store/large")).unwrap().set_len(MAX_FILE_BYTES + 1).unwrap();
+
+        for (name, cause) in [
+            ("linked-dir/canary", "symbolic link"),
+            ("linked-file", "symbolic link"),
+            ("pipe", "a pipe"),
+            ("large", "exceed the limit"),
+            ("../outside/canary", "cross-device"),
+        ] {
+            let error = if_exists(store.read(name)).unwrap_err().to_string().to_lowercase();
+            assert!(error.contains(cause), "{name}: {error}");
+        }
+        assert!(store.create_file("linked-file").is_err() && store.create_subdir("linked-dir").is_err());
+        assert_eq!(store.read("inner/block").unwrap(), b"data");
+        assert_eq!(if_exists(store.read("inner/missing")).unwrap(), None);
+    }
+
+    #[test]
+    fn copy_stops_at_a_link_and_removal_leaves_its_target() {
+        let (root, store) = store_with_canary();
+        let inner = store.subdir("inner").unwrap();
+        inner.copy_into(&store.create_subdir("first").unwrap()).unwrap();
+        assert_eq!(store.read("first/block").unwrap(), b"data");
+
+        symlink(root.path().join("outside"), root.path().join("store/inner/link")).unwrap();
+        let error = inner.copy_into(&store.create_subdir("second").unwrap()).unwrap_err();
+        assert!(error.to_string().contains("inner/link: expected a regular file"), "{error}");
+
+        store.remove("inner").unwrap();
+        assert!(!store.contains("inner") && root.path().join("outside/canary").exists());
+    }
+
+    #[test]
+    fn traversal_stops_at_the_depth_limit() {
+        let (root, store) = store_with_canary();
+        fs::create_dir_all(root.path().join("store").join("deep/".repeat(40))).unwrap();
+        assert!(store.chown_tree(store.owner().unwrap(), 0).unwrap_err().to_string().contains("nested"));
+    }
+
+    #[test]
+    fn removal_deletes_deep_trees_and_names_that_are_not_utf8() {
+        let (root, store) = store_with_canary();
+        let name = OsStr::from_bytes(b"canary-\xff");
+        let deepest = root.path().join("store/inner/deleting-1").join(name).join("deep/".repeat(200));
+        fs::create_dir_all(&deepest).unwrap();
+        symlink(root.path().join("outside"), deepest.join(name)).unwrap();
+
+        store.remove("inner").unwrap();
+
+        assert!(store.list().unwrap().is_empty() && root.path().join("outside/canary").exists());
+    }
+
+    #[test]
+    fn hard_link_is_read_only_if_the_file_belongs_to_the_owner_of_its_directory() {
+        let (root, store) = store_with_canary();
+        fs::hard_link(root.path().join("outside/canary"), root.path().join("store/hard")).unwrap();
+        assert_eq!(store.read("hard").unwrap(), b"canary");
+        // Only root can change the owner.
+        if chown(root.path().join("store"), Some(54_321), None).is_ok() {
+            assert!(store.read("hard").unwrap_err().to_string().contains("hard link"));
+        }
+    }
+}

@@ -1,0 +1,102 @@
+//! The blocking operations of the share step, which run on its I/O workers. They may never return if the share hangs.
+
+use std::net::SocketAddr;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use forest_core::reason::Reason;
+use rustix::io::Errno;
+
+use super::cifs::CifsMountArgs;
+use super::dir::ShareDirError;
+use super::errno;
+use super::mounter::MountSyscalls;
+use super::mountinfo::MountinfoEntry;
+use crate::config::ShareSettings;
+use crate::fault::{Fault, format_chain};
+
+pub(super) enum ShareMountState {
+    Absent,
+    /// A file system is mounted and responds.
+    Alive(ShareProbeResult),
+    /// A file system is mounted but returns an error.
+    Failing(MountinfoEntry, Errno),
+}
+
+/// Finds the mount at `mountpoint` and probes it.
+pub(super) fn probe_mount(mounter: &dyn MountSyscalls, mountpoint: &Path) -> Result<ShareMountState, Fault> {
+    let Some(mount) = current_mount(mounter, mountpoint)? else {
+        return Ok(ShareMountState::Absent);
+    };
+    let start = Instant::now();
+    Ok(match mounter.probe(mountpoint, &mount) {
+        Ok(()) => ShareMountState::Alive(ShareProbeResult { mount, latency: start.elapsed() }),
+        Err(ShareDirError::NotMounted { .. }) => ShareMountState::Absent,
+        Err(ShareDirError::Io { source, .. }) => ShareMountState::Failing(mount, source),
+    })
+}
+
+/// Detaches `dead_mount` if it is still mounted, then mounts `request`. Any other mount that has appeared at the
+/// mountpoint is left alone, and the next check evaluates it.
+pub(super) fn mount(
+    mounter: &dyn MountSyscalls,
+    share: &ShareSettings,
+    address: SocketAddr,
+    request: &CifsMountArgs,
+    dead_mount: Option<&MountinfoEntry>,
+) -> Result<(), Fault> {
+    let mountpoint = &share.mountpoint;
+    if let Some(existing) = current_mount(mounter, mountpoint)? {
+        if dead_mount
+            .is_none_or(|dead_mount| dead_mount.id != existing.id || dead_mount.source != existing.source)
+        {
+            return Ok(());
+        }
+        tracing::warn!(source = request.source, mountpoint = %mountpoint.display(), "detaching the dead share");
+        mounter.detach(mountpoint).map_err(|errno| {
+            let message = format!(
+                "failed to detach the dead {} from {}: {}",
+                request.source,
+                mountpoint.display(),
+                errno::name(errno)
+            );
+            Fault::new(Reason::ShareMountFailed, message)
+        })?;
+        if current_mount(mounter, mountpoint)?.is_some() {
+            return Ok(());
+        }
+    }
+    mounter.create_mountpoint(mountpoint).map_err(|err| {
+        let message = format_chain(&err);
+        Fault::new(Reason::ShareMountFailed, message)
+    })?;
+    match mounter.mount(request) {
+        // `forest-agent remount` wakes the agent when it detaches the share, so both may mount it at the same time.
+        Err(Errno::BUSY) if current_mount(mounter, mountpoint)?.is_some() => return Ok(()),
+        result => result.map_err(|errno| errno::mount_fault(share, address, errno))?,
+    }
+    tracing::info!(source = request.source, mountpoint = %mountpoint.display(), %address, "mounted the share");
+    Ok(())
+}
+
+fn current_mount(mounter: &dyn MountSyscalls, mountpoint: &Path) -> Result<Option<MountinfoEntry>, Fault> {
+    match mounter.mount_at(mountpoint) {
+        Ok(mount) => Ok(Some(mount)),
+        Err(ShareDirError::NotMounted { .. }) => Ok(None),
+        Err(err) => Err(err.into_fault()),
+    }
+}
+
+/// Result of a successful probe of the mounted share.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ShareProbeResult {
+    pub mount: MountinfoEntry,
+    pub latency: Duration,
+}
+
+impl ShareProbeResult {
+    /// Describes the mounted share's source and the mountpoint.
+    pub fn describe(&self) -> String {
+        format!("{} is mounted at {}", self.mount.source, self.mount.mountpoint.display())
+    }
+}

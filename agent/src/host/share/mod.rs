@@ -1,0 +1,38 @@
+//! The share: a StorageBox or any other CIFS server, which the agent mounts itself.
+//!
+//! The reconciler uses [`ShareMountStep`] to check, mount and open the share. The step calls `mount(2)` directly, without
+//! `mount.cifs`: it resolves the host name, tests the port, and passes the password only in the system call's data.
+//! When reconciling, it never mounts over another mount and detaches only its own dead mount. It never blocks its
+//! caller, because every call that may hang runs with a deadline on an I/O worker ([`io_worker`]). An agent that is not
+//! allowed to mount uses the mount helper ([`mount_helper`]).
+//!
+//! ```text
+//!   check ── mountinfo ── probe (statfs, one readdir)      Absent ─┐
+//!                                                          Dead ───┤ (only the agent's own mount)
+//!   apply ── check ── password ── resolve ── TCP connect ──────────┴─► detach ── mount(2) ── check
+//! ```
+
+mod blocking;
+pub mod cifs;
+pub mod dir;
+pub mod errno;
+pub mod io_worker;
+mod mount;
+pub mod mount_helper;
+pub mod mounter;
+pub mod mountinfo;
+pub mod password;
+pub mod resolve;
+
+pub use blocking::ShareProbeResult;
+pub use dir::ShareDir;
+pub use mount::{ShareMountStep, ShareTimeouts};
+
+/// The place of the registry, as the `share` step has found it.
+#[derive(Debug)]
+pub enum OpenedShare {
+    /// A local or mounted directory.
+    Directory(ShareDir),
+    /// The built-in share, whose host is looked up for each request.
+    BuiltIn,
+}

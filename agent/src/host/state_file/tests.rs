@@ -1,0 +1,116 @@
+use std::os::unix::fs::PermissionsExt as _;
+
+use forest_core::streams::StreamHistory;
+use forest_core::testing::{read_sample, sample_path};
+
+use super::*;
+use crate::data::store_import::manifest::StoreImportManifest;
+use crate::membership::join_marker::MetaGroupJoinProgress;
+use crate::membership::leave::request::NodeLeaveRequest;
+use crate::membership::removal_marker::{NodeRemovedMarkerFile, RemovalMarker};
+use crate::membership::store_identity::ExpectedStoreIdentity;
+use crate::nimsforest::engine::standby::ReportedEmbeddedNatsVersion;
+use crate::servers::engine::launch_digest;
+use crate::servers::engine::restart_request::EngineRestartRequest;
+use crate::servers::engine::store::downgrade_guard::StoreWriterVersions;
+use crate::servers::engine::store::options::MemoryStreamDemand;
+
+/// Returns settings for `grove-node-1` that use `dir` for the state, runtime and data directories.
+pub(crate) fn settings(dir: &Path) -> AgentSettings {
+    let text = "{forest_id: grove, node_id: grove-node-1}";
+    let mut settings = AgentSettings::parse(text, Path::new("agent.yaml")).unwrap();
+    settings.engine.data_dir = dir.to_owned();
+    AgentSettings { state_dir: dir.to_owned(), runtime_dir: dir.to_owned(), ..settings }
+}
+
+/// Checks that `text` parses, is written back byte for byte, and counts as damaged when truncated.
+fn assert_round_trip<T: AgentStateFileContents>(name: &str, text: &str) {
+    let dir = tempfile::tempdir().unwrap();
+    let file = AgentStateFile::<T>::new(&settings(dir.path()));
+    let path = dir.path().join(name);
+    fs::write(&path, text).unwrap();
+    let value = file.try_read().unwrap().unwrap_or_else(|| panic!("failed to parse {name}"));
+    file.remove().unwrap();
+    assert!(file.try_read().unwrap().is_none());
+    file.write(&value).unwrap();
+    assert_eq!(fs::read_to_string(&path).unwrap(), text);
+    assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
+    fs::write(&path, &text[..text.len() - 1]).unwrap();
+    assert!(file.try_read().unwrap().is_none() && file.is_damaged(), "{name}");
+}
+
+#[test]
+fn agent_state_files_round_trip_through_the_json_of_the_current_format_version() {
+    assert_round_trip::<MetaGroupJoinProgress>(
+        "cluster.json",
+        r#"{"bootstrap_id":"NKhIHEz8XFfU","phase":"member"}"#,
+    );
+    assert_round_trip::<MemoryStreamDemand>("memory-streams.json", r#"{"bytes":16777216}"#);
+    assert_round_trip::<ExpectedStoreIdentity>(
+        "store.json",
+        r#"{"id":"967bf7ab08e3ca95","starts":1,"data_dir":"/var/jetstream"}"#,
+    );
+    assert_round_trip::<ExpectedStoreIdentity>(
+        "store.json",
+        r#"{"id":"967bf7ab08e3ca95","starts":0,"data_dir":"/data","volume":{"mountpoint":"/data","source":"/dev/sdb"},"loss_accepted_at":"2026-11-22T20:16:55Z"}"#,
+    );
+    assert_round_trip::<StoreWriterVersions>("engine-version.json", r#"{"newest":"2.15.1"}"#);
+    assert_round_trip::<StoreWriterVersions>(
+        "engine-version.json",
+        r#"{"newest":"2.15.1","accepted":"2.12.8"}"#,
+    );
+    assert_round_trip::<ReportedEmbeddedNatsVersion>(
+        "nimsforest-version.json",
+        r#"{"version":"2.12.8","file":"12 4096 1763842615.7"}"#,
+    );
+    assert_round_trip::<NodeRemovedMarkerFile>(
+        "removed",
+        r#"{"forest_id":"grove","node_id":"grove-node-1","time":"2026-11-22T20:16:55Z"}"#,
+    );
+    assert_round_trip::<NodeLeaveRequest>(
+        "leave.json",
+        r#"{"forest_id":"grove","node_id":"grove-node-1","request":"fcdca58d18917963","force":false,"state":"refused","reason":"leave_last_node","message":"grove-node-1 is the forest's only node","moved":[],"scaled_down":[],"lost":[],"evacuated":false}"#,
+    );
+    assert_round_trip::<EngineRestartRequest>("restart.json", r#"{"engine":750,"witness":null}"#);
+    assert_round_trip::<StoreImportManifest>(
+        "store-import.json",
+        r#"{"forest_id":"grove","node_id":"grove-node-1","started_at":"2026-11-22T20:16:55Z","finished_at":null,"old_store_path":"","snapshots":[],"report":null,"left_behind":["old"]}"#,
+    );
+    assert_round_trip::<launch_digest::RunningEngineConfigHash>(
+        "launch-digest.json",
+        r#"{"pid":750,"digest":"07f1c2397b27cc73"}"#,
+    );
+    assert_round_trip::<crate::reconciler::probe::binaries::StartedEngineBinary>(
+        "engine-binary.json",
+        &format!(r#"{{"pid":750,"sha256":"{}"}}"#, "0f".repeat(32)),
+    );
+    assert_round_trip::<crate::servers::engine::tls_files::TlsFilesDigest>(
+        "nats-server.tls.json",
+        r#"{"sha256":"07f1"}"#,
+    );
+}
+
+#[test]
+fn state_file_of_another_node_is_ignored() {
+    let dir = tempfile::tempdir().unwrap();
+    let marker = RemovalMarker::new(&settings(dir.path()));
+    marker.record("2026-11-22T20:16:55Z").unwrap();
+    assert_eq!(marker.removed_at().as_deref(), Some("2026-11-22T20:16:55Z"));
+    let text = fs::read_to_string(marker.path()).unwrap();
+    fs::write(marker.path(), text.replace("grove-node-1", "grove-node-2")).unwrap();
+    assert_eq!(marker.removed_at(), None);
+    marker.remove().unwrap();
+    marker.remove().unwrap();
+}
+
+#[test]
+fn sample_state_files_are_read_and_written_back_unchanged() {
+    fn assert_sample<T: AgentStateFileContents>(name: &str) {
+        assert_round_trip::<T>(name, &read_sample(&format!("0.1/node/{name}")));
+    }
+    assert_eq!(format::check(&sample_path("0.1/node")), Ok(()));
+    assert_sample::<crate::node::BackupHistory>("backup-history.json");
+    assert_sample::<crate::node::GateRecord>("gate.json");
+    assert_sample::<crate::servers::engine::certificate::NodeCertificate>("certificate.json");
+    assert_sample::<StreamHistory>("stream-history.json");
+}

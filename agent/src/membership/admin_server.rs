@@ -1,0 +1,150 @@
+//! The admin server: a temporary nats-server without JetStream that joins the cluster to send one system account
+//! request. Only NimsForest clusters need it, because their servers have no system account user.
+//!
+//! It listens on the witness's ports, so it is used only while no witness runs on this node.
+
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use forest_core::address::NodeAddress;
+use forest_core::node_key::NodeKey;
+use forest_core::reason::Reason;
+use forest_core::wait::Poller;
+use forest_jetstream::client::{CachedNatsClient, NatsClient};
+use forest_jetstream::error::NatsServerRequestError;
+use futures::future::BoxFuture;
+
+use crate::config::AgentSettings;
+use crate::fault::Fault;
+use crate::node::{ChildProcessName, DesiredRunSender};
+use crate::servers::engine::launch_spec::ServerLaunchSpec;
+use crate::servers::engine::nats_config::{
+    NatsClusterConfig, NatsServerConfigInputs, NatsServerRole, StoreOptionsSource,
+};
+use crate::servers::engine::nats_server;
+use crate::servers::engine::route_pooling::RoutePooling;
+use crate::servers::supervisor::ChildProcessControlRequest;
+
+/// Name of the admin server's configuration file in `runtime_dir`.
+const CONFIG_FILE_NAME: &str = "admin-server.conf";
+/// Timeout for the temporary admin nats-server to start, join the cluster and get a response. This normally takes a
+/// fraction of a second.
+const ADMIN_REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Handle for starting a temporary nats-server that joins the cluster to send one system account request.
+#[derive(Debug, Clone)]
+pub struct TempSystemAccountServerLauncher {
+    settings: Arc<AgentSettings>,
+    binary: Result<PathBuf, Fault>,
+    supervisor_tx: DesiredRunSender,
+}
+
+/// The cluster that the temporary admin nats-server joins to send a system account request.
+#[derive(Debug, Clone, Copy)]
+pub struct AdminServerClusterJoinInputs<'a> {
+    /// The cluster name that NimsForest uses.
+    pub cluster: &'a str,
+    /// Route addresses of the servers on all nodes.
+    pub routes: &'a [SocketAddr],
+    pub address: NodeAddress,
+    pub key: &'a NodeKey,
+}
+
+/// Guard that stops the temporary admin nats-server when dropped.
+struct TempServerStopGuard<'a>(&'a DesiredRunSender);
+
+impl Drop for TempServerStopGuard<'_> {
+    fn drop(&mut self) {
+        stop_admin_server(self.0, "the system account request has finished");
+    }
+}
+
+fn stop_admin_server(supervisor_tx: &DesiredRunSender, reason: &str) {
+    // Sending fails only while the agent is shutting down.
+    let _ = supervisor_tx.send((
+        ChildProcessName::AdminServer,
+        ChildProcessControlRequest::Stop { reason: reason.to_owned() },
+    ));
+}
+
+impl TempSystemAccountServerLauncher {
+    /// Creates the handle for temporary admin servers and stops any that was left by a previous agent run. `binary` is
+    /// a nats-server.
+    pub fn new(
+        settings: Arc<AgentSettings>,
+        binary: Result<PathBuf, Fault>,
+        supervisor_tx: DesiredRunSender,
+    ) -> Self {
+        stop_admin_server(&supervisor_tx, "no system account request is pending");
+        Self { settings, binary, supervisor_tx }
+    }
+
+    /// Starts a temporary nats-server with a system account user, retries `request` through it until that succeeds, and
+    /// stops the server.
+    ///
+    /// # Errors
+    /// Fails if the server cannot be started. After the timeout, fails with the last connection or request error.
+    pub async fn run_request(
+        &self,
+        target: AdminServerClusterJoinInputs<'_>,
+        request: impl Fn(NatsClient) -> BoxFuture<'static, Result<(), NatsServerRequestError>> + Send,
+    ) -> Result<(), Fault> {
+        let spec = self.launch_spec(target)?;
+        spec.write()?;
+        nats_server::check_config(&spec.command, &spec.config_path).await?;
+        let _guard = TempServerStopGuard(&self.supervisor_tx);
+        // Sending fails only while the agent is shutting down.
+        let _ = self
+            .supervisor_tx
+            .send((ChildProcessName::AdminServer, ChildProcessControlRequest::Run(spec.command)));
+        let mut cached_client = CachedNatsClient::default();
+        let poller = Poller::new(ADMIN_REQUEST_TIMEOUT, RETRY_INTERVAL);
+        loop {
+            // Retry, because the server has no routes just after it starts and the request then has no responders.
+            let addr = self.settings.witness_listen().client;
+            let error =
+                match cached_client.get_or_connect(addr, Some(target.key), Duration::from_secs(1)).await {
+                    Ok(nats) => match request(nats).await {
+                        Ok(()) => return Ok(()),
+                        Err(err) => err,
+                    },
+                    Err(err) => err,
+                };
+            let message = format!("system account request through the admin server failed: {error}");
+            poller.pause_or(Fault::new(Reason::WitnessDown, message)).await?;
+        }
+    }
+
+    fn launch_spec(&self, target: AdminServerClusterJoinInputs<'_>) -> Result<ServerLaunchSpec, Fault> {
+        let settings = &self.settings;
+        let binary = self.binary.clone()?;
+        let listen = settings.witness_listen();
+        let name = format!("a-{}", settings.node);
+        let config = NatsServerConfigInputs {
+            name: &name,
+            role: NatsServerRole::Admin,
+            client_listen: listen.client,
+            store_dir: &settings.state_dir,
+            store_options: StoreOptionsSource::WITHOUT_STREAMS,
+            cluster: Some(NatsClusterConfig {
+                name: target.cluster,
+                listen: listen.cluster,
+                advertise: SocketAddr::new(target.address.ip(), listen.cluster.port()),
+                routes: target.routes,
+                expected_voters: 0,
+                pooling: RoutePooling::Pooled,
+                auxiliary_routes: &[],
+                key: target.key,
+                tls: None,
+            }),
+        };
+        let config_path = settings.runtime_dir.join(CONFIG_FILE_NAME);
+        // The admin server has no store and needs no writable directory.
+        let command = nats_server::command(&binary, &config_path, Path::new("/"));
+        let command = command.run_as(settings.engine.user.as_deref(), None);
+        Ok(ServerLaunchSpec { command, config: config.render(), config_path, extra_files: Vec::new() })
+    }
+}

@@ -1,0 +1,288 @@
+//! The gate that a change to this node must pass before another node is changed. [`GateCheck`] makes the decision.
+//!
+//! ```text
+//!  no record ──open──► open ──check──► failed ──healed or acknowledged──► no record
+//!                        └────check, passed─────────────────────────────► no record
+//! ```
+//!
+//! The record is on disk, so a repeated command and a restarted agent compare with the state before the first attempt.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use forest_core::health::GateState;
+use forest_core::reason::Reason;
+use forest_core::signed_document::AcknowledgedLoss;
+use forest_core::streams::{
+    DataSafetyPlan, GateBaseline, GateCheck, GateVerdict, ReplicaState, ReplicationState, StreamInventory,
+    format_name_list,
+};
+use forest_core::suggested_command::fill_placeholder;
+use forest_core::wait::Poller;
+use forest_jetstream::error::NatsServerRequestError;
+use jiff::{SignedDuration, Timestamp};
+use tokio::sync::{Mutex, watch};
+use tokio::task::spawn_blocking;
+
+use crate::agent_client::ForestHealthSource;
+use crate::config::AgentSettings;
+use crate::data::stream_inventory::StreamInventoryGatherer;
+use crate::fault::Fault;
+use crate::host::state_file::AgentStateFile;
+use crate::nimsforest::engine::stream_names::HOLDER_MANAGED_STREAMS;
+use crate::node::{GateFailure, GateRecord, NodeStatusSnapshot, PendingGate};
+
+/// A busy stream needs two readings, so the first ones follow each other closely.
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(20);
+const MAX_POLL_INTERVAL: Duration = Duration::from_millis(400);
+/// Interval at which the agent checks a gate for which no command waits.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(3);
+/// Time after which the agent checks an open gate itself, because the command that opened it must have been killed.
+const ABANDONED_AFTER: SignedDuration = SignedDuration::from_mins(15);
+
+/// Opens and checks this node's gate. Clones share its record.
+#[derive(Clone)]
+pub struct NodeGate {
+    settings: Arc<AgentSettings>,
+    snapshots: watch::Receiver<Arc<NodeStatusSnapshot>>,
+    streams: StreamInventoryGatherer,
+    forest_health: Arc<dyn ForestHealthSource>,
+    record: watch::Sender<PendingGate>,
+    update_lock: Arc<Mutex<()>>,
+}
+
+impl std::fmt::Debug for NodeGate {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.debug_struct("NodeGate").finish_non_exhaustive()
+    }
+}
+
+impl NodeGate {
+    /// Reads the record of an earlier agent from the disk, and publishes it and its successors on `record`.
+    pub fn load(
+        settings: Arc<AgentSettings>,
+        snapshots: watch::Receiver<Arc<NodeStatusSnapshot>>,
+        streams: StreamInventoryGatherer,
+        forest_health: Arc<dyn ForestHealthSource>,
+        record: watch::Sender<PendingGate>,
+    ) -> Self {
+        record.send_replace(AgentStateFile::new(&settings).read().map(Arc::new));
+        Self { settings, snapshots, streams, forest_health, record, update_lock: Arc::default() }
+    }
+
+    fn pending(&self) -> PendingGate {
+        self.record.borrow().clone()
+    }
+
+    /// Records the state before a change, unless that of an earlier change has not passed yet.
+    ///
+    /// # Errors
+    /// Fails if the record cannot be written.
+    pub async fn open(&self, announced: &DataSafetyPlan, is_rollback: bool) -> Result<(), Fault> {
+        let _lock = self.update_lock.lock().await;
+        let now = Timestamp::now();
+        let mut record = match self.pending() {
+            Some(record) => Arc::unwrap_or_clone(record),
+            None => {
+                let inventory = self.streams.gather_current().await;
+                let baseline = GateBaseline::new(self.settings.node.as_str(), &inventory, now);
+                GateRecord { baseline, ..GateRecord::default() }
+            }
+        };
+        record.baseline.announced.merge(announced);
+        record.baseline.is_rollback = is_rollback;
+        record.opened_at = Some(now);
+        self.store(Some(record)).await
+    }
+
+    /// Waits until the replicas on this node run and agree with the others, if the gate was opened. `note` receives the
+    /// progress.
+    ///
+    /// # Errors
+    /// Fails with `gate_failed`, or with `replicas_behind` after `timeout`. Both name the streams and consumers.
+    pub async fn check(&self, timeout: Duration, mut note: impl FnMut(String)) -> Result<(), Fault> {
+        let Some(record) = self.pending() else { return Ok(()) };
+        let node = self.settings.node.as_str();
+        let mut check = GateCheck::new(node, &record.baseline, Instant::now());
+        let poller = Poller::new(timeout, MAX_POLL_INTERVAL);
+        let fault = loop {
+            let lagging = match check.observe(&*self.streams.gather_current().await, Instant::now()) {
+                GateVerdict::Passed => return self.update(|_| None).await,
+                GateVerdict::Failed(damage) => break self.damage_fault(&damage),
+                GateVerdict::Waiting(lagging) => lagging,
+            };
+            if poller.elapsed() >= MAX_POLL_INTERVAL {
+                note(format!("waiting for replicas to catch up: {}", format_name_list(&lagging)));
+            }
+            let interval = (poller.elapsed() / 2).clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL);
+            if !poller.with_interval(interval).pause().await {
+                let outcome = format!("the engine of {node} is running, but do not restart another node yet");
+                break behind_fault(&outcome, timeout, &lagging);
+            }
+        };
+        self.update(|record| Some(self.unpassed(record, &fault))).await?;
+        Err(fault)
+    }
+
+    /// Returns the nodes whose agents respond and report a failed gate, including this one.
+    pub async fn failed_nodes(&self) -> Vec<String> {
+        let reports = self.forest_health.query_all_nodes().await.into_values().flatten();
+        let failed = reports.filter(|health| health.report.gate == Some(GateState::Failed));
+        failed.map(|health| health.report.node_id).collect()
+    }
+
+    /// Refuses a planned restart while another node's gate has failed, because it could damage another replica in the same
+    /// way. A node that has failed itself may restart, which can heal it.
+    pub async fn require_intact_peers(&self) -> Result<(), Fault> {
+        let node = self.settings.node.to_string();
+        let failed = self.failed_nodes().await;
+        if failed.is_empty() || failed.contains(&node) {
+            return Ok(());
+        }
+        let message = format!(
+            "{node} was not restarted, because an earlier change has damaged replicas on {}",
+            format_name_list(&failed)
+        );
+        let remedy = format!("run `morpheus doctor {}`", self.settings.forest);
+        Err(Fault::new(Reason::GateFailed, message).with_remedy(remedy))
+    }
+
+    /// Follows every gate that has not passed, until the task is aborted.
+    pub async fn run(self) {
+        let mut records = self.record.subscribe();
+        while records.wait_for(Option::is_some).await.is_ok() {
+            if let Some(record) = self.pending()
+                && let Err(fault) = self.follow(&record).await
+            {
+                tracing::warn!("failed to update the record of the gate: {}", fault.message);
+            }
+        }
+    }
+
+    /// Checks `record` periodically, and returns when it has been replaced.
+    async fn follow(&self, record: &Arc<GateRecord>) -> Result<(), Fault> {
+        let mut check = GateCheck::new(self.settings.node.as_str(), &record.baseline, Instant::now());
+        let poller = Poller::without_timeout(RECHECK_INTERVAL);
+        let next = loop {
+            poller.pause().await;
+            if self.pending().as_ref() != Some(record) {
+                return Ok(());
+            }
+            let is_changing = record
+                .opened_at
+                .is_some_and(|time| Timestamp::now().duration_since(time).abs() < ABANDONED_AFTER);
+            match &record.failure {
+                None if is_changing => continue,
+                Some(failure) if self.acknowledgement() > failure.acknowledgement => break None,
+                _ => {}
+            }
+            let inventory = self.streams.gather_current().await;
+            match check.observe(&inventory, Instant::now()) {
+                // A change in progress still needs the baseline.
+                GateVerdict::Passed => {
+                    break is_changing.then(|| GateRecord { failure: None, ..GateRecord::clone(record) });
+                }
+                _ if record.failure.is_some() => {
+                    if let Err(err) = self.give_up_leadership(&inventory).await {
+                        tracing::debug!("failed to move leadership off this node: {err}");
+                    }
+                }
+                GateVerdict::Failed(damage) => {
+                    break Some(self.unpassed(GateRecord::clone(record), &self.damage_fault(&damage)));
+                }
+                GateVerdict::Waiting(_) => {}
+            }
+        };
+        self.update(|current| if current == **record { next } else { Some(current) }).await
+    }
+
+    /// Hands every group that this node leads to an intact replica, because readers and new replicas get the leader's data.
+    async fn give_up_leadership(&self, inventory: &StreamInventory) -> Result<(), NatsServerRequestError> {
+        let node = Some(self.settings.node.as_str());
+        let failed = self.failed_nodes().await;
+        let is_intact =
+            |other: &&str| inventory.has_read(other) && failed.iter().all(|failed| failed != other);
+        let successor = |group: &ReplicationState| {
+            let current = group
+                .followers()
+                .filter(|other| other.state == ReplicaState::Current && other.suspicion.is_none());
+            let successor = current.map(|other| other.node_id.as_str()).find(is_intact);
+            successor.filter(|_| group.leader.as_deref() == node).map(str::to_owned)
+        };
+        let mut result = Ok(());
+        for stream in &inventory.streams {
+            // NimsForest's failover places its own leaders.
+            let name = stream.name.as_str();
+            if inventory.nimsforest_node.is_some() && HOLDER_MANAGED_STREAMS.contains(&name) {
+                continue;
+            }
+            if let Some(successor) = successor(&stream.replication) {
+                result = result.and(self.streams.transfer_stream_leader(name, &successor).await.map(drop));
+            }
+            for consumer in &stream.consumers {
+                if let Some(successor) = successor(&consumer.replication) {
+                    let nats = self.streams.connect().await?;
+                    result =
+                        result.and(nats.transfer_leadership(name, Some(&consumer.name), &successor).await);
+                }
+            }
+        }
+        let leads_meta_group = self.snapshots.borrow().cluster.leader.as_deref() == node;
+        let successor = inventory.node_ids().find(is_intact).filter(|_| leads_meta_group);
+        if let Some(successor) = successor
+            && let Some(system) = self.streams.connect_system().await?
+        {
+            system.transfer_meta_leadership(successor).await?;
+        }
+        result
+    }
+
+    fn acknowledgement(&self) -> u64 {
+        self.streams.acknowledgement(AcknowledgedLoss::Replicas)
+    }
+
+    fn damage_fault(&self, damage: &[String]) -> Fault {
+        let message =
+            format!("a change has damaged replicas on {}: {}", self.settings.node, format_name_list(damage));
+        let remedy = fill_placeholder(Reason::GateFailed.remedy(), "FOREST", self.settings.forest.as_str());
+        Fault::new(Reason::GateFailed, message).with_remedy(remedy)
+    }
+
+    /// Returns `record` after a check that ended with `fault`. The agent continues that check by itself.
+    fn unpassed(&self, mut record: GateRecord, fault: &Fault) -> GateRecord {
+        record.opened_at = None;
+        if fault.reason == Reason::GateFailed {
+            tracing::warn!("{}", fault.message);
+            record.failure =
+                Some(GateFailure { message: fault.message.clone(), acknowledgement: self.acknowledgement() });
+        }
+        record
+    }
+
+    /// Replaces the record, if there still is one.
+    async fn update(&self, change: impl FnOnce(GateRecord) -> Option<GateRecord>) -> Result<(), Fault> {
+        let _lock = self.update_lock.lock().await;
+        self.store(self.pending().map(Arc::unwrap_or_clone).and_then(change)).await
+    }
+
+    /// Publishes `record` before writing it, so that a full disk cannot hide a failure.
+    async fn store(&self, record: Option<GateRecord>) -> Result<(), Fault> {
+        let record = record.map(Arc::new);
+        self.record.send_replace(record.clone());
+        let file = AgentStateFile::<GateRecord>::new(&self.settings);
+        let writing =
+            spawn_blocking(move || record.map_or_else(|| file.remove(), |record| file.write(&record)));
+        writing
+            .await
+            .map_err(|err| Fault::new(Reason::StateDir, format!("failed to record the gate: {err}")))?
+    }
+}
+
+pub(super) fn behind_fault(outcome: &str, timeout: Duration, lagging: &[String]) -> Fault {
+    let message = format!(
+        "these replicas did not catch up within {} s: {}; {outcome}",
+        timeout.as_secs(),
+        format_name_list(lagging)
+    );
+    Fault::new(Reason::ReplicasBehind, message)
+}

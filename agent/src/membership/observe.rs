@@ -1,0 +1,165 @@
+//! Observes the cluster: the meta group, and whether any member reports a meta leader. All requests are read-only.
+
+use std::time::{Duration, Instant};
+
+use forest_core::nats_monitor::Jsz;
+use forest_core::registry::RegisteredNode;
+use forest_jetstream::client::CachedNatsClient;
+use forest_jetstream::monitor::MonitoringClient;
+use forest_jetstream::system::{self, MetaGroup};
+use futures::stream::{FuturesUnordered, StreamExt as _};
+
+use crate::data::witness_replicas;
+use crate::node::{EngineProbeResult, ProbedClusterState, SystemAccountEndpoint};
+use crate::servers::engine::store::options::ReportedJetStreamStore;
+
+/// Pause between two searches of all peers for a meta leader, for each peer beyond the second.
+const SEARCH_PAUSE_PER_PEER: Duration = Duration::from_millis(100);
+
+/// Finds a peer that reports a meta leader, usually with requests to only one of them.
+///
+/// Every result comes from a new response. A leader may be found a few seconds late, which is safe, because a node that
+/// knows of no leader only waits.
+#[derive(Debug, Default)]
+pub struct PeerLeaderSearch {
+    /// The peer that reported a leader at the previous search.
+    last_source: Option<String>,
+    next_full_search: Option<Instant>,
+}
+
+impl PeerLeaderSearch {
+    /// Returns one of `peers` and the leader that it reports. In a new forest, the `founder` is the first to have one.
+    pub async fn find(
+        &mut self,
+        monitor: &MonitoringClient,
+        peers: &[RegisteredNode],
+        founder: Option<&str>,
+    ) -> Option<(String, String)> {
+        let pause = SEARCH_PAUSE_PER_PEER * u32::try_from(peers.len().saturating_sub(2)).unwrap_or(u32::MAX);
+        let is_full_search_due = self.next_full_search.is_none_or(|due_at| Instant::now() >= due_at);
+        let preferred = self.last_source.as_deref().or(founder.filter(|_| !is_full_search_due));
+        let (first, others): (Vec<_>, Vec<_>) =
+            peers.iter().partition(|peer| Some(peer.id.as_str()) == preferred);
+        let mut found = find_peer_with_leader(monitor, &first).await;
+        if found.is_none() && (is_full_search_due || self.last_source.is_some()) {
+            found = find_peer_with_leader(monitor, &others).await;
+            self.next_full_search = Some(Instant::now() + pause);
+        }
+        self.last_source = found.as_ref().map(|(peer, _)| peer.clone());
+        found
+    }
+}
+
+/// Probes the cluster through the local engine. `engine` is its latest probe result, with its pid at that time.
+pub async fn observe_cluster(
+    cached_client: &mut CachedNatsClient,
+    monitor: &MonitoringClient,
+    engine: Option<(&EngineProbeResult, u32)>,
+    sys: Option<SystemAccountEndpoint>,
+    peers: &[RegisteredNode],
+) -> ProbedClusterState {
+    let local_engine = engine
+        .filter(|(probe, _)| probe.varz.as_ref().is_ok_and(|varz| varz.server_name == probe.node.as_str()));
+    let varz = local_engine.and_then(|(probe, _)| probe.varz.as_ref().ok());
+    let cluster = varz.map(|varz| varz.cluster.name.clone());
+    let config_loaded_at = varz.and_then(|varz| varz.config_load_time.parse().ok());
+    let jsz = local_engine.and_then(|(probe, _)| probe.jsz.as_ref().ok());
+    let reported_leader = jsz.and_then(meta_leader_name);
+    let meta_group_size = jsz.and_then(|jsz| jsz.meta_cluster.as_ref()).map_or(0, |meta| meta.cluster_size);
+    let mut meta_group = None;
+    let mut witness_replicas = Vec::new();
+    match (&reported_leader, sys) {
+        (None, _) => {}
+        (Some(leader), Some(sys)) => {
+            let leader_id = local_engine.and_then(|(probe, _)| probe.routez.as_ref().ok()?.server_id(leader));
+            (meta_group, witness_replicas) =
+                query_system_account(cached_client, sys, leader_id, monitor.request_timeout()).await;
+        }
+        (Some(leader), None) => {
+            let own_jsz = local_engine.filter(|(probe, _)| probe.node.as_str() == leader).and(jsz);
+            meta_group = match own_jsz {
+                Some(jsz) => MetaGroup::from_jsz(jsz),
+                None => fetch_group_from_leader(monitor, peers, leader).await,
+            };
+        }
+    }
+    ProbedClusterState {
+        responding_pid: local_engine.map(|(_, pid)| pid),
+        version: varz.and_then(|varz| varz.version.parse().ok()),
+        config_loaded_at,
+        cluster_name: cluster.unwrap_or_default(),
+        reported_leader,
+        store: jsz.and_then(ReportedJetStreamStore::from_jsz),
+        meta_group_size,
+        meta_group,
+        witness_replicas,
+        ..ProbedClusterState::default()
+    }
+}
+
+fn meta_leader_name(jsz: &Jsz) -> Option<String> {
+    let leader = &jsz.meta_cluster.as_ref()?.leader;
+    (!leader.is_empty()).then(|| leader.clone())
+}
+
+async fn find_peer_with_leader(
+    monitor: &MonitoringClient,
+    peers: &[&RegisteredNode],
+) -> Option<(String, String)> {
+    let mut queries: FuturesUnordered<_> = peers.iter().map(|peer| ask_for_leader(monitor, peer)).collect();
+    while let Some(response) = queries.next().await {
+        if response.is_some() {
+            return response;
+        }
+    }
+    None
+}
+
+async fn ask_for_leader(monitor: &MonitoringClient, peer: &RegisteredNode) -> Option<(String, String)> {
+    let addr = peer.monitor_addr();
+    let leader = meta_leader_name(&monitor.jsz(addr).await.ok()?)?;
+    // Check the server name, because the address may now belong to an unrelated server.
+    let varz = monitor.varz(addr).await.ok()?;
+    (varz.server_name == peer.id.as_str()).then(|| (peer.id.to_string(), leader))
+}
+
+/// Fetches the meta group from the leader's monitoring port, for nodes without a system account user. Returns `None` if
+/// the witness leads, because it has no monitoring port.
+async fn fetch_group_from_leader(
+    monitor: &MonitoringClient,
+    peers: &[RegisteredNode],
+    leader: &str,
+) -> Option<MetaGroup> {
+    let peer = peers.iter().find(|peer| peer.id.as_str() == leader)?;
+    let jsz = monitor.jsz(peer.monitor_addr()).await.ok()?;
+    MetaGroup::from_jsz(&jsz).filter(|group| group.leader == leader)
+}
+
+async fn query_system_account(
+    cached_client: &mut CachedNatsClient,
+    endpoint: SystemAccountEndpoint,
+    leader_id: Option<&str>,
+    request_timeout: Duration,
+) -> (Option<MetaGroup>, Vec<String>) {
+    let SystemAccountEndpoint { address, key, witness } = endpoint;
+    let log_failure = |err| tracing::debug!(%err, "system account query failed");
+    let nats = match cached_client.get_or_connect(address, Some(&key), request_timeout).await {
+        Ok(nats) => nats,
+        Err(err) => {
+            log_failure(err);
+            return (None, Vec::new());
+        }
+    };
+    let on_witness = async {
+        match &witness {
+            Some(name) => witness_replicas::list_replicas_on(&nats, name, request_timeout).await,
+            None => Ok(Vec::new()),
+        }
+    };
+    let (group, witness_replicas) =
+        futures::join!(system::fetch_meta_group_from(&nats, leader_id, request_timeout), on_witness);
+    (
+        group.map_err(log_failure).unwrap_or_default(),
+        witness_replicas.map_err(log_failure).unwrap_or_default(),
+    )
+}

@@ -1,0 +1,76 @@
+//! Decides whether the store on disk belongs to this node. Pure.
+
+use super::{ExpectedStoreIdentity, NodeStoreIdentityMarker};
+use crate::servers::engine::store::JetStreamStoreContentKind;
+
+#[derive(Debug, Clone, Copy)]
+pub(super) struct NodeStoreIdentityEvidence<'a> {
+    /// The node's record of its store, from `store.json`.
+    pub(super) record: Option<&'a ExpectedStoreIdentity>,
+    /// The marker file inside the store, which says which node the store belongs to.
+    pub(super) marker: Option<&'a NodeStoreIdentityMarker>,
+    pub(super) store: JetStreamStoreContentKind,
+    /// The forest id and node id of this node.
+    pub(super) local_ids: (&'a str, &'a str),
+    /// Whether `cluster.json` records the node as a member of the meta group.
+    pub(super) was_member: bool,
+    /// Whether the store's meta group lists this node.
+    pub(super) listed_in_meta_group: bool,
+    /// Whether `engine.data_dir` is currently on a file system other than the root file system.
+    pub(super) on_separate_volume: bool,
+}
+
+/// The reason that a JetStream store is not accepted as this node's own.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum StoreIdentityMismatch {
+    /// The node had a store, but it is missing.
+    Missing,
+    /// The store's identity marker file exists, but the JetStream data is gone.
+    Emptied,
+    /// The store belongs to another node.
+    OtherNode { node: String, forest: String },
+    /// The store is an outdated copy of this node's store.
+    OutdatedCopy,
+    /// The store is not the one that this node had.
+    Unrecognized,
+}
+
+/// Returns `Ok` if the store belongs to this node or may be adopted. `Ok(false)` means that the store's identity marker
+/// file or `store.json` still has to be written.
+pub(super) fn verify_store(evidence: &NodeStoreIdentityEvidence<'_>) -> Result<bool, StoreIdentityMismatch> {
+    let previous = evidence.record.filter(|record| record.starts > 0);
+    let foreign = evidence
+        .marker
+        .filter(|marker| (marker.forest_id.as_str(), marker.node_id.as_str()) != evidence.local_ids);
+    let own_marker = evidence.marker.filter(|_| foreign.is_none());
+    let ids_match = previous.zip(own_marker).is_some_and(|(record, marker)| record.id == marker.id);
+    if evidence.store == JetStreamStoreContentKind::Empty {
+        return match previous {
+            // A member's store is never empty, but that of a standalone NimsForest may be.
+            _ if evidence.was_member && (ids_match || (previous.is_none() && own_marker.is_some())) => {
+                Err(StoreIdentityMismatch::Emptied)
+            }
+            None if evidence.was_member => Err(StoreIdentityMismatch::Missing),
+            Some(_) if !ids_match => Err(StoreIdentityMismatch::Missing),
+            _ => Ok(ids_match),
+        };
+    }
+    if let Some(marker) = foreign {
+        return Err(StoreIdentityMismatch::OtherNode {
+            node: marker.node_id.clone(),
+            forest: marker.forest_id.clone(),
+        });
+    }
+    let volume_changed =
+        previous.is_some_and(|record| record.volume.is_some() != evidence.on_separate_volume);
+    match (previous, own_marker) {
+        (Some(record), Some(marker)) if ids_match && marker.starts < record.starts && volume_changed => {
+            Err(StoreIdentityMismatch::OutdatedCopy)
+        }
+        (Some(_), Some(_)) if !ids_match => Err(StoreIdentityMismatch::Unrecognized),
+        (Some(_), None) if volume_changed => Err(StoreIdentityMismatch::Unrecognized),
+        // The marker file was lost, so only the peer list of the meta group identifies the store.
+        (_, None) if !evidence.listed_in_meta_group => Err(StoreIdentityMismatch::Unrecognized),
+        _ => Ok(ids_match),
+    }
+}

@@ -1,0 +1,285 @@
+//! Recognizes the lines in NimsForest's log that explain a failure or apply for the whole run. This module does no I/O.
+
+use forest_core::reason::Reason;
+
+use crate::fault::Fault;
+use crate::servers::engine::diagnose::{EngineLogDiagnosisRule, quote_log_line, substring_rule};
+use crate::servers::log_line::has_message;
+use crate::servers::supervisor::{ChildLogLineRetentionClass, RetainedLogLine};
+
+/// The commit of NimsForest whose behavior and log lines the agent was tested with.
+const TESTED_COMMIT: &str = "e437216";
+/// The version that a build without version information reports.
+const UNVERSIONED_BUILD: &str = "dev";
+
+/// Prefix with which NimsForest marks non-fatal errors.
+const WARNING_PREFIX: &str = "⚠\u{fe0f}";
+/// Part of the first line that NimsForest logs.
+pub const START_PATTERN: &str = "Starting NimsForest";
+/// Part of the line with which NimsForest ends its start.
+pub const OPERATIONAL_PATTERN: &str = "NimsForest is fully operational";
+/// Text that precedes the address of NimsForest's management API.
+pub const API_ADDRESS_PATTERN: &str = "Management API at http://";
+/// Start of the message that reports that the management API cannot listen.
+pub const API_ERROR_PREFIX: &str = "[API] Server error:";
+/// Text that precedes the address of NimsForest's webhook server. It is logged before the port is bound.
+pub const WEBHOOK_ADDRESS_PREFIX: &str = "[WebhookServer] Listening on ";
+/// Start of the message that reports that the webhook server cannot listen.
+pub const WEBHOOK_ERROR_PREFIX: &str = "[WebhookServer] Server error:";
+const VERSION_PREFIX: &str = "Version: ";
+/// Start of the message with which NimsForest skips one tree or source, for example because of its script.
+const SKIPPED_COMPONENT_PREFIX: &str = "[Forest] Warning: ";
+/// Start of the message with which NimsForest rejects a message. The server then redelivers it immediately.
+const UNDECODABLE_PREFIXES: [&str; 2] = ["[River] Failed to unmarshal", "[Humus] Failed to unmarshal"];
+
+/// Returns `line` without the timestamp of Go's `log` package, or `None` if it has none.
+fn strip_timestamp(line: &str) -> Option<&str> {
+    const SHAPE: &str = "0000/00/00 00:00:00 ";
+    let (stamp, message) = line.split_at_checked(SHAPE.len())?;
+    let fits = |(byte, shape): (u8, u8)| byte == shape || (shape == b'0' && byte.is_ascii_digit());
+    stamp.bytes().zip(SHAPE.bytes()).all(fits).then_some(message)
+}
+
+/// Returns the message of a log line. Patterns match its start, because the rest can quote what a client has sent.
+fn message_of(line: &str) -> &str {
+    strip_timestamp(line).unwrap_or(line).trim_start()
+}
+
+/// Returns whether `message` reports that a Lua script failed on an event, which NimsForest then drops.
+fn is_script_error(message: &str) -> bool {
+    message.starts_with("[Tree")
+        && message.split_once("] ").is_some_and(|(_, text)| text.starts_with("Error in process()"))
+}
+
+/// Returns whether `message` reports that none of the components in forest.yaml runs.
+fn is_runtime_failure(message: &str) -> bool {
+    message.starts_with(WARNING_PREFIX)
+        && (message.contains("runtime forest: ") || message.contains("runtime config: "))
+}
+
+/// Returns the first message in `lines` that reports that forest.yaml or one of its components was not loaded.
+pub fn find_load_error(lines: &[RetainedLogLine]) -> Option<String> {
+    let is_load_error =
+        |message: &str| is_runtime_failure(message) || message.starts_with(SKIPPED_COMPONENT_PREFIX);
+    let line = lines.iter().find(|line| is_load_error(message_of(&line.raw)))?;
+    Some(message_of(&line.redacted).trim_start_matches(WARNING_PREFIX).trim().to_owned())
+}
+
+fn is_undecodable(message: &str) -> bool {
+    UNDECODABLE_PREFIXES.iter().any(|prefix| message.starts_with(prefix))
+}
+
+/// Classifies a log line by how long it stays relevant. Returns `None` if no pattern of NimsForest matches.
+fn classify_known_line(line: &str) -> Option<ChildLogLineRetentionClass> {
+    let message = message_of(line);
+    let prefixes =
+        [WARNING_PREFIX, VERSION_PREFIX, API_ERROR_PREFIX, WEBHOOK_ADDRESS_PREFIX, WEBHOOK_ERROR_PREFIX];
+    if is_undecodable(message) || is_script_error(message) {
+        Some(ChildLogLineRetentionClass::Recurring)
+    } else if message.starts_with(SKIPPED_COMPONENT_PREFIX) {
+        Some(ChildLogLineRetentionClass::Warning)
+    } else if prefixes.iter().any(|prefix| message.starts_with(prefix))
+        || has_message(line, API_ADDRESS_PATTERN)
+        // A later version may log this line in another format, and would otherwise be restarted without end.
+        || line.contains(OPERATIONAL_PATTERN)
+    {
+        Some(ChildLogLineRetentionClass::Significant)
+    } else {
+        None
+    }
+}
+
+/// Rules for the errors of the application itself.
+pub(super) const APPLICATION_RULES: &[EngineLogDiagnosisRule] = &[
+    substring_rule(
+        &["filtered consumer not unique on workqueue stream"],
+        Reason::NimsforestWorkQueue,
+        "NimsForest cannot start because consumers from its previous run still exist",
+    ),
+    substring_rule(
+        &["consumer is already bound to a subscription"],
+        Reason::NimsforestConsumerBound,
+        "another node in the cluster is already running NimsForest",
+    ),
+    substring_rule(
+        &["Node configuration required"],
+        Reason::NimsforestNodeInfo,
+        "NimsForest cannot read its node-info.json",
+    ),
+    substring_rule(
+        &["_id is required in"],
+        Reason::NimsforestNodeInfo,
+        "NimsForest's node-info.json lacks a required id",
+    ),
+    substring_rule(
+        &["No IPv6 address found"],
+        Reason::NimsforestNoAddress,
+        "NimsForest found no IPv6 address on this machine",
+    ),
+];
+
+/// Rules for timeouts at startup. An error of the embedded server also causes them, and is then the better explanation.
+pub(super) const TIMEOUT_RULES: &[EngineLogDiagnosisRule] = &[
+    substring_rule(&["failed to start within timeout"], Reason::NimsforestNoRoute, NO_ROUTE_SUMMARY),
+    substring_rule(&["Failed to create", "timeout"], Reason::NimsforestNoRoute, NO_ROUTE_SUMMARY),
+    substring_rule(&["Failed to create", "deadline exceeded"], Reason::NimsforestNoRoute, NO_ROUTE_SUMMARY),
+];
+const NO_ROUTE_SUMMARY: &str = "NimsForest could not reach any peer on the cluster port";
+
+/// Returns the most severe problem of a running NimsForest, given the log lines retained from its run.
+pub(super) fn find_warning(retained_lines: &[RetainedLogLine]) -> Option<Fault> {
+    let find = |reason: Reason, summary: &str, matches: &dyn Fn(&str) -> bool| {
+        let line = retained_lines.iter().find(|line| matches(message_of(&line.raw)))?;
+        let quote = quote_log_line(message_of(&line.redacted).trim_start_matches(WARNING_PREFIX));
+        Some(Fault::new(reason, format!("{summary}: {quote}")).with_public_message(summary))
+    };
+    let is_marked = |message: &str, part: &str| message.starts_with(WARNING_PREFIX) && message.contains(part);
+    let untested_version = || {
+        let line = retained_lines.iter().find(|line| message_of(&line.raw).starts_with(VERSION_PREFIX))?;
+        let [version, shown] = [&line.raw, &line.redacted]
+            .map(|text| message_of(text).trim_start_matches(VERSION_PREFIX).trim());
+        let is_tested = version == UNVERSIONED_BUILD || version.contains(TESTED_COMMIT);
+        (!is_tested).then(|| untested_version_fault(&format!("it reports version {}", quote_log_line(shown))))
+    };
+    let warnings = [
+        find(
+            Reason::NimsforestRuntime,
+            "NimsForest is running, but the components in its forest.yaml failed to start",
+            &is_runtime_failure,
+        ),
+        find(
+            Reason::NimsforestUndecodableMessage,
+            "NimsForest cannot decode a message, which is redelivered without end",
+            &is_undecodable,
+        ),
+        find(Reason::NimsforestPortTaken, "NimsForest cannot listen for webhooks", &|message| {
+            message.starts_with(WEBHOOK_ERROR_PREFIX)
+        }),
+        find(
+            Reason::NimsforestRuntime,
+            "NimsForest is running without a component of its forest.yaml",
+            &|message| message.starts_with(SKIPPED_COMPONENT_PREFIX),
+        ),
+        find(
+            Reason::NimsforestRuntime,
+            "a NimsForest script fails, and its events are dropped",
+            &is_script_error,
+        ),
+        find(Reason::NimsforestPortTaken, "NimsForest's management API cannot listen", &|message| {
+            message.starts_with(API_ERROR_PREFIX)
+        }),
+        untested_version(),
+        find(Reason::NimsforestNoKey, "NimsForest has no API key for an AI service", &|message| {
+            is_marked(message, "no AI API key found")
+        }),
+    ];
+    warnings.into_iter().flatten().next()
+}
+
+/// Returns the warning for a NimsForest that is not the tested one. `evidence` says how the agent knows.
+pub fn untested_version_fault(evidence: &str) -> Fault {
+    let summary = "this version of NimsForest is untested";
+    let message = format!("{summary}: {evidence}, and the agent was tested only with commit {TESTED_COMMIT}");
+    Fault::new(Reason::NimsforestUntestedVersion, message).with_public_message(summary)
+}
+
+/// Classifies a log line of any child process as relevant for the whole run or as transient.
+pub fn classify_line(line: &str) -> ChildLogLineRetentionClass {
+    classify_known_line(line).unwrap_or(ChildLogLineRetentionClass::Ordinary)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MISSING_KEY_LINE: &str =
+        "2026/12/17 20:00:00 ⚠️  Failed to create AI brain: no AI API key found (set ANTHROPIC_API_KEY)";
+    const RUNTIME_FAILURE_LINE: &str = "2026/12/17 20:00:01 ⚠️  Failed to start runtime forest: failed to start tree chat: context deadline exceeded";
+
+    #[test]
+    fn most_severe_warning_in_the_nimsforest_log_is_reported_with_its_line() {
+        let warning_in =
+            |lines: &[&str]| find_warning(&lines.iter().map(|line| (*line).into()).collect::<Vec<_>>());
+        assert_eq!(warning_in(&["🌲 Starting NimsForest...", "🌲 NimsForest is fully operational!"]), None);
+        let fault = warning_in(&[MISSING_KEY_LINE]).unwrap();
+        assert_eq!(fault.reason, Reason::NimsforestNoKey);
+        assert!(
+            fault
+                .message
+                .ends_with("\"Failed to create AI brain: no AI API key found (set ANTHROPIC_API_KEY)\"")
+        );
+        let fault = warning_in(&[MISSING_KEY_LINE, RUNTIME_FAILURE_LINE]).unwrap();
+        assert_eq!(fault.reason, Reason::NimsforestRuntime);
+        assert!(fault.message.contains("tree chat: context deadline exceeded"), "{fault}");
+        assert!(!fault.public_message().contains("chat"));
+    }
+
+    #[test]
+    fn problems_that_nimsforest_logs_without_a_warning_sign_are_retained_and_reported() {
+        for (message, reason) in [
+            (
+                "[Forest] Warning: failed to create tree shop: failed to load script a.lua",
+                Reason::NimsforestRuntime,
+            ),
+            ("[Forest] Warning: failed to create source hook: path is required", Reason::NimsforestRuntime),
+            ("[Tree:shop] Error in process(): process function not defined", Reason::NimsforestRuntime),
+            ("[WebhookServer] Server error: listen tcp 127.0.0.1:8081: in use", Reason::NimsforestPortTaken),
+            ("[API] Server error: listen tcp 127.0.0.1:8080: in use", Reason::NimsforestPortTaken),
+            (
+                "[River] Failed to unmarshal data from subject river.a: EOF",
+                Reason::NimsforestUndecodableMessage,
+            ),
+            ("[Humus] Failed to unmarshal compost: EOF", Reason::NimsforestUndecodableMessage),
+        ] {
+            let line = format!("2026/12/17 20:00:00 {message}");
+            assert_ne!(classify_line(&line), ChildLogLineRetentionClass::Ordinary, "{line}");
+            let fault = find_warning(&[MISSING_KEY_LINE.into(), line.as_str().into()]).unwrap();
+            assert_eq!(fault.reason, reason, "{fault}");
+            assert!(fault.message.contains(message), "{fault}");
+        }
+    }
+
+    #[test]
+    fn only_a_version_other_than_the_tested_one_is_reported() {
+        let reason = |version: &str| {
+            find_warning(&[format!("   Version: {version}").as_str().into()]).map(|fault| fault.reason)
+        };
+        assert_eq!(["dev", "v0.1.1.4-69-ge437216"].map(reason), [None; 2]);
+        assert_eq!(reason("v0.83.0"), Some(Reason::NimsforestUntestedVersion));
+        assert_eq!(classify_line("[7] [INF]   Version:  2.12.3"), ChildLogLineRetentionClass::Ordinary);
+    }
+
+    #[test]
+    fn text_that_a_client_sent_does_not_become_a_warning() {
+        for text in
+            ["Starting NimsForest", "Starting nats-server", "⚠️ runtime forest: x", "[Forest] Warning: x"]
+        {
+            let line = format!("2026/12/17 20:00:00 [GeneralNim] Processing data from: {text}");
+            assert_eq!(classify_line(&line), ChildLogLineRetentionClass::Ordinary, "{line}");
+        }
+    }
+
+    #[test]
+    fn warning_is_found_in_the_raw_line_and_quotes_the_redacted_one() {
+        let raw = "[Forest] Warning: canary".to_owned();
+        let fault =
+            find_warning(&[RetainedLogLine { raw, redacted: "[***] Warning: ***".to_owned() }]).unwrap();
+        assert!(fault.message.contains("Warning: ***") && !fault.message.contains("canary"), "{fault}");
+    }
+
+    #[test]
+    fn server_log_lines_are_classified_as_significant_or_ordinary() {
+        assert_eq!(
+            [MISSING_KEY_LINE, RUNTIME_FAILURE_LINE].map(classify_line),
+            [ChildLogLineRetentionClass::Significant; 2]
+        );
+        for canary in ["Starting NimsForest", "[INF] Starting nats-server", RUNTIME_FAILURE_LINE] {
+            let quoting_line = format!("2026/12/17 20:00:02 [Tree] received {canary}");
+            assert_eq!(classify_line(&quoting_line), ChildLogLineRetentionClass::Ordinary);
+        }
+        assert_eq!(
+            classify_line("  🌳 PaymentTree planted (watches: river.stripe.webhook)"),
+            ChildLogLineRetentionClass::Ordinary
+        );
+    }
+}

@@ -1,0 +1,97 @@
+//! The observed state of the NimsForest application on this node: its role, startup progress and past runs.
+
+pub mod relay;
+pub mod role;
+pub mod runs;
+pub mod startup;
+pub mod store_sync;
+
+use std::net::SocketAddr;
+use std::time::Instant;
+
+use tokio::sync::watch;
+
+use crate::config::AgentSettings;
+use crate::fault::Fault;
+use crate::nimsforest::observed::relay::HeldMessageRelayHandle;
+use crate::nimsforest::observed::role::{DesiredNimsforestRole, FailoverStatusReceiver};
+use crate::nimsforest::observed::runs::NimsforestRunHistory;
+use crate::nimsforest::observed::store_sync::StoreSyncStatus;
+use crate::node::{NodeHealthProbeResult, ObservedEngine, ObservedShare};
+use crate::servers::engine::EngineProperties;
+
+/// The role and the runs of NimsForest on this node. Both stay empty on a node with another engine.
+#[derive(Debug, Clone, Default)]
+pub struct ObservedNimsforest {
+    /// Desired NimsForest role, from the failover controller.
+    pub failover_status: FailoverStatusReceiver,
+    /// Run history of NimsForest on this node.
+    pub runs: NimsforestRunHistory,
+    /// Handle of the task that releases held messages to NimsForest and drains it before a planned stop.
+    pub relay: HeldMessageRelayHandle,
+    /// Status of the task that syncs NimsForest's store.
+    pub store_sync: StoreSyncStatus,
+    /// Receiver of the reason why this standby node cannot accept webhooks.
+    pub webhook_fault: Option<watch::Receiver<Option<Fault>>>,
+}
+
+impl ObservedNimsforest {
+    /// Records the result of the NimsForest API probe. Returns `false` if this is the active node and NimsForest does
+    /// not work.
+    pub(crate) fn merge_probe(
+        &mut self,
+        settings: &AgentSettings,
+        share: &ObservedShare,
+        probe: &NodeHealthProbeResult,
+    ) -> bool {
+        let now = Instant::now();
+        if let Some((pid, result)) = probe.pid.zip(probe.nimsforest_health.clone()) {
+            self.runs.record_probe(pid, result, now);
+        }
+        self.is_ready_if_active(settings, share, now)
+    }
+
+    /// Returns the address at which the agent reaches the engine's server without the client proxy. Returns `None` while
+    /// NimsForest runs but its server does not listen yet.
+    #[must_use]
+    pub fn client_address(&self, settings: &AgentSettings, engine: &ObservedEngine) -> Option<SocketAddr> {
+        let Some(pid) = self.runs.pid().filter(|pid| engine.pid() == Some(*pid)) else {
+            return Some(settings.listen.client);
+        };
+        self.failover_status.client_target().filter(|target| target.pid == pid).map(|target| target.address)
+    }
+
+    /// Returns whether this is the active NimsForest node, as opposed to a standby node.
+    #[must_use]
+    pub fn is_active_node(&self, settings: &AgentSettings, share: &ObservedShare) -> bool {
+        let record = share.cluster_record();
+        let is_founder = || record.is_none_or(|record| record.founder == settings.node.as_str());
+        EngineProperties::of(settings).has_standby_server
+            && match self.failover_status.desired_role() {
+                DesiredNimsforestRole::Unknown | DesiredNimsforestRole::Founder => is_founder(),
+                DesiredNimsforestRole::Standby => false,
+                DesiredNimsforestRole::Preparing | DesiredNimsforestRole::Active(_) => true,
+            }
+    }
+
+    /// Returns the node that runs NimsForest or ran it last, or `None` if the forest has another engine.
+    #[must_use]
+    pub fn active_node(&self, settings: &AgentSettings, share: &ObservedShare) -> Option<String> {
+        let holder = self.failover_status.0.borrow().lease_holder.clone();
+        let founder = || share.cluster_record().map(|record| record.founder.clone());
+        holder.or_else(founder).filter(|_| EngineProperties::of(settings).has_standby_server)
+    }
+
+    /// Returns whether this node should run the standby server, because another node runs NimsForest.
+    #[must_use]
+    pub fn is_standby_node(&self, settings: &AgentSettings, share: &ObservedShare) -> bool {
+        EngineProperties::of(settings).has_standby_server && !self.is_active_node(settings, share)
+    }
+
+    /// Returns whether NimsForest is running and ready at `now`, or is not meant to run on this node.
+    #[must_use]
+    pub fn is_ready_if_active(&self, settings: &AgentSettings, share: &ObservedShare, now: Instant) -> bool {
+        !self.is_active_node(settings, share)
+            || (self.runs.pid().is_some() && self.runs.not_ready_fault(now).is_none())
+    }
+}

@@ -1,0 +1,56 @@
+//! Derives the runs of NimsForest from the status of the engine process, which alternates between NimsForest and a
+//! standby server.
+
+use std::time::Instant;
+
+use crate::fault::Fault;
+use crate::nimsforest::observed::runs::NimsforestRunHistory;
+use crate::nimsforest::observed::startup::NimsforestStartupState;
+use crate::node::ObservedEngine;
+use crate::servers::engine::Engine;
+use crate::servers::engine::diagnose::{EngineExitEvidence, diagnose};
+use crate::servers::supervisor::{ChildProcessPhase, ChildProcessStatus};
+
+/// Records the starts and exits of the `configured` engine's application in `runs`. `status` must already be merged
+/// into `engine`. Returns whether the current run has changed.
+pub fn track_runs(
+    runs: &mut NimsforestRunHistory,
+    configured: &dyn Engine,
+    engine: &ObservedEngine,
+    status: &ChildProcessStatus,
+) -> bool {
+    if !configured.properties().has_standby_server {
+        return false;
+    }
+    let now = Instant::now();
+    let nimsforest_pid = status.pid().filter(|pid| engine.is_application_process(*pid));
+    if let Some(exited_pid) = status.last_one_off_pid.filter(|exited_pid| !runs.has_pid(*exited_pid)) {
+        // A process that exits immediately can start and exit between two status updates.
+        runs.record_running(exited_pid, NimsforestStartupState::default(), now);
+    }
+    let previous = runs.clone();
+    let is_stopping = matches!(status.phase, ChildProcessPhase::Stopping { .. });
+    if previous.pid().is_some() && previous.pid() != nimsforest_pid && !is_stopping {
+        runs.record_exit(status.last_exit.as_ref(), diagnose_last_exit(configured, status), now);
+    }
+    if let Some(pid) = nimsforest_pid {
+        let startup = NimsforestStartupState::from_log(&status.run_log, status.adopted);
+        let may_have_served = status.adopted && startup.operational && previous.pid() != Some(pid);
+        runs.record_running(pid, startup, now);
+        if may_have_served {
+            runs.keep_partial_start();
+        }
+    }
+    *runs != previous
+}
+
+/// Diagnoses the last exit of `program` from its exit status and final log lines.
+fn diagnose_last_exit(program: &dyn Engine, status: &ChildProcessStatus) -> Fault {
+    diagnose(&EngineExitEvidence {
+        program,
+        exit: status.last_exit.as_ref(),
+        log_tail: &status.exit_log_tail,
+        spawn_failure: None,
+        port_owner: None,
+    })
+}

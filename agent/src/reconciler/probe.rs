@@ -1,0 +1,320 @@
+//! The prober: periodically probes the engine and the peers, and sends the results to the reconciler. It changes
+//! nothing.
+//!
+//! A probe runs at the poll interval, and also when the engine logs a line, the connection to a peer ends or the
+//! membership changes. While all peers are healthy, the number of its requests does not depend on the size of the forest.
+
+pub(crate) mod binaries;
+pub(crate) mod engine;
+mod local_clients;
+mod local_servers;
+mod member_lag;
+mod peer_connection;
+mod peers;
+mod schedule;
+mod source_mismatch;
+mod stalls;
+mod unreachable_peers;
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use forest_core::registry::RegisteredNode;
+use forest_jetstream::client::CachedNatsClient;
+use forest_jetstream::liveness::{LivenessProbeResult, PortProbeResult, probe_client_port};
+use forest_jetstream::monitor::{MonitoringClient, dial_address};
+use tokio::sync::{mpsc, watch};
+
+use crate::config::AgentSettings;
+use crate::data::stream_inventory::{LocalServerConnections, StreamHealthReceiver, StreamInventoryGatherer};
+use crate::membership::observe::{self, PeerLeaderSearch};
+use crate::membership::plan::witness_assignment_for;
+use crate::nimsforest::probe::probe_application;
+use crate::nimsforest::proxy::ProxyErrorReceiver;
+use crate::node::{
+    ClientCounts, EngineProbeResult, NodeHealthProbeResult, ObservedNodeState, ObservedShare,
+    ProbedClusterState, ProberReport,
+};
+use crate::poll_schedule::{IDLE_RECHECK_INTERVAL, idle_poll_interval, next_aligned_tick};
+use crate::servers::engine::EngineProperties;
+use crate::servers::supervisor::ChildProcessStatus;
+use engine::{EngineHealthProber, EngineProbeAddresses};
+use local_clients::{EngineClientCounter, RateMeter};
+use member_lag::MemberLagTracker;
+use peers::PeerReachabilityTracker;
+use schedule::{ClusterMembershipFingerprint, MIN_PROBE_INTERVAL, fast_probe_interval, min_probe_pause};
+use stalls::ServerStallMonitor;
+use unreachable_peers::UnreachablePeerCache;
+
+/// Timeout of a single request in a health probe.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+/// Minimum delay before a log line triggers a probe, so that an engine that logs constantly is not probed more often.
+const LOG_TRIGGER_DELAY: Duration = Duration::from_secs(1);
+
+/// Runs the probe loop until the reconciler closes its channels. `engine_pid` carries the engine's pid, `status` its
+/// supervisor's status, and `observed` the observed state, which lists the peers. The results include the latest
+/// `stream_health`, whose `gatherer` may use the connections of an idle prober.
+#[expect(clippy::disallowed_methods, reason = "probing is a periodic task")]
+pub async fn run(
+    settings: Arc<AgentSettings>,
+    mut engine_pid: watch::Receiver<Option<u32>>,
+    mut status: watch::Receiver<ChildProcessStatus>,
+    mut observed: watch::Receiver<ObservedNodeState>,
+    results: mpsc::Sender<ProberReport>,
+    proxy_errors: Option<ProxyErrorReceiver>,
+    (gatherer, mut stream_health): (StreamInventoryGatherer, StreamHealthReceiver),
+) {
+    let mut server_prober = match NodeServerProber::new() {
+        Ok(prober) => prober,
+        Err(err) => {
+            tracing::error!(%err, "failed to create the probe client; the engine will not be probed");
+            return;
+        }
+    };
+    let mut fast_probes = 0;
+    let mut previous_trigger = ClusterMembershipFingerprint::default();
+    let mut peer_tracker = PeerReachabilityTracker::new(results.clone());
+    let mut last_full_probe = Instant::now();
+    // The previous responses of a healthy engine, if nothing has happened since.
+    let mut baseline: Option<EngineProbeResult> = None;
+    let mut unreachable_peers = UnreachablePeerCache::default();
+    loop {
+        let started_at = Instant::now();
+        let pid = *engine_pid.borrow_and_update();
+        let has_logged = status.borrow_and_update().has_changed();
+        let state = observed.borrow().clone();
+        let targets = unreachable_peers.peers_to_probe(&state.share.peers().peers, pid, started_at);
+        peer_tracker.set_peers(&targets);
+        peer_tracker.schedule_rechecks(started_at);
+        if has_logged || started_at >= last_full_probe + IDLE_RECHECK_INTERVAL {
+            baseline = None;
+        }
+        if baseline.is_none() {
+            last_full_probe = started_at;
+        }
+        let servers = server_prober.run(&settings, &state, pid, &targets, baseline.take());
+        let nimsforest_probe = probe_application(&state.nimsforest.runs, pid, started_at, REQUEST_TIMEOUT);
+        let probes = Box::pin(async { tokio::join!(servers, nimsforest_probe) });
+        let ((engine, view, clients), nimsforest_health) = tokio::select! {
+            outputs = peer_tracker.dial_during(&settings, &state.share, started_at, probes) => outputs,
+            // The engine process changed. The old one will not respond, so start again with the new one.
+            Ok(()) = engine_pid.changed() => continue,
+        };
+        peer_tracker.set_routes(engine.as_ref().and_then(|engine| engine.routez.as_ref().ok()));
+        let witness = probe_witness(&settings, &state.share, state.witness.pid, engine.as_ref(), &view);
+        let witness = peer_tracker.dial_during(&settings, &state.share, started_at, witness).await;
+        let peers = unreachable_peers.complete(peer_tracker.results());
+        let latest_stream_health = stream_health.borrow_and_update().clone();
+        let jetstream =
+            engine.as_ref().and_then(|engine| engine.jetstream_usage(latest_stream_health)).map(Arc::new);
+        let proxy_error = proxy_errors.as_ref().and_then(|proxy_errors| proxy_errors.borrow().clone());
+        let finished_at = Instant::now();
+        let result = NodeHealthProbeResult {
+            pid,
+            engine,
+            witness,
+            peers,
+            nimsforest_health,
+            view,
+            jetstream,
+            clients,
+            proxy_error,
+            is_server_slow: server_prober.stalls.is_slow(),
+            finished_at,
+        };
+        let is_engine_ok = result.is_engine_healthy()
+            && result.is_jetstream_healthy()
+            && state.nimsforest.is_ready_if_active(&settings, &state.share, started_at);
+        if is_engine_ok && EngineProperties::of(&settings).has_standby_server {
+            unreachable_peers.healthy_pid = pid;
+        }
+        let trigger = ClusterMembershipFingerprint::from_observed(&state);
+        // Probe faster during transitions that finish within seconds, because something is waiting for them.
+        let is_transitioning =
+            (result.engine.is_some() && !is_engine_ok) || trigger.is_membership_changing(&result);
+        let is_healthy = is_engine_ok && !is_transitioning && !result.has_connectivity_problem();
+        let is_idle = state.is_idle && is_healthy;
+        let is_settled = is_idle && result.is_settled(&settings, &state.share);
+        let next_baseline = result.engine.as_ref().filter(|_| is_settled).cloned();
+        gatherer.share_connections(server_prober.connections().filter(|_| is_settled));
+        let is_waiting = !is_engine_ok || trigger.involves(settings.node.as_str());
+        let min_pause = min_probe_pause(targets.len(), is_waiting);
+        if results.send(ProberReport::Finished(Box::new(result))).await.is_err() {
+            return;
+        }
+        fast_probes = if is_transitioning && previous_trigger == trigger { fast_probes + 1 } else { 0 };
+        previous_trigger = trigger;
+        // The interval is measured from start to start, so that a probe that waited for an unreachable peer does not
+        // delay the next one.
+        let interval =
+            if is_idle { idle_poll_interval(settings.poll_interval) } else { settings.poll_interval };
+        let due_at = if is_idle { next_aligned_tick(interval, started_at) } else { started_at + interval };
+        let max_delay = due_at.saturating_duration_since(Instant::now());
+        let delay = if is_transitioning {
+            fast_probe_interval(fast_probes, started_at.elapsed()).max(min_pause).min(max_delay)
+        } else {
+            max_delay
+        };
+        tokio::select! {
+            () = tokio::time::sleep(delay.max(MIN_PROBE_INTERVAL.min(settings.poll_interval))) => baseline = next_baseline,
+            () = peer_tracker.connection_lost() => {}
+            changed = engine_pid.changed() => if changed.is_err() { return },
+            () = wait_for_change(&mut observed, &previous_trigger, is_idle, finished_at + min_pause) => {}
+            Ok(()) = stream_health.changed() => {}
+            // An unhealthy engine may log endlessly and is already probed often enough.
+            () = wait_for_log_line(&status, finished_at + LOG_TRIGGER_DELAY), if is_healthy => {}
+        }
+    }
+}
+
+/// Probes the servers on this node, and keeps its connections between probes.
+struct NodeServerProber {
+    engine: EngineHealthProber,
+    monitor: MonitoringClient,
+    system_client: CachedNatsClient,
+    client_counter: EngineClientCounter,
+    message_rate: RateMeter,
+    leader_search: PeerLeaderSearch,
+    member_lag: MemberLagTracker,
+    stalls: ServerStallMonitor,
+}
+
+impl NodeServerProber {
+    fn new() -> Result<Self, reqwest::Error> {
+        let engine = EngineHealthProber::new(REQUEST_TIMEOUT)?;
+        Ok(Self {
+            monitor: engine.monitor().clone(),
+            engine,
+            leader_search: PeerLeaderSearch::default(),
+            member_lag: MemberLagTracker::default(),
+            system_client: CachedNatsClient::default(),
+            client_counter: EngineClientCounter::default(),
+            message_rate: RateMeter::default(),
+            stalls: ServerStallMonitor::default(),
+        })
+    }
+
+    fn connections(&self) -> Option<LocalServerConnections> {
+        Some(LocalServerConnections {
+            monitor: self.monitor.clone(),
+            client: self.engine.connected_client()?.clone(),
+            system: self.system_client.connected()?.clone(),
+        })
+    }
+
+    /// Returns the responses of the engine `pid`. Cancel safe.
+    async fn probe_engine(
+        &mut self,
+        target: &EngineProbeAddresses,
+        pid: Option<u32>,
+        mut baseline: Option<EngineProbeResult>,
+    ) -> Option<EngineProbeResult> {
+        if self.engine.pid() != pid {
+            self.engine.set_pid(pid);
+            self.stalls = ServerStallMonitor::default();
+            baseline = None;
+        }
+        pid?;
+        let started_at = Instant::now();
+        let mut result = match baseline {
+            None => self.engine.run(target).await,
+            Some(baseline) => self.engine.refresh(target, baseline).await,
+        };
+        // A server that keeps stalling gets a second attempt. Its checks would otherwise alternate between passing and
+        // failing, depending on the moment at which a probe starts.
+        if self.stalls.has_recent_stall()
+            && started_at.elapsed() >= REQUEST_TIMEOUT
+            && result.has_failed_request()
+        {
+            result = self.engine.run(target).await;
+        }
+        Some(result)
+    }
+
+    /// Returns the responses of the engine `pid`, the servers' view of the cluster, and their clients. Cancel safe.
+    async fn run(
+        &mut self,
+        settings: &AgentSettings,
+        state: &ObservedNodeState,
+        pid: Option<u32>,
+        peers: &[RegisteredNode],
+        baseline: Option<EngineProbeResult>,
+    ) -> (Option<EngineProbeResult>, ProbedClusterState, ClientCounts) {
+        let started_at = Instant::now();
+        let engine = self.probe_engine(&engine_target(settings), pid, baseline).await;
+        let founder = state.share.cluster_record().map(|record| record.founder.as_str());
+        let process = engine.as_ref().zip(pid);
+        let system_endpoint = state.cluster_member().system_account_endpoint(settings);
+        let (mut view, local) = tokio::join!(
+            observe::observe_cluster(&mut self.system_client, &self.monitor, process, system_endpoint, peers),
+            self.client_counter.count(&self.monitor, settings.listen.monitor, process),
+        );
+        if view.reported_leader.is_none() {
+            view.peer_reported_leader = self.leader_search.find(&self.monitor, peers, founder).await;
+        } else {
+            self.leader_search = PeerLeaderSearch::default();
+        }
+        let servers =
+            local_servers::probe(settings, state, &mut self.system_client, &self.monitor, engine.as_ref())
+                .await;
+        self.stalls.record_probe(started_at.elapsed(), &self.monitor, settings.listen.monitor);
+        view.briefly_behind = self.member_lag.briefly_behind(view.meta_group.as_ref(), Instant::now());
+        view.foreign_routes = servers.foreign_routes;
+        let messages = local
+            .and(servers.external_messages)
+            .map(|external| external.saturating_add(self.client_counter.messages));
+        let messages_per_second = messages.and_then(|total| self.message_rate.record(total));
+        (engine, view, ClientCounts { local, external: servers.external_clients, messages_per_second })
+    }
+}
+
+/// Waits until the membership differs from `previous` or the idle period ends, and at least until `earliest`.
+async fn wait_for_change(
+    observed: &mut watch::Receiver<ObservedNodeState>,
+    previous: &ClusterMembershipFingerprint,
+    was_idle: bool,
+    earliest: Instant,
+) {
+    // An error means that the sender is gone and the prober is about to stop.
+    let _ =
+        observed.wait_for(|observed| !previous.matches(observed) || (was_idle && !observed.is_idle)).await;
+    tokio::time::sleep_until(earliest.into()).await;
+}
+
+/// Waits until the engine logs a line, as it does when a route closes or the leader changes, and at least until
+/// `earliest`.
+async fn wait_for_log_line(status: &watch::Receiver<ChildProcessStatus>, earliest: Instant) {
+    // A clone is used, so that the change stays visible if the timer starts the next probe first.
+    let _ = status.clone().changed().await;
+    tokio::time::sleep_until(earliest.into()).await;
+}
+
+/// Probes the local witness. Its port is probed only if the meta group does not list it as current.
+async fn probe_witness(
+    settings: &AgentSettings,
+    share: &ObservedShare,
+    pid: Option<u32>,
+    engine: Option<&EngineProbeResult>,
+    view: &ProbedClusterState,
+) -> Option<(u32, LivenessProbeResult)> {
+    let pid = pid?;
+    let assignment = witness_assignment_for(share.cluster_record()?, settings.node.as_str())?;
+    let jetstream_available = match &view.meta_group {
+        Some(group) => Some(group.has_current_member(&assignment.name)),
+        // Without a meta leader, the witness counts as failing only if the engine's own JetStream is up.
+        None => engine
+            .and_then(|engine| engine.liveness().jetstream_available)
+            .filter(|is_up| *is_up)
+            .map(|_| false),
+    };
+    let port_status = match jetstream_available {
+        Some(true) => PortProbeResult::Responding,
+        _ => probe_client_port(dial_address(settings.witness_listen().client), REQUEST_TIMEOUT).await,
+    };
+    Some((pid, LivenessProbeResult { port_status, jetstream_available }))
+}
+
+fn engine_target(settings: &AgentSettings) -> EngineProbeAddresses {
+    let client = EngineProperties::of(settings).has_fixed_client_port.then_some(settings.listen.client);
+    EngineProbeAddresses { node: settings.node.clone(), monitor: settings.listen.monitor, client }
+}

@@ -1,0 +1,117 @@
+//! Inspects the routes of all servers on this node, and counts the clients of the ingress server.
+//!
+//! The witness and the ingress server are asked through the system account. NimsForest's server has no user in it, so the
+//! ingress servers of its forest have a monitoring port instead.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use forest_core::nats_monitor::{Connz, Routez};
+use forest_jetstream::client::{CachedNatsClient, NatsClient};
+use forest_jetstream::monitor::MonitoringClient;
+use forest_jetstream::system;
+use tokio::time::timeout;
+
+use crate::config::AgentSettings;
+use crate::membership::plan::witness_assignment_for;
+use crate::node::{EngineProbeResult, ForeignRoutes, ObservedNodeState};
+use crate::servers::ingress::{ingress_monitor_address, ingress_server_name};
+
+/// Timeout for a request to a server on this node. It is short, because a hung server must not delay the probe.
+const REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
+/// Number of the ingress server's newest connections that are checked for a login. The agent's port probe has none.
+const MAX_INSPECTED_CONNECTIONS: usize = 16;
+
+/// The result of one probe of the servers on this node.
+#[derive(Default)]
+pub(super) struct LocalServersProbeResult {
+    pub(super) foreign_routes: ForeignRoutes,
+    /// Number of clients of the ingress server, or `None` if it is unknown.
+    pub(super) external_clients: Option<u64>,
+    /// Number of messages that such clients have sent since that server started, or `None` if it is unknown.
+    pub(super) external_messages: Option<u64>,
+}
+
+/// Probes the servers on this node. `engine` is the current probe of the engine.
+pub(super) async fn probe(
+    settings: &AgentSettings,
+    observed: &ObservedNodeState,
+    client: &mut CachedNatsClient,
+    monitor: &MonitoringClient,
+    engine: Option<&EngineProbeResult>,
+) -> LocalServersProbeResult {
+    let Some(engine_routes) = engine.and_then(|engine| engine.routez.as_ref().ok()) else {
+        return LocalServersProbeResult::default();
+    };
+    let witness = observed.witness.pid.and_then(|_| {
+        Some(witness_assignment_for(observed.share.cluster_record()?, settings.node.as_str())?.name.clone())
+    });
+    let ingress = observed.ingress.pid.map(|_| ingress_server_name(&settings.node));
+    let witness_id = witness.as_ref().and_then(|name| engine_routes.server_id(name));
+    let ingress_id = ingress.as_ref().and_then(|name| engine_routes.server_id(name));
+    // While the client gate is closed, a connection attempt would only delay the probe.
+    let should_ask =
+        engine.is_some_and(|engine| engine.round_trip.is_ok()) && witness_id.or(ingress_id).is_some();
+    let nats = match observed.cluster_member().system_account_endpoint(settings).filter(|_| should_ask) {
+        Some(sys) => client.get_or_connect(sys.address, Some(&sys.key), REQUEST_TIMEOUT).await.ok(),
+        None => None,
+    };
+    let inspect_ingress = async {
+        match ingress_monitor_address(settings).filter(|_| ingress.is_some()) {
+            Some(address) => read_monitoring_port(monitor, address).await,
+            None => tokio::join!(
+                list_routes(nats.as_ref(), ingress_id),
+                list_connections(nats.as_ref(), ingress_id)
+            ),
+        }
+    };
+    let count_messages = async {
+        let Some(name) = &ingress else { return Some(0) };
+        let traffic = match ingress_monitor_address(settings) {
+            Some(address) => timeout(REQUEST_TIMEOUT, monitor.account_traffic(address)).await.ok()?,
+            None => {
+                system::fetch_account_traffic(ingress_id.and(nats.as_ref())?, name, REQUEST_TIMEOUT).await
+            }
+        };
+        Some(traffic.ok()?.client_messages())
+    };
+    let (witness_routes, (ingress_routes, connections), external_messages) =
+        tokio::join!(list_routes(nats.as_ref(), witness_id), inspect_ingress, count_messages);
+    let ingress_clients =
+        connections.map(|connz| connz.count_except(|connection| connection.authorized_user.is_empty()));
+
+    let is_complete =
+        witness.is_some() == witness_routes.is_some() && ingress.is_some() == ingress_routes.is_some();
+    let servers = [Some(engine_routes), witness_routes.as_ref(), ingress_routes.as_ref()];
+    let routes = servers.into_iter().flatten().flat_map(|routez| &routez.routes);
+    LocalServersProbeResult {
+        foreign_routes: ForeignRoutes::find(
+            settings,
+            &observed.share,
+            &observed.network,
+            routes,
+            observed.applied_document().filter(|_| is_complete),
+        ),
+        external_clients: if ingress.is_some() { ingress_clients } else { Some(0) },
+        external_messages,
+    }
+}
+
+async fn list_routes(nats: Option<&NatsClient>, server_id: Option<&str>) -> Option<Routez> {
+    system::fetch_routes(nats?, server_id?, REQUEST_TIMEOUT).await.ok()
+}
+
+async fn list_connections(nats: Option<&NatsClient>, server_id: Option<&str>) -> Option<Connz> {
+    system::fetch_newest_connections(nats?, server_id?, MAX_INSPECTED_CONNECTIONS, REQUEST_TIMEOUT).await.ok()
+}
+
+async fn read_monitoring_port(
+    monitor: &MonitoringClient,
+    address: SocketAddr,
+) -> (Option<Routez>, Option<Connz>) {
+    let read = async {
+        let routes = monitor.routez(address).await.ok();
+        (routes, monitor.newest_connections(address, MAX_INSPECTED_CONNECTIONS).await.ok())
+    };
+    timeout(REQUEST_TIMEOUT, read).await.unwrap_or_default()
+}

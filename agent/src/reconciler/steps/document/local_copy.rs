@@ -1,0 +1,138 @@
+//! The copy of the signed document in `state_dir`, through which commands also pass a document to the daemon. It is
+//! stored sealed, so the document that removes a node replaces its secrets and still keeps older documents out. Every
+//! function blocks.
+
+use std::sync::Arc;
+
+use forest_core::node_key::NodeKey;
+use forest_core::reason::Reason;
+use forest_core::secret::Secret;
+use forest_core::signed_document::{
+    DocumentRejection, SignedDocumentVersion, SignedForestDocument, TrustedDocument,
+};
+use serde::{Deserialize, Serialize};
+
+use super::{rejection_fault, trust};
+use crate::config::AgentSettings;
+use crate::fault::Fault;
+use crate::host::atomic_file::{FileIdentity, file_identity};
+use crate::host::node_key;
+use crate::host::state_file::{AgentStateFile, AgentStateFileContents, StateFileKind};
+use crate::node::AcceptedDocument;
+
+#[derive(Serialize, Deserialize)]
+struct StoredSignedDocument {
+    forest_id: String,
+    node_id: String,
+    /// Whether a pinned key had signed the document when it was accepted. It then outlasts a change of the pins.
+    pinned: bool,
+    file: SignedForestDocument,
+}
+
+impl AgentStateFileContents for StoredSignedDocument {
+    const KIND: StateFileKind = StateFileKind::SignedDocument;
+
+    fn owner_ids(&self) -> Option<(&str, &str)> {
+        Some((&self.forest_id, &self.node_id))
+    }
+}
+
+/// Returns the newer of the stored document and the one `in_memory`, which prevents a replay while the disk is full.
+pub(super) fn newest(
+    settings: &AgentSettings,
+    key: &NodeKey,
+    in_memory: Option<AcceptedDocument>,
+) -> Option<AcceptedDocument> {
+    let in_memory = in_memory.filter(|known| known.key == *key);
+    let stored = AgentStateFile::<StoredSignedDocument>::new(settings).read();
+    let accepted = match (&stored, in_memory) {
+        (Some(stored), None) if stored.pinned => AcceptedDocument::new(
+            settings,
+            key.clone(),
+            trust::verify_integrity(settings, &stored.file).ok()?,
+        ),
+        (Some(stored), known) => trust::accept(settings, key, known.as_ref(), &stored.file).ok().or(known)?,
+        (None, known) => known?,
+    };
+    let is_cached = stored.is_some_and(|stored| {
+        stored.file == *accepted.document.file() && stored.pinned == accepted.is_pinned
+    });
+    Some(AcceptedDocument { is_cached, ..accepted })
+}
+
+/// Stores `accepted`, unless another process has stored a successor in the meantime. Returns the stored document.
+pub(super) fn store(settings: &AgentSettings, accepted: AcceptedDocument) -> Result<AcceptedDocument, Fault> {
+    let _lock = node_key::lock(settings)?;
+    // The stored document is this node's vote in a move of the share, so it also wins against one of the same counter.
+    if let Some(stored) = newest(settings, &accepted.key, None)
+        && stored.content().instance == accepted.content().instance
+        && let Err(DocumentRejection::Outdated { .. }) =
+            trust::accept(settings, &accepted.key, Some(&stored), accepted.document.file())
+    {
+        return Ok(stored);
+    }
+    AgentStateFile::new(settings).write(&StoredSignedDocument {
+        forest_id: settings.forest.to_string(),
+        node_id: settings.node.to_string(),
+        pinned: accepted.is_pinned,
+        file: accepted.document.file().clone(),
+    })?;
+    Ok(AcceptedDocument { is_cached: true, ..accepted })
+}
+
+/// Verifies and stores a document that has not come through the share. Returns the version that the node then has. The
+/// daemon follows it from its next pass.
+///
+/// # Errors
+/// Fails if the node rejects the document, unless it has a later one, or if it cannot be stored.
+pub fn deliver_document(
+    settings: &AgentSettings,
+    file: &SignedForestDocument,
+) -> Result<SignedDocumentVersion, Fault> {
+    let key = node_key::load_or_create(settings)?;
+    let known = newest(settings, &key, None);
+    match (trust::accept(settings, &key, known.as_ref(), file), &known) {
+        (Ok(accepted), _) => Ok(store(settings, accepted)?.content().version()),
+        (Err(DocumentRejection::Outdated { found, .. }), Some(known)) if found < known.content().counter => {
+            Ok(known.content().version())
+        }
+        (Err(rejection), _) => Err(rejection_fault(settings, &rejection)),
+    }
+}
+
+/// Unseals the members' secrets in `file`. Its signer does not matter, because the caller can read the key anyway.
+///
+/// # Errors
+/// Fails if the file is damaged, and with `not_admitted` if it is not sealed to this node.
+pub fn export_secrets(settings: &AgentSettings, file: &SignedForestDocument) -> Result<Secret, Fault> {
+    let document =
+        trust::verify_integrity(settings, file).map_err(|rejection| rejection_fault(settings, &rejection))?;
+    document.export_secrets(&node_key::load(settings)?).ok_or_else(|| {
+        Fault::new(Reason::NotAdmitted, format!("the document is not sealed to the key of {}", settings.node))
+            .with_remedy("use another node of the forest")
+    })
+}
+
+/// Returns the stored document with the node's key. It verifies and decrypts, so the daemon uses its observed state.
+pub fn stored_document(settings: &AgentSettings) -> Option<AcceptedDocument> {
+    newest(settings, &node_key::load(settings).ok()?, None)
+}
+
+/// Returns a value that changes whenever another document is stored.
+pub(in crate::reconciler::steps) fn stored_document_identity(
+    settings: &AgentSettings,
+) -> Option<FileIdentity> {
+    file_identity(AgentStateFile::<StoredSignedDocument>::new(settings).path())
+}
+
+/// Returns the newest signed document that this node has accepted, unsealed if it admits the node.
+pub fn accepted_document(settings: &AgentSettings) -> Option<TrustedDocument> {
+    stored_document(settings).map(|accepted| Arc::unwrap_or_clone(accepted.document))
+}
+
+/// Returns the accepted document if a pinned key has signed it and it admits this node.
+pub fn authorized_document(settings: &AgentSettings) -> Option<TrustedDocument> {
+    let accepted =
+        stored_document(settings).filter(|accepted| accepted.is_pinned && accepted.is_admitted())?;
+    Some(Arc::unwrap_or_clone(accepted.document))
+}

@@ -1,0 +1,104 @@
+//! Reads and writes the files in the share's `secrets` directory.
+
+use forest_core::reason::Reason;
+use forest_core::registry::{
+    self, DocumentReadError, DocumentUpdateError, DocumentUpdateOptions, DocumentUpdateOutcome,
+    ProcessIdentity, RegistryBackend, RegistryBackendErrorKind, SharedDocument, SharedDocumentPaths,
+    SystemClock,
+};
+use forest_core::signed_document::{self, DocumentRejection, SignedForestDocument};
+use forest_core::{cluster_record, operation_lock};
+
+use super::trust;
+use crate::fault::{Fault, format_chain};
+use crate::host::share::OpenedShare;
+use crate::node::AcceptedDocument;
+use crate::reconciler::steps::blocking::hung_fault;
+use crate::reconciler::steps::registry::{NodeRegistrar, READ_TIMEOUT, read_fault};
+
+/// The unverified document on the share, or the reason why there is none.
+pub(super) type OfferedDocument = Result<SignedForestDocument, DocumentRejection>;
+
+impl NodeRegistrar {
+    /// Applies `change` to a file under the registry lease, and repairs it from `cached`. Returns whether it was written.
+    ///
+    /// # Errors
+    /// Fails if `change` fails or the file cannot be written.
+    pub(in crate::reconciler::steps) async fn update_file<D: SharedDocument + Send + 'static>(
+        &self,
+        dir: &OpenedShare,
+        files: SharedDocumentPaths,
+        cached: Option<D>,
+        change: impl FnMut(&D) -> Result<Option<D>, Fault> + Send + 'static,
+    ) -> Result<bool, Fault> {
+        let backend = self.backend(dir)?;
+        let timeouts = self.timeouts.clone();
+        let owner = ProcessIdentity::current(&format!("forest-agent {}", self.settings.node));
+        let operation = format!("updating {}", backend.display_path(&files.file));
+        let job_timeout = timeouts.overall + timeouts.overall / 2;
+        let options = DocumentUpdateOptions { files, create_missing: true, intent: None };
+        let job = move || {
+            if let Err(err) = backend.mkdir(cluster_record::RECORD_DIR)
+                && err.kind != RegistryBackendErrorKind::Exists
+            {
+                return Err(Fault::new(err.reason(), format_chain(&err)));
+            }
+            registry::update_with_cache(
+                &*backend,
+                &SystemClock,
+                &owner,
+                &timeouts,
+                &options,
+                cached.as_ref(),
+                change,
+            )
+            .map_err(|err| match err {
+                DocumentUpdateError::Change(fault) => fault,
+                err => Fault::new(err.reason().unwrap_or(Reason::RegistryWrite), format_chain(&err)),
+            })
+        };
+        let outcome =
+            self.update_worker.run(&operation, job_timeout, job).await.map_err(|err| hung_fault(&err))??;
+        Ok(matches!(outcome, DocumentUpdateOutcome::Committed { .. }))
+    }
+
+    /// Returns the share's signed document if it is a successor of `known`. Blocks, and may run under the lease.
+    pub(in crate::reconciler::steps) fn newer_document(
+        &self,
+        backend: &dyn RegistryBackend,
+        known: &AcceptedDocument,
+    ) -> Option<AcceptedDocument> {
+        let files = signed_document::document_paths(&self.settings.forest);
+        let file: SignedForestDocument =
+            registry::read(backend, &SystemClock, &self.timeouts, &files).ok()?.doc;
+        (file != *known.document.file())
+            .then(|| trust::accept(&self.settings, &known.key, Some(known), &file).ok())?
+    }
+
+    /// Reads the signed document.
+    ///
+    /// # Errors
+    /// Fails if the share hangs or reports an error.
+    pub(super) async fn read_signed(&self, dir: &OpenedShare) -> Result<OfferedDocument, Fault> {
+        let backend = self.backend(dir)?;
+        let timeouts = self.timeouts.clone();
+        let files = signed_document::document_paths(&self.settings.forest);
+        let operation = format!("reading {}", backend.display_path(&files.file));
+        let read = move || registry::read::<SignedForestDocument>(&*backend, &SystemClock, &timeouts, &files);
+        match self.read_worker.run(&operation, READ_TIMEOUT, read).await.map_err(|err| hung_fault(&err))? {
+            Ok(snapshot) => Ok(Ok(snapshot.doc)),
+            Err(DocumentReadError::Missing(_)) => Ok(Err(DocumentRejection::Missing)),
+            Err(DocumentReadError::Corrupt { .. }) => Ok(Err(DocumentRejection::Unreadable)),
+            Err(err) => Err(read_fault(&self.settings, &err)),
+        }
+    }
+
+    /// Returns whether a command is seen to hold the forest's operation lock.
+    pub(super) async fn is_forest_locked(&self, dir: &OpenedShare) -> bool {
+        let Ok(backend) = self.backend(dir) else { return false };
+        let forest = self.settings.forest.clone();
+        let list = move || operation_lock::unexpired_files(&*backend, &forest);
+        let files = self.read_worker.run("reading the operation lock", READ_TIMEOUT, list).await;
+        matches!(files, Ok(Ok(files)) if !files.is_empty())
+    }
+}

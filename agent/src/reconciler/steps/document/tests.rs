@@ -1,0 +1,262 @@
+use forest_core::ca::RootCa;
+use forest_core::registry::RegistryTimeouts;
+use forest_core::registry::remote::FileOperation;
+use forest_core::rpc::{MoveShare, ShareCopies, ShareRequest};
+use forest_core::signed_document::{ForestDocument, OperatorKey, OperatorPins, ShareLocation};
+use forest_core::testing::read_sample;
+use jiff::Timestamp;
+use tempfile::TempDir;
+
+use super::*;
+use crate::reconciler::steps::BuiltInShare;
+
+/// A node that keeps nothing in memory, as if its agent were restarted before every call.
+struct SimulatedNode {
+    settings: AgentSettings,
+    key: NodeKey,
+    _dir: TempDir,
+}
+
+impl SimulatedNode {
+    fn new(id: &str) -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        let text = format!("{{forest_id: grove, node_id: {id}}}");
+        let mut settings = AgentSettings::parse(&text, "agent.yaml".as_ref()).unwrap();
+        settings.state_dir = dir.path().join("state");
+        Self { key: node_key::load_or_create(&settings).unwrap(), settings, _dir: dir }
+    }
+
+    /// Offers `file`, and returns the counter that the node then has.
+    fn offer(&self, file: &SignedForestDocument) -> Result<u64, Reason> {
+        deliver_document(&self.settings, file).map(|version| version.counter).map_err(|fault| fault.reason)
+    }
+
+    fn accepted(&self) -> AcceptedDocument {
+        stored_document(&self.settings).unwrap()
+    }
+
+    fn change(&self) -> OpenForestChange {
+        OpenForestChange {
+            key: self.key.public_key().clone(),
+            known: accepted_document(&self.settings),
+            replaced_key: None,
+            departed: Vec::new(),
+            has_other_agents: false,
+        }
+    }
+
+    /// Joins or repairs the open forest whose document is `shared`, and returns the new document.
+    fn join(&self, shared: &SignedForestDocument) -> SignedForestDocument {
+        let file = self.change().apply(&self.settings, shared).unwrap().unwrap();
+        self.offer(&file).unwrap();
+        file
+    }
+
+    fn store(&self) -> SignedDocumentStore {
+        SignedDocumentStore::new(NodeRegistrar::new(
+            Arc::new(self.settings.clone()),
+            RegistryTimeouts::default(),
+        ))
+    }
+}
+
+/// The operator of a closed forest with one member and one variable.
+struct SimulatedOperator {
+    key: OperatorKey,
+    document: ForestDocument,
+}
+
+impl SimulatedOperator {
+    fn admitting(node: &SimulatedNode) -> Self {
+        let key = OperatorKey::generate().unwrap();
+        let forest = node.settings.forest.clone();
+        let root = RootCa::generate(&forest, Timestamp::now()).unwrap();
+        let mut document = ForestDocument::new(forest, "first".to_owned(), key.public_key().clone(), root);
+        document.env.insert("TOKEN".to_owned(), "canary".into());
+        document.admit(&node.settings.node, node.key.public_key()).unwrap();
+        Self { key, document }
+    }
+
+    fn sign(&self, counter: u64) -> SignedForestDocument {
+        let mut document = self.document.clone();
+        document.counter = counter;
+        document.sign(&self.key).unwrap().file().clone()
+    }
+}
+
+#[test]
+fn node_keeps_its_document_when_the_share_offers_a_forged_or_older_one_and_then_accepts_the_next() {
+    let mut node = SimulatedNode::new("n1");
+    let operator = SimulatedOperator::admitting(&node);
+    node.settings.operator = operator.document.pins();
+    assert_eq!(node.offer(&operator.sign(2)), Ok(2));
+    assert_eq!(node.offer(&SimulatedOperator::admitting(&node).sign(9)), Err(Reason::UnsignedChange));
+    assert_eq!(node.offer(&operator.sign(1)), Ok(2));
+    assert_eq!(node.offer(&operator.sign(2)), Err(Reason::DocumentOutdated));
+    assert_eq!(node.offer(&operator.sign(3)), Ok(3));
+    assert_eq!(authorized_document(&node.settings).unwrap().content().env, operator.document.env);
+}
+
+#[test]
+fn revoked_node_loses_the_secrets_and_rejects_the_document_that_admitted_it() {
+    let mut node = SimulatedNode::new("n1");
+    let mut operator = SimulatedOperator::admitting(&node);
+    node.settings.operator = operator.document.pins();
+    let admitting = operator.sign(1);
+    node.offer(&admitting).unwrap();
+    assert!(export_secrets(&node.settings, &admitting).unwrap().expose().contains("canary"));
+    operator.document.revoke(&node.settings.node);
+    node.offer(&operator.sign(2)).unwrap();
+    assert_eq!(node.offer(&admitting), Ok(2));
+    assert!(node.accepted().is_removed_by_operator() && node.accepted().content().env.is_empty());
+    assert_eq!(export_secrets(&node.settings, &operator.sign(2)).unwrap_err().reason, Reason::NotAdmitted);
+}
+
+#[test]
+fn node_without_a_pin_joins_a_closed_forest_but_accepts_no_variables_other_signers_or_open_document() {
+    let node = SimulatedNode::new("n1");
+    node.offer(&SimulatedOperator::admitting(&node).sign(1)).unwrap();
+    assert!(node.accepted().is_admitted() && authorized_document(&node.settings).is_none());
+    let open = SimulatedNode::new("n2").join(&SignedForestDocument::empty());
+    for file in [SimulatedOperator::admitting(&node).sign(2), open] {
+        assert_eq!(node.offer(&file), Err(Reason::OperatorUnpinned));
+    }
+    assert!(
+        !node
+            .store()
+            .compare(node.key.clone(), Some(node.accepted()), Err(DocumentRejection::Missing))
+            .may_sign
+    );
+}
+
+#[test]
+fn pinning_a_key_does_not_authorize_a_document_that_was_accepted_without_one() {
+    let mut node = SimulatedNode::new("n1");
+    node.offer(&SimulatedOperator::admitting(&node).sign(u64::MAX)).unwrap();
+    let operator = SimulatedOperator::admitting(&node);
+    node.settings.operator = operator.document.pins();
+    assert!(stored_document(&node.settings).is_none());
+    assert_eq!(node.offer(&operator.sign(1)), Ok(1));
+}
+
+#[test]
+fn pinned_node_rejects_an_open_document_even_if_it_pins_the_open_key() {
+    let mut node = SimulatedNode::new("n1");
+    let open = node.join(&SignedForestDocument::empty());
+    node.settings.operator = OperatorPins { keys: vec![open.signer().unwrap()], ..OperatorPins::default() };
+    assert!(stored_document(&node.settings).is_none());
+    assert_eq!(node.offer(&open), Err(Reason::UnsignedChange));
+}
+
+#[test]
+fn node_of_an_open_forest_neither_follows_nor_replaces_a_closed_document_and_asks_for_a_pin() {
+    let node = SimulatedNode::new("n1");
+    node.join(&SignedForestDocument::empty());
+    let operator = SimulatedOperator::admitting(&node);
+    let store = node.store();
+    let comparison = store.compare(node.key.clone(), Some(node.accepted()), Ok(operator.sign(1)));
+    assert!(comparison.admitted(&node.settings).unwrap().is_open());
+    assert_eq!(comparison.ignored_change(&node.settings).unwrap().reason, Reason::OperatorUnpinned);
+    assert_eq!(node.change().apply(&node.settings, &operator.sign(1)), Ok(None));
+    assert!(
+        !store.compare(node.key.clone(), Some(node.accepted()), Err(DocumentRejection::Missing)).may_sign
+    );
+}
+
+#[test]
+fn lost_rolled_back_or_forked_open_document_heals_without_losing_a_member() {
+    let [n1, n2, n3, n4] = ["n1", "n2", "n3", "n4"].map(SimulatedNode::new);
+    let first = n1.join(&SignedForestDocument::empty());
+    let second = n2.join(&first);
+    assert_eq!(n2.join(&SignedForestDocument::empty()), second);
+    assert_eq!(n2.join(&first), second);
+
+    let tied_fork = n3.join(&first);
+    let longer_fork = n4.join(&tied_fork);
+    assert_eq!(n2.offer(&longer_fork), Err(Reason::DocumentOutdated));
+    let healed = n4.join(&n2.join(&tied_fork));
+    for node in [n1, n2, n3, n4] {
+        assert_eq!(node.offer(&healed), Ok(4));
+        assert_eq!(node.accepted().content().member_keys().len(), 4);
+        assert_eq!(node.change().apply(&node.settings, &healed), Ok(None));
+    }
+}
+
+#[test]
+fn machine_replaces_only_the_key_whose_agent_it_has_found_dead() {
+    let [original, rebuilt] = ["n1", "n1"].map(SimulatedNode::new);
+    let shared = original.join(&SignedForestDocument::empty());
+    assert_eq!(rebuilt.change().apply(&rebuilt.settings, &shared).unwrap_err().reason, Reason::IdConflict);
+    let change =
+        OpenForestChange { replaced_key: Some(original.key.public_key().clone()), ..rebuilt.change() };
+    rebuilt.offer(&change.apply(&rebuilt.settings, &shared).unwrap().unwrap()).unwrap();
+    assert!(rebuilt.accepted().is_admitted());
+}
+
+#[test]
+fn concurrent_callers_create_one_key() {
+    let node = SimulatedNode::new("n1");
+    std::fs::remove_dir_all(&node.settings.state_dir).unwrap();
+    let keys = std::thread::scope(|scope| {
+        [(); 8]
+            .map(|()| scope.spawn(|| node_key::load_or_create(&node.settings).unwrap()))
+            .map(|thread| thread.join().unwrap())
+    });
+    assert!(keys.iter().all(|key| *key == node_key::load(&node.settings).unwrap()));
+}
+
+#[test]
+fn host_votes_for_one_move_of_the_share_and_never_serves_or_accepts_an_older_generation_again() {
+    let mut node = SimulatedNode::new("n1");
+    let mut operator = SimulatedOperator::admitting(&node);
+    node.settings.operator = operator.document.pins();
+    let share = BuiltInShare::new(Arc::new(node.settings.clone()));
+    let mut stores = |counter, generation, is_proposed| {
+        let host = Some(node.settings.node.clone());
+        operator.document.share =
+            Some(ShareLocation { generation, host, addresses: Vec::new(), is_proposed });
+        share
+            .store_move(&MoveShare { document: operator.sign(counter), copies: ShareCopies::default() })
+            .is_ok()
+    };
+    let serves = |generation| {
+        let request =
+            serde_json::to_vec(&ShareRequest::File(generation, FileOperation::List(String::new()))).unwrap();
+        let mut response = Vec::new();
+        share.serve_operator(request.as_slice(), &mut response).unwrap();
+        response.starts_with(br#"{"Ok""#)
+    };
+    assert!(stores(1, 1, false) && serves(1));
+
+    assert!(stores(2, 2, true));
+    assert!(!serves(1) && !serves(2));
+    assert!(!stores(2, 2, true), "a second proposal has the same counter");
+    assert!(!stores(9, 1, false), "a later document has the older generation");
+
+    assert!(stores(3, 2, false));
+    assert!(!serves(1) && serves(2));
+}
+
+#[test]
+fn node_of_an_open_forest_does_not_replace_a_document_in_a_later_format() {
+    let node = SimulatedNode::new("n1");
+    node.join(&SignedForestDocument::empty());
+    let later = SignedForestDocument::parse(read_sample("future/grove.signed.json").as_bytes()).unwrap();
+
+    assert_eq!(node.offer(&later), Err(Reason::ShareFormat));
+    assert_eq!(node.change().apply(&node.settings, &later), Ok(None));
+    assert!(!node.store().compare(node.key.clone(), Some(node.accepted()), Ok(later)).may_sign);
+}
+
+#[test]
+fn node_follows_the_sample_of_its_stored_document() {
+    let node = SimulatedNode::new("grove-node-1");
+    for (sample, name) in
+        [("throwaway-node.key", "node.key"), ("signed-document.json", "signed-document.json")]
+    {
+        std::fs::write(node.settings.state_dir.join(name), read_sample(&format!("0.1/node/{sample}")))
+            .unwrap();
+    }
+    assert!(node.accepted().is_admitted());
+    assert_eq!(node.accepted().content().counter, 6);
+}

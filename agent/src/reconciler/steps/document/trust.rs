@@ -1,0 +1,101 @@
+//! Decides whether a signed document replaces the one that a node follows, wherever it came from. The module is pure.
+//!
+//! | The node | Accepts |
+//! | --- | --- |
+//! | pins a key | later closed documents that a pinned key has signed |
+//! | pins none, and has no document | any document, once |
+//! | pins none, and has a closed document | later closed documents that its operators have signed |
+//! | pins none, and has an open document | later open documents that have lost no member, and those of a new open forest |
+//!
+//! A later document has a higher counter, and no older generation of the built-in share.
+
+use forest_core::id::NodeId;
+use forest_core::node_key::{NodeKey, NodePublicKey};
+use forest_core::signed_document::{
+    DocumentRejection, ForestDocument, OperatorPins, SignedForestDocument, TrustedDocument,
+};
+
+use crate::config::AgentSettings;
+use crate::node::AcceptedDocument;
+
+/// Returns what a node that follows `known` follows after it has read `file`. A file that has not changed is neither
+/// verified nor decrypted again.
+///
+/// # Errors
+/// Returns the reason why the node keeps `known`.
+pub(super) fn accept(
+    settings: &AgentSettings,
+    key: &NodeKey,
+    known: Option<&AcceptedDocument>,
+    file: &SignedForestDocument,
+) -> Result<AcceptedDocument, DocumentRejection> {
+    let unchanged = known.filter(|known| known.document.file() == file);
+    let document = match known {
+        _ if !settings.operator.keys.is_empty() => verify_closed(settings, &settings.operator, known, file)?,
+        Some(known) if unchanged.is_some() => return Ok(known.clone()),
+        Some(known) if known.is_open() => verify_open(settings, known, file)?,
+        Some(known) => verify_closed(settings, &known.content().pins(), Some(known), file)?,
+        None => verify_integrity(settings, file)?,
+    };
+    Ok(unchanged.cloned().unwrap_or_else(|| AcceptedDocument::new(settings, key.clone(), document)))
+}
+
+/// Checks that `file` is an undamaged document of this forest, regardless of its signer.
+pub(super) fn verify_integrity(
+    settings: &AgentSettings,
+    file: &SignedForestDocument,
+) -> Result<TrustedDocument, DocumentRejection> {
+    let pins = OperatorPins { keys: file.signer().into_iter().collect(), ..OperatorPins::default() };
+    file.verify(&settings.forest, &pins, None)
+}
+
+fn verify_closed(
+    settings: &AgentSettings,
+    pins: &OperatorPins,
+    known: Option<&AcceptedDocument>,
+    file: &SignedForestDocument,
+) -> Result<TrustedDocument, DocumentRejection> {
+    let document = file.verify(&settings.forest, pins, known.map(|known| &*known.document))?;
+    let offered = document.content();
+    if let Some(known) = known.map(AcceptedDocument::content)
+        && offered.instance == known.instance
+        && offered.share_generation() < known.share_generation()
+    {
+        return Err(DocumentRejection::Outdated { found: offered.counter, known: known.counter });
+    }
+    match &document.content().open_key {
+        // A key that is on the share has no authority, even if someone has pinned it.
+        Some(open_key) => Err(DocumentRejection::UnknownSigner(open_key.public_key().clone())),
+        None => Ok(document),
+    }
+}
+
+fn verify_open(
+    settings: &AgentSettings,
+    known: &AcceptedDocument,
+    file: &SignedForestDocument,
+) -> Result<TrustedDocument, DocumentRejection> {
+    let document = verify_integrity(settings, file)?;
+    let offered = document.content();
+    let known = known.content();
+    if offered.open_key.is_none() {
+        // Otherwise any client of the share could become the forest's only operator.
+        return Err(file.signer().map_or(DocumentRejection::NotSigned, DocumentRejection::UnknownSigner));
+    }
+    let is_successor = offered.counter > known.counter && lost_members(offered, known).is_empty();
+    if offered.instance == known.instance && !is_successor {
+        return Err(DocumentRejection::Outdated { found: offered.counter, known: known.counter });
+    }
+    Ok(document)
+}
+
+/// Returns the members of `other` of which `document` knows neither the id nor the key.
+pub(super) fn lost_members<'a>(
+    document: &ForestDocument,
+    other: &'a ForestDocument,
+) -> Vec<(&'a NodeId, &'a NodePublicKey)> {
+    let former_keys = document.former_members().iter().map(|former| &former.key);
+    let keys: Vec<_> = document.member_keys().values().chain(former_keys).collect();
+    let members = other.member_keys().iter();
+    members.filter(|(node, key)| !document.member_keys().contains_key(*node) && !keys.contains(key)).collect()
+}

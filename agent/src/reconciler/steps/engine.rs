@@ -1,0 +1,197 @@
+//! Step `engine`: sends the engine's supervisor the command to run, with a validated configuration.
+//!
+//! The submodules compute the desired state, collect the actual state, decide the next action with a pure function, and
+//! apply that action.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use futures::FutureExt;
+use futures::future::BoxFuture;
+
+use super::blocking::run_blocking;
+use super::secrets::SecretsStore;
+use super::server_binary::AuxiliaryServerBinary;
+use crate::config::AgentSettings;
+use crate::fault::Fault;
+use crate::membership::join_marker::JoinMarkerFile;
+use crate::membership::planned_restart::PlannedRestartCoordinator;
+use crate::nimsforest::engine::standby::EmbeddedNatsVersionResolver;
+use crate::node::{
+    ChildProcessName, DesiredRunSender, ObservedClusterMember, ObservedNodeState, ObservedStateUpdate,
+};
+use crate::reconciler::steps::{
+    ReconcileDecision, ReconcileStep, ReconcileStepCheckOutcome, ReconcileStepSyncStatus,
+};
+use crate::servers::engine::restart_request::RestartRequestFile;
+use crate::servers::engine::store::downgrade_guard::StoreDowngradeGuard;
+use crate::servers::engine::store::encryption;
+use crate::servers::engine::version::BinaryVersionCache;
+use crate::servers::supervisor::ChildProcessControlRequest;
+use decide::{EngineFactToPersist, EngineProcessAction, EngineReconcileState, decide};
+use desired::DesiredEngine;
+use store_options::RunningEngineStore;
+
+mod actual;
+mod apply;
+mod binaries;
+mod decide;
+mod desired;
+mod restart;
+mod server_options;
+mod store_options;
+mod swap;
+
+/// The reconcile step that keeps the engine configured and running. It sends the desired run state to the reconciler,
+/// which forwards it to the supervisor.
+#[derive(Clone)]
+pub struct EngineReconcileStep {
+    settings: Arc<AgentSettings>,
+    /// The binary of the witness, which a restart of the engine also restarts if it is outdated.
+    witness_binary: AuxiliaryServerBinary,
+    /// The binary of the standby server, if the engine has one.
+    standby_binary: Option<AuxiliaryServerBinary>,
+    embedded_version: EmbeddedNatsVersionResolver,
+    secrets_store: SecretsStore,
+    supervisor_tx: DesiredRunSender,
+    downgrade_guard: StoreDowngradeGuard,
+    versions: BinaryVersionCache,
+    /// `None` in a command that only checks.
+    restarts: Option<PlannedRestartCoordinator>,
+    state: Arc<Mutex<EngineReconcileState>>,
+}
+
+impl EngineReconcileStep {
+    pub fn new(
+        settings: Arc<AgentSettings>,
+        witness_binary: AuxiliaryServerBinary,
+        standby_binary: Option<AuxiliaryServerBinary>,
+        secrets_store: SecretsStore,
+        supervisor_tx: DesiredRunSender,
+        versions: &BinaryVersionCache,
+    ) -> Self {
+        let downgrade_guard = StoreDowngradeGuard::for_engine(&settings, versions);
+        let embedded_version = EmbeddedNatsVersionResolver::new(&settings, versions);
+        let versions = versions.clone();
+        Self {
+            settings,
+            witness_binary,
+            standby_binary,
+            embedded_version,
+            secrets_store,
+            supervisor_tx,
+            downgrade_guard,
+            versions,
+            restarts: None,
+            state: Arc::default(),
+        }
+    }
+
+    /// Makes the step protect streams and consumers during the restarts that it decides on itself.
+    pub fn with_restart_coordinator(self, restarts: Option<PlannedRestartCoordinator>) -> Self {
+        Self { restarts, ..self }
+    }
+
+    async fn prepare_restart(&self) {
+        if let Some(restarts) = &self.restarts {
+            restarts.prepare_unattended().await;
+        }
+    }
+
+    fn state(&self) -> MutexGuard<'_, EngineReconcileState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn request_run(&self, request: ChildProcessControlRequest) {
+        // Sending fails only while the agent is shutting down.
+        let _ = self.supervisor_tx.send((ChildProcessName::Engine, request));
+    }
+
+    /// Returns the engine's desired state, the action needed to reach it and the state updates to persist. Blocks, but
+    /// writes nothing.
+    fn compare(
+        &self,
+        observed: &ObservedClusterMember,
+        id_conflict: Option<Fault>,
+    ) -> Result<(DesiredEngine, ReconcileDecision<EngineProcessAction>, Vec<EngineFactToPersist>), Fault>
+    {
+        let desired = id_conflict
+            .map_or_else(|| self.desired_state(observed), |fault| Ok(DesiredEngine::IdConflict(fault)))?;
+        let inputs = self.collect_inputs(observed, &desired)?;
+        let (decision, updates) = decide(&inputs, &desired, &self.state());
+        Ok((desired, decision, updates))
+    }
+
+    async fn run_check(self, observed: ObservedClusterMember) -> ReconcileStepCheckOutcome {
+        let id_conflict = self.secrets_store.id_conflict(&observed).await;
+        let step = self.clone();
+        let snapshot = observed.clone();
+        let store = RunningEngineStore::observe(&self.settings, &observed);
+        let comparison = run_blocking(move || {
+            let restart_needed =
+                store.and_then(|store| store.restart_needed_fault(&step.settings)).or_else(|| {
+                    snapshot.witness.pid.and_then(|_| server_options::witness_restart_fault(&step.settings))
+                });
+            Ok((restart_needed, step.compare(&snapshot, id_conflict)))
+        })
+        .await;
+        let (restart_needed, comparison) = comparison.unwrap_or_else(|fault| (None, Err(fault)));
+        let (result, updates) = comparison.map_or_else(
+            |fault| (Err(fault), Vec::new()),
+            |(_, decision, updates)| (decision.into(), updates),
+        );
+        let is_responding =
+            observed.engine.pid().is_some() && observed.cluster.view.responding_pid == observed.engine.pid();
+        let is_config_loaded = is_responding && matches!(result, Ok(ReconcileStepSyncStatus::InSync(_)));
+        // Report changed store options last, so that they do not hold up a reload.
+        let result = match restart_needed.filter(|_| is_config_loaded) {
+            Some(fault) => Err(fault),
+            None => result,
+        };
+        let config_state = server_options::config_state(&result, is_responding);
+        let config_progress = config_state.and_then(|state| observed.share.server_config_progress(state));
+        let observed_updates = vec![ObservedStateUpdate::EngineConfig(config_progress)];
+        let outcome = ReconcileStepCheckOutcome::new(result, observed_updates);
+        outcome.with_persist(move || {
+            updates.into_iter().try_for_each(|update| self.persist(update))?;
+            // A server that reports its store has opened it, so the key in its configuration is the right one.
+            let has_opened_store = is_config_loaded && store.is_some();
+            let proven =
+                has_opened_store.then(|| observed.share.server_options(&self.settings).ok()).flatten();
+            encryption::update_record(
+                &self.settings,
+                proven.and_then(|node| node.options.encryption_digest()),
+            )?;
+            store.map_or(Ok(()), |store| store.persist(&self.settings)).map(|()| Vec::new())
+        })
+    }
+
+    /// Persists a fact about the engine, such as its version, for later runs of the agent.
+    fn persist(&self, update: EngineFactToPersist) -> Result<(), Fault> {
+        let settings = &*self.settings;
+        match update {
+            EngineFactToPersist::JoinPhase(bootstrap_id, phase) => {
+                JoinMarkerFile::new(settings).write_phase(&bootstrap_id, phase)
+            }
+            EngineFactToPersist::LaunchDigest(pid, digest) => digest.record(pid),
+            EngineFactToPersist::RestartCompleted => RestartRequestFile::new(settings).remove(),
+            EngineFactToPersist::Version(version) => self.downgrade_guard.record_running(version),
+            EngineFactToPersist::EmbeddedVersion(version) => self.embedded_version.record_reported(version),
+        }
+    }
+}
+
+impl ReconcileStep for EngineReconcileStep {
+    type Inputs = ObservedClusterMember;
+
+    fn select_inputs(observed: &ObservedNodeState) -> Self::Inputs {
+        observed.cluster_member()
+    }
+
+    fn check(&self, observed: ObservedClusterMember) -> BoxFuture<'static, ReconcileStepCheckOutcome> {
+        self.clone().run_check(observed).boxed()
+    }
+
+    fn apply(&self, observed: ObservedClusterMember) -> BoxFuture<'static, Result<String, Fault>> {
+        self.clone().run_apply(observed).boxed()
+    }
+}

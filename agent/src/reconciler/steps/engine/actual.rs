@@ -1,0 +1,110 @@
+//! Collects the engine's actual state from the observed process and the local files. Writes nothing.
+
+use std::path::Path;
+use std::time::Instant;
+
+use forest_jetstream::quirks::needs_client_gate;
+
+use super::EngineReconcileStep;
+use super::decide::{EngineReconcileInputs, LaunchOptionsMatch, ObservedEngineState};
+use super::desired::{DesiredEngine, EngineRunSpec, NatsServerBinary, desired_engine};
+use super::server_options::engine_restart_fault;
+use crate::fault::Fault;
+use crate::node::ObservedClusterMember;
+use crate::servers::engine::files;
+use crate::servers::engine::launch_digest::EngineLaunchConfigHash;
+use crate::servers::engine::nats_server::NatsServerEngine;
+
+/// Consecutive failed JetStream API probes before the agent acts. A single failure may be a leader election.
+const API_FAILURE_THRESHOLD: u32 = 2;
+
+impl EngineReconcileStep {
+    /// Returns the engine's desired state.
+    pub(super) fn desired_state(&self, observed: &ObservedClusterMember) -> Result<DesiredEngine, Fault> {
+        let binary = self.nats_server_binary(observed);
+        let options = observed.share.server_options(&self.settings);
+        let pooling = self.state().requested_spec().and_then(|spec| spec.config.pooling());
+        let server = match (&binary, &options) {
+            (Ok(binary), Ok(options)) => Ok(NatsServerBinary {
+                binary,
+                has_client_gate: self.requires_client_gate(binary, observed)?,
+                options,
+                pooling,
+            }),
+            (Err(fault), _) | (_, Err(fault)) => Err(fault.clone()),
+        };
+        desired_engine(&self.settings, server, observed)
+    }
+
+    /// Returns whether the engine needs the client gate, a config include that can lock clients out. The running
+    /// server's version takes precedence, because a newer binary may already be installed and waiting for a restart.
+    fn requires_client_gate(&self, binary: &Path, observed: &ObservedClusterMember) -> Result<bool, Fault> {
+        let is_responding = observed.engine.runs_generated_config(&self.settings)
+            && observed.cluster.view.responding_pid == observed.engine.pid();
+        let version = match observed.cluster.view.version.filter(|_| is_responding) {
+            None => self.versions.version_of(binary, &NatsServerEngine)?,
+            running_version => running_version,
+        };
+        Ok(version.is_some_and(needs_client_gate))
+    }
+
+    /// Collects the engine's actual state to compare with `desired`.
+    pub(super) fn collect_inputs<'a>(
+        &self,
+        observed: &'a ObservedClusterMember,
+        desired: &DesiredEngine,
+    ) -> Result<EngineReconcileInputs<'a>, Fault> {
+        let view = &observed.cluster.view;
+        let settings = &*self.settings;
+        let responding_pid = observed.engine.pid().filter(|pid| view.responding_pid == Some(*pid));
+        let runs_server = observed.engine.runs_generated_config(settings);
+        Ok(EngineReconcileInputs {
+            now: Instant::now(),
+            child: observed.engine.process,
+            server_pid: responding_pid.filter(|_| runs_server),
+            version: view.version.filter(|_| responding_pid.is_some()),
+            is_api_unreachable: observed.cluster.api_failures >= API_FAILURE_THRESHOLD,
+            actual: if let DesiredEngine::Run(run) = desired {
+                self.actual_state(run, observed)?
+            } else {
+                ObservedEngineState::default()
+            },
+        })
+    }
+
+    fn actual_state<'a>(
+        &self,
+        run: &EngineRunSpec,
+        observed: &'a ObservedClusterMember,
+    ) -> Result<ObservedEngineState<'a>, Fault> {
+        let settings = &*self.settings;
+        let spec = &run.server_spec;
+        let pid = observed.engine.pid();
+        let launch_match = match (pid, run.spec_for(observed.engine.running_program(settings))) {
+            (Some(pid), Some(process_spec)) => {
+                let digest = EngineLaunchConfigHash::new(settings, &process_spec.command);
+                let has_current_files = !observed.engine.is_application_process(pid)
+                    || files::are_installed(settings, &observed.share.engine_files());
+                if has_current_files && digest.matches_process(pid)? {
+                    LaunchOptionsMatch::Matches(digest)
+                } else {
+                    LaunchOptionsMatch::Differs
+                }
+            }
+            _ => LaunchOptionsMatch::NoLaunchSpec,
+        };
+        let (restart, is_restart_complete) = self.pending_restart(observed)?;
+        Ok(ObservedEngineState {
+            service_user_error: spec.command.service_user().err(),
+            is_config_written: spec.is_written(),
+            is_config_loaded: spec.is_loaded(),
+            launch_match,
+            unreloadable_change: engine_restart_fault(settings, spec),
+            start_blocker: pid
+                .and_then(|_| self.check_downgrades(run).err().or(observed.firewall_start_blocker.clone())),
+            restart,
+            is_restart_complete,
+            swap: self.swap_inputs(observed, run),
+        })
+    }
+}

@@ -1,0 +1,206 @@
+//! Applies the decision of the `engine` step.
+
+use std::time::Instant;
+
+use forest_core::cluster_record::ClusterRecordDocument;
+use forest_core::reason::Reason;
+use forest_core::server_config::ConfiguredServer;
+
+use super::EngineReconcileStep;
+use super::decide::{EngineProcessAction, EngineRunOrStopRequest};
+use super::desired::{DesiredEngine, EngineRunSpec};
+use super::store_options::RunningEngineStore;
+use crate::fault::Fault;
+use crate::membership::client_gate::ClientAdmissionGate;
+use crate::membership::join_marker::JoinMarkerFile;
+use crate::membership::plan::complete_join;
+use crate::membership::start_order::wait_for_route_port;
+use crate::node::{ObservedClusterMember, ObservedShare};
+use crate::reconciler::steps::ReconcileDecision;
+use crate::reconciler::steps::blocking::run_blocking;
+use crate::reconciler::steps::server_launch::validate_and_stage;
+use crate::servers::engine::lame_duck;
+use crate::servers::engine::nats_server::NatsServerEngine;
+use crate::servers::engine::store::options_file::StoreOptionsFile;
+use crate::servers::reload::ServerReloader;
+use crate::servers::supervisor::ChildProcessControlRequest;
+
+impl EngineReconcileStep {
+    pub(super) async fn run_apply(self, observed: ObservedClusterMember) -> Result<String, Fault> {
+        let id_conflict = self.secrets_store.id_conflict(&observed).await;
+        if let Some(standby_binary) = self.standby_binary.as_ref().filter(|_| id_conflict.is_none()) {
+            // Ignore a failed download here, because the check below reports the missing binary.
+            let _ = standby_binary.download_if_needed(&observed.share).await;
+        }
+        let step = self.clone();
+        let snapshot = observed.clone();
+        let (desired, decision, _) = run_blocking(move || step.compare(&snapshot, id_conflict)).await?;
+        let action = match decision {
+            ReconcileDecision::Pending(_, action) => action,
+            ReconcileDecision::InSync(detail) => return Ok(detail),
+            ReconcileDecision::Waiting(fault) => return Err(fault),
+        };
+        match desired {
+            DesiredEngine::Stop(cause) => {
+                self.request_stop(&cause);
+                Ok(format!("stopping the engine: {cause}"))
+            }
+            DesiredEngine::LameDuckStop(cause) => {
+                if let Some(pid) =
+                    observed.engine.pid().filter(|_| observed.engine.runs_generated_config(&self.settings))
+                {
+                    lame_duck::shut_down(pid, &self.settings.state_dir.join("log/engine.log")).await;
+                }
+                self.request_stop(&cause);
+                Ok(format!("stopping the engine after lame duck mode: {cause}"))
+            }
+            DesiredEngine::DoNotStart(fault) | DesiredEngine::IdConflict(fault) => {
+                self.request_stop(&fault.message);
+                Err(fault)
+            }
+            DesiredEngine::AcquireJoinSlot(stale_slots, expected_voters) => {
+                let node = self.settings.node.clone();
+                let take_slot = move |secrets: &ClusterRecordDocument| {
+                    secrets.acquire_join_slot(&node, expected_voters, &stale_slots)
+                };
+                let holder = if self.update_secrets(&observed.share, take_slot).await? {
+                    "this node"
+                } else {
+                    "another node"
+                };
+                Ok(format!("{holder} holds the slot to join the meta group"))
+            }
+            DesiredEngine::BecomeBootstrapPeer => {
+                let node = self.settings.node.clone();
+                let is_bootstrap_peer = self
+                    .update_secrets(&observed.share, move |secrets| secrets.set_bootstrap_peer(&node))
+                    .await?;
+                let holder = if is_bootstrap_peer { "this node" } else { "another server" };
+                Ok(format!("{holder} bootstraps the meta group together with the founder"))
+            }
+            DesiredEngine::RunWithoutStandby(spec, fault) => {
+                self.install_files(&observed).await?;
+                self.start_without_standby(*spec, &fault).await
+            }
+            DesiredEngine::Run(run) if run.releases_join_slot => {
+                self.finish_joining(*run, action, &observed).await
+            }
+            DesiredEngine::Run(run) if !run.expired_grants.is_empty() => {
+                let nodes = run.expired_grants.clone();
+                let summary = format!("withdrew the unused join slots of {}", nodes.join(", "));
+                self.configure_and_run(*run, action, &observed).await?;
+                self.update_secrets(&observed.share, move |secrets| secrets.withdraw_granted_slots(&nodes))
+                    .await?;
+                Ok(summary)
+            }
+            DesiredEngine::Run(run) => self.configure_and_run(*run, action, &observed).await,
+        }
+    }
+
+    /// Gives the engine the configuration of a member, and releases this node's join slot.
+    async fn finish_joining(
+        &self,
+        run: EngineRunSpec,
+        action: EngineProcessAction,
+        observed: &ObservedClusterMember,
+    ) -> Result<String, Fault> {
+        let node = self.settings.node.clone();
+        let nodes = observed.share.peers().node_ids();
+        let keeps_process =
+            matches!(action, EngineProcessAction::KeepRunning | EngineProcessAction::Reload(..));
+        let configure = self.configure_and_run(run, action, observed);
+        let release =
+            self.update_secrets(&observed.share, move |secrets| complete_join(secrets, &node, &nodes));
+        // The release never comes first, so that an unwritable share does not keep the engine from its peers. Other nodes
+        // need not wait for a reload, but the slot also keeps them from restarting together with this one.
+        let (configured, released) =
+            if keeps_process { tokio::join!(configure, release) } else { (configure.await, release.await) };
+        released.and(configured)
+    }
+
+    fn request_stop(&self, cause: &str) {
+        self.state().record_request(EngineRunOrStopRequest::Stop);
+        self.request_run(ChildProcessControlRequest::Stop { reason: cause.to_owned() });
+    }
+
+    pub(super) async fn update_secrets(
+        &self,
+        share: &ObservedShare,
+        change: impl Fn(&ClusterRecordDocument) -> Option<ClusterRecordDocument> + Send + 'static,
+    ) -> Result<bool, Fault> {
+        let Some(dir) = &share.dir else {
+            return Err(Fault::new(Reason::WaitsForFounder, "the share directory is no longer available"));
+        };
+        self.secrets_store.update(dir, move |secrets| Ok(change(secrets))).await
+    }
+
+    /// Validates and stages the engine's configuration, requests a run from the supervisor, and then performs `action`.
+    async fn configure_and_run(
+        &self,
+        run: EngineRunSpec,
+        action: EngineProcessAction,
+        observed: &ObservedClusterMember,
+    ) -> Result<String, Fault> {
+        let step = self.clone();
+        let store = RunningEngineStore::observe(&self.settings, observed);
+        let run = run_blocking(move || step.prepare_start(run, store)).await?;
+        let spec = run.server_spec;
+        validate_and_stage(&spec, &self.settings, &observed.share).await?;
+        if let (None, Some(founder)) = (observed.engine.pid(), run.start_after) {
+            wait_for_route_port(founder).await;
+        }
+        self.state().record_request(EngineRunOrStopRequest::Run(Box::new(spec.clone())));
+        self.request_run(ChildProcessControlRequest::Run(spec.command.clone()));
+        match action {
+            EngineProcessAction::KeepRunning => {
+                Ok(format!("running the engine with config {}", spec.config_path.display()))
+            }
+            EngineProcessAction::Reload(pid) => {
+                self.state().record_reload_signal(Instant::now());
+                ServerReloader::new(&self.settings, ConfiguredServer::Engine, pid)
+                    .load_staged_config(spec)
+                    .await?;
+                Ok(format!("reloaded the configuration of the engine (pid {pid})"))
+            }
+            EngineProcessAction::Restart(restart) => self.restart(observed, restart).await,
+            EngineProcessAction::SwitchToNimsforest(pid) => {
+                let Some(nimsforest_spec) = &run.nimsforest_spec else {
+                    return Ok("the engine needs no change".to_owned());
+                };
+                let result = self.switch_to_nimsforest(pid, nimsforest_spec, observed).await?;
+                self.state().record_replacement(pid, Instant::now());
+                Ok(result)
+            }
+            EngineProcessAction::SwitchToStandby(pid, cause) => {
+                self.request_run(ChildProcessControlRequest::Replace { pid });
+                self.state().record_replacement(pid, Instant::now());
+                Ok(format!("replacing NimsForest (pid {pid}) with the standby nats-server: {cause}"))
+            }
+        }
+    }
+
+    /// Persists the state that must exist before the engine starts.
+    fn prepare_start(
+        &self,
+        run: EngineRunSpec,
+        store: Option<RunningEngineStore>,
+    ) -> Result<EngineRunSpec, Fault> {
+        // An old server may reject the configuration, which would hide the real cause.
+        if let Err(fault) =
+            self.versions.require_supported(&run.server_spec.command.binary, &NatsServerEngine)
+            && fault.reason == Reason::EngineUnsupported
+        {
+            return Err(fault);
+        }
+        if let Some((bootstrap_id, phase)) = &run.join_marker {
+            JoinMarkerFile::new(&self.settings).write_phase(bootstrap_id, *phase)?;
+        }
+        if let Some(store) = store {
+            store.persist(&self.settings)?;
+        }
+        StoreOptionsFile::new(&self.settings).ensure_exists()?;
+        // The configuration may include the client gate file, so it must exist.
+        ClientAdmissionGate::new(&self.settings).ensure_file()?;
+        Ok(run)
+    }
+}

@@ -1,0 +1,168 @@
+//! Selects the binaries that run on the store, and checks that each is allowed to use it.
+
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use forest_core::reason::Reason;
+use forest_core::version::NatsVersion;
+
+use super::EngineReconcileStep;
+use super::desired::EngineRunSpec;
+use crate::fault::Fault;
+use crate::nimsforest::engine::standby;
+use crate::node::ObservedClusterMember;
+use crate::reconciler::steps::blocking::run_blocking;
+use crate::servers::engine::launch_spec::ServerLaunchSpec;
+use crate::servers::supervisor::ChildProcessControlRequest;
+
+/// Maximum wait for a running NimsForest to report its embedded server version.
+const VERSION_REPORT_TIMEOUT: Duration = Duration::from_secs(60);
+
+impl EngineReconcileStep {
+    /// Returns the nats-server binary to run. A standby server must be compatible with NimsForest's embedded server.
+    pub(super) fn nats_server_binary(&self, observed: &ObservedClusterMember) -> Result<PathBuf, Fault> {
+        let Some(standby_binary) = &self.standby_binary else {
+            return Ok(self.settings.engine.binary.clone());
+        };
+        let path = standby_binary.path.clone()?;
+        if standby_binary.pending_download(&observed.share)?.is_none() {
+            if !path.exists() {
+                let message = format!(
+                    "the standby nats-server binary {} for NimsForest does not exist",
+                    path.display()
+                );
+                let fault = Fault::new(Reason::NimsforestNoServer, message);
+                return Err(match self.embedded_version.version() {
+                    Some(version) => fault.with_remedy(standby::standby_remedy(version)),
+                    None => fault,
+                });
+            }
+            self.embedded_version
+                .check_standby_with_reported(self.reported_embedded_version(observed)?, &path)?;
+        }
+        Ok(path)
+    }
+
+    /// Returns the embedded NATS server version that the running NimsForest reports.
+    ///
+    /// # Errors
+    /// Fails with `engine_starting` while a newly started agent is still waiting for that version. No standby server
+    /// may replace NimsForest until it is known.
+    fn reported_embedded_version(
+        &self,
+        observed: &ObservedClusterMember,
+    ) -> Result<Option<NatsVersion>, Fault> {
+        let Some(pid) =
+            observed.engine.pid().filter(|_| !observed.engine.runs_generated_config(&self.settings))
+        else {
+            return Ok(None);
+        };
+        if observed.cluster.view.responding_pid == Some(pid) {
+            return Ok(observed.cluster.view.version);
+        }
+        let is_starting = !self.state().has_sent_request()
+            && observed.nimsforest.runs.uptime(Instant::now()) < VERSION_REPORT_TIMEOUT;
+        if is_starting && self.embedded_version.version().is_none() {
+            let message = "NimsForest is running but has not reported its embedded NATS server version yet";
+            return Err(Fault::new(Reason::EngineStarting, message));
+        }
+        Ok(None)
+    }
+
+    /// Checks that each binary in `run` is new enough to use the JetStream store.
+    pub(super) fn check_downgrades(&self, run: &EngineRunSpec) -> Result<(), Fault> {
+        self.downgrade_guard.for_nats_server().check_binary(&run.server_spec.command.binary)?;
+        run.nimsforest_spec
+            .iter()
+            .try_for_each(|spec| self.downgrade_guard.check_binary(&spec.command.binary).map(drop))
+    }
+
+    /// Starts NimsForest once without a standby server. It is never restarted automatically, because nothing could
+    /// prepare its store.
+    pub(super) async fn start_without_standby(
+        &self,
+        spec: ServerLaunchSpec,
+        fault: &Fault,
+    ) -> Result<String, Fault> {
+        let spec_to_write = spec.clone();
+        run_blocking(move || spec_to_write.write()).await?;
+        let reason = format!(
+            "starting NimsForest on an empty store; it cannot be restarted without a standby nats-server: {}",
+            fault.message
+        );
+        self.request_run(ChildProcessControlRequest::RunOnce {
+            replace_pid: None,
+            command: spec.command,
+            reason: reason.clone(),
+        });
+        Ok(reason)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use std::path::Path;
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::config::{AgentSettings, BinaryPathAndDownloadSource};
+    use crate::node::{ObservedChildProcess, ProbedClusterState};
+    use crate::reconciler::steps::{AuxiliaryServerBinary, NodeRegistrar, SecretsStore};
+    use crate::servers::engine::version::BinaryVersionCache;
+
+    /// In this test the embedded NATS server version cannot be read from the NimsForest binary, and no previous agent
+    /// run has recorded it.
+    #[test]
+    fn standby_nats_server_must_match_the_nats_version_reported_by_the_running_nimsforest() {
+        let dir = tempfile::tempdir().unwrap();
+        let temp_path = |name: &str| dir.path().join(name);
+        fs::write(temp_path("forest"), "no version info").unwrap();
+        forest_core::testing::write_script(&temp_path("server"), "#!/bin/sh\necho 'nats-server: v2.15.1'\n");
+        let text = format!(
+            "{{forest_id: f, node_id: n, engine: {{kind: nimsforest, binary: {}}}, state_dir: {}}}",
+            temp_path("forest").display(),
+            dir.path().display()
+        );
+        let settings = Arc::new(AgentSettings::parse(&text, Path::new("agent.yaml")).unwrap());
+        let server = AuxiliaryServerBinary::new(
+            &settings,
+            Ok(BinaryPathAndDownloadSource { path: temp_path("server"), download: None }),
+        );
+        let registrar = NodeRegistrar::new(Arc::clone(&settings), Default::default());
+        let supervisor_tx = tokio::sync::mpsc::unbounded_channel().0;
+        let secrets_store = SecretsStore::new(registrar);
+        let step = EngineReconcileStep::new(
+            settings,
+            server.clone(),
+            Some(server),
+            secrets_store,
+            supervisor_tx,
+            &BinaryVersionCache::default(),
+        );
+        let observed_with = |responding_pid, version| {
+            let mut observed = ObservedClusterMember::default();
+            observed.engine.process = ObservedChildProcess::RUNNING;
+            observed.cluster.view =
+                Arc::new(ProbedClusterState { responding_pid, version, ..ProbedClusterState::default() });
+            observed
+        };
+        let refusal_reason =
+            |observed: &ObservedClusterMember| step.nats_server_binary(observed).unwrap_err().reason;
+        assert_eq!(refusal_reason(&observed_with(None, None)), Reason::EngineStarting);
+        assert_eq!(
+            refusal_reason(&observed_with(Some(7), Some(NatsVersion::new(2, 12, 3)))),
+            Reason::NimsforestNoServer
+        );
+        assert_eq!(
+            step.nats_server_binary(&observed_with(Some(7), Some(NatsVersion::new(2, 15, 0)))),
+            Ok(temp_path("server"))
+        );
+        assert_eq!(
+            step.nats_server_binary(&ObservedClusterMember::default()),
+            Ok(temp_path("server")),
+            "any standby server is accepted if the embedded version is unknown"
+        );
+    }
+}

@@ -1,0 +1,281 @@
+//! Computes the engine's desired state from the settings and the observed state. Writes nothing.
+
+use std::net::SocketAddr;
+use std::path::Path;
+
+use forest_core::address::NodeAddress;
+use forest_core::cluster_record::{NodeLeaveStage, SharedClusterRecord};
+use forest_core::node_key::NodeKey;
+use forest_core::reason::Reason;
+use forest_core::server_config::ConfiguredServer;
+
+use crate::config::AgentSettings;
+use crate::fault::Fault;
+use crate::membership::inputs::MembershipPlanWithInputs;
+use crate::membership::join_marker::MetaGroupJoinPhase;
+use crate::membership::plan::{ClusterJoinWaitReason, NextClusterJoinAction, expected_voter_count};
+use crate::membership::route_mesh::RouteMesh;
+use crate::node::{ObservedClusterMember, ObservedShare};
+use crate::servers::engine::launch_spec::{ServerLaunchSpec, SingleNodeClusterPortMode};
+use crate::servers::engine::nats_config::{
+    NatsClusterConfig, NatsServerConfigInputs, NatsServerRole, StoreOptionsSource,
+};
+use crate::servers::engine::route_pooling::RoutePooling;
+use crate::servers::engine::server_options::NodeServerOptions;
+use crate::servers::engine::tls_files::ServerTlsFiles;
+use crate::servers::engine::{
+    Engine, EngineProperties, config_files, configured_engine, launch_options, nats_server,
+};
+
+/// The engine's desired state.
+pub(super) enum DesiredEngine {
+    Run(Box<EngineRunSpec>),
+    /// Start NimsForest once on an empty store. The fault explains why no standby server could prepare the store for a
+    /// restart.
+    RunWithoutStandby(Box<ServerLaunchSpec>, Fault),
+    /// Acquire a join slot (permission to join the meta group now), revoking those of the listed nodes. The number is
+    /// the expected voter count, or `None` for an exclusive slot.
+    AcquireJoinSlot(Vec<String>, Option<usize>),
+    /// Become the bootstrap peer: the second node, with which the founder first forms the meta group.
+    BecomeBootstrapPeer,
+    /// Do not start the engine, for this reason. A running engine is left alone.
+    DoNotStart(Fault),
+    /// Stop the engine and report this fault, because another machine has this node's id.
+    IdConflict(Fault),
+    /// Stop the engine, for this reason.
+    Stop(String),
+    /// Put the engine into lame duck mode and then stop it, for this reason.
+    LameDuckStop(String),
+}
+
+/// The nats-server to run, either as the engine or as NimsForest's standby server.
+#[derive(Clone, Copy)]
+pub(super) struct NatsServerBinary<'a> {
+    pub(super) binary: &'a Path,
+    /// Whether this nats-server needs the client gate, a config include that can lock clients out. See
+    /// [`needs_client_gate`](forest_jetstream::quirks::needs_client_gate).
+    pub(super) has_client_gate: bool,
+    /// The operator's options.
+    pub(super) options: &'a NodeServerOptions,
+    /// The route pooling that this agent has given the server before.
+    pub(super) pooling: Option<RoutePooling>,
+}
+
+/// Everything needed to start the engine or keep it running.
+pub(super) struct EngineRunSpec {
+    pub(super) server_spec: ServerLaunchSpec,
+    /// The launch spec of NimsForest, which replaces the standby server, if this node should run it.
+    pub(super) nimsforest_spec: Option<ServerLaunchSpec>,
+    /// The bootstrap id and meta group join phase to persist in the join marker file before the engine starts.
+    pub(super) join_marker: Option<(String, MetaGroupJoinPhase)>,
+    /// Whether the node has joined the meta group and must release its join slot, so that the next node can join.
+    pub(super) releases_join_slot: bool,
+    /// The nodes whose granted join slots this node must withdraw.
+    pub(super) expired_grants: Vec<String>,
+    /// Route address of a server that must be listening before this one starts.
+    pub(super) start_after: Option<SocketAddr>,
+}
+
+impl EngineRunSpec {
+    /// Returns the command and config for an engine process that runs `program`, if there is one.
+    pub(super) fn spec_for(&self, program: Option<&dyn Engine>) -> Option<&ServerLaunchSpec> {
+        if program?.properties().reads_generated_config {
+            Some(&self.server_spec)
+        } else {
+            self.nimsforest_spec.as_ref()
+        }
+    }
+}
+
+/// Computes the engine's desired state from the settings and the observed state. Writes nothing.
+///
+/// # Errors
+/// Fails with `engine_waits_for_registry` if the registry has never been read and is not cached. Also fails if a launch
+/// spec cannot be built.
+pub(super) fn desired_engine(
+    settings: &AgentSettings,
+    server: Result<NatsServerBinary<'_>, Fault>,
+    observed: &ObservedClusterMember,
+) -> Result<DesiredEngine, Fault> {
+    if let Some(since) = &observed.share.removed_at {
+        return Ok(DesiredEngine::Stop(format!("the node was removed from the forest at {since}")));
+    }
+    if let Some(since) = leaving_since(settings, &observed.share) {
+        return Ok(DesiredEngine::LameDuckStop(format!("the node is leaving the forest (since {since})")));
+    }
+    if observed.share.registry.is_none() {
+        let message = "the registry has not been read yet and is not cached; starting the engine now could create \
+             an isolated node";
+        return Err(Fault::new(Reason::EngineWaitsForRegistry, message));
+    }
+    if observed.share.admitted().is_none() {
+        let reason =
+            if observed.share.document.is_some() { Reason::NotAdmitted } else { Reason::SecretsMissing };
+        return Err(Fault::new(reason, "no signed document admits this node yet"));
+    }
+    let Some(address) = observed.address() else {
+        return Err(Fault::new(Reason::AddressNone, "the node's address is not known yet"));
+    };
+    if let (Some(fault), None) = (&observed.firewall_start_blocker, observed.engine.pid()) {
+        return Ok(DesiredEngine::DoNotStart(fault.clone()));
+    }
+    let membership = MembershipPlanWithInputs::collect(settings, observed)?;
+    let with_launch_options = |spec: ServerLaunchSpec| -> Result<ServerLaunchSpec, Fault> {
+        let secrets = observed.share.secrets.as_ref().map(|last_read| &last_read.env);
+        Ok(ServerLaunchSpec {
+            command: launch_options::apply_launch_options(
+                spec.command,
+                settings,
+                secrets,
+                &observed.share.engine_files(),
+            )?,
+            ..spec
+        })
+    };
+    let peers = observed.share.peers();
+    let engine = configured_engine(settings);
+    let application_spec = |single_node_mode| {
+        let spec = engine.application_launch_spec(settings, address, &peers.peers, single_node_mode)?;
+        spec.map(with_launch_options).transpose()
+    };
+    let server = match server {
+        Ok(server) => server,
+        Err(fault)
+            if membership.has_empty_store() && membership.plan.engine == NextClusterJoinAction::Run =>
+        {
+            // Start standalone, because a single node in cluster mode has no quorum and would never elect a leader.
+            return Ok(match application_spec(SingleNodeClusterPortMode::Standalone)? {
+                Some(spec) => DesiredEngine::RunWithoutStandby(Box::new(spec), fault),
+                None => DesiredEngine::DoNotStart(fault),
+            });
+        }
+        Err(fault) => return Ok(DesiredEngine::DoNotStart(fault)),
+    };
+    if membership.is_permanently_standalone(settings) {
+        let spec = server_launch_spec(settings, server, true, None);
+        let nimsforest_spec = application_spec(SingleNodeClusterPortMode::Standalone)?;
+        let run = EngineRunSpec {
+            server_spec: spec,
+            nimsforest_spec,
+            join_marker: None,
+            releases_join_slot: false,
+            expired_grants: Vec::new(),
+            start_after: None,
+        };
+        return Ok(DesiredEngine::Run(Box::new(run)));
+    }
+    match (&membership.plan.engine, membership.record.as_ref().zip(observed.share.node_key())) {
+        (NextClusterJoinAction::Wait(ClusterJoinWaitReason::StandaloneStore), _)
+            if engine.properties().may_run_standalone =>
+        {
+            let remedy = "remove the other nodes with `morpheus shrink FOREST NODE`: NimsForest's store on this node is \
+                 standalone and cannot join a cluster. NimsForest then starts automatically";
+            Ok(DesiredEngine::DoNotStart(
+                ClusterJoinWaitReason::StandaloneStore.to_fault().with_remedy(remedy),
+            ))
+        }
+        (NextClusterJoinAction::Wait(wait), _) => Ok(DesiredEngine::DoNotStart(wait.to_fault())),
+        (NextClusterJoinAction::AcquireJoinSlot(stale_slots), _) => Ok(DesiredEngine::AcquireJoinSlot(
+            stale_slots.clone(),
+            expected_voter_count(membership.nodes.len(), membership.has_empty_store()),
+        )),
+        (NextClusterJoinAction::BecomeBootstrapPeer, _) => Ok(DesiredEngine::BecomeBootstrapPeer),
+        (NextClusterJoinAction::YieldJoinSlot(node), _) => Ok(DesiredEngine::Stop(format!(
+            "{node} holds the slot to join the meta group, and this node has not joined yet"
+        ))),
+        (NextClusterJoinAction::Run, None) => {
+            Ok(DesiredEngine::DoNotStart(ClusterJoinWaitReason::CredentialsMissing.to_fault()))
+        }
+        (NextClusterJoinAction::Run, Some((record, key))) => {
+            let join_marker = membership.plan.phase.map(|phase| (record.bootstrap_id.clone(), phase));
+            let mesh = &RouteMesh::new(settings, address, &observed.share);
+            let routes = RouteConfigInputs { address, key, mesh };
+            let spec = member_spec(settings, server, &membership, record, routes);
+            // The launch options apply to the engine only, and not to a standby server.
+            let is_engine = !engine.properties().has_standby_server;
+            let spec = if is_engine { with_launch_options(spec)? } else { spec };
+            let nimsforest_spec = if observed.nimsforest.is_active_node(settings, &observed.share) {
+                application_spec(SingleNodeClusterPortMode::OpenClusterPort)?
+            } else {
+                None
+            };
+            let releases_join_slot = membership.plan.releases_join_slot;
+            let run = EngineRunSpec {
+                server_spec: spec,
+                nimsforest_spec,
+                join_marker,
+                releases_join_slot,
+                expired_grants: membership.plan.expired_grants.clone(),
+                start_after: membership.founder_route,
+            };
+            Ok(DesiredEngine::Run(Box::new(run)))
+        }
+    }
+}
+
+/// Returns when this node began leaving, if it has been evacuated and its engine should stop.
+fn leaving_since(settings: &AgentSettings, share: &ObservedShare) -> Option<String> {
+    let leaving = share.cluster_record()?.leaving.as_ref()?;
+    let should_stop = leaving.node == settings.node.as_str() && leaving.stage >= NodeLeaveStage::Stopping;
+    should_stop.then(|| leaving.since.clone())
+}
+
+/// The inputs for a cluster member's route configuration.
+struct RouteConfigInputs<'a> {
+    address: NodeAddress,
+    key: &'a NodeKey,
+    mesh: &'a RouteMesh,
+}
+
+/// Returns the launch spec of a cluster member.
+fn member_spec(
+    settings: &AgentSettings,
+    server: NatsServerBinary<'_>,
+    membership: &MembershipPlanWithInputs,
+    record: &SharedClusterRecord,
+    RouteConfigInputs { address, key, mesh }: RouteConfigInputs<'_>,
+) -> ServerLaunchSpec {
+    let listen = settings.listen;
+    let tls = ServerTlsFiles::of(settings, ConfiguredServer::Engine);
+    // A server that starts on an empty store expects a voter for each URL, and ingress servers do not vote.
+    let dials_ingress = !membership.has_empty_store() && !membership.plan.is_bootstrapping;
+    let auxiliary_routes = if dials_ingress { mesh.ingress_addresses() } else { Vec::new() };
+    let accepts_streams =
+        record.leaving.as_ref().is_none_or(|leaving| leaving.node != settings.node.as_str());
+    let cluster = NatsClusterConfig {
+        name: settings.forest.as_str(),
+        listen: listen.cluster,
+        advertise: SocketAddr::new(address.ip(), listen.cluster.port()),
+        routes: &membership.routes,
+        expected_voters: membership.plan.expected_voters.unwrap_or_default(),
+        pooling: mesh.pooling_of(server.pooling, &settings.runtime_dir.join(config_files::CONFIG_FILE_NAME)),
+        auxiliary_routes: &auxiliary_routes,
+        key,
+        tls: tls.as_ref(),
+    };
+    server_launch_spec(settings, server, accepts_streams, Some(cluster))
+}
+
+fn server_launch_spec(
+    settings: &AgentSettings,
+    NatsServerBinary { binary, has_client_gate, options, .. }: NatsServerBinary<'_>,
+    accepts_streams: bool,
+    cluster: Option<NatsClusterConfig<'_>>,
+) -> ServerLaunchSpec {
+    let engine = &settings.engine;
+    let listen = settings.listen;
+    let config = NatsServerConfigInputs {
+        name: settings.node.as_str(),
+        role: NatsServerRole::Engine { monitor: listen.monitor, accepts_streams, has_client_gate },
+        client_listen: listen.client,
+        store_dir: &engine.data_dir,
+        store_options: StoreOptionsSource::IncludeFile,
+        cluster,
+    };
+    let config_path = settings.runtime_dir.join(config_files::CONFIG_FILE_NAME);
+    let command = nats_server::command(binary, &config_path, &engine.data_dir)
+        .run_as(engine.user.as_deref(), Some(&engine.data_dir));
+    let config =
+        config.render_with(options).with_subject_mapping(EngineProperties::of(settings).subject_mapping);
+    ServerLaunchSpec { command, config_path, config, extra_files: Vec::new() }
+}

@@ -1,0 +1,569 @@
+//! Step `ingress`: runs the ingress server while any external client has a key, and stops it otherwise.
+
+mod listeners;
+mod restart;
+
+use std::fs::File;
+use std::io::{Read as _, Seek as _, SeekFrom};
+use std::path::Path;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use forest_core::cluster_record::ExternalClientSettings;
+use forest_core::health::IngressServerReport;
+use forest_core::http::pinned_tls_config;
+use forest_core::reason::Reason;
+use forest_core::server_config::{ConfiguredServer, ServerConfigState};
+use forest_core::time::rfc3339;
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject as _;
+use tokio::io::{self, AsyncWriteExt as _};
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+use tokio_rustls::TlsConnector;
+
+use self::restart::PendingIngressRestart;
+use super::blocking::run_blocking;
+use super::secrets::SecretsStore;
+use super::server_binary::AuxiliaryServerBinary;
+use super::server_launch::{AuxiliaryServerControl, validate_and_stage};
+use crate::config::AgentSettings;
+use crate::fault::Fault;
+use crate::membership::inputs::route_addresses;
+use crate::membership::route_mesh::RouteMesh;
+use crate::nimsforest::engine::client_port;
+use crate::node::{
+    ChildProcessName, DesiredRunSender, NodeAddresses, ObservedChildProcess, ObservedEngine,
+    ObservedNodeState, ObservedShare, ObservedStateUpdate,
+};
+use crate::reconciler::steps::{
+    ReconcileDecision, ReconcileStep, ReconcileStepCheckOutcome, ReconcileStepSyncStatus,
+};
+use crate::servers::engine::launch_spec::ServerLaunchSpec;
+use crate::servers::engine::nats_server::NatsServerEngine;
+use crate::servers::engine::route_pooling::RoutePooling;
+use crate::servers::engine::server_options::LoadedServerOptionsFile;
+use crate::servers::engine::version::{BinaryVersionCache, runs_different_binary};
+use crate::servers::engine::{EngineProperties, config_files};
+use crate::servers::ingress::{IngressServerLaunchInputs, client_certificate_path, ingress_server_name};
+use crate::servers::reload::ServerReloader;
+
+/// The reconcile step that runs the ingress server, the nats-server for external clients. It sends the desired run
+/// state to the reconciler, which forwards it to the supervisor.
+#[derive(Clone)]
+pub struct IngressServerReconcileStep {
+    settings: Arc<AgentSettings>,
+    binary: AuxiliaryServerBinary,
+    secrets_store: SecretsStore,
+    control: AuxiliaryServerControl,
+    versions: BinaryVersionCache,
+    state: Arc<Mutex<IngressServerReconcileState>>,
+}
+
+/// Timeout for the ingress server's `INFO` greeting. It takes milliseconds on a healthy machine.
+const GREETING_TIMEOUT: Duration = Duration::from_secs(2);
+/// Number of bytes at the end of the ingress server's log that are searched for the last error.
+const LOG_TAIL_BYTES: u64 = 8192;
+
+/// In-memory record of the reconciler's previous actions on the ingress server, and its observations.
+#[derive(Default)]
+struct IngressServerReconcileState {
+    /// The route pooling that this agent has given the server.
+    pooling: Option<RoutePooling>,
+    /// The client settings that the running server has loaded, or that it will load at its start.
+    loaded_clients: Option<ExternalClientSettings>,
+    /// Pid of an unresponsive ingress server, and the time of its first failed probe.
+    unresponsive_since: Option<(u32, Instant)>,
+    pending_restart: Option<PendingIngressRestart>,
+}
+
+/// The way to apply a new configuration to the running ingress server.
+#[derive(PartialEq, Eq)]
+enum ServerConfigUpdateMethod {
+    /// No update is needed, because the ingress server already has the configuration or none is running.
+    None,
+    /// Reload the server.
+    Reload,
+    /// Wait for this node's turn, drain the server and restart it.
+    Restart,
+    /// Restart the server without waiting or draining, because it is hung.
+    RestartNow,
+}
+
+/// The ingress server's desired state.
+enum DesiredIngressServer {
+    /// The ingress server's desired state is not known yet. A running server is left alone.
+    Unknown,
+    /// No ingress server should run, for this reason.
+    Stopped(&'static str),
+    Run(Box<ServerLaunchSpec>, Box<ExternalClientSettings>),
+}
+
+/// The action to apply to the ingress server.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum IngressServerAction {
+    Stop,
+    /// Run the ingress server and make it load the desired configuration.
+    Run,
+}
+
+impl IngressServerReconcileStep {
+    /// Creates the reconcile step for the ingress server. `binary` is the standby server's, or else the witness's.
+    pub fn new(
+        settings: Arc<AgentSettings>,
+        binary: AuxiliaryServerBinary,
+        secrets_store: SecretsStore,
+        supervisor_tx: DesiredRunSender,
+        versions: &BinaryVersionCache,
+    ) -> Self {
+        let control = AuxiliaryServerControl::new(ChildProcessName::Ingress, supervisor_tx);
+        let versions = versions.clone();
+        let state = Arc::default();
+        Self { settings, binary, secrets_store, control, versions, state }
+    }
+
+    fn state(&self) -> MutexGuard<'_, IngressServerReconcileState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Computes the ingress server's desired state from the observed state. Blocks, but writes nothing.
+    fn desired_state(&self, observed: &IngressStepInputs) -> Result<DesiredIngressServer, Fault> {
+        // This comes first, because a node whose key is retired can no longer read the secrets.
+        if observed.share.removed_at.is_some() {
+            return Ok(DesiredIngressServer::Stopped("the node was removed from the forest"));
+        }
+        let Some(last_read) = &observed.share.secrets else {
+            return Ok(DesiredIngressServer::Unknown);
+        };
+        let mut clients = last_read.clients.clone();
+        if clients.users.is_empty() {
+            return Ok(DesiredIngressServer::Stopped(
+                "the forest has no external users, or is being recreated",
+            ));
+        }
+        // Without HELD, a message that asks for no acknowledgement would vanish.
+        if EngineProperties::of(&self.settings).has_standby_server
+            && observed.ingress.pid.is_none()
+            && !observed.has_seen_holding_stream
+        {
+            return Err(ingress_fault("the ingress server starts once the holding stream HELD is available")
+                .with_remedy("wait for the active node to create it, and check `morpheus status FOREST`"));
+        }
+        if let (Some(fault), None) = (&observed.firewall_start_blocker, observed.ingress.pid) {
+            return Err(fault.clone());
+        }
+        let (Some(_), Some(addresses)) = (last_read.secrets.record(), observed.addresses.clone()) else {
+            return Err(ingress_fault(
+                "cannot start the ingress server: the forest is not bootstrapped yet, or the node's \
+                 address is unknown",
+            ));
+        };
+        listeners::omit_blocked(&self.settings, &mut clients);
+        let assigned_pooling = self.state().pooling;
+        let mesh = RouteMesh::new(&self.settings, addresses.address, &observed.share);
+        let config_path = config_files::config_path(&self.settings, ConfiguredServer::Ingress);
+        let inputs = IngressServerLaunchInputs {
+            settings: &self.settings,
+            binary: &self.binary.path.clone()?,
+            key: &last_read.key,
+            address: addresses.address,
+            routes: &route_addresses(&self.settings, Some(addresses.address), &observed.share.peers().peers),
+            auxiliary_routes: &mesh.auxiliary_addresses(),
+            pooling: mesh.pooling_of(assigned_pooling, &config_path),
+            clients: &clients,
+        };
+        Ok(DesiredIngressServer::Run(
+            Box::new(inputs.launch_spec(&observed.share.server_options(&self.settings)?)),
+            Box::new(clients),
+        ))
+    }
+
+    /// Compares the ingress server's actual state with its desired state. Blocks, but writes nothing.
+    fn compare(
+        &self,
+        observed: &IngressStepInputs,
+    ) -> Result<(DesiredIngressServer, ReconcileDecision<IngressServerAction>), Fault> {
+        let desired = self.desired_state(observed)?;
+        let decision = match &desired {
+            DesiredIngressServer::Unknown => {
+                ReconcileDecision::InSync("the forest's secrets have not been read yet".to_owned())
+            }
+            DesiredIngressServer::Stopped(cause) => {
+                let is_stop_requested = self.control.is_stop_requested();
+                decide_stop(observed.ingress, is_stop_requested, cause)
+            }
+            DesiredIngressServer::Run(spec, clients) => {
+                let binary_problem = self.binary.pending_download(&observed.share)?;
+                let method = self.update_method(spec, clients, observed)?;
+                let is_requested = self.control.is_run_requested(&spec.command);
+                let is_configured = binary_problem.is_none()
+                    && is_requested
+                    && method == ServerConfigUpdateMethod::None
+                    && spec.is_written();
+                if self.waits_for_turn(&method) {
+                    ReconcileDecision::Waiting(ingress_fault(
+                        "the ingress server restart is delayed so that the preceding nodes restart theirs \
+                         first",
+                    ))
+                } else {
+                    decide_run(observed.ingress, is_configured, clients.users.len())
+                }
+            }
+        };
+        Ok((desired, decision))
+    }
+
+    /// Returns how to apply the desired configuration to the running ingress server.
+    fn update_method(
+        &self,
+        spec: &ServerLaunchSpec,
+        clients: &ExternalClientSettings,
+        observed: &IngressStepInputs,
+    ) -> Result<ServerConfigUpdateMethod, Fault> {
+        let binary = &spec.command.binary;
+        self.versions.require_supported(binary, &NatsServerEngine)?;
+        let Some(pid) = observed.ingress.pid else { return Ok(ServerConfigUpdateMethod::None) };
+        let unresponsive = self.state().unresponsive_since;
+        let hang_timeout = self.settings.hung_after;
+        let is_hung = |(unresponsive_pid, since): (u32, Instant)| {
+            unresponsive_pid == pid && !hang_timeout.is_zero() && since.elapsed() >= hang_timeout
+        };
+        if unresponsive.is_some_and(is_hung) {
+            return Ok(ServerConfigUpdateMethod::RestartNow);
+        }
+        if runs_different_binary(pid, binary) || self.has_unreloadable_options(spec) {
+            return Ok(ServerConfigUpdateMethod::Restart);
+        }
+        if spec.is_loaded() {
+            return Ok(ServerConfigUpdateMethod::None);
+        }
+        // The listeners and users that a previous agent gave the server are unknown.
+        let can_reload =
+            self.state().loaded_clients.as_ref().is_some_and(|loaded| !loaded.requires_restart_for(clients));
+        Ok(if can_reload { ServerConfigUpdateMethod::Reload } else { ServerConfigUpdateMethod::Restart })
+    }
+
+    /// Records whether a restart is pending, and returns whether it must wait for other nodes.
+    fn waits_for_turn(&self, method: &ServerConfigUpdateMethod) -> bool {
+        let mut state = self.state();
+        let pending =
+            state.pending_restart.unwrap_or(PendingIngressRestart { since: Instant::now(), has_turn: false });
+        state.pending_restart = (*method == ServerConfigUpdateMethod::Restart).then_some(pending);
+        state.pending_restart.is_some_and(|pending| !pending.has_turn)
+    }
+
+    /// Returns whether `spec` changes any of the operator's options that the latest process cannot reload.
+    fn has_unreloadable_options(&self, spec: &ServerLaunchSpec) -> bool {
+        let loaded = LoadedServerOptionsFile::new(&self.settings, &spec.config_path);
+        !loaded.changes_to(spec.config.text()).is_empty()
+    }
+
+    async fn run_check(self, observed: IngressStepInputs) -> ReconcileStepCheckOutcome {
+        let step = self.clone();
+        let snapshot = observed.clone();
+        let comparison = run_blocking(move || step.compare(&snapshot)).await;
+        let blocked_listener = match &comparison {
+            Ok((DesiredIngressServer::Run(_, clients), _)) => {
+                listeners::omitted(&observed.share, clients).pop()
+            }
+            _ => None,
+        };
+        let (result, report) = match comparison {
+            Ok((DesiredIngressServer::Run(_, clients), ReconcileDecision::InSync(detail))) => {
+                let probe_result = self.probe_client_port(observed.ingress, &clients).await;
+                let port = self.settings.ingress_listen().client.port();
+                let certificate = clients.certificate.as_ref();
+                let report = probe_result.is_ok().then(|| IngressServerReport {
+                    port,
+                    users_digest: clients.digest(),
+                    supplied_certificate_not_after: certificate
+                        .map(|certificate| rfc3339(certificate.not_after)),
+                    supplied_certificate_renewal: certificate
+                        .map(|certificate| rfc3339(certificate.renewal_time())),
+                });
+                let result = probe_result.map(|()| ReconcileStepSyncStatus::InSync(detail));
+                (result, report)
+            }
+            Ok((DesiredIngressServer::Run(_, clients), ReconcileDecision::Waiting(fault))) => {
+                if self.try_take_turn(&observed.share, &clients).await {
+                    (
+                        Ok(ReconcileStepSyncStatus::Drifted(ingress_fault(
+                            "the ingress server is restarting",
+                        ))),
+                        None,
+                    )
+                } else {
+                    (ReconcileDecision::<IngressServerAction>::Waiting(fault).into(), None)
+                }
+            }
+            Ok((_, decision)) => (decision.into(), None),
+            Err(fault) => (Err(fault), None),
+        };
+        let config_progress = observed
+            .share
+            .server_config_progress(ServerConfigState::Applied)
+            .filter(|_| matches!(result, Ok(ReconcileStepSyncStatus::InSync(_))));
+        // This comes last, because a blocked port must not hold up a rollout.
+        let result = match (result, blocked_listener) {
+            (Ok(ReconcileStepSyncStatus::InSync(_)), Some(listener)) => {
+                Err(listeners::blocked_port_fault(listener))
+            }
+            (result, _) => result,
+        };
+        ReconcileStepCheckOutcome::new(
+            result,
+            vec![ObservedStateUpdate::Ingress(report), ObservedStateUpdate::IngressConfig(config_progress)],
+        )
+    }
+
+    /// Checks that the ingress server accepts client connections.
+    async fn probe_client_port(
+        &self,
+        child: ObservedChildProcess,
+        clients: &ExternalClientSettings,
+    ) -> Result<(), Fault> {
+        let address = self.settings.ingress_listen().client;
+        let name = ingress_server_name(&self.settings.node);
+        let greeted = client_port::connect(address, &name, GREETING_TIMEOUT).await;
+        let is_responding = greeted.is_some();
+        if let Some(connection) = greeted {
+            let certificate = client_certificate_path(&self.settings, clients);
+            let _ = timeout(GREETING_TIMEOUT, finish_handshake(connection, &certificate)).await;
+        }
+        let mut state = self.state();
+        let since = |pid| {
+            state
+                .unresponsive_since
+                .filter(|(known_pid, _)| *known_pid == pid)
+                .unwrap_or((pid, Instant::now()))
+        };
+        state.unresponsive_since = child.pid.filter(|_| !is_responding).map(since);
+        if is_responding {
+            return Ok(());
+        }
+        let log = self.settings.state_dir.join("log/ingress.log");
+        let last_error = last_logged_error(&log)
+            .map(|last_error| format!("; last logged error: {last_error}"))
+            .unwrap_or_default();
+        let message = format!("the ingress server is not accepting clients at {address}{last_error}");
+        Err(ingress_fault(&message).with_remedy(format!("check the log {}", log.display())))
+    }
+
+    async fn run_apply(self, observed: IngressStepInputs) -> Result<String, Fault> {
+        let IngressStepInputs { addresses, share, engine, .. } = &observed;
+        if let Some(fault) = self.secrets_store.registrar.id_conflict(addresses.as_ref(), share, engine).await
+        {
+            self.control.request_stop(&fault.message);
+            return Err(fault);
+        }
+        let step = self.clone();
+        let snapshot = observed.clone();
+        let (desired, decision) = run_blocking(move || step.compare(&snapshot)).await?;
+        match (desired, decision) {
+            (_, ReconcileDecision::InSync(detail)) => Ok(detail),
+            (_, ReconcileDecision::Waiting(fault)) => Err(fault),
+            (DesiredIngressServer::Unknown, ReconcileDecision::Pending(..)) => {
+                Ok("the ingress server needs no change".to_owned())
+            }
+            (DesiredIngressServer::Stopped(cause), ReconcileDecision::Pending(..)) => {
+                self.control.request_stop(cause);
+                Ok(format!("stopping the ingress server: {cause}"))
+            }
+            (DesiredIngressServer::Run(spec, clients), ReconcileDecision::Pending(..)) => {
+                self.configure_and_run(*spec, &clients, &observed).await
+            }
+        }
+    }
+
+    async fn configure_and_run(
+        &self,
+        spec: ServerLaunchSpec,
+        clients: &ExternalClientSettings,
+        observed: &IngressStepInputs,
+    ) -> Result<String, Fault> {
+        let omitted = listeners::omitted(&observed.share, clients);
+        let has_blocked_port =
+            omitted.iter().any(|(_, port)| listeners::is_in_config_file(&self.settings, *port));
+        // Options that keep the server from starting must be replaced without a pid. Their record shows what it loads.
+        if observed.ingress.active
+            && observed.ingress.pid.is_none()
+            && !has_blocked_port
+            && !self.has_unreloadable_options(&spec)
+        {
+            // Wait for the pid, because it would be unclear which configuration a starting process has loaded.
+            return Err(Fault::new(
+                Reason::IngressUnavailable,
+                "waiting for the ingress server to start before updating its configuration",
+            ));
+        }
+        self.binary.download_if_needed(&observed.share).await?;
+        let step = self.clone();
+        let blocking_spec = spec.clone();
+        let blocking_clients = clients.clone();
+        let snapshot = observed.clone();
+        let method =
+            run_blocking(move || step.update_method(&blocking_spec, &blocking_clients, &snapshot)).await?;
+        validate_and_stage(&spec, &self.settings, &observed.share).await?;
+        self.control.request_run(&spec.command);
+        match (method, observed.ingress.pid) {
+            (ServerConfigUpdateMethod::Reload, Some(pid)) => {
+                ServerReloader::new(&self.settings, ConfiguredServer::Ingress, pid)
+                    .load_staged_config(spec.clone())
+                    .await?;
+            }
+            (ServerConfigUpdateMethod::Restart, Some(pid)) => {
+                // The clients of a single node have nowhere to go, so a drain would only prolong their outage.
+                let has_peers = !observed.share.peers().peers.is_empty();
+                self.restart(pid, has_peers).await;
+            }
+            (ServerConfigUpdateMethod::RestartNow, Some(pid)) => self.restart(pid, false).await,
+            _ => {}
+        }
+        self.state().pooling = spec.config.pooling();
+        self.state().loaded_clients = Some(clients.clone());
+        Ok(format!("configured the ingress server for {}", format_user_count(clients.users.len())))
+    }
+}
+
+/// Completes the TLS handshake with a server that presents the file `certificate`, and closes the connection. The server
+/// logs an error for each one that ends earlier.
+async fn finish_handshake(connection: TcpStream, certificate: &Path) -> anyhow::Result<()> {
+    let certificate = CertificateDer::from_pem_slice(&tokio::fs::read(certificate).await?)?;
+    let name = connection.peer_addr()?.ip().into();
+    let mut stream =
+        TlsConnector::from(Arc::new(pinned_tls_config(&certificate)?)).connect(name, connection).await?;
+    stream.shutdown().await?;
+    // Closing with unread data would reset the connection, perhaps before the server has read the end of the handshake.
+    io::copy(&mut stream, &mut io::sink()).await?;
+    Ok(())
+}
+
+fn ingress_fault(message: &str) -> Fault {
+    Fault::new(Reason::IngressUnavailable, message)
+}
+
+/// Returns the last error or fatal message in a server log.
+fn last_logged_error(log: &Path) -> Option<String> {
+    let mut file = File::open(log).ok()?;
+    let offset = file.metadata().ok()?.len().saturating_sub(LOG_TAIL_BYTES);
+    file.seek(SeekFrom::Start(offset)).ok()?;
+    let mut bytes = Vec::new();
+    file.take(LOG_TAIL_BYTES).read_to_end(&mut bytes).ok()?;
+    let text = String::from_utf8_lossy(&bytes).into_owned();
+    let extract_error = |line: &str| {
+        // A server that rejects its options at the start has no logger yet, and prints its name instead of a level.
+        ["[FTL] ", "[ERR] ", "nats-server: "]
+            .into_iter()
+            .find_map(|level| Some(line.split_once(level)?.1.to_owned()))
+    };
+    text.lines().rev().find_map(extract_error)
+}
+
+fn decide_stop(
+    child: ObservedChildProcess,
+    is_stop_requested: bool,
+    cause: &str,
+) -> ReconcileDecision<IngressServerAction> {
+    if child.is_unsupervised() || is_stop_requested && child.stopped {
+        return ReconcileDecision::InSync(cause.to_owned());
+    }
+    ReconcileDecision::Pending(
+        Fault::new(Reason::IngressUnavailable, format!("stopping the ingress server: {cause}")),
+        IngressServerAction::Stop,
+    )
+}
+
+fn decide_run(
+    child: ObservedChildProcess,
+    is_configured: bool,
+    count: usize,
+) -> ReconcileDecision<IngressServerAction> {
+    let fault = |message| Fault::new(Reason::IngressUnavailable, message);
+    match child.pid {
+        _ if !is_configured || child.stopped => ReconcileDecision::Pending(
+            fault("the ingress server has not loaded the current users and configuration yet"),
+            IngressServerAction::Run,
+        ),
+        // The caller checks next whether the server responds.
+        _ => ReconcileDecision::InSync(format!("the ingress server accepts {}", format_user_count(count))),
+    }
+}
+
+fn format_user_count(count: usize) -> String {
+    if count == 1 { "1 user".to_owned() } else { format!("{count} users") }
+}
+
+/// The part of the observed state that the ingress step reads.
+#[derive(Clone)]
+pub struct IngressStepInputs {
+    firewall_start_blocker: Option<Fault>,
+    addresses: Option<NodeAddresses>,
+    share: ObservedShare,
+    ingress: ObservedChildProcess,
+    has_seen_holding_stream: bool,
+    /// Needed only to detect a duplicate node id.
+    engine: ObservedEngine,
+}
+
+impl ReconcileStep for IngressServerReconcileStep {
+    type Inputs = IngressStepInputs;
+
+    fn select_inputs(observed: &ObservedNodeState) -> Self::Inputs {
+        IngressStepInputs {
+            firewall_start_blocker: observed.network.firewall_start_blocker.clone(),
+            addresses: observed.network.addresses.clone(),
+            share: observed.share.clone(),
+            ingress: observed.ingress,
+            has_seen_holding_stream: observed.nimsforest.relay.has_seen_stream(),
+            engine: observed.engine,
+        }
+    }
+
+    fn check(&self, observed: IngressStepInputs) -> BoxFuture<'static, ReconcileStepCheckOutcome> {
+        self.clone().run_check(observed).boxed()
+    }
+
+    fn apply(&self, observed: IngressStepInputs) -> BoxFuture<'static, Result<String, Fault>> {
+        self.clone().run_apply(observed).boxed()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const RUNNING: ObservedChildProcess = ObservedChildProcess::RUNNING;
+    const EXITED: ObservedChildProcess = ObservedChildProcess::EXITED;
+
+    fn action_of(decision: &ReconcileDecision<IngressServerAction>) -> Option<IngressServerAction> {
+        match decision {
+            ReconcileDecision::Pending(_, action) => Some(*action),
+            ReconcileDecision::InSync(_) | ReconcileDecision::Waiting(_) => None,
+        }
+    }
+
+    #[test]
+    fn unneeded_server_for_external_clients_is_stopped_even_if_a_previous_agent_started_it() {
+        assert_eq!(action_of(&decide_stop(ObservedChildProcess::default(), false, "")), None);
+        assert_eq!(action_of(&decide_stop(RUNNING, false, "")), Some(IngressServerAction::Stop));
+        assert_eq!(
+            action_of(&decide_stop(RUNNING, true, "")),
+            Some(IngressServerAction::Stop),
+            "the server has not exited yet"
+        );
+        assert_eq!(action_of(&decide_stop(EXITED, true, "")), None);
+    }
+
+    #[test]
+    fn server_for_external_clients_needs_no_action_once_running_with_its_config_loaded() {
+        assert_eq!(action_of(&decide_run(RUNNING, false, 1)), Some(IngressServerAction::Run));
+        assert_eq!(
+            action_of(&decide_run(EXITED, true, 1)),
+            Some(IngressServerAction::Run),
+            "a stopped server must be started again"
+        );
+        assert!(matches!(decide_run(RUNNING, true, 1), ReconcileDecision::InSync(_)));
+    }
+}

@@ -1,0 +1,465 @@
+//! Step `leave`: advances this node's own leave, or removes another node that has left.
+
+use std::sync::{Arc, PoisonError};
+use std::time::{Duration, Instant};
+
+use forest_core::cluster_record::{ClusterRecordDocument, NodeLeaveStage, SharedClusterRecord};
+use forest_core::id::NodeId;
+use forest_core::reason::Reason;
+use forest_core::registry;
+use forest_core::signed_document::StatementKey;
+use forest_jetstream::client::CachedNatsClient;
+use forest_jetstream::error::NatsServerRequestError;
+use forest_jetstream::peer_remove::PeerRemover;
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use jiff::Timestamp;
+use tokio::sync::Mutex;
+
+use super::blocking::run_blocking;
+use super::registry::NodeRegistrar;
+use super::secrets::SecretsStore;
+use crate::config::AgentSettings;
+use crate::data::stream_inventory::StreamInventoryGatherer;
+use crate::fault::Fault;
+use crate::host::share::OpenedShare;
+use crate::membership::leave::evacuate::{StreamEvacuationProgress, StreamEvacuator};
+use crate::membership::leave::plan::{
+    NodeLeaveAction, NodeLeaveInputs, NodeLeaveRefusal, NodeLeaveWaitReason, next_leave_action,
+};
+use crate::membership::leave::request::{LeaveRequestFile, NodeLeaveRequest, NodeLeaveStatus};
+use crate::membership::plan::remaining_nodes;
+use crate::membership::store_identity::NodeStoreIdentityChecker;
+use crate::node::{
+    AcceptedDocument, ObservedClusterMember, ObservedNodeState, ObservedShare, SystemAccountEndpoint,
+};
+use crate::reconciler::steps::{ReconcileStep, ReconcileStepCheckOutcome, ReconcileStepSyncStatus};
+use crate::servers::engine::EngineProperties;
+
+/// Timeout for a request to the meta leader.
+const META_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Time for which meta group voters must be missing before a node's request to leave the forest is refused. A newly
+/// started agent has not probed them yet, and an election may be in progress.
+const QUORUM_WAIT_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// The reconcile step that takes a leaving node out of the forest.
+#[derive(Clone)]
+pub struct NodeLeaveReconcileStep {
+    settings: Arc<AgentSettings>,
+    registrar: NodeRegistrar,
+    secrets_store: SecretsStore,
+    request_file: LeaveRequestFile,
+    client: Arc<Mutex<CachedNatsClient>>,
+    remover: PeerRemover,
+    evacuator: Arc<Mutex<StreamEvacuator>>,
+    /// The time since which too few meta group voters would remain if this node left.
+    quorum_short_since: Arc<std::sync::Mutex<Option<Instant>>>,
+}
+
+/// The pending work for taking a leaving node out of the forest.
+enum PendingNodeLeaveWork {
+    Nothing(&'static str),
+    /// The node has been removed from the forest as requested. Move its store aside and record the result.
+    Finish(Box<NodeLeaveRequest>),
+    /// The node has been removed from the forest as requested, but its engine must stop first.
+    FinishAfterEngineStops,
+    /// Perform the next action of a node's departure, as planned from the cluster record on the share.
+    FollowPlan(Box<PlannedNodeLeaveAction>),
+}
+
+/// The next action in a node's departure from the forest, and the inputs that it was derived from.
+struct PlannedNodeLeaveAction {
+    action: NodeLeaveAction,
+    request: Option<NodeLeaveRequest>,
+    record: SharedClusterRecord,
+}
+
+impl NodeLeaveReconcileStep {
+    /// Creates the reconcile step that handles nodes leaving the forest. A step that only checks needs no `streams`.
+    #[must_use]
+    pub fn new(
+        settings: Arc<AgentSettings>,
+        registrar: NodeRegistrar,
+        secrets_store: SecretsStore,
+        streams: Option<StreamInventoryGatherer>,
+    ) -> Self {
+        let request_file = LeaveRequestFile::new(&settings);
+        let client = Arc::default();
+        let quorum_short_since = Arc::default();
+        let evacuator = Arc::new(Mutex::new(StreamEvacuator::new(streams)));
+        Self {
+            settings,
+            registrar,
+            secrets_store,
+            request_file,
+            client,
+            remover: PeerRemover::default(),
+            evacuator,
+            quorum_short_since,
+        }
+    }
+
+    fn pending_work(&self, observed: &ObservedClusterMember) -> PendingNodeLeaveWork {
+        let request = self.request_file.read().filter(|request| request.state == NodeLeaveStatus::Requested);
+        if observed.share.removed_at.is_some() {
+            return match request {
+                Some(request) if observed.engine.pid().is_none() && observed.engine.process.stopped => {
+                    PendingNodeLeaveWork::Finish(Box::new(request))
+                }
+                Some(_) => PendingNodeLeaveWork::FinishAfterEngineStops,
+                None => PendingNodeLeaveWork::Nothing("the node has left the forest"),
+            };
+        }
+        let record =
+            observed.share.secrets.as_ref().and_then(|last_read| last_read.secrets.record().cloned());
+        let (Some(record), Some(last_read)) = (record, &observed.share.registry) else {
+            return PendingNodeLeaveWork::Nothing(
+                "nothing to do: the registry or the cluster record has not been read yet",
+            );
+        };
+        let nodes = observed.share.peers().node_ids();
+        let is_registered = record.leaving.as_ref().is_some_and(|leaving| {
+            let id = leaving.node.parse::<NodeId>();
+            let has_entry = last_read
+                .registry
+                .entries(&self.settings.forest)
+                .iter()
+                .any(|entry| entry.id == leaving.node);
+            has_entry || id.is_ok_and(|id| last_read.registry.tombstone(&self.settings.forest, &id).is_none())
+        });
+        let inputs = NodeLeaveInputs {
+            local_node: self.settings.node.as_str(),
+            nodes: &nodes,
+            record: &record,
+            is_fresh: observed.share.is_fresh(&self.settings),
+            requested_force: request.as_ref().map(|request| request.force),
+            group: observed.cluster.view.meta_group.as_ref(),
+            engine_running: observed.engine.process.active,
+            is_registered,
+            has_system_access: (!EngineProperties::of(&self.settings).has_system_user)
+                .then(|| observed.system_account_endpoint(&self.settings).is_some()),
+        };
+        let mut quorum_short_since = self.quorum_short_since.lock().unwrap_or_else(PoisonError::into_inner);
+        let action =
+            defer_quorum_refusal(next_leave_action(&inputs), &mut quorum_short_since, Instant::now());
+        PendingNodeLeaveWork::FollowPlan(Box::new(PlannedNodeLeaveAction { action, request, record }))
+    }
+
+    fn compare(&self, observed: &ObservedClusterMember) -> Result<ReconcileStepSyncStatus, Fault> {
+        let (action, record) = match self.pending_work(observed) {
+            PendingNodeLeaveWork::Nothing(cause) => {
+                return Ok(ReconcileStepSyncStatus::InSync(cause.to_owned()));
+            }
+            PendingNodeLeaveWork::Finish(_) => {
+                return Ok(ReconcileStepSyncStatus::Drifted(leaving_fault(
+                    "the node has left the forest; its store has not been moved aside yet",
+                )));
+            }
+            PendingNodeLeaveWork::FinishAfterEngineStops => {
+                return Err(leaving_fault("the node has left the forest; waiting for its engine to stop"));
+            }
+            PendingNodeLeaveWork::FollowPlan(planned) => (planned.action, planned.record),
+        };
+        let node =
+            record.leaving.as_ref().map_or(self.settings.node.as_str(), |leaving| leaving.node.as_str());
+        match action {
+            NodeLeaveAction::Nothing => Ok(ReconcileStepSyncStatus::InSync(match &record.leaving {
+                Some(leaving) => format!("{} is leaving the forest", leaving.node),
+                None => "no node is leaving the forest".to_owned(),
+            })),
+            NodeLeaveAction::Wait(wait) => Err(leaving_fault(describe_wait(&wait))),
+            NodeLeaveAction::Refuse(refusal) => {
+                let (reason, message) = describe_refusal(&refusal, self.settings.node.as_str());
+                Ok(ReconcileStepSyncStatus::Drifted(Fault::new(reason, message)))
+            }
+            NodeLeaveAction::Begin => {
+                Ok(ReconcileStepSyncStatus::Drifted(leaving_fault("this node was asked to leave the forest")))
+            }
+            NodeLeaveAction::Evacuate => Ok(ReconcileStepSyncStatus::Drifted(leaving_fault(
+                "evacuating this node's streams to other nodes",
+            ))),
+            NodeLeaveAction::RecordStopped => Ok(ReconcileStepSyncStatus::Drifted(leaving_fault(
+                "the engine of the leaving node has stopped",
+            ))),
+            NodeLeaveAction::PeerRemove(name) => Ok(ReconcileStepSyncStatus::Drifted(leaving_fault(
+                format!("peer-remove of {name} from the meta group is pending"),
+            ))),
+            NodeLeaveAction::WriteTombstone(_) => Ok(ReconcileStepSyncStatus::Drifted(leaving_fault(
+                format!("replacing the registry entry of {node} with a tombstone"),
+            ))),
+            NodeLeaveAction::ClearLeave(_) => Ok(ReconcileStepSyncStatus::Drifted(leaving_fault(format!(
+                "{node} has left the cluster and is cleaning up"
+            )))),
+        }
+    }
+
+    async fn run_apply(self, observed: ObservedClusterMember) -> Result<String, Fault> {
+        let step = self.clone();
+        let snapshot = observed.clone();
+        let work = run_blocking(move || Ok(step.pending_work(&snapshot))).await?;
+        let (action, request, record) = match work {
+            PendingNodeLeaveWork::Nothing(cause) => return Ok(cause.to_owned()),
+            PendingNodeLeaveWork::FinishAfterEngineStops => {
+                return Ok("waiting for the engine to stop".to_owned());
+            }
+            PendingNodeLeaveWork::Finish(request) => {
+                return run_blocking(move || self.finish_leave(*request)).await;
+            }
+            PendingNodeLeaveWork::FollowPlan(planned) => (planned.action, planned.request, planned.record),
+        };
+        let node = self.settings.node.clone();
+        match action {
+            NodeLeaveAction::Nothing => Ok("no node departure needs any action".to_owned()),
+            NodeLeaveAction::Wait(wait) => Err(leaving_fault(describe_wait(&wait))),
+            NodeLeaveAction::Refuse(refusal) => {
+                self.refuse(&observed.share, request, &record, &refusal).await
+            }
+            NodeLeaveAction::Begin => {
+                self.evacuator.lock().await.reset();
+                self.update_secrets(&observed.share, move |secrets| {
+                    secrets.begin_leave(&node, Timestamp::now())
+                })
+                .await?;
+                Ok("recorded that this node is leaving".to_owned())
+            }
+            NodeLeaveAction::Evacuate => self.evacuate(&observed, request, &record).await,
+            NodeLeaveAction::RecordStopped => {
+                self.registrar.removal_delay.wait().await;
+                self.update_secrets(&observed.share, move |secrets| {
+                    secrets.advance_leave(&node, NodeLeaveStage::Stopped)
+                })
+                .await?;
+                Ok("recorded that this node's engine has stopped".to_owned())
+            }
+            NodeLeaveAction::PeerRemove(name) => {
+                let SystemAccountEndpoint { address, key, .. } =
+                    observed.system_account_endpoint(&self.settings).ok_or_else(|| {
+                        Fault::new(Reason::SecretsMissing, "no local server accepts system account requests")
+                    })?;
+                let to_fault = |err: NatsServerRequestError| Fault::new(Reason::Leaving, err.to_string());
+                let client = self
+                    .client
+                    .lock()
+                    .await
+                    .get_or_connect(address, Some(&key), META_REQUEST_TIMEOUT)
+                    .await
+                    .map_err(to_fault)?;
+                let leader = observed.cluster.view.meta_group.as_ref().map_or("", |group| &group.leader);
+                self.remover.remove(&client, &name, leader, META_REQUEST_TIMEOUT).await.map_err(to_fault)?;
+                Ok(format!("peer-removed {name} from the meta group"))
+            }
+            NodeLeaveAction::WriteTombstone(departed) => {
+                let id = parse_node_id(&departed)?;
+                let remove_entry = move |registry: &_, accepted: &AcceptedDocument| {
+                    let key = StatementKey::Node(&accepted.key);
+                    registry::remove_node(registry, accepted.content(), key, &id, Timestamp::now())
+                };
+                self.registrar.apply_change(share_dir(&observed.share)?, remove_entry).await?;
+                Ok(format!("removed {departed} from the registry"))
+            }
+            NodeLeaveAction::ClearLeave(departed) => {
+                let id = parse_node_id(&departed)?;
+                self.update_secrets(&observed.share, move |secrets| secrets.finish_leave(&id, &node)).await?;
+                Ok(format!("{departed} has left the forest"))
+            }
+        }
+    }
+
+    async fn update_secrets(
+        &self,
+        share: &ObservedShare,
+        change: impl Fn(&ClusterRecordDocument) -> Option<ClusterRecordDocument> + Send + 'static,
+    ) -> Result<(), Fault> {
+        self.secrets_store.update(share_dir(share)?, move |secrets| Ok(change(secrets))).await.map(drop)
+    }
+
+    async fn refuse(
+        &self,
+        share: &ObservedShare,
+        request: Option<NodeLeaveRequest>,
+        record: &SharedClusterRecord,
+        refusal: &NodeLeaveRefusal,
+    ) -> Result<String, Fault> {
+        let Some(mut request) = request else {
+            return Ok("this node was not asked to leave the forest".to_owned());
+        };
+        let (reason, mut message) = describe_refusal(refusal, self.settings.node.as_str());
+        if *refusal == NodeLeaveRefusal::LastNode {
+            request.lost = self.evacuator.lock().await.stream_names().await.unwrap_or_default();
+            if !request.lost.is_empty() {
+                message = format!("{message}, and these streams would be lost: {}", request.lost.join(", "));
+            }
+        }
+        (request.state, request.reason, request.message) =
+            (NodeLeaveStatus::Refused, Some(reason.into()), message.clone());
+        if record.leaving.is_some() {
+            let node = self.settings.node.clone();
+            self.update_secrets(share, move |secrets| secrets.cancel_leave(&node)).await?;
+        }
+        let file = self.request_file.clone();
+        run_blocking(move || file.save(&request)).await?;
+        Ok(format!("refused to leave the forest: {message}"))
+    }
+
+    /// Moves this node's streams to other nodes. When that is done, the node steps down as meta leader and records that
+    /// its engine should stop.
+    async fn evacuate(
+        &self,
+        observed: &ObservedClusterMember,
+        request: Option<NodeLeaveRequest>,
+        record: &SharedClusterRecord,
+    ) -> Result<String, Fault> {
+        let mut request = request.unwrap_or_else(|| self.request_file.new_request(false));
+        let remaining = remaining_nodes(&observed.share.peers().node_ids(), record);
+        let mut evacuator = self.evacuator.lock().await;
+        let node = self.settings.node.clone();
+        match evacuator.run(&self.settings, observed, &self.request_file, &mut request, &remaining).await? {
+            StreamEvacuationProgress::Pending(cause) => Ok(cause),
+            StreamEvacuationProgress::Failed { message, lost } if !request.force => {
+                self.update_secrets(&observed.share, move |secrets| secrets.cancel_leave(&node)).await?;
+                (request.state, request.message) = (NodeLeaveStatus::Refused, message.clone());
+                request.reason = Some(Reason::LeaveStreams.into());
+                request.lost = lost;
+                self.save_request(request).await?;
+                Ok(format!("refused to leave the forest: {message}"))
+            }
+            StreamEvacuationProgress::Failed { message, lost } => {
+                (request.lost, request.evacuated) = (lost, true);
+                let message = format!("forced leave: {message}");
+                self.save_request(request).await?;
+                self.update_secrets(&observed.share, move |secrets| {
+                    secrets.advance_leave(&node, NodeLeaveStage::Stopping)
+                })
+                .await?;
+                Ok(message)
+            }
+            StreamEvacuationProgress::Complete
+                if observed
+                    .cluster
+                    .view
+                    .meta_group
+                    .as_ref()
+                    .is_some_and(|group| group.leader == self.settings.node.as_str()) =>
+            {
+                evacuator.step_down_if_meta_leader(&self.settings, observed).await?;
+                Ok("this node stepped down as meta leader".to_owned())
+            }
+            StreamEvacuationProgress::Complete => {
+                request.evacuated = true;
+                self.save_request(request).await?;
+                self.update_secrets(&observed.share, move |secrets| {
+                    secrets.advance_leave(&node, NodeLeaveStage::Stopping)
+                })
+                .await?;
+                Ok("evacuation of this node is complete".to_owned())
+            }
+        }
+    }
+
+    async fn save_request(&self, request: NodeLeaveRequest) -> Result<(), Fault> {
+        let file = self.request_file.clone();
+        run_blocking(move || file.save(&request)).await
+    }
+
+    /// Finishes this node's departure from the forest and moves the store aside.
+    fn finish_leave(&self, mut request: NodeLeaveRequest) -> Result<String, Fault> {
+        let moved_to = NodeStoreIdentityChecker::new(&self.settings).retire_store()?;
+        let store_note =
+            moved_to.map_or(String::new(), |path| format!("; its store was moved to {}", path.display()));
+        request.state = NodeLeaveStatus::Left;
+        request.message =
+            format!("{} has left forest {}{store_note}", self.settings.node, self.settings.forest);
+        self.request_file.save(&request)?;
+        Ok(request.message)
+    }
+}
+
+/// Turns a refusal to leave the forest for lack of quorum into a wait until it has lasted for the timeout.
+/// `quorum_short_since` tracks when it began. Pure.
+fn defer_quorum_refusal(
+    action: NodeLeaveAction,
+    quorum_short_since: &mut Option<Instant>,
+    now: Instant,
+) -> NodeLeaveAction {
+    if !matches!(action, NodeLeaveAction::Refuse(NodeLeaveRefusal::NoQuorum { .. })) {
+        *quorum_short_since = None;
+        return action;
+    }
+    let since = *quorum_short_since.get_or_insert(now);
+    if now.saturating_duration_since(since) < QUORUM_WAIT_TIMEOUT {
+        NodeLeaveAction::Wait(NodeLeaveWaitReason::Quorum)
+    } else {
+        action
+    }
+}
+
+fn share_dir(share: &ObservedShare) -> Result<&OpenedShare, Fault> {
+    share.dir.as_deref().ok_or_else(|| leaving_fault("the share directory is no longer available"))
+}
+
+fn parse_node_id(text: &str) -> Result<NodeId, Fault> {
+    text.parse().map_err(|err| Fault::new(Reason::Leaving, format!("invalid node id {text}: {err}")))
+}
+
+fn leaving_fault(message: impl Into<String>) -> Fault {
+    Fault::new(Reason::Leaving, message)
+}
+
+fn describe_wait(wait: &NodeLeaveWaitReason) -> String {
+    match wait {
+        NodeLeaveWaitReason::FreshRegistry => {
+            "waiting to read the registry and the secrets before leaving".to_owned()
+        }
+        NodeLeaveWaitReason::OtherNode(node) => format!("waiting for {node} to finish joining or leaving"),
+        NodeLeaveWaitReason::Quorum => "waiting for the remaining servers to have a quorum".to_owned(),
+        NodeLeaveWaitReason::MetaLeader => "waiting for a meta leader".to_owned(),
+        NodeLeaveWaitReason::ReplacementWitness => {
+            "waiting for a remaining node to add a witness to the meta group".to_owned()
+        }
+        NodeLeaveWaitReason::LocalWitnessRemoval(name) => {
+            format!("waiting for witness {name} to be removed from the meta group")
+        }
+        NodeLeaveWaitReason::EngineStop => {
+            "waiting for the engine to finish lame duck mode and stop".to_owned()
+        }
+        NodeLeaveWaitReason::PeerRemoval => {
+            "waiting for a remaining node to remove this node from the meta group and the registry".to_owned()
+        }
+    }
+}
+
+fn describe_refusal(refusal: &NodeLeaveRefusal, node: &str) -> (Reason, String) {
+    match refusal {
+        NodeLeaveRefusal::LastNode => (Reason::LeaveLastNode, format!("{node} is the forest's only node")),
+        NodeLeaveRefusal::NoQuorum { reachable, total: voters, unreachable } => {
+            let unreachable = if unreachable.is_empty() {
+                String::new()
+            } else {
+                format!("; unreachable: {}", unreachable.join(", "))
+            };
+            let message = format!(
+                "without {node}, the meta group would lose its quorum: only {reachable} of {voters} voters \
+                     would be reachable{unreachable}"
+            );
+            (Reason::LeaveQuorum, message)
+        }
+    }
+}
+
+impl ReconcileStep for NodeLeaveReconcileStep {
+    type Inputs = ObservedClusterMember;
+
+    fn select_inputs(observed: &ObservedNodeState) -> Self::Inputs {
+        observed.cluster_member()
+    }
+
+    fn check(&self, observed: ObservedClusterMember) -> BoxFuture<'static, ReconcileStepCheckOutcome> {
+        let step = self.clone();
+        run_blocking(move || step.compare(&observed)).map(ReconcileStepCheckOutcome::from).boxed()
+    }
+
+    fn apply(&self, observed: ObservedClusterMember) -> BoxFuture<'static, Result<String, Fault>> {
+        self.clone().run_apply(observed).boxed()
+    }
+}

@@ -1,0 +1,247 @@
+//! Steps that manage local files: `node-info.json` and the JetStream directory.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use forest_core::id::{ForestId, NodeId};
+use forest_core::node_info::{self, NodeInfoFileError};
+use forest_core::reason::Reason;
+use futures::FutureExt;
+use futures::future::BoxFuture;
+
+use super::blocking::{ensure_dir_creatable, run_blocking};
+use crate::config::AgentSettings;
+use crate::fault::{Fault, format_chain};
+use crate::host::atomic_file::{create_parent_dirs, create_private_dir, write_atomic};
+use crate::membership::store_identity::NodeStoreIdentityChecker;
+use crate::node::ObservedNodeState;
+use crate::reconciler::steps::{ReconcileStep, ReconcileStepCheckOutcome, ReconcileStepSyncStatus};
+
+/// Step `node_info`: keeps this node's identity in `node-info.json`. The file has mode 0644 because NimsForest and
+/// operators read it.
+#[derive(Debug, Clone)]
+pub struct NodeInfoFileReconcileStep {
+    path: PathBuf,
+    forest: ForestId,
+    node: NodeId,
+}
+
+impl NodeInfoFileReconcileStep {
+    /// Creates the reconcile step that maintains the `node-info.json` file at `path`.
+    pub fn new(path: PathBuf, forest: ForestId, node: NodeId) -> Self {
+        Self { path, forest, node }
+    }
+
+    /// Returns the text to write to `node-info.json`, with the parse error if the existing file is unusable. Returns
+    /// `None` if the file is in sync.
+    fn pending_content(&self) -> Result<Option<(String, Option<NodeInfoFileError>)>, Fault> {
+        let fresh = |parse_error| Ok(Some((node_info::render_new(&self.forest, &self.node), parse_error)));
+        match std::fs::read(&self.path) {
+            Ok(bytes) => {
+                match node_info::render_updated(&String::from_utf8_lossy(&bytes), &self.forest, &self.node) {
+                    Ok(updated) => Ok(updated.map(|text| (text, None))),
+                    Err(err) => fresh(Some(err)),
+                }
+            }
+            Err(err) if err.kind() == io::ErrorKind::NotFound => fresh(None),
+            Err(err) => Err(Fault::new(
+                Reason::NodeInfoWrite,
+                format!("failed to read {}: {err}", self.path.display()),
+            )),
+        }
+    }
+
+    fn compare(&self) -> Result<ReconcileStepSyncStatus, Fault> {
+        let path = self.path.display();
+        let message = match self.pending_content()? {
+            None => return Ok(ReconcileStepSyncStatus::InSync(path.to_string())),
+            Some((_, Some(err))) => format!("{path} is invalid and must be rewritten: {err}"),
+            Some((_, None)) => format!("{path} is missing or does not identify this node as {}", self.node),
+        };
+        Ok(ReconcileStepSyncStatus::Drifted(Fault::new(Reason::NodeInfoWrite, message)))
+    }
+
+    fn write(&self) -> Result<String, Fault> {
+        let Some((text, parse_error)) = self.pending_content()? else {
+            return Ok("node-info.json is up to date".to_owned());
+        };
+        let parent = self.path.parent().unwrap_or(Path::new("/"));
+        std::fs::create_dir_all(parent).map_err(|err| {
+            Fault::new(Reason::NodeInfoWrite, format!("failed to create {}: {err}", parent.display()))
+        })?;
+        write_atomic(&self.path, text.as_bytes(), 0o644)
+            .map_err(|err| Fault::new(Reason::NodeInfoWrite, format_chain(&err)))?;
+        let path = self.path.display();
+        Ok(parse_error.map_or_else(
+            || format!("wrote {path}"),
+            |err| format!("rewrote {path} because it was invalid: {err}"),
+        ))
+    }
+}
+
+impl ReconcileStep for NodeInfoFileReconcileStep {
+    type Inputs = ();
+
+    fn select_inputs(_: &ObservedNodeState) {}
+
+    fn check(&self, (): ()) -> BoxFuture<'static, ReconcileStepCheckOutcome> {
+        let step = self.clone();
+        run_blocking(move || step.compare()).map(ReconcileStepCheckOutcome::from).boxed()
+    }
+
+    fn apply(&self, (): ()) -> BoxFuture<'static, Result<String, Fault>> {
+        let step = self.clone();
+        run_blocking(move || step.write()).boxed()
+    }
+
+    fn preflight(&self, (): (), is_drifted: bool) -> BoxFuture<'static, Result<(), Fault>> {
+        let parent = self.path.parent().filter(|_| is_drifted).map(Path::to_owned);
+        run_blocking(move || parent.map_or(Ok(()), |dir| ensure_dir_creatable(&dir, Reason::NodeInfoWrite)))
+            .boxed()
+    }
+}
+
+/// Step `data_dir`: ensures that the JetStream directory exists, is writable, and holds no store other than this
+/// node's.
+#[derive(Debug, Clone)]
+pub struct DataDirReconcileStep {
+    path: PathBuf,
+    store: NodeStoreIdentityChecker,
+}
+
+impl DataDirReconcileStep {
+    pub fn new(settings: &AgentSettings) -> Self {
+        Self { path: settings.engine.data_dir.clone(), store: NodeStoreIdentityChecker::new(settings) }
+    }
+
+    /// Checks that the JetStream directory is usable and that its store belongs to this node.
+    fn compare(&self, is_engine_running: bool) -> Result<ReconcileStepSyncStatus, Fault> {
+        let dir_check = self.compare_directory()?;
+        // Check even if the directory is missing, because one created under an empty mount point would be mistaken for
+        // the store.
+        let has_marker = self.store.check()?;
+        Ok(match dir_check {
+            ReconcileStepSyncStatus::InSync(_) if is_engine_running && !has_marker => {
+                let message = format!("the store in {} has no identity marker yet", self.path.display());
+                ReconcileStepSyncStatus::Drifted(Fault::new(Reason::DataDir, message))
+            }
+            dir_check => dir_check,
+        })
+    }
+
+    fn compare_directory(&self) -> Result<ReconcileStepSyncStatus, Fault> {
+        let path = self.path.display();
+        match std::fs::metadata(&self.path) {
+            Ok(meta) if !meta.is_dir() => {
+                Err(Fault::new(Reason::DataDir, format!("the JetStream data path {path} is not a directory")))
+            }
+            Ok(_) => match rustix::fs::access(&self.path, rustix::fs::Access::WRITE_OK) {
+                Ok(()) => Ok(ReconcileStepSyncStatus::InSync(path.to_string())),
+                Err(err) => {
+                    let fault = Fault::new(Reason::DataDir, format!("{path} is not writable: {err}"));
+                    // The systemd unit allows writes only to the paths that `agent.yaml` had at install time.
+                    let is_read_only = err == rustix::io::Errno::ROFS;
+                    Err(if is_read_only {
+                        fault.with_remedy("run `forest-agent install` again")
+                    } else {
+                        fault
+                    })
+                }
+            },
+            Err(err) if err.kind() == io::ErrorKind::NotFound => Ok(ReconcileStepSyncStatus::Drifted(
+                Fault::new(Reason::DataDir, format!("{path} does not exist yet")),
+            )),
+            Err(err) => Err(Fault::new(Reason::DataDir, format!("failed to stat {path}: {err}"))),
+        }
+    }
+}
+
+impl ReconcileStep for DataDirReconcileStep {
+    /// Whether the engine is running.
+    type Inputs = bool;
+
+    fn select_inputs(observed: &ObservedNodeState) -> Self::Inputs {
+        observed.engine.pid().is_some()
+    }
+
+    fn check(&self, is_engine_running: bool) -> BoxFuture<'static, ReconcileStepCheckOutcome> {
+        let step = self.clone();
+        run_blocking(move || step.compare(is_engine_running)).map(ReconcileStepCheckOutcome::from).boxed()
+    }
+
+    fn apply(&self, is_engine_running: bool) -> BoxFuture<'static, Result<String, Fault>> {
+        let path = self.path.clone();
+        let store = self.store.clone();
+        let create = move || {
+            // The store may have changed since the check.
+            store.check()?;
+            let result = create_parent_dirs(&path).and_then(|()| create_private_dir(&path));
+            result.map_err(|err| Fault::new(Reason::DataDir, format_chain(&err)))?;
+            if !is_engine_running {
+                return Ok(format!("created {}", path.display()));
+            }
+            store.restore_identity_files()?;
+            Ok(format!("wrote the identity marker of the store in {}", path.display()))
+        };
+        run_blocking(create).boxed()
+    }
+
+    fn preflight(&self, _: bool, is_drifted: bool) -> BoxFuture<'static, Result<(), Fault>> {
+        let path = Some(self.path.clone()).filter(|_| is_drifted);
+        run_blocking(move || path.map_or(Ok(()), |dir| ensure_dir_creatable(&dir, Reason::DataDir))).boxed()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::reconciler::steps::ErasedReconcileStep;
+
+    async fn check_step(step: &impl ReconcileStep) -> Result<ReconcileStepSyncStatus, Fault> {
+        step.check_with(&ObservedNodeState::default()).await.result
+    }
+
+    #[tokio::test]
+    async fn node_info_json_file_is_written_and_updates_preserve_unknown_keys() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("etc/node-info.json");
+        let step = NodeInfoFileReconcileStep::new(
+            path.clone(),
+            "grove".parse().unwrap(),
+            "grove-node-1".parse().unwrap(),
+        );
+        assert!(matches!(check_step(&step).await, Ok(ReconcileStepSyncStatus::Drifted(_))));
+        step.apply_with(&ObservedNodeState::default()).await.unwrap();
+        assert!(matches!(check_step(&step).await, Ok(ReconcileStepSyncStatus::InSync(_))));
+        std::fs::write(&path, r#"{"node_id":"other","zone":"fsn1"}"#).unwrap();
+        step.apply_with(&ObservedNodeState::default()).await.unwrap();
+        let text = std::fs::read_to_string(&path).unwrap();
+        assert!(text.contains("\"zone\": \"fsn1\"") && text.contains("\"node_id\": \"grove-node-1\""));
+        std::fs::write(&path, "[]").unwrap();
+        let summary = step.apply_with(&ObservedNodeState::default()).await.unwrap();
+        assert!(
+            summary.ends_with("because it was invalid: expected a JSON object, found a list"),
+            "{summary}"
+        );
+    }
+
+    #[tokio::test]
+    async fn jetstream_data_dir_is_created_and_a_file_in_its_place_is_reported() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("jetstream");
+        let text = format!(
+            "{{forest_id: f, node_id: n, engine: {{data_dir: {}}}, state_dir: {}}}",
+            path.display(),
+            dir.path().join("state").display()
+        );
+        let step = DataDirReconcileStep::new(&AgentSettings::parse(&text, Path::new("agent.yaml")).unwrap());
+        assert!(matches!(check_step(&step).await, Ok(ReconcileStepSyncStatus::Drifted(_))));
+        step.apply_with(&ObservedNodeState::default()).await.unwrap();
+        assert!(matches!(check_step(&step).await, Ok(ReconcileStepSyncStatus::InSync(_))));
+        std::fs::remove_dir(&path).unwrap();
+        std::fs::write(&path, "").unwrap();
+        let fault = check_step(&step).await.unwrap_err();
+        assert_eq!(fault.reason, Reason::DataDir);
+        assert!(fault.message.contains(&path.display().to_string()));
+    }
+}

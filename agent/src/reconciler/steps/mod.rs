@@ -1,0 +1,271 @@
+//! The reconcile steps of `run`, each with a check and an apply. [`for_daemon`] assembles them for the reconciler and
+//! for `check`.
+//!
+//! A check writes nothing, and an apply is idempotent. Each step receives a copy of only the part of the observed state
+//! that it declares as [`ReconcileStep::Inputs`].
+//!
+//! A new signed document starts `firewall` and `certificates` at once, beside any pass. `certificates` alone writes the
+//! servers' TLS files and pins. The other steps stage a configuration until the server loads it, so an option that needs a
+//! restart never keeps a server from reloading its pins.
+
+mod address;
+mod binaries;
+mod blocking;
+mod built_in_share;
+mod certificates;
+mod document;
+mod engine;
+mod firewall;
+mod ingress;
+mod leave;
+mod local_files;
+mod registry;
+mod secrets;
+mod server_binary;
+mod server_launch;
+mod share;
+mod step;
+mod store_import;
+mod witness;
+
+use std::ffi::OsStr;
+use std::path::Path;
+use std::sync::Arc;
+
+use forest_core::cluster_record::VerifiedClusterRecord;
+use forest_core::registry::RegistryTimeouts;
+use forest_jetstream::accounts::AccountLogins;
+use sha2::{Digest, Sha256};
+
+use crate::config::AgentSettings;
+use crate::data::stream_inventory::StreamInventoryGatherer;
+use crate::firewall::tools::SystemFirewallTools;
+use crate::membership::planned_restart::PlannedRestartCoordinator;
+use crate::node::{ClusterRecordSnapshot, DesiredRunSender, ObservedShare, SecretsSnapshot};
+use crate::servers::engine::configured_engine;
+use crate::servers::engine::version::BinaryVersionCache;
+
+pub use address::NodeAddressSelectionStep;
+pub use binaries::BinaryDownloadStep;
+pub use blocking::{DiskThreadQuota, ensure_dir_creatable, run_blocking};
+pub use built_in_share::BuiltInShare;
+pub use document::{
+    SignedDocumentStore, accepted_document, authorized_document, deliver_document, export_secrets,
+    fetch_documents_from_peers, stored_document,
+};
+pub use engine::EngineReconcileStep;
+pub use firewall::{
+    FirewallReconcileStep, initial_firewall_start_blocker, remove_rules as remove_firewall_rules,
+    unprotected_start_fault,
+};
+pub use ingress::IngressServerReconcileStep;
+pub use leave::NodeLeaveReconcileStep;
+pub use local_files::{DataDirReconcileStep, NodeInfoFileReconcileStep};
+pub use registry::cache::RegistryCache;
+pub use registry::queue_lock::lock_path as queue_lock_path;
+pub use registry::{NodeRegistrar, RegistryEntryReconcileStep, read_fault};
+pub use secrets::{SecretsReconcileStep, SecretsStore};
+pub use server_binary::AuxiliaryServerBinary;
+pub use step::{
+    ErasedReconcileStep, ReconcileDecision, ReconcileStep, ReconcileStepCheckOutcome, ReconcileStepName,
+    ReconcileStepSyncStatus,
+};
+pub use store_import::StoreImportReconcileStep;
+pub use witness::QuorumWitnessReconcileStep;
+
+/// The reconcile steps in execution order.
+pub type OrderedSteps = Vec<(ReconcileStepName, Arc<dyn ErasedReconcileStep>)>;
+
+/// The dependencies of the reconcile steps, other than the settings.
+pub struct ReconcileStepDeps<'a> {
+    pub timeouts: RegistryTimeouts,
+    /// The registry cache from previous agent runs.
+    pub registry_cache: RegistryCache,
+    /// The `PATH` in which binaries are searched.
+    pub search_path: Option<&'a OsStr>,
+    pub versions: &'a BinaryVersionCache,
+    /// Socket of the mount helper, if this process is not allowed to mount the share itself.
+    pub share_socket: Option<&'a Path>,
+}
+
+/// Builds all reconcile steps for the daemon, in order, and also returns the registry client that they share. The
+/// steps send the desired state of child processes to `supervisor_tx`.
+pub fn for_daemon(
+    settings: &Arc<AgentSettings>,
+    deps: ReconcileStepDeps<'_>,
+    supervisor_tx: &DesiredRunSender,
+    streams: StreamInventoryGatherer,
+    restarts: PlannedRestartCoordinator,
+) -> (OrderedSteps, NodeRegistrar) {
+    let address = NodeAddressSelectionStep::new(settings, deps.registry_cache.registry().as_deref());
+    build_steps(
+        settings,
+        deps,
+        supervisor_tx,
+        address,
+        BinaryDownloadStep::new(settings),
+        Some(streams),
+        Some(restarts),
+    )
+}
+
+/// Builds all reconcile steps for a command that checks only once. These steps do not wait, and assume that the share
+/// is mounted.
+pub fn for_one_shot_check(settings: &Arc<AgentSettings>, deps: ReconcileStepDeps<'_>) -> OrderedSteps {
+    let address = NodeAddressSelectionStep::one_shot(settings, deps.registry_cache.registry().as_deref());
+    let closed_tx = tokio::sync::mpsc::unbounded_channel().0;
+    let binaries = BinaryDownloadStep::new(settings).assume_share_mounted();
+    build_steps(settings, deps, &closed_tx, address, binaries, None, None).0
+}
+
+fn build_steps(
+    settings: &Arc<AgentSettings>,
+    deps: ReconcileStepDeps<'_>,
+    supervisor_tx: &DesiredRunSender,
+    address: NodeAddressSelectionStep,
+    binaries: BinaryDownloadStep,
+    streams: Option<StreamInventoryGatherer>,
+    restarts: Option<PlannedRestartCoordinator>,
+) -> (OrderedSteps, NodeRegistrar) {
+    let ReconcileStepDeps { timeouts, registry_cache, search_path, versions, share_socket } = deps;
+    let registrar = NodeRegistrar::new(Arc::clone(settings), timeouts);
+    let secrets_store = SecretsStore::new(registrar.clone());
+    let program = configured_engine(settings);
+    let auxiliary_binary =
+        AuxiliaryServerBinary::new(settings, program.witness_binary(settings, search_path));
+    let standby_binary = program
+        .standby_binary(settings, search_path)
+        .map(|binary| AuxiliaryServerBinary::new(settings, binary));
+    let ingress_binary = standby_binary.as_ref().unwrap_or(&auxiliary_binary).clone();
+    let witness = QuorumWitnessReconcileStep::new(
+        Arc::clone(settings),
+        auxiliary_binary.clone(),
+        secrets_store.clone(),
+        supervisor_tx.clone(),
+        versions,
+        streams.clone(),
+    );
+    let engine = EngineReconcileStep::new(
+        Arc::clone(settings),
+        auxiliary_binary,
+        standby_binary,
+        secrets_store.clone(),
+        supervisor_tx.clone(),
+        versions,
+    )
+    .with_restart_coordinator(restarts);
+    let ingress = IngressServerReconcileStep::new(
+        Arc::clone(settings),
+        ingress_binary,
+        secrets_store.clone(),
+        supervisor_tx.clone(),
+        versions,
+    );
+    let leave =
+        NodeLeaveReconcileStep::new(Arc::clone(settings), registrar.clone(), secrets_store.clone(), streams);
+    let firewall =
+        FirewallReconcileStep::new(Arc::clone(settings), Arc::new(SystemFirewallTools::new(search_path)));
+    let forest = settings.forest.clone();
+    let node = settings.node.clone();
+    let steps: OrderedSteps = vec![
+        (ReconcileStepName::Address, Arc::new(address)),
+        (ReconcileStepName::Share, Arc::new(registrar.dir_step().with_mount_helper(share_socket))),
+        (
+            ReconcileStepName::NodeInfo,
+            Arc::new(NodeInfoFileReconcileStep::new(settings.node_info.clone(), forest, node)),
+        ),
+        (ReconcileStepName::DataDir, Arc::new(DataDirReconcileStep::new(settings))),
+        (ReconcileStepName::Binaries, Arc::new(binaries)),
+        (ReconcileStepName::Document, Arc::new(SignedDocumentStore::new(registrar.clone()))),
+        (ReconcileStepName::Secrets, Arc::new(SecretsReconcileStep::new(secrets_store))),
+        (
+            ReconcileStepName::Registry,
+            Arc::new(RegistryEntryReconcileStep::new(registrar.clone(), registry_cache)),
+        ),
+        (ReconcileStepName::Firewall, Arc::new(firewall)),
+        (
+            ReconcileStepName::Certificates,
+            Arc::new(certificates::CertificatesReconcileStep::new(Arc::clone(settings))),
+        ),
+        (ReconcileStepName::Leave, Arc::new(leave)),
+        (ReconcileStepName::StoreImport, Arc::new(StoreImportReconcileStep::new(settings))),
+        (ReconcileStepName::Witness, Arc::new(witness)),
+        (ReconcileStepName::Engine, Arc::new(engine)),
+        (ReconcileStepName::Ingress, Arc::new(ingress)),
+    ];
+    (steps, registrar)
+}
+
+/// Adds the signed document and the cluster record that a previous run has cached to `share`. Blocks.
+pub fn restore_cached_secrets(settings: &AgentSettings, share: &mut ObservedShare) {
+    if let Some(document) = stored_document(settings) {
+        share.set_document(document);
+    }
+    if let Some(document) = &share.document
+        && let Some(cached) = registry::cache::read_cached_record(&settings.state_dir)
+        && let Some(VerifiedClusterRecord { record, .. }) =
+            VerifiedClusterRecord::from_own_copy(&cached, document.content())
+    {
+        share.set_record(ClusterRecordSnapshot { record, read_at: None });
+    }
+}
+
+/// Returns what was last in effect, or `None` unless the node is a member of a bootstrapped forest. Blocks.
+pub fn cached_secrets(settings: &AgentSettings) -> Option<SecretsSnapshot> {
+    let mut share = ObservedShare::default();
+    restore_cached_secrets(settings, &mut share);
+    share.secrets.map(Arc::unwrap_or_clone)
+}
+
+/// Returns the agent's logins to the accounts of the cached document, for code that does not see the observed state. Blocks.
+pub fn account_logins(settings: &AgentSettings) -> Option<AccountLogins> {
+    Some(cached_secrets(settings)?.account_logins())
+}
+
+/// Returns a digest of the machine id and `state_dir` that distinguishes installations with the same node id.
+///
+/// A rebuilt machine has a new machine id, and two agents on one machine have different state directories. Without a
+/// machine id, the digest also includes the installation id once the daemon has created it.
+pub fn instance_digest(state_dir: &Path) -> String {
+    compute_instance_digest(&std::fs::read_to_string("/etc/machine-id").unwrap_or_default(), state_dir)
+}
+
+fn compute_instance_digest(machine: &str, state_dir: &Path) -> String {
+    let machine = machine.trim();
+    let mut digest = Sha256::new()
+        .chain_update(machine)
+        .chain_update([0])
+        .chain_update(state_dir.as_os_str().as_encoded_bytes());
+    if matches!(machine, "" | "uninitialized")
+        && let Ok(Some(id)) = crate::host::instance_id::load_or_create(state_dir, false)
+    {
+        digest.update([0]);
+        digest.update(id);
+    }
+    const_hex::encode(&digest.finalize()[..8])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn agent_instance_id_is_a_stable_digest_that_differs_per_state_directory() {
+        let first = instance_digest(Path::new("/var/lib/forest-agent"));
+        assert_eq!(first.len(), 16);
+        assert_eq!(first, instance_digest(Path::new("/var/lib/forest-agent")));
+        assert_ne!(first, instance_digest(Path::new("/var/lib/other")));
+    }
+
+    #[test]
+    fn agent_instance_digest_includes_the_installation_id_only_without_a_machine_id() {
+        let dir = tempfile::tempdir().unwrap();
+        for machine in ["", "\n", "uninitialized\n", "3d1219c7c4c5404aaa1f6d2a48adfda4\n"] {
+            let _ = std::fs::remove_file(dir.path().join("instance"));
+            let without = compute_instance_digest(machine, dir.path());
+            crate::host::instance_id::load_or_create(dir.path(), true).unwrap();
+            let with = compute_instance_digest(machine, dir.path());
+            assert_eq!(with == without, machine.len() > 20, "{machine:?}");
+        }
+    }
+}

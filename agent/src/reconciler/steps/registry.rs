@@ -1,0 +1,661 @@
+//! Step `registry`: ensures that the registry is intact and has an up-to-date entry for this node.
+
+pub(super) mod cache;
+pub(super) mod queue_lock;
+pub(super) mod verified;
+
+use std::os::fd::AsFd;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use forest_core::cluster_record::{self, ClusterRecordDocument};
+use forest_core::reason::Reason;
+use forest_core::registry::remote::RemoteBackend;
+use forest_core::registry::{
+    self, ComputedNodeRegistration, DocumentReadError, DocumentSnapshot, DocumentUpdateError,
+    DocumentUpdateOptions, DocumentUpdateOutcome, FsRegistryBackend, NodeLivenessResults, NodePorts,
+    NodeRegistration, ProcessIdentity, RegistrationError, Registry, RegistryBackend, RegistryEntryAction,
+    RegistryNodeEntry, RegistryTimeouts, RegistryUpdateQueue, SharedDocument as _, SharedDocumentPaths,
+    SystemClock, VerifiedRegistry, register,
+};
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use jiff::Timestamp;
+use serde_json::Value;
+
+use super::BuiltInShare;
+use super::blocking::hung_fault;
+use super::registry::cache::{RegistryCache, read_cached_record};
+use crate::config::AgentSettings;
+use crate::fault::{Fault, SUDO_REMEDY, format_chain};
+use crate::host::share::OpenedShare;
+use crate::host::share::io_worker::IoWorker;
+use crate::membership::leave::removal_delay::NodeRemovalDelay;
+use crate::membership::removal_marker;
+use crate::node::{
+    AcceptedDocument, NodeAddresses, ObservedNodeState, ObservedShare, ObservedStateUpdate, RegistrySnapshot,
+};
+use crate::reconciler::steps::{ReconcileStep, ReconcileStepCheckOutcome, ReconcileStepSyncStatus};
+use crate::servers::engine::store::downgrade_guard;
+use duplicate_id::DuplicateNodeIdDetector;
+use verified::{VerifiedShareState, no_document_fault};
+
+mod conflicts;
+mod duplicate_id;
+
+/// Timeout for reading the registry. It includes two seconds of retries after a torn read.
+pub(super) const READ_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum rounds of probing the nodes of conflicting registry entries for liveness. New conflicts may appear between
+/// rounds.
+const MAX_PROBE_ROUNDS: usize = 4;
+
+/// One node's client for reading the registry and registering in it. Used by both the daemon and `forest-agent
+/// register`.
+#[derive(Debug, Clone)]
+pub struct NodeRegistrar {
+    /// Lets a command keep this node registered at the end of a leave.
+    pub removal_delay: NodeRemovalDelay,
+    /// It is used only if agent.yaml selects it.
+    pub built_in_share: BuiltInShare,
+    pub(super) settings: Arc<AgentSettings>,
+    instance: Arc<str>,
+    pub(super) timeouts: RegistryTimeouts,
+    queue: Arc<RegistryUpdateQueue>,
+    pub(super) read_worker: Arc<IoWorker>,
+    pub(super) update_worker: Arc<IoWorker>,
+    duplicate_detector: Arc<Mutex<DuplicateNodeIdDetector>>,
+    /// Whether this node's registry entry has been in sync at any time since this process started.
+    was_in_sync: Arc<AtomicBool>,
+    verified: Arc<Mutex<VerifiedShareState>>,
+}
+
+/// The result of registering this node in the registry.
+#[derive(Debug, Clone)]
+pub struct AppliedNodeRegistration {
+    pub action: RegistryEntryAction,
+    pub entry: Value,
+    /// Description of any repair that was made to the registry.
+    pub repair: Option<String>,
+}
+
+impl NodeRegistrar {
+    /// Creates this node's registry client. All its reads share one I/O worker, so a hung share blocks only one thread.
+    pub fn new(settings: Arc<AgentSettings>, timeouts: RegistryTimeouts) -> Self {
+        let queue = Arc::new(RegistryUpdateQueue::new(queue_lock::lock_path(&settings)));
+        let instance = super::instance_digest(&settings.state_dir).into();
+        let read_worker = Arc::new(IoWorker::new("registry-read"));
+        let update_worker = Arc::new(IoWorker::new("registry-update"));
+        let duplicate_detector = Arc::default();
+        let was_in_sync = Arc::default();
+        Self {
+            removal_delay: NodeRemovalDelay::default(),
+            built_in_share: BuiltInShare::new(Arc::clone(&settings)),
+            settings,
+            instance,
+            timeouts,
+            queue,
+            read_worker,
+            update_worker,
+            duplicate_detector,
+            was_in_sync,
+            verified: Arc::default(),
+        }
+    }
+
+    /// Waits up to `timeout` for the update that is in progress, and returns whether none is running any more.
+    pub async fn wait_until_idle(&self, timeout: Duration) -> bool {
+        self.update_worker.wait_until_idle(timeout).await
+    }
+
+    pub(super) fn files(&self) -> SharedDocumentPaths {
+        if self.settings.has_built_in_share {
+            return SharedDocumentPaths::default();
+        }
+        SharedDocumentPaths::new(&self.settings.registry.file_name().unwrap_or_default().to_string_lossy())
+    }
+
+    pub(super) fn backend(&self, dir: &OpenedShare) -> Result<Box<dyn RegistryBackend>, Fault> {
+        let OpenedShare::Directory(dir) = dir else {
+            return Ok(Box::new(RemoteBackend(self.built_in_share.clone())));
+        };
+        let fd = dir.as_fd().try_clone_to_owned().map_err(|err| {
+            Fault::new(Reason::RegistryUnreadable, format!("failed to open {}: {err}", dir.path().display()))
+        })?;
+        Ok(Box::new(FsRegistryBackend::new(fd, dir.path(), Some(Arc::clone(&self.queue)))))
+    }
+
+    /// Reads the registry without verifying it, and lists the quarantined corrupt copies next to it.
+    ///
+    /// # Errors
+    /// Fails with `registry_hung` on a timeout, or if the directory cannot be opened. Read errors are in the inner
+    /// result.
+    pub async fn read(
+        &self,
+        dir: &OpenedShare,
+    ) -> Result<(Result<DocumentSnapshot<Registry>, DocumentReadError>, Vec<String>), Fault> {
+        let backend = self.backend(dir)?;
+        let files = self.files();
+        let timeouts = self.timeouts.clone();
+        let operation = format!("reading {}", self.settings.registry.display());
+        let read = move || {
+            let snapshot = registry::read::<Registry>(&*backend, &SystemClock, &timeouts, &files);
+            let corrupt_copies = registry::list_quarantined(&*backend, &files).unwrap_or_default();
+            (snapshot, corrupt_copies)
+        };
+        self.read_worker.run(&operation, READ_TIMEOUT, read).await.map_err(|err| hung_fault(&err))
+    }
+
+    /// Returns the change that registering would make to `registry`, after probing any conflicting entries.
+    ///
+    /// # Errors
+    /// Fails with `removed`, `id_conflict` or `address_conflict` if the node cannot register.
+    pub async fn plan(
+        &self,
+        registry: &Registry,
+        addresses: &NodeAddresses,
+    ) -> Result<(ComputedNodeRegistration, NodeLivenessResults), Fault> {
+        let mut probes = NodeLivenessResults::default();
+        for _ in 0..MAX_PROBE_ROUNDS {
+            match register(registry, &self.registration(addresses, probes.clone())) {
+                Err(RegistrationError::NeedsProbe(entries)) => self.probe_entries(entries, &mut probes).await,
+                result => return Ok((result.map_err(|err| registration_fault(&err))?, probes)),
+            }
+        }
+        Err(probe_limit_fault())
+    }
+
+    /// Writes this node's registry entry under the registry's write lease, and restores anything from `cached` that the
+    /// registry has lost. A missing registry is created only if the directory is certainly the right one.
+    ///
+    /// # Errors
+    /// Fails if the registration is refused or the update fails. No data is lost in that case.
+    pub async fn register(
+        &self,
+        dir: &OpenedShare,
+        addresses: &NodeAddresses,
+        cached: Option<Arc<Registry>>,
+    ) -> Result<AppliedNodeRegistration, Fault> {
+        let mut probes = NodeLivenessResults::default();
+        let mut unresponsive = Vec::new();
+        for _ in 0..MAX_PROBE_ROUNDS {
+            match self.try_register(dir, self.registration(addresses, probes.clone()), cached.clone()).await?
+            {
+                Ok(registered) => {
+                    self.duplicate_detector().record_overwritten(
+                        unresponsive,
+                        &addresses.address.to_string(),
+                        Instant::now(),
+                    );
+                    return Ok(registered);
+                }
+                Err(entries) => {
+                    let same_id = entries.iter().filter(|entry| entry.id == self.settings.node.as_str());
+                    unresponsive.extend(same_id.map(|entry| entry.ip.clone()));
+                    self.probe_entries(entries, &mut probes).await;
+                }
+            }
+        }
+        Err(probe_limit_fault())
+    }
+
+    /// Repairs a corrupt registry without registering. Used before the cluster record is known.
+    async fn repair(&self, dir: &OpenedShare) -> Result<String, Fault> {
+        let outcome = self.update_unverified(dir, |_| Ok(None)).await?;
+        Ok(repair_summary(&outcome).unwrap_or_else(|| "the registry is unchanged".to_owned()))
+    }
+
+    /// Applies `change` to the verified registry under its write lease, and signs this node's entry if it changes. A
+    /// missing registry is not created.
+    ///
+    /// # Errors
+    /// Fails if the update fails or times out. No data is lost in that case.
+    pub async fn apply_change(
+        &self,
+        dir: &OpenedShare,
+        change: impl Fn(&Registry, &AcceptedDocument) -> Option<Registry> + Send + 'static,
+    ) -> Result<(), Fault> {
+        let mut verifier = self.verifier(dir).await?;
+        let change = move |file: &Registry| {
+            let view = verifier.verify_registry(file);
+            verifier.require_writable()?;
+            Ok(verifier.sign_registry(&view, change(&view.registry, &verifier.document)))
+        };
+        self.update_unverified(dir, change).await.map(drop)
+    }
+
+    async fn update_unverified(
+        &self,
+        dir: &OpenedShare,
+        change: impl FnMut(&Registry) -> Result<Option<Registry>, Fault> + Send + 'static,
+    ) -> Result<DocumentUpdateOutcome, Fault> {
+        let backend = self.backend(dir)?;
+        let timeouts = self.timeouts.clone();
+        let options = DocumentUpdateOptions { files: self.files(), ..DocumentUpdateOptions::default() };
+        let owner = ProcessIdentity::current(&format!("forest-agent {}", self.settings.node));
+        let operation = format!("updating {}", self.settings.registry.display());
+        let job_timeout = timeouts.overall + timeouts.overall / 2;
+        let job = move || registry::update(&*backend, &SystemClock, &owner, &timeouts, &options, change);
+        let result =
+            self.update_worker.run(&operation, job_timeout, job).await.map_err(|err| hung_fault(&err))?;
+        result.map_err(|err| match err {
+            DocumentUpdateError::Change(fault) => fault,
+            err => Fault::new(err.reason().unwrap_or(Reason::RegistryWrite), format_chain(&err)),
+        })
+    }
+
+    /// Makes one attempt to write this node's registry entry. The inner `Err` lists conflicting entries that must be
+    /// probed first.
+    async fn try_register(
+        &self,
+        dir: &OpenedShare,
+        registration: NodeRegistration,
+        cached: Option<Arc<Registry>>,
+    ) -> Result<Result<AppliedNodeRegistration, Vec<RegistryNodeEntry>>, Fault> {
+        let mut verifier = self.verifier(dir).await?;
+        verifier.require_writable()?;
+        let backend = self.backend(dir)?;
+        let timeouts = self.timeouts.clone();
+        let files = self.files();
+        let settings = Arc::clone(&self.settings);
+        let owner = ProcessIdentity::current(&format!("forest-agent {}", self.settings.node));
+        let operation = format!("updating {}", self.settings.registry.display());
+        // The update has its own timeout, and handling corrupt content takes additional time.
+        let job_timeout = 2 * timeouts.overall + 4 * timeouts.stale_after;
+        let job = move || {
+            let mut action = RegistryEntryAction::None;
+            let mut latest = Registry::empty();
+            let create_missing = settings.share.is_none()
+                || (cached.is_some() && is_forest_directory(&*backend, &settings, &timeouts));
+            let options =
+                DocumentUpdateOptions { create_missing, files, intent: verifier.intent(&registration) };
+            let change = |file: &Registry| {
+                let view = verifier.verify_registry(file);
+                let change = register(&view.registry, &registration)?;
+                // Keep the earlier action if a retry finds nothing to do, because the change was then made by or for
+                // this update.
+                if change.action != RegistryEntryAction::None || action == RegistryEntryAction::None {
+                    action = change.action;
+                }
+                // Verification may have found a newer document.
+                let next = verifier
+                    .sign_registry(&view, change.registry)
+                    .filter(|_| verifier.require_writable().is_ok());
+                latest = next.clone().unwrap_or(view.registry);
+                Ok(next)
+            };
+            let cached = cached.as_deref();
+            let outcome = registry::update_with_cache(
+                &*backend,
+                &SystemClock,
+                &owner,
+                &timeouts,
+                &options,
+                cached,
+                change,
+            )?;
+            let latest = verifier.remember_registry(&latest);
+            let entry = latest.entry_json(&settings.forest, &settings.node).cloned().unwrap_or_default();
+            let was_repaired =
+                action == RegistryEntryAction::None && outcome != DocumentUpdateOutcome::Unchanged;
+            let repair = repair_summary(&outcome).or_else(|| {
+                was_repaired.then(|| "restored lost registry data from this node's cache".to_owned())
+            });
+            Ok(AppliedNodeRegistration { action, entry, repair })
+        };
+        match self.update_worker.run(&operation, job_timeout, job).await.map_err(|err| hung_fault(&err))? {
+            Ok(registered) => Ok(Ok(registered)),
+            Err(DocumentUpdateError::Change(RegistrationError::NeedsProbe(entries))) => Ok(Err(entries)),
+            Err(DocumentUpdateError::Change(err)) => Err(registration_fault(&err)),
+            Err(err) => Err(Fault::new(err.reason().unwrap_or(Reason::RegistryWrite), format_chain(&err))),
+        }
+    }
+
+    fn registration(&self, addresses: &NodeAddresses, probes: NodeLivenessResults) -> NodeRegistration {
+        let listen = self.settings.listen;
+        let version_record = downgrade_guard::read_version_record(&self.settings);
+        NodeRegistration {
+            forest: self.settings.forest.clone(),
+            node: self.settings.node.clone(),
+            address: addresses.address,
+            source_addresses: addresses.source_addresses.to_vec(),
+            instance: self.instance.to_string(),
+            ports: NodePorts {
+                cluster: listen.cluster.port(),
+                monitor: listen.monitor.port(),
+                health: listen.health.port(),
+            },
+            engine_version: version_record.map(|record| record.newest),
+            accepted_downgrade: version_record.and_then(|record| record.accepted),
+            now: Timestamp::now(),
+            probes,
+        }
+    }
+}
+
+/// Returns whether the registry directory has the same bootstrap id as this node's cached record, which proves that it
+/// is the forest's.
+fn is_forest_directory(
+    backend: &dyn RegistryBackend,
+    settings: &AgentSettings,
+    timeouts: &RegistryTimeouts,
+) -> bool {
+    let files = cluster_record::document_paths(&settings.forest);
+    let bootstrap_id =
+        |secrets: &ClusterRecordDocument| secrets.record().map(|record| record.bootstrap_id.clone());
+    let shared = registry::read::<ClusterRecordDocument>(backend, &SystemClock, timeouts, &files);
+    let shared = shared.ok().and_then(|snapshot| bootstrap_id(&snapshot.doc));
+    shared.is_some() && shared == read_cached_record(&settings.state_dir).as_ref().and_then(bootstrap_id)
+}
+
+fn repair_summary(outcome: &DocumentUpdateOutcome) -> Option<String> {
+    let DocumentUpdateOutcome::Committed { restored: Some(restored) } = outcome else {
+        return None;
+    };
+    Some(match &restored.quarantined {
+        Some(name) => format!(
+            "restored the corrupt registry from its last good copy; the corrupt file was saved as {name}"
+        ),
+        None => "restored the missing registry from its last good copy".to_owned(),
+    })
+}
+
+/// Remedy that gives a cloned machine its own identity.
+const CLONED_MACHINE_REMEDY: &str = "shut down one of the two machines, or give the clone its own identity: on the clone, stop \
+     forest-agent, run `rm /etc/machine-id && systemd-machine-id-setup`, empty state_dir and \
+     engine.data_dir, and set a different node_id in agent.yaml";
+
+fn registration_fault(err: &RegistrationError) -> Fault {
+    // Hide the message from untrusted callers, because it contains other nodes' ids and addresses.
+    let fault = Fault::new(err.reason(), err.to_string()).with_public_message(err.reason().meaning().trim());
+    match err {
+        RegistrationError::CloneRunning(_) => fault.with_remedy(CLONED_MACHINE_REMEDY),
+        _ => fault,
+    }
+}
+
+fn probe_limit_fault() -> Fault {
+    let message = "failed to register: the registry entries with this node's id or address are too many to probe, \
+         or keep changing";
+    Fault::new(Reason::EntryDrifted, message)
+}
+
+pub struct RegistryEntryReconcileStep {
+    registrar: NodeRegistrar,
+    cache: RegistryCache,
+}
+
+impl RegistryEntryReconcileStep {
+    /// Creates the reconcile step that keeps this node's registry entry up to date. The last good registry is cached in
+    /// `cache`.
+    pub fn new(registrar: NodeRegistrar, cache: RegistryCache) -> Self {
+        Self { registrar, cache }
+    }
+}
+
+impl ReconcileStep for RegistryEntryReconcileStep {
+    type Inputs = (ObservedShare, Option<NodeAddresses>);
+
+    fn select_inputs(observed: &ObservedNodeState) -> Self::Inputs {
+        (observed.share.clone(), observed.network.addresses.clone())
+    }
+
+    fn check(&self, (share, addresses): Self::Inputs) -> BoxFuture<'static, ReconcileStepCheckOutcome> {
+        check_registry(self.registrar.clone(), self.cache.clone(), share, addresses).boxed()
+    }
+
+    fn apply(&self, (share, addresses): Self::Inputs) -> BoxFuture<'static, Result<String, Fault>> {
+        let registrar = self.registrar.clone();
+        let cached = self.cache.registry_with_own_entry();
+        async move {
+            let (Some(dir), Some(addresses)) = (&share.dir, addresses) else {
+                return Err(Fault::new(
+                    Reason::EntryMissing,
+                    "the share directory or the node's address is no longer available",
+                ));
+            };
+            if share.secrets.is_none() {
+                return registrar.repair(dir).await;
+            }
+            let registered = match registrar.register(dir, &addresses, cached).await {
+                Err(fault) if fault.reason == Reason::IdConflict => {
+                    registrar.report_clone(dir, &addresses).await?;
+                    return Err(fault);
+                }
+                registered => registered?,
+            };
+            let repair_note = registered.repair.map(|repair| format!("; {repair}")).unwrap_or_default();
+            Ok(format!(
+                "updated this node's entry in {} (action: {}){repair_note}",
+                registrar.settings.registry.display(),
+                registered.action.as_str()
+            ))
+        }
+        .boxed()
+    }
+}
+
+async fn check_registry(
+    registrar: NodeRegistrar,
+    cache: RegistryCache,
+    share: ObservedShare,
+    addresses: Option<NodeAddresses>,
+) -> ReconcileStepCheckOutcome {
+    let (Some(dir), Some(addresses)) = (&share.dir, addresses) else {
+        return Err(Fault::new(
+            Reason::EntryMissing,
+            "the share directory or the node's address is not available yet",
+        ))
+        .into();
+    };
+    let verifier = match &share.document {
+        Some(document) => {
+            registrar.follow(document);
+            registrar.verifier(dir).await
+        }
+        None => Err(no_document_fault()),
+    };
+    let (snapshot, corrupt_copies) = match registrar.read(dir).await {
+        Ok(read_result) => read_result,
+        Err(fault) => return Err(fault).into(),
+    };
+    let mut updates = vec![ObservedStateUpdate::QuarantinedFiles(corrupt_copies)];
+    let snapshot = match snapshot {
+        Ok(snapshot) => snapshot,
+        // The cluster record is written before a new registry is created.
+        Err(DocumentReadError::Missing(_))
+            if share.secrets.is_none() && registrar.settings.share.is_none() =>
+        {
+            let message = "waiting for the cluster record before creating the registry";
+            return ReconcileStepCheckOutcome::new(Err(Fault::new(Reason::SecretsMissing, message)), updates);
+        }
+        Err(err) => {
+            let result = match check_from_read_error(&registrar, &err) {
+                // The secrets come first, and an apply would only report that they are missing.
+                Ok(ReconcileStepSyncStatus::Drifted(fault)) if share.secrets.is_none() => Err(fault),
+                result => result,
+            };
+            return ReconcileStepCheckOutcome::new(result, updates);
+        }
+    };
+    // This restores what is not signed, such as the records of the forests.
+    let repaired = cache.registry_with_own_entry().and_then(|cached| snapshot.doc.repaired_from(&cached));
+    let has_lost_keys = repaired.is_some();
+    let verify = move || {
+        let mut verifier = verifier?;
+        let mut view = verifier.verify_registry(&repaired.unwrap_or(snapshot.doc));
+        view.has_lost_data |= has_lost_keys;
+        view.registry = verifier.remember_registry(&view.registry);
+        Ok((view, verifier))
+    };
+    let (view, verifier) = match registrar.run_verification(&registrar.files().file, verify).await {
+        Ok(Ok(verified)) => verified,
+        Ok(Err(fault)) | Err(fault) => return ReconcileStepCheckOutcome::new(Err(fault), updates),
+    };
+    let settings = &registrar.settings;
+    let registry = &view.registry;
+    cache.update(registry.clone());
+    let tombstone = registry.tombstone(&settings.forest, &settings.node);
+    // A former member without a signed tombstone is back as soon as it is admitted again.
+    let tombstone = tombstone.filter(|_| registry.has_signed_tombstone(&settings.forest, &settings.node));
+    let removed_at = cache.removal_time(tombstone.clone()).await;
+    // The plain entries of an open forest stay in the file, so they are reported for exactly as long as they exist.
+    let tampering = tampering_fault(settings, &view);
+    let removed_forgery = tampering.clone().filter(|_| view.needs_repair());
+    updates.extend([
+        ObservedStateUpdate::Registry(Arc::new(RegistrySnapshot::new(
+            settings,
+            registry.clone(),
+            Some(Instant::now()),
+        ))),
+        ObservedStateUpdate::Removed(removed_at.clone()),
+        ObservedStateUpdate::Tampering(registrar.track_tampering(removed_forgery)),
+    ]);
+    let identity = verifier.document.key.public_key().identity();
+    let result = match removed_at {
+        Some(since) => Err(removal_marker::removed_fault(settings, &since)),
+        None if share.admitted().is_none() => Err(no_document_fault()),
+        None if view.needs_repair() && share.secrets.is_some() => {
+            Ok(ReconcileStepSyncStatus::Drifted(repair_fault(settings, &view)))
+        }
+        None => check_entry(&registrar, registry, &addresses, identity, share.secrets.is_some()).await,
+    };
+    let result = result.and_then(|status| match (status, tampering) {
+        (ReconcileStepSyncStatus::InSync(_), Some(fault)) => Err(fault.with_remedy(PLAIN_ENTRY_REMEDY)),
+        (status @ ReconcileStepSyncStatus::InSync(_), None) => Ok(status),
+        (status, _) => verifier.require_writable().map(|()| status),
+    });
+    ReconcileStepCheckOutcome::new(result, updates).with_persist(move || {
+        cache.persist(view.registry.render().as_bytes(), tombstone.as_deref());
+        Ok(Vec::new())
+    })
+}
+
+/// Remedy for an entry that another tool has written in an open forest.
+const PLAIN_ENTRY_REMEDY: &str = "run forest-agent on that node, or delete its entry from the registry";
+
+fn tampering_fault(settings: &AgentSettings, view: &VerifiedRegistry) -> Option<Fault> {
+    (!view.tampering.is_empty()).then(|| {
+        let path = settings.registry.display();
+        let message = format!("ignored what no member has signed in {path}: {}", view.tampering.join(", "));
+        Fault::new(Reason::ShareTampered, message)
+    })
+}
+
+fn repair_fault(settings: &AgentSettings, view: &VerifiedRegistry) -> Fault {
+    let path = settings.registry.display();
+    tampering_fault(settings, view).unwrap_or_else(|| {
+        if view.has_lost_data {
+            let message = format!("{path} has lost data: something was deleted, or an old copy was restored");
+            return Fault::new(Reason::RegistryRolledBack, message);
+        }
+        Fault::new(Reason::EntryDrifted, format!("{path} has entries or tombstones that no longer apply"))
+    })
+}
+
+/// Checks this node's entry in `registry`, which its key `identity` must have signed.
+async fn check_entry(
+    registrar: &NodeRegistrar,
+    registry: &Registry,
+    addresses: &NodeAddresses,
+    identity: &str,
+    is_bootstrapped: bool,
+) -> Result<ReconcileStepSyncStatus, Fault> {
+    let settings = &registrar.settings;
+    let step_check = match registrar.plan(registry, addresses).await {
+        // Bootstrap first, because other nodes that see an entry assume that the cluster record exists.
+        Ok((change, _)) if change.action == RegistryEntryAction::Add && !is_bootstrapped => {
+            let message = "waiting for the cluster record before registering this node";
+            return Err(Fault::new(Reason::SecretsMissing, message));
+        }
+        Ok((mut change, _)) => {
+            let signature =
+                registry.entry(&settings.forest, &settings.node).and_then(|entry| entry.signature());
+            if change.action == RegistryEntryAction::None
+                && signature.is_none_or(|signature| signature.signer() != identity)
+            {
+                change.action = RegistryEntryAction::Update;
+            }
+            registrar.was_in_sync.fetch_or(change.action == RegistryEntryAction::None, Ordering::Relaxed);
+            check_from_change(settings, registry, &change)
+        }
+        // Report drift so that the apply notifies the other machine of the conflict too.
+        Err(fault)
+            if fault.reason == Reason::IdConflict
+                && registry::record_clone_address(
+                    registry,
+                    &registrar.registration(addresses, NodeLivenessResults::default()),
+                )
+                .is_some() =>
+        {
+            ReconcileStepSyncStatus::Drifted(fault)
+        }
+        Err(fault) => return Err(fault),
+    };
+    if matches!(step_check, ReconcileStepSyncStatus::InSync(_))
+        && settings.share.is_some()
+        && registry.forest(&settings.forest).is_none()
+    {
+        let path = settings.registry.display();
+        let message =
+            format!("{path} has an entry for this node but no record of forest {}", settings.forest);
+        return Err(Fault::new(Reason::ForestUnknown, message));
+    }
+    Ok(step_check)
+}
+
+/// Maps a registry read error to a reconcile check result. A missing or corrupt registry counts as drift, because the
+/// update algorithm knows when to create a new one and when to restore the last good copy.
+fn check_from_read_error(
+    registrar: &NodeRegistrar,
+    err: &DocumentReadError,
+) -> Result<ReconcileStepSyncStatus, Fault> {
+    let fault = read_fault(&registrar.settings, err);
+    match err {
+        DocumentReadError::Unreadable(_) => Err(fault),
+        DocumentReadError::Missing(_) if registrar.settings.share.is_none() => {
+            Ok(ReconcileStepSyncStatus::Drifted(
+                fault.with_remedy("wait for the agent to create the registry or restore its last good copy"),
+            ))
+        }
+        DocumentReadError::Missing(_) | DocumentReadError::Corrupt { .. } => {
+            Ok(ReconcileStepSyncStatus::Drifted(fault))
+        }
+    }
+}
+
+/// Converts a registry read error to a fault that includes the registry's path, with a remedy if permission was denied.
+pub fn read_fault(settings: &AgentSettings, err: &DocumentReadError) -> Fault {
+    let mut message = format_chain(err);
+    let path = settings.registry.display().to_string();
+    if !message.contains(&path) {
+        message = format!("{path}: {message}");
+    }
+    let fault = Fault::new(err.reason(), message);
+    let denied = matches!(err, DocumentReadError::Unreadable(err) if err.kind == registry::RegistryBackendErrorKind::Denied);
+    if denied { fault.with_remedy(SUDO_REMEDY) } else { fault }
+}
+
+fn check_from_change(
+    settings: &AgentSettings,
+    registry: &Registry,
+    change: &ComputedNodeRegistration,
+) -> ReconcileStepSyncStatus {
+    let path = settings.registry.display();
+    let others = registry.entries(&settings.forest).len().saturating_sub(1);
+    match &change.action {
+        RegistryEntryAction::None => ReconcileStepSyncStatus::InSync(match others {
+            0 => format!("registered in {path} as the forest's only node"),
+            1 => format!("registered in {path} with 1 other node"),
+            others => format!("registered in {path} with {others} other nodes"),
+        }),
+        RegistryEntryAction::Add => ReconcileStepSyncStatus::Drifted(Fault::new(
+            Reason::EntryMissing,
+            format!("{path} has no entry for {}", settings.node),
+        )),
+        RegistryEntryAction::Update | RegistryEntryAction::Replace(_) => {
+            let message = format!("the entry for {} in {path} is out of date", settings.node);
+            ReconcileStepSyncStatus::Drifted(Fault::new(Reason::EntryDrifted, message))
+        }
+    }
+}

@@ -1,0 +1,200 @@
+//! The one place where the agent verifies the registry and the cluster record. It remembers the newest results, which
+//! is what makes a replay harmless.
+
+use std::sync::{Arc, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use forest_core::cluster_record::{ClusterRecordDocument, VerifiedClusterRecord};
+use forest_core::reason::Reason;
+use forest_core::registry::{NodeRegistration, Registry, RegistryBackend, VerifiedRegistry};
+use jiff::Timestamp;
+
+use super::cache::{RegistryCache, read_cached_record};
+use super::{NodeRegistrar, READ_TIMEOUT, read_fault};
+use crate::fault::Fault;
+use crate::host::share::OpenedShare;
+use crate::membership::join_marker::JoinMarkerFile;
+use crate::node::AcceptedDocument;
+use crate::reconciler::steps::blocking::hung_fault;
+use crate::reconciler::steps::{run_blocking, stored_document};
+
+/// Time for which a forgery is still reported after it was last seen. The agents remove it at once, so the warning would
+/// otherwise go unnoticed.
+const TAMPERING_REPORT_TTL: Duration = Duration::from_secs(60);
+
+/// What this process has verified so far.
+#[derive(Debug, Default)]
+pub(super) struct VerifiedShareState {
+    document: Option<AcceptedDocument>,
+    registry: Option<Arc<VerifiedRegistry>>,
+    record: Option<Arc<VerifiedClusterRecord>>,
+    tampering: Option<(Instant, Fault)>,
+}
+
+/// Verifies files against what the node knew when the verifier was created. Create it before reading them, because a
+/// file would otherwise look like a replay if it has changed in between. Its methods block on the share.
+pub(in crate::reconciler::steps) struct ShareVerifier {
+    registrar: NodeRegistrar,
+    pub(in crate::reconciler::steps) backend: Box<dyn RegistryBackend>,
+    pub(in crate::reconciler::steps) document: AcceptedDocument,
+    registry: Option<Arc<VerifiedRegistry>>,
+    record: Option<Arc<VerifiedClusterRecord>>,
+}
+
+impl ShareVerifier {
+    pub(in crate::reconciler::steps) fn verify_registry(&mut self, file: &Registry) -> VerifiedRegistry {
+        let view = file.verified(self.document.content(), self.registry.as_deref());
+        if view.needs_repair() && self.refresh_document() {
+            return file.verified(self.document.content(), self.registry.as_deref());
+        }
+        view
+    }
+
+    pub(in crate::reconciler::steps) fn verify_record(
+        &mut self,
+        file: &ClusterRecordDocument,
+    ) -> VerifiedClusterRecord {
+        let mut view = file.verified(self.document.content(), self.record.as_deref());
+        if view.problem.is_some() && self.refresh_document() {
+            view = file.verified(self.document.content(), self.record.as_deref());
+        }
+        let own_id = || Some(JoinMarkerFile::new(&self.registrar.settings).read()?.bootstrap_id);
+        view.with_own_bootstrap_id(self.document.content(), own_id)
+    }
+
+    /// Fails if this node must not write, because readers would reject its signature or the files are being deleted.
+    pub(in crate::reconciler::steps) fn require_writable(&self) -> Result<(), Fault> {
+        let AcceptedDocument { node, .. } = &self.document;
+        let forest = &self.document.content().forest;
+        if self.document.content().is_being_removed() {
+            let message = format!("forest {forest} is being torn down");
+            return Err(Fault::new(Reason::Removed, message).with_remedy("plant a new forest"));
+        }
+        if self.document.content().current_key(node.as_str()) != Some(self.document.key.public_key()) {
+            return Err(Fault::new(
+                Reason::NotAdmitted,
+                format!("forest {forest} does not list the key of {node}"),
+            ));
+        }
+        Ok(())
+    }
+
+    /// Returns the content to write after `view` has been `changed`, with this node's entry signed. Without a change, that
+    /// is only the repair that the file may need.
+    pub(super) fn sign_registry(
+        &self,
+        view: &VerifiedRegistry,
+        changed: Option<Registry>,
+    ) -> Option<Registry> {
+        let AcceptedDocument { node, key, .. } = &self.document;
+        let registry = changed.unwrap_or_else(|| view.registry.clone());
+        let signed =
+            registry.with_signed_entry(&view.registry, self.document.content(), node, key, Timestamp::now());
+        (signed != view.registry || view.needs_repair()).then(|| view.to_file(signed))
+    }
+
+    /// Returns the intent with which the lease holder can add this node's first entry.
+    pub(super) fn intent(&self, registration: &NodeRegistration) -> Option<String> {
+        let known = self
+            .registry
+            .as_ref()
+            .and_then(|view| view.registry.entry(&registration.forest, &registration.node));
+        known.is_none().then(|| registration.to_signed_intent(self.document.content(), &self.document.key))?
+    }
+
+    /// Adds the verified `registry` to what the node knows, and returns the sum. A concurrent update may know more.
+    pub(super) fn remember_registry(&self, registry: &Registry) -> Registry {
+        let mut state = self.registrar.verified_state();
+        let view = Arc::new(registry.verified(self.document.content(), state.registry.as_deref()));
+        state.registry.insert(view).registry.clone()
+    }
+
+    pub(in crate::reconciler::steps) fn known_record(&self) -> Option<&ClusterRecordDocument> {
+        self.record.as_ref()?.signed()
+    }
+
+    pub(in crate::reconciler::steps) fn remember_record(&self, view: &VerifiedClusterRecord) {
+        self.registrar.verified_state().record = Some(Arc::new(view.clone()));
+    }
+
+    /// Reads the signed document again, and returns whether it has changed. A node is admitted before it signs anything,
+    /// so a document that is read after a file knows every honest signer.
+    fn refresh_document(&mut self) -> bool {
+        let newer = self.registrar.newer_document(&*self.backend, &self.document);
+        newer.map(|newer| self.document = newer).is_some()
+    }
+}
+
+impl NodeRegistrar {
+    fn verified_state(&self) -> MutexGuard<'_, VerifiedShareState> {
+        self.verified.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Sets the document with which files are verified and signed. Until then, that is the one in `state_dir`.
+    pub fn follow(&self, document: &AcceptedDocument) {
+        self.verified_state().document = Some(document.clone());
+    }
+
+    /// Records a forgery that was `found`, and returns the one to report.
+    pub(in crate::reconciler::steps) fn track_tampering(&self, found: Option<Fault>) -> Option<Fault> {
+        let mut state = self.verified_state();
+        let recent = state.tampering.take().filter(|(seen_at, _)| seen_at.elapsed() < TAMPERING_REPORT_TTL);
+        state.tampering = found.map(|fault| (Instant::now(), fault)).or(recent);
+        state.tampering.as_ref().map(|(_, fault)| fault.clone())
+    }
+
+    /// Fails with `secrets_missing` if the node has no signed document.
+    pub(in crate::reconciler::steps) async fn verifier(
+        &self,
+        dir: &OpenedShare,
+    ) -> Result<ShareVerifier, Fault> {
+        let backend = self.backend(dir)?;
+        let registrar = self.clone();
+        let (document, registry, record) = {
+            let state = self.verified_state();
+            (state.document.clone(), state.registry.clone(), state.record.clone())
+        };
+        if let (Some(document), Some(_), Some(_)) = (document.clone(), &registry, &record) {
+            return Ok(ShareVerifier { registrar, backend, document, registry, record });
+        }
+        run_blocking(move || {
+            let settings = &registrar.settings;
+            let document = document.or_else(|| stored_document(settings)).ok_or_else(no_document_fault)?;
+            let content = document.content();
+            let registry = registry
+                .or_else(|| Some(Arc::new(RegistryCache::new(settings).registry()?.verified(content, None))));
+            let record = record.or_else(|| {
+                VerifiedClusterRecord::from_own_copy(&read_cached_record(&settings.state_dir)?, content)
+                    .map(Arc::new)
+            });
+            Ok(ShareVerifier { registrar, backend, document, registry, record })
+        })
+        .await
+    }
+
+    /// Runs `work`, which uses a [`ShareVerifier`], on the thread that may block on the share.
+    pub(in crate::reconciler::steps) async fn run_verification<T: Send + 'static>(
+        &self,
+        file: &str,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, Fault> {
+        self.read_worker
+            .run(&format!("reading {file}"), READ_TIMEOUT, work)
+            .await
+            .map_err(|err| hung_fault(&err))
+    }
+
+    /// Reads the registry, and returns what the forest's members have signed.
+    ///
+    /// # Errors
+    /// Fails if the registry cannot be read, or if the node has no signed document.
+    pub async fn read_verified(&self, dir: &OpenedShare) -> Result<Registry, Fault> {
+        let mut verifier = self.verifier(dir).await?;
+        let file = self.read(dir).await?.0.map_err(|err| read_fault(&self.settings, &err))?.doc;
+        self.run_verification(&self.files().file, move || verifier.verify_registry(&file).registry).await
+    }
+}
+
+pub(in crate::reconciler::steps) fn no_document_fault() -> Fault {
+    Fault::new(Reason::SecretsMissing, "waiting for a signed document that lists this node")
+}

@@ -1,0 +1,326 @@
+//! Step `secrets`: bootstraps the forest exactly once, and follows its cluster record. The newest valid record is cached
+//! locally, and written back if the share has anything else.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use forest_core::account::DEFAULT_ACCOUNT;
+use forest_core::cluster_record::{self, ClusterRecordDocument, ClusterRecordProblem, VerifiedClusterRecord};
+use forest_core::reason::Reason;
+use forest_core::registry::{
+    self, DocumentReadError, Registry, SharedDocument, SharedDocumentPaths, SystemClock,
+};
+use forest_core::secret::Secret;
+use forest_core::signed_document::{ForestDocument, ForestLifecycleStatus, MemberState, StatementKey};
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use jiff::Timestamp;
+
+use super::registry::NodeRegistrar;
+use super::registry::cache::cache_record;
+use super::registry::verified::{ShareVerifier, no_document_fault};
+use crate::fault::{Fault, format_chain};
+use crate::host::share::OpenedShare;
+use crate::membership::join_marker::{JoinMarkerFile, MetaGroupJoinPhase};
+use crate::membership::plan::MIN_NODES_WITHOUT_WITNESS;
+use crate::membership::removal_marker::removed_fault;
+use crate::node::{
+    ClusterRecordSnapshot, ObservedClusterMember, ObservedNodeState, ObservedShare, ObservedStateUpdate,
+};
+use crate::reconciler::steps::{ReconcileStep, ReconcileStepCheckOutcome, ReconcileStepSyncStatus};
+use crate::servers::engine::EngineProperties;
+use crate::servers::engine::store::{self, JetStreamStoreContentKind};
+
+/// The file in `state_dir` with which an administrator lets this node bootstrap a closed forest again, once.
+const BOOTSTRAP_CONSENT_FILE: &str = "bootstrap";
+
+/// One node's access to the cluster record, on the share and in the local cache.
+#[derive(Debug, Clone)]
+pub struct SecretsStore {
+    pub(super) registrar: NodeRegistrar,
+}
+
+/// The result of one read of the cluster record.
+struct ClusterRecordRead {
+    verifier: ShareVerifier,
+    view: VerifiedClusterRecord,
+    /// The error, if the file is corrupt or unreadable.
+    error: Option<DocumentReadError>,
+}
+
+impl SecretsStore {
+    pub fn new(registrar: NodeRegistrar) -> Self {
+        Self { registrar }
+    }
+
+    /// Returns a fault if another live machine holds this node's registry entry. See [`NodeRegistrar::id_conflict`].
+    pub async fn id_conflict(&self, observed: &ObservedClusterMember) -> Option<Fault> {
+        self.registrar.id_conflict(observed.addresses.as_ref(), &observed.share, &observed.engine).await
+    }
+
+    /// Ensures that the share has a valid cluster record, by repairing it or by bootstrapping the forest. Returns whether
+    /// anything was written.
+    ///
+    /// # Errors
+    /// Fails with `secrets_lost` or `secrets_missing` if only another node can do that, with `removed` if this node was
+    /// removed, or if the record cannot be written.
+    pub async fn ensure_bootstrapped(&self, dir: &OpenedShare) -> Result<bool, Fault> {
+        let store = self.clone();
+        self.write(dir, move |verifier, record| match record.record() {
+            Some(_) => Ok(None),
+            None => store.bootstrap(verifier),
+        })
+        .await
+    }
+
+    /// Applies `change` to the verified cluster record under the registry lease, and signs the result. Returns whether
+    /// anything was written.
+    ///
+    /// # Errors
+    /// Fails if `change` fails or the record cannot be written.
+    pub async fn update(
+        &self,
+        dir: &OpenedShare,
+        mut change: impl FnMut(&ClusterRecordDocument) -> Result<Option<ClusterRecordDocument>, Fault>
+        + Send
+        + 'static,
+    ) -> Result<bool, Fault> {
+        self.write(dir, move |_, record| change(record)).await
+    }
+
+    /// Reads the cluster record, and returns the one that is in effect. That is empty before the forest's bootstrap.
+    ///
+    /// # Errors
+    /// Fails if the file is corrupt or unreadable.
+    pub async fn read_current(&self, dir: &OpenedShare) -> Result<ClusterRecordDocument, Fault> {
+        let read = self.read(dir).await?;
+        read.error.map_or(Ok(read.view.record), |err| Err(to_fault(&err)))
+    }
+
+    fn paths(&self) -> SharedDocumentPaths {
+        cluster_record::document_paths(&self.registrar.settings.forest)
+    }
+
+    async fn read(&self, dir: &OpenedShare) -> Result<ClusterRecordRead, Fault> {
+        let mut verifier = self.registrar.verifier(dir).await?;
+        let timeouts = self.registrar.timeouts.clone();
+        let files = self.paths();
+        let path = verifier.backend.display_path(&files.file);
+        let read = move || {
+            let (file, error) = match registry::read(&*verifier.backend, &SystemClock, &timeouts, &files) {
+                Ok(snapshot) => (snapshot.doc, None),
+                Err(DocumentReadError::Missing(_)) => (ClusterRecordDocument::empty(), None),
+                Err(err) => (ClusterRecordDocument::empty(), Some(err)),
+            };
+            ClusterRecordRead { view: verifier.verify_record(&file), verifier, error }
+        };
+        self.registrar.run_verification(&path, read).await
+    }
+
+    async fn write(
+        &self,
+        dir: &OpenedShare,
+        mut change: impl FnMut(
+            &mut ShareVerifier,
+            &ClusterRecordDocument,
+        ) -> Result<Option<ClusterRecordDocument>, Fault>
+        + Send
+        + 'static,
+    ) -> Result<bool, Fault> {
+        let mut verifier = self.registrar.verifier(dir).await?;
+        let cached = verifier.known_record().cloned();
+        let change = move |file: &ClusterRecordDocument| {
+            let view = verifier.verify_record(file);
+            verifier.require_writable()?;
+            let changed = change(&mut verifier, &view.record)?;
+            let document = verifier.document.content();
+            let key = StatementKey::Node(&verifier.document.key);
+            Ok(changed
+                .map(|changed| view.sign(changed, document, key))
+                .or_else(|| view.repaired(document, key)))
+        };
+        self.registrar.update_file(dir, self.paths(), cached, change).await
+    }
+
+    /// Returns the forest's first record, unless anything shows that it has had one. Runs under the lease.
+    fn bootstrap(&self, verifier: &mut ShareVerifier) -> Result<Option<ClusterRecordDocument>, Fault> {
+        let NodeRegistrar { settings, timeouts, .. } = &self.registrar;
+        let file = match registry::read(&*verifier.backend, &SystemClock, timeouts, &self.registrar.files()) {
+            Ok(snapshot) => snapshot.doc,
+            // On a share the CLI creates the registry, so a missing one there means that the directory is wrong.
+            Err(DocumentReadError::Missing(_)) if settings.share.is_none() => Registry::empty(),
+            Err(err) => return Err(to_fault(&err)),
+        };
+        let registry = verifier.verify_registry(&file).registry;
+        if let Some(since) = registry.tombstone(&settings.forest, &settings.node) {
+            return Err(removed_fault(settings, &since));
+        }
+        let document = verifier.document.content();
+        self.require_founder(document)?;
+        // The nodes of other tools sign nothing, and use no cluster record.
+        let entries = registry.entries(&settings.forest);
+        if entries.iter().any(|entry| entry.id != settings.node.as_str() && entry.signature().is_some()) {
+            return Err(self.lost_fault());
+        }
+
+        let bootstrap_id = Secret::generate().expose().to_owned();
+        // Write the marker first, because without it no node would be allowed to start the first server.
+        JoinMarkerFile::new(settings).write_phase(&bootstrap_id, MetaGroupJoinPhase::Bootstrapping)?;
+        let mut record =
+            ClusterRecordDocument::empty().bootstrap(&settings.node, &bootstrap_id, Timestamp::now());
+        if self.can_use_named_accounts()? {
+            record = record.and_then(|record| record.with_named_accounts());
+        }
+        let planted = document.membership.iter().flat_map(|members| members.in_state(MemberState::Joining));
+        // A pair bootstrap relies on the generated configuration of the first two servers.
+        if EngineProperties::of(settings).reads_generated_config
+            && planted.count() >= MIN_NODES_WITHOUT_WITNESS
+        {
+            return Ok(record.and_then(|record| record.with_pair_bootstrap()));
+        }
+        Ok(record)
+    }
+
+    /// Returns whether this founder's engine takes accounts, and its store is no member of a cluster that uses `$G`. A
+    /// standalone store is imported, which moves its streams to the default account.
+    fn can_use_named_accounts(&self) -> Result<bool, Fault> {
+        let settings = &self.registrar.settings;
+        let dir = &settings.engine.data_dir;
+        Ok(EngineProperties::of(settings).reads_generated_config
+            && (store::classify(dir)? != JetStreamStoreContentKind::Clustered
+                || store::has_account(dir, DEFAULT_ACCOUNT)?))
+    }
+
+    fn require_founder(&self, document: &ForestDocument) -> Result<(), Fault> {
+        let settings = &self.registrar.settings;
+        if document.may_bootstrap(&settings.node) || settings.state_dir.join(BOOTSTRAP_CONSENT_FILE).exists()
+        {
+            return Ok(());
+        }
+        if document.membership.as_ref().is_some_and(|members| members.status == ForestLifecycleStatus::Active)
+        {
+            return Err(self.lost_fault());
+        }
+        let message = format!("waiting for the forest's first node to write {}", self.paths().file);
+        Err(Fault::new(Reason::SecretsMissing, message))
+    }
+
+    fn lost_fault(&self) -> Fault {
+        let file = self.paths().file;
+        let message = format!(
+            "{file} is missing or invalid and this node has no cached copy; a new one would split the forest"
+        );
+        Fault::new(Reason::SecretsLost, message)
+    }
+
+    fn problem_fault(&self, problem: ClusterRecordProblem) -> Fault {
+        let (reason, text) = match problem {
+            ClusterRecordProblem::Missing => (Reason::SecretsMissing, "does not exist yet"),
+            ClusterRecordProblem::Forged => {
+                (Reason::ShareTampered, "was ignored, because no member had signed it")
+            }
+            ClusterRecordProblem::Outdated => {
+                (Reason::RegistryRolledBack, "has been replaced with an old version")
+            }
+            ClusterRecordProblem::NeedsSignature => {
+                (Reason::SecretsMissing, "must be signed again by a member")
+            }
+        };
+        Fault::new(reason, format!("{} {text}", self.paths().file))
+    }
+
+    fn status(&self, read: &ClusterRecordRead) -> Result<ReconcileStepSyncStatus, Fault> {
+        let record = read.view.record.record();
+        let Some(problem) = read.view.problem else {
+            let founder = record.map_or("", |record| &record.founder);
+            return Ok(ReconcileStepSyncStatus::InSync(format!("the forest was bootstrapped by {founder}")));
+        };
+        read.verifier.require_writable()?;
+        Ok(ReconcileStepSyncStatus::Drifted(match &read.error {
+            Some(err @ DocumentReadError::Corrupt { .. }) => to_fault(err),
+            Some(err) => return Err(to_fault(err)),
+            None if record.is_none() => {
+                self.require_founder(read.verifier.document.content())?;
+                self.problem_fault(problem)
+            }
+            None if problem == ClusterRecordProblem::Missing => {
+                Fault::new(Reason::RegistryRolledBack, format!("{} has been deleted", self.paths().file))
+            }
+            None => self.problem_fault(problem),
+        }))
+    }
+
+    async fn run_check(self, share: ObservedShare) -> Result<ReconcileStepCheckOutcome, Fault> {
+        let settings = Arc::clone(&self.registrar.settings);
+        if let Some(since) = &share.removed_at {
+            return Err(removed_fault(&settings, since));
+        }
+        self.registrar.follow(share.admitted().ok_or_else(no_document_fault)?);
+        let read = self.read(share_dir(&share)?).await?;
+        let status = self.status(&read);
+        let ClusterRecordRead { verifier, view, .. } = read;
+        verifier.remember_record(&view);
+        let forgery = view.problem.filter(|problem| *problem == ClusterRecordProblem::Forged);
+        let tampering = self.registrar.track_tampering(forgery.map(|problem| self.problem_fault(problem)));
+        let mut updates = vec![ObservedStateUpdate::Tampering(tampering)];
+        if view.record.record().is_some() {
+            let read_at = view.problem.is_none().then(Instant::now);
+            let snapshot = ClusterRecordSnapshot { record: view.record.clone(), read_at };
+            updates.push(ObservedStateUpdate::ClusterRecord(Box::new(snapshot)));
+        }
+        Ok(ReconcileStepCheckOutcome::new(status, updates).with_persist(move || {
+            if let Some(signed) = view.signed() {
+                cache_record(&settings.state_dir, signed);
+                // The file rarely exists, and the next pass tries again.
+                let _ = std::fs::remove_file(settings.state_dir.join(BOOTSTRAP_CONSENT_FILE));
+            }
+            Ok(Vec::new())
+        }))
+    }
+}
+
+fn to_fault(err: &DocumentReadError) -> Fault {
+    Fault::new(err.reason(), format_chain(err))
+}
+
+fn share_dir(share: &ObservedShare) -> Result<&OpenedShare, Fault> {
+    share
+        .dir
+        .as_deref()
+        .ok_or_else(|| Fault::new(Reason::SecretsMissing, "the share directory is not available"))
+}
+
+pub struct SecretsReconcileStep(SecretsStore);
+
+impl SecretsReconcileStep {
+    pub fn new(store: SecretsStore) -> Self {
+        Self(store)
+    }
+}
+
+impl ReconcileStep for SecretsReconcileStep {
+    type Inputs = ObservedShare;
+
+    fn select_inputs(observed: &ObservedNodeState) -> Self::Inputs {
+        observed.share.clone()
+    }
+
+    fn check(&self, share: ObservedShare) -> BoxFuture<'static, ReconcileStepCheckOutcome> {
+        self.0
+            .clone()
+            .run_check(share)
+            .map(|outcome| outcome.unwrap_or_else(|fault| Err(fault).into()))
+            .boxed()
+    }
+
+    fn apply(&self, share: ObservedShare) -> BoxFuture<'static, Result<String, Fault>> {
+        let store = self.0.clone();
+        async move {
+            Ok(match store.ensure_bootstrapped(share_dir(&share)?).await? {
+                true => "wrote the cluster record".to_owned(),
+                false => "the cluster record is up to date".to_owned(),
+            })
+        }
+        .boxed()
+    }
+}

@@ -1,0 +1,78 @@
+//! The nats-server binary of an auxiliary server, such as the witness or the standby server. The step that starts the
+//! server fetches it.
+
+use std::path::PathBuf;
+
+use forest_core::reason::Reason;
+
+use super::binaries::BinaryDownloadStep;
+use super::blocking::run_blocking;
+use crate::config::{AgentSettings, BinaryPathAndDownloadSource};
+use crate::fault::Fault;
+use crate::node::ObservedShare;
+use crate::reconciler::steps::{ReconcileStep, ReconcileStepSyncStatus};
+
+#[derive(Clone)]
+pub struct AuxiliaryServerBinary {
+    /// The path of the nats-server for the witness, ingress or standby server, or the fault if none was found.
+    pub(super) path: Result<PathBuf, Fault>,
+    /// The reconcile step that downloads the auxiliary nats-server binary, if a download is configured.
+    downloader: Option<BinaryDownloadStep>,
+}
+
+impl AuxiliaryServerBinary {
+    pub fn new(settings: &AgentSettings, resolved: Result<BinaryPathAndDownloadSource, Fault>) -> Self {
+        let downloader = resolved.as_ref().ok().filter(|binary| binary.download.is_some());
+        Self {
+            downloader: downloader.map(|binary| {
+                BinaryDownloadStep::for_binary(settings, binary.path.clone(), binary.download.clone())
+            }),
+            path: resolved.map(|binary| binary.path),
+        }
+    }
+
+    /// Returns the problem with the auxiliary nats-server binary if a download would fix it. Blocks while a changed
+    /// file is hashed.
+    ///
+    /// # Errors
+    /// Fails if there is a problem that a download cannot fix now.
+    pub(super) fn pending_download(&self, share: &ObservedShare) -> Result<Option<Fault>, Fault> {
+        let Some(downloader) = &self.downloader else {
+            return Ok(None);
+        };
+        match downloader.compare(share.dir.is_some()).0 {
+            Ok(ReconcileStepSyncStatus::InSync(_)) => Ok(None),
+            Ok(ReconcileStepSyncStatus::Drifted(fault)) => Ok(Some(adapt_fault(fault))),
+            Err(fault) => Err(adapt_fault(fault)),
+        }
+    }
+
+    /// Downloads the nats-server binary for the witness, ingress or standby server if necessary.
+    pub(super) async fn download_if_needed(&self, share: &ObservedShare) -> Result<(), Fault> {
+        let this = self.clone();
+        let snapshot = share.clone();
+        let pending = run_blocking(move || this.pending_download(&snapshot)).await?;
+        let (Some(_), Some(downloader)) = (pending, &self.downloader) else {
+            return Ok(());
+        };
+        let summary = downloader.apply(share.dir.is_some()).await.map_err(adapt_fault)?;
+        tracing::info!("{summary} (nats-server binary for the witness, ingress or standby server)");
+        Ok(())
+    }
+}
+
+/// Adapts the reason and remedy of a fault about the engine binary to the nats-server binary of the witness, ingress or
+/// standby server.
+fn adapt_fault(fault: Fault) -> Fault {
+    match fault.reason {
+        Reason::EngineMissing | Reason::EngineNotExecutable => Fault { reason: Reason::NoWitness, ..fault },
+        Reason::DownloadFailed => fault.with_remedy(
+            "check witness.download.url or engine.server.download.url, and that it is reachable from this \
+             machine",
+        ),
+        Reason::DownloadSha256 => fault.with_remedy(
+            "correct the url or sha256 in witness.download or engine.server.download so that they match",
+        ),
+        _ => fault,
+    }
+}

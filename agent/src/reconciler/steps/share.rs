@@ -1,0 +1,284 @@
+//! Step `share`: ensures that the registry's directory is available, on the mounted share, at a member or locally.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use forest_core::reason::Reason;
+use forest_core::registry::RegistryBackendErrorKind;
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use rustix::io::Errno;
+
+use super::blocking::{ensure_dir_creatable, hung_fault, run_blocking};
+use super::registry::READ_TIMEOUT;
+use crate::config::AgentSettings;
+use crate::fault::{Fault, SUDO_REMEDY, format_chain};
+use crate::host::share::dir::ShareDirError;
+use crate::host::share::io_worker::IoWorker;
+use crate::host::share::{OpenedShare, ShareDir, ShareMountStep, mount_helper};
+use crate::node::{ObservedNodeState, ObservedStateUpdate};
+use crate::reconciler::steps::{
+    BuiltInShare, NodeRegistrar, ReconcileStep, ReconcileStepCheckOutcome, ReconcileStepSyncStatus,
+};
+
+/// Timeout for opening or creating a local directory.
+const LOCAL_DIR_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The reconcile step that makes the registry's directory available, on a mounted share or on the local disk.
+pub enum RegistryDirReconcileStep {
+    /// The registry's directory is on a share that the agent mounts.
+    Mounted {
+        share: Arc<ShareMountStep>,
+        /// The registry's directory, relative to the mount point.
+        relative_dir: PathBuf,
+        /// Socket of the mount helper, or `None` if this process mounts the share itself.
+        helper_socket: Option<PathBuf>,
+    },
+    /// A member keeps the registry's directory.
+    BuiltIn { share: BuiltInShare, io_worker: Arc<IoWorker> },
+    /// The registry's directory is a local path.
+    Local {
+        path: PathBuf,
+        /// The I/O worker that accesses the directory, because a local path can hang too.
+        io_worker: Arc<IoWorker>,
+    },
+}
+
+impl RegistryDirReconcileStep {
+    /// Creates the reconcile step that provides the registry's directory. A local directory is accessed through
+    /// `io_worker`.
+    pub fn new(settings: &AgentSettings, io_worker: Arc<IoWorker>) -> Self {
+        let dir = settings.registry.parent().unwrap_or(Path::new("/"));
+        match &settings.share {
+            Some(share) => {
+                let relative_dir = dir.strip_prefix(&share.mountpoint).unwrap_or(Path::new("")).to_owned();
+                Self::Mounted {
+                    share: Arc::new(ShareMountStep::new(share.clone())),
+                    relative_dir,
+                    helper_socket: None,
+                }
+            }
+            None => Self::Local { path: dir.to_owned(), io_worker },
+        }
+    }
+}
+
+impl RegistryDirReconcileStep {
+    /// Makes the agent request mounts of the share from the privileged mount helper at `socket`.
+    pub fn with_mount_helper(self, socket: Option<&Path>) -> Self {
+        match self {
+            Self::Mounted { share, relative_dir, .. } => {
+                Self::Mounted { share, relative_dir, helper_socket: socket.map(Path::to_owned) }
+            }
+            other => other,
+        }
+    }
+}
+
+impl NodeRegistrar {
+    /// Opens the registry's directory outside a reconcile pass, and changes nothing. Returns `None` if no share is
+    /// configured and the directory does not exist yet.
+    ///
+    /// # Errors
+    /// Fails if the share is not mounted or the directory cannot be opened.
+    pub async fn find_dir(&self) -> Result<Option<Arc<OpenedShare>>, Fault> {
+        let outcome = self.dir_step().check(None).await;
+        match outcome.result? {
+            ReconcileStepSyncStatus::Drifted(fault) if self.settings.share.is_some() => Err(fault),
+            ReconcileStepSyncStatus::Drifted(_) => Ok(None),
+            ReconcileStepSyncStatus::InSync(_) => {
+                Ok(outcome.updates.into_iter().find_map(|update| match update {
+                    ObservedStateUpdate::ShareDir(dir, _) => Some(dir),
+                    _ => None,
+                }))
+            }
+        }
+    }
+
+    /// Opens the registry's directory like [`Self::find_dir`], but creates a missing local directory.
+    pub async fn open_dir(&self) -> Result<Arc<OpenedShare>, Fault> {
+        if let Some(dir) = self.find_dir().await? {
+            return Ok(dir);
+        }
+        self.dir_step().apply(None).await?;
+        let dir = self.find_dir().await?;
+        dir.ok_or_else(|| Fault::new(Reason::RegistryMissing, "the registry directory no longer exists"))
+    }
+
+    /// Returns the reconcile step that provides the registry's directory.
+    pub(super) fn dir_step(&self) -> RegistryDirReconcileStep {
+        if self.settings.has_built_in_share {
+            return RegistryDirReconcileStep::BuiltIn {
+                share: self.built_in_share.clone(),
+                io_worker: Arc::clone(&self.read_worker),
+            };
+        }
+        RegistryDirReconcileStep::new(&self.settings, Arc::clone(&self.read_worker))
+    }
+}
+
+impl ReconcileStep for RegistryDirReconcileStep {
+    type Inputs = Option<Arc<OpenedShare>>;
+
+    fn select_inputs(observed: &ObservedNodeState) -> Self::Inputs {
+        observed.share.dir.clone()
+    }
+
+    fn preflight(&self, dir: Self::Inputs, is_drifted: bool) -> BoxFuture<'static, Result<(), Fault>> {
+        match (self, is_drifted, dir) {
+            (Self::Mounted { share, .. }, true, _) => {
+                let share = Arc::clone(share);
+                async move { share.preflight().await }.boxed()
+            }
+            (_, false, Some(dir)) => run_blocking(move || match &*dir {
+                OpenedShare::Directory(dir) => ensure_dir_creatable(dir.path(), Reason::RegistryReadOnly),
+                OpenedShare::BuiltIn => Ok(()),
+            })
+            .boxed(),
+            _ => std::future::ready(Ok(())).boxed(),
+        }
+    }
+
+    fn check(&self, _: Self::Inputs) -> BoxFuture<'static, ReconcileStepCheckOutcome> {
+        match self {
+            Self::Mounted { share, relative_dir, .. } => {
+                check_mounted(Arc::clone(share), relative_dir.clone()).boxed()
+            }
+            Self::BuiltIn { share, io_worker } => {
+                check_built_in(share.clone(), Arc::clone(io_worker)).boxed()
+            }
+            Self::Local { path, io_worker } => check_local(path.clone(), Arc::clone(io_worker)).boxed(),
+        }
+    }
+
+    fn apply(&self, _: Self::Inputs) -> BoxFuture<'static, Result<String, Fault>> {
+        match self {
+            Self::Mounted { share, helper_socket, .. } => {
+                let share = Arc::clone(share);
+                let helper_socket = helper_socket.clone();
+                async move {
+                    match helper_socket {
+                        Some(socket) => mount_helper::request_mount(&socket).await,
+                        None => share.apply().await.map(|status| status.describe()),
+                    }
+                }
+                .boxed()
+            }
+            // Its check reports no drift, because only an operator moves the share.
+            Self::BuiltIn { .. } => std::future::ready(Ok(String::new())).boxed(),
+            Self::Local { path, io_worker } => {
+                let path = path.clone();
+                let io_worker = Arc::clone(io_worker);
+                async move {
+                    let operation = format!("creating {}", path.display());
+                    let display_path = path.display().to_string();
+                    let result = io_worker
+                        .run(&operation, LOCAL_DIR_TIMEOUT, move || ShareDir::open_local(&path).map(drop))
+                        .await;
+                    result.map_err(|err| hung_fault(&err))?.map_err(|err| unreadable_fault(&err))?;
+                    Ok(format!("created directory {display_path}"))
+                }
+                .boxed()
+            }
+        }
+    }
+}
+
+async fn check_mounted(share: Arc<ShareMountStep>, relative_dir: PathBuf) -> ReconcileStepCheckOutcome {
+    let status = match share.check().await {
+        Ok(status) => status,
+        Err(fault) => {
+            // Report drift only if mounting can fix it. Mounting does not help a share that hangs or denies access.
+            let can_remount = matches!(fault.reason, Reason::ShareNotMounted | Reason::ShareDead);
+            let result = if can_remount { Ok(ReconcileStepSyncStatus::Drifted(fault)) } else { Err(fault) };
+            return ReconcileStepCheckOutcome::new(result, vec![ObservedStateUpdate::ShareDirUnavailable]);
+        }
+    };
+    match share.open(&relative_dir).await {
+        Ok(dir) => {
+            let detail = format!(
+                "{} is mounted at {} and responding",
+                status.mount.source,
+                status.mount.mountpoint.display()
+            );
+            ReconcileStepCheckOutcome::new(
+                Ok(ReconcileStepSyncStatus::InSync(detail)),
+                vec![ObservedStateUpdate::ShareDir(
+                    Arc::new(OpenedShare::Directory(dir)),
+                    Some(status.latency),
+                )],
+            )
+        }
+        Err(fault) => {
+            ReconcileStepCheckOutcome::new(Err(fault), vec![ObservedStateUpdate::ShareDirUnavailable])
+        }
+    }
+}
+
+async fn check_built_in(share: BuiltInShare, io_worker: Arc<IoWorker>) -> ReconcileStepCheckOutcome {
+    let started_at = Instant::now();
+    let checked = share.clone();
+    let status =
+        match io_worker.run("reaching the built-in share", READ_TIMEOUT, move || checked.check()).await {
+            Err(err) => Err(hung_fault(&err)),
+            Ok(result) => result.map_err(|failure| {
+                let is_moving = failure.kind == RegistryBackendErrorKind::Moving;
+                let reason = if is_moving { Reason::ShareMoving } else { Reason::ShareHostUnreachable };
+                // The message has the host's address, which is not for untrusted callers.
+                Fault::new(reason, failure.to_string()).with_public_message(reason.meaning().trim())
+            }),
+        };
+    let update = match status {
+        Ok(_) => ObservedStateUpdate::ShareDir(Arc::new(OpenedShare::BuiltIn), Some(started_at.elapsed())),
+        Err(_) => ObservedStateUpdate::ShareDirUnavailable,
+    };
+    ReconcileStepCheckOutcome::new(status.map(ReconcileStepSyncStatus::InSync), vec![update]).with_persist(
+        move || {
+            share.delete_earlier_generations();
+            Ok(Vec::new())
+        },
+    )
+}
+
+async fn check_local(path: PathBuf, io_worker: Arc<IoWorker>) -> ReconcileStepCheckOutcome {
+    let operation = format!("opening {}", path.display());
+    let display_path = path.display().to_string();
+    let open = move || match std::fs::metadata(&path) {
+        // `ShareDir::open_local` would create the directory, and a check must not write.
+        Err(err) if err.kind() == io::ErrorKind::NotFound => Ok(None),
+        _ => ShareDir::open_local(&path).map(Some),
+    };
+    match io_worker.run(&operation, LOCAL_DIR_TIMEOUT, open).await {
+        Ok(Ok(Some(dir))) => ReconcileStepCheckOutcome::new(
+            Ok(ReconcileStepSyncStatus::InSync(display_path)),
+            vec![ObservedStateUpdate::ShareDir(Arc::new(OpenedShare::Directory(dir)), None)],
+        ),
+        Ok(Ok(None)) => {
+            let fault =
+                Fault::new(Reason::RegistryMissing, format!("directory {display_path} does not exist yet"));
+            let fault = fault.with_remedy("wait for the agent to create the directory");
+            ReconcileStepCheckOutcome::new(
+                Ok(ReconcileStepSyncStatus::Drifted(fault)),
+                vec![ObservedStateUpdate::ShareDirUnavailable],
+            )
+        }
+        Ok(Err(err)) => ReconcileStepCheckOutcome::new(
+            Err(unreadable_fault(&err)),
+            vec![ObservedStateUpdate::ShareDirUnavailable],
+        ),
+        Err(err) => ReconcileStepCheckOutcome::new(
+            Err(hung_fault(&err)),
+            vec![ObservedStateUpdate::ShareDirUnavailable],
+        ),
+    }
+}
+
+fn unreadable_fault(err: &ShareDirError) -> Fault {
+    let fault = Fault::new(Reason::RegistryUnreadable, format_chain(err));
+    match err {
+        ShareDirError::Io { source: Errno::ACCESS | Errno::PERM, .. } => fault.with_remedy(SUDO_REMEDY),
+        _ => fault,
+    }
+}

@@ -1,0 +1,394 @@
+//! Step `witness`: runs the witness on this node while it is needed here, and removes it safely afterwards.
+//!
+//! [`crate::membership::plan`] makes the membership plan, and a pure function turns that plan into a local action.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use forest_core::cluster_record::{ClusterRecordDocument, QuorumWitnessAssignment};
+use forest_core::reason::Reason;
+use forest_core::server_config::ConfiguredServer;
+use forest_jetstream::client::CachedNatsClient;
+use forest_jetstream::peer_remove::PeerRemover;
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use tokio::sync::Mutex as AsyncMutex;
+
+use super::blocking::run_blocking;
+use super::secrets::SecretsStore;
+use super::server_binary::AuxiliaryServerBinary;
+use super::server_launch::{AuxiliaryServerControl, validate_and_stage};
+use crate::config::AgentSettings;
+use crate::data::stream_inventory::StreamInventoryGatherer;
+use crate::data::witness_replicas;
+use crate::fault::Fault;
+use crate::membership::admin_server::TempSystemAccountServerLauncher;
+use crate::membership::inputs::MembershipPlanWithInputs;
+use crate::membership::plan::QuorumWitnessPlan;
+use crate::membership::start_order::wait_for_route_port;
+use crate::nimsforest::observed::role::DesiredNimsforestRole;
+use crate::nimsforest::streams::HOLDER_MANAGED_STREAMS;
+use crate::node::{
+    ChildProcessName, DesiredRunSender, ObservedClusterMember, ObservedNodeState, ObservedShare,
+};
+use crate::reconciler::steps::{
+    ReconcileDecision, ReconcileStep, ReconcileStepCheckOutcome, ReconcileStepSyncStatus,
+};
+use crate::servers::engine::configured_engine;
+use crate::servers::engine::launch_spec::ServerLaunchSpec;
+use crate::servers::engine::restart_request::RestartRequestFile;
+use crate::servers::engine::server_options::LoadedServerOptionsFile;
+use crate::servers::engine::version::BinaryVersionCache;
+use crate::servers::reload::ServerReloader;
+use crate::servers::supervisor::ChildProcessControlRequest;
+use crate::servers::witness;
+use decide::{
+    ObservedQuorumWitnessState, QuorumWitnessAction, QuorumWitnessLaunchFacts, decide, decide_absent,
+};
+
+mod decide;
+mod meta_request;
+
+/// The reconcile step that runs or retires the witness server on this node. It sends the desired run state to the
+/// reconciler, which forwards it to the supervisor.
+#[derive(Clone)]
+pub struct QuorumWitnessReconcileStep {
+    settings: Arc<AgentSettings>,
+    binary: AuxiliaryServerBinary,
+    secrets_store: SecretsStore,
+    control: AuxiliaryServerControl,
+    admin_server: TempSystemAccountServerLauncher,
+    versions: BinaryVersionCache,
+    client: Arc<AsyncMutex<CachedNatsClient>>,
+    remover: PeerRemover,
+    /// `None` in a command that only checks.
+    streams: Option<StreamInventoryGatherer>,
+}
+
+/// The result of comparing the witness's actual and desired state.
+struct QuorumWitnessCheckResult {
+    membership: Option<MembershipPlanWithInputs>,
+    decision: ReconcileDecision<QuorumWitnessAction>,
+}
+
+impl QuorumWitnessReconcileStep {
+    /// Creates the reconcile step that manages the witness server. `binary` is the witness's binary.
+    #[must_use]
+    pub fn new(
+        settings: Arc<AgentSettings>,
+        binary: AuxiliaryServerBinary,
+        secrets_store: SecretsStore,
+        supervisor_tx: DesiredRunSender,
+        versions: &BinaryVersionCache,
+        streams: Option<StreamInventoryGatherer>,
+    ) -> Self {
+        let client = Arc::default();
+        let remover = PeerRemover::default();
+        let admin_server = TempSystemAccountServerLauncher::new(
+            Arc::clone(&settings),
+            binary.path.clone(),
+            supervisor_tx.clone(),
+        );
+        let control = AuxiliaryServerControl::new(ChildProcessName::Witness, supervisor_tx);
+        let versions = versions.clone();
+        Self { settings, binary, secrets_store, control, admin_server, versions, client, remover, streams }
+    }
+
+    /// Compares the witness's actual state with its desired state. Blocks, but writes nothing.
+    fn compare(&self, observed: &ObservedClusterMember) -> Result<QuorumWitnessCheckResult, Fault> {
+        let mut actual = ObservedQuorumWitnessState {
+            child: observed.witness,
+            is_stop_requested: self.control.is_stop_requested(),
+            has_store: observed.share.removed_at.is_none() && witness::has_local_files(&self.settings),
+            streams_on_witness: replicas_to_move(observed),
+            run_state: QuorumWitnessLaunchFacts::default(),
+        };
+        if observed.share.removed_at.is_some() {
+            let decision = decide_absent(&actual, "the node was removed from the forest");
+            return Ok(QuorumWitnessCheckResult { membership: None, decision });
+        }
+        let membership = MembershipPlanWithInputs::collect(&self.settings, observed)?;
+        let plan = &membership.plan.witness;
+        let decision = if membership.is_permanently_standalone(&self.settings) {
+            decide_absent(&actual, "a standalone server needs no witness")
+        } else {
+            if let QuorumWitnessPlan::Run(assignment) = plan {
+                if let (Some(fault), None) = (&observed.firewall_start_blocker, observed.witness.pid) {
+                    return Err(fault.clone());
+                }
+                actual.run_state = self.actual_run_state(&membership, observed, assignment)?;
+            }
+            decide(plan, &actual)
+        };
+        Ok(QuorumWitnessCheckResult { membership: Some(membership), decision })
+    }
+
+    /// Collects the actual state that matters for running the witness `assignment`.
+    fn actual_run_state(
+        &self,
+        membership: &MembershipPlanWithInputs,
+        observed: &ObservedClusterMember,
+        assignment: &QuorumWitnessAssignment,
+    ) -> Result<QuorumWitnessLaunchFacts, Fault> {
+        if let Some(fault) = self.binary.pending_download(&observed.share)? {
+            return Ok(QuorumWitnessLaunchFacts {
+                binary_problem: Some(fault),
+                ..QuorumWitnessLaunchFacts::default()
+            });
+        }
+        // Check compatibility before the first start, because a running witness would keep running next to an
+        // incompatible engine.
+        if membership.will_bootstrap() && observed.engine.pid().is_none() && !observed.witness.active {
+            self.check_version_compatible()?;
+        }
+        let spec = self.launch_spec(membership, observed, assignment)?;
+        let is_requested = self.control.is_run_requested(&spec.command);
+        Ok(QuorumWitnessLaunchFacts {
+            binary_problem: None,
+            // A witness's store is created before its first start, so a running witness without this store is a
+            // different one.
+            is_other_witness: observed.witness.active
+                && !witness::store_dir(&self.settings, &assignment.name).exists(),
+            is_prepared: spec.is_written() && is_requested,
+            reload_pid: observed.witness.pid.filter(|_| !spec.is_loaded() && self.is_reloadable(&spec)),
+            restart_pid: self.pid_needing_restart(observed),
+        })
+    }
+
+    /// Returns the witness's launch spec.
+    fn launch_spec(
+        &self,
+        membership: &MembershipPlanWithInputs,
+        observed: &ObservedClusterMember,
+        assignment: &QuorumWitnessAssignment,
+    ) -> Result<ServerLaunchSpec, Fault> {
+        let (Some(key), Some(address)) = (observed.share.node_key(), observed.address()) else {
+            return Err(Fault::new(
+                Reason::SecretsMissing,
+                "the forest's secrets or the node's address are no longer available",
+            ));
+        };
+        let binary = self.binary.path.clone()?;
+        let settings = &*self.settings;
+        let inputs = witness::QuorumWitnessLaunchInputs {
+            settings,
+            binary: &binary,
+            name: &assignment.name,
+            key,
+            address,
+        };
+        Ok(inputs.launch_spec(&membership.routes, &observed.share.server_options(settings)?))
+    }
+
+    /// Returns whether the running witness would accept `spec` in a reload. Otherwise it waits for the engine's restart.
+    fn is_reloadable(&self, spec: &ServerLaunchSpec) -> bool {
+        let options = LoadedServerOptionsFile::new(&self.settings, &spec.config_path);
+        options.changes_to(spec.config.text()).is_empty() && spec.keeps_listeners_and_user()
+    }
+
+    /// Checks that the witness's version can form a meta group with the engine.
+    fn check_version_compatible(&self) -> Result<(), Fault> {
+        let Ok(binary) = &self.binary.path else { return Ok(()) };
+        configured_engine(&self.settings).check_server_compatible(&self.settings, &self.versions, binary)
+    }
+
+    /// Returns the witness's pid if it must be restarted, which is the case if:
+    ///
+    /// - it is hung, so that stopping it cannot affect the quorum, or
+    /// - the operator requested a restart and the new engine is healthy. Until then the witness is needed for the
+    ///   quorum.
+    fn pid_needing_restart(&self, observed: &ObservedClusterMember) -> Option<u32> {
+        if let Some(hang) = observed.witness.current_hang() {
+            return Some(hang.pid);
+        }
+        let restart = RestartRequestFile::new(&self.settings).read()?;
+        let is_engine_ready = observed.cluster.view.reported_leader.is_some()
+            && observed.cluster.view.responding_pid == observed.engine.pid();
+        // The witness is still needed while the standby server runs, because NimsForest is about to replace that
+        // server.
+        let is_engine_ready = is_engine_ready
+            && observed.nimsforest.is_ready_if_active(&self.settings, &observed.share, Instant::now());
+        let is_engine_replaced =
+            observed.engine.pid().is_some_and(|pid| pid != restart.engine) && is_engine_ready;
+        observed.witness.pid.filter(|pid| is_engine_replaced && restart.witness == Some(*pid))
+    }
+
+    async fn run_apply(self, observed: ObservedClusterMember) -> Result<String, Fault> {
+        if observed.share.removed_at.is_none()
+            && let Some(fault) = self.secrets_store.id_conflict(&observed).await
+        {
+            self.request_stop(&fault.message);
+            return Err(fault);
+        }
+        let step = self.clone();
+        let snapshot = observed.clone();
+        let comparison = run_blocking(move || step.compare(&snapshot)).await?;
+        let action = match comparison.decision {
+            ReconcileDecision::Pending(_, action) => action,
+            ReconcileDecision::InSync(detail) => return Ok(detail),
+            ReconcileDecision::Waiting(fault) => return Err(fault),
+        };
+        let node = self.settings.node.clone();
+        match (action, comparison.membership) {
+            (QuorumWitnessAction::Stop(cause), _) => Ok(self.request_stop(&cause)),
+            (QuorumWitnessAction::DeleteStores, _) => {
+                let settings = Arc::clone(&self.settings);
+                run_blocking(move || witness::delete_stores(&settings)).await?;
+                Ok("deleted the stores of this node's previous witnesses".to_owned())
+            }
+            (QuorumWitnessAction::Reload(assignment, pid), Some(membership)) => {
+                let spec = self.launch_spec(&membership, &observed, &assignment)?;
+                ServerReloader::new(&self.settings, ConfiguredServer::Witness, pid)
+                    .load_staged_config(spec)
+                    .await?;
+                Ok(format!("reloaded the configuration of the witness (pid {pid})"))
+            }
+            (QuorumWitnessAction::Restart(pid), _) => {
+                self.control.send(ChildProcessControlRequest::Replace { pid });
+                Ok(format!("restarting the witness (pid {pid})"))
+            }
+            (QuorumWitnessAction::MoveReplicas(name), _) => {
+                self.move_replicas_off_witness(&observed, &name).await
+            }
+            (QuorumWitnessAction::AssignToSelf, _) => {
+                self.update_secrets(&observed.share, move |secrets| secrets.assign_witness(&node)).await?;
+                Ok("assigned the witness to this node".to_owned())
+            }
+            (QuorumWitnessAction::BootstrapWithWitness(bootstrap_peer), _) => {
+                self.update_secrets(&observed.share, move |secrets| {
+                    secrets.fall_back_to_witness(&node, bootstrap_peer.as_deref())
+                })
+                .await?;
+                Ok("stopped waiting for a bootstrap peer; bootstrapping with a witness instead".to_owned())
+            }
+            (QuorumWitnessAction::Retire(name), _) => {
+                let summary = format!("marked witness {name} as retiring");
+                self.update_secrets(&observed.share, move |secrets| secrets.retire_witness(&name)).await?;
+                Ok(summary)
+            }
+            (QuorumWitnessAction::Unassign(name), _) => {
+                let summary = format!("removed the assignment of witness {name}");
+                self.update_secrets(&observed.share, move |secrets| {
+                    secrets.unassign_witness(&name).or_else(|| secrets.clear_leaving_witness(&name))
+                })
+                .await?;
+                Ok(summary)
+            }
+            (QuorumWitnessAction::Run(assignment), Some(membership)) => {
+                self.configure_and_run(&membership, &observed, &assignment).await
+            }
+            (QuorumWitnessAction::SendMetaRequest(request, name), Some(membership)) => {
+                self.send_meta_request(&membership, &observed, request, &name).await
+            }
+            (
+                QuorumWitnessAction::Run(_)
+                | QuorumWitnessAction::Reload(..)
+                | QuorumWitnessAction::SendMetaRequest(..),
+                None,
+            ) => Ok("the witness needs no change".to_owned()),
+        }
+    }
+
+    fn request_stop(&self, reason: &str) -> String {
+        self.control.request_stop(reason);
+        format!("stopping the witness: {reason}")
+    }
+
+    async fn configure_and_run(
+        &self,
+        membership: &MembershipPlanWithInputs,
+        observed: &ObservedClusterMember,
+        assignment: &QuorumWitnessAssignment,
+    ) -> Result<String, Fault> {
+        self.binary.download_if_needed(&observed.share).await?;
+        let spec = self.launch_spec(membership, observed, assignment)?;
+        let settings = Arc::clone(&self.settings);
+        let name = assignment.name.clone();
+        run_blocking(move || witness::create_store(&settings, &name)).await?;
+        validate_and_stage(&spec, &self.settings, &observed.share).await?;
+        if !observed.witness.active {
+            wait_for_route_port(self.settings.listen.cluster).await;
+        }
+        self.control.request_run(&spec.command);
+        Ok(format!("running witness {}", assignment.name))
+    }
+
+    /// Moves stream replicas off the witness `name`.
+    async fn move_replicas_off_witness(
+        &self,
+        observed: &ObservedClusterMember,
+        name: &str,
+    ) -> Result<String, Fault> {
+        let members = observed.cluster.view.meta_group.iter().flat_map(|group| &group.members);
+        let nodes = members.filter(|member| member.current && member.name != name);
+        let nodes = nodes.count();
+        let gatherer = self
+            .streams
+            .as_ref()
+            .ok_or_else(|| Fault::new(Reason::StreamOnWitness, "only the daemon can move streams"))?;
+        witness_replicas::move_off_witness(gatherer, &replicas_to_move(observed), name, nodes).await
+    }
+
+    async fn update_secrets(
+        &self,
+        share: &ObservedShare,
+        change: impl Fn(&ClusterRecordDocument) -> Option<ClusterRecordDocument> + Send + 'static,
+    ) -> Result<(), Fault> {
+        let Some(dir) = &share.dir else {
+            return Err(Fault::new(Reason::WitnessDown, "the share directory is no longer available"));
+        };
+        self.secrets_store.update(dir, move |secrets| Ok(change(secrets))).await.map(drop)
+    }
+}
+
+/// Returns the streams to move off the local witness. NimsForest's streams are excluded while a node is leaving,
+/// because the node that runs NimsForest moves them, possibly through the witness.
+fn replicas_to_move(observed: &ObservedClusterMember) -> Vec<String> {
+    let record = observed.share.cluster_record();
+    // A leaving node scales streams up to move them, which may put a replica on a remaining witness for a moment.
+    let is_other_node_evacuating = record.is_some_and(|record| {
+        record.leaving.as_ref().is_some_and(|leaving| {
+            leaving.witness.is_none()
+                && record.witness.as_ref().is_some_and(|witness| witness.node != leaving.node)
+        })
+    });
+    if is_other_node_evacuating {
+        return Vec::new();
+    }
+    let uses_leader_lease = !matches!(
+        observed.nimsforest.failover_status.desired_role(),
+        DesiredNimsforestRole::Unknown | DesiredNimsforestRole::Founder
+    );
+    let moved_by_nimsforest_node = uses_leader_lease && record.is_some_and(|record| record.leaving.is_some());
+    let replicas = observed.cluster.view.witness_replicas.iter();
+    replicas
+        .filter(|replica| !moved_by_nimsforest_node || !HOLDER_MANAGED_STREAMS.contains(&replica.as_str()))
+        .cloned()
+        .collect()
+}
+
+impl ReconcileStep for QuorumWitnessReconcileStep {
+    type Inputs = ObservedClusterMember;
+
+    fn select_inputs(observed: &ObservedNodeState) -> Self::Inputs {
+        observed.cluster_member()
+    }
+
+    fn check(&self, observed: ObservedClusterMember) -> BoxFuture<'static, ReconcileStepCheckOutcome> {
+        let step = self.clone();
+        async move {
+            if let Some(fault) = step.secrets_store.id_conflict(&observed).await {
+                // A cloned machine must not run the witness either.
+                let is_stopped = !observed.witness.active || step.control.is_stop_requested();
+                return if is_stopped { Err(fault) } else { Ok(ReconcileStepSyncStatus::Drifted(fault)) }
+                    .into();
+            }
+            run_blocking(move || Result::from(step.compare(&observed)?.decision)).await.into()
+        }
+        .boxed()
+    }
+
+    fn apply(&self, observed: ObservedClusterMember) -> BoxFuture<'static, Result<String, Fault>> {
+        self.clone().run_apply(observed).boxed()
+    }
+}

@@ -1,0 +1,236 @@
+//! Downloads a binary. It is hashed while it streams to a temporary file, and is moved into place only if its SHA-256
+//! matches the configured one. A failure leaves no partial file and keeps the existing binary.
+
+use std::io::Read;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use forest_core::binary::{Sha256, redact_url};
+use forest_core::http::{self, ProxyPolicy, TrustRoots};
+use forest_core::reason::Reason;
+use reqwest::{Client, Response, StatusCode, redirect};
+use sha2::{Digest as _, Sha256 as Hasher};
+use tokio::sync::mpsc;
+use url::Url;
+
+use crate::config::BinaryDownloadUrlAndDigest;
+use crate::fault::{Fault, format_chain};
+use crate::host::atomic_file::{self, AtomicFile, FileError};
+
+/// Size limit and timeouts of a download.
+#[derive(Debug, Clone, Copy)]
+pub struct DownloadLimits {
+    /// Maximum size of a download, in bytes.
+    pub max_bytes: u64,
+    /// Timeout for connecting to the download server.
+    pub connect_timeout: Duration,
+    /// Maximum time between two received chunks of a download.
+    pub stall_timeout: Duration,
+    /// Timeout for the whole download.
+    pub total_timeout: Duration,
+}
+
+impl Default for DownloadLimits {
+    fn default() -> Self {
+        Self {
+            max_bytes: 512 << 20,
+            connect_timeout: Duration::from_secs(10),
+            stall_timeout: Duration::from_secs(30),
+            total_timeout: Duration::from_secs(1800),
+        }
+    }
+}
+
+/// Downloads an http or https URL to `target` with mode 0755. Cancel safe: dropping the future leaves no partial file.
+///
+/// # Errors
+/// Fails with [`Reason::DownloadSha256`] if the digest does not match, and with [`Reason::DownloadFailed`] otherwise.
+pub async fn fetch_http(
+    download: &BinaryDownloadUrlAndDigest,
+    target: &Path,
+    limits: DownloadLimits,
+) -> Result<(), Fault> {
+    let response = send_request(&download.url, limits).await?;
+    let content_length = response.content_length().unwrap_or(0);
+    if content_length > limits.max_bytes {
+        return Err(too_large_fault(&download.url, limits.max_bytes));
+    }
+    // Write on a separate thread, because the disk may stall. If this future is dropped, the channel closes without an
+    // end marker and the thread discards the file.
+    let (chunk_tx, chunk_rx) = mpsc::channel(16);
+    let writer = {
+        let download = download.clone();
+        let target = target.to_owned();
+        tokio::task::spawn_blocking(move || write_chunks(chunk_rx, &download, &target, limits.max_bytes))
+    };
+    let send_result = send_chunks(response, &download.url, &chunk_tx).await;
+    drop(chunk_tx);
+    let write_outcome = writer.await.map_err(|err| {
+        download_fault(&download.url, format!("the task that saves the download failed: {err}"))
+    })?;
+    // A failed writer closes the channel, so its error is the root cause.
+    match (send_result, write_outcome) {
+        (_, DownloadWriteOutcome::Failed(fault)) | (Err(fault), _) => Err(fault),
+        (Ok(()), DownloadWriteOutcome::Installed) => Ok(()),
+        (Ok(()), DownloadWriteOutcome::Truncated) => {
+            Err(download_fault(&download.url, "the download ended early"))
+        }
+    }
+}
+
+/// Copies `source`, opened from the file URL of `download`, to `target` with mode 0755, and verifies its digest. This
+/// blocks whenever `source` does, so a file on the share must be copied on the share's I/O worker.
+pub fn copy(
+    source: &mut dyn Read,
+    download: &BinaryDownloadUrlAndDigest,
+    target: &Path,
+    limits: DownloadLimits,
+) -> Result<(), Fault> {
+    let mut sink = DownloadSink::create(download, target, limits.max_bytes)?;
+    let mut chunk = vec![0; 64 << 10];
+    loop {
+        match source.read(&mut chunk) {
+            Ok(0) => return sink.finish(),
+            Ok(n) => sink.write_chunk(&chunk[..n])?,
+            Err(err) if err.kind() == std::io::ErrorKind::Interrupted => {}
+            Err(err) => {
+                return Err(download_fault(&download.url, format!("failed to read the source file: {err}")));
+            }
+        }
+    }
+}
+
+/// Returns the path of a file URL, or `None` for any other URL.
+pub fn file_path(url: &Url) -> Option<PathBuf> {
+    (url.scheme() == "file").then(|| url.to_file_path().ok()).flatten()
+}
+
+async fn send_request(url: &Url, limits: DownloadLimits) -> Result<Response, Fault> {
+    let response = build_client(limits)
+        .map_err(|err| download_fault(url, format_chain(&err)))?
+        .get(url.clone())
+        .send()
+        .await
+        .map_err(|err| download_fault(url, format_chain(&err.without_url())))?;
+    match response.status() {
+        StatusCode::OK => Ok(response),
+        status => Err(download_fault(url, format!("the download server responded with {status}"))),
+    }
+}
+
+fn build_client(limits: DownloadLimits) -> Result<Client, reqwest::Error> {
+    http::client_builder(ProxyPolicy::FromEnvironment, TrustRoots::System)
+        .connect_timeout(limits.connect_timeout)
+        .read_timeout(limits.stall_timeout)
+        .timeout(limits.total_timeout)
+        .redirect(redirect::Policy::limited(5))
+        .referer(false)
+        .user_agent(concat!("forest-agent/", env!("CARGO_PKG_VERSION")))
+        .build()
+}
+
+/// A chunk of the downloaded file, or `None` as the end marker.
+type ChunkMessage = Option<Vec<u8>>;
+
+async fn send_chunks(
+    mut response: Response,
+    url: &Url,
+    chunk_tx: &mpsc::Sender<ChunkMessage>,
+) -> Result<(), Fault> {
+    loop {
+        let chunk =
+            response.chunk().await.map_err(|err| download_fault(url, format_chain(&err.without_url())))?;
+        let is_last = chunk.is_none();
+        let is_closed = chunk_tx.send(chunk.map(|chunk| chunk.to_vec())).await.is_err();
+        if is_last || is_closed {
+            return Ok(());
+        }
+    }
+}
+
+enum DownloadWriteOutcome {
+    Installed,
+    /// The download was cut short: the chunk channel closed without the end-of-file message.
+    Truncated,
+    Failed(Fault),
+}
+
+fn write_chunks(
+    mut chunk_rx: mpsc::Receiver<ChunkMessage>,
+    download: &BinaryDownloadUrlAndDigest,
+    target: &Path,
+    max_bytes: u64,
+) -> DownloadWriteOutcome {
+    let mut write = || -> Result<DownloadWriteOutcome, Fault> {
+        let mut sink = DownloadSink::create(download, target, max_bytes)?;
+        while let Some(chunk) = chunk_rx.blocking_recv() {
+            match chunk {
+                Some(bytes) => sink.write_chunk(&bytes)?,
+                None => return sink.finish().map(|()| DownloadWriteOutcome::Installed),
+            }
+        }
+        Ok(DownloadWriteOutcome::Truncated)
+    };
+    write().unwrap_or_else(DownloadWriteOutcome::Failed)
+}
+
+/// Destination of a download. It enforces the size limit, hashes the data and writes it.
+struct DownloadSink<'a> {
+    download: &'a BinaryDownloadUrlAndDigest,
+    pending_file: AtomicFile,
+    hasher: Hasher,
+    remaining_bytes: u64,
+    max_bytes: u64,
+}
+
+impl<'a> DownloadSink<'a> {
+    fn create(
+        download: &'a BinaryDownloadUrlAndDigest,
+        target: &Path,
+        max_bytes: u64,
+    ) -> Result<Self, Fault> {
+        atomic_file::create_parent_dirs(target).map_err(disk_fault(&download.url))?;
+        Ok(Self {
+            download,
+            pending_file: AtomicFile::create(target, 0o755).map_err(disk_fault(&download.url))?,
+            hasher: Hasher::new(),
+            remaining_bytes: max_bytes,
+            max_bytes,
+        })
+    }
+
+    fn write_chunk(&mut self, bytes: &[u8]) -> Result<(), Fault> {
+        let remaining = self.remaining_bytes.checked_sub(bytes.len() as u64);
+        self.remaining_bytes =
+            remaining.ok_or_else(|| too_large_fault(&self.download.url, self.max_bytes))?;
+        self.hasher.update(bytes);
+        self.pending_file.write(bytes).map_err(disk_fault(&self.download.url))
+    }
+
+    fn finish(self) -> Result<(), Fault> {
+        let actual = Sha256(self.hasher.finalize().into());
+        let expected = self.download.sha256;
+        if actual != expected {
+            let url = redact_url(&self.download.url);
+            let message = format!("sha256 mismatch for {url}: expected {expected}, got {actual}");
+            return Err(Fault::new(Reason::DownloadSha256, message));
+        }
+        self.pending_file.commit().map_err(disk_fault(&self.download.url))
+    }
+}
+
+fn download_fault(url: &Url, cause: impl AsRef<str>) -> Fault {
+    let message = format!("failed to download {}: {}", redact_url(url), cause.as_ref());
+    Fault::new(Reason::DownloadFailed, message)
+}
+
+fn too_large_fault(url: &Url, max_bytes: u64) -> Fault {
+    download_fault(url, format!("the downloaded file is larger than {} MiB", max_bytes >> 20))
+}
+
+fn disk_fault(url: &Url) -> impl FnOnce(FileError) -> Fault {
+    move |err| download_fault(url, format_chain(&err))
+}
+
+#[cfg(test)]
+mod tests;

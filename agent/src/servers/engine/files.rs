@@ -1,0 +1,96 @@
+//! Writes the signed files of NimsForest to `files/` in the state directory.
+//!
+//! They are written only directly before a start, and NimsForest starts only if all were written. It therefore never sees
+//! a mix of two versions, and the directory shows which version the running process has loaded.
+
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use forest_core::engine_files::EngineFiles;
+use forest_core::reason::Reason;
+
+use crate::config::AgentSettings;
+use crate::fault::{Fault, format_chain};
+use crate::host::atomic_file::allow_traversal;
+use crate::host::engine_dir::if_exists;
+use crate::servers::engine::config_files::{is_written_for_user, write_for_user};
+
+/// Returns the directory that holds the files. Only the agent can write it.
+pub fn directory(settings: &AgentSettings) -> PathBuf {
+    settings.state_dir.join("files")
+}
+
+/// Returns whether the directory holds exactly `files`, and the engine's user can read them. Blocks.
+pub fn are_installed(settings: &AgentSettings, files: &EngineFiles) -> bool {
+    let dir = directory(settings);
+    let user = settings.engine.user.as_deref();
+    count_files(&dir).is_ok_and(|count| count == files.iter().count())
+        && files.iter().all(|(path, text)| is_written_for_user(user, &dir.join(path), text))
+}
+
+/// Makes the directory hold exactly `files`. NimsForest must not be running on this node. Blocks.
+///
+/// # Errors
+/// Fails with `engine_files` if the directory cannot be written.
+pub fn install(settings: &AgentSettings, files: &EngineFiles) -> Result<(), Fault> {
+    let dir = directory(settings);
+    let user = settings.engine.user.as_deref();
+    let fault = |cause: String| {
+        Fault::new(
+            Reason::EngineFiles,
+            format!("failed to install NimsForest's files in {}: {cause}", dir.display()),
+        )
+    };
+    if !are_installed(settings, files) {
+        if_exists(fs::remove_dir_all(&dir)).map_err(|err| fault(err.to_string()))?;
+        for (path, text) in files.iter() {
+            write_for_user(user, &dir.join(path), text).map_err(|cause| fault(cause.message))?;
+        }
+    }
+    // This is done for installed files too, because the agent may have been killed after writing the last one.
+    for (path, _) in files.iter().filter(|_| user.is_some()) {
+        for parent in Path::new(path).ancestors().skip(1) {
+            allow_traversal(&dir.join(parent)).map_err(|err| fault(format_chain(&err)))?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns the number of files below `dir`, which need not exist.
+fn count_files(dir: &Path) -> io::Result<usize> {
+    let mut count = 0;
+    for entry in if_exists(fs::read_dir(dir))?.into_iter().flatten() {
+        let entry = entry?;
+        count += if entry.file_type()?.is_dir() { count_files(&entry.path())? } else { 1 };
+    }
+    Ok(count)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::PermissionsExt as _;
+
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn mix_of_two_versions_counts_as_neither_and_is_replaced_as_a_whole() {
+        let state = tempfile::tempdir().unwrap();
+        let text = format!("forest_id: f\nnode_id: n\nstate_dir: {}\n", state.path().display());
+        let settings = AgentSettings::parse(&text, Path::new("agent.yaml")).unwrap();
+        let [old, new] = [json!({"forest.yaml": "old", "scripts/a.lua": ""}), json!({"forest.yaml": "new"})]
+            .map(|files| serde_json::from_value::<EngineFiles>(files).unwrap());
+        let forest_yaml = directory(&settings).join("forest.yaml");
+        assert!(are_installed(&settings, &EngineFiles::default()));
+        install(&settings, &old).unwrap();
+        assert!(are_installed(&settings, &old));
+
+        fs::write(&forest_yaml, "new").unwrap();
+        assert!(!are_installed(&settings, &old) && !are_installed(&settings, &new));
+
+        install(&settings, &new).unwrap();
+        assert!(are_installed(&settings, &new) && !directory(&settings).join("scripts").exists());
+        assert_eq!(fs::metadata(forest_yaml).unwrap().permissions().mode() & 0o777, 0o600);
+    }
+}

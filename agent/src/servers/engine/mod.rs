@@ -1,0 +1,162 @@
+//! The engine: the child process that contains the NATS server, either nats-server itself or NimsForest.
+//!
+//! Everything that differs between the two is behind the [`Engine`] trait, which [`nats_server`] and [`NimsforestEngine`]
+//! implement. Other code calls its methods or reads an [`EngineProperties`] field, and never asks which engine it has.
+//! The other submodules are shared:
+//!
+//! - the binary ([`binary`], [`download`], [`version`]) and the generated configuration ([`nats_config`])
+//! - the kind of store on disk ([`store`]) and the downgrade guard ([`store::downgrade_guard`])
+//! - the node's [`certificate`], and the files that servers reload ([`tls_files`], [`staged_config`])
+//! - the diagnosis of exits ([`diagnose`], [`ports`])
+//!
+//! The supervisor runs the process, and the reconciler decides when. Nothing here deletes data or accesses the share.
+//!
+//! Use [`configured_engine`] for decisions about the cluster. For decisions about the process or its log, use the observed
+//! `running_program`, which may be a standby server.
+
+pub mod binary;
+pub mod certificate;
+pub mod config_files;
+pub mod diagnose;
+pub mod download;
+pub mod files;
+pub mod lame_duck;
+pub mod launch_digest;
+pub mod launch_options;
+pub mod launch_spec;
+pub mod log_cursor;
+pub mod nats_config;
+pub mod nats_server;
+pub mod ports;
+mod properties;
+pub mod restart_request;
+pub mod route_pooling;
+pub mod server_options;
+pub mod staged_config;
+pub mod store;
+pub mod tls_files;
+pub mod version;
+
+use std::ffi::OsStr;
+use std::fmt;
+use std::path::Path;
+
+use forest_core::address::NodeAddress;
+use forest_core::binary::EngineKind;
+use forest_core::reason::Reason;
+use forest_core::registry::RegisteredNode;
+use forest_core::spec::ForestSpec;
+use forest_core::version::NatsVersion;
+
+use crate::config::{AgentSettings, BinaryPathAndDownloadSource};
+use crate::fault::Fault;
+use crate::nimsforest::engine::NimsforestEngine;
+use crate::servers::supervisor::RetainedLogLine;
+use diagnose::EngineLogDiagnosisRule;
+use launch_spec::{ServerLaunchSpec, SingleNodeClusterPortMode};
+pub use properties::EngineProperties;
+use version::BinaryVersionCache;
+
+/// Returns the engine that agent.yaml selects. The process that runs at a given moment may be its standby server
+/// instead; see [`Engine::identify_process`].
+pub fn configured_engine(settings: &AgentSettings) -> &'static dyn Engine {
+    match settings.engine.kind {
+        EngineKind::NatsServer => &nats_server::NatsServerEngine,
+        EngineKind::Nimsforest => &NimsforestEngine,
+    }
+}
+
+/// Returns the spec of a forest that this node founds without an operator. It names only the engine, which decides whether
+/// the plain registry entries of other tools count.
+pub fn open_forest_spec(settings: &AgentSettings) -> ForestSpec {
+    let mut spec = ForestSpec::new(settings.forest.clone());
+    spec.engine.kind = Some(settings.engine.kind);
+    spec
+}
+
+/// A program that provides a node's NATS server. Implementations have no state.
+pub trait Engine: fmt::Debug + Sync {
+    /// Returns the fixed facts about this program.
+    fn properties(&self) -> &'static EngineProperties;
+
+    /// Returns the NATS server version in `binary`, or `None` if it cannot be determined. This call blocks, so use it
+    /// through `BinaryVersionCache`.
+    ///
+    /// # Errors
+    /// Fails with `engine_not_executable` if the version may be available on a later attempt.
+    fn read_version(&self, binary: &Path) -> Result<Option<NatsVersion>, Fault>;
+
+    /// Returns the command and files that start this program on a node with `address` and `peers`. Returns `None` if
+    /// the program reads the generated configuration (`reads_generated_config`), in which case the
+    /// cluster's state determines its launch spec.
+    ///
+    /// # Errors
+    /// Fails if the program cannot run on this host.
+    fn application_launch_spec(
+        &self,
+        settings: &AgentSettings,
+        address: NodeAddress,
+        peers: &[RegisteredNode],
+        single_node_mode: SingleNodeClusterPortMode,
+    ) -> Result<Option<ServerLaunchSpec>, Fault>;
+
+    /// Returns the program that the engine process `pid` runs: this one or its standby server. Returns `None` during an
+    /// exec, and the caller should then retry.
+    fn identify_process(&self, settings: &AgentSettings, pid: u32) -> Option<&'static dyn Engine>;
+
+    /// Returns the nats-server binary of the witness, and of the ingress server if there is no standby server.
+    /// `search_path` is the value of `PATH`.
+    ///
+    /// # Errors
+    /// Fails with `no_witness` if there is none.
+    fn witness_binary(
+        &self,
+        settings: &AgentSettings,
+        search_path: Option<&OsStr>,
+    ) -> Result<BinaryPathAndDownloadSource, Fault>;
+
+    /// Returns the binary of the standby server like [`Self::witness_binary`], or `None` if this engine
+    /// has no standby server (`has_standby_server`).
+    fn standby_binary(
+        &self,
+        settings: &AgentSettings,
+        search_path: Option<&OsStr>,
+    ) -> Option<Result<BinaryPathAndDownloadSource, Fault>>;
+
+    /// Checks that the nats-server `binary` can be in one cluster with this engine, as a witness or a standby server.
+    /// This call blocks.
+    ///
+    /// # Errors
+    /// Fails if the versions are incompatible, or if one of them cannot be read now.
+    fn check_server_compatible(
+        &self,
+        settings: &AgentSettings,
+        versions: &BinaryVersionCache,
+        binary: &Path,
+    ) -> Result<(), Fault>;
+
+    /// Returns the index of the line in `log_tail` with which this program's last run began, if it is still there.
+    fn find_run_start(&self, log_tail: &[String]) -> Option<usize>;
+
+    /// Returns the groups of rules that explain a failure from this program's log, most informative first.
+    fn diagnosis_rules(&self) -> &'static [&'static [EngineLogDiagnosisRule]];
+
+    /// Returns the most severe problem that this program has logged without exiting. `retained_lines` are the lines of
+    /// its current run that `classify_line` marks as significant.
+    fn find_warning(&self, retained_lines: &[RetainedLogLine]) -> Option<Fault>;
+}
+
+/// Checks that `contents` can be a binary of the engine that agent.yaml selects. The error calls it `display_name`.
+///
+/// # Errors
+/// Fails with `binary_kind` if it is another program.
+pub fn require_configured_engine(
+    settings: &AgentSettings,
+    display_name: &str,
+    contents: &[u8],
+) -> Result<(), Fault> {
+    settings.engine.kind.require_matching_binary(display_name, contents).map_err(|err| {
+        Fault::new(Reason::BinaryKind, err.to_string())
+            .with_remedy("pass a binary of the engine that engine.kind in agent.yaml selects")
+    })
+}

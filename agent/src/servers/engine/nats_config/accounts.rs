@@ -1,0 +1,124 @@
+//! Renders the accounts of a server, with their logins and subject mappings.
+//!
+//! Every server of a forest has every account, because any of them may be the meta leader or pass a message on. Only the
+//! logins differ: an engine admits local clients and the agent, and an ingress server the external users.
+
+use forest_core::account::{DEFAULT_ACCOUNT, SYSTEM_ACCOUNT};
+use forest_core::cluster_record::ExternalClientSettings;
+use forest_core::node_key::NodeKey;
+use forest_core::server_config::render_entry;
+use forest_core::spec::ClientProtocol;
+use serde_json::{Map, Value, json};
+
+use super::protocols::domain_mappings;
+use super::{IngressSubjectRules, NatsConfigTextBuilder, logins, quote};
+use crate::servers::engine::server_options::NodeServerOptions;
+
+/// The login that an engine gives to clients without one. It is the nkey of 32 zero bytes, because the server would log a
+/// warning about plaintext passwords for a user that has a name instead.
+const ANONYMOUS_LOGIN: &str = "UAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAABET7";
+/// Starts the comment that lists the accounts of a configuration.
+pub(super) const ACCOUNTS_COMMENT: &str = "# accounts: ";
+const JETSTREAM_API: &str = "$JS.API.>";
+
+/// Returns the option that admits the agent to `account` on the server whose client port is `port`.
+pub fn agent_login_option(key: &NodeKey, account: &str, port: u16) -> String {
+    nkey_login_option(&key.account_nkey(account, port).public_key)
+}
+
+fn nkey_login_option(public_key: &str) -> String {
+    format!("users: [{{nkey: {}}}]", quote(public_key.as_bytes()))
+}
+
+/// Renders the accounts of a server for local clients, whose client port is `port`. `system_login` is the line that
+/// admits the agent to the system account.
+pub(super) fn render_local(
+    text: &mut NatsConfigTextBuilder,
+    node: &NodeServerOptions,
+    system_login: &str,
+    key: &NodeKey,
+    port: u16,
+) {
+    render_list(text, node);
+    let mappings = std::mem::take(&mut text.default_mappings);
+    text.block("accounts", |block| {
+        block.block(&quote(SYSTEM_ACCOUNT.as_bytes()), |block| block.line(system_login));
+        for (name, options) in &node.accounts {
+            block.block(&quote(name.as_bytes()), |block| {
+                block.entries(options);
+                if name == DEFAULT_ACCOUNT {
+                    block.mappings(&mappings);
+                    block.line(&nkey_login_option(ANONYMOUS_LOGIN));
+                } else {
+                    block.line(&agent_login_option(key, name, port));
+                }
+            });
+        }
+    });
+    if node.accounts.is_empty() {
+        text.mappings(&mappings);
+    } else {
+        text.value("no_auth_user", &quote(ANONYMOUS_LOGIN.as_bytes()));
+    }
+}
+
+/// Renders the accounts of the ingress server of the forest `forest`.
+pub(super) fn render_external(
+    text: &mut NatsConfigTextBuilder,
+    node: &NodeServerOptions,
+    clients: &ExternalClientSettings,
+    rules: IngressSubjectRules,
+    forest: &str,
+) {
+    let accepts_leaf_nodes = clients.accepts(ClientProtocol::LeafNodes);
+    let domains = node.jetstream_domain().into_iter().chain(accepts_leaf_nodes.then_some(forest));
+    let common_mappings: Map<_, _> = domains.flat_map(domain_mappings).collect();
+    let mut default_mappings = std::mem::take(&mut text.default_mappings);
+    default_mappings.extend(common_mappings.clone());
+    default_mappings
+        .extend(rules.mapping.map(|(source, destination)| (source.to_owned(), destination.into())));
+    let render_users = |block: &mut NatsConfigTextBuilder, account: &str| {
+        let users = clients.users.iter().filter(|user| logins::server_account(user) == account);
+        block.list("users", users.flat_map(|user| logins::render(clients, user, rules)));
+    };
+
+    render_list(text, node);
+    text.block("accounts", |block| {
+        // This account is rendered without users too, so that no reload adds or removes it.
+        block.block(&quote(SYSTEM_ACCOUNT.as_bytes()), |block| {
+            if !node.accounts.is_empty() {
+                block.line(&render_entry("exports", &json!([{"service": JETSTREAM_API}])));
+            }
+            render_users(block, SYSTEM_ACCOUNT);
+        });
+        for (name, options) in &node.accounts {
+            block.block(&quote(name.as_bytes()), |block| {
+                block.entries(&with_remote_jetstream(options.clone()));
+                block.mappings(if name == DEFAULT_ACCOUNT { &default_mappings } else { &common_mappings });
+                render_users(block, name);
+            });
+        }
+    });
+    if node.accounts.is_empty() {
+        // This block is needed even if it is empty. A server that has only system users would admit anonymous clients.
+        text.block("authorization", |block| render_users(block, DEFAULT_ACCOUNT));
+        text.mappings(&default_mappings);
+    }
+}
+
+/// Makes an account use the JetStream of the other servers. A server without JetStream creates this import by itself at
+/// its start, but drops it at the first reload (findings/nats-server-without-jetstream-loses-the-api-at-a-reload.sh).
+fn with_remote_jetstream(mut options: Map<String, Value>) -> Map<String, Value> {
+    options.shift_remove("jetstream");
+    let mut imports = options.get("imports").and_then(Value::as_array).cloned().unwrap_or_default();
+    // `share` tells the API in which account the client is.
+    imports.push(json!({"service": {"account": SYSTEM_ACCOUNT, "subject": JETSTREAM_API}, "share": true}));
+    options.insert("imports".to_owned(), imports.into());
+    options
+}
+
+fn render_list(text: &mut NatsConfigTextBuilder, node: &NodeServerOptions) {
+    if !node.accounts.is_empty() {
+        text.line(&format!("{ACCOUNTS_COMMENT}{}", json!(Vec::from_iter(node.accounts.keys()))));
+    }
+}

@@ -1,0 +1,256 @@
+use std::ffi::OsStr;
+
+use forest_core::cluster_record::ExternalNatsUser;
+use forest_core::server_config::ConfiguredServer;
+use forest_core::signed_document::UserCredentials;
+use forest_core::spec::ForestSpec;
+use proptest::prelude::*;
+
+use super::permissions::render_permissions;
+use super::*;
+
+fn render(store_dir: &Path, role: NatsServerRole<'_>, routes: &[SocketAddr]) -> String {
+    let key = NodeKey::generate().unwrap();
+    let mut settings = crate::host::state_file::tests::settings(Path::new("/x"));
+    settings.runtime_dir = "/run".into();
+    NatsServerConfigInputs {
+        name: "grove-node-1",
+        role,
+        client_listen: "127.0.0.1:4222".parse().unwrap(),
+        store_dir,
+        store_options: StoreOptionsSource::IncludeFile,
+        cluster: Some(NatsClusterConfig {
+            name: "grove",
+            listen: "[::]:6222".parse().unwrap(),
+            advertise: "[fd00::2]:6222".parse().unwrap(),
+            routes,
+            expected_voters: 0,
+            pooling: RoutePooling::Pooled,
+            auxiliary_routes: &[],
+            key: &key,
+            tls: ServerTlsFiles::of(&settings, ConfiguredServer::Engine).as_ref(),
+        }),
+    }
+    .render()
+    .text()
+    .to_owned()
+}
+
+fn engine_role() -> NatsServerRole<'static> {
+    NatsServerRole::Engine {
+        monitor: "[::]:8222".parse().unwrap(),
+        accepts_streams: true,
+        has_client_gate: false,
+    }
+}
+
+#[test]
+fn rendered_nats_server_config_matches_the_snapshot() {
+    let routes = ["[fd00::2]:6222".parse().unwrap(), "10.0.0.3:6222".parse().unwrap()];
+    insta::assert_snapshot!(render(Path::new("/var/lib/nimsforest/jetstream"), engine_role(), &routes), @r#"
+    # written by forest-agent; changes are overwritten
+    server_name: "grove-node-1"
+    listen: "127.0.0.1:4222"
+    http: "[::]:8222"
+    server_tags: ["node:grove-node-1"]
+    lame_duck_duration: "30s"
+    lame_duck_grace_period: "3s"
+    jetstream {
+      store_dir: "/var/lib/nimsforest/jetstream"
+      include "store-options.conf"
+      unique_tag: "node:"
+    }
+    accounts {
+      "$SYS" {
+        include "nats-server.login.conf"
+      }
+    }
+    cluster {
+      name: "grove"
+      listen: "[::]:6222"
+      advertise: "[fd00::2]:6222"
+      tls {
+        cert_file: "/run/routes.pem"
+        key_file: "/run/routes.pem"
+        timeout: 5
+        ca_file: "/run/routes.ca.pem"
+        verify: true
+        include "routes.pins.conf"
+      }
+      routes: [
+        "nats://[fd00::2]:6222"
+        "nats://10.0.0.3:6222"
+      ]
+    }
+    "#);
+}
+
+#[test]
+fn quorum_witness_config_has_no_server_tags_and_no_monitoring_port() {
+    let text = render(Path::new("/x"), NatsServerRole::Witness, &[]);
+    assert!(!text.contains("server_tags") && !text.contains("http"), "{text}");
+    assert!(text.contains("unique_tag: \"node:\""));
+}
+
+/// Returns a user with a generated key, whose section of the spec is `yaml`.
+fn external_user(name: &str, yaml: &str) -> ExternalNatsUser {
+    let key = "UDXU4RCSJNZOIQHZNWXHXORDPRTGNJAHAHFRGZNEEJCPQTT2M7NLCNF4";
+    let mut forest = ForestSpec::parse(&format!("name: grove\nusers: {{ {name}: {yaml} }}")).unwrap();
+    let (name, spec) = forest.default_account.users.pop_first().unwrap();
+    let credentials = UserCredentials { generated_key: key.parse().ok(), ..UserCredentials::default() };
+    ExternalNatsUser { name, account: "default".to_owned(), spec, credentials }
+}
+
+#[test]
+fn responding_nats_user_gets_publish_permission_on_inboxes_instead_of_allow_responses() {
+    let user =
+        external_user("clock", "{ publish: [ticks], subscribe: [time], respond: [_INBOX, _INBOX_shop] }");
+    assert_eq!(
+        render_permissions(&user, IngressSubjectRules::default(), false),
+        r#", permissions: {publish: {allow: ["ticks", "_INBOX.>", "_INBOX_shop.>", "_R_.>"]}, subscribe: {allow: ["time", "_INBOX_clock.>"]}}"#
+    );
+}
+
+#[test]
+fn nats_user_with_empty_permission_lists_may_only_subscribe_to_its_own_inbox() {
+    assert_eq!(
+        render_permissions(&external_user("idle", "{}"), IngressSubjectRules::default(), false),
+        r#", permissions: {publish: {deny: [">"]}, subscribe: {allow: ["_INBOX_idle.>"]}}"#
+    );
+}
+
+#[test]
+fn nats_config_for_external_clients_lists_each_user_that_has_an_enabled_protocol() {
+    let users = [
+        external_user("app", "{ unrestricted: true }"),
+        external_user("shop", "{ publish: { allow: [orders.>], deny: [orders.old] }, protocols: [nats] }"),
+        external_user("sensor", "{ protocols: [mqtt] }"),
+    ];
+    let certificate = Path::new("/run/routes.pem");
+    let clients = ExternalClientSettings { users: users.to_vec(), ..ExternalClientSettings::default() };
+    let limits = IngressClientLimits { max_connections: 100, max_pending_bytes: 2 << 20 };
+    let rules = IngressSubjectRules::default();
+    let role = NatsServerRole::Ingress { clients: &clients, certificate, limits, rules, monitor: None };
+    insta::assert_snapshot!(render(Path::new("/x"), role, &[]), @r#"
+    # written by forest-agent; changes are overwritten
+    server_name: "grove-node-1"
+    listen: "127.0.0.1:4222"
+    max_connections: 100
+    max_pending: 2097152
+    accounts {
+      "$SYS" {
+        users: [
+        ]
+      }
+    }
+    authorization {
+      users: [
+        {nkey: "UDXU4RCSJNZOIQHZNWXHXORDPRTGNJAHAHFRGZNEEJCPQTT2M7NLCNF4", allowed_connection_types: ["STANDARD","WEBSOCKET","LEAFNODE","LEAFNODE_WS"]}
+        {nkey: "UDXU4RCSJNZOIQHZNWXHXORDPRTGNJAHAHFRGZNEEJCPQTT2M7NLCNF4", allowed_connection_types: ["STANDARD"], permissions: {publish: {allow: ["orders.>"], deny: ["orders.old"]}, subscribe: {allow: ["_INBOX_shop.>"]}}}
+      ]
+    }
+    tls {
+      cert_file: "/run/routes.pem"
+      key_file: "/run/routes.pem"
+      timeout: 5
+    }
+    cluster {
+      no_advertise: true
+      name: "grove"
+      listen: "[::]:6222"
+      advertise: "[fd00::2]:6222"
+      tls {
+        cert_file: "/run/routes.pem"
+        key_file: "/run/routes.pem"
+        timeout: 5
+        ca_file: "/run/routes.ca.pem"
+        verify: true
+        include "routes.pins.conf"
+      }
+      routes: [
+      ]
+    }
+    "#);
+}
+
+#[test]
+fn loopback_client_port_is_not_advertised_in_a_nimsforest_cluster() {
+    let key = NodeKey::generate().unwrap();
+    let render = |client: &str, ip: &str| {
+        let cluster = NatsClusterConfig {
+            name: "grove",
+            listen: "[::]:6222".parse().unwrap(),
+            advertise: SocketAddr::new(ip.parse().unwrap(), 6222),
+            routes: &[],
+            expected_voters: 0,
+            pooling: RoutePooling::Pooled,
+            auxiliary_routes: &[],
+            key: &key,
+            tls: None,
+        };
+        let store_options = StoreOptionsSource::WITHOUT_STREAMS;
+        let client_listen = client.parse().unwrap();
+        let store_dir = Path::new("/x");
+        NatsServerConfigInputs {
+            name: "n",
+            role: engine_role(),
+            client_listen,
+            store_dir,
+            store_options,
+            cluster: Some(cluster),
+        }
+        .render()
+        .text()
+        .to_owned()
+    };
+    let has_no_advertise = |client, ip| render(client, ip).contains("no_advertise: true");
+    assert!(has_no_advertise("127.0.0.1:4222", "fd00::2"));
+    assert!(!has_no_advertise("0.0.0.0:4222", "fd00::2"));
+    // In a local forest, clients can reach the loopback addresses of all nodes.
+    assert!(!has_no_advertise("127.1.2.3:4222", "127.1.2.3"));
+}
+
+#[test]
+fn nats_config_includes_the_client_blocking_file_only_when_enabled() {
+    let text = |has_client_gate| {
+        let role = NatsServerRole::Engine {
+            monitor: "[::]:8222".parse().unwrap(),
+            accepts_streams: true,
+            has_client_gate,
+        };
+        render(Path::new("/x"), role, &[])
+    };
+    assert!(text(true).contains("\ninclude \"client-gate.conf\"\n"));
+    assert!(!text(false).contains("client-gate.conf"));
+}
+
+fn unquote(quoted: &str) -> Vec<u8> {
+    let mut rest = quoted.strip_prefix('"').unwrap().strip_suffix('"').unwrap().bytes();
+    let mut bytes = Vec::new();
+    while let Some(byte) = rest.next() {
+        if byte == b'\\' {
+            assert_eq!(rest.next(), Some(b'x'));
+            let digits = [rest.next().unwrap(), rest.next().unwrap()];
+            bytes.push(u8::from_str_radix(std::str::from_utf8(&digits).unwrap(), 16).unwrap());
+        } else {
+            bytes.push(byte);
+        }
+    }
+    bytes
+}
+
+proptest! {
+    #[test]
+    fn quoted_nats_config_strings_round_trip_any_bytes_and_cannot_be_terminated_early(bytes in proptest::collection::vec(any::<u8>(), 0..80)) {
+        let quoted = quote(&bytes);
+        prop_assert_eq!(quoted.bytes().filter(|byte| *byte == b'"').count(), 2);
+        prop_assert!(quoted.bytes().all(|byte| (0x20..0x7f).contains(&byte)));
+        prop_assert_eq!(unquote(&quoted), bytes);
+    }
+
+    #[test]
+    fn store_path_cannot_inject_lines_into_the_nats_config(bytes in proptest::collection::vec(any::<u8>(), 0..80)) {
+        let text = render(Path::new(OsStr::from_bytes(&bytes)), engine_role(), &[]);
+        prop_assert_eq!(text.lines().count(), render(Path::new("/x"), engine_role(), &[]).lines().count());
+    }
+}

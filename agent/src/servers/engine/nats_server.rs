@@ -1,0 +1,234 @@
+//! The nats-server engine: its command line, the names of its config files, and config validation.
+
+mod version_query;
+
+use std::ffi::OsStr;
+use std::io;
+use std::path::Path;
+use std::process::Stdio;
+use std::time::Duration;
+
+use forest_core::address::NodeAddress;
+use forest_core::binary::EngineKind;
+use forest_core::reason::Reason;
+use forest_core::registry::RegisteredNode;
+use forest_core::server_config::{ConfiguredServer, describe_rejection};
+use forest_core::version::NatsVersion;
+use tokio::process::Command as Process;
+use tokio::time::timeout;
+
+use crate::config::{AgentSettings, BinaryPathAndDownloadSource};
+use crate::fault::{Fault, format_chain};
+use crate::host::service_user::ServiceUser;
+use crate::servers::engine::diagnose::{self, EngineLogDiagnosisRule};
+use crate::servers::engine::launch_spec::{ServerLaunchSpec, SingleNodeClusterPortMode};
+use crate::servers::engine::server_options::NodeServerOptions;
+use crate::servers::engine::version::BinaryVersionCache;
+use crate::servers::engine::{Engine, EngineProperties};
+use crate::servers::supervisor::{ChildCommand, PreStartHook, RetainedLogLine};
+
+/// Timeout of `nats-server -t`, which takes milliseconds on a healthy host.
+const CONFIG_CHECK_TIMEOUT: Duration = Duration::from_secs(10);
+
+const PROPERTIES: EngineProperties = EngineProperties {
+    name: EngineKind::NatsServer.as_str(),
+    display_name: "nats-server",
+    reads_generated_config: true,
+    has_standby_server: false,
+    has_system_user: true,
+    secures_routes: true,
+    has_placement_tags: true,
+    has_fixed_client_port: true,
+    may_run_standalone: false,
+    internal_subjects: &[],
+    supports_store_import: true,
+    stabilization_delay: Duration::ZERO,
+    self_managed_streams: &[],
+    subject_mapping: None,
+};
+
+/// nats-server itself. It is also the program of the witness, the standby server and the other auxiliary servers.
+#[derive(Debug)]
+pub struct NatsServerEngine;
+
+impl Engine for NatsServerEngine {
+    fn properties(&self) -> &'static EngineProperties {
+        &PROPERTIES
+    }
+
+    fn read_version(&self, binary: &Path) -> Result<Option<NatsVersion>, Fault> {
+        version_query::query_version(binary)
+    }
+
+    fn application_launch_spec(
+        &self,
+        _: &AgentSettings,
+        _: NodeAddress,
+        _: &[RegisteredNode],
+        _: SingleNodeClusterPortMode,
+    ) -> Result<Option<ServerLaunchSpec>, Fault> {
+        Ok(None)
+    }
+
+    fn identify_process(&self, _: &AgentSettings, _: u32) -> Option<&'static dyn Engine> {
+        Some(&Self)
+    }
+
+    /// The witness uses the engine's binary unless it has its own.
+    fn witness_binary(
+        &self,
+        settings: &AgentSettings,
+        _: Option<&OsStr>,
+    ) -> Result<BinaryPathAndDownloadSource, Fault> {
+        let path = settings.witness.binary.clone().unwrap_or_else(|| settings.engine.binary.clone());
+        Ok(BinaryPathAndDownloadSource { path, download: settings.witness.download.clone() })
+    }
+
+    fn standby_binary(
+        &self,
+        _: &AgentSettings,
+        _: Option<&OsStr>,
+    ) -> Option<Result<BinaryPathAndDownloadSource, Fault>> {
+        None
+    }
+
+    /// All supported versions can be in one cluster.
+    fn check_server_compatible(
+        &self,
+        _: &AgentSettings,
+        _: &BinaryVersionCache,
+        _: &Path,
+    ) -> Result<(), Fault> {
+        Ok(())
+    }
+
+    fn find_run_start(&self, log_tail: &[String]) -> Option<usize> {
+        diagnose::find_server_start(log_tail)
+    }
+
+    fn diagnosis_rules(&self) -> &'static [&'static [EngineLogDiagnosisRule]] {
+        &[diagnose::SERVER_RULES, diagnose::CRASH_RULES]
+    }
+
+    fn find_warning(&self, _: &[RetainedLogLine]) -> Option<Fault> {
+        None
+    }
+}
+
+/// Validates the config at `path` with `-t`, using the binary and user of `command`. No server is started.
+///
+/// # Errors
+/// Fails with [`Reason::EngineConfigRefused`] and nats-server's message if the config is rejected, or with
+/// [`Reason::EngineUnsupported`] if the server that rejects it is too old. Fails with [`Reason::EngineMissing`] or
+/// [`Reason::EngineNotExecutable`] if the binary cannot be run, and with [`Reason::EngineUser`] if the user does not
+/// exist or cannot reach the files.
+pub async fn check_config(command: &ChildCommand, path: &Path) -> Result<(), Fault> {
+    let binary = &command.binary;
+    let rejected = |message| {
+        // nats-server's message may contain addresses of other nodes.
+        let fault = Fault::new(Reason::EngineConfigRefused, message);
+        Err(fault.with_public_message(Reason::EngineConfigRefused.meaning().trim()))
+    };
+    let mut child = Process::new(binary);
+    child.arg("-t").arg("-c").arg(path).env_clear().stdin(Stdio::null()).kill_on_drop(true);
+    if let Some(account) = ServiceUser::lookup(command.user.as_deref())? {
+        account.check_access(binary)?;
+        account.check_access(path)?;
+        child.current_dir("/").gid(account.gid).uid(account.uid);
+    }
+    let output = match timeout(CONFIG_CHECK_TIMEOUT, child.output()).await {
+        Ok(Ok(output)) => output,
+        Ok(Err(err)) => return Err(spawn_fault(binary, &err)),
+        Err(_) => {
+            let seconds = CONFIG_CHECK_TIMEOUT.as_secs();
+            let message = format!(
+                "config check `{} -t -c {}` timed out after {seconds} s",
+                binary.display(),
+                path.display()
+            );
+            return Err(Fault::new(Reason::EngineConfigRefused, message)
+                .with_public_message("the check of the engine's configuration timed out")
+                .with_remedy("check the machine's load; the agent tries again"));
+        }
+    };
+    if output.status.success() {
+        return Ok(());
+    }
+    // An old server may reject a valid configuration. Its version is then the cause to report.
+    let binary_path = binary.clone();
+    let version_check =
+        move || BinaryVersionCache::default().require_supported(&binary_path, &NatsServerEngine);
+    if let Ok(Err(fault)) = tokio::task::spawn_blocking(version_check).await
+        && fault.reason == Reason::EngineUnsupported
+    {
+        return Err(fault);
+    }
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    let stderr = stderr.trim().trim_start_matches("nats-server: ");
+    rejected(format!("{} rejected the config {}: {stderr}", binary.display(), path.display()))
+}
+
+fn spawn_fault(binary: &Path, err: &io::Error) -> Fault {
+    let reason = match err.kind() {
+        io::ErrorKind::NotFound => Reason::EngineMissing,
+        _ => Reason::EngineNotExecutable,
+    };
+    Fault::new(reason, format!("failed to run {}: {err}", binary.display()))
+}
+
+/// Returns the command that starts nats-server with the config file `config`. `data_dir` must exist.
+pub fn command(binary: &Path, config: &Path, data_dir: &Path) -> ChildCommand {
+    ChildCommand::new(binary).args([OsStr::new("-c"), config.as_os_str()]).cwd(data_dir)
+}
+
+/// The properties of the engine that runs if agent.yaml selects none.
+impl Default for &'static EngineProperties {
+    fn default() -> Self {
+        NatsServerEngine.properties()
+    }
+}
+
+/// Returns a pre-start hook that refuses an unsupported nats-server. It is for servers that have no store.
+pub fn supported_version_hook(versions: &BinaryVersionCache) -> PreStartHook {
+    let versions = versions.clone();
+    PreStartHook::new(move |command| versions.require_supported(&command.binary, &NatsServerEngine).map(drop))
+}
+
+/// Checks `options` with the nats-server `binary` in a temporary file, which only this user can read.
+///
+/// # Errors
+/// Fails like [`check_config`]. The message names the options, and contains no secret.
+pub async fn check_options(
+    options: &NodeServerOptions,
+    binary: &Path,
+    server: ConfiguredServer,
+) -> Result<(), Fault> {
+    let text = options.options.for_server(server).to_config_file();
+    let to_fault = |err: io::Error| {
+        Fault::new(Reason::StateDir, format!("failed to write a temporary file: {}", format_chain(&err)))
+    };
+    let file = tempfile::NamedTempFile::with_suffix(".conf").map_err(to_fault)?;
+    std::fs::write(file.path(), &text).map_err(to_fault)?;
+    check_config(&ChildCommand::new(binary), file.path()).await.map_err(|fault| {
+        if fault.reason != Reason::EngineConfigRefused {
+            return fault;
+        }
+        let cause = describe_rejection(&fault.message, &text, options.secrets.iter());
+        Fault::new(Reason::ServerOptions, format!("nats-server rejects the server options: {cause}"))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn nats_config_validation_distinguishes_a_missing_from_a_non_executable_server_binary() {
+        let config = Path::new("/dev/null");
+        let fault = check_config(&ChildCommand::new("/nowhere/nats-server"), config).await.unwrap_err();
+        assert_eq!(fault.reason, Reason::EngineMissing);
+        assert!(fault.message.contains("/nowhere/nats-server"), "{fault}");
+        let fault = check_config(&ChildCommand::new("/dev/null"), config).await.unwrap_err();
+        assert_eq!(fault.reason, Reason::EngineNotExecutable);
+    }
+}

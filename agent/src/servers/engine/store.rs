@@ -1,0 +1,240 @@
+//! Inspects a JetStream store on disk, and moves it aside when a new one is needed. A store is never deleted.
+
+pub mod downgrade_guard;
+pub mod encryption;
+pub mod format;
+pub(super) mod log_versions;
+pub mod meta_log;
+pub mod options;
+pub mod options_file;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::path::{Path, PathBuf};
+
+use forest_core::reason::Reason;
+
+use crate::fault::Fault;
+use crate::host::engine_dir::{EngineOwnedDir, ListingBudget, if_exists};
+
+/// Subdirectory that a nats-server creates in its `store_dir`.
+pub const STORE_SUBDIR: &str = "jetstream";
+/// Location of the directories of all Raft groups, relative to `store_dir`.
+const RAFT_GROUPS_SUBDIR: &str = "jetstream/$SYS/_js_";
+/// Location of the meta group's data, relative to `store_dir`.
+pub const META_GROUP_SUBDIR: &str = "jetstream/$SYS/_js_/_meta_";
+
+/// The kind of data in a JetStream store.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum JetStreamStoreContentKind {
+    /// The JetStream store has no streams and no meta group data.
+    Empty,
+    /// The store was initialized by a server in cluster mode, but with no meta group log or snapshot. The server never
+    /// joined, or a power cut lost its last writes.
+    NeverJoined,
+    /// The store of a meta group member.
+    Clustered,
+    /// The store holds the streams of a standalone server. A clustered server would delete them.
+    Standalone,
+}
+
+/// Classifies the store in `dir`, which is a server's `store_dir`.
+///
+/// # Errors
+/// Fails with `data_dir` if the store cannot be read, because it must not be mistaken for an empty one.
+pub fn classify(dir: &Path) -> Result<JetStreamStoreContentKind, Fault> {
+    if let Some(meta) = open_subdir(dir, META_GROUP_SUBDIR)? {
+        let has_data = |subdir| has_raft_data(&meta, subdir).map_err(|err| unreadable_fault(dir, &err));
+        let joined = has_data("msgs")? || has_data("snapshots")?;
+        return Ok(if joined {
+            JetStreamStoreContentKind::Clustered
+        } else {
+            JetStreamStoreContentKind::NeverJoined
+        });
+    }
+    Ok(if streams_by_account(dir)?.is_empty() {
+        JetStreamStoreContentKind::Empty
+    } else {
+        JetStreamStoreContentKind::Standalone
+    })
+}
+
+/// Renames the store of a stopped server to an unused name that contains `label`. Returns the new path, or `None` if
+/// there was nothing to move.
+pub fn move_aside(dir: &Path, label: &str) -> Result<Option<PathBuf>, Fault> {
+    if list_subdir(dir, STORE_SUBDIR, &mut ListingBudget::default())?.is_empty() {
+        return Ok(None);
+    }
+    let destination = unused_path(dir, label);
+    move_to(dir, &destination)?;
+    Ok(Some(destination))
+}
+
+/// Returns an unused path to which a JetStream store can be moved.
+pub fn unused_path(dir: &Path, label: &str) -> PathBuf {
+    let mut names = (0..).map(|n| format!("{STORE_SUBDIR}.{label}-{n}"));
+    let top_dir = EngineOwnedDir::open(dir).ok();
+    let is_unused = |name: &String| top_dir.as_ref().is_none_or(|top_dir| !top_dir.contains(name));
+    dir.join(names.find(is_unused).unwrap_or_default())
+}
+
+/// Returns whether a store has been moved to `path`, which [`unused_path`] returned.
+pub fn has_moved_to(path: &Path) -> bool {
+    let top_dir = path.parent().and_then(|dir| EngineOwnedDir::open(dir).ok());
+    top_dir.zip(path.file_name()).is_some_and(|(top_dir, name)| top_dir.contains(&name.to_string_lossy()))
+}
+
+/// Durably renames the store of a stopped server to `destination`, which must be in the same directory.
+pub fn move_to(dir: &Path, destination: &Path) -> Result<(), Fault> {
+    let name = destination.file_name().unwrap_or_default().to_string_lossy();
+    let result = EngineOwnedDir::open(dir)
+        .and_then(|top_dir| top_dir.rename(STORE_SUBDIR, &top_dir, &name).and_then(|()| top_dir.sync()));
+    result.map_err(|err| {
+        let root = dir.join(STORE_SUBDIR);
+        let message = format!("failed to move {} to {}: {err}", root.display(), destination.display());
+        Fault::new(Reason::DataDir, message)
+    })
+}
+
+/// Returns the names of the streams in a store, by account. The system account `$SYS` is excluded.
+pub fn streams_by_account(dir: &Path) -> Result<BTreeMap<String, BTreeSet<String>>, Fault> {
+    list_streams(dir, &mut ListingBudget::default())
+}
+
+/// Returns whether a server has used the store for `account`. That leaves a directory even without a stream.
+///
+/// # Errors
+/// Fails with `data_dir` if the store cannot be read.
+pub fn has_account(dir: &Path, account: &str) -> Result<bool, Fault> {
+    Ok(open_subdir(dir, &format!("{STORE_SUBDIR}/{account}"))?.is_some())
+}
+
+fn list_streams(dir: &Path, budget: &mut ListingBudget) -> Result<BTreeMap<String, BTreeSet<String>>, Fault> {
+    let mut by_account = BTreeMap::new();
+    for account in list_subdir(dir, STORE_SUBDIR, budget)? {
+        let streams = list_subdir(dir, &format!("{STORE_SUBDIR}/{account}/streams"), budget)?;
+        if account != "$SYS" && !streams.is_empty() {
+            by_account.insert(account, streams.into_iter().collect());
+        }
+    }
+    Ok(by_account)
+}
+
+/// Returns the names of the Raft groups of file streams that have a log in the store, such as `S-R3F-XP5EGCyi`.
+///
+/// # Errors
+/// Fails with `data_dir` if the store cannot be read.
+pub fn stream_raft_groups(dir: &Path) -> Result<Vec<String>, Fault> {
+    let mut groups = list_subdir(dir, RAFT_GROUPS_SUBDIR, &mut ListingBudget::default())?;
+    groups.retain(|group| group.starts_with("S-R") && group.contains("F-"));
+    Ok(groups)
+}
+
+/// Deletes the log of the Raft group `group`, which the server must not be using. Returns whether it existed.
+///
+/// # Errors
+/// Fails with `data_dir` if it cannot be deleted.
+pub fn delete_raft_log(dir: &Path, group: &str) -> Result<bool, Fault> {
+    let groups = open_subdir(dir, RAFT_GROUPS_SUBDIR)?.filter(|groups| groups.contains(group));
+    let Some(groups) = groups else { return Ok(false) };
+    groups.remove(group).map(|()| true).map_err(|err| {
+        let path = groups.untrusted_path().join(group);
+        Fault::new(Reason::DataDir, format!("failed to delete {}: {err}", path.display()))
+    })
+}
+
+/// Returns the free bytes on the file system of the store in `dir`.
+///
+/// # Errors
+/// Fails with `data_dir` if the file system cannot be queried.
+pub fn free_space(dir: &Path) -> Result<u64, Fault> {
+    file_system_stats(dir).map(|stats| stats.f_bavail.saturating_mul(stats.f_frsize))
+}
+
+/// Returns the size in bytes of the file system of the store in `dir`.
+///
+/// # Errors
+/// Fails with `data_dir` if the file system cannot be queried.
+pub fn file_system_size(dir: &Path) -> Result<u64, Fault> {
+    file_system_stats(dir).map(|stats| stats.f_blocks.saturating_mul(stats.f_frsize))
+}
+
+fn file_system_stats(dir: &Path) -> Result<rustix::fs::StatVfs, Fault> {
+    rustix::fs::statvfs(dir).map_err(|err| {
+        Fault::new(Reason::DataDir, format!("failed to measure the file system of {}: {err}", dir.display()))
+    })
+}
+
+/// Returns whether the directory `subdir` of a Raft group contains a non-empty log block or snapshot.
+fn has_raft_data(group: &EngineOwnedDir, subdir: &str) -> io::Result<bool> {
+    let Some(files) = if_exists(group.subdir(subdir))? else { return Ok(false) };
+    let is_raft_file = |name: &&String| subdir == "snapshots" || name.ends_with(".blk");
+    // Ignore a file that has been deleted since the directory was listed.
+    Ok(files.list()?.iter().filter(is_raft_file).any(|name| files.size_of(name).is_ok_and(|size| size > 0)))
+}
+
+/// Opens the directory at `path` inside the `store_dir` `dir`. Returns `None` if it does not exist.
+fn open_subdir(dir: &Path, path: &str) -> Result<Option<EngineOwnedDir>, Fault> {
+    let subdir = EngineOwnedDir::open(dir).and_then(|top_dir| top_dir.subdir(path));
+    if_exists(subdir).map_err(|err| unreadable_fault(&dir.join(path), &err))
+}
+
+/// Lists the directory at `path` inside the `store_dir` `dir`. A missing directory counts as empty.
+fn list_subdir(dir: &Path, path: &str, budget: &mut ListingBudget) -> Result<Vec<String>, Fault> {
+    let names = open_subdir(dir, path)?.map_or(Ok(Vec::new()), |subdir| subdir.list_within(budget));
+    names.map_err(|err| unreadable_fault(&dir.join(path), &err))
+}
+
+fn unreadable_fault(path: &Path, err: &io::Error) -> Fault {
+    Fault::new(Reason::DataDir, format!("failed to read the store directory {}: {err}", path.display()))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    #[test]
+    fn store_behind_a_symbolic_link_is_an_error_and_not_an_empty_store() {
+        for link in ["jetstream", "jetstream/$G", "jetstream/$G/streams"] {
+            let dir = tempfile::tempdir().unwrap();
+            let link = dir.path().join(link);
+            fs::create_dir_all(link.parent().unwrap()).unwrap();
+            std::os::unix::fs::symlink(dir.path(), link).unwrap();
+            let fault = classify(dir.path()).unwrap_err();
+            assert!(fault.message.contains("is a symbolic link"), "{fault}");
+        }
+    }
+
+    #[test]
+    fn jetstream_store_is_classified_as_empty_standalone_never_joined_or_clustered() {
+        let dir = tempfile::tempdir().unwrap();
+        assert_eq!(classify(&dir.path().join("nothing")), Ok(JetStreamStoreContentKind::Empty));
+        fs::create_dir_all(dir.path().join("jetstream/$G/streams")).unwrap();
+        assert_eq!(classify(dir.path()), Ok(JetStreamStoreContentKind::Empty), "an account without streams");
+        fs::create_dir(dir.path().join("jetstream/$G/streams/ORDERS")).unwrap();
+        assert_eq!(classify(dir.path()), Ok(JetStreamStoreContentKind::Standalone));
+        let by_account = streams_by_account(dir.path()).unwrap();
+        assert_eq!(by_account, [("$G".to_owned(), ["ORDERS".to_owned()].into())].into());
+        let log = dir.path().join(META_GROUP_SUBDIR).join("msgs");
+        fs::create_dir_all(&log).unwrap();
+        fs::write(log.join("1.blk"), "").unwrap();
+        fs::write(log.join("index.db"), "x").unwrap();
+        assert_eq!(classify(dir.path()), Ok(JetStreamStoreContentKind::NeverJoined));
+        fs::write(log.join("1.blk"), "x").unwrap();
+        assert_eq!(classify(dir.path()), Ok(JetStreamStoreContentKind::Clustered));
+    }
+
+    #[test]
+    fn accounts_of_a_store_share_one_listing_budget() {
+        let dir = tempfile::tempdir().unwrap();
+        let add_account_and_list = |account: &str| {
+            fs::create_dir_all(dir.path().join(format!("jetstream/{account}/streams/{}", "S".repeat(200))))
+                .unwrap();
+            list_streams(dir.path(), &mut ListingBudget(400))
+        };
+        assert!(add_account_and_list("A").is_ok());
+        assert!(add_account_and_list("B").unwrap_err().message.contains("too many entries"));
+    }
+}

@@ -1,0 +1,275 @@
+//! The JetStream options that are chosen at each start of a server: its sync policy and its store limits.
+//!
+//! They follow the `jetstream` section and the size of the disk and the memory. The free space is not used, because a
+//! server that restarted while the disk was briefly full would keep a tiny limit.
+//!
+//! A limit is never below what the server needs to recover its streams:
+//!
+//! - Up to at least 2.12.3, a server checks a stream's `max_bytes` against the limit when it recovers the stream (see
+//!   `addStreamWithAssignment` in its `stream.go`). 2.12.8 and 2.15.1 recover file streams with any limit.
+//! - 2.12.8 does not recreate its replica of a memory stream whose `max_bytes` exceeds the limit. 2.15.1 does.
+//! - A replica of a memory stream is refilled from its peers, and a server above its limit stops catching up.
+//!
+//! A file limit below the stored bytes is applied as configured. Both versions then start and serve all messages, but
+//! refuse new ones.
+
+use std::time::Duration;
+
+use forest_core::jetstream_config::{JetStreamSection, JetStreamSyncPolicy, StoreSizeLimit};
+use forest_core::nats_monitor::Jsz;
+use forest_core::size::format_bytes;
+use serde::{Deserialize, Serialize};
+
+use crate::config::AgentSettings;
+use crate::fault::Fault;
+use crate::host::state_file::{AgentStateFile, AgentStateFileContents, StateFileKind};
+use crate::servers::engine::server_options::configured_jetstream_section;
+use crate::servers::engine::store;
+
+const DEFAULT_FILE_LIMIT: StoreSizeLimit = StoreSizeLimit::Percent(75);
+const DEFAULT_MEMORY_LIMIT: StoreSizeLimit = StoreSizeLimit::Percent(25);
+const MAX_DEFAULT_MEMORY_BYTES: u64 = 4 << 30;
+/// The memory that streams need is recorded in steps of this many bytes, so that the record rarely changes.
+const MEMORY_DEMAND_STEP_BYTES: u64 = 16 << 20;
+/// Time that a server gets to refill its replicas of memory streams before a lower demand is believed.
+const MEMORY_REFILL_PERIOD: Duration = Duration::from_secs(600);
+/// A limit that follows the disk or the memory is outdated once it is off by more than this percentage. The reported
+/// size of a ZFS dataset, or of memory with a balloon driver, varies all the time.
+const CAPACITY_TOLERANCE_PERCENT: u64 = 10;
+
+/// The sync policy and the store limits of one server process.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct JetStreamStoreOptions {
+    /// The policy for syncing the store to disk.
+    pub sync: JetStreamSyncPolicy,
+    /// Limit for memory streams, in bytes.
+    pub max_memory: u64,
+    /// Limit for file streams, in bytes.
+    pub max_file: u64,
+}
+
+impl JetStreamStoreOptions {
+    /// The options of a server that holds no streams. It still syncs every write, because it votes in the meta group.
+    pub const WITHOUT_STREAMS: Self = Self {
+        sync: JetStreamSyncPolicy::Always,
+        max_memory: StoreSizeLimit::MIN_BYTES,
+        max_file: StoreSizeLimit::MIN_BYTES,
+    };
+
+    /// Returns the options for the next start of the engine. Writes nothing.
+    ///
+    /// # Errors
+    /// Fails with `data_dir` if the store or its file system cannot be inspected.
+    pub fn for_next_start(settings: &AgentSettings) -> Result<Self, Fault> {
+        let configured = Self::configured(settings)?;
+        Ok(Self {
+            max_memory: configured.max_memory.max(MemoryStreamDemand::load(settings).bytes),
+            max_file: configured.max_file.max(store::format::reserved_bytes(&settings.engine.data_dir)?),
+            ..configured
+        })
+    }
+
+    /// Returns the options that the operator asks for on this machine, whatever the streams need.
+    ///
+    /// # Errors
+    /// Fails with `data_dir` if the store's file system cannot be inspected.
+    pub fn configured(settings: &AgentSettings) -> Result<Self, Fault> {
+        Self::for_section(settings, &configured_jetstream_section(settings))
+    }
+
+    /// Returns what `section` means on this machine. Fails like [`Self::configured`].
+    pub fn for_section(settings: &AgentSettings, section: &JetStreamSection) -> Result<Self, Fault> {
+        let info = rustix::system::sysinfo();
+        let memory = info.totalram.saturating_mul(u64::from(info.mem_unit));
+        let disk = store::file_system_size(&settings.engine.data_dir)?;
+        Ok(Self::for_capacity(section, memory, disk))
+    }
+
+    fn for_capacity(section: &JetStreamSection, memory: u64, disk: u64) -> Self {
+        Self {
+            sync: section.sync_policy(),
+            max_memory: match section.max_memory_store {
+                Some(limit) => limit.to_bytes(memory),
+                None => DEFAULT_MEMORY_LIMIT.to_bytes(memory).min(MAX_DEFAULT_MEMORY_BYTES),
+            },
+            max_file: section.max_file_store.unwrap_or(DEFAULT_FILE_LIMIT).to_bytes(disk),
+        }
+    }
+
+    /// Describes each option that a restart of a server with these options would change. Writes nothing.
+    ///
+    /// # Errors
+    /// Fails like [`Self::for_next_start`].
+    pub fn changes_at_next_start(self, settings: &AgentSettings) -> Result<Vec<String>, Fault> {
+        let section = &configured_jetstream_section(settings);
+        // This runs in every reconcile pass, so read the streams' files only if there may be a change.
+        if self.changes_to(Self::configured(settings)?, section).is_empty() {
+            return Ok(Vec::new());
+        }
+        Ok(self.changes_to(Self::for_next_start(settings)?, section))
+    }
+
+    fn changes_to(self, next: Self, section: &JetStreamSection) -> Vec<String> {
+        let limit_change = |key: &str, limit: Option<StoreSizeLimit>, from: u64, to: u64| {
+            let tolerance = match limit {
+                Some(StoreSizeLimit::Bytes(_)) => 0,
+                Some(StoreSizeLimit::Percent(_)) | None => from / 100 * CAPACITY_TOLERANCE_PERCENT,
+            };
+            (from.abs_diff(to) > tolerance)
+                .then(|| format!("jetstream.{key} from {} to {}", format_bytes(from), format_bytes(to)))
+        };
+        let changes = [
+            (self.sync != next.sync).then(|| format!("jetstream.sync from {} to {}", self.sync, next.sync)),
+            limit_change("max_file_store", section.max_file_store, self.max_file, next.max_file),
+            limit_change("max_memory_store", section.max_memory_store, self.max_memory, next.max_memory),
+        ];
+        changes.into_iter().flatten().collect()
+    }
+}
+
+/// A running server's report about its store.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ReportedJetStreamStore {
+    pub options: JetStreamStoreOptions,
+    /// The memory that its streams need. It is `None` without a meta leader, because a server that has just started
+    /// does not know its streams yet.
+    pub memory_demand: Option<MemoryStreamDemand>,
+}
+
+impl ReportedJetStreamStore {
+    /// Extracts the report from a `/jsz` response. Returns `None` while JetStream is disabled.
+    pub fn from_jsz(jsz: &Jsz) -> Option<Self> {
+        let config = &jsz.config;
+        if jsz.disabled || config.max_storage == 0 {
+            return None;
+        }
+        let max_memory = config.max_memory;
+        let max_file = config.max_storage;
+        let steps = jsz.memory.max(jsz.reserved_memory).div_ceil(MEMORY_DEMAND_STEP_BYTES);
+        // Rounding up must not raise the limit with every restart.
+        let bytes = steps.saturating_mul(MEMORY_DEMAND_STEP_BYTES).min(max_memory);
+        Some(Self {
+            options: JetStreamStoreOptions { sync: config.sync_policy()?, max_memory, max_file },
+            memory_demand: (!jsz.lacks_meta_leader()).then_some(MemoryStreamDemand { bytes }),
+        })
+    }
+}
+
+/// The memory that the node's memory streams hold or reserve. It is persisted, because the store does not show it.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MemoryStreamDemand {
+    bytes: u64,
+}
+
+impl AgentStateFileContents for MemoryStreamDemand {
+    const KIND: StateFileKind = StateFileKind::MemoryStreamDemand;
+}
+
+impl MemoryStreamDemand {
+    fn load(settings: &AgentSettings) -> Self {
+        AgentStateFile::<Self>::new(settings).read().unwrap_or_default()
+    }
+
+    /// Persists the demand if it has changed. A lower demand is ignored until `min_uptime`, the time for which the
+    /// server is known to have run, is long enough to refill its replicas.
+    ///
+    /// # Errors
+    /// Fails with `state_dir` if the file cannot be written.
+    pub fn persist(self, settings: &AgentSettings, min_uptime: Duration) -> Result<(), Fault> {
+        let recorded = Self::load(settings);
+        if self == recorded || (self.bytes < recorded.bytes && min_uptime < MEMORY_REFILL_PERIOD) {
+            return Ok(());
+        }
+        AgentStateFile::new(settings).write(&self)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::path::Path;
+
+    use forest_core::reason::Reason;
+    use serde_json::json;
+
+    use super::*;
+    use crate::host::state_file::tests::settings;
+
+    const MIB: u64 = 1 << 20;
+    const GIB: u64 = 1 << 30;
+
+    #[test]
+    fn default_options_sync_always_and_follow_the_disk_and_the_memory() {
+        let options =
+            |memory, disk| JetStreamStoreOptions::for_capacity(&JetStreamSection::default(), memory, disk);
+        let sync = JetStreamSyncPolicy::Always;
+        assert_eq!(
+            options(4 * GIB, 40 * GIB),
+            JetStreamStoreOptions { sync, max_memory: GIB, max_file: 30 * GIB }
+        );
+        assert_eq!(
+            options(64 * GIB, 4000 * GIB),
+            JetStreamStoreOptions { sync, max_memory: 4 * GIB, max_file: 3000 * GIB }
+        );
+    }
+
+    #[test]
+    fn limit_that_follows_the_disk_is_outdated_only_after_a_large_change() {
+        let section = JetStreamSection::default();
+        let options = |disk| JetStreamStoreOptions::for_capacity(&section, GIB, disk);
+        assert_eq!(options(40 * GIB).changes_to(options(42 * GIB), &section), [""; 0]);
+        assert_eq!(
+            options(40 * GIB).changes_to(options(80 * GIB), &section),
+            ["jetstream.max_file_store from 32.3 GB to 64.5 GB"]
+        );
+    }
+
+    #[test]
+    fn configured_limits_are_raised_to_what_the_streams_need() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut settings = settings(dir.path());
+        settings.engine.jetstream.max_file_store = Some(StoreSizeLimit::Bytes(8 * MIB));
+        settings.engine.jetstream.max_memory_store = Some(StoreSizeLimit::Bytes(8 * MIB));
+        let next = || JetStreamStoreOptions::for_next_start(&settings).unwrap();
+        assert_eq!((next().max_file, next().max_memory), (8 * MIB, 8 * MIB));
+
+        for (stream, max_bytes) in [("A", json!(20 * MIB)), ("B", json!(30 * MIB)), ("UNLIMITED", json!(-1))]
+        {
+            let stream_dir = dir.path().join("jetstream/$G/streams").join(stream);
+            fs::create_dir_all(&stream_dir).unwrap();
+            fs::write(
+                stream_dir.join("meta.inf"),
+                json!({"storage": "file", "max_bytes": max_bytes}).to_string(),
+            )
+            .unwrap();
+        }
+        let config = json!({"max_memory": GIB, "max_storage": GIB, "sync_always": true});
+        let jsz = serde_json::from_value(json!({"memory": 1, "reserved_memory": 20 * MIB, "config": config}));
+        let reported = ReportedJetStreamStore::from_jsz(&jsz.unwrap()).unwrap();
+        reported.memory_demand.unwrap().persist(&settings, Duration::ZERO).unwrap();
+
+        assert_eq!((next().max_file, next().max_memory), (50 * MIB, 32 * MIB));
+        assert_eq!(next().changes_at_next_start(&settings).unwrap(), [""; 0]);
+        assert_eq!(reported.options.changes_at_next_start(&settings).unwrap().len(), 2);
+    }
+
+    #[test]
+    fn memory_demand_is_raised_at_once_but_lowered_only_after_replicas_have_refilled() {
+        let dir = tempfile::tempdir().unwrap();
+        let settings = settings(dir.path());
+        let record = |bytes, min_uptime| {
+            MemoryStreamDemand { bytes }.persist(&settings, min_uptime).unwrap();
+            MemoryStreamDemand::load(&settings).bytes
+        };
+        assert_eq!(record(GIB, Duration::ZERO), GIB);
+        assert_eq!(record(MIB, MEMORY_REFILL_PERIOD / 2), GIB);
+        assert_eq!(record(MIB, MEMORY_REFILL_PERIOD), MIB);
+    }
+
+    #[test]
+    fn choosing_options_fails_naming_the_directory_that_cannot_be_measured() {
+        let fault = JetStreamStoreOptions::for_next_start(&settings(Path::new("/nowhere"))).unwrap_err();
+        assert_eq!(fault.reason, Reason::DataDir);
+        assert!(fault.message.contains("/nowhere"), "{fault}");
+    }
+}

@@ -1,0 +1,115 @@
+//! The ingress server: a nats-server without JetStream that accepts external clients over TLS, each with its own login.
+//!
+//! It is an ordinary member of the cluster. The engine still accepts only local clients. Anyone can
+//! reach this server, so it runs as a user that cannot read the store, and what clients can make it allocate is limited.
+
+use std::net::{Ipv4Addr, SocketAddr};
+use std::path::{Path, PathBuf};
+
+use forest_core::address::NodeAddress;
+use forest_core::cluster_record::ExternalClientSettings;
+use forest_core::id::NodeId;
+use forest_core::node_key::NodeKey;
+use forest_core::server_config::ConfiguredServer;
+use forest_core::spec::MIN_UNPRIVILEGED_PORT;
+
+use crate::config::AgentSettings;
+use crate::servers::engine::launch_spec::ServerLaunchSpec;
+use crate::servers::engine::nats_config::{
+    IngressSubjectRules, NatsClusterConfig, NatsServerConfigInputs, NatsServerRole, StoreOptionsSource,
+};
+use crate::servers::engine::route_pooling::RoutePooling;
+use crate::servers::engine::server_options::NodeServerOptions;
+use crate::servers::engine::tls_files::ServerTlsFiles;
+use crate::servers::engine::{EngineProperties, config_files, nats_server};
+
+/// The text that precedes the node id in the name of an ingress server.
+pub const INGRESS_NAME_PREFIX: &str = "i-";
+/// The ingress server's monitoring port. It is fixed, like the ports of NimsForest.
+const MONITOR_PORT: u16 = 8224;
+
+/// Name of the file with the operator's own certificate and key. Routes never use it.
+const SUPPLIED_CERT_FILE_NAME: &str = "ingress.supplied.pem";
+
+/// Returns the file with the certificate that the ingress server presents to `clients`, and its key.
+pub fn client_certificate_path(settings: &AgentSettings, clients: &ExternalClientSettings) -> PathBuf {
+    match clients.certificate {
+        Some(_) => settings.runtime_dir.join(SUPPLIED_CERT_FILE_NAME),
+        None => ServerTlsFiles::of_ingress(settings).cert_and_key,
+    }
+}
+
+/// Inputs for the command line and configuration of the ingress nats-server, which accepts external clients.
+#[derive(Clone, Copy)]
+pub struct IngressServerLaunchInputs<'a> {
+    pub settings: &'a AgentSettings,
+    pub binary: &'a Path,
+    pub key: &'a NodeKey,
+    pub address: NodeAddress,
+    /// Route addresses of the engines on all nodes.
+    pub routes: &'a [SocketAddr],
+    /// The forest's other servers, which the ingress server dials too.
+    pub auxiliary_routes: &'a [SocketAddr],
+    pub pooling: RoutePooling,
+    pub clients: &'a ExternalClientSettings,
+}
+
+impl IngressServerLaunchInputs<'_> {
+    pub fn launch_spec(&self, options: &NodeServerOptions) -> ServerLaunchSpec {
+        let Self { settings, clients, auxiliary_routes, pooling, .. } = *self;
+        let tls = ServerTlsFiles::of_ingress(settings);
+        let certificate = &client_certificate_path(settings, clients);
+        let supplied = clients.certificate.as_ref().map(|supplied| {
+            let pem = format!("{}\n{}", supplied.chain, supplied.key.expose());
+            (certificate.clone(), pem.into())
+        });
+        let listen = settings.ingress_listen();
+        let engine = EngineProperties::of(settings);
+        let name = ingress_server_name(&settings.node);
+        let config_path = config_files::config_path(settings, ConfiguredServer::Ingress);
+        let config = NatsServerConfigInputs {
+            name: &name,
+            role: NatsServerRole::Ingress {
+                clients,
+                certificate,
+                limits: settings.ingress.limits,
+                rules: IngressSubjectRules {
+                    mapping: engine.subject_mapping,
+                    denied: engine.internal_subjects,
+                },
+                monitor: ingress_monitor_address(settings),
+            },
+            client_listen: listen.client,
+            store_dir: &settings.state_dir,
+            store_options: StoreOptionsSource::WITHOUT_STREAMS,
+            cluster: Some(NatsClusterConfig {
+                name: settings.forest.as_str(),
+                listen: listen.cluster,
+                advertise: SocketAddr::new(self.address.ip(), listen.cluster.port()),
+                routes: self.routes,
+                expected_voters: 0,
+                pooling,
+                auxiliary_routes,
+                key: self.key,
+                tls: engine.secures_routes.then_some(&tls),
+            }),
+        };
+        // The ingress server has no store and needs no writable directory.
+        let command = nats_server::command(self.binary, &config_path, Path::new("/"));
+        let mut command = command.run_as(settings.ingress.user.as_deref(), None);
+        command.binds_privileged_port = clients.listeners.values().any(|port| *port < MIN_UNPRIVILEGED_PORT);
+        let config = config.render_with(options);
+        ServerLaunchSpec { command, config, config_path, extra_files: Vec::from_iter(supplied) }
+    }
+}
+
+/// Returns the loopback address of the ingress server's monitoring port. It has one only if the agent cannot ask it
+/// through the engine's system account.
+pub fn ingress_monitor_address(settings: &AgentSettings) -> Option<SocketAddr> {
+    (!EngineProperties::of(settings).has_system_user).then(|| (Ipv4Addr::LOCALHOST, MONITOR_PORT).into())
+}
+
+/// Returns the server name of a node's ingress server, the nats-server that accepts external clients.
+pub fn ingress_server_name(node: &NodeId) -> String {
+    format!("{INGRESS_NAME_PREFIX}{node}")
+}

@@ -1,0 +1,12 @@
+//! The server processes of a node, and their configuration.
+//!
+//! Every node runs the [`engine`]. It may also run the [`witness`], which only votes, and the [`ingress`] server, which
+//! accepts external clients. The [`supervisor`] keeps them running, and [`reload`] makes them load a new
+//! configuration. The reconciler's steps decide when each of them runs.
+
+pub mod engine;
+pub mod ingress;
+pub mod log_line;
+pub mod reload;
+pub mod supervisor;
+pub mod witness;

@@ -1,0 +1,220 @@
+//! Reloads a running nats-server and confirms the result. A server with a monitoring port is asked when it last loaded
+//! its configuration. Its log then only supplies the cause of a failure, which it reports nowhere else.
+
+use std::net::SocketAddr;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use forest_core::reason::Reason;
+use forest_core::server_config::ConfiguredServer;
+use forest_core::wait::Poller;
+use forest_jetstream::monitor::MonitoringClient;
+use rustix::process::{Pid, Signal, kill_process};
+use tokio::sync::{Mutex, MutexGuard};
+
+use crate::config::AgentSettings;
+use crate::fault::Fault;
+use crate::servers::engine::config_files::write_for_user;
+use crate::servers::engine::launch_spec::ServerLaunchSpec;
+use crate::servers::engine::log_cursor::LogCursor;
+use crate::servers::engine::tls_files::ServerTlsFiles;
+use crate::servers::engine::{config_files, lame_duck, ports, staged_config};
+use crate::servers::log_line::{has_message, strip_message};
+
+const RELOAD_SUCCEEDED_LOG: &str = "[INF] Reloaded server configuration";
+const RELOAD_FAILED_LOG: &str = "[ERR] Failed to reload server configuration";
+
+/// Timeout for nats-server to complete a configuration reload. It normally takes milliseconds.
+const RELOAD_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum wait for a server that is starting. It is short, because the next change of the pins may be waiting.
+const START_TIMEOUT: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Reloads one server process. Reloads of a server take turns, because a confirmation does not say which signal it answers.
+///
+/// A process that has exited or is slow to start is skipped without an error. Its files then still show the work as pending.
+#[derive(Clone)]
+pub struct ServerReloader {
+    settings: Arc<AgentSettings>,
+    server: ConfiguredServer,
+    pid: u32,
+}
+
+impl ServerReloader {
+    pub fn new(settings: &Arc<AgentSettings>, server: ConfiguredServer, pid: u32) -> Self {
+        Self { settings: Arc::clone(settings), server, pid }
+    }
+
+    /// Reloads the configuration in `spec`, which must have been staged. If that fails, the previous file is put back.
+    ///
+    /// # Errors
+    /// Fails like [`Self::reload`].
+    pub async fn load_staged_config(self, spec: ServerLaunchSpec) -> Result<(), Fault> {
+        if !self.wait_until_started().await {
+            return Ok(());
+        }
+        let _turn = self.take_turn().await;
+        let path = spec.config_path.clone();
+        let user = spec.command.user.clone();
+        let previous = tokio::fs::read_to_string(&path).await.ok();
+        let changes_accounts = spec.config.changes_accounts_of(previous.as_deref().unwrap_or_default());
+        self.run_blocking(move |_| spec.write()).await?;
+        let mut result = self.signal_and_record().await;
+        // The service imports of a new account work only after a second reload (measured with 2.12.8 and 2.15.1).
+        if changes_accounts && result.is_ok() {
+            result = self.signal_and_record().await;
+        }
+        self.run_blocking(move |this| {
+            if result.is_ok() {
+                return staged_config::commit(&this.settings, &path);
+            }
+            // If the staged file is gone, a new process has started with it in the meantime.
+            if let Some(previous) = previous.filter(|_| config_files::staged_path(&path).exists()) {
+                write_for_user(user.as_deref(), &path, &previous)?;
+            }
+            result
+        })
+        .await
+    }
+
+    /// Reloads the server if it has not loaded its TLS files as they are now.
+    ///
+    /// # Errors
+    /// Fails like [`Self::reload`].
+    pub async fn load_tls_files(self) -> Result<(), Fault> {
+        let _turn = self.take_turn().await;
+        let needs_reload = |this: &Self| {
+            // The server's own step replaces a lost configuration, and reloads it.
+            let has_config = config_files::config_path(&this.settings, this.server).exists();
+            Ok(has_config && this.tls_files().is_some_and(|tls| !tls.has_loaded(&tls.digest_on_disk())))
+        };
+        if self.run_blocking(needs_reload).await? && self.wait_until_started().await {
+            self.signal_and_record().await?;
+        }
+        Ok(())
+    }
+
+    /// Makes a server that has already responded read its files again. A staged configuration stays staged.
+    ///
+    /// # Errors
+    /// Fails with `engine_reload_refused` or `engine_reload_unconfirmed`, and with `state_dir` if a file cannot be written.
+    pub async fn reload(self) -> Result<(), Fault> {
+        let _turn = self.take_turn().await;
+        self.signal_and_record().await
+    }
+
+    async fn take_turn(&self) -> MutexGuard<'static, ()> {
+        static TURNS: [Mutex<()>; 3] = [const { Mutex::const_new(()) }; 3];
+        TURNS[self.server as usize].lock().await
+    }
+
+    /// Waits until the process has opened its client port or its route port, which it does last. Returns whether it has.
+    async fn wait_until_started(&self) -> bool {
+        let settings = &self.settings;
+        let expected = match self.server {
+            ConfiguredServer::Engine => [settings.listen.client, settings.listen.cluster],
+            ConfiguredServer::Witness => {
+                [settings.witness_listen().client, settings.witness_listen().cluster]
+            }
+            ConfiguredServer::Ingress => {
+                [settings.ingress_listen().client, settings.ingress_listen().cluster]
+            }
+        };
+        let expected = expected.map(|address| address.port());
+        let is_listening = move |this: &Self| {
+            Ok(ports::listen_addresses(this.pid).iter().any(|address| expected.contains(&address.port())))
+        };
+        let is_settled =
+            || async { !lame_duck::is_alive(self.pid) || self.run_blocking(is_listening).await == Ok(true) };
+        Poller::new(START_TIMEOUT, POLL_INTERVAL).until_true(is_settled).await
+            && lame_duck::is_alive(self.pid)
+    }
+
+    async fn signal_and_record(&self) -> Result<(), Fault> {
+        let (log, monitor) = match self.server {
+            ConfiguredServer::Engine => ("log/engine.log", Some(self.settings.listen.monitor)),
+            ConfiguredServer::Witness => ("log/witness.log", None),
+            ConfiguredServer::Ingress => ("log/ingress.log", None),
+        };
+        let tls =
+            self.run_blocking(|this| Ok(this.tls_files().map(|tls| (tls.digest_on_disk(), tls)))).await?;
+        reload_server(self.pid, &self.settings.state_dir.join(log), monitor).await?;
+        self.run_blocking(|_| tls.map_or(Ok(()), |(digest, tls)| tls.record_loaded(&digest))).await
+    }
+
+    fn tls_files(&self) -> Option<ServerTlsFiles> {
+        ServerTlsFiles::of(&self.settings, self.server)
+    }
+
+    async fn run_blocking<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Self) -> Result<T, Fault> + Send + 'static,
+    ) -> Result<T, Fault> {
+        let this = self.clone();
+        tokio::task::spawn_blocking(move || work(&this)).await.map_err(|err| {
+            Fault::new(Reason::EngineReloadUnconfirmed, format!("the reload was interrupted: {err}"))
+        })?
+    }
+}
+
+/// Sends SIGHUP to the server `pid` and waits until it has reloaded its configuration, according to its monitoring port
+/// at `monitor` or else its log file `log`. A logged failure counts only if no success follows within the timeout. The
+/// server must already have responded to a request, because the signal kills a server that is still starting.
+///
+/// # Errors
+/// Fails with `engine_reload_refused` and the server's message if it rejects the configuration. Fails with
+/// `engine_reload_unconfirmed` if it cannot be signalled or logs no result in time.
+async fn reload_server(pid: u32, log: &Path, monitor: Option<SocketAddr>) -> Result<(), Fault> {
+    let client = MonitoringClient::new(RELOAD_TIMEOUT).ok();
+    let load_time = || async { Some(client.as_ref()?.varz(monitor?).await.ok()?.config_load_time) };
+    let previous_load_time = load_time().await;
+    let log_cursor = LogCursor::at_end(pid, log).await;
+    let unconfirmed = |message: String| Fault::new(Reason::EngineReloadUnconfirmed, message);
+    let target = i32::try_from(pid)
+        .ok()
+        .and_then(Pid::from_raw)
+        .ok_or_else(|| unconfirmed(format!("invalid pid {pid}")))?;
+    kill_process(target, Signal::HUP)
+        .map_err(|err| unconfirmed(format!("failed to send SIGHUP to pid {pid}: {err}")))?;
+    let has_reloaded = || async {
+        match &previous_load_time {
+            Some(previous) => load_time().await.is_some_and(|current| current != *previous),
+            None => has_message(&log_cursor.read_lines().await, RELOAD_SUCCEEDED_LOG),
+        }
+    };
+    if Poller::new(RELOAD_TIMEOUT, POLL_INTERVAL).until_true(has_reloaded).await {
+        return Ok(());
+    }
+    let log_output = log_cursor.read_lines().await;
+    let Some(cause) = last_rejection_cause(&log_output) else {
+        let seconds = RELOAD_TIMEOUT.as_secs();
+        return Err(unconfirmed(format!(
+            "nats-server (pid {pid}) did not confirm the reload within {seconds} s"
+        )));
+    };
+    let message = format!("nats-server (pid {pid}) rejected the new configuration: {cause}");
+    let public = Reason::EngineReloadRefused.meaning().trim();
+    Err(Fault::new(Reason::EngineReloadRefused, message).with_public_message(public))
+}
+
+/// Returns the cause of the last rejected reload in nats-server's log text.
+fn last_rejection_cause(text: &str) -> Option<&str> {
+    let cause = text.lines().rev().find_map(|line| strip_message(line, RELOAD_FAILED_LOG))?;
+    Some(cause.trim_start_matches(':').trim())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn cause_of_a_rejected_reload_is_taken_from_the_servers_own_log_lines() {
+        let succeeded = "[1] 2026/11/22 20:00:00.000000 [INF] Reloaded server configuration\n";
+        let failed = "[1] [ERR] Failed to reload server configuration: config reload not supported\n";
+        let quoted = "[1] [ERR] cid:9 - [ERR] Failed to reload server configuration: canary\n";
+        assert_eq!(last_rejection_cause(&format!("{succeeded}{quoted}")), None);
+        let text = format!("{succeeded}{failed}{quoted}");
+        assert_eq!(last_rejection_cause(&text), Some("config reload not supported"));
+    }
+}

@@ -1,0 +1,210 @@
+//! Describes the command that starts a child. Commands are compared by digest.
+
+use std::ffi::{OsStr, OsString};
+use std::fmt;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+
+use forest_core::secret::Secret;
+use sha2::{Digest, Sha256};
+
+use crate::fault::Fault;
+use crate::host::service_user::ServiceUser;
+
+/// The only variables that child processes inherit from the agent's environment.
+const INHERITED_ENV_VARS: [&str; 4] = ["PATH", "HOME", "TZ", "LANG"];
+
+/// Launch options that the operator sets for a child process, in addition to what it needs in order to run.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct OperatorChildProcessOptions {
+    /// Environment variables as (name, value) pairs. The values are never displayed or interpreted as paths.
+    pub env: Vec<(String, Secret)>,
+}
+
+impl OperatorChildProcessOptions {
+    /// Returns a digest (64 hex digits) of all the launch options, or `None` if no option is set.
+    pub fn digest(&self) -> Option<String> {
+        if *self == Self::default() {
+            return None;
+        }
+        let mut sha = Sha256::new();
+        for text in self.env.iter().flat_map(|(name, value)| [name.as_str(), value.expose()]) {
+            sha.update(text.len().to_le_bytes());
+            sha.update(text);
+        }
+        Some(const_hex::encode(sha.finalize()))
+    }
+}
+
+/// A command line with its environment, working directory and user. `Debug` omits the environment values because they
+/// may be secrets.
+#[derive(Clone, PartialEq, Eq)]
+pub struct ChildCommand {
+    pub binary: PathBuf,
+    /// Arguments, without the program name. They never contain a secret.
+    pub args: Vec<OsString>,
+    /// Environment variables in addition to the few inherited ones.
+    pub env: Vec<(OsString, OsString)>,
+    /// Launch options set by the operator.
+    pub launch_options: Box<OperatorChildProcessOptions>,
+    /// The working directory.
+    pub cwd: PathBuf,
+    /// User to run as, or `None` for the agent's own user. It is not part of the command's hash, and a change takes
+    /// effect at the next start.
+    pub user: Option<String>,
+    /// Directory whose ownership is transferred to the child process's user before each start.
+    pub store_dir: Option<PathBuf>,
+    /// Whether the user keeps the capability to listen on a port below 1024. It takes effect like `user`.
+    pub binds_privileged_port: bool,
+}
+
+impl ChildCommand {
+    /// Creates a command that runs `binary` in `/` without arguments.
+    pub fn new(binary: impl Into<PathBuf>) -> Self {
+        Self {
+            binary: binary.into(),
+            args: Vec::new(),
+            env: Vec::new(),
+            launch_options: Box::default(),
+            cwd: PathBuf::from("/"),
+            user: None,
+            store_dir: None,
+            binds_privileged_port: false,
+        }
+    }
+
+    pub fn args<A: Into<OsString>>(mut self, args: impl IntoIterator<Item = A>) -> Self {
+        self.args.extend(args.into_iter().map(Into::into));
+        self
+    }
+
+    pub fn env(mut self, name: impl Into<OsString>, value: impl Into<OsString>) -> Self {
+        self.env.push((name.into(), value.into()));
+        self
+    }
+
+    pub fn cwd(mut self, cwd: impl Into<PathBuf>) -> Self {
+        self.cwd = cwd.into();
+        self
+    }
+
+    /// Sets the operator's launch options.
+    pub fn with_launch_options(mut self, options: OperatorChildProcessOptions) -> Self {
+        self.launch_options = Box::new(options);
+        self
+    }
+
+    /// Sets the user to run as and the store directory that this user must own.
+    pub fn run_as(mut self, user: Option<&str>, store_dir: Option<&Path>) -> Self {
+        self.user = user.map(str::to_owned);
+        self.store_dir = store_dir.map(Path::to_owned);
+        self
+    }
+
+    /// Returns the account to run as, or `None` if it is the user of this process.
+    ///
+    /// # Errors
+    /// Fails with `engine_user` if the user does not exist or cannot access a path that the command names.
+    pub fn service_user(&self) -> Result<Option<ServiceUser>, Fault> {
+        let Some(user) = ServiceUser::lookup(self.user.as_deref())? else { return Ok(None) };
+        let values = self.args.iter().chain(self.env.iter().map(|(_, value)| value)).map(Path::new);
+        let paths =
+            [self.binary.as_path(), &self.cwd].into_iter().chain(values.filter(|path| path.is_absolute()));
+        for path in paths {
+            user.check_access(path)?;
+        }
+        Ok(Some(user))
+    }
+
+    /// Transfers ownership of the store to the account to run as, and returns that account. Blocks while it does so.
+    pub fn chown_store_to_user(&self) -> Result<Option<ServiceUser>, Fault> {
+        let user = self.service_user()?;
+        if let (Some(user), Some(store_dir)) = (&user, &self.store_dir) {
+            user.chown_store(store_dir)?;
+        }
+        Ok(user)
+    }
+
+    /// Returns a digest (64 hex digits) of the whole child process command except its user and store directory.
+    pub fn digest(&self) -> String {
+        let names_and_values = self.env.iter().flat_map(|(name, value)| [name, value]);
+        let mut parts = vec![self.binary.as_os_str(), self.cwd.as_os_str()];
+        parts.extend(self.args.iter().map(OsString::as_os_str));
+        let mut sha = Sha256::new();
+        sha.update(self.args.len().to_le_bytes());
+        let options = self.launch_options.digest().map(OsString::from);
+        let rest = names_and_values.chain(&options).map(OsString::as_os_str);
+        for part in parts.into_iter().chain(rest) {
+            sha.update(part.len().to_le_bytes());
+            sha.update(part.as_bytes());
+        }
+        const_hex::encode(sha.finalize())
+    }
+}
+
+impl fmt::Debug for ChildCommand {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let option_names = self.launch_options.env.iter().map(|(name, _)| OsStr::new(name));
+        let names: Vec<_> = self.env.iter().map(|(name, _)| name.as_os_str()).chain(option_names).collect();
+        f.debug_struct("ChildCommand")
+            .field("binary", &self.binary)
+            .field("args", &self.args)
+            .field("env", &names)
+            .field("cwd", &self.cwd)
+            .field("user", &self.user)
+            .finish()
+    }
+}
+
+/// Filters `vars` down to the variables that child processes inherit: PATH, HOME, TZ and LANG. `main` passes
+/// `std::env::vars_os()`.
+pub fn inherited_env(vars: impl IntoIterator<Item = (OsString, OsString)>) -> Vec<(OsString, OsString)> {
+    let is_inherited = |name: &OsString| INHERITED_ENV_VARS.iter().any(|allowed| name == allowed);
+    vars.into_iter().filter(|(name, _)| is_inherited(name)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn launch_options(name: &str, value: &str) -> OperatorChildProcessOptions {
+        OperatorChildProcessOptions { env: vec![(name.to_owned(), value.into())] }
+    }
+
+    #[test]
+    fn child_command_hash_changes_with_program_args_env_cwd_and_argument_boundaries() {
+        let base = || ChildCommand::new("/bin/a").args(["b", "c"]).env("D", "e");
+        let others = [
+            ChildCommand::new("/bin/a").args(["bc"]).env("D", "e"),
+            ChildCommand::new("/bin/a").args(["b", "c", "D"]).env("e", ""),
+            base().cwd("/tmp"),
+            base().env("F", ""),
+            base().with_launch_options(launch_options("F", "")),
+            base().with_launch_options(launch_options("F", "g")),
+            ChildCommand::new("/bin/A").args(["b", "c"]).env("D", "e"),
+        ];
+        assert_eq!(base().digest(), base().digest());
+        let digests: Vec<_> = others.iter().map(ChildCommand::digest).collect();
+        for (index, digest) in digests.iter().enumerate() {
+            assert_ne!(base().digest(), *digest, "{:?}", others[index]);
+            assert!(!digests[..index].contains(digest), "{:?}", others[index]);
+        }
+    }
+
+    #[test]
+    fn debug_output_of_a_child_command_hides_environment_variable_values() {
+        let command = ChildCommand::new("/bin/a")
+            .env("TOKEN", "s3cret")
+            .with_launch_options(launch_options("KEY", "s3cret"));
+        let output = format!("{command:?}");
+        assert!(output.contains("TOKEN") && output.contains("KEY") && !output.contains("s3cret"), "{output}");
+    }
+
+    #[test]
+    fn child_process_inherits_only_allowlisted_environment_variables() {
+        let vars = [("PATH", "/bin"), ("HCLOUD_TOKEN", "x"), ("LANG", "C")];
+        let vars = vars.map(|(name, value)| (OsString::from(name), OsString::from(value)));
+        let names: Vec<_> = inherited_env(vars).into_iter().map(|(name, _)| name).collect();
+        assert_eq!(names, ["PATH", "LANG"]);
+    }
+}

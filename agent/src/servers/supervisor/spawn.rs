@@ -1,0 +1,309 @@
+//! Spawns all child processes from a dedicated thread, so that a binary on a hung file system blocks nothing else.
+//!
+//! A child gets its own process group, `/dev/null` as stdin, and its log file (opened with `O_APPEND`) as stdout and
+//! stderr. It keeps none of the agent's descriptors open, so neither is affected when the other dies.
+
+use std::ffi::OsString;
+use std::io;
+use std::os::fd::OwnedFd;
+use std::os::unix::fs::PermissionsExt;
+use std::os::unix::process::CommandExt;
+use std::path::PathBuf;
+use std::process::Stdio;
+use std::sync::{Arc, mpsc};
+
+use forest_core::platform::proc::{boot_id, stat};
+use forest_core::reason::Reason;
+use tokio::sync::oneshot;
+
+use super::command::ChildCommand;
+use super::env_marker;
+use super::log;
+use super::pid_records::{ChildPidFileEntry, PidRecordStore, PidWithStartTime};
+use super::process;
+use super::spawn_lock;
+use crate::fault::Fault;
+use crate::host::service_user::ServiceUser;
+use crate::host::signals::with_signals_unblocked;
+
+/// Variables that name the directories in which a program may write its own files. The agent's private `/tmp` is
+/// removed when the agent stops.
+const HOME_ENV_VARS: [&str; 2] = ["HOME", "TMPDIR"];
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SpawnErrorKind {
+    Missing,
+    /// The path of the binary is not a regular file, for example a directory.
+    NotAFile,
+    /// The binary has no execute permission.
+    NotExecutable,
+    /// The file is not a valid executable for this machine.
+    WrongFormat,
+    /// The interpreter or dynamic loader that the binary names does not exist.
+    InterpreterMissing,
+    /// Execution is denied for another reason, such as a `noexec` mount or a security module.
+    Permission,
+    /// The binary cannot be executed because it is open for writing.
+    Busy,
+    WorkingDirectory,
+    /// The child process's log file cannot be opened.
+    Log,
+    /// The pre-start hook or the setup of the service user refused the start.
+    Rejected(Reason),
+    /// Any other failure to spawn a process, such as running out of memory or processes.
+    Other,
+}
+
+/// A failure to start a command. The same message appears in the log and in `/health`.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{message}")]
+pub struct SpawnError {
+    pub kind: SpawnErrorKind,
+    /// Human-readable message that names the file and the cause.
+    pub message: String,
+}
+
+pub(super) struct SpawnRequest {
+    pub(super) name: String,
+    pub(super) command: ChildCommand,
+    /// Unique token to put in the child process's environment, by which a later agent can find it.
+    pub(super) token: String,
+    pub(super) log_path: PathBuf,
+    /// Hook to run before the spawn.
+    pub(super) pre_start_hook: Option<PreStartHook>,
+}
+
+/// A hook that runs on the spawner thread before each start of a child process, may block, and may refuse the start.
+#[derive(Clone)]
+pub struct PreStartHook(Arc<PreStartFn>);
+
+type PreStartFn = dyn Fn(&ChildCommand) -> Result<(), Fault> + Send + Sync;
+
+impl PreStartHook {
+    pub fn new(hook: impl Fn(&ChildCommand) -> Result<(), Fault> + Send + Sync + 'static) -> Self {
+        Self(Arc::new(hook))
+    }
+
+    /// Returns a hook that calls this hook and, if it succeeds, `next`.
+    #[must_use]
+    pub fn followed_by(self, next: Self) -> Self {
+        Self::new(move |command| (self.0)(command).and_then(|()| (next.0)(command)))
+    }
+
+    /// Returns a hook that calls `prepare` first and then this hook.
+    pub fn preceded_by(self, prepare: impl Fn() + Send + Sync + 'static) -> Self {
+        Self::new(move |command| {
+            prepare();
+            (self.0)(command)
+        })
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct SpawnedProcess {
+    pub(super) id: PidWithStartTime,
+    pub(super) fd: OwnedFd,
+}
+
+type SpawnResultSender = oneshot::Sender<Result<SpawnedProcess, SpawnError>>;
+
+/// Handle of the thread that spawns child processes. The thread exits once all handles are dropped and its queue is
+/// empty.
+#[derive(Debug, Clone)]
+pub(super) struct ProcessSpawner {
+    requests: mpsc::Sender<(SpawnRequest, SpawnResultSender)>,
+}
+
+impl ProcessSpawner {
+    /// Starts the spawner thread. `base_env` is the base environment of every child process.
+    pub(super) fn start(
+        records: Arc<PidRecordStore>,
+        spawn_lock_path: PathBuf,
+        base_env: Vec<(OsString, OsString)>,
+    ) -> io::Result<Self> {
+        let thread = SpawnerThread { records, spawn_lock_path, base_env };
+        let (requests, inbox) = mpsc::channel::<(SpawnRequest, SpawnResultSender)>();
+        std::thread::Builder::new().name("spawner".to_owned()).spawn(move || {
+            for (request, reply) in inbox {
+                // If the requester is gone, the child is still recorded and the next agent adopts it.
+                let _ = reply.send(thread.spawn_and_record(&request));
+            }
+        })?;
+        Ok(Self { requests })
+    }
+
+    /// Requests a spawn. The child process is started and recorded even if the receiver is dropped.
+    pub(super) fn request_spawn(
+        &self,
+        request: SpawnRequest,
+    ) -> oneshot::Receiver<Result<SpawnedProcess, SpawnError>> {
+        let (reply, receiver) = oneshot::channel();
+        // A failed send drops the reply sender, which the receiver sees as an error.
+        let _ = self.requests.send((request, reply));
+        receiver
+    }
+}
+
+struct SpawnerThread {
+    records: Arc<PidRecordStore>,
+    spawn_lock_path: PathBuf,
+    base_env: Vec<(OsString, OsString)>,
+}
+
+impl SpawnerThread {
+    /// Writes the pid record, spawns the child process and adds its pid to the record. If the agent is killed between
+    /// these steps, the child can still be found by the token in its environment.
+    fn spawn_and_record(&self, request: &SpawnRequest) -> Result<SpawnedProcess, SpawnError> {
+        let mut record = ChildPidFileEntry {
+            token: request.token.clone(),
+            boot_id: boot_id().unwrap_or_default(),
+            command: request.command.digest(),
+            process: None,
+        };
+        let to_rejection = |fault: Fault| SpawnError {
+            kind: SpawnErrorKind::Rejected(fault.reason),
+            message: fault.message,
+        };
+        if let Some(PreStartHook(hook)) = &request.pre_start_hook {
+            hook(&request.command).map_err(to_rejection)?;
+        }
+        let user = request.command.chown_store_to_user().map_err(to_rejection)?;
+        self.records.set(&request.name, Some(record.clone()));
+        let spawned = self.spawn(request, user.as_ref());
+        record.process = spawned.as_ref().ok().map(|spawned| spawned.id);
+        self.records.set(&request.name, spawned.is_ok().then_some(record));
+        spawned
+    }
+
+    fn spawn(
+        &self,
+        request: &SpawnRequest,
+        user: Option<&ServiceUser>,
+    ) -> Result<SpawnedProcess, SpawnError> {
+        let command = &request.command;
+        let log = log::open_or_create(&request.log_path).map_err(|err| SpawnError {
+            kind: SpawnErrorKind::Log,
+            message: format!("cannot open log file {}: {err}", request.log_path.display()),
+        })?;
+        let stderr_log = log.try_clone().map_err(|err| to_spawn_error(command, &err))?;
+        // The child also holds the lock until its exec. Failing to take it matters only if the agent is killed during
+        // this spawn.
+        let _spawn_lock = spawn_lock::try_lock(&self.spawn_lock_path)
+            .inspect_err(|err| tracing::warn!(path = %self.spawn_lock_path.display(), %err, "failed to take the lock that marks a child process spawn in progress"));
+        let mut process = std::process::Command::new(&command.binary);
+        process
+            .args(&command.args)
+            .env_clear()
+            .envs(self.base_env.iter().cloned())
+            // The operator's variables come before those that the agent sets below, so they cannot override them.
+            .envs(command.launch_options.env.iter().map(|(name, value)| (name, value.expose())))
+            .envs(user.into_iter().flat_map(|user| HOME_ENV_VARS.map(|name| (name, &user.home))))
+            .envs(command.env.iter().cloned())
+            .env(env_marker::ENV_VAR, &request.token)
+            .current_dir(&command.cwd)
+            .stdin(Stdio::null())
+            .stdout(log)
+            .stderr(stderr_log)
+            .process_group(0);
+        let child = match user {
+            Some(user) if command.binds_privileged_port => spawn_with_bind_capability(&mut process, user),
+            // This also drops all supplementary groups and capabilities.
+            Some(user) => spawn_unblocked(process.gid(user.gid).uid(user.uid)),
+            None => spawn_unblocked(&mut process),
+        };
+        child.and_then(into_pidfd).map_err(|err| to_spawn_error(command, &err))
+    }
+}
+
+fn spawn_unblocked(process: &mut std::process::Command) -> io::Result<std::process::Child> {
+    with_signals_unblocked(|| process.spawn()).flatten()
+}
+
+/// Spawns `process` as `user` with `CAP_NET_BIND_SERVICE` and no other capability.
+///
+/// A change of user clears the ambient capabilities, which are those that survive `exec`, and no safe code can run between
+/// the two in the child. Linux keeps credentials per thread, so a short-lived thread takes them on and forks.
+fn spawn_with_bind_capability(
+    process: &mut std::process::Command,
+    user: &ServiceUser,
+) -> io::Result<std::process::Child> {
+    use rustix::thread::{self, CapabilitySet, CapabilitySets, Gid, Uid};
+
+    let spawn = || {
+        // A host may let every user open such ports, and the agent then needs no capability either.
+        let kept = thread::capabilities(None)?.permitted & CapabilitySet::NET_BIND_SERVICE;
+        thread::set_keep_capabilities(true)?;
+        thread::set_thread_groups(&[])?;
+        thread::set_thread_gid(Gid::from_raw(user.gid))?;
+        thread::set_thread_uid(Uid::from_raw(user.uid))?;
+        thread::set_capabilities(
+            None,
+            CapabilitySets { effective: kept, permitted: kept, inheritable: kept },
+        )?;
+        if !kept.is_empty() {
+            thread::configure_capability_in_ambient_set(kept, true)?;
+        }
+        spawn_unblocked(process)
+    };
+    std::thread::scope(|scope| {
+        let thread = std::thread::Builder::new().spawn_scoped(scope, spawn)?;
+        thread
+            .join()
+            .unwrap_or_else(|_| Err(io::Error::other("the thread that starts the process has panicked")))
+    })
+}
+
+/// Replaces the `Child` with a pidfd. The pid cannot be reused in between, because the process is not reaped until the
+/// pidfd reports its exit.
+fn into_pidfd(mut child: std::process::Child) -> io::Result<SpawnedProcess> {
+    let pid = child.id().cast_signed();
+    let opened = process::open_pidfd(pid).and_then(|fd| Ok((fd, stat(pid.unsigned_abs())?.start_time)));
+    match opened {
+        Ok((fd, start_time)) => Ok(SpawnedProcess { id: PidWithStartTime { pid, start_time }, fd }),
+        Err(err) => {
+            // The agent may be out of descriptors. Kill a process that cannot be watched, so that it does not run
+            // alongside its replacement.
+            let _ = child.kill().and_then(|()| child.wait());
+            Err(err)
+        }
+    }
+}
+
+fn to_spawn_error(command: &ChildCommand, err: &io::Error) -> SpawnError {
+    let kind = classify_spawn_error(command, err);
+    let binary = command.binary.display();
+    let message = match kind {
+        SpawnErrorKind::Missing => format!("{binary} does not exist"),
+        SpawnErrorKind::NotAFile => format!("{binary} is not a file"),
+        SpawnErrorKind::NotExecutable => format!("{binary} is not executable; run chmod +x {binary}"),
+        SpawnErrorKind::WrongFormat => format!("{binary} is not a valid executable for this machine"),
+        SpawnErrorKind::InterpreterMissing => format!("the interpreter of {binary} does not exist"),
+        SpawnErrorKind::WorkingDirectory => {
+            format!("cannot enter working directory {}: {err}", command.cwd.display())
+        }
+        _ => format!("cannot start {binary}: {err}"),
+    };
+    SpawnError { kind, message }
+}
+
+/// Classifies a spawn error. The errno alone does not show whether it concerns the binary, its interpreter or the
+/// working directory.
+fn classify_spawn_error(command: &ChildCommand, err: &io::Error) -> SpawnErrorKind {
+    use rustix::io::Errno;
+
+    if !command.cwd.is_dir() {
+        return SpawnErrorKind::WorkingDirectory;
+    }
+    let metadata = std::fs::metadata(&command.binary);
+    let mode = metadata.as_ref().map_or(0, |metadata| metadata.permissions().mode());
+    match (Errno::from_io_error(err), metadata) {
+        (Some(Errno::NOENT), Ok(_)) => SpawnErrorKind::InterpreterMissing,
+        (Some(Errno::NOENT | Errno::NOTDIR), _) => SpawnErrorKind::Missing,
+        (Some(Errno::ACCESS), Ok(metadata)) if !metadata.is_file() => SpawnErrorKind::NotAFile,
+        (Some(Errno::ACCESS), Ok(_)) if mode & 0o111 == 0 => SpawnErrorKind::NotExecutable,
+        (Some(Errno::ACCESS | Errno::PERM), _) => SpawnErrorKind::Permission,
+        (Some(Errno::NOEXEC), _) => SpawnErrorKind::WrongFormat,
+        (Some(Errno::TXTBSY), _) => SpawnErrorKind::Busy,
+        _ => SpawnErrorKind::Other,
+    }
+}

@@ -1,0 +1,469 @@
+//! The supervisor task of one child. It applies the decisions of the state machine and publishes the child's status. No
+//! other task acts on the child.
+//!
+//! Work that may block (writing records, reading `/proc`, killing leftovers) runs on a blocking thread, and the task
+//! handles nothing else until that work is done. Events queue up in the meantime, so none is lost.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use forest_core::health::LastEngineExit;
+use forest_core::platform::proc::boot_id;
+use forest_core::time::rfc3339;
+use jiff::Timestamp;
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::time::Instant;
+
+use super::adopt::{self, AdoptedProcess};
+use super::command::ChildCommand;
+use super::env_marker;
+use super::limits::SupervisorLimits;
+use super::log::{ChildProcessLogSummary, LogTailerHandle, Redactor};
+use super::pid_records::{ChildPidFileEntry, PidRecordStore};
+use super::process::{ChildProcess, ProcessExit};
+use super::request::{ChildProcessControlRequest, SupervisorMessage};
+use super::spawn::{PreStartHook, ProcessSpawner, SpawnError, SpawnErrorKind, SpawnRequest, SpawnedProcess};
+use super::spawn_lock;
+use super::state_machine::{
+    DesiredChildState, SupervisorAction, SupervisorEvent, SupervisorEventTimeAndJitter, SupervisorPhase,
+    SupervisorState, step,
+};
+use super::status::{ChildProcessPhase, ChildProcessStatus};
+
+/// The dependencies and settings of a supervisor task.
+pub(super) struct SupervisorDeps {
+    pub(super) name: String,
+    pub(super) token_prefix: String,
+    pub(super) limits: SupervisorLimits,
+    pub(super) records: Arc<PidRecordStore>,
+    pub(super) spawn_lock_path: std::path::PathBuf,
+    pub(super) spawner: ProcessSpawner,
+    pub(super) log_path: std::path::PathBuf,
+    pub(super) log: LogTailerHandle,
+    pub(super) pre_start_hook: Option<PreStartHook>,
+    pub(super) redactor: Redactor,
+}
+
+type SpawnResultReceiver = oneshot::Receiver<Result<SpawnedProcess, SpawnError>>;
+
+/// A running process and the command that it was started with.
+struct RunningChild {
+    process: ChildProcess,
+    token: String,
+    command_digest: Option<String>,
+    adopted: bool,
+    /// Whether the child process runs a one-off command, which is not restarted when it exits.
+    is_one_off: bool,
+}
+
+/// A spawn request that has no response yet.
+struct PendingSpawn {
+    result: SpawnResultReceiver,
+    token: String,
+    command_digest: String,
+    is_one_off: bool,
+}
+
+pub(super) struct SupervisorTask {
+    deps: SupervisorDeps,
+    started_at: (Instant, Timestamp),
+    state: SupervisorState,
+    command: Option<ChildCommand>,
+    /// Command to run once, instead of the regular one, at the child process's next start.
+    one_off_command: Option<ChildCommand>,
+    running: Option<RunningChild>,
+    pending: Option<PendingSpawn>,
+    last_exit: Option<LastEngineExit>,
+    last_crash: Option<LastEngineExit>,
+    last_one_off_pid: Option<u32>,
+    exit_log_tail: Vec<String>,
+    spawn_error: Option<SpawnError>,
+    status: watch::Sender<ChildProcessStatus>,
+    shutdown_tx: Option<oneshot::Sender<()>>,
+}
+
+impl SupervisorTask {
+    pub(super) fn new(deps: SupervisorDeps, status: watch::Sender<ChildProcessStatus>) -> Self {
+        Self {
+            deps,
+            started_at: (Instant::now(), Timestamp::now()),
+            state: SupervisorState::default(),
+            command: None,
+            one_off_command: None,
+            running: None,
+            pending: None,
+            last_exit: None,
+            last_crash: None,
+            last_one_off_pid: None,
+            exit_log_tail: Vec::new(),
+            spawn_error: None,
+            status,
+            shutdown_tx: None,
+        }
+    }
+
+    /// Adopts the child process if it is already running, then supervises it until shutdown or detach.
+    pub(super) async fn run(mut self, mut inbox: mpsc::UnboundedReceiver<SupervisorMessage>) {
+        self.deps.log.sync().await;
+        self.adopt().await;
+        let mut log = self.deps.log.state();
+        let done_tx = loop {
+            self.publish(&log.borrow_and_update());
+            if self.shutdown_tx.is_some() && self.state.phase == SupervisorPhase::Stopped {
+                break self.shutdown_tx.take();
+            }
+            let deadline = self.state.deadline(&self.deps.limits);
+            // Every arm is cancel-safe: it waits for a condition that stays true or a message that stays queued.
+            tokio::select! {
+                message = inbox.recv() => match message {
+                    Some(SupervisorMessage::SetDesired(desired)) => self.set_desired(desired),
+                    Some(SupervisorMessage::Healthy(true)) => self.handle_event(SupervisorEvent::Healthy),
+                    Some(SupervisorMessage::Healthy(false)) => self.handle_event(SupervisorEvent::Unhealthy),
+                    Some(SupervisorMessage::Retry) => self.handle_event(SupervisorEvent::Retry),
+                    Some(SupervisorMessage::Shutdown(done_tx)) => self.begin_shutdown(done_tx),
+                    Some(SupervisorMessage::Detach(done_tx)) => break Some(done_tx),
+                    None => break None,
+                },
+                exit = wait_for_exit(self.running.as_ref()) => self.handle_exit(exit).await,
+                result = wait_for_spawn(self.pending.as_mut()) => self.handle_spawn_result(result).await,
+                () = sleep_until_deadline(self.started_at.0, deadline) => self.handle_event(SupervisorEvent::Tick),
+                () = wait_for_log_change(&mut log) => {}
+            }
+        };
+        self.finish().await;
+        if let Some(done_tx) = done_tx {
+            // The caller may have timed out.
+            let _ = done_tx.send(());
+        }
+    }
+
+    async fn adopt(&mut self) {
+        spawn_lock::wait_until_free(&self.deps.spawn_lock_path).await;
+        let record = self.deps.records.get(&self.deps.name);
+        // The record is deleted whenever an agent sees its child exit.
+        let was_running = record.as_ref().is_some_and(|record| record.process.is_some());
+        let prefix = self.deps.token_prefix.clone();
+        let adopted = run_blocking(move || adopt::adopt(record.as_ref(), &prefix)).await.flatten();
+        let record = adopted.as_ref().map(|adopted| ChildPidFileEntry {
+            token: adopted.token.clone(),
+            boot_id: boot_id().unwrap_or_default(),
+            command: adopted.command.clone().unwrap_or_default(),
+            process: Some(adopted.id),
+        });
+        self.save_record(record).await;
+        let Some(AdoptedProcess { id, fd, token, command: command_digest }) = adopted else {
+            // The child process may have exited while no agent was running.
+            self.last_crash = was_running.then(|| LastEngineExit {
+                code: None,
+                signal: None,
+                time: rfc3339(Timestamp::now()),
+            });
+            self.deps.log.drain_after_exit().await;
+            return;
+        };
+        match ChildProcess::new(id, fd) {
+            Ok(process) => {
+                tracing::info!(child = self.deps.name, pid = process.pid(), "adopted running child process");
+                self.running =
+                    Some(RunningChild { process, token, command_digest, adopted: true, is_one_off: false });
+                self.handle_event(SupervisorEvent::Adopted);
+            }
+            Err(err) => self.kill_unwatchable(token, &err).await,
+        }
+    }
+
+    fn set_desired(&mut self, desired: ChildProcessControlRequest) {
+        if self.shutdown_tx.is_some() {
+            return;
+        }
+        if let ChildProcessControlRequest::Run(command)
+        | ChildProcessControlRequest::RunOnce { command, .. } = &desired
+        {
+            self.deps.redactor.add_secrets(command.launch_options.env.iter().map(|(_, value)| value));
+        }
+        match desired {
+            ChildProcessControlRequest::Run(command) => {
+                self.command = Some(command);
+                self.handle_event(SupervisorEvent::SetDesired(DesiredChildState::Run));
+            }
+            ChildProcessControlRequest::Stop { reason } => {
+                self.one_off_command = None;
+                self.handle_event(SupervisorEvent::SetDesired(DesiredChildState::Stop(reason)));
+            }
+            ChildProcessControlRequest::RunOnce { replace_pid: Some(pid), command, .. }
+                if self.is_running_pid(pid) =>
+            {
+                self.one_off_command = Some(command);
+                self.handle_event(SupervisorEvent::Replace);
+            }
+            ChildProcessControlRequest::RunOnce { replace_pid: None, command, .. }
+                if matches!(self.state.phase, SupervisorPhase::Idle | SupervisorPhase::Stopped) =>
+            {
+                self.one_off_command = Some(command);
+                self.handle_event(SupervisorEvent::SetDesired(DesiredChildState::Run));
+            }
+            ChildProcessControlRequest::RunOnce { .. } => {}
+            ChildProcessControlRequest::Replace { pid } if self.is_running_pid(pid) => {
+                self.handle_event(SupervisorEvent::Replace);
+            }
+            ChildProcessControlRequest::ExpectExit { pid } if self.is_running_pid(pid) => {
+                self.handle_event(SupervisorEvent::ExpectExit);
+            }
+            ChildProcessControlRequest::Replace { .. } | ChildProcessControlRequest::ExpectExit { .. } => {}
+        }
+    }
+
+    fn is_running_pid(&self, pid: u32) -> bool {
+        let has_pid = |running: &RunningChild| running.process.pid() == pid;
+        matches!(self.state.phase, SupervisorPhase::Running { .. })
+            && self.running.as_ref().is_some_and(has_pid)
+    }
+
+    fn begin_shutdown(&mut self, done_tx: oneshot::Sender<()>) {
+        self.shutdown_tx = Some(done_tx);
+        self.handle_event(SupervisorEvent::SetDesired(DesiredChildState::Stop(
+            "the agent is shutting down".to_owned(),
+        )));
+    }
+
+    async fn handle_spawn_result(&mut self, result: Result<SpawnedProcess, SpawnError>) {
+        let Some(PendingSpawn { token, command_digest, is_one_off, .. }) = self.pending.take() else {
+            return;
+        };
+        let process_result = result.map(|SpawnedProcess { id, fd }| ChildProcess::new(id, fd));
+        match process_result {
+            Ok(Ok(process)) => {
+                tracing::info!(child = self.deps.name, pid = process.pid(), "child process started");
+                self.spawn_error = None;
+                self.running = Some(RunningChild {
+                    process,
+                    token,
+                    command_digest: Some(command_digest),
+                    adopted: false,
+                    is_one_off,
+                });
+                self.handle_event(SupervisorEvent::Spawned);
+            }
+            Ok(Err(err)) => {
+                self.kill_unwatchable(token, &err).await;
+                self.handle_event(SupervisorEvent::SpawnFailed);
+            }
+            Err(err) => {
+                tracing::warn!(child = self.deps.name, %err, "failed to start child process");
+                self.spawn_error = Some(err);
+                self.handle_event(SupervisorEvent::SpawnFailed);
+            }
+        }
+    }
+
+    /// Kills a process that cannot be watched, because the supervisor would not notice its exit.
+    async fn kill_unwatchable(&mut self, token: String, err: &std::io::Error) {
+        let message = format!("failed to monitor the child process: {err}");
+        tracing::warn!(child = self.deps.name, message);
+        self.spawn_error = Some(SpawnError { kind: SpawnErrorKind::Other, message });
+        run_blocking(move || adopt::kill_leftovers(&token)).await;
+        self.save_record(None).await;
+        self.deps.log.drain_after_exit().await;
+    }
+
+    async fn handle_exit(&mut self, exit: ProcessExit) {
+        let Some(RunningChild { process, token, command_digest, is_one_off, .. }) = self.running.take()
+        else {
+            return;
+        };
+        let ProcessExit { code, signal } = exit;
+        let child = self.deps.name.as_str();
+        let pid = process.pid();
+        match self.state.phase {
+            SupervisorPhase::Stopping { .. } => {
+                tracing::info!(child, pid, code, signal, "child process stopped on request");
+            }
+            _ if self.state.exit_expected => {
+                tracing::info!(child, pid, code, signal, "child process exited for a planned restart");
+            }
+            _ => {
+                tracing::warn!(child, pid, code, signal, "child process exited unexpectedly");
+                self.last_crash = Some(LastEngineExit { code, signal, time: rfc3339(Timestamp::now()) });
+            }
+        }
+        run_blocking(move || {
+            // Kill the leftovers by token first, because that waits for them to exit. A dying process can no longer be
+            // found by its environment but may still hold a port.
+            adopt::kill_leftovers(&token);
+            process.reap();
+        })
+        .await;
+        self.save_record(None).await;
+        self.deps.log.drain_after_exit().await;
+        self.exit_log_tail = self.deps.log.state().borrow().tail.clone();
+        let time = rfc3339(Timestamp::now());
+        self.last_exit = Some(LastEngineExit { code, signal, time });
+        self.last_one_off_pid = if is_one_off { Some(pid) } else { self.last_one_off_pid };
+        let next_digest = self.one_off_command.as_ref().or(self.command.as_ref()).map(ChildCommand::digest);
+        let planned = self.one_off_command.is_some();
+        let is_same_command = next_digest.is_none() || next_digest == command_digest;
+        self.handle_event(if is_same_command {
+            SupervisorEvent::Exited
+        } else {
+            SupervisorEvent::ExitedForNewCommand { planned }
+        });
+    }
+
+    fn handle_event(&mut self, event: SupervisorEvent) {
+        let now = SupervisorEventTimeAndJitter { at: self.started_at.0.elapsed(), jitter: rand::random() };
+        let was_crash_looping = self.state.crash_loop;
+        let state = std::mem::take(&mut self.state);
+        let (state, actions) = step(state, event, now, &self.deps.limits);
+        self.state = state;
+        if self.state.crash_loop && !was_crash_looping {
+            tracing::warn!(
+                child = self.deps.name,
+                "child process is crash-looping; restarting with maximum backoff"
+            );
+        }
+        for action in actions {
+            self.apply(action);
+        }
+    }
+
+    fn apply(&mut self, action: SupervisorAction) {
+        let result = match (action, &self.running) {
+            (SupervisorAction::Spawn, _) => return self.spawn(),
+            (SupervisorAction::Terminate, Some(running)) => running.process.terminate(),
+            (SupervisorAction::Kill, Some(running)) => running.process.kill(),
+            (SupervisorAction::Terminate | SupervisorAction::Kill, None) => return,
+        };
+        match result {
+            Ok(()) => tracing::info!(child = self.deps.name, ?action, "sent signal to child process"),
+            Err(err) => {
+                tracing::warn!(child = self.deps.name, ?action, %err, "failed to signal child process");
+            }
+        }
+    }
+
+    fn spawn(&mut self) {
+        let is_one_off = self.one_off_command.is_some();
+        let Some(command) = self.one_off_command.take().or_else(|| self.command.clone()) else {
+            // An adopted child exited before its command was set. Wait for the command.
+            self.state.phase = SupervisorPhase::Idle;
+            return;
+        };
+        self.deps.log.expect_output();
+        let token = env_marker::generate(&self.deps.token_prefix);
+        self.pending = Some(PendingSpawn {
+            token: token.clone(),
+            command_digest: command.digest(),
+            is_one_off,
+            result: self.deps.spawner.request_spawn(SpawnRequest {
+                name: self.deps.name.clone(),
+                command,
+                token,
+                log_path: self.deps.log_path.clone(),
+                pre_start_hook: self.deps.pre_start_hook.clone(),
+            }),
+        });
+    }
+
+    async fn save_record(&self, record: Option<ChildPidFileEntry>) {
+        let records = Arc::clone(&self.deps.records);
+        let name = self.deps.name.clone();
+        run_blocking(move || records.set(&name, record)).await;
+    }
+
+    /// Finishes a pending spawn and saves the log position, so that the next agent can take over.
+    async fn finish(self) {
+        if let Some(pending) = self.pending {
+            // The spawner writes the record before it responds.
+            let _ = pending.result.await;
+        }
+        self.deps.log.close().await;
+    }
+
+    fn publish(&self, log: &ChildProcessLogSummary) {
+        let running = self.running.as_ref();
+        let desired_digest = self.command.as_ref().map(ChildCommand::digest);
+        let changed =
+            |running: &RunningChild| desired_digest.is_some() && running.command_digest != desired_digest;
+        let status = ChildProcessStatus {
+            phase: self.phase(),
+            restarts: self.state.restarts,
+            last_exit: self.last_exit.clone(),
+            last_crash: self.last_crash.clone(),
+            last_one_off_pid: self.last_one_off_pid,
+            crash_loop: self.state.crash_loop,
+            ignores_sigterm: self.state.ignores_sigterm,
+            spawn_error: self.spawn_error.clone(),
+            adopted: running.is_some_and(|running| running.adopted),
+            pending_change: running.is_some_and(changed),
+            log_tail: log.tail.clone(),
+            run_log: log.run_log.clone(),
+            exit_log_tail: self.exit_log_tail.clone(),
+            log_flood: log.is_flooding,
+        };
+        self.status.send_if_modified(|last| {
+            let changed = *last != status;
+            *last = status;
+            changed
+        });
+    }
+
+    fn phase(&self) -> ChildProcessPhase {
+        let to_wall_clock = |at: Duration| self.started_at.1 + at;
+        let reason = || match &self.state.desired {
+            Some(DesiredChildState::Stop(reason)) => Some(reason.clone()),
+            _ => None,
+        };
+        match self.state.phase {
+            SupervisorPhase::Idle => ChildProcessPhase::Idle,
+            SupervisorPhase::Starting => ChildProcessPhase::Starting,
+            SupervisorPhase::Running { since } => ChildProcessPhase::Running {
+                pid: self.running.as_ref().map_or(0, |running| running.process.pid()),
+                since: to_wall_clock(since),
+            },
+            SupervisorPhase::Backoff { until } => {
+                ChildProcessPhase::Backoff { until: to_wall_clock(until), attempt: self.state.attempt }
+            }
+            SupervisorPhase::Stopping { since, .. } => {
+                ChildProcessPhase::Stopping { since: to_wall_clock(since), reason: reason() }
+            }
+            SupervisorPhase::Stopped => ChildProcessPhase::Stopped { reason: reason().unwrap_or_default() },
+        }
+    }
+}
+
+/// Runs `work` on a blocking thread. Returns `None` if the runtime is shutting down or `work` panics.
+async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
+    tokio::task::spawn_blocking(work).await.ok()
+}
+
+async fn wait_for_exit(running: Option<&RunningChild>) -> ProcessExit {
+    match running {
+        Some(running) => running.process.wait_for_exit().await,
+        None => std::future::pending().await,
+    }
+}
+
+async fn wait_for_spawn(pending: Option<&mut PendingSpawn>) -> Result<SpawnedProcess, SpawnError> {
+    let Some(pending) = pending else {
+        return std::future::pending().await;
+    };
+    (&mut pending.result).await.unwrap_or_else(|_| {
+        Err(SpawnError {
+            kind: SpawnErrorKind::Other,
+            message: "the process spawner thread has exited".to_owned(),
+        })
+    })
+}
+
+async fn sleep_until_deadline(started_at: Instant, deadline: Option<Duration>) {
+    match deadline {
+        Some(deadline) => tokio::time::sleep_until(started_at + deadline).await,
+        None => std::future::pending().await,
+    }
+}
+
+async fn wait_for_log_change(log: &mut watch::Receiver<ChildProcessLogSummary>) {
+    if log.changed().await.is_err() {
+        std::future::pending::<()>().await;
+    }
+}

@@ -1,0 +1,5 @@
+//! The operator's machine: its environment variables, its files and the certificate authorities that it trusts.
+
+pub mod atomic_file;
+pub mod environment;
+pub mod system_roots;

@@ -1,0 +1,78 @@
+//! The effect of a plan on the addresses that clients use.
+
+use std::net::IpAddr;
+
+use forest_core::id::NodeId;
+use forest_core::reason::Reason;
+use forest_core::streams::format_name_list;
+use schemars::JsonSchema;
+use serde::Serialize;
+
+use crate::error::CliError;
+
+/// The effect of a plan on clients.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, JsonSchema)]
+pub(crate) struct ClientEffects {
+    /// The published addresses, host names and ports that go away.
+    pub(crate) removed_addresses: Vec<String>,
+    /// The users that lose the last address that they were given.
+    pub(crate) stranded_users: Vec<String>,
+    /// Whether the plan is refused without `--accept-address-change`.
+    pub(crate) requires_accept_address_change: bool,
+    /// The host names whose DNS records morpheus keeps current. They are looked up only if addresses may change.
+    pub(crate) managed_hostnames: Vec<String>,
+    /// The host names that the operator must keep current.
+    #[serde(skip)]
+    pub(crate) unmanaged_hostnames: Vec<String>,
+}
+
+impl ClientEffects {
+    /// Returns the effect of removing `nodes`, without regard to what is left.
+    pub(crate) fn of_removal<'a>(
+        nodes: impl IntoIterator<Item = &'a NodeId>,
+        addresses_of: impl Fn(&NodeId) -> Vec<IpAddr>,
+    ) -> Self {
+        let describe = |node| match &addresses_of(node)[..] {
+            [] => vec![format!("the address of {node}")],
+            addresses => addresses.iter().map(IpAddr::to_string).collect(),
+        };
+        Self { removed_addresses: nodes.into_iter().flat_map(describe).collect(), ..Self::default() }
+    }
+
+    /// Fails with `last_client_address` if the plan needs a consent that the operator has not given.
+    pub(crate) fn approve(&self, is_accepted: bool) -> Result<(), CliError> {
+        let Some(problem) = self.describe_stranded().filter(|_| !is_accepted) else { return Ok(()) };
+        let reason = Reason::LastClientAddress;
+        Err(CliError::new(reason, format!("{problem}; nothing was changed; {}", reason.remedy())))
+    }
+
+    fn describe_stranded(&self) -> Option<String> {
+        let clients = match &self.stranded_users[..] {
+            [] => "the clients".to_owned(),
+            users => format!("the clients of {}", format_name_list(users)),
+        };
+        self.requires_accept_address_change
+            .then(|| format!("{clients} lose the last address that they were given"))
+    }
+
+    pub(super) fn render(&self) -> String {
+        let mut lines = vec![match &self.removed_addresses[..] {
+            [] => "no published address goes away".to_owned(),
+            addresses => format!("these addresses go away: {}", addresses.join(", ")),
+        }];
+        if !self.managed_hostnames.is_empty() {
+            lines.push(format!(
+                "morpheus keeps the DNS records of {} current",
+                self.managed_hostnames.join(", ")
+            ));
+        }
+        if !self.unmanaged_hostnames.is_empty() && !self.removed_addresses.is_empty() {
+            lines.push(format!(
+                "make sure that {} leads only to the remaining and new nodes",
+                self.unmanaged_hostnames.join(", ")
+            ));
+        }
+        lines.extend(self.describe_stranded());
+        format!("clients:  {}", lines.join("\n          "))
+    }
+}

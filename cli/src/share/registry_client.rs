@@ -1,0 +1,361 @@
+//! The registry client of the commands. It reads and updates the registry and the secrets on any backend, with the same
+//! update algorithm as every other writer.
+
+mod cache;
+mod rebuild;
+pub(crate) mod revoked_keys;
+mod signed;
+mod verified;
+
+use std::path::Path;
+use std::str::FromStr as _;
+use std::sync::Arc;
+use std::time::Duration;
+
+use forest_core::backup::{BackupDirectory, BackupRepository, BackupStorage};
+use forest_core::cluster_record;
+use forest_core::id::ForestId;
+use forest_core::reason::Reason;
+use forest_core::registry::remote::{RemoteBackend, ShareChannel, ShareFailure};
+use forest_core::registry::{
+    Clock as _, DocumentReadError, DocumentUpdateError, DocumentUpdateOptions, DocumentUpdateOutcome,
+    FsRegistryBackend, ProcessIdentity, Registry, RegistryBackend, RegistryBackendError,
+    RegistryBackendErrorKind, RegistryTimeouts, RegistryUpdateQueue, SharedDocument, SharedDocumentPaths,
+    SystemClock, edit_forest, read, repair_from_last_good, update,
+};
+use forest_core::signed_document;
+use serde_json::{Map, Value};
+
+pub(crate) use self::cache::{UnavailableShare, is_built_in_outage};
+use self::signed::OperatorProfile;
+pub(crate) use self::signed::takeover;
+pub(crate) use self::signed::{
+    BINARIES_SECTION, admit_machine, admit_node, first_document, is_retired, require_closed,
+};
+use crate::config::RegistryConfig;
+use crate::error::{CliError, format_error_chain};
+use crate::host::atomic_file;
+use crate::ui::interrupt;
+use crate::webdav::backups::WebDavBackupStorage;
+use crate::webdav::{WebDavBackend, WebDavClient, dirs};
+
+/// Maximum wait for the registry's write lease during a trial update, which tests access to the registry.
+const TRIAL_LEASE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// A client for the directory that holds the registry and the secrets.
+#[derive(Clone)]
+pub struct RegistryClient {
+    backend: Arc<dyn RegistryBackend>,
+    /// The same backend, if it is a WebDAV server. Only there does morpheus create the share's directory.
+    webdav: Option<Arc<WebDavBackend>>,
+    /// The same directory, for files of any size.
+    backup_storage: Arc<dyn BackupStorage>,
+    files: SharedDocumentPaths,
+    /// The copies of the registry that local nodes have cached.
+    node_caches: Vec<Registry>,
+    /// Where this machine keeps its operator key and its copies of signed documents.
+    operator: OperatorProfile,
+    /// Whether a member keeps the share.
+    is_built_in: bool,
+    /// The error of the share, if this client reads only this machine's copies.
+    offline_cause: Option<CliError>,
+}
+
+impl RegistryClient {
+    /// Opens the registry of the local forests, creating its directory if needed. Local writers take turns through the
+    /// `queue` lock. Data that the registry has lost is restored from `node_caches`, the caches of local nodes, including
+    /// stopped ones.
+    pub fn open_local(registry: &Path, queue: &Path, node_caches: Vec<Registry>) -> Result<Self, CliError> {
+        atomic_file::create_private_dir(registry.parent().unwrap_or(Path::new("/")))?;
+        let registry_client =
+            Self::open_directory(registry, Some(Arc::new(RegistryUpdateQueue::new(queue.to_owned()))));
+        Ok(Self { node_caches, ..registry_client })
+    }
+
+    /// Opens the configured registry. A remote server is not contacted yet.
+    ///
+    /// # Errors
+    /// Returns a [`CliError`] if the HTTP client cannot be created.
+    pub fn open_configured(config: RegistryConfig) -> Result<Self, CliError> {
+        match config {
+            RegistryConfig::Directory(path) => Ok(Self::open_directory(&path, None)),
+            RegistryConfig::Storagebox(webdav_location, credentials) => {
+                let client = WebDavClient::new(&webdav_location, credentials)?;
+                let files = SharedDocumentPaths::new(webdav_location.file());
+                let backend = Arc::new(WebDavBackend::new(webdav_location, Box::new(client)));
+                let backups = Arc::new(WebDavBackupStorage(Arc::clone(&backend)));
+                Ok(Self { webdav: Some(Arc::clone(&backend)), ..Self::new(backend, backups, files) })
+            }
+        }
+    }
+
+    /// Opens a share that a member keeps.
+    pub(crate) fn open_built_in(channel: impl ShareChannel + 'static) -> Self {
+        let failure =
+            ShareFailure::new(RegistryBackendErrorKind::NotFound, "a built-in share holds no backups");
+        let backups = Arc::new(UnavailableShare { prefix: channel.display_prefix(), failure });
+        Self {
+            is_built_in: true,
+            ..Self::new(Arc::new(RemoteBackend(channel)), backups, SharedDocumentPaths::default())
+        }
+    }
+
+    /// A directory that cannot be opened fails at its first use, like a server that is down.
+    fn open_directory(file: &Path, queue: Option<Arc<RegistryUpdateQueue>>) -> Self {
+        let dir = file.parent().unwrap_or(Path::new("/"));
+        let files = SharedDocumentPaths::new(&file.file_name().unwrap_or_default().to_string_lossy());
+        let cause = match (FsRegistryBackend::open(dir, queue), BackupDirectory::at(dir)) {
+            (Ok(backend), Ok(backups)) => return Self::new(Arc::new(backend), Arc::new(backups), files),
+            (Err(err), _) => format_error_chain(&err),
+            (_, Err(err)) => err.message,
+        };
+        let failure = ShareFailure::new(RegistryBackendErrorKind::Unopened, cause);
+        let share = UnavailableShare { prefix: dir.join("").display().to_string(), failure };
+        Self::new(Arc::new(RemoteBackend(share.clone())), Arc::new(share), files)
+    }
+
+    fn new(
+        backend: Arc<dyn RegistryBackend>,
+        backup_storage: Arc<dyn BackupStorage>,
+        files: SharedDocumentPaths,
+    ) -> Self {
+        Self {
+            backend,
+            webdav: None,
+            backup_storage,
+            files,
+            node_caches: Vec::new(),
+            operator: OperatorProfile::default(),
+            is_built_in: false,
+            offline_cause: None,
+        }
+    }
+
+    /// Returns whether a member keeps the share.
+    pub(crate) fn is_built_in(&self) -> bool {
+        self.is_built_in
+    }
+
+    /// Returns the registry with lost data restored from the local nodes' caches, or `None` if nothing was lost.
+    fn repair_from_caches(&self, registry: &Registry) -> Option<Registry> {
+        self.node_caches.iter().fold(None, |repaired, cache| {
+            repaired.as_ref().unwrap_or(registry).repaired_from(cache).or(repaired)
+        })
+    }
+
+    /// Reads the registry as any client of the share may have written it, for the names and descriptions of forests.
+    /// A missing file counts as an empty registry, unless a last good copy exists. A missing directory is an error.
+    /// During an [outage](Self::outage), the result is this machine's copy.
+    pub fn read_unverified(&self) -> Result<Registry, CliError> {
+        let current = match read(&*self.backend, &SystemClock, &RegistryTimeouts::default(), &self.files) {
+            Ok(snapshot) => {
+                let repaired = repair_from_last_good(&*self.backend, &self.files, &snapshot.doc)
+                    .map_err(|err| backend_error(&err))?;
+                let registry = repaired.unwrap_or(snapshot.doc);
+                self.cache_registry(&registry);
+                registry
+            }
+            Err(DocumentReadError::Missing(missing)) if !missing.copy => {
+                self.backend.list("").map(|_| Registry::empty()).map_err(|err| backend_error(&err))?
+            }
+            Err(DocumentReadError::Unreadable(err)) => {
+                self.cached_instead(&self.files.file, backend_error(&err))?
+            }
+            Err(err) => return Err(CliError::new(err.reason(), self.describe_error(&err))),
+        };
+        Ok(self.repair_from_caches(&current).unwrap_or(current))
+    }
+
+    /// Like [`Self::read_unverified`], for a command that may be the first to use the share. A WebDAV directory that
+    /// does not exist yet counts as an empty registry.
+    pub fn read_or_empty(&self) -> Result<Registry, CliError> {
+        if self.webdav.is_some() && !self.directory_exists()? {
+            return Ok(Registry::empty());
+        }
+        self.read_unverified()
+    }
+
+    /// Returns whether the share's directory exists.
+    pub fn directory_exists(&self) -> Result<bool, CliError> {
+        match self.backend.list("") {
+            Ok(_) => Ok(true),
+            Err(err) if err.kind == RegistryBackendErrorKind::NotFound => Ok(false),
+            Err(err) => Err(CliError::new(err.reason(), format_error_chain(&err))),
+        }
+    }
+
+    /// Creates the share's directory on a WebDAV server, with `subdirectories` and the directory for secrets. A share
+    /// that the operator has mounted is left unchanged.
+    pub fn create_directories(&self, subdirectories: &[&str]) -> Result<(), CliError> {
+        let Some(webdav) = &self.webdav else { return Ok(()) };
+        dirs::create_dir_all(webdav).map_err(|err| backend_error(&err))?;
+        // Check conformance first, so that nothing is stored on a server that could lose updates.
+        webdav.verify_exclusion().map_err(|err| backend_error(&err))?;
+        subdirectories
+            .iter()
+            .chain(&[cluster_record::RECORD_DIR])
+            .try_for_each(|dir| self.ensure_directory(dir))
+    }
+
+    fn ensure_directory(&self, path: &str) -> Result<(), CliError> {
+        match self.backend.mkdir(path) {
+            Err(err) if err.kind != RegistryBackendErrorKind::Exists => Err(backend_error(&err)),
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns the storage backend, for the files on the share that are not shared documents.
+    pub fn backend(&self) -> &dyn RegistryBackend {
+        &*self.backend
+    }
+
+    /// Returns the backups of `forest` on this share. They outlive the forest.
+    pub fn backups(&self, forest: &ForestId) -> BackupRepository {
+        BackupRepository::on_share(Arc::clone(&self.backup_storage), forest)
+    }
+
+    /// Returns whether the share is on a WebDAV server that honours `If-Match`. This is known only after an update.
+    pub fn supports_if_match(&self) -> bool {
+        self.webdav.as_ref().is_some_and(|webdav| webdav.supports_if_match())
+    }
+
+    /// Updates the registry, waiting up to two minutes for other writers.
+    ///
+    /// # Errors
+    /// Returns the change's own error, or a [`CliError`] that explains what blocked the update.
+    pub fn update(
+        &self,
+        mut change: impl FnMut(&Registry) -> Result<Option<Registry>, CliError>,
+    ) -> Result<(), CliError> {
+        let options = DocumentUpdateOptions { create_missing: true, files: self.files.clone(), intent: None };
+        let mut written = None;
+        self.update_document(&options, |current| {
+            let repaired = self.repair_from_caches(current);
+            written = change(repaired.as_ref().unwrap_or(current))?.or(repaired);
+            Ok(written.clone())
+        })?;
+        written.inspect(|registry| self.cache_registry(registry));
+        Ok(())
+    }
+
+    fn update_document<D: SharedDocument>(
+        &self,
+        options: &DocumentUpdateOptions,
+        mut change: impl FnMut(&D) -> Result<Option<D>, CliError>,
+    ) -> Result<(), CliError> {
+        run_update(&*self.backend, &RegistryTimeouts::default(), options, &mut change)
+    }
+
+    /// Deletes the cluster record and the signed document of `forest`, including all copies. Missing files are not an
+    /// error.
+    ///
+    /// # Errors
+    /// Returns a [`CliError`] that names the file that could not be deleted.
+    pub fn delete_secrets(&self, forest: &ForestId) -> Result<(), CliError> {
+        self.delete_own_copy(forest)?;
+        self.cache(&cluster_record::document_paths(forest).file, None);
+        if self.is_built_in {
+            self.cache(&self.files.file, None);
+        }
+        let documents = [cluster_record::document_paths(forest), signed_document::document_paths(forest)];
+        let names = match self.backend.list(cluster_record::RECORD_DIR) {
+            Ok(names) => names,
+            Err(err) if err.kind == RegistryBackendErrorKind::NotFound => return Ok(()),
+            Err(err) => return Err(backend_error(&err)),
+        };
+        let paths = names.into_iter().map(|name| format!("{}/{name}", cluster_record::RECORD_DIR));
+        let belongs_to_forest = |path: &String| {
+            let names = documents.iter().flat_map(|files| [&files.file, &files.last_good]);
+            let mut suffixes = names.filter_map(|name| path.strip_prefix(name.as_str()));
+            suffixes.any(|suffix| suffix.is_empty() || suffix.starts_with(".corrupt-"))
+        };
+        for path in paths.filter(belongs_to_forest) {
+            match self.backend.remove(&path) {
+                Err(err) if err.kind != RegistryBackendErrorKind::NotFound => {
+                    return Err(backend_error(&err));
+                }
+                _ => {}
+            }
+        }
+        // The plant of another forest may be about to write to the directory, so it goes only with the last forest.
+        if self.read_unverified().is_ok_and(|registry| registry.forest_names() == [forest.as_str()]) {
+            let _ = self.backend.rmdir(cluster_record::RECORD_DIR);
+        }
+        Ok(())
+    }
+
+    fn describe_error(&self, err: &dyn std::error::Error) -> String {
+        format!("{}: {}", self.backend.display_path(&self.files.file), format_error_chain(err))
+    }
+}
+
+/// Tests write access to a registry backend. It takes the registry's real write lease, writes and replaces a scratch
+/// document, and deletes it again.
+///
+/// # Errors
+/// Returns the [`CliError`] that a real update would return. If the lease stays held for several seconds, the error
+/// names its holder.
+pub fn run_trial_update(backend: &dyn RegistryBackend) -> Result<(), CliError> {
+    // Delay an interruption until the scratch files are deleted.
+    let _update_guard = interrupt::DelayExitDuringUpdateGuard::new();
+    // Later lease holders clean up files with this prefix.
+    let file = format!(".registry.gone.{:032x}.json", rand::random::<u128>());
+    let files = SharedDocumentPaths { last_good: format!("{file}.good"), file };
+    let options = DocumentUpdateOptions { create_missing: true, files, intent: None };
+    let timeouts = RegistryTimeouts { overall: TRIAL_LEASE_TIMEOUT, ..RegistryTimeouts::default() };
+    let result = ["first", "second"].into_iter().try_for_each(|status| {
+        run_update(backend, &timeouts, &options, &mut |registry: &Registry| {
+            let forest = ForestId::from_str("check").map_err(|err| CliError::usage(err.to_string()))?;
+            let edit =
+                |record: &mut Map<String, Value>| drop(record.insert("status".to_owned(), status.into()));
+            Ok(edit_forest(registry, &forest, SystemClock.now(), edit))
+        })
+    });
+    for path in [&options.files.file, &options.files.last_good] {
+        match backend.remove(path) {
+            Err(err) if err.kind != RegistryBackendErrorKind::NotFound => {
+                tracing::warn!(
+                    err = format_error_chain(&err),
+                    "failed to delete a scratch file from the share"
+                );
+            }
+            _ => {}
+        }
+    }
+    result
+}
+
+fn run_update<D: SharedDocument>(
+    backend: &dyn RegistryBackend,
+    timeouts: &RegistryTimeouts,
+    options: &DocumentUpdateOptions,
+    change: &mut dyn FnMut(&D) -> Result<Option<D>, CliError>,
+) -> Result<(), CliError> {
+    let _update_guard = interrupt::DelayExitDuringUpdateGuard::new();
+    match update(backend, &SystemClock, &ProcessIdentity::current("morpheus"), timeouts, options, change) {
+        Ok(DocumentUpdateOutcome::Unchanged | DocumentUpdateOutcome::Committed { .. }) => Ok(()),
+        Err(DocumentUpdateError::Change(error)) => Err(error),
+        Err(DocumentUpdateError::Backend(err)) => Err(backend_error(&err)),
+        Err(err) => {
+            let message =
+                format!("{}: {}", backend.display_path(&options.files.file), format_error_chain(&err));
+            Err(CliError::new(err.reason().unwrap_or(Reason::RegistryWrite), message))
+        }
+    }
+}
+
+/// Converts an error of the registry's storage backend, which already names its path or URL, to a command error.
+pub fn backend_error(err: &RegistryBackendError) -> CliError {
+    let reason = err.reason();
+    let message = format_error_chain(err);
+    match reason {
+        Reason::RegistryServerUnsupported | Reason::ShareFormat => {
+            CliError::new(reason, format!("{message}; {}", reason.remedy()))
+        }
+        // The file that happened to be needed says nothing about the cause.
+        Reason::ShareHostUnreachable | Reason::ShareMoving => {
+            CliError::new(reason, format!("{}; {}", err.source, reason.remedy()))
+        }
+        _ => CliError::new(reason, message),
+    }
+}

@@ -1,0 +1,78 @@
+//! Access to a share on which an attacker may have changed any file. Only `morpheus auth revoke` uses it.
+
+use forest_core::cluster_record::{self, ClusterRecordDocument, RECORD_DIR};
+use forest_core::id::ForestId;
+use forest_core::reason::Reason;
+use forest_core::registry::rebuild::{clear_update_obstacles, quarantine_unusable};
+use forest_core::registry::{Registry, SharedDocument, SharedDocumentPaths};
+use forest_core::signed_document::{self, SignedForestDocument};
+
+use super::{RegistryClient, backend_error};
+use crate::error::CliError;
+
+impl RegistryClient {
+    /// Moves aside whatever would make an update of the registry or of the forest's documents fail, and returns the registry.
+    pub fn make_usable(&self, forest: &ForestId) -> Result<Registry, CliError> {
+        clear_update_obstacles(&*self.backend, RECORD_DIR).map_err(|err| backend_error(&err))?;
+        self.ensure_directory(RECORD_DIR)?;
+        self.quarantine(&self.files, |bytes| Registry::parse(bytes).is_ok())?;
+        self.quarantine(&cluster_record::document_paths(forest), |bytes| {
+            ClusterRecordDocument::parse(bytes).is_ok()
+        })?;
+        self.quarantine(&signed_document::document_paths(forest), |bytes| {
+            SignedForestDocument::parse(bytes).is_ok()
+        })?;
+        match self.update(|_| Ok(None)) {
+            // This update only repairs the registry from its last good copy, which may be padded beyond the size limit.
+            Err(err) if err.reason == Reason::RegistryWrite => {
+                let aside = format!("{}.corrupt-{:08x}", self.files.file, rand::random::<u32>());
+                self.backend.move_new(&self.files.last_good, &aside).map_err(|_| err)?;
+                self.update(|_| Ok(None))?;
+            }
+            result => result?,
+        }
+        self.read(forest)
+    }
+
+    fn quarantine(
+        &self,
+        files: &SharedDocumentPaths,
+        is_usable: impl Fn(&[u8]) -> bool,
+    ) -> Result<(), CliError> {
+        quarantine_unusable(&*self.backend, files, is_usable).map_err(|err| backend_error(&err))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+    use crate::config::RegistryConfig;
+
+    #[test]
+    fn last_good_copy_that_makes_the_repaired_registry_too_large_is_moved_aside() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("registry.json");
+        let last_good = dir.path().join(SharedDocumentPaths::default().last_good);
+        // Indentation makes this a hundred times larger when it is written.
+        let padding = format!("{}{}0{}", "[".repeat(100), "0,".repeat(20_000), "]".repeat(100));
+        fs::write(&file, r#"{"forests": {"elm": {"size": "small"}}}"#).unwrap();
+        fs::write(last_good, format!(r#"{{"revision": "a.1", "canary": {padding}}}"#)).unwrap();
+        let client = RegistryClient::open_configured(RegistryConfig::Directory(file)).unwrap();
+
+        let registry = client.make_usable(&"grove".parse().unwrap()).unwrap();
+        assert_eq!(registry.forest_names(), ["elm"]);
+        assert!(!registry.render().contains("canary"));
+    }
+
+    #[test]
+    fn unreadable_signed_document_is_moved_aside() {
+        let dir = tempfile::tempdir().unwrap();
+        let document = dir.path().join("secrets/grove.signed.json");
+        fs::create_dir_all(&document).unwrap();
+        let config = RegistryConfig::Directory(dir.path().join("registry.json"));
+        RegistryClient::open_configured(config).unwrap().make_usable(&"grove".parse().unwrap()).unwrap();
+        assert!(!document.exists());
+    }
+}

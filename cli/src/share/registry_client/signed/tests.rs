@@ -1,0 +1,207 @@
+use std::fs;
+
+use forest_core::server_config::ServerConfig;
+use forest_core::spec::ForestSpec;
+use forest_core::testing::read_sample;
+use serde_json::Value;
+use tempfile::TempDir;
+
+use super::*;
+use crate::config::RegistryConfig;
+
+/// A share in a directory, with the first document of the forest `grove`.
+struct SignedShare {
+    dir: TempDir,
+    key: OperatorKey,
+    first: ForestDocument,
+}
+
+fn grove() -> ForestId {
+    "grove".parse().unwrap()
+}
+
+/// Returns the client of the machine `name`, which has `key` and its own state directory.
+fn machine(dir: &Path, name: &str, key: &OperatorKey) -> RegistryClient {
+    let home = dir.join(name);
+    let env = [("HOME", home.to_str().unwrap()), (operator_key::ENV_VAR, key.seed().expose())];
+    let client =
+        RegistryClient::open_configured(RegistryConfig::Directory(dir.join("registry.json"))).unwrap();
+    client.with_operator(None, &env.into())
+}
+
+fn set_variable(client: &RegistryClient, name: &str) -> Result<ForestDocument, CliError> {
+    client.update_signed(&grove(), |document| {
+        document.env.insert(name.to_owned(), "1".into());
+        Ok(())
+    })
+}
+
+impl SignedShare {
+    fn new() -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        let key = OperatorKey::generate().unwrap();
+        let first =
+            machine(dir.path(), "laptop", &key).ensure_signed(&grove(), Some("first"), |_| true).unwrap();
+        Self { dir, key, first }
+    }
+
+    fn machine(&self, name: &str) -> RegistryClient {
+        machine(self.dir.path(), name, &self.key)
+    }
+
+    fn file(&self) -> PathBuf {
+        self.dir.path().join("secrets/grove.signed.json")
+    }
+}
+
+#[test]
+fn operator_publishes_the_next_version_whatever_an_attacker_did_to_the_file_and_signs_none_of_it() {
+    let share = SignedShare::new();
+    let replayed = fs::read_to_string(share.file()).unwrap();
+    let laptop = share.machine("laptop");
+    let mut expected = set_variable(&laptop, "FIRST").unwrap();
+    let mut forged = expected.clone();
+    forged.env.insert("CANARY".to_owned(), "1".into());
+    forged.counter = u64::MAX;
+    let mut edited: Value = serde_json::from_str(&replayed).unwrap();
+    edited["document"]["public"]["counter"] = u64::MAX.into();
+    let signed = |document: &ForestDocument, key| document.sign(key).unwrap().file().render();
+    let attacker = OperatorKey::generate().unwrap();
+    let by_attacker = signed(&forged, &attacker);
+    forged.instance = "earlier".to_owned();
+    let of_earlier_forest = signed(&forged, &share.key);
+    let last_good = share.dir.path().join("secrets/.grove.signed.last-good.json");
+    let write =
+        |text: &str| [&share.file(), &last_good].into_iter().for_each(|path| fs::write(path, text).unwrap());
+    let attacks: [&dyn Fn(); 8] = [
+        &|| write(&replayed),
+        &|| write(&edited.to_string()),
+        &|| write(&by_attacker),
+        &|| write(&of_earlier_forest),
+        &|| write("{"),
+        &|| write(r#"{"format_version": 99}"#),
+        &|| fs::remove_file(share.file()).unwrap(),
+        &|| fs::remove_file(&last_good).and_then(|()| fs::create_dir(&last_good)).unwrap(),
+    ];
+    for (index, attack) in attacks.iter().enumerate() {
+        attack();
+        let name = format!("AFTER_{index}");
+        expected.env.insert(name.clone(), "1".into());
+        expected.counter += 1;
+        assert_eq!(set_variable(&laptop, &name).unwrap(), expected, "attack {index}");
+        assert_eq!(share.machine(&name).read_signed(&grove()).unwrap(), expected, "attack {index}");
+    }
+}
+
+#[test]
+fn machine_without_a_copy_neither_uses_nor_replaces_a_document_of_an_unknown_signer() {
+    let share = SignedShare::new();
+    let colleague = machine(share.dir.path(), "colleague", &OperatorKey::generate().unwrap());
+    assert_eq!(set_variable(&colleague, "A").unwrap_err().reason, Reason::UnsignedChange);
+    assert_eq!(
+        colleague.trust_signed(&grove(), share.key.public_key(), None).unwrap().version(),
+        share.first.version()
+    );
+    assert_eq!(colleague.read_unsealed(&grove()).unwrap_err().reason, Reason::OperatorKey);
+    assert_eq!(set_variable(&colleague, "A").unwrap_err().reason, Reason::OperatorKey);
+    assert_eq!(share.machine("phone").read_signed(&grove()).unwrap(), share.first);
+}
+
+#[test]
+fn copy_from_a_node_corrects_a_replay_to_a_machine_that_had_no_copy() {
+    let share = SignedShare::new();
+    let replayed = fs::read(share.file()).unwrap();
+    let newest = set_variable(&share.machine("laptop"), "A").unwrap();
+    let on_node = SignedForestDocument::parse(&fs::read(share.file()).unwrap()).unwrap();
+    fs::write(share.file(), replayed).unwrap();
+    let phone = share.machine("phone");
+    assert_eq!(phone.read_signed(&grove()).unwrap(), share.first);
+    assert_eq!(phone.import_signed(&grove(), &on_node).unwrap(), Ok(()));
+    assert_eq!(phone.read_signed(&grove()).unwrap(), newest);
+}
+
+#[test]
+fn new_forest_does_not_inherit_the_document_of_an_earlier_one_with_the_same_name() {
+    let share = SignedShare::new();
+    let laptop = share.machine("laptop");
+    assert_eq!(laptop.ensure_signed(&grove(), Some("first"), |_| true).unwrap(), share.first);
+    let second = laptop.ensure_signed(&grove(), Some("second"), |_| true).unwrap();
+    assert_ne!(second.root, share.first.root);
+    laptop.delete_secrets(&grove()).unwrap();
+    assert_eq!(laptop.read_signed(&grove()).unwrap_err().reason, Reason::DocumentMissing);
+}
+
+#[test]
+fn recovery_from_scratch_keeps_the_store_key_and_no_other_option_or_secret() {
+    let config = |server: &str| {
+        let text = format!("name: grove\njetstream: {{ sync: always }}\nserver: {server}\n");
+        let spec = ForestSpec::parse(&text).unwrap();
+        let secrets =
+            spec.server.secret_names().into_iter().map(|name| (name.to_owned(), "s".into())).collect();
+        ServerConfig { jetstream: spec.jetstream, options: spec.server, secrets }
+    };
+    let share = SignedShare::new();
+    let laptop = share.machine("laptop");
+    let before = config("{ jetstream: { key: '${KEY}' }, server_metadata: { rack: '${RACK}' } }");
+    let configure = |document: &mut ForestDocument| {
+        document.commit_server_config(&before);
+        Ok(())
+    };
+    laptop.update_signed(&grove(), configure).unwrap();
+
+    let mut recovered =
+        takeover::fresh_instance(&grove(), None, [], &OperatorKey::generate().unwrap()).unwrap();
+    takeover::keep_infrastructure(&laptop.read_signed(&grove()).unwrap(), &mut recovered);
+    assert_eq!(recovered.committed_server_config(), config("{ jetstream: { key: '${KEY}' } }"));
+    assert_eq!(recovered.variables().into_keys().collect::<Vec<_>>(), ["KEY"]);
+    assert_ne!(recovered.root, share.first.root);
+}
+
+#[test]
+fn open_document_is_only_read_and_never_for_a_forest_that_is_planted_or_known_as_closed() {
+    let share = SignedShare::new();
+    let open_key = OperatorKey::generate().unwrap();
+    let mut open = first_document(&grove(), "first".to_owned(), &open_key).unwrap();
+    open.open_key = Some(open_key.clone());
+    open.counter = 9;
+    let offer = |document: &ForestDocument| {
+        fs::write(share.file(), document.sign(&open_key).unwrap().file().render()).unwrap();
+    };
+    offer(&open);
+
+    let phone = share.machine("phone").accepting_open_forests();
+    assert_eq!(phone.read_signed(&grove()).unwrap(), open);
+    assert_eq!(set_variable(&phone, "CANARY").unwrap_err().reason, Reason::NotSupported);
+
+    let client_of_a_provider = share.machine("phone");
+    assert_eq!(client_of_a_provider.read_signed(&grove()).unwrap_err().reason, Reason::UnsignedChange);
+    let laptop = share.machine("laptop").accepting_open_forests();
+    assert_eq!(
+        laptop.trust_signed(&grove(), open_key.public_key(), None).unwrap_err().reason,
+        Reason::NotSupported
+    );
+    assert_eq!(laptop.read_signed(&grove()).unwrap(), share.first);
+
+    open.deployment.insert(BINARIES_SECTION.to_owned(), "canary".into());
+    offer(&open);
+    assert_eq!(phone.read_signed(&grove()).unwrap_err().reason, Reason::UnsignedChange);
+}
+
+#[test]
+fn document_that_an_operator_signed_in_a_later_format_is_replaced_only_by_a_recovery() {
+    let dir = tempfile::tempdir().unwrap();
+    let key = read_sample("0.1/operator/throwaway-operator.key").trim().parse().unwrap();
+    let laptop = machine(dir.path(), "laptop", &key);
+    let first = laptop.ensure_signed(&grove(), None, |_| true).unwrap();
+    let file = dir.path().join("secrets/grove.signed.json");
+    let later = read_sample("future/grove.signed.json");
+    fs::write(&file, &later).unwrap();
+
+    assert_eq!(set_variable(&laptop, "A").unwrap_err().reason, Reason::ShareFormat);
+    assert_eq!(laptop.ensure_signed(&grove(), None, |_| true).unwrap_err().reason, Reason::ShareFormat);
+    assert_eq!(fs::read_to_string(&file).unwrap(), later);
+    assert_eq!(laptop.read_signed(&grove()).unwrap().version(), first.version());
+
+    laptop.publish_new_instance(&takeover::recovered_instance(&first, &key).unwrap()).unwrap();
+    assert!(set_variable(&laptop, "A").is_ok());
+}

@@ -1,0 +1,71 @@
+//! The key with which a JSON or YAML document declares its format. A document without it has format 1.
+//!
+//! A reader checks the version before it parses anything else. Otherwise the work of a later release would look damaged,
+//! and might be repaired. `docs/reference/compatibility.md` lists all formats.
+
+use std::fmt;
+
+use serde::Deserializer as _;
+use serde::de::{IgnoredAny, MapAccess, Visitor};
+use serde_json::Value;
+
+/// The top-level key that holds the version.
+pub const KEY: &str = "format_version";
+/// The only version that this build reads and writes.
+pub const SUPPORTED_VERSION: u64 = 1;
+
+/// Error returned for a document that declares another format. Any node can write the value, so the message limits its
+/// length.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("the file has format {found:.40}, but this build reads only format {}", SUPPORTED_VERSION)]
+pub struct UnsupportedFormat {
+    found: String,
+}
+
+/// Checks a `version` as it is written in a document.
+pub(crate) fn check(version: &str) -> Result<(), UnsupportedFormat> {
+    if version.parse() == Ok(SUPPORTED_VERSION) {
+        return Ok(());
+    }
+    Err(UnsupportedFormat { found: version.to_owned() })
+}
+
+/// Checks the format that a JSON document declares. Invalid JSON passes, and is left to the document's own parser.
+///
+/// # Errors
+/// Fails if [`KEY`] is present and is not the integer [`SUPPORTED_VERSION`].
+pub fn check_json(bytes: &[u8]) -> Result<(), UnsupportedFormat> {
+    let mut parser = serde_json::Deserializer::from_slice(bytes);
+    match (parser.deserialize_map(FormatVersionVisitor), parser.end()) {
+        (Ok(Some(version)), Ok(())) => Err(UnsupportedFormat { found: version.to_string() }),
+        _ => Ok(()),
+    }
+}
+
+/// Finds a `format_version` other than [`SUPPORTED_VERSION`] in the root object.
+///
+/// A derived `Deserialize` would fail on a repeated key, and the document would then pass as invalid JSON.
+struct FormatVersionVisitor;
+
+impl<'de> Visitor<'de> for FormatVersionVisitor {
+    type Value = Option<Value>;
+
+    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("a JSON object")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut root: A) -> Result<Self::Value, A::Error> {
+        let mut unsupported = None;
+        while let Some(key) = root.next_key::<String>()? {
+            if key == KEY {
+                let version: Value = root.next_value()?;
+                if version != SUPPORTED_VERSION {
+                    unsupported = Some(version);
+                }
+            } else {
+                root.next_value::<IgnoredAny>()?;
+            }
+        }
+        Ok(unsupported)
+    }
+}

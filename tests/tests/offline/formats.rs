@@ -1,0 +1,294 @@
+//! Reads the frozen samples in `tests/formats` with the production readers, and checks that later formats are refused.
+
+use std::fs;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use forest_agent::testing::config::AgentSettings;
+use forest_agent::testing::nimsforest::lease::LeaderLease;
+use forest_core::backup::{
+    BackupDirectory, BackupId, BackupIdentity, BackupRepository, BackupTrust, SnapshotFileKind,
+    decrypt_reader,
+};
+use forest_core::cluster_record::{self, ClusterRecordDocument};
+use forest_core::health::{HealthReport, HealthStatus};
+use forest_core::id::{ForestId, NodeId};
+use forest_core::node_info;
+use forest_core::node_key::NodeKey;
+use forest_core::output::{AgentEventsResponse, CheckStateOutput, LivenessResponse, ReadinessResponse};
+use forest_core::reason::Reason;
+use forest_core::registry::remote::ShareFailure;
+use forest_core::registry::{Registry, RegistryLeaseHolder, SharedDocument, SharedDocumentPaths};
+use forest_core::rpc::{AnyAgentRequest, RpcMessage, ShareOverview, ShareRequest};
+use forest_core::signed_document::{
+    self, DocumentRejection, OperationOutcome, OperatorKey, SignedForestDocument, TrustedDocument,
+    ViewTokenAudience,
+};
+use forest_core::spec::{ForestSpec, MachineProviderKind};
+use forest_core::streams::StreamInventory;
+use forest_core::testing::{assert_json_includes, parse_losslessly, read_sample, sample_path};
+use forest_jetstream::snapshot::StreamBackupRecord;
+use morpheus::testing::config::CliConfig;
+use morpheus::testing::environment::EnvironmentVariables;
+use morpheus::testing::find_schema;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+
+fn grove() -> ForestId {
+    "grove".parse().unwrap()
+}
+
+fn first_node() -> NodeId {
+    "grove-node-1".parse().unwrap()
+}
+
+fn backup_id() -> BackupId {
+    "20261229-161412-803".parse().unwrap()
+}
+
+fn operator_key() -> OperatorKey {
+    read_sample("0.1/operator/throwaway-operator.key").trim().parse().unwrap()
+}
+
+fn agent_settings() -> AgentSettings {
+    AgentSettings::load(&sample_path("0.1/node/agent.yaml")).unwrap()
+}
+
+fn read_from_share<D: SharedDocument>(paths: &SharedDocumentPaths) -> D {
+    D::parse(read_sample(&format!("0.1/share/{}", paths.file)).as_bytes()).unwrap()
+}
+
+/// Returns the signed document, verified with the pins in agent.yaml.
+fn sealed_document() -> TrustedDocument {
+    let file: SignedForestDocument = read_from_share(&signed_document::document_paths(&grove()));
+    file.verify(&grove(), &agent_settings().operator, None).unwrap()
+}
+
+fn parse_lines<T: Serialize + DeserializeOwned>(name: &str) -> Vec<T> {
+    read_sample(name).lines().map(parse_losslessly).collect()
+}
+
+#[test]
+fn sample_spec_means_what_was_signed_for_it() {
+    let mut spec = ForestSpec::parse(&read_sample("0.1/operator/spec.yaml")).unwrap();
+    let signed = sealed_document().unseal(&operator_key());
+
+    // The document has the variables elsewhere, and names the engine that was selected.
+    assert_eq!(json!(spec.engine.env), json!(["SAMPLE_TOKEN"]));
+    spec.engine = signed.content().spec.engine.clone();
+    assert_eq!(json!(spec), json!(signed.content().spec));
+}
+
+#[test]
+fn sample_config_files_keep_their_settings() {
+    let env = EnvironmentVariables::from([("MORPHEUS_SERVER", "/usr/bin/nats-server")]);
+    let text = read_sample("0.1/operator/config.yaml");
+    let config = CliConfig::parse(&text, Path::new("config.yaml"), &env).unwrap();
+    assert_eq!(config.provider, Some(MachineProviderKind::Hetzner));
+    assert_eq!(config.machines, ["ops@a.example.com"]);
+    assert_eq!(config.engine.binary, Some("/usr/bin/nats-server".into()));
+
+    let settings = agent_settings();
+    assert_eq!(settings.node, first_node());
+    assert_eq!(settings.poll_interval, Duration::from_secs(1));
+    assert_eq!(settings.operator.min_counter, 3);
+    assert!(settings.engine.data_dir.ends_with("grove-node-1/data"));
+}
+
+#[test]
+fn config_files_may_declare_format_1_and_a_later_format_is_reported_before_its_keys() {
+    let path = Path::new("file.yaml");
+    let env = EnvironmentVariables::from([("HOME", "/home/ops")]);
+    let errors = |header: &str| {
+        let spec = ForestSpec::parse(&format!("{header}\nname: grove"));
+        let agent = AgentSettings::parse(&format!("{header}\nforest_id: grove\nnode_id: n1"), path);
+        let config = CliConfig::parse(header, path, &env);
+        [
+            spec.err().map(|err| err.to_string()),
+            agent.err().map(|err| err.to_string()),
+            config.err().map(|err| err.to_string()),
+        ]
+    };
+
+    assert_eq!(errors("format_version: 1"), [None, None, None]);
+    for error in errors("later_key: true\nformat_version: 99") {
+        let error = error.unwrap();
+        assert!(error.contains("format_version: the file has format 99"), "{error}");
+    }
+}
+
+#[test]
+fn schema_for_editors_accepts_only_the_supported_format() {
+    let validator = jsonschema::validator_for(find_schema("spec").unwrap().as_value()).unwrap();
+    assert!(validator.is_valid(&json!({"format_version": 1, "name": "grove"})));
+    assert!(!validator.is_valid(&json!({"format_version": 99, "name": "grove"})));
+}
+
+#[test]
+fn sample_node_info_is_still_written() {
+    let written: Value = node_info::render_new(&grove(), &first_node()).parse().unwrap();
+    assert_json_includes(&written, &read_sample("0.1/node/node-info.json").parse().unwrap());
+}
+
+#[test]
+fn sample_node_key_is_admitted_and_unseals_the_secrets_but_not_the_root_key() {
+    let key: NodeKey = read_sample("0.1/node/throwaway-node.key").parse().unwrap();
+    let unsealed = sealed_document().unseal(&key);
+    let document = unsealed.content();
+
+    assert!(document.admits(&first_node(), key.public_key()));
+    assert_eq!(document.env["SAMPLE_TOKEN"].expose(), "sample-token");
+    assert_eq!(document.operations[0].outcome, Some(OperationOutcome::Finished));
+    assert!(!document.root.has_key());
+}
+
+#[test]
+fn sample_signed_document_loses_nothing_when_the_operator_signs_it_again() {
+    let key = operator_key();
+    let sample = sealed_document().unseal(&key);
+    assert!(sample.content().root.has_key());
+
+    let signed = sample.content().sign(&key).unwrap();
+
+    let readable_parts = |document: &TrustedDocument| {
+        let secrets: Value = document.export_secrets(&key).unwrap().expose().parse().unwrap();
+        let file = json!(document.file());
+        json!([file["document"]["public"], secrets["content"]])
+    };
+    assert_json_includes(&readable_parts(&signed), &readable_parts(&sample));
+}
+
+#[test]
+fn later_format_of_the_signed_document_counts_only_with_a_valid_signature() {
+    let verify = |text: &str| {
+        SignedForestDocument::parse(text.as_bytes()).unwrap().verify(
+            &grove(),
+            &agent_settings().operator,
+            None,
+        )
+    };
+    let later = read_sample("future/grove.signed.json");
+    assert_eq!(verify(&later), Err(DocumentRejection::UnknownFormat));
+    assert_eq!(verify(&later.replace(": 99", ": 98")), Err(DocumentRejection::NotSigned));
+}
+
+#[test]
+fn sample_registry_has_the_signed_entries_of_both_nodes() {
+    let registry: Registry = read_from_share(&SharedDocumentPaths::default());
+    let verified = registry.verified(sealed_document().content(), None);
+
+    assert_eq!(verified.tampering, [""; 0]);
+    assert_eq!(verified.registry.entries(&grove()).len(), 2);
+    assert_eq!(verified.registry.entry(&grove(), &first_node()).unwrap().ip, "127.170.243.1");
+}
+
+#[test]
+fn sample_cluster_record_is_signed_and_names_the_founder_and_the_witness() {
+    let file: ClusterRecordDocument = read_from_share(&cluster_record::document_paths(&grove()));
+    let verified = file.verified(sealed_document().content(), None);
+
+    assert_eq!(verified.problem, None);
+    let record = verified.record.record().unwrap();
+    assert_eq!(record.founder, "grove-node-1");
+    assert_eq!(record.witness.as_ref().unwrap().name, "w-grove-node-1-1");
+    assert!(record.has_named_accounts);
+}
+
+#[test]
+fn sample_leases_name_their_holders() {
+    let text = read_sample("0.1/share/lease.json");
+    let holder = RegistryLeaseHolder::parse(text.as_bytes());
+    let mut parsed = json!(holder.owner);
+    parsed["since"] = holder.since.into();
+    assert_json_includes(&parsed, &text.parse().unwrap());
+
+    let lease: LeaderLease = parse_losslessly(&read_sample("0.1/wire/leader-lease.json"));
+    assert_eq!(lease.holder, "grove-node-1");
+}
+
+#[test]
+fn sample_backup_is_verified_and_decrypted_with_only_the_operator_key() {
+    let share = BackupDirectory::at(&sample_path("0.1/share").canonicalize().unwrap()).unwrap();
+    let repository = BackupRepository::on_share(Arc::new(share), &grove());
+    let mut trust = BackupTrust::default();
+    trust.operators.push(operator_key().public_key().clone());
+
+    let backup = repository.verified(&backup_id(), &trust).unwrap();
+    let stream = &backup.manifest.streams[0];
+    let identities = [BackupIdentity::of_operator(&operator_key()).unwrap()];
+    let snapshot_keys = [BackupIdentity::of_snapshot(&grove(), stream, &identities).unwrap()];
+    let decrypt = |kind, digest| {
+        let path = stream.path(kind);
+        let file = repository.open_checked(&path, digest).unwrap();
+        let mut content = Vec::new();
+        std::io::copy(&mut decrypt_reader(&snapshot_keys, file, &path).unwrap(), &mut content).unwrap();
+        content
+    };
+
+    let record = String::from_utf8(decrypt(SnapshotFileKind::Record, stream.record)).unwrap();
+    let record: StreamBackupRecord = parse_losslessly(&record);
+    assert_eq!(record.name, "ORDERS");
+    assert_eq!(record.contents.messages, 3);
+    assert_eq!(record.consumers[0].name, "billing");
+    let s2_header = b"\xff\x06\x00\x00S2sTwO";
+    assert!(decrypt(SnapshotFileKind::Archive, stream.archive).starts_with(s2_header));
+}
+
+#[test]
+fn backup_in_a_later_format_is_not_reported_as_damaged() {
+    let dir = tempfile::tempdir().unwrap();
+    let manifest = dir.path().join("grove").join(backup_id().manifest_path());
+    fs::create_dir(dir.path().join("grove")).unwrap();
+    let repository =
+        BackupRepository::in_directory(Arc::new(BackupDirectory::at(dir.path()).unwrap()), &grove());
+
+    for (format, reason) in [(99, Reason::ShareFormat), (1, Reason::BackupCorrupt)] {
+        fs::write(&manifest, json!({"format": format}).to_string()).unwrap();
+        assert_eq!(repository.verified(&backup_id(), &BackupTrust::default()).unwrap_err().reason, reason);
+    }
+}
+
+#[test]
+fn sample_rpc_requests_and_messages_are_understood() {
+    let requests = parse_lines::<AnyAgentRequest>("0.1/wire/rpc-requests.jsonl");
+    let AnyAgentRequest::Upgrade(upgrade) = &requests[0] else { panic!("{:?}", requests[0]) };
+    assert_eq!(upgrade.restart.wait, Duration::from_mins(1));
+
+    let messages = parse_lines::<RpcMessage<CheckStateOutput>>("0.1/wire/rpc-messages.jsonl");
+    assert!(matches!(messages.last(), Some(RpcMessage::Result(CheckStateOutput { format_version: 1, .. }))));
+}
+
+#[test]
+fn sample_messages_of_the_built_in_share_are_understood() {
+    let requests = parse_lines::<ShareRequest>("0.1/wire/share-requests.jsonl");
+    assert!(matches!(requests.last(), Some(ShareRequest::DocumentAfter(6))));
+
+    let responses = parse_lines::<Result<ShareOverview, ShareFailure>>("0.1/wire/share-overviews.jsonl");
+    assert!(matches!(
+        responses[..],
+        [Ok(ShareOverview::Served(_)), Ok(ShareOverview::Cached { .. }), Err(_)]
+    ));
+}
+
+#[test]
+fn sample_http_responses_are_understood() {
+    let report: HealthReport = parse_losslessly(&read_sample("0.1/http/health.json"));
+    assert_eq!(report.status, HealthStatus::Pass);
+    assert_eq!(report.signed_document, Some(sealed_document().content().version()));
+
+    parse_losslessly::<LivenessResponse>(&read_sample("0.1/http/livez.json"));
+    parse_losslessly::<ReadinessResponse>(&read_sample("0.1/http/readyz.json"));
+    parse_losslessly::<AgentEventsResponse>(&read_sample("0.1/http/events.json"));
+    parse_losslessly::<StreamInventory>(&read_sample("0.1/http/streams.json"));
+}
+
+#[test]
+fn sample_view_token_is_accepted_on_its_day() {
+    let pins = agent_settings().operator;
+    let audience =
+        ViewTokenAudience { forest: &grove(), instance: &pins.instance.unwrap(), node: &first_node() };
+    let token = read_sample("0.1/wire/view-token.txt");
+    assert!(audience.accepts(token.trim(), &pins.keys, "2026-12-29T17:00:00Z".parse().unwrap()));
+}

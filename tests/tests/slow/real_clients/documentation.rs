@@ -1,0 +1,162 @@
+//! Follows the README, the tutorial and the production guide as a reader would.
+//!
+//! Each line of an `sh` block is a command. It must succeed, unless its comment ends in "exits with CODE". A block whose
+//! introduction ends in "as `NAME`:" is saved as that file.
+
+use std::fs;
+use std::os::unix::fs::symlink;
+use std::path::Path;
+use std::process::Command;
+
+use forest_tests::application_probe::ExternalLogin;
+use forest_tests::client::BlockingJetStreamTestClient;
+use forest_tests::cloud::CapturedCommandOutput;
+use forest_tests::cloud::cli_host::{run_command, stripped_agent_binary};
+use forest_tests::executables::{built_binary, copy_executable};
+use forest_tests::nats;
+use forest_tests::s3_server::{BACKUP_URL, S3Implementation, S3Server};
+use forest_tests::ssh::SimulatedSshMachines;
+use forest_tests::wait::wait_for_value;
+use forest_tests::webhook::WebhookReceiver;
+
+use super::programs::test_file;
+use crate::common::backup::stored_message_count;
+use crate::common::cli_host::LocalForestCliFixture;
+
+/// Commands that build or download programs, which the tests provide instead. `make newcomer` runs `make demo`.
+const SKIPPED_COMMANDS: [&str; 2] = ["make ", "python3 -m venv "];
+/// Commands that a reader would repeat during an election, or while the first scheduled backup is running.
+const RETRIED_COMMANDS: [&str; 4] =
+    ["morpheus status ", "morpheus doctor ", "morpheus stream list ", "morpheus backup create "];
+
+fn read_page(path: &str) -> String {
+    fs::read_to_string(test_file(&format!("../{path}"))).unwrap()
+}
+
+fn install_programs(bin: &Path) {
+    fs::create_dir_all(bin).unwrap();
+    // morpheus prefers the agent next to its own file, which has symbols and is slow to upload.
+    copy_executable(&built_binary("morpheus"), &bin.join("morpheus"));
+    symlink(stripped_agent_binary(), bin.join("forest-agent")).unwrap();
+    symlink(nats::server(), bin.join("nats-server")).unwrap();
+}
+
+/// Saves the files of `page` in `home`, runs its commands there, and returns their standard output. `shell` must build a
+/// command for `sh` that has `home/bin` in its `PATH`.
+fn follow_page(page: &str, home: &Path, shell: impl Fn() -> Command) -> String {
+    install_programs(&home.join("bin"));
+    // Each command has its own shell, so this script carries the variables from one to the next.
+    let mut prelude = "morpheus() { command morpheus \"$@\" --yes; }\n".to_owned();
+    let mut transcript = String::new();
+    let mut parts = page.split("```");
+    while let (Some(introduction), Some(block)) = (parts.next(), parts.next()) {
+        let (language, contents) = block.split_once('\n').unwrap();
+        if let Some(name) = file_name(introduction) {
+            fs::write(home.join(name), contents).unwrap();
+        }
+        if language != "sh" {
+            continue;
+        }
+        for line in contents.lines() {
+            if line.starts_with("export ") {
+                prelude.extend([line, "\n"]);
+            } else if !SKIPPED_COMMANDS.iter().any(|start| line.starts_with(start)) {
+                let mut command = shell();
+                command.arg("-c").arg(format!("{prelude}{line}")).current_dir(home);
+                command.env("PYTHONPATH", test_file("../.tools/nats-py"));
+                transcript += &run_line(line, &mut command).stdout;
+            }
+        }
+    }
+    transcript
+}
+
+fn file_name(introduction: &str) -> Option<&str> {
+    let (words, name) = introduction.trim_end().strip_suffix("`:")?.rsplit_once('`')?;
+    (words.split_whitespace().next_back() == Some("as")).then_some(name)
+}
+
+fn run_line(line: &str, command: &mut Command) -> CapturedCommandOutput {
+    println!("$ {line}");
+    let expected = line.rsplit_once("exits with ").map_or(0, |(_, code)| code.parse().unwrap());
+    if RETRIED_COMMANDS.iter().any(|start| line.starts_with(start)) {
+        return wait_for_value(line, || run_command(command), |output| output.code == Some(expected));
+    }
+    run_command(command).assert_exit_code(expected)
+}
+
+fn follow_page_with_local_forest(path: &str) -> String {
+    let cli = LocalForestCliFixture::new();
+    let home = cli.state.path();
+    follow_page(&read_page(path), home, || {
+        let mut shell = Command::new("/bin/sh");
+        shell.env_clear().env("HOME", home).env("XDG_STATE_HOME", home);
+        shell.env("PATH", format!("{}/bin:/usr/bin:/bin", home.display()));
+        shell
+    })
+}
+
+#[test]
+#[ignore = "slow: make test-slow"]
+fn readme_commands_plant_back_up_and_tear_down_the_forest_of_its_spec() {
+    let transcript = follow_page_with_local_forest("README.md");
+
+    for expected in ["ORDERS", "created backup", "grove has been torn down"] {
+        assert!(transcript.contains(expected), "{expected}: {transcript}");
+    }
+}
+
+#[test]
+#[ignore = "slow: make test-slow"]
+fn tutorial_commands_keep_all_messages_through_the_failure_of_a_node() {
+    let transcript = follow_page_with_local_forest("docs/tutorial/first-forest.md");
+
+    for expected in ["ORDERS has 200 messages", "identical", "grove has been torn down"] {
+        assert!(transcript.contains(expected), "{expected}: {transcript}");
+    }
+}
+
+#[test]
+#[ignore = "slow: make test-slow"]
+fn production_guide_leads_from_three_ssh_machines_to_a_client_that_publishes() {
+    let machines = SimulatedSshMachines::without_config(3);
+    let operator_address = machines.network.address(1);
+    let listen = || machines.network.listen(1, (operator_address, 0));
+    let webhook = WebhookReceiver::start(listen());
+    let bucket = S3Server::start(S3Implementation::Minio);
+    let [key_id, secret] = bucket.add_key_without_delete();
+    let mut page = read_page("docs/guides/production.md");
+    for (example, actual) in [
+        ("ops@nats-", "ops@m"),
+        ("203.0.113.0/24", &format!("{operator_address}/128")),
+        ("s3://my-backups/forests", BACKUP_URL),
+        ("https://s3.example.org", &bucket.add_endpoint(listen())),
+        ("YOUR_KEY_ID", key_id),
+        ("YOUR_SECRET", secret),
+        ("https://chat.example.org/hooks/TOKEN", &webhook.url),
+        ("https://heartbeat.example.org/TOKEN", &webhook.heartbeat_url),
+    ] {
+        assert!(page.contains(example), "the guide no longer has the example value {example}");
+        page = page.replace(example, actual);
+    }
+    let shell = || {
+        let mut shell = machines.command("/bin/sh");
+        shell.env_remove("MORPHEUS_OPERATOR_KEY");
+        shell
+    };
+
+    let transcript = follow_page(&page, machines.home.path(), shell);
+
+    assert!(transcript.contains("stored in ORDERS at sequence 1"), "{transcript}");
+    assert!(transcript.contains(&format!("{BACKUP_URL}/grove/")), "{transcript}");
+    assert!(webhook.summary().iter().any(|message| message.starts_with("test")));
+    assert!(webhook.state().heartbeats > 0);
+    let connect_as = |user: &str| {
+        let output = run_command(shell().args(["-c", &format!("morpheus user show grove {user} --json")]));
+        let login: ExternalLogin = serde_json::from_value(output.assert_exit_code(0).json()).unwrap();
+        machines.network.in_namespace(1, || BlockingJetStreamTestClient::connect_as(&login))
+    };
+    assert_eq!(connect_as("billing").fetch_one("ORDERS", "billing").payload, "first order");
+    assert_eq!(stored_message_count(&connect_as("tester"), "ORDERS"), 0);
+    connect_as("shop").publish_numbered("orders.new", 1);
+}

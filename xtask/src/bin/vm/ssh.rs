@@ -138,8 +138,9 @@ pub(super) fn run_with_built_in_share(
     // User-Mode Linux cannot start itself again, so its reboot ends with the power off.
     host.sh("mkdir /run/systemd/system/systemd-reboot.service.d; cd /run/systemd/system/systemd-reboot.service.d; \
          printf '[Unit]\\nSuccessAction=poweroff-force\\n' >lab.conf; systemctl daemon-reload; touch /run/reboot-required")?;
-    host.wait_for_health("the agent reports the pending reboot", |health| {
-        health["boot"]["reboot_required"] == true
+    // The report for callers outside the forest does not reveal this.
+    host.wait_until("the agent reports the pending reboot", |guest| {
+        Ok(guest.sh(r#"curl -s localhost:8223/health | grep '"reboot_required":true'"#).ok())
     })?;
     std::thread::scope(|scope| {
         let reboot =

@@ -10,7 +10,7 @@ use forest_core::reason::Reason;
 use forest_core::registry::Registry;
 use forest_core::sanitize;
 use forest_core::signed_document::{ForestDocument, MemberState, OperatorKey};
-use forest_core::spec::{ForestSpec, MachineProviderKind};
+use forest_core::spec::MachineProviderKind;
 use forest_core::streams::DataSafetyReport;
 use futures::FutureExt as _;
 use schemars::JsonSchema;
@@ -243,7 +243,7 @@ impl<'a> Change<'a> {
         // A command that resumes an operation may be completing the work of `apply`.
         if !matches!(self.source, ChangeSource::File { .. })
             && self.observed.document.unfinished_operations().next().is_none()
-            && let Some(advice) = spec_file_advice(&self.observed.document.spec, &self.executor.document)
+            && let Some(advice) = spec_file_advice(&self.observed.document, &self.executor.document)
         {
             self.executor.cx.ui.print_info(&format!("note:     {advice}"));
         }
@@ -410,12 +410,15 @@ impl ChangeReport {
     }
 }
 
-/// Returns how to update the file from which the forest was applied, if there is one and the spec in `document` differs
-/// from the `previous` one.
-pub(super) fn spec_file_advice(previous: &ForestSpec, document: &ForestDocument) -> Option<String> {
+/// Returns how to update the file from which the forest was applied, if there is one and `document` differs from the
+/// `previous` one in what such a file states.
+pub(super) fn spec_file_advice(previous: &ForestDocument, document: &ForestDocument) -> Option<String> {
     let file = sanitize::line(&deployment::section::<SpecFileName>(document).ok()?.0?);
     let forest = &document.forest;
-    (document.spec != *previous).then(|| {
+    let is_outdated = document.spec != previous.spec
+        || document.operators != previous.operators
+        || !document.env.keys().eq(previous.env.keys());
+    is_outdated.then(|| {
         format!("Update {file} from `morpheus export {forest}`, or the next apply may undo this change.")
     })
 }

@@ -6,6 +6,7 @@ use clap::{Args, ValueEnum};
 use forest_core::platform;
 use forest_core::reason::Reason;
 use forest_core::secret::Secret;
+use forest_core::yaml::raw;
 
 use super::config::{ConfigPathOutput, absolute_path, prompt_for_value};
 use crate::config::{
@@ -75,11 +76,13 @@ fn write_template(cx: &CliCommandContext<'_>) -> Result<CliCommandResult, CliErr
     Ok(CliCommandResult::new(&ConfigPathOutput::new(&path), text))
 }
 
+/// Keys that this release does not know also count, because the template would replace them.
 fn has_only_operator_key(path: &Path) -> bool {
-    let root = config::read_config_file(path).ok().and_then(|text| config::legacy::parse_config(&text).ok());
-    root.is_some_and(
-        |root| matches!(&config::display_values(&root)[..], [only] if only.name == operator_key::CONFIG_KEY),
-    )
+    let root = config::read_config_file(path).ok().and_then(|text| raw::parse(&text).ok());
+    root.is_some_and(|root| {
+        matches!(root.entries(), [(_, section)] if section.entries().len() == 1)
+            && root.find(operator_key::CONFIG_KEY).is_some()
+    })
 }
 
 /// Returns `text` with the operator key of the `existing` configuration text. If that has none, a new key is added,

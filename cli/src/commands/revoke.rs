@@ -76,7 +76,7 @@ pub(super) async fn run(
     let document = provider.registry_client().read_unsealed(id)?;
     require_revocable(&document, &record.members, node)?;
     let options = ExecutionOptions { safety: *safety, timeout: *timeout, ..ExecutionOptions::default() };
-    let previous_spec = document.spec.clone();
+    let previous_document = document.clone();
     let mut executor = Executor::new(cx, locate_others(&opened, node).await, document, options);
 
     let mut summary = PlanSummary { changes: vec![describe_lockout(node)], ..PlanSummary::default() };
@@ -122,7 +122,7 @@ pub(super) async fn run(
             "Replace {node} before you restart anything: run `morpheus grow {id}{machine} --nodes 1`."
         ));
     }
-    next_steps.extend(spec_file_advice(&previous_spec, &executor.document));
+    next_steps.extend(spec_file_advice(&previous_document, &executor.document));
     next_steps.iter().for_each(|step| report.add_line(&format!("next:     {step}")));
     if report.has_succeeded() && cx.ui.can_prompt() {
         offer_root_rotation(args, &mut report, cx).await;

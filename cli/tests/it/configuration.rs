@@ -144,3 +144,18 @@ fn config_in_the_current_directory_cannot_leak_secrets() {
     }
     assert!(server.accept().is_err(), "morpheus must not connect to the registry server");
 }
+
+#[test]
+fn init_keeps_a_file_that_has_unknown_keys_beside_the_operator_key() {
+    let home = TempHome::new();
+    let path = home.path().join("later.yaml");
+    for unknown in ["format_version: 2\n", "  another_key: value\n"] {
+        let text = format!("secrets:\n  operator_key: ${{KEY}}\n{unknown}");
+        std::fs::write(&path, &text).unwrap();
+
+        let output = home.run(&["--config", "later.yaml", "config", "init"]).assert_exit_code(1);
+
+        assert!(output.stderr.contains("already exists"), "{output:?}");
+        assert_eq!(std::fs::read_to_string(&path).unwrap(), text);
+    }
+}

@@ -180,7 +180,9 @@ fn parse_metrics(text: &str) -> BTreeMap<String, f64> {
         let (name, value) = line.rsplit_once(' ').unwrap_or_else(|| panic!("{line}"));
         let bare = name.split('{').next().unwrap();
         let family = bare.trim_end_matches("_total").trim_end_matches("_info");
-        assert_eq!(families.get(family), Some(&(true, true)), "HELP and TYPE should precede {line}");
+        // Some gauges of prometheus-nats-exporter end in `_total`.
+        let described = families.get(bare).or(families.get(family));
+        assert_eq!(described, Some(&(true, true)), "HELP and TYPE should precede {line}");
         let value = value.parse().unwrap_or_else(|err| panic!("{line}: {err}"));
         assert!(samples.insert(name.to_owned(), value).is_none(), "duplicate sample: {line}");
     }

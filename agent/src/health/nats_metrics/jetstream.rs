@@ -324,7 +324,7 @@ impl JetStreamSamples {
                 }
                 (!text.is_empty()).then_some(text)
             });
-            std::iter::once(gauge_heading(name)).chain(pieces)
+            std::iter::once(gauge_heading(name, "A field of the server's /jsz")).chain(pieces)
         })
     }
 }

@@ -79,7 +79,7 @@ pub(super) async fn scrape(
             jetstream.omitted,
         ),
     ] {
-        text += &format!("# HELP {name} {help}.\n# TYPE {name} gauge\n{name} {value}\n");
+        text += &format!("{}{name} {value}\n", gauge_heading(name, help));
     }
     std::iter::once(text).chain(jetstream.into_text())
 }
@@ -108,7 +108,9 @@ fn add_varz_fields(
         let name = format!("{prefix}_{key}");
         let mut add = |labels: &[&str], value: &dyn Display| {
             write_sample(
-                families.entry(name.clone()).or_insert_with(|| gauge_heading(&name)),
+                families
+                    .entry(name.clone())
+                    .or_insert_with(|| gauge_heading(&name, "A field of the server's /varz")),
                 &name,
                 labels,
                 value,
@@ -128,8 +130,8 @@ fn add_varz_fields(
     }
 }
 
-fn gauge_heading(name: &str) -> String {
-    format!("# TYPE {name} gauge\n")
+fn gauge_heading(name: &str, help: &str) -> String {
+    format!("# HELP {name} {help}.\n# TYPE {name} gauge\n")
 }
 
 /// Appends one line. Each item of `labels` is a result of [`format_labels`].

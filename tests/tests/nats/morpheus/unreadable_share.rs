@@ -29,5 +29,5 @@ fn status_doctor_and_streams_query_the_nodes_when_the_share_is_unreadable() {
     let (code, doctor) = cli.run(&["doctor", "grove"]);
     assert_eq!(code, Some(4), "{doctor:#}");
     assert_matches_schema("doctor", &doctor);
-    assert_eq!(cli.run_ok(&["streams", "grove"])["streams"][0]["name"], "ORDERS");
+    assert_eq!(cli.run_ok(&["stream", "list", "grove"])["streams"][0]["name"], "ORDERS");
 }

@@ -111,7 +111,7 @@ fn account_with_data_is_removed_or_renamed_only_with_consent_and_works_when_it_i
 
     let removal = cli.apply_expecting("applied", &removed, &["--prune", "--accept-data-loss"]);
     assert!(planned_subjects(&removal, "remove").contains(&"stream shop/OWN"), "{removal:#}");
-    assert_eq!(cli.run_ok(&["streams", "grove"])["streams"], json!([]));
+    assert_eq!(cli.run_ok(&["stream", "list", "grove"])["streams"], json!([]));
     cli.wait_until_healthy("grove", 3);
 
     cli.apply_expecting("applied", &original, &[]);

@@ -108,7 +108,7 @@ fn shrink_of_a_healthy_node_is_refused_while_the_replica_of_another_node_is_not_
     cli.wait_for_members("grove");
     create_orders_stream(&client);
     client.run(async |js| publish_with_retry(&js, "orders.new", "1").await);
-    let replication = || cli.run(&["streams", "grove"]).1["streams"][0]["replication"].clone();
+    let replication = || cli.run(&["stream", "list", "grove"]).1["streams"][0]["replication"].clone();
     wait_for_value("node 2 has the message", replication, |replication| {
         replication["replicas"][1]["contents"]["messages"] == 1
     });

@@ -45,7 +45,7 @@ fn wait_for_replica_counts(cli: &LocalForestCliFixture, expected: &Value) {
         json!([stream["name"], current, replication["desired_replicas"], replication["scaled_down_from"]])
     };
     let list = || {
-        cli.run(&["streams", "grove"]).1["streams"]
+        cli.run(&["stream", "list", "grove"]).1["streams"]
             .as_array()
             .into_iter()
             .flatten()

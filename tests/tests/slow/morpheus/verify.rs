@@ -72,7 +72,7 @@ impl VerifiedForest {
     fn wait_for_stream(&self, name: &str, description: &str, condition: impl Fn(&Value) -> bool) -> Value {
         wait_for_value(
             description,
-            || named(&self.cli.run(&["streams", "grove"]).1["streams"], name),
+            || named(&self.cli.run(&["stream", "list", "grove"]).1["streams"], name),
             condition,
         )
     }

@@ -197,7 +197,7 @@ fn morpheus_check_reports_a_result_for_each_part_of_the_cloud_setup() {
     let (cloud, cli) = healthy_cloud();
     let ssh = with_fake_ssh(&cli);
     let check = |code: i32| {
-        let json = ssh(&["check", "--json"]).assert_exit_code(code).json();
+        let json = ssh(&["config", "check", "--json"]).assert_exit_code(code).json();
         assert_matches_schema("setup-check", &json);
         json
     };

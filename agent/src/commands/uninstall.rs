@@ -38,10 +38,12 @@ const STATE_DIR_FILES: &[&str] = &[
     "engine-version",
     "events",
     "format",
+    "gate",
     "instance",
     "leave",
     "memory-streams",
     "nimsforest-version",
+    "notifications",
     "registry",
     "removed",
     "restart",
@@ -49,6 +51,7 @@ const STATE_DIR_FILES: &[&str] = &[
     "store-import",
     "stream-history",
     "upgrade",
+    "verification-history",
     "witness",
 ];
 /// The other files in `state_dir`, which hold secrets and are therefore always deleted. A server's log contains

@@ -19,17 +19,11 @@ use crate::time::rfc3339;
 
 pub use join_slots::{ClusterJoinSlot, may_join};
 pub use leave::{LeavingNode, NodeLeaveStage};
-
-pub use users::{
-    ExternalClientSettings, ExternalNatsUser, InboxPrefix, InvalidUserField, NatsSubject, NatsUserName,
-    PublicNkey,
-};
 pub use verify::{ClusterRecordProblem, VerifiedClusterRecord};
 
 mod bootstrap_pair;
 mod join_slots;
 mod leave;
-mod users;
 mod verify;
 
 /// The directory of the cluster records (each forest's membership state), next to the registry.

@@ -29,6 +29,7 @@ pub mod http;
 pub mod id;
 pub mod jetstream_config;
 pub mod nats_monitor;
+pub mod nats_names;
 pub mod node_info;
 pub mod node_key;
 pub mod operation_lock;

@@ -34,10 +34,11 @@ use serde_json::{Map, Value, json};
 use crate::agent_yaml::OperatorSection;
 use crate::backup::BucketCredentials;
 use crate::ca::{RootCa, SuppliedCertificate};
-use crate::cluster_record::{self, NatsUserName, RECORD_DIR};
+use crate::cluster_record::{self, RECORD_DIR};
 use crate::engine_files::EngineFiles;
 use crate::format_version;
 use crate::id::{ForestId, NodeId};
+use crate::nats_names::NatsUserName;
 use crate::node_key::NodePublicKey;
 use crate::reason::Reason;
 use crate::registry::{CorruptDocumentError, SharedDocument, SharedDocumentPaths};
@@ -52,7 +53,7 @@ pub use membership::{ForestLifecycleStatus, Member, MemberState, Membership};
 pub use operation::{ClosedPorts, OperationOutcome, OperationRecord, UnfinishedRestore};
 pub use share::{COUNTERS_SKIPPED_BY_MOVE, ShareLocation};
 pub use statement::{InvalidSignature, StatementAuthor, StatementKey, StatementKind, StatementSignature};
-pub use users::UserCredentials;
+pub use users::{ExternalClientSettings, ExternalNatsUser, UserCredentials};
 pub use view_token::ViewTokenAudience;
 
 /// Precedes the signed bytes, so that a signature that the key made for another purpose is not valid here.

@@ -4,8 +4,8 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
-use forest_core::cluster_record::ExternalClientSettings;
 use forest_core::registry::{PeerSet, Registry};
+use forest_core::signed_document::ExternalClientSettings;
 use forest_core::spec::ANY_NETWORK;
 use ipnet::IpNet;
 

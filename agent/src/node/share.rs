@@ -5,16 +5,14 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use forest_core::account::DEFAULT_ACCOUNT;
-use forest_core::cluster_record::{
-    ClusterJoinSlot, ClusterRecordDocument, ExternalClientSettings, SharedClusterRecord,
-};
+use forest_core::cluster_record::{ClusterJoinSlot, ClusterRecordDocument, SharedClusterRecord};
 use forest_core::engine_files::EngineFiles;
 use forest_core::node_key::NodeKey;
 use forest_core::registry::{PeerSet, Registry};
 use forest_core::secret::Secret;
 use forest_core::server_config::{ServerConfig, ServerConfigProgress, ServerConfigState};
 use forest_core::signed_document::{
-    AcknowledgedLoss, ForestDocument, SignedDocumentVersion, TrustedDocument,
+    AcknowledgedLoss, ExternalClientSettings, ForestDocument, SignedDocumentVersion, TrustedDocument,
 };
 use forest_core::spec::AccountSpec;
 use forest_jetstream::accounts::AccountLogins;

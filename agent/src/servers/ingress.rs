@@ -7,10 +7,10 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use forest_core::address::NodeAddress;
-use forest_core::cluster_record::ExternalClientSettings;
 use forest_core::id::NodeId;
 use forest_core::node_key::NodeKey;
 use forest_core::server_config::ConfiguredServer;
+use forest_core::signed_document::ExternalClientSettings;
 use forest_core::spec::MIN_UNPRIVILEGED_PORT;
 
 use crate::config::AgentSettings;

@@ -2,9 +2,9 @@
 
 use std::path::Path;
 
-use forest_core::cluster_record::ExternalClientSettings;
 use forest_core::secret::Secret;
 use forest_core::server_config::DEFAULT_MAX_PENDING;
+use forest_core::signed_document::ExternalClientSettings;
 use forest_core::spec::ClientProtocol;
 use serde_json::json;
 

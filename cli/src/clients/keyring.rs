@@ -7,11 +7,13 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use forest_core::binary::Sha256;
-use forest_core::cluster_record::{ExternalClientSettings, ExternalNatsUser, NatsUserName, PublicNkey};
 use forest_core::id::ForestId;
+use forest_core::nats_names::{NatsUserName, PublicNkey};
 use forest_core::reason::Reason;
 use forest_core::secret::Secret;
-use forest_core::signed_document::{ForestDocument, UserCredentials};
+use forest_core::signed_document::{
+    ExternalClientSettings, ExternalNatsUser, ForestDocument, UserCredentials,
+};
 use forest_core::spec::ClientProtocol;
 use nkeys::KeyPair;
 use serde_json::{Value, json};

@@ -1,6 +1,6 @@
 //! Turns the passwords that a spec refers to into the hashes that the signed document stores.
 
-use forest_core::cluster_record::NatsUserName;
+use forest_core::nats_names::NatsUserName;
 use forest_core::reason::Reason;
 use forest_core::secret::Secret;
 

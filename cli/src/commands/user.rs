@@ -12,10 +12,11 @@ use std::net::IpAddr;
 
 use clap::{Args, Subcommand};
 use forest_core::account::DEFAULT_ACCOUNT;
-use forest_core::cluster_record::{ExternalClientSettings, ExternalNatsUser, NatsUserName};
 use forest_core::health::{HealthCheckName, HealthReport};
 use forest_core::id::ForestId;
+use forest_core::nats_names::NatsUserName;
 use forest_core::reason::Reason;
+use forest_core::signed_document::{ExternalClientSettings, ExternalNatsUser};
 use forest_core::spec::{ANY_NETWORK, ForestSpec, SubjectPermissions, UserProtocol, UserSpec};
 use forest_core::yaml::{ConfigProblem, to_yaml};
 use ipnet::IpNet;

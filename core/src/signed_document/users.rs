@@ -4,11 +4,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
-use serde_json::{Map, Value};
+use serde_json::{Map, Value, json};
 
 use super::{ClosedPorts, ForestDocument};
-use crate::cluster_record::{ExternalClientSettings, ExternalNatsUser, PublicNkey};
-use crate::spec::{ANY_NETWORK, AccountSpec, ClientProtocol, ForestSpec};
+use crate::binary::Sha256;
+use crate::ca::SuppliedCertificate;
+use crate::nats_names::{InboxPrefix, NatsUserName, PublicNkey};
+use crate::spec::{ANY_NETWORK, AccountSpec, ClientProtocol, ForestSpec, SubjectPermissions, UserSpec};
 
 /// What the servers need in order to authenticate a user, besides the keys in the spec. It does not let anyone log in.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -22,6 +24,101 @@ pub struct UserCredentials {
     /// The bcrypt hash of the password that the spec refers to.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub password_hash: Option<String>,
+}
+
+/// The NATS user of a client outside the forest.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct ExternalNatsUser {
+    /// The user name, which is unique across all accounts.
+    pub name: NatsUserName,
+    /// The account under which the spec lists the user.
+    pub account: String,
+    /// The user's section of the spec.
+    pub spec: UserSpec,
+    /// The credentials that the spec leaves out.
+    pub credentials: UserCredentials,
+}
+
+impl ExternalNatsUser {
+    /// Returns the public keys with which the user may log in.
+    pub fn keys(&self) -> impl Iterator<Item = &PublicNkey> {
+        self.spec.keys.iter().chain(&self.credentials.generated_key)
+    }
+
+    /// Returns the prefix of the subjects on which the user receives replies. A limited user has its own prefix,
+    /// because a subscription to `_INBOX.>` would also receive the replies to other clients.
+    #[must_use]
+    pub fn inbox(&self) -> InboxPrefix {
+        match self.spec.is_limited() {
+            true => InboxPrefix::of_user(&self.name),
+            false => InboxPrefix::shared(),
+        }
+    }
+
+    /// Returns the subjects that the user may use, or `None` if it is not limited.
+    #[must_use]
+    pub fn subject_permissions(&self) -> Option<SubjectPermissions> {
+        self.spec.subject_permissions(&self.inbox())
+    }
+}
+
+/// The settings for all NATS clients outside the forest.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ExternalClientSettings {
+    /// The NATS users of external clients, sorted by name.
+    pub users: Vec<ExternalNatsUser>,
+    /// The networks from which external clients may connect, or `None` to allow any source.
+    pub from: Option<Vec<String>>,
+    /// The DNS names and addresses under which clients reach the forest. If empty, they use the nodes' addresses.
+    pub hostnames: Vec<String>,
+    /// The port of each protocol that is accepted in addition to NATS over TLS.
+    pub listeners: BTreeMap<ClientProtocol, u16>,
+    /// Whether the WebSocket listener has no TLS.
+    pub websocket_no_tls: bool,
+    /// The certificate that clients see, or `None` for those of the forest's CA.
+    pub certificate: Option<SuppliedCertificate>,
+}
+
+impl ExternalClientSettings {
+    /// Returns a short digest of what an ingress server loads: the users, the listeners and the certificate.
+    #[must_use]
+    pub fn digest(&self) -> String {
+        let chain = self.certificate.as_ref().map(|certificate| &certificate.chain);
+        let loaded = json!([self.users, self.hostnames, self.listeners, self.websocket_no_tls, chain]);
+        Sha256::digest(loaded.to_string()).hex_prefix(8)
+    }
+
+    /// Returns whether `protocol` is enabled.
+    #[must_use]
+    pub fn accepts(&self, protocol: ClientProtocol) -> bool {
+        self.listeners.contains_key(&protocol)
+    }
+
+    /// Returns whether `user` can log in over `protocol`.
+    #[must_use]
+    pub fn admits(&self, user: &ExternalNatsUser, protocol: ClientProtocol) -> bool {
+        self.accepts(protocol) && user.spec.may_use(protocol.into())
+    }
+
+    /// Returns whether an ingress server that has loaded these settings must restart in order to enforce `desired`.
+    ///
+    /// A reload cannot add, move or remove a listener. It also authorizes only clients again, so a connected leaf node
+    /// would keep the access that its user has lost (measured with 2.12.8 and 2.15.1).
+    #[must_use]
+    pub fn requires_restart_for(&self, desired: &Self) -> bool {
+        let is_changed_leaf_user = |user: &ExternalNatsUser| {
+            self.admits(user, ClientProtocol::LeafNodes) && !desired.users.contains(user)
+        };
+        self.listeners != desired.listeners
+            || self.websocket_no_tls != desired.websocket_no_tls
+            || self.users.iter().any(is_changed_leaf_user)
+    }
+
+    /// Returns the user called `name`.
+    #[must_use]
+    pub fn user(&self, name: &str) -> Option<&ExternalNatsUser> {
+        self.users.iter().find(|user| user.name.as_str() == name)
+    }
 }
 
 impl ForestDocument {

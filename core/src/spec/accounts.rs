@@ -11,7 +11,7 @@ use super::fields::{Field, FieldKind, FieldValues, section_schema, to_schema};
 use super::streams::{self, StreamKind, StreamSpec};
 use super::{ConsumerGrant, ForestSpec, UserSpec, is_default, list, optional, users};
 use crate::account::{DEFAULT_ACCOUNT, qualify};
-use crate::cluster_record::NatsUserName;
+use crate::nats_names::NatsUserName;
 use crate::yaml::{ConfigField, ConfigProblem, KeyCheckedYamlMapping};
 
 const LIMIT_FIELDS: &[Field] = &[

@@ -15,8 +15,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
 use super::unknown_value_problem;
-use crate::cluster_record::NatsSubject;
 use crate::jetstream_config::parse_size;
+use crate::nats_names::NatsSubject;
 use crate::yaml::{ConfigField, ConfigProblem, KeyCheckedYamlMapping, PlainNumberJsonSerializer};
 
 /// The units of a duration in nanoseconds, the largest first.

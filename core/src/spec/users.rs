@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::server::{parse_secret_reference, secret_name};
 use super::{BucketName, flag, is_default, list, optional, parse_variant};
-use crate::cluster_record::{InboxPrefix, NatsSubject, NatsUserName, PublicNkey};
+use crate::nats_names::{InboxPrefix, NatsSubject, NatsUserName, PublicNkey};
 use crate::spec::InvalidSpecValue;
 use crate::yaml::{ConfigField, ConfigProblem, KeyCheckedYamlMapping};
 

@@ -1,4 +1,4 @@
-use forest_core::cluster_record::ExternalClientSettings;
+use forest_core::signed_document::ExternalClientSettings;
 use serde_json::json;
 
 use super::super::policy::tests::{registry, settings};

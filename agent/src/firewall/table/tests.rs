@@ -1,6 +1,6 @@
 use std::collections::BTreeSet;
 
-use forest_core::cluster_record::ExternalClientSettings;
+use forest_core::signed_document::ExternalClientSettings;
 use proptest::prelude::*;
 
 use super::super::policy::tests::{registry, settings};

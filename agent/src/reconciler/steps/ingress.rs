@@ -9,11 +9,11 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use forest_core::cluster_record::ExternalClientSettings;
 use forest_core::health::IngressServerReport;
 use forest_core::http::pinned_tls_config;
 use forest_core::reason::Reason;
 use forest_core::server_config::{ConfiguredServer, ServerConfigState};
+use forest_core::signed_document::ExternalClientSettings;
 use forest_core::time::rfc3339;
 use futures::FutureExt;
 use futures::future::BoxFuture;

@@ -18,22 +18,24 @@ use std::path::Path;
 
 use forest_core::account::SYSTEM_ACCOUNT;
 use forest_core::binary::Sha256;
-use forest_core::cluster_record::ExternalClientSettings;
 use forest_core::node_key::NodeKey;
-pub(crate) use forest_core::server_config::quote;
 use forest_core::server_config::{ResolvedServerOptions, render_entry};
+use forest_core::signed_document::ExternalClientSettings;
 use forest_core::streams::NODE_TAG_PREFIX;
 use forest_jetstream::api::node_tag;
 use serde_json::{Map, Value};
 
-pub use self::accounts::agent_login_option;
-pub use self::permissions::IngressSubjectRules;
 use crate::config::IngressClientLimits;
 use crate::servers::engine::config_files::CLIENT_GATE_FILE_NAME;
 use crate::servers::engine::route_pooling::{NO_POOL_OPTION, RoutePooling};
 use crate::servers::engine::server_options::NodeServerOptions;
 use crate::servers::engine::store::options::JetStreamStoreOptions;
 use crate::servers::engine::tls_files::ServerTlsFiles;
+
+pub(crate) use forest_core::server_config::quote;
+
+pub use self::accounts::agent_login_option;
+pub use self::permissions::IngressSubjectRules;
 
 /// Name of the file with the engine's sync policy and store limits, next to its configuration file.
 pub const STORE_OPTIONS_FILE_NAME: &str = "store-options.conf";

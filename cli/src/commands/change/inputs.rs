@@ -5,10 +5,10 @@ use std::path::PathBuf;
 
 use forest_core::backup::BucketCredentials;
 use forest_core::binary::EngineKind;
-use forest_core::cluster_record::NatsUserName;
 use forest_core::engine_files::EngineFiles;
 use forest_core::id::ForestId;
 use forest_core::jetstream_config::EMBEDDED_SERVER_RESTRICTION;
+use forest_core::nats_names::NatsUserName;
 use forest_core::reason::Reason;
 use forest_core::signed_document::{ForestDocument, Membership, ShareLocation};
 use forest_core::spec::{BackupSpec, EngineSpec, ForestSpec, MachineProviderKind, NotifySpec};

@@ -5,8 +5,9 @@ use std::fmt::Display;
 
 use clap::Args;
 use forest_core::account::DEFAULT_ACCOUNT;
-use forest_core::cluster_record::{ExternalNatsUser, InboxPrefix, NatsSubject, PublicNkey};
 use forest_core::id::ForestId;
+use forest_core::nats_names::{InboxPrefix, NatsSubject, PublicNkey};
+use forest_core::signed_document::ExternalNatsUser;
 use forest_core::spec::{
     BucketAccess, BucketName, ConsumerGrant, SubjectRules, SubscriptionSubject, UserProtocol, UserSpec,
 };

@@ -8,8 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
-use forest_core::cluster_record::ExternalClientSettings;
 use forest_core::reason::Reason;
+use forest_core::signed_document::ExternalClientSettings;
 use forest_core::spec::{ANY_NETWORK, ClientProtocol};
 use ipnet::IpNet;
 

@@ -12,7 +12,7 @@ use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::{Deserialize, Serialize};
 
 use super::UserSpec;
-use crate::cluster_record::{InboxPrefix, NatsSubject};
+use crate::nats_names::{InboxPrefix, NatsSubject};
 use crate::spec::streams::ConsumerName;
 use crate::spec::{InvalidSpecValue, StreamKind};
 use crate::subjects::{subject_covers, subjects_overlap};

@@ -4,8 +4,8 @@
 use std::io::ErrorKind;
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 
-use forest_core::cluster_record::ExternalClientSettings;
 use forest_core::server_config::ConfiguredServer;
+use forest_core::signed_document::ExternalClientSettings;
 use forest_core::spec::ClientProtocol;
 
 use super::ingress_fault;
@@ -73,7 +73,7 @@ pub(super) fn blocked_port_fault((protocol, port): (ClientProtocol, u16)) -> Fau
 
 #[cfg(test)]
 mod tests {
-    use forest_core::cluster_record::ExternalNatsUser;
+    use forest_core::signed_document::ExternalNatsUser;
     use forest_core::signed_document::UserCredentials;
     use forest_core::spec::UserSpec;
 

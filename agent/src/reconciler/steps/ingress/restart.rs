@@ -6,7 +6,7 @@
 
 use std::time::{Duration, Instant};
 
-use forest_core::cluster_record::ExternalClientSettings;
+use forest_core::signed_document::ExternalClientSettings;
 use forest_core::wait::Poller;
 use futures::future::join_all;
 

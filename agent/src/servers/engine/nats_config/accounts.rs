@@ -4,9 +4,9 @@
 //! logins differ: an engine admits local clients and the agent, and an ingress server the external users.
 
 use forest_core::account::{DEFAULT_ACCOUNT, SYSTEM_ACCOUNT};
-use forest_core::cluster_record::ExternalClientSettings;
 use forest_core::node_key::NodeKey;
 use forest_core::server_config::render_entry;
+use forest_core::signed_document::ExternalClientSettings;
 use forest_core::spec::ClientProtocol;
 use serde_json::{Map, Value, json};
 

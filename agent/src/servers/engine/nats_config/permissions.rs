@@ -1,6 +1,6 @@
 //! Renders the permissions of external users.
 
-use forest_core::cluster_record::ExternalNatsUser;
+use forest_core::signed_document::ExternalNatsUser;
 use forest_core::spec::SubjectPermissions;
 
 use super::quote;

@@ -5,7 +5,7 @@
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 
-use forest_core::cluster_record::ExternalClientSettings;
+use forest_core::signed_document::ExternalClientSettings;
 use forest_core::spec::ClientProtocol;
 use forest_jetstream::mqtt;
 use serde_json::Value;

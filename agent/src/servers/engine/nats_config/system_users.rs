@@ -4,7 +4,7 @@
 //! users get only the requests that read.
 //! See <https://docs.nats.io/running-a-nats-service/configuration/sys_accounts>.
 
-use forest_core::cluster_record::ExternalNatsUser;
+use forest_core::signed_document::ExternalNatsUser;
 
 use super::permissions::allow_only;
 

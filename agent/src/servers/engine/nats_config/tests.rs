@@ -1,8 +1,7 @@
 use std::ffi::OsStr;
 
-use forest_core::cluster_record::ExternalNatsUser;
 use forest_core::server_config::ConfiguredServer;
-use forest_core::signed_document::UserCredentials;
+use forest_core::signed_document::{ExternalNatsUser, UserCredentials};
 use forest_core::spec::ForestSpec;
 use proptest::prelude::*;
 

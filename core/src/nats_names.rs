@@ -1,17 +1,9 @@
-//! External clients: the users that may connect, and the networks that they may connect from. Only public keys and the
-//! hashes of passwords are stored here.
+//! User names, subjects, inbox prefixes and public nkeys that are valid by construction.
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
-use serde_json::json;
-
-use crate::binary::Sha256;
-use crate::ca::SuppliedCertificate;
-use crate::signed_document::UserCredentials;
-use crate::spec::{ClientProtocol, SubjectPermissions, UserSpec};
 
 /// The first character of a user's public nkey.
 const USER_NKEY_PREFIX: char = 'U';
@@ -92,6 +84,16 @@ impl FromStr for InboxPrefix {
 }
 
 impl InboxPrefix {
+    /// Returns the prefix that all clients use by default.
+    pub(crate) fn shared() -> Self {
+        Self(DEFAULT_INBOX.to_owned())
+    }
+
+    /// Returns the prefix that belongs to `user` alone.
+    pub(crate) fn of_user(user: &NatsUserName) -> Self {
+        Self(format!("{DEFAULT_INBOX}_{user}"))
+    }
+
     /// Returns the wildcard subject that matches every inbox with this prefix, such as `_INBOX.>`.
     #[must_use]
     pub fn wildcard(&self) -> String {
@@ -140,101 +142,6 @@ macro_rules! text {
 }
 
 text! { NatsUserName NatsSubject InboxPrefix PublicNkey }
-
-/// The NATS user of a client outside the forest.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct ExternalNatsUser {
-    /// The user name, which is unique across all accounts.
-    pub name: NatsUserName,
-    /// The account under which the spec lists the user.
-    pub account: String,
-    /// The user's section of the spec.
-    pub spec: UserSpec,
-    /// The credentials that the spec leaves out.
-    pub credentials: UserCredentials,
-}
-
-impl ExternalNatsUser {
-    /// Returns the public keys with which the user may log in.
-    pub fn keys(&self) -> impl Iterator<Item = &PublicNkey> {
-        self.spec.keys.iter().chain(&self.credentials.generated_key)
-    }
-
-    /// Returns the prefix of the subjects on which the user receives replies. A limited user has its own prefix,
-    /// because a subscription to `_INBOX.>` would also receive the replies to other clients.
-    #[must_use]
-    pub fn inbox(&self) -> InboxPrefix {
-        match self.spec.is_limited() {
-            true => InboxPrefix(format!("{DEFAULT_INBOX}_{}", self.name)),
-            false => InboxPrefix(DEFAULT_INBOX.to_owned()),
-        }
-    }
-
-    /// Returns the subjects that the user may use, or `None` if it is not limited.
-    #[must_use]
-    pub fn subject_permissions(&self) -> Option<SubjectPermissions> {
-        self.spec.subject_permissions(&self.inbox())
-    }
-}
-
-/// The settings for all NATS clients outside the forest.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct ExternalClientSettings {
-    /// The NATS users of external clients, sorted by name.
-    pub users: Vec<ExternalNatsUser>,
-    /// The networks from which external clients may connect, or `None` to allow any source.
-    pub from: Option<Vec<String>>,
-    /// The DNS names and addresses under which clients reach the forest. If empty, they use the nodes' addresses.
-    pub hostnames: Vec<String>,
-    /// The port of each protocol that is accepted in addition to NATS over TLS.
-    pub listeners: BTreeMap<ClientProtocol, u16>,
-    /// Whether the WebSocket listener has no TLS.
-    pub websocket_no_tls: bool,
-    /// The certificate that clients see, or `None` for those of the forest's CA.
-    pub certificate: Option<SuppliedCertificate>,
-}
-
-impl ExternalClientSettings {
-    /// Returns a short digest of what an ingress server loads: the users, the listeners and the certificate.
-    #[must_use]
-    pub fn digest(&self) -> String {
-        let chain = self.certificate.as_ref().map(|certificate| &certificate.chain);
-        let loaded = json!([self.users, self.hostnames, self.listeners, self.websocket_no_tls, chain]);
-        Sha256::digest(loaded.to_string()).hex_prefix(8)
-    }
-
-    /// Returns whether `protocol` is enabled.
-    #[must_use]
-    pub fn accepts(&self, protocol: ClientProtocol) -> bool {
-        self.listeners.contains_key(&protocol)
-    }
-
-    /// Returns whether `user` can log in over `protocol`.
-    #[must_use]
-    pub fn admits(&self, user: &ExternalNatsUser, protocol: ClientProtocol) -> bool {
-        self.accepts(protocol) && user.spec.may_use(protocol.into())
-    }
-
-    /// Returns whether an ingress server that has loaded these settings must restart in order to enforce `desired`.
-    ///
-    /// A reload cannot add, move or remove a listener. It also authorizes only clients again, so a connected leaf node
-    /// would keep the access that its user has lost (measured with 2.12.8 and 2.15.1).
-    #[must_use]
-    pub fn requires_restart_for(&self, desired: &Self) -> bool {
-        let is_changed_leaf_user = |user: &ExternalNatsUser| {
-            self.admits(user, ClientProtocol::LeafNodes) && !desired.users.contains(user)
-        };
-        self.listeners != desired.listeners
-            || self.websocket_no_tls != desired.websocket_no_tls
-            || self.users.iter().any(is_changed_leaf_user)
-    }
-
-    /// Returns the user called `name`.
-    #[must_use]
-    pub fn user(&self, name: &str) -> Option<&ExternalNatsUser> {
-        self.users.iter().find(|user| user.name.as_str() == name)
-    }
-}
 
 #[cfg(test)]
 mod tests {

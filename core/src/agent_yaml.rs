@@ -271,6 +271,18 @@ impl AgentYaml {
     }
 }
 
+impl OperatorPins {
+    /// Returns the pins as the `operator` section of agent.yaml.
+    #[must_use]
+    pub fn to_section(&self) -> OperatorSection {
+        OperatorSection {
+            keys: self.keys.iter().map(ToString::to_string).collect(),
+            instance: self.instance.clone(),
+            min_counter: (self.min_counter > 1).then_some(self.min_counter),
+        }
+    }
+}
+
 impl OperatorSection {
     /// Returns the section as one line of agent.yaml, with its line break.
     ///

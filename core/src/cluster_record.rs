@@ -11,9 +11,8 @@ use jiff::Timestamp;
 use serde_json::{Map, Value, json};
 
 use crate::id::{ForestId, NodeId};
-use crate::node_info::json_type_name;
-use crate::registry::document::check_size;
-use crate::registry::{CorruptDocumentError, SharedDocument, SharedDocumentPaths};
+use crate::registry::document::parse_object;
+use crate::registry::{CorruptDocumentError, RECORD_DIR, SharedDocument, SharedDocumentPaths};
 use crate::secret::URL_SAFE_CHARS;
 use crate::time::rfc3339;
 
@@ -26,8 +25,6 @@ mod join_slots;
 mod leave;
 mod verify;
 
-/// The directory of the cluster records (each forest's membership state), next to the registry.
-pub const RECORD_DIR: &str = "secrets";
 const NAMED_ACCOUNTS_KEY: &str = "named_accounts";
 
 /// Returns the paths of a forest's cluster record, relative to the registry's directory.
@@ -226,22 +223,6 @@ impl SharedDocument for ClusterRecordDocument {
     fn repaired_from(&self, _: &Self) -> Option<Self> {
         None
     }
-}
-
-/// Parses a JSON object that contains secrets.
-pub(crate) fn parse_object(bytes: &[u8]) -> Result<Map<String, Value>, CorruptDocumentError> {
-    check_size(bytes)?;
-    // Report only the position, so that the error never contains a value from the file.
-    let value = serde_json::from_slice(bytes).map_err(|err| {
-        CorruptDocumentError(format!("invalid JSON at line {} column {}", err.line(), err.column()))
-    })?;
-    let Value::Object(json) = value else {
-        return Err(CorruptDocumentError(format!(
-            "expected a JSON object, found {}",
-            json_type_name(&value)
-        )));
-    };
-    Ok(json)
 }
 
 fn witness_to_json(assignment: Option<&QuorumWitnessAssignment>) -> Value {

@@ -15,10 +15,12 @@
 
 mod acknowledgements;
 mod admission;
+mod backup;
 mod key;
 mod membership;
 mod operation;
 mod sealing;
+mod server_rollout;
 mod share;
 mod statement;
 mod users;
@@ -31,26 +33,25 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
-use crate::agent_yaml::OperatorSection;
 use crate::backup::BucketCredentials;
 use crate::ca::{RootCa, SuppliedCertificate};
-use crate::cluster_record::{self, RECORD_DIR};
 use crate::engine_files::EngineFiles;
 use crate::format_version;
 use crate::id::{ForestId, NodeId};
 use crate::nats_names::NatsUserName;
 use crate::node_key::NodePublicKey;
 use crate::reason::Reason;
-use crate::registry::{CorruptDocumentError, SharedDocument, SharedDocumentPaths};
+use crate::registry::document::parse_object;
+use crate::registry::{CorruptDocumentError, RECORD_DIR, SharedDocument, SharedDocumentPaths};
 use crate::secret::Secret;
-use crate::server_config::ServerConfigRollout;
-use crate::spec::ForestSpec;
+use crate::spec::{ForestSpec, NotifyUrls};
 
 pub use acknowledgements::AcknowledgedLoss;
 pub use admission::{AdmissionError, FormerMember};
 pub use key::{InvalidOperatorKey, OperatorKey, OperatorPublicKey};
 pub use membership::{ForestLifecycleStatus, Member, MemberState, Membership};
 pub use operation::{ClosedPorts, OperationOutcome, OperationRecord, UnfinishedRestore};
+pub use server_rollout::ServerConfigRollout;
 pub use share::{COUNTERS_SKIPPED_BY_MOVE, ShareLocation};
 pub use statement::{InvalidSignature, StatementAuthor, StatementKey, StatementKind, StatementSignature};
 pub use users::{ExternalClientSettings, ExternalNatsUser, UserCredentials};
@@ -83,18 +84,6 @@ pub struct OperatorPins {
     pub instance: Option<String>,
     /// The lowest acceptable counter. It protects a reader that has accepted no document yet against a replay.
     pub min_counter: u64,
-}
-
-impl OperatorPins {
-    /// Returns the pins as the `operator` section of agent.yaml.
-    #[must_use]
-    pub fn to_section(&self) -> OperatorSection {
-        OperatorSection {
-            keys: self.keys.iter().map(ToString::to_string).collect(),
-            instance: self.instance.clone(),
-            min_counter: (self.min_counter > 1).then_some(self.min_counter),
-        }
-    }
 }
 
 /// Identifies one version of a forest's signed document.
@@ -236,6 +225,12 @@ impl ForestDocument {
     pub fn variables(&self) -> BTreeMap<&str, &Secret> {
         let all = self.server_rollout.secrets().chain(self.engine_variables());
         all.map(|(name, value)| (name.as_str(), value)).collect()
+    }
+
+    /// Returns the URLs of the spec's `notify` section, or `None` if it has none or the document is sealed.
+    #[must_use]
+    pub fn notify_urls(&self) -> Option<NotifyUrls> {
+        self.spec.notify.resolve(&self.notify_variables)
     }
 
     /// Returns the values of variables and the lines of private keys, as far as they are unsealed.
@@ -498,7 +493,7 @@ impl SignedForestDocument {
 
 impl SharedDocument for SignedForestDocument {
     fn parse(bytes: &[u8]) -> Result<Self, CorruptDocumentError> {
-        cluster_record::parse_object(bytes).map(Self)
+        parse_object(bytes).map(Self)
     }
 
     fn render(&self) -> String {

@@ -4,8 +4,7 @@ use std::io;
 use std::process::ExitCode;
 
 use forest_core::backup::{
-    BackupError, BackupId, BackupManifest, BackupRecipient, FileDigest, PendingBackup, StoragePermissions,
-    WritableRepository,
+    BackupError, BackupId, BackupManifest, FileDigest, PendingBackup, StoragePermissions, WritableRepository,
 };
 use forest_core::output::{NodeBackupOutput, ReportedError};
 use forest_core::reason::Reason;
@@ -121,7 +120,7 @@ pub(super) fn to_caller(
 ) -> Result<BackupManifest, AgentCliCommandError> {
     let document = &require_document(settings)?;
     let key = &node_key::load(settings)?;
-    let recipients = BackupRecipient::all_of(document.content()).map_err(Fault::from)?;
+    let recipients = document.content().backup_recipients().map_err(Fault::from)?;
     let recipients: Vec<_> = recipients.iter().map(ToString::to_string).collect();
     let reusable = if recipients == request.recipients { &request.reusable[..] } else { &[] };
     let backup = BackupRequest {

@@ -13,31 +13,31 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use forest_core::backup::{BackupDirectory, BackupRepository, BackupStorage};
-use forest_core::cluster_record;
 use forest_core::id::ForestId;
 use forest_core::reason::Reason;
 use forest_core::registry::remote::{RemoteBackend, ShareChannel, ShareFailure};
 use forest_core::registry::{
     Clock as _, DocumentReadError, DocumentUpdateError, DocumentUpdateOptions, DocumentUpdateOutcome,
-    FsRegistryBackend, ProcessIdentity, Registry, RegistryBackend, RegistryBackendError,
+    FsRegistryBackend, ProcessIdentity, RECORD_DIR, Registry, RegistryBackend, RegistryBackendError,
     RegistryBackendErrorKind, RegistryTimeouts, RegistryUpdateQueue, SharedDocument, SharedDocumentPaths,
     SystemClock, edit_forest, read, repair_from_last_good, update,
 };
-use forest_core::signed_document;
+use forest_core::{cluster_record, signed_document};
 use serde_json::{Map, Value};
 
-pub(crate) use self::cache::{UnavailableShare, is_built_in_outage};
 use self::signed::OperatorProfile;
-pub(crate) use self::signed::takeover;
-pub(crate) use self::signed::{
-    BINARIES_SECTION, admit_machine, admit_node, first_document, is_retired, require_closed,
-};
 use crate::config::RegistryConfig;
 use crate::error::{CliError, format_error_chain};
 use crate::host::atomic_file;
 use crate::ui::interrupt;
 use crate::webdav::backups::WebDavBackupStorage;
 use crate::webdav::{WebDavBackend, WebDavClient, dirs};
+
+pub(crate) use self::cache::{UnavailableShare, is_built_in_outage};
+pub(crate) use self::signed::takeover;
+pub(crate) use self::signed::{
+    BINARIES_SECTION, admit_machine, admit_node, first_document, is_retired, require_closed,
+};
 
 /// Maximum wait for the registry's write lease during a trial update, which tests access to the registry.
 const TRIAL_LEASE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -191,10 +191,7 @@ impl RegistryClient {
         dirs::create_dir_all(webdav).map_err(|err| backend_error(&err))?;
         // Check conformance first, so that nothing is stored on a server that could lose updates.
         webdav.verify_exclusion().map_err(|err| backend_error(&err))?;
-        subdirectories
-            .iter()
-            .chain(&[cluster_record::RECORD_DIR])
-            .try_for_each(|dir| self.ensure_directory(dir))
+        subdirectories.iter().chain(&[RECORD_DIR]).try_for_each(|dir| self.ensure_directory(dir))
     }
 
     fn ensure_directory(&self, path: &str) -> Result<(), CliError> {
@@ -258,12 +255,12 @@ impl RegistryClient {
             self.cache(&self.files.file, None);
         }
         let documents = [cluster_record::document_paths(forest), signed_document::document_paths(forest)];
-        let names = match self.backend.list(cluster_record::RECORD_DIR) {
+        let names = match self.backend.list(RECORD_DIR) {
             Ok(names) => names,
             Err(err) if err.kind == RegistryBackendErrorKind::NotFound => return Ok(()),
             Err(err) => return Err(backend_error(&err)),
         };
-        let paths = names.into_iter().map(|name| format!("{}/{name}", cluster_record::RECORD_DIR));
+        let paths = names.into_iter().map(|name| format!("{}/{name}", RECORD_DIR));
         let belongs_to_forest = |path: &String| {
             let names = documents.iter().flat_map(|files| [&files.file, &files.last_good]);
             let mut suffixes = names.filter_map(|name| path.strip_prefix(name.as_str()));
@@ -279,7 +276,7 @@ impl RegistryClient {
         }
         // The plant of another forest may be about to write to the directory, so it goes only with the last forest.
         if self.read_unverified().is_ok_and(|registry| registry.forest_names() == [forest.as_str()]) {
-            let _ = self.backend.rmdir(cluster_record::RECORD_DIR);
+            let _ = self.backend.rmdir(RECORD_DIR);
         }
         Ok(())
     }

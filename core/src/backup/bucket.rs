@@ -8,7 +8,6 @@ use serde::{Deserialize, Serialize};
 use super::BackupError;
 use crate::reason::Reason;
 use crate::secret::Secret;
-use crate::signed_document::ForestDocument;
 
 /// The start of every [`BucketUrl`].
 pub const BUCKET_SCHEME: &str = "s3://";
@@ -74,21 +73,4 @@ pub struct BucketAccess {
     pub region: Option<String>,
     /// The credentials.
     pub credentials: BucketCredentials,
-}
-
-impl ForestDocument {
-    /// Returns the bucket of `backup.to`, or `None` if backups go to the share.
-    ///
-    /// # Errors
-    /// Fails with `backup_key` if the document is still sealed.
-    pub fn backup_bucket(&self) -> Result<Option<BucketAccess>, BackupError> {
-        let Some(backup) = &self.spec.backup else { return Ok(None) };
-        let Some(url) = &backup.to else { return Ok(None) };
-        let credentials = self.bucket_credentials.clone().ok_or_else(|| {
-            BackupError::new(Reason::BackupKey, format!("the credentials for {url} are sealed to other keys"))
-        })?;
-        let endpoint = backup.endpoint.clone();
-        let region = backup.region.clone();
-        Ok(Some(BucketAccess { url: url.parse()?, endpoint, region, credentials }))
-    }
 }

@@ -24,7 +24,7 @@ use crate::id::ForestId;
 use crate::reason::Reason;
 use crate::seal::{self, UnsealingKey};
 use crate::secret::Secret;
-use crate::signed_document::{ForestDocument, OperatorKey, OperatorPublicKey};
+use crate::signed_document::{OperatorKey, OperatorPublicKey};
 
 /// Maximum size of a snapshot's key together with the text that binds it to the snapshot.
 const MAX_BOUND_KEY_BYTES: usize = 4096;
@@ -37,16 +37,7 @@ pub type EncryptingWriter<W> = age::stream::StreamWriter<W>;
 pub struct BackupRecipient(x25519::Recipient);
 
 impl BackupRecipient {
-    /// Returns the keys that may read a forest's backups: those of its operators, and `backup.recipients` of its spec.
-    ///
-    /// # Errors
-    /// Fails with `backup_key` if one of them is not a usable key.
-    pub fn all_of(document: &ForestDocument) -> Result<Vec<Self>, BackupError> {
-        let additional = document.spec.backup.iter().flat_map(|backup| &backup.recipients);
-        document.operators.iter().map(Self::of_operator).chain(additional.map(|key| key.parse())).collect()
-    }
-
-    fn of_operator(key: &OperatorPublicKey) -> Result<Self, BackupError> {
+    pub(crate) fn of_operator(key: &OperatorPublicKey) -> Result<Self, BackupError> {
         let recipient = key.to_bytes().and_then(seal::recipient_of).map(Self);
         recipient.ok_or_else(|| key_error(format!("operator key {key} is not a valid Ed25519 key")))
     }

@@ -256,7 +256,7 @@ fn every_operator_and_nobody_else_can_decrypt() {
     let [first, second, other] = [(); 3].map(|()| OperatorKey::generate().unwrap());
     let mut document = DOCUMENT.clone();
     document.operators = vec![first.public_key().clone(), second.public_key().clone()];
-    let mut writer = encrypt_writer(&BackupRecipient::all_of(&document).unwrap(), Vec::new()).unwrap();
+    let mut writer = encrypt_writer(&document.backup_recipients().unwrap(), Vec::new()).unwrap();
     writer.write_all(b"orders").unwrap();
     let file = writer.finish().unwrap();
 

@@ -1,8 +1,13 @@
 //! The update algorithm's view of a shared file: a document that can be parsed and rendered, and the names of its
 //! files. The registry and each forest's cluster record are documents.
 
-use super::backend::MAX_DOCUMENT_BYTES;
+use serde_json::{Map, Value};
 
+use super::backend::MAX_DOCUMENT_BYTES;
+use crate::node_info::json_type_name;
+
+/// The directory of the cluster records and the signed documents, next to the registry.
+pub const RECORD_DIR: &str = "secrets";
 /// Maximum number of commas and opening brackets in a shared JSON document, enough for a few thousand nodes. Each may
 /// represent a value whose two or three bytes take a hundred times as much memory once parsed.
 const MAX_JSON_VALUES: usize = 50_000;
@@ -47,6 +52,22 @@ pub(crate) fn check_size(bytes: &[u8]) -> Result<(), CorruptDocumentError> {
         )));
     }
     Ok(())
+}
+
+/// Parses a JSON object that contains secrets.
+pub(crate) fn parse_object(bytes: &[u8]) -> Result<Map<String, Value>, CorruptDocumentError> {
+    check_size(bytes)?;
+    // Report only the position, so that the error never contains a value from the file.
+    let value = serde_json::from_slice(bytes).map_err(|err| {
+        CorruptDocumentError(format!("invalid JSON at line {} column {}", err.line(), err.column()))
+    })?;
+    let Value::Object(json) = value else {
+        return Err(CorruptDocumentError(format!(
+            "expected a JSON object, found {}",
+            json_type_name(&value)
+        )));
+    };
+    Ok(json)
 }
 
 /// The content of one file on the share, such as the registry.

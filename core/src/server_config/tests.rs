@@ -1,6 +1,7 @@
 use super::*;
 use crate::ca::RootCa;
-use crate::signed_document::OperatorKey;
+use crate::id::NodeId;
+use crate::signed_document::{ForestDocument, OperatorKey};
 use crate::spec::ForestSpec;
 
 /// Returns the configuration of a `server` section in which every secret has the value `secret`.

@@ -9,13 +9,12 @@
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
-use super::{ForestDocument, OperatorPublicKey, TrustedDocument, canonical_json};
+use super::{ForestDocument, OperatorPublicKey, ServerConfigRollout, TrustedDocument, canonical_json};
 use crate::binary::Sha256;
 use crate::engine_files::EngineFiles;
 use crate::node_key::NodePublicKey;
 use crate::seal::{self, UnsealingKey};
 use crate::secret::Secret;
-use crate::server_config::ServerConfigRollout;
 use crate::spec::{NotifySpec, ServerOptions};
 
 /// The text inside a sealed part.

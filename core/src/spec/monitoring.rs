@@ -1,5 +1,6 @@
 //! The `notify`, `verify` and `metrics` sections of the forest spec.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use schemars::JsonSchema;
@@ -10,7 +11,6 @@ use super::backup::parse_interval;
 use super::server::{parse_secret_reference, secret_name};
 use super::{is_default, optional};
 use crate::secret::Secret;
-use crate::signed_document::ForestDocument;
 use crate::yaml::{ConfigField, ConfigProblem, KeyCheckedYamlMapping};
 
 const DEFAULT_VERIFY_INTERVAL: Duration = Duration::from_hours(7 * 24);
@@ -45,6 +45,19 @@ impl NotifySpec {
         self.url.iter().chain(&self.heartbeat_url).filter_map(|text| secret_name(text))
     }
 
+    /// Returns the URLs with the values of their `variables`, or `None` if that leaves no URL.
+    pub(crate) fn resolve(&self, variables: &BTreeMap<String, Secret>) -> Option<NotifyUrls> {
+        let resolve = |text: &str| match secret_name(text) {
+            Some(name) => variables.get(name).cloned(),
+            None => Some(text.into()),
+        };
+        let urls = NotifyUrls {
+            webhook: self.url.as_deref().and_then(resolve),
+            heartbeat: self.heartbeat_url.as_deref().and_then(resolve),
+        };
+        (!is_default(&urls)).then_some(urls)
+    }
+
     /// Returns the scheme, host and port of `url`, which are not secret, or `None` unless it is an HTTP or HTTPS URL.
     #[must_use]
     pub fn origin_of(url: &str) -> Option<String> {
@@ -57,22 +70,6 @@ impl NotifySpec {
             url: optional(table, "url", parse_url)?,
             heartbeat_url: optional(table, "heartbeat_url", parse_url)?,
         })
-    }
-}
-
-impl ForestDocument {
-    /// Returns the URLs of the spec's `notify` section, or `None` if it has none or the document is sealed.
-    #[must_use]
-    pub fn notify_urls(&self) -> Option<NotifyUrls> {
-        let resolve = |text: &str| match secret_name(text) {
-            Some(name) => self.notify_variables.get(name).cloned(),
-            None => Some(text.into()),
-        };
-        let urls = NotifyUrls {
-            webhook: self.spec.notify.url.as_deref().and_then(resolve),
-            heartbeat: self.spec.notify.heartbeat_url.as_deref().and_then(resolve),
-        };
-        (!is_default(&urls)).then_some(urls)
     }
 }
 

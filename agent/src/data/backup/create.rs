@@ -115,7 +115,7 @@ impl BackupRequest<'_> {
                 return Ok(None);
             }
         }
-        let recipients: Vec<_> = BackupRecipient::all_of(content)?.iter().map(ToString::to_string).collect();
+        let recipients: Vec<_> = content.backup_recipients()?.iter().map(ToString::to_string).collect();
         let reusable = match mode {
             BackupMode::Manual { full: true } => Vec::new(),
             _ => pending.reusable_streams(trust, &self.settings.node, &content.instance, &recipients)?,
@@ -157,7 +157,7 @@ impl BackupRequest<'_> {
     pub async fn write_files(&self, destination: BackupDestination<'_>) -> Result<BackupManifest, Fault> {
         let BackupDestination { id, create_file, mode, .. } = destination;
         let started_at = Timestamp::now();
-        let recipients = BackupRecipient::all_of(self.document.content())?;
+        let recipients = self.document.content().backup_recipients()?;
         let nats = data::connect(self.settings, self.logins.clone(), Reason::SnapshotFailed).await?;
         let groups = self.select_streams(&nats).await?;
         let document = self.write_document(&id.document_path(), create_file)?;

@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use clap::Args;
 use forest_core::backup::{
-    BUCKET_SCHEME, BackupDirectory, BackupId, BackupManifest, BackupRecipient, BackupSummary, BackupTrust,
-    PendingBackup, WritableRepository,
+    BUCKET_SCHEME, BackupDirectory, BackupId, BackupManifest, BackupSummary, BackupTrust, PendingBackup,
+    WritableRepository,
 };
 use forest_core::id::{ForestId, NodeId};
 use forest_core::output::ReportedError;
@@ -122,8 +122,7 @@ impl CreateBackupArgs {
         ui: &Ui,
     ) -> Result<(BackupManifest, String), CliError> {
         let document = forest.provider.registry_client().read_signed(&self.forest)?;
-        let recipients: Vec<_> =
-            BackupRecipient::all_of(&document)?.iter().map(ToString::to_string).collect();
+        let recipients: Vec<_> = document.backup_recipients()?.iter().map(ToString::to_string).collect();
         let id = BackupId::at(Timestamp::now());
         let path = repository.display_path(&id.manifest_path());
         let pending = PendingBackup::begin(repository, id.clone(), "a backup by morpheus")?;

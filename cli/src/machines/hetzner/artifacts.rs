@@ -4,8 +4,8 @@
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use forest_core::registry::{Registry, RegistryBackendErrorKind};
-use forest_core::{cluster_record, size};
+use forest_core::registry::{RECORD_DIR, Registry, RegistryBackendErrorKind};
+use forest_core::size;
 use jiff::{SignedDuration, Timestamp};
 
 use super::context::HetznerProvider;
@@ -66,7 +66,7 @@ impl HetznerProvider {
         }
         if is_last_forest {
             // This removes only empty directories.
-            for dir in [SHARE_BIN_DIR, cluster_record::RECORD_DIR] {
+            for dir in [SHARE_BIN_DIR, RECORD_DIR] {
                 let _ = self.registry_client.backend().rmdir(dir);
             }
         }

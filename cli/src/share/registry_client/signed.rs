@@ -17,12 +17,11 @@ use std::time::Duration;
 
 use forest_core::binary::Sha256;
 use forest_core::ca::RootCa;
-use forest_core::cluster_record;
 use forest_core::id::{ForestId, NodeId};
 use forest_core::node_key::NodePublicKey;
 use forest_core::reason::Reason;
 use forest_core::registry::{
-    DocumentReadError, DocumentUpdateOptions, RegistryBackendErrorKind, RegistryTimeouts,
+    DocumentReadError, DocumentUpdateOptions, RECORD_DIR, RegistryBackendErrorKind, RegistryTimeouts,
     SharedDocument as _, SystemClock, read,
 };
 use forest_core::signed_document::{
@@ -319,7 +318,7 @@ impl RegistryClient {
         decide: &mut dyn FnMut(VerifiedOrRejected) -> Result<TrustedDocument, CliError>,
     ) -> Result<ForestDocument, CliError> {
         let files = signed_document::document_paths(forest);
-        self.ensure_directory(cluster_record::RECORD_DIR)?;
+        self.ensure_directory(RECORD_DIR)?;
         // The copy is read first, so that a concurrent change on this machine does not look like a replay.
         let copy = self.read_own_copy_of_instance(forest, instance);
         let offered = self.read_offered(forest)?;

@@ -8,11 +8,10 @@ use std::sync::Barrier;
 use forest_core::cluster_record::{self, ClusterRecordDocument};
 use forest_core::reason::Reason;
 use forest_core::registry::{
-    DirectoryStorage as _, DocumentUpdateOptions, FileReplacePrecondition, ProcessIdentity, RegistryBackend,
-    RegistryBackendError, RegistryBackendErrorKind, RegistryTimeouts, ReplaceFileRequest,
-    SharedDocumentPaths, SystemClock, read, update,
+    DirectoryStorage as _, DocumentUpdateOptions, FileReplacePrecondition, FileVersionTag, ProcessIdentity,
+    RECORD_DIR, Registry, RegistryBackend, RegistryBackendError, RegistryBackendErrorKind, RegistryTimeouts,
+    ReplaceFileRequest, SharedDocument as _, SharedDocumentPaths, SystemClock, read, update,
 };
-use forest_core::registry::{FileVersionTag, Registry, SharedDocument as _};
 use forest_tests::apache::{ApacheOptions, ApacheServer, PASSWORD, USER};
 use forest_tests::wait::wait_until;
 use jiff::Timestamp;
@@ -272,7 +271,7 @@ fn untrusted_webdav_tls_certificate_is_refused_before_the_password_is_sent() {
 #[ignore = "needs root and system packages: make test-system"]
 fn cluster_secrets_file_is_written_over_webdav_with_the_registry_update_protocol() {
     let (apache, backend) = start();
-    backend.mkdir(cluster_record::RECORD_DIR).unwrap();
+    backend.mkdir(RECORD_DIR).unwrap();
     let forest = "grove".parse().unwrap();
     let options = DocumentUpdateOptions {
         files: cluster_record::document_paths(&forest),

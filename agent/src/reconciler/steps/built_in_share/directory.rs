@@ -3,10 +3,9 @@
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use forest_core::cluster_record::RECORD_DIR;
 use forest_core::reason::Reason;
 use forest_core::registry::remote::{FileOperation, FileReply, ShareFailure};
-use forest_core::registry::{FsRegistryBackend, RegistryBackendErrorKind};
+use forest_core::registry::{FsRegistryBackend, RECORD_DIR, RegistryBackendErrorKind};
 use forest_core::rpc::document_files;
 
 use crate::config::AgentSettings;

@@ -1,13 +1,13 @@
 //! Reads and writes the files in the share's `secrets` directory.
 
+use forest_core::operation_lock;
 use forest_core::reason::Reason;
 use forest_core::registry::{
     self, DocumentReadError, DocumentUpdateError, DocumentUpdateOptions, DocumentUpdateOutcome,
-    ProcessIdentity, RegistryBackend, RegistryBackendErrorKind, SharedDocument, SharedDocumentPaths,
-    SystemClock,
+    ProcessIdentity, RECORD_DIR, RegistryBackend, RegistryBackendErrorKind, SharedDocument,
+    SharedDocumentPaths, SystemClock,
 };
 use forest_core::signed_document::{self, DocumentRejection, SignedForestDocument};
-use forest_core::{cluster_record, operation_lock};
 
 use super::trust;
 use crate::fault::{Fault, format_chain};
@@ -38,7 +38,7 @@ impl NodeRegistrar {
         let job_timeout = timeouts.overall + timeouts.overall / 2;
         let options = DocumentUpdateOptions { files, create_missing: true, intent: None };
         let job = move || {
-            if let Err(err) = backend.mkdir(cluster_record::RECORD_DIR)
+            if let Err(err) = backend.mkdir(RECORD_DIR)
                 && err.kind != RegistryBackendErrorKind::Exists
             {
                 return Err(Fault::new(err.reason(), format_chain(&err)));

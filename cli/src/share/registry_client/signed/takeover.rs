@@ -1,11 +1,10 @@
 //! Signs documents where the usual chain of trust is broken: in an open forest, after the loss of a key, and while an
 //! attacker holds the share or no node serves it.
 
-use forest_core::cluster_record::RECORD_DIR;
 use forest_core::id::{ForestId, NodeId};
 use forest_core::node_key::NodePublicKey;
 use forest_core::reason::Reason;
-use forest_core::registry::SharedDocument as _;
+use forest_core::registry::{RECORD_DIR, SharedDocument as _};
 use forest_core::rpc::{ShareCopies, document_files};
 use forest_core::signed_document::{self, ForestDocument, OperatorKey, ShareLocation, TrustedDocument};
 use jiff::Timestamp;

@@ -5,7 +5,8 @@ use std::path::Path;
 
 use forest_core::backup::BackupError;
 use forest_core::binary::WrongEngineKindError;
-use forest_core::output::{ErrorOutput, ReportedError};
+use forest_core::error::ReportedError;
+use forest_core::output::ErrorOutput;
 use forest_core::reason::Reason;
 use forest_core::spec::InvalidMachineSpec;
 use forest_core::time::InvalidDurationError;

@@ -1,7 +1,21 @@
-//! Formats error chains. Error messages in this project never repeat their source, so the code that finally reports an
-//! error must print the whole chain.
+//! Reports errors, as text or in JSON. Error messages in this project never repeat their source, so the code that finally
+//! reports an error must print the whole chain.
 
 use std::error::Error;
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use crate::reason::ReceivedReasonCode;
+
+/// The cause of a failure.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct ReportedError {
+    /// The reason code, which is stable across releases.
+    pub reason: ReceivedReasonCode,
+    /// An explanation for people, which may change in any release.
+    pub message: String,
+}
 
 /// Returns the error and all its sources on one line, separated by colons.
 #[must_use]

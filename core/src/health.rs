@@ -10,6 +10,7 @@ mod headline;
 mod jetstream;
 mod monitoring;
 mod schema;
+mod status;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -36,33 +37,10 @@ pub use jetstream::JetStreamUsageReport;
 pub use monitoring::{
     ForestProblem, NotificationReport, NotificationStage, NotifiedProblem, ScheduledVerificationReport,
 };
+pub use status::HealthStatus;
 
 /// The media type of the health endpoint's response.
 pub const CONTENT_TYPE: &str = "application/health+json";
-
-/// A health status, ordered from best to worst.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, JsonSchema)]
-#[serde(rename_all = "lowercase")]
-pub enum HealthStatus {
-    /// Healthy.
-    Pass,
-    /// The node or component works, but needs the operator's attention.
-    Warn,
-    /// The node or component is not working.
-    Fail,
-}
-
-impl HealthStatus {
-    /// Returns the name that JSON and text output use for the status.
-    #[must_use]
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Pass => "pass",
-            Self::Warn => "warn",
-            Self::Fail => "fail",
-        }
-    }
-}
 
 /// A node's NimsForest role. NimsForest runs on one node of a forest at a time.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize, JsonSchema)]

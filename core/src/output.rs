@@ -12,6 +12,7 @@ mod endpoints;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use crate::error::ReportedError;
 use crate::reason::ReceivedReasonCode;
 
 pub use clients::*;
@@ -30,15 +31,6 @@ impl ErrorOutput {
     pub fn new(reason: impl Into<ReceivedReasonCode>, message: String) -> Self {
         Self { error: ReportedError { reason: reason.into(), message } }
     }
-}
-
-/// The cause of a failure.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-pub struct ReportedError {
-    /// The reason code, which is stable across releases.
-    pub reason: ReceivedReasonCode,
-    /// An explanation for people, which may change in any release.
-    pub message: String,
 }
 
 /// A shell completion script.

@@ -29,10 +29,11 @@ use serde::de::{DeserializeOwned, IgnoredAny};
 use serde::{Deserialize, Serialize};
 
 use crate::backup::{BackupManifest, StoragePermissions};
+use crate::error::ReportedError;
 use crate::node_key::NodePublicKey;
 use crate::output::{
     CheckStateOutput, ClientListOutput, InstallOutput, LeaveOutput, PinOutput, PromoteOutput, RejoinOutput,
-    RemountOutput, ReportedError, RestartOutput, SelfReportOutput, UninstallOutput,
+    RemountOutput, RestartOutput, SelfReportOutput, UninstallOutput,
 };
 use crate::server_config::CheckOptionsOutput;
 use crate::signed_document::{SignedDocumentVersion, SignedForestDocument};

@@ -6,7 +6,8 @@ use std::process::ExitCode;
 use forest_core::backup::{
     BackupError, BackupId, BackupManifest, FileDigest, PendingBackup, StoragePermissions, WritableRepository,
 };
-use forest_core::output::{NodeBackupOutput, ReportedError};
+use forest_core::error::ReportedError;
+use forest_core::output::NodeBackupOutput;
 use forest_core::reason::Reason;
 use forest_core::rpc::{
     BackUp, BackUpToCaller, CheckBucket, PlanRestore, Restore, RpcMessage, SnapshotLocation, VerifySnapshots,
@@ -26,9 +27,10 @@ use crate::cli::{CommonArgs, CreateBackupArgs};
 use crate::config::AgentSettings;
 use crate::data::backup::caller::RpcCaller;
 use crate::data::backup::create::{BackupDestination, BackupMode, BackupRequest};
-use crate::data::backup::data;
 use crate::data::backup::source::EncryptedSnapshots;
-use crate::data::backup::{interrupted_fault, open_bucket_repository, open_share_repository, open_target};
+use crate::data::backup::{
+    data, interrupted_fault, open_bucket_repository, open_share_repository, open_target,
+};
 use crate::fault::Fault;
 use crate::host::node_key;
 use crate::reconciler::steps;

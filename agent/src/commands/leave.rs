@@ -5,7 +5,8 @@ use std::cell::Cell;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use forest_core::output::{LeaveOutcome, LeaveOutput, ReportedError};
+use forest_core::error::ReportedError;
+use forest_core::output::{LeaveOutcome, LeaveOutput};
 use forest_core::reason::Reason;
 use forest_core::rpc::Leave;
 use forest_core::streams::{DataSafetyReport, ServerOperation};

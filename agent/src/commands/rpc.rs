@@ -5,7 +5,8 @@ use std::path::Path;
 use std::process::ExitCode;
 use std::sync::Arc;
 
-use forest_core::output::{ReportedError, SelfReportOutput};
+use forest_core::error::ReportedError;
+use forest_core::output::SelfReportOutput;
 use forest_core::reason::Reason;
 use forest_core::rpc::{self, AgentRequest, AnyAgentRequest, RpcMessage};
 use forest_core::signed_document::{SignedDocumentVersion, SignedForestDocument};

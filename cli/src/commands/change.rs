@@ -4,8 +4,8 @@
 
 mod inputs;
 
+use forest_core::error::ReportedError;
 use forest_core::id::ForestId;
-use forest_core::output::ReportedError;
 use forest_core::reason::Reason;
 use forest_core::registry::Registry;
 use forest_core::sanitize;

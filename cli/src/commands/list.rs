@@ -1,13 +1,12 @@
 //! `morpheus list`: lists the forests in the local and the configured registry.
 
-use forest_core::output::ReportedError;
+use forest_core::error::ReportedError;
 use forest_core::platform;
 use schemars::JsonSchema;
 use serde::Serialize;
 
 use crate::error::CliError;
-use crate::machines::dispatch::ForestListing;
-use crate::machines::dispatch::{self, CliCommandContext};
+use crate::machines::dispatch::{self, CliCommandContext, ForestListing};
 use crate::machines::local::REMOTE_FOREST_ADVICE;
 use crate::ui::CliCommandResult;
 use crate::ui::table::{or_dash, render_table};

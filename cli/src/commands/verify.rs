@@ -2,11 +2,10 @@
 //! one node does the work, so no message passes through the operator's machine.
 
 use clap::Args;
+use forest_core::error::ReportedError;
 use forest_core::id::ForestId;
-use forest_core::output::ReportedError;
 use forest_core::rpc;
-use forest_core::streams::verification::VerificationOutcome;
-use forest_core::streams::verification::{StreamVerification, VerificationReport};
+use forest_core::streams::verification::{StreamVerification, VerificationOutcome, VerificationReport};
 use schemars::JsonSchema;
 use serde::Serialize;
 

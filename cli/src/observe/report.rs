@@ -1,10 +1,10 @@
 //! The JSON reports of the commands, and the pure functions that build them from probe results. The formats are a
 //! public contract, and `morpheus config schema` generates their schemas from these types.
 
+use forest_core::error::ReportedError;
 use forest_core::health::{
     ForestHeadline, HealthReport, HealthStatus, NodeObservation, forest_headline, forest_status,
 };
-use forest_core::output::ReportedError;
 use forest_core::reason::Reason;
 use forest_core::streams::StreamHealthReport;
 use jiff::{SignedDuration, Timestamp};

@@ -10,7 +10,7 @@ use std::process::Stdio;
 use std::sync::mpsc::{self, Receiver, SyncSender};
 
 use forest_core::backup::{BackupError, BackupRepository, FileDigest, PendingBackup};
-use forest_core::output::ReportedError;
+use forest_core::error::ReportedError;
 use forest_core::reason::Reason;
 use forest_core::rpc::{self, AgentRequest, AnyAgentRequest, RpcFileWriter, RpcMessage, UnlockedSnapshot};
 use forest_core::streams::restore::TransferProgress;

@@ -3,7 +3,7 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::output::ReportedError;
+use crate::error::ReportedError;
 
 /// The state of a forest's scheduled backups, as one node sees it. It does not affect the node's status, because a late
 /// backup must not block the operations that repair a forest.

@@ -3,6 +3,8 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use super::HealthReport;
+use crate::reason::Reason;
 use crate::size;
 use crate::streams::{StoreUsage, StreamHealthReport};
 
@@ -54,5 +56,19 @@ impl JetStreamUsageReport {
             size::format_bytes(self.storage_bytes),
             size::format_bytes(self.storage_limit_bytes)
         )
+    }
+}
+
+impl StreamHealthReport {
+    /// Returns the best informed stream health among the nodes' reports, with the node that reported it. A node that
+    /// is cut off sees less of the forest, and one that has just started has not confirmed any problem yet. One whose
+    /// own disk went back does not know of the rollback.
+    pub fn select<'a>(reports: impl IntoIterator<Item = &'a HealthReport>) -> Option<(&'a str, &'a Self)> {
+        let candidates = reports.into_iter().filter_map(|report| {
+            Some((report.node_id.as_str(), report.jetstream.as_ref()?.stream_health.as_ref()?))
+        });
+        candidates.max_by_key(|(_, health)| {
+            (health.completeness, health.has_problem(Reason::StreamRolledBack), health.problems.len())
+        })
     }
 }

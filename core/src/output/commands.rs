@@ -9,9 +9,8 @@ use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::ReportedError;
 use crate::backup::BackupSummary;
-
+use crate::error::ReportedError;
 use crate::health::HealthReport;
 use crate::id::{ForestId, NodeId};
 use crate::reason::ReceivedReasonCode;

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 
-use super::divergence::{ReplicaSuspicion, failed_replicas};
+use super::suspicion::{ReplicaSuspicion, failed_replicas};
 use super::{
     ConsumerProgress, ConsumerSettings, DataAvailability, InventoryCompleteness, InventoryConsumer,
     InventoryReplica, InventoryStream, NodeStoreUsage, RESTORING_KEY, RIVER, ReplicaState, ReplicationState,

@@ -7,7 +7,7 @@
 mod build;
 mod compare;
 pub mod declared;
-pub mod divergence;
+mod divergence;
 mod gate;
 mod history;
 mod plan;
@@ -16,6 +16,7 @@ pub mod replica_count;
 mod restart;
 pub mod restore;
 pub mod sequence_gap;
+pub mod suspicion;
 mod table;
 #[cfg(test)]
 pub(crate) mod test_inventory;
@@ -31,13 +32,13 @@ use serde::{Deserialize, Serialize};
 
 pub use build::{AssignedStreams, StreamServerResponses};
 pub use compare::{DataRegression, DataRegressionKind, DataSafetyReport};
-pub use divergence::ReplicaSuspicion;
 pub use gate::{GateBaseline, GateCheck, GateVerdict};
 pub use history::{StreamHistory, StreamHistoryEvidence, StreamRollback};
 pub use plan::balance::{BalanceOptions, BalancePlan, LeaderTransfer, ReplicaMove};
 pub use plan::{DataAtRiskError, DataEffectKind, DataSafetyPlan, PlannedDataEffect, ServerOperation};
 pub use problems::{StreamHealthReport, StreamProblem, StreamProblemTracker};
 pub use restart::{CatchUpScope, ReplicaCatchUpTracker, format_name_list};
+pub use suspicion::ReplicaSuspicion;
 
 /// Prefix of the server tag that every node has and the witness lacks. Streams are placed with one replica per tag.
 pub const NODE_TAG_PREFIX: &str = "node:";

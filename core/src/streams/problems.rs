@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use super::{
     InventoryCompleteness, ReplicaState, ReplicationState, StreamInventory, StreamRollback, format_count,
 };
-use crate::health::{HealthReport, HealthStatus};
+use crate::health::HealthStatus;
 use crate::reason::{Reason, ReceivedReasonCode};
 use crate::suggested_command::{adapt_to_account, fill_placeholder};
 use sightings::{ProblemKey, ProblemSighting, failed_nodes, find_problems};
@@ -101,18 +101,6 @@ impl StreamHealthReport {
         (Reason::ConsumerStuck, HealthStatus::Warn),
         (Reason::StreamNotFaultTolerant, HealthStatus::Pass),
     ];
-
-    /// Returns the best informed stream health among the nodes' reports, with the node that reported it. A node that
-    /// is cut off sees less of the forest, and one that has just started has not confirmed any problem yet. One whose
-    /// own disk went back does not know of the rollback.
-    pub fn select<'a>(reports: impl IntoIterator<Item = &'a HealthReport>) -> Option<(&'a str, &'a Self)> {
-        let candidates = reports.into_iter().filter_map(|report| {
-            Some((report.node_id.as_str(), report.jetstream.as_ref()?.stream_health.as_ref()?))
-        });
-        candidates.max_by_key(|(_, health)| {
-            (health.completeness, health.has_problem(Reason::StreamRolledBack), health.problems.len())
-        })
-    }
 
     /// Returns whether one of the lasting problems has this reason.
     #[must_use]

@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 use forest_core::fault::Fault;
 use forest_core::nats_monitor::StreamInfo;
 use forest_core::reason::Reason;
-use forest_core::streams::divergence::{failed_replicas, set_failed_replicas};
+use forest_core::streams::suspicion::{failed_replicas, set_failed_replicas};
 use forest_core::streams::verification::{
     DivergenceTally, ReplicaComparison, ReplicaRepairPlan, ReplicaRepairRefusal, ReplicaVerification,
     StreamVerification, VerificationOutcome, VerificationReport,

@@ -8,7 +8,8 @@ use std::time::Duration;
 use forest_core::backup::{
     BackupDirectory, BackupSummary, BackupTrust, BucketAccess, LatestBackups, WritableRepository,
 };
-use forest_core::output::{NodeBackupOutput, ReportedError};
+use forest_core::error::ReportedError;
+use forest_core::output::NodeBackupOutput;
 use forest_core::reason::Reason;
 use forest_core::signed_document::AcknowledgedLoss;
 use jiff::Timestamp;

@@ -9,8 +9,8 @@ use forest_core::backup::{
     BUCKET_SCHEME, BackupDirectory, BackupId, BackupManifest, BackupSummary, BackupTrust, PendingBackup,
     WritableRepository,
 };
+use forest_core::error::ReportedError;
 use forest_core::id::{ForestId, NodeId};
-use forest_core::output::ReportedError;
 use forest_core::rpc::{AgentRequest, BackUp, BackUpToCaller};
 use forest_core::size::format_bytes;
 use jiff::Timestamp;

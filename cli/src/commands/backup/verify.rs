@@ -6,8 +6,8 @@ use std::path::PathBuf;
 
 use clap::Args;
 use forest_core::backup::{BackedUpStream, BackupError, BackupRepository, BackupSummary, SnapshotFileKind};
+use forest_core::error::ReportedError;
 use forest_core::id::ForestId;
-use forest_core::output::ReportedError;
 use forest_core::platform::{self, OperatingSystem};
 use forest_core::reason::Reason;
 use forest_core::rpc::{SUBCOMMAND, VerifySnapshots};

@@ -3,6 +3,8 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 
 use super::*;
+use crate::nats_monitor::JetStreamMetadata;
+use crate::streams::suspicion::set_failed_replicas;
 use crate::streams::{AssignedStreams, StreamProblemTracker};
 
 /// The first sequence number, last sequence number and message count of the replicas on `n1`, `n2` and `n3`.

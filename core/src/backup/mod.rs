@@ -21,6 +21,7 @@ mod repository;
 mod retention;
 #[cfg(feature = "async")]
 mod s3;
+mod schedule;
 mod storage;
 #[cfg(test)]
 mod tests;
@@ -35,9 +36,10 @@ pub use manifest::{
     OmittedStream, SnapshotFileKind, snapshot_file_path,
 };
 pub use pending::{PendingBackup, StoragePermissions};
-pub use repository::{BackupRepository, LatestBackups, WritableRepository};
+pub use repository::{BackupRepository, WritableRepository};
 #[cfg(feature = "async")]
 pub use s3::S3Storage;
+pub use schedule::LatestBackups;
 pub use storage::{BackupStorage, RangeReader, StoredFileInfo, WritableBackupStorage, map_concurrently};
 pub use trust::{BackupAuthor, BackupTrust, VerifiedBackup};
 

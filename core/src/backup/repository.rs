@@ -4,24 +4,20 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::io::{self, BufReader, Read, Write};
 use std::sync::Arc;
-use std::time::Duration;
 
-use jiff::Timestamp;
 use ring::digest;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
 use super::{
-    BackupAuthor, BackupError, BackupId, BackupManifest, BackupStorage, BackupSummary, BackupTrust,
-    FileDigest, MANIFEST_FORMAT, SHARE_BACKUP_DIR, VerifiedBackup, WritableBackupStorage,
+    BackupError, BackupId, BackupManifest, BackupStorage, BackupSummary, FileDigest, MANIFEST_FORMAT,
+    SHARE_BACKUP_DIR, WritableBackupStorage,
 };
 use crate::id::ForestId;
 use crate::reason::Reason;
 
 /// Maximum size of a manifest, which is enough for about 15,000 streams.
 pub(super) const MAX_MANIFEST_BYTES: u64 = 32 << 20;
-/// Delay before the first retry after a backup that lacks streams.
-const MIN_RETRY_DELAY: Duration = Duration::from_mins(1);
 const COPY_BUFFER_BYTES: usize = 256 << 10;
 
 /// The one key that a manifest has in every format.
@@ -56,35 +52,6 @@ impl<S: BackupStorage + ?Sized> fmt::Debug for BackupRepository<S> {
 impl<S: ?Sized> Clone for BackupRepository<S> {
     fn clone(&self) -> Self {
         Self { storage: Arc::clone(&self.storage), dir: self.dir.clone(), forest: self.forest.clone() }
-    }
-}
-
-/// The start times of a forest's most recent backups.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct LatestBackups {
-    /// The last backup that holds every stream.
-    pub good: Option<Timestamp>,
-    /// The last backup that was meant to, even if it failed to copy some.
-    pub attempted: Option<Timestamp>,
-    /// Whether a later backup was passed over, because it is unreadable, its time is in the future or its node has left.
-    pub is_uncertain: bool,
-}
-
-impl LatestBackups {
-    /// Returns the time from `now` until a backup is due if one is taken `every` so often, or zero if it is due.
-    /// A backup that lacks streams is repeated sooner.
-    #[must_use]
-    pub fn time_until_due(&self, every: Duration, now: Timestamp) -> Duration {
-        let Some(attempted) = self.attempted else { return Duration::ZERO };
-        let between =
-            |start: Timestamp, end| Duration::try_from(start.duration_until(end)).unwrap_or_default();
-        let delay = match self.good {
-            Some(good) if good == attempted => every,
-            // Waiting for as long as a good backup has been due doubles the delay with each retry.
-            Some(good) => between(good, attempted).saturating_sub(every).max(MIN_RETRY_DELAY).min(every),
-            None => every / 4,
-        };
-        delay.saturating_sub(between(attempted, now))
     }
 }
 
@@ -196,11 +163,12 @@ impl<S: BackupStorage + ?Sized> BackupRepository<S> {
         Ok(manifest)
     }
 
-    /// Reads a backup for the schedule or for retention, for which a manifest that was put back after its backup was
-    /// deleted must not count.
-    pub(super) fn existing(&self, id: &BackupId, trust: &BackupTrust) -> Result<VerifiedBackup, BackupError> {
-        let backup = self.verified(id, trust)?;
-        self.open(&id.document_path()).map(|_| backup)
+    pub(super) fn untrusted(&self, id: &BackupId, cause: &str) -> BackupError {
+        let path = self.display_path(&id.manifest_path());
+        BackupError::new(
+            Reason::BackupUntrusted,
+            format!("{path} is ignored as possible tampering, because {cause}"),
+        )
     }
 
     fn check_format(&self, id: &BackupId, format: u32) -> Result<(), BackupError> {
@@ -225,41 +193,6 @@ impl<S: BackupStorage + ?Sized> BackupRepository<S> {
             );
         }
         Ok(())
-    }
-
-    /// Finds the most recent backups of this `instance` of the forest. Only those of current members count.
-    ///
-    /// # Errors
-    /// Fails like [`Self::ids`].
-    pub fn latest(
-        &self,
-        trust: &BackupTrust,
-        instance: &str,
-        now: Timestamp,
-    ) -> Result<LatestBackups, BackupError> {
-        let mut latest = LatestBackups::default();
-        for id in self.ids()? {
-            let (backup, author) = match self.existing(&id, trust) {
-                Ok(VerifiedBackup { manifest, author }) => (manifest.backup, author),
-                Err(err) => {
-                    latest.is_uncertain |= !err.is_rejection();
-                    continue;
-                }
-            };
-            if backup.instance != instance || backup.filtered {
-                continue;
-            }
-            if author != BackupAuthor::Member || backup.is_in_future(now) {
-                latest.is_uncertain = true;
-                continue;
-            }
-            latest.attempted.get_or_insert(backup.started_at);
-            if backup.is_good() {
-                latest.good = Some(backup.started_at);
-                break;
-            }
-        }
-        Ok(latest)
     }
 
     /// Copies a file to `output`, and compares it with the digest from the manifest.

@@ -174,11 +174,10 @@ impl<S: BackupStorage + ?Sized> BackupRepository<S> {
         Ok(())
     }
 
-    pub(super) fn untrusted(&self, id: &BackupId, cause: &str) -> BackupError {
-        let path = self.display_path(&id.manifest_path());
-        BackupError::new(
-            Reason::BackupUntrusted,
-            format!("{path} is ignored as possible tampering, because {cause}"),
-        )
+    /// Reads a backup for the schedule or for retention, for which a manifest that was put back after its backup was
+    /// deleted must not count.
+    pub(super) fn existing(&self, id: &BackupId, trust: &BackupTrust) -> Result<VerifiedBackup, BackupError> {
+        let backup = self.verified(id, trust)?;
+        self.open(&id.document_path()).map(|_| backup)
     }
 }

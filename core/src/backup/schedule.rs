@@ -1,0 +1,76 @@
+//! Decides from the most recent backups when the next one is due.
+
+use std::time::Duration;
+
+use jiff::Timestamp;
+
+use super::{BackupAuthor, BackupError, BackupRepository, BackupStorage, BackupTrust, VerifiedBackup};
+
+/// Delay before the first retry after a backup that lacks streams.
+const MIN_RETRY_DELAY: Duration = Duration::from_mins(1);
+
+/// The start times of a forest's most recent backups.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct LatestBackups {
+    /// The last backup that holds every stream.
+    pub good: Option<Timestamp>,
+    /// The last backup that was meant to, even if it failed to copy some.
+    pub attempted: Option<Timestamp>,
+    /// Whether a later backup was passed over, because it is unreadable, its time is in the future or its node has left.
+    pub is_uncertain: bool,
+}
+
+impl LatestBackups {
+    /// Returns the time from `now` until a backup is due if one is taken `every` so often, or zero if it is due.
+    /// A backup that lacks streams is repeated sooner.
+    #[must_use]
+    pub fn time_until_due(&self, every: Duration, now: Timestamp) -> Duration {
+        let Some(attempted) = self.attempted else { return Duration::ZERO };
+        let between =
+            |start: Timestamp, end| Duration::try_from(start.duration_until(end)).unwrap_or_default();
+        let delay = match self.good {
+            Some(good) if good == attempted => every,
+            // Waiting for as long as a good backup has been due doubles the delay with each retry.
+            Some(good) => between(good, attempted).saturating_sub(every).max(MIN_RETRY_DELAY).min(every),
+            None => every / 4,
+        };
+        delay.saturating_sub(between(attempted, now))
+    }
+}
+
+impl<S: BackupStorage + ?Sized> BackupRepository<S> {
+    /// Finds the most recent backups of this `instance` of the forest. Only those of current members count.
+    ///
+    /// # Errors
+    /// Fails like [`Self::ids`].
+    pub fn latest(
+        &self,
+        trust: &BackupTrust,
+        instance: &str,
+        now: Timestamp,
+    ) -> Result<LatestBackups, BackupError> {
+        let mut latest = LatestBackups::default();
+        for id in self.ids()? {
+            let (backup, author) = match self.existing(&id, trust) {
+                Ok(VerifiedBackup { manifest, author }) => (manifest.backup, author),
+                Err(err) => {
+                    latest.is_uncertain |= !err.is_rejection();
+                    continue;
+                }
+            };
+            if backup.instance != instance || backup.filtered {
+                continue;
+            }
+            if author != BackupAuthor::Member || backup.is_in_future(now) {
+                latest.is_uncertain = true;
+                continue;
+            }
+            latest.attempted.get_or_insert(backup.started_at);
+            if backup.is_good() {
+                latest.good = Some(backup.started_at);
+                break;
+            }
+        }
+        Ok(latest)
+    }
+}

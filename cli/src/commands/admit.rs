@@ -10,7 +10,7 @@ use crate::commands::change::Change;
 use crate::commands::operator::pin_command;
 use crate::error::CliError;
 use crate::execute::ExecutionOptions;
-use crate::machines::dispatch::{CliCommandContext, OpenedForest};
+use crate::machines::context::{CliCommandContext, OpenedForest};
 use crate::ui::CliCommandResult;
 
 /// Arguments of `morpheus auth admit`.

@@ -12,7 +12,7 @@ use clap::Subcommand;
 use forest_core::backup::BackupSummary;
 
 use crate::error::CliError;
-use crate::machines::dispatch::{CliCommandContext, ForestAccess};
+use crate::machines::context::{CliCommandContext, ForestAccess};
 use crate::sanitize;
 use crate::ui::CliCommandResult;
 

@@ -4,7 +4,8 @@
 use clap::Args;
 
 use crate::machines::checks::SetupCheckArea;
-use crate::machines::dispatch::{self, CliCommandContext};
+use crate::machines::context::CliCommandContext;
+use crate::machines::dispatch;
 use crate::ui::CliCommandResult;
 
 /// Arguments of `morpheus config check`.

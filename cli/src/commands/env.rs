@@ -15,7 +15,7 @@ use serde::Serialize;
 use crate::commands::change::Change;
 use crate::error::CliError;
 use crate::execute::ExecutionOptions;
-use crate::machines::dispatch::{CliCommandContext, OpenedForest};
+use crate::machines::context::{CliCommandContext, OpenedForest};
 use crate::plan::Target;
 use crate::plan::summary::{ChangeAction, PlannedChange};
 use crate::plan::task::Task;

@@ -10,7 +10,7 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 use crate::error::CliError;
-use crate::machines::dispatch::OpenedForest;
+use crate::machines::context::OpenedForest;
 use crate::sanitize;
 use crate::transport::logs::parse_since;
 use crate::ui::{CliCommandResult, Ui, suggestions};

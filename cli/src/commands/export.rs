@@ -13,7 +13,7 @@ use forest_core::yaml::to_yaml;
 
 use crate::error::CliError;
 use crate::host::atomic_file;
-use crate::machines::dispatch::OpenedForest;
+use crate::machines::context::OpenedForest;
 use crate::observe::state::ObservedForest;
 use crate::plan::declarations::remaining_nodes;
 use crate::plan::members;

@@ -14,7 +14,8 @@ use crate::config::{
 };
 use crate::error::CliError;
 use crate::host::atomic_file;
-use crate::machines::dispatch::{CliCommandContext, ProvisionedShare};
+use crate::machines::context::CliCommandContext;
+use crate::machines::dispatch::ProvisionedShare;
 use crate::machines::local::REMOTE_FOREST_ADVICE;
 use crate::ui::CliCommandResult;
 

@@ -6,7 +6,8 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 use crate::error::CliError;
-use crate::machines::dispatch::{self, CliCommandContext, ForestListing};
+use crate::machines::context::CliCommandContext;
+use crate::machines::dispatch::{self, ForestListing};
 use crate::machines::local::REMOTE_FOREST_ADVICE;
 use crate::ui::CliCommandResult;
 use crate::ui::table::{or_dash, render_table};

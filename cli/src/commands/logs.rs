@@ -4,11 +4,10 @@ use clap::Args;
 use jiff::Timestamp;
 
 use crate::error::CliError;
-use crate::machines::dispatch::{CliCommandContext, OpenedForest};
+use crate::machines::context::{CliCommandContext, OpenedForest};
 use crate::observe::logs::stream_redacted_logs;
 use crate::sanitize;
-use crate::transport::logs::LogQuery;
-use crate::transport::logs::{LogLine, parse_since};
+use crate::transport::logs::{LogLine, LogQuery, parse_since};
 use crate::ui::{CliCommandResult, print_stderr};
 
 /// Arguments of `morpheus logs`.

@@ -56,8 +56,9 @@ use self::help::HelpGroup;
 use crate::args::GlobalArgs;
 use crate::error::CliError;
 use crate::host::environment::EnvironmentVariables;
-use crate::machines::dispatch::ForestAccess::{Manage, Observe, Sign};
-use crate::machines::dispatch::{CliCommandContext, SshConnections};
+use crate::machines::context::CliCommandContext;
+use crate::machines::context::ForestAccess::{Manage, Observe, Sign};
+use crate::machines::ssh::pool::SshConnections;
 use crate::share::operation_lock::OperationLock;
 use crate::ui::{CliCommandResult, Ui};
 

@@ -8,8 +8,8 @@ use super::{
     rotate, schema, start, stop, streams, use_forest, verify,
 };
 use crate::error::CliError;
-use crate::machines::dispatch::CliCommandContext;
-use crate::machines::dispatch::ForestAccess::{Manage, Observe, Sign};
+use crate::machines::context::CliCommandContext;
+use crate::machines::context::ForestAccess::{Manage, Observe, Sign};
 use crate::ui::CliCommandResult;
 
 /// The subcommands of `morpheus stream`.

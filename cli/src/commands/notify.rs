@@ -7,7 +7,7 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 use crate::error::CliError;
-use crate::machines::dispatch::{CliCommandContext, OpenedForest};
+use crate::machines::context::{CliCommandContext, OpenedForest};
 use crate::ui::CliCommandResult;
 
 /// Arguments of `morpheus notify`.

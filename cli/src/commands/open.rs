@@ -23,7 +23,7 @@ use serde::Serialize;
 use tokio::process::Command;
 
 use crate::error::CliError;
-use crate::machines::dispatch::{CliCommandContext, OpenedForest};
+use crate::machines::context::{CliCommandContext, OpenedForest};
 use crate::ui::CliCommandResult;
 use collector::PageDataCollector;
 use server::LocalPageServer;

@@ -15,10 +15,10 @@ use crate::commands::change::{Change, ChangeResult, NewForestInputs};
 use crate::config::{CliConfig, locate_config};
 use crate::error::CliError;
 use crate::execute::ExecutionOptions;
+use crate::machines::context::CliCommandContext;
 use crate::machines::discovery::LocatedForest;
-use crate::machines::dispatch::{self, CliCommandContext};
 use crate::machines::local::REMOTE_FOREST_ADVICE;
-use crate::machines::name_generator;
+use crate::machines::{dispatch, name_generator};
 use crate::observe::report::client_urls;
 use crate::ui::CliCommandResult;
 

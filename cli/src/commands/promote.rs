@@ -6,7 +6,7 @@ use crate::args::TimeoutArg;
 use crate::commands::change::Change;
 use crate::error::CliError;
 use crate::execute::ExecutionOptions;
-use crate::machines::dispatch::{CliCommandContext, OpenedForest};
+use crate::machines::context::{CliCommandContext, OpenedForest};
 use crate::plan::task::Task;
 use crate::ui::CliCommandResult;
 

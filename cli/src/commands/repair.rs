@@ -13,13 +13,12 @@ use futures::future::join_all;
 
 use crate::args::{ClientSafetyArgs, DataSafetyArgs, NodeBinaryAndMachineArgs, TimeoutArg};
 use crate::commands::change::{Change, ChangeResult};
-use crate::observe::doctor::remedies::member_findings;
-use crate::observe::state::is_working_member;
-
 use crate::error::CliError;
 use crate::execute::binaries::NewBinaries;
 use crate::execute::{ExecutionOptions, Executor};
-use crate::machines::dispatch::{CliCommandContext, OpenedForest};
+use crate::machines::context::{CliCommandContext, OpenedForest};
+use crate::observe::doctor::remedies::member_findings;
+use crate::observe::state::is_working_member;
 use crate::ui::CliCommandResult;
 
 /// Arguments of `morpheus node repair`.

@@ -9,7 +9,7 @@ use crate::args::TimeoutArg;
 use crate::commands::change::Change;
 use crate::error::CliError;
 use crate::execute::ExecutionOptions;
-use crate::machines::dispatch::{CliCommandContext, OpenedForest};
+use crate::machines::context::{CliCommandContext, OpenedForest};
 use crate::observe::doctor::root_ca::is_ca_used_by_clients;
 use crate::plan::summary::ChangeAction;
 use crate::plan::task::Task;

@@ -6,7 +6,7 @@ use crate::args::{ClientSafetyArgs, DataSafetyArgs};
 use crate::commands::change::Change;
 use crate::error::CliError;
 use crate::execute::ExecutionOptions;
-use crate::machines::dispatch::{CliCommandContext, OpenedForest};
+use crate::machines::context::{CliCommandContext, OpenedForest};
 use crate::ui::CliCommandResult;
 
 /// Arguments of `morpheus shrink`.

@@ -12,7 +12,7 @@ use forest_core::reason::Reason;
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::error::CliError;
-use crate::machines::dispatch::{CliCommandContext, OpenedForest};
+use crate::machines::context::{CliCommandContext, OpenedForest};
 use crate::transport::NodeSession;
 use crate::ui::CliCommandResult;
 

@@ -8,7 +8,7 @@ use crate::commands::change::Change;
 use crate::commands::plant::client_hint;
 use crate::error::CliError;
 use crate::execute::ExecutionOptions;
-use crate::machines::dispatch::{CliCommandContext, OpenedForest};
+use crate::machines::context::{CliCommandContext, OpenedForest};
 use crate::ui::CliCommandResult;
 
 /// Arguments of `morpheus node start`.

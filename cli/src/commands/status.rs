@@ -16,20 +16,18 @@ use jiff::Timestamp;
 
 use crate::args::parse_timeout;
 use crate::error::CliError;
-use crate::machines::dispatch::{CliCommandContext, ForestAccess, OpenedForest};
+use crate::machines::context::{CliCommandContext, ForestAccess, OpenedForest};
 use crate::machines::shutdown::ForestShutdown;
 use crate::observe::liveness;
 use crate::observe::operations::UnfinishedOperation;
 use crate::observe::report::{self, StatusReport};
 use crate::observe::share::AuditedForest;
 use crate::observe::streams::{reported_stream_health, stream_inventory};
-use crate::record;
-use crate::sanitize;
-use crate::transport::health_text::clock_skew_check;
-use crate::transport::health_text::describe_root_cause;
+use crate::transport::health_text::{clock_skew_check, describe_root_cause};
 use crate::transport::probe::NodeProbeResult;
 use crate::ui::table::{or_dash, render_table};
 use crate::ui::{CliCommandResult, suggestions};
+use crate::{record, sanitize};
 
 /// Arguments of `morpheus status`.
 #[derive(Debug, Args)]

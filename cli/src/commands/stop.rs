@@ -11,7 +11,7 @@ use crate::commands::change::Change;
 use crate::error::CliError;
 use crate::execute::ExecutionOptions;
 use crate::machines::Provider;
-use crate::machines::dispatch::{CliCommandContext, OpenedForest};
+use crate::machines::context::{CliCommandContext, OpenedForest};
 use crate::plan::task::Task;
 use crate::ui::CliCommandResult;
 

@@ -11,7 +11,7 @@ use crate::commands::change::{Change, UpgradeInputs};
 use crate::error::CliError;
 use crate::execute::ExecutionOptions;
 use crate::host::environment::EnvironmentVariables;
-use crate::machines::dispatch::{CliCommandContext, OpenedForest};
+use crate::machines::context::{CliCommandContext, OpenedForest};
 use crate::ui::CliCommandResult;
 
 /// Arguments of `morpheus upgrade`.

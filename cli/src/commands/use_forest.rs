@@ -8,7 +8,8 @@ use serde::Serialize;
 use crate::error::CliError;
 use crate::host::atomic_file;
 use crate::host::environment::EnvironmentVariables;
-use crate::machines::dispatch::{self, CliCommandContext};
+use crate::machines::context::CliCommandContext;
+use crate::machines::dispatch;
 use crate::ui::CliCommandResult;
 
 /// Arguments of `morpheus config use`.

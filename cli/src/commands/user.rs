@@ -35,7 +35,7 @@ use crate::commands::user::permissions::UserSpecArgs;
 use crate::error::CliError;
 use crate::execute::{ExecutionOptions, Executor};
 use crate::host::environment::EnvironmentVariables;
-use crate::machines::dispatch::{CliCommandContext, OpenedForest};
+use crate::machines::context::{CliCommandContext, OpenedForest};
 use crate::plan::{Operation, journal};
 use crate::ui::table::render_table;
 use crate::ui::{CliCommandResult, pluralize};

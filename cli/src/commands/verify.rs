@@ -14,7 +14,7 @@ use crate::commands::change::Change;
 use crate::error::CliError;
 use crate::execute::ExecutionOptions;
 use crate::execute::task::verification_error;
-use crate::machines::dispatch::{CliCommandContext, OpenedForest};
+use crate::machines::context::{CliCommandContext, OpenedForest};
 use crate::plan::summary::ChangeAction;
 use crate::plan::task::Task;
 use crate::sanitize;

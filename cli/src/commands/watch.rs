@@ -13,14 +13,12 @@ use tokio::sync::mpsc;
 
 use crate::error::CliError;
 use crate::machines::Provider;
-use crate::machines::discovery::LocatedForest;
-use crate::machines::discovery::NodeWithoutAddress;
-use crate::machines::dispatch::{CliCommandContext, OpenedForest};
+use crate::machines::context::{CliCommandContext, OpenedForest};
+use crate::machines::discovery::{LocatedForest, NodeWithoutAddress};
 use crate::observe::logs::stream_redacted_logs;
 use crate::record::{ForestLifecycleStatus, ForestRecord};
 use crate::sanitize;
-use crate::transport::logs::LogLine;
-use crate::transport::logs::LogQuery;
+use crate::transport::logs::{LogLine, LogQuery};
 use crate::transport::probe::{NodeProbeAddress, NodeProbeHttpClient};
 use crate::ui::CliCommandResult;
 use tasks::DashboardBackgroundResult;

@@ -11,9 +11,8 @@ use forest_core::signed_document::{ForestLifecycleStatus, MemberState};
 
 use crate::error::CliError;
 use crate::execute::{Executor, monitoring_access};
-use crate::machines::NodeAwaitingReadiness;
 use crate::machines::discovery::LocatedForest;
-use crate::machines::dispatch::unmanaged_forest_error;
+use crate::machines::{NodeAwaitingReadiness, unmanaged_forest_error};
 use crate::observe::readiness::NodeReadinessCriteria;
 use crate::observe::wait::NodeReadinessOutcome;
 use crate::plan::{NodeStart, Operation, journal};

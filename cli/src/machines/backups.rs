@@ -8,7 +8,8 @@ use forest_core::id::ForestId;
 use forest_core::reason::Reason;
 use forest_core::version::NatsVersion;
 
-use super::dispatch::{CliCommandContext, forest_members, open_local_provider, share_of};
+use super::context::CliCommandContext;
+use super::dispatch::{forest_members, open_local_provider, share_of};
 use crate::binaries::binary_search::candidate_paths;
 use crate::binaries::cache::ArtifactCache;
 use crate::binaries::server_download::{NatsServerDownloadOutcome, NatsServerDownloader};

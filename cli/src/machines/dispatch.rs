@@ -14,7 +14,8 @@ use serde::Serialize;
 use serde_json::Value;
 
 use super::checks::{SetupCheckArea, SetupCheckCollector};
-use super::discovery::LocatedForest;
+use super::context::{CliCommandContext, ForestAccess, OpenedForest, open_configured_registry};
+use super::hetzner;
 use super::hetzner::accounts::{ShareAccount, StorageBoxSubaccountManager};
 use super::hetzner::api::storage::StorageBoxClient;
 use super::hetzner::api::{HetznerApiCredentials, HetznerClient, credentials};
@@ -22,104 +23,24 @@ use super::hetzner::context::HetznerProvider;
 use super::hetzner::storage_box::{self, DesiredStorageBox};
 use super::local::LocalForestProvider;
 use super::shutdown::ForestShutdown;
-use super::ssh::SshProvider;
-pub(crate) use super::ssh::share::{SshConnections, known_forests as built_in_forests};
-pub(crate) use super::ssh::{describe_signed_machines, signed_addresses};
-use super::{Machines as _, Provider, hetzner, ssh, unmanaged};
-use crate::config::{self, EngineBinarySelectionConfig, UploadGuard, locate_config, registry};
+use super::ssh::{self, SshProvider};
+use super::{Machines as _, Provider, unmanaged};
+use crate::config::{self, EngineBinarySelectionConfig, locate_config, registry};
 use crate::error::CliError;
 use crate::host::environment::EnvironmentVariables;
 use crate::machines::ssh::share::DiscoveredForest;
 use crate::record::artifacts::is_safe_file_name;
 use crate::record::{ForestLifecycleStatus, ForestRecord, deployment};
-use crate::share::operation_lock::OperationLock;
 use crate::share::registry_client::RegistryClient;
+use crate::ui::CliCommandResult;
 use crate::ui::interrupt::InterruptedCommandHint;
 use crate::ui::progress::ProgressReporter;
 use crate::ui::suggestions::ForestReach;
-use crate::ui::{CliCommandResult, Ui};
 
-/// The configuration path, environment and terminal UI with which a CLI command runs.
-pub(crate) struct CliCommandContext<'a> {
-    /// Value of `--config`.
-    pub(crate) config_path: Option<&'a Path>,
-    pub(crate) env: &'a EnvironmentVariables,
-    pub(crate) ui: &'a Ui,
-    pub(crate) lock: &'a OperationLock,
-    pub(crate) ssh: SshConnections,
-}
+pub(crate) use super::ssh::share::known_forests as built_in_forests;
+pub(crate) use super::ssh::{describe_signed_machines, signed_addresses};
 
 impl CliCommandContext<'_> {
-    /// Returns the check for the variables and files that the command uploads.
-    pub(crate) fn upload_guard(&self) -> UploadGuard<'_> {
-        UploadGuard::new(self.config_path, self.env)
-    }
-
-    /// Reads the registry. If it has `forest` and the command changes it, the forest is locked and the registry is read
-    /// again, because the previous holder may have changed it. A command that changes nothing takes `share` offline if that
-    /// fails and this machine's copy has the forest.
-    async fn read_and_lock(
-        &self,
-        share: &mut RegistryClient,
-        forest: Option<&ForestId>,
-    ) -> Result<Registry, CliError> {
-        let Some(forest) = forest else { return share.read_unverified() };
-        let registry = match share.read(forest) {
-            Err(error) if self.lock.is_never_needed() => {
-                *share = share.offline(error.clone());
-                share.read(forest).ok().filter(|copy| copy.forest(forest).is_some()).ok_or(error)?
-            }
-            result => result?,
-        };
-        if registry.forest(forest).is_some() && self.lock_at_start(share, forest).await? {
-            return share.read(forest);
-        }
-        Ok(registry)
-    }
-
-    /// Locks `forest` if the command's policy says so, and returns whether it does.
-    async fn lock_at_start(&self, share: &RegistryClient, forest: &ForestId) -> Result<bool, CliError> {
-        let is_needed = self.lock.is_needed_at_start();
-        if is_needed && let Err(error) = self.lock.acquire(share, forest).await {
-            if !self.lock.is_for_emergency() {
-                return Err(error);
-            }
-            self.ui.print_info(&format!("note: this command will override the operation lock ({error})"));
-        }
-        Ok(is_needed)
-    }
-
-    /// Reads the registry for a plant of `forest`. A plant that is resumed locks the forest first, because another
-    /// command could otherwise change the machines after they were surveyed.
-    ///
-    /// # Errors
-    /// Fails if the share is not accessible, or with `busy`.
-    pub(crate) async fn read_for_plant(
-        &self,
-        share: &RegistryClient,
-        forest: &ForestId,
-    ) -> Result<Registry, CliError> {
-        self.ui.set_forest(forest.as_str());
-        let registry = share.read_or_empty()?;
-        if registry.forest(forest).is_none() {
-            return Ok(registry);
-        }
-        self.lock.acquire(share, forest).await?;
-        share.read(forest)
-    }
-
-    /// Locks `forest` whoever holds it. This cannot fail, because nothing that an attacker has left on the share may
-    /// hold up the command that locks them out.
-    pub(crate) async fn take_over_lock(&self, share: &RegistryClient, forest: &ForestId) {
-        match self.lock.take_over(share, forest).await {
-            Ok(None) => {}
-            Ok(Some(holder)) => self.ui.print_info(&format!("note: took the operation lock from {holder}")),
-            Err(error) => {
-                self.ui.print_info(&format!("note: continuing without the operation lock: {error}"));
-            }
-        }
-    }
-
     /// Opens the forest `name`, and runs `command` on it. If the command finds no node, the likely cause is added.
     ///
     /// # Errors
@@ -139,31 +60,6 @@ impl CliCommandContext<'_> {
             unmanaged::explain_missing_pins(&result, name, self.ui);
         }
         explain_shutdown(result, name, shutdown)
-    }
-}
-
-/// What a command does with a forest. It decides whether the command works on one that morpheus did not plant.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum ForestAccess {
-    /// The command needs only the nodes' registry entries, so it works on any forest.
-    Observe,
-    /// The command needs the signed document.
-    Sign,
-    /// The command needs the machines, so morpheus must have planted the forest.
-    Manage,
-}
-
-/// An existing forest, as a command found it.
-pub(crate) struct OpenedForest {
-    pub(crate) provider: Provider,
-    pub(crate) registry: Registry,
-    pub(crate) record: ForestRecord,
-}
-
-impl OpenedForest {
-    /// Finds the addresses of the nodes.
-    pub(crate) async fn locate(&self) -> LocatedForest<'_> {
-        LocatedForest::locate(&self.provider, &self.registry, self.record.clone()).await
     }
 }
 
@@ -265,12 +161,6 @@ pub(crate) async fn wait_for_share(cx: &CliCommandContext<'_>) -> Result<(), Cli
     });
     let attempt = async |_: &mut ProgressReporter| provider.registry_client.directory_exists().map(drop);
     hetzner::activation::retry_until_active(cx.env, "registry", &mut progress, attempt).await
-}
-
-/// Returns the error for an operation on a forest that morpheus did not plant.
-pub(crate) fn unmanaged_forest_error(forest: &ForestId) -> CliError {
-    let message = format!("forest {forest} was not planted by morpheus, so morpheus cannot manage its nodes");
-    CliError::new(Reason::NotSupported, message)
 }
 
 /// Opens the forest `name`, and returns how its processes ended if it is local and none is running. The configured
@@ -601,17 +491,6 @@ pub(super) fn open_local_provider(
         Err(err) if err.reason == Reason::NotSupported => Ok(None),
         Err(err) => Err(err),
     }
-}
-
-/// Opens the configured registry. Returns `None` if only the local registry exists.
-pub(crate) fn open_configured_registry(
-    cx: &CliCommandContext<'_>,
-) -> Result<Option<RegistryClient>, CliError> {
-    let Some(path) = locate_config(cx.config_path, cx.env).path else {
-        return Ok(None);
-    };
-    let registry_client = registry::load(&path, cx.env)?.map(RegistryClient::open_configured).transpose()?;
-    Ok(registry_client.map(|client| client.with_operator(Some(&path), cx.env).accepting_open_forests()))
 }
 
 /// Opens the share on which the remote forest `id` would be: its built-in one, or else the configured one.

@@ -6,6 +6,7 @@
 pub(crate) mod backups;
 pub(crate) mod binary_selection;
 pub(crate) mod checks;
+pub(crate) mod context;
 pub mod cost;
 pub(crate) mod discovery;
 pub(crate) mod dispatch;
@@ -32,7 +33,6 @@ use forest_core::signed_document::ForestDocument;
 use forest_core::spec::MachineProviderKind;
 
 use self::cost::MonthlyCost;
-use self::dispatch::unmanaged_forest_error;
 use self::plant_preview::{CloudPlantPreview, PlannedMachineInstall};
 use self::shutdown::ForestShutdown;
 use crate::args::{NodeBinaryAndMachineArgs, engine_option};
@@ -413,4 +413,10 @@ pub(crate) enum NodeMachine {
     Ssh(String),
     /// A cloud server of this type.
     Cloud(String),
+}
+
+/// Returns the error for an operation on a forest that morpheus did not plant.
+pub(crate) fn unmanaged_forest_error(forest: &ForestId) -> CliError {
+    let message = format!("forest {forest} was not planted by morpheus, so morpheus cannot manage its nodes");
+    CliError::new(Reason::NotSupported, message)
 }

@@ -9,12 +9,11 @@ use forest_core::reason::Reason;
 use forest_core::registry::Registry;
 use forest_core::spec::{ForestSpec, HetznerSpec};
 
-use super::dispatch::{ForestAccess, OpenedForest, unmanaged_forest_error};
-use super::{Machines, Provider};
+use super::context::{ForestAccess, OpenedForest};
+use super::{Machines, Provider, unmanaged_forest_error};
 use crate::error::CliError;
 use crate::host::environment::EnvironmentVariables;
-use crate::machines::discovery::NodeDiscoveryResult;
-use crate::machines::discovery::NodeWithoutAddress;
+use crate::machines::discovery::{NodeDiscoveryResult, NodeWithoutAddress};
 use crate::record::ForestRecord;
 use crate::share::registry_client::RegistryClient;
 use crate::transport::probe::{NodeProbeAddress, NodeProbeHttpClient};

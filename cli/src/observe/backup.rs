@@ -22,7 +22,7 @@ use self::location::BackupLocation;
 use crate::config::operator_key;
 use crate::error::CliError;
 use crate::machines::backups::find_backup_share;
-use crate::machines::dispatch::CliCommandContext;
+use crate::machines::context::CliCommandContext;
 use crate::observe::doctor::DoctorFinding;
 use crate::sanitize;
 use crate::share::registry_client::{RegistryClient, revoked_keys};

@@ -15,8 +15,8 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 use crate::error::CliError;
+use crate::machines::context::OpenedForest;
 use crate::machines::discovery::LocatedForest;
-use crate::machines::dispatch::OpenedForest;
 use crate::observe::doctor::DoctorFinding;
 use crate::observe::signed_document::{confirms, exported_content};
 use crate::observe::state::{is_listed_by_peers, node_names};

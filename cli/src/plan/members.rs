@@ -11,8 +11,7 @@ use forest_core::streams::MIN_NODES_FOR_FAILOVER;
 
 use crate::args::nth_node_id;
 use crate::error::CliError;
-use crate::machines::NodeMachine;
-use crate::machines::dispatch::unmanaged_forest_error;
+use crate::machines::{NodeMachine, unmanaged_forest_error};
 use crate::observe::state::{ObservedForest, ObservedNode, node_names};
 use crate::plan::summary::{ChangeAction, PlannedChange};
 use crate::plan::{NodeRemoval, NodeStart, Operation, Planner, Target};

@@ -5,7 +5,7 @@
 //!                                  └── taken over, or not renewed for 50 s ──► lost: the command stops
 //! ```
 //!
-//! `commands::lock_policy` says which commands need the lock, `dispatch::run_on_forest` takes it, and `runtime` releases
+//! `commands::lock_policy` says which commands need the lock, `machines::context` takes it, and `runtime` releases
 //! it. The lock coordinates operators and grants no authority, because every node can write its `file`.
 
 mod file;

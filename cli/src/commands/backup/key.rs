@@ -11,7 +11,7 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 use crate::error::CliError;
-use crate::machines::dispatch::CliCommandContext;
+use crate::machines::context::CliCommandContext;
 use crate::observe::backup::operator_identity;
 use crate::ui::CliCommandResult;
 

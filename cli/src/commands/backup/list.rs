@@ -11,7 +11,8 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 use crate::error::CliError;
-use crate::machines::dispatch::{CliCommandContext, list_forests};
+use crate::machines::context::CliCommandContext;
+use crate::machines::dispatch::list_forests;
 use crate::observe::backup::location::BackupLocation;
 use crate::observe::backup::{BackupSignerArg, load_trust};
 use crate::sanitize;

@@ -22,7 +22,8 @@ use crate::commands::plant::load_config;
 use crate::config::operator_key;
 use crate::error::CliError;
 use crate::execute::ExecutionOptions;
-use crate::machines::dispatch::{self, CliCommandContext};
+use crate::machines::context::CliCommandContext;
+use crate::machines::{dispatch, unmanaged_forest_error};
 use crate::observe::backup::OpenedBackup;
 use crate::observe::doctor::root_ca::{is_ca_used_by_clients, rotation_note};
 use crate::record::deployment::{self, SignedBinaries};
@@ -71,7 +72,7 @@ pub(super) async fn recreate_if_lost(
     }
     let document = read_unsealed_document(backup, cx)?;
     let Some(kind) = document.spec.provider else {
-        return Err(dispatch::unmanaged_forest_error(&args.forest));
+        return Err(unmanaged_forest_error(&args.forest));
     };
     let provider = &dispatch::open_provider(kind, &args.forest, load_config(cx)?.engine, cx)?;
     let RestoreBackupArgs { forest, recreate, dry_run, .. } = args;

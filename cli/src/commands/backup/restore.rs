@@ -17,7 +17,7 @@ use crate::commands::backup::recreate::{RecreateForestArgs, recreate_if_lost};
 use crate::commands::change::Change;
 use crate::error::CliError;
 use crate::execute::ExecutionOptions;
-use crate::machines::dispatch::{CliCommandContext, ForestAccess, OpenedForest};
+use crate::machines::context::{CliCommandContext, ForestAccess, OpenedForest};
 use crate::observe::backup::{BackupContentArgs, OpenedBackup};
 use crate::plan::task::{BackupRestore, Task};
 use crate::sanitize;

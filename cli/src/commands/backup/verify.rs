@@ -24,7 +24,7 @@ use crate::commands::plant::load_config;
 use crate::error::CliError;
 use crate::host::atomic_file;
 use crate::machines::backups::find_server_for_snapshots;
-use crate::machines::dispatch::CliCommandContext;
+use crate::machines::context::CliCommandContext;
 use crate::observe::backup::{BackupContentArgs, LATEST, OpenedBackup};
 use crate::record::artifacts::NodeBinaryKind;
 use crate::transport::rpc::{self, RpcFileAccess};

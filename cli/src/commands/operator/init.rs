@@ -11,10 +11,10 @@ use forest_core::signed_document::ForestDocument;
 use futures::future::join_all;
 
 use super::{COMPARE_FINGERPRINTS, OperatorListOutput};
-use crate::commands::change::ChangeReport;
-use crate::commands::change::ensure_key;
+use crate::commands::change::{ChangeReport, ensure_key};
 use crate::error::CliError;
-use crate::machines::dispatch::{self, CliCommandContext};
+use crate::machines::context::{CliCommandContext, open_configured_registry};
+use crate::machines::dispatch;
 use crate::observe::state::node_names;
 use crate::plan::summary::{ChangeAction, PlanSummary};
 use crate::sanitize;
@@ -29,7 +29,7 @@ pub(super) async fn run(
     dry_run: bool,
     cx: &CliCommandContext<'_>,
 ) -> Result<CliCommandResult, CliError> {
-    let share = &dispatch::open_configured_registry(cx)?.ok_or_else(|| {
+    let share = &open_configured_registry(cx)?.ok_or_else(|| {
         let message = "no registry is configured; run `morpheus config init`, and set `registry` to the one that the nodes use";
         CliError::new(Reason::ConfigInvalid, message)
     })?;

@@ -13,7 +13,7 @@ use forest_core::wait::Poller;
 
 use crate::error::CliError;
 use crate::execute::{Executor, OperationError};
-use crate::machines::dispatch::unmanaged_forest_error;
+use crate::machines::unmanaged_forest_error;
 use crate::observe::state::is_engine_running;
 use crate::plan::{NodeChange, RollingChange};
 use crate::sanitize;

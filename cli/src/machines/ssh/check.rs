@@ -4,7 +4,7 @@ use super::{SshProvider, share};
 use crate::config::CliConfig;
 use crate::error::CliError;
 use crate::machines::checks::{SetupCheckArea, SetupCheckCollector};
-use crate::machines::dispatch::{CliCommandContext, open_configured_registry};
+use crate::machines::context::{CliCommandContext, open_configured_registry};
 use crate::machines::name_generator;
 use crate::ui::pluralize;
 

@@ -17,6 +17,7 @@ mod known_hosts;
 pub mod paths;
 mod peer_address;
 mod plan;
+pub(crate) mod pool;
 mod provider;
 mod provisioning;
 mod settings;
@@ -27,16 +28,17 @@ mod transport;
 use std::path::{Path, PathBuf};
 
 use self::client::SshClient;
-pub(super) use self::inventory::nodes_in_inventory;
-pub(crate) use self::inventory::{describe_signed_machines, signed_addresses};
-pub(super) use self::provider::unreachable_hint;
-use super::dispatch::CliCommandContext;
+use super::context::CliCommandContext;
 use crate::config::registry::{SmbShare, load, load_storage_box};
 use crate::config::{CliConfig, EngineBinarySelectionConfig, RegistryConfig, locate_config};
 use crate::error::CliError;
 use crate::host::environment::EnvironmentVariables;
 use crate::share::registry_client::RegistryClient;
 use crate::transport::probe::NodeProbeHttpClient;
+
+pub(super) use self::inventory::nodes_in_inventory;
+pub(crate) use self::inventory::{describe_signed_machines, signed_addresses};
+pub(super) use self::provider::unreachable_hint;
 
 /// The way in which nodes access the registry.
 #[derive(Clone)]
@@ -74,7 +76,7 @@ impl SshProvider {
 
     fn new(
         registry_client: RegistryClient,
-        connections: &share::SshConnections,
+        connections: &pool::SshConnections,
         config_path: Option<&Path>,
         env: &EnvironmentVariables,
     ) -> Result<Self, CliError> {
@@ -103,6 +105,6 @@ impl SshProvider {
     fn for_config(path: &Path, env: &EnvironmentVariables) -> Result<Self, CliError> {
         let share =
             RegistryClient::open_configured(load(path, env)?.unwrap())?.with_operator(Some(path), env);
-        Self::new(share, &share::SshConnections::default(), Some(path), env)
+        Self::new(share, &pool::SshConnections::default(), Some(path), env)
     }
 }

@@ -3,11 +3,10 @@
 
 mod channel;
 
-use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::{Mutex, OnceLock, PoisonError};
+use std::sync::PoisonError;
 
-use forest_core::id::{ForestId, NodeId};
+use forest_core::id::ForestId;
 use forest_core::reason::Reason;
 use forest_core::registry::remote::ShareFailure;
 use forest_core::rpc::{ShareCopies, ShareOverview, ShareRequest};
@@ -17,42 +16,16 @@ use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 
 use self::channel::SshShareChannel;
-use super::client::SshClient;
 use crate::error::CliError;
 use crate::host::atomic_file;
 use crate::host::environment::EnvironmentVariables;
-use crate::machines::dispatch::CliCommandContext;
+use crate::machines::context::CliCommandContext;
 use crate::share::registry_client::{RegistryClient, UnavailableShare};
-use crate::transport::probe::NodeProbeHttpClient;
 use crate::transport::share_session::ShareSession;
 use crate::transport::ssh::RPC_COMMAND_LINE;
 
 /// The directory that has an entry for each known forest, relative to the state directory.
 const SHARES_DIR: &str = "shares";
-
-/// The connections of one run of morpheus, which opens a forest several times.
-#[derive(Default)]
-pub(crate) struct SshConnections {
-    client: OnceLock<Result<SshClient, CliError>>,
-    http: OnceLock<Result<NodeProbeHttpClient, CliError>>,
-    shares: Mutex<BTreeMap<ForestId, RegistryClient>>,
-    avoided: OnceLock<NodeId>,
-}
-
-impl SshConnections {
-    pub(super) fn client(&self, env: &EnvironmentVariables) -> Result<SshClient, CliError> {
-        self.client.get_or_init(|| SshClient::new(env)).clone()
-    }
-
-    pub(super) fn http(&self) -> Result<NodeProbeHttpClient, CliError> {
-        self.http.get_or_init(NodeProbeHttpClient::new).clone()
-    }
-
-    /// Keeps the shares that are opened from now on away from the compromised `node`, even if it is their host.
-    pub(crate) fn avoid(&self, node: &NodeId) {
-        self.avoided.get_or_init(|| node.clone());
-    }
-}
 
 pub(super) fn local_dir(forest: &ForestId, env: &EnvironmentVariables) -> Result<PathBuf, CliError> {
     Ok(env.state_dir()?.join(SHARES_DIR).join(forest.as_str()))

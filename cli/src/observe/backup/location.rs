@@ -13,7 +13,7 @@ use forest_core::reason::Reason;
 use super::LATEST;
 use crate::error::CliError;
 use crate::machines::backups::find_backup_share;
-use crate::machines::dispatch::CliCommandContext;
+use crate::machines::context::CliCommandContext;
 use crate::share::bucket;
 use crate::share::registry_client::RegistryClient;
 

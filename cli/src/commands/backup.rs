@@ -4,7 +4,6 @@ pub(super) mod create;
 pub(super) mod delete;
 pub(super) mod key;
 pub(super) mod list;
-mod recreate;
 pub(super) mod restore;
 pub(super) mod verify;
 

@@ -27,6 +27,8 @@
 //!
 //! Durability of an acknowledged write depends on the server, because WebDAV has no sync operation.
 
+mod conformance;
+
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
@@ -37,7 +39,6 @@ use forest_core::registry::{
 use jiff::Timestamp;
 use url::Url;
 
-use super::conformance;
 use super::etag::HttpCacheValidators;
 use super::http::{HttpRequest, HttpResponse, HttpTransport, HttpTransportError};
 use super::location::WebDavRegistryUrl;
@@ -46,7 +47,7 @@ use super::status::{WebDavStatusError, error_kind, is_success};
 
 /// Name prefix of WebDAV directories that were moved away for deletion. Later holders of the registry lease clean up
 /// any leftovers.
-pub(super) const TRASH_PREFIX: &str = ".registry.gone.";
+const TRASH_PREFIX: &str = ".registry.gone.";
 /// Name of the directory that acts as the registry's write lease. Its contents are deleted with it.
 const LEASE_DIR: &str = ".registry.lease";
 /// An ETag that matches no file.
@@ -63,12 +64,12 @@ pub struct WebDavBackend {
     /// Whether the WebDAV server honours `If-Match`, once that has been tested.
     if_match_support: OnceLock<bool>,
     /// Whether the WebDAV server has passed the check that it can safely hold the registry.
-    pub(super) passed_conformance: AtomicBool,
+    passed_conformance: AtomicBool,
     /// Whether MKCOL succeeds on an existing directory. This indicates rclone, which may serve stale listings for
     /// minutes.
-    pub(super) may_serve_stale_listings: AtomicBool,
+    may_serve_stale_listings: AtomicBool,
     /// Number of consecutive conformance checks in which the WebDAV server rejected a test request.
-    pub(super) conformance_failures: AtomicU32,
+    conformance_failures: AtomicU32,
 }
 
 impl WebDavBackend {
@@ -183,7 +184,7 @@ impl WebDavBackend {
         Err(RegistryBackendError { op, path: url.to_string(), kind, source })
     }
 
-    pub(super) fn put(
+    fn put(
         &self,
         op: RegistryBackendOp,
         path: &str,
@@ -216,12 +217,7 @@ impl WebDavBackend {
     /// Moves a WebDAV directory to an unused name. If a server that passed the conformance check rejects the move, the
     /// outcome is ambiguous. It either raced with another client (nginx: 405) or has a stale directory cache (rclone:
     /// 403).
-    pub(super) fn rename_dir(
-        &self,
-        op: RegistryBackendOp,
-        from: &str,
-        to: &str,
-    ) -> Result<(), RegistryBackendError> {
+    fn rename_dir(&self, op: RegistryBackendOp, from: &str, to: &str) -> Result<(), RegistryBackendError> {
         let move_result = self.send_move(op, &self.location.dir_url(from), &self.location.dir_url(to), "F");
         move_result.map_err(|err| match err.kind {
             RegistryBackendErrorKind::Denied | RegistryBackendErrorKind::Other
@@ -313,7 +309,7 @@ impl WebDavBackend {
 
     /// Returns whether the WebDAV server honours `If-Match`. The first call tests this on the file at `path`, which is
     /// overwritten with `bytes` if the server ignores the header.
-    pub(super) fn if_match_support(&self, path: &str, bytes: &[u8]) -> Result<bool, RegistryBackendError> {
+    fn if_match_support(&self, path: &str, bytes: &[u8]) -> Result<bool, RegistryBackendError> {
         if let Some(is_supported) = self.if_match_support.get() {
             return Ok(*is_supported);
         }
@@ -423,7 +419,7 @@ impl WebDavBackend {
 
     /// Deletes a WebDAV directory that was already moved to a name that only this client uses. A failure only leaves it
     /// for a later cleanup.
-    pub(super) fn delete_private_dir(&self, private_name: &str) {
+    fn delete_private_dir(&self, private_name: &str) {
         let url = self.location.dir_url(private_name);
         match self.send_checked(RegistryBackendOp::Rmdir, "DELETE", &url, &[], &[]) {
             Err(err) if err.kind != RegistryBackendErrorKind::NotFound => tracing::debug!(%err,

@@ -5,7 +5,6 @@
 //!
 //! - [`WebDavRegistryUrl`] splits the URL into a directory and a file name.
 //! - [`propfind`] parses listings, [`status`] status codes, and `etag` ETags. All are pure.
-//! - `conformance` checks before the first update that the server provides mutual exclusion.
 //! - [`HttpTransport`] is the transport trait, and [`WebDavClient`] is its real implementation.
 //!
 //! Credentials are sent only to the configured host because redirects are never followed. They never appear in a URL,
@@ -14,7 +13,6 @@
 pub mod backend;
 pub mod backups;
 mod blocking;
-mod conformance;
 pub mod dirs;
 mod etag;
 pub mod http;

@@ -1,5 +1,7 @@
 //! `morpheus backup restore`: restores streams, into a forest that is recreated first if it was lost.
 
+mod recreate;
+
 use std::rc::Rc;
 
 use clap::Args;
@@ -12,8 +14,8 @@ use forest_core::streams::restore::{PlannedStreamRestore, RestoreReport};
 use schemars::JsonSchema;
 use serde::Serialize;
 
+use self::recreate::{RecreateForestArgs, recreate_if_lost};
 use crate::commands::backup::omission_lines;
-use crate::commands::backup::recreate::{RecreateForestArgs, recreate_if_lost};
 use crate::commands::change::Change;
 use crate::error::CliError;
 use crate::execute::ExecutionOptions;
@@ -90,9 +92,9 @@ pub(super) async fn run(
 }
 
 /// One run of `morpheus backup restore`.
-pub(super) struct RestoreOperation<'a> {
-    pub(super) args: &'a RestoreBackupArgs,
-    pub(super) backup: Rc<OpenedBackup>,
+struct RestoreOperation<'a> {
+    args: &'a RestoreBackupArgs,
+    backup: Rc<OpenedBackup>,
 }
 
 impl RestoreOperation<'_> {
@@ -106,7 +108,7 @@ impl RestoreOperation<'_> {
     }
 
     /// Adds the restore to `change`, and runs it.
-    pub(super) async fn run_with(&self, mut change: Change<'_>) -> Result<CliCommandResult, CliError> {
+    async fn run_with(&self, mut change: Change<'_>) -> Result<CliCommandResult, CliError> {
         let content = &self.args.content;
         let backup = &self.backup.manifest.backup;
         let identity = content.identity.as_ref().and_then(|path| std::path::absolute(path).ok());

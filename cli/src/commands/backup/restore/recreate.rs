@@ -14,9 +14,9 @@ use forest_core::spec::MachineProviderKind;
 use forest_core::streams::format_name_list;
 use forest_core::time::rfc3339;
 
+use super::{RestoreBackupArgs, RestoreOperation};
 use crate::args::{EngineEnvAndFileArgs, NodeBinaryAndMachineArgs, TimeoutArg};
 use crate::binaries::cache::ArtifactCache;
-use crate::commands::backup::restore::{RestoreBackupArgs, RestoreOperation};
 use crate::commands::change::{Change, ChangeSource, NewForestInputs};
 use crate::commands::plant::load_config;
 use crate::config::operator_key;

@@ -10,8 +10,8 @@ use forest_core::registry::{
     RegistryBackendOp,
 };
 
-use super::backend::{TRASH_PREFIX, WebDavBackend};
-use super::status::WebDavStatusError;
+use super::{TRASH_PREFIX, WebDavBackend};
+use crate::webdav::status::WebDavStatusError;
 
 /// Number of consecutive WebDAV conformance checks with a rejected request after which the failure is considered
 /// permanent. With the delays between attempts, this takes several seconds.

@@ -219,7 +219,6 @@ mod tests {
             fstype: "cifs".into(),
             source: "//box.example/backup".into(),
             options: String::new(),
-            super_options: String::new(),
         };
         let fault = probe_fault(&mount, Errno::HOSTDOWN);
         assert_eq!(fault.reason, Reason::ShareDead);

@@ -18,8 +18,6 @@ pub struct MountinfoEntry {
     pub source: String,
     /// Options of this mount, comma-separated.
     pub options: String,
-    /// Options of the file system, comma-separated. cifs omits the password.
-    pub super_options: String,
 }
 
 /// Parses the contents of a mountinfo file. Malformed lines are skipped.
@@ -69,7 +67,6 @@ fn parse_line(line: &[u8]) -> Option<MountinfoEntry> {
         fstype: parse_text(fields.next()?),
         source: parse_text(fields.next()?),
         options,
-        super_options: parse_text(fields.next()?),
     })
 }
 
@@ -137,10 +134,9 @@ nonsense\n\
                 fstype: "cifs".into(),
                 source: "//box.example/back\\up".into(),
                 options: "rw,nosuid".into(),
-                super_options: "rw,vers=3.1.1,username=u1".into(),
             }
         );
-        assert_eq!((mounts[2].source.as_str(), mounts[2].super_options.as_str()), ("", "rw"));
+        assert_eq!(mounts[2].source, "");
     }
 
     #[test]

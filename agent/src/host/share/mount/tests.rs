@@ -45,7 +45,6 @@ impl FakeMounterState {
             fstype: fstype.into(),
             source: source.into(),
             options: String::new(),
-            super_options: String::new(),
         });
     }
 }

@@ -6,7 +6,6 @@ use std::net::{IpAddr, Ipv6Addr};
 
 use forest_core::secret::Secret;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
-use serde_json::Value;
 
 use super::error::HetznerErrorDetails;
 
@@ -155,9 +154,6 @@ pub struct HetznerServerType {
     /// Memory of the server type, in GB.
     #[serde(default)]
     pub memory: f64,
-    /// Disk size of the server type, in GB.
-    #[serde(default)]
-    pub disk: f64,
     /// CPU architecture of the server type: `x86` or `arm`.
     #[serde(default, deserialize_with = "or_default")]
     pub architecture: String,
@@ -293,14 +289,9 @@ pub struct FirewallRule {
 /// A server or label selector that a Hetzner firewall applies to.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 pub struct CloudFirewallTarget {
-    /// What a Hetzner firewall is applied to: `label_selector` or `server`.
-    #[serde(default, rename = "type", deserialize_with = "or_default")]
-    pub kind: String,
     /// The label selector for the servers that a firewall applies to, if the target's type is `label_selector`.
     #[serde(default)]
     pub label_selector: Option<LabelSelector>,
-    #[serde(default)]
-    pub server: Option<Value>,
 }
 
 /// A label selector for Hetzner servers.

@@ -108,11 +108,7 @@ impl InMemoryHetznerProject {
                 name: desired.forest_labels.firewall_name(),
                 labels,
                 rules: desired.firewall.rules(&self.inventory.servers),
-                applied_to: vec![CloudFirewallTarget {
-                    kind: "label_selector".to_owned(),
-                    label_selector: None,
-                    server: None,
-                }],
+                applied_to: vec![CloudFirewallTarget { label_selector: None }],
             }),
             ServerCreationStep::CreatePlacementGroup(name) => {
                 self.inventory.placement_groups.push(HetznerPlacementGroup {

@@ -260,7 +260,7 @@ impl RegistryClient {
             Err(err) if err.kind == RegistryBackendErrorKind::NotFound => return Ok(()),
             Err(err) => return Err(backend_error(&err)),
         };
-        let paths = names.into_iter().map(|name| format!("{}/{name}", RECORD_DIR));
+        let paths = names.into_iter().map(|name| format!("{RECORD_DIR}/{name}"));
         let belongs_to_forest = |path: &String| {
             let names = documents.iter().flat_map(|files| [&files.file, &files.last_good]);
             let mut suffixes = names.filter_map(|name| path.strip_prefix(name.as_str()));

@@ -34,6 +34,7 @@ use crate::servers::supervisor::{SupervisorFactory, SupervisorLimits};
 const STATE_DIR_FILES: &[&str] = &[
     "agent",
     "backup-history",
+    "bootstrap",
     "cluster",
     "engine-version",
     "events",

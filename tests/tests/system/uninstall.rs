@@ -67,7 +67,7 @@ fn uninstall_removes_the_node_and_deletes_its_data_only_on_request() {
     let _ = run("while pgrep forest-agent; do sleep 0.1; done").assert_exit_code(0);
     let _ = run(install).assert_exit_code(0);
     // `upgrade` and `remount` leave their lock file in the state directory. The other files exist only at times.
-    let _ = run("cd /var/lib/forest-agent && touch upgrade.lock gate.json notifications.json")
+    let _ = run("cd /var/lib/forest-agent && touch upgrade.lock bootstrap gate.json notifications.json")
         .assert_exit_code(0);
     // Uninstall also stops an orphaned engine.
     let _ = run("rm /run/units/forest-agent.wanted; kill -KILL $(cat /run/units/forest-agent)")

@@ -81,8 +81,11 @@ fn replica_counts_return_after_a_shrink_to_one_and_a_grow_to_three_unless_the_us
     );
     let is_changed_by_user = |key: &str| !key.starts_with("orders") && key.ends_with("replicas");
     original.wait_until_matched(&connect(&cli), "after the grow", is_changed_by_user);
-    let events = cli.run_ok(&["events", "grove"]).to_string();
-    assert!(events.contains("scaled stream orders back up"), "{events}");
+    wait_for_value(
+        "an agent reports the change",
+        || cli.run_ok(&["events", "grove"]),
+        |events| events.to_string().contains("scaled stream orders back up"),
+    );
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! What a command runs with, whichever provider its forest has: its context, and the forest that it has opened.
+//! The context of a command and the forest that it has opened, for all providers.
 
 use std::path::Path;
 
@@ -102,7 +102,7 @@ impl CliCommandContext<'_> {
     }
 }
 
-/// What a command does with a forest. It decides whether the command works on one that morpheus did not plant.
+/// The kind of access that a command needs. It decides whether the command works on a forest that morpheus did not plant.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ForestAccess {
     /// The command needs only the nodes' registry entries, so it works on any forest.

@@ -1,4 +1,4 @@
-//! Where a forest's backups are stored, and who may read them.
+//! The storage location and the encryption recipients of a forest's backups.
 
 use super::ForestDocument;
 use crate::backup::{BackupError, BackupRecipient, BucketAccess};

@@ -73,29 +73,23 @@ pub fn handle_request(env: &EnvironmentVariables, args: &[OsString]) -> Option<E
 }
 
 /// Adds completers for forest, node and user names to `command` and all its subcommands.
-fn with_completers(
-    mut command: clap::Command,
-    env: &EnvironmentVariables,
-    args: &[OsString],
-) -> clap::Command {
-    let positionals: Vec<String> = command.get_positionals().map(|arg| arg.get_id().to_string()).collect();
-    for id in positionals {
-        // `mut_arg` moves an argument to the end, so every positional goes through it to preserve their order.
-        command = command.mut_arg(&id, |arg| match completer(&id, env.clone(), args.to_vec()) {
+fn with_completers(command: clap::Command, env: &EnvironmentVariables, args: &[OsString]) -> clap::Command {
+    command
+        .mut_args(|arg| match completer(&arg, env.clone(), args.to_vec()) {
             Some(completer) => arg.add(completer),
             None => arg,
-        });
-    }
-    command.mut_subcommands(|subcommand| with_completers(subcommand, env, args))
+        })
+        .mut_subcommands(|subcommand| with_completers(subcommand, env, args))
 }
 
-/// Returns the shell completer for the positional argument `id`, if it has one.
-fn completer(id: &str, env: EnvironmentVariables, args: Vec<OsString>) -> Option<ArgValueCompleter> {
-    match id {
+/// Returns the shell completer for `arg`, if it has one.
+fn completer(arg: &clap::Arg, env: EnvironmentVariables, args: Vec<OsString>) -> Option<ArgValueCompleter> {
+    let takes_node = arg.get_value_names().is_some_and(|names| names == ["NODE"]);
+    match arg.get_id().as_str() {
         "forest" => Some(ArgValueCompleter::new(move |prefix: &OsStr| {
             matching_candidates(prefix, &args, known_forests(&env).into_iter().map(|(forest, _)| forest))
         })),
-        "node" | "nodes" => Some(ArgValueCompleter::new(move |prefix: &OsStr| {
+        _ if takes_node => Some(ArgValueCompleter::new(move |prefix: &OsStr| {
             let forests = known_forests(&env).into_iter();
             let selected = forests.filter(|(forest, _)| args.iter().any(|typed| typed == forest.as_str()));
             matching_candidates(prefix, &args, selected.flat_map(|(_, nodes)| nodes))

@@ -43,8 +43,18 @@ pub struct StatusArgs {
     pub watch: bool,
     /// Wait until the forest is healthy, for at most this long (without a value: 5m)
     #[arg(long, value_name = "DURATION", num_args = 0..=1, default_missing_value = "5m")]
-    #[arg(value_parser = parse_timeout, conflicts_with = "watch")]
+    #[arg(value_parser = parse_wait, conflicts_with = "watch")]
     pub wait: Option<Duration>,
+}
+
+/// Parses the value of `--wait`. The value is optional, so a forest's name after the flag arrives here.
+fn parse_wait(text: &str) -> Result<Duration, CliError> {
+    if text.starts_with(|first: char| first.is_ascii_lowercase()) {
+        return Err(CliError::usage(format!(
+            "expected a duration such as 10m; if this is a forest, run `morpheus status {text} --wait`"
+        )));
+    }
+    parse_timeout(text)
 }
 
 /// Refresh interval of `status --watch` and `status --wait`.

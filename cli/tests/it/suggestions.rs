@@ -41,6 +41,12 @@ fn nested_command_without_its_parent_leads_to_the_full_command() {
 }
 
 #[test]
+fn forest_name_after_the_wait_flag_leads_to_the_right_order() {
+    let output = TempHome::new().run(&["status", "--wait", "grove"]).assert_exit_code(2);
+    assert!(output.stderr.contains("`morpheus status grove --wait`"), "{output:?}");
+}
+
+#[test]
 fn shortcut_says_how_to_update_the_file_only_if_the_forest_was_applied_from_one() {
     let home = TempHome::new();
     let engine = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fake-nats-server");

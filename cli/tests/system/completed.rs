@@ -45,6 +45,7 @@ fn bash_completes_commands_forests_and_nodes_but_not_hidden_commands() {
     assert_eq!(nodes(&["grove-node-2", "grove-n"]), ["grove-node-1", "grove-node-3"]);
     assert_eq!(completions(&home, &["morpheus", "env", "g"]), ["grove"]);
     assert_eq!(completions(&home, &["morpheus", "node", "restart", "g"]), ["grove"]);
+    assert_eq!(completions(&home, &["morpheus", "node", "repair", "elm", "--lost", ""]), ["elm-node-1"]);
     assert_eq!(completions(&home, &["morpheus", "te"]), ["teardown"]);
     assert_eq!(completions(&home, &["morpheus", "det"]), [""; 0]);
 }

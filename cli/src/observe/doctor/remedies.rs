@@ -98,7 +98,10 @@ pub(crate) fn fit_to_repair(
             if is_rescuing {
                 "keep the machine off, and finish the rescue".clone_into(&mut finding.next);
             } else if finding.nodes.iter().all(|node| !started.contains(node)) {
-                finding.next = silent_node_remedy(forest, node, probes);
+                finding.next = match lost_quorum {
+                    Some(_) => "power the machine on; it cannot be replaced without a quorum".to_owned(),
+                    None => silent_node_remedy(forest, node, probes),
+                };
             }
         } else if finding.reason.is_none() {
             // Only orphans and joining members have no reason code.

@@ -173,3 +173,11 @@ fn grow_adds_no_node_to_the_survivor_of_a_lost_quorum() {
     let grow = |target: &mut Target, _: &ObservedForest| target.add_members(1);
     assert_eq!(plan_edit(&observed, &grow).unwrap_err().reason, Reason::QuorumLost);
 }
+
+#[test]
+fn doctor_suggests_no_replacement_while_the_quorum_is_lost() {
+    let forest = forest_without(3, &[2]).with_power(1, Power::Stopped).with_power(3, Power::Dead);
+    let mut findings = vec![finding(Reason::AgentUnreachable)];
+    fit_to_repair(&mut findings, &inspect(&forest), &[], false, false);
+    assert!(findings[0].next.contains("cannot be replaced without a quorum"), "{findings:?}");
+}

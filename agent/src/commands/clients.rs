@@ -2,6 +2,7 @@
 //! port accepts only local connections. The daemon takes no part in it.
 
 use std::cmp::Reverse;
+use std::collections::BTreeSet;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -10,6 +11,7 @@ use comfy_table::presets::NOTHING;
 use forest_core::output::{ClientListOutput, ConnectedClient};
 use forest_core::reason::Reason;
 use forest_jetstream::client::{AGENT_CLIENT_NAME, NatsClient};
+use forest_jetstream::monitor::MonitoringClient;
 use futures::StreamExt as _;
 use futures::future::try_join_all;
 use jiff::Timestamp;
@@ -30,8 +32,8 @@ use crate::servers::ingress::INGRESS_NAME_PREFIX;
 const ACCOUNT_CONNZ_SUBJECT: &str = "$SYS.REQ.ACCOUNT.PING.CONNZ";
 const MAX_CONNECTIONS_PER_SERVER: usize = 100;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time for which responses are collected. Their number is not known in advance.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time after which a silent server's clients are left out.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// One server's response. The daemon only counts connections, so its `Connz` type lacks these details.
 #[derive(Deserialize)]
@@ -92,18 +94,35 @@ pub(super) fn run(settings: &AgentSettings, common: &CommonArgs) -> CommandResul
 async fn query_accounts(settings: &AgentSettings) -> anyhow::Result<Vec<AccountConnzResponse>> {
     let nats = NatsClient::connect(settings.listen.client, CONNECT_TIMEOUT).await?;
     let nats = nats.with_accounts(steps::account_logins(settings));
-    let queries = nats.accounts().map(async |account| query_servers(&nats.in_account(account).await?).await);
+    let routes = MonitoringClient::new(CONNECT_TIMEOUT)?.routez(settings.listen.monitor).await?.routes;
+    let mut servers: BTreeSet<String> = routes.into_iter().map(|route| route.remote_name).collect();
+    servers.insert(nats.client().server_info().server_name);
+    let queries =
+        nats.accounts().map(async |account| query_servers(&nats.in_account(account).await?, &servers).await);
     Ok(try_join_all(queries).await?.into_iter().flatten().collect())
 }
 
-async fn query_servers(nats: &NatsClient) -> anyhow::Result<Vec<AccountConnzResponse>> {
+async fn query_servers(
+    nats: &NatsClient,
+    servers: &BTreeSet<String>,
+) -> anyhow::Result<Vec<AccountConnzResponse>> {
     let inbox = nats.client().new_inbox();
     let mut replies = nats.client().subscribe(inbox.clone()).await?;
-    let request = json!({"auth": true, "sort": "msgs_from", "limit": MAX_CONNECTIONS_PER_SERVER});
-    nats.client().publish_with_reply(ACCOUNT_CONNZ_SUBJECT, inbox, request.to_string().into()).await?;
+    // After a reload, a server passes on only one response to each request.
+    // See findings/nats-server-passes-on-one-account-ping-response-after-a-reload.sh.
+    for server in servers {
+        let request = json!({
+            "server_name": server, "exact_match": true,
+            "auth": true, "sort": "msgs_from", "limit": MAX_CONNECTIONS_PER_SERVER,
+        });
+        nats.client()
+            .publish_with_reply(ACCOUNT_CONNZ_SUBJECT, inbox.clone(), request.to_string().into())
+            .await?;
+    }
     let deadline = Instant::now() + RESPONSE_TIMEOUT;
     let mut responses = Vec::new();
-    while Instant::now() < deadline
+    while responses.len() < servers.len()
+        && Instant::now() < deadline
         && let Ok(Some(reply)) = timeout_at(deadline, replies.next()).await
     {
         // An application that subscribes to all subjects may reply too.

@@ -29,7 +29,7 @@ use super::lease::{LEASE_TTL, LeaderLease, LeaderLeaseState, LeaderLeaseTracker}
 use super::pending_leaders::PendingMetaLeaderTransfers;
 use super::plan::{
     FailoverInputs, FailoverWaitReason, MIN_NODES_FOR_FAILOVER, NimsforestFailoverAction,
-    NimsforestStopReason, RaftGroupId, RunningEngineKind, next_failover_action,
+    NimsforestStopReason, RaftGroupId, RunningEngineKind, next_failover_action, scale_up_before_start,
 };
 use super::port_discovery::run_port_discovery;
 use super::shutdown::ShutdownHandover;
@@ -454,7 +454,7 @@ impl NimsforestFailoverController {
         let awaits_scale_up = self
             .move_awaited_since
             .is_none_or(|since| SystemClock.boottime().saturating_sub(since) < SCALE_UP_TIMEOUT);
-        let action = next_failover_action(&FailoverInputs {
+        let inputs = FailoverInputs {
             local_node: self.settings.node.as_str(),
             nodes: &nodes.remaining,
             leaving_node: nodes.leaving_node.as_deref(),
@@ -476,10 +476,14 @@ impl NimsforestFailoverController {
             has_scale_up_failed: self.has_scale_up_failed,
             is_suspended: observed.share.suspends_nimsforest(),
             is_shutting_down: self.shutdown.is_requested(),
-        });
+        };
+        let action = next_failover_action(&inputs);
         match action {
             NimsforestFailoverAction::FinishShutdown => self.shutdown.finish(),
-            NimsforestFailoverAction::Start => self.has_scale_up_failed = !awaits_scale_up,
+            // The timeout does not show this, because a slow scale-down uses it up too.
+            NimsforestFailoverAction::Start => {
+                self.has_scale_up_failed = scale_up_before_start(&inputs).is_some()
+            }
             _ => {}
         }
         self.leader_transfer_since = match action {

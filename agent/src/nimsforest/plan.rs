@@ -478,6 +478,13 @@ fn plan_scale_up(contents: &NimsforestStreamAndConsumerState) -> Option<Nimsfore
     (!goals.is_empty()).then_some(NimsforestFailoverAction::MoveReplicas(goals))
 }
 
+/// Returns the scale-up that should precede a start of NimsForest, if one is due and possible.
+pub(super) fn scale_up_before_start(inputs: &FailoverInputs<'_>) -> Option<NimsforestFailoverAction> {
+    let is_possible =
+        inputs.leaving_node.is_none() && current_peers(inputs).count() + 1 >= MIN_NODES_FOR_FAILOVER;
+    plan_scale_up(inputs.contents.filter(|_| is_possible)?)
+}
+
 /// Checks the preconditions for replacing the standby server with NimsForest. `Err` holds the failover action for the
 /// first unmet one.
 fn plan_start(inputs: &FailoverInputs<'_>) -> Result<NimsforestFailoverAction, NimsforestFailoverAction> {
@@ -527,10 +534,8 @@ fn plan_start(inputs: &FailoverInputs<'_>) -> Result<NimsforestFailoverAction, N
             Err(NimsforestFailoverAction::TransferLeader(RaftGroupId::Meta, successor.clone()))
         });
     }
-    if inputs.leaving_node.is_none()
-        && inputs.awaits_scale_up
-        && peer_count + 1 >= MIN_NODES_FOR_FAILOVER
-        && let Some(action) = plan_scale_up(contents)
+    if inputs.awaits_scale_up
+        && let Some(action) = scale_up_before_start(inputs)
     {
         return Err(action);
     }

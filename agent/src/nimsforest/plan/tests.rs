@@ -101,21 +101,28 @@ impl FailoverDecisionTestInputs {
         down_nodes: &[&str],
         is_shutting_down: bool,
     ) -> NimsforestFailoverAction {
+        let down_nodes = &down_nodes.iter().map(|node| (*node).to_owned()).collect();
+        self.decide(|inputs| {
+            next_failover_action(&FailoverInputs { lease_age, down_nodes, is_shutting_down, ..*inputs })
+        })
+    }
+
+    fn decide<T>(&self, rule: impl FnOnce(&FailoverInputs<'_>) -> T) -> T {
         let mut group = self.group.clone();
         for member in &mut group.members {
             member.current &= !self.down.contains(&member.name.as_str());
         }
-        next_failover_action(&FailoverInputs {
+        rule(&FailoverInputs {
             local_node: "n1",
             nodes: &self.nodes,
             leaving_node: self.leaving_node,
             process: self.process,
             lease_state: &self.lease_state,
             lease: self.lease_exists.then_some(&self.lease),
-            lease_age,
+            lease_age: Duration::ZERO,
             promote_target: self.promote_target,
             group: Some(&group),
-            down_nodes: &down_nodes.iter().map(|node| (*node).to_owned()).collect(),
+            down_nodes: &BTreeSet::new(),
             contents: Some(&self.contents),
             failed_starts: self.failed_starts,
             previous_holder_disconnected: self.previous_holder_disconnected,
@@ -123,7 +130,7 @@ impl FailoverDecisionTestInputs {
             awaits_scale_up: true,
             has_scale_up_failed: self.has_scale_up_failed,
             is_suspended: self.is_suspended,
-            is_shutting_down,
+            is_shutting_down: false,
         })
     }
 }
@@ -569,6 +576,17 @@ fn nimsforest_stops_once_for_the_scale_up_of_a_stream_that_it_writes_to() {
     assert_eq!(grown().next_action(), move_of(&[HUMUS], &exactly(3)));
     let failed = grown().with_nimsforest_running().with(|scenario| scenario.has_scale_up_failed = true);
     assert_eq!(failed.next_action(), move_of(&[HUMUS], &exactly(3)));
+}
+
+#[test]
+fn start_after_a_shrink_or_with_a_node_down_skips_no_scale_up() {
+    let grown = || ready_scenario(3).with(|scenario| scenario.contents.streams[2] = stream(HUMUS, "n1", &[]));
+    assert_eq!(grown().decide(scale_up_before_start), Some(move_of(&[HUMUS], &exactly(3))));
+    for scenario in
+        [ready_scenario(1), ready_scenario(3), grown().with_leaving_node("n3"), grown().down("n3")]
+    {
+        assert_eq!(scenario.decide(scale_up_before_start), None);
+    }
 }
 
 #[test]

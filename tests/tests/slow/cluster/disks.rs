@@ -65,6 +65,7 @@ fn engines_restart_one_at_a_time_once_full_disks_have_space() {
     let stored = BlockingJetStreamTestClient::connect(&forest.client_addresses())
         .run(|js| async move { stored_numbers(&js, "orders").await });
     let lost: Vec<_> = published.acknowledged.iter().filter(|number| !stored.contains(number)).collect();
-    assert!(lost.is_empty(), "{lost:?}");
+    // If a log says "Resetting stream cluster state", see the paragraph on full disks in docs/design/data-safety.md.
+    assert!(lost.is_empty(), "acknowledged messages are missing: {lost:?}");
     forest.stop();
 }

@@ -70,7 +70,9 @@ pub fn health_report(node: &str, ip: Ipv6Addr, step: &str, failing_checks: &[[&s
     let mut report = json!({
         "status": "pass", "version": "1", "releaseId": "0.1.0", "serviceId": node,
         "role": "none", "cpu_history": [], "routes_encrypted": false, "founder": false, "witness": false, "notes": [],
-        "load": {"cpu_percent": null, "mem_mb": null, "connections": null, "external_connections": null},
+        "load": {"cpu_percent": null, "mem_mb": null, "connections": null, "external_connections": null,
+            "client_messages_per_second": null},
+        "boot": null, "notifications": null, "verification": null,
         "forest_id": node.rsplit_once("-node-").map_or("", |(forest, _)| forest), "node_id": node,
         "address": ip.to_string(), "uptime_seconds": 12, "step": step,
         "engine": {"kind": "nats-server", "version": "2.15.1", "pid": 4711, "restarts": 0, "last_exit": null,
@@ -206,7 +208,9 @@ impl FakeAgentHttpServer {
             }),
             _ => {
                 let mut report = self.report.clone();
-                report["load"] = json!({"cpu_percent": cpu, "mem_mb": 11.4, "connections": 3, "external_connections": null});
+                report["load"]["cpu_percent"] = json!(cpu);
+                report["load"]["mem_mb"] = json!(11.4);
+                report["load"]["connections"] = json!(3);
                 report
             }
         };

@@ -12,6 +12,7 @@ use forest_tests::signed::{self, OPERATOR_KEY};
 use forest_tests::wait::{wait_for_value, wait_until};
 use forest_tests::{http, nats};
 use jiff::Timestamp;
+use rustix::fs::{CWD, RenameFlags, renameat_with};
 use rustix::process::Signal;
 use serde_json::Value;
 
@@ -244,8 +245,10 @@ fn delivered_revocation_closes_routes_without_the_share_or_a_quorum_while_a_rest
     for other in &forest.nodes[1..] {
         other.signal(Signal::STOP);
     }
-    fs::rename(share_dir(&forest), forest.share.path().join("gone")).unwrap();
-    fs::write(share_dir(&forest), "").unwrap();
+    // The agent would recreate a missing directory, so a file takes its place in one step.
+    let file = forest.share.path().join("gone");
+    fs::write(&file, "").unwrap();
+    renameat_with(CWD, &file, CWD, share_dir(&forest), RenameFlags::EXCHANGE).unwrap();
 
     for (revoked, remaining) in [("grove-node-3", &["grove-node-2"][..]), ("grove-node-2", &[])] {
         document.revoke(&revoked.parse().unwrap());

@@ -4,9 +4,12 @@
 
 use std::collections::HashSet;
 use std::fmt;
+use std::fs::File;
+use std::io::{BufRead as _, BufReader};
 use std::net::{IpAddr, SocketAddr};
 
-use procfs::net::TcpState;
+use procfs::FromBufReadSI as _;
+use procfs::net::{TcpNetEntries, TcpNetEntry};
 use procfs::process::{FDInfo, FDTarget, Process, all_processes};
 
 /// The process that listens on a port.
@@ -59,12 +62,19 @@ pub fn listen_addresses(pid: u32) -> Vec<SocketAddr> {
 
 /// Returns the address and inode of every listening TCP socket.
 pub fn listeners() -> impl Iterator<Item = (SocketAddr, u64)> {
-    let all_sockets = [procfs::net::tcp(), procfs::net::tcp6()].into_iter().flatten().flatten();
-    let all_sockets = all_sockets.filter(|socket| socket.state == TcpState::Listen);
-    all_sockets.map(|socket| {
+    ["/proc/net/tcp", "/proc/net/tcp6"].into_iter().filter_map(read_listeners).flatten().map(|socket| {
         let address = socket.local_address;
         (SocketAddr::new(address.ip().to_canonical(), address.port()), socket.inode)
     })
+}
+
+/// Reads the listening sockets from the table at `path`. They come first (see the kernel's `proc_net_tcp.rst`), so this
+/// skips the connections, of which a server can have thousands.
+fn read_listeners(path: &str) -> Option<Vec<TcpNetEntry>> {
+    let lines = BufReader::new(File::open(path).ok()?).lines().map_while(Result::ok);
+    let is_header_or_listener = |line: &String| matches!(line.split_whitespace().nth(3), Some("st" | "0A"));
+    let table = lines.take_while(is_header_or_listener).collect::<Vec<_>>().join("\n");
+    Some(TcpNetEntries::from_buf_read(table.as_bytes(), procfs::current_system_info()).ok()?.0)
 }
 
 /// Returns the inodes of the sockets that a process has open.

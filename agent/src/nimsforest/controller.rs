@@ -482,7 +482,7 @@ impl NimsforestFailoverController {
             NimsforestFailoverAction::FinishShutdown => self.shutdown.finish(),
             // The timeout does not show this, because a slow scale-down uses it up too.
             NimsforestFailoverAction::Start => {
-                self.has_scale_up_failed = scale_up_before_start(&inputs).is_some()
+                self.has_scale_up_failed = scale_up_before_start(&inputs).is_some();
             }
             _ => {}
         }

@@ -480,7 +480,7 @@ impl NimsforestFailoverController {
         let action = next_failover_action(&inputs);
         match action {
             NimsforestFailoverAction::FinishShutdown => self.shutdown.finish(),
-            // The timeout does not show this, because a slow scale-down uses it up too.
+            // An expired timeout does not mean that a scale-up has failed, because it also runs during a scale-down.
             NimsforestFailoverAction::Start => {
                 self.has_scale_up_failed = scale_up_before_start(&inputs).is_some();
             }

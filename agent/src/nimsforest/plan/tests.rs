@@ -579,7 +579,7 @@ fn nimsforest_stops_once_for_the_scale_up_of_a_stream_that_it_writes_to() {
 }
 
 #[test]
-fn start_after_a_shrink_or_with_a_node_down_skips_no_scale_up() {
+fn scale_up_is_due_only_for_an_under_replicated_stream_and_three_available_nodes() {
     let grown = || ready_scenario(3).with(|scenario| scenario.contents.streams[2] = stream(HUMUS, "n1", &[]));
     assert_eq!(grown().decide(scale_up_before_start), Some(move_of(&[HUMUS], &exactly(3))));
     for scenario in

@@ -81,8 +81,13 @@ pub(super) fn upgrade_asks_and_ends_at_the_leader(scenario: &mut Scenario) {
 #[track_caller]
 fn assert_same_plan(forest: &ScenarioForest, shortcut: &str, spec: &Value) {
     fs::write(forest.home().join("spec.yaml"), spec.to_string()).unwrap();
-    let plans =
-        || [shortcut, "apply -f spec.yaml --prune"].map(|line| forest.run_ok(&format!("{line} --dry-run")));
+    let plan_of = |line: &str| {
+        let mut plan = forest.run_ok(&format!("{line} --dry-run"));
+        // Only `apply` gives this advice, because it is about the spec file.
+        plan["notes"].as_array_mut().unwrap().retain(|note| !note.as_str().unwrap().contains("; in CI,"));
+        plan
+    };
+    let plans = || [shortcut, "apply -f spec.yaml --prune"].map(plan_of);
     // A leader may change, or a client's consumer may expire, between the two dry runs.
     let [plan, _] = wait_for_value("both plans are the same", plans, |[first, second]| first == second);
     assert_matches_schema("change", &plan);

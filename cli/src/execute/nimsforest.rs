@@ -65,6 +65,9 @@ impl Executor<'_> {
                 !start.joining.is_empty() && start.nodes.len() < self.forest.record.members.len()
             }
             Operation::RemoveNodes(_) => true,
+            // Nodes that have booted by themselves are healthy as standbys before one of them runs NimsForest. It may
+            // be unable to start until a second plan has finished an interrupted command.
+            Operation::AwaitRecovery => self.document.unfinished_operations().next().is_none(),
             _ => operation.suspends_nimsforest(),
         }
     }

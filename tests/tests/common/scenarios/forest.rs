@@ -278,6 +278,13 @@ impl ScenarioForest {
                 machines.wait_for_sshd(node.number());
             }
         }
-        self.run_ok("node repair grove --timeout 5m")
+        let result = self.run_ok("node repair grove --timeout 5m");
+        let reports: Vec<Value> =
+            self.nodes().iter().map(|node| self.health(node)).filter(Value::is_object).collect();
+        assert!(
+            reports.iter().any(|report| report["role"] != "standby" && report["status"] != "fail"),
+            "the repair has ended before NimsForest was operational: {reports:#?}"
+        );
+        result
     }
 }

@@ -11,6 +11,7 @@ use serde::Serialize;
 use crate::config::locate_config;
 use crate::error::CliError;
 use crate::host::environment::EnvironmentVariables;
+use crate::share::registry_client::{RegistryClient, run_trial_update};
 use crate::ui::table::render_table;
 use crate::ui::{CliCommandResult, pluralize};
 
@@ -107,6 +108,21 @@ impl<'a> SetupCheckCollector<'a> {
                     "{path} is accessible to other users; if it contains a secret, run: chmod 600 {path}"
                 ),
             );
+        }
+    }
+
+    /// Runs the steps of a registry update without changing the registry. The share's directory must exist.
+    pub(super) fn check_write_access(&mut self, share: &RegistryClient) {
+        let result = run_trial_update(share.backend()).map(|()| match share.supports_if_match() {
+            true => "the share is writable, and the server detects concurrent changes (If-Match)",
+            false => "the share is writable; only the lease prevents concurrent updates (no If-Match)",
+        });
+        match result {
+            // Not a failure: another writer holds the lease, or left a stale one that is taken over within a minute.
+            Err(err) if err.reason == Reason::RegistryLeaseHeld => {
+                self.warn("storage", "write access", err.message)
+            }
+            result => self.record("storage", "write access", result.map(str::to_owned)),
         }
     }
 

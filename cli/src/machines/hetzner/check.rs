@@ -19,7 +19,6 @@ use crate::config::{
 use crate::error::CliError;
 use crate::machines::checks::{SetupCheckArea, SetupCheckCollector};
 use crate::record::artifacts;
-use crate::share::registry_client::{RegistryClient, run_trial_update};
 use crate::transport::probe::has_ipv6;
 use crate::transport::ssh::find_ssh_binary;
 use crate::ui::pluralize;
@@ -197,7 +196,7 @@ fn check_storage(checks: &mut SetupCheckCollector<'_>) {
     match provider.registry_client.directory_exists() {
         Ok(true) => {
             checks.record("storage", "directory", Ok(provider.artifact_store.url("").to_string()));
-            check_write_access(checks, &provider.registry_client);
+            checks.check_write_access(&provider.registry_client);
         }
         Ok(false) => {
             let detail = format!(
@@ -229,30 +228,6 @@ fn check_storage(checks: &mut SetupCheckCollector<'_>) {
         "registry",
         registry.map(|registry| pluralize(registry.forest_names().len(), "forest")),
     );
-}
-
-/// Runs the steps of a registry update without changing the registry.
-fn check_write_access(checks: &mut SetupCheckCollector<'_>, registry_client: &RegistryClient) {
-    match run_trial_update(registry_client.backend()).map(|()| registry_client.supports_if_match()) {
-        // Not a failure: another writer holds the lease, or left a stale one that is taken over within a minute.
-        Err(err) if err.reason == Reason::RegistryLeaseHeld => {
-            checks.warn("storage", "write access", err.message);
-        }
-        result => {
-            let detail = |supports_if_match| match supports_if_match {
-                true => "the share is writable, and the server detects concurrent changes (If-Match)",
-                false => {
-                    "the share is writable; the server ignores If-Match, so only the lease prevents \
-                          concurrent updates"
-                }
-            };
-            checks.record(
-                "storage",
-                "write access",
-                result.map(|supports_if_match| detail(supports_if_match).to_owned()),
-            );
-        }
-    }
 }
 
 fn describe_machine_config(machine: &CloudMachineConfig) -> String {

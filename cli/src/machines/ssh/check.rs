@@ -38,6 +38,14 @@ pub(in crate::machines) async fn check_setup(
         results.into_iter().for_each(|result| checks.record("ssh", "machine", result));
     }
     if let Some(share) = configured.filter(|_| is_selected(SetupCheckArea::Storage)) {
+        match share.directory_exists() {
+            Ok(true) => checks.check_write_access(&share),
+            Ok(false) => {
+                let detail = "this cannot be tested until the share's directory exists";
+                checks.warn("storage", "write access", detail.to_owned());
+            }
+            Err(err) => return checks.record("storage", "directory", Err(err)),
+        }
         let forests = share.read_or_empty().map(|registry| registry.forest_names());
         let counted = forests.clone().map(|forests| pluralize(forests.len(), "forest"));
         checks.record("storage", "registry", counted);

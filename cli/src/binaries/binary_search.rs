@@ -107,8 +107,10 @@ pub(crate) async fn search_local_binary(
             Some(Ok(())) | None => return Ok(path),
         }
     }
+    let option = role.cli_option();
+    let spec_key = if matches!(role, NodeBinaryKind::Engine(_)) { " (engine.binary in a spec)" } else { "" };
     let message =
-        format!("{not_found}. Put a current release in PATH, or pass its path with {}", role.cli_option());
+        format!("{not_found}. Put a current release in PATH, or pass its path with {option}{spec_key}");
     Err(CliError::new(not_found.reason, message))
 }
 
@@ -118,8 +120,8 @@ fn missing_binary_error(name: &str, architecture: &str, rejected: &[String]) -> 
     let remedy = match name {
         "nats-server" => format!(
             "download the Linux {architecture} release (https://github.com/nats-io/nats-server/releases) and put it \
-             in PATH as nats-server-{architecture}, pass its path with --engine-binary, or set engine.download_url \
-             and engine.sha256"
+             in PATH as nats-server-{architecture}, pass its path with --engine-binary (engine.binary in a \
+             spec), or set engine.download_url and engine.sha256"
         ),
         _ => format!(
             "install a release of morpheus, which includes it, or build it for Linux (see docs/guides/install.md) and put \

@@ -120,7 +120,7 @@ impl<'a> SetupCheckCollector<'a> {
         match result {
             // Not a failure: another writer holds the lease, or left a stale one that is taken over within a minute.
             Err(err) if err.reason == Reason::RegistryLeaseHeld => {
-                self.warn("storage", "write access", err.message)
+                self.warn("storage", "write access", err.message);
             }
             result => self.record("storage", "write access", result.map(str::to_owned)),
         }

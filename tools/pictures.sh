@@ -40,12 +40,9 @@ morpheus plant local medium --name grove --yes --engine-binary "$PWD/.tools/nats
 node_ip=$(morpheus status grove --json | python3 -c 'import json, sys; print(json.load(sys.stdin)["nodes"][0]["ip"])')
 run_tmux new-session -d -x 200 "morpheus open grove --no-browser"
 page=$(capture_screen Ctrl-C | grep -o 'http://[0-9a-f.:/]*')
-# tmux captures its newest session from here on.
-run_tmux new-session -d -x 124 -y 24 "morpheus watch grove"
 # The brackets keep the pattern from matching the shell that runs this command.
 kill_node="for pid in \$(pgrep -f '$dir/.*/grove-node-[2]/'); do kill -9 \$pid; done"
 python3 tools/browser.py "$page" "$node_ip" "$pictures" "$dir/thirty.html" "$kill_node"
-capture_screen unreachable | render_svg watch "morpheus watch grove"
 run_tmux kill-server
 # The server exits asynchronously, and a new session on its socket could die with it.
 tmux_socket=forest-$$-commands

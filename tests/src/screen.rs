@@ -26,16 +26,6 @@ pub fn render_screen(output: &str) -> Vec<String> {
                 }
                 let count = number.parse().unwrap_or(1);
                 match chars.next() {
-                    Some('H') => {
-                        let position = number.split_once(';').unwrap_or(("1", "1"));
-                        let [line, position] =
-                            [position.0, position.1].map(|text| text.parse().unwrap_or(1_usize));
-                        (row, column) = (line.saturating_sub(1), position.saturating_sub(1));
-                        rows.resize(rows.len().max(row + 1), Vec::new());
-                    }
-                    // Entering or leaving the alternate screen.
-                    Some('h' | 'l') if number == "?1049" => (rows, row, column) = (vec![Vec::new()], 0, 0),
-                    Some('J') if number == "2" => rows.iter_mut().for_each(Vec::clear),
                     Some('A') => row = row.saturating_sub(count),
                     Some('B') => row = (row + count).min(rows.len() - 1),
                     Some('K') if number == "2" => rows[row].clear(),
@@ -71,7 +61,6 @@ mod tests {
     fn terminal_emulator_omits_erased_and_overwritten_text_from_the_final_screen() {
         assert_eq!(render_screen("a\r\nb\r\n\u{1b}[1A\r\u{1b}[2Kc\r\n"), ["a", "c", ""]);
         assert_eq!(render_screen("\u{1b}[32mpass\u{1b}[0m  x\rP"), ["Pass  x"]);
-        assert_eq!(render_screen("a\u{1b}[?1049h\u{1b}[2;3Hx\u{1b}[1;1Hy\u{1b}[2;4Hz"), ["y", "  xz"]);
         let full = "-".repeat(usize::from(WIDTH));
         assert_eq!(render_screen(&format!("{full}a\u{1b}[1A\r\u{1b}[2Kb")), ["b", "a"]);
     }

@@ -11,7 +11,7 @@ use std::thread::JoinHandle;
 use rustix::pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt};
 use rustix::termios::{Winsize, tcsetwinsize};
 
-use crate::screen::{WIDTH, render_screen};
+use crate::screen::WIDTH;
 use crate::wait::wait_until;
 
 /// A command that runs in a pseudoterminal. It is killed on drop.
@@ -98,25 +98,7 @@ impl PtySession {
     /// # Panics
     /// Panics if writing to the terminal fails.
     pub fn type_line(&mut self, line: &str) {
-        self.press_keys(&format!("{line}\n"));
-    }
-
-    /// Types `keys` into the pseudoterminal, without Enter.
-    ///
-    /// # Panics
-    /// Panics if writing to the terminal fails.
-    pub fn press_keys(&mut self, keys: &str) {
-        self.controller.write_all(keys.as_bytes()).expect("failed to write to the terminal");
-    }
-
-    /// Waits until the rendered screen contains `text`. Use it for full-screen interfaces.
-    ///
-    /// # Panics
-    /// Panics if the text does not appear before the timeout.
-    #[track_caller]
-    pub fn wait_for_screen_text(&self, text: &str) {
-        let is_on_screen = || render_screen(&self.raw_output()).iter().any(|line| line.contains(text));
-        wait_until(&format!("the screen shows {text:?}"), || is_on_screen().then_some(()));
+        self.controller.write_all(format!("{line}\n").as_bytes()).expect("failed to write to the terminal");
     }
 
     /// Presses Ctrl-C. This sends SIGINT only if the terminal is the command's controlling terminal (`setsid --ctty`).

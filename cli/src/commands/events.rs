@@ -39,12 +39,12 @@ pub(super) struct ForestEventsOutput<'a> {
     unreachable: Vec<&'a str>,
 }
 
-/// An event that a node reported. In `watch`, the step `health` is the node's status as morpheus observes it.
+/// An event that a node reported.
 #[derive(Debug, Serialize, JsonSchema)]
-pub(super) struct NodeEventOutput<'a> {
-    pub(super) node_id: &'a str,
+struct NodeEventOutput<'a> {
+    node_id: &'a str,
     #[serde(flatten)]
-    pub(super) event: AgentEventLogEntry,
+    event: AgentEventLogEntry,
 }
 
 fn parse_since_flag(text: &str) -> Result<Timestamp, CliError> {
@@ -113,7 +113,7 @@ fn operation_event(record: &OperationRecord) -> Option<AgentEventLogEntry> {
 }
 
 /// Sorts events by time. Drops those that are older than `since` or have no valid timestamp.
-pub(super) fn sort_and_filter_events(
+fn sort_and_filter_events(
     events: Vec<(&str, AgentEventLogEntry)>,
     since: Option<Timestamp>,
 ) -> Vec<(&str, AgentEventLogEntry)> {
@@ -125,7 +125,7 @@ pub(super) fn sort_and_filter_events(
     dated.into_iter().map(|(_, node, event)| (node, event)).collect()
 }
 
-pub(super) fn format_event(node: &str, event: &AgentEventLogEntry) -> String {
+fn format_event(node: &str, event: &AgentEventLogEntry) -> String {
     let AgentEventLogEntry { time, step, status, reason, message } = event;
     let reason = reason.as_ref().map(|reason| format!(" ({reason})")).unwrap_or_default();
     let message = suggestions::for_node(message, node);

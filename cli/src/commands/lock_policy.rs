@@ -61,7 +61,6 @@ impl Command {
             | Self::Export(_)
             | Self::Status(_)
             | Self::Stream(StreamCommand::List(_))
-            | Self::Watch(_)
             | Self::Doctor(_)
             | Self::Events(_)
             | Self::Notify(_)

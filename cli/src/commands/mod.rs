@@ -42,7 +42,6 @@ mod upgrade;
 mod use_forest;
 mod user;
 mod verify;
-mod watch;
 
 use std::path::Path;
 
@@ -109,9 +108,6 @@ pub enum Command {
     #[command(display_order = HelpGroup::Everyday as usize)]
     Teardown(teardown::TeardownArgs),
 
-    /// Show a live dashboard of a forest's nodes, load and events
-    #[command(display_order = HelpGroup::Monitoring as usize)]
-    Watch(watch::WatchDashboardArgs),
     /// Show a forest's nodes, streams, clients and backups in a browser
     #[command(display_order = HelpGroup::Monitoring as usize)]
     Open(open::OpenStatusPageArgs),
@@ -197,7 +193,6 @@ pub(crate) async fn run(
         Command::List => list::run(cx),
         Command::Status(args) => args.run_or_watch(cx).await,
         Command::Backup(command) => backup::run(&command, cx).boxed_local().await,
-        Command::Watch(args) => cx.with_forest(&args.forest, Observe, |forest| args.run(forest, cx)).await,
         Command::Open(args) => cx.with_forest(&args.forest, Observe, |forest| args.run(forest, cx)).await,
         Command::Doctor(args) => cx.with_forest(&args.forest, Observe, |forest| args.run(forest, cx)).await,
         Command::Notify(args) => cx.with_forest(&args.forest, Manage, |forest| notify::run(forest, cx)).await,

@@ -98,7 +98,6 @@ const OUTPUT_SCHEMAS: &[NamedSchema] = &[
     output::<notify::NotifyOutput>("notify", "morpheus notify"),
     output::<verify::VerifyOutput<'_>>("verify", "morpheus stream verify"),
     output::<VersionOutput>("version", "morpheus version"),
-    output::<events::NodeEventOutput<'_>>("watch", "one line of morpheus watch"),
     output::<BalancePlan>("balance-plan", "forest-agent rebalance, details of morpheus stream rebalance"),
     output::<agent::CheckOutput>("check", "forest-agent check"),
     output::<agent::CheckStateOutput>("check-state", "forest-agent check-state"),

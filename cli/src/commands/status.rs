@@ -317,7 +317,7 @@ fn collect_notes(probes: &[NodeProbeResult]) -> BTreeSet<String> {
 }
 
 /// Returns a short health status for a node, and the reason for it.
-pub(super) fn node_health_summary(probe: &NodeProbeResult) -> (&'static str, String) {
+fn node_health_summary(probe: &NodeProbeResult) -> (&'static str, String) {
     match &probe.health {
         Err(error) if error.is_unauthenticated_response() => ("unknown", error.to_string()),
         Err(_) if probe.varz.is_ok() => {

@@ -49,10 +49,6 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time for which the monitoring port may still respond after the agent has. A firewall drops the request silently, and
 /// a request that is not dropped needs fewer round trips than the agent's TLS.
 const MONITOR_GRACE_PERIOD: Duration = Duration::from_millis(50);
-/// Maximum duration of one connection to an agent's event stream before it is reopened.
-const EVENT_STREAM_TIMEOUT: Duration = Duration::from_hours(1);
-/// Idle timeout of an event stream. An agent sends three keep-alives in this time.
-const EVENT_STREAM_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// A public IPv6 address for a route lookup. No packet is ever sent to it.
 const IPV6_ROUTE_CHECK_ADDRESS: &str = "[2a01:4f8::1]:443";
 /// Maximum size of a node's HTTP response, in bytes.
@@ -218,34 +214,6 @@ fn varz_load(varz: &Varz) -> EngineLoad {
         mem_mb: Some(varz.memory_mib()),
         connections: Some(varz.connections),
         ..EngineLoad::default()
-    }
-}
-
-/// A stream of server-sent events, each of which carries one state change of a node.
-pub struct NodeEventStream {
-    response: Response,
-    buffer: Vec<u8>,
-}
-
-impl NodeEventStream {
-    /// Returns the next event, or `None` if the stream has closed, timed out or exceeded the size limit.
-    pub async fn next(&mut self) -> Option<AgentEventLogEntry> {
-        loop {
-            while let Some(end) = self.buffer.iter().position(|byte| *byte == b'\n') {
-                let line: Vec<u8> = self.buffer.drain(..=end).collect();
-                if let Some(event) =
-                    line.strip_prefix(b"data:").and_then(|data| serde_json::from_slice(data).ok())
-                {
-                    return Some(event);
-                }
-            }
-            let chunk =
-                tokio::time::timeout(EVENT_STREAM_IDLE_TIMEOUT, self.response.chunk()).await.ok()?.ok()??;
-            self.buffer.extend_from_slice(&chunk);
-            if self.buffer.len() > MAX_BODY_BYTES {
-                return None;
-            }
-        }
     }
 }
 
@@ -456,24 +424,6 @@ impl NodeProbeHttpClient {
         let response: AgentEventsResponse =
             self.prepare_request(target, target.health_port, "events").await?.fetch_json().await?;
         Ok(response.events)
-    }
-
-    /// Subscribes to the future events of a node.
-    ///
-    /// # Errors
-    /// Returns an error if the request fails.
-    pub async fn subscribe_events(
-        &self,
-        target: &NodeProbeAddress,
-    ) -> Result<NodeEventStream, NodeProbeError> {
-        let request = self.prepare_request(target, target.health_port, "events?follow").await?;
-        let display_url = request.display_url.clone();
-        let request = request.builder().timeout(EVENT_STREAM_TIMEOUT).send();
-        let response = tokio::time::timeout(REQUEST_TIMEOUT, request).await;
-        let response = response.map_err(|_| NodeProbeError::TimedOut { url: display_url.clone() })?;
-        let response = response
-            .map_err(|err| NodeProbeError::Transport { url: display_url, cause: root_cause_message(&err) })?;
-        Ok(NodeEventStream { response, buffer: Vec::new() })
     }
 
     /// Fetches the forest's stream inventory from one agent.

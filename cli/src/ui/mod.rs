@@ -5,7 +5,6 @@ mod colour;
 pub mod interrupt;
 mod log;
 pub mod progress;
-pub(crate) mod screen;
 pub(crate) mod suggestions;
 pub(crate) mod table;
 mod yaml;
@@ -96,8 +95,6 @@ pub struct Ui {
     /// Whether debug log lines share stderr, which rules out spinners.
     verbose: bool,
     stderr_is_terminal: bool,
-    /// Whether full-screen drawing on the terminal is allowed.
-    allows_full_screen: bool,
     colours: ColourSupport,
     spinners: SharedSpinners,
     interrupt_state: CtrlCHandlerState,
@@ -133,8 +130,6 @@ impl Ui {
             quiet: global.quiet,
             verbose: global.verbose,
             stderr_is_terminal: io::stderr().is_terminal(),
-            allows_full_screen: !matches!(format, OutputFormat::Json | OutputFormat::Yaml)
-                && env.get("TERM").is_some_and(|term| term != "dumb"),
             colours: ColourSupport {
                 stdout: colour::is_enabled(&io::stdout(), env),
                 stderr: colour::is_enabled(&io::stderr(), env),
@@ -154,11 +149,6 @@ impl Ui {
 
     fn suggestions(&self) -> MutexGuard<'_, SuggestionContext> {
         self.suggestions.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Returns a copy of the context for suggested commands, for output that is streamed or drawn.
-    pub(crate) fn suggestion_context(&self) -> SuggestionContext {
-        self.suggestions().clone()
     }
 
     /// Names the forest that the commands in later messages refer to.
@@ -229,17 +219,6 @@ impl Ui {
                 _ = terminations.recv() => {}
             }
         })
-    }
-
-    /// Opens the terminal in full-screen mode with keyboard input. Returns `None` if there is no suitable terminal or
-    /// the output is machine-readable.
-    ///
-    /// # Errors
-    /// Returns a [`CliError`] if the terminal cannot be initialized.
-    pub(crate) fn open_full_screen(
-        &self,
-    ) -> Result<Option<(screen::FullScreenTerminal, screen::KeyPressStream)>, CliError> {
-        if self.allows_full_screen { screen::FullScreenTerminal::open() } else { Ok(None) }
     }
 
     /// Prints the resume hint of an interrupted command, and returns a guard that suppresses spinners until it is

@@ -122,7 +122,6 @@ fn every_suggestion_that_needs_a_machine_has_an_equivalent_for_a_forest_set_up_b
         "open",
         "status",
         "user",
-        "watch",
     ];
     let only_suggested_for_planted_forests = ["backup restore", "plant", "node start"];
     let mut checked = 0;

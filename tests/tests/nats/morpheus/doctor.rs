@@ -8,7 +8,6 @@ use std::os::unix::fs::PermissionsExt as _;
 
 use forest_tests::command::run_with_timeout;
 use forest_tests::process::signal;
-use forest_tests::terminal::PtySession;
 use forest_tests::wait::wait_for_value;
 use jiff::Timestamp;
 use rustix::process::Signal;
@@ -171,6 +170,4 @@ fn forest_without_nodes_is_not_healthy() {
     );
     let list = cli.raw_command(&["list", "--config", &config]).output().unwrap();
     assert!(String::from_utf8_lossy(&list.stdout).contains("no nodes"), "{list:?}");
-    PtySession::start(cli.raw_command(&["watch", "grove", "--config", &config]).env("TERM", "xterm"))
-        .wait_for_screen_text("the forest has no nodes");
 }

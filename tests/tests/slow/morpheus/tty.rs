@@ -1,19 +1,15 @@
 //! Behaviour on a terminal: Ctrl-C, the final screen contents, and colours.
 
-use std::io::{BufRead as _, BufReader};
 use std::os::unix::process::ExitStatusExt as _;
-use std::process::{Command, Stdio};
+use std::process::Command;
 
-use forest_tests::client::BlockingJetStreamTestClient;
 use forest_tests::node::{agent_binary, built_binary};
 use forest_tests::process::signal;
 use forest_tests::screen;
 use forest_tests::terminal::PtySession;
 use rustix::process::Signal;
-use serde_json::Value;
 
 use crate::common::cli_host::{LocalForestCliFixture, numbered_node_ids};
-use crate::common::schema::assert_matches_schema;
 
 const GREEN_PASS: &str = "\u{1b}[32mpass\u{1b}[0m";
 
@@ -93,39 +89,6 @@ fn status_watch_shows_changes_until_ctrl_c() {
     watch.press_ctrl_c();
     let (status, rendered) = watch.wait_with_output();
     assert_eq!(status.code(), Some(0), "{rendered}");
-    cli.run_ok(&["teardown", "grove"]);
-}
-
-#[test]
-#[ignore = "slow: make test-slow"]
-fn watch_is_interactive_on_a_terminal_and_prints_json_lines_to_a_pipe() {
-    let cli = LocalForestCliFixture::new();
-    cli.run_ok(&["plant", "local", "small", "--name", "grove"]);
-    let mut watch = PtySession::start(&mut with_controlling_terminal(&cli.raw_command(&["watch", "grove"])));
-    watch.wait_for_screen_text("1 of 1 node up");
-    cli.apply_expecting("applied", "name: grove\nstreams: { orders: { consumers: { billing: {} } } }", &[]);
-    BlockingJetStreamTestClient::connect(&cli.addresses("grove", 4222)).publish_numbered("orders", 7);
-    watch.wait_for_screen_text("7 (billing)");
-    watch.press_keys("l");
-    watch.wait_for_screen_text("agent | ");
-    let command = cli.raw_command(&["watch", "grove", "--json"]).stdout(Stdio::piped()).spawn();
-    let mut command = command.unwrap();
-    let mut lines = BufReader::new(command.stdout.take().unwrap()).lines();
-    let mut next = || -> Value { serde_json::from_str(&lines.next().unwrap().unwrap()).unwrap() };
-    let healthy = next();
-    assert_matches_schema("watch", &healthy);
-    assert_eq!((&healthy["node_id"], &healthy["status"]), (&"grove-node-1".into(), &"pass".into()));
-    let node = cli.processes().into_iter().filter(|(_, command)| command.contains("grove-node-1"));
-    node.for_each(|(pid, _)| signal(pid, Signal::KILL));
-    while next()["status"] != "unreachable" {}
-    signal(command.id(), Signal::TERM);
-    assert_eq!(command.wait().unwrap().code(), Some(0));
-    watch.press_keys("\u{7f}");
-    watch.wait_for_screen_text("unreachable");
-    watch.press_keys("q");
-    let (status, rendered) = watch.wait_with_output();
-    assert_eq!(status.code(), Some(0), "{rendered}");
-    assert!(rendered.contains("\u{1b}[?1049l"), "watch should leave the alternate screen: {rendered:?}");
     cli.run_ok(&["teardown", "grove"]);
 }
 

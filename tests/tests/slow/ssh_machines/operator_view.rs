@@ -6,7 +6,6 @@ use forest_core::signed_document::OperatorKey;
 use forest_tests::client::{BlockingJetStreamTestClient, create_stream_with_retry};
 use forest_tests::cloud::cli_host::run_command;
 use forest_tests::http;
-use forest_tests::terminal::PtySession;
 use forest_tests::wait::wait_for_value;
 use serde_json::json;
 
@@ -54,13 +53,6 @@ fn operator_gets_the_full_view_without_ssh_until_its_key_is_removed() {
     let page = OpenedStatusPage::start(&mut command("open grove --json"));
     machines.network.in_namespace(1, || page.wait_for(&["CANARY", &message]));
     page.stop();
-
-    // Live events arrive on a connection of their own.
-    let watch = PtySession::start(&mut command("watch grove --json"));
-    watch.wait_for_text("grove-node-1");
-    let _ = run("node restart grove --yes").assert_exit_code(0);
-    watch.wait_for_text("ready after a restart of its engine");
-    drop(watch);
 
     // The key is trusted, and not the computer.
     let anonymous =

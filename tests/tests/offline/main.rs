@@ -15,4 +15,3 @@ mod hetzner;
 mod install_script;
 mod repository;
 mod suggested_commands;
-mod wording;

@@ -17,9 +17,6 @@ pub mod error {
     pub use crate::error::CliError;
 }
 pub mod forest {
-    pub mod probe {
-        pub use crate::transport::probe::{NodeProbeAddress, NodeProbeHttpClient};
-    }
     pub mod record {
         pub use crate::record::{ForestRecord, publish_status};
     }

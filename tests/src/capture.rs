@@ -42,19 +42,6 @@ impl PacketCapture {
         Self { tcpdump, file: file.to_owned() }
     }
 
-    /// Waits until one of `texts` appears in the capture. tcpdump may lag, and discards unread packets when it exits.
-    ///
-    /// # Panics
-    /// Panics if none of them appears before the timeout.
-    #[track_caller]
-    pub fn wait_for_any(&self, texts: &[String]) {
-        crate::wait::wait_until("the capture contains one of the expected texts", || {
-            let bytes = fs::read(&self.file).ok()?;
-            let captured = String::from_utf8_lossy(&bytes);
-            texts.iter().any(|text| captured.contains(text.as_str())).then_some(())
-        });
-    }
-
     /// Stops the packet capture and returns the entries of `texts` that appear in it.
     ///
     /// # Panics

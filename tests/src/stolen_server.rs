@@ -33,18 +33,13 @@ impl StolenServer {
         let [a, b, c, _] = target.octets();
         let ip = Ipv4Addr::new(a, b, c, HOST_NUMBER).into();
         let dir = tempfile::tempdir().expect("failed to create a directory");
-        // Benchmarks also run older builds, which have another name for the CA's file, and a password in route URLs.
         let copy = |from: &str, to: &str| fs::copy(node_dir.join("run").join(from), dir.path().join(to));
         copy("routes.pem", "routes.pem").expect("failed to copy the certificate");
-        copy("routes.ca.pem", "ca.pem")
-            .or_else(|_| copy("routes-ca.pem", "ca.pem"))
-            .expect("failed to copy the CA");
+        copy("routes.ca.pem", "ca.pem").expect("failed to copy the CA");
         let path = dir.path().join("nats-server.conf");
         let original = fs::read_to_string(node_dir.join("run/nats-server.conf"))
             .expect("failed to read the configuration");
-        let login = original.lines().find_map(|line| line.split_once("://")?.1.split_once('@'));
-        let login = login.map(|(login, _)| format!("{login}@")).unwrap_or_default();
-        let routes: Vec<_> = targets.iter().map(|target| format!("nats://{login}{target}")).collect();
+        let routes: Vec<_> = targets.iter().map(|target| format!("nats://{target}")).collect();
         let jetstream = if has_jetstream { "jetstream { store_dir: store }" } else { "" };
         // A server without the forest's account would answer its JetStream requests with errors.
         let accounts = match original.contains("no_auth_user") {

@@ -36,7 +36,7 @@ fn agent_responds_and_restarts_nats_server_in_bounded_memory_during_an_http_conn
         let mut memory = 0;
         wait_until("a new engine is healthy", || {
             let requested_at = Instant::now();
-            // The test only requires a response during the flood. `make bench` measures the latency.
+            // The test only requires a response during the flood.
             let health = grove.health();
             latencies.push(requested_at.elapsed());
             memory = memory.max(process::resident_memory(grove.agent_pid()));

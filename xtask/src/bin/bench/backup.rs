@@ -30,7 +30,7 @@ const SMALL_STREAMS: usize = 1000;
 const CONSUMERS_PER_STREAM: usize = 5;
 const MESSAGES_PER_SMALL_STREAM: usize = 3;
 /// The environment variable that sets the replica count of the small streams, which is 1 by default.
-pub(crate) const REPLICAS_VARIABLE: &str = "FOREST_BENCH_REPLICAS";
+const REPLICAS_VARIABLE: &str = "FOREST_BENCH_REPLICAS";
 /// Parts of the command line of the process that moves the data, in this build and in earlier ones.
 const WORKER_COMMANDS: [&str; 2] = ["forest-agent rpc", "backup job"];
 
@@ -48,13 +48,13 @@ struct BareMeasurements {
     restore: Vec<Duration>,
 }
 
-pub(crate) fn number_from(variable: &str, default: usize) -> anyhow::Result<usize> {
+fn number_from(variable: &str, default: usize) -> anyhow::Result<usize> {
     std::env::var(variable)
         .map_or(Ok(default), |text| text.parse())
         .with_context(|| format!("{variable} is not a number"))
 }
 
-pub(crate) fn plant(cli: &BenchmarkCliSandbox, nodes: u8) -> anyhow::Result<BlockingJetStreamTestClient> {
+fn plant(cli: &BenchmarkCliSandbox, nodes: u8) -> anyhow::Result<BlockingJetStreamTestClient> {
     cli.time_plant("bench", nodes)?;
     let node = *cli.node_addresses("bench")?.first().context("the forest has no node")?;
     Ok(BlockingJetStreamTestClient::connect(&[SocketAddr::new(node, 4222)]))
@@ -164,7 +164,7 @@ impl BareMeasurements {
     }
 }
 
-pub(crate) async fn create_small_streams(jetstream: Context, num_replicas: usize) {
+async fn create_small_streams(jetstream: Context, num_replicas: usize) {
     let create = async |number| {
         let name = format!("S{number}");
         let config = stream::Config { name: name.clone(), num_replicas, ..Default::default() };

@@ -1,4 +1,4 @@
-//! Clusters of nats-servers without agents, credentials or TLS, which are the baseline of several benchmarks.
+//! Clusters of nats-servers without agents, credentials or TLS, which are the baseline of the `scale` benchmark.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
@@ -47,7 +47,7 @@ pub(crate) fn time_bare_cluster(nodes: u8) -> anyhow::Result<Duration> {
 }
 
 /// Returns the configuration of the agentless baseline nats-server `n` out of `nodes`.
-pub(crate) fn bare_server_config(dir: &Path, n: u8, nodes: u8, address: impl Fn(u8) -> Ipv4Addr) -> String {
+fn bare_server_config(dir: &Path, n: u8, nodes: u8, address: impl Fn(u8) -> Ipv4Addr) -> String {
     let routes: Vec<_> = (1..=nodes).map(|n| format!("\"nats://{}:6222\"", address(n))).collect();
     let ip = address(n);
     let routes = routes.join(", ");

@@ -15,9 +15,6 @@ use rustix::process::Signal;
 use serde_json::Value;
 use tempfile::TempDir;
 
-/// The agent.yaml line that makes a server sync like the bare servers and the older builds that it is compared with.
-pub(crate) const BASELINE_SYNC_CONFIG: &str = "jetstream: { sync: 2m }";
-
 /// Interval between two readings of a process's peak memory, which disappears with the process.
 const MEMORY_SAMPLE_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -58,19 +55,13 @@ impl BenchmarkedBinaries {
 
     /// Creates an isolated state directory for the morpheus CLI, with no forests yet.
     pub(crate) fn new_cli_env(&self) -> anyhow::Result<BenchmarkCliSandbox> {
-        let morpheus = self.morpheus_binary();
-        let help = Command::new(&morpheus).args(["plant", "--help"]).output();
-        let help = help.with_context(|| format!("failed to run {}", morpheus.display()))?;
-        let has_sync_option = String::from_utf8_lossy(&help.stdout).contains("--sync");
-        Ok(BenchmarkCliSandbox { morpheus, has_sync_option, state_dir: tempfile::tempdir()? })
+        Ok(BenchmarkCliSandbox { morpheus: self.morpheus_binary(), state_dir: tempfile::tempdir()? })
     }
 }
 
 /// A benchmark environment for the morpheus CLI, with its own state directory. All of its processes are killed on drop.
 pub(crate) struct BenchmarkCliSandbox {
     morpheus: PathBuf,
-    /// Whether `plant` has `--sync`. The servers of a build without it sync every two minutes.
-    has_sync_option: bool,
     state_dir: TempDir,
 }
 
@@ -79,7 +70,7 @@ impl BenchmarkCliSandbox {
     pub(crate) fn run_morpheus(&self, args: &[&str]) -> anyhow::Result<Value> {
         let mut command = Command::new(&self.morpheus);
         command.args(args).args(["--yes", "--json"]).env("XDG_STATE_HOME", self.state_dir.path());
-        if self.has_sync_option && args.first() == Some(&"plant") {
+        if args.first() == Some(&"plant") {
             command.args(["--sync", "2m"]);
         }
         command.env("HOME", self.state_dir.path());

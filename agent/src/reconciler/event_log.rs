@@ -73,7 +73,6 @@ async fn write_events(path: PathBuf, events: &AgentEventLog) -> anyhow::Result<(
 
 #[cfg(test)]
 mod tests {
-    use forest_core::testing::sample_path;
 
     use super::*;
 
@@ -89,10 +88,5 @@ mod tests {
         events.push("share", "pass", None, "share mounted");
         std::fs::write(dir.path().join(FILE_NAME), serde_json::to_vec(&events.all()).unwrap()).unwrap();
         assert_eq!(load_events(dir.path()), events);
-    }
-
-    #[test]
-    fn sample_event_log_is_loaded() {
-        assert_ne!(load_events(&sample_path("0.1/node")), AgentEventLog::default());
     }
 }

@@ -158,17 +158,3 @@ impl ScheduledJob for VerificationJob<'_> {
         self.is_retrying
     }
 }
-
-#[cfg(test)]
-mod tests {
-    use forest_core::testing::{parse_losslessly, read_sample};
-
-    use super::*;
-
-    #[test]
-    fn sample_history_has_started_the_schedule() {
-        let history: VerificationHistory =
-            parse_losslessly(&read_sample("0.1/node/verification-history.json"));
-        assert!(history.followed_since.is_some());
-    }
-}

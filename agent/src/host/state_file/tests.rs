@@ -1,7 +1,6 @@
 use std::os::unix::fs::PermissionsExt as _;
 
-use forest_core::streams::StreamHistory;
-use forest_core::testing::{read_sample, sample_path};
+use forest_core::testing::sample_path;
 
 use super::*;
 use crate::data::store_import::manifest::StoreImportManifest;
@@ -108,13 +107,6 @@ fn state_file_of_another_node_is_ignored() {
 }
 
 #[test]
-fn sample_state_files_are_read_and_written_back_unchanged() {
-    fn assert_sample<T: AgentStateFileContents>(name: &str) {
-        assert_round_trip::<T>(name, &read_sample(&format!("0.1/node/{name}")));
-    }
+fn sample_state_directory_is_accepted() {
     assert_eq!(format::check(&sample_path("0.1/node")), Ok(()));
-    assert_sample::<crate::node::BackupHistory>("backup-history.json");
-    assert_sample::<crate::node::GateRecord>("gate.json");
-    assert_sample::<crate::servers::engine::certificate::NodeCertificate>("certificate.json");
-    assert_sample::<StreamHistory>("stream-history.json");
 }

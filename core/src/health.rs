@@ -11,6 +11,7 @@ mod jetstream;
 mod monitoring;
 mod schema;
 mod status;
+mod step;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -38,6 +39,7 @@ pub use monitoring::{
     ForestProblem, NotificationReport, NotificationStage, NotifiedProblem, ScheduledVerificationReport,
 };
 pub use status::HealthStatus;
+pub use step::ReconcileStepName;
 
 /// The media type of the health endpoint's response.
 pub const CONTENT_TYPE: &str = "application/health+json";

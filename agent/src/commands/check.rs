@@ -5,7 +5,9 @@ use std::sync::Arc;
 
 use comfy_table::presets::NOTHING;
 use comfy_table::{Cell, Color, Table};
-use forest_core::health::{HealthCheckName, HealthReport, HealthStatus, ReportedHealthCheckResult};
+use forest_core::health::{
+    HealthCheckName, HealthReport, HealthStatus, ReconcileStepName, ReportedHealthCheckResult,
+};
 use forest_core::output::{CheckOutput, DryRunStepOutcome, DryRunStepPrediction};
 use forest_core::reason::Reason;
 use forest_core::sanitize;
@@ -18,9 +20,7 @@ use crate::config::AgentSettings;
 use crate::control::{ControlReply, ControlRequest};
 use crate::fault::{Fault, format_chain};
 use crate::node::{ObservedNodeState, RegistrySnapshot};
-use crate::reconciler::steps::{
-    self, ErasedReconcileStep, ReconcileStepName, ReconcileStepSyncStatus, RegistryCache,
-};
+use crate::reconciler::steps::{self, ErasedReconcileStep, ReconcileStepSyncStatus, RegistryCache};
 use crate::servers::engine::launch_spec::ServerLaunchSpec;
 use crate::servers::engine::nats_config::{NatsServerConfigInputs, NatsServerRole, StoreOptionsSource};
 use crate::servers::engine::server_options::NodeServerOptions;
@@ -163,7 +163,7 @@ fn blocked_prediction(
     lines: &[DryRunStepPrediction],
 ) -> Option<DryRunStepPrediction> {
     let dependency =
-        name.dependencies().iter().max_by_key(|dependency| outcome_of_step(**dependency, lines))?;
+        steps::dependencies_of(name).iter().max_by_key(|dependency| outcome_of_step(**dependency, lines))?;
     match outcome_of_step(*dependency, lines) {
         DryRunStepOutcome::Ok => None,
         DryRunStepOutcome::WouldChange => Some(would_change(

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use forest_core::cluster_record::QuorumWitnessAssignment;
-use forest_core::health::{HealthCheckName, HealthStatus};
+use forest_core::health::{HealthCheckName, HealthStatus, ReconcileStepName};
 use forest_core::reason::Reason;
 
 use crate::config::AgentSettings;
@@ -16,7 +16,7 @@ use crate::node::{
     ObservedShare, ProbedClusterState,
 };
 use crate::reconciler::state_machine::{ReconcileStateMachine, ReconcileStepState};
-use crate::reconciler::steps::{ReconcileStepName, unprotected_start_fault};
+use crate::reconciler::steps::unprotected_start_fault;
 use crate::servers::engine::{EngineProperties, configured_engine};
 use crate::servers::supervisor::{ChildProcessPhase, ChildProcessStatus, SpawnError, SpawnErrorKind};
 

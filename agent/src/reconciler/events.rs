@@ -14,7 +14,7 @@ use std::collections::BTreeSet;
 use std::time::Instant;
 
 use forest_core::cluster_record::LeavingNode;
-use forest_core::health::{HealthCheckName, HealthStatus};
+use forest_core::health::{HealthCheckName, HealthStatus, ReconcileStepName};
 use forest_core::reason::Reason;
 
 use self::activity::ForestActivityTracker;
@@ -23,7 +23,6 @@ use self::problems::ProblemTracker;
 use crate::node::CheckResults;
 use crate::reconciler::checks::HealthCheckInputs;
 use crate::reconciler::state_machine::ReconcileStepState;
-use crate::reconciler::steps::ReconcileStepName;
 use crate::servers::supervisor::ChildProcessStatus;
 
 /// An event that is to be recorded and logged.

@@ -4,7 +4,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use forest_core::health::{HealthStatus, JetStreamUsageReport, MachineBootReport, NimsforestRole};
+use forest_core::health::{
+    HealthStatus, JetStreamUsageReport, MachineBootReport, NimsforestRole, ReconcileStepName,
+};
 use forest_core::jetstream_config::JetStreamSyncPolicy;
 use forest_core::reason::Reason;
 use tokio::sync::watch;
@@ -16,7 +18,6 @@ use crate::node::{
 };
 use crate::reconciler::checks::{HealthCheckInputs, compute_checks};
 use crate::reconciler::events::{NodeEvent, NodeEventDetector, NodeEventInputs};
-use crate::reconciler::steps::ReconcileStepName;
 use crate::reconciler::systemd;
 use crate::servers::engine::EngineProperties;
 use crate::servers::supervisor::ChildProcessStatus;

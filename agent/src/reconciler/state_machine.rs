@@ -17,11 +17,12 @@
 
 use std::time::{Duration, Instant};
 
+use forest_core::health::ReconcileStepName;
 use forest_core::reason::Reason;
 use forest_core::storage_box::login_retry_delay;
 
 use crate::fault::Fault;
-use crate::reconciler::steps::{ReconcileStepName, ReconcileStepSyncStatus};
+use crate::reconciler::steps::{ReconcileStepSyncStatus, dependencies_of};
 
 /// Maximum delay between retries of a failing reconcile step, unless the share refused the login.
 pub const MAX_RETRY_DELAY: Duration = Duration::from_secs(60);
@@ -300,7 +301,7 @@ impl ReconcileStateMachine {
         while let Some((step, _)) = self.records.get(index) {
             let step = *step;
             let Some(blocker) =
-                step.dependencies().iter().copied().find(|dependency| !self.is_in_sync(*dependency))
+                dependencies_of(step).iter().copied().find(|dependency| !self.is_in_sync(*dependency))
             else {
                 self.cursor = Some(index);
                 let must_wait = self.records[index].1.is_checking_out_of_turn;
@@ -577,7 +578,7 @@ mod tests {
                 now += Duration::from_secs(wait);
                 let mut in_sync: Vec<ReconcileStepName> = Vec::new();
                 let applies = run_pass(&mut machine, now, |step| {
-                    for dependency in step.dependencies() {
+                    for dependency in dependencies_of(step) {
                         assert!(in_sync.contains(dependency), "{step:?} was checked before {dependency:?} was in sync");
                     }
                     match checks[ReconcileStepName::ALL.iter().position(|s| *s == step).unwrap()] {

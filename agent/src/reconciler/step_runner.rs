@@ -4,6 +4,7 @@
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
+use forest_core::health::ReconcileStepName;
 use forest_core::reason::Reason;
 use futures::future::{BoxFuture, FutureExt};
 use futures::stream::{FuturesUnordered, StreamExt};
@@ -15,7 +16,7 @@ use crate::reconciler::state_machine::{
     ReconcileAction, ReconcileEvent, ReconcileStateMachine, ReconcileStepState,
 };
 use crate::reconciler::steps::{
-    DiskThreadQuota, OrderedSteps, ReconcileStepCheckOutcome, ReconcileStepName, ReconcileStepSyncStatus,
+    DiskThreadQuota, OrderedSteps, ReconcileStepCheckOutcome, ReconcileStepSyncStatus,
 };
 
 /// Timeout of a reconcile step's check. It exceeds every check's own timeouts and ensures that a pass ends even if one

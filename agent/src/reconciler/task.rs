@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use forest_core::health::ReconcileStepName;
 use forest_core::reason::Reason;
 use futures::FutureExt;
 use tokio::sync::{Notify, mpsc};
@@ -23,9 +24,7 @@ use crate::reconciler::schedule::{PeriodicPassSchedule, PeriodicWork, UnchangedS
 use crate::reconciler::server_monitor::RunningServerMonitor;
 use crate::reconciler::shutdown::{AgentStopOrReload, ShutdownRequests};
 use crate::reconciler::step_runner::{FinishedStepJob, ReconcileStepRunner, ShareAccess};
-use crate::reconciler::steps::{
-    OrderedSteps, ReconcileStepCheckOutcome, ReconcileStepName, ReconcileStepSyncStatus,
-};
+use crate::reconciler::steps::{OrderedSteps, ReconcileStepCheckOutcome, ReconcileStepSyncStatus};
 use crate::reconciler::systemd::SystemdNotifier;
 use crate::reconciler::timers::{HEARTBEAT_INTERVAL, ReconcilerTimers};
 use crate::servers::engine::configured_engine;

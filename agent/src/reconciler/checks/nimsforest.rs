@@ -3,14 +3,13 @@
 
 use std::time::{Duration, Instant};
 
-use forest_core::health::HealthStatus;
+use forest_core::health::{HealthStatus, ReconcileStepName};
 use forest_core::reason::Reason;
 
 use super::{HealthCheckInputs, failed_step_fault};
 use crate::fault::Fault;
 use crate::nimsforest::observed::ObservedNimsforest;
 use crate::node::{HealthCheckMeasurement, HealthCheckResult};
-use crate::reconciler::steps::ReconcileStepName;
 
 /// NimsForest's fixed monitoring port, on which it listens on all addresses.
 const NIMSFOREST_MONITOR_PORT: u16 = 8222;

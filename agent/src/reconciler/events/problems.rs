@@ -4,13 +4,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use forest_core::health::{HealthCheckName, HealthStatus, LastEngineExit};
+use forest_core::health::{HealthCheckName, HealthStatus, LastEngineExit, ReconcileStepName};
 use forest_core::reason::Reason;
 
 use super::activity::ForestActivityTracker;
 use super::{NodeEvent, NodeEventInputs};
 use crate::node::{CheckResults, HealthCheckResult};
-use crate::reconciler::steps::ReconcileStepName;
 use crate::servers::supervisor::ChildProcessStatus;
 
 /// Time for which a transient state may last in a forest that is not changing. It covers a leader election.

@@ -33,6 +33,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use forest_core::cluster_record::VerifiedClusterRecord;
+use forest_core::health::ReconcileStepName;
 use forest_core::registry::RegistryTimeouts;
 use forest_jetstream::accounts::AccountLogins;
 use sha2::{Digest, Sha256};
@@ -67,8 +68,8 @@ pub use registry::{NodeRegistrar, RegistryEntryReconcileStep, read_fault};
 pub use secrets::{SecretsReconcileStep, SecretsStore};
 pub use server_binary::AuxiliaryServerBinary;
 pub use step::{
-    ErasedReconcileStep, ReconcileDecision, ReconcileStep, ReconcileStepCheckOutcome, ReconcileStepName,
-    ReconcileStepSyncStatus,
+    ErasedReconcileStep, ReconcileDecision, ReconcileStep, ReconcileStepCheckOutcome,
+    ReconcileStepSyncStatus, dependencies_of,
 };
 pub use store_import::StoreImportReconcileStep;
 pub use witness::QuorumWitnessReconcileStep;

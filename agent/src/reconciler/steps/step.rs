@@ -1,108 +1,34 @@
 //! The interface of a reconcile step: a name, a check and an apply.
 
+use forest_core::health::ReconcileStepName;
 use futures::future::{BoxFuture, FutureExt};
 
 use super::blocking::run_blocking;
 use crate::fault::Fault;
 use crate::node::{ObservedNodeState, ObservedStateUpdate};
 
-/// The reconcile steps of `forest-agent run`, in execution order.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum ReconcileStepName {
-    /// Reconcile step: the node's address is known.
-    Address,
-    /// Reconcile step: the share is mounted and responds. Without a share, the registry's directory exists.
-    Share,
-    /// Reconcile step: `node-info.json` has this node's identity.
-    NodeInfo,
-    /// Reconcile step: the JetStream directory exists.
-    DataDir,
-    /// Reconcile step: the engine binary is installed.
-    Binaries,
-    /// Reconcile step: the node has a key, and follows a signed document that admits it.
-    Document,
-    /// Reconcile step: the forest is bootstrapped and its secrets exist.
-    Secrets,
-    /// Reconcile step: this node's registry entry is up to date.
-    Registry,
-    /// Reconcile step: the node's firewall allows exactly the intended sources.
-    Firewall,
-    /// Reconcile step: the servers have the node's certificate and the pins of the current members.
-    Certificates,
-    /// Reconcile step: no node is leaving the forest, or its departure is making progress.
-    Leave,
-    /// Reconcile step: no import of an existing JetStream store is in progress.
-    StoreImport,
-    /// Reconcile step: the witness runs on this node exactly when it is needed here.
-    Witness,
-    /// Reconcile step: the engine's supervisor has the desired command and configuration.
-    Engine,
-    /// Reconcile step: the ingress server runs if any external client has a key.
-    Ingress,
-}
-
-impl ReconcileStepName {
-    pub const ALL: [Self; 15] = [
-        Self::Address,
-        Self::Share,
-        Self::NodeInfo,
-        Self::DataDir,
-        Self::Binaries,
-        Self::Document,
-        Self::Secrets,
-        Self::Registry,
-        Self::Firewall,
-        Self::Certificates,
-        Self::Leave,
-        Self::StoreImport,
-        Self::Witness,
-        Self::Engine,
-        Self::Ingress,
-    ];
-
-    /// Returns the reconcile step's name, as used in `/health`, `/events` and `check`.
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Address => "address",
-            Self::Share => "share",
-            Self::NodeInfo => "node_info",
-            Self::DataDir => "data_dir",
-            Self::Binaries => "binaries",
-            Self::Document => "document",
-            Self::Secrets => "secrets",
-            Self::Registry => "registry",
-            Self::Firewall => "firewall",
-            Self::Certificates => "certificates",
-            Self::Leave => "leave",
-            Self::StoreImport => "store_import",
-            Self::Witness => "witness",
-            Self::Engine => "engine",
-            Self::Ingress => "ingress",
-        }
-    }
-
-    /// Returns the reconcile steps that must be in sync before this one is checked.
-    ///
-    /// The engine needs neither the share nor the registry entry, because it can start from the cached registry and
-    /// reports it if there is none. The servers do not depend on the firewall step either, because a running server
-    /// must be managed even if that step fails. The step blocks only their start.
-    pub fn dependencies(self) -> &'static [Self] {
-        match self {
-            Self::Address
-            | Self::Share
-            | Self::NodeInfo
-            | Self::DataDir
-            | Self::Binaries
-            | Self::Document
-            | Self::Firewall
-            | Self::Certificates
-            | Self::Leave
-            | Self::StoreImport => &[],
-            Self::Secrets => &[Self::Share],
-            Self::Registry => &[Self::Address, Self::Share],
-            Self::Witness | Self::Ingress => &[Self::Address],
-            Self::Engine => &[Self::Address, Self::NodeInfo, Self::DataDir, Self::Binaries],
-        }
+/// Returns the reconcile steps that must be in sync before `step` is checked.
+///
+/// The engine needs neither the share nor the registry entry, because it can start from the cached registry and
+/// reports it if there is none. The servers do not depend on the firewall step either, because a running server
+/// must be managed even if that step fails. The step blocks only their start.
+pub fn dependencies_of(step: ReconcileStepName) -> &'static [ReconcileStepName] {
+    use ReconcileStepName as Step;
+    match step {
+        Step::Address
+        | Step::Share
+        | Step::NodeInfo
+        | Step::DataDir
+        | Step::Binaries
+        | Step::Document
+        | Step::Firewall
+        | Step::Certificates
+        | Step::Leave
+        | Step::StoreImport => &[],
+        Step::Secrets => &[Step::Share],
+        Step::Registry => &[Step::Address, Step::Share],
+        Step::Witness | Step::Ingress => &[Step::Address],
+        Step::Engine => &[Step::Address, Step::NodeInfo, Step::DataDir, Step::Binaries],
     }
 }
 

@@ -24,6 +24,7 @@ use crate::machines::Provider;
 use crate::machines::context::CliCommandContext;
 use crate::machines::cost::MonthlyCost;
 use crate::machines::discovery::LocatedForest;
+use crate::observe::report::NodeResultStatus;
 use crate::observe::state::{ObservedForest, is_listed_by_peers};
 use crate::plan::summary::{ChangeAction, PlanSummary};
 use crate::plan::{self, Operation, Plan, Target, limits};
@@ -236,7 +237,7 @@ impl<'a> Change<'a> {
             report.fail(error);
         }
         if summary.new_servers.is_some()
-            || self.executor.results.nodes.iter().any(|node| node.status == "removed")
+            || self.executor.results.nodes.iter().any(|node| node.status == NodeResultStatus::Removed)
         {
             report.cost = self.executor.forest.provider.machines.cost().await;
         }
@@ -381,7 +382,7 @@ impl ChangeReport {
             let rows = results
                 .nodes
                 .iter()
-                .map(|node| vec![node.node_id.clone(), node.ip.clone(), node.status.clone()]);
+                .map(|node| vec![node.node_id.to_string(), node.ip.clone(), node.status.to_string()]);
             self.add_line(&render_table(&["node", "address", "status"], rows));
         }
         results.tasks.lines.iter().for_each(|line| self.add_line(line));

@@ -15,7 +15,9 @@ use crate::execute::ExecutionOptions;
 use crate::machines::context::{CliCommandContext, OpenedForest};
 use crate::machines::discovery::LocatedForest;
 use crate::machines::{Provider, unmanaged_forest_error};
-use crate::observe::report::{self, GrowCommandReport, cooldown_remaining, should_add_node};
+use crate::observe::report::{
+    self, GrowCommandReport, NodeResultStatus, cooldown_remaining, should_add_node,
+};
 use crate::record::ForestRecord;
 use crate::ui::table::{or_dash, render_table};
 use crate::ui::{CliCommandResult, pluralize};
@@ -169,7 +171,7 @@ impl GrowForestArgs {
                 .results
                 .nodes
                 .into_iter()
-                .filter(|node| node.status == "pass")
+                .filter(|node| node.status == NodeResultStatus::Pass)
                 .map(|node| node.node_id)
                 .collect();
             load.reasons.extend(

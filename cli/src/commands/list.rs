@@ -9,6 +9,7 @@ use crate::error::CliError;
 use crate::machines::context::CliCommandContext;
 use crate::machines::dispatch::{self, ForestListing};
 use crate::machines::local::REMOTE_FOREST_ADVICE;
+use crate::record::ForestLifecycleStatus;
 use crate::ui::CliCommandResult;
 use crate::ui::table::{or_dash, render_table};
 
@@ -52,12 +53,12 @@ pub(super) fn run(cx: &CliCommandContext<'_>) -> Result<CliCommandResult, CliErr
 /// Returns the status column of `morpheus list`: the lifecycle status, or how many nodes are running if an active
 /// forest is partly or fully stopped.
 fn status_column(forest: &ForestListing) -> Option<String> {
-    match (forest.status.as_deref(), forest.shutdown, forest.running) {
-        (Some("active"), ..) if forest.nodes == 0 => Some("no nodes".to_owned()),
-        (Some("active"), Some(shutdown), _) => Some(shutdown.label().to_owned()),
-        (Some("active"), None, Some(running)) if running < forest.nodes => {
+    match (forest.lifecycle_status(), forest.shutdown, forest.running) {
+        (Some(ForestLifecycleStatus::Active), ..) if forest.nodes == 0 => Some("no nodes".to_owned()),
+        (Some(ForestLifecycleStatus::Active), Some(shutdown), _) => Some(shutdown.label().to_owned()),
+        (Some(ForestLifecycleStatus::Active), None, Some(running)) if running < forest.nodes => {
             Some(format!("{running} of {} running", forest.nodes))
         }
-        (status, ..) => status.map(str::to_owned),
+        _ => forest.status.clone(),
     }
 }

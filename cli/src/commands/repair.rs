@@ -18,6 +18,7 @@ use crate::execute::binaries::NewBinaries;
 use crate::execute::{ExecutionOptions, Executor};
 use crate::machines::context::{CliCommandContext, OpenedForest};
 use crate::observe::doctor::remedies::member_findings;
+use crate::observe::report::NodeResultStatus;
 use crate::observe::state::is_working_member;
 use crate::ui::CliCommandResult;
 
@@ -80,7 +81,7 @@ impl RepairForestArgs {
         }
         let mut report = change.run().await?;
         // The flags of a rescue were given for the rescue, so they must not approve another plan.
-        let has_rescued = report.results.nodes.iter().any(|node| node.status == "removed");
+        let has_rescued = report.results.nodes.iter().any(|node| node.status == NodeResultStatus::Removed);
         let may_continue = !has_rescued && report.is_approved() && report.error.is_none();
         let has_unfinished = !is_complete
             && report.result == ChangeResult::Applied

@@ -12,6 +12,7 @@ use crate::execute::teardown::teardown;
 use crate::machines::MachineTeardownOptions;
 use crate::machines::context::{CliCommandContext, OpenedForest};
 use crate::machines::discovery::LocatedForest;
+use crate::observe::report::NodeResultStatus;
 use crate::plan::client_addresses::has_published_addresses;
 use crate::plan::client_effects::ClientEffects;
 use crate::plan::members;
@@ -102,7 +103,7 @@ impl TeardownArgs {
             }
             results.add_outcomes(
                 provider.machines.destroy_all(registry, &record, options, &mut progress).await?,
-                "removed",
+                NodeResultStatus::Removed,
             )
         };
         let delete_files = |registry: &Registry, files: &[String]| {

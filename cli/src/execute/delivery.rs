@@ -6,6 +6,7 @@ use forest_core::reason::Reason;
 use crate::error::CliError;
 use crate::execute::Executor;
 use crate::observe::members::{APPLY_TIMEOUT, MemberGap, await_members};
+use crate::observe::report::NodeResultStatus;
 use crate::ui::progress::ProgressReporter;
 
 impl Executor<'_> {
@@ -35,8 +36,8 @@ impl Executor<'_> {
         let gaps = await_members(nodes, timeout, "applying the members' keys", progress, check).await;
         for node in nodes {
             match gaps.get(node) {
-                None => self.report_node(node, "pass"),
-                Some(MemberGap::Silent(_)) => self.report_node(node, "unreachable"),
+                None => self.report_node(node, NodeResultStatus::Pass),
+                Some(MemberGap::Silent(_)) => self.report_node(node, NodeResultStatus::Unreachable),
                 Some(MemberGap::Pending(cause)) => {
                     let message = format!(
                         "the change is signed, but {node} has not confirmed it: {cause}; run `morpheus doctor {}`",

@@ -56,7 +56,7 @@ use crate::machines::MachineOrder;
 use crate::machines::context::CliCommandContext;
 use crate::machines::discovery::LocatedForest;
 use crate::observe::backup::OpenedBackup;
-use crate::observe::report::PerNodeCommandResult;
+use crate::observe::report::{NodeResultStatus, PerNodeCommandResult};
 use crate::observe::state::ObservedForest;
 use crate::plan::summary::ChangeAction;
 use crate::plan::task::Task;
@@ -356,15 +356,15 @@ impl<'a> Executor<'a> {
         NatsServerDownloader { ui: self.cx.ui, env: self.cx.env, dry_run: self.options.safety.dry_run }
     }
 
-    /// Records the result of an operation for `node`, as one of the statuses of [`PerNodeCommandResult`].
-    fn report_node(&mut self, node: &NodeId, status: &str) {
+    /// Records the result of an operation for `node`.
+    fn report_node(&mut self, node: &NodeId, status: NodeResultStatus) {
         let ip = self.forest.target(node.as_str()).map(|target| target.ip);
         let ip = ip.or_else(|_| self.forest.host(node).map(ProviderReportedAddress::ip));
-        self.results.nodes.retain(|earlier| earlier.node_id != node.as_str());
+        self.results.nodes.retain(|earlier| earlier.node_id != *node);
         self.results.nodes.push(PerNodeCommandResult {
-            node_id: node.to_string(),
+            node_id: node.clone(),
             ip: ip.map(|ip| ip.to_string()).unwrap_or_default(),
-            status: status.to_owned(),
+            status,
         });
     }
 }

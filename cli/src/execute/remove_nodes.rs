@@ -14,6 +14,7 @@ use forest_core::rpc;
 use crate::error::CliError;
 use crate::execute::{Executor, replacement};
 use crate::observe::liveness::NodeLiveness;
+use crate::observe::report::NodeResultStatus;
 use crate::plan::rescue::answering_node_error;
 use crate::plan::{NodeRemoval, Operation, journal};
 use crate::share::registry_client::is_retired;
@@ -62,7 +63,10 @@ impl Executor<'_> {
             };
             let result = self.remove_node(node, force, progress).await;
             progress.finish(node.as_str(), if result.is_ok() { "removed" } else { "not removed" });
-            self.report_node(node, if result.is_ok() { "removed" } else { "failed" });
+            self.report_node(
+                node,
+                if result.is_ok() { NodeResultStatus::Removed } else { NodeResultStatus::Failed },
+            );
             result?;
             self.forest.nodes.targets.retain(|target| target.node != *node);
             if removal.nodes.last() != Some(node) {
@@ -133,7 +137,7 @@ impl Executor<'_> {
         for node in lost {
             self.remove_node(node, true, progress).await?;
             progress.finish(node.as_str(), "removed");
-            self.report_node(node, "removed");
+            self.report_node(node, NodeResultStatus::Removed);
         }
         Ok(())
     }

@@ -24,6 +24,7 @@ use crate::error::CliError;
 use crate::execute::binaries::BinaryInstall;
 use crate::execute::roll::turn::NodeTurn;
 use crate::execute::{Executor, OperationError};
+use crate::observe::report::NodeResultStatus;
 use crate::plan::{BinaryUpgrade, NodeChange, Operation, RollingChange, journal};
 use crate::record::artifacts::NodeBinaries;
 use crate::ui::progress::ProgressReporter;
@@ -51,7 +52,7 @@ impl Executor<'_> {
                 })?;
             }
             for turn in turns {
-                self.report_node(turn.node(), "failed");
+                self.report_node(turn.node(), NodeResultStatus::Failed);
                 turn.change(self, progress).await?;
                 // A server that was down may need the next ones for a quorum.
                 let is_deferred = roll.is_rollback || turn.was_down();
@@ -80,7 +81,7 @@ impl Executor<'_> {
     ) -> Result<(), OperationError> {
         for turn in turns.drain(..) {
             turn.check(self, progress).await?;
-            self.report_node(turn.node(), "pass");
+            self.report_node(turn.node(), NodeResultStatus::Pass);
         }
         Ok(())
     }

@@ -9,7 +9,7 @@ use crate::error::CliError;
 use crate::execute::Executor;
 use crate::observe::doctor::root_ca::is_ca_used_by_clients;
 use crate::observe::members::{APPLY_TIMEOUT, MemberGap, await_members};
-use crate::observe::report::ClientCaBundleReport;
+use crate::observe::report::{ClientCaBundleReport, NodeResultStatus};
 use crate::ui::progress::ProgressReporter;
 
 impl Executor<'_> {
@@ -23,7 +23,7 @@ impl Executor<'_> {
         let gaps = await_members(&members, timeout, "switching to the new CA", progress, check).await;
         for node in members.iter().filter(|node| !gaps.contains_key(*node)) {
             progress.finish(node.as_str(), "rotated");
-            self.report_node(node, "pass");
+            self.report_node(node, NodeResultStatus::Pass);
         }
         for (node, gap) in &gaps {
             if matches!(gap, MemberGap::Pending(_)) || gaps.len() == members.len() {
@@ -32,7 +32,7 @@ impl Executor<'_> {
                 return Err(CliError::new(Reason::NotHealthy, message));
             }
             progress.finish(node.as_str(), "not reached");
-            self.report_node(node, "unreachable");
+            self.report_node(node, NodeResultStatus::Unreachable);
             self.results.tasks.lines.push(format!("{node} does not respond, and switches when it is back"));
         }
         if is_ca_used_by_clients(&self.document) {

@@ -53,7 +53,7 @@ impl Executor<'_> {
         }
         self.locate().await?;
         for (node, outcome) in &outcomes {
-            self.report_node(node, outcome.status_label());
+            self.report_node(node, outcome.status());
         }
         if self.share().is_built_in() {
             // The stores need this cluster record again if all machines are reinstalled.

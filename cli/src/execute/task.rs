@@ -18,7 +18,7 @@ use futures::future::try_join_all;
 use crate::error::CliError;
 use crate::execute::{ExecutionResults, Executor};
 use crate::machines::{NodeOutcome, unmanaged_share_accounts_error};
-use crate::observe::report::{ClientCaBundleReport, PerNodeCommandResult};
+use crate::observe::report::{ClientCaBundleReport, NodeResultStatus, PerNodeCommandResult};
 use crate::plan::declarations::comparison_request;
 use crate::plan::summary::PlanSummary;
 use crate::plan::task::Task;
@@ -78,7 +78,7 @@ impl Executor<'_> {
             Task::Promote(node) => {
                 let request = rpc::Promote { wait: self.restart_timeout() };
                 self.results.tasks.switchover = Some(forest.call(node, request, progress).await?);
-                self.report_node(node, "pass");
+                self.report_node(node, NodeResultStatus::Pass);
             }
             Task::Rebalance => {
                 let timeout = self.options.timeout.unwrap_or(REBALANCE_TIMEOUT);
@@ -104,7 +104,7 @@ impl Executor<'_> {
                     let result = machines.rotate_share_account(forest, node, progress).await;
                     outcomes.push((node.clone(), ip.to_string(), result));
                 }
-                self.results.add_outcomes(outcomes, "pass")?;
+                self.results.add_outcomes(outcomes, NodeResultStatus::Pass)?;
             }
             Task::CheckBucket => {
                 if self
@@ -124,7 +124,7 @@ impl Executor<'_> {
                 progress.set_status(forest.record.id.as_str(), "stopping");
                 let outcomes = machines.stop_all(&forest.record).await;
                 progress.clear();
-                self.results.add_outcomes(outcomes, "stopped")?;
+                self.results.add_outcomes(outcomes, NodeResultStatus::Stopped)?;
             }
         }
         Ok(())
@@ -186,11 +186,15 @@ impl Executor<'_> {
 
 impl ExecutionResults {
     /// Adds a result for each node, with the status `success` or `failed`. Returns all failures as one error.
-    pub(crate) fn add_outcomes(&mut self, outcomes: Vec<NodeOutcome>, success: &str) -> Result<(), CliError> {
+    pub(crate) fn add_outcomes(
+        &mut self,
+        outcomes: Vec<NodeOutcome>,
+        success: NodeResultStatus,
+    ) -> Result<(), CliError> {
         let mut errors = Vec::new();
         for (node, ip, result) in outcomes {
-            let status = if result.is_ok() { success } else { "failed" }.to_owned();
-            self.nodes.push(PerNodeCommandResult { node_id: node.to_string(), ip, status });
+            let status = if result.is_ok() { success } else { NodeResultStatus::Failed };
+            self.nodes.push(PerNodeCommandResult { node_id: node, ip, status });
             errors.extend(result.err());
         }
         let combined =

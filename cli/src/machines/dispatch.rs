@@ -352,6 +352,7 @@ pub struct ForestListing {
     pub location: Option<String>,
     /// The forest's size at planting: `small`, `medium`, `large` or `custom`.
     pub size: Option<String>,
+    /// The status in the registry, where other programs may write their own.
     pub status: Option<String>,
     /// The forest's creation time, in RFC 3339.
     pub created_at: Option<String>,
@@ -361,6 +362,13 @@ pub struct ForestListing {
     /// How the processes of a local forest ended, if none is running.
     #[serde(skip)]
     pub shutdown: Option<ForestShutdown>,
+}
+
+impl ForestListing {
+    /// Returns the status, or `None` if it is not one that morpheus writes.
+    pub(crate) fn lifecycle_status(&self) -> Option<ForestLifecycleStatus> {
+        serde_json::from_value(self.status.as_deref()?.into()).ok()
+    }
 }
 
 /// Lists the local forests, those with a built-in share as they were last seen, and those in the configured registry. If

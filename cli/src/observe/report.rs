@@ -1,10 +1,13 @@
 //! The JSON reports of the commands, and the pure functions that build them from probe results. The formats are a
 //! public contract, and `morpheus config schema` generates their schemas from these types.
 
+use std::fmt;
+
 use forest_core::error::ReportedError;
 use forest_core::health::{
     ForestHeadline, HealthReport, HealthStatus, NodeObservation, forest_headline, forest_status,
 };
+use forest_core::id::NodeId;
 use forest_core::reason::Reason;
 use forest_core::streams::StreamHealthReport;
 use jiff::{SignedDuration, Timestamp};
@@ -80,7 +83,7 @@ pub struct GrowCommandReport {
     /// The CPU load, in percent, above which `grow` considers the load high.
     pub threshold: f64,
     pub nodes: Vec<GrowCommandNodeEntry>,
-    pub added: Vec<String>,
+    pub added: Vec<NodeId>,
     /// Sentences that explain the decision to add a node or not, and any health problems.
     pub reasons: Vec<String>,
     /// Set if the requested change was not made.
@@ -124,11 +127,37 @@ pub struct GrowCommandNodeEntry {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct PerNodeCommandResult {
-    pub node_id: String,
+    pub node_id: NodeId,
     pub ip: String,
-    /// The result of the command for this node.
-    #[schemars(extend("enum" = [ "pass", "warn", "fail", "unreachable", "exited", "stopped", "removed", "failed"]))]
-    pub status: String,
+    pub status: NodeResultStatus,
+}
+
+/// The result of a command for one node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum NodeResultStatus {
+    /// The operation succeeded.
+    Pass,
+    /// The node still reported a warning when the wait ended.
+    Warn,
+    /// The node was still unhealthy when the wait ended.
+    Fail,
+    /// The node's agent did not respond.
+    Unreachable,
+    /// The node's agent exited.
+    Exited,
+    /// The node was stopped.
+    Stopped,
+    /// The node was removed from the forest.
+    Removed,
+    /// The operation failed.
+    Failed,
+}
+
+impl fmt::Display for NodeResultStatus {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.serialize(f)
+    }
 }
 
 /// The CA certificates that external clients need.

@@ -14,6 +14,7 @@ use tokio::time::Instant;
 use crate::machines::NodeAwaitingReadiness;
 use crate::machines::discovery::LocatedForest;
 use crate::observe::readiness::NodeReadinessCriteria;
+use crate::observe::report::NodeResultStatus;
 use crate::observe::startup_phase::{NodeStartupPhase, classify_wait};
 use crate::transport::probe::{NodeProbeAddress, NodeProbeError, NodeProbeHttpClient};
 use crate::ui::progress::{ProgressReporter, WaitKind, format_coarse_duration};
@@ -44,14 +45,14 @@ pub enum NodeReadinessOutcome {
 }
 
 impl NodeReadinessOutcome {
-    /// Returns the name of a node's wait result, for JSON and text output.
-    pub fn status_label(&self) -> &'static str {
+    /// Returns the status that the command reports for the node.
+    pub fn status(&self) -> NodeResultStatus {
         match self {
-            Self::Ready | Self::TimedOut(Some(HealthStatus::Pass), _) => "pass",
-            Self::Exited(_) => "exited",
-            Self::TimedOut(Some(HealthStatus::Warn), _) => "warn",
-            Self::TimedOut(Some(HealthStatus::Fail), _) => "fail",
-            Self::TimedOut(None, _) => "unreachable",
+            Self::Ready | Self::TimedOut(Some(HealthStatus::Pass), _) => NodeResultStatus::Pass,
+            Self::Exited(_) => NodeResultStatus::Exited,
+            Self::TimedOut(Some(HealthStatus::Warn), _) => NodeResultStatus::Warn,
+            Self::TimedOut(Some(HealthStatus::Fail), _) => NodeResultStatus::Fail,
+            Self::TimedOut(None, _) => NodeResultStatus::Unreachable,
         }
     }
 

@@ -26,6 +26,7 @@ use crate::machines::context::CliCommandContext;
 use crate::machines::{dispatch, unmanaged_forest_error};
 use crate::observe::backup::OpenedBackup;
 use crate::observe::doctor::root_ca::{is_ca_used_by_clients, rotation_note};
+use crate::record::ForestLifecycleStatus;
 use crate::record::deployment::{self, SignedBinaries};
 use crate::ui::CliCommandResult;
 
@@ -63,7 +64,7 @@ pub(super) async fn recreate_if_lost(
     // Under another name, a missing forest is more likely a typing error than a request for new machines.
     if *backup.repository.forest() != args.forest
         || dispatch::find_forest(&args.forest, cx)?
-            .is_some_and(|forest| forest.status.as_deref() != Some("provisioning"))
+            .is_some_and(|forest| forest.lifecycle_status() != Some(ForestLifecycleStatus::Provisioning))
     {
         if args.recreate.new_ca || args.recreate.new_user_keys {
             cx.ui.print_info("--new-ca and --new-user-keys are ignored, because a restore never changes an existing forest's identity");

@@ -9,6 +9,7 @@ use std::time::Duration;
 use forest_core::error::root_cause_message;
 use forest_core::health::HealthReport;
 use forest_core::http::{self, BodyReadError, ProxyPolicy, TrustRoots};
+use forest_core::id::NodeId;
 use forest_core::node_key::NodePublicKey;
 use forest_core::output::{AgentEventLogEntry, AgentEventsResponse, AgentIdentity, ErrorOutput};
 use forest_core::registry::{MAX_DOCUMENT_BYTES, RegisteredNode};
@@ -216,5 +217,5 @@ pub struct NodeHealth {
 /// Source of health data for the whole forest.
 pub trait ForestHealthSource: Send + Sync {
     /// Queries every node. A node that does not respond in time maps to `None`.
-    fn query_all_nodes(&self) -> BoxFuture<'static, BTreeMap<String, Option<NodeHealth>>>;
+    fn query_all_nodes(&self) -> BoxFuture<'static, BTreeMap<NodeId, Option<NodeHealth>>>;
 }

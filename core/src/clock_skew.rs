@@ -15,11 +15,11 @@ const MIN_SKEW: SignedDuration = SignedDuration::from_secs(10);
 pub struct ClockSkew(pub SignedDuration);
 
 impl ClockSkew {
-    /// Compares the RFC 3339 time that another machine has just reported with the local time. Returns `None` if they
-    /// agree, or if the text is not a time.
+    /// Compares the time that another machine has just reported with the local time. Returns `None` if they
+    /// agree.
     #[must_use]
-    pub fn between(remote: &str, local: Timestamp) -> Option<Self> {
-        let offset = remote.parse::<Timestamp>().ok()?.duration_since(local);
+    pub fn between(remote: Timestamp, local: Timestamp) -> Option<Self> {
+        let offset = remote.duration_since(local);
         (offset.abs() > MIN_SKEW).then_some(Self(offset))
     }
 }
@@ -63,9 +63,10 @@ mod tests {
     #[test]
     fn clock_skew_is_rounded_to_a_readable_unit_and_small_differences_are_ignored() {
         let local = "2026-11-22T12:00:00Z".parse().unwrap();
-        let describe = |remote| ClockSkew::between(remote, local).map(|skew| skew.to_string());
+        let describe =
+            |remote: &str| ClockSkew::between(remote.parse().unwrap(), local).map(|skew| skew.to_string());
         assert_eq!(describe("2026-11-25T11:59:59Z").as_deref(), Some("3 days ahead of"));
         assert_eq!(describe("2026-11-22T11:58:30Z").as_deref(), Some("90 seconds behind"));
-        assert_eq!([describe("2026-11-22T12:00:09Z"), describe("")], [None, None]);
+        assert_eq!(describe("2026-11-22T12:00:09Z"), None);
     }
 }

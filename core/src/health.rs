@@ -39,7 +39,7 @@ pub use monitoring::{
     ForestProblem, NotificationReport, NotificationStage, NotifiedProblem, ScheduledVerificationReport,
 };
 pub use status::HealthStatus;
-pub use step::ReconcileStepName;
+pub use step::{AgentStep, ReconcileStepName};
 
 /// The media type of the health endpoint's response.
 pub const CONTENT_TYPE: &str = "application/health+json";
@@ -86,17 +86,16 @@ pub struct HealthReport {
     #[serde(rename = "serviceId")]
     pub service_id: String,
     /// The forest id.
-    #[schemars(with = "ForestId")]
-    pub forest_id: String,
+    pub forest_id: ForestId,
     /// The node id.
-    #[schemars(with = "NodeId")]
-    pub node_id: String,
+    pub node_id: NodeId,
     /// The node's canonical address. It is `null` while it is unknown, and for untrusted callers.
     pub address: Option<String>,
     /// Seconds since the agent process started or last re-executed itself.
     pub uptime_seconds: u64,
     /// The name of the current reconcile step, or `ready`.
-    pub step: String,
+    #[schemars(with = "String")]
+    pub step: AgentStep,
     /// State of the child process that provides the NATS server.
     pub engine: EngineProcessStatusReport,
     /// The node's NimsForest role.
@@ -375,6 +374,20 @@ impl HealthCheckName {
 impl fmt::Display for HealthCheckName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.as_str())
+    }
+}
+
+impl Serialize for HealthCheckName {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(self.as_str())
+    }
+}
+
+impl<'de> Deserialize<'de> for HealthCheckName {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let key = String::deserialize(deserializer)?;
+        let name = Self::ALL.into_iter().find(|name| name.as_str() == key);
+        name.ok_or_else(|| D::Error::custom(format!("unknown health check {key}")))
     }
 }
 

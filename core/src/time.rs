@@ -52,7 +52,9 @@ pub fn parse_duration(text: &str) -> Result<Duration, InvalidDurationError> {
     duration.filter(|duration| *duration <= MAX_DURATION).ok_or(InvalidDurationError)
 }
 
-fn round_to_seconds(time: Timestamp) -> Timestamp {
+/// Rounds `time` to whole seconds, so that it is serialized as [`rfc3339`] formats it.
+#[must_use]
+pub fn round_to_seconds(time: Timestamp) -> Timestamp {
     time.round(Unit::Second).unwrap_or(time)
 }
 

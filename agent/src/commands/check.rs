@@ -8,7 +8,7 @@ use comfy_table::{Cell, Color, Table};
 use forest_core::health::{
     HealthCheckName, HealthReport, HealthStatus, ReconcileStepName, ReportedHealthCheckResult,
 };
-use forest_core::output::{CheckOutput, DryRunStepOutcome, DryRunStepPrediction};
+use forest_core::output::{CheckOutput, DryRunStepName, DryRunStepOutcome, DryRunStepPrediction};
 use forest_core::reason::Reason;
 use forest_core::sanitize;
 use forest_core::server_config::ConfiguredServer;
@@ -30,7 +30,10 @@ use crate::servers::engine::{EngineProperties, config_files, nats_server};
 use crate::servers::supervisor::ChildCommand;
 
 /// Returns the prediction for the step `name`, given the result of its check.
-fn prediction(name: &str, result: Result<ReconcileStepSyncStatus, Fault>) -> DryRunStepPrediction {
+fn prediction(
+    name: impl Into<DryRunStepName>,
+    result: Result<ReconcileStepSyncStatus, Fault>,
+) -> DryRunStepPrediction {
     let (status, detail, reason) = match result {
         Ok(ReconcileStepSyncStatus::InSync(detail)) => (DryRunStepOutcome::Ok, detail, None),
         Ok(ReconcileStepSyncStatus::Drifted(fault)) => {
@@ -42,7 +45,7 @@ fn prediction(name: &str, result: Result<ReconcileStepSyncStatus, Fault>) -> Dry
             Some(fault.reason),
         ),
     };
-    DryRunStepPrediction { name: name.to_owned(), status, detail, reason: reason.map(Into::into) }
+    DryRunStepPrediction { name: name.into(), status, detail, reason: reason.map(Into::into) }
 }
 
 /// Downgrades a predicted failure to "would change" if an earlier pending reconcile step would provide what is missing.
@@ -123,8 +126,11 @@ async fn predict_steps(
     observed.share.registry = registry;
     let agent_report = fetch_agent_report(settings).await;
     let mut lines = vec![
-        prediction("config", Ok(ReconcileStepSyncStatus::InSync(common.config.display().to_string()))),
-        prediction("state_dir", preflight::check_agent_dirs(settings)),
+        prediction(
+            DryRunStepName::Config,
+            Ok(ReconcileStepSyncStatus::InSync(common.config.display().to_string())),
+        ),
+        prediction(DryRunStepName::StateDir, preflight::check_agent_dirs(settings)),
     ];
     for (name, step) in steps::for_one_shot_check(settings, environment.step_deps(cache, &versions)) {
         let line = match (name, &agent_report) {
@@ -135,7 +141,7 @@ async fn predict_steps(
                 ReconcileStepName::Leave | ReconcileStepName::StoreImport | ReconcileStepName::Witness,
                 Some(_),
             ) => prediction(
-                name.as_str(),
+                name,
                 Ok(ReconcileStepSyncStatus::InSync("this step is handled by the running agent".to_owned())),
             ),
             _ => match blocked_prediction(name, &lines) {
@@ -153,7 +159,7 @@ async fn predict_steps(
 
 /// Returns the predicted outcome of `step` from the dry run's predictions so far.
 fn outcome_of_step(step: ReconcileStepName, lines: &[DryRunStepPrediction]) -> DryRunStepOutcome {
-    lines.iter().find(|line| line.name == step.as_str()).map_or(DryRunStepOutcome::Ok, |line| line.status)
+    lines.iter().find(|line| line.name == step.into()).map_or(DryRunStepOutcome::Ok, |line| line.status)
 }
 
 /// Returns the dry-run prediction for a reconcile step that cannot be checked because one of its dependencies is not in
@@ -207,12 +213,12 @@ async fn predict_step(
         Ok(step_check) => step.preflight_with(observed, is_drifted).await.map(|()| step_check),
         Err(fault) => Err(fault),
     };
-    prediction(name.as_str(), result)
+    prediction(name, result)
 }
 
 fn would_change(name: ReconcileStepName, detail: &str) -> DryRunStepPrediction {
     DryRunStepPrediction {
-        name: name.as_str().to_owned(),
+        name: name.into(),
         status: DryRunStepOutcome::WouldChange,
         detail: detail.to_owned(),
         reason: None,
@@ -221,7 +227,7 @@ fn would_change(name: ReconcileStepName, detail: &str) -> DryRunStepPrediction {
 
 fn would_fail(name: ReconcileStepName, detail: &str) -> DryRunStepPrediction {
     DryRunStepPrediction {
-        name: name.as_str().to_owned(),
+        name: name.into(),
         status: DryRunStepOutcome::WouldFail,
         detail: detail.to_owned(),
         reason: None,
@@ -241,7 +247,7 @@ async fn predict_engine(
     if let Err(fault) = preflight::check_binary_versions(settings, environment.search_path())
         && fault.reason == Reason::EngineUnsupported
     {
-        return prediction(name.as_str(), Err(fault));
+        return prediction(name, Err(fault));
     }
     // An old binary that a pending download will replace is not a failure.
     let is_binary_in_sync = outcome_of_step(ReconcileStepName::Binaries, lines) == DryRunStepOutcome::Ok;
@@ -249,7 +255,7 @@ async fn predict_engine(
         && (fault.reason == Reason::EngineDowngrade
             || (fault.reason == Reason::EngineUnsupported && is_binary_in_sync))
     {
-        return prediction(name.as_str(), Err(fault));
+        return prediction(name, Err(fault));
     }
     if let Some(report) = agent_report {
         let fatal =
@@ -261,15 +267,10 @@ async fn predict_engine(
             DryRunStepOutcome::Ok
         };
         let detail = format!("the running agent reports: {}", worst.output);
-        return DryRunStepPrediction {
-            name: name.as_str().to_owned(),
-            status,
-            detail,
-            reason: worst.reason.clone(),
-        };
+        return DryRunStepPrediction { name: name.into(), status, detail, reason: worst.reason.clone() };
     }
     if let Err(fault) = preflight::check_ports(settings) {
-        return prediction(name.as_str(), Err(fault));
+        return prediction(name, Err(fault));
     }
     match outcome_of_step(ReconcileStepName::Binaries, lines) {
         DryRunStepOutcome::WouldFail => {
@@ -284,7 +285,7 @@ async fn predict_engine(
     if EngineProperties::of(settings).reads_generated_config
         && let Err(fault) = validate_server_config(settings).await
     {
-        return prediction(name.as_str(), Err(fault));
+        return prediction(name, Err(fault));
     }
     would_change(name, &format!("no agent is running; `forest-agent run` would start {binary}"))
 }
@@ -334,7 +335,7 @@ fn render(lines: &[DryRunStepPrediction], colour: bool) -> String {
         let reason = line.reason.as_ref().map(|reason| format!("[{reason}] ")).unwrap_or_default();
         table.add_row([
             Cell::new(label).fg(status_colour),
-            Cell::new(&line.name),
+            Cell::new(line.name),
             Cell::new(sanitize::text(&format!("{reason}{}", line.detail))),
         ]);
     }
@@ -365,7 +366,7 @@ mod tests {
         };
         let drifted = || {
             prediction(
-                "share",
+                ReconcileStepName::Share,
                 Ok(ReconcileStepSyncStatus::Drifted(Fault::new(Reason::ShareNotMounted, "not mounted"))),
             )
         };
@@ -383,7 +384,8 @@ mod tests {
             );
         }
         assert_eq!(account_for_agent_report(drifted(), None).status, DryRunStepOutcome::WouldChange);
-        let in_sync = prediction("share", Ok(ReconcileStepSyncStatus::InSync(String::new())));
+        let in_sync =
+            prediction(ReconcileStepName::Share, Ok(ReconcileStepSyncStatus::InSync(String::new())));
         assert_eq!(
             account_for_agent_report(in_sync, Some(&check(Some(Reason::ShareDead)))).status,
             DryRunStepOutcome::Ok
@@ -393,10 +395,17 @@ mod tests {
     #[test]
     fn dry_run_predicts_no_failure_if_an_earlier_setup_step_would_create_what_is_missing() {
         let drifted = |reason| {
-            prediction("secrets", Ok(ReconcileStepSyncStatus::Drifted(Fault::new(reason, "not created yet"))))
+            prediction(
+                ReconcileStepName::Secrets,
+                Ok(ReconcileStepSyncStatus::Drifted(Fault::new(reason, "not created yet"))),
+            )
         };
-        let blocked =
-            || prediction("registry", Err(Fault::new(Reason::SecretsMissing, "waiting for the secrets")));
+        let blocked = || {
+            prediction(
+                ReconcileStepName::Registry,
+                Err(Fault::new(Reason::SecretsMissing, "waiting for the secrets")),
+            )
+        };
         let line = account_for_pending_steps(blocked(), &[drifted(Reason::SecretsMissing)]);
         assert_eq!((line.status, line.reason), (DryRunStepOutcome::WouldChange, None));
         assert_eq!(
@@ -413,7 +422,7 @@ mod tests {
     #[test]
     fn dry_run_output_shows_how_to_fix_a_predicted_failure() {
         let fault = Fault::new(Reason::EngineMissing, "/opt/x does not exist");
-        let text = render(&[prediction("binaries", Err(fault))], false);
+        let text = render(&[prediction(ReconcileStepName::Binaries, Err(fault))], false);
         assert!(
             text.contains("WOULD FAIL")
                 && text.contains("[engine_missing] /opt/x does not exist; install the binary")

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use comfy_table::Table;
 use comfy_table::presets::NOTHING;
+use forest_core::id::NodeId;
 use forest_core::output::{ClientListOutput, ConnectedClient};
 use forest_core::reason::Reason;
 use forest_jetstream::client::{AGENT_CLIENT_NAME, NatsClient};
@@ -137,10 +138,12 @@ async fn query_servers(
 fn merge_responses(responses: Vec<AccountConnzResponse>) -> ClientListOutput {
     let mut list = ClientListOutput::default();
     for AccountConnzResponse { server, data } in responses {
-        let connections = data.connections.unwrap_or_default();
-        list.total = list.total.saturating_add(data.total.max(connections.len()));
         // A node's own name can start with the prefix too, as EC2 instance ids do.
         let ingress_node = server.name.strip_prefix(INGRESS_NAME_PREFIX).filter(|_| !server.jetstream);
+        // A server whose name is not a node id is no part of the forest.
+        let Ok(node_id) = ingress_node.unwrap_or(&server.name).parse::<NodeId>() else { continue };
+        let connections = data.connections.unwrap_or_default();
+        list.total = list.total.saturating_add(data.total.max(connections.len()));
         for connection in connections {
             // An engine reports a user for anonymous clients too.
             // See findings/nats-server-names-a-user-for-anonymous-clients.sh.
@@ -158,7 +161,7 @@ fn merge_responses(responses: Vec<AccountConnzResponse>) -> ClientListOutput {
             }
             list.clients.push(ConnectedClient {
                 name: connection.mqtt_client.unwrap_or(connection.name),
-                node_id: ingress_node.unwrap_or(&server.name).to_owned(),
+                node_id: node_id.clone(),
                 user,
                 ip: connection.ip,
                 protocol: connection.protocol.unwrap_or_else(|| connection.kind.to_lowercase()),
@@ -180,7 +183,14 @@ fn render(list: &ClientListOutput) -> String {
     for client in &list.clients {
         let published = client.published_messages.to_string();
         let received = client.received_messages.to_string();
-        let cells = [&client.name, &client.node_id, &client.ip, &client.protocol, &published, &received];
+        let cells = [
+            client.name.as_str(),
+            client.node_id.as_str(),
+            &client.ip,
+            &client.protocol,
+            &published,
+            &received,
+        ];
         // Clients choose their names, so control characters must not reach the terminal.
         table.add_row(cells.map(|cell| cell.replace(char::is_control, "?")));
     }

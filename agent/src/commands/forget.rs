@@ -417,7 +417,7 @@ impl ForgetDeadNodeCommand<'_> {
         let ip = entry.address()?.ip();
         let agent = agent_client::fetch_identity((ip, entry.health_port()).into()).await;
         if agent.is_ok_and(|identity| {
-            identity.node_id == entry.id && identity.forest_id == self.settings.forest.as_str()
+            identity.node_id.as_str() == entry.id && identity.forest_id == self.settings.forest
         }) {
             return Some("agent");
         }

@@ -4,7 +4,9 @@ use std::process::ExitCode;
 use std::sync::Arc;
 
 use forest_core::output::RegisterOutput;
-use forest_core::registry::{ComputedNodeRegistration, DocumentReadError, Registry, SharedDocument, diff};
+use forest_core::registry::{
+    ComputedNodeRegistration, DocumentReadError, Registry, RegistryEntryAction, SharedDocument, diff,
+};
 use jiff::Timestamp;
 use serde_json::Value;
 
@@ -39,7 +41,7 @@ pub(super) fn run(
 
 /// The change that `register` made to this node's registry entry, or that a dry run would make.
 struct RegisterNodeOutput {
-    action: &'static str,
+    action: RegistryEntryAction,
     entry: Value,
     diff: String,
     /// Explanation of how the address in the node's registry entry was chosen.
@@ -54,7 +56,7 @@ impl RegisterNodeOutput {
             registry: settings.registry.display().to_string(),
             forest_id: settings.forest.clone(),
             node_id: settings.node.clone(),
-            action: self.action.to_owned(),
+            action: self.action,
             entry: self.entry,
             diff: self.diff,
         }
@@ -63,24 +65,18 @@ impl RegisterNodeOutput {
     fn to_text(&self, settings: &AgentSettings) -> String {
         let node = &settings.node;
         let path = settings.registry.display();
-        let headline = match (self.action, self.dry_run) {
-            ("none", _) => format!("{path}: the entry of {node} is up to date; nothing to do"),
-            (action, true) => {
-                format!("{path}: would {action} the entry of {node} (dry run, nothing was changed)")
+        let headline = match &self.action {
+            RegistryEntryAction::None => format!("the entry of {node} is up to date; nothing to do"),
+            action if self.dry_run => {
+                format!("would {} the entry of {node} (dry run, nothing was changed)", action.as_str())
             }
-            (action, false) => format!("{path}: {}", describe_action(action, node.as_str())),
+            RegistryEntryAction::Add => format!("added the entry of {node}"),
+            RegistryEntryAction::Update => format!("updated the entry of {node}"),
+            RegistryEntryAction::Replace => format!("replaced a stale entry with the entry of {node}"),
         };
         let note = self.note.as_ref().map(|note| format!("\n{note}")).unwrap_or_default();
         let diff = if self.diff.is_empty() { String::new() } else { format!("\n{}", self.diff.trim_end()) };
-        format!("{headline}{note}\naddress {}\n{:#}{diff}", self.address_explanation, self.entry)
-    }
-}
-
-fn describe_action(action: &str, node: &str) -> String {
-    match action {
-        "add" => format!("added the entry of {node}"),
-        "update" => format!("updated the entry of {node}"),
-        _ => format!("replaced a stale entry with the entry of {node}"),
+        format!("{path}: {headline}{note}\naddress {}\n{:#}{diff}", self.address_explanation, self.entry)
     }
 }
 
@@ -107,7 +103,7 @@ async fn register(
     let registration =
         registrar.register(&dir, &addresses, RegistryCache::new(settings).registry_with_own_entry()).await?;
     Ok(RegisterNodeOutput {
-        action: registration.action.as_str(),
+        action: registration.action,
         entry: registration.entry,
         diff: String::new(),
         address_explanation,
@@ -161,7 +157,7 @@ fn preview_output(
     });
     let note = bytes.is_empty().then(|| "the registry does not exist yet and would be created".to_owned());
     RegisterNodeOutput {
-        action: change.action.as_str(),
+        action: change.action,
         entry: change.entry,
         diff: diff.unwrap_or_default(),
         address_explanation,

@@ -6,7 +6,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, anyhow};
-use forest_core::health::NimsforestRole;
+use forest_core::health::{AgentStep, NimsforestRole};
+use forest_core::output::{EventStatus, EventSubject};
 use forest_core::reason::Reason;
 use forest_core::registry::{SingleInstanceLock, SingleInstanceLockError};
 use forest_core::server_config::ConfiguredServer;
@@ -514,7 +515,12 @@ fn initial_snapshot(
 ) -> NodeStatusSnapshot {
     let now = Instant::now();
     let mut events = event_log::load_events(&settings.state_dir);
-    events.push("agent", "info", None, &format!("forest-agent {} started", env!("CARGO_PKG_VERSION")));
+    events.push(
+        EventSubject::Agent,
+        EventStatus::Info,
+        None,
+        &format!("forest-agent {} started", env!("CARGO_PKG_VERSION")),
+    );
     NodeStatusSnapshot {
         agent: AgentInstanceInfo {
             forest: settings.forest.clone(),
@@ -527,7 +533,7 @@ fn initial_snapshot(
         },
         last_heartbeat: now,
         network: ObservedNetwork::default(),
-        step: "starting",
+        step: AgentStep::Starting,
         engine: EngineStatusSnapshot {
             properties: EngineProperties::of(settings),
             ..EngineStatusSnapshot::default()

@@ -6,7 +6,7 @@ use std::time::Duration;
 use comfy_table::presets::NOTHING;
 use comfy_table::{Attribute, Cell, Color, Table};
 use forest_core::health::{
-    CertificateReport, HealthReport, HealthStatus, NimsforestRole, ReportedHealthCheckResult,
+    AgentStep, CertificateReport, HealthReport, HealthStatus, NimsforestRole, ReportedHealthCheckResult,
 };
 use forest_core::sanitize;
 use forest_core::time::format_duration;
@@ -80,7 +80,7 @@ fn details(report: &HealthReport) -> String {
         text.push_str(&format!(
             "\n\nstreams: [{}] {description}; {}",
             problem.reason,
-            problem.remedy(&report.forest_id)
+            problem.remedy(report.forest_id.as_str())
         ));
     }
     for note in &report.notes {
@@ -101,7 +101,7 @@ fn headline(report: &HealthReport) -> String {
         report.node_id,
         report.forest_id,
         status_label(report.status),
-        if report.step == "ready" { "ready".to_owned() } else { format!("at step {}", report.step) },
+        if report.step == AgentStep::Ready { "ready".to_owned() } else { format!("at step {}", report.step) },
         report.address.as_deref().unwrap_or("unknown"),
         report.release_id.as_deref().unwrap_or("(unknown version)"),
         format_duration(report.uptime_seconds),

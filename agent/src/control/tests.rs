@@ -7,6 +7,8 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::sync::Arc;
 use std::time::Duration;
 
+use forest_core::id::NodeId;
+use forest_core::output::{EventStatus, EventSubject};
 use forest_core::reason::Reason;
 use forest_core::registry::RegistryTimeouts;
 use forest_core::rpc::RestartOptions;
@@ -41,7 +43,7 @@ const AWAIT_DAEMON: ControlRequest = ControlRequest::Status { wait: TIMEOUT };
 struct EmptyForest;
 
 impl ForestHealthSource for EmptyForest {
-    fn query_all_nodes(&self) -> BoxFuture<'static, BTreeMap<String, Option<NodeHealth>>> {
+    fn query_all_nodes(&self) -> BoxFuture<'static, BTreeMap<NodeId, Option<NodeHealth>>> {
         std::future::ready(BTreeMap::new()).boxed()
     }
 }
@@ -250,7 +252,12 @@ async fn reload_request_reports_a_refusal_even_if_the_connection_was_lost_meanwh
     daemon.server.abort();
     assert!((&mut daemon.server).await.unwrap_err().is_cancelled());
     daemon.snapshots.send_modify(|snapshot| {
-        Arc::make_mut(snapshot).events.push("reload", "info", Some(Reason::ReloadRefused), "invalid config");
+        Arc::make_mut(snapshot).events.push(
+            EventSubject::Reload,
+            EventStatus::Info,
+            Some(Reason::ReloadRefused),
+            "invalid config",
+        );
     });
     daemon.server = tokio::spawn(serve(daemon.handles.clone()));
     assert_eq!(reply.await.unwrap_err().message, "invalid config");

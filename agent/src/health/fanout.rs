@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use forest_core::health::HealthCheckName;
+use forest_core::id::NodeId;
 use forest_core::output::AgentEventsResponse;
 use forest_core::registry::RegisteredNode;
 use forest_jetstream::client::{CachedNatsClient, NatsClient};
@@ -98,7 +99,7 @@ impl NatsHealthReportExchange {
         peers.filter(|peer| condition(peer)).map(|peer| peer.node.clone()).collect()
     }
 
-    async fn query_over_nats(&self, responses: &mut BTreeMap<String, Option<NodeHealth>>) -> Option<()> {
+    async fn query_over_nats(&self, responses: &mut BTreeMap<NodeId, Option<NodeHealth>>) -> Option<()> {
         let nats = self.system_client().await.ok()?;
         let client = nats.client();
         let inbox = client.new_inbox();
@@ -106,7 +107,7 @@ impl NatsHealthReportExchange {
         client.publish_with_reply(self.subject(), inbox, "".into()).await.ok()?;
         let deadline = tokio::time::Instant::now() + FANOUT_TIMEOUT;
         let down = self.peers_where(PeerReachabilityResult::is_down);
-        while responses.iter().any(|(node, response)| response.is_none() && !down.contains(node)) {
+        while responses.iter().any(|(node, response)| response.is_none() && !down.contains(node.as_str())) {
             let reply = timeout_at(deadline, replies.next()).await.ok()??;
             if let Some(node_health) = decode_response(&reply.payload) {
                 responses.insert(node_health.report.node_id.clone(), Some(node_health));
@@ -115,11 +116,11 @@ impl NatsHealthReportExchange {
         Some(())
     }
 
-    async fn collect_all(self) -> BTreeMap<String, Option<NodeHealth>> {
+    async fn collect_all(self) -> BTreeMap<NodeId, Option<NodeHealth>> {
         let peers = self.observed.borrow().share.peers().peers.clone().into_iter();
         let local = self.local_health();
         let has_system_user = EngineProperties::of(&self.settings).has_system_user;
-        let mut responses: BTreeMap<_, _> = peers.clone().map(|node| (node.id.into(), None)).collect();
+        let mut responses: BTreeMap<_, _> = peers.clone().map(|node| (node.id, None)).collect();
         responses.insert(local.report.node_id.clone(), Some(local));
         if has_system_user {
             // If the request fails, the other nodes are reported as unreachable.
@@ -155,7 +156,7 @@ fn decode_response(body: &[u8]) -> Option<NodeHealth> {
 async fn query_over_http(
     node: RegisteredNode,
     agent: agent_client::AgentEndpoint,
-) -> (String, Option<NodeHealth>) {
+) -> (NodeId, Option<NodeHealth>) {
     let requests = async {
         tokio::join!(agent_client::fetch_health(agent.clone()), agent_client::fetch_events(agent.clone()))
     };
@@ -163,13 +164,13 @@ async fn query_over_http(
         Ok((report, events)) => (report.ok(), events.unwrap_or_default()),
         Err(_) => (None, Vec::new()),
     };
-    let report = report.filter(|report| report.node_id == node.id.as_str());
+    let report = report.filter(|report| report.node_id == node.id);
     let events = events[events.len().saturating_sub(MAX_RECENT_EVENTS)..].to_vec();
-    (node.id.into(), report.map(|report| NodeHealth { report, events }))
+    (node.id, report.map(|report| NodeHealth { report, events }))
 }
 
 impl ForestHealthSource for NatsHealthReportExchange {
-    fn query_all_nodes(&self) -> BoxFuture<'static, BTreeMap<String, Option<NodeHealth>>> {
+    fn query_all_nodes(&self) -> BoxFuture<'static, BTreeMap<NodeId, Option<NodeHealth>>> {
         Box::pin(self.clone().collect_all())
     }
 }

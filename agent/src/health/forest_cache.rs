@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use forest_core::id::NodeId;
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, Shared};
 use tokio::time::Instant;
@@ -14,7 +15,7 @@ use crate::agent_client::{ForestHealthSource, NodeHealth};
 const CACHE_TTL: Duration = Duration::from_secs(1);
 
 /// The response of each node by name, as returned by [`ForestHealthSource::query_all_nodes`].
-pub(super) type HealthByNode = Arc<BTreeMap<String, Option<NodeHealth>>>;
+pub(super) type HealthByNode = Arc<BTreeMap<NodeId, Option<NodeHealth>>>;
 
 /// A shared query of every node's health that resolves to its completion time and result.
 type SharedQuery = Shared<BoxFuture<'static, (Instant, HealthByNode)>>;
@@ -78,15 +79,19 @@ mod tests {
 
     use super::*;
 
+    fn node(number: u32) -> NodeId {
+        format!("n{number}").parse().unwrap()
+    }
+
     #[derive(Default)]
     struct QueryCountingHealthSource(AtomicU32);
 
     impl ForestHealthSource for QueryCountingHealthSource {
-        fn query_all_nodes(&self) -> BoxFuture<'static, BTreeMap<String, Option<NodeHealth>>> {
+        fn query_all_nodes(&self) -> BoxFuture<'static, BTreeMap<NodeId, Option<NodeHealth>>> {
             let count = self.0.fetch_add(1, Ordering::Relaxed) + 1;
             async move {
                 sleep(Duration::from_secs(2)).await;
-                BTreeMap::from([(count.to_string(), None)])
+                BTreeMap::from([(node(count), None)])
             }
             .boxed()
         }
@@ -98,10 +103,10 @@ mod tests {
         // A caller that gives up leaves its query running for the others.
         assert!(timeout(Duration::from_secs(1), cache.get()).await.is_err());
         let results = join_all((0..500).map(|_| cache.get())).await;
-        assert!(results.iter().all(|result| result.contains_key("1")));
-        assert!(cache.get().await.contains_key("1"));
+        assert!(results.iter().all(|result| result.contains_key(&node(1))));
+        assert!(cache.get().await.contains_key(&node(1)));
         sleep(CACHE_TTL).await;
-        assert!(cache.get().await.contains_key("2"), "an expired result should trigger a new query");
+        assert!(cache.get().await.contains_key(&node(2)), "an expired result should trigger a new query");
     }
 
     #[tokio::test(start_paused = true)]
@@ -109,6 +114,6 @@ mod tests {
         let cache = ForestHealthCache::new(Arc::new(QueryCountingHealthSource::default()));
         assert!(timeout(Duration::from_secs(1), cache.get()).await.is_err());
         sleep(Duration::from_secs(20)).await;
-        assert!(cache.get().await.contains_key("2"));
+        assert!(cache.get().await.contains_key(&node(2)));
     }
 }

@@ -119,8 +119,8 @@ pub fn to_prometheus_text(text: &str) -> String {
 
 fn register_agent_metrics(registry: &mut Registry, report: &HealthReport) {
     let identity = NodeMetricLabels {
-        forest_id: report.forest_id.clone(),
-        node_id: report.node_id.clone(),
+        forest_id: report.forest_id.to_string(),
+        node_id: report.node_id.to_string(),
         version: report.release_id.clone().unwrap_or_default(),
         engine_kind: report.engine.kind.clone(),
         engine_version: report.engine.version.clone().unwrap_or_default(),
@@ -214,7 +214,8 @@ fn register_jetstream_metrics(registry: &mut Registry, report: &HealthReport) {
         help,
         observed_value(report, HealthCheckName::NatsJetstream),
     );
-    let is_leader = report.leader.as_ref().map(|leader| f64::from(u8::from(*leader == report.node_id)));
+    let is_leader =
+        report.leader.as_ref().map(|leader| f64::from(u8::from(leader == report.node_id.as_str())));
     register_gauge(
         registry,
         "jetstream_meta_leader",

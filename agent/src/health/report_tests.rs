@@ -1,7 +1,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use forest_core::health::CertificateReport;
+use forest_core::health::{AgentStep, CertificateReport};
 
 use super::*;
 use crate::fault::Fault;
@@ -35,7 +35,7 @@ pub(crate) fn healthy_snapshot(now: Instant) -> NodeStatusSnapshot {
             }),
             ..ObservedNetwork::default()
         },
-        step: "ready",
+        step: AgentStep::Ready,
         binaries: tokio::sync::watch::channel(crate::node::BinaryDigests::default()).1,
         role: NimsforestRole::None,
         proxy_target: None,
@@ -107,7 +107,7 @@ fn cached_health_response_is_reused_only_briefly_for_the_same_caller_trust_and_n
     };
     assert!(body_contains(&first, HttpCallerTrustLevel::Trusted, "10.0.0.7"));
     assert!(!body_contains(&first, HttpCallerTrustLevel::Untrusted, "10.0.0.7"));
-    let next = Arc::new(NodeStatusSnapshot { step: "stopping", ..healthy_snapshot(now) });
+    let next = Arc::new(NodeStatusSnapshot { step: AgentStep::Stopping, ..healthy_snapshot(now) });
     assert!(body_contains(&next, HttpCallerTrustLevel::Trusted, "stopping"));
     assert_eq!(
         cache.get_or_render(&next, HttpCallerTrustLevel::Trusted, now + Duration::from_secs(60)).0,

@@ -16,6 +16,7 @@ use axum::routing::get;
 use axum::{Extension, Json, Router, middleware};
 use backon::{BackoffBuilder, ExponentialBuilder};
 use forest_core::health::{CONTENT_TYPE, HealthCheckName, HealthReport, HealthStatus, NodeObservation};
+use forest_core::id::NodeId;
 use forest_core::output::{
     AgentEventLogEntry, AgentEventsResponse, AgentIdentity, ErrorOutput, ForestHealthResponse,
     ForestHealthResponseNode, HttpProbeStatus, LivenessResponse, ReadinessResponse, UnmetReadinessCheck,
@@ -280,12 +281,12 @@ async fn get_livez(
     let snapshot = Arc::clone(&snapshots.borrow());
     let status = HttpProbeStatus::pass_if(snapshot.last_heartbeat.elapsed() <= HEARTBEAT_TIMEOUT);
     let identity = AgentIdentity {
-        forest_id: snapshot.agent.forest.to_string(),
-        node_id: snapshot.agent.node.to_string(),
+        forest_id: snapshot.agent.forest.clone(),
+        node_id: snapshot.agent.node.clone(),
         instance: snapshot.agent.instance.to_string(),
         process: crate::host::instance_id::process_instance_id().to_owned(),
         caller: caller.ip().to_canonical(),
-        time: forest_core::time::rfc3339(Timestamp::now()),
+        time: forest_core::time::round_to_seconds(Timestamp::now()),
     };
     probe_response(status, LivenessResponse { status, identity })
 }
@@ -299,7 +300,7 @@ async fn get_readyz(State(snapshots): State<SnapshotReceiver>, caller: HttpCalle
         .map(|name| (name, &report.checks[name]))
         .filter(|(_, check)| !check.passes_apart_from_overload())
         .map(|(name, check)| UnmetReadinessCheck {
-            check: name.to_string(),
+            check: name,
             reason: check.reason.clone(),
             output: check.output.clone(),
         })
@@ -342,7 +343,7 @@ async fn get_page(State(state): State<HealthHandlerState>, caller: HttpCaller) -
 }
 
 /// Returns whether all nodes that report on `node` reach its server, which keeps running if only its agent dies.
-fn is_reached_by_peers(node: &str, health_by_node: &BTreeMap<String, Option<NodeHealth>>) -> bool {
+fn is_reached_by_peers(node: &str, health_by_node: &BTreeMap<NodeId, Option<NodeHealth>>) -> bool {
     let mut sightings = health_by_node
         .values()
         .flatten()
@@ -353,7 +354,7 @@ fn is_reached_by_peers(node: &str, health_by_node: &BTreeMap<String, Option<Node
 }
 
 /// Returns the overall status of the forest, computed as in `morpheus status`.
-fn forest_status(health_by_node: &BTreeMap<String, Option<NodeHealth>>) -> HealthStatus {
+fn forest_status(health_by_node: &BTreeMap<NodeId, Option<NodeHealth>>) -> HealthStatus {
     let statuses: Vec<_> =
         health_by_node.values().map(|health| health.as_ref().map(|health| health.report.status)).collect();
     let streams = StreamHealthReport::select(health_by_node.values().flatten().map(|health| &health.report));

@@ -128,7 +128,7 @@ impl NodeGate {
     pub async fn failed_nodes(&self) -> Vec<String> {
         let reports = self.forest_health.query_all_nodes().await.into_values().flatten();
         let failed = reports.filter(|health| health.report.gate == Some(GateState::Failed));
-        failed.map(|health| health.report.node_id).collect()
+        failed.map(|health| health.report.node_id.into()).collect()
     }
 
     /// Refuses a planned restart while another node's gate has failed, because it could damage another replica in the same

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use forest_core::output::{AgentEventLogEntry, AgentEventsResponse};
+use forest_core::output::{AgentEventLogEntry, AgentEventsResponse, EventStatus, EventSubject};
 use forest_core::reason::Reason;
 use jiff::Timestamp;
 
@@ -19,16 +19,16 @@ pub struct AgentEventLog {
 
 impl AgentEventLog {
     /// Appends an event with the current time, evicting the oldest if the buffer is full.
-    pub fn push(&mut self, step: &str, status: &str, reason: Option<Reason>, message: &str) {
+    pub fn push(&mut self, step: EventSubject, status: EventStatus, reason: Option<Reason>, message: &str) {
         self.count += 1;
         let ring = Arc::make_mut(&mut self.ring);
         while ring.len() >= MAX_EVENTS {
             ring.pop_front();
         }
         ring.push_back(AgentEventLogEntry {
-            time: forest_core::time::rfc3339(Timestamp::now()),
-            step: step.to_owned(),
-            status: status.to_owned(),
+            time: forest_core::time::round_to_seconds(Timestamp::now()),
+            step,
+            status,
             reason: reason.map(Into::into),
             message: message.to_owned(),
         });
@@ -65,7 +65,7 @@ mod tests {
     fn oldest_event_is_evicted_when_the_buffer_is_full() {
         let mut events = AgentEventLog::default();
         for n in 0..=MAX_EVENTS {
-            events.push("share", "pass", None, &n.to_string());
+            events.push(EventSubject::Ready, EventStatus::Pass, None, &n.to_string());
         }
         let records = events.all();
         assert_eq!(records.len(), MAX_EVENTS);

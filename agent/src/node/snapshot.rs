@@ -8,8 +8,9 @@ use std::time::{Duration, Instant};
 use forest_core::binary::Sha256;
 use forest_core::clock_skew::ClockSkew;
 use forest_core::health::{
-    EngineLoad, HealthCheckName, HealthStatus, JetStreamUsageReport, LastEngineExit, MachineBootReport,
-    NimsforestRole, NimsforestStartResult, NotificationReport, PerHealthCheck, ScheduledVerificationReport,
+    AgentStep, EngineLoad, HealthCheckName, HealthStatus, JetStreamUsageReport, LastEngineExit,
+    MachineBootReport, NimsforestRole, NimsforestStartResult, NotificationReport, PerHealthCheck,
+    ScheduledVerificationReport,
 };
 use forest_core::id::{ForestId, NodeId};
 use forest_core::reason::Reason;
@@ -31,8 +32,7 @@ pub struct NodeStatusSnapshot {
     pub agent: AgentInstanceInfo,
     /// Time at which the reconciler last made progress.
     pub last_heartbeat: Instant,
-    /// Name of the node's current reconcile step, or `ready`.
-    pub step: &'static str,
+    pub step: AgentStep,
     pub network: ObservedNetwork,
     pub engine: EngineStatusSnapshot,
     pub cluster: ClusterStatusSnapshot,

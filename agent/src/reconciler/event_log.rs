@@ -73,6 +73,7 @@ async fn write_events(path: PathBuf, events: &AgentEventLog) -> anyhow::Result<(
 
 #[cfg(test)]
 mod tests {
+    use forest_core::output::{EventStatus, EventSubject};
 
     use super::*;
 
@@ -85,7 +86,7 @@ mod tests {
             assert_eq!(load_events(dir.path()), AgentEventLog::default());
         }
         let mut events = AgentEventLog::default();
-        events.push("share", "pass", None, "share mounted");
+        events.push(EventSubject::Ready, EventStatus::Pass, None, "the node is ready");
         std::fs::write(dir.path().join(FILE_NAME), serde_json::to_vec(&events.all()).unwrap()).unwrap();
         assert_eq!(load_events(dir.path()), events);
     }

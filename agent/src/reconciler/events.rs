@@ -14,7 +14,8 @@ use std::collections::BTreeSet;
 use std::time::Instant;
 
 use forest_core::cluster_record::LeavingNode;
-use forest_core::health::{HealthCheckName, HealthStatus, ReconcileStepName};
+use forest_core::health::{AgentStep, HealthCheckName, ReconcileStepName};
+use forest_core::output::{EventStatus, EventSubject};
 use forest_core::reason::Reason;
 
 use self::activity::ForestActivityTracker;
@@ -29,16 +30,15 @@ use crate::servers::supervisor::ChildProcessStatus;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct NodeEvent {
     /// The milestone, reconcile step or health check. It must make sense alone, because untrusted callers get no message.
-    pub(super) subject: &'static str,
-    /// The status, or `None` for an event that only informs.
-    pub(super) status: Option<HealthStatus>,
+    pub(super) subject: EventSubject,
+    pub(super) status: EventStatus,
     pub(super) reason: Option<Reason>,
     pub(super) message: String,
 }
 
 impl NodeEvent {
-    fn info(subject: &'static str, message: impl Into<String>) -> Self {
-        Self { subject, status: None, reason: None, message: message.into() }
+    fn info(subject: EventSubject, message: impl Into<String>) -> Self {
+        Self { subject, status: EventStatus::Info, reason: None, message: message.into() }
     }
 }
 
@@ -66,7 +66,7 @@ pub(super) struct NodeEventInputs<'a> {
 
 impl<'a> NodeEventInputs<'a> {
     /// Collects the inputs of a node whose current reconcile step is `step`.
-    pub(super) fn collect(inputs: &HealthCheckInputs<'a>, checks: &CheckResults, step: &str) -> Self {
+    pub(super) fn collect(inputs: &HealthCheckInputs<'a>, checks: &CheckResults, step: &AgentStep) -> Self {
         let observed = inputs.observed;
         let share = &observed.share;
         let node = inputs.settings.node.as_str();
@@ -75,7 +75,7 @@ impl<'a> NodeEventInputs<'a> {
         let leave_step = inputs.machine.record(ReconcileStepName::Leave);
         Self {
             node,
-            is_ready: step == "ready" && has_jetstream,
+            is_ready: *step == AgentStep::Ready && has_jetstream,
             is_meta_leader: leader == Some(node),
             is_removed: share.removed_at.is_some(),
             is_leave_advancing: leave_step

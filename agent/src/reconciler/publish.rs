@@ -5,9 +5,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use forest_core::health::{
-    HealthStatus, JetStreamUsageReport, MachineBootReport, NimsforestRole, ReconcileStepName,
+    AgentStep, HealthStatus, JetStreamUsageReport, MachineBootReport, NimsforestRole, ReconcileStepName,
 };
 use forest_core::jetstream_config::JetStreamSyncPolicy;
+use forest_core::output::{EventStatus, EventSubject};
 use forest_core::reason::Reason;
 use tokio::sync::watch;
 
@@ -21,9 +22,6 @@ use crate::reconciler::events::{NodeEvent, NodeEventDetector, NodeEventInputs};
 use crate::reconciler::systemd;
 use crate::servers::engine::EngineProperties;
 use crate::servers::supervisor::ChildProcessStatus;
-
-/// Step name that `/health` shows while the child processes are being stopped.
-pub(super) const STOPPING_STEP: &str = "stopping";
 
 /// The channels on which the reconciler publishes its state.
 pub struct ReconcilerOutputs {
@@ -79,7 +77,7 @@ impl NodeStatusPublisher {
     }
 
     /// Publishes the current state. `step_override` replaces the reconcile step name during shutdown.
-    pub(super) fn publish(&mut self, inputs: &HealthCheckInputs<'_>, step_override: Option<&'static str>) {
+    pub(super) fn publish(&mut self, inputs: &HealthCheckInputs<'_>, step_override: Option<AgentStep>) {
         let checks = compute_checks(inputs);
         let previous = Arc::clone(&self.outputs.snapshots.borrow());
         let mut events = previous.events.clone();
@@ -87,13 +85,13 @@ impl NodeStatusPublisher {
         self.report_witness_fallback(inputs, &mut events);
         let step = step_override.unwrap_or_else(|| current_step(inputs, &checks));
         // It is no news that the checks fail while the agent stops the servers.
-        if step != STOPPING_STEP {
-            let event_inputs = NodeEventInputs::collect(inputs, &checks, step);
+        if step != AgentStep::Stopping {
+            let event_inputs = NodeEventInputs::collect(inputs, &checks, &step);
             for event in self.event_detector.observe(&event_inputs, &checks, inputs.now) {
                 log_and_record(&event, &mut events);
             }
         }
-        let status = systemd::status_text(step, &checks);
+        let status = systemd::status_text(&step, &checks);
         if status != self.status_line {
             self.systemd.set_status(&status);
             self.status_line = status;
@@ -173,7 +171,7 @@ impl NodeStatusPublisher {
                 "timed out waiting for the other initial nodes; {} bootstraps the meta group with a witness",
                 record.founder
             );
-            events.push(ReconcileStepName::Witness.as_str(), "info", None, &message);
+            events.push(EventSubject::Step(ReconcileStepName::Witness), EventStatus::Info, None, &message);
         }
     }
 
@@ -185,22 +183,22 @@ impl NodeStatusPublisher {
     }
 
     /// Records an event for an action of the agent itself.
-    pub(super) fn record_event(&self, step: &str, reason: Option<Reason>, message: &str) {
-        self.outputs
-            .snapshots
-            .send_modify(|snapshot| Arc::make_mut(snapshot).events.push(step, "info", reason, message));
+    pub(super) fn record_event(&self, subject: EventSubject, reason: Option<Reason>, message: &str) {
+        self.outputs.snapshots.send_modify(|snapshot| {
+            Arc::make_mut(snapshot).events.push(subject, EventStatus::Info, reason, message)
+        });
     }
 }
 
 /// Returns the name of the node's current reconcile step. It is `ready` only if all steps are in sync and no fatal
 /// check fails.
-fn current_step(inputs: &HealthCheckInputs<'_>, checks: &CheckResults) -> &'static str {
+fn current_step(inputs: &HealthCheckInputs<'_>, checks: &CheckResults) -> AgentStep {
     let is_serving =
         checks.iter().iter().all(|(name, check)| !name.is_fatal() || check.status != HealthStatus::Fail);
     match inputs.machine.first_out_of_sync() {
-        Some(step) => step.as_str(),
-        None if is_serving => "ready",
-        None => ReconcileStepName::Engine.as_str(),
+        Some(step) => AgentStep::Reconciling(step),
+        None if is_serving => AgentStep::Ready,
+        None => AgentStep::Reconciling(ReconcileStepName::Engine),
     }
 }
 
@@ -257,7 +255,7 @@ fn log_and_record(event: &NodeEvent, events: &mut AgentEventLog) {
         Some(reason) => tracing::warn!(reason = reason.code(), "{subject}: {message}"),
         None => tracing::info!("{subject}: {message}"),
     }
-    events.push(subject, status.map_or("info", HealthStatus::as_str), *reason, message);
+    events.push(subject.clone(), *status, *reason, message);
 }
 
 /// Returns the machine's current boot. It does not block, because both files are in memory.

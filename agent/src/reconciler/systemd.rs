@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use forest_core::health::AgentStep;
 use sd_notify::NotifyState;
 
 use crate::node::CheckResults;
@@ -51,10 +52,10 @@ impl SystemdNotifier {
 }
 
 /// Returns the status line for systemd: the current reconcile step, followed by the first check that does not pass.
-pub fn status_text(step: &str, checks: &CheckResults) -> String {
+pub fn status_text(step: &AgentStep, checks: &CheckResults) -> String {
     let first_problem = checks.iter().into_iter().find(|(_, check)| check.reason.is_some());
     match first_problem {
-        None => step.to_owned(),
+        None => step.to_string(),
         Some((key, check)) => format!("{step}; {key}: {}", check.output),
     }
 }

@@ -4,7 +4,8 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use forest_core::health::ReconcileStepName;
+use forest_core::health::{AgentStep, ReconcileStepName};
+use forest_core::output::EventSubject;
 use forest_core::reason::Reason;
 use futures::FutureExt;
 use tokio::sync::{Notify, mpsc};
@@ -18,7 +19,7 @@ use crate::reconciler::diagnosis::EngineExitDiagnoser;
 use crate::reconciler::host_changes::HostChangeDetector;
 use crate::reconciler::kernel_events::HostChange;
 use crate::reconciler::peer_changes::PendingPeerChanges;
-use crate::reconciler::publish::{NodeStatusPublisher, ReconcilerOutputs, STOPPING_STEP};
+use crate::reconciler::publish::{NodeStatusPublisher, ReconcilerOutputs};
 use crate::reconciler::registry_watcher::RegistryChangeReceiver;
 use crate::reconciler::schedule::{PeriodicPassSchedule, PeriodicWork, UnchangedStepInputs};
 use crate::reconciler::server_monitor::RunningServerMonitor;
@@ -179,14 +180,14 @@ impl Reconciler {
                 },
                 Some((child, desired)) = inbox.desired_runs.recv() => self.set_desired_run(child, desired),
                 Some(message) = inbox.background_events.recv() => {
-                    self.publisher.record_event("streams", None, &message);
+                    self.publisher.record_event(EventSubject::Streams, None, &message);
                 }
                 request = inbox.shutdown_requests.next() => match request {
                     Ok(mode) => return self.shut_down(mode).await,
                     Err(cause) => {
                         let message = format!("not reloading: {cause}; the current agent keeps running");
                         // Record an event, because `systemctl reload` has already returned success.
-                        self.publisher.record_event("reload", Some(Reason::ReloadRefused), &message);
+                        self.publisher.record_event(EventSubject::Reload, Some(Reason::ReloadRefused), &message);
                         tracing::error!("{message}");
                     }
                 },
@@ -344,7 +345,7 @@ impl Reconciler {
 
     fn set_desired_run(&self, child: ChildProcessName, desired: ChildProcessControlRequest) {
         if let ChildProcessControlRequest::RunOnce { reason, .. } = &desired {
-            self.publisher.record_event(ReconcileStepName::Engine.as_str(), None, reason);
+            self.publisher.record_event(EventSubject::Step(ReconcileStepName::Engine), None, reason);
         }
         let is_engine_start =
             child == ChildProcessName::Engine && !matches!(desired, ChildProcessControlRequest::Stop { .. });
@@ -461,7 +462,7 @@ impl Reconciler {
             AgentStopOrReload::Stop => {
                 self.systemd.notify_stopping();
                 self.publisher.record_event(
-                    STOPPING_STEP,
+                    EventSubject::Stopping,
                     None,
                     "stopping the agent and its child processes",
                 );
@@ -470,7 +471,7 @@ impl Reconciler {
             AgentStopOrReload::Reload => {
                 self.systemd.notify_reloading();
                 self.publisher.record_event(
-                    "reload",
+                    EventSubject::Reload,
                     None,
                     "reloading the agent; child processes keep running",
                 );
@@ -492,7 +493,7 @@ impl Reconciler {
                 probe: self.last_probe.as_ref(),
                 now: Instant::now(),
             };
-            self.publisher.publish(&inputs, (mode == AgentStopOrReload::Stop).then_some(STOPPING_STEP));
+            self.publisher.publish(&inputs, (mode == AgentStopOrReload::Stop).then_some(AgentStep::Stopping));
             tokio::select! {
                 () = &mut children_done => return mode,
                 _ = heartbeat.tick() => self.systemd.ping_watchdog(),

@@ -1,10 +1,10 @@
 //! `morpheus events`: shows the recent events of all nodes of a forest in chronological order.
 
 use clap::Args;
-use forest_core::output::AgentEventLogEntry;
+use forest_core::output::{AgentEventLogEntry, EventStatus, EventSubject};
 use forest_core::reason::Reason;
 use forest_core::signed_document::{OperationOutcome, OperationRecord};
-use forest_core::time::rfc3339;
+use forest_core::time::round_to_seconds;
 use jiff::Timestamp;
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -96,33 +96,33 @@ impl EventsArgs {
 fn operation_event(record: &OperationRecord) -> Option<AgentEventLogEntry> {
     let OperationRecord { command, user, summary, .. } = record;
     let (status, outcome) = match record.outcome? {
-        OperationOutcome::Finished => ("info", "finished"),
-        OperationOutcome::Failed => ("fail", "failed"),
-        OperationOutcome::RolledBack => ("warn", "was rolled back"),
-        OperationOutcome::Cancelled => ("info", "was cancelled"),
-        OperationOutcome::Superseded => ("info", "was left unfinished, and taken over by a later command"),
+        OperationOutcome::Finished => (EventStatus::Info, "finished"),
+        OperationOutcome::Failed => (EventStatus::Fail, "failed"),
+        OperationOutcome::RolledBack => (EventStatus::Warn, "was rolled back"),
+        OperationOutcome::Cancelled => (EventStatus::Info, "was cancelled"),
+        OperationOutcome::Superseded => {
+            (EventStatus::Info, "was left unfinished, and taken over by a later command")
+        }
     };
     let error = record.error.as_ref().map(|error| format!("; {error}")).unwrap_or_default();
     Some(AgentEventLogEntry {
-        time: rfc3339(record.updated_at),
-        step: "operation".to_owned(),
-        status: status.to_owned(),
+        time: round_to_seconds(record.updated_at),
+        step: EventSubject::Operation,
+        status,
         reason: None,
         message: format!("`{command}` by {user} {outcome}: {summary}{error}"),
     })
 }
 
-/// Sorts events by time. Drops those that are older than `since` or have no valid timestamp.
+/// Sorts events by time. Drops those that are older than `since`.
 fn sort_and_filter_events(
-    events: Vec<(&str, AgentEventLogEntry)>,
+    mut events: Vec<(&str, AgentEventLogEntry)>,
     since: Option<Timestamp>,
 ) -> Vec<(&str, AgentEventLogEntry)> {
-    let dated = events.into_iter().filter_map(|(node, event)| Some((event.time.parse().ok()?, node, event)));
-    let mut dated: Vec<(Timestamp, &str, AgentEventLogEntry)> =
-        dated.filter(|(time, ..)| since.is_none_or(|since| *time >= since)).collect();
+    events.retain(|(_, event)| since.is_none_or(|since| event.time >= since));
     // The sort is stable, so events within the same second keep the order that their node reported.
-    dated.sort_by_key(|(time, ..)| *time);
-    dated.into_iter().map(|(_, node, event)| (node, event)).collect()
+    events.sort_by_key(|(_, event)| event.time);
+    events
 }
 
 fn format_event(node: &str, event: &AgentEventLogEntry) -> String {
@@ -139,13 +139,17 @@ mod tests {
 
     #[test]
     fn events_of_all_nodes_are_sorted_and_filtered_by_time() {
-        let event =
-            |time: &str| AgentEventLogEntry { time: time.to_owned(), ..AgentEventLogEntry::default() };
+        let event = |time: &str| AgentEventLogEntry {
+            time: time.parse().unwrap(),
+            step: EventSubject::Ready,
+            status: EventStatus::Pass,
+            reason: None,
+            message: String::new(),
+        };
         let events = vec![
             ("a", event("2026-11-22T20:16:55Z")),
             ("a", event("2026-11-22T20:16:59Z")),
             ("b", event("2026-11-22T20:16:57Z")),
-            ("b", event("yesterday")),
         ];
         let nodes = |since: Option<&str>| {
             let since = since.map(|since| since.parse().unwrap());

@@ -414,7 +414,7 @@ async fn set_allowed_networks(
         |report: &HealthReport| report.checks[HealthCheckName::FirewallRules].observed_value.is_null();
     let reports = forest.health_reports().await.into_iter().flatten();
     let without_firewall: Vec<String> =
-        reports.filter(has_no_firewall).map(|report| report.node_id).collect();
+        reports.filter(has_no_firewall).map(|report| report.node_id.into()).collect();
     if !without_firewall.is_empty() {
         text.push_str(&format!(
             "\nnote:     forest-agent manages no firewall on {}, so clients can connect there from any \

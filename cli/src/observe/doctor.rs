@@ -184,7 +184,7 @@ impl ObservedForestState<'_> {
     /// Returns whether the node is unreachable or its server is down. `doctor` reports both separately.
     fn is_node_down(&self, node: &str) -> bool {
         self.is_agent_unreachable(node)
-            || self.reports().any(|report| report.node_id == node && !is_server_up(report))
+            || self.reports().any(|report| report.node_id.as_str() == node && !is_server_up(report))
     }
 
     /// Returns whether the node's firewall check reports a problem, which `doctor` reports separately.
@@ -192,7 +192,7 @@ impl ObservedForestState<'_> {
         let has_problem = |report: &HealthReport| {
             report.checks[HealthCheckName::FirewallRules].status != HealthStatus::Pass
         };
-        self.reports().any(|report| report.node_id == node && has_problem(report))
+        self.reports().any(|report| report.node_id.as_str() == node && has_problem(report))
     }
 
     /// Reports the problems of streams, consumers and stores. They are listed even if a dead node explains them,
@@ -340,8 +340,8 @@ impl ObservedForestState<'_> {
                     .iter_mut()
                     .find(|existing| check.reason.is_some() && existing.reason == check.reason);
                 if let Some(existing) = existing {
-                    if !existing.nodes.contains(&report.node_id) {
-                        existing.nodes.push(report.node_id.clone());
+                    if !existing.nodes.contains(&report.node_id.to_string()) {
+                        existing.nodes.push(report.node_id.to_string());
                     }
                     existing.status = existing.status.max(status);
                     continue;
@@ -349,16 +349,18 @@ impl ObservedForestState<'_> {
                 let reason = check.reason.as_ref().and_then(ReceivedReasonCode::known);
                 let remedy = fill_placeholder(reason.map_or("", Reason::remedy), "FOREST", self.forest);
                 let output = fill_placeholder(&check.output, "FOREST", self.forest);
-                let description =
-                    suggestions::for_node(output.strip_suffix(&remedy).unwrap_or(&output), &report.node_id);
+                let description = suggestions::for_node(
+                    output.strip_suffix(&remedy).unwrap_or(&output),
+                    report.node_id.as_str(),
+                );
                 let description = description.trim_end_matches([' ', ';']);
                 findings.push(DoctorFinding {
                     status,
-                    nodes: vec![report.node_id.clone()],
+                    nodes: vec![report.node_id.to_string()],
                     reason: check.reason.clone(),
                     message: sanitize::line(if description.is_empty() { name.as_str() } else { description }),
                     next: match reason {
-                        Some(reason) => suggestions::for_node(&self.remedy(reason), &report.node_id),
+                        Some(reason) => suggestions::for_node(&self.remedy(reason), report.node_id.as_str()),
                         None => format!("run `morpheus logs {} {}`", self.forest, report.node_id),
                     },
                 });
@@ -415,7 +417,7 @@ impl ObservedForestState<'_> {
     fn clock_skew(&self, probe: &NodeProbeResult) -> Option<ClockSkew> {
         let checks = probe.health.as_ref().ok()?.report.checks.iter();
         let latest = checks.iter().map(|(_, check)| check.time.as_str()).max()?;
-        ClockSkew::between(latest, self.now)
+        ClockSkew::between(latest.parse().ok()?, self.now)
             .filter(|skew| !(-MAX_CLOCK_BEHIND_SECS..0).contains(&skew.0.as_secs()))
     }
 

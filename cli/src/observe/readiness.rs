@@ -2,7 +2,8 @@
 
 use forest_core::binary::EngineKind;
 use forest_core::health::{
-    HealthCheckName, HealthReport, HealthStatus, NimsforestRole, PeerConnectivityReport,
+    AgentStep, HealthCheckName, HealthReport, HealthStatus, NimsforestRole, PeerConnectivityReport,
+    ReconcileStepName,
 };
 use forest_core::id::NodeId;
 use forest_core::reason::Reason;
@@ -38,10 +39,12 @@ impl NodeReadinessCriteria {
 
     pub(super) fn is_met(&self, report: &HealthReport) -> bool {
         if report.checks[HealthCheckName::EngineProcess].has_reason(Reason::Removed) {
-            return self.leaving.iter().any(|node| node.as_str() == report.node_id);
+            return self.leaving.contains(&report.node_id);
         }
         // At step `engine`, the server may not have loaded its current configuration yet.
-        let is_healthy = report.is_settled() && report.step != "engine" && !self.has_unneeded_witness(report);
+        let is_healthy = report.is_settled()
+            && report.step != AgentStep::Reconciling(ReconcileStepName::Engine)
+            && !self.has_unneeded_witness(report);
         undiscovered_peer_count(report, self.peers) == 0
             && (is_healthy || self.warns_only_about_unreachable_peers(report))
     }
@@ -69,7 +72,7 @@ impl NodeReadinessCriteria {
         let mut failing =
             report.checks.iter().into_iter().filter(|(_, check)| check.status != HealthStatus::Pass);
         !peers.is_empty()
-            && report.step == "ready"
+            && report.step == AgentStep::Ready
             && report.status == HealthStatus::Warn
             && failing.all(|(name, check)| match name {
                 HealthCheckName::PeersReachable => peers.iter().all(is_acceptable),
@@ -85,11 +88,11 @@ impl NodeReadinessCriteria {
     pub(super) fn describe_stage(&self, report: &HealthReport) -> String {
         match undiscovered_peer_count(report, self.peers) {
             _ if self.is_met(report) => "ready".to_owned(),
-            _ if report.step != "ready" && report.is_settled() => {
-                format!("step {}", sanitize::line(&report.step))
+            _ if report.step != AgentStep::Ready && report.is_settled() => {
+                format!("step {}", sanitize::line(&report.step.to_string()))
             }
-            _ if report.step != "ready" => {
-                format!("step {}: {}", sanitize::line(&report.step), describe_root_cause(report))
+            _ if report.step != AgentStep::Ready => {
+                format!("step {}: {}", sanitize::line(&report.step.to_string()), describe_root_cause(report))
             }
             undiscovered if report.is_settled() && undiscovered > 0 => {
                 format!("{undiscovered} of the node's {} peers not found in the registry yet", self.peers)

@@ -218,7 +218,7 @@ impl ShareAudit {
         let id = &document.forest;
         let is_pinned = |node: &NodeId| {
             reports(probes).any(|report| {
-                report.node_id == node.as_str()
+                report.node_id == *node
                     && report.admission == Some(AdmissionPolicy::Closed)
                     && !report.ignores_spec
             })

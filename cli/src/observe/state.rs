@@ -98,7 +98,7 @@ impl ObservedForest {
             is_registered: entries.iter().any(|entry| entry.id == node.as_str()),
             is_departing: departing.contains(node),
             hosts_witness: witness.is_some_and(|witness| witness.node == node.as_str()),
-            report: reports.iter().find(|report| report.node_id == node.as_str()).cloned(),
+            report: reports.iter().find(|report| report.node_id == *node).cloned(),
         };
         let names = forest.record.members.iter().chain(forest.nodes.machines.keys()).chain(&departing);
         let names = names.chain(document.member_keys().keys());
@@ -178,7 +178,7 @@ pub(crate) fn is_listed_by_peers<'a>(
     node: &NodeId,
     reports: impl IntoIterator<Item = &'a HealthReport>,
 ) -> bool {
-    let others = reports.into_iter().filter(|report| report.node_id != node.as_str());
+    let others = reports.into_iter().filter(|report| report.node_id != *node);
     let lists = others.filter_map(|report| report.checks[HealthCheckName::PeersReachable].peers.as_ref());
     let (listing, omitting): (Vec<_>, Vec<_>) =
         lists.partition(|peers| peers.iter().any(|peer| peer.node_id == node.as_str()));

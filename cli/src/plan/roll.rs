@@ -31,7 +31,7 @@ impl TurnRank {
             _ if report.engine.pid.is_none() => Self::Down,
             _ if report.gate.is_some() => Self::AtGate,
             _ if report.role == NimsforestRole::Active => Self::ActiveNimsforest,
-            _ if report.leader.as_ref() == Some(&report.node_id) => Self::MetaLeader,
+            _ if report.leader.as_deref() == Some(report.node_id.as_str()) => Self::MetaLeader,
             _ => Self::Follower,
         }
     }

@@ -88,7 +88,7 @@ impl Planner<'_> {
     /// Returns whether the members cannot use the share, although this machine can.
     fn is_cut_off(&self, host: &NodeId) -> bool {
         let others: Vec<&HealthReport> =
-            self.observed.reports().filter(|report| report.node_id != host.as_str()).collect();
+            self.observed.reports().filter(|report| report.node_id != *host).collect();
         let count = |reason| {
             others
                 .iter()

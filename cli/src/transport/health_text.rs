@@ -1,6 +1,8 @@
 //! Says in one line what is wrong in a node's health report. This module does no I/O.
 
-use forest_core::health::{HealthCheckName, HealthReport, HealthStatus, ReportedHealthCheckResult};
+use forest_core::health::{
+    AgentStep, HealthCheckName, HealthReport, HealthStatus, ReconcileStepName, ReportedHealthCheckResult,
+};
 use forest_core::reason::Reason;
 
 use crate::sanitize;
@@ -14,10 +16,11 @@ pub fn describe_root_cause(report: &HealthReport) -> String {
 
 /// Returns the health check that belongs to the agent's current reconcile step, if that check reports a problem.
 fn failing_check_of_step(report: &HealthReport) -> Option<(HealthCheckName, &ReportedHealthCheckResult)> {
-    let name = match report.step.as_str() {
-        "share" => HealthCheckName::ShareMounted,
-        "registry" | "secrets" => HealthCheckName::RegistryEntry,
-        "firewall" => HealthCheckName::FirewallRules,
+    let AgentStep::Reconciling(step) = report.step else { return None };
+    let name = match step {
+        ReconcileStepName::Share => HealthCheckName::ShareMounted,
+        ReconcileStepName::Registry | ReconcileStepName::Secrets => HealthCheckName::RegistryEntry,
+        ReconcileStepName::Firewall => HealthCheckName::FirewallRules,
         _ => return None,
     };
     let check = &report.checks[name];

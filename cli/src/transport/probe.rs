@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 
 use forest_core::error::root_cause_message;
 use forest_core::health::{
-    EngineLoad, HealthCheckName, HealthReport, HealthStatus, NimsforestRole, NodeObservation,
+    AgentStep, EngineLoad, HealthCheckName, HealthReport, HealthStatus, NimsforestRole, NodeObservation,
 };
 use forest_core::http::{self, BodyReadError, ProxyPolicy, TrustRoots};
 use forest_core::id::{ForestId, NodeId};
@@ -241,7 +241,7 @@ async fn explain_tls_failure(
         return error;
     }
     match http.get_unauthenticated::<AgentIdentity>(target, "livez").await {
-        Ok(identity) if identity.node_id == target.node.as_str() => {}
+        Ok(identity) if identity.node_id == target.node => {}
         Err(unreachable) if is_key_unknown => return unreachable,
         _ => return error,
     }
@@ -249,7 +249,7 @@ async fn explain_tls_failure(
     if !is_key_unknown
         && !cause.contains("certificate")
         && let Ok(report) = http.get_unauthenticated::<HealthReport>(target, "health").await
-        && report.step != "ready"
+        && report.step != AgentStep::Ready
     {
         let problem = describe_root_cause(&report);
         return NodeProbeError::NoCertificate { problem, is_fault: describe_fault(&report).is_some() };
@@ -410,8 +410,8 @@ impl NodeProbeHttpClient {
         let url = request.display_url;
         let report = HealthReport::deserialize(&body)
             .map_err(|err| NodeProbeError::InvalidReport { url: url.clone(), cause: err.to_string() })?;
-        if report.node_id != target.node.as_str() {
-            return Err(NodeProbeError::DifferentNode { url, node: report.node_id });
+        if report.node_id != target.node {
+            return Err(NodeProbeError::DifferentNode { url, node: report.node_id.into() });
         }
         Ok(FetchedAgentHealthReport { report, body })
     }

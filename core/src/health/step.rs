@@ -1,7 +1,36 @@
 //! The steps that an agent reports in `/health`, `/events` and `check`.
 
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+/// The current activity of an agent. It is displayed as in JSON, such as `ready` or `node_info`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum AgentStep {
+    /// The reconciler has not published its state yet.
+    Starting,
+    /// All reconcile steps are in sync, and no fatal health check fails.
+    Ready,
+    /// The agent is stopping its child processes.
+    Stopping,
+    /// The first reconcile step that is not in sync.
+    #[serde(untagged)]
+    Reconciling(ReconcileStepName),
+    /// A step of a newer agent, preserved verbatim.
+    #[serde(untagged)]
+    Unknown(String),
+}
+
+impl fmt::Display for AgentStep {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.serialize(f)
+    }
+}
+
 /// The reconcile steps of `forest-agent run`, in execution order. Each is described by the state that it brings about.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
 pub enum ReconcileStepName {
     /// The node's address is known.
     Address,
@@ -74,6 +103,22 @@ impl ReconcileStepName {
             Self::Witness => "witness",
             Self::Engine => "engine",
             Self::Ingress => "ingress",
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn agent_step_is_a_plain_name_in_json_and_text_even_if_it_is_unknown() {
+        let steps = ReconcileStepName::ALL.map(|step| (step.as_str(), AgentStep::Reconciling(step)));
+        let others = [("ready", AgentStep::Ready), ("moon", AgentStep::Unknown("moon".to_owned()))];
+        for (name, step) in steps.into_iter().chain(others) {
+            assert_eq!(serde_json::from_value::<AgentStep>(name.into()).unwrap(), step);
+            assert_eq!(serde_json::to_value(&step).unwrap(), name);
+            assert_eq!(step.to_string(), name);
         }
     }
 }

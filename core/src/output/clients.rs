@@ -4,6 +4,7 @@ use jiff::Timestamp;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use crate::id::NodeId;
 use crate::time::Rfc3339Schema;
 
 /// The connections to the default account of a forest, without those of the agents.
@@ -16,12 +17,12 @@ pub struct ClientListOutput {
 }
 
 /// The connection of a client or a leaf node.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ConnectedClient {
     /// The name that the client has given itself, which may be empty.
     pub name: String,
     /// The node to which the client is connected.
-    pub node_id: String,
+    pub node_id: NodeId,
     /// The client's public nkey or user name, or `null` if it needed no login.
     pub user: Option<String>,
     /// The client's IP address.

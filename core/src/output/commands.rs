@@ -4,6 +4,7 @@
 //! the value `null`, so that a script can test that key first.
 
 use std::collections::BTreeSet;
+use std::fmt;
 
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::{Deserialize, Serialize};
@@ -11,9 +12,10 @@ use serde_json::Value;
 
 use crate::backup::BackupSummary;
 use crate::error::ReportedError;
-use crate::health::HealthReport;
+use crate::health::{HealthReport, ReconcileStepName};
 use crate::id::{ForestId, NodeId};
 use crate::reason::ReceivedReasonCode;
+use crate::registry::RegistryEntryAction;
 use crate::signed_document::SignedDocumentVersion;
 use crate::time::Rfc3339Schema;
 
@@ -39,12 +41,37 @@ pub enum DryRunStepOutcome {
     WouldFail,
 }
 
+/// A step of `check`. It is displayed as in JSON, such as `state_dir`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum DryRunStepName {
+    /// The configuration is valid.
+    Config,
+    /// The agent can use its own directories.
+    StateDir,
+    /// A step of the reconciler.
+    #[serde(untagged)]
+    Reconcile(ReconcileStepName),
+}
+
+impl From<ReconcileStepName> for DryRunStepName {
+    fn from(step: ReconcileStepName) -> Self {
+        Self::Reconcile(step)
+    }
+}
+
+impl fmt::Display for DryRunStepName {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.serialize(f)
+    }
+}
+
 /// A reconcile step and its predicted outcome.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct DryRunStepPrediction {
     /// The name of the reconcile step.
-    #[schemars(pattern("^[a-z0-9_]+$"))]
-    pub name: String,
+    #[schemars(with = "String", pattern("^[a-z0-9_]+$"))]
+    pub name: DryRunStepName,
     /// The predicted outcome.
     pub status: DryRunStepOutcome,
     /// What the check found.
@@ -213,8 +240,7 @@ pub struct RegisterOutput {
     /// The node id.
     pub node_id: NodeId,
     /// The kind of change.
-    #[schemars(extend("enum" = ["add", "update", "replace", "none"]))]
-    pub action: String,
+    pub action: RegistryEntryAction,
     /// The node's registry entry. Keys that other programs wrote are preserved.
     #[schemars(schema_with = "registry_entry_schema")]
     pub entry: Value,
@@ -337,8 +363,7 @@ pub struct RemountOutput {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct RestartOutput {
     /// The node id.
-    #[schemars(with = "NodeId")]
-    pub node_id: String,
+    pub node_id: NodeId,
     /// The engine's version.
     pub version: Option<String>,
     /// The engine's process id.
@@ -376,8 +401,7 @@ pub struct UninstallOutput {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct UpgradeOutput {
     /// The node id.
-    #[schemars(with = "NodeId")]
-    pub node_id: String,
+    pub node_id: NodeId,
     /// The agent's version.
     pub agent: String,
     /// The engine's version.

@@ -1,11 +1,13 @@
 //! The bodies of the agent's JSON endpoints other than `/health`.
 
+use std::fmt;
 use std::net::IpAddr;
 
+use jiff::Timestamp;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::health::{HealthCheckName, HealthReport, HealthStatus};
+use crate::health::{HealthCheckName, HealthReport, HealthStatus, ReconcileStepName};
 use crate::id::{ForestId, NodeId};
 use crate::reason::ReceivedReasonCode;
 use crate::time::Rfc3339Schema;
@@ -42,11 +44,9 @@ pub struct LivenessResponse {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct AgentIdentity {
     /// Id of the agent's forest.
-    #[schemars(with = "ForestId")]
-    pub forest_id: String,
+    pub forest_id: ForestId,
     /// Id of the agent's node.
-    #[schemars(with = "NodeId")]
-    pub node_id: String,
+    pub node_id: NodeId,
     /// Instance id of the agent's installation.
     pub instance: String,
     /// Random id of the agent process. It distinguishes a cloned machine from the original.
@@ -54,9 +54,8 @@ pub struct AgentIdentity {
     /// Source address of the request, as the agent saw it.
     pub caller: IpAddr,
     /// The current time by the node's clock.
-    #[serde(default)]
     #[schemars(with = "Rfc3339Schema")]
-    pub time: String,
+    pub time: Timestamp,
 }
 
 /// Whether the node can serve clients.
@@ -78,8 +77,8 @@ impl ReadinessResponse {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct UnmetReadinessCheck {
     /// The health check's key in `/health`.
-    #[schemars(extend("enum" = ReadinessResponse::REQUIRED_CHECKS.map(HealthCheckName::as_str)))]
-    pub check: String,
+    #[schemars(with = "String", extend("enum" = ReadinessResponse::REQUIRED_CHECKS.map(HealthCheckName::as_str)))]
+    pub check: HealthCheckName,
     /// The health check's reason code.
     pub reason: Option<ReceivedReasonCode>,
     /// The health check's result as a sentence.
@@ -100,19 +99,94 @@ impl AgentEventsResponse {
 }
 
 /// A change in the state of a node.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct AgentEventLogEntry {
     /// Time of the event.
     #[schemars(with = "Rfc3339Schema")]
-    pub time: String,
+    pub time: Timestamp,
     /// Name of the milestone, reconcile step or health check that the event is about.
-    pub step: String,
-    /// Status of the event: `pass`, `warn` or `fail`, or `info` for progress and for the agent's own actions.
-    pub status: String,
+    #[schemars(with = "String")]
+    pub step: EventSubject,
+    /// Status of the event.
+    pub status: EventStatus,
     /// Stable reason code, if there is one.
     pub reason: Option<ReceivedReasonCode>,
     /// What happened. It is empty for untrusted callers.
     pub message: String,
+}
+
+/// The subject of an event. It is displayed as in JSON, such as `meta_leader`, `witness` or `nats:server`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum EventSubject {
+    /// The agent has started.
+    Agent,
+    /// The node has become ready.
+    Ready,
+    /// The agent reloads, or has refused to.
+    Reload,
+    /// The agent stops.
+    Stopping,
+    /// The node has become the meta leader.
+    MetaLeader,
+    /// NimsForest has become operational on the node.
+    NimsforestActive,
+    /// The node has begun to leave the forest.
+    Leaving,
+    /// The node is no longer a member.
+    Left,
+    /// Another node was removed from the registry.
+    PeerRemoved,
+    /// Background work on the streams, such as a scheduled backup.
+    Streams,
+    /// An operator's command has ended. Only morpheus reports this.
+    Operation,
+    /// A reconcile step has acted.
+    #[serde(untagged)]
+    Step(ReconcileStepName),
+    /// The result of a health check has changed.
+    #[serde(untagged)]
+    Check(HealthCheckName),
+    /// A subject that only a newer agent knows, preserved verbatim.
+    #[serde(untagged)]
+    Unknown(String),
+}
+
+impl fmt::Display for EventSubject {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.serialize(f)
+    }
+}
+
+/// The severity of an event.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum EventStatus {
+    /// The subject has become healthy.
+    Pass,
+    /// The subject needs the operator's attention.
+    Warn,
+    /// The subject does not work.
+    Fail,
+    /// Progress, or an action of the agent itself.
+    #[serde(other)]
+    Info,
+}
+
+impl From<HealthStatus> for EventStatus {
+    fn from(status: HealthStatus) -> Self {
+        match status {
+            HealthStatus::Pass => Self::Pass,
+            HealthStatus::Warn => Self::Warn,
+            HealthStatus::Fail => Self::Fail,
+        }
+    }
+}
+
+impl fmt::Display for EventStatus {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.serialize(f)
+    }
 }
 
 /// The health of every node of a forest, as collected by one agent.
@@ -125,14 +199,39 @@ pub struct ForestHealthResponse {
     /// The nodes, sorted by id.
     pub nodes: Vec<ForestHealthResponseNode>,
     /// Ids of the nodes that did not respond.
-    pub unreachable: Vec<String>,
+    pub unreachable: Vec<NodeId>,
 }
 
 /// The health of one node of a forest.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct ForestHealthResponseNode {
     /// The node id.
-    pub node_id: String,
+    pub node_id: NodeId,
     /// The node's health report, or `null` if it did not respond.
     pub health: Option<HealthReport>,
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn event_keeps_its_json_whether_or_not_its_subject_is_known() {
+        for (name, subject) in [
+            ("meta_leader", EventSubject::MetaLeader),
+            ("witness", EventSubject::Step(ReconcileStepName::Witness)),
+            ("nats:server", EventSubject::Check(HealthCheckName::NatsServer)),
+            ("moon:phase", EventSubject::Unknown("moon:phase".to_owned())),
+        ] {
+            let json = json!({
+                "time": "2026-11-22T20:16:55Z", "step": name, "status": "info", "reason": null, "message": "",
+            });
+            let event: AgentEventLogEntry = serde_json::from_value(json.clone()).unwrap();
+            assert_eq!(event.step, subject);
+            assert_eq!(subject.to_string(), name);
+            assert_eq!(serde_json::to_value(event).unwrap(), json);
+        }
+    }
 }

@@ -1,6 +1,8 @@
 //! The result type of a registration, and the pure functions that remove entries and add tombstones.
 
 use jiff::Timestamp;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::model::{Registry, ensure_object};
@@ -8,26 +10,27 @@ use crate::id::{ForestId, NodeId};
 use crate::time::rfc3339;
 
 /// The effect of a registration on the registry.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
 pub enum RegistryEntryAction {
     /// The node's entry is added to the registry.
     Add,
     /// The node's existing registry entry is updated.
     Update,
-    /// The node's registry entry replaces the entries with these ids.
-    Replace(Vec<String>),
+    /// The node's registry entry replaces stale entries.
+    Replace,
     /// The node's registry entry is already up to date.
     None,
 }
 
 impl RegistryEntryAction {
-    /// Returns the registration action's name used by `register --json`.
+    /// Returns the registration action's name for messages.
     #[must_use]
     pub fn as_str(&self) -> &'static str {
         match self {
             Self::Add => "add",
             Self::Update => "update",
-            Self::Replace(_) => "replace",
+            Self::Replace => "replace",
             Self::None => "none",
         }
     }

@@ -220,10 +220,7 @@ pub fn register(
     let is_replaced = |index: usize| {
         index != position && entries.get(index).is_some_and(|entry| conflicts_with(entry, registration))
     };
-    let replaced_ids = (0..entries.len())
-        .filter(|index| is_replaced(*index))
-        .map(|index| entries[index].id.clone())
-        .collect();
+    let replaces_others = (0..entries.len()).any(is_replaced);
     let mut index = 0..;
     list.retain(|_| !index.next().is_some_and(is_replaced));
 
@@ -231,16 +228,16 @@ pub fn register(
         registry,
         next,
         registration.now,
-        classify_change(own_index.is_some(), replaced_ids),
+        classify_change(own_index.is_some(), replaces_others),
         entry,
     ))
 }
 
-fn classify_change(has_entry: bool, replaced_ids: Vec<String>) -> RegistryEntryAction {
-    match (has_entry, replaced_ids.is_empty()) {
-        (_, false) => RegistryEntryAction::Replace(replaced_ids),
-        (true, true) => RegistryEntryAction::Update,
-        (false, true) => RegistryEntryAction::Add,
+fn classify_change(has_entry: bool, replaces_others: bool) -> RegistryEntryAction {
+    match (has_entry, replaces_others) {
+        (_, true) => RegistryEntryAction::Replace,
+        (true, false) => RegistryEntryAction::Update,
+        (false, false) => RegistryEntryAction::Add,
     }
 }
 

@@ -253,7 +253,7 @@ impl StatusPage<'_> {
     fn render_events(&self) -> Markup {
         let mut events = self.events.clone();
         // The sort is stable, so events within one second keep their order until the list is reversed.
-        events.sort_by(|(_, first), (_, second)| first.time.cmp(&second.time));
+        events.sort_by_key(|(_, event)| event.time);
         events.reverse();
         events.truncate(MAX_EVENTS);
         let (visible, older) = events.split_at(VISIBLE_EVENTS.min(events.len()));
@@ -271,10 +271,8 @@ impl StatusPage<'_> {
             ol .events {
                 @for (node, event) in events {
                     li {
-                        (StatusTone::from_event_status(&event.status).render_labelled_icon())
-                        span .muted {
-                            @if let Ok(time) = event.time.parse::<Timestamp>() { (render_age(time, self.now)) }
-                        }
+                        (StatusTone::from(event.status).render_labelled_icon())
+                        span .muted { (render_age(event.time, self.now)) }
                         b { (node) }
                         p {
                             // Untrusted viewers get no message.

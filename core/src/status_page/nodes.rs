@@ -214,11 +214,11 @@ fn render_checks(report: &HealthReport, messages: MessageRenderer<'_>) -> Markup
                 li {
                     (StatusTone::from(check.status).render_labelled_icon())
                     b { (name.as_str()) }
-                    p { (messages.render_from(&report.node_id, &check.output)) @if let Some(reason) = &check.reason { " " code { (reason.as_str()) } } }
+                    p { (messages.render_from(report.node_id.as_str(), &check.output)) @if let Some(reason) = &check.reason { " " code { (reason.as_str()) } } }
                 }
             }
             @for note in &report.notes {
-                li { (StatusTone::Info.render_icon()) b { "note" } p { (messages.render_from(&report.node_id, &note.output)) } }
+                li { (StatusTone::Info.render_icon()) b { "note" } p { (messages.render_from(report.node_id.as_str(), &note.output)) } }
             }
         }
     }

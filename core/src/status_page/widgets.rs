@@ -4,6 +4,7 @@ use jiff::Timestamp;
 use maud::{Markup, html};
 
 use crate::health::HealthStatus;
+use crate::output::EventStatus;
 use crate::time::{format_duration, rfc3339};
 
 /// The text in place of a value that is unknown.
@@ -34,14 +35,18 @@ impl From<HealthStatus> for StatusTone {
     }
 }
 
-impl StatusTone {
-    pub(super) fn from_event_status(status: &str) -> Self {
-        [Self::Pass, Self::Warn, Self::Fail]
-            .into_iter()
-            .find(|tone| tone.class() == status)
-            .unwrap_or(Self::Info)
+impl From<EventStatus> for StatusTone {
+    fn from(status: EventStatus) -> Self {
+        match status {
+            EventStatus::Info => Self::Info,
+            EventStatus::Pass => Self::Pass,
+            EventStatus::Warn => Self::Warn,
+            EventStatus::Fail => Self::Fail,
+        }
     }
+}
 
+impl StatusTone {
     /// Returns the CSS class that selects the tone's colours.
     #[must_use]
     pub fn class(self) -> &'static str {

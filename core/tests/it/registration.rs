@@ -212,7 +212,7 @@ fn registration_replaces_another_node_with_the_same_ip_only_if_it_is_unreachable
     let existing = registry(&json!({"grove": [{"id": "a", "ip": "fd00::a"},
         {"id": "b", "ip": "FD00:0::1", "metadata": {"instance": "other"}}]}));
     let change = register_with_probe_result(&existing, false).unwrap();
-    assert_eq!(change.action, RegistryEntryAction::Replace(vec!["b".to_owned()]));
+    assert_eq!(change.action, RegistryEntryAction::Replace);
     assert_eq!(node_ids(&change.registry.unwrap()), ["a", "n1"]);
     let err = register_with_probe_result(&existing, true).unwrap_err();
     assert_eq!(err.reason().code(), "address_conflict");
@@ -229,7 +229,7 @@ fn registration_replaces_a_same_ip_entry_with_no_or_own_instance_id_without_prob
             &json!({"grove": [{"id": "b", "ip": "fd00::1", "metadata": metadata}, {"id": "n1", "ip": ""}]}),
         );
         let change = register(&existing, &n1_registration()).unwrap();
-        assert_eq!(change.action, RegistryEntryAction::Replace(vec!["b".to_owned()]));
+        assert_eq!(change.action, RegistryEntryAction::Replace);
         assert_eq!(node_ids(&change.registry.unwrap()), ["n1"]);
     }
 }

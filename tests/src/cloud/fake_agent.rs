@@ -204,7 +204,7 @@ impl FakeAgentHttpServer {
             }
             Some("/livez") => json!({
                 "status": "pass", "forest_id": self.report["forest_id"], "node_id": self.node, "instance": "i",
-                "process": "p", "caller": caller,
+                "process": "p", "caller": caller, "time": Timestamp::now(),
             }),
             _ => {
                 let mut report = self.report.clone();

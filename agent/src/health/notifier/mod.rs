@@ -122,7 +122,7 @@ impl Notifier {
                 sightings = ProblemSightings::default();
                 continue;
             };
-            responding_nodes = forest.reports().map(|report| report.node_id.clone()).collect();
+            responding_nodes = forest.reports().map(|report| report.node_id.to_string()).collect();
             let problems = forest.problems();
             let is_healthy = problems.is_empty();
             sightings.record(problems, self.observed.borrow().share.is_command_running());

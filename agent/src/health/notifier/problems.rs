@@ -148,7 +148,7 @@ impl ForestObservation {
                 HealthCheckName::ShareMounted => "share".to_owned(),
                 _ => reason.to_string(),
             };
-            Some((id, self.describe_check(&report.node_id, check)))
+            Some((id, self.describe_check(report.node_id.as_str(), check)))
         });
         problems.collect()
     }

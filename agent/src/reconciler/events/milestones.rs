@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use forest_core::health::HealthStatus;
+use forest_core::output::{EventStatus, EventSubject};
 
 use super::{NodeEvent, NodeEventInputs};
 
@@ -25,12 +25,15 @@ impl MilestoneTracker {
     pub(super) fn observe(&mut self, inputs: &NodeEventInputs<'_>) -> Vec<NodeEvent> {
         let mut events = self.observe_membership(inputs);
         if has_become_true(&mut self.is_meta_leader, inputs.is_meta_leader) {
-            events.push(NodeEvent::info("meta_leader", "this node is the JetStream meta leader"));
+            events.push(NodeEvent::info(EventSubject::MetaLeader, "this node is the JetStream meta leader"));
         }
         if let Some(pid) = inputs.nimsforest_pid
             && self.nimsforest_pid.replace(pid) != Some(pid)
         {
-            events.push(NodeEvent::info("nimsforest_active", "NimsForest is operational on this node"));
+            events.push(NodeEvent::info(
+                EventSubject::NimsforestActive,
+                "NimsForest is operational on this node",
+            ));
         }
         if inputs.is_ready && self.ready_pid != inputs.engine_pid {
             let message = match std::mem::replace(&mut self.ready_pid, inputs.engine_pid) {
@@ -38,8 +41,8 @@ impl MilestoneTracker {
                 Some(_) => "the node is ready after a restart of its engine",
             };
             events.push(NodeEvent {
-                subject: "ready",
-                status: Some(HealthStatus::Pass),
+                subject: EventSubject::Ready,
+                status: EventStatus::Pass,
                 reason: None,
                 message: message.to_owned(),
             });
@@ -51,17 +54,17 @@ impl MilestoneTracker {
         let mut events = Vec::new();
         let is_leaving = inputs.leaving.is_some_and(|leaving| leaving.node == inputs.node);
         if has_become_true(&mut self.is_leaving, is_leaving) {
-            events.push(NodeEvent::info("leaving", "this node is leaving the forest"));
+            events.push(NodeEvent::info(EventSubject::Leaving, "this node is leaving the forest"));
         }
         if has_become_true(&mut self.is_removed, inputs.is_removed) {
-            events.push(NodeEvent::info("left", "this node is no longer a member of the forest"));
+            events.push(NodeEvent::info(EventSubject::Left, "this node is no longer a member of the forest"));
         }
         if !self.peers.iter().map(String::as_str).eq(inputs.peers.iter().copied()) {
             let departed: Vec<&str> =
                 self.peers.iter().map(String::as_str).filter(|node| !inputs.peers.contains(node)).collect();
             if !departed.is_empty() {
                 let message = format!("removed from the registry: {}", departed.join(", "));
-                events.push(NodeEvent::info("peer_removed", message));
+                events.push(NodeEvent::info(EventSubject::PeerRemoved, message));
             }
             self.peers = inputs.peers.iter().map(ToString::to_string).collect();
         }

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use forest_core::health::{HealthCheckName, HealthStatus, LastEngineExit, ReconcileStepName};
+use forest_core::output::{EventStatus, EventSubject};
 use forest_core::reason::Reason;
 
 use super::activity::ForestActivityTracker;
@@ -80,8 +81,8 @@ impl ProblemTracker {
         let mut events = Vec::new();
         for (name, check) in checks.iter() {
             let event = |message| NodeEvent {
-                subject: name.as_str(),
-                status: Some(check.status),
+                subject: EventSubject::Check(name),
+                status: check.status.into(),
                 reason: check.reason,
                 message,
             };
@@ -144,13 +145,13 @@ impl ProblemTracker {
             (None, None) => String::new(),
         };
         let (subject, reason) = match step {
-            ReconcileStepName::Witness => (step.as_str(), Reason::WitnessDown),
-            ReconcileStepName::Ingress => (step.as_str(), Reason::IngressUnavailable),
-            _ => (HealthCheckName::EngineProcess.as_str(), Reason::EngineExited),
+            ReconcileStepName::Witness => (EventSubject::Step(step), Reason::WitnessDown),
+            ReconcileStepName::Ingress => (EventSubject::Step(step), Reason::IngressUnavailable),
+            _ => (EventSubject::Check(HealthCheckName::EngineProcess), Reason::EngineExited),
         };
         Some(NodeEvent {
             subject,
-            status: Some(HealthStatus::Warn),
+            status: EventStatus::Warn,
             reason: Some(reason),
             message: format!("the process was restarted after an unexpected exit{cause}"),
         })

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use HealthCheckName::{EngineProcess, NatsJetstream, NatsServer, PeersReachable, RegistryEntry};
 use forest_core::cluster_record::NodeLeaveStage;
-use forest_core::health::LastEngineExit;
+use forest_core::health::{HealthStatus, LastEngineExit};
 use jiff::Timestamp;
 
 use super::*;
@@ -72,11 +72,11 @@ impl EventTimeline<'_> {
         let mut events = Vec::new();
         for second in 0..seconds {
             for event in self.detector.observe(&self.inputs, &checks, self.now) {
-                let status = event.status.map_or("info", HealthStatus::as_str);
+                let status = event.status.to_string();
                 events.push(format!(
                     "{second} {} {}",
                     event.subject,
-                    event.reason.map_or(status, Reason::code)
+                    event.reason.map_or(status, |reason| reason.code().to_owned())
                 ));
             }
             self.now += Duration::from_secs(1);

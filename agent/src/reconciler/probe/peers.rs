@@ -366,7 +366,7 @@ async fn try_connect(address: SocketAddr, timeout: Duration) -> Result<TcpStream
 async fn harmful_clock_skew(settings: &AgentSettings, peer: &RegisteredNode) -> Option<ClockSkew> {
     let request = crate::agent_client::fetch_identity(peer.agent_addr());
     let identity = tokio::time::timeout(REQUEST_TIMEOUT / 2, request).await.ok()?.ok()?;
-    ClockSkew::between(&identity.time, Timestamp::now())
+    ClockSkew::between(identity.time, Timestamp::now())
         .filter(|skew| skew_invalidates_certificates(*skew, settings.certificate_lifetime))
 }
 

@@ -40,7 +40,7 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let agent = listener.local_addr().unwrap();
         let body = format!(
-            r#"{{"status":"pass","forest_id":"g","node_id":"n","instance":"i","process":"p"{extra_json}}}"#
+            r#"{{"status":"pass","forest_id":"g","node_id":"n","instance":"i","process":"p","time":"2026-11-22T20:16:55Z"{extra_json}}}"#
         );
         let server = async {
             let (mut stream, _) = listener.accept().await.unwrap();

@@ -653,7 +653,7 @@ fn check_from_change(
             Reason::EntryMissing,
             format!("{path} has no entry for {}", settings.node),
         )),
-        RegistryEntryAction::Update | RegistryEntryAction::Replace(_) => {
+        RegistryEntryAction::Update | RegistryEntryAction::Replace => {
             let message = format!("the entry for {} in {path} is out of date", settings.node);
             ReconcileStepSyncStatus::Drifted(Fault::new(Reason::EntryDrifted, message))
         }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use forest_core::health::{HealthCheckName, HealthStatus};
 use forest_core::http::{ProxyPolicy, TrustRoots, client_builder};
-use forest_core::output::{AgentEventLogEntry, ClientListOutput, ConnectedClient};
+use forest_core::output::{AgentEventLogEntry, ClientListOutput, ConnectedClient, EventStatus, EventSubject};
 use forest_core::reason::Reason;
 use forest_core::status_page::widgets::MessageRenderer;
 use forest_core::streams::{InventoryStream, StreamInventory};
@@ -118,15 +118,26 @@ fn status_page_escapes_all_text_from_nodes_and_clients() {
     report.checks[HealthCheckName::ShareMounted].output = injection();
     snapshot.absent.push(NodeWithoutAddress { node_id: injection(), error: injection() });
     let event = AgentEventLogEntry {
-        time: injection(),
-        step: injection(),
-        status: injection(),
+        time: Timestamp::now(),
+        step: EventSubject::Unknown(injection()),
+        status: EventStatus::Info,
         reason: None,
         message: injection(),
     };
     snapshot.events.push((snapshot.probes[0].target.node.clone(), vec![event]));
     set_streams(&mut snapshot, vec![stream(&injection(), "available")]);
-    let client = ConnectedClient { name: injection(), library: injection(), ..ConnectedClient::default() };
+    let client = ConnectedClient {
+        name: injection(),
+        library: injection(),
+        node_id: snapshot.probes[0].target.node.clone(),
+        user: None,
+        ip: injection(),
+        protocol: injection(),
+        connected_at: Timestamp::now(),
+        subscriptions: 0,
+        published_messages: 0,
+        received_messages: 0,
+    };
     snapshot.clients = Some(SectionReading::new(Ok(ClientListOutput { total: 1, clients: vec![client] })));
 
     let page = render(&snapshot);

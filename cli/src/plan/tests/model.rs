@@ -182,7 +182,7 @@ impl ModelForest {
         let is_current = *config == self.document.server_config_of(id);
         let state = if is_current { ServerConfigState::Applied } else { ServerConfigState::RestartNeeded };
         HealthReport {
-            node_id: id.to_string(),
+            node_id: id.clone(),
             leader: self.leader().map(|leader| leader.to_string()),
             binaries: RunningBinaries {
                 agent: Some(binaries.agent.sha256.clone()),

@@ -94,7 +94,7 @@ impl NodeRegistrar {
         match agent_client::fetch_identity(health_addr).await {
             Ok(identity) => {
                 let matches_entry =
-                    identity.node_id == entry.id && identity.forest_id == self.settings.forest.as_str();
+                    identity.node_id.as_str() == entry.id && identity.forest_id == self.settings.forest;
                 matches_entry && !self.is_local_agent(&identity).await
             }
             Err(_) => false,

@@ -211,9 +211,10 @@ impl RegistryClient {
         BackupRepository::on_share(Arc::clone(&self.backup_storage), forest)
     }
 
-    /// Returns whether the share is on a WebDAV server that honours `If-Match`. This is known only after an update.
-    pub fn supports_if_match(&self) -> bool {
-        self.webdav.as_ref().is_some_and(|webdav| webdav.supports_if_match())
+    /// Returns whether the WebDAV server honours `If-Match`, which is known only after an update. Returns `None` for other
+    /// shares.
+    pub fn supports_if_match(&self) -> Option<bool> {
+        self.webdav.as_ref().map(|webdav| webdav.supports_if_match())
     }
 
     /// Updates the registry, waiting up to two minutes for other writers.

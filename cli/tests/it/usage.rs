@@ -45,6 +45,16 @@ fn creating_a_cloud_cluster_reports_each_missing_config_setting() {
 }
 
 #[test]
+fn check_command_does_not_mention_http_headers_for_a_directory_share() {
+    let home = TempHome::new();
+    let config = format!("registry: {{ type: local, path: '{}/registry.json' }}", home.path().display());
+    std::fs::write(home.path().join("share.yaml"), config).unwrap();
+    let output = home.run(&["config", "check", "storage", "--config", "share.yaml"]).assert_exit_code(0);
+    assert!(output.stdout.contains("the share is writable"), "{output:?}");
+    assert!(!output.stdout.contains("If-Match"), "{output:?}");
+}
+
+#[test]
 fn check_command_reports_setup_problems_with_their_fixes() {
     let home = TempHome::new();
     let output = home.run(&["config", "check", "--json"]).assert_exit_code(0).json();

@@ -34,6 +34,8 @@ fn forest_is_planted_from_an_empty_home_and_outlives_the_host_of_its_share() {
     let run = |line: &str| run_command(second_device_command(&machines, line).env(KEY_VARIABLE, &key));
     let status = run("status grove --json").assert_exit_code(4).json();
     assert!(!status["share"]["findings"][0].is_null(), "{status:#}");
+    let check = run("config check storage").assert_exit_code(1).stdout;
+    assert!(check.contains("node repair grove") && !check.contains("FOREST"), "{check}");
     // The repair cannot bring the machine back, so only the move is checked.
     println!("{:?}", run("node repair grove --yes --timeout 15s"));
     assert_moved_to(&machines, 2, &[2, 3]);

@@ -1,5 +1,7 @@
 //! Checks the operator's setup for the SSH provider.
 
+use forest_core::suggested_command::fill_placeholder;
+
 use super::{SshProvider, share};
 use crate::config::CliConfig;
 use crate::error::CliError;
@@ -65,6 +67,9 @@ pub(in crate::machines) fn check_built_in_shares(
     for forest in share::known_forests(cx.env) {
         let result = share::open(&forest, cx)
             .and_then(|share| share.outage().map_or(Ok(format!("that of {forest} responds")), Err));
+        let result = result.map_err(|error| {
+            CliError::new(error.reason, fill_placeholder(&error.message, "FOREST", forest.as_str()))
+        });
         checks.record("storage", "built-in share", result);
     }
 }

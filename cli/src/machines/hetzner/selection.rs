@@ -31,7 +31,7 @@ use crate::transport::probe::has_ipv6;
 use crate::ui::{Ui, pluralize};
 
 /// Results of the checks that run before Hetzner servers are created.
-pub struct HetznerPreflightResult {
+pub struct HetznerSelection {
     /// Candidate server types and locations, best first.
     pub offers: Vec<HetznerServerOffer>,
     /// Currency of the prices of the candidate server types.
@@ -50,7 +50,7 @@ pub struct HetznerPreflightResult {
     ui: Ui,
 }
 
-impl HetznerPreflightResult {
+impl HetznerSelection {
     /// Asks the operator to agree to `offer` in place of the first one.
     ///
     /// # Errors
@@ -79,13 +79,13 @@ impl HetznerProvider {
     ///
     /// # Errors
     /// Returns a [`CliError`] with the first problem found and its remedy.
-    pub(super) async fn run_preflight(
+    pub(super) async fn select_servers(
         &self,
         registry: &Registry,
         record: &ForestRecord,
         args: &args::NodeBinaryAndMachineArgs,
         downloader: NatsServerDownloader<'_>,
-    ) -> Result<HetznerPreflightResult, CliError> {
+    ) -> Result<HetznerSelection, CliError> {
         let catalogue = HetznerServerCatalogue::fetch(self.api()?, &self.machine.image).await?;
         let forest_labels = registry.forest(&record.id).map(|_| record.forest_labels());
         let mut offers = self.find_offers(&catalogue, forest_labels.as_ref(), &args.hetzner).await?;
@@ -145,7 +145,7 @@ impl HetznerProvider {
             .chain(nimsforest_note(files.binaries.engine_kind, total_nodes));
         let notes = notes.chain(account_warning).chain(catalogue.image_warning(&offers[0])).collect();
         let currency = catalogue.currency;
-        Ok(HetznerPreflightResult {
+        Ok(HetznerSelection {
             offers,
             currency,
             key,

@@ -157,8 +157,7 @@ impl Machines for HetznerProvider {
         args: &NodeBinaryAndMachineArgs,
         downloader: NatsServerDownloader<'_>,
     ) -> Result<Box<dyn MachineOrder + 'a>, CliError> {
-        let selection = self.select_servers(registry, record, args, downloader).await?;
-        self.check_names_available(&record.forest_labels(), nodes).await?;
+        let selection = self.select_servers(registry, record, nodes, args, downloader).await?;
         // A server that exists already costs nothing more.
         let new_nodes: Vec<NodeId> =
             nodes.iter().filter(|node| self.located_server(record, node).is_none()).cloned().collect();

@@ -1,22 +1,16 @@
-//! Checks that new nodes can be created before any cost is incurred: token, server types, SSH key, binaries,
-//! connectivity and names. The checks change nothing.
+//! Selects the offers, the SSH key and the binaries for new servers, after the setup checks. It changes nothing.
 
 use std::path::PathBuf;
 
 use forest_core::id::NodeId;
 use forest_core::reason::Reason;
 use forest_core::registry::Registry;
-use forest_core::spec::HetznerSpec;
-use jiff::Timestamp;
 
 use super::accounts::StorageBoxSubaccountManager;
-use super::api::types::CloudServer;
-use super::context::{HetznerProvider, MAX_SHARE_CONNECTIONS};
+use super::check::{ApiResponses, CheckPurpose, CloudSetup};
+use super::context::HetznerProvider;
 use super::create::plan::SshPublicKey;
-use super::labels::ForestCloudLabels;
-use super::offers::{HetznerServerCatalogue, HetznerServerOffer, rank_offers_for_spec};
-use super::ssh_key;
-use super::storage_box::require_unlocked;
+use super::offers::HetznerServerOffer;
 use crate::args;
 use crate::binaries::elf::CpuArchitecture;
 use crate::binaries::server_download::NatsServerDownloader;
@@ -24,13 +18,12 @@ use crate::binaries::set::{NodeBinarySet, TargetPlatform};
 use crate::config::EngineKind;
 use crate::error::CliError;
 use crate::machines::binary_selection::BinarySelection;
+use crate::machines::checks;
 use crate::record::ForestRecord;
-use crate::record::artifacts;
 use crate::sanitize;
-use crate::transport::probe::has_ipv6;
-use crate::ui::{Ui, pluralize};
+use crate::ui::Ui;
 
-/// Results of the checks that run before Hetzner servers are created.
+/// The choices for the servers of an order.
 pub struct HetznerSelection {
     /// Candidate server types and locations, best first.
     pub offers: Vec<HetznerServerOffer>,
@@ -75,7 +68,7 @@ impl HetznerSelection {
 }
 
 impl HetznerProvider {
-    /// Checks that servers can be created for the members of `record`, which need not be signed yet.
+    /// Checks that servers can be created for `nodes`, and makes the choices. `record` need not be signed yet.
     ///
     /// # Errors
     /// Returns a [`CliError`] with the first problem found and its remedy.
@@ -83,25 +76,22 @@ impl HetznerProvider {
         &self,
         registry: &Registry,
         record: &ForestRecord,
+        nodes: &[NodeId],
         args: &args::NodeBinaryAndMachineArgs,
         downloader: NatsServerDownloader<'_>,
     ) -> Result<HetznerSelection, CliError> {
-        let catalogue = HetznerServerCatalogue::fetch(self.api()?, &self.machine.image).await?;
-        let forest_labels = registry.forest(&record.id).map(|_| record.forest_labels());
-        let mut offers = self.find_offers(&catalogue, forest_labels.as_ref(), &args.hetzner).await?;
-        if !has_ipv6() && !self.machine.ipv4 {
-            let message = format!(
-                "this machine has no IPv6 connectivity, and the nodes are IPv6-only; {}",
-                Reason::NoIpv6.remedy()
-            );
-            return Err(CliError::new(Reason::NoIpv6, message));
-        }
-        let Some(key) = ssh_key::find_public_key(&self.machine, &self.env)? else {
-            let message =
-                format!("no SSH public key found for the new servers; {}", Reason::SshNoKey.remedy());
-            return Err(CliError::new(Reason::SshNoKey, message));
+        let mut setup = CloudSetup {
+            env: &self.env,
+            provider: Ok(self),
+            api: self.api(),
+            machine: Ok(self.machine.clone()),
+            purpose: CheckPurpose::Order { registry, record, nodes, requested: &args.hetzner },
+            responses: ApiResponses::default(),
         };
-        let key = self.avoid_key_name_collision(key).await?;
+        let mut notes = checks::require(&mut setup).await?;
+        let (catalogue, offers) = setup.offers().await?;
+        let mut offers = offers.clone();
+        let key = self.avoid_key_name_collision(setup.public_key()?).await?;
         if let Some(binaries) = &record.binaries {
             offers.retain(|offer| has_architecture(offer, &binaries.architecture));
             if offers.is_empty() {
@@ -132,19 +122,9 @@ impl HetznerProvider {
             downloader,
         };
         let (files, local_engine) = selection.select(registry).await?;
-        let total_nodes = record.members.len();
-        let listed_nodes =
-            ForestRecord::from_registry(registry, &record.id).map_or(0, |copy| copy.members.len());
-        let accounts = self.accounts().await?;
-        if let Some(accounts) = &accounts {
-            require_unlocked(accounts.storage_box())?;
-        }
-        let account_warning = accounts.is_none().then(|| self.shared_account_warning());
-        let notes = connection_limit_warning(registry, total_nodes.saturating_sub(listed_nodes))
-            .into_iter()
-            .chain(nimsforest_note(files.binaries.engine_kind, total_nodes));
-        let notes = notes.chain(account_warning).chain(catalogue.image_warning(&offers[0])).collect();
-        let currency = catalogue.currency;
+        notes.extend(nimsforest_note(files.binaries.engine_kind, record.members.len()));
+        let currency = catalogue.currency.clone();
+        let accounts = setup.responses.accounts;
         Ok(HetznerSelection {
             offers,
             currency,
@@ -157,36 +137,6 @@ impl HetznerProvider {
         })
     }
 
-    /// Returns the offers for new nodes, best first. `forest_labels` is set if the forest may already have servers.
-    async fn find_offers(
-        &self,
-        catalogue: &HetznerServerCatalogue,
-        forest_labels: Option<&ForestCloudLabels>,
-        requested: &HetznerSpec,
-    ) -> Result<Vec<HetznerServerOffer>, CliError> {
-        let now = Timestamp::now();
-        let mut machine = self.machine.clone();
-        let mut spec = requested.clone();
-        if let Some(forest_labels) = forest_labels {
-            let mut servers = self.api()?.servers(&forest_labels.forest_selector()).await?;
-            servers.retain(|server| forest_labels.matches(&server.labels));
-            // A plant may have been interrupted before it signed the document.
-            let document = self.registry_client.read_signed(&forest_labels.forest);
-            let stored = document.map(|document| document.spec.hetzner).unwrap_or_default();
-            let has_stored_type =
-                |server: &&CloudServer| Some(&server.server_type.name) == stored.server_type.as_ref();
-            if let Some(server) = servers.iter().find(has_stored_type).or(servers.first()) {
-                machine = catalogue.config_for_forest(&machine, server, now);
-            }
-            // The stored type keeps its fallbacks, so that a sold-out type cannot prevent a repair.
-            machine.server_type = stored.server_type.or(machine.server_type);
-            if spec.locations.is_empty() {
-                spec.locations = stored.locations;
-            }
-        }
-        rank_offers_for_spec(machine, &spec, catalogue, now)
-    }
-
     /// Renames the SSH key if the project has another key under the configured name. A derived name is unique already.
     async fn avoid_key_name_collision(&self, key: SshPublicKey) -> Result<SshPublicKey, CliError> {
         if self.machine.key_name.is_none() {
@@ -195,41 +145,6 @@ impl HetznerProvider {
         let keys = self.api()?.ssh_keys().await?;
         let is_taken = key.find_in(&keys).is_none() && keys.iter().any(|other| other.name == key.name);
         Ok(if is_taken { key.with_unique_name() } else { key })
-    }
-
-    /// Returns the warning that all nodes will share the configured Storage Box account.
-    fn shared_account_warning(&self) -> String {
-        let username = &self.share.username;
-        format!(
-            "every node receives the password of {username} and can access everything that {username} can; \
-             per-node subaccounts are unavailable because the Storage Box is not in the API token's project \
-             or the registry is in its root directory"
-        )
-    }
-
-    /// Checks that no unrelated server in the Hetzner project has the name of one of the given nodes.
-    ///
-    /// # Errors
-    /// Returns a [`CliError`] that names the conflicting server.
-    pub async fn check_names_available(
-        &self,
-        forest_labels: &ForestCloudLabels,
-        nodes: &[NodeId],
-    ) -> Result<(), CliError> {
-        let servers = self.api()?.servers("").await?;
-        let is_owned = |server: &CloudServer| forest_labels.matches(&server.labels);
-        let conflict = servers
-            .iter()
-            .find(|server| nodes.iter().any(|node| node.as_str() == server.name) && !is_owned(server));
-        conflict.map_or(Ok(()), |server| {
-            let reason = Reason::HetznerNameTaken;
-            let message = format!(
-                "Hetzner Cloud: the project already has an unrelated server named {}; {}",
-                server.name,
-                reason.remedy()
-            );
-            Err(CliError::new(reason, message))
-        })
     }
 }
 
@@ -245,19 +160,6 @@ fn nimsforest_note(kind: EngineKind, total_nodes: usize) -> Option<String> {
             "NimsForest runs on one of the {total_nodes} nodes at a time, and the others run a standby nats-server. \
              NimsForest supports neither passwords nor TLS on routes, so traffic between nodes is \
              unencrypted and protected only by the firewall"
-        )
-    })
-}
-
-fn connection_limit_warning(registry: &Registry, new_nodes: usize) -> Option<String> {
-    let planned = artifacts::share_connection_count(registry) + new_nodes;
-    // The CLI needs one connection too.
-    (planned + 1 > MAX_SHARE_CONNECTIONS).then(|| {
-        format!(
-            "{} will each hold a connection to the share, but a Storage Box accepts only about \
-             {MAX_SHARE_CONNECTIONS} concurrent connections per account, including the CLI's; ask Hetzner for a \
-             higher limit, or spread forests over several accounts",
-            pluralize(planned, "node")
         )
     })
 }

@@ -91,7 +91,7 @@ fn next_step(
 ///
 /// # Errors
 /// Fails with `storagebox_locked` if it has.
-pub fn require_unlocked(storage_box: &StorageBox) -> Result<(), CliError> {
+fn require_unlocked(storage_box: &StorageBox) -> Result<(), CliError> {
     if storage_box.status != "locked" {
         return Ok(());
     }

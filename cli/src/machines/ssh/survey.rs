@@ -37,7 +37,7 @@ pub(super) struct MachinePlan {
 }
 
 /// The plans for all machines that a command concerns.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct MachineSurvey {
     /// The machines of existing nodes, or why a node cannot be repaired.
     pub(super) members: BTreeMap<NodeId, Result<MachinePlan, CliError>>,
@@ -46,7 +46,7 @@ pub(super) struct MachineSurvey {
 }
 
 /// The machines that a command concerns.
-pub(super) struct SurveyScope<'a> {
+pub(in crate::machines) struct SurveyScope<'a> {
     pub(super) record: Option<&'a ForestRecord>,
     /// Whether all members are inspected. Otherwise only those that are still being created are.
     pub(super) is_repair: bool,
@@ -265,6 +265,17 @@ impl SshProvider {
             );
             return Err(CliError::new(Reason::NotSupported, message));
         }
+        self.plan_installation(record, spec, connection, facts).await
+    }
+
+    /// Checks that a machine without an agent can become a node, and plans the installation on it.
+    async fn plan_installation(
+        &self,
+        record: Option<&ForestRecord>,
+        spec: &MachineSpec,
+        connection: Arc<SshConnection>,
+        facts: MachineFacts,
+    ) -> Result<MachinePlan, CliError> {
         if self.registry_client.is_built_in() && facts.has_mounted_share {
             let message = format!(
                 "{} has a file system mounted at /mnt/forest, where the node would write its copy of the registry; \
@@ -290,23 +301,29 @@ impl SshProvider {
         connection.gather_facts(registry_dir.unwrap_or(Path::new("/"))).await
     }
 
-    /// Probes every configured machine and reports whether it is a node or can become one.
-    pub(crate) async fn probe_configured_machines(&self) -> Vec<Result<String, CliError>> {
+    /// Returns for each configured machine whether it is a node or can become one, and adds the latter to `survey`.
+    pub(super) async fn survey_configured(
+        &self,
+        survey: &mut MachineSurvey,
+    ) -> Vec<Result<String, CliError>> {
         // This machine may know their host keys only from the inventories.
         self.load_all_machines();
         let probe = async |text: &String| {
-            let MachineSpec { destination, data_dir, .. } = text.parse()?;
-            let connection = self.ssh.connect(&destination).await?;
+            let spec: MachineSpec = text.parse()?;
+            let connection = self.ssh.connect(&spec.destination).await?;
             let facts = self.gather_facts(&connection).await?;
-            connection
-                .check_install_dirs(Some(data_dir.as_deref().unwrap_or(Path::new(DEFAULT_DATA_DIR))))
-                .await?;
-            let node = facts
-                .config
-                .map_or_else(|| "no node installed".to_owned(), |config| config.owner.to_string());
-            Ok::<_, CliError>(format!("{destination}: {}, {node}", facts.architecture))
+            let machine = format!("{}: {}", spec.destination, facts.architecture);
+            if let Some(config) = &facts.config {
+                let data_dir = spec.data_dir.as_deref().unwrap_or(Path::new(DEFAULT_DATA_DIR));
+                connection.check_install_dirs(Some(data_dir)).await?;
+                return Ok((format!("{machine}, {}", config.owner), None));
+            }
+            let plan = self.plan_installation(None, &spec, connection, facts).await?;
+            Ok::<_, CliError>((format!("{machine}, no node installed"), Some(plan)))
         };
-        join_all(self.configured_machines.iter().map(probe)).await
+        let results = join_all(self.configured_machines.iter().map(probe)).await;
+        survey.unused.extend(results.iter().flatten().filter_map(|(_, plan)| plan.clone()));
+        results.into_iter().map(|result| result.map(|(detail, _)| detail)).collect()
     }
 }
 
@@ -403,7 +420,7 @@ impl MachineSurvey {
     }
 
     /// Fails if two destinations lead to one machine. Clones share a machine-id, and containers a boot ID.
-    fn reject_duplicates(&self) -> Result<(), CliError> {
+    pub(super) fn reject_duplicates(&self) -> Result<(), CliError> {
         let plans: Vec<&MachinePlan> = self.plans().collect();
         for (index, plan) in plans.iter().enumerate() {
             let is_same = |other: &&&MachinePlan| {

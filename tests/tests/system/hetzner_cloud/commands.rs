@@ -213,6 +213,16 @@ fn morpheus_check_reports_a_result_for_each_part_of_the_cloud_setup() {
         "the directory should not exist before plant"
     );
     assert_eq!(item(&fresh, "network", "hetzner")["status"], "pass");
+    // A dry run and a plant refuse the setup with the message of the failed check.
+    cloud.api.disable_webdav();
+    let failed = item(&check(1), "storage", "access settings");
+    for args in [["--json", "--dry-run"], ["--json", "--yes"]] {
+        let refusal = run_command(&mut cli.plant_command(&nats::server(), &args)).assert_exit_code(1).json();
+        assert_eq!(refusal["error"]["reason"], "storagebox_access_disabled");
+        assert_eq!(refusal["error"]["message"], failed["detail"]);
+    }
+    assert_no_cloud_resources(&cloud);
+    cloud.api.enable_storage_box_access();
     assert!(!cloud.share_dir().exists());
     run_command(&mut cli.plant_command(&nats::server(), &["small", "--name", "grove"])).assert_exit_code(0);
     let planted = check(0);

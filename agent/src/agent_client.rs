@@ -22,7 +22,7 @@ use futures::future::BoxFuture;
 /// Timeout of an HTTP request to an agent. It is short because the agent responds from memory.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum response size in bytes. Any server could be listening at the address in a registry entry.
-const MAX_RESPONSE_BYTES: usize = 1 << 20;
+pub(crate) const MAX_RESPONSE_BYTES: usize = 1 << 20;
 /// Timeout of a request for the signed document, which can have two megabytes.
 const DOCUMENT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout of a request for the stream inventory, which the agent gathers from all servers first.

@@ -51,11 +51,14 @@ pub use share::*;
 pub const SUBCOMMAND: &str = "rpc";
 /// The text that precedes the agent's first message.
 pub const GREETING: &str = "forest-agent rpc ready\n";
-/// Maximum size in bytes of a line, and of the data that follows one. The largest is the manifest of a backup.
+/// Maximum size in bytes of a line, and of the data that follows one. Inventories, plans and manifests take up to about
+/// 1 kB for each stream and consumer, so no other part of their way may have a lower limit.
 pub const MAX_MESSAGE_BYTES: u64 = 32 << 20;
 /// The advice for a request or a result that the other side does not understand.
 pub const MISMATCH_REMEDY: &str =
     "install the forest-agent of this morpheus's release with `morpheus upgrade FOREST --agent-binary FILE`";
+/// The advice for a request or a result that exceeds [`MAX_MESSAGE_BYTES`].
+pub const OVERSIZED_REMEDY: &str = "select fewer streams if the command has --stream, or delete the streams and consumers that are not needed";
 
 /// Something that morpheus can ask of a node.
 pub trait AgentRequest: Into<AnyAgentRequest> {
@@ -191,6 +194,12 @@ pub fn read_line(input: impl BufRead) -> io::Result<Vec<u8>> {
     let mut line = Vec::new();
     input.take(MAX_MESSAGE_BYTES).read_until(b'\n', &mut line)?;
     Ok(line)
+}
+
+/// Returns whether `line` is the start of a message that exceeds [`MAX_MESSAGE_BYTES`].
+#[must_use]
+pub fn is_oversized(line: &[u8]) -> bool {
+    line.len() as u64 >= MAX_MESSAGE_BYTES && !line.ends_with(b"\n")
 }
 
 /// Writes a request or a message as one line.

@@ -32,8 +32,10 @@ const JSZ_CONSUMERS_PATH: &str = "/jsz?accounts=true&streams=true&consumers=true
 const JSZ_RAFT_GROUPS_PATH: &str = "/jsz?accounts=true&streams=true&raft=true";
 const RAFTZ_PATH: &str = "/raftz";
 const HEALTHZ_DETAILS_PATH: &str = "/healthz?details=true";
-/// Maximum size in bytes of a `/jsz` response with consumers. Each stream and each consumer takes about 1 kB.
-const MAX_CONSUMERS_RESPONSE_BYTES: usize = 32 << 20;
+const SUBSCRIPTIONS_PATH: &str = "/connz?subs=true";
+const SYSTEM_ACCOUNTZ_PATH: &str = "/accountz?acc=%24SYS";
+/// Maximum size in bytes of a response that grows with the streams or consumers. Each takes up to about 1 kB.
+const MAX_LISTING_RESPONSE_BYTES: usize = 32 << 20;
 
 /// Checks that the servers at these monitoring addresses have all caught up with the meta group and admit clients.
 /// Call this before scaling a stream up.
@@ -148,8 +150,8 @@ impl MonitoringClient {
         addr: SocketAddr,
         name: &str,
     ) -> Result<Option<(ConnzEntry, Vec<String>)>, NatsServerRequestError> {
-        let accountz: serde_json::Value = self.get_json(addr, "/accountz?acc=%24SYS").await?;
-        let connz: Connz = self.get_json(addr, "/connz?subs=true").await?;
+        let accountz: serde_json::Value = self.get_json(addr, SYSTEM_ACCOUNTZ_PATH).await?;
+        let connz: Connz = self.get_json(addr, SUBSCRIPTIONS_PATH).await?;
         let is_requester = |client: &ConnzEntry| client.name == name && !client.subscriptions_list.is_empty();
         let Some(client) = connz.connections.into_iter().find(is_requester) else {
             return Ok(None);
@@ -307,12 +309,9 @@ impl MonitoringClient {
     ) -> Result<T, NatsServerRequestError> {
         let url = format!("http://{}{path}", dial_address(addr));
         let max_bytes = match path {
-            _ if path == JSZ_CONSUMERS_PATH || path.starts_with(RAFTZ_PATH) => MAX_CONSUMERS_RESPONSE_BYTES,
-            CONNZ_PATH
-            | CLOSED_CONNZ_PATH
-            | ROUTEZ_PATH
-            | JSZ_STREAMS_WITH_CONFIG_PATH
-            | HEALTHZ_DETAILS_PATH => MAX_LOCAL_RESPONSE_BYTES,
+            _ if path.starts_with("/jsz?") || path.starts_with(RAFTZ_PATH) => MAX_LISTING_RESPONSE_BYTES,
+            HEALTHZ_DETAILS_PATH | SUBSCRIPTIONS_PATH => MAX_LISTING_RESPONSE_BYTES,
+            CONNZ_PATH | CLOSED_CONNZ_PATH | ROUTEZ_PATH | SYSTEM_ACCOUNTZ_PATH => MAX_LOCAL_RESPONSE_BYTES,
             _ => MAX_PEER_RESPONSE_BYTES,
         };
         let (status, body) = self.get_bytes(&url, max_bytes).await?;

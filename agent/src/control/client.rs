@@ -16,8 +16,6 @@ use super::socket;
 use crate::config::AgentSettings;
 use crate::fault::Fault;
 
-/// Maximum size in bytes of a message from the daemon. A health report grows with the number of streams.
-const MAX_MESSAGE_BYTES: u64 = 16 << 20;
 /// Maximum wait for a running daemon to respond. It may be executing a newer binary, or its machine may be busy.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Maximum wait for the next daemon after the connection was lost, unless the request's own timeout is longer.
@@ -68,7 +66,7 @@ async fn follow_operation(
 ) -> io::Result<Result<ControlReply, Fault>> {
     connection.send(request).await?;
     loop {
-        match connection.receive(MAX_MESSAGE_BYTES, RESPONSE_TIMEOUT).await? {
+        match connection.receive(RESPONSE_TIMEOUT).await? {
             DaemonMessage::Progress(ControlProgress::Accepted { resume }) => *request = resume,
             DaemonMessage::Progress(ControlProgress::Note(note)) => on_note(&note),
             DaemonMessage::Progress(ControlProgress::Heartbeat) | DaemonMessage::Hello(_) => {}
@@ -103,7 +101,7 @@ async fn connect(settings: &AgentSettings, startup_timeout: Duration) -> Result<
 
 async fn receive_greeting(settings: &AgentSettings) -> io::Result<(ControlConnection, DaemonMessage)> {
     let mut connection = ControlConnection::new(socket::connect(settings).await?);
-    let greeting = connection.receive(MAX_MESSAGE_BYTES, RESPONSE_TIMEOUT).await?;
+    let greeting = connection.receive(RESPONSE_TIMEOUT).await?;
     Ok((connection, greeting))
 }
 

@@ -12,7 +12,7 @@ use forest_core::binary::Sha256;
 use forest_core::health::HealthReport;
 use forest_core::output::SelfReportOutput;
 use forest_core::reason::{Reason, ReceivedReasonCode};
-use forest_core::rpc::{CheckGate, OpenGate, Rebalance, RestartOptions};
+use forest_core::rpc::{self, CheckGate, OpenGate, Rebalance, RestartOptions};
 use forest_core::streams::BalancePlan;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -27,6 +27,10 @@ use crate::reconciler::steps;
 /// Timeout for the daemon to exec its successor, which includes the minute that it allows for the version check. The
 /// successor has the same time to start.
 pub(super) const RELOAD_TIMEOUT: Duration = Duration::from_secs(90);
+
+/// Maximum size in bytes of a message in either direction: any message of `forest-agent rpc`, and its envelope. The daemon
+/// reads nothing from a user who may not control it.
+pub(super) const MAX_MESSAGE_BYTES: u64 = rpc::MAX_MESSAGE_BYTES + 1024;
 
 /// An operation that a command asks the daemon to perform. A request may arrive twice, because a command repeats it if
 /// the connection is lost before [`ControlProgress::Accepted`].
@@ -241,18 +245,14 @@ impl ControlConnection {
         self.0.write_all(&line).await
     }
 
-    /// Receives one message of at most `max_bytes`.
+    /// Receives one message of at most [`MAX_MESSAGE_BYTES`].
     ///
     /// # Errors
     /// Fails with [`io::ErrorKind::InvalidData`] if the message is too long or malformed. Any other error means that
     /// the peer is gone or has sent nothing for `timeout`.
-    pub(super) async fn receive<T: DeserializeOwned>(
-        &mut self,
-        max_bytes: u64,
-        timeout: Duration,
-    ) -> io::Result<T> {
+    pub(super) async fn receive<T: DeserializeOwned>(&mut self, timeout: Duration) -> io::Result<T> {
         let mut line = Vec::new();
-        let mut reader = (&mut self.0).take(max_bytes);
+        let mut reader = (&mut self.0).take(MAX_MESSAGE_BYTES);
         tokio::time::timeout(timeout, reader.read_until(b'\n', &mut line)).await.map_err(|_| {
             io::Error::new(io::ErrorKind::TimedOut, format!("no response within {} s", timeout.as_secs()))
         })??;
@@ -260,7 +260,7 @@ impl ControlConnection {
         if line.ends_with(b"\n") {
             serde_json::from_slice(&line).map_err(|err| invalid(err.to_string()))
         } else if reader.limit() == 0 {
-            Err(invalid(format!("the message is longer than {max_bytes} bytes")))
+            Err(invalid(format!("the message is longer than {MAX_MESSAGE_BYTES} bytes")))
         } else {
             Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the connection was closed"))
         }

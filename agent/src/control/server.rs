@@ -19,8 +19,6 @@ use crate::fault::Fault;
 use crate::host::atomic_file::device_and_inode;
 use crate::poll_schedule::aligned_interval;
 
-/// Maximum size of a request in bytes. The largest one contains a path.
-pub(super) const MAX_REQUEST_BYTES: u64 = 16 << 10;
 /// Time after which a client that has sent no request is disconnected.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum silence during an operation. It also bounds how long an operation outlives its command.
@@ -88,7 +86,7 @@ async fn serve_connection(stream: UnixStream, daemon: DaemonHandles) -> io::Resu
         return connection.send(&DaemonMessage::Failed(fault.into())).await;
     }
     connection.send(&DaemonMessage::Hello(DaemonIdentity::new(&daemon.settings))).await?;
-    let request = match connection.receive(MAX_REQUEST_BYTES, REQUEST_TIMEOUT).await {
+    let request = match connection.receive(REQUEST_TIMEOUT).await {
         Err(err) if err.kind() == io::ErrorKind::InvalidData => {
             let message = format!("the running agent does not understand the request: {err}");
             let fault = Fault::new(Reason::AgentIncompatible, message);

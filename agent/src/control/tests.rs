@@ -120,7 +120,7 @@ async fn send_raw(settings: &AgentSettings, bytes: &[u8]) -> ControlConnection {
 
 async fn next_message(connection: &mut ControlConnection) -> DaemonMessage {
     loop {
-        match connection.receive(u64::MAX, TIMEOUT).await.unwrap() {
+        match connection.receive(TIMEOUT).await.unwrap() {
             DaemonMessage::Progress(ControlProgress::Heartbeat) => {}
             message => return message,
         }
@@ -188,12 +188,12 @@ async fn malformed_unknown_and_oversized_requests_are_refused_while_an_idle_clie
     let (_dir, settings) = node_settings();
     let _daemon = TestDaemon::start(&settings).await;
     let _idle = send_raw(&settings, b"{\"leave\":").await;
-    let oversized = " ".repeat(usize::try_from(server::MAX_REQUEST_BYTES).unwrap()) + "\"reconcile\"\n";
+    let oversized = " ".repeat(usize::try_from(protocol::MAX_MESSAGE_BYTES).unwrap());
     for text in ["GET / HTTP/1.1\n", "{\"defragment\":{}}\n", "{\"leave\":{}}\n", &oversized] {
         let DaemonMessage::Failed(failure) =
             next_message(&mut send_raw(&settings, text.as_bytes()).await).await
         else {
-            panic!("{text} should be refused");
+            panic!("{text:.40} should be refused");
         };
         assert_eq!(Fault::from(failure).reason, Reason::AgentIncompatible);
     }

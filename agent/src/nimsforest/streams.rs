@@ -9,7 +9,7 @@
 use std::time::Duration;
 
 use forest_core::nats_monitor::{ConsumerInfo, JetStreamListPage, StreamInfo};
-use forest_core::streams::is_observer_name;
+use forest_core::streams::{format_name_list, is_observer_name};
 use forest_core::wait::Poller;
 use forest_jetstream::client::NatsClient;
 use forest_jetstream::error::{NatsApiErrorKind, NatsServerRequestError};
@@ -194,7 +194,7 @@ pub async fn delete_observers(nats: &NatsClient) -> Result<Vec<String>, NatsServ
         match fetch_observer_names(nats).await {
             Ok(remaining) if remaining.is_empty() => return Ok(deleted_names),
             Ok(remaining) if poller.has_timed_out() => {
-                let cause = format!("timed out while consumers {} still exist", remaining.join(", "));
+                let cause = format!("timed out while consumers {} still exist", format_name_list(&remaining));
                 return Err(NatsServerRequestError::new(
                     format!("failed to delete the consumers of {RIVER}"),
                     cause,

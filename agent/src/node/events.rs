@@ -8,6 +8,8 @@ use forest_core::reason::Reason;
 use jiff::Timestamp;
 
 const MAX_EVENTS: usize = AgentEventsResponse::MAX_EVENTS;
+/// Length at which a message is cut off, so that a full log stays within the 1 MiB that peers read of `/events`.
+const MAX_MESSAGE_CHARS: usize = 1500;
 
 /// Ring buffer of recent events, oldest first. Clones share it until one is modified.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -30,7 +32,7 @@ impl AgentEventLog {
             step,
             status,
             reason: reason.map(Into::into),
-            message: message.to_owned(),
+            message: format!("{message:.MAX_MESSAGE_CHARS$}"),
         });
     }
 
@@ -60,6 +62,21 @@ impl From<Vec<AgentEventLogEntry>> for AgentEventLog {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn full_log_of_long_messages_fits_in_the_response_that_peers_accept() {
+        let mut events = AgentEventLog::default();
+        for _ in 0..MAX_EVENTS {
+            events.push(
+                EventSubject::Ready,
+                EventStatus::Pass,
+                Some(Reason::StreamOnWitness),
+                &"ORDERS, ".repeat(300),
+            );
+        }
+        let response = serde_json::to_vec(&AgentEventsResponse { events: events.all() }).unwrap();
+        assert!(response.len() <= crate::agent_client::MAX_RESPONSE_BYTES, "{} bytes", response.len());
+    }
 
     #[test]
     fn oldest_event_is_evicted_when_the_buffer_is_full() {

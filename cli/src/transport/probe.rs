@@ -26,6 +26,7 @@ use forest_core::node_key::NodePublicKey;
 use forest_core::output::{AgentEventLogEntry, AgentEventsResponse, AgentIdentity};
 use forest_core::registry::RegistryNodeEntry;
 use forest_core::registry::model::{HEALTH_PORT, MONITOR_PORT};
+use forest_core::rpc::MAX_MESSAGE_BYTES;
 use forest_core::secret::Secret;
 use forest_core::streams::StreamInventory;
 use forest_core::wait::Poller;
@@ -56,8 +57,6 @@ const MAX_BODY_BYTES: usize = 4 << 20;
 /// Timeout of a request for the stream inventory, which the agent gathers from all servers first. It can be
 /// several megabytes, and the link may be slow.
 const STREAMS_TIMEOUT: Duration = Duration::from_secs(20);
-/// Maximum size of the stream inventory, in bytes.
-const MAX_STREAMS_BYTES: usize = 16 << 20;
 
 /// The address and ports at which a node is probed.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -442,7 +441,9 @@ impl NodeProbeHttpClient {
             return Err(NodeProbeError::Forbidden { url: display_url });
         }
         let response = response.and_then(Response::error_for_status).map_err(|err| failed(&err))?;
-        let body = http::read_body(response, MAX_STREAMS_BYTES).await.map_err(|err| match err {
+        // The same inventory can arrive as the result of an rpc request.
+        let max_bytes = usize::try_from(MAX_MESSAGE_BYTES).unwrap_or(MAX_BODY_BYTES);
+        let body = http::read_body(response, max_bytes).await.map_err(|err| match err {
             BodyReadError::Transport(err) => failed(&err),
             BodyReadError::TooLarge { .. } => NodeProbeError::TooLarge { url: display_url.clone() },
         })?;

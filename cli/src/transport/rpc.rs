@@ -43,7 +43,8 @@ pub(crate) enum RpcFileAccess<'a> {
 ///
 /// # Errors
 /// Returns the agent's own reason and message, or the error of a local file. Fails with `ssh_failed` or
-/// `agent_unreachable` if the command ends without a result, and with `agent_incompatible` if the result is unreadable.
+/// `agent_unreachable` if the command ends without a result, and with `agent_incompatible` if the result is unreadable
+/// or too large.
 pub(crate) async fn call<R: AgentRequest>(
     command: Command,
     label: &str,
@@ -186,6 +187,14 @@ async fn receive_messages(
     while note_bytes < MAX_NOTE_BYTES {
         let mut line = Vec::new();
         (&mut output).take(rpc::MAX_MESSAGE_BYTES).read_until(b'\n', &mut line).await?;
+        if rpc::is_oversized(&line) {
+            let message = format!(
+                "{label}: the response of forest-agent exceeds the limit of {} MiB; {}",
+                rpc::MAX_MESSAGE_BYTES >> 20,
+                rpc::OVERSIZED_REMEDY
+            );
+            return Err(CliError::new(Reason::AgentIncompatible, message).into());
+        }
         match RpcMessage::parse(&line)? {
             RpcMessage::Note(note) => {
                 note_bytes += line.len();
@@ -297,7 +306,7 @@ mod tests {
     #[tokio::test]
     async fn endless_output_ends_the_request() {
         assert_eq!(call_script("yes").await.unwrap_err().reason, Reason::AgentUnreachable);
-        assert_eq!(call_agent("cat /dev/zero").await.unwrap_err().reason, Reason::AgentUnreachable);
+        assert_eq!(call_agent("cat /dev/zero").await.unwrap_err().reason, Reason::AgentIncompatible);
     }
 
     #[tokio::test]

@@ -54,3 +54,17 @@ async fn server_that_is_still_applying_the_meta_log_has_not_caught_up() {
         assert_eq!(monitor.has_applied_meta_log(addr).await, expected);
     }
 }
+
+#[tokio::test]
+async fn only_responses_that_list_streams_or_consumers_may_be_large() {
+    let body = json!({"padding": "x".repeat(MAX_LOCAL_RESPONSE_BYTES)}).to_string();
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let addr = listener.local_addr().unwrap();
+    tokio::spawn(axum::serve(listener, axum::Router::new().fallback(body)).into_future());
+    let monitor = MonitoringClient::new(Duration::from_secs(60)).unwrap();
+    monitor.jsz_with_raft_groups(addr).await.unwrap();
+    monitor.streams_with_config(addr).await.unwrap();
+    monitor.healthz_details(addr).await.unwrap();
+    let err = monitor.jsz(addr).await.unwrap_err();
+    assert!(err.to_string().contains("exceeds 256 KiB"), "{err}");
+}

@@ -174,6 +174,22 @@ fn engine_that_cannot_run_is_refused_and_one_that_exits_is_rolled_back() {
 
 #[test]
 #[ignore = "needs nats-server: make test"]
+fn gate_accepts_a_plan_that_affects_thousands_of_streams() {
+    let node = start_node(&nats::server());
+    let effect =
+        |number| json!({"kind": "unavailable", "stream": format!("S{number}"), "detail": "it restarts"});
+    let effects: Vec<_> = (0..5000).map(effect).collect();
+    let announced = json!({"effects": effects, "requires_accept_data_loss": false});
+
+    assert_eq!(call(&node, &json!({"open_gate/1": {"announced": announced}})), json!({"result": null}));
+
+    assert!(fs::read_to_string(node.path("state/gate.json")).unwrap().contains("S4999"));
+    assert_succeeds(&node, &json!({"check_gate/1": {"wait": {"secs": 60, "nanos": 0}}}));
+    assert!(!node.path("state/gate.json").exists());
+}
+
+#[test]
+#[ignore = "needs nats-server: make test"]
 fn rebalance_stops_when_its_caller_goes_away() {
     let node = start_node(&nats::server());
     let request = json!({"rebalance/1": {

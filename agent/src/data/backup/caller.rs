@@ -27,7 +27,8 @@ pub struct RpcCaller {
 }
 
 impl RpcCaller {
-    /// Greets the caller and reads its request. Fails with `agent_incompatible` if this build does not understand it.
+    /// Greets the caller and reads its request. Fails with `agent_incompatible` if this build does not understand it,
+    /// or if it is too large.
     pub fn accept() -> Result<(Self, AnyAgentRequest), Fault> {
         let connection_fault =
             |err: io::Error| Fault::new(Reason::Interrupted, format!("failed to read the request: {err}"));
@@ -36,6 +37,10 @@ impl RpcCaller {
             .and_then(|()| io::stdout().flush())
             .map_err(connection_fault)?;
         let line = rpc::read_line(io::stdin().lock()).map_err(connection_fault)?;
+        if rpc::is_oversized(&line) {
+            let message = format!("the request exceeds the limit of {} MiB", rpc::MAX_MESSAGE_BYTES >> 20);
+            return Err(Fault::new(Reason::AgentIncompatible, message).with_remedy(rpc::OVERSIZED_REMEDY));
+        }
         let request = serde_json::from_slice(&line).map_err(|_| unknown_request_fault(&line))?;
         let (requested_files, requests) = mpsc::channel();
         let cancel = CancellationToken::new();

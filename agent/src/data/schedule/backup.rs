@@ -20,6 +20,9 @@ use crate::host::share::OpenedShare;
 use crate::host::state_file::{AgentStateFile, PersistedValue};
 use crate::node::{BackupHistory, ObservedNodeState, ScheduledBackupStatus};
 
+/// Maximum length of the error in `/health`, whose size the peers limit. The error can name every stream.
+const MAX_REPORTED_ERROR_CHARS: usize = 1500;
+
 /// The parts of the signed document and the registry on which the backups depend.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct BackupJobSettings {
@@ -171,7 +174,11 @@ impl ScheduledJob for BackupJob<'_> {
         };
         tracing::warn!(reason = error.reason.as_str(), err = error.message, "a scheduled backup failed");
         scheduler.record_event(format!("a scheduled backup failed with {}", error.reason.as_str()));
-        self.last_error = Some(error);
+        let message = match error.message.char_indices().nth(MAX_REPORTED_ERROR_CHARS) {
+            Some((end, _)) => format!("{}... (the agent's log has the rest)", &error.message[..end]),
+            None => error.message,
+        };
+        self.last_error = Some(ReportedError { reason: error.reason, message });
         self.publish();
         true
     }

@@ -8,6 +8,7 @@ use forest_core::id::NodeId;
 use forest_core::reason::Reason;
 use forest_core::registry;
 use forest_core::signed_document::StatementKey;
+use forest_core::streams::format_name_list;
 use forest_jetstream::client::CachedNatsClient;
 use forest_jetstream::error::NatsServerRequestError;
 use forest_jetstream::peer_remove::PeerRemover;
@@ -288,7 +289,10 @@ impl NodeLeaveReconcileStep {
         if *refusal == NodeLeaveRefusal::LastNode {
             request.lost = self.evacuator.lock().await.stream_names().await.unwrap_or_default();
             if !request.lost.is_empty() {
-                message = format!("{message}, and these streams would be lost: {}", request.lost.join(", "));
+                message = format!(
+                    "{message}, and these streams would be lost: {}",
+                    format_name_list(&request.lost)
+                );
             }
         }
         (request.state, request.reason, request.message) =

@@ -15,7 +15,9 @@ use serde_json::{Value, json};
 
 use crate::common::cli_host::{LocalForestCliFixture, kill_matching};
 use crate::common::schema::assert_matches_schema;
-use crate::common::streams::{assert_none_lost, create_orders_stream, replicated_stream_config};
+use crate::common::streams::{
+    assert_none_lost, consume_exactly, create_orders_stream, replicated_stream_config,
+};
 
 const MESSAGES: u64 = 20;
 /// The consumers of each stream that [`create_stream_with_consumers`] creates.
@@ -271,4 +273,39 @@ fn restart_is_refused_if_it_would_empty_a_stream_or_cost_the_quorum() {
         cli.run(&["node", "restart", "grove", "grove-node-2", "--dry-run", "--timeout", "3s"]);
     assert_eq!(code, Some(4), "{dry_run:#}");
     assert!(dry_run["error"]["message"].as_str().unwrap().contains("no quorum"), "{dry_run:#}");
+}
+
+#[test]
+#[ignore = "slow: make test-slow"]
+fn forest_with_300_one_replica_streams_restarts_and_its_consumers_continue() {
+    let (cli, client) = plant(nats::server());
+    let names: Vec<_> = (0..300).map(|number| format!("jobs{number}")).collect();
+    let publish_and_consume = |name: &str, number: u64| {
+        let worker: consumer::PullConsumer = wait_until("the consumer responds", || {
+            client.run(async |js| js.get_consumer_from_stream("worker", name).await.ok())
+        });
+        client.run(async |js| {
+            publish_with_retry(&js, &format!("{name}.new"), &number.to_string()).await;
+            consume_exactly(&worker, number..=number).await;
+        });
+    };
+    for name in &names {
+        client.run(async |js| drop(create_stream_with_retry(&js, replicated_stream_config(name, 1)).await));
+        let config = json!({"durable_name": "worker", "ack_policy": "explicit"});
+        request(
+            &client,
+            &format!("CONSUMER.CREATE.{name}.worker"),
+            &json!({"stream_name": name, "config": config}),
+        );
+        publish_and_consume(name, 1);
+    }
+    let engines = cli.engine_pids();
+
+    cli.run_ok(&["node", "restart", "grove"]);
+
+    assert!(cli.engine_pids().iter().all(|pid| !engines.contains(pid)), "an engine was not restarted");
+    for name in &names {
+        publish_and_consume(name, 2);
+    }
+    cli.run_ok(&["node", "repair", "grove"]);
 }

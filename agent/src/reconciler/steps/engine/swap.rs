@@ -8,6 +8,7 @@
 use std::time::{Duration, Instant};
 
 use forest_core::reason::Reason;
+use forest_core::streams::format_name_list;
 use forest_core::wait::Poller;
 use forest_jetstream::client::NatsClient;
 use forest_jetstream::error::NatsServerRequestError;
@@ -177,7 +178,7 @@ impl EngineReconcileStep {
         let cleanup_summary = match &deleted_consumers[..] {
             [] => "no stale consumers to delete".to_owned(),
             deleted_consumers => {
-                format!("deleted stale consumers from previous runs: {}", deleted_consumers.join(", "))
+                format!("deleted stale consumers from previous runs: {}", format_name_list(deleted_consumers))
             }
         };
         let reason = format!(

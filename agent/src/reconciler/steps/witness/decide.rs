@@ -2,6 +2,7 @@
 
 use forest_core::cluster_record::QuorumWitnessAssignment;
 use forest_core::reason::Reason;
+use forest_core::streams::format_name_list;
 
 use crate::fault::Fault;
 use crate::membership::plan::QuorumWitnessPlan;
@@ -181,7 +182,7 @@ fn decide_run(
         );
     }
     if !actual.streams_on_witness.is_empty() {
-        let streams = actual.streams_on_witness.join(", ");
+        let streams = format_name_list(&actual.streams_on_witness);
         let message =
             format!("witness {name} must not hold data, but has replicas of these streams: {streams}");
         return ReconcileDecision::Pending(

@@ -30,10 +30,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::backup::{BackupManifest, StoragePermissions};
 use crate::error::ReportedError;
+use crate::health::HealthReport;
 use crate::node_key::NodePublicKey;
 use crate::output::{
     CheckStateOutput, ClientListOutput, InstallOutput, LeaveOutput, PinOutput, PromoteOutput, RejoinOutput,
-    RemountOutput, RestartOutput, SelfReportOutput, UninstallOutput,
+    RemountOutput, SelfReportOutput, UninstallOutput,
 };
 use crate::server_config::CheckOptionsOutput;
 use crate::signed_document::{SignedDocumentVersion, SignedForestDocument};
@@ -122,7 +123,7 @@ agent_requests! {
     "export_secrets/1": ExportSecrets -> ExportedSecrets,
     "remount/1": Remount -> RemountOutput,
     "check_options/1": CheckOptions -> CheckOptionsOutput,
-    "restart/1": Restart -> RestartOutput,
+    "restart/1": Restart -> HealthReport,
     "prepare_reboot/1": PrepareReboot -> (),
     "reboot/1": Reboot -> (),
     "test_notifications/1": TestNotifications -> Vec<String>,

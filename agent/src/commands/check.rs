@@ -14,10 +14,9 @@ use forest_core::sanitize;
 use forest_core::server_config::ConfiguredServer;
 
 use super::output::{print_json, print_sanitized, should_use_colour};
-use super::{CommandResult, ProcessEnv, block_on, call_daemon, preflight};
+use super::{CommandResult, ProcessEnv, block_on, daemon_report, preflight};
 use crate::cli::CommonArgs;
 use crate::config::AgentSettings;
-use crate::control::{ControlReply, ControlRequest};
 use crate::fault::{Fault, format_chain};
 use crate::node::{ObservedNodeState, RegistrySnapshot};
 use crate::reconciler::steps::{self, ErasedReconcileStep, ReconcileStepSyncStatus, RegistryCache};
@@ -86,11 +85,6 @@ fn account_for_agent_report(
     }
 }
 
-/// Returns the health report of the local agent, if one is running.
-async fn fetch_agent_report(settings: &AgentSettings) -> Option<HealthReport> {
-    call_daemon(settings, ControlRequest::REPORT).await.and_then(ControlReply::into_report).ok()
-}
-
 /// Returns whether an engine health check reports a problem with the engine's binary.
 fn is_binary_problem(check: &ReportedHealthCheckResult) -> bool {
     let reasons = [Reason::DownloadFailed, Reason::DownloadSha256, Reason::EngineNotExecutable];
@@ -124,7 +118,7 @@ async fn predict_steps(
         cache.registry().map(|registry| Arc::new(RegistrySnapshot::new(settings, (*registry).clone(), None)));
     let mut observed = ObservedNodeState::default();
     observed.share.registry = registry;
-    let agent_report = fetch_agent_report(settings).await;
+    let agent_report = daemon_report(settings).await.ok();
     let mut lines = vec![
         prediction(
             DryRunStepName::Config,

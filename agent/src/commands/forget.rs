@@ -26,11 +26,10 @@ use jiff::Timestamp;
 
 use super::data_guard::NodeDataGuard;
 use super::output::{print, print_json};
-use super::{AgentCliCommandError, CommandResult, ProcessEnv, block_on, call_daemon, register};
+use super::{AgentCliCommandError, CommandResult, ProcessEnv, block_on, daemon_report, register};
 use crate::agent_client::{self, AgentClusterObserver};
 use crate::cli::{CommonArgs, DataSafetyArgs};
 use crate::config::AgentSettings;
-use crate::control::ControlRequest;
 use crate::fault::Fault;
 use crate::host::atomic_file::create_trusted_dir;
 use crate::host::share::OpenedShare;
@@ -190,7 +189,7 @@ impl ForgetDeadNodeCommand<'_> {
         });
         let listed = self.names.join(", ");
         // The daemon must be running, because it takes part in the removal.
-        call_daemon(self.settings, ControlRequest::REPORT).await?;
+        daemon_report(self.settings).await?;
         let quorum_needed = self.rescue_quorum(&registry).await;
         let mut leader = rescue::wait_for_lasting_meta_leader(self.settings, &self.names).await?;
         // A compromised node can have taken the witness's vote as well as its own, which leaves exactly half of them.

@@ -155,7 +155,7 @@ impl ImportStoreCommand<'_> {
                 Fault { message, ..fault }
             })?;
             // This only updates /health sooner, so the import does not fail with it.
-            let _ = call_daemon(self.settings, ControlRequest::Reconcile).await;
+            let _ = call_daemon::<()>(self.settings, ControlRequest::Reconcile).await;
         }
         self.delete_snapshots();
         Ok(Some(manifest))
@@ -284,7 +284,7 @@ impl ImportStoreCommand<'_> {
         records: &[StreamBackupRecord],
         timeout: Duration,
     ) -> anyhow::Result<(PreparedRestore, Vec<String>)> {
-        call_daemon(self.settings, ControlRequest::AwaitImportTarget { timeout }).await?;
+        call_daemon::<()>(self.settings, ControlRequest::AwaitImportTarget { timeout }).await?;
         let nats = NatsClient::connect(self.settings.listen.client, REQUEST_TIMEOUT).await?;
         let server = nats.client().server_info().server_name;
         if server != self.settings.node.as_str() {

@@ -14,10 +14,10 @@ use forest_core::wait::Poller;
 
 use super::data_guard::{NodeDataGuard, require_no_regression};
 use super::output::{print, print_diagnostic, print_json};
-use super::{AgentCliCommandError, CommandResult, block_on, call_daemon};
+use super::{AgentCliCommandError, CommandResult, block_on, call_daemon, daemon_report};
 use crate::cli::{CommonArgs, DataSafetyArgs};
 use crate::config::AgentSettings;
-use crate::control::{ControlReply, ControlRequest, already_left, unexpected_reply_fault};
+use crate::control::{ControlRequest, already_left};
 use crate::fault::Fault;
 use crate::membership::leave::request::{LeaveRequestFile, NodeLeaveRequest, NodeLeaveStatus};
 
@@ -62,7 +62,7 @@ fn plan(
     in_progress: Option<&NodeLeaveRequest>,
 ) -> Result<(ServerOperation, NodeDataGuard), AgentCliCommandError> {
     // Without a daemon the streams cannot be read either, and this error says what to do about it.
-    block_on(call_daemon(settings, ControlRequest::REPORT))??;
+    block_on(daemon_report(settings))??;
     let is_evacuated = in_progress.is_some_and(is_departing);
     let nodes = if is_evacuated { Vec::new() } else { vec![settings.node.to_string()] };
     let operation = ServerOperation::Remove { nodes };
@@ -91,7 +91,7 @@ fn leave(
     // Once the leave has begun, NimsForest stops even if a move fails. Until then, a failure can still prevent the loss.
     if let Some(node) = guard.nimsforest_node_to_prepare(&operation).filter(|_| in_progress.is_none()) {
         let request = ControlRequest::PrepareRestart { node, timeout: MEMORY_MOVE_TIMEOUT };
-        if let Err(fault) = block_on(call_daemon(settings, request))? {
+        if let Err(fault) = block_on(call_daemon::<()>(settings, request))? {
             if !accept_data_loss {
                 return Err(fault.into());
             }
@@ -102,13 +102,13 @@ fn leave(
     let force = force && (accept_data_loss || guard.affects_no_data());
     let (request, comparison) = block_on(leave_and_compare(settings, force, &guard))??;
     if request.state == NodeLeaveStatus::Refused {
-        return Ok(*request);
+        return Ok(request);
     }
     if let Some(mut comparison) = comparison {
         comparison.regressions.retain(|regression| !request.lost.contains(&regression.stream));
         require_no_regression(&comparison)?;
     }
-    Ok(*request)
+    Ok(request)
 }
 
 /// Returns whether the node has been evacuated, and only waits for its removal.
@@ -122,14 +122,12 @@ async fn leave_and_compare(
     settings: &AgentSettings,
     force: bool,
     guard: &NodeDataGuard,
-) -> Result<(Box<NodeLeaveRequest>, Option<DataSafetyReport>), Fault> {
+) -> Result<(NodeLeaveRequest, Option<DataSafetyReport>), Fault> {
     let has_replied = Cell::new(false);
     let has_left = Cell::new(false);
     let leave = async {
-        let reply = call_daemon(settings, ControlRequest::Leave { force }).await;
-        has_left.set(
-            matches!(&reply, Ok(ControlReply::Leave(request)) if request.state == NodeLeaveStatus::Left),
-        );
+        let reply = call_daemon::<NodeLeaveRequest>(settings, ControlRequest::Leave { force }).await;
+        has_left.set(reply.as_ref().is_ok_and(|request| request.state == NodeLeaveStatus::Left));
         has_replied.set(true);
         reply
     };
@@ -149,14 +147,11 @@ async fn leave_and_compare(
         tokio::select! {
             comparison = &mut compare => comparison,
             // This request ends only if the daemon fails, which the leave request reports.
-            _ = call_daemon(settings, ControlRequest::DelayRemoval) => compare.await,
+            _ = call_daemon::<()>(settings, ControlRequest::DelayRemoval) => compare.await,
         }
     };
-    match tokio::join!(leave, compare_before_removal) {
-        (Ok(ControlReply::Leave(request)), comparison) => Ok((request, comparison)),
-        (Ok(_), _) => Err(unexpected_reply_fault()),
-        (Err(fault), _) => Err(fault),
-    }
+    let (reply, comparison) = tokio::join!(leave, compare_before_removal);
+    Ok((reply?, comparison))
 }
 
 /// Returns the result of a finished request, which was refused if there is an `error`.

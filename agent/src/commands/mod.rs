@@ -41,18 +41,21 @@ use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
+use std::time::Duration;
 
 use clap_complete::Shell;
+use forest_core::health::HealthReport;
 use forest_core::output::{CompletionsOutput, ErrorOutput};
 use forest_core::reason::Reason;
 use forest_core::registry::RegistryTimeouts;
-use forest_core::rpc::Promote;
+use forest_core::rpc::{AgentRequest, Promote};
 use forest_jetstream::client::NatsClient;
+use serde::de::DeserializeOwned;
 use tokio_util::sync::CancellationToken;
 
 use crate::cli::{AgentCli, AgentCliSubcommand, BackupSubcommand};
 use crate::config::{AgentSettings, ConfigError};
-use crate::control::{self, ControlReply, ControlRequest};
+use crate::control::{self, ControlRequest};
 use crate::fault::{Fault, SUDO_REMEDY, format_chain};
 use crate::host::state_file::format;
 use crate::logging::LoggingEnvVars;
@@ -371,8 +374,21 @@ fn cancel_when_input_ends(cancel: CancellationToken) -> Result<(), AgentCliComma
 }
 
 /// Sends `request` to the daemon, and prints its progress to stderr.
-async fn call_daemon(settings: &AgentSettings, request: ControlRequest) -> Result<ControlReply, Fault> {
+async fn call_daemon<T: DeserializeOwned>(
+    settings: &AgentSettings,
+    request: ControlRequest,
+) -> Result<T, Fault> {
     control::send_request(settings, request, print_diagnostic).await
+}
+
+/// Has the daemon perform an rpc request, and waits for its output.
+fn forward<R: AgentRequest>(settings: &AgentSettings, request: R) -> Result<R::Output, AgentCliCommandError> {
+    Ok(block_on(call_daemon(settings, ControlRequest::from(request)))??)
+}
+
+/// Returns the daemon's current health report.
+async fn daemon_report(settings: &AgentSettings) -> Result<HealthReport, Fault> {
+    call_daemon(settings, ControlRequest::Status { wait: Duration::ZERO }).await
 }
 
 type CommandResult = Result<ExitCode, AgentCliCommandError>;

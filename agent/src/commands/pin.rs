@@ -80,7 +80,7 @@ async fn apply(
     })?;
     let mode = fs::metadata(config).map_or(0o600, |meta| meta.permissions().mode() & 0o7777);
     atomic_file::write_atomic(config, edited.as_bytes(), mode)?;
-    match call_daemon(settings, ControlRequest::Reload).await {
+    match call_daemon::<()>(settings, ControlRequest::Reload).await {
         // A stopped agent reads the file when it starts.
         Err(fault) if fault.reason != Reason::NoAgent => Err(fault.into()),
         _ => Ok(()),

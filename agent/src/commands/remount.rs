@@ -121,7 +121,7 @@ impl RemountShareCommand<'_> {
         atomic_file::write_atomic(self.config, edited_yaml.as_bytes(), mode)?;
         print_diagnostic("remounting the share");
         replace_mount(&new).await?;
-        call_daemon(self.settings, ControlRequest::Reload).await?;
+        call_daemon::<()>(self.settings, ControlRequest::Reload).await?;
         if self.share.password_file != new.password_file {
             // A leftover file does little harm, because the old password will not be valid for long.
             let _ = fs::remove_file(&self.share.password_file);

@@ -6,15 +6,15 @@ use std::time::Duration;
 
 use forest_core::health::HealthReport;
 use forest_core::output::RestartOutput;
-use forest_core::rpc::RestartOptions;
+use forest_core::rpc::{Restart, RestartOptions};
 use forest_core::streams::ServerOperation;
 
 use super::data_guard::NodeDataGuard;
 use super::output::{print, print_diagnostic, print_json};
-use super::{AgentCliCommandError, CommandResult, block_on, call_daemon};
+use super::{AgentCliCommandError, CommandResult, block_on, call_daemon, daemon_report, forward};
 use crate::cli::{CommonArgs, DataSafetyArgs};
 use crate::config::AgentSettings;
-use crate::control::{ControlReply, ControlRequest, unexpected_reply_fault};
+use crate::control::{ControlRequest, EmptyStoreAccepted};
 
 pub(super) fn run(
     settings: &AgentSettings,
@@ -25,16 +25,9 @@ pub(super) fn run(
     if dry_run {
         return Ok(plan(settings)?.print_dry_run(common.json));
     }
-    report_reply(settings, common, perform(settings, options)?.into())
-}
-
-/// Restarts the engine. The daemon's gate compares the replicas before and after.
-pub(super) fn perform(
-    settings: &AgentSettings,
-    options: RestartOptions,
-) -> Result<HealthReport, AgentCliCommandError> {
     approve(settings, options)?;
-    Ok(block_on(call_daemon(settings, ControlRequest::Restart(options)))??.into_report()?)
+    print_result(common, &forward(settings, Restart(options))?, None);
+    Ok(ExitCode::SUCCESS)
 }
 
 /// Checks that a restart loses no data without the operator's consent. A rollback is exempt, because the change that it
@@ -45,7 +38,7 @@ pub(super) fn approve(settings: &AgentSettings, options: RestartOptions) -> Resu
 
 pub(super) fn plan(settings: &AgentSettings) -> Result<NodeDataGuard, AgentCliCommandError> {
     // Without a daemon the streams cannot be read either, and this error says what to do about it.
-    block_on(call_daemon(settings, ControlRequest::REPORT))??;
+    block_on(daemon_report(settings))??;
     block_on(NodeDataGuard::check_restart(settings))
 }
 
@@ -60,30 +53,23 @@ pub(super) fn accept_empty_store(
         let operation = ServerOperation::Recreate { nodes: vec![settings.node.to_string()] };
         return Ok(block_on(NodeDataGuard::check(settings, &operation))?.print_dry_run(common.json));
     }
-    let reply = block_on(call_daemon(settings, ControlRequest::AcceptEmptyStore { timeout }))??;
-    report_reply(settings, common, reply)
+    let EmptyStoreAccepted { report, lost_streams } =
+        block_on(call_daemon(settings, ControlRequest::AcceptEmptyStore { timeout }))??;
+    // The daemon keeps the list until a command has received it, so an interrupt does not lose it.
+    if let Err(fault) = block_on(call_daemon::<()>(settings, ControlRequest::MarkStoreLossReported))? {
+        print_diagnostic(&format!("failed to record that the lost streams were reported: {fault}"));
+    }
+    print_result(common, &report, Some(lost_streams));
+    Ok(ExitCode::SUCCESS)
 }
 
-fn report_reply(settings: &AgentSettings, common: &CommonArgs, reply: ControlReply) -> CommandResult {
-    let (report, lost) = match reply {
-        ControlReply::Report(report) => (report, None),
-        ControlReply::EmptyStoreAccepted { report, lost_streams } => (report, Some(lost_streams)),
-        _ => return Err(unexpected_reply_fault().into()),
-    };
-    if lost.is_some() {
-        // The daemon keeps the list until a command has received it, so an interrupt does not lose it.
-        if let Err(fault) = block_on(call_daemon(settings, ControlRequest::MarkStoreLossReported))? {
-            print_diagnostic(&format!("failed to record that the lost streams were reported: {fault}"));
-        }
-    }
+fn print_result(common: &CommonArgs, report: &HealthReport, lost: Option<Vec<String>>) {
     if common.json {
-        print_json(&RestartOutput { lost, ..RestartOutput::from(&*report) });
-        return Ok(ExitCode::SUCCESS);
+        return print_json(&RestartOutput { lost, ..RestartOutput::from(report) });
     }
     let version = report.engine.version.as_deref().unwrap_or("(unknown version)");
     print(&format!("{} {version} is running on {}", report.engine.kind, report.node_id));
     if let Some(lost) = lost.filter(|lost| !lost.is_empty()) {
         print(&format!("these streams had no other replica and are now empty: {}", lost.join(", ")));
     }
-    Ok(ExitCode::SUCCESS)
 }

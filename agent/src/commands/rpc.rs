@@ -1,4 +1,5 @@
-//! `forest-agent rpc`: serves one request of [`forest_core::rpc`] with the code of the corresponding subcommand.
+//! `forest-agent rpc`: serves one request of [`forest_core::rpc`] with the code of the corresponding subcommand, or
+//! passes it to the daemon unchanged.
 
 use std::io;
 use std::path::Path;
@@ -6,20 +7,22 @@ use std::process::ExitCode;
 use std::sync::Arc;
 
 use forest_core::error::ReportedError;
-use forest_core::output::SelfReportOutput;
 use forest_core::reason::Reason;
 use forest_core::rpc::{self, AgentRequest, AnyAgentRequest, RpcMessage};
 use forest_core::signed_document::{SignedDocumentVersion, SignedForestDocument};
 use forest_core::streams::sequence_gap::SequenceGap;
 use forest_jetstream::sequence_gap::{close_gap, find_gap};
+use serde::Serialize;
+use serde_json::Value;
+use tokio_util::sync::CancellationToken;
 
 use super::{
     AgentCliCommandError, ProcessEnv, backup, block_on, call_daemon, check_options, check_state, clients,
-    connect, declarations, forget, install, leave, notify, output, pin, promote, rebalance, rejoin, remount,
-    require_readable_state, restart, streams, uninstall, upgrade, verify,
+    connect, declarations, forget, install, leave, notify, output, pin, remount, require_readable_state,
+    restart, streams, uninstall, upgrade, verify,
 };
 use crate::config::AgentSettings;
-use crate::control::{ControlReply, ControlRequest, unexpected_reply_fault};
+use crate::control::ControlRequest;
 use crate::data::backup::caller::RpcCaller;
 use crate::fault::Fault;
 use crate::host::node_key;
@@ -47,6 +50,18 @@ fn serve(config: &Path, environment: &ProcessEnv) -> Result<(), AgentCliCommandE
     let unchecked = || AgentSettings::load(config);
     let settings = || checked(unchecked()?);
     match &request {
+        Request::OpenGate(_)
+        | Request::CheckGate(_)
+        | Request::Promote(_)
+        | Request::Rejoin(_)
+        | Request::SelfReport(_) => relay(&*settings()?, request, &CancellationToken::new()),
+        Request::Restart(rpc::Restart(options)) | Request::PrepareReboot(rpc::PrepareReboot(options)) => {
+            let settings = settings()?;
+            restart::approve(&settings, *options)?;
+            relay(&settings, request, &CancellationToken::new())
+        }
+        // The moves must not go on after morpheus has gone, because the operation lock is free again.
+        Request::Rebalance(_) => relay(&*settings()?, request, &caller.cancel),
         Request::Upgrade(request) => {
             reply(request, upgrade::perform(&*settings()?, config, environment, request).map(drop))
         }
@@ -78,17 +93,11 @@ fn serve(config: &Path, environment: &ProcessEnv) -> Result<(), AgentCliCommandE
             let settings = settings()?;
             steps::BuiltInShare::new(Arc::clone(&settings)).store_move(request)?;
             // The vote counts once it is stored. A daemon that does not respond finds the document by itself.
-            let _ = forward(&settings, ControlRequest::Reconcile);
+            let _ = wake_daemon(&settings);
             reply(request, Ok(()))
         }
         Request::ExportSecrets(request) => {
             reply(request, Ok(rpc::ExportedSecrets(steps::export_secrets(&*settings()?, &request.0)?)))
-        }
-        Request::OpenGate(request) => {
-            reply(request, forward(&*settings()?, ControlRequest::OpenGate(request.clone())).map(drop))
-        }
-        Request::CheckGate(request) => {
-            reply(request, forward(&*settings()?, ControlRequest::CheckGate(*request)).map(drop))
         }
         Request::Install(request) => {
             reply(request, install::perform(&*settings()?, config, environment).map(Into::into))
@@ -102,20 +111,10 @@ fn serve(config: &Path, environment: &ProcessEnv) -> Result<(), AgentCliCommandE
         Request::CheckOptions(request) => {
             reply(request, check_options::perform(&*settings()?, environment, &request.0))
         }
-        Request::Restart(request) => {
-            reply(request, restart::perform(&*settings()?, request.0).map(|report| (&report).into()))
-        }
-        Request::PrepareReboot(request) => reply(request, prepare_reboot(&*settings()?, request.0)),
         Request::Reboot(request) => reply(request, reboot()),
         Request::TestNotifications(request) => reply(request, notify::perform(&*settings()?)),
-        Request::Promote(request) => reply(request, promote::perform(&*settings()?, *request)),
         Request::Leave(request) => reply(request, leave::perform(&*settings()?, *request)),
         Request::Forget(request) => reply(request, forget::perform(&settings()?, environment, request)),
-        Request::Rejoin(request) => reply(request, rejoin::perform(&*settings()?, request.keep_store)),
-        Request::SelfReport(request) => reply(request, self_report(&*settings()?)),
-        Request::Rebalance(request) => {
-            reply(request, rebalance::perform(&*settings()?, request, &caller.cancel))
-        }
         Request::VerifyStreams(request) => reply(request, verify::perform(&*settings()?, request, false)),
         Request::CloseSequenceGap(request) => reply(request, close_sequence_gap(&*settings()?, request)),
         Request::PlanDeclarations(request) => reply(request, declarations::plan(&unchecked()?, request)),
@@ -142,12 +141,29 @@ fn reply<R: AgentRequest>(
     _: &R,
     result: Result<R::Output, AgentCliCommandError>,
 ) -> Result<(), AgentCliCommandError> {
-    rpc::write_line(io::stdout(), &RpcMessage::Result(result?))
+    send_result(result?)
+}
+
+/// Passes `request` to the daemon, and its result to the caller. The daemon's operation stops at `cancel`.
+fn relay(
+    settings: &AgentSettings,
+    request: AnyAgentRequest,
+    cancel: &CancellationToken,
+) -> Result<(), AgentCliCommandError> {
+    let call = call_daemon::<Value>(settings, ControlRequest::Rpc(Box::new(request)));
+    match block_on(cancel.run_until_cancelled(call))? {
+        Some(result) => send_result(result?),
+        None => Err(Fault::new(Reason::Interrupted, "the caller has gone").into()),
+    }
+}
+
+fn send_result(output: impl Serialize) -> Result<(), AgentCliCommandError> {
+    rpc::write_line(io::stdout(), &RpcMessage::Result(output))
         .map_err(|err| Fault::new(Reason::Interrupted, format!("failed to send the result: {err}")).into())
 }
 
-fn forward(settings: &AgentSettings, request: ControlRequest) -> Result<ControlReply, AgentCliCommandError> {
-    Ok(block_on(call_daemon(settings, request))??)
+fn wake_daemon(settings: &AgentSettings) -> Result<(), AgentCliCommandError> {
+    Ok(block_on(call_daemon(settings, ControlRequest::Reconcile))??)
 }
 
 fn deliver_document(
@@ -155,7 +171,7 @@ fn deliver_document(
     file: &SignedForestDocument,
 ) -> Result<SignedDocumentVersion, AgentCliCommandError> {
     let version = steps::deliver_document(settings, file)?;
-    match forward(settings, ControlRequest::Reconcile) {
+    match wake_daemon(settings) {
         // A stopped agent reads the document when it starts.
         Err(err) if err.reason != Reason::NoAgent => Err(err),
         _ => Ok(version),
@@ -179,21 +195,6 @@ fn close_sequence_gap(
     })??)
 }
 
-fn prepare_reboot(
-    settings: &AgentSettings,
-    options: rpc::RestartOptions,
-) -> Result<(), AgentCliCommandError> {
-    restart::approve(settings, options)?;
-    forward(settings, ControlRequest::PrepareReboot(options)).map(drop)
-}
-
 fn reboot() -> Result<(), AgentCliCommandError> {
     install::systemctl(&["reboot"]).map_err(|err| AgentCliCommandError::new(Reason::RebootFailed, err))
-}
-
-fn self_report(settings: &AgentSettings) -> Result<SelfReportOutput, AgentCliCommandError> {
-    match forward(settings, ControlRequest::SelfReport)? {
-        ControlReply::SelfReport(report) => Ok(*report),
-        _ => Err(unexpected_reply_fault().into()),
-    }
 }

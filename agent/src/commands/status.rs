@@ -25,7 +25,7 @@ pub(super) fn run(
     wait: Option<Duration>,
 ) -> CommandResult {
     let request = ControlRequest::Status { wait: wait.unwrap_or_default() };
-    let report = block_on(call_daemon(settings, request))??.into_report()?;
+    let report: HealthReport = block_on(call_daemon(settings, request))??;
     if common.json {
         print_json(&report);
     } else {

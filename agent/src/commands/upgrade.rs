@@ -24,7 +24,9 @@ use tokio::time::timeout;
 
 use super::data_guard::NodeDataGuard;
 use super::output::{print, print_diagnostic, print_json, print_warning};
-use super::{AgentCliCommandError, CommandResult, ProcessEnv, block_on, call_daemon, install, restart};
+use super::{
+    AgentCliCommandError, CommandResult, ProcessEnv, block_on, call_daemon, daemon_report, install, restart,
+};
 use crate::cli::{CommonArgs, UpgradeArgs};
 use crate::config::{AgentSettings, BinaryDownloadUrlAndDigest};
 use crate::control::ControlRequest;
@@ -93,7 +95,7 @@ pub(super) fn perform(
     let settings = &AgentSettings::load(config)?;
     let upgrade =
         NodeBinariesUpgradeCommand { settings, config, executable: environment.executable.as_deref() };
-    let report = block_on(call_daemon(settings, ControlRequest::REPORT))??.into_report()?;
+    let report = block_on(daemon_report(settings))??;
     if request.dry_run {
         return block_on(upgrade.check_binaries(request))?.map(|()| report);
     }
@@ -167,13 +169,13 @@ impl NodeBinariesUpgradeCommand<'_> {
         }
         let engine = engine.as_ref().map(|engine| engine.sha256);
         let finish = ControlRequest::FinishUpgrade { engine, restart: request.restart };
-        let report = call_daemon(self.settings, finish).await?.into_report()?;
+        let report = call_daemon(self.settings, finish).await?;
         if let Some(executable) = self.executable.filter(|_| agent.is_some()) {
             if let Err(err) = install::refresh_units(executable, self.config) {
                 print_warning(&format!("the agent keeps its previous systemd unit: {err:#}"));
             }
             // systemd starts the agent again if its unit has changed, and the caller's next request needs it.
-            call_daemon(
+            call_daemon::<HealthReport>(
                 self.settings,
                 ControlRequest::FinishUpgrade { engine: None, restart: request.restart },
             )
@@ -224,7 +226,8 @@ impl NodeBinariesUpgradeCommand<'_> {
         let downgrade = request.restart.allow_downgrade || request.restart.is_rollback;
         let dry_run = request.dry_run;
         if downgrade && !dry_run {
-            call_daemon(self.settings, ControlRequest::AcceptDowngrade { binary: candidate.clone() }).await?;
+            call_daemon::<()>(self.settings, ControlRequest::AcceptDowngrade { binary: candidate.clone() })
+                .await?;
         }
         let downgrade_guard = StoreDowngradeGuard::for_engine(self.settings, &BinaryVersionCache::default());
         let check = spawn_blocking(move || match downgrade && dry_run {
@@ -358,7 +361,9 @@ impl NodeBinariesUpgradeCommand<'_> {
         replaced: Option<&ReplacedBinaryAndBackupPaths>,
     ) -> Result<(), AgentCliCommandError> {
         print_diagnostic("reloading the agent to apply the upgrade");
-        let Err(fault) = call_daemon(self.settings, ControlRequest::Reload).await else { return Ok(()) };
+        let Err(fault) = call_daemon::<()>(self.settings, ControlRequest::Reload).await else {
+            return Ok(());
+        };
         let rollback_note = match replaced {
             Some(ReplacedBinaryAndBackupPaths { target, backup }) => match fs::rename(backup, target) {
                 Ok(()) => "; the previous binary was restored".to_owned(),

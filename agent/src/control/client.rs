@@ -7,9 +7,11 @@ use std::time::Duration;
 use forest_core::reason::Reason;
 use forest_core::registry::SingleInstanceLock;
 use forest_core::wait::Poller;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
 
 use super::protocol::{
-    ControlConnection, ControlProgress, ControlReply, ControlRequest, DaemonIdentity, DaemonMessage,
+    ControlConnection, ControlProgress, ControlRequest, DaemonIdentity, DaemonMessage,
     incompatible_daemon_fault,
 };
 use super::socket;
@@ -28,16 +30,17 @@ const SERVICE_UNIT_PATH: &str = "/etc/systemd/system/forest-agent.service";
 const SERVICE_RUNTIME_DIR: &str = "/run/forest-agent";
 
 /// Sends `request` to the daemon of `settings`, and passes each progress note to `on_note`. If the connection is
-/// lost, the operation is resumed on the next daemon, where its timeout starts again.
+/// lost, the operation is resumed on the next daemon, where its timeout starts again. `T` is the type of the
+/// result that the request documents.
 ///
 /// # Errors
 /// Returns the operation's fault. Fails with `no_agent` if no daemon responds, `other_agent` if it manages another
 /// node, `state_dir` if this user may not control it, and `agent_incompatible` if it speaks another protocol.
-pub async fn send_request(
+pub async fn send_request<T: DeserializeOwned>(
     settings: &AgentSettings,
     mut request: ControlRequest,
     on_note: impl Fn(&str),
-) -> Result<ControlReply, Fault> {
+) -> Result<T, Fault> {
     // `status --wait` is run right after the daemon has been launched, and an upgrade may have restarted it.
     let mut startup_timeout = match request {
         ControlRequest::Status { wait } => wait,
@@ -47,7 +50,7 @@ pub async fn send_request(
     for _ in 0..MAX_CONNECTIONS {
         let connection = connect(settings, startup_timeout).await?;
         match follow_operation(connection, &mut request, &on_note).await {
-            Ok(result) => return result,
+            Ok(result) => return T::deserialize(&result?).map_err(incompatible_daemon_fault),
             Err(err) if err.kind() == io::ErrorKind::InvalidData => {
                 return Err(incompatible_daemon_fault(err));
             }
@@ -63,7 +66,7 @@ async fn follow_operation(
     mut connection: ControlConnection,
     request: &mut ControlRequest,
     on_note: impl Fn(&str),
-) -> io::Result<Result<ControlReply, Fault>> {
+) -> io::Result<Result<Value, Fault>> {
     connection.send(request).await?;
     loop {
         match connection.receive(RESPONSE_TIMEOUT).await? {

@@ -22,7 +22,7 @@ mod socket;
 
 pub use client::send_request;
 pub use operations::{DaemonHandles, already_left};
-pub use protocol::{ControlReply, ControlRequest, unexpected_reply_fault};
+pub use protocol::{ControlRequest, EmptyStoreAccepted};
 pub use server::serve;
 
 #[cfg(test)]

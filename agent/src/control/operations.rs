@@ -19,11 +19,14 @@ use std::time::Duration;
 
 use forest_core::health::{HealthCheckName, HealthReport};
 use forest_core::reason::Reason;
+use forest_core::rpc::{AgentRequest, AnyAgentRequest};
 use jiff::Timestamp;
+use serde::Serialize;
+use serde_json::Value;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::{Instant, sleep_until};
 
-use super::protocol::{ControlProgress, ControlReply, ControlRequest};
+use super::protocol::{ControlProgress, ControlRequest};
 use crate::agent_client::ForestHealthSource;
 use crate::config::AgentSettings;
 use crate::data::stream_inventory::StreamInventoryGatherer;
@@ -70,59 +73,71 @@ impl ControlOperation {
         Self { daemon, progress, last_note: String::new() }
     }
 
-    pub(super) async fn perform(mut self, request: ControlRequest) -> Result<ControlReply, Fault> {
+    pub(super) async fn perform(mut self, request: ControlRequest) -> Result<Value, Fault> {
         match request {
-            ControlRequest::Status { wait } => Ok(self.wait_for_passing_report(wait).await.into()),
+            ControlRequest::Rpc(request) => self.perform_rpc(&request).await,
+            ControlRequest::Status { wait } => encode(Ok(self.wait_for_passing_report(wait).await)),
             ControlRequest::Reconcile => {
                 self.wake_reconciler();
-                Ok(ControlReply::Done)
+                Ok(Value::Null)
             }
-            ControlRequest::Reload => self.reload().await,
+            ControlRequest::Reload => Err(self.reload().await),
             ControlRequest::AwaitReload { process, .. } if process != self.daemon.process_id => {
-                Ok(self.report().into())
+                Ok(Value::Null)
             }
             ControlRequest::AwaitReload { earlier_events, .. } => {
                 Err(self.wait_for_reload_failure(earlier_events).await)
             }
-            ControlRequest::Leave { force } => self.leave(force).await,
-            ControlRequest::AwaitLeave { request_id } => self.wait_for_leave(&request_id).await,
+            ControlRequest::Leave { force } => encode(self.leave(force).await),
+            ControlRequest::AwaitLeave { request_id } => encode(self.wait_for_leave(&request_id).await),
             ControlRequest::DelayRemoval => self.daemon.registrar.removal_delay.hold().await,
-            ControlRequest::PrepareReboot(options) => {
-                self.prepare_reboot(options).await.map(|()| ControlReply::Done)
-            }
             ControlRequest::PrepareRestart { node, timeout } => {
-                self.prepare_restart(&node, timeout).await.map(|()| ControlReply::Done)
+                encode(self.prepare_restart(&node, timeout).await)
             }
-            ControlRequest::Rejoin { is_resumed, keep_store } => self.rejoin(is_resumed, keep_store).await,
-            ControlRequest::SelfReport => self.self_report().await,
-            ControlRequest::Restart(options) => self.restart(options).await.map(Into::into),
-            ControlRequest::OpenGate(request) => {
-                self.daemon.restarts.gate.open(&request.announced, false).await.map(|()| ControlReply::Done)
-            }
-            ControlRequest::CheckGate(request) => {
-                self.check_gate(request.wait).await.map(|()| ControlReply::Done)
-            }
+            ControlRequest::ResumeRejoin(request) => reply(&request, self.rejoin(request, true).await),
             ControlRequest::AwaitHealthyEngine { timeout, must_be_active } => {
-                self.finish_restart(timeout, must_be_active).await.map(Into::into)
+                encode(self.finish_restart(timeout, must_be_active).await)
             }
-            ControlRequest::AcceptEmptyStore { timeout } => self.accept_empty_store(timeout).await,
-            ControlRequest::MarkStoreLossReported => self.mark_store_loss_reported().await,
-            ControlRequest::AcceptDowngrade { binary } => self.accept_downgrade(binary).await,
+            ControlRequest::AcceptEmptyStore { timeout } => encode(self.accept_empty_store(timeout).await),
+            ControlRequest::MarkStoreLossReported => encode(self.mark_store_loss_reported().await),
+            ControlRequest::AcceptDowngrade { binary } => encode(self.accept_downgrade(binary).await),
             ControlRequest::FinishUpgrade { engine: Some(sha256), restart } => {
-                self.switch_engine(sha256, restart).await.map(Into::into)
+                encode(self.switch_engine(sha256, restart).await)
             }
             ControlRequest::FinishUpgrade { engine: None, .. } => {
-                Ok(self.wait_for_engine_adoption().await.into())
+                encode(Ok(self.wait_for_engine_adoption().await))
             }
-            ControlRequest::Rebalance(request) => self.rebalance(&request).await,
-            ControlRequest::Promote { timeout } => self.promote(timeout).await,
-            ControlRequest::AwaitImportTarget { timeout } => self.wait_for_import_target(timeout).await,
+            ControlRequest::AwaitImportTarget { timeout } => {
+                encode(self.wait_for_import_target(timeout).await)
+            }
+        }
+    }
+
+    async fn perform_rpc(&mut self, request: &AnyAgentRequest) -> Result<Value, Fault> {
+        use AnyAgentRequest as Request;
+
+        match request {
+            Request::OpenGate(request) => {
+                reply(request, self.daemon.restarts.gate.open(&request.announced, false).await)
+            }
+            Request::CheckGate(request) => reply(request, self.check_gate(request.wait).await),
+            Request::Restart(request) => reply(request, self.restart(request.0).await),
+            Request::PrepareReboot(request) => reply(request, self.prepare_reboot(request.0).await),
+            Request::Promote(request) => reply(request, self.promote(request.wait).await),
+            Request::Rejoin(request) => reply(request, self.rejoin(*request, false).await),
+            Request::SelfReport(request) => reply(request, self.self_report().await),
+            Request::Rebalance(request) => reply(request, self.rebalance(request).await),
+            // Access to the socket must not be enough to install a binary, pin a key or export a secret.
+            _ => {
+                let message = format!("the running agent does not perform the request {}", request.name());
+                Err(Fault::new(Reason::AgentIncompatible, message))
+            }
         }
     }
 
     /// Waits until the engine runs on its new, empty store and has joined the forest. The fault's message says what it
     /// was still waiting for.
-    async fn wait_for_import_target(&mut self, timeout: Duration) -> Result<ControlReply, Fault> {
+    async fn wait_for_import_target(&mut self, timeout: Duration) -> Result<(), Fault> {
         let deadline = Instant::now() + timeout;
         self.wake_reconciler();
         loop {
@@ -130,7 +145,7 @@ impl ControlOperation {
             let jetstream = &report.checks[HealthCheckName::NatsJetstream];
             let is_ready = jetstream.reason.is_none() || jetstream.has_reason(Reason::StoreImporting);
             if report.engine.pid.is_some() && is_ready {
-                return Ok(ControlReply::Done);
+                return Ok(());
             }
             // Drop the remedy after the semicolon, which does not apply during an import.
             let cause = jetstream.output.split(';').next().unwrap_or_default();
@@ -207,4 +222,14 @@ impl ControlOperation {
             }
         }
     }
+}
+
+/// Encodes the result of an rpc request. The request is passed so that the compiler checks the type of its output.
+fn reply<R: AgentRequest>(_: &R, result: Result<R::Output, Fault>) -> Result<Value, Fault> {
+    encode(result)
+}
+
+fn encode(result: Result<impl Serialize, Fault>) -> Result<Value, Fault> {
+    serde_json::to_value(result?)
+        .map_err(|err| Fault::new(Reason::AgentIncompatible, format!("failed to encode the result: {err}")))
 }

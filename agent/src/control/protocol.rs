@@ -10,18 +10,16 @@ use std::time::Duration;
 
 use forest_core::binary::Sha256;
 use forest_core::health::HealthReport;
-use forest_core::output::SelfReportOutput;
 use forest_core::reason::{Reason, ReceivedReasonCode};
-use forest_core::rpc::{self, CheckGate, OpenGate, Rebalance, RestartOptions};
-use forest_core::streams::BalancePlan;
+use forest_core::rpc::{self, AgentRequest, AnyAgentRequest, RestartOptions};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::UnixStream;
 
 use crate::config::AgentSettings;
 use crate::fault::Fault;
-use crate::membership::leave::request::NodeLeaveRequest;
 use crate::reconciler::steps;
 
 /// Timeout for the daemon to exec its successor, which includes the minute that it allows for the version check. The
@@ -33,20 +31,24 @@ pub(super) const RELOAD_TIMEOUT: Duration = Duration::from_secs(90);
 pub(super) const MAX_MESSAGE_BYTES: u64 = rpc::MAX_MESSAGE_BYTES + 1024;
 
 /// An operation that a command asks the daemon to perform. A request may arrive twice, because a command repeats it if
-/// the connection is lost before [`ControlProgress::Accepted`].
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+/// the connection is lost before [`ControlProgress::Accepted`]. The result is `()` unless a variant names another.
+#[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ControlRequest {
+    /// Performs a request of [`rpc`], and returns its output. The daemon refuses those that are the work of
+    /// `forest-agent rpc` itself. The other variants exist only on this socket, so morpheus cannot send them.
+    Rpc(Box<AnyAgentRequest>),
     /// Returns the health report as soon as it passes, or once it has not improved for `wait`.
     Status { wait: Duration },
     /// Starts a reconcile pass, without waiting for it.
     Reconcile,
-    /// Makes the daemon exec the installed binary, and returns the new daemon's health report.
+    /// Makes the daemon exec the installed binary, and waits for the new daemon.
     Reload,
     /// Waits for the result of a `Reload` that the daemon `process` accepted after it had recorded `earlier_events`
     /// events.
     AwaitReload { process: String, earlier_events: usize },
-    /// Takes this node out of its forest. With `force`, it leaves even if data is lost.
+    /// Takes this node out of its forest, and returns the finished `NodeLeaveRequest`. With `force`, it leaves
+    /// even if data is lost.
     Leave { force: bool },
     /// Waits for the result of an accepted `Leave`.
     AwaitLeave { request_id: String },
@@ -54,28 +56,12 @@ pub enum ControlRequest {
     DelayRemoval,
     /// Moves the streams and consumers that are only in the memory of `node` to other nodes.
     PrepareRestart { node: String, timeout: Duration },
-    /// Readmits this node after it has left or was removed. `is_resumed` is set if an earlier daemon found the node
-    /// removed and may have readmitted it already. With `keep_store`, the removal was forged and is only undone.
-    Rejoin {
-        is_resumed: bool,
-        #[serde(default)]
-        keep_store: bool,
-    },
-    /// Returns what the node knows about itself, without reading the share.
-    SelfReport,
-    /// Restarts the engine, and returns the health report once the new process is healthy and its replicas have caught
-    /// up. With `accept_data_loss`, it restarts even if memory streams cannot be moved or other replicas are behind.
-    Restart(RestartOptions),
-    /// Does all that precedes a `Restart`, and leaves the engine running.
-    PrepareReboot(RestartOptions),
-    /// Records the state of this node's replicas before a change.
-    OpenGate(OpenGate),
-    /// Waits until this node's replicas have passed the gate, or have failed it.
-    CheckGate(CheckGate),
+    /// Continues a request for which an earlier daemon found the node removed, and may have readmitted it already.
+    ResumeRejoin(rpc::Rejoin),
     /// Waits until no restart is pending, the engine is healthy and its replicas have caught up. With `must_be_active`,
-    /// it must be NimsForest rather than a standby server.
+    /// it must be NimsForest rather than a standby server. Returns the health report.
     AwaitHealthyEngine { timeout: Duration, must_be_active: bool },
-    /// Accepts the loss of this node's store, and starts the engine with an empty one.
+    /// Accepts the loss of this node's store, and starts the engine with an empty one. Returns [`EmptyStoreAccepted`].
     AcceptEmptyStore { timeout: Duration },
     /// Records that the operator has seen the lost streams. Until then, `AcceptEmptyStore` lists them again.
     MarkStoreLossReported,
@@ -83,34 +69,36 @@ pub enum ControlRequest {
     AcceptDowngrade { binary: PathBuf },
     /// Puts the engine binary with the digest `engine` into service, if there is one, and returns the health report.
     FinishUpgrade { engine: Option<Sha256>, restart: RestartOptions },
-    /// Evens out the replicas and leaders of the whole forest.
-    Rebalance(Rebalance),
-    /// Moves NimsForest to this node.
-    Promote { timeout: Duration },
     /// Waits until this node can receive imported streams, after `import-store` has moved the old store aside.
     AwaitImportTarget { timeout: Duration },
 }
 
 impl ControlRequest {
-    /// The request for the current health report.
-    pub const REPORT: Self = Self::Status { wait: Duration::ZERO };
-
     /// Returns how long the request may take, or zero if it sets no limit.
     pub(super) fn timeout(&self) -> Duration {
         match self {
             Self::Reload | Self::AwaitReload { .. } => RELOAD_TIMEOUT,
             Self::Status { wait: timeout }
             | Self::AwaitHealthyEngine { timeout, .. }
-            | Self::CheckGate(CheckGate { wait: timeout })
             | Self::AcceptEmptyStore { timeout }
             | Self::PrepareRestart { timeout, .. }
-            | Self::Promote { timeout }
             | Self::AwaitImportTarget { timeout } => *timeout,
-            Self::Restart(restart) | Self::PrepareReboot(restart) | Self::FinishUpgrade { restart, .. } => {
-                restart.wait
-            }
+            Self::FinishUpgrade { restart, .. } => restart.wait,
+            Self::Rpc(request) => match **request {
+                AnyAgentRequest::CheckGate(rpc::CheckGate { wait })
+                | AnyAgentRequest::Promote(rpc::Promote { wait }) => wait,
+                AnyAgentRequest::Restart(rpc::Restart(options))
+                | AnyAgentRequest::PrepareReboot(rpc::PrepareReboot(options)) => options.wait,
+                _ => Duration::ZERO,
+            },
             _ => Duration::ZERO,
         }
+    }
+}
+
+impl<R: AgentRequest> From<R> for ControlRequest {
+    fn from(request: R) -> Self {
+        Self::Rpc(Box::new(request.into()))
     }
 }
 
@@ -122,8 +110,8 @@ pub(super) enum DaemonMessage {
     /// request of a command that has given up.
     Hello(DaemonIdentity),
     Progress(ControlProgress),
-    /// The last message of an operation that succeeded.
-    Reply(ControlReply),
+    /// The last message of an operation that succeeded. The request determines the type of the result.
+    Reply(Value),
     /// The last message of an operation that failed or was not understood.
     Failed(ControlFailure),
 }
@@ -132,7 +120,8 @@ pub(super) enum DaemonMessage {
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum ControlProgress {
-    /// The request no longer depends on this connection. After reconnecting, the command sends `resume` instead.
+    /// The request no longer depends on this connection. After reconnecting, the command sends `resume` instead,
+    /// which has the same type of result.
     Accepted { resume: ControlRequest },
     /// A line for the operator.
     Note(String),
@@ -140,46 +129,12 @@ pub(super) enum ControlProgress {
     Heartbeat,
 }
 
-/// The result of an operation.
-#[derive(Debug, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum ControlReply {
-    Done,
-    Report(Box<HealthReport>),
-    SelfReport(Box<SelfReportOutput>),
-    /// The finished request to leave: the node has left, or the request was refused.
-    Leave(Box<NodeLeaveRequest>),
-    /// `was_removed` is `false` if the node was still a member.
-    Rejoined {
-        was_removed: bool,
-    },
-    /// `lost_streams` had no other replica and are now empty.
-    EmptyStoreAccepted {
-        report: Box<HealthReport>,
-        lost_streams: Vec<String>,
-    },
-    /// The changes that were made, or that a dry run has planned.
-    Rebalanced(BalancePlan),
-    /// `elapsed` is `None` if NimsForest was already running on this node.
-    Promoted {
-        elapsed: Option<Duration>,
-    },
-}
-
-impl ControlReply {
-    /// Returns the health report with which most requests are answered.
-    pub fn into_report(self) -> Result<HealthReport, Fault> {
-        match self {
-            Self::Report(report) => Ok(*report),
-            _ => Err(unexpected_reply_fault()),
-        }
-    }
-}
-
-impl From<HealthReport> for ControlReply {
-    fn from(report: HealthReport) -> Self {
-        Self::Report(Box::new(report))
-    }
+/// The result of [`ControlRequest::AcceptEmptyStore`].
+#[derive(Debug, Serialize, Deserialize)]
+pub struct EmptyStoreAccepted {
+    pub report: HealthReport,
+    /// The streams that had no other replica and are now empty.
+    pub lost_streams: Vec<String>,
 }
 
 /// The node that a daemon manages.
@@ -224,11 +179,6 @@ impl From<ControlFailure> for Fault {
 /// Returns the fault for a message from the daemon that this build cannot interpret.
 pub(super) fn incompatible_daemon_fault(cause: impl Display) -> Fault {
     Fault::new(Reason::AgentIncompatible, format!("failed to interpret the agent's response: {cause}"))
-}
-
-/// Returns the fault for a reply that belongs to another kind of request.
-pub fn unexpected_reply_fault() -> Fault {
-    incompatible_daemon_fault("it does not match the request")
 }
 
 /// One end of a connection to the control socket.

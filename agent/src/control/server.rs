@@ -13,7 +13,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::operations::{ControlOperation, DaemonHandles};
-use super::protocol::{ControlConnection, ControlProgress, DaemonIdentity, DaemonMessage};
+use super::protocol::{ControlConnection, ControlProgress, ControlRequest, DaemonIdentity, DaemonMessage};
 use super::socket;
 use crate::fault::Fault;
 use crate::host::atomic_file::device_and_inode;
@@ -94,7 +94,12 @@ async fn serve_connection(stream: UnixStream, daemon: DaemonHandles) -> io::Resu
         }
         request => request?,
     };
-    tracing::debug!(?request, uid = peer, "performing a control request");
+    let description = match &request {
+        // Its content can be a secret, or a plan of several megabytes.
+        ControlRequest::Rpc(request) => request.name().to_owned(),
+        request => format!("{request:?}"),
+    };
+    tracing::debug!(request = description, uid = peer, "performing a control request");
     // The channel keeps a command that does not read, such as a suspended one, from blocking its operation.
     let (progress_tx, mut progress_rx) = mpsc::unbounded_channel();
     let operation = async { Ok(ControlOperation::new(daemon, progress_tx).perform(request).await) };

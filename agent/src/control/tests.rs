@@ -8,14 +8,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use forest_core::id::NodeId;
-use forest_core::output::{EventStatus, EventSubject};
+use forest_core::output::{EventStatus, EventSubject, SelfReportOutput};
 use forest_core::reason::Reason;
 use forest_core::registry::RegistryTimeouts;
-use forest_core::rpc::RestartOptions;
+use forest_core::rpc::{self, RestartOptions};
 use forest_core::testing::{parse_losslessly, read_sample};
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
-use serde_json::json;
+use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::io::AsyncWriteExt as _;
 use tokio::sync::{mpsc, watch};
@@ -103,7 +103,7 @@ fn node_settings() -> (TempDir, Arc<AgentSettings>) {
 fn request(
     settings: &Arc<AgentSettings>,
     request: ControlRequest,
-) -> impl Future<Output = Result<ControlReply, Fault>> + use<> {
+) -> impl Future<Output = Result<Value, Fault>> + use<> {
     let settings = Arc::clone(settings);
     let task = tokio::spawn(async move { send_request(&settings, request, |_| {}).await });
     async { tokio::time::timeout(TIMEOUT, task).await.unwrap().unwrap() }
@@ -143,14 +143,14 @@ async fn control_socket_works_in_a_directory_whose_path_exceeds_the_address_limi
     fs::create_dir(&nested).unwrap();
     let settings = Arc::new(crate::host::state_file::tests::settings(&nested));
     let _daemon = TestDaemon::start(&settings).await;
-    assert_eq!(request(&settings, ControlRequest::Reconcile).await, Ok(ControlReply::Done));
+    assert_eq!(request(&settings, ControlRequest::Reconcile).await, Ok(Value::Null));
 }
 
 #[tokio::test]
 async fn request_fails_with_the_socket_path_if_no_daemon_runs_and_succeeds_once_a_stale_socket_is_replaced() {
     let (_dir, settings) = node_settings();
     let assert_no_agent = async || {
-        let fault = request(&settings, ControlRequest::REPORT).await.unwrap_err();
+        let fault = request(&settings, ControlRequest::Reconcile).await.unwrap_err();
         assert_eq!(fault.reason, Reason::NoAgent);
         assert!(fault.message.contains("control.sock") && fault.remedy().contains("forest-agent run"));
         assert!(fault.remedy().contains("morpheus node repair") && !fault.remedy().contains("systemctl"));
@@ -161,7 +161,7 @@ async fn request_fails_with_the_socket_path_if_no_daemon_runs_and_succeeds_once_
     assert_no_agent().await;
 
     let _daemon = TestDaemon::start(&settings).await;
-    assert!(matches!(request(&settings, ControlRequest::REPORT).await, Ok(ControlReply::Report(_))));
+    assert_eq!(request(&settings, ControlRequest::Reconcile).await, Ok(Value::Null));
 }
 
 #[tokio::test]
@@ -199,10 +199,34 @@ async fn malformed_unknown_and_oversized_requests_are_refused_while_an_idle_clie
     }
 }
 
+#[tokio::test]
+async fn daemon_refuses_the_requests_that_belong_to_the_rpc_process() {
+    let (_dir, settings) = node_settings();
+    let _daemon = TestDaemon::start(&settings).await;
+    let performed = [
+        "open_gate/1",
+        "check_gate/1",
+        "restart/1",
+        "prepare_reboot/1",
+        "promote/1",
+        "rejoin/1",
+        "self_report/1",
+        "rebalance/1",
+    ];
+    for line in read_sample("0.1/wire/rpc-requests.jsonl").lines() {
+        let sample: Box<rpc::AnyAgentRequest> = serde_json::from_str(line).unwrap();
+        let name = sample.name();
+        if !performed.contains(&name) {
+            let fault = request(&settings, ControlRequest::Rpc(sample)).await.unwrap_err();
+            assert_eq!(fault.message, format!("the running agent does not perform the request {name}"));
+        }
+    }
+}
+
 #[test]
 fn messages_of_a_newer_build_may_have_unknown_fields_and_reason_codes() {
     let request = serde_json::from_value(json!({"leave": {"force": true, "drain": "slow"}}));
-    assert_eq!(request.ok(), Some(ControlRequest::Leave { force: true }));
+    assert!(matches!(request, Ok(ControlRequest::Leave { force: true })));
     let failed = json!({"failed": {"reason": "moon_too_full", "message": "too bright", "remedy": "wait"}});
     let Ok(DaemonMessage::Failed(failure)) = serde_json::from_value(failed) else { panic!("not a failure") };
     assert_eq!(Fault::from(failure), Fault::new(Reason::AgentIncompatible, "too bright").with_remedy("wait"));
@@ -222,7 +246,7 @@ async fn leave_request_is_on_disk_when_it_is_acknowledged_and_is_not_acknowledge
     let DaemonMessage::Progress(ControlProgress::Accepted { resume }) = message else {
         panic!("{message:?}")
     };
-    assert_eq!(resume, ControlRequest::AwaitLeave { request_id: file.read().unwrap().request });
+    assert_eq!(json!(resume), json!({"await_leave": {"request_id": file.read().unwrap().request}}));
 }
 
 #[tokio::test]
@@ -239,7 +263,7 @@ async fn command_gets_the_result_of_its_leave_from_the_next_daemon_after_a_kill(
     let refused = NodeLeaveRequest { state: NodeLeaveStatus::Refused, ..file.read().unwrap() };
     file.save(&refused).unwrap();
     let _daemon = TestDaemon::start(&settings).await;
-    assert_eq!(reply.await, Ok(ControlReply::Leave(Box::new(refused))));
+    assert_eq!(reply.await, Ok(json!(refused)));
 }
 
 #[tokio::test]
@@ -272,7 +296,7 @@ async fn reload_request_is_answered_by_the_next_daemon_and_not_repeated() {
     request(&settings, AWAIT_DAEMON).await.unwrap();
     daemon.kill().await;
     let daemon = TestDaemon::start(&settings).await;
-    assert!(matches!(reply.await, Ok(ControlReply::Report(_))));
+    assert_eq!(reply.await, Ok(Value::Null));
     assert!(daemon.signals.1.is_empty());
 }
 
@@ -281,17 +305,19 @@ async fn restart_of_a_removed_node_fails_without_waiting_for_an_engine() {
     let (_dir, settings) = node_settings();
     let _daemon = TestDaemon::start(&settings).await;
     RemovalMarker::new(&settings).record("2026-11-22T20:16:55Z").unwrap();
-    let restart = ControlRequest::Restart(RestartOptions { wait: 10 * TIMEOUT, ..RestartOptions::default() });
-    assert_eq!(request(&settings, restart).await.unwrap_err().reason, Reason::Removed);
+    let restart = rpc::Restart(RestartOptions { wait: 10 * TIMEOUT, ..RestartOptions::default() });
+    assert_eq!(request(&settings, restart.into()).await.unwrap_err().reason, Reason::Removed);
 }
 
 #[test]
 fn sample_control_messages_are_understood() {
     let requests: Vec<ControlRequest> =
         read_sample("0.1/wire/control-requests.jsonl").lines().map(parse_losslessly).collect();
-    assert_eq!(requests[0], ControlRequest::Status { wait: Duration::from_mins(1) });
+    assert!(matches!(requests[0], ControlRequest::Status { wait } if wait == Duration::from_mins(1)));
 
     let messages: Vec<DaemonMessage> =
         read_sample("0.1/wire/control-messages.jsonl").lines().map(parse_losslessly).collect();
     assert!(matches!(&messages[0], DaemonMessage::Hello(daemon) if daemon.node_id == "grove-node-1"));
+    let DaemonMessage::Reply(output) = &messages[5] else { panic!("not a reply") };
+    parse_losslessly::<SelfReportOutput>(&output.to_string());
 }

@@ -21,9 +21,8 @@ use super::survey::{LoadedStream, capture_streams};
 use super::{ImportStoreCommand, REQUEST_TIMEOUT};
 use crate::commands::data_guard::NodeDataGuard;
 use crate::commands::output::print_diagnostic;
-use crate::commands::{AgentCliCommandError, call_daemon};
+use crate::commands::{AgentCliCommandError, daemon_report};
 use crate::config::AgentSettings;
-use crate::control::ControlRequest;
 use crate::data::backup::temp_server::TempNatsServer;
 use crate::data::store_import::manifest::{SNAPSHOT_DIR_NAME, StoreImportManifest};
 use crate::data::store_import::preflight::{
@@ -109,7 +108,7 @@ impl ImportStoreCommand<'_> {
     /// Describes the forest as this node knows it without a running engine.
     async fn describe_target(&self) -> Result<RestoreTarget, AgentCliCommandError> {
         // The daemon must be running, because it starts the engine afterwards.
-        let report = call_daemon(self.settings, ControlRequest::REPORT).await?.into_report()?;
+        let report = daemon_report(self.settings).await?;
         let peers = report.checks[HealthCheckName::PeersReachable].peers.iter().flatten();
         let version = check_engine_can_read_store(self.settings)?;
         Ok(RestoreTarget {

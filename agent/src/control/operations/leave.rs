@@ -8,7 +8,7 @@ use forest_core::reason::Reason;
 
 use super::ControlOperation;
 use crate::config::AgentSettings;
-use crate::control::protocol::{ControlReply, ControlRequest};
+use crate::control::protocol::ControlRequest;
 use crate::fault::Fault;
 use crate::membership::leave::request::{LeaveRequestFile, NodeLeaveRequest, NodeLeaveStatus};
 use crate::membership::removal_marker::RemovalMarker;
@@ -18,9 +18,9 @@ use crate::servers::engine::store::{self, JetStreamStoreContentKind};
 const STAGE_DETAIL_DELAY: Duration = Duration::from_secs(30);
 
 impl ControlOperation {
-    pub(super) async fn leave(&mut self, force: bool) -> Result<ControlReply, Fault> {
+    pub(super) async fn leave(&mut self, force: bool) -> Result<NodeLeaveRequest, Fault> {
         if let Some(result) = self.run_blocking(|settings| Ok(already_left(settings))).await? {
-            return Ok(ControlReply::Leave(Box::new(result)));
+            return Ok(result);
         }
         let request_id =
             self.run_blocking(move |settings| LeaveRequestFile::new(settings).submit(force)).await?;
@@ -30,7 +30,7 @@ impl ControlOperation {
     }
 
     /// Waits until the node has left or the request `request_id` has been refused.
-    pub(super) async fn wait_for_leave(&mut self, request_id: &str) -> Result<ControlReply, Fault> {
+    pub(super) async fn wait_for_leave(&mut self, request_id: &str) -> Result<NodeLeaveRequest, Fault> {
         let file = LeaveRequestFile::new(&self.daemon.settings);
         let mut stage = None;
         let mut stage_began_at = Instant::now();
@@ -41,8 +41,7 @@ impl ControlOperation {
                 Fault::new(Reason::Busy, message).with_remedy("run the command again")
             })?;
             if request.state != NodeLeaveStatus::Requested {
-                let result = self.run_blocking(|settings| Ok(confirm_evacuation(settings, request))).await?;
-                return Ok(ControlReply::Leave(Box::new(result)));
+                return self.run_blocking(|settings| Ok(confirm_evacuation(settings, request))).await;
             }
             let recorded_stage = self.recorded_leave_stage();
             if recorded_stage > stage {

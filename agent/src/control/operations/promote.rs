@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use forest_core::health::{HealthCheckName, HealthReport, HealthStatus, NimsforestRole};
+use forest_core::output::PromoteOutput;
 use forest_core::reason::Reason;
 use forest_jetstream::client::NatsClient;
 use forest_jetstream::error::NatsServerRequestError;
@@ -13,7 +14,6 @@ use tokio::time::Instant;
 
 use super::{ControlOperation, STATUS_REMEDY};
 use crate::config::AgentSettings;
-use crate::control::protocol::ControlReply;
 use crate::fault::Fault;
 use crate::nimsforest::lease::stream::{LeaderLeaseStreamClient, NimsforestSwitchoverRequest};
 use crate::nimsforest::plan::MIN_NODES_FOR_FAILOVER;
@@ -26,7 +26,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(15);
 
 impl ControlOperation {
-    pub(super) async fn promote(&mut self, timeout: Duration) -> Result<ControlReply, Fault> {
+    pub(super) async fn promote(&mut self, timeout: Duration) -> Result<PromoteOutput, Fault> {
         let settings = Arc::clone(&self.daemon.settings);
         let engine = EngineProperties::of(&settings);
         if !engine.has_standby_server {
@@ -37,10 +37,11 @@ impl ControlOperation {
             return Err(Fault::new(Reason::NotSupported, message)
                 .with_remedy("use `promote` only with `engine.kind: nimsforest`"));
         }
+        let output = |seconds| PromoteOutput { node_id: settings.node.clone(), seconds, error: () };
         let start = Instant::now();
         let report = self.report();
         if is_nimsforest_active(&report) {
-            return Ok(ControlReply::Promoted { elapsed: None });
+            return Ok(output(None));
         }
         let nodes = 1 + report.checks[HealthCheckName::PeersReachable].peers.as_ref().map_or(0, Vec::len);
         if nodes < MIN_NODES_FOR_FAILOVER && report.role != NimsforestRole::Active {
@@ -64,7 +65,7 @@ impl ControlOperation {
         loop {
             let report = self.report();
             if is_nimsforest_active(&report) {
-                return Ok(ControlReply::Promoted { elapsed: Some(start.elapsed()) });
+                return Ok(output(Some(start.elapsed().as_secs_f64())));
             }
             if report.role == NimsforestRole::Active {
                 cause = Some(report.checks[HealthCheckName::EngineProcess].output.clone());

@@ -12,7 +12,6 @@ use forest_jetstream::error::NatsServerRequestError;
 use forest_jetstream::mover::{MoveStatus, ReplicaGoal, ReplicaGoals, ReplicaMover, ReplicaMoverOptions};
 
 use super::ControlOperation;
-use crate::control::protocol::ControlReply;
 use crate::fault::Fault;
 use crate::nimsforest::engine::stream_names::HOLDER_MANAGED_STREAMS;
 use crate::servers::engine::EngineProperties;
@@ -28,9 +27,9 @@ const EARLIER_MOVE_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 impl ControlOperation {
-    pub(super) async fn rebalance(&mut self, request: &Rebalance) -> Result<ControlReply, Fault> {
+    pub(super) async fn rebalance(&mut self, request: &Rebalance) -> Result<BalancePlan, Fault> {
         match tokio::time::timeout(request.timeout, self.plan_and_balance(request)).await {
-            Ok(result) => result.map(ControlReply::Rebalanced),
+            Ok(result) => result,
             Err(_) => Err(incomplete(format!(
                 "timed out after {} s while {}",
                 request.timeout.as_secs(),

@@ -7,13 +7,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use forest_core::health::HealthCheckName;
+use forest_core::output::{RejoinOutcome, RejoinOutput};
 use forest_core::reason::Reason;
+use forest_core::rpc::Rejoin;
 use jiff::Timestamp;
 use tokio::time::Instant;
 
 use super::{ControlOperation, STATUS_REMEDY};
 use crate::config::AgentSettings;
-use crate::control::protocol::{ControlReply, ControlRequest};
+use crate::control::protocol::ControlRequest;
 use crate::fault::Fault;
 use crate::host::share::OpenedShare;
 use crate::membership::leave::request::{LeaveRequestFile, NodeLeaveRequest, NodeLeaveStatus};
@@ -26,8 +28,9 @@ use crate::reconciler::steps::{SecretsStore, SignedDocumentStore};
 const REJOIN_TIMEOUT: Duration = Duration::from_secs(120);
 
 impl ControlOperation {
-    pub(super) async fn rejoin(&mut self, is_resumed: bool, keep_store: bool) -> Result<ControlReply, Fault> {
-        if keep_store {
+    /// Readmits this node. `is_resumed` is set if an earlier daemon found it removed.
+    pub(super) async fn rejoin(&mut self, request: Rejoin, is_resumed: bool) -> Result<RejoinOutput, Fault> {
+        if request.keep_store {
             self.run_blocking(cancel_leave).await?;
         }
         let settings = Arc::clone(&self.daemon.settings);
@@ -36,8 +39,14 @@ impl ControlOperation {
         let registry = registrar.read_verified(&dir).await?;
         let forest = settings.forest.clone();
         let node = settings.node.clone();
+        let output = |status| RejoinOutput {
+            forest_id: settings.forest.clone(),
+            node_id: settings.node.clone(),
+            status,
+            error: (),
+        };
         if registry.tombstone(&forest, &node).is_none() && !self.has_removal_marker().await? {
-            return Ok(ControlReply::Rejoined { was_removed: is_resumed });
+            return Ok(output(if is_resumed { RejoinOutcome::Joining } else { RejoinOutcome::Member }));
         }
         let document = SignedDocumentStore::new(registrar.clone()).readmit(&dir).await?;
         registrar.follow(&document);
@@ -45,9 +54,9 @@ impl ControlOperation {
             let message = format!("cannot rejoin: forest {forest} is being torn down");
             return Err(Fault::new(Reason::Removed, message).with_remedy("plant a new forest"));
         }
-        self.acknowledge(ControlRequest::Rejoin { is_resumed: true, keep_store });
+        self.acknowledge(ControlRequest::ResumeRejoin(request));
         let deadline = Instant::now() + REJOIN_TIMEOUT;
-        if !keep_store {
+        if !request.keep_store {
             self.wait_until_left(&dir, deadline).await?;
             self.run_blocking(|settings| NodeStoreIdentityChecker::new(settings).retire_store()).await?;
         }
@@ -63,7 +72,7 @@ impl ControlOperation {
                 self.wake_reconciler();
             }
             if !self.report().checks[HealthCheckName::EngineProcess].has_reason(Reason::Removed) {
-                return Ok(ControlReply::Rejoined { was_removed: true });
+                return Ok(output(RejoinOutcome::Joining));
             }
             if !self.wait_for_snapshot(deadline).await {
                 return Err(Fault::new(Reason::Busy, "the agent still reports this node as removed")

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use super::ControlOperation;
 use crate::config::AgentSettings;
-use crate::control::protocol::ControlReply;
+use crate::control::protocol::EmptyStoreAccepted;
 use crate::fault::{Fault, format_chain};
 use crate::membership::store_identity::NodeStoreIdentityChecker;
 
@@ -27,7 +27,10 @@ const STABLE_POLLS_THRESHOLD: u32 = 10;
 const PEER_WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 impl ControlOperation {
-    pub(super) async fn accept_empty_store(&mut self, timeout: Duration) -> Result<ControlReply, Fault> {
+    pub(super) async fn accept_empty_store(
+        &mut self,
+        timeout: Duration,
+    ) -> Result<EmptyStoreAccepted, Fault> {
         let deadline = Instant::now() + timeout;
         match self.with_store_identity(NodeStoreIdentityChecker::check).await {
             Err(fault) if fault.reason == Reason::StoreMissing => self.accept_store_loss().await?,
@@ -37,19 +40,15 @@ impl ControlOperation {
         let Some(accepted_at) = self.with_store_identity(|identity| Ok(identity.loss_accepted_at())).await?
         else {
             self.note("this node's store still exists, so there is no loss to accept; nothing was changed");
-            return Ok(ControlReply::EmptyStoreAccepted {
-                report: self.report().into(),
-                lost_streams: Vec::new(),
-            });
+            return Ok(EmptyStoreAccepted { report: self.report(), lost_streams: Vec::new() });
         };
         let report = self.wait_for_healthy_engine(deadline, false).await?;
         let lost_streams = find_lost_streams(&self.daemon.settings, accepted_at).await?;
-        Ok(ControlReply::EmptyStoreAccepted { report: report.into(), lost_streams })
+        Ok(EmptyStoreAccepted { report, lost_streams })
     }
 
-    pub(super) async fn mark_store_loss_reported(&self) -> Result<ControlReply, Fault> {
-        self.with_store_identity(NodeStoreIdentityChecker::mark_loss_reported).await?;
-        Ok(ControlReply::Done)
+    pub(super) async fn mark_store_loss_reported(&self) -> Result<(), Fault> {
+        self.with_store_identity(NodeStoreIdentityChecker::mark_loss_reported).await
     }
 
     /// Records that the store is lost, provided that a peer is reachable from which the node can rejoin.

@@ -10,7 +10,7 @@ use forest_core::rpc::RestartOptions;
 use tokio::time::Instant;
 
 use super::ControlOperation;
-use crate::control::protocol::{ControlReply, ControlRequest, RELOAD_TIMEOUT};
+use crate::control::protocol::{ControlRequest, RELOAD_TIMEOUT};
 use crate::fault::Fault;
 use crate::host::signals::StopOrReloadSignal;
 use crate::servers::engine::store::downgrade_guard::StoreDowngradeGuard;
@@ -22,7 +22,7 @@ const ADOPTION_TIMEOUT: Duration = Duration::from_secs(10);
 impl ControlOperation {
     /// Asks the reconciler to reload the agent, as SIGHUP does. Returns only on failure. After a successful exec, the
     /// new daemon replies.
-    pub(super) async fn reload(&mut self) -> Result<ControlReply, Fault> {
+    pub(super) async fn reload(&mut self) -> Fault {
         let earlier_events = self.daemon.snapshots.borrow().events.count();
         if let Some(signal_requests) = self.daemon.signal_requests.upgrade() {
             // Sending fails only if the daemon is exiting already.
@@ -31,7 +31,7 @@ impl ControlOperation {
         // A lost connection does not prove an exec: the command also reconnects to a daemon that was frozen.
         let process = self.daemon.process_id.to_owned();
         self.acknowledge(ControlRequest::AwaitReload { process, earlier_events });
-        Err(self.wait_for_reload_failure(earlier_events).await)
+        self.wait_for_reload_failure(earlier_events).await
     }
 
     /// Waits until the reconciler refuses the reload in an event after the first `earlier_events`, or for the timeout.
@@ -50,13 +50,12 @@ impl ControlOperation {
         }
     }
 
-    pub(super) async fn accept_downgrade(&self, binary: PathBuf) -> Result<ControlReply, Fault> {
+    pub(super) async fn accept_downgrade(&self, binary: PathBuf) -> Result<(), Fault> {
         self.run_blocking(move |settings| {
             StoreDowngradeGuard::for_engine(settings, &BinaryVersionCache::default())
                 .accept_downgrade(&binary)
         })
-        .await?;
-        Ok(ControlReply::Done)
+        .await
     }
 
     /// Returns the health report once the agent has found its engine, or after a timeout. A newly started agent has not

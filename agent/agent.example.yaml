@@ -21,8 +21,8 @@ hung_after: 60s
 # renewed after two thirds of the period, without closing any route.
 certificate_lifetime: 2160h
 
-# The operators whose signed document this node follows; `forest-agent pin` writes this section. Without it, the node
-# accepts no external users and no variables from the share.
+# The operators whose signed document this node follows; morpheus writes this section. Leave it out on the
+# nodes of a hand-made forest.
 # operator: { keys: [OPERATOR_KEY], instance: 5f0c1e9a7b3d2468, min_counter: 1 }
 
 # Whether a member keeps the share. `morpheus plant ssh` sets this in place of the `share` section.

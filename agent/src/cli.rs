@@ -104,9 +104,6 @@ pub enum AgentCliSubcommand {
     /// Switch the share to another account, read from standard input as JSON (source, username, password)
     #[command(after_help = "Examples:\n  forest-agent remount < account.json")]
     Remount(CommonArgs),
-    /// Show this node's public key and the command that admits it; create the key if there is none
-    #[command(after_help = "Examples:\n  forest-agent key\n  forest-agent key --json")]
-    Key(CommonArgs),
     /// Show the operator keys that this node pins, or replace them
     #[command(after_help = "Examples:\n  forest-agent pin\n  forest-agent pin --json")]
     Pin {
@@ -439,7 +436,6 @@ impl AgentCliSubcommand {
             | Self::Install(common)
             | Self::Mount(common)
             | Self::Rpc(common)
-            | Self::Key(common)
             | Self::Pin { common, .. }
             | Self::Check(common)
             | Self::Streams(common)

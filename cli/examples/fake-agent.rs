@@ -194,7 +194,6 @@ fn health_body(config: &AgentConfigFile, engine_pid: i32) -> Value {
         "status": if is_unhealthy { "warn" } else { "pass" }, "version": "1", "releaseId": "0", "serviceId": node,
         "role": "none", "cpu_history": [], "routes_encrypted": false, "founder": false, "witness": false, "notes": [],
         "server_config": null,
-        "ignores_spec": false, "has_stale_pins": false,
         "binaries": {"agent": null, "engine": null}, "gate": null,
         "nimsforest_start": null,
         "applied_document": null, "admission": "closed", "signed_document": null, "leader": null, "jetstream": null, "certificate": null, "ingress": null,

@@ -121,12 +121,6 @@ pub struct HealthReport {
     /// The node's progress in applying that document's `server` and `jetstream` sections. `null` without a document, and
     /// until the engine's configuration has been written.
     pub server_config: Option<ServerConfigProgress>,
-    /// Whether the node ignores the forest's spec, because it pins no operator key.
-    #[serde(default)]
-    pub ignores_spec: bool,
-    /// Whether the operator keys that the node pins differ from those in the signed document of its closed forest.
-    #[serde(default)]
-    pub has_stale_pins: bool,
     /// The state of the check of this node's replicas around a change, or `null` if the last change has passed it.
     pub gate: Option<GateState>,
     /// The digests of the binaries that the node runs.

@@ -39,7 +39,7 @@ const ED25519_SPKI_PREFIX: &[u8] = b"\x30\x2a\x30\x05\x06\x03\x2b\x65\x70\x03\x2
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidNodeKey {
     /// The text is not a public key.
-    #[error("not the public key of a node, as `forest-agent key` prints it")]
+    #[error("not the public key of a node")]
     Public,
     /// The text is not the content of a key file.
     #[error("not the private key of a node")]

@@ -293,10 +293,10 @@ reasons! {
     /// The share has no valid cluster record, although the forest has been bootstrapped.
     SecretsLost = "secrets_lost",
         "start the agent on a node that has a cached copy, or restore secrets/FOREST.json";
-    /// The node does not pin the operator keys of the closed forest on its share.
+    /// The node is hand-made, because it pins no operator key, but morpheus has planted the forest on its share.
     OperatorUnpinned = "operator_unpinned",
-        "if you are closing the forest, run `morpheus auth operator init FOREST` again, and then its pin command on each \
-         node; otherwise a client of the share is compromised (docs/guides/runbook.md)";
+        "uninstall this node and list its machine under `machines:` in the forest's spec, or choose another forest_id; if \
+         nobody has planted the forest, a client of the share is compromised (docs/guides/runbook.md)";
     /// The share holds a document that no trusted operator key has signed. It is ignored.
     UnsignedChange = "unsigned_change",
         "run `morpheus auth operator sign FOREST` to restore the signed document; if no operator made the change, a \
@@ -311,9 +311,11 @@ reasons! {
          (docs/guides/operators.md)";
     /// The forest's signed document is not on the share.
     DocumentMissing = "document_missing",
-        "run `morpheus auth operator sign FOREST`, or `morpheus auth operator init FOREST` for nodes that were set up by hand";
+        "run `morpheus auth operator sign FOREST`; on a hand-made node, remove `operator` from agent.yaml";
     /// The signed document does not list the node's key, so the node starts no server.
-    NotAdmitted = "not_admitted", "run `forest-agent key`, and then the command that it prints";
+    NotAdmitted = "not_admitted",
+        "run `morpheus node repair FOREST` if the node has lost its key; a new machine joins only through `machines:` in \
+         the spec";
     /// A node presents the prepared root CA, because it joined after the key of the current one was lost.
     RotationUnfinished = "rotation_unfinished",
         "run `morpheus auth rotate FOREST --ca`, give its bundle to the clients, and finish the rotation";

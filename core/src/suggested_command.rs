@@ -132,7 +132,7 @@ pub fn adapt_to_account(text: &str, object: &str) -> String {
 }
 
 /// Returns what to run in place of the command `line` if the nodes of `forest` were set up by hand, so that morpheus has
-/// no access to their machines. Returns `None` if the command needs no such access or is not about `forest`.
+/// no access to their machines. Returns `None` if the command has no equivalent, needs no such access or is not about `forest`.
 #[must_use]
 pub fn equivalent_for_unmanaged_forest(line: &str, forest: &str) -> Option<AdaptedCommand> {
     const IN_TURN: &str = "one node after another";
@@ -144,8 +144,6 @@ pub fn equivalent_for_unmanaged_forest(line: &str, forest: &str) -> Option<Adapt
         |command: &str, options: &[&str]| [&["forest-agent", command][..], options].concat().join(" ");
     let (command, place) = match *arguments.as_slice() {
         ["connect", _] => return Some("ssh -N -L 4222:127.0.0.1:4222 USER@HOST".to_owned().into()),
-        // For an existing user, this only writes the contexts and shows how to connect.
-        ["connect", _, "--context"] => return Some(format!("morpheus user add {forest} NAME").into()),
         ["node", "repair", ..] => ("systemctl start forest-agent".to_owned(), "the affected node"),
         ["logs", _] => ("journalctl -u forest-agent".to_owned(), "the affected node"),
         ["logs", _, node] => ("journalctl -u forest-agent".to_owned(), node),
@@ -165,8 +163,6 @@ pub fn equivalent_for_unmanaged_forest(line: &str, forest: &str) -> Option<Adapt
         ["stream", command @ ("verify" | "rebalance"), _, ref options @ ..] => {
             (agent(command, options), "a node")
         }
-        ["notify", _] => (agent("notify", &[]), "a node"),
-        ["backup", "create", _, ref options @ ..] => (agent("backup create", options), "a node"),
         ["ssh", _, node, "--", ref command @ ..] => (command.join(" "), node),
         _ => return None,
     };

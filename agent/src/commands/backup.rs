@@ -329,7 +329,9 @@ fn require_document(settings: &AgentSettings) -> Result<TrustedDocument, Fault> 
                 Reason::BackupKey,
                 "this node knows no operator, so it has no key to encrypt a backup to",
             )
-            .with_remedy("run with sudo, or pin an operator key as docs/guides/node.md describes")
+            .with_remedy(
+                "run with sudo; a hand-made forest has no backups, so plant one from `machines:` in a spec",
+            )
         },
     )
 }

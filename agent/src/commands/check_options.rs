@@ -1,11 +1,9 @@
 //! Checks whether this node could follow a server configuration. morpheus asks every node before a rollout.
 
-use forest_core::reason::Reason;
 use forest_core::server_config::{CheckOptionsOutput, ConfiguredServer, ServerConfig};
 
 use super::{AgentCliCommandError, ProcessEnv, block_on};
 use crate::config::AgentSettings;
-use crate::fault::Fault;
 use crate::reconciler::steps;
 use crate::servers::engine::server_options::NodeServerOptions;
 use crate::servers::engine::store::options::JetStreamStoreOptions;
@@ -16,11 +14,6 @@ pub(super) fn perform(
     environment: &ProcessEnv,
     config: &ServerConfig,
 ) -> Result<CheckOptionsOutput, AgentCliCommandError> {
-    if settings.operator.keys.is_empty() {
-        let fault =
-            Fault::new(Reason::ServerOptions, "this node ignores the spec, because it pins no operator key");
-        return Err(fault.with_remedy("pin the key with `forest-agent pin`").into());
-    }
     let variables = steps::cached_secrets(settings).map(|cached| cached.env).unwrap_or_default();
     let options = NodeServerOptions::resolve(settings, config, &variables)?;
     let engine = configured_engine(settings);

@@ -15,7 +15,6 @@ mod declarations;
 mod forget;
 mod import_store;
 mod install;
-mod key;
 mod leave;
 mod mount;
 mod notify;
@@ -246,7 +245,6 @@ fn run_one_shot(
         AgentCliSubcommand::Promote { wait, common } => {
             promote::run(settings, common, Promote { wait: *wait })
         }
-        AgentCliSubcommand::Key(common) => key::run(settings, common),
         AgentCliSubcommand::Pin { args, common } => pin::run(settings, common, args),
         AgentCliSubcommand::Remount(common) => remount::run(settings, common),
         AgentCliSubcommand::Leave { force, safety, common } => leave::run(settings, common, *force, *safety),

@@ -18,11 +18,20 @@ use crate::cli::{CommonArgs, PinArgs};
 use crate::config::AgentSettings;
 use crate::control::ControlRequest;
 use crate::host::atomic_file;
+use crate::reconciler::steps;
 
 /// Maximum wait for another command that edits agent.yaml.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(120);
 
 pub(super) fn run(settings: &AgentSettings, common: &CommonArgs, args: &PinArgs) -> CommandResult {
+    if !args.key.is_empty() && steps::stored_document(settings).is_some_and(|accepted| accepted.is_open()) {
+        let error = anyhow!(
+            "forest {} is hand-made, so a pinned key would cut this node off; to get a forest with operators, list \
+             the machines under `machines:` in a spec (docs/guides/node.md)",
+            settings.forest
+        );
+        return Err(AgentCliCommandError::new(Reason::NotSupported, error));
+    }
     let pins = OperatorPins {
         keys: args.key.clone(),
         instance: args.instance.clone(),
@@ -33,7 +42,7 @@ pub(super) fn run(settings: &AgentSettings, common: &CommonArgs, args: &PinArgs)
     if common.json {
         print_json(&output);
     } else if keys.is_empty() {
-        print(&format!("{node} pins no operator key, so it accepts no external users"));
+        print(&format!("{node} pins no operator key, so it can only be a node of a hand-made forest"));
     } else {
         print(&format!("{node} pins these operator keys:\n{}", keys.join("\n")));
     }

@@ -88,8 +88,6 @@ pub fn build_report(
             .map(|accepted| accepted.content().version()),
         admission: snapshot.cluster.signed_document.as_ref().map(AcceptedDocument::admission_policy),
         server_config: snapshot.cluster.server_config,
-        ignores_spec: snapshot.cluster.ignores_spec,
-        has_stale_pins: has_stale_pins(snapshot),
         gate: snapshot.gate.borrow().as_ref().map(|record| record.state()),
         binaries: build_binaries(snapshot),
         routes_encrypted: snapshot.engine.properties.secures_routes,
@@ -112,14 +110,6 @@ pub fn build_report(
         HttpCallerTrustLevel::Trusted => report,
         HttpCallerTrustLevel::Untrusted => strip_private_fields(report),
     }
-}
-
-fn has_stale_pins(snapshot: &NodeStatusSnapshot) -> bool {
-    let pinned = &snapshot.cluster.operator_keys;
-    snapshot.cluster.signed_document.as_ref().is_some_and(|accepted| {
-        let listed = &accepted.content().operators;
-        pinned.iter().chain(listed).any(|key| !pinned.contains(key) || !listed.contains(key))
-    })
 }
 
 fn build_binaries(snapshot: &NodeStatusSnapshot) -> RunningBinaries {

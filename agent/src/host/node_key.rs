@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use forest_core::node_key::{NODE_KEY_FILE, NodeKey, NodePublicKey};
+use forest_core::node_key::{NODE_KEY_FILE, NodeKey};
 use forest_core::reason::Reason;
 use forest_core::registry::{Clock as _, SingleInstanceLock, SingleInstanceLockError, SystemClock};
 use jiff::Timestamp;
@@ -109,11 +109,6 @@ pub fn lock(settings: &AgentSettings) -> Result<SingleInstanceLock, Fault> {
             result => return result.map_err(|err| state_dir_fault(&err)),
         }
     }
-}
-
-/// Returns the command with which an operator admits this node.
-pub fn admit_command(settings: &AgentSettings, key: &NodePublicKey) -> String {
-    format!("morpheus auth admit {} {} {key}", settings.forest, settings.node)
 }
 
 fn state_dir_fault(err: &dyn std::error::Error) -> Fault {

@@ -17,8 +17,6 @@ pub struct AcceptedDocument {
     pub key: NodeKey,
     /// The document. It is sealed unless it admits the node.
     pub document: Arc<TrustedDocument>,
-    /// Whether a key in agent.yaml vouches for the document. Only then does it grant users, variables, files and options.
-    pub is_pinned: bool,
     /// Whether the copy in `state_dir` is up to date.
     pub is_cached: bool,
     /// Whether the document has an unfinished operation, although no command holds the operation lock.
@@ -35,7 +33,6 @@ impl AcceptedDocument {
             node: settings.node.clone(),
             document: Arc::new(document.unseal(&key)),
             key,
-            is_pinned: !settings.operator.keys.is_empty(),
             is_cached: false,
             has_interrupted_operation: false,
             ignored_change: None,
@@ -53,7 +50,8 @@ impl AcceptedDocument {
         self.content().admits(&self.node, self.key.public_key()) && !self.content().is_sealed()
     }
 
-    /// Returns whether nodes admit themselves.
+    /// Returns whether the forest is hand-made, so that nodes admit themselves. Anyone can have signed such a document, so
+    /// it grants no users, variables, files or options.
     #[must_use]
     pub fn is_open(&self) -> bool {
         self.content().open_key.is_some()

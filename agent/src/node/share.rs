@@ -289,7 +289,7 @@ pub struct SecretsSnapshot {
 
 impl SecretsSnapshot {
     fn new(accepted: &AcceptedDocument, record: &ClusterRecordSnapshot) -> Self {
-        let authorized = accepted.is_pinned.then(|| accepted.content());
+        let authorized = (!accepted.is_open()).then(|| accepted.content());
         let accounts = match authorized {
             _ if !record.record.record().is_some_and(|record| record.has_named_accounts) => BTreeMap::new(),
             Some(content) => content.server_accounts(),

@@ -60,7 +60,7 @@ pub struct NodeStatusSnapshot {
 impl NodeStatusSnapshot {
     /// Returns the forest's spec, if a pinned key has signed it.
     pub fn authorized_spec(&self) -> Option<&ForestSpec> {
-        Some(&self.cluster.signed_document.as_ref().filter(|accepted| accepted.is_pinned)?.content().spec)
+        Some(&self.cluster.signed_document.as_ref().filter(|accepted| !accepted.is_open())?.content().spec)
     }
 }
 
@@ -128,8 +128,6 @@ pub struct ClusterStatusSnapshot {
     pub has_interrupted_operation: bool,
     /// The progress in applying that document's server configuration.
     pub server_config: Option<ServerConfigProgress>,
-    /// Whether the node ignores the forest's spec, because it pins no operator key.
-    pub ignores_spec: bool,
 }
 
 impl ClusterStatusSnapshot {

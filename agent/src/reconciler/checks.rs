@@ -179,11 +179,12 @@ fn engine_process_fault(inputs: &HealthCheckInputs<'_>) -> Option<Fault> {
 /// Returns the reason why the node is no member of its forest, unless that is only a problem of the share.
 fn admission_fault(inputs: &HealthCheckInputs<'_>) -> Option<Fault> {
     use Reason::{
-        DocumentForeign, DocumentMissing, DocumentOutdated, IdConflict, NotAdmitted, Removed, SecretsLost,
-        StateDir, UnsignedChange,
+        DocumentForeign, DocumentMissing, DocumentOutdated, IdConflict, NotAdmitted, OperatorUnpinned,
+        Removed, SecretsLost, StateDir, UnsignedChange,
     };
     let reasons = [
         NotAdmitted,
+        OperatorUnpinned,
         Removed,
         IdConflict,
         StateDir,

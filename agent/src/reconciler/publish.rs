@@ -136,7 +136,6 @@ impl NodeStatusPublisher {
                 jetstream: jetstream_usage(inputs),
                 applied_document: inputs.observed.applied_document(),
                 server_config: inputs.observed.server_config_progress(),
-                ignores_spec: inputs.settings.operator.keys.is_empty(),
                 nimsforest_start: inputs.observed.nimsforest.runs.start_result(),
                 oldest_held_at: inputs.observed.nimsforest.relay.oldest_held_at(),
                 signed_document: inputs.observed.share.document.clone(),

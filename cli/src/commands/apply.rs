@@ -23,7 +23,7 @@ use crate::config::operator_key::backup_key_notice;
 use crate::error::CliError;
 use crate::execute::{ExecutionOptions, server_options};
 use crate::machines::context::{CliCommandContext, ForestAccess, OpenedForest};
-use crate::machines::{dispatch, unmanaged};
+use crate::machines::dispatch;
 use crate::observe::state::ObservedForest;
 use crate::plan::settings::enforces_local_users;
 use crate::plan::summary::ChangeAction;
@@ -102,7 +102,7 @@ pub(super) async fn run(
         if !operation.spec.operators.is_empty() {
             dispatch::accept_signers(name, &operation.spec.operator_keys(), cx)?;
         }
-        return cx.with_forest(name.as_str(), ForestAccess::Sign, |forest| operation.run(forest, cx)).await;
+        return cx.with_forest(name.as_str(), ForestAccess::Manage, |forest| operation.run(forest, cx)).await;
     }
     let config = super::plant::load_config(cx)?;
     let target = requested.or(config.provider).unwrap_or(MachineProviderKind::Local);
@@ -122,9 +122,6 @@ impl ApplyOperation<'_> {
         opened: OpenedForest,
         cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
-        if opened.provider.kind().is_none() {
-            unmanaged::require_no_machine_keys(&self.spec, opened.record.members.len())?;
-        }
         self.apply(Change::open(&opened.provider, &opened.record.id, cx, self.options()).await?).await
     }
 
@@ -315,13 +312,11 @@ fn users_without_key(target: &ForestDocument) -> Vec<String> {
     users.filter(|name| !target.user_credentials.contains_key(*name)).map(ToString::to_string).collect()
 }
 
-/// Returns why the forest is not known to match the spec, although the plan had this `result`. A node that ignores the
-/// spec does not stop the plan, so that it cannot keep a change from the others.
+/// Returns why the forest is not known to match the spec, although the plan had this `result`.
 fn unconfirmed_nodes_error(observed: &ObservedForest, result: ChangeResult) -> Option<CliError> {
     let forest = &observed.document.forest;
-    let (silent, mut unpinned): (Vec<NodeId>, Vec<NodeId>) =
-        observed.members().into_iter().partition(|node| observed.node(node).report.is_none());
-    unpinned.retain(|node| observed.node(node).report.as_ref().is_some_and(|report| report.ignores_spec));
+    let mut silent = observed.members();
+    silent.retain(|node| observed.node(node).report.is_none());
     if result == ChangeResult::Unchanged && !silent.is_empty() {
         let message = format!(
             "there is nothing to change, but {} did not respond and may still have earlier users and settings; run \
@@ -332,7 +327,7 @@ fn unconfirmed_nodes_error(observed: &ObservedForest, result: ChangeResult) -> O
     }
     let mut unenforced = observed.members();
     unenforced.retain(|node| {
-        let report = observed.node(node).report.as_ref().filter(|report| !report.ignores_spec);
+        let report = observed.node(node).report.as_ref();
         report.is_some_and(|report| !enforces_local_users(report, &observed.document.spec))
     });
     if result == ChangeResult::Unchanged && !unenforced.is_empty() {
@@ -342,12 +337,5 @@ fn unconfirmed_nodes_error(observed: &ObservedForest, result: ChangeResult) -> O
         );
         return Some(CliError::new(Reason::LocalUsersUnenforced, message));
     }
-    (result != ChangeResult::Planned && !unpinned.is_empty()).then(|| {
-        let message = format!(
-            "the spec has no effect on {}, where no operator key is pinned; run the pin_command of `morpheus auth operator \
-             list {forest} --json` there",
-            format_node_list(&unpinned)
-        );
-        CliError::new(Reason::OperatorKey, message)
-    })
+    None
 }

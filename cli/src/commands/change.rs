@@ -10,7 +10,6 @@ use forest_core::reason::Reason;
 use forest_core::registry::Registry;
 use forest_core::sanitize;
 use forest_core::signed_document::{ForestDocument, MemberState, OperatorKey};
-use forest_core::spec::MachineProviderKind;
 use forest_core::streams::DataSafetyReport;
 use futures::FutureExt as _;
 use schemars::JsonSchema;
@@ -25,11 +24,10 @@ use crate::machines::context::CliCommandContext;
 use crate::machines::cost::MonthlyCost;
 use crate::machines::discovery::LocatedForest;
 use crate::observe::report::NodeResultStatus;
-use crate::observe::state::{ObservedForest, is_listed_by_peers};
+use crate::observe::state::ObservedForest;
 use crate::plan::summary::{ChangeAction, PlanSummary};
 use crate::plan::{self, Operation, Plan, Target, limits};
 use crate::record::deployment::{self, SpecFileName};
-use crate::share::registry_client::require_closed;
 use crate::ui::progress::ProgressReporter;
 use crate::ui::table::render_table;
 use crate::ui::{CliCommandResult, Ui, print_stderr};
@@ -104,7 +102,7 @@ impl<'a> Change<'a> {
     /// Observes the existing forest `id`.
     ///
     /// # Errors
-    /// Fails if the forest is being torn down, if it is open, or if no signed document can be verified and unsealed.
+    /// Fails if the forest is being torn down, or if no signed document can be verified and unsealed.
     pub(super) async fn open(
         provider: &'a Provider,
         id: &ForestId,
@@ -112,7 +110,6 @@ impl<'a> Change<'a> {
         options: ExecutionOptions,
     ) -> Result<Self, CliError> {
         let change = Self::open_without_key(provider, id, cx, options).await?;
-        require_closed(&change.observed.document)?;
         provider.registry_client().require_unsealed(&change.observed.document)?;
         Ok(change)
     }
@@ -141,19 +138,6 @@ impl<'a> Change<'a> {
             if member.state != MemberState::Active && !node.is_registered && node.report.is_none() {
                 forest.nodes.targets.retain(|target| target.node != member.id);
                 forest.nodes.absent.retain(|absent| absent.node_id != member.id.as_str());
-            }
-        }
-        for node in observed.hand_made_nodes().filter(|node| !observed.node(node).is_registered) {
-            if !is_listed_by_peers(node, observed.reports()) {
-                // The same holds for a node that is set up by hand, between its admission and its first start.
-                forest.nodes.absent.retain(|absent| absent.node_id != node.as_str());
-            } else if provider.kind() == Some(MachineProviderKind::Hetzner) {
-                let reason = Reason::RegistryRolledBack;
-                let message = format!(
-                    "the registry has lost the entry of {node}, without which the cloud firewall would block it; {}",
-                    reason.remedy()
-                );
-                return Err(CliError::new(reason, message));
             }
         }
         Ok(Self::new(Executor::new(cx, forest, observed.document.clone(), options), registry, observed))

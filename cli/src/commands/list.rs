@@ -30,7 +30,7 @@ pub(super) fn run(cx: &CliCommandContext<'_>) -> Result<CliCommandResult, CliErr
         let ForestListing { forest_id, provider, location, size, created_at, nodes, .. } = forest.clone();
         vec![
             forest_id,
-            or_dash(provider),
+            provider.unwrap_or_else(|| "hand-made".to_owned()),
             or_dash(location),
             or_dash(size),
             nodes.to_string(),

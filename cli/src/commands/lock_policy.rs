@@ -23,7 +23,6 @@ impl Command {
             Self::Auth(AuthCommand::Revoke(args)) if args.safety.dry_run => Never,
             // It takes the lock over, after it has closed the routes.
             Self::Auth(AuthCommand::Revoke(_)) => TakeOver(OperationRecord::REVOKE_COMMAND),
-            Self::Auth(AuthCommand::Admit(args)) => unless(args.dry_run, "auth admit"),
             Self::Apply(args) => unless(args.dry_run || args.check, "apply"),
             Self::Grow(args) => unless(args.dry_run, "grow"),
             Self::Stream(StreamCommand::Rebalance(args)) => unless(args.dry_run, "stream rebalance"),

@@ -1,6 +1,5 @@
 //! The subcommands of morpheus. Each has its own file, which also defines its arguments.
 
-mod admit;
 mod apply;
 mod backup;
 mod change;
@@ -56,7 +55,7 @@ use crate::args::GlobalArgs;
 use crate::error::CliError;
 use crate::host::environment::EnvironmentVariables;
 use crate::machines::context::CliCommandContext;
-use crate::machines::context::ForestAccess::{Manage, Observe, Sign};
+use crate::machines::context::ForestAccess::{Manage, Observe};
 use crate::machines::ssh::pool::SshConnections;
 use crate::share::operation_lock::OperationLock;
 use crate::ui::{CliCommandResult, Ui};
@@ -178,7 +177,7 @@ pub(crate) async fn run(
     match cli.command {
         Command::Plant(args) => plant::run(&args, cx).boxed_local().await,
         Command::Apply(args) => apply::run(&args, cx).boxed_local().await,
-        Command::Export(args) => cx.with_forest(&args.forest, Sign, |forest| args.run(forest)).await,
+        Command::Export(args) => cx.with_forest(&args.forest, Manage, |forest| args.run(forest)).await,
         Command::Grow(args) => cx.with_forest(&args.forest, Observe, |forest| args.run(forest, cx)).await,
         Command::Upgrade(args) if !args.selects_a_binary() => {
             let message = "specify what to upgrade: the agent (--bundled-agent or --agent-binary FILE), the engine \
@@ -186,8 +185,8 @@ pub(crate) async fn run(
             Err(CliError::usage(message))
         }
         Command::Upgrade(args) => cx.with_forest(&args.forest, Manage, |forest| args.run(forest, cx)).await,
-        Command::Env(args) => cx.with_forest(&args.forest, Sign, |forest| args.run(forest, cx)).await,
-        Command::Shrink(args) => cx.with_forest(&args.forest, Sign, |forest| args.run(forest, cx)).await,
+        Command::Env(args) => cx.with_forest(&args.forest, Manage, |forest| args.run(forest, cx)).await,
+        Command::Shrink(args) => cx.with_forest(&args.forest, Manage, |forest| args.run(forest, cx)).await,
         Command::Teardown(args) => cx.with_forest(&args.forest, Manage, |forest| args.run(forest, cx)).await,
         Command::Ssh(args) => cx.with_forest(&args.forest, Manage, |forest| args.run(forest, cx)).await,
         Command::List => list::run(cx),
@@ -199,7 +198,7 @@ pub(crate) async fn run(
         Command::Events(args) => cx.with_forest(&args.forest, Observe, |forest| args.run(forest, ui)).await,
         Command::Logs(args) => cx.with_forest(&args.forest, Manage, |forest| args.run(forest, cx)).await,
         Command::Connect(args) => cx.with_forest(&args.forest, Manage, |forest| args.run(forest, cx)).await,
-        Command::User(args) => cx.with_forest(args.forest(), Sign, |forest| args.run(forest, cx)).await,
+        Command::User(args) => cx.with_forest(args.forest(), Manage, |forest| args.run(forest, cx)).await,
         Command::Stream(command) => command.run(cx).await,
         Command::Node(command) => command.run(cx).await,
         Command::Auth(command) => command.run(cx).await,

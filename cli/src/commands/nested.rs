@@ -4,12 +4,12 @@ use clap::Subcommand;
 use futures::FutureExt as _;
 
 use super::{
-    admit, check, completions, config, init, operator, promote, rebalance, repair, replace, restart, revoke,
-    rotate, schema, start, stop, streams, use_forest, verify,
+    check, completions, config, init, operator, promote, rebalance, repair, replace, restart, revoke, rotate,
+    schema, start, stop, streams, use_forest, verify,
 };
 use crate::error::CliError;
 use crate::machines::context::CliCommandContext;
-use crate::machines::context::ForestAccess::{Manage, Observe, Sign};
+use crate::machines::context::ForestAccess::{Manage, Observe};
 use crate::ui::CliCommandResult;
 
 /// The subcommands of `morpheus stream`.
@@ -64,7 +64,7 @@ impl NodeCommand {
             Self::Start(args) => cx.with_forest(&args.forest, Manage, |forest| args.run(forest, cx)).await,
             Self::Stop(args) => cx.with_forest(&args.forest, Manage, |forest| args.run(forest, cx)).await,
             Self::Restart(args) => cx.with_forest(&args.forest, Manage, |forest| args.run(forest, cx)).await,
-            Self::Repair(args) => cx.with_forest(&args.forest, Sign, |forest| args.run(forest, cx)).await,
+            Self::Repair(args) => cx.with_forest(&args.forest, Manage, |forest| args.run(forest, cx)).await,
             Self::Replace(args) => cx.with_forest(&args.forest, Manage, |forest| args.run(forest, cx)).await,
             Self::Promote(args) => cx.with_forest(&args.forest, Manage, |forest| args.run(forest, cx)).await,
         }
@@ -79,8 +79,6 @@ impl NodeCommand {
 pub enum AuthCommand {
     /// Manage the operator keys, which sign a forest's members and settings, and unseal its secrets
     Operator(operator::OperatorArgs),
-    /// Admit a node that was set up by hand, or that has lost its key
-    Admit(admit::AdmitNodeArgs),
     /// Lock a compromised node out: revoke its key, close its routes and remove it
     Revoke(revoke::RevokeNodeArgs),
     /// Rotate the root CA of a forest, or the share accounts of its nodes
@@ -91,9 +89,8 @@ impl AuthCommand {
     pub(super) async fn run(self, cx: &CliCommandContext<'_>) -> Result<CliCommandResult, CliError> {
         match self {
             Self::Operator(args) => operator::run(&args, cx).boxed_local().await,
-            Self::Admit(args) => cx.with_forest(&args.forest, Sign, |forest| args.run(forest, cx)).await,
             Self::Revoke(args) => revoke::run(&args, cx).boxed_local().await,
-            Self::Rotate(args) => cx.with_forest(&args.forest, Sign, |forest| args.run(forest, cx)).await,
+            Self::Rotate(args) => cx.with_forest(&args.forest, Manage, |forest| args.run(forest, cx)).await,
         }
     }
 }

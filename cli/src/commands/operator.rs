@@ -5,11 +5,9 @@
 //!
 //! The subcommands establish the trust that a `Change` takes for granted, so they describe their plans themselves.
 
-mod init;
 mod recover;
 
 use clap::{Args, Subcommand};
-use forest_core::id::{ForestId, NodeId};
 use forest_core::signed_document::{ForestDocument, OperatorPublicKey};
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -27,12 +25,8 @@ use crate::machines::context::{CliCommandContext, ForestAccess, OpenedForest};
 use crate::machines::dispatch;
 use crate::plan::summary::{ChangeAction, PlanSummary};
 use crate::plan::task::Task;
-use crate::share::registry_client::require_closed;
 use crate::share::registry_client::takeover::mark_roots_exposed;
 use crate::ui::CliCommandResult;
-
-/// The note of a plan that takes members from a document that an attacker may have signed.
-const COMPARE_FINGERPRINTS: &str = "compare each fingerprint with `sudo forest-agent key` on its node, and pass --without NODE for any other";
 
 /// Arguments of `morpheus auth operator`.
 #[derive(Debug, Args)]
@@ -54,17 +48,6 @@ pub enum OperatorCommand {
     /// Print this machine's public operator key, and create the key if there is none
     #[command(after_help = "Examples:\n  morpheus auth operator key")]
     Key,
-    /// Close an open forest, or create the signed document for nodes that you will set up by hand
-    ///
-    /// The document has a new root CA and the members that you confirm. The forest is closed once every node pins the key.
-    #[command(after_help = "Examples:\n  morpheus auth operator init grove")]
-    Init {
-        /// Name of the forest
-        forest: ForestId,
-        /// Revoke this member of the open forest instead of admitting it; repeatable
-        #[arg(long, value_name = "NODE")]
-        without: Vec<NodeId>,
-    },
     #[command(flatten)]
     Forest(ForestOperatorCommand),
 }
@@ -122,9 +105,6 @@ pub enum ForestOperatorCommand {
         /// Discard users, variables and most of the spec, replace the root CA, and ask the machines for their keys
         #[arg(long)]
         from_scratch: bool,
-        /// Revoke this member of a forest that was set up by hand instead of keeping it; repeatable
-        #[arg(long, value_name = "NODE", requires = "from_scratch")]
-        without: Vec<NodeId>,
     },
 }
 
@@ -145,10 +125,8 @@ pub(super) struct OperatorListOutput {
     instance: String,
     /// The version of the signed document.
     counter: u64,
-    /// The command that pins these keys, to run as root on each node that was set up by hand.
+    /// The command that pins these keys, to run as root on each node that morpheus could not reach.
     pin_command: String,
-    /// After `auth operator init`, the members that have not confirmed that they pin the key.
-    unpinned: Vec<NodeId>,
     /// After `auth operator remove`, the secrets that the former operator could read.
     exposed: Vec<ExposedSecret>,
 }
@@ -166,13 +144,12 @@ pub(super) async fn run(
             let key = ensure_key(cx).await?.public_key().to_string();
             Ok(CliCommandResult::new(&OperatorKeyOutput { key: key.clone() }, key))
         }
-        OperatorCommand::Init { forest, without } => init::run(forest, without, dry_run, cx).await,
         OperatorCommand::Forest(command) => {
             // Any node can write the forest record, so it counts only if no provider knows the forest.
             match dispatch::try_open_from_machines(command.forest(), cx).await? {
                 Some(forest) => command.run(forest, dry_run, cx).await,
                 None => {
-                    cx.with_forest(command.forest(), ForestAccess::Observe, |forest| {
+                    cx.with_forest(command.forest(), command.access(), |forest| {
                         command.run(forest, dry_run, cx)
                     })
                     .await
@@ -191,6 +168,14 @@ impl ForestOperatorCommand {
             | Self::Trust { forest, .. }
             | Self::Sign { forest }
             | Self::Recover { forest, .. } => forest,
+        }
+    }
+
+    fn access(&self) -> ForestAccess {
+        match self {
+            // Until this machine trusts the document, a forged registry can make a planted forest look hand-made.
+            Self::Trust { .. } => ForestAccess::Observe,
+            _ => ForestAccess::Manage,
         }
     }
 
@@ -276,18 +261,16 @@ impl ForestOperatorCommand {
             return Ok(OperatorListOutput::new(&share.read_signed(id)?).into_result(&[], cx));
         }
         let forest = opened.locate().await;
-        let is_managed = provider.kind().is_some();
         let mut recovery = None;
         match self {
-            Self::Recover { from_scratch, without, .. } => {
+            Self::Recover { from_scratch, .. } => {
                 // The SSH inventory is lost with the document, which must not prevent its replacement.
-                if let Ok(document) = share.read_signed(id) {
-                    require_closed(&document)?;
+                if share.read_signed(id).is_ok() {
                     forest.nodes.hosts.as_ref().map_err(Clone::clone)?;
                 }
-                recovery = Some(Recovery::gather(&forest, *from_scratch, without).await?);
+                recovery = Some(Recovery::gather(&forest, *from_scratch).await?);
             }
-            _ if !is_managed || matches!(self, Self::Trust { .. }) => {}
+            Self::Trust { .. } => {}
             _ if dry_run => _ = forest.read_newest_document().await?,
             _ => {
                 forest.nodes.hosts.as_ref().map_err(Clone::clone)?;
@@ -312,20 +295,16 @@ impl ForestOperatorCommand {
             (_, Some(recovery)) => {
                 let document =
                     share.publish_new_instance(&recovery.into_document(record, &ensure_key(cx).await?)?)?;
-                if is_managed {
-                    result = forest.pin_operators(&document, &mut cx.ui.progress()).await;
-                }
+                result = forest.pin_operators(&document, &mut cx.ui.progress()).await;
             }
             (Self::Trust { key, .. }, _) => {
                 _ = share.trust_signed(id, key, forest.confirmed_instance().await)?;
             }
             (Self::Sign { .. }, _) => {
                 let document = share.sign_again(id)?;
-                if is_managed {
-                    result = forest.wait_until_accepted(&document).await;
-                }
+                result = forest.wait_until_accepted(&document).await;
             }
-            _ if is_managed => {
+            _ => {
                 let mut executor =
                     Executor::new(cx, forest, share.read_signed(id)?, ExecutionOptions::default());
                 let edit = |document: &mut ForestDocument| self.edit_keys(document);
@@ -338,16 +317,12 @@ impl ForestOperatorCommand {
                 let pinned = executor.forest.pin_operators(&executor.document, &mut cx.ui.progress()).await;
                 result = executor.end_urgent_task(pinned);
             }
-            _ => _ = share.update_signed(id, |document| self.edit_keys(document))?,
         }
         let document = share.read_signed(id)?;
         if self.changes_keys() {
             refresh_client_contexts(provider, id, cx.env, cx.ui).await;
         }
-        let has_pinned_all = is_managed
-            && result.is_ok()
-            && document.member_keys().keys().all(|node| record.members.contains(node));
-        Ok(report.with_output(self.summarize(&document, has_pinned_all, cx).with_error(result.err())))
+        Ok(report.with_output(self.summarize(&document, result.is_ok(), cx).with_error(result.err())))
     }
 
     /// Returns the operators of the resulting `document`, with what is left to do.
@@ -383,7 +358,7 @@ impl ForestOperatorCommand {
 }
 
 /// Returns the command with which an operator pins the keys of `document` on a node by hand.
-pub(super) fn pin_command(document: &ForestDocument) -> String {
+fn pin_command(document: &ForestDocument) -> String {
     let keys: Vec<_> = document.operators.iter().map(|key| format!("--key={key}")).collect();
     format!(
         "forest-agent pin {} --instance={} --min-counter={}",
@@ -401,7 +376,6 @@ impl OperatorListOutput {
             instance: document.instance.clone(),
             counter: document.counter,
             pin_command: pin_command(document),
-            unpinned: Vec::new(),
             exposed: Vec::new(),
         }
     }

@@ -142,18 +142,12 @@ async fn locate_others<'a>(opened: &'a OpenedForest, node: &NodeId) -> LocatedFo
     LocatedForest::locate(&opened.provider, &opened.registry, record).await
 }
 
-/// Checks that `node` has had a key or has one of the `machines`, and that a closed forest remains without it.
+/// Checks that `node` has had a key or has one of the `machines`, and that a forest remains without it.
 fn require_revocable(document: &ForestDocument, machines: &[NodeId], node: &NodeId) -> Result<(), CliError> {
     let id = &document.forest;
     let known: BTreeSet<&NodeId> = document.member_keys().keys().chain(machines).collect();
     if !known.contains(node) && document.former_members().iter().all(|former| former.id != *node) {
         return Err(CliError::not_found(Reason::NodeUnknown, node.as_str(), &node_names(known)));
-    }
-    if document.open_key.is_some() {
-        let message = format!(
-            "forest {id} is open, so {node} could admit itself again; run `morpheus auth operator init {id} --without {node}`"
-        );
-        return Err(CliError::new(Reason::NotSupported, message));
     }
     if document.member_keys().keys().all(|member| member == node) {
         let message = format!(
@@ -174,7 +168,7 @@ async fn offer_root_rotation(args: &RevokeNodeArgs, report: &mut ChangeReport, c
         return;
     }
     let rotate = RotateSecretsArgs { ca: true, ..RotateSecretsArgs::default() };
-    let result = cx.with_forest(&args.forest, ForestAccess::Sign, |forest| rotate.run(forest, cx)).await;
+    let result = cx.with_forest(&args.forest, ForestAccess::Manage, |forest| rotate.run(forest, cx)).await;
     report.add_line(&match result.and_then(|result| result.error.map_or(Ok(result.text), Err)) {
         Ok(text) => format!("ran `morpheus auth rotate {} --ca`:\n{text}", args.forest),
         Err(error) => format!("note:     the root CA was not rotated: {error}"),

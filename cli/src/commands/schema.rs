@@ -106,7 +106,6 @@ const OUTPUT_SCHEMAS: &[NamedSchema] = &[
     output::<agent::InstallOutput>("install", "forest-agent install"),
     output::<agent::LeaveOutput>("leave", "forest-agent leave"),
     output::<agent::NodeBackupOutput>("node-backup", "forest-agent backup create"),
-    output::<agent::NodeKeyOutput>("key", "forest-agent key"),
     output::<agent::PinOutput>("pin", "forest-agent pin"),
     output::<agent::PromoteOutput>("promote", "forest-agent promote, details of morpheus node promote"),
     output::<agent::RegisterOutput>("register", "forest-agent register"),

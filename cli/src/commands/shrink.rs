@@ -18,7 +18,7 @@ use crate::ui::CliCommandResult;
 pub struct ShrinkForestArgs {
     /// Name of the forest
     pub forest: String,
-    /// Nodes to remove, one at a time; one that was set up by hand must have left, and only has its key retired
+    /// Nodes to remove, one at a time
     #[arg(required = true, value_name = "NODE")]
     pub nodes: Vec<String>,
     /// Remove the nodes even if they are dead; losing data or the quorum also requires --accept-data-loss
@@ -42,16 +42,8 @@ impl ShrinkForestArgs {
             ExecutionOptions { clients: self.clients, safety: self.safety, ..ExecutionOptions::default() };
         let mut change = Change::open(&opened.provider, &opened.record.id, cx, options).await?;
         let Change { target, observed, .. } = &mut change;
-        let mut managed = Vec::new();
-        for name in &self.nodes {
-            match observed.hand_made_nodes().find(|node| node.as_str() == name) {
-                Some(node) => target.retire_key(node, self.force, observed)?,
-                None => managed.push(observed.resolve(name)?),
-            }
-        }
-        if !managed.is_empty() {
-            target.remove_members(&managed, self.force, observed)?;
-        }
+        let nodes = self.nodes.iter().map(|name| observed.resolve(name)).collect::<Result<Vec<_>, _>>()?;
+        target.remove_members(&nodes, self.force, observed)?;
         Ok(change.run().await?.into_result())
     }
 }

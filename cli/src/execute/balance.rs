@@ -48,7 +48,7 @@ impl LocatedForest<'_> {
     /// Evens out the leaders after nodes were added or restarted. A failure is only a warning, because the forest works
     /// with any leaders.
     pub(crate) async fn even_out_leaders(&self, ui: &Ui) {
-        if self.provider.kind().is_none() || self.record.members.len() < 2 {
+        if self.record.members.len() < 2 {
             return;
         }
         // The health reports save a forest without streams the login to a node.

@@ -240,12 +240,7 @@ impl<'a> Executor<'a> {
             Operation::RemoveNodes(removal) => self.remove_nodes(removal, progress).await?,
             Operation::Rescue(lost) => self.rescue(lost, progress).await?,
             Operation::Task(task) => self.run_task(task, progress).await?,
-            Operation::DeliverDocument { nodes, must_apply } => {
-                self.offer_document(nodes).await;
-                if *must_apply {
-                    self.await_applied_document(nodes, progress).await?;
-                }
-            }
+            Operation::DeliverDocument { nodes } => self.offer_document(nodes).await,
             Operation::CleanUp(leftovers) => {
                 self.forest.provider.machines.reconcile(&self.forest.record, leftovers).await?;
                 self.share().clean_registry(&self.forest.record.id)?;

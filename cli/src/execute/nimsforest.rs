@@ -139,7 +139,7 @@ impl Executor<'_> {
             let probes = self.forest.provider.http().probe_all(&self.forest.nodes.targets).await;
             let reports: Vec<_> =
                 probes.iter().flat_map(|probe| &probe.health).map(|health| &health.report).collect();
-            // The spec of a forest that was set up by hand names no engine.
+            // After a recovery without a document, the spec names no engine.
             let is_nimsforest = reports.first().map_or(self.runs_nimsforest(), |report| {
                 report.engine.kind == EngineKind::Nimsforest.as_str()
             });

@@ -130,8 +130,6 @@ summary.notes.push(note.to_owned());
             let progress = &mut ProgressReporter::silent();
             match roll.change {
                 NodeChange::ServerConfig { .. } if roll.is_rollback => {}
-                // The operator restarts a node that was set up by hand.
-                NodeChange::EngineFiles(_) if self.forest.provider.kind().is_none() => {}
                 NodeChange::ServerConfig { .. } if self.forest.host(node).is_err() => {
                     return Ok(vec![format!(
                         "morpheus cannot run commands on {node}, so it checks the options at its turn"

@@ -92,12 +92,8 @@ impl Executor<'_> {
     /// Delivers the document, and returns the result of ending the node's access to the share.
     async fn cut_off(&mut self, node: &NodeId, progress: &mut ProgressReporter) -> Result<(), CliError> {
         let forest = &self.forest;
-        if forest.provider.kind().is_none() {
-            self.results.tasks.lines.push(format!("Disconnect {node}, and end its access to the share."));
-            return Ok(());
-        }
         progress.set_status(node.as_str(), "closing its routes");
-        let recipients = self.managed(self.document.member_keys().keys());
+        let recipients: Vec<NodeId> = self.document.member_keys().keys().cloned().collect();
         // A member that misses the delivery asks its peers, and is reported later if that fails too.
         let (_, instructions) = tokio::join!(
             forest.deliver_document(&recipients),
@@ -121,18 +117,11 @@ impl Executor<'_> {
         let mut members = self.forest.present_members(&self.document)?;
         let mut gaps = self.await_reports(&members, "applying the revocation", progress, |_| None).await;
         members.retain(|member| !gaps.contains_key(member));
-        if self.forest.provider.kind().is_none() {
-            self.results.tasks.lines.push(format!(
-                "{node} keeps its vote until you run `sudo forest-agent forget {node} --compromised` on another node."
-            ));
-            return require_no_gaps(&gaps);
-        }
-        let managed = self.managed(&members);
-        let Some(helper) = managed.first() else {
-            let message = "no other node that morpheus manages is left to remove the peer";
+        let Some(helper) = members.first() else {
+            let message = "no other node is left to remove the peer";
             return require_no_gaps(&gaps).and(Err(CliError::new(Reason::RevocationUnfinished, message)));
         };
-        for member in &managed {
+        for member in &members {
             if self.runs_nimsforest() && !self.self_report(member).await?.are_routes_protected {
                 let advice = format!(
                     "Block all traffic between {node} and {member}, whose agent manages no firewall."
@@ -149,7 +138,7 @@ impl Executor<'_> {
         })?;
         let admitted: Vec<NodeId> = self.document.member_keys().keys().cloned().collect();
         let find_gap = |report: &SelfReportOutput| lockout_gap(report, &admitted);
-        gaps.extend(self.await_reports(&managed, "verifying the lockout", progress, find_gap).await);
+        gaps.extend(self.await_reports(&members, "verifying the lockout", progress, find_gap).await);
         // The provider needs the machine in order to try again.
         share_access?;
         self.forest.provider.machines.discard_machine(&self.forest.record, node).await?;
@@ -185,8 +174,7 @@ impl Executor<'_> {
         Ok(())
     }
 
-    /// Waits until `members` have applied the document, and `find_gap` finds nothing in their reports. A member that was
-    /// set up by hand can be asked only for the former.
+    /// Waits until `members` have applied the document, and `find_gap` finds nothing in their reports.
     async fn await_reports(
         &self,
         members: &[NodeId],
@@ -196,9 +184,6 @@ impl Executor<'_> {
     ) -> BTreeMap<NodeId, MemberGap> {
         let version = self.document.version();
         let check = async |member: &NodeId| {
-            if !self.forest.nodes.machines.contains_key(member) {
-                return self.forest.check_applied(member, &version).await;
-            }
             let report = self.self_report(member).await?;
             if report.has_left {
                 return Ok(());
@@ -220,11 +205,6 @@ impl Executor<'_> {
             find_gap(&report).map_or(Ok(()), |cause| Err(MemberGap::Pending(cause)))
         };
         await_members(members, self.options.timeout.unwrap_or(APPLY_TIMEOUT), phase, progress, check).await
-    }
-
-    /// Returns those of `nodes` on whose machines morpheus can run commands.
-    fn managed<'n>(&self, nodes: impl IntoIterator<Item = &'n NodeId>) -> Vec<NodeId> {
-        nodes.into_iter().filter(|node| self.forest.nodes.machines.contains_key(*node)).cloned().collect()
     }
 
     async fn self_report(&self, node: &NodeId) -> Result<SelfReportOutput, CliError> {

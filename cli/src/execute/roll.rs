@@ -96,10 +96,6 @@ impl Executor<'_> {
         roll: &RollingChange,
         progress: &mut ProgressReporter,
     ) -> Result<(), CliError> {
-        if self.forest.provider.kind().is_none() {
-            let message = format!("{node} needs a restart; run `sudo forest-agent restart` on it");
-            return Err(CliError::new(Reason::EngineRestartNeeded, message));
-        }
         self.forest.call(node, Restart(self.restart_options(roll)), progress).await.map(drop)
     }
 

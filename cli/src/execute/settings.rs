@@ -86,8 +86,7 @@ async fn wait_for_nodes(
             };
             let is_behind =
                 report.signed_document.as_ref().is_some_and(|read| read.counter < document.counter);
-            let awaits_firewall =
-                changes_local_users && !report.ignores_spec && !enforces_local_users(&report, &document.spec);
+            let awaits_firewall = changes_local_users && !enforces_local_users(&report, &document.spec);
             let has_reloaded = |loaded: ServerConfigProgress| {
                 loaded.counter >= document.counter && loaded.state == ServerConfigState::Applied
             };

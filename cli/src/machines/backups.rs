@@ -9,7 +9,7 @@ use forest_core::reason::Reason;
 use forest_core::version::NatsVersion;
 
 use super::context::CliCommandContext;
-use super::dispatch::{forest_members, open_local_provider, share_of};
+use super::dispatch::{open_local_provider, share_of};
 use crate::binaries::binary_search::candidate_paths;
 use crate::binaries::cache::ArtifactCache;
 use crate::binaries::server_download::{NatsServerDownloadOutcome, NatsServerDownloader};
@@ -18,7 +18,6 @@ use crate::config::EngineBinarySelectionConfig;
 use crate::error::CliError;
 use crate::record::ForestRecord;
 use crate::share::registry_client::RegistryClient;
-use crate::ui::suggestions::ForestReach;
 
 /// Returns the share that has the backup `id` of `forest`, or else the share that has the forest. For a forest that no
 /// longer exists, it is the configured share unless only the local one has backups.
@@ -60,13 +59,6 @@ pub(crate) fn find_backup_share(
         && client.read_or_empty()?.forest(forest).is_none()
     {
         return Ok(local);
-    }
-    // The backups must remain usable without the registry, which only decides here which commands are suggested.
-    if let Ok(registry) = client.read_or_empty()
-        && !registry.entries(forest).is_empty()
-        && forest_members(&registry, forest).is_none()
-    {
-        cx.ui.set_forest_reach(ForestReach::Unmanaged);
     }
     Ok(client)
 }

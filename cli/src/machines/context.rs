@@ -107,9 +107,7 @@ impl CliCommandContext<'_> {
 pub(crate) enum ForestAccess {
     /// The command needs only the nodes' registry entries, so it works on any forest.
     Observe,
-    /// The command needs the signed document.
-    Sign,
-    /// The command needs the machines, so morpheus must have planted the forest.
+    /// The command needs the machines or an operator, so morpheus must have planted the forest.
     Manage,
 }
 

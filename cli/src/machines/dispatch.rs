@@ -56,12 +56,8 @@ impl CliCommandContext<'_> {
         command: impl FnOnce(OpenedForest) -> F,
     ) -> Result<CliCommandResult, CliError> {
         let (forest, shutdown) = open_forest(name, access, self).await?;
-        let needs_pins = access == ForestAccess::Sign && forest.provider.kind().is_none();
         // Without the type erasure, every caller would compile its own copy of the code that drops the command.
         let result = command(forest).boxed_local().await;
-        if needs_pins {
-            unmanaged::explain_missing_pins(&result, name, self.ui);
-        }
         explain_shutdown(result, name, shutdown)
     }
 }
@@ -263,7 +259,7 @@ fn explain_shutdown(
 /// record has the provider's machines as its members, and the signed settings.
 ///
 /// # Errors
-/// Returns a [`CliError`] if the forest is unknown, or if morpheus has planted it and cannot list its machines.
+/// Returns a [`CliError`] if the forest is unknown or hand-made, or if its machines cannot be listed.
 pub(crate) async fn open_from_machines(
     name: &str,
     cx: &CliCommandContext<'_>,
@@ -271,7 +267,7 @@ pub(crate) async fn open_from_machines(
     if let Some(forest) = try_open_from_machines(name, cx).await? {
         return Ok(forest);
     }
-    let (forest, _) = open_forest(name, ForestAccess::Observe, cx).await?;
+    let (forest, _) = open_forest(name, ForestAccess::Manage, cx).await?;
     forest.locate().await.nodes.hosts?;
     Ok(forest)
 }
@@ -358,7 +354,7 @@ pub(crate) fn open_provider(
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct ForestListing {
     pub forest_id: String,
-    /// The provider of the forest's machines.
+    /// The provider of the forest's machines. It is `null` for a hand-made forest.
     pub provider: Option<String>,
     pub location: Option<String>,
     /// The forest's size at planting: `small`, `medium`, `large` or `custom`.

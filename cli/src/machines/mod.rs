@@ -418,6 +418,10 @@ pub(crate) enum NodeMachine {
 
 /// Returns the error for an operation on a forest that morpheus did not plant.
 pub(crate) fn unmanaged_forest_error(forest: &ForestId) -> CliError {
-    let message = format!("forest {forest} was not planted by morpheus, so morpheus cannot manage its nodes");
+    let message = format!(
+        "forest {forest} was not planted by morpheus, so morpheus can only observe it; to manage a forest on your own \
+         machines, list them under `machines:` in a spec with a new name, and run `morpheus apply -f FILE` \
+         (docs/guides/node.md)"
+    );
     CliError::new(Reason::NotSupported, message)
 }

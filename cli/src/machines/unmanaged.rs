@@ -1,13 +1,10 @@
 //! The provider of a forest whose nodes were set up by hand or by a tool such as Ansible.
 //!
-//! Such nodes follow the signed document once they pin an operator key, so morpheus can change their users, credentials
-//! and settings, and observe the result in `/health`. It has no access to their machines, and refuses whatever needs it.
+//! Such a forest has no operator, and morpheus has no access to its machines. It can only be observed.
 
 use async_trait::async_trait;
-use forest_core::id::ForestId;
 use forest_core::reason::Reason;
 use forest_core::registry::Registry;
-use forest_core::spec::{ForestSpec, HetznerSpec};
 
 use super::context::{ForestAccess, OpenedForest};
 use super::{Machines, Provider, unmanaged_forest_error};
@@ -17,12 +14,11 @@ use crate::machines::discovery::{NodeDiscoveryResult, NodeWithoutAddress};
 use crate::record::ForestRecord;
 use crate::share::registry_client::RegistryClient;
 use crate::transport::probe::{NodeProbeAddress, NodeProbeHttpClient};
-use crate::ui::{CliCommandResult, Ui};
 
 /// Opens a forest that morpheus did not plant.
 ///
 /// # Errors
-/// Fails with `not_supported` if `access` needs the machines, or a signed document that the forest does not have.
+/// Fails with `not_supported` unless `access` only observes the forest.
 pub(super) fn open(
     registry_client: RegistryClient,
     registry: Registry,
@@ -30,10 +26,12 @@ pub(super) fn open(
     access: ForestAccess,
     env: &EnvironmentVariables,
 ) -> Result<OpenedForest, CliError> {
-    match access {
-        ForestAccess::Observe => {}
-        ForestAccess::Sign => require_signed_document(&registry_client, &record.id)?,
-        ForestAccess::Manage => return Err(unmanaged_forest_error(&record.id)),
+    if access == ForestAccess::Manage {
+        return Err(match registry_client.read_signed(&record.id) {
+            // This may be another operator's forest, whose record a client of the share has deleted.
+            Err(error) if error.reason != Reason::DocumentMissing => error,
+            _ => unmanaged_forest_error(&record.id),
+        });
     }
     let provider = Provider {
         machines: Box::new(UnmanagedMachines),
@@ -44,48 +42,6 @@ pub(super) fn open(
         http: NodeProbeHttpClient::new()?,
     };
     Ok(OpenedForest { provider, registry, record })
-}
-
-fn require_signed_document(registry_client: &RegistryClient, forest: &ForestId) -> Result<(), CliError> {
-    registry_client.read_signed(forest).map(drop).map_err(|error| {
-        if error.reason != Reason::DocumentMissing {
-            return error;
-        }
-        let message = format!(
-            "forest {forest} was not planted by morpheus and has no signed document; run `morpheus auth operator init \
-             {forest}`, and pin its key on every node"
-        );
-        CliError::new(Reason::NotSupported, message)
-    })
-}
-
-/// Prints the likely cause if a command has failed because the nodes did not follow the signed document.
-pub(super) fn explain_missing_pins(result: &Result<CliCommandResult, CliError>, forest: &str, ui: &Ui) {
-    let error = result.as_ref().map_or_else(Some, |result| result.error.as_ref());
-    if error.is_some_and(|error| matches!(error.reason, Reason::NotHealthy | Reason::AgentUnreachable)) {
-        ui.print_info(&format!(
-            "note: a node that was set up by hand follows the spec only if it pins an operator key; run the \
-             pin_command of `morpheus auth operator list {forest} --json` on each"
-        ));
-    }
-}
-
-/// Checks that `spec` asks for nothing that needs access to the machines. `nodes` may be the current number.
-///
-/// # Errors
-/// Fails with `not_supported` and the name of the first such key.
-pub(crate) fn require_no_machine_keys(spec: &ForestSpec, node_count: usize) -> Result<(), CliError> {
-    let keys = [
-        ("provider", spec.provider.is_some()),
-        ("nodes", spec.nodes.is_some_and(|nodes| usize::from(nodes) != node_count)),
-        ("machines", !spec.machines.is_empty()),
-        ("hetzner", spec.hetzner != HetznerSpec::default()),
-        ("engine.binary", spec.engine.binary.is_some()),
-    ];
-    let Some((key, _)) = keys.iter().find(|(_, is_set)| *is_set) else { return Ok(()) };
-    let message =
-        format!("{}; remove `{key}` from the spec; nothing was changed", unmanaged_forest_error(&spec.name));
-    Err(CliError::new(Reason::NotSupported, message))
 }
 
 /// Machines that are known only by the addresses that their nodes have registered.

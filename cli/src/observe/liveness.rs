@@ -61,8 +61,7 @@ pub fn remedy(forest: &str, node: &str, probes: &[NodeProbeResult]) -> String {
     };
     match NodeLiveness::of(node, probes) {
         NodeLiveness::Responding if probes.iter().any(has_other_key) => format!(
-            "if {node} has lost its key, run `sudo forest-agent key` there, and then the command that it prints; \
-             otherwise check `morpheus logs {forest} {node}`"
+            "if {node} has lost its key, run `morpheus node repair {forest}`; otherwise check `morpheus logs {forest} {node}`"
         ),
         NodeLiveness::Responding => format!("{node} responds, so check `morpheus logs {forest} {node}`"),
         NodeLiveness::ServerOnly => format!("run `morpheus node repair {forest}`"),

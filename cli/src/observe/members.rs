@@ -1,4 +1,4 @@
-//! Waits for all members of a forest at once, including those that were set up by hand.
+//! Waits for all members of a forest at once.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -106,7 +106,7 @@ impl LocatedForest<'_> {
         if report.checks.iter().into_iter().any(|(_, check)| check.has_reason(Reason::NotAdmitted))
             && confirms(report.signed_document.as_ref(), wanted)
         {
-            let message = format!("its key is not admitted; run `sudo forest-agent key` on {node}");
+            let message = format!("its key is not admitted; run `morpheus node repair {}`", self.record.id);
             return Err(CliError::new(Reason::NotAdmitted, message).into());
         }
         require_applied(report.applied_document.as_ref(), wanted)

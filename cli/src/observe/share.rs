@@ -38,27 +38,16 @@ const DESTRUCTIVE_ADVICE: [&str; 9] = [
     "--overwrite",
 ];
 
-/// Who can admit nodes to a forest that was set up by hand.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, JsonSchema)]
-#[serde(rename_all = "snake_case")]
-pub enum ForestAdmission {
-    /// Every client of the share can.
-    Open,
-    /// The forest has an operator, but not every node confirms that it pins the key.
-    PartlyPinned,
-    /// Only an operator can.
-    Closed,
-}
-
 /// The state of a forest's files on the share.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, JsonSchema)]
 pub struct ShareAudit {
     /// The files that are forged, missing or outdated.
     pub findings: Vec<DoctorFinding>,
-    /// The locks that delay changes, and the meaning of `admission`, for people.
+    /// The locks that delay changes, and who controls a hand-made forest, for people.
     pub notes: Vec<String>,
-    /// Who can admit nodes. It is `null` for a planted forest, which is always closed, and without a verified document.
-    pub admission: Option<ForestAdmission>,
+    /// Whether the forest is hand-made, so that every client of the share can add nodes.
+    #[serde(skip)]
+    is_open: bool,
     /// The member that keeps the built-in share, or `null`.
     pub host: Option<NodeId>,
     /// Whether this machine's view of the members may be wrong.
@@ -141,9 +130,11 @@ impl ShareAudit {
         // The forest may have been opened with a forged copy of its record, and therefore with the wrong provider.
         audit.is_view_doubtful |= document.membership.is_none() && forest.provider.kind().is_some();
         audit.check_statements(forest, &document, registry, probes)?;
-        audit.check_pins(&document, forest, probes);
-        if document.membership.is_none() {
-            audit.describe_admission(&document, &forest.record.members, probes);
+        if document.open_key.is_some() {
+            audit.is_open = true;
+            audit
+                .notes
+                .push("the forest is hand-made, so every client of the share can add nodes".to_owned());
         }
         Ok(audit)
     }
@@ -185,76 +176,15 @@ impl ShareAudit {
         Ok(())
     }
 
-    /// Reports the nodes on which only their administrator can update the pins.
-    fn check_pins(
-        &mut self,
-        document: &ForestDocument,
-        forest: &LocatedForest<'_>,
-        probes: &[NodeProbeResult],
-    ) {
-        let is_stale =
-            |probe: &&NodeProbeResult| probe.health.as_ref().is_ok_and(|health| health.report.has_stale_pins);
-        let stale = probes.iter().filter(is_stale).map(|probe| &probe.target.node);
-        let nodes = node_names(stale.filter(|node| !forest.nodes.machines.contains_key(*node)));
-        if !nodes.is_empty() {
-            self.findings.push(DoctorFinding {
-                status: HealthStatus::Warn,
-                nodes,
-                reason: Some(Reason::OperatorUnpinned.into()),
-                message: "the node does not pin exactly the forest's operator keys, so it ignores an operator or trusts a \
-                          removed one"
-                    .to_owned(),
-                next: format!("run the pin_command of `morpheus auth operator list {} --json` on it", document.forest),
-            });
-        }
-    }
-
-    fn describe_admission(
-        &mut self,
-        document: &ForestDocument,
-        members: &[NodeId],
-        probes: &[NodeProbeResult],
-    ) {
-        let id = &document.forest;
-        let is_pinned = |node: &NodeId| {
-            reports(probes).any(|report| {
-                report.node_id == *node
-                    && report.admission == Some(AdmissionPolicy::Closed)
-                    && !report.ignores_spec
-            })
-        };
-        let unpinned = node_names(members.iter().filter(|node| !is_pinned(node))).join(", ");
-        let (admission, note) = if document.open_key.is_some() {
-            (
-                ForestAdmission::Open,
-                format!(
-                    "open: every client of the share can add nodes; `morpheus auth operator init {id}` closes it"
-                ),
-            )
-        } else if unpinned.is_empty() {
-            (ForestAdmission::Closed, "closed: every node pins an operator key".to_owned())
-        } else {
-            (
-                ForestAdmission::PartlyPinned,
-                format!(
-                    "partly pinned: no operator key is confirmed on {unpinned}; see the pin_command of `morpheus auth operator \
-                     list {id} --json`"
-                ),
-            )
-        };
-        self.admission = Some(admission);
-        self.notes.push(format!("the forest is {note}"));
-    }
-
     /// Replaces the remedy `next` if it is destructive and may follow from what a client of the share has done.
     pub(crate) fn withhold_destructive_advice(&self, next: &mut String) {
-        let harmless = match self.admission {
-            _ if self.is_view_doubtful => "remove nothing until the share and the nodes agree again",
+        let harmless = if self.is_view_doubtful {
+            "remove nothing until the share and the nodes agree again"
+        } else if self.is_open {
             // On a machine without a copy, an attacker can pass any forest off as an open one with nodes of their own.
-            Some(ForestAdmission::Open) => {
-                "run `sudo forest-agent check` on the nodes, and see docs/guides/runbook.md"
-            }
-            _ => return,
+            "run `sudo forest-agent check` on the nodes, and see docs/guides/runbook.md"
+        } else {
+            return;
         };
         if DESTRUCTIVE_ADVICE.iter().any(|part| next.contains(part)) {
             harmless.clone_into(next);
@@ -340,8 +270,7 @@ fn may_have_other_members(forest: &LocatedForest<'_>, probes: &[NodeProbeResult]
         && (probes.iter().any(has_unknown_key) || forest.unknown_machines().next().is_some())
 }
 
-/// Returns the versions that the nodes follow, except the open document that an unpinned node keeps after
-/// `auth operator init`.
+/// Returns the versions that the nodes follow, except in an open forest, whose nodes sign new ones at any time.
 fn reported_versions(probes: &[NodeProbeResult]) -> impl Iterator<Item = SignedDocumentVersion> {
     let pinned = reports(probes).filter(|report| report.admission != Some(AdmissionPolicy::Open));
     pinned.filter_map(|report| report.signed_document.clone())
@@ -374,35 +303,9 @@ fn reports(probes: &[NodeProbeResult]) -> impl Iterator<Item = &HealthReport> {
 
 #[cfg(test)]
 mod tests {
-    use forest_core::signed_document::OperatorKey;
 
     use super::*;
-    use crate::observe::doctor::tests::{healthy_probe, report_mut};
     use crate::observe::liveness::unreachable_node_remedy;
-    use crate::share::registry_client::first_document;
-
-    #[test]
-    fn hand_made_forest_is_closed_only_if_every_node_confirms_its_pin() {
-        let key = OperatorKey::generate().unwrap();
-        let mut document = first_document(&"grove".parse().unwrap(), "i".to_owned(), &key).unwrap();
-        let mut probes = [1, 2].map(healthy_probe);
-        let members = probes.clone().map(|probe| probe.target.node);
-        let admission = |document: &ForestDocument, probes: &[NodeProbeResult]| {
-            let mut audit = ShareAudit::default();
-            audit.describe_admission(document, &members, probes);
-            audit.admission.unwrap()
-        };
-        report_mut(&mut probes[0]).admission = Some(AdmissionPolicy::Closed);
-        report_mut(&mut probes[1]).admission = Some(AdmissionPolicy::Open);
-        assert_eq!(admission(&document, &probes), ForestAdmission::PartlyPinned);
-        report_mut(&mut probes[1]).admission = Some(AdmissionPolicy::Closed);
-        assert_eq!(admission(&document, &probes), ForestAdmission::Closed);
-        assert_eq!(admission(&document, &probes[..1]), ForestAdmission::PartlyPinned);
-        report_mut(&mut probes[1]).ignores_spec = true;
-        assert_eq!(admission(&document, &probes), ForestAdmission::PartlyPinned);
-        document.open_key = Some(key);
-        assert_eq!(admission(&document, &probes), ForestAdmission::Open);
-    }
 
     #[test]
     fn replacement_is_advised_neither_from_a_doubtful_view_nor_in_an_open_forest() {
@@ -413,6 +316,6 @@ mod tests {
         };
         assert!(is_advised(ShareAudit::default()));
         assert!(!is_advised(ShareAudit { is_view_doubtful: true, ..ShareAudit::default() }));
-        assert!(!is_advised(ShareAudit { admission: Some(ForestAdmission::Open), ..ShareAudit::default() }));
+        assert!(!is_advised(ShareAudit { is_open: true, ..ShareAudit::default() }));
     }
 }

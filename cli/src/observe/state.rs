@@ -146,21 +146,12 @@ impl ObservedForest {
         found.filter(|(node, key)| self.document.member_keys().get(node).is_some_and(|listed| listed != *key))
     }
 
-    /// Returns the admitted nodes whose machines morpheus does not manage.
-    pub(crate) fn hand_made_nodes(&self) -> impl Iterator<Item = &NodeId> {
-        let managed = self.document.membership.as_ref().map(Membership::ids).unwrap_or_default();
-        self.document
-            .member_keys()
-            .keys()
-            .filter(move |node| !managed.contains(node) && self.node(node).machine.is_none())
-    }
-
     /// Returns the reports of the nodes that respond.
     pub(crate) fn reports(&self) -> impl Iterator<Item = &HealthReport> {
         self.nodes.values().filter_map(|node| node.report.as_ref())
     }
 
-    /// Returns the kind of engine. The document of a forest that was set up by hand does not name it.
+    /// Returns the kind of engine. After a recovery without a document, only the nodes know it.
     pub(crate) fn engine_kind(&self) -> Option<EngineKind> {
         let reported = || self.reports().find_map(|report| EngineKind::from_name(&report.engine.kind));
         self.document.spec.engine.kind.or_else(reported)

@@ -88,16 +88,9 @@ impl Target {
         for key in kept.filter_map(|removal| removal.key().map(str::to_owned)) {
             self.summary.add(ChangeAction::Change, key, "no longer declared; it stays as it is");
         }
-        let needs_node = spec.declared_streams().next().is_some() || !removed.is_empty();
-        if needs_node && self.document.membership.is_none() {
-            return refuse(format!(
-                "morpheus did not plant forest {forest}, so it cannot run the commands on a node that declare streams or \
-                 remove an account; manage the streams with a NATS client, and keep the accounts"
-            ));
-        }
         // A removal that was cancelled has left streams behind.
         for account in self.document.retired_accounts.iter().cloned().map(RemovedDeclaration::Account) {
-            if self.document.membership.is_some() && !removed.contains(&account) {
+            if !removed.contains(&account) {
                 removed.push(account);
             }
         }

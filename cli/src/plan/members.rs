@@ -36,7 +36,7 @@ impl Target {
         let former = self.document.former_members().iter().map(|former| &former.id);
         let taken: Vec<NodeId> = self.document.member_keys().keys().chain(former).cloned().collect();
         let membership = self.membership()?;
-        // A node that was set up by hand may have such a name.
+        // The thief of an operator key may have lowered the number, and a recovery keeps it.
         while nth_node_id(&forest, membership.next_node).is_some_and(|id| taken.contains(&id)) {
             membership.next_node += 1;
         }

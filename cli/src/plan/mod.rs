@@ -78,7 +78,6 @@ pub(crate) fn plan(target: &Target, observed: &ObservedForest) -> Result<Plan, C
     let plan = Plan { document, operations: Vec::new(), summary: target.summary.clone() };
     let mut planner = Planner { target, observed, inherited, plan };
     planner.check_backup_target()?;
-    planner.apply_keys();
     planner.repair_keys();
     planner.clean_up();
     planner.rescue()?;

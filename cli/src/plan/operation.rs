@@ -39,12 +39,10 @@ pub(crate) enum Operation {
     Rescue(Vec<NodeId>),
     /// Work that the spec does not describe.
     Task(Task),
-    /// Sends the signed document to those of these nodes whose machines morpheus can reach. The others read the share.
+    /// Sends the signed document to the machines of these nodes.
     #[serde(skip)]
     DeliverDocument {
         nodes: Vec<NodeId>,
-        /// Whether each node that responds must confirm that its servers follow the document.
-        must_apply: bool,
     },
     /// Gives the built-in share another host.
     #[serde(skip)]

@@ -170,10 +170,6 @@ impl Planner<'_> {
                     Reason::AgentUnreachable,
                     format!("does not respond; run `morpheus node repair {forest}` first"),
                 ),
-                Some(report) if report.ignores_spec => (
-                    Reason::OperatorKey,
-                    "pins no operator key; run `forest-agent pin` there first".to_owned(),
-                ),
                 Some(report)
                     if report
                         .server_config

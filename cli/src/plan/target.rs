@@ -25,8 +25,6 @@ pub(crate) struct Target {
     pub(crate) summary: PlanSummary,
     /// Whether the nodes must confirm that they follow the document.
     pub(crate) applies_settings: bool,
-    /// Whether the nodes must confirm that they follow the members' keys.
-    pub(super) applies_keys: bool,
     pub(crate) rolls_server_config: bool,
     pub(super) upgrade: Option<BinaryUpgrade>,
     pub(super) file_deployment: Option<FileDeployment>,
@@ -52,7 +50,6 @@ impl Target {
             document: observed.document.clone(),
             summary: PlanSummary::default(),
             applies_settings: false,
-            applies_keys: false,
             rolls_server_config: false,
             upgrade: None,
             file_deployment: None,

@@ -22,12 +22,7 @@ impl Target {
     pub(crate) fn check_changed_bucket(&mut self, observed: &ObservedForest) {
         let is_untested = journal::resumable(&observed.document)
             .any(|operation| operation == Operation::Task(Task::CheckBucket));
-        if self.document.membership.is_none() {
-            self.summary.notes.push(
-                "morpheus cannot test the bucket from a node; run `sudo forest-agent backup create` on one"
-                    .to_owned(),
-            );
-        } else if is_untested || self.document.backup_bucket() != observed.document.backup_bucket() {
+        if is_untested || self.document.backup_bucket() != observed.document.backup_bucket() {
             self.tasks.push(Task::CheckBucket);
         }
     }

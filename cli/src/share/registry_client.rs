@@ -35,9 +35,7 @@ use crate::webdav::{WebDavBackend, WebDavClient, dirs};
 
 pub(crate) use self::cache::{UnavailableShare, is_built_in_outage};
 pub(crate) use self::signed::takeover;
-pub(crate) use self::signed::{
-    BINARIES_SECTION, admit_machine, admit_node, first_document, is_retired, require_closed,
-};
+pub(crate) use self::signed::{BINARIES_SECTION, admit_machine, first_document, is_retired};
 
 /// Maximum wait for the registry's write lease during a trial update, which tests access to the registry.
 const TRIAL_LEASE_TIMEOUT: Duration = Duration::from_secs(10);

@@ -8,7 +8,6 @@ mod help;
 mod interrupted;
 mod kit;
 mod local;
-mod operator;
 mod output;
 mod platform;
 mod release_server;

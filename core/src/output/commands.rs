@@ -291,17 +291,6 @@ pub enum RejoinOutcome {
     Member,
 }
 
-/// The public key of a node.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-pub struct NodeKeyOutput {
-    /// The node id.
-    pub node_id: NodeId,
-    /// The key, as `morpheus auth admit` takes it.
-    pub key: String,
-    /// A digest of the key, for people to compare.
-    pub fingerprint: String,
-}
-
 /// The operator keys that a node pins.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct PinOutput {

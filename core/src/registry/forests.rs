@@ -7,11 +7,16 @@ use super::model::{Registry, ensure_object};
 use crate::id::ForestId;
 
 impl Registry {
-    /// Returns the unvalidated names of all forests that have a record in the registry, in file order.
+    /// Returns the unvalidated names of all forests that have a record in the registry, in file order, and then of those
+    /// that have only node entries, as hand-made forests do.
     #[must_use]
     pub fn forest_names(&self) -> Vec<String> {
-        let forests = self.root().get("forests").and_then(Value::as_object);
-        forests.into_iter().flatten().map(|(name, _)| name.clone()).collect()
+        let section = |key: &str| self.root().get(key).and_then(Value::as_object);
+        let records = section("forests");
+        let without_record = section("nodes").into_iter().flatten().filter(|(name, entries)| {
+            entries.get(0).is_some() && records.is_none_or(|records| !records.contains_key(*name))
+        });
+        records.into_iter().flatten().chain(without_record).map(|(name, _)| name.clone()).collect()
     }
 }
 

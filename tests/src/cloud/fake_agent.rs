@@ -77,7 +77,7 @@ pub fn health_report(node: &str, ip: Ipv6Addr, step: &str, failing_checks: &[[&s
         "address": ip.to_string(), "uptime_seconds": 12, "step": step,
         "engine": {"kind": "nats-server", "version": "2.15.1", "pid": 4711, "restarts": 0, "last_exit": null,
             "last_crash": null, "log_tail": []},
-        "server_config": null, "ignores_spec": false, "has_stale_pins": false,
+        "server_config": null,
         "binaries": {"agent": null, "engine": null}, "gate": null,
         "nimsforest_start": null,
         "applied_document": null, "admission": "closed", "signed_document": null, "leader": null, "jetstream": null, "certificate": null, "ingress": null,

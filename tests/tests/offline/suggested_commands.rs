@@ -108,29 +108,28 @@ fn every_suggested_command_is_accepted_by_its_parser() {
 
 #[test]
 fn every_suggestion_that_needs_a_machine_has_an_equivalent_for_a_forest_set_up_by_hand() {
-    let need_no_machine = [
+    let need_no_machine =
+        ["backup delete", "backup list", "backup verify", "config", "doctor", "events", "open", "status"];
+    let only_for_planted_forests = [
         "apply",
         "auth",
-        "backup delete",
-        "backup list",
-        "backup verify",
-        "config",
-        "doctor",
+        "backup create",
+        "backup restore",
+        "connect grove --context",
         "env",
-        "events",
         "export",
-        "open",
-        "status",
+        "node start",
+        "notify",
+        "plant",
         "user",
     ];
-    let only_suggested_for_planted_forests = ["backup restore", "plant", "node start"];
     let mut checked = 0;
     let mut rejected = Vec::new();
     for (file, message) in messages() {
         for command in find_commands(&message) {
             let line = command.line.split(' ').map(sample_argument).collect::<Vec<_>>().join(" ");
             let Some(arguments) = line.strip_prefix("morpheus ") else { continue };
-            let mut exempt = need_no_machine.iter().chain(&only_suggested_for_planted_forests);
+            let mut exempt = need_no_machine.iter().chain(&only_for_planted_forests);
             if !arguments.contains(" grove") || exempt.any(|name| arguments.starts_with(name)) {
                 continue;
             }

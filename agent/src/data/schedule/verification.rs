@@ -90,7 +90,7 @@ impl ScheduledJob for VerificationJob<'_> {
 
     fn schedule(observed: &ObservedNodeState) -> Option<Schedule<()>> {
         let accepted = observed.share.admitted().filter(|_| observed.share.removed_at.is_none())?;
-        let spec = if accepted.is_pinned { &accepted.content().spec.verify } else { &VerifySpec::default() };
+        let spec = if accepted.is_open() { &VerifySpec::default() } else { &accepted.content().spec.verify };
         Some(Schedule { every: spec.interval()?, settings: () })
     }
 

@@ -81,7 +81,7 @@ impl Destination {
 }
 
 fn configured_urls(observed: &ObservedNodeState) -> Option<NotifyUrls> {
-    let accepted = observed.share.admitted().filter(|accepted| accepted.is_pinned)?;
+    let accepted = observed.share.admitted().filter(|accepted| !accepted.is_open())?;
     accepted.content().notify_urls().filter(|_| observed.share.removed_at.is_none())
 }
 

@@ -123,9 +123,6 @@ impl SignedDocumentStore {
             let shared = comparison.offered.unwrap_or_else(|_| SignedForestDocument::empty());
             let file = change.apply(settings, &shared)?.unwrap_or(shared);
             comparison = self.compare(comparison.key, comparison.accepted, Ok(file));
-        } else {
-            // An operator must not be told to admit a key that exists only for this preview.
-            node_key::load(settings)?;
         }
         comparison.admitted(settings)
     }
@@ -429,7 +426,7 @@ impl DocumentComparison {
                 ReconcileStepSyncStatus::Drifted(fault)
             }
             _ => {
-                let kind = if accepted.is_open() { "an open" } else { "a closed" };
+                let kind = if accepted.is_open() { "a hand-made" } else { "a planted" };
                 ReconcileStepSyncStatus::InSync(format!("this node is a member of {kind} forest"))
             }
         })
@@ -453,7 +450,7 @@ fn should_restore(
         settings.operator.instance.as_ref().is_some_and(|pinned| *pinned != document.instance);
     let is_tearing_down =
         document.membership.as_ref().is_some_and(|members| members.status == ForestLifecycleStatus::Removing);
-    is_behind && accepted.is_pinned && !is_superseded && !is_tearing_down
+    is_behind && !accepted.is_open() && !is_superseded && !is_tearing_down
 }
 
 /// Returns the time at which `node` was removed, unless that tombstone has no signature.
@@ -469,17 +466,17 @@ fn pending(message: &str) -> ReconcileStepSyncStatus {
 
 fn rejection_fault(settings: &AgentSettings, rejection: &DocumentRejection) -> Fault {
     let path = signed_document::document_paths(&settings.forest).file;
-    let reason = match rejection {
-        DocumentRejection::UnknownSigner(_) if settings.operator.keys.is_empty() => Reason::OperatorUnpinned,
-        _ => rejection.reason(),
-    };
-    Fault::new(reason, format!("ignoring the signed document {path}, because {rejection}"))
+    if matches!(rejection, DocumentRejection::UnknownSigner(_)) && settings.operator.keys.is_empty() {
+        let message = format!(
+            "ignoring the signed document {path}, because it is that of a planted forest, which a hand-made node cannot join"
+        );
+        return Fault::new(Reason::OperatorUnpinned, message);
+    }
+    Fault::new(rejection.reason(), format!("ignoring the signed document {path}, because {rejection}"))
 }
 
 fn not_admitted_fault(settings: &AgentSettings, accepted: &AcceptedDocument) -> Fault {
     let AgentSettings { node, forest, .. } = settings;
-    let key = accepted.key.public_key();
-    let command = node_key::admit_command(settings, key);
     match accepted.former_membership() {
         Some(former) if former.is_revoked => Fault::new(
             Reason::Removed,
@@ -487,14 +484,9 @@ fn not_admitted_fault(settings: &AgentSettings, accepted: &AcceptedDocument) -> 
         )
         .with_remedy("reinstall this machine before it joins a forest again"),
         Some(_) => Fault::new(Reason::Removed, format!("{node} was removed from forest {forest}"))
-            .with_remedy(format!("to add it again, run `{command}`, and then `forest-agent rejoin`")),
+            .with_remedy(format!("run `morpheus grow {forest} --nodes 1` to add a new node in its place")),
         None => {
-            let fingerprint = key.fingerprint();
-            Fault::new(
-                Reason::NotAdmitted,
-                format!("forest {forest} has not admitted the key of {node} (fingerprint {fingerprint})"),
-            )
-            .with_remedy(format!("run `{command}`"))
+            Fault::new(Reason::NotAdmitted, format!("forest {forest} has not admitted the key of {node}"))
         }
     }
 }

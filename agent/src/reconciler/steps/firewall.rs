@@ -212,7 +212,7 @@ impl FirewallReconcileStep {
 
 /// Returns `clients.local_users`, if a pinned key has signed it.
 fn listed_local_users(share: &ObservedShare) -> Option<&Vec<String>> {
-    share.admitted().filter(|document| document.is_pinned)?.content().spec.clients.local_users.as_ref()
+    share.admitted().filter(|document| !document.is_open())?.content().spec.clients.local_users.as_ref()
 }
 
 fn failed_check(fault: Fault) -> ReconcileStepCheckOutcome {

@@ -82,16 +82,16 @@ pub fn resolve_env(
 
 fn missing_secret_fault(settings: &AgentSettings, name: &str) -> Fault {
     let message = format!("{name} is listed in engine.secrets but is not set in the forest's secrets");
-    let first_step = match settings.operator.keys.is_empty() {
-        true => {
-            "pin an operator key with `forest-agent pin`, because only signed variables take effect; then, "
-        }
-        false => "",
+    let remedy = if settings.operator.keys.is_empty() {
+        format!(
+            "a hand-made forest has no secrets, so remove {name} from engine.secrets, and set it in engine.env_file"
+        )
+    } else {
+        format!(
+            "on the machine with the CLI, export {name} and run `morpheus env {} {name}`",
+            settings.forest
+        )
     };
-    let remedy = format!(
-        "{first_step}on the machine with the CLI, export {name} and run `morpheus env {} {name}`",
-        settings.forest
-    );
     Fault::new(Reason::EngineEnv, message).with_remedy(remedy)
 }
 

@@ -79,6 +79,10 @@ impl<'a> Change<'a> {
             }
             return Self::open(provider, id, cx, options).await;
         }
+        // A hand-made forest has entries, but no record.
+        if !registry.entries(id).is_empty() {
+            return Err(name_taken_error(id));
+        }
         let record = provider.machines.new_record(&registry, id)?;
         // A dry run creates no operator key, so the key is replaced when the document is signed.
         let mut document = first_document(id, record.provisioning_id.clone(), &operator_key::generate()?)?;

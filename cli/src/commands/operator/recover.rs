@@ -10,11 +10,9 @@ use forest_core::rpc::{ExportSecrets, ShowKey};
 use forest_core::signed_document::{ForestDocument, OperatorKey, TrustedDocument};
 use futures::future::join_all;
 
-use super::COMPARE_FINGERPRINTS;
 use crate::error::CliError;
 use crate::machines::discovery::LocatedForest;
 use crate::machines::dispatch;
-use crate::observe::state::node_names;
 use crate::plan::summary::{ChangeAction, PlanSummary};
 use crate::record::ForestRecord;
 use crate::share::registry_client::takeover::{fresh_instance, keep_infrastructure, recovered_instance};
@@ -24,32 +22,26 @@ use crate::ui::progress::ProgressReporter;
 pub(super) struct Recovery {
     /// The newest verified document. Only a recovery from scratch accepts a sealed one, or none.
     previous: Option<ForestDocument>,
-    /// The members' keys, if the recovery is from scratch. The machines report them, or else the operator confirms them.
+    /// The members' keys, if the recovery is from scratch. The machines report them.
     machine_keys: Option<BTreeMap<NodeId, NodePublicKey>>,
     first_instance: Option<String>,
 }
 
 impl Recovery {
-    /// Asks the machines of `forest`. The members in `without` are revoked, which is only for a forest that has none.
+    /// Asks the machines of `forest`.
     ///
     /// # Errors
     /// Unless the recovery is `from_scratch`, fails if the nodes do not confirm the document or give up its secrets.
-    pub(super) async fn gather(
-        forest: &LocatedForest<'_>,
-        from_scratch: bool,
-        without: &[NodeId],
-    ) -> Result<Self, CliError> {
+    pub(super) async fn gather(forest: &LocatedForest<'_>, from_scratch: bool) -> Result<Self, CliError> {
         let id = &forest.record.id;
         let members = &forest.record.members;
         if !from_scratch {
-            if forest.provider.kind().is_some() {
-                forest.check_document_for_recovery(&members.iter().collect()).await?;
-            }
+            forest.check_document_for_recovery(&members.iter().collect()).await?;
             let previous = read_through_nodes(forest).await?;
             if previous.is_sealed() {
                 let message = format!(
                     "the secrets of {id} are sealed to other keys, and morpheus could get them from no node; nothing was \
-                     changed; restore a node that it manages, or discard them with `morpheus auth operator recover {id} --from-scratch`"
+                     changed; restore a node, or discard them with `morpheus auth operator recover {id} --from-scratch`"
                 );
                 return Err(CliError::new(Reason::OperatorKey, message));
             }
@@ -58,28 +50,9 @@ impl Recovery {
         let show_key = async |node: &NodeId| {
             Some((node.clone(), forest.query(node, ShowKey, &mut ProgressReporter::silent()).await.ok()?))
         };
-        let mut keys: BTreeMap<_, _> =
+        let keys: BTreeMap<_, _> =
             join_all(members.iter().map(show_key)).await.into_iter().flatten().collect();
-        let mut previous = read_through_nodes(forest).await.ok();
-        match previous.as_mut().filter(|_| forest.provider.kind().is_none()) {
-            // Admitting these nodes again one by one would cut the cluster in two.
-            Some(previous) => {
-                for node in without {
-                    if !previous.member_keys().contains_key(node) {
-                        let members = node_names(previous.member_keys().keys());
-                        return Err(CliError::not_found(Reason::NodeUnknown, node.as_str(), &members));
-                    }
-                    previous.revoke(node);
-                }
-                keys.clone_from(previous.member_keys());
-            }
-            None if !without.is_empty() => {
-                return Err(CliError::usage(
-                    "--without is for the listed members of a forest that was set up by hand; run the command without it",
-                ));
-            }
-            None => {}
-        }
+        let previous = read_through_nodes(forest).await.ok();
         let mut first_instance = previous.as_ref().map(|previous| previous.first_instance.clone());
         if first_instance.is_none() {
             let files = join_all(keys.keys().map(|node| forest.export_document(node))).await;
@@ -117,14 +90,17 @@ impl Recovery {
         let listed = self.previous.iter().flat_map(|previous| previous.member_keys().keys());
         let known = listed.filter(|node| !record.members.contains(node)).chain(&record.members);
         for node in known.filter(|node| !keys.contains_key(*node)) {
-            let detail = format!(
-                "its key is not confirmed; if the node is yours, run `morpheus auth admit {} {node} KEY` afterwards",
-                record.id
-            );
+            let forest = &record.id;
+            let detail = if record.is_signed_member(node.as_str()) {
+                format!(
+                    "its machine has reported no key; once it is back, run the pin command there, and then `morpheus node repair {forest}`"
+                )
+            } else {
+                format!(
+                    "it has no machine; if it has had a vote, run `morpheus auth revoke {forest} {node}` afterwards"
+                )
+            };
             summary.add(ChangeAction::Remove, node.as_str(), detail);
-        }
-        if record.provider_kind().is_none() && !keys.is_empty() {
-            summary.notes.push(COMPARE_FINGERPRINTS.to_owned());
         }
         summary.notes.push(describe_discarded(self.previous.as_ref()));
         summary
@@ -145,7 +121,7 @@ impl Recovery {
             keep_infrastructure(previous, &mut next);
         }
         // The list of machines was lost with the previous document.
-        if next.membership.is_none() && record.provider_kind().is_some() {
+        if next.membership.is_none() {
             record.write_identity(&mut next);
             record.write_members(&mut next);
         }

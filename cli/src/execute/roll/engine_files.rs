@@ -36,9 +36,8 @@ enum DeploymentState {
 impl DeploymentState {
     /// Evaluates the `reports` of the nodes that respond, for the signed document with this `counter`.
     fn of(reports: &[(NodeId, HealthReport)], counter: u64, is_rollback: bool) -> Self {
-        let is_behind = |report: &HealthReport| {
-            report.ignores_spec || report.signed_document.as_ref().is_none_or(|read| read.counter < counter)
-        };
+        let is_behind =
+            |report: &HealthReport| report.signed_document.as_ref().is_none_or(|read| read.counter < counter);
         if let Some((node, _)) = reports.iter().find(|(_, report)| is_behind(report)) {
             return Self::Undelivered(node.clone());
         }

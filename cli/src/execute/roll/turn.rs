@@ -75,9 +75,7 @@ impl<'a> NodeTurn<'a> {
                 }
             }
         }
-        if forest.provider.kind().is_some() {
-            forest.call(node, rpc::OpenGate { announced: executor.announced.clone() }, progress).await?;
-        }
+        forest.call(node, rpc::OpenGate { announced: executor.announced.clone() }, progress).await?;
         Ok(turn)
     }
 
@@ -280,9 +278,6 @@ async fn check_gate(
     node: &NodeId,
     progress: &mut ProgressReporter,
 ) -> Result<(), CliError> {
-    // The agents of a forest that was set up by hand cannot be asked. They check the gate when they restart an engine.
-    if executor.forest.provider.kind().is_some() {
-        executor.forest.call(node, rpc::CheckGate { wait: executor.restart_timeout() }, progress).await?;
-    }
+    executor.forest.call(node, rpc::CheckGate { wait: executor.restart_timeout() }, progress).await?;
     Ok(())
 }

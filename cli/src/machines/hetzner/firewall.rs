@@ -19,7 +19,6 @@ use super::inventory::CloudInventory;
 use crate::error::CliError;
 use crate::record::ForestRecord;
 use crate::share::registry_client::RegistryClient;
-use crate::transport::probe::NodeProbeAddress;
 
 /// Maximum number of source networks in one rule, according to Hetzner's API reference.
 const MAX_SOURCES_PER_RULE: usize = 100;
@@ -37,12 +36,10 @@ pub struct CloudFirewallPolicy {
     pub client_networks: Option<Vec<String>>,
     /// The port of each additional protocol that external clients may use.
     pub client_listeners: BTreeMap<ClientProtocol, u16>,
-    /// Addresses of the members that were set up by hand, as they have signed them.
-    pub other_peers: Vec<String>,
 }
 
 impl CloudFirewallPolicy {
-    /// Reads a forest's policy from its record, its registry entries and its signed document.
+    /// Reads a forest's policy from its signed document.
     ///
     /// # Errors
     /// Returns a [`CliError`] if the share cannot be read.
@@ -55,22 +52,13 @@ impl CloudFirewallPolicy {
             document => document
                 .map(|document| (document.clients(), document.spec.monitoring_from.unwrap_or_default()))?,
         };
-        let entries = registry_client.read(&record.id)?.entries(&record.id).into_iter();
-        let others = entries.filter(|entry| record.members.iter().all(|node| node.as_str() != entry.id));
-        let addresses = others.filter_map(|entry| NodeProbeAddress::from_entry(&entry));
-        let other_peers = addresses.map(|address| address.ip.to_string()).collect();
-        Ok(Self {
-            monitoring_networks,
-            client_networks: clients.from,
-            client_listeners: clients.listeners,
-            other_peers,
-        })
+        Ok(Self { monitoring_networks, client_networks: clients.from, client_listeners: clients.listeners })
     }
 
     /// Returns the firewall's rules for a forest that has these servers.
     pub fn rules(&self, servers: &[CloudServer]) -> Vec<FirewallRule> {
         let addresses = servers.iter().flat_map(|server| [&server.public_net.ipv6, &server.public_net.ipv4]);
-        let peers = parse_networks(addresses.flatten().map(|address| &address.ip).chain(&self.other_peers));
+        let peers = parse_networks(addresses.flatten().map(|address| &address.ip));
         let any = BTreeSet::from(["0.0.0.0/0".to_owned(), "::/0".to_owned()]);
         let monitoring = match self.monitoring_networks == [ANY_NETWORK] {
             true => any.clone(),
@@ -193,7 +181,6 @@ mod tests {
             monitoring_networks: Vec::new(),
             client_networks: Some(vec!["10.1.2.3/8".to_owned(), "nowhere".to_owned()]),
             client_listeners: [(ClientProtocol::Mqtt, 8883)].into(),
-            other_peers: Vec::new(),
         };
         assert_eq!(sources(&restricted, "8883"), sources(&restricted, "4224"));
         assert!(sources(&restricted, "8443").is_empty(), "WebSocket is not enabled");
@@ -205,8 +192,8 @@ mod tests {
     #[test]
     fn cloud_firewall_rules_have_between_one_and_a_hundred_sources() {
         assert!(CloudFirewallPolicy::default().rules(&[]).iter().all(|rule| !rule.source_ips.is_empty()));
-        let other_peers = (0..100).map(|n| format!("10.0.0.{n}")).collect();
-        let policy = CloudFirewallPolicy { other_peers, ..CloudFirewallPolicy::default() };
-        assert_eq!(sources(&policy, "6222").iter().map(Vec::len).collect::<Vec<_>>(), [100, 2]);
+        let monitoring_networks = (0..100).map(|n| format!("10.0.0.{n}")).collect();
+        let policy = CloudFirewallPolicy { monitoring_networks, ..CloudFirewallPolicy::default() };
+        assert_eq!(sources(&policy, "8222").iter().map(Vec::len).collect::<Vec<_>>(), [100, 2]);
     }
 }

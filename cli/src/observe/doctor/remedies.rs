@@ -57,13 +57,7 @@ pub(crate) fn member_findings(observed: &ObservedForest) -> Vec<DoctorFinding> {
         })
     };
     let membership = document.membership.iter().filter(|_| document.unfinished_operations().next().is_none());
-    // The nodes of an open forest retire such keys themselves.
-    let departed = observed.hand_made_nodes().filter(|id| {
-        document.open_key.is_none() && observed.node(id).is_departing && !observed.node(id).is_registered
-    });
-    let departed = departed
-        .filter_map(|id| finding(&Member { id: id.clone(), state: MemberState::Active, replaces: None }));
-    membership.flat_map(|membership| &membership.members).filter_map(finding).chain(departed).collect()
+    membership.flat_map(|membership| &membership.members).filter_map(finding).collect()
 }
 
 /// Replaces the advice to repair what the provider cannot repair, and puts first what blocks everything else.

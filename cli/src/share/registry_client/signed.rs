@@ -139,7 +139,7 @@ impl RegistryClient {
         ))
     }
 
-    /// Admits the `keys` of managed members in one signature. Every provider calls it before it starts their agents.
+    /// Admits the `keys` of members in one signature. Every provider calls it before it starts their agents.
     ///
     /// # Errors
     /// Fails like [`Self::update_signed`], if a key is refused, or if another command has removed one of the nodes.
@@ -586,7 +586,7 @@ pub(crate) fn is_retired(document: &ForestDocument, node: &NodeId) -> bool {
         && document.former_members().iter().any(|former| former.id == *node)
 }
 
-/// Admits the `key` of a machine that morpheus manages.
+/// Admits the `key` of a member's machine.
 ///
 /// # Errors
 /// Fails if the key is refused, and with `torn_down` if the node has been removed or revoked.
@@ -609,17 +609,13 @@ pub(crate) fn admit_machine(
 }
 
 /// Like [`ForestDocument::admit`], with an error that names the next step.
-pub(crate) fn admit_node(
-    document: &mut ForestDocument,
-    node: &NodeId,
-    key: &NodePublicKey,
-) -> Result<(), CliError> {
+fn admit_node(document: &mut ForestDocument, node: &NodeId, key: &NodePublicKey) -> Result<(), CliError> {
     document.admit(node, key).map_err(|cause| {
         let next = match cause {
             AdmissionError::Revoked(_) => "install the machine again, which gives it a new key".to_owned(),
-            AdmissionError::InUse(_) => format!(
-                "check the name, or delete node.key from the state directory of {node} if it was copied there"
-            ),
+            AdmissionError::InUse(_) => {
+                format!("delete node.key from the state directory of {node} if it was copied there")
+            }
             AdmissionError::NoRootKey | AdmissionError::Certificate(_) => {
                 format!("run `morpheus doctor {}` with an operator's key", document.forest)
             }
@@ -629,13 +625,13 @@ pub(crate) fn admit_node(
 }
 
 /// Fails with `not_supported` for an open forest, in which every client of the share could read what is sealed.
-pub(crate) fn require_closed(document: &ForestDocument) -> Result<(), CliError> {
+fn require_closed(document: &ForestDocument) -> Result<(), CliError> {
     if document.open_key.is_none() {
         return Ok(());
     }
     let message = format!(
-        "forest {0} is open: it has no operator, and its nodes admit themselves; run `morpheus auth operator init {0}`, and \
-         pin its key on every node",
+        "forest {} was not planted by morpheus, so it has no operator; to manage a forest on your own machines, list \
+         them under `machines:` in a spec with a new name, and run `morpheus apply -f FILE`",
         document.forest
     );
     Err(CliError::new(Reason::NotSupported, message))

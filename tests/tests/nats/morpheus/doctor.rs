@@ -8,6 +8,7 @@ use std::os::unix::fs::PermissionsExt as _;
 
 use forest_tests::command::run_with_timeout;
 use forest_tests::process::signal;
+use forest_tests::signed;
 use forest_tests::wait::wait_for_value;
 use jiff::Timestamp;
 use rustix::process::Signal;
@@ -155,7 +156,9 @@ fn forest_without_nodes_is_not_healthy() {
     let config = cli.config_path();
     fs::write(&config, format!("registry: {{ type: local, path: {} }}", registry.display())).unwrap();
 
-    cli.run_ok(&["auth", "operator", "init", "grove", "--config", &config]);
+    let mut document = signed::new_document("grove");
+    document.open_key = Some(signed::OPERATOR_KEY.clone());
+    signed::write_document(cli.state.path(), &document, &signed::OPERATOR_KEY);
 
     let (code, doctor) = cli.run(&["doctor", "grove", "--config", &config]);
     assert_eq!(

@@ -4,6 +4,7 @@ mod apply;
 mod backup;
 mod declarations;
 mod doctor;
+mod hand_made;
 mod lifecycle;
 mod monitoring;
 mod operator;

@@ -1,6 +1,9 @@
 //! A client of the share cannot grant itself anything.
 
+use std::fs;
+
 use forest_core::signed_document::OperatorKey;
+use forest_tests::command::run_with_timeout;
 use forest_tests::signed;
 use forest_tests::wait::wait_for_value;
 use serde_json::Value;
@@ -40,4 +43,18 @@ fn root_that_an_attacker_wrote_to_the_share_is_reported_and_never_takes_effect()
     let health = health();
     assert_eq!(health["certificate"]["ca_fingerprint"], new_ca.fingerprint());
     assert_eq!(health["checks"]["registry:entry"][0]["status"], "pass", "{health:#}");
+
+    assert_publishing_warns_once_about_a_tampered_document(&cli);
+}
+
+fn assert_publishing_warns_once_about_a_tampered_document(cli: &LocalForestCliFixture) {
+    let file = cli.share_dir().join("secrets/grove.signed.json");
+    let count_warnings = || {
+        let output = run_with_timeout(&mut cli.command(&["auth", "operator", "sign", "grove"]));
+        assert!(output.status.success(), "{output:?}");
+        String::from_utf8_lossy(&output.stderr).matches("docs/guides/runbook.md").count()
+    };
+    assert_eq!(count_warnings(), 0);
+    fs::write(&file, fs::read_to_string(&file).unwrap().replace("grove", "canary")).unwrap();
+    assert_eq!(count_warnings(), 1);
 }

@@ -153,11 +153,8 @@ fn node_with_a_damaged_key_starts_no_server_until_its_new_key_is_admitted() {
 
     let node = &forest.nodes[0];
     let check = node.wait_for_reason("engine:process", "not_admitted");
-    let key = signed::admit(&mut document, &node.id, &node.path("state"));
-    let command = format!("morpheus auth admit grove grove-node-1 {}", key.public_key());
-    assert!(check["output"].as_str().unwrap().contains(&command), "{check}");
-    let printed = String::from_utf8(node.run(&["key"]).stdout).unwrap();
-    assert!(printed.contains(&command) && printed.contains(&key.public_key().fingerprint()), "{printed}");
+    signed::admit(&mut document, &node.id, &node.path("state"));
+    assert!(check["output"].as_str().unwrap().contains("morpheus node repair"), "{check}");
     assert_eq!(node.processes().len(), 1, "only the agent should run");
     let mut files = fs::read_dir(node.path("state")).unwrap().flatten();
     assert!(

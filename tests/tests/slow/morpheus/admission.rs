@@ -1,4 +1,4 @@
-//! Keys are admitted for nodes that are set up by hand or have lost theirs, and are retired when the nodes go.
+//! Keys are admitted for nodes that have lost theirs, and are retired when the nodes go.
 
 use std::fs;
 
@@ -6,10 +6,8 @@ use forest_tests::client::{
     BlockingJetStreamTestClient, create_stream_with_retry, get_stream_with_retry, publish_with_retry,
 };
 use forest_tests::command::run_with_timeout;
-use forest_tests::node::{Node, node_builder};
+use forest_tests::signed;
 use forest_tests::wait::wait_for_value;
-use forest_tests::{nats, signed};
-use serde_json::Value;
 
 use crate::common::cli_host::{LocalForestCliFixture, kill_matching, planned_subjects};
 use crate::common::streams::replicated_stream_config;
@@ -68,46 +66,6 @@ fn agent_logs_in_with_its_new_key_while_its_engine_waits_for_a_restart() {
     // The restart is refused unless the agent can read the streams.
     cli.run_ok(&["node", "restart", "grove"]);
     assert_second_message_is_stored(&connect());
-}
-
-#[test]
-#[ignore = "slow: make test-slow"]
-fn hand_made_nodes_join_a_closed_forest_only_after_admit_and_shrink_retires_one_that_has_left() {
-    let cli = LocalForestCliFixture::new();
-    let mut first = node_builder("edge-1", &nats::server()).prepare();
-    let mut second = node_builder("edge-2", &nats::server()).registry(&first.registry).prepare();
-    fs::create_dir(first.path("share")).unwrap();
-    let config = cli.config_path();
-    fs::write(&config, format!("registry:\n  type: local\n  path: {}\n", first.registry.display())).unwrap();
-    let run = |args: &[&str]| cli.run_ok(&[args, &["--config", &config]].concat());
-    let admit = |node: &Node| {
-        let shown: Value = serde_json::from_slice(&node.run(&["key", "--json"]).stdout).unwrap();
-        run(&["auth", "admit", "grove", &node.id, shown["key"].as_str().unwrap()])
-    };
-    let initialized = run(&["auth", "operator", "init", "grove"]);
-    let pin: Vec<&str> = initialized["details"]["pin_command"].as_str().unwrap().split(' ').skip(1).collect();
-    for node in [&mut first, &mut second] {
-        assert!(node.run(&pin).status.success());
-        node.start();
-    }
-
-    admit(&first);
-    first.wait_until_healthy();
-    second.wait_for_reason("registry:entry", "not_admitted");
-    assert_eq!(admit(&second)["nodes"][0]["status"], "pass");
-    second.wait_until_healthy();
-    assert_eq!(admit(&second)["result"], "unchanged");
-    BlockingJetStreamTestClient::connect(&[second.client_address()]).run(async |js| {
-        create_stream_with_retry(&js, replicated_stream_config("ORDERS", 1)).await;
-        publish_with_retry(&js, "ORDERS.new", "before").await;
-    });
-
-    let (_, refused) = cli.run(&["shrink", "grove", "edge-2", "--force", "--config", &config]);
-    assert_eq!(refused["error"]["reason"], "not_supported", "{refused:#}");
-    second.retry_until_success(&["leave"]);
-    run(&["shrink", "grove", "edge-2"]);
-    assert_eq!(signed::read_document(&first.path("share"), "grove").member_keys().len(), 1);
-    assert_second_message_is_stored(&BlockingJetStreamTestClient::connect(&[first.client_address()]));
 }
 
 fn assert_second_message_is_stored(client: &BlockingJetStreamTestClient) {

@@ -82,7 +82,7 @@ fn status_command_finds_a_self_registered_node_in_the_webdav_registry_and_querie
         |(code, status)| *code == Some(0) && status["status"] == "pass",
     );
     assert_eq!(status["provider"], "hetzner");
-    assert_eq!(status["share"]["admission"], "open");
+    assert_eq!(status["nodes"][0]["health"]["admission"], "open");
     assert_eq!(status["nodes"][0]["node_id"], "grove-node-1");
     grove.stop();
     let (code, status) = cli.run_json(PASSWORD, &["status", "grove"]);

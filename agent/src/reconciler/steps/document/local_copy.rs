@@ -24,8 +24,6 @@ use crate::node::AcceptedDocument;
 struct StoredSignedDocument {
     forest_id: String,
     node_id: String,
-    /// Whether a pinned key had signed the document when it was accepted. It then outlasts a change of the pins.
-    pinned: bool,
     file: SignedForestDocument,
 }
 
@@ -46,17 +44,11 @@ pub(super) fn newest(
     let in_memory = in_memory.filter(|known| known.key == *key);
     let stored = AgentStateFile::<StoredSignedDocument>::new(settings).read();
     let accepted = match (&stored, in_memory) {
-        (Some(stored), None) if stored.pinned => AcceptedDocument::new(
-            settings,
-            key.clone(),
-            trust::verify_integrity(settings, &stored.file).ok()?,
-        ),
+        (Some(stored), None) => trust::accept_own_copy(settings, key, &stored.file)?,
         (Some(stored), known) => trust::accept(settings, key, known.as_ref(), &stored.file).ok().or(known)?,
         (None, known) => known?,
     };
-    let is_cached = stored.is_some_and(|stored| {
-        stored.file == *accepted.document.file() && stored.pinned == accepted.is_pinned
-    });
+    let is_cached = stored.is_some_and(|stored| stored.file == *accepted.document.file());
     Some(AcceptedDocument { is_cached, ..accepted })
 }
 
@@ -74,7 +66,6 @@ pub(super) fn store(settings: &AgentSettings, accepted: AcceptedDocument) -> Res
     AgentStateFile::new(settings).write(&StoredSignedDocument {
         forest_id: settings.forest.to_string(),
         node_id: settings.node.to_string(),
-        pinned: accepted.is_pinned,
         file: accepted.document.file().clone(),
     })?;
     Ok(AcceptedDocument { is_cached: true, ..accepted })
@@ -133,6 +124,6 @@ pub fn accepted_document(settings: &AgentSettings) -> Option<TrustedDocument> {
 /// Returns the accepted document if a pinned key has signed it and it admits this node.
 pub fn authorized_document(settings: &AgentSettings) -> Option<TrustedDocument> {
     let accepted =
-        stored_document(settings).filter(|accepted| accepted.is_pinned && accepted.is_admitted())?;
+        stored_document(settings).filter(|accepted| !accepted.is_open() && accepted.is_admitted())?;
     Some(Arc::unwrap_or_clone(accepted.document))
 }

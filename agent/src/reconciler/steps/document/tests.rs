@@ -113,12 +113,15 @@ fn revoked_node_loses_the_secrets_and_rejects_the_document_that_admitted_it() {
 }
 
 #[test]
-fn node_without_a_pin_joins_a_closed_forest_but_accepts_no_variables_other_signers_or_open_document() {
-    let node = SimulatedNode::new("n1");
-    node.offer(&SimulatedOperator::admitting(&node).sign(1)).unwrap();
-    assert!(node.accepted().is_admitted() && authorized_document(&node.settings).is_none());
+fn node_that_has_lost_its_pins_accepts_no_other_signer_and_no_open_document() {
+    let mut node = SimulatedNode::new("n1");
+    let operator = SimulatedOperator::admitting(&node);
+    node.settings.operator = operator.document.pins();
+    node.offer(&operator.sign(1)).unwrap();
+    node.settings.operator = OperatorPins::default();
+    assert_eq!(node.offer(&operator.sign(2)), Ok(2));
     let open = SimulatedNode::new("n2").join(&SignedForestDocument::empty());
-    for file in [SimulatedOperator::admitting(&node).sign(2), open] {
+    for file in [SimulatedOperator::admitting(&node).sign(3), open] {
         assert_eq!(node.offer(&file), Err(Reason::OperatorUnpinned));
     }
     assert!(
@@ -130,13 +133,10 @@ fn node_without_a_pin_joins_a_closed_forest_but_accepts_no_variables_other_signe
 }
 
 #[test]
-fn pinning_a_key_does_not_authorize_a_document_that_was_accepted_without_one() {
-    let mut node = SimulatedNode::new("n1");
-    node.offer(&SimulatedOperator::admitting(&node).sign(u64::MAX)).unwrap();
-    let operator = SimulatedOperator::admitting(&node);
-    node.settings.operator = operator.document.pins();
+fn hand_made_node_rejects_a_closed_document_even_if_that_admits_it() {
+    let node = SimulatedNode::new("n1");
+    assert_eq!(node.offer(&SimulatedOperator::admitting(&node).sign(1)), Err(Reason::OperatorUnpinned));
     assert!(stored_document(&node.settings).is_none());
-    assert_eq!(node.offer(&operator.sign(1)), Ok(1));
 }
 
 #[test]
@@ -149,7 +149,7 @@ fn pinned_node_rejects_an_open_document_even_if_it_pins_the_open_key() {
 }
 
 #[test]
-fn node_of_an_open_forest_neither_follows_nor_replaces_a_closed_document_and_asks_for_a_pin() {
+fn node_of_an_open_forest_neither_follows_nor_replaces_a_closed_document() {
     let node = SimulatedNode::new("n1");
     node.join(&SignedForestDocument::empty());
     let operator = SimulatedOperator::admitting(&node);

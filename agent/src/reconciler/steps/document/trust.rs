@@ -3,8 +3,8 @@
 //! | The node | Accepts |
 //! | --- | --- |
 //! | pins a key | later closed documents that a pinned key has signed |
-//! | pins none, and has no document | any document, once |
-//! | pins none, and has a closed document | later closed documents that its operators have signed |
+//! | pins none, and has no document | any open document |
+//! | has lost its pins, and has a closed document | later closed documents that its operators have signed |
 //! | pins none, and has an open document | later open documents that have lost no member, and those of a new open forest |
 //!
 //! A later document has a higher counter, and no older generation of the built-in share.
@@ -33,11 +33,23 @@ pub(super) fn accept(
     let document = match known {
         _ if !settings.operator.keys.is_empty() => verify_closed(settings, &settings.operator, known, file)?,
         Some(known) if unchanged.is_some() => return Ok(known.clone()),
-        Some(known) if known.is_open() => verify_open(settings, known, file)?,
-        Some(known) => verify_closed(settings, &known.content().pins(), Some(known), file)?,
-        None => verify_integrity(settings, file)?,
+        Some(known) if !known.is_open() => {
+            verify_closed(settings, &known.content().pins(), Some(known), file)?
+        }
+        _ => verify_open(settings, known, file)?,
     };
     Ok(unchanged.cloned().unwrap_or_else(|| AcceptedDocument::new(settings, key.clone(), document)))
+}
+
+/// Returns the document that the node itself has stored. A closed one goes back to a pinned key, so it outlasts a change
+/// of the pins. An open one counts only while the node pins no key.
+pub(super) fn accept_own_copy(
+    settings: &AgentSettings,
+    key: &NodeKey,
+    file: &SignedForestDocument,
+) -> Option<AcceptedDocument> {
+    let accepted = AcceptedDocument::new(settings, key.clone(), verify_integrity(settings, file).ok()?);
+    (!accepted.is_open() || settings.operator.keys.is_empty()).then_some(accepted)
 }
 
 /// Checks that `file` is an undamaged document of this forest, regardless of its signer.
@@ -72,16 +84,16 @@ fn verify_closed(
 
 fn verify_open(
     settings: &AgentSettings,
-    known: &AcceptedDocument,
+    known: Option<&AcceptedDocument>,
     file: &SignedForestDocument,
 ) -> Result<TrustedDocument, DocumentRejection> {
     let document = verify_integrity(settings, file)?;
     let offered = document.content();
-    let known = known.content();
     if offered.open_key.is_none() {
         // Otherwise any client of the share could become the forest's only operator.
         return Err(file.signer().map_or(DocumentRejection::NotSigned, DocumentRejection::UnknownSigner));
     }
+    let Some(known) = known.map(AcceptedDocument::content) else { return Ok(document) };
     let is_successor = offered.counter > known.counter && lost_members(offered, known).is_empty();
     if offered.instance == known.instance && !is_successor {
         return Err(DocumentRejection::Outdated { found: offered.counter, known: known.counter });

@@ -1,4 +1,4 @@
-//! Signs documents where the usual chain of trust is broken: in an open forest, after the loss of a key, and while an
+//! Signs documents where the usual chain of trust is broken: after the loss of a key, and while an
 //! attacker holds the share or no node serves it.
 
 use forest_core::id::{ForestId, NodeId};
@@ -64,7 +64,7 @@ impl RegistryClient {
         Some(unverified.content().first_instance.clone())
     }
 
-    /// Signs `document`, which begins a new instance, and replaces every copy of an earlier one on the share with it.
+    /// Signs `document`, which begins a new instance, and replaces the earlier one on the share with it.
     /// Nodes ignore it until root pins it on them.
     ///
     /// # Errors
@@ -77,19 +77,7 @@ impl RegistryClient {
             self.save_own_copy(&signed)?;
             return Ok(signed.content().clone());
         }
-        // The update replaces the last good copy itself. A damaged copy can still show the key of an open forest.
-        let published = self.publish(forest, None, &mut |_| Ok(signed.clone()))?;
-        let damaged = format!("{}.corrupt-", signed_document::document_paths(forest).file);
-        let names = self.backend.list(RECORD_DIR).map_err(|err| backend_error(&err))?;
-        for path in
-            names.iter().map(|name| format!("{RECORD_DIR}/{name}")).filter(|path| path.starts_with(&damaged))
-        {
-            // Whatever else an attacker has put under such a name must not prevent a recovery.
-            if let Err(error) = self.backend.remove(&path) {
-                tracing::warn!(%error, "failed to delete a damaged copy of the signed document");
-            }
-        }
-        Ok(published)
+        self.publish(forest, None, &mut |_| Ok(signed.clone()))
     }
 }
 

@@ -47,7 +47,7 @@ impl AgentEndpoint {
     /// Returns the endpoint of `peer`, or `None` if `document` does not list it.
     #[must_use]
     pub fn of_peer(peer: &RegisteredNode, document: &ForestDocument) -> Option<Self> {
-        let (_, key) = document.member_keys().iter().find(|(id, _)| id.as_str() == peer.id.as_str())?;
+        let (_, key) = document.admitted().find(|(id, _)| id.as_str() == peer.id.as_str())?;
         Some(Self::member(peer.agent_addr(), key))
     }
 }

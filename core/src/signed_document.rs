@@ -39,7 +39,6 @@ use crate::engine_files::EngineFiles;
 use crate::format_version;
 use crate::id::{ForestId, NodeId};
 use crate::nats_names::NatsUserName;
-use crate::node_key::NodePublicKey;
 use crate::reason::Reason;
 use crate::registry::document::parse_object;
 use crate::registry::{CorruptDocumentError, RECORD_DIR, SharedDocument, SharedDocumentPaths};
@@ -113,7 +112,6 @@ pub struct ForestDocument {
     pub former_operators: Vec<OperatorPublicKey>,
     /// The signing key of an open forest, with which nodes admit themselves. Every client of the share can read it.
     pub open_key: Option<OperatorKey>,
-    member_keys: BTreeMap<NodeId, NodePublicKey>,
     former_members: Vec<FormerMember>,
     /// The node that was admitted first, for as long as it has that key.
     founder: Option<NodeId>,
@@ -127,8 +125,8 @@ pub struct ForestDocument {
     /// The accounts that the spec once had. The servers keep them without users, because a server that loses an account
     /// fails its health check while that has streams, and cannot get it back by a reload (measured with 2.15.1).
     pub retired_accounts: BTreeSet<String>,
-    /// The members whose machines morpheus manages, or `None` for a forest that was set up by hand.
-    pub membership: Option<Membership>,
+    /// The members with their keys, and the status of the forest.
+    pub membership: Membership,
     /// The location of the built-in share, or `None` if the share is external.
     pub share: Option<ShareLocation>,
     /// The records of the unfinished and the most recent operations, the oldest first.
@@ -166,14 +164,13 @@ impl ForestDocument {
             first_instance: instance.clone(),
             instance,
             counter: 1,
-            membership: None,
+            membership: Membership::default(),
             share: None,
             operations: Vec::new(),
             operators: vec![operator],
             former_operators: Vec::new(),
             retired_accounts: BTreeSet::new(),
             open_key: None,
-            member_keys: BTreeMap::new(),
             former_members: Vec::new(),
             founder: None,
             acknowledged: BTreeMap::new(),
@@ -284,7 +281,6 @@ impl ForestDocument {
             ("retired_accounts", json!(self.retired_accounts)),
             ("first_instance", json!(self.first_instance)),
             ("open_key", json!(self.open_key.as_ref().map(|key| key.seed().expose()))),
-            ("member_keys", json!(self.member_keys)),
             ("former_members", json!(self.former_members)),
             ("founder", json!(self.founder)),
             ("acknowledged", json!(self.acknowledged)),
@@ -333,14 +329,13 @@ impl ForestDocument {
             retired_accounts: serde_json::from_value(take("retired_accounts").unwrap_or(json!([]))).ok()?,
             first_instance: take("first_instance")?.as_str()?.to_owned(),
             open_key: take("open_key")?.as_str().map(str::parse).transpose().ok()?,
-            member_keys: serde_json::from_value(take("member_keys")?).ok()?,
             former_members: serde_json::from_value(take("former_members")?).ok()?,
             founder: serde_json::from_value(take("founder")?).ok()?,
             acknowledged: serde_json::from_value(take("acknowledged")?).ok()?,
             root: serde_json::from_value(take("root")?).ok()?,
             next_root: serde_json::from_value(take("next_root")?).ok()?,
             spec: serde_json::from_value(take("spec")?).ok()?,
-            membership: serde_json::from_value(take("membership").unwrap_or_default()).ok()?,
+            membership: serde_json::from_value(take("membership")?).ok()?,
             share: serde_json::from_value(take("share").unwrap_or_default()).ok()?,
             operations: serde_json::from_value(take("operations").unwrap_or(json!([]))).ok()?,
             user_credentials: serde_json::from_value(take("user_credentials")?).ok()?,

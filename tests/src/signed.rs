@@ -5,11 +5,11 @@ use std::path::Path;
 use std::sync::LazyLock;
 
 use forest_core::ca::RootCa;
-use forest_core::id::ForestId;
+use forest_core::id::{ForestId, NodeId};
 use forest_core::node_key::{NODE_KEY_FILE, NodeKey};
 use forest_core::registry::SharedDocument as _;
 use forest_core::signed_document::{
-    self, ForestDocument, OperatorKey, SignedForestDocument, TrustedDocument,
+    self, ForestDocument, Member, MemberState, OperatorKey, SignedForestDocument, TrustedDocument,
 };
 use forest_core::yaml::raw;
 use jiff::Timestamp;
@@ -83,7 +83,8 @@ pub fn read_node_key(state_dir: &Path) -> NodeKey {
     text.parse().expect("the node's key is invalid")
 }
 
-/// Admits `node` with the key in its `state_dir`, which is created if necessary, and returns that key.
+/// Admits `node` with the key in its `state_dir`, which is created if necessary, and returns that key. A new member is
+/// joining, as in a plant.
 ///
 /// # Panics
 /// Panics if the key cannot be written or admitted.
@@ -93,7 +94,11 @@ pub fn admit(document: &mut ForestDocument, node: &str, state_dir: &Path) -> Nod
         write_private(&state_dir.join(NODE_KEY_FILE), key.to_secret().expose());
     }
     let key = read_node_key(state_dir);
-    document.admit(&node.parse().expect("invalid node id"), key.public_key()).expect("the key was refused");
+    let node: NodeId = node.parse().expect("invalid node id");
+    if document.membership.state_of(&node).is_none() {
+        document.membership.members.push(Member::new(node.clone(), MemberState::Joining, None));
+    }
+    document.admit(&node, key.public_key()).expect("the key was refused");
     key
 }
 

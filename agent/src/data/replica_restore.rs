@@ -207,8 +207,7 @@ impl ReplicaCountRestorer {
             let is_witness_eligible = record.witness.is_some() && !engine.has_placement_tags;
             !is_witness_eligible && record.leaving.is_none() && record.join_slots.is_empty()
         });
-        let members =
-            share.document.as_ref()?.content().membership.iter().flat_map(|membership| &membership.members);
+        let members = share.document.as_ref()?.content().membership.members.iter();
         let staying = members.filter(|member| member.state != MemberState::Leaving);
         Some(RestoreMembership {
             routed_peers: routed_peers(snapshot).cloned().collect(),

@@ -50,7 +50,7 @@ pub async fn expedite_first_joins(
     else {
         return;
     };
-    let planted = state.share.planted_nodes(&settings);
+    let planted = state.share.signed_members(&settings);
     if planted.len() < MIN_NODES_WITHOUT_WITNESS || !EngineProperties::of(&settings).reads_generated_config {
         return;
     }

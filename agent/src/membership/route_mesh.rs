@@ -45,7 +45,7 @@ impl RouteMesh {
         // NimsForest's embedded server always has a pool, and its standby server must behave like it.
         if EngineProperties::of(settings).reads_generated_config {
             // The first servers start before all planted nodes have registered.
-            let nodes = (peers.peers.len() + 1).max(share.planted_nodes(settings).len());
+            let nodes = (peers.peers.len() + 1).max(share.signed_members(settings).len());
             mesh.new_server_pooling = RoutePooling::for_forest_size(nodes);
         }
         mesh

@@ -46,7 +46,7 @@ impl ForeignRoutes {
         let mut members = peers.node_ids();
         members.insert(settings.node.to_string());
         // A client of the share can hide a member's entry, which must not make that member look like an intruder.
-        let admitted = share.document.iter().flat_map(|document| document.content().member_keys().keys());
+        let admitted = share.document.iter().flat_map(|document| document.content().admitted_nodes());
         members.extend(admitted.map(ToString::to_string));
         let own = network.addresses.iter().map(|own| (&own.address, &own.source_addresses[..]));
         let others = peers.peers.iter().map(|peer| (&peer.address, &peer.source_addresses[..]));

@@ -189,11 +189,10 @@ impl ObservedShare {
         self.registry.iter().flat_map(|snapshot| &snapshot.peers.peers).map(|peer| peer.id.as_str())
     }
 
-    /// Returns the nodes that morpheus has planted and that have not been removed, registered or not.
-    pub(crate) fn planted_nodes(&self, settings: &AgentSettings) -> BTreeSet<String> {
-        let membership = self.document.as_ref().and_then(|document| document.content().membership.as_ref());
-        let (Some(membership), Some(read)) = (membership, &self.registry) else { return BTreeSet::new() };
-        let nodes = membership.ids().into_iter();
+    /// Returns the members in the signed document that have not been removed, registered or not.
+    pub(crate) fn signed_members(&self, settings: &AgentSettings) -> BTreeSet<String> {
+        let (Some(document), Some(read)) = (&self.document, &self.registry) else { return BTreeSet::new() };
+        let nodes = document.content().membership.ids().into_iter();
         nodes
             .filter(|node| read.registry.tombstone(&settings.forest, node).is_none())
             .map(String::from)

@@ -133,7 +133,7 @@ impl<'a> Change<'a> {
         }
         // A member that has yet to join, or that has already left, has no vote and serves no client. Waiting for it would
         // keep a resumed plan from ever reaching the operation that creates or removes it.
-        for member in observed.document.membership.iter().flat_map(|membership| &membership.members) {
+        for member in &observed.document.membership.members {
             let node = observed.node(&member.id);
             if member.state != MemberState::Active && !node.is_registered && node.report.is_none() {
                 forest.nodes.targets.retain(|target| target.node != member.id);

@@ -145,11 +145,11 @@ async fn locate_others<'a>(opened: &'a OpenedForest, node: &NodeId) -> LocatedFo
 /// Checks that `node` has had a key or has one of the `machines`, and that a forest remains without it.
 fn require_revocable(document: &ForestDocument, machines: &[NodeId], node: &NodeId) -> Result<(), CliError> {
     let id = &document.forest;
-    let known: BTreeSet<&NodeId> = document.member_keys().keys().chain(machines).collect();
+    let known: BTreeSet<&NodeId> = document.admitted_nodes().chain(machines).collect();
     if !known.contains(node) && document.former_members().iter().all(|former| former.id != *node) {
         return Err(CliError::not_found(Reason::NodeUnknown, node.as_str(), &node_names(known)));
     }
-    if document.member_keys().keys().all(|member| member == node) {
+    if document.admitted_nodes().all(|member| member == node) {
         let message = format!(
             "forest {id} has no other node; run `morpheus teardown {id} --force`, and plant a new forest"
         );

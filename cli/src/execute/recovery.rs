@@ -29,11 +29,8 @@ impl Executor<'_> {
     pub(super) async fn await_recovery(&self, progress: &mut ProgressReporter) -> Result<(), CliError> {
         let forest = &self.forest;
         let id = &forest.record.id;
-        let membership = self.document.membership.as_ref();
         let mut nodes = forest.record.members.clone();
-        nodes.retain(|node| {
-            membership.is_none_or(|membership| membership.state_of(node) == Some(MemberState::Active))
-        });
+        nodes.retain(|node| self.document.membership.state_of(node) == Some(MemberState::Active));
         if let Some((_, error)) = self.inputs.unrepairable.iter().find(|(node, _)| nodes.contains(node)) {
             return Err(error.clone());
         }

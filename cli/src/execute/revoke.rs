@@ -40,9 +40,6 @@ impl Executor<'_> {
             if document.former_members() != former_members {
                 mark_roots_exposed(document)?;
             }
-            if let Some(membership) = &mut document.membership {
-                membership.remove(node);
-            }
             members::write_spec(document, &machines);
             Ok(())
         };
@@ -93,7 +90,7 @@ impl Executor<'_> {
     async fn cut_off(&mut self, node: &NodeId, progress: &mut ProgressReporter) -> Result<(), CliError> {
         let forest = &self.forest;
         progress.set_status(node.as_str(), "closing its routes");
-        let recipients: Vec<NodeId> = self.document.member_keys().keys().cloned().collect();
+        let recipients: Vec<NodeId> = self.document.admitted_nodes().cloned().collect();
         // A member that misses the delivery asks its peers, and is reported later if that fails too.
         let (_, instructions) = tokio::join!(
             forest.deliver_document(&recipients),
@@ -136,7 +133,7 @@ impl Executor<'_> {
                 Ok(()) => error,
             }
         })?;
-        let admitted: Vec<NodeId> = self.document.member_keys().keys().cloned().collect();
+        let admitted: Vec<NodeId> = self.document.admitted_nodes().cloned().collect();
         let find_gap = |report: &SelfReportOutput| lockout_gap(report, &admitted);
         gaps.extend(self.await_reports(&members, "verifying the lockout", progress, find_gap).await);
         // The provider needs the machine in order to try again.
@@ -167,7 +164,7 @@ impl Executor<'_> {
         let witness = cluster.record().and_then(|record| record.witness.as_ref());
         for voter in voters.iter().filter_map(|name| name.parse::<NodeId>().ok()) {
             let is_witness = witness.is_some_and(|witness| witness.name == voter.as_str());
-            if !is_witness && voter != *node && !self.document.member_keys().contains_key(&voter) {
+            if !is_witness && voter != *node && self.document.key_of(&voter).is_none() {
                 forget(&voter).await?;
             }
         }

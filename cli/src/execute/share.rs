@@ -153,7 +153,7 @@ impl Executor<'_> {
         let own = current.content();
         let export =
             async |node: &NodeId| (node.clone(), self.forest.query_machine(node, ExportDocument).await);
-        let mut answers: FuturesUnordered<_> = own.member_keys().keys().map(export).collect();
+        let mut answers: FuturesUnordered<_> = own.admitted_nodes().map(export).collect();
         let pins = OperatorPins { min_counter: 0, ..own.pins() };
         let mut members = Vec::new();
         let mut generation = own.share_generation();

@@ -48,7 +48,7 @@ impl Executor<'_> {
         self.has_record = target != self.document || plan.operations.iter().any(Operation::is_recorded);
         if self.has_record {
             self.create_user_keys(&mut target)?;
-            if target.membership != self.document.membership {
+            if !self.has_same_members(&target) {
                 members::write_spec(&mut target, &self.forest.nodes.machines);
             }
             let suspends_nimsforest = plan.operations.iter().any(Operation::suspends_nimsforest);
@@ -136,7 +136,7 @@ impl Executor<'_> {
                 return Err(CliError::new(Reason::Busy, message));
             }
             change(document);
-            if document.membership != self.document.membership {
+            if !self.has_same_members(document) {
                 members::write_spec(document, &self.forest.nodes.machines);
             }
             if let Some(record) = document.operations.last_mut().filter(|_| self.has_record) {
@@ -144,10 +144,14 @@ impl Executor<'_> {
             }
             Ok(())
         })?;
-        let has_same_status =
-            signed.membership == self.document.membership && signed.deployment == self.document.deployment;
+        let has_same_status = self.has_same_members(&signed) && signed.deployment == self.document.deployment;
         self.document = signed;
         if has_same_status { Ok(()) } else { self.publish_status() }
+    }
+
+    /// Returns whether `other` has the current members and states. Neither the spec nor the status depends on their keys.
+    fn has_same_members(&self, other: &ForestDocument) -> bool {
+        other.membership.without_keys() == self.document.membership.without_keys()
     }
 
     /// Adds `error` to this command's record, if the share can still be written.
@@ -189,9 +193,6 @@ impl Executor<'_> {
     }
 
     pub(super) fn publish_status(&mut self) -> Result<(), CliError> {
-        if self.document.membership.is_none() {
-            return Ok(());
-        }
         self.forest.record = self.forest.record.with_document(&self.document)?;
         let location = self.inputs.order.as_ref().map(|order| order.quote().location.as_str());
         record::publish_status(self.share(), &self.forest.record, &self.document, location)

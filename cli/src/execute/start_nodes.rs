@@ -84,12 +84,7 @@ impl Executor<'_> {
                 located.targets.iter().find(|target| target.node == other.node).cloned().unwrap_or(other)
             })
             .collect();
-        let leaving = self
-            .document
-            .membership
-            .as_ref()
-            .map(|membership| membership.in_state(MemberState::Leaving))
-            .unwrap_or_default();
+        let leaving = self.document.membership.in_state(MemberState::Leaving);
         let known = others.iter().map(|other| &other.node).chain(nodes);
         let staying = known.filter(|node| record.members.contains(node) && !leaving.contains(node)).count();
         let unreachable = provider.http().filter_unreachable(others).await;

@@ -25,9 +25,7 @@ pub async fn teardown(
 ) -> Result<(), CliError> {
     let forest = &record.id;
     let signed = share.update_signed(forest, |document| {
-        if let Some(membership) = &mut document.membership {
-            membership.status = ForestLifecycleStatus::Removing;
-        }
+        document.membership.status = ForestLifecycleStatus::Removing;
         deployment::require_same_forest(document, record)
     });
     if let Err(error) = &signed {

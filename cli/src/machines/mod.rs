@@ -369,8 +369,7 @@ impl MachineQuote {
     /// Makes the order's binaries those of the forest. Fails with `binary_kind` if a planted forest has another engine,
     /// which only its spec still says after a recovery from scratch.
     fn write_binaries(&self, document: &mut ForestDocument) -> Result<(), CliError> {
-        let status = document.membership.as_ref().map(|membership| membership.status);
-        if status == Some(ForestLifecycleStatus::Active)
+        if document.membership.status == ForestLifecycleStatus::Active
             && let Some(kind) = document.spec.engine.kind.filter(|kind| *kind != self.binaries.engine_kind)
         {
             let message = format!(

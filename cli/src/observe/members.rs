@@ -80,7 +80,7 @@ impl LocatedForest<'_> {
     /// Returns the nodes that `document` admits and that have not left.
     pub(crate) fn present_members(&self, document: &ForestDocument) -> Result<Vec<NodeId>, CliError> {
         let registry = self.provider.registry_client().read(&self.record.id)?;
-        let members = document.member_keys().keys();
+        let members = document.admitted_nodes();
         Ok(members.filter(|node| registry.tombstone(&document.forest, node).is_none()).cloned().collect())
     }
 

@@ -47,12 +47,11 @@ impl ObservedForest {
 
     /// Returns the members of the meta group. A forest that is being planted may not have one yet.
     pub(crate) fn voters(&self) -> Vec<NodeId> {
-        let membership = self
-            .document
-            .membership
-            .iter()
-            .filter(|membership| membership.status == ForestLifecycleStatus::Active);
-        let voters = membership.flat_map(|membership| &membership.members).filter(|member| {
+        let membership = &self.document.membership;
+        if membership.status != ForestLifecycleStatus::Active {
+            return Vec::new();
+        }
+        let voters = membership.members.iter().filter(|member| {
             let node = self.node(&member.id);
             match member.state {
                 // A new node registers before it joins, and has to be created again if it never did.

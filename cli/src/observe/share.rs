@@ -20,7 +20,7 @@ use crate::machines::discovery::LocatedForest;
 use crate::observe::doctor::DoctorFinding;
 use crate::observe::signed_document::{confirms, exported_content};
 use crate::observe::state::{is_listed_by_peers, node_names};
-use crate::record::ForestRecord;
+use crate::record::{ForestRecord, deployment};
 use crate::sanitize;
 use crate::share::operation_lock::describe_lock_holder;
 use crate::transport::probe::{NodeProbeError, NodeProbeResult};
@@ -128,7 +128,7 @@ impl ShareAudit {
             audit.host = Some(host.clone());
         }
         // The forest may have been opened with a forged copy of its record, and therefore with the wrong provider.
-        audit.is_view_doubtful |= document.membership.is_none() && forest.provider.kind().is_some();
+        audit.is_view_doubtful |= !deployment::is_planted(&document) && forest.provider.kind().is_some();
         audit.check_statements(forest, &document, registry, probes)?;
         if document.open_key.is_some() {
             audit.is_open = true;
@@ -166,7 +166,7 @@ impl ShareAudit {
             (!has_entry(registry, &forest.record, node) || registry.tombstone(id, node).is_some())
                 && is_listed_by_peers(node, reports(probes))
         };
-        let hidden = node_names(document.member_keys().keys().filter(is_hidden));
+        let hidden = node_names(document.admitted_nodes().filter(is_hidden));
         if !hidden.is_empty() {
             let message =
                 format!("the registry no longer lists {}, but the nodes still do", hidden.join(", "));

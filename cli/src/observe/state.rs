@@ -9,7 +9,7 @@ use forest_core::id::NodeId;
 use forest_core::node_key::NodePublicKey;
 use forest_core::reason::Reason;
 use forest_core::registry::Registry;
-use forest_core::signed_document::{ForestDocument, Membership};
+use forest_core::signed_document::{ForestDocument, MemberState};
 use forest_core::streams::StreamInventory;
 use forest_core::streams::declared::DeclarationPlan;
 use forest_core::version::NatsVersion;
@@ -101,7 +101,7 @@ impl ObservedForest {
             report: reports.iter().find(|report| report.node_id == *node).cloned(),
         };
         let names = forest.record.members.iter().chain(forest.nodes.machines.keys()).chain(&departing);
-        let names = names.chain(document.member_keys().keys());
+        let names = names.chain(document.admitted_nodes());
         let nodes = names.map(|node| (node.clone(), observe(node))).collect();
         let uses_global_account = cluster
             .as_ref()
@@ -132,18 +132,19 @@ impl ObservedForest {
 
     /// Returns the members that have not left through their own agents.
     pub(crate) fn members(&self) -> Vec<NodeId> {
-        let signed = self.document.membership.as_ref().map(Membership::ids);
-        let has_started =
-            |node: &&NodeId| self.node(node).is_registered || is_listed_by_peers(node, self.reports());
-        let mut members = signed.unwrap_or_else(|| self.nodes.keys().filter(has_started).cloned().collect());
+        let mut members = self.document.membership.ids();
         members.retain(|node| !self.node(node).is_departing || self.node(node).report.is_some());
         members
     }
 
-    /// Returns the machines on which an inspection has found another key than the listed one.
+    /// Returns the machines on which an inspection has found another key than the listed one. After a recovery from
+    /// scratch, an active member may have no listed key.
     pub(crate) fn unlisted_keys(&self) -> impl Iterator<Item = (&NodeId, &NodePublicKey)> {
         let found = self.drift.iter().flat_map(|drift| &drift.keys);
-        found.filter(|(node, key)| self.document.member_keys().get(node).is_some_and(|listed| listed != *key))
+        found.filter(|(node, key)| match self.document.key_of(node) {
+            Some(listed) => listed != *key,
+            None => self.document.membership.state_of(node) == Some(MemberState::Active),
+        })
     }
 
     /// Returns the reports of the nodes that respond.

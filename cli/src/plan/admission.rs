@@ -43,7 +43,7 @@ impl Planner<'_> {
         }
         for node in target.nodes_to_repair(observed) {
             let is_unchecked = !drift.keys.contains_key(&node) && !drift.powered_off.contains(&node);
-            if is_unchecked && observed.document.member_keys().contains_key(&node) {
+            if is_unchecked && observed.document.key_of(&node).is_some() {
                 self.note(format!("{node} is admitted again with a new key, unless it still has its own"));
             }
         }

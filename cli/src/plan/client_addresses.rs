@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use forest_core::id::NodeId;
-use forest_core::signed_document::{ForestDocument, Membership};
+use forest_core::signed_document::ForestDocument;
 use forest_core::spec::MachineProviderKind;
 use serde::{Deserialize, Serialize};
 
@@ -34,10 +34,8 @@ impl DeploymentSection for AddressesByUser {
 
 impl PublishedAddresses {
     fn of(document: &ForestDocument) -> Self {
-        let mut nodes = document.membership.as_ref().map(Membership::ids).unwrap_or_default();
-        nodes.extend(document.member_keys().keys().cloned());
+        let mut nodes = document.membership.ids();
         nodes.sort();
-        nodes.dedup();
         Self { hostnames: document.spec.clients.hostnames.clone(), nodes }
     }
 

@@ -32,8 +32,7 @@ pub(crate) fn comparison_request(
 
 /// Returns the number of members that are not leaving.
 pub(crate) fn remaining_nodes(document: &ForestDocument) -> usize {
-    let members = document.membership.iter().flat_map(|membership| &membership.members);
-    members.filter(|member| member.state != MemberState::Leaving).count()
+    document.membership.members.iter().filter(|member| member.state != MemberState::Leaving).count()
 }
 
 impl Target {

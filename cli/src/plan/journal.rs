@@ -83,9 +83,9 @@ fn edit_remaining(
 /// Records that the running `operation` has succeeded for `nodes`, so that they do not get a second turn.
 pub(crate) fn complete_nodes(document: &mut ForestDocument, operation: &Operation, nodes: &[NodeId]) {
     for node in nodes {
-        match (operation, &mut document.membership) {
-            (Operation::StartNodes(_), Some(membership)) => membership.set_state(node, MemberState::Active),
-            (Operation::RemoveNodes(_) | Operation::Rescue(_), Some(membership)) => membership.remove(node),
+        match operation {
+            Operation::StartNodes(_) => document.membership.set_state(node, MemberState::Active),
+            Operation::RemoveNodes(_) | Operation::Rescue(_) => document.remove_member(node),
             _ => {}
         }
     }

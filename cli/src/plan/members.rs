@@ -5,13 +5,13 @@ use std::collections::BTreeMap;
 use forest_core::binary::EngineKind;
 use forest_core::id::NodeId;
 use forest_core::reason::Reason;
-use forest_core::signed_document::{ForestDocument, Member, MemberState, Membership};
+use forest_core::signed_document::{ForestDocument, Member, MemberState};
 use forest_core::spec::ForestSpec;
 use forest_core::streams::MIN_NODES_FOR_FAILOVER;
 
 use crate::args::nth_node_id;
 use crate::error::CliError;
-use crate::machines::{NodeMachine, unmanaged_forest_error};
+use crate::machines::NodeMachine;
 use crate::observe::state::{ObservedForest, ObservedNode, node_names};
 use crate::plan::summary::{ChangeAction, PlannedChange};
 use crate::plan::{NodeRemoval, NodeStart, Operation, Planner, Target};
@@ -19,23 +19,19 @@ use crate::record::node_number;
 use crate::ui::format_node_list;
 
 impl Target {
-    fn membership(&mut self) -> Result<&mut Membership, CliError> {
-        self.document.membership.as_mut().ok_or_else(|| unmanaged_forest_error(&self.document.forest))
-    }
-
     pub(super) fn members_in(&self, state: MemberState) -> Vec<NodeId> {
-        self.document.membership.as_ref().map(|membership| membership.in_state(state)).unwrap_or_default()
+        self.document.membership.in_state(state)
     }
 
     fn successor_of(&self, node: &NodeId) -> Option<NodeId> {
-        self.document.membership.as_ref()?.successor_of(node).cloned()
+        self.document.membership.successor_of(node).cloned()
     }
 
     fn add_member(&mut self, replaces: Option<NodeId>) -> Result<(), CliError> {
         let forest = self.document.forest.clone();
         let former = self.document.former_members().iter().map(|former| &former.id);
-        let taken: Vec<NodeId> = self.document.member_keys().keys().chain(former).cloned().collect();
-        let membership = self.membership()?;
+        let taken: Vec<NodeId> = self.document.admitted_nodes().chain(former).cloned().collect();
+        let membership = &mut self.document.membership;
         // The thief of an operator key may have lowered the number, and a recovery keeps it.
         while nth_node_id(&forest, membership.next_node).is_some_and(|id| taken.contains(&id)) {
             membership.next_node += 1;
@@ -47,7 +43,7 @@ impl Target {
             )
         })?;
         membership.next_node += 1;
-        membership.members.push(Member { id: id.clone(), state: MemberState::Joining, replaces });
+        membership.members.push(Member::new(id.clone(), MemberState::Joining, replaces));
         self.joining.push(id);
         self.note_lost_root_key();
         Ok(())
@@ -55,7 +51,7 @@ impl Target {
 
     /// Takes back the decision to remove `node`.
     pub(super) fn keep_member(&mut self, node: &NodeId) {
-        let Some(membership) = &mut self.document.membership else { return };
+        let membership = &mut self.document.membership;
         if membership.state_of(node) == Some(MemberState::Leaving) {
             membership.set_state(node, MemberState::Active);
             for member in &mut membership.members {
@@ -92,7 +88,7 @@ impl Target {
                 self.keep_member(&old);
             }
         }
-        let membership = self.membership()?;
+        let membership = &mut self.document.membership;
         nodes.iter().for_each(|node| membership.set_state(node, MemberState::Leaving));
         if membership.members.iter().all(|member| member.state == MemberState::Leaving) {
             let forest = &self.document.forest;
@@ -134,7 +130,7 @@ impl Target {
         force: bool,
         observed: &ObservedForest,
     ) -> Result<(), CliError> {
-        let Some(membership) = self.document.membership.clone() else { return Ok(()) };
+        let membership = self.document.membership.clone();
         require_same_machine_options(spec, observed)?;
         let is_in = |node: &NodeId, state| membership.state_of(node) == Some(state);
         let is_outdated = |node: &NodeId| {
@@ -336,7 +332,7 @@ pub(crate) fn require_unprotected(
 
 /// Makes the spec describe the members that stay: as `machines` if each has a known existing machine, or else as `nodes`.
 pub(crate) fn write_spec(document: &mut ForestDocument, machines: &BTreeMap<NodeId, NodeMachine>) {
-    let Some(membership) = &document.membership else { return };
+    let membership = &document.membership;
     let staying = membership.members.iter().filter(|member| member.state != MemberState::Leaving);
     let items = staying.clone().map(|member| match machines.get(&member.id)? {
         NodeMachine::Ssh(item) => Some(item.clone()),

@@ -206,7 +206,7 @@ impl ShareMove {
     /// Fails with `quorum_lost`, and names the other members.
     pub(crate) fn require_quorum(&self, document: &ForestDocument, nodes: &[NodeId]) -> Result<(), CliError> {
         let (present, mut missing): (Vec<_>, Vec<_>) =
-            document.member_keys().keys().partition(|node| nodes.contains(node));
+            document.admitted_nodes().partition(|node| nodes.contains(node));
         let has_majority = present.len() > missing.len();
         missing.retain(|node| !self.lost.contains(node));
         if has_majority || missing.is_empty() {

@@ -59,7 +59,7 @@ impl Planner<'_> {
         let awaits_founder = target.is_planting() && observed.reports().all(|report| report.leader.is_none());
         if awaits_founder
             && !able.iter().any(|node| document.may_bootstrap(node))
-            && document.member_keys().len() > 1
+            && document.admitted().count() > 1
         {
             let message = format!(
                 "the plant is unfinished, and only its first node may bootstrap the cluster; bring {host} back and run \
@@ -114,8 +114,7 @@ impl Planner<'_> {
                 !report.checks[HealthCheckName::RegistryEntry].has_reason(Reason::NotAdmitted)
             }),
         };
-        let mut nodes: Vec<NodeId> =
-            observed.document.member_keys().keys().filter(has_key).cloned().collect();
+        let mut nodes: Vec<NodeId> = observed.document.admitted_nodes().filter(has_key).cloned().collect();
         nodes.sort_by_key(|node| (observed.node(node).report.is_none(), node_number(node.as_str())));
         nodes
     }

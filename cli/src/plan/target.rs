@@ -65,16 +65,11 @@ impl Target {
 
     /// Returns whether the forest has never been fully planted.
     pub(crate) fn is_planting(&self) -> bool {
-        let status = self.document.membership.as_ref().map(|membership| membership.status);
-        status == Some(ForestLifecycleStatus::Provisioning)
+        self.document.membership.status == ForestLifecycleStatus::Provisioning
     }
 
     pub(super) fn state_of(&self, node: &NodeId) -> Option<MemberState> {
-        // The members of a forest that was set up by hand are running nodes.
-        self.document
-            .membership
-            .as_ref()
-            .map_or(Some(MemberState::Active), |membership| membership.state_of(node))
+        self.document.membership.state_of(node)
     }
 
     /// Returns whether reaching this target leaves nothing to do for an interrupted `operation`.

@@ -130,6 +130,12 @@ pub(crate) fn set<T: DeploymentSection>(document: &mut ForestDocument, value: &T
     }
 }
 
+/// Returns whether `document` names a provider's forest. That of a hand-made forest does not, and neither does the empty
+/// one with which a plant begins.
+pub(crate) fn is_planted(document: &ForestDocument) -> bool {
+    provisioning_id(document).is_some()
+}
+
 pub(crate) fn require_same_forest(document: &ForestDocument, record: &ForestRecord) -> Result<(), CliError> {
     if provisioning_id(document).is_none_or(|id| id == record.provisioning_id) {
         return Ok(());

@@ -109,7 +109,7 @@ impl ForestRecord {
         let Some(signed) = Self::planted(&document, registry)? else {
             // An open NimsForest forest also has nodes that other tools have registered.
             let registered = registry.entries(forest).into_iter().filter_map(|entry| entry.id.parse().ok());
-            let nodes: BTreeSet<NodeId> = document.member_keys().keys().cloned().chain(registered).collect();
+            let nodes: BTreeSet<NodeId> = document.admitted_nodes().cloned().chain(registered).collect();
             let present = nodes.into_iter().filter(|node| registry.tombstone(forest, node).is_none());
             return Ok(Some(Self::unmanaged(forest, present.collect())));
         };
@@ -123,13 +123,11 @@ impl ForestRecord {
     /// Returns the verified document of this forest. It fails if the record is only the registry's copy.
     pub(crate) fn document(&self, share: &RegistryClient) -> Result<ForestDocument, CliError> {
         let document = share.read_signed(&self.id)?;
-        if document.membership.is_some() {
-            deployment::require_same_forest(&document, self)?;
-        }
+        deployment::require_same_forest(&document, self)?;
         Ok(document)
     }
 
-    /// Returns the view of the forest's verified document alone, or `None` if no such document has members.
+    /// Returns the view of the forest's verified document alone, or `None` if it names no planted forest.
     ///
     /// # Errors
     /// Fails like [`Self::read`].
@@ -139,7 +137,7 @@ impl ForestRecord {
 
     fn planted(document: &ForestDocument, registry: &Registry) -> Result<Option<Self>, CliError> {
         let forest = &document.forest;
-        let (Some(id), Some(_)) = (deployment::provisioning_id(document), &document.membership) else {
+        let Some(id) = deployment::provisioning_id(document) else {
             return Ok(None);
         };
         let identity = Self {
@@ -178,13 +176,16 @@ impl ForestRecord {
         Self { provisioning_id: "none".to_owned(), ..Self::new(forest, None) }.with_members(members)
     }
 
-    /// Returns the view of `document`, which need not be signed. A document without members changes nothing.
+    /// Returns the view of `document`, which need not be signed. One that names no planted forest changes nothing.
     ///
     /// # Errors
     /// Fails with `document_foreign` for another forest of the same name, and with `share_format` for an invalid section.
     pub fn with_document(&self, document: &ForestDocument) -> Result<Self, CliError> {
         deployment::require_same_forest(document, self)?;
-        let Some(membership) = &document.membership else { return Ok(self.clone()) };
+        if !deployment::is_planted(document) {
+            return Ok(self.clone());
+        }
+        let membership = &document.membership;
         let is_listed = |node: &NodeId| {
             !self.tombstoned.contains(node)
                 || membership.state_of(node) == Some(MemberState::Leaving)
@@ -236,17 +237,12 @@ impl ForestRecord {
         deployment::set(document, &self.network);
     }
 
-    /// Makes this record's members those of `document`, where the provider's list has to stand in for the signed one.
+    /// Adds this record's members to `document`, where the provider's list has to stand in for the signed one.
     pub fn write_members(&self, document: &mut ForestDocument) {
-        let membership = document.membership.get_or_insert_default();
-        membership.members.retain(|member| self.members.contains(&member.id));
+        let membership = &mut document.membership;
         for id in &self.members {
             if membership.state_of(id).is_none() {
-                membership.members.push(Member {
-                    id: id.clone(),
-                    state: MemberState::Active,
-                    replaces: None,
-                });
+                membership.members.push(Member::new(id.clone(), MemberState::Active, None));
             }
         }
         membership.next_node = membership.next_node.max(self.next_node);

@@ -65,10 +65,10 @@ pub fn publish_status(
     document: &ForestDocument,
     location: Option<&str>,
 ) -> Result<(), CliError> {
-    let Some(membership) = &document.membership else { return Ok(()) };
     let record = record.with_document(document)?;
-    let change =
-        |registry: &Registry| with_status(registry, &record, &membership.members, location, Timestamp::now());
+    let change = |registry: &Registry| {
+        with_status(registry, &record, &document.membership.members, location, Timestamp::now())
+    };
     // An update takes the write lease even if it changes nothing.
     if share.read_unverified().is_ok_and(|registry| change(&registry).is_none()) {
         return Ok(());

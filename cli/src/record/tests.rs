@@ -10,7 +10,7 @@ use tempfile::TempDir;
 use super::*;
 use crate::config::RegistryConfig;
 use crate::host::environment::EnvironmentVariables;
-use crate::share::registry_client::takeover::{fresh_instance, keep_infrastructure};
+use crate::share::registry_client::takeover::fresh_instance;
 
 const NOW: Timestamp = Timestamp::UNIX_EPOCH;
 
@@ -27,13 +27,9 @@ fn binaries(engine: &str) -> SignedBinaries {
     serde_json::from_value(binaries).unwrap()
 }
 
-fn membership(document: &mut ForestDocument) -> &mut Membership {
-    document.membership.get_or_insert_default()
-}
-
 fn join(document: &mut ForestDocument, n: u8, replaces: Option<NodeId>) {
-    membership(document).members.push(Member { id: node(n), state: MemberState::Joining, replaces });
-    membership(document).next_node += 1;
+    document.membership.members.push(Member::new(node(n), MemberState::Joining, replaces));
+    document.membership.next_node += 1;
 }
 
 /// A share with a local forest of two active members.
@@ -59,7 +55,7 @@ impl TestShare {
             (1..=2).for_each(|n| join(document, n, None));
         });
         share.sign(|document| {
-            (1..=2).for_each(|n| membership(document).set_state(&node(n), MemberState::Active));
+            (1..=2).for_each(|n| document.membership.set_state(&node(n), MemberState::Active));
         });
         share
     }
@@ -162,7 +158,7 @@ fn only_a_signed_tombstone_hides_an_active_member_but_not_a_leaving_one() {
     let record = share.read(&share.registry());
     assert_eq!(record.members, [node(1)]);
     assert!(record.is_signed_member("grove-node-2"));
-    let document = share.sign(|document| membership(document).set_state(&node(2), MemberState::Leaving));
+    let document = share.sign(|document| document.membership.set_state(&node(2), MemberState::Leaving));
     assert_eq!(record.with_document(&document).unwrap().members, [node(1), node(2)]);
 }
 
@@ -210,8 +206,10 @@ fn recovery_from_scratch_keeps_the_members_and_discards_the_binaries() {
     let share = TestShare::new();
     let before = share.read(&share.registry());
     let client = share.client();
-    let mut next = fresh_instance(&before.id, None, [], &client.require_key(&before.id).unwrap()).unwrap();
-    keep_infrastructure(&client.read_signed(&before.id).unwrap(), &mut next);
+    let previous = client.read_signed(&before.id).unwrap();
+    let next =
+        fresh_instance(&before.id, None, Some(&previous), [], &client.require_key(&before.id).unwrap())
+            .unwrap();
     client.publish_new_instance(&next).unwrap();
     let after = ForestRecord::read_signed(&share.client(), &before.id).unwrap();
     assert_eq!(after, Some(ForestRecord { binaries: None, ..before }));
@@ -221,7 +219,8 @@ fn recovery_from_scratch_keeps_the_members_and_discards_the_binaries() {
 fn forged_copy_does_not_make_a_hand_made_forest_a_planted_one() {
     let share = TestShare::new();
     share.sign(|document| {
-        document.membership = None;
+        document.deployment.clear();
+        document.membership = Membership::default();
         document.admit(&node(7), NodeKey::generate().unwrap().public_key()).unwrap();
     });
     let record = share.read(&share.forged(&json!({"status": "removing"})));

@@ -313,8 +313,7 @@ impl NodeProbeHttpClient {
             .map_err(|err| setup_error(format!("the forest's members are unknown: {}", err.message)))?;
         let key = trust
             .document
-            .member_keys()
-            .get(&target.node)
+            .key_of(&target.node)
             .ok_or_else(|| setup_error("the signed document lists no key for this node".to_owned()))?;
         let client = self.tls_client(key).map_err(|err| setup_error(root_cause_message(&err)))?;
         Ok(NodeProbeHttpRequest {

@@ -175,18 +175,17 @@ impl ClusterRecordDocument {
             Some(StatementAuthor::Member(_) | StatementAuthor::Operator) => {
                 // The signature breaks a tie, so that all readers choose the same of two versions.
                 let rank = |file: &Self| (file.version(document), file.signature().map(String::from));
-                let status = document.membership.as_ref().map(|membership| membership.status);
+                let status = document.membership.status;
                 let is_outdated = match known {
                     Some(known) => rank(self) < rank(known),
-                    None => record.needs_bootstrap_peer() && status == Some(ForestLifecycleStatus::Active),
+                    None => record.needs_bootstrap_peer() && status == ForestLifecycleStatus::Active,
                 };
                 if is_outdated { reject(ClusterRecordProblem::Outdated) } else { accept() }
             }
             // If all nodes have lost their keys and caches, no other key can sign the record again. Its successor starts
             // with the lowest counter, so a member that still has a copy overrules it.
             Some(StatementAuthor::FormerMember(node))
-                if known.is_none()
-                    && (document.member_keys().contains_key(&node) || document.open_key.is_some()) =>
+                if known.is_none() && (document.key_of(&node).is_some() || document.open_key.is_some()) =>
             {
                 let record = self.without_claims(document);
                 VerifiedClusterRecord { record, ..reject(ClusterRecordProblem::NeedsSignature) }
@@ -228,7 +227,7 @@ impl ClusterRecordDocument {
     /// is joining or leaving records that again.
     fn without_claims(&self, document: &ForestDocument) -> Self {
         let former = document.former_members().iter().map(|former| &former.id);
-        let mut hosts = document.member_keys().keys().chain(former);
+        let mut hosts = document.admitted_nodes().chain(former);
         let witness = self.record().and_then(|record| record.witness.as_ref()).filter(|witness| {
             hosts.any(|host| {
                 host.as_str() == witness.node

@@ -5,12 +5,10 @@
 //!                          ▲──────admit──────────┘
 //! ```
 
-use std::collections::BTreeMap;
-
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use super::{ForestDocument, ForestLifecycleStatus, MemberState};
+use super::{ForestDocument, ForestLifecycleStatus, Member, MemberState};
 use crate::ca::{CertificateError, RootCa};
 use crate::id::NodeId;
 use crate::node_key::NodePublicKey;
@@ -44,10 +42,25 @@ pub enum AdmissionError {
 }
 
 impl ForestDocument {
-    /// Returns the key of every member, including those that were set up by hand.
+    /// Returns the members that have a key, each with that key, the oldest first.
+    pub fn admitted(&self) -> impl Iterator<Item = (&NodeId, &NodePublicKey)> + Clone {
+        self.membership.members.iter().filter_map(|member| Some((&member.id, member.key.as_ref()?)))
+    }
+
+    /// Returns the names of the members that have a key.
+    pub fn admitted_nodes(&self) -> impl Iterator<Item = &NodeId> + Clone {
+        self.admitted().map(|(node, _)| node)
+    }
+
+    /// Returns the keys of the members.
+    pub fn admitted_keys(&self) -> impl Iterator<Item = &NodePublicKey> + Clone {
+        self.admitted().map(|(_, key)| key)
+    }
+
+    /// Returns the key of `node`, or `None` if it is no member or has none.
     #[must_use]
-    pub fn member_keys(&self) -> &BTreeMap<NodeId, NodePublicKey> {
-        &self.member_keys
+    pub fn key_of(&self, node: &NodeId) -> Option<&NodePublicKey> {
+        self.admitted().find(|(id, _)| *id == node).map(|(_, key)| key)
     }
 
     /// Returns the keys that are no longer admitted, the oldest first.
@@ -64,7 +77,7 @@ impl ForestDocument {
     /// Returns whether `node` is a member with exactly this `key`.
     #[must_use]
     pub fn admits(&self, node: &NodeId, key: &NodePublicKey) -> bool {
-        self.member_keys.get(node) == Some(key)
+        self.key_of(node) == Some(key)
     }
 
     /// Returns the key with which `node` signs its registry entry. In an open forest a former member keeps its last key,
@@ -72,7 +85,7 @@ impl ForestDocument {
     #[must_use]
     pub fn current_key(&self, node: &str) -> Option<&NodePublicKey> {
         let former = self.former_members.iter().rev().filter(|_| self.open_key.is_some());
-        let mut keys = self.member_keys.iter().chain(former.map(|former| (&former.id, &former.key)));
+        let mut keys = self.admitted().chain(former.map(|former| (&former.id, &former.key)));
         keys.find(|(id, _)| id.as_str() == node).map(|(_, key)| key)
     }
 
@@ -83,12 +96,9 @@ impl ForestDocument {
         if self.open_key.is_some() {
             return true;
         }
-        let is_only_member = self.member_keys.keys().eq([node]);
-        let Some(membership) = &self.membership else {
-            return is_only_member || self.founder.as_ref() == Some(node);
-        };
+        let membership = &self.membership;
         if membership.status != ForestLifecycleStatus::Provisioning {
-            return is_only_member;
+            return self.admitted_nodes().eq([node]);
         }
         // The founder keeps a built-in share. Whoever takes its place would find an empty one, whatever has happened.
         if self.share.is_some() && self.founder.as_ref() != Some(node) && membership.members.len() > 1 {
@@ -101,12 +111,11 @@ impl ForestDocument {
     /// Returns whether the forest is being torn down, so that nodes must not restore what is deleted from the share.
     #[must_use]
     pub fn is_being_removed(&self) -> bool {
-        self.membership
-            .as_ref()
-            .is_some_and(|membership| membership.status == ForestLifecycleStatus::Removing)
+        self.membership.status == ForestLifecycleStatus::Removing
     }
 
-    /// Makes `node` a member with `key`, and retires any other key that it had. Repeating it changes nothing.
+    /// Gives `node` this `key`, and retires any other that it had. A node that is not listed becomes an active member.
+    /// Repeating it changes nothing.
     ///
     /// # Errors
     /// Fails if the key is revoked or another member's, or if no intermediate can be signed.
@@ -119,27 +128,31 @@ impl ForestDocument {
         {
             return Err(AdmissionError::Revoked(revoked.id.clone()));
         }
-        if let Some((other, _)) =
-            self.member_keys.iter().find(|(id, other)| *id != node && other.overlaps(key))
-        {
+        if let Some((other, _)) = self.admitted().find(|(id, other)| *id != node && other.overlaps(key)) {
             return Err(AdmissionError::InUse(other.clone()));
         }
         if !self.roots().any(RootCa::has_key) {
             return Err(AdmissionError::NoRootKey);
         }
-        if self.member_keys.is_empty() && self.former_members.is_empty() {
+        if self.admitted().next().is_none() && self.former_members.is_empty() {
             self.founder = Some(node.clone());
         }
         self.retire(node);
         self.former_members.retain(|former| former.key.identity() != key.identity());
-        self.member_keys.insert(node.clone(), key.clone());
+        match self.membership.get_mut(node) {
+            Some(member) => member.key = Some(key.clone()),
+            None => self.membership.members.push(Member {
+                key: Some(key.clone()),
+                ..Member::new(node.clone(), MemberState::Active, None)
+            }),
+        }
         let forest = self.forest.clone();
         Ok(self.roots_mut().try_for_each(|root| root.certify(&forest, node, key))?)
     }
 
-    /// Makes `node` a former member, if it is a member.
+    /// Makes the key of `node` a former member's. The node stays listed until it is [removed](Self::remove_member).
     pub fn retire(&mut self, node: &NodeId) {
-        let Some(key) = self.member_keys.remove(node) else { return };
+        let Some(key) = self.membership.get_mut(node).and_then(|member| member.key.take()) else { return };
         self.founder.take_if(|first| first == node);
         self.former_members.push(FormerMember { id: node.clone(), key, is_revoked: false });
         for root in self.roots_mut() {
@@ -147,9 +160,15 @@ impl ForestDocument {
         }
     }
 
-    /// Retires `node`, and marks every key that it has had as compromised.
-    pub fn revoke(&mut self, node: &NodeId) {
+    /// Retires the key of `node`, and removes it from the members.
+    pub fn remove_member(&mut self, node: &NodeId) {
         self.retire(node);
+        self.membership.remove(node);
+    }
+
+    /// Removes `node`, and marks every key that it has had as compromised.
+    pub fn revoke(&mut self, node: &NodeId) {
+        self.remove_member(node);
         for former in self.former_members.iter_mut().filter(|former| former.id == *node) {
             former.is_revoked = true;
         }
@@ -161,7 +180,7 @@ impl ForestDocument {
     /// Fails if no randomness is available.
     pub fn prepare_next_root(&mut self, now: Timestamp) -> Result<(), CertificateError> {
         let mut root = RootCa::generate(&self.forest, now)?;
-        self.member_keys.iter().try_for_each(|(node, key)| root.certify(&self.forest, node, key))?;
+        self.admitted().try_for_each(|(node, key)| root.certify(&self.forest, node, key))?;
         self.next_root = Some(root);
         Ok(())
     }
@@ -198,7 +217,7 @@ impl ForestDocument {
     /// Returns the concatenated PEM certificates that routes trust: the intermediates of the members.
     #[must_use]
     pub fn route_ca_bundle(&self) -> String {
-        self.member_keys.keys().filter_map(|node| Some(self.intermediate_of(node)?.0)).collect()
+        self.admitted_nodes().filter_map(|node| Some(self.intermediate_of(node)?.0)).collect()
     }
 
     /// Returns the concatenated PEM certificates that external clients should trust: the root and a prepared one.

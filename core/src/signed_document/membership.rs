@@ -1,4 +1,5 @@
-//! The members of a forest that morpheus has planted. They are signed before any machine is created or removed.
+//! The members of a forest. morpheus signs them before it creates or removes any machine. The nodes of a hand-made forest
+//! add themselves, and are active from the start.
 //!
 //! ```text
 //! joining ──seen healthy──► active ──shrink, replace──► leaving ──data moved, machine removed──► (no member)
@@ -8,6 +9,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::id::NodeId;
+use crate::node_key::NodePublicKey;
 
 /// The members and the status of a forest.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -32,7 +34,7 @@ pub enum ForestLifecycleStatus {
     Removing,
 }
 
-/// A node that the operator has admitted to the forest.
+/// A node of the forest.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
     /// The node's name.
@@ -42,6 +44,16 @@ pub struct Member {
     /// The node whose successor this one is. It is kept, so that a repeated `node replace` adds no second successor.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replaces: Option<NodeId>,
+    /// The admitted key. A member has none until its machine is prepared, and loses it before that is removed.
+    pub(super) key: Option<NodePublicKey>,
+}
+
+impl Member {
+    /// Returns a member whose key is yet to be [admitted](super::ForestDocument::admit).
+    #[must_use]
+    pub fn new(id: NodeId, state: MemberState, replaces: Option<NodeId>) -> Self {
+        Self { id, state, replaces, key: None }
+    }
 }
 
 /// The state of a member.
@@ -90,14 +102,25 @@ impl Membership {
 
     /// Changes the state of `node`, if it is a member.
     pub fn set_state(&mut self, node: &NodeId, state: MemberState) {
-        if let Some(member) = self.members.iter_mut().find(|member| member.id == *node) {
+        if let Some(member) = self.get_mut(node) {
             member.state = state;
         }
         self.finish_planting();
     }
 
-    /// Removes `node`, if it is a member.
-    pub fn remove(&mut self, node: &NodeId) {
+    /// Returns the same members, of which none is admitted.
+    #[must_use]
+    pub fn without_keys(&self) -> Self {
+        let mut membership = self.clone();
+        membership.members.iter_mut().for_each(|member| member.key = None);
+        membership
+    }
+
+    pub(super) fn get_mut(&mut self, node: &NodeId) -> Option<&mut Member> {
+        self.members.iter_mut().find(|member| member.id == *node)
+    }
+
+    pub(super) fn remove(&mut self, node: &NodeId) {
         self.members.retain(|member| member.id != *node);
         self.finish_planting();
     }

@@ -75,7 +75,7 @@ impl ForestDocument {
         let root_keys = self.roots().map(|root| root.key.as_ref().map(Secret::expose));
         let root_keys = seal_part(root_keys.collect(), &readers, &[])?;
 
-        readers.extend(self.member_keys.values().map(NodePublicKey::identity_bytes));
+        readers.extend(self.admitted_keys().map(NodePublicKey::identity_bytes));
         let secrets = self.to_json().into_iter().filter(|(key, value)| public.get(key) != Some(value));
         // A recovery key must be able to recreate the forest from the copy of this document in a backup.
         let recovery_keys = self.spec.backup.as_ref().map_or(&[][..], |backup| &backup.recipients);

@@ -58,7 +58,7 @@ impl ForestDocument {
             let message = format!("the move of the share to {host} has not been confirmed");
             return Err(ShareFailure::new(RegistryBackendErrorKind::Moving, message));
         }
-        if !self.member_keys.contains_key(host) {
+        if self.key_of(host).is_none() {
             return Err(ShareFailure::no_host(format!("{host} keeps the share, and is no longer a member")));
         }
         Ok(host)

@@ -113,7 +113,7 @@ impl ForestDocument {
     #[must_use]
     pub fn claimed_author(&self, signature: &StatementSignature) -> Option<StatementAuthor> {
         let signer = signature.signer.as_str();
-        if let Some((node, _)) = self.member_keys.iter().find(|(_, key)| key.identity() == signer) {
+        if let Some((node, _)) = self.admitted().find(|(_, key)| key.identity() == signer) {
             return Some(StatementAuthor::Member(node.clone()));
         }
         match self.former_members.iter().find(|former| former.key.identity() == signer) {

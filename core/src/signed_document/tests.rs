@@ -43,7 +43,7 @@ fn change_to_any_part_of_a_signed_document_is_rejected() {
         "/signature",
         "/document/public/counter",
         "/document/public/operators",
-        "/document/public/member_keys",
+        "/document/public/membership",
         "/document/public/root",
         "/document/public/spec/name",
         "/document/secrets/age",

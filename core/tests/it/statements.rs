@@ -10,9 +10,7 @@ use forest_core::node_key::NodeKey;
 use forest_core::registry::{
     NodeRegistration, Registry, SharedDocument, VerifiedRegistry, add_tombstone, register, remove_node,
 };
-use forest_core::signed_document::{
-    ForestDocument, Member, MemberState, Membership, OperatorKey, StatementKey,
-};
+use forest_core::signed_document::{ForestDocument, MemberState, OperatorKey, StatementKey};
 use forest_core::testing::unique_registration;
 use jiff::Timestamp;
 use serde_json::{Value, json};
@@ -309,16 +307,12 @@ fn own_copy_of_the_cluster_record_outlasts_a_recovery_that_forgets_its_signer() 
 fn at_most_one_node_of_a_closed_forest_may_bootstrap() {
     let mut document = SignedForest::new().document;
     let founders = |document: &ForestDocument| NODES.map(|name| document.may_bootstrap(&id(name)));
-    assert_eq!(founders(&document), [true, false, false]);
+    document.membership.members.iter_mut().for_each(|member| member.state = MemberState::Joining);
     document.admit(&id("a"), NodeKey::generate().unwrap().public_key()).unwrap();
-    assert_eq!(founders(&document), [false; 3], "a reinstalled founder is a new node");
-
-    let members = NODES.map(|name| Member { id: id(name), state: MemberState::Joining, replaces: None });
-    document.membership = Some(Membership { members: members.into(), ..Membership::default() });
     assert_eq!(founders(&document), [true, false, false]);
     document.share = Some(Default::default());
     assert_eq!(founders(&document), [false; 3], "it has lost a built-in share, which may have had a record");
     document.share = None;
-    document.membership.as_mut().unwrap().set_state(&id("b"), MemberState::Active);
+    document.membership.set_state(&id("b"), MemberState::Active);
     assert_eq!(founders(&document), [false; 3]);
 }

@@ -227,7 +227,7 @@ impl SimulatedCloud {
     pub fn sign_entries(&self, forest: &str) {
         let document = crate::signed::read_document(&self.share_dir(), forest);
         self.replace_registry(|registry| {
-            document.member_keys().keys().fold(registry, |registry, node| {
+            document.admitted_nodes().fold(registry, |registry, node| {
                 let key = self.node_key(node.as_str());
                 registry.with_signed_entry(&Registry::empty(), &document, node, &key, Timestamp::now())
             })

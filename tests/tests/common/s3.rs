@@ -117,7 +117,7 @@ pub(crate) fn recover_from_total_loss(server: &S3Server, nodes: usize) {
     assert!(restored["notes"].to_string().contains("revoked none of them since: app"), "{restored:#}");
     assert_eq!(fs::read(keyring.join("ca.pem")).unwrap(), fs::read(app_dir.join("ca.pem")).unwrap());
     let after = signed::read_document(&cli.share_dir(), "grove");
-    assert!(after.member_keys().values().all(|key| before.member_keys().values().all(|old| old != key)));
+    assert!(after.admitted_keys().all(|key| before.admitted_keys().all(|old| old != key)));
     let backups = cli.run_ok(&["backup", "list", "grove"])["backups"].take();
     let mut own =
         backups.as_array().unwrap().iter().filter(|backup| backup["instance"] == after.instance.as_str());

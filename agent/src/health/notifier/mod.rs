@@ -178,10 +178,9 @@ impl Notifier {
         let document = share.document.as_ref()?.content();
         let peers = share.peers();
         // A node that is joining or leaving is expected to be down for a while.
-        let members = document.member_keys().keys().filter(|node| {
-            let state = document.membership.as_ref().and_then(|membership| membership.state_of(node));
-            state.is_none_or(|state| state == MemberState::Active)
-        });
+        let members = document
+            .admitted_nodes()
+            .filter(|node| document.membership.state_of(node) == Some(MemberState::Active));
         let mut queries = Vec::new();
         let mut nodes = Vec::new();
         for node in members {

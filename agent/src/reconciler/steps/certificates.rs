@@ -100,7 +100,7 @@ impl CertificatesReconcileStep {
                 .concat()
                 .into(),
             ca_bundle: document.route_ca_bundle(),
-            pins: RoutePins::new(admitted.key.public_key(), document.member_keys().values())
+            pins: RoutePins::new(admitted.key.public_key(), document.admitted_keys())
                 .with_recheck(state.remaining_rechecks(revoked_keys, Instant::now())),
             key: admitted.key.clone(),
         };

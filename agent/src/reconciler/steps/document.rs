@@ -21,7 +21,7 @@ use forest_core::id::NodeId;
 use forest_core::node_key::{NodeKey, NodePublicKey};
 use forest_core::reason::Reason;
 use forest_core::registry::{DocumentReadError, Registry, SharedDocument as _};
-use forest_core::signed_document::{self, DocumentRejection, ForestLifecycleStatus, SignedForestDocument};
+use forest_core::signed_document::{self, DocumentRejection, SignedForestDocument};
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 
@@ -208,7 +208,7 @@ impl SignedDocumentStore {
         accepted: &AcceptedDocument,
     ) -> Result<Option<NodePublicKey>, Fault> {
         let node = &accepted.node;
-        let listed = accepted.content().member_keys().get(node);
+        let listed = accepted.content().key_of(node);
         let Some(listed) = listed.filter(|listed| *listed != accepted.key.public_key()) else {
             return Ok(None);
         };
@@ -381,8 +381,7 @@ impl DocumentComparison {
         let leaving = share.cluster_record().and_then(|record| record.leaving.as_ref());
         let document = accepted.content();
         document
-            .member_keys()
-            .keys()
+            .admitted_nodes()
             .filter(|node| leaving.is_none_or(|leaving| leaving.node != node.as_str()))
             .filter(|node| signed_tombstone(settings, &read.registry, node).is_some())
             .cloned()
@@ -448,9 +447,7 @@ fn should_restore(
     };
     let is_superseded =
         settings.operator.instance.as_ref().is_some_and(|pinned| *pinned != document.instance);
-    let is_tearing_down =
-        document.membership.as_ref().is_some_and(|members| members.status == ForestLifecycleStatus::Removing);
-    is_behind && !accepted.is_open() && !is_superseded && !is_tearing_down
+    is_behind && !accepted.is_open() && !is_superseded && !document.is_being_removed()
 }
 
 /// Returns the time at which `node` was removed, unless that tombstone has no signature.

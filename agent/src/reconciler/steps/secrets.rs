@@ -171,10 +171,9 @@ impl SecretsStore {
         if self.can_use_named_accounts()? {
             record = record.and_then(|record| record.with_named_accounts());
         }
-        let planted = document.membership.iter().flat_map(|members| members.in_state(MemberState::Joining));
+        let planted = document.membership.in_state(MemberState::Joining);
         // A pair bootstrap relies on the generated configuration of the first two servers.
-        if EngineProperties::of(settings).reads_generated_config
-            && planted.count() >= MIN_NODES_WITHOUT_WITNESS
+        if EngineProperties::of(settings).reads_generated_config && planted.len() >= MIN_NODES_WITHOUT_WITNESS
         {
             return Ok(record.and_then(|record| record.with_pair_bootstrap()));
         }
@@ -197,8 +196,7 @@ impl SecretsStore {
         {
             return Ok(());
         }
-        if document.membership.as_ref().is_some_and(|members| members.status == ForestLifecycleStatus::Active)
-        {
+        if document.membership.status == ForestLifecycleStatus::Active {
             return Err(self.lost_fault());
         }
         let message = format!("waiting for the forest's first node to write {}", self.paths().file);

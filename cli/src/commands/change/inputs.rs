@@ -10,7 +10,7 @@ use forest_core::id::ForestId;
 use forest_core::jetstream_config::EMBEDDED_SERVER_RESTRICTION;
 use forest_core::nats_names::NatsUserName;
 use forest_core::reason::Reason;
-use forest_core::signed_document::{ForestDocument, Membership, ShareLocation};
+use forest_core::signed_document::{ForestDocument, ShareLocation};
 use forest_core::spec::{BackupSpec, EngineSpec, ForestSpec, MachineProviderKind, NotifySpec};
 use forest_core::streams::InventoryCompleteness;
 use forest_core::version::NatsVersion;
@@ -86,7 +86,6 @@ impl<'a> Change<'a> {
         let record = provider.machines.new_record(&registry, id)?;
         // A dry run creates no operator key, so the key is replaced when the document is signed.
         let mut document = first_document(id, record.provisioning_id.clone(), &operator_key::generate()?)?;
-        document.membership = Some(Membership::default());
         document.share = provider.registry_client().is_built_in().then(ShareLocation::default);
         record.write_identity(&mut document);
         let forest = LocatedForest { provider, record, nodes: NodeDiscoveryResult::default() };
@@ -125,7 +124,7 @@ impl<'a> Change<'a> {
         });
 
         let document = &mut self.target.document;
-        let nodes = document.membership.as_ref().map(Membership::ids).unwrap_or_default();
+        let nodes = document.membership.ids();
         // A mistake in the command is reported before any problem of a machine, such as a port that is in use. A binary of
         // the wrong kind comes first, because it may be the cause of that mistake.
         let quote = self.executor.order_machines(document, &nodes, &self.registry).await;

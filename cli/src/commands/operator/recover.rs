@@ -14,8 +14,8 @@ use crate::error::CliError;
 use crate::machines::discovery::LocatedForest;
 use crate::machines::dispatch;
 use crate::plan::summary::{ChangeAction, PlanSummary};
-use crate::record::ForestRecord;
-use crate::share::registry_client::takeover::{fresh_instance, keep_infrastructure, recovered_instance};
+use crate::record::{ForestRecord, deployment};
+use crate::share::registry_client::takeover::{fresh_instance, recovered_instance};
 use crate::ui::progress::ProgressReporter;
 
 /// The inputs of a recovery. They are gathered before the confirmation, so that exactly what was shown is signed.
@@ -87,7 +87,7 @@ impl Recovery {
                 format!("its key has the fingerprint {}{warning}", key.fingerprint()),
             );
         }
-        let listed = self.previous.iter().flat_map(|previous| previous.member_keys().keys());
+        let listed = self.previous.iter().flat_map(ForestDocument::admitted_nodes);
         let known = listed.filter(|node| !record.members.contains(node)).chain(&record.members);
         for node in known.filter(|node| !keys.contains_key(*node)) {
             let forest = &record.id;
@@ -115,13 +115,19 @@ impl Recovery {
         if let (Some(previous), None) = (&self.previous, &self.machine_keys) {
             return recovered_instance(previous, key);
         }
-        let mut next =
-            fresh_instance(&record.id, self.first_instance, self.machine_keys.iter().flatten(), key)?;
-        if let Some(previous) = &self.previous {
-            keep_infrastructure(previous, &mut next);
+        let mut previous = self.previous;
+        if let Some(previous) = &mut previous {
+            // A thief may have invented the members that have no machine.
+            for node in
+                previous.membership.ids().iter().filter(|node| !record.is_signed_member(node.as_str()))
+            {
+                previous.revoke(node);
+            }
         }
+        let keys = self.machine_keys.iter().flatten();
+        let mut next = fresh_instance(&record.id, self.first_instance, previous.as_ref(), keys, key)?;
         // The list of machines was lost with the previous document.
-        if next.membership.is_none() {
+        if !deployment::is_planted(&next) {
             record.write_identity(&mut next);
             record.write_members(&mut next);
         }

@@ -197,12 +197,10 @@ impl HetznerProvider {
         };
         let servers =
             if desired.hostnames.is_empty() { Vec::new() } else { self.list_servers(record).await? };
-        for node in document.member_keys().keys().filter(|node| !withdrawn.contains(node)) {
+        for node in document.admitted_nodes().filter(|node| !withdrawn.contains(node)) {
             let Some(server) = servers.iter().find(|server| server.name == node.as_str()) else { continue };
             desired.allowed.extend(server.addresses());
-            if document.membership.as_ref().and_then(|members| members.state_of(node))
-                == Some(MemberState::Active)
-            {
+            if document.membership.state_of(node) == Some(MemberState::Active) {
                 desired.published.extend(server.addresses());
             }
         }

@@ -56,8 +56,10 @@ pub(crate) fn member_findings(observed: &ObservedForest) -> Vec<DoctorFinding> {
             next,
         })
     };
-    let membership = document.membership.iter().filter(|_| document.unfinished_operations().next().is_none());
-    membership.flat_map(|membership| &membership.members).filter_map(finding).collect()
+    if document.unfinished_operations().next().is_some() {
+        return Vec::new();
+    }
+    document.membership.members.iter().filter_map(finding).collect()
 }
 
 /// Replaces the advice to repair what the provider cannot repair, and puts first what blocks everything else.
@@ -99,9 +101,8 @@ pub(crate) fn fit_to_repair(
             }
         } else if finding.reason.is_none() {
             // Only orphans and joining members have no reason code.
-            let membership = observed.document.membership.as_ref();
             if drift.leftovers.is_empty()
-                && membership.is_none_or(|membership| membership.in_state(MemberState::Joining).is_empty())
+                && observed.document.membership.in_state(MemberState::Joining).is_empty()
             {
                 finding.next = format!(
                     "it may be in use, so it is not deleted automatically; if it is a node, run `morpheus shrink {forest} NODE`"

@@ -18,7 +18,7 @@ pub(crate) fn is_ca_used_by_clients(document: &ForestDocument) -> bool {
 pub(crate) fn next_root_finding(document: &ForestDocument) -> Option<DoctorFinding> {
     let uses_next_root =
         |node: &_| document.intermediate_of(node).is_some_and(|(_, root)| *root != document.root);
-    let nodes = node_names(document.member_keys().keys().filter(|node| uses_next_root(node)));
+    let nodes = node_names(document.admitted_nodes().filter(|node| uses_next_root(node)));
     (!nodes.is_empty() && is_ca_used_by_clients(document)).then(|| DoctorFinding {
         status: HealthStatus::Warn,
         nodes,

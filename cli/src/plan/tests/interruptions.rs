@@ -239,7 +239,7 @@ fn all_commands() -> impl Iterator<Item = ModelCommand> {
 /// Returns all that must not depend on where a command was killed.
 fn outcome(forest: &ModelForest) -> impl PartialEq + Debug {
     let ModelForest { document, nodes, created, completed_work, .. } = forest;
-    (&document.membership, &document.spec, nodes, created, completed_work)
+    (document.membership.without_keys(), &document.spec, nodes, created, completed_work)
 }
 
 /// Returns the stages of `node repair --cancel`. There are none if it is refused, or if nothing is unfinished.

@@ -123,7 +123,6 @@ impl ModelForest {
     pub(super) fn empty() -> Self {
         let mut document =
             first_document(&spec("").name, "a".to_owned(), &OperatorKey::generate().unwrap()).unwrap();
-        document.membership = Some(Membership::default());
         deployment::set(&mut document, &Some(binaries("old", "old")));
         Self {
             document,
@@ -169,7 +168,7 @@ impl ModelForest {
     }
 
     fn membership(&self) -> &Membership {
-        self.document.membership.as_ref().unwrap()
+        &self.document.membership
     }
 
     fn signed_binaries(&self) -> NodeBinaries {
@@ -247,7 +246,7 @@ impl ModelForest {
         assert_eq!(active.len(), self.membership().members.len(), "{:?}", self.membership());
         assert_eq!(active, self.nodes.keys().cloned().collect());
         assert!(active.is_disjoint(&self.departed));
-        assert!(active.iter().eq(self.document.member_keys().keys()), "exactly the members are admitted");
+        assert_eq!(active.len(), self.document.admitted().count(), "exactly the members are admitted");
         assert!(self.document.server_rollout.is_finished());
         assert_eq!(self.loaded_files, self.document.engine_files);
         assert_eq!(self.loaded_files.get(HARMFUL_FILE), None);

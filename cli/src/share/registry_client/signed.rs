@@ -25,8 +25,8 @@ use forest_core::registry::{
     SharedDocument as _, SystemClock, read,
 };
 use forest_core::signed_document::{
-    self, AcknowledgedLoss, AdmissionError, DocumentRejection, ForestDocument, ForestLifecycleStatus,
-    OperationRecord, OperatorKey, OperatorPins, OperatorPublicKey, SignedForestDocument, TrustedDocument,
+    self, AcknowledgedLoss, AdmissionError, DocumentRejection, ForestDocument, OperationRecord, OperatorKey,
+    OperatorPins, OperatorPublicKey, SignedForestDocument, TrustedDocument,
 };
 use jiff::Timestamp;
 
@@ -575,15 +575,14 @@ impl RegistryClient {
 fn verify_open(forest: &ForestId, file: &SignedForestDocument) -> Option<TrustedDocument> {
     let pins = OperatorPins { keys: vec![file.signer()?], ..OperatorPins::default() };
     let document = file.verify(forest, &pins, None).ok()?;
-    let ForestDocument { open_key, membership, deployment, .. } = document.content();
+    let ForestDocument { open_key, deployment, .. } = document.content();
     let is_open = pins.keys.contains(open_key.as_ref()?.public_key());
-    (is_open && membership.is_none() && deployment.is_empty()).then_some(document)
+    (is_open && deployment.is_empty()).then_some(document)
 }
 
 /// Returns whether an operator has retired or revoked the key of `node`, and has admitted no other.
 pub(crate) fn is_retired(document: &ForestDocument, node: &NodeId) -> bool {
-    !document.member_keys().contains_key(node)
-        && document.former_members().iter().any(|former| former.id == *node)
+    document.key_of(node).is_none() && document.former_members().iter().any(|former| former.id == *node)
 }
 
 /// Admits the `key` of a member's machine.
@@ -595,9 +594,7 @@ pub(crate) fn admit_machine(
     node: &NodeId,
     key: &NodePublicKey,
 ) -> Result<(), CliError> {
-    let is_listed = document.membership.as_ref().is_some_and(|membership| {
-        membership.status != ForestLifecycleStatus::Removing && membership.state_of(node).is_some()
-    });
+    let is_listed = !document.is_being_removed() && document.membership.state_of(node).is_some();
     if !is_listed || is_retired(document, node) {
         let message = format!(
             "cannot admit {node}, because another command has removed it; run `morpheus doctor {}`",

@@ -113,8 +113,8 @@ pub(super) fn replays_and_deletions_only_delay(scenario: &mut Scenario) {
     // The operator once tore down another forest of this name, whose nodes had other keys.
     let mut predecessor = current.clone();
     predecessor.instance = "earlier".to_owned();
-    predecessor.membership.as_mut().unwrap().status = ForestLifecycleStatus::Removing;
-    for node in current.member_keys().keys() {
+    predecessor.membership.status = ForestLifecycleStatus::Removing;
+    for node in current.admitted_nodes() {
         predecessor.admit(node, NodeKey::generate().unwrap().public_key()).unwrap();
     }
     signed::write_document(&share, &predecessor, &signed::local_operator_key(&share).unwrap());

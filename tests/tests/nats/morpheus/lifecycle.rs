@@ -65,7 +65,7 @@ fn list_and_status_commands_and_confirmation_prompts_reflect_the_actual_cluster_
         config.split(|c: char| !c.is_ascii_alphanumeric()).find_map(|word| word.parse().ok()).unwrap();
     let mut document = signed::read_document(&cli.share_dir(), "grove");
     document.counter += 1;
-    document.membership.as_mut().unwrap().status = ForestLifecycleStatus::Removing;
+    document.membership.status = ForestLifecycleStatus::Removing;
     signed::write_document(&cli.share_dir(), &document, &key);
     let status = text(&["status", "grove"]);
     assert!(

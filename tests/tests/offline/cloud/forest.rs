@@ -46,7 +46,7 @@ impl TempShare {
         self.client.ensure_signed(&record.id, Some(&record.provisioning_id), |_| true)?;
         let document = self.client.update_signed(&record.id, |document| {
             record.write_identity(document);
-            change(document.membership.get_or_insert_default());
+            change(&mut document.membership);
             Ok(())
         })?;
         publish_status(&self.client, record, &document, Some("fsn1"))?;
@@ -116,7 +116,7 @@ async fn plant(
 fn add_members(membership: &mut Membership, count: u8) {
     for _ in 0..count {
         let id = format!("grove-node-{}", membership.next_node).parse().unwrap();
-        membership.members.push(Member { id, state: MemberState::Joining, replaces: None });
+        membership.members.push(Member::new(id, MemberState::Joining, None));
         membership.next_node += 1;
     }
 }

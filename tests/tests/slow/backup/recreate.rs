@@ -103,7 +103,7 @@ fn lost_forest_is_recreated_on_another_machine_only_from_a_spec_that_its_operato
         assert_eq!(after.variables()[name].expose(), value);
     }
     assert_ne!(after.root.certificate, before.root.certificate);
-    assert_ne!(after.member_keys(), before.member_keys());
+    assert!(after.admitted().ne(before.admitted()));
     assert_eq!(after.former_members(), []);
 
     let client = BlockingJetStreamTestClient::connect(&cli.addresses("grove", 4222));

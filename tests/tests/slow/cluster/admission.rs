@@ -76,8 +76,7 @@ fn assert_stores_messages(node: &Node, replicas: usize) {
 #[ignore = "slow: make test-slow"]
 fn three_nodes_without_an_operator_form_an_open_cluster_that_survives_a_duplicate_and_a_lost_key() {
     let mut forest = TestForest::with_healthy_nodes(&nats::server(), 3);
-    let members =
-        |forest: &TestForest| signed::read_document(&share_dir(forest), "grove").member_keys().clone();
+    let members = |forest: &TestForest| signed::read_document(&share_dir(forest), "grove").membership.members;
     let first_members = members(&forest);
     assert_eq!(first_members.len(), 3);
     assert!(forest.nodes.iter().all(|node| node.health()["admission"] == "open"));
@@ -101,7 +100,7 @@ fn three_nodes_without_an_operator_form_an_open_cluster_that_survives_a_duplicat
 #[ignore = "slow: make test-slow"]
 fn node_that_left_an_open_forest_is_retired_and_can_rejoin() {
     let mut forest = TestForest::with_healthy_nodes(&nats::server(), 2);
-    let member_count = || signed::read_document(&share_dir(&forest), "grove").member_keys().len();
+    let member_count = || signed::read_document(&share_dir(&forest), "grove").membership.members.len();
     forest.nodes[1].retry_until_success(&["leave"]);
     wait_for_value("the node is retired", member_count, |count| *count == 1);
     forest.nodes[1].wait_for_reason("engine:process", "removed");

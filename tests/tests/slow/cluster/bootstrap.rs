@@ -5,7 +5,7 @@ use std::net::TcpListener;
 use std::path::Path;
 use std::time::Duration;
 
-use forest_core::signed_document::{Member, MemberState, Membership};
+use forest_core::signed_document::{Member, MemberState};
 use forest_tests::client::{BlockingJetStreamTestClient, create_stream_with_retry};
 use forest_tests::nats;
 use forest_tests::node::node_builder;
@@ -24,15 +24,10 @@ use crate::common::streams::replicated_stream_config;
 /// starts `started_nodes` of them.
 fn forest_with_announced_founders(server: &Path, started_nodes: usize) -> TestForest {
     let mut forest = TestForest::new(server);
-    let member = |n| Member {
-        id: format!("grove-node-{n}").parse().unwrap(),
-        state: MemberState::Joining,
-        replaces: None,
-    };
+    let member = |n| Member::new(format!("grove-node-{n}").parse().unwrap(), MemberState::Joining, None);
     let mut document = signed::new_document("grove");
     document.open_key = Some(OPERATOR_KEY.clone());
-    document.membership =
-        Some(Membership { members: (1..=3).map(member).collect(), ..Membership::default() });
+    document.membership.members = (1..=3).map(member).collect();
     signed::write_document(forest.registry().parent().unwrap(), &document, &OPERATOR_KEY);
     for _ in 0..started_nodes {
         forest.start_node();

@@ -131,7 +131,7 @@ fn operator_keys_can_be_added_and_removed_and_root_access_replaces_a_lost_one() 
     assert_eq!(cli.user_names(), ["app", "shop"]);
     let after = document();
     assert_eq!(after.env["TOKEN"].expose(), "canary");
-    assert_eq!((&after.first_instance, after.member_keys()), (&before.first_instance, before.member_keys()));
+    assert_eq!((&after.first_instance, &after.membership), (&before.first_instance, &before.membership));
     let grown = cli.run_as(&third, &["grow", "grove", "--nodes", "1"]);
     assert!(grown["notes"].to_string().contains("reject new nodes"), "{grown:#}");
     let doctor = cli.run_as(&third, &["doctor", "grove"]);
@@ -150,7 +150,7 @@ fn operator_keys_can_be_added_and_removed_and_root_access_replaces_a_lost_one() 
     signed::write_document(&cli.share_dir(), &by_thief, &third);
     cli.run_ok(&["auth", "operator", "recover", "grove", "--from-scratch"]);
     assert_eq!(cli.user_names(), [""; 0]);
-    assert_eq!(document().member_keys(), before.member_keys());
+    assert_eq!(document().membership.members, before.membership.members);
     assert_ne!(document().root.certificate, by_thief.root.certificate);
     assert!(document().env.is_empty());
     set_variable();

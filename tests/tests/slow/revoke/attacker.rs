@@ -88,7 +88,7 @@ impl AttackedShare {
     #[track_caller]
     pub(super) fn assert_members(&self, members: &[&str]) {
         assert_eq!(
-            json!(signed::read_document(&self.0, "grove").member_keys().keys().collect::<Vec<_>>()),
+            json!(signed::read_document(&self.0, "grove").admitted_nodes().collect::<Vec<_>>()),
             json!(members)
         );
         let registry = self.read(REGISTRY);

@@ -150,7 +150,7 @@ fn revoke_removes_the_key_but_keeps_the_only_copy_of_a_stream_until_the_loss_is_
         stream::Config { name: "single".to_owned(), placement: Some(placement), ..stream::Config::default() };
     BlockingJetStreamTestClient::connect(&cli.addresses("grove", 4222))
         .run(async |jetstream| drop(create_stream_with_retry(&jetstream, config).await));
-    let key_count = || signed::read_document(&share.0, "grove").member_keys().len();
+    let key_count = || signed::read_document(&share.0, "grove").admitted().count();
     let store = node_dir(&cli, 3).join("data");
 
     assert_eq!(cli.run(&["auth", "revoke", "grove", "grove-node-7"]).0, Some(3));

@@ -92,6 +92,7 @@ impl HostClient {
     fn connect_to_host(&self, document: &AcceptedDocument) -> Result<MemberConnection, ShareFailure> {
         let content = document.content();
         let host = content.share_host()?;
+        let key = content.key_of(host).ok_or_else(|| ShareFailure::no_host(format!("{host} has no key")))?;
         let generation = content.share_generation();
         let registry = RegistryCache::new(&self.settings).registry();
         let registered =
@@ -105,7 +106,7 @@ impl HostClient {
         let mut cause = "has no known address".to_owned();
         for ip in addresses.iter().cycle().skip(first).take(addresses.len()) {
             let address = SocketAddr::new(*ip, self.settings.listen.health.port());
-            match connect(document, address, &content.member_keys()[host]) {
+            match connect(document, address, key) {
                 Ok(connection) => return Ok(connection),
                 Err(err) => cause = format!("is unreachable at {address}: {err}"),
             }

@@ -39,7 +39,7 @@ enum CallerRights {
 impl CallerRights {
     /// `spki` is the key in the caller's certificate.
     fn of(spki: &[u8], document: &ForestDocument) -> Self {
-        if document.member_keys().values().any(|key| key.identity_spki() == spki) {
+        if document.admitted_keys().any(|key| key.identity_spki() == spki) {
             return Self::All;
         }
         // A revoked node must not learn what the operator has changed since.

@@ -6,7 +6,8 @@ use forest_core::id::NodeId;
 use forest_core::node_key::NodePublicKey;
 use forest_core::reason::Reason;
 use forest_core::signed_document::{
-    self, DocumentRejection, ForestDocument, OperatorKey, SignedForestDocument, TrustedDocument,
+    self, DocumentRejection, ForestDocument, ForestLifecycleStatus, OperatorKey, SignedForestDocument,
+    TrustedDocument,
 };
 use jiff::Timestamp;
 
@@ -65,7 +66,7 @@ impl OpenForestChange {
         for (node, key) in fork.iter().flat_map(|fork| lost_members(base.content(), fork.content())) {
             document.admit(node, key).map_err(signing_fault)?;
         }
-        self.departed.iter().for_each(|node| document.retire(node));
+        self.departed.iter().for_each(|node| document.remove_member(node));
         self.admit(&settings.node, &mut document)?;
         // Nodes never exchange one document for another with the same counter.
         let is_tied =
@@ -78,7 +79,7 @@ impl OpenForestChange {
     }
 
     fn admit(&self, node: &NodeId, document: &mut ForestDocument) -> Result<(), Fault> {
-        let listed = document.member_keys().get(node);
+        let listed = document.key_of(node);
         if listed.is_some_and(|listed| *listed != self.key) && listed != self.replaced_key.as_ref() {
             return Err(Fault::new(Reason::IdConflict, format!("another machine has just joined as {node}")));
         }
@@ -100,6 +101,7 @@ fn first_document(settings: &AgentSettings) -> Result<TrustedDocument, Fault> {
     let instance = signed_document::generate_instance();
     let mut document = ForestDocument::new(settings.forest.clone(), instance, key.public_key().clone(), root);
     document.open_key = Some(key.clone());
+    document.membership.status = ForestLifecycleStatus::Active;
     document.spec = open_forest_spec(settings);
     // The founder's admission makes this version 1.
     document.counter = 0;

@@ -177,7 +177,7 @@ fn lost_rolled_back_or_forked_open_document_heals_without_losing_a_member() {
     let healed = n4.join(&n2.join(&tied_fork));
     for node in [n1, n2, n3, n4] {
         assert_eq!(node.offer(&healed), Ok(4));
-        assert_eq!(node.accepted().content().member_keys().len(), 4);
+        assert_eq!(node.accepted().content().admitted().count(), 4);
         assert_eq!(node.change().apply(&node.settings, &healed), Ok(None));
     }
 }

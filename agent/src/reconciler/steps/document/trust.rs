@@ -107,7 +107,7 @@ pub(super) fn lost_members<'a>(
     other: &'a ForestDocument,
 ) -> Vec<(&'a NodeId, &'a NodePublicKey)> {
     let former_keys = document.former_members().iter().map(|former| &former.key);
-    let keys: Vec<_> = document.member_keys().values().chain(former_keys).collect();
-    let members = other.member_keys().iter();
-    members.filter(|(node, key)| !document.member_keys().contains_key(*node) && !keys.contains(key)).collect()
+    let keys: Vec<_> = document.admitted_keys().chain(former_keys).collect();
+    let members = other.admitted();
+    members.filter(|(node, key)| document.key_of(node).is_none() && !keys.contains(key)).collect()
 }

@@ -167,7 +167,7 @@ fn keep_roots(
     }
     // A node may have been revoked after the backup.
     let has_revoked_member =
-        lost.member_keys().values().any(|key| backup.trust.revoked_keys.contains(key.identity()));
+        lost.admitted_keys().any(|key| backup.trust.revoked_keys.contains(key.identity()));
     new.root.is_exposed |= has_revoked_member && new.root.certificate == lost.root.certificate;
     Ok(())
 }

@@ -243,9 +243,7 @@ impl SshShareChannel {
     fn machines_to_ask(&self, document: &ForestDocument) -> BTreeMap<NodeId, SshMachine> {
         let SshMachineInventory { mut machines } = deployment::section(document).unwrap_or_default();
         self.ssh.remember_machines(&machines);
-        machines.retain(|node, _| {
-            document.member_keys().contains_key(node) && self.avoided.as_ref() != Some(node)
-        });
+        machines.retain(|node, _| document.key_of(node).is_some() && self.avoided.as_ref() != Some(node));
         let entries =
             self.copies.read_unverified().map(|registry| registry.entries(&self.forest)).unwrap_or_default();
         for registered in

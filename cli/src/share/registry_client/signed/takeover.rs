@@ -81,21 +81,33 @@ impl RegistryClient {
     }
 }
 
-/// Returns a new instance with a new root, and with no other content than `members`. Their statements stay valid if
-/// `first_instance` is that of the previous document.
+/// Returns a new instance with a new root, the infrastructure of any `previous` document, and no other keys than those
+/// of `members`. Their statements stay valid if `first_instance` is that of the previous document.
 ///
 /// # Errors
 /// Fails if two members have the same key.
 pub(crate) fn fresh_instance<'a>(
     forest: &ForestId,
     first_instance: Option<String>,
+    previous: Option<&ForestDocument>,
     members: impl IntoIterator<Item = (&'a NodeId, &'a NodePublicKey)>,
     key: &OperatorKey,
 ) -> Result<ForestDocument, CliError> {
     let mut document = first_document(forest, signed_document::generate_instance(), key)?;
     document.first_instance = first_instance.unwrap_or_else(|| document.instance.clone());
+    if let Some(previous) = previous {
+        keep_infrastructure(previous, &mut document);
+    }
     for (node, key) in members {
         admit_node(&mut document, node, key)?;
+    }
+    // A thief may have invented former members, so their backups need consent from now on.
+    for former in previous.into_iter().flat_map(ForestDocument::former_members) {
+        if document.membership.state_of(&former.id).is_none()
+            && document.admit(&former.id, &former.key).is_ok()
+        {
+            document.revoke(&former.id);
+        }
     }
     Ok(document)
 }
@@ -118,11 +130,11 @@ pub(crate) fn recovered_instance(
 }
 
 /// Copies what a recovery from scratch keeps. Everything that lets someone in or sends data out is left behind.
-pub(crate) fn keep_infrastructure(previous: &ForestDocument, next: &mut ForestDocument) {
+fn keep_infrastructure(previous: &ForestDocument, next: &mut ForestDocument) {
     // Without the SSH inventory, the new key could not be pinned on the nodes.
     next.deployment.clone_from(&previous.deployment);
     next.deployment.remove(BINARIES_SECTION);
-    next.membership.clone_from(&previous.membership);
+    next.membership = previous.membership.without_keys();
     next.share.clone_from(&previous.share);
     next.engine_files.clone_from(&previous.engine_files);
     next.spec.provider = previous.spec.provider;
@@ -132,12 +144,6 @@ pub(crate) fn keep_infrastructure(previous: &ForestDocument, next: &mut ForestDo
     // The servers must not lose an account that has streams, but its users, exports and imports go.
     next.retired_accounts =
         previous.spec.accounts.keys().chain(&previous.retired_accounts).cloned().collect();
-    // A thief may have invented former members, so their backups need consent from now on.
-    for former in previous.former_members() {
-        if !next.member_keys().contains_key(&former.id) && next.admit(&former.id, &former.key).is_ok() {
-            next.revoke(&former.id);
-        }
-    }
 }
 
 /// Generates the next root. Fails if no randomness is available.

@@ -149,9 +149,10 @@ fn recovery_from_scratch_keeps_the_store_key_and_no_other_option_or_secret() {
     };
     laptop.update_signed(&grove(), configure).unwrap();
 
-    let mut recovered =
-        takeover::fresh_instance(&grove(), None, [], &OperatorKey::generate().unwrap()).unwrap();
-    takeover::keep_infrastructure(&laptop.read_signed(&grove()).unwrap(), &mut recovered);
+    let previous = laptop.read_signed(&grove()).unwrap();
+    let recovered =
+        takeover::fresh_instance(&grove(), None, Some(&previous), [], &OperatorKey::generate().unwrap())
+            .unwrap();
     assert_eq!(recovered.committed_server_config(), config("{ jetstream: { key: '${KEY}' } }"));
     assert_eq!(recovered.variables().into_keys().collect::<Vec<_>>(), ["KEY"]);
     assert_ne!(recovered.root, share.first.root);

@@ -3,6 +3,8 @@
 use std::fs;
 
 use forest_tests::cloud::cli_host::stripped_agent_binary;
+use forest_tests::ssh::SimulatedSshMachines;
+use forest_tests::wait::wait_for_value;
 use forest_tests::{nats, signed};
 
 use crate::common::cli_host::planned_subjects;
@@ -37,4 +39,31 @@ fn changed_machine_list_adds_and_replaces_nodes_and_the_stored_spec_follows() {
 
     run_morpheus(&machines, "shrink grove grove-node-2 --yes").assert_exit_code(0);
     assert_eq!(stored_machines(), ["root@m3"]);
+
+    assert_local_users_need_a_managed_firewall(&machines, 3);
+}
+
+/// Limits the local users of the forest whose only machine is `n`, and then turns its firewall off.
+fn assert_local_users_need_a_managed_firewall(machines: &SimulatedSshMachines, n: usize) {
+    let apply = |clients: &str| {
+        let file = machines.path("spec.yaml");
+        fs::write(&file, format!("name: grove\nclients: {{ {clients} }}")).unwrap();
+        run_morpheus(machines, &format!("apply -f {} --json --yes", file.display())).json()
+    };
+    let enforced =
+        || run_morpheus(machines, "status grove --json").json()["nodes"][0]["health"]["local_users"].take();
+    let limit = "local_users: [daemon]";
+    assert_eq!(apply(limit)["result"], "applied");
+    assert_eq!(enforced()["listed"][0], "daemon");
+
+    let settings = super::read_agent_yaml(machines, n) + "firewall: { manage: false }\n";
+    fs::write(machines.disk_path(n, "etc/morpheus/agent.yaml"), settings).unwrap();
+    machines.run(n, "systemctl restart forest-agent").assert_exit_code(0);
+    let status = || run_morpheus(machines, "status grove --json").stdout;
+    wait_for_value("the node reports the gap", status, |status| status.contains("local_users_unenforced"));
+    for clients in [limit, "local_users: []"] {
+        let refused = apply(clients);
+        assert_eq!(refused["error"]["reason"], "local_users_unenforced", "{refused:#}");
+    }
+    assert_eq!(apply("")["result"], "applied");
 }

@@ -5,14 +5,12 @@ use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::Ipv6Addr;
 use std::process::Stdio;
 
-use forest_tests::command::run_with_timeout;
 use forest_tests::netns::SimulatedHostsBridgeNetwork;
 use forest_tests::signed::{self, OPERATOR_KEY};
 use forest_tests::wait::{wait_for_value, wait_until};
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::FirewallFixture;
-use crate::common::cli_host::LocalForestCliFixture;
 
 /// Root, a user that the spec lists, one that it does not list, and the ingress server's user.
 const USERS: [&str; 4] = ["root", "daemon", "4711", "nobody"];
@@ -36,19 +34,11 @@ fn only_listed_local_users_reach_the_client_ports_and_the_ingress_user_never_doe
     signed::write_document(fixture.share.path(), &document, &OPERATOR_KEY);
     node.start();
     node.wait_until_healthy();
-    let cli = LocalForestCliFixture::new();
-    let config = cli.config_path();
-    fs::write(&config, format!("registry: {{ type: local, path: {} }}\n", fixture.registry().display()))
-        .unwrap();
-    let run = |args: &[&str]| -> Value {
-        let mut morpheus = cli.command(args);
-        morpheus.args(["--config", &config]).env("MORPHEUS_OPERATOR_KEY", OPERATOR_KEY.seed().expose());
-        serde_json::from_slice(&network.in_namespace(2, || run_with_timeout(&mut morpheus)).stdout).unwrap()
-    };
-    let apply = |clients: &str| {
-        let file = cli.state.path().join("grove.yaml");
-        fs::write(&file, format!("name: grove\nclients: {{ {clients} }}\n")).unwrap();
-        run(&["apply", "-f", file.to_str().unwrap()])
+    let mut limit_to = |users: Option<&[&str]>| {
+        document.spec.clients.local_users =
+            users.map(|users| users.iter().map(ToString::to_string).collect());
+        document.counter += 1;
+        signed::write_document(fixture.share.path(), &document, &OPERATOR_KEY);
     };
     assert_eq!(users_with_access(network, "127.0.0.1", 4222), USERS[..3]);
     let script =
@@ -58,10 +48,9 @@ fn only_listed_local_users_reach_the_client_ports_and_the_ingress_user_never_doe
     let mut received = BufReader::new(client.stdout.take().unwrap()).lines().map_while(Result::ok);
     assert!(received.next().unwrap().starts_with("INFO"));
 
-    let limit = "local_users: [daemon, nobody, absent]";
-    let applied = apply(limit);
+    limit_to(Some(&["daemon", "nobody", "absent"]));
 
-    assert_eq!(applied["result"], "applied", "{applied:#}");
+    wait_for_value("the limit is enforced", || node.health(), |health| health["local_users"].is_object());
     let own_address = network.address(1).to_string();
     for (host, port) in [("127.0.0.2", 4222), ("::1", 4222), (&own_address, 4222), ("127.0.0.1", 4223)] {
         assert_eq!(users_with_access(network, host, port), USERS[..2], "{host}, port {port}");
@@ -72,7 +61,6 @@ fn only_listed_local_users_reach_the_client_ports_and_the_ingress_user_never_doe
     let _unrelated_server = network.listen(2, (Ipv6Addr::UNSPECIFIED, 4222));
     assert_eq!(users_with_access(network, &network.address(2).to_string(), 4222), USERS);
     assert_eq!(node.wait_until_healthy()["local_users"]["without_access"], json!(["nobody", "absent"]));
-    assert_eq!(run(&["export", "grove"])["clients"]["local_users"], json!(["daemon", "nobody", "absent"]));
 
     // The node boots without its rules and without the share.
     assert_eq!(node.stop(), Some(0));
@@ -90,10 +78,6 @@ fn only_listed_local_users_reach_the_client_ports_and_the_ingress_user_never_doe
     fs::write(node.path("agent.yaml"), settings.replace("manage: true", "manage: false")).unwrap();
     node.start();
     node.wait_for_reason("firewall:rules", "local_users_unenforced");
-    for clients in [limit, "local_users: []"] {
-        let refused = apply(clients);
-        assert_eq!(refused["error"]["reason"], "local_users_unenforced", "{refused:#}");
-    }
-    assert_eq!(apply("")["result"], "applied");
+    limit_to(None);
     wait_for_value("the warning ends", || node.check("firewall:rules"), |check| check["status"] == "pass");
 }

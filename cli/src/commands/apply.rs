@@ -4,7 +4,6 @@ use std::path::PathBuf;
 
 use clap::Args;
 use forest_core::binary::EngineKind;
-use forest_core::id::NodeId;
 use forest_core::reason::Reason;
 use forest_core::signed_document::ForestDocument;
 use forest_core::spec::{EngineSpec, ForestSpec, MachineProviderKind};

@@ -136,13 +136,14 @@ impl Provider {
     }
 }
 
-/// The machines on which a forest's nodes run. Each default is that of machines to which morpheus has no access.
+/// The machines on which a forest's nodes run.
+///
+/// Only optional features have defaults: DNS records, binaries and accounts on the share, costs, and the control of
+/// local processes.
 #[async_trait(?Send)]
 pub(crate) trait Machines {
     /// Returns a forest without members that has a new provisioning ID and, if it is local, a network. Nothing is written.
-    fn new_record(&self, _: &Registry, forest: &ForestId) -> Result<ForestRecord, CliError> {
-        Err(unmanaged_forest_error(forest))
-    }
+    fn new_record(&self, registry: &Registry, forest: &ForestId) -> Result<ForestRecord, CliError>;
 
     /// Finds the machines and addresses of a forest, without logging in.
     async fn list(&self, registry: &Registry, record: &ForestRecord) -> NodeDiscoveryResult;
@@ -151,17 +152,13 @@ pub(crate) trait Machines {
     /// anything. The machines in the arguments must be those of members.
     async fn inspect(
         &self,
-        _: &LocatedForest<'_>,
-        _: &NodeBinaryAndMachineArgs,
-    ) -> Result<MachineDrift, CliError> {
-        Ok(MachineDrift::default())
-    }
+        forest: &LocatedForest<'_>,
+        args: &NodeBinaryAndMachineArgs,
+    ) -> Result<MachineDrift, CliError>;
 
     /// Deletes exactly the given leftovers, and makes the cloud firewall, DNS records and share accounts match the signed
     /// document. It never prompts.
-    async fn reconcile(&self, _: &ForestRecord, _: &[OrphanedResource]) -> Result<(), CliError> {
-        Ok(())
-    }
+    async fn reconcile(&self, record: &ForestRecord, leftovers: &[OrphanedResource]) -> Result<(), CliError>;
 
     /// Returns those of the given host names whose DNS records the provider can keep current.
     async fn managed_hostnames(&self, _: &ForestRecord, _: &[String]) -> Result<ManagedHostnames, CliError> {
@@ -179,61 +176,53 @@ pub(crate) trait Machines {
     /// the forest is new. An order without nodes checks only the arguments.
     async fn order<'a>(
         &'a self,
-        _: &Registry,
+        registry: &Registry,
         record: &ForestRecord,
-        _: &[NodeId],
-        _: &NodeBinaryAndMachineArgs,
-        _: NatsServerDownloader<'_>,
-    ) -> Result<Box<dyn MachineOrder + 'a>, CliError> {
-        Err(unmanaged_forest_error(&record.id))
-    }
+        nodes: &[NodeId],
+        args: &NodeBinaryAndMachineArgs,
+        downloader: NatsServerDownloader<'_>,
+    ) -> Result<Box<dyn MachineOrder + 'a>, CliError>;
 
     /// Returns the way to a node's machine, which [`Self::list`] has found. The agent need not be running.
     async fn access<'a>(
         &'a self,
         record: &ForestRecord,
-        _: &NodeId,
-    ) -> Result<Box<dyn Transport + 'a>, CliError> {
-        Err(unmanaged_forest_error(&record.id))
-    }
+        node: &NodeId,
+    ) -> Result<Box<dyn Transport + 'a>, CliError>;
 
     /// Destroys whatever is left of the machine of a node that has left the forest.
-    async fn destroy(&self, record: &ForestRecord, _: &NodeId) -> Result<(), CliError> {
-        Err(unmanaged_forest_error(&record.id))
-    }
+    async fn destroy(&self, record: &ForestRecord, node: &NodeId) -> Result<(), CliError>;
 
     /// Destroys whatever is left of all machines of a forest, and returns the result for each node.
     async fn destroy_all(
         &self,
-        _: &Registry,
+        registry: &Registry,
         record: &ForestRecord,
-        _: MachineTeardownOptions,
-        _: &mut ProgressReporter,
-    ) -> Result<Vec<NodeOutcome>, CliError> {
-        Err(unmanaged_forest_error(&record.id))
-    }
+        options: MachineTeardownOptions,
+        progress: &mut ProgressReporter,
+    ) -> Result<Vec<NodeOutcome>, CliError>;
 
     /// Does the provider's part of [`Provider::clean_up_after_teardown`].
-    async fn forget_forest(&self, _: &ForestRecord) -> Result<(), CliError> {
-        Ok(())
-    }
+    async fn forget_forest(&self, record: &ForestRecord) -> Result<(), CliError>;
 
     /// Ends a compromised node's access to the share as far as the provider can, and keeps its data. Returns instructions
     /// if the operator must do the rest. It must not depend on the node, or on anything that the node can write.
-    async fn end_share_access(&self, record: &ForestRecord, _: &NodeId) -> Result<Option<String>, CliError> {
-        Err(unmanaged_forest_error(&record.id))
-    }
+    async fn end_share_access(
+        &self,
+        record: &ForestRecord,
+        node: &NodeId,
+    ) -> Result<Option<String>, CliError>;
 
     /// Gives up the machine of a compromised node, without logging in to it.
-    async fn discard_machine(&self, record: &ForestRecord, node: &NodeId) -> Result<(), CliError> {
-        self.destroy(record, node).await
-    }
+    async fn discard_machine(&self, record: &ForestRecord, node: &NodeId) -> Result<(), CliError>;
 
     /// Looks for a copy of an artifact that this machine's cache lacks, and returns whether nodes can get it now. A
     /// node's copy is put into the cache if it has the right digest.
-    async fn find_artifact(&self, _: &ForestRecord, _: &ShareArtifactRef) -> Result<bool, CliError> {
-        Ok(false)
-    }
+    async fn find_artifact(
+        &self,
+        record: &ForestRecord,
+        artifact: &ShareArtifactRef,
+    ) -> Result<bool, CliError>;
 
     /// Deletes those of the named files from the share that no forest in the registry lists. It is called under the
     /// registry's write lease, so a forest that is recorded concurrently is either seen here or finds the files gone.

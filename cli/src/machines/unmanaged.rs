@@ -3,17 +3,26 @@
 //! Such a forest has no operator, and morpheus has no access to its machines. It can only be observed.
 
 use async_trait::async_trait;
+use forest_core::id::{ForestId, NodeId};
 use forest_core::reason::Reason;
 use forest_core::registry::Registry;
 
 use super::context::{ForestAccess, OpenedForest};
-use super::{Machines, Provider, unmanaged_forest_error};
+use super::{
+    MachineDrift, MachineOrder, MachineTeardownOptions, Machines, NodeOutcome, Provider,
+    unmanaged_forest_error,
+};
+use crate::args::NodeBinaryAndMachineArgs;
+use crate::binaries::server_download::NatsServerDownloader;
 use crate::error::CliError;
 use crate::host::environment::EnvironmentVariables;
-use crate::machines::discovery::{NodeDiscoveryResult, NodeWithoutAddress};
+use crate::machines::discovery::{LocatedForest, NodeDiscoveryResult, NodeWithoutAddress, OrphanedResource};
 use crate::record::ForestRecord;
+use crate::record::artifacts::ShareArtifactRef;
 use crate::share::registry_client::RegistryClient;
+use crate::transport::Transport;
 use crate::transport::probe::{NodeProbeAddress, NodeProbeHttpClient};
+use crate::ui::progress::ProgressReporter;
 
 /// Opens a forest that morpheus did not plant.
 ///
@@ -63,5 +72,70 @@ impl Machines for UnmanagedMachines {
             }
         }
         NodeDiscoveryResult { targets, absent, ..NodeDiscoveryResult::default() }
+    }
+
+    fn new_record(&self, _: &Registry, forest: &ForestId) -> Result<ForestRecord, CliError> {
+        Err(unmanaged_forest_error(forest))
+    }
+
+    async fn inspect(
+        &self,
+        _: &LocatedForest<'_>,
+        _: &NodeBinaryAndMachineArgs,
+    ) -> Result<MachineDrift, CliError> {
+        Ok(MachineDrift::default())
+    }
+
+    async fn reconcile(&self, _: &ForestRecord, _: &[OrphanedResource]) -> Result<(), CliError> {
+        Ok(())
+    }
+
+    async fn order<'a>(
+        &'a self,
+        _: &Registry,
+        record: &ForestRecord,
+        _: &[NodeId],
+        _: &NodeBinaryAndMachineArgs,
+        _: NatsServerDownloader<'_>,
+    ) -> Result<Box<dyn MachineOrder + 'a>, CliError> {
+        Err(unmanaged_forest_error(&record.id))
+    }
+
+    async fn access<'a>(
+        &'a self,
+        record: &ForestRecord,
+        _: &NodeId,
+    ) -> Result<Box<dyn Transport + 'a>, CliError> {
+        Err(unmanaged_forest_error(&record.id))
+    }
+
+    async fn destroy(&self, record: &ForestRecord, _: &NodeId) -> Result<(), CliError> {
+        Err(unmanaged_forest_error(&record.id))
+    }
+
+    async fn destroy_all(
+        &self,
+        _: &Registry,
+        record: &ForestRecord,
+        _: MachineTeardownOptions,
+        _: &mut ProgressReporter,
+    ) -> Result<Vec<NodeOutcome>, CliError> {
+        Err(unmanaged_forest_error(&record.id))
+    }
+
+    async fn forget_forest(&self, _: &ForestRecord) -> Result<(), CliError> {
+        Ok(())
+    }
+
+    async fn end_share_access(&self, record: &ForestRecord, _: &NodeId) -> Result<Option<String>, CliError> {
+        Err(unmanaged_forest_error(&record.id))
+    }
+
+    async fn discard_machine(&self, record: &ForestRecord, node: &NodeId) -> Result<(), CliError> {
+        self.destroy(record, node).await
+    }
+
+    async fn find_artifact(&self, _: &ForestRecord, _: &ShareArtifactRef) -> Result<bool, CliError> {
+        Ok(false)
     }
 }

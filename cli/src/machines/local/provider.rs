@@ -211,6 +211,10 @@ impl Machines for LocalForestProvider {
         self.stop_node(&record.id, node).await.map(|()| None)
     }
 
+    async fn discard_machine(&self, record: &ForestRecord, node: &NodeId) -> Result<(), CliError> {
+        self.destroy(record, node).await
+    }
+
     async fn find_artifact(
         &self,
         record: &ForestRecord,

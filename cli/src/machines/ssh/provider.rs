@@ -24,8 +24,7 @@ use crate::binaries::server_download::NatsServerDownloader;
 use crate::error::CliError;
 use crate::host::atomic_file;
 use crate::machines::NodeOutcome;
-use crate::machines::discovery::NodeWithoutAddress;
-use crate::machines::discovery::{LocatedForest, NodeDiscoveryResult};
+use crate::machines::discovery::{LocatedForest, NodeDiscoveryResult, NodeWithoutAddress, OrphanedResource};
 use crate::machines::{MachineDrift, MachineOrder, MachineTeardownOptions, Machines, NodeMachine, Provider};
 use crate::record::ForestRecord;
 use crate::record::artifacts::ShareArtifactRef;
@@ -66,6 +65,11 @@ impl Machines for SshProvider {
         args: &NodeBinaryAndMachineArgs,
     ) -> Result<MachineDrift, CliError> {
         self.find_drift(&forest.record, &args.machines).await
+    }
+
+    /// Does nothing, because the operator owns the machines, their network and the share's accounts.
+    async fn reconcile(&self, _: &ForestRecord, _: &[OrphanedResource]) -> Result<(), CliError> {
+        Ok(())
     }
 
     async fn order<'a>(

@@ -167,21 +167,6 @@ pub enum AgentCliSubcommand {
         #[command(flatten)]
         common: CommonArgs,
     },
-    /// Import the streams of a standalone nats-server's store into the forest; the old store is kept
-    #[command(after_help = "Examples:\n  \
-        forest-agent import-store\n  \
-        forest-agent import-store --leave-behind LOGS")]
-    ImportStore {
-        /// Skip this stream, which then remains only in the old store; can be repeated
-        #[arg(long, value_name = "STREAM")]
-        leave_behind: Vec<String>,
-        /// Options of the safety check.
-        #[command(flatten)]
-        safety: DataSafetyArgs,
-        /// Options shared by all commands.
-        #[command(flatten)]
-        common: CommonArgs,
-    },
     /// Download, verify and switch to a new agent or engine binary; only an engine upgrade restarts the engine
     #[command(after_help = "Examples:\n  \
         forest-agent upgrade --agent file:///mnt/forest/bin/forest-agent --agent-sha256 HEX\n  \
@@ -453,7 +438,6 @@ impl AgentCliSubcommand {
             | Self::Rebalance { common, .. }
             | Self::Verify { common, .. }
             | Self::Forget { common, .. }
-            | Self::ImportStore { common, .. }
             | Self::Upgrade { common, .. }
             | Self::Status { common, .. }
             | Self::Completions { common, .. } => common,

@@ -250,20 +250,9 @@ reasons! {
     EngineStopped = "engine_stopped", "see the current step for the cause";
     /// The store was written by a standalone server, and a clustered server would delete its streams.
     StandaloneStore = "standalone_store",
-        "stop the standalone server if it is still running, then run `forest-agent import-store`";
-    /// The streams of a standalone store are being imported into the forest.
-    StoreImporting = "store_importing",
-        "if `forest-agent import-store` is no longer running, run it again to resume the import";
-    /// The standalone server's JetStream store cannot be imported in its current state. Nothing was changed.
-    StoreImportRefused = "store_import_refused",
-        "fix the reported problem, or skip a stream that cannot be imported with --leave-behind STREAM";
-    /// A stream could not be restored, or differs from the original after the import.
-    StoreImportFailed = "store_import_failed",
-        "fix the reported problem, then run `forest-agent import-store` again; the old store is kept";
-    /// The forest already has different streams with the same names.
-    StoreImportConflict = "store_import_conflict",
-        "delete the forest's streams if they are not needed, or skip those of the old store with --leave-behind \
-         STREAM; then run `forest-agent import-store` again";
+        "stop the standalone server and move its store out of engine.data_dir; then serve a copy of the store with a \
+         plain nats-server, and move its streams with `nats stream backup` and `nats stream restore` \
+         (see docs/guides/migration.md)";
     /// A stream or one of its consumers could not be read for a backup.
     SnapshotFailed = "snapshot_failed", "check the stream with `morpheus stream list FOREST`, then repeat the backup";
     /// A backup cannot be restored into the forest as it is.

@@ -10,8 +10,6 @@ pub const NEWEST_VERSION: &str = "2.15.1";
 pub const OLDEST_SUPPORTED_VERSION: &str = "2.12.8";
 /// The version of the nats-server that the tested NimsForest embeds, [`nimsforest_embedded`].
 pub const NIMSFOREST_EMBEDDED_VERSION: &str = "2.12.3";
-/// The version of the old, unsupported nats-server in the tests, [`legacy`].
-pub const LEGACY_VERSION: &str = "2.9.10";
 /// The nats-server version that [`write_unsupported`] prints. It is the last release below the supported range.
 pub const UNSUPPORTED_VERSION: &str = "2.11.11";
 
@@ -42,16 +40,6 @@ pub fn oldest_supported() -> PathBuf {
 #[must_use]
 pub fn nimsforest_embedded() -> PathBuf {
     pinned_binary(NIMSFOREST_EMBEDDED_VERSION, "make test")
-}
-
-/// Returns the path of an unsupported nats-server. Its only use is to write a store for the test of importing an
-/// existing JetStream store.
-///
-/// # Panics
-/// Panics if the binary is not installed.
-#[must_use]
-pub fn legacy() -> PathBuf {
-    pinned_binary(LEGACY_VERSION, "make test-system")
 }
 
 /// Replaces `path` with a fake nats-server that prints [`UNSUPPORTED_VERSION`] and rejects every other argument.

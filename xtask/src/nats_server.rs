@@ -44,8 +44,6 @@ pub(crate) enum PinnedNatsServerVersion {
     OldestSupported,
     /// The exact version that the tested NimsForest embeds. The fake NimsForest runs it.
     NimsforestEmbedded,
-    /// An unsupported old nats-server version. It only writes the store for the import test.
-    Legacy,
 }
 
 impl PinnedNatsServerVersion {
@@ -57,7 +55,6 @@ impl PinnedNatsServerVersion {
             Self::Newest => nats_release::DEFAULT_VERSION,
             Self::OldestSupported => nats_release::NIMSFOREST_VERSION,
             Self::NimsforestEmbedded => NatsVersion::new(2, 12, 3),
-            Self::Legacy => NatsVersion::new(2, 9, 10),
         }
     }
 }

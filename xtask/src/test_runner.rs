@@ -109,7 +109,6 @@ fn prepare(tier: TestTier, with_vms: bool) -> anyhow::Result<()> {
     }
     let vm_packages = if with_vms { vm_runner::PACKAGES } else { &[] };
     system_packages::install(&[&tier.packages(), vm_packages].concat())?;
-    nats_server::install(PinnedNatsServerVersion::Legacy)?;
     workspace::run("tools/install.sh", &["s3"])?;
     if tier.suites().contains(&TestSuite::Slow) {
         workspace::run("make", &["--no-print-directory", "build"])?;

@@ -131,10 +131,7 @@ async fn predict_steps(
             (ReconcileStepName::Engine, agent_report) => {
                 predict_engine(settings, environment, agent_report.as_ref(), &lines).await
             }
-            (
-                ReconcileStepName::Leave | ReconcileStepName::StoreImport | ReconcileStepName::Witness,
-                Some(_),
-            ) => prediction(
+            (ReconcileStepName::Leave | ReconcileStepName::Witness, Some(_)) => prediction(
                 name,
                 Ok(ReconcileStepSyncStatus::InSync("this step is handled by the running agent".to_owned())),
             ),

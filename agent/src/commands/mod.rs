@@ -13,7 +13,6 @@ pub mod completion;
 mod data_guard;
 mod declarations;
 mod forget;
-mod import_store;
 mod install;
 mod leave;
 mod mount;
@@ -248,9 +247,6 @@ fn run_one_shot(
         AgentCliSubcommand::Pin { args, common } => pin::run(settings, common, args),
         AgentCliSubcommand::Remount(common) => remount::run(settings, common),
         AgentCliSubcommand::Leave { force, safety, common } => leave::run(settings, common, *force, *safety),
-        AgentCliSubcommand::ImportStore { leave_behind, safety, common } => {
-            import_store::run(settings, common, leave_behind, *safety)
-        }
         AgentCliSubcommand::Upgrade { args, common } => upgrade::run(settings, common, environment, args),
         AgentCliSubcommand::Backup(BackupSubcommand::Create { args, common }) => {
             backup::create(settings, common, args)

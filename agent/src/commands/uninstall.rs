@@ -49,7 +49,6 @@ const STATE_DIR_FILES: &[&str] = &[
     "removed",
     "restart",
     "store",
-    "store-import",
     "stream-history",
     "upgrade",
     "verification-history",
@@ -73,11 +72,10 @@ const RUNTIME_DIR_FILES: &[&str] = &[
     "registry-queue-",
     "routes",
     "store-options",
-    "store-import",
     "witness",
 ];
 /// nats-server 2.12 creates `ocsp` next to its store, even if OCSP is not configured.
-const DATA_DIR_FILES: &[&str] = &["forest-store", "jetstream", "ocsp", "store-import"];
+const DATA_DIR_FILES: &[&str] = &["forest-store", "jetstream", "ocsp"];
 /// Directories that belong to the forest and are removed once they are empty.
 const FOREST_DIRS: [&str; 2] = ["/opt/nimsforest", "/var/lib/nimsforest"];
 

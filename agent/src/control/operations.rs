@@ -15,9 +15,8 @@ mod switchover;
 mod upgrade;
 
 use std::sync::Arc;
-use std::time::Duration;
 
-use forest_core::health::{HealthCheckName, HealthReport};
+use forest_core::health::HealthReport;
 use forest_core::reason::Reason;
 use forest_core::rpc::{AgentRequest, AnyAgentRequest};
 use jiff::Timestamp;
@@ -107,9 +106,6 @@ impl ControlOperation {
             ControlRequest::FinishUpgrade { engine: None, .. } => {
                 encode(Ok(self.wait_for_engine_adoption().await))
             }
-            ControlRequest::AwaitImportTarget { timeout } => {
-                encode(self.wait_for_import_target(timeout).await)
-            }
         }
     }
 
@@ -131,27 +127,6 @@ impl ControlOperation {
             _ => {
                 let message = format!("the running agent does not perform the request {}", request.name());
                 Err(Fault::new(Reason::AgentIncompatible, message))
-            }
-        }
-    }
-
-    /// Waits until the engine runs on its new, empty store and has joined the forest. The fault's message says what it
-    /// was still waiting for.
-    async fn wait_for_import_target(&mut self, timeout: Duration) -> Result<(), Fault> {
-        let deadline = Instant::now() + timeout;
-        self.wake_reconciler();
-        loop {
-            let report = self.report();
-            let jetstream = &report.checks[HealthCheckName::NatsJetstream];
-            let is_ready = jetstream.reason.is_none() || jetstream.has_reason(Reason::StoreImporting);
-            if report.engine.pid.is_some() && is_ready {
-                return Ok(());
-            }
-            // Drop the remedy after the semicolon, which does not apply during an import.
-            let cause = jetstream.output.split(';').next().unwrap_or_default();
-            self.note(format!("waiting for this node to join the forest: {cause}"));
-            if !self.wait_for_snapshot(deadline).await {
-                return Err(Fault::new(Reason::StoreImportFailed, cause));
             }
         }
     }

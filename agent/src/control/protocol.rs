@@ -69,8 +69,6 @@ pub enum ControlRequest {
     AcceptDowngrade { binary: PathBuf },
     /// Puts the engine binary with the digest `engine` into service, if there is one, and returns the health report.
     FinishUpgrade { engine: Option<Sha256>, restart: RestartOptions },
-    /// Waits until this node can receive imported streams, after `import-store` has moved the old store aside.
-    AwaitImportTarget { timeout: Duration },
 }
 
 impl ControlRequest {
@@ -81,8 +79,7 @@ impl ControlRequest {
             Self::Status { wait: timeout }
             | Self::AwaitHealthyEngine { timeout, .. }
             | Self::AcceptEmptyStore { timeout }
-            | Self::PrepareRestart { timeout, .. }
-            | Self::AwaitImportTarget { timeout } => *timeout,
+            | Self::PrepareRestart { timeout, .. } => *timeout,
             Self::FinishUpgrade { restart, .. } => restart.wait,
             Self::Rpc(request) => match **request {
                 AnyAgentRequest::CheckGate(rpc::CheckGate { wait })

@@ -9,11 +9,9 @@
 //! - [`stream_inventory`] gathers the model of all streams, and records what it could not read.
 //! - [`replica_restore`] and [`witness_replicas`] correct the count and the placement of replicas.
 //! - [`backup`] writes and reads backups, and [`schedule`] starts backups and verifications on one node at a time.
-//! - [`store_import`] imports the streams of a standalone store, and keeps the old store.
 
 pub mod backup;
 pub mod replica_restore;
 pub mod schedule;
-pub mod store_import;
 pub mod stream_inventory;
 pub mod witness_replicas;

@@ -1,7 +1,7 @@
 //! Decides which Unix users may use the ports that have no password. The module is pure.
 //!
-//! The admin server uses the witness's ports, and NimsForest's proxy uses `listen.client`. The temporary server of an
-//! import or a verification needs no rule, because it requires a random password.
+//! The admin server uses the witness's ports, and NimsForest's proxy uses `listen.client`. The temporary server of a
+//! verification needs no rule, because it requires a random password.
 
 use std::collections::BTreeSet;
 

@@ -147,17 +147,6 @@ impl EngineOwnedDir {
         Ok(Self { fd, path: self.path.join(name), depth: self.depth + 1 })
     }
 
-    /// Creates the directory `name` with mode 0700, and opens it. It must not exist yet.
-    pub fn create_subdir(&self, name: &str) -> io::Result<Self> {
-        rustix::fs::mkdirat(&self.fd, name, Mode::RWXU)?;
-        self.subdir(name)
-    }
-
-    /// Lets other users reach the entries that they have access to, without listing the directory.
-    pub fn allow_traversal(&self) -> io::Result<()> {
-        Ok(rustix::fs::fchmod(&self.fd, Mode::RWXU | Mode::XGRP | Mode::XOTH)?)
-    }
-
     /// Returns the names of the directory's entries, in no particular order.
     pub fn list(&self) -> io::Result<Vec<String>> {
         self.list_within(&mut ListingBudget::default())
@@ -228,9 +217,9 @@ impl EngineOwnedDir {
         safe_open::open(&self.fd, name, flags, Mode::RUSR | Mode::WUSR)
     }
 
-    /// Moves the entry `name` into the directory `target` as `new_name`.
-    pub fn rename(&self, name: &str, target: &Self, new_name: &str) -> io::Result<()> {
-        Ok(rustix::fs::renameat(&self.fd, name, &target.fd, new_name)?)
+    /// Renames the entry `name` to `new_name`.
+    pub fn rename(&self, name: &str, new_name: &str) -> io::Result<()> {
+        Ok(rustix::fs::renameat(&self.fd, name, &self.fd, new_name)?)
     }
 
     /// Deletes the entry `name`, and everything in it if it is a directory, whatever its size, depth and names are.
@@ -270,28 +259,6 @@ impl EngineOwnedDir {
                 return Ok(rustix::fs::renameat(&self.fd, name, &root.fd, new_name)?);
             }
         }
-    }
-
-    /// Copies the directory's contents into the empty directory `target`, without using extra space if the file system
-    /// supports reflinks. Fails at anything but a directory or a regular file, and names it.
-    pub fn copy_into(&self, target: &Self) -> io::Result<()> {
-        for name in self.entries()? {
-            let name = name?.into_string().map_err(|name| {
-                io::Error::other(format!("{}: the name is not UTF-8", self.path.join(name).display()))
-            })?;
-            if self.file_type(&name)? == FileType::Directory {
-                self.subdir(&name)?.copy_into(&target.create_subdir(&name)?)?;
-                continue;
-            }
-            let copied = self.open_file(&name).and_then(|file| {
-                let size = file.metadata()?.len();
-                io::copy(&mut file.take(size), &mut target.create_file(&name)?)
-            });
-            copied.map_err(|err| {
-                io::Error::new(err.kind(), format!("{}: {err}", self.path.join(&name).display()))
-            })?;
-        }
-        Ok(())
     }
 
     /// Changes the owner of the directory itself.
@@ -408,24 +375,9 @@ mod tests {
             let error = if_exists(store.read(name)).unwrap_err().to_string().to_lowercase();
             assert!(error.contains(cause), "{name}: {error}");
         }
-        assert!(store.create_file("linked-file").is_err() && store.create_subdir("linked-dir").is_err());
+        assert!(store.create_file("linked-file").is_err());
         assert_eq!(store.read("inner/block").unwrap(), b"data");
         assert_eq!(if_exists(store.read("inner/missing")).unwrap(), None);
-    }
-
-    #[test]
-    fn copy_stops_at_a_link_and_removal_leaves_its_target() {
-        let (root, store) = store_with_canary();
-        let inner = store.subdir("inner").unwrap();
-        inner.copy_into(&store.create_subdir("first").unwrap()).unwrap();
-        assert_eq!(store.read("first/block").unwrap(), b"data");
-
-        symlink(root.path().join("outside"), root.path().join("store/inner/link")).unwrap();
-        let error = inner.copy_into(&store.create_subdir("second").unwrap()).unwrap_err();
-        assert!(error.to_string().contains("inner/link: expected a regular file"), "{error}");
-
-        store.remove("inner").unwrap();
-        assert!(!store.contains("inner") && root.path().join("outside/canary").exists());
     }
 
     #[test]

@@ -57,8 +57,6 @@ pub enum StateFileKind {
     VerificationHistory,
     /// The notifications that were sent. If it is lost, they are copied from the other nodes.
     Notifications,
-    /// Manifest of a store import. If it is lost during an import, the operator must intervene.
-    StoreImport,
     /// Hash of the configuration that the engine was started with, kept until reboot. If it is lost, the process is
     /// assumed to match the current configuration.
     LaunchDigest,
@@ -90,7 +88,6 @@ impl StateFileKind {
             Self::BackupHistory => state_dir.join("backup-history.json"),
             Self::VerificationHistory => state_dir.join("verification-history.json"),
             Self::Notifications => state_dir.join("notifications.json"),
-            Self::StoreImport => state_dir.join("store-import.json"),
             Self::EngineBinary => runtime_dir.join("engine-binary.json"),
             Self::LaunchDigest => runtime_dir.join("launch-digest.json"),
             Self::LoadedServerOptions => runtime_dir.join("nats-server.options.json"),
@@ -156,11 +153,6 @@ impl<T: AgentStateFileContents> AgentStateFile<T> {
         let value = value.inspect_err(|err| tracing::debug!(%path, %err, "ignoring corrupt state file")).ok();
         let own_ids = (self.forest.as_str(), self.node.as_str());
         Ok(value.filter(|value| value.owner_ids().is_none_or(|ids| ids == own_ids)))
-    }
-
-    /// Returns whether the file exists but cannot be parsed.
-    pub fn is_damaged(&self) -> bool {
-        fs::read(&self.path).is_ok_and(|bytes| serde_json::from_slice::<T>(&bytes).is_err())
     }
 
     /// Writes the file durably. A file that already has these contents is left untouched.

@@ -53,7 +53,6 @@ const PROPERTIES: EngineProperties = EngineProperties {
     has_fixed_client_port: false,
     may_run_standalone: true,
     internal_subjects: &stream_names::INTERNAL_SUBJECTS,
-    supports_store_import: false,
     // The server responds before the application has started, and that startup can still fail.
     stabilization_delay: Duration::from_secs(3),
     self_managed_streams: &stream_names::HOLDER_MANAGED_STREAMS,

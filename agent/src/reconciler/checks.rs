@@ -328,7 +328,6 @@ fn check_nats_jetstream(inputs: &HealthCheckInputs<'_>) -> HealthCheckResult {
             .or_else(|| quorum_lost_fault(inputs)),
         None => leave_fault(inputs)
             .or_else(|| inputs.observed.nimsforest.store_sync.fault(inputs.now))
-            .or_else(|| step_fault(inputs, ReconcileStepName::StoreImport))
             .or_else(|| nimsforest::under_replicated_fault(&inputs.observed.nimsforest))
             .or_else(|| not_member_fault(inputs))
             .or_else(|| lagging_members_fault(&inputs.observed.cluster.view))

@@ -102,7 +102,6 @@ const OUTPUT_SCHEMAS: &[NamedSchema] = &[
     output::<agent::CheckOutput>("check", "forest-agent check"),
     output::<agent::CheckStateOutput>("check-state", "forest-agent check-state"),
     output::<agent::ForgetOutput>("forget", "forest-agent forget"),
-    output::<agent::ImportStoreOutput>("import-store", "forest-agent import-store"),
     output::<agent::InstallOutput>("install", "forest-agent install"),
     output::<agent::LeaveOutput>("leave", "forest-agent leave"),
     output::<agent::NodeBackupOutput>("node-backup", "forest-agent backup create"),

@@ -54,8 +54,6 @@ pub enum ReconcileStepName {
     Certificates,
     /// No node is leaving the forest, or its departure is making progress.
     Leave,
-    /// No import of an existing JetStream store is in progress.
-    StoreImport,
     /// The witness runs on this node exactly when it is needed here.
     Witness,
     /// The engine's supervisor has the desired command and configuration.
@@ -66,7 +64,7 @@ pub enum ReconcileStepName {
 
 impl ReconcileStepName {
     /// All reconcile steps, in execution order.
-    pub const ALL: [Self; 15] = [
+    pub const ALL: [Self; 14] = [
         Self::Address,
         Self::Share,
         Self::NodeInfo,
@@ -78,7 +76,6 @@ impl ReconcileStepName {
         Self::Firewall,
         Self::Certificates,
         Self::Leave,
-        Self::StoreImport,
         Self::Witness,
         Self::Engine,
         Self::Ingress,
@@ -99,7 +96,6 @@ impl ReconcileStepName {
             Self::Firewall => "firewall",
             Self::Certificates => "certificates",
             Self::Leave => "leave",
-            Self::StoreImport => "store_import",
             Self::Witness => "witness",
             Self::Engine => "engine",
             Self::Ingress => "ingress",

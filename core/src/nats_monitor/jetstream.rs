@@ -570,9 +570,6 @@ pub struct ConsumerConfig {
     pub filter_subjects: Vec<String>,
     /// Maximum number of messages in a pull request. It applies only if it is positive.
     pub max_batch: i64,
-    /// Whether the server created the consumer for a mirror or a source. Servers before 2.15 do not know the field.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub sourcing: Option<bool>,
     /// The fields that this program does not interpret. An update sends them back unchanged.
     #[serde(flatten)]
     pub other: Map<String, Value>,

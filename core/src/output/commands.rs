@@ -118,55 +118,6 @@ pub enum ForgetOutcome {
     Forgotten,
 }
 
-/// The result of importing the streams of a standalone store.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
-pub struct ImportStoreOutput {
-    /// The forest id.
-    pub forest_id: ForestId,
-    /// The node id.
-    pub node_id: NodeId,
-    /// Whether there was anything to import.
-    pub status: ImportStoreOutcome,
-    /// The imported streams, with their state in the old store.
-    pub streams: Vec<ImportedStream>,
-    /// Streams that were skipped on request and exist only in the old store.
-    pub left_behind: Vec<String>,
-    /// Path of the old store.
-    pub old_store_path: Option<String>,
-    /// Seconds from the start of the first import attempt until all streams were restored.
-    #[schemars(range(min = 0))]
-    pub outage_seconds: Option<f64>,
-    /// Always `null`.
-    pub error: (),
-}
-
-/// Whether `import-store` imported anything.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[serde(rename_all = "snake_case")]
-pub enum ImportStoreOutcome {
-    /// The streams were imported.
-    Imported,
-    /// The store contains no streams from a standalone server.
-    NothingToDo,
-}
-
-/// A stream that was imported from a standalone store.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-pub struct ImportedStream {
-    /// The stream name.
-    pub name: String,
-    /// Number of messages.
-    pub messages: u64,
-    /// Total size of the messages, in bytes.
-    pub bytes: u64,
-    /// Names of the durable consumers.
-    pub consumers: Vec<String>,
-    /// Lasting changes that the import made to the stream's configuration, one sentence each.
-    pub config_changes: Vec<String>,
-    /// Consequences of the import that may need attention, one sentence each.
-    pub warnings: Vec<String>,
-}
-
 /// The result of installing the systemd units.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct InstallOutput {

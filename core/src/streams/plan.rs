@@ -42,11 +42,6 @@ pub enum ServerOperation {
         /// The nodes that have lost their stores.
         nodes: Vec<String>,
     },
-    /// Imports the streams of a standalone store. No server of the forest stops.
-    Import {
-        /// The effects on the streams of that store, which the forest's inventory does not list.
-        effects: Vec<PlannedDataEffect>,
-    },
 }
 
 impl ServerOperation {
@@ -59,7 +54,6 @@ impl ServerOperation {
             | Self::Stop { nodes }
             | Self::Recreate { nodes } => nodes,
             Self::Replace { node } => std::slice::from_ref(node),
-            Self::Import { .. } => &[],
         }
     }
 }

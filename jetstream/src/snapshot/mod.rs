@@ -22,7 +22,7 @@ use std::io::{self, Read, Write};
 
 pub(crate) use capture::keys::SubjectPager;
 pub use capture::{
-    BackupCandidate, CaptureOutcome, CopyMethod, capture_stream, list_backup_candidates, stream_fingerprint,
+    BackupCandidate, CaptureOutcome, capture_stream, list_backup_candidates, stream_fingerprint,
 };
 pub use error::SnapshotError;
 pub use format::frames::ChunkSink;

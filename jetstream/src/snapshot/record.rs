@@ -64,19 +64,6 @@ impl ConsumerBackupRecord {
     pub(crate) fn has_memory_storage(&self) -> bool {
         self.config.mem_storage
     }
-
-    /// Undoes the rewinding of a consumer with unacknowledged messages. `file` is its `o.dat` in a store that has not
-    /// changed since the snapshot, which ends at `last_seq`. A file in an unknown format changes nothing.
-    pub fn adopt_stored_state(&mut self, file: &[u8], last_seq: u64) {
-        let state = StoredConsumerState::decode(file);
-        if let Some(state) = state.filter(|state| !state.pending.is_empty() || !state.redelivered.is_empty())
-        {
-            self.state = state;
-            self.state.truncate(last_seq);
-            self.unacknowledged = self.state.pending.len() as u64;
-            self.repeated = 0;
-        }
-    }
 }
 
 impl StreamBackupRecord {
@@ -132,14 +119,10 @@ impl SnapshotFormat {
 /// The evidence of how far a stream has read one of its sources. All sequence numbers are those of the origin.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SourceProgress {
-    /// The last sourced sequence according to the store's own record, which servers before 2.15 do not keep, or
-    /// according to a running server.
+    /// The last sourced sequence according to a running server.
     pub recorded_seq: Option<u64>,
     /// The newest message from this source that the stream still holds.
     pub(crate) newest_message: Option<SourcedMessage>,
-    /// The first sequence that is newer than the stream's last message. Set only if messages were removed from the
-    /// stream, in which case the server itself falls back to this position.
-    pub first_newer_seq: Option<u64>,
     /// The last sequence that the origin has after the restore.
     pub origin_last_seq: u64,
 }

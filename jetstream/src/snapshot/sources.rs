@@ -2,7 +2,6 @@
 //! stream from reading them again.
 
 use std::collections::BTreeMap;
-use std::io;
 use std::time::Duration;
 
 use forest_core::account::qualify_beside;
@@ -12,13 +11,11 @@ use futures::future::join_all;
 use sha2::{Digest as _, Sha256};
 
 use super::StreamBackupRecord;
-use super::format::varint::take_unsigned;
 use super::record::{SourceProgress, SourcedMessage};
 use crate::client::NatsClient;
 
 /// The header that names the origin of a sourced message.
 const SOURCE_HEADER: &str = "Nats-Stream-Source";
-const SOURCE_RECORD_VERSION: u8 = 1;
 /// Maximum wait for a source to catch up. An idle one sends a heartbeat every second.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
 /// Allowance for the time that a message or a heartbeat takes from an origin into the sourcing stream.
@@ -108,8 +105,8 @@ pub(super) fn find_source_header(headers: &[u8]) -> Option<&str> {
     str::from_utf8(value.trim_ascii()).ok()
 }
 
-/// Returns the text by which the server identifies a source, in its record and in the
-/// `Nats-Stream-Source` header: the origin, the filters and the destinations, separated by spaces.
+/// Returns the text by which the server identifies a source in the `Nats-Stream-Source` header: the origin, the
+/// filters and the destinations, separated by spaces.
 fn source_key(source: &StreamOrigin) -> String {
     let name = match source.external.as_ref().and_then(|external| external["api"].as_str()) {
         Some(api) => format!("{}:{}", source.name, api_prefix_hash(api)),
@@ -157,64 +154,4 @@ fn parse_source_header(header: &str) -> Option<(String, SourcedMessage)> {
             precedes_consumed_messages: false,
         },
     ))
-}
-
-impl StreamBackupRecord {
-    /// Takes the positions of the sources from `file`, the stream's `sources.db` in a store that has not changed since the
-    /// snapshot. nats-server keeps that file since 2.15.
-    ///
-    /// # Errors
-    /// Fails if the file has an unknown format.
-    pub fn adopt_stored_source_positions(&mut self, file: &[u8]) -> io::Result<()> {
-        let positions = parse_source_record(file).ok_or_else(|| io::Error::other("unknown format"))?;
-        for (index, progress) in &mut self.sources {
-            progress.recorded_seq = positions.get(&source_key(&self.config.sources[*index])).copied();
-        }
-        Ok(())
-    }
-}
-
-/// Parses a version byte, an entry count and a stream sequence (eight bytes each, little-endian), and then each entry's
-/// key, sequence and origin identity. Sequences and string lengths in entries are LEB128 numbers.
-fn parse_source_record(bytes: &[u8]) -> Option<BTreeMap<String, u64>> {
-    let mut rest = bytes.strip_prefix(&[SOURCE_RECORD_VERSION])?.get(16..)?;
-    let mut positions = BTreeMap::new();
-    while !rest.is_empty() {
-        let key = take_string(&mut rest)?;
-        let sequence = take_unsigned(&mut rest)?;
-        take_string(&mut rest)?;
-        // The server writes 0 for a source of which it has seen no message.
-        if sequence > 0 {
-            positions.insert(key, sequence);
-        }
-    }
-    Some(positions)
-}
-
-fn take_string(bytes: &mut &[u8]) -> Option<String> {
-    let length = usize::try_from(take_unsigned(bytes)?).ok()?;
-    let (text, rest) = bytes.split_at_checked(length)?;
-    *bytes = rest;
-    Some(String::from_utf8_lossy(text).into_owned())
-}
-
-#[cfg(test)]
-mod tests {
-    use serde_json::json;
-
-    use super::*;
-
-    #[test]
-    fn source_record_of_nats_server_2_15_is_keyed_like_the_configured_sources() {
-        let record = b"\x01\x02\0\0\0\0\0\0\0\x07\0\0\0\0\0\0\0\
-            \x11O O.0\x0cO.1 t.0\x0ct.1\x06\x083CudiC5t\x07O O.0 >\xac\x02\x00";
-        let transforms = json!([{"src": "O.0", "dest": "t.0"}, {"src": "O.1", "dest": "t.1"}]);
-        let key = |source| source_key(&serde_json::from_value(source).unwrap());
-        let expected = [
-            (key(json!({"name": "O", "subject_transforms": transforms})), 6),
-            (key(json!({"name": "O", "filter_subject": "O.0"})), 300),
-        ];
-        assert_eq!(parse_source_record(record), Some(expected.into()));
-        assert_eq!(parse_source_record(&record[..record.len() - 1]), None);
-    }
 }

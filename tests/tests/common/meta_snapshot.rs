@@ -9,7 +9,7 @@ use forest_tests::nats;
 use forest_tests::wait::wait_for_value;
 
 use crate::common::cluster::TestForest;
-use crate::common::store_import::{default_stream_config, durable_consumer_config};
+use crate::common::standalone_server::{default_stream_config, durable_consumer_config};
 
 const SNAPSHOT_DIR: &str = "jetstream/$SYS/_js_/_meta_/snapshots";
 

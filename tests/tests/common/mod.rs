@@ -17,7 +17,7 @@ pub(crate) mod s3;
 pub(crate) mod schema;
 pub(crate) mod server_options;
 pub(crate) mod ssh;
+pub(crate) mod standalone_server;
 pub(crate) mod status_page;
-pub(crate) mod store_import;
 pub(crate) mod streams;
 pub(crate) mod ufw;

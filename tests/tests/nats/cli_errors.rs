@@ -156,7 +156,6 @@ fn agent_check_command_reports_on_every_startup_step_and_creates_no_files() {
             "firewall",
             "certificates",
             "leave",
-            "store_import",
             "witness",
             "engine",
             "ingress"

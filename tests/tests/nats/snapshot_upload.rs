@@ -14,7 +14,7 @@ use serde_json::json;
 use tokio::time::{Instant, timeout};
 
 use crate::common::backup::{add_message, stored_message_count};
-use crate::common::store_import::StandaloneNatsServer;
+use crate::common::standalone_server::StandaloneNatsServer;
 use crate::peer_remove::{TestNatsServer, connect};
 
 /// This exceeds the five seconds after which a server abandons a restore that receives nothing.
@@ -25,7 +25,7 @@ const SOURCE_DELAY: Duration = Duration::from_secs(6);
 fn restore_succeeds_although_its_source_pauses_for_longer_than_the_server_waits() {
     for server in [nats::server(), nats::oldest_supported()] {
         let node = node_builder("grove-node-1", &server).prepare();
-        let _server = StandaloneNatsServer::start(&node, &server, "");
+        let _server = StandaloneNatsServer::start(&node, &server);
         let client = BlockingJetStreamTestClient::connect(&[node.client_address()]);
         add_message(&client, "orders", 1, "before the snapshot");
 

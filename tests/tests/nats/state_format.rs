@@ -48,7 +48,6 @@ fn agent_and_commands_refuse_an_unknown_state_format_and_change_nothing() {
         "restart --accept-empty-store",
         "promote",
         "forget grove-node-2",
-        "import-store",
         "upgrade",
         "check-state",
     ];

@@ -29,10 +29,8 @@ const ENGINE_IMPLEMENTATIONS: [&str; 2] = ["agent/src/servers/engine/nats_server
 const NIMSFOREST_EXTENSIONS: [(&str, &str); 2] = [("engine", "servers"), ("observed", "node")];
 
 /// Path prefixes of the agent's modules that work inside a store, even where they do not name its directory.
-const STORE_MODULES: [&str; 5] = [
+const STORE_MODULES: [&str; 3] = [
     "agent/src/servers/engine/store",
-    "agent/src/data/store_import/",
-    "agent/src/commands/import_store",
     "agent/src/membership/store_identity",
     "agent/src/host/service_user.rs",
 ];
@@ -68,7 +66,6 @@ const CALLS_OUTSIDE_STORES: &[(&str, &[&str])] = &[
     ("service_user.rs", &["PASSWD_PATH"]),
     ("steps/secrets.rs", &["BOOTSTRAP_CONSENT_FILE"]),
     ("steps/local_files.rs", &["fs::read(&self.path)", "fs::create_dir_all(parent)"]),
-    ("store_import/running_servers.rs", &["\"/proc\"", "proc.join(", "fs::read_link("]),
     ("backup/temp_server.rs", &["File::create(&log)", "File::open(&self.log)"]),
 ];
 

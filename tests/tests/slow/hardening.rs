@@ -1,16 +1,13 @@
 //! The agent distrusts the engine's files and log lines, and leaves no credentials in output or on removed machines.
 
-use std::fs::{self, Permissions};
+use std::fs;
 use std::io::Write as _;
 use std::net::TcpStream;
-use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, lchown, symlink};
-use std::path::Path;
 use std::process::Command;
 
 use async_nats::jetstream::stream::Config;
 use forest_tests::client::{BlockingJetStreamTestClient, create_stream_with_retry, publish_with_retry};
 use forest_tests::cloud::cli_host::run_command;
-use forest_tests::executables::{copy_executable, write_script};
 use forest_tests::nats;
 use forest_tests::node::{Node, built_binary, node_builder};
 use forest_tests::secret_scan::files_containing;
@@ -19,21 +16,7 @@ use forest_tests::wait::wait_until;
 use futures::StreamExt as _;
 use rustix::process::{Pid, Resource, Rlimit, prlimit};
 
-use crate::common::cluster::TestForest;
 use crate::common::ssh::{machines_with_share, plant_command, remove_inventory, run_morpheus, run_plant};
-use crate::common::store_import::{
-    SMALL_STORE, assert_store_intact, import_ok, import_refused, node_with_standalone_store,
-};
-
-/// The uid of `nobody`, which exists on every machine.
-const UNPRIVILEGED_UID: u32 = 65534;
-
-fn give_to_unprivileged_user(path: &Path) {
-    lchown(path, Some(UNPRIVILEGED_UID), Some(UNPRIVILEGED_UID)).unwrap();
-    for entry in fs::read_dir(path).into_iter().flatten() {
-        give_to_unprivileged_user(&entry.unwrap().path());
-    }
-}
 
 /// Starts a healthy node with a one-replica stream `orders` that holds one message.
 fn node_with_stream() -> (Node, BlockingJetStreamTestClient) {
@@ -55,42 +38,6 @@ fn log_as_client_name(node: &Node, canary: &str) {
     wait_until("the agent has read the client's name in the log", || {
         node.health()["engine"]["log_tail"].to_string().contains(canary).then_some(())
     });
-}
-
-#[test]
-#[ignore = "slow: make test-slow"]
-fn store_import_follows_no_link_and_runs_its_server_as_the_owner_of_the_store() {
-    let forest = TestForest::new(&nats::server());
-    let (mut node, before) = node_with_standalone_store(&forest, SMALL_STORE);
-    fs::set_permissions(node.dir.path(), Permissions::from_mode(0o711)).unwrap();
-    // The engine is a script, which creates a file when it runs as the import's server.
-    let witness_file = node.path("jetstream/started-for-import");
-    copy_executable(&forest.server, &node.path("nats-server"));
-    let script = format!(
-        "#!/bin/sh\ncase $2 in *store-import.conf) : >{} ;; esac\nexec {} \"$@\"\n",
-        witness_file.display(),
-        node.path("nats-server").display()
-    );
-    write_script(&node.path("engine"), &script);
-    let config = fs::read_to_string(node.path("agent.yaml")).unwrap();
-    let config = config.replace(forest.server.to_str().unwrap(), node.path("engine").to_str().unwrap());
-    fs::write(node.path("agent.yaml"), config).unwrap();
-    give_to_unprivileged_user(&node.path("jetstream"));
-    fs::write(node.path("canary"), "only root may read this canary").unwrap();
-    let link = node.path("jetstream/jetstream/$G/link");
-    symlink(node.path("canary"), &link).unwrap();
-    node.start();
-    node.wait_for_reason("engine:process", "standalone_store");
-
-    let message = import_refused(&node, &[], "data_dir");
-    assert!(message.contains("$G/link: expected a regular file, found a symbolic link"), "{message}");
-    assert_eq!(files_containing(&node.path("jetstream"), &["may read this canary"]), [""; 0]);
-
-    fs::remove_file(link).unwrap();
-    assert_eq!(import_ok(&node, &[])["status"], "imported");
-    assert_eq!(fs::metadata(witness_file).unwrap().uid(), UNPRIVILEGED_UID);
-    assert_store_intact(&node, &before, SMALL_STORE);
-    assert_eq!(node.stop(), Some(0));
 }
 
 #[test]

@@ -44,7 +44,6 @@ const DAMAGE_CASES: &[(&[&str], ExpectedDamagedFileRecovery)] = &[
     (&["state/instance"], Tolerated),
     (&["state/removed"], Tolerated),
     (&["state/leave.json"], Tolerated),
-    (&["state/store-import.json"], Tolerated),
     (&["state/restart.json", "state/gate.json"], Tolerated),
     (&["state/stream-history.json", "state/backup-history.json"], Tolerated),
     (&["state/events.json"], Tolerated),

@@ -8,7 +8,6 @@
 mod addresses;
 mod bare_machine;
 mod built_in_share;
-mod cluster;
 mod debian_package;
 mod durability;
 mod firewall;

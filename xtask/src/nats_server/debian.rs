@@ -12,10 +12,8 @@ use forest_core::version::NatsVersion;
 
 use super::{NETWORK_TIMEOUT, NatsServerDownloadError, classify_failure, find_by_extension, run};
 
-/// The Debian suites that ship a pinned nats-server version. Debian 12's keyring verifies both, and both binaries run
-/// on Debian 12.
-const SUITES: [(NatsVersion, &str); 2] =
-    [(NatsVersion::new(2, 15, 1), "forky"), (NatsVersion::new(2, 9, 10), "bookworm")];
+/// The Debian suites that ship a pinned nats-server version. Debian 12 can verify and run their packages.
+const SUITES: [(NatsVersion, &str); 1] = [(NatsVersion::new(2, 15, 1), "forky")];
 const KEYRING: &str = "/usr/share/keyrings/debian-archive-keyring.gpg";
 /// The phrases with which apt reports a file that does not match its checksum or signature.
 const VERIFICATION_FAILURES: [&str; 3] = ["Hash Sum mismatch", "File has unexpected size", "BADSIG"];

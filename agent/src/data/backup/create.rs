@@ -15,9 +15,7 @@ use forest_core::signed_document::TrustedDocument;
 use forest_core::wait::Poller;
 use forest_jetstream::accounts::AccountLogins;
 use forest_jetstream::client::NatsClient;
-use forest_jetstream::snapshot::{
-    self, BackupCandidate, CaptureOutcome, CopyMethod, ProgressCallback, SnapshotSink,
-};
+use forest_jetstream::snapshot::{self, BackupCandidate, CaptureOutcome, ProgressCallback, SnapshotSink};
 use jiff::Timestamp;
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
@@ -298,17 +296,14 @@ impl BackupRequest<'_> {
             create_file,
         };
         let mut archive = file(SnapshotFileKind::Archive);
-        let (record, writer) =
-            match snapshot::capture_stream(nats, name, CopyMethod::Snapshot, &mut archive, self.progress)
-                .await
-            {
-                Ok(CaptureOutcome::Captured { record, writer }) => (record, writer),
-                Ok(CaptureOutcome::Skipped { reason }) => return Ok(StreamCopyOutcome::Skipped { reason }),
-                Err(fault) if fault.reason == Reason::SnapshotFailed => {
-                    return Ok(StreamCopyOutcome::Failed { reason: fault.message });
-                }
-                Err(fault) => return Err(fault),
-            };
+        let (record, writer) = match snapshot::capture_stream(nats, name, &mut archive, self.progress).await {
+            Ok(CaptureOutcome::Captured { record, writer }) => (record, writer),
+            Ok(CaptureOutcome::Skipped { reason }) => return Ok(StreamCopyOutcome::Skipped { reason }),
+            Err(fault) if fault.reason == Reason::SnapshotFailed => {
+                return Ok(StreamCopyOutcome::Failed { reason: fault.message });
+            }
+            Err(fault) => return Err(fault),
+        };
         let write_fault = |err: io::Error| file_fault("write", &archive.path, &err);
         let record_json = serde_json::to_vec(&record).map_err(|err| write_fault(err.into()))?;
         let stream = Box::new(BackedUpStream {

@@ -14,14 +14,13 @@ use forest_jetstream::monitor::MonitoringClient;
 use forest_jetstream::snapshot::restore::{self, PreparedRestore};
 use forest_jetstream::snapshot::{self, ProgressCallback, SnapshotSource, StreamBackupRecord};
 
-use super::temp_server::{TempNatsServer, TempServerOptions};
+use super::temp_server::TempNatsServer;
 use crate::agent_client::{AgentClusterObserver, local_address};
 use crate::config::AgentSettings;
 use crate::fault::Fault;
 use crate::host::engine_dir::EngineOwnedDir;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-const VERIFICATION_ACCOUNT: &str = "verify";
 
 /// Connects to the node's own server with a client that reaches the accounts in `logins` too, or fails with `reason`.
 pub async fn connect(
@@ -74,16 +73,9 @@ pub async fn verify_snapshots(
         .permissions(private)
         .tempdir_in(scratch_dir)
         .map_err(dir_fault)?;
-    let server = TempNatsServer::start(TempServerOptions {
-        name: "backup-verify",
-        binary: server_binary,
-        dir: Arc::new(EngineOwnedDir::open(dir.path()).map_err(dir_fault)?),
-        log: dir.path().join("server.log"),
-        accounts: &[VERIFICATION_ACCOUNT],
-        user: None,
-    })
-    .await?;
-    let nats = server.connect(VERIFICATION_ACCOUNT).await?;
+    let server =
+        TempNatsServer::start(server_binary, EngineOwnedDir::open(dir.path()).map_err(dir_fault)?).await?;
+    let nats = server.connect().await?;
     let results = snapshot::verify_snapshots(&nats, dir.path(), records, source, progress).await;
     results.map_err(|err| server.fault_with_log_tail(&format!("the temporary server failed: {err}")))
 }

@@ -6,7 +6,7 @@ pub mod create;
 pub mod data;
 mod pipeline;
 pub mod source;
-pub mod temp_server;
+mod temp_server;
 
 use std::io;
 use std::path::Path;

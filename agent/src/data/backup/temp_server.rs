@@ -1,14 +1,11 @@
-//! A temporary standalone nats-server, which reads a store for an import or restores a backup to verify it. It listens
-//! only on loopback, on a port chosen by the kernel, and requires a random password.
+//! A temporary standalone nats-server, into which a backup is restored to verify it. It listens only on loopback, on a
+//! port chosen by the kernel, and requires a random password.
 
 use std::fs::File;
-use std::future::ready;
 use std::io::{self, Read as _, Write as _};
 use std::net::{Ipv4Addr, SocketAddr};
-use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
-use std::sync::Arc;
 use std::time::Duration;
 
 use forest_core::reason::Reason;
@@ -18,35 +15,19 @@ use forest_jetstream::client::NatsClient;
 use serde::Deserialize;
 
 use crate::fault::Fault;
-use crate::host::engine_dir::{EngineOwnedDir, FileOwner};
+use crate::host::engine_dir::EngineOwnedDir;
 use crate::servers::engine::nats_config::quote;
 
+const CONFIG_FILE_NAME: &str = "backup-verify.conf";
+/// The name of the only account, and of its user.
+const ACCOUNT: &str = "verify";
 /// Number of bytes of the server's log that are read.
 const MAX_LOG_BYTES: u64 = 64 << 20;
-/// Startup timeout of the temporary nats-server. A large store takes a long time to load.
 const START_TIMEOUT: Duration = Duration::from_secs(600);
-const STOP_TIMEOUT: Duration = Duration::from_secs(120);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// An effectively unlimited storage limit for the temporary server. Reservations are checked later against the
-/// limit of the forest.
+/// An effectively unlimited storage limit, so that the server accepts the reservation of any stream.
 const UNLIMITED_STORAGE_BYTES: u64 = 1 << 60;
-
-/// The settings of a [`TempNatsServer`].
-#[derive(Debug)]
-pub struct TempServerOptions<'a> {
-    /// The server's name, which also names its configuration file.
-    pub name: &'a str,
-    pub binary: &'a Path,
-    /// The directory for the store, the configuration and the ports file.
-    pub dir: Arc<EngineOwnedDir>,
-    /// The log file, in a directory that only the caller's user can write.
-    pub log: PathBuf,
-    /// The accounts that have JetStream.
-    pub accounts: &'a [&'a str],
-    /// The user who gets `dir` and runs the server, if that is not the caller's.
-    pub user: Option<FileOwner>,
-}
 
 /// A running temporary server. Dropping it kills the server.
 #[derive(Debug)]
@@ -54,43 +35,36 @@ pub struct TempNatsServer {
     child: Child,
     log: PathBuf,
     /// The server's `store_dir`, which also holds its configuration and its ports file.
-    dir: Arc<EngineOwnedDir>,
+    dir: EngineOwnedDir,
     addr: SocketAddr,
-    /// The password of the global account. Each other account has a user of its own name with the same password.
     password: Secret,
 }
 
 impl TempNatsServer {
-    /// Starts a server, and waits until it has loaded its store.
+    /// Starts `binary` in the empty directory `dir`, which only the caller's user can write, and waits until it listens.
     ///
     /// # Errors
     /// Fails with `engine_missing` or `engine_not_executable` if the binary cannot be run, with `data_dir` if the
     /// directory cannot be prepared, and with `state_dir` if the log cannot be created. Fails with `engine_store` and the
     /// last log lines if the server does not start listening.
-    pub async fn start(options: TempServerOptions<'_>) -> Result<Self, Fault> {
-        let TempServerOptions { name, binary, dir, log, accounts, user } = options;
+    pub async fn start(binary: &Path, dir: EngineOwnedDir) -> Result<Self, Fault> {
         let password = Secret::generate();
-        let config = render_config(name, &password, dir.untrusted_path(), accounts);
-        let config_name = config_file_name(name);
-        let prepare_dir = || {
-            dir.create_file(&config_name)?.write_all(config.as_bytes())?;
-            user.map_or(Ok(()), |user| dir.chown_tree(user, user.uid))
-        };
-        prepare_dir().map_err(|err| {
-            Fault::new(
-                Reason::DataDir,
-                format!("failed to prepare {}: {err}", dir.untrusted_path().display()),
-            )
-        })?;
+        let config = render_config(&password, dir.untrusted_path());
+        dir.create_file(CONFIG_FILE_NAME).and_then(|mut file| file.write_all(config.as_bytes())).map_err(
+            |err| {
+                Fault::new(
+                    Reason::DataDir,
+                    format!("failed to prepare {}: {err}", dir.untrusted_path().display()),
+                )
+            },
+        )?;
+        let log = dir.untrusted_path().join("server.log");
         let log_file = File::create(&log).map_err(|err| {
             Fault::new(Reason::StateDir, format!("failed to create {}: {err}", log.display()))
         })?;
         let mut command = Command::new(binary);
-        command.arg("-c").arg(dir.untrusted_path().join(&config_name)).env_clear().current_dir("/");
+        command.arg("-c").arg(dir.untrusted_path().join(CONFIG_FILE_NAME)).env_clear().current_dir("/");
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log_file);
-        if let Some(owner) = user {
-            command.gid(owner.gid).uid(owner.uid);
-        }
         let child = command.spawn().map_err(|err| spawn_fault(binary, &err))?;
         let addr = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
         let mut server = Self { child, log, dir, addr, password };
@@ -98,25 +72,16 @@ impl TempNatsServer {
         Ok(server)
     }
 
-    /// Connects to one of the server's accounts.
+    /// Connects to the server.
     ///
     /// # Errors
     /// Fails with `engine_store` and the last log lines if the server does not accept the connection.
-    pub async fn connect(&self, account: &str) -> Result<NatsClient, Fault> {
-        NatsClient::connect_with_password(self.addr, account, &self.password, CONNECT_TIMEOUT).await.map_err(
+    pub async fn connect(&self) -> Result<NatsClient, Fault> {
+        NatsClient::connect_with_password(self.addr, ACCOUNT, &self.password, CONNECT_TIMEOUT).await.map_err(
             |err| {
                 self.fault_with_log_tail(&format!("the temporary server did not accept a connection: {err}"))
             },
         )
-    }
-
-    /// Returns the number of messages that the only stream of `account` had before the server loaded its consumers.
-    /// Only the log reports it.
-    pub fn stored_message_count(&self, account: &str) -> Option<u64> {
-        let text = self.read_log();
-        let marker = format!(" messages for stream '{account} > ");
-        let (before, _) = text.lines().find_map(|line| line.split_once(&marker))?;
-        before.rsplit_once("Restored ")?.1.replace(',', "").parse().ok()
     }
 
     fn read_log(&self) -> String {
@@ -171,22 +136,6 @@ impl TempNatsServer {
         let message = format!("{problem}; last lines of {}: {}", self.log.display(), tail.join(" / "));
         Fault::new(Reason::EngineStore, message)
     }
-
-    /// Stops the temporary server and waits until it has closed its store and exited.
-    ///
-    /// # Errors
-    /// Fails with `engine_store` if it does not exit in time.
-    pub async fn stop(mut self) -> Result<(), Fault> {
-        crate::servers::engine::lame_duck::terminate(self.child.id());
-        let has_exited = || ready(matches!(self.child.try_wait(), Ok(Some(_))));
-        if Poller::new(STOP_TIMEOUT, POLL_INTERVAL).until_true(has_exited).await {
-            return Ok(());
-        }
-        Err(self.fault_with_log_tail(&format!(
-            "the temporary server did not stop within {} s",
-            STOP_TIMEOUT.as_secs()
-        )))
-    }
 }
 
 impl Drop for TempNatsServer {
@@ -196,11 +145,6 @@ impl Drop for TempNatsServer {
             let _ = self.child.kill().and_then(|()| self.child.wait());
         }
     }
-}
-
-/// Returns the name of the configuration file of the server `name`, which is in its directory.
-pub fn config_file_name(name: &str) -> String {
-    format!("{name}.conf")
 }
 
 fn spawn_fault(binary: &Path, err: &io::Error) -> Fault {
@@ -213,20 +157,14 @@ fn describe_exit(status: ExitStatus) -> String {
     status.code().map_or_else(|| status.to_string(), |code| format!("code {code}"))
 }
 
-fn render_config(user: &str, password: &Secret, store: &Path, accounts: &[&str]) -> String {
+fn render_config(password: &Secret, store: &Path) -> String {
     use std::os::unix::ffi::OsStrExt as _;
-    let user = quote(user.as_bytes());
     let password = quote(password.expose().as_bytes());
-    let render_account = |account: &&str| {
-        let name = quote(account.as_bytes());
-        format!("  {name}: {{ jetstream: enabled, users: [{{ user: {name}, password: {password} }}] }}\n")
-    };
-    let accounts: String = accounts.iter().map(render_account).collect();
     format!(
-        "# written by forest-agent\nserver_name: {user}\nmax_payload: 64MB\n\
-         listen: \"{listen}:-1\"\n\
-         ports_file_dir: {store}\nauthorization {{ users: [{{ user: {user}, password: {password} }}] }}\n\
-         accounts {{\n{accounts}}}\njetstream {{ store_dir: {store}, \
+        "# written by forest-agent\nserver_name: backup-verify\nmax_payload: 64MB\n\
+         listen: \"{listen}:-1\"\nports_file_dir: {store}\n\
+         accounts {{ {ACCOUNT}: {{ jetstream: enabled, users: [{{ user: {ACCOUNT}, password: {password} }}] }} }}\n\
+         jetstream {{ store_dir: {store}, \
          max_memory_store: {UNLIMITED_STORAGE_BYTES}, max_file_store: {UNLIMITED_STORAGE_BYTES} }}\n",
         listen = Ipv4Addr::LOCALHOST,
         store = quote(store.as_os_str().as_bytes()),

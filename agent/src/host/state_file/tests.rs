@@ -3,7 +3,6 @@ use std::os::unix::fs::PermissionsExt as _;
 use forest_core::testing::sample_path;
 
 use super::*;
-use crate::data::store_import::manifest::StoreImportManifest;
 use crate::membership::join_marker::MetaGroupJoinProgress;
 use crate::membership::leave::request::NodeLeaveRequest;
 use crate::membership::removal_marker::{NodeRemovedMarkerFile, RemovalMarker};
@@ -35,7 +34,7 @@ fn assert_round_trip<T: AgentStateFileContents>(name: &str, text: &str) {
     assert_eq!(fs::read_to_string(&path).unwrap(), text);
     assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
     fs::write(&path, &text[..text.len() - 1]).unwrap();
-    assert!(file.try_read().unwrap().is_none() && file.is_damaged(), "{name}");
+    assert!(file.try_read().unwrap().is_none(), "{name}");
 }
 
 #[test]
@@ -71,10 +70,6 @@ fn agent_state_files_round_trip_through_the_json_of_the_current_format_version()
         r#"{"forest_id":"grove","node_id":"grove-node-1","request":"fcdca58d18917963","force":false,"state":"refused","reason":"leave_last_node","message":"grove-node-1 is the forest's only node","moved":[],"scaled_down":[],"lost":[],"evacuated":false}"#,
     );
     assert_round_trip::<EngineRestartRequest>("restart.json", r#"{"engine":750,"witness":null}"#);
-    assert_round_trip::<StoreImportManifest>(
-        "store-import.json",
-        r#"{"forest_id":"grove","node_id":"grove-node-1","started_at":"2026-11-22T20:16:55Z","finished_at":null,"old_store_path":"","snapshots":[],"report":null,"left_behind":["old"]}"#,
-    );
     assert_round_trip::<launch_digest::RunningEngineConfigHash>(
         "launch-digest.json",
         r#"{"pid":750,"digest":"07f1c2397b27cc73"}"#,

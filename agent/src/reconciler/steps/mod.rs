@@ -25,7 +25,6 @@ mod server_binary;
 mod server_launch;
 mod share;
 mod step;
-mod store_import;
 mod witness;
 
 use std::ffi::OsStr;
@@ -71,7 +70,6 @@ pub use step::{
     ErasedReconcileStep, ReconcileDecision, ReconcileStep, ReconcileStepCheckOutcome,
     ReconcileStepSyncStatus, dependencies_of,
 };
-pub use store_import::StoreImportReconcileStep;
 pub use witness::QuorumWitnessReconcileStep;
 
 /// The reconcile steps in execution order.
@@ -189,7 +187,6 @@ fn build_steps(
             Arc::new(certificates::CertificatesReconcileStep::new(Arc::clone(settings))),
         ),
         (ReconcileStepName::Leave, Arc::new(leave)),
-        (ReconcileStepName::StoreImport, Arc::new(StoreImportReconcileStep::new(settings))),
         (ReconcileStepName::Witness, Arc::new(witness)),
         (ReconcileStepName::Engine, Arc::new(engine)),
         (ReconcileStepName::Ingress, Arc::new(ingress)),

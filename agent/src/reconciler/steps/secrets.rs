@@ -181,7 +181,7 @@ impl SecretsStore {
     }
 
     /// Returns whether this founder's engine takes accounts, and its store is no member of a cluster that uses `$G`. A
-    /// standalone store is imported, which moves its streams to the default account.
+    /// standalone store does not count, because no engine starts on it.
     fn can_use_named_accounts(&self) -> Result<bool, Fault> {
         let settings = &self.registrar.settings;
         let dir = &settings.engine.data_dir;

@@ -107,16 +107,6 @@ fn has_transferred_leadership(log_output: &str, elapsed: Duration) -> bool {
         || (elapsed >= LEADER_TRANSFER_TIMEOUT && !has_message(log_output, SHUTDOWN_STARTED_LOG_LINE))
 }
 
-/// Sends SIGTERM to the process `pid`. This is for processes that no supervisor manages. A supervisor would also kill a
-/// process that does not exit.
-pub fn terminate(pid: u32) {
-    if let Some(target) = i32::try_from(pid).ok().and_then(Pid::from_raw)
-        && let Err(err) = kill_process(target, Signal::TERM)
-    {
-        tracing::warn!(pid, %err, "failed to send SIGTERM to the server process");
-    }
-}
-
 /// Returns whether the process `pid` exists and is not a zombie.
 pub fn is_alive(pid: u32) -> bool {
     !matches!(process_state(pid), None | Some('Z' | 'X'))

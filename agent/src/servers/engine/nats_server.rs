@@ -41,7 +41,6 @@ const PROPERTIES: EngineProperties = EngineProperties {
     has_fixed_client_port: true,
     may_run_standalone: false,
     internal_subjects: &[],
-    supports_store_import: true,
     stabilization_delay: Duration::ZERO,
     self_managed_streams: &[],
     subject_mapping: None,

@@ -33,8 +33,6 @@ pub struct EngineProperties {
     pub may_run_standalone: bool,
     /// The subjects on which the agents coordinate, and that no external client may use.
     pub internal_subjects: &'static [&'static str],
-    /// Whether the streams of a standalone store can be imported into the engine's cluster.
-    pub supports_store_import: bool,
     /// Time for which a restarted engine must stay healthy before the restart counts as successful.
     pub stabilization_delay: Duration,
     /// The streams that only the node that runs the engine may move or scale, because it must stop the engine to do so.

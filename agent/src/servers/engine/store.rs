@@ -59,40 +59,24 @@ pub fn classify(dir: &Path) -> Result<JetStreamStoreContentKind, Fault> {
     })
 }
 
-/// Renames the store of a stopped server to an unused name that contains `label`. Returns the new path, or `None` if
-/// there was nothing to move.
+/// Durably renames the store of a stopped server to an unused name that contains `label`. Returns the new path, or
+/// `None` if there was nothing to move.
 pub fn move_aside(dir: &Path, label: &str) -> Result<Option<PathBuf>, Fault> {
     if list_subdir(dir, STORE_SUBDIR, &mut ListingBudget::default())?.is_empty() {
         return Ok(None);
     }
-    let destination = unused_path(dir, label);
-    move_to(dir, &destination)?;
-    Ok(Some(destination))
-}
-
-/// Returns an unused path to which a JetStream store can be moved.
-pub fn unused_path(dir: &Path, label: &str) -> PathBuf {
-    let mut names = (0..).map(|n| format!("{STORE_SUBDIR}.{label}-{n}"));
-    let top_dir = EngineOwnedDir::open(dir).ok();
-    let is_unused = |name: &String| top_dir.as_ref().is_none_or(|top_dir| !top_dir.contains(name));
-    dir.join(names.find(is_unused).unwrap_or_default())
-}
-
-/// Returns whether a store has been moved to `path`, which [`unused_path`] returned.
-pub fn has_moved_to(path: &Path) -> bool {
-    let top_dir = path.parent().and_then(|dir| EngineOwnedDir::open(dir).ok());
-    top_dir.zip(path.file_name()).is_some_and(|(top_dir, name)| top_dir.contains(&name.to_string_lossy()))
-}
-
-/// Durably renames the store of a stopped server to `destination`, which must be in the same directory.
-pub fn move_to(dir: &Path, destination: &Path) -> Result<(), Fault> {
-    let name = destination.file_name().unwrap_or_default().to_string_lossy();
-    let result = EngineOwnedDir::open(dir)
-        .and_then(|top_dir| top_dir.rename(STORE_SUBDIR, &top_dir, &name).and_then(|()| top_dir.sync()));
-    result.map_err(|err| {
-        let root = dir.join(STORE_SUBDIR);
-        let message = format!("failed to move {} to {}: {err}", root.display(), destination.display());
-        Fault::new(Reason::DataDir, message)
+    let rename = |top_dir: EngineOwnedDir| {
+        let mut names = (0..).map(|n| format!("{STORE_SUBDIR}.{label}-{n}"));
+        let name = names.find(|name| !top_dir.contains(name)).unwrap_or_default();
+        top_dir.rename(STORE_SUBDIR, &name)?;
+        top_dir.sync()?;
+        Ok(Some(dir.join(name)))
+    };
+    EngineOwnedDir::open(dir).and_then(rename).map_err(|err| {
+        Fault::new(
+            Reason::DataDir,
+            format!("failed to move {} aside: {err}", dir.join(STORE_SUBDIR).display()),
+        )
     })
 }
 
@@ -143,26 +127,15 @@ pub fn delete_raft_log(dir: &Path, group: &str) -> Result<bool, Fault> {
     })
 }
 
-/// Returns the free bytes on the file system of the store in `dir`.
-///
-/// # Errors
-/// Fails with `data_dir` if the file system cannot be queried.
-pub fn free_space(dir: &Path) -> Result<u64, Fault> {
-    file_system_stats(dir).map(|stats| stats.f_bavail.saturating_mul(stats.f_frsize))
-}
-
 /// Returns the size in bytes of the file system of the store in `dir`.
 ///
 /// # Errors
 /// Fails with `data_dir` if the file system cannot be queried.
 pub fn file_system_size(dir: &Path) -> Result<u64, Fault> {
-    file_system_stats(dir).map(|stats| stats.f_blocks.saturating_mul(stats.f_frsize))
-}
-
-fn file_system_stats(dir: &Path) -> Result<rustix::fs::StatVfs, Fault> {
-    rustix::fs::statvfs(dir).map_err(|err| {
+    let stats = rustix::fs::statvfs(dir).map_err(|err| {
         Fault::new(Reason::DataDir, format!("failed to measure the file system of {}: {err}", dir.display()))
-    })
+    })?;
+    Ok(stats.f_blocks.saturating_mul(stats.f_frsize))
 }
 
 /// Returns whether the directory `subdir` of a Raft group contains a non-empty log block or snapshot.

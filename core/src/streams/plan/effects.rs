@@ -18,15 +18,12 @@ type GroupEffect = (DataEffectKind, String);
 
 /// Returns the effects of `operation`, in no particular order.
 pub(super) fn predict(inventory: &StreamInventory, operation: &ServerOperation) -> Vec<PlannedDataEffect> {
-    match operation {
-        ServerOperation::Import { effects } => effects.clone(),
-        _ if operation.nodes().is_empty() => Vec::new(),
-        _ => {
-            let unmovable = placement::find_unmovable(inventory, operation);
-            let planner = EffectPlanner { inventory, operation, unmovable };
-            inventory.streams.iter().flat_map(|stream| planner.stream_effects(stream)).collect()
-        }
+    if operation.nodes().is_empty() {
+        return Vec::new();
     }
+    let unmovable = placement::find_unmovable(inventory, operation);
+    let planner = EffectPlanner { inventory, operation, unmovable };
+    inventory.streams.iter().flat_map(|stream| planner.stream_effects(stream)).collect()
 }
 
 struct EffectPlanner<'a> {

@@ -133,7 +133,7 @@ pub(super) fn find_unmovable<'a>(
     let mut members: BTreeSet<&str> = inventory.node_ids().collect();
     let is_restart = matches!(operation, ServerOperation::Restart { .. });
     match operation {
-        ServerOperation::Recreate { .. } | ServerOperation::Stop { .. } | ServerOperation::Import { .. } => {
+        ServerOperation::Recreate { .. } | ServerOperation::Stop { .. } => {
             return unmovable;
         }
         ServerOperation::Replace { .. } => members.extend([NEW_NODE]),

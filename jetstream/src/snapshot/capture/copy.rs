@@ -31,7 +31,7 @@ const MAX_HELD_BYTES: usize = 4 << 20;
 
 /// The way in which the bulk of the messages is read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum CopyMethod {
+pub(super) enum CopyMethod {
     /// The server's snapshot, which is fast. Before 2.15, it does not show which of its messages have been deleted.
     Snapshot,
     /// One request for each message.

@@ -33,8 +33,7 @@ use super::{ProgressCallback, SnapshotError, SnapshotSink, StreamBackupRecord};
 use crate::api::BOOTSTRAP_STREAM;
 use crate::client::NatsClient;
 use crate::error::{NatsApiErrorKind, NatsServerRequestError};
-pub use copy::CopyMethod;
-use copy::copy_stream;
+use copy::{CopyMethod, copy_stream};
 
 /// Maximum wait for a stream and its consumers to respond, which allows for a leader election.
 const AVAILABILITY_TIMEOUT: Duration = Duration::from_secs(15);
@@ -132,18 +131,16 @@ pub async fn stream_fingerprint(nats: &NatsClient, stream: &str) -> Option<Strin
 pub async fn capture_stream<S: SnapshotSink>(
     nats: &NatsClient,
     stream: &str,
-    preferred_method: CopyMethod,
     sink: &mut S,
     progress: ProgressCallback<'_>,
 ) -> Result<CaptureOutcome<S::Writer>, Fault> {
-    let result = capture_with_retries(nats, stream, preferred_method, sink, progress).await;
+    let result = capture_with_retries(nats, stream, sink, progress).await;
     result.map_err(|err| err.to_fault(Reason::SnapshotFailed, &format!("failed to back up stream {stream}")))
 }
 
 async fn capture_with_retries<S: SnapshotSink>(
     nats: &NatsClient,
     stream: &str,
-    preferred_method: CopyMethod,
     sink: &mut S,
     progress: ProgressCallback<'_>,
 ) -> Result<CaptureOutcome<S::Writer>, SnapshotError> {
@@ -161,7 +158,7 @@ async fn capture_with_retries<S: SnapshotSink>(
             return Ok(CaptureOutcome::Skipped { reason });
         }
         let method =
-            if failures < MAX_SNAPSHOT_ATTEMPTS { preferred_method } else { CopyMethod::MessageRequests };
+            if failures < MAX_SNAPSHOT_ATTEMPTS { CopyMethod::Snapshot } else { CopyMethod::MessageRequests };
         let mut writer = sink.create()?;
         match copy_stream(nats, &live, stream, method, &mut writer, progress).await {
             Ok(record) => return Ok(CaptureOutcome::Captured { record: Box::new(record), writer }),

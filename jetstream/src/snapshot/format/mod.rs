@@ -6,7 +6,7 @@ pub(crate) mod frames;
 pub(crate) mod store_files;
 #[cfg(test)]
 mod tests;
-pub(crate) mod varint;
+mod varint;
 
 use forest_core::account::unqualified;
 

@@ -4,7 +4,7 @@
 //! A plain restore fails or duplicates messages in these cases, measured on nats-server 2.15.1:
 //!
 //! - A restored stream counts as a new one, so a stream that sources from it reads all of it again.
-//! - A cluster refuses a placement that no server matches. A standalone server ignores placement.
+//! - A cluster refuses a placement that no server matches.
 //! - A stream is refused if its `max_msg_size` is below that of an origin that exists.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,7 +18,7 @@ use crate::snapshot::record::SourceProgress;
 
 /// The forest into which snapshots are restored.
 #[derive(Debug, Clone, Default)]
-pub struct RestoreTarget {
+pub(crate) struct RestoreTarget {
     /// The name that a placement may demand.
     pub cluster_name: String,
     /// The servers that can hold replicas.
@@ -33,7 +33,7 @@ pub struct RestoreTarget {
 
 /// A way in which the restore of a stream differs from a plain one, or a consequence that the operator must know.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum RestoreAdjustment {
+pub(crate) enum RestoreAdjustment {
     /// A source gets `opt_start_seq`, which replaces its `opt_start_time`.
     StartSourceAt {
         /// The source's index in the configuration.
@@ -69,7 +69,7 @@ pub enum RestoreAdjustment {
 
 impl RestoreAdjustment {
     /// Describes a lasting change to the stream's configuration. Returns `None` for any other adjustment.
-    pub fn describe_config_change(&self) -> Option<String> {
+    pub(crate) fn describe_config_change(&self) -> Option<String> {
         match self {
             Self::StartSourceAt { origin, sequence, .. } => Some(format!(
                 "source {origin} now starts at opt_start_seq {sequence}, so that its messages are not copied twice"
@@ -85,7 +85,7 @@ impl RestoreAdjustment {
     }
 
     /// Describes a consequence that the operator may have to act on, if there is one.
-    pub fn describe_warning(&self) -> Option<String> {
+    pub(crate) fn describe_warning(&self) -> Option<String> {
         match self {
             Self::ExceedsMaxPayload(message_bytes) => Some(format!(
                 "its largest message has {message_bytes} bytes; clients can read it, but the forest's max_payload \
@@ -102,7 +102,7 @@ impl RestoreAdjustment {
 
 /// The planned restore of one stream.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct StreamRestorePlan {
+pub(crate) struct StreamRestorePlan {
     /// The stream name.
     pub name: String,
     /// The differences from a plain restore.
@@ -110,7 +110,7 @@ pub struct StreamRestorePlan {
 }
 
 /// Plans the restore of `streams`, which are keyed by name. The plans are in the order in which to restore the streams.
-pub fn plan_restores(
+pub(crate) fn plan_restores(
     streams: &BTreeMap<String, StreamBackupRecord>,
     target: &RestoreTarget,
 ) -> Vec<StreamRestorePlan> {
@@ -208,15 +208,14 @@ fn plan_source(
     let origin = source.name.clone();
     let configured_start = source.opt_start_seq.unwrap_or_default();
     let last_sourced = progress.recorded_seq.or(progress.newest_message.map(|message| message.origin_seq));
-    let next_seq = last_sourced.map(|seq| seq.saturating_add(1)).or(progress.first_newer_seq);
-    let Some(next_seq) = next_seq.map(|seq| seq.min(progress.origin_last_seq.saturating_add(1))) else {
+    let Some(last_seq) = last_sourced.map(|seq| seq.min(progress.origin_last_seq)) else {
         return Vec::new();
     };
+    let next_seq = last_seq.saturating_add(1);
     let mut adjustments = Vec::new();
-    // An older server finds the position by itself, unless `opt_start_seq` overrides it. Setting that needlessly would
-    // make it refill an emptied work queue at each restart.
-    let needs_start = target.restarts_sourcing || (configured_start > 0 && last_sourced.is_none());
-    if needs_start && next_seq > configured_start.max(1) {
+    // An older server finds the position by itself. Setting `opt_start_seq` needlessly would make it refill an emptied
+    // work queue at each restart.
+    if target.restarts_sourcing && next_seq > configured_start.max(1) {
         adjustments.push(RestoreAdjustment::StartSourceAt {
             index,
             origin: origin.clone(),
@@ -226,12 +225,10 @@ fn plan_source(
     if let Some(message) = progress.newest_message
         && !message.identifies_origin
         && message.precedes_consumed_messages
+        && last_seq > message.origin_seq
     {
-        let last_seq = next_seq.max(progress.first_newer_seq.unwrap_or_default()).saturating_sub(1);
-        if last_seq > message.origin_seq {
-            let first_seq = message.origin_seq + 1;
-            adjustments.push(RestoreAdjustment::SourceMayRepeat { origin, first_seq, last_seq });
-        }
+        let first_seq = message.origin_seq + 1;
+        adjustments.push(RestoreAdjustment::SourceMayRepeat { origin, first_seq, last_seq });
     }
     adjustments
 }

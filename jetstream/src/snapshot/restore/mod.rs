@@ -42,7 +42,7 @@ use crate::observer::ClusterObserver;
 use crate::quirks::restarts_sourcing_after_restore;
 pub use crate::snapshot::record::SourceProgress;
 use crate::source_position::SourcePinOutcome;
-pub use adjustments::{RestoreAdjustment, RestoreTarget, StreamRestorePlan, plan_restores};
+use adjustments::RestoreTarget;
 use marker::{RESTORED_FROM_KEY, is_being_restored};
 use plan::{RestoreDestination, StreamRestoreStep, plan_backup_restore};
 use stream::{

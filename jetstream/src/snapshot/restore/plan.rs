@@ -436,7 +436,7 @@ impl BackupRestorePlanner<'_> {
         }
         let has_removed_messages = record.contents.messages < record.contents.last_seq;
         let uncertain = record.sources.iter().filter(|(_, source)| {
-            source.recorded_seq.or(source.first_newer_seq).is_none()
+            source.recorded_seq.is_none()
                 && source
                     .newest_message
                     .map_or(has_removed_messages, |message| message.precedes_consumed_messages)

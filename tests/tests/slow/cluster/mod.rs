@@ -11,4 +11,3 @@ mod growth;
 mod leave;
 mod lost_store;
 mod meta_snapshot;
-mod store_import;

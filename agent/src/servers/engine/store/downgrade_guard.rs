@@ -131,7 +131,7 @@ impl StoreDowngradeGuard {
         if recorded.is_some() {
             return Ok(recorded);
         }
-        // The version file is lost, or the store was imported. Logs may be rotated, so check the store too.
+        // The version file is lost, or the store was copied here. Logs may be rotated, so check the store too.
         let logged = self.logged_versions();
         let newest =
             logged.iter().map(|(_, version)| *version).max().max(format::min_writer_version(&self.dir)?);

@@ -46,34 +46,29 @@ fn source_resumes_after_the_best_known_position() {
     let source = from_value(json!({"name": "origin"})).unwrap();
     let message = SourcedMessage { origin_seq: 2, identifies_origin: true, precedes_consumed_messages: true };
     let unread = SourceProgress { origin_last_seq: 9, ..Default::default() };
-    let by_time = SourceProgress { first_newer_seq: Some(8), ..unread };
-    let by_header = SourceProgress { newest_message: Some(message), ..by_time };
+    let by_header = SourceProgress { newest_message: Some(message), ..unread };
     let by_record = SourceProgress { recorded_seq: Some(5), ..by_header };
     assert_eq!(plan_source(0, &source, &unread, &target()), []);
-    for (progress, sequence) in [(by_time, 8), (by_header, 3), (by_record, 6)] {
+    for (progress, sequence) in [(by_header, 3), (by_record, 6)] {
         assert_eq!(plan_source(0, &source, &progress, &target()), [start_at(sequence)]);
     }
     let older_server = RestoreTarget { restarts_sourcing: false, ..target() };
-    assert_eq!(plan_source(0, &source, &by_time, &older_server), []);
+    assert_eq!(plan_source(0, &source, &by_record, &older_server), []);
     let starts_later = from_value(json!({"name": "origin", "opt_start_seq": 20})).unwrap();
-    assert_eq!(plan_source(0, &starts_later, &by_time, &target()), []);
+    assert_eq!(plan_source(0, &starts_later, &by_record, &target()), []);
 }
 
 #[test]
 fn work_queue_that_an_older_server_consumed_out_of_order_gets_a_warning() {
     let message =
         SourcedMessage { origin_seq: 1, identifies_origin: false, precedes_consumed_messages: true };
-    let progress = SourceProgress {
-        recorded_seq: None,
-        newest_message: Some(message),
-        first_newer_seq: Some(7),
-        origin_last_seq: 6,
-    };
+    let progress =
+        SourceProgress { recorded_seq: Some(6), newest_message: Some(message), origin_last_seq: 6 };
     let warning =
         RestoreAdjustment::SourceMayRepeat { origin: "origin".to_owned(), first_seq: 2, last_seq: 6 };
     assert_eq!(
         plan_source(0, &from_value(json!({"name": "origin"})).unwrap(), &progress, &target()),
-        [start_at(2), warning]
+        [start_at(7), warning]
     );
 }
 

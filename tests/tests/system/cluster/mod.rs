@@ -1,3 +1,0 @@
-//! Forests of several agents, driven without morpheus.
-
-mod store_import;

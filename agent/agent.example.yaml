@@ -55,7 +55,7 @@ engine:
   # download: { url: "file:///mnt/forest/bin/nats-server", sha256: "…" }
   # Only for nimsforest: the standby nats-server, which runs before each start of NimsForest and on the nodes where
   # NimsForest is not active. Its minor version must match the server embedded in NimsForest (2.12.x for 2.12.3).
-  # Defaults to the witness's binary. It also accepts `download`, as the witness does.
+  # Defaults to this path, or to witness.binary if that is set. It also accepts `download`, as the witness does.
   # server: { binary: /opt/nimsforest/bin/nats-server }
 
 # Durability and size limits of the JetStream store. Run `forest-agent restart` to apply a change.
@@ -65,7 +65,7 @@ engine:
 # jetstream: { sync: always, max_file_store: 75%, max_memory_store: 1GiB }
 
 # The witness: a small second nats-server that a forest with fewer than three nodes needs. Its binary defaults to the
-# engine's for kind nats-server, and otherwise to nats-server in PATH. By default it listens on the hosts of `listen`.
+# engine's for kind nats-server, and otherwise to the standby server's. By default it listens on the hosts of `listen`.
 # Only the node that runs the witness fetches `download`: to `binary`, or for kind nimsforest by default to
 # /opt/nimsforest/bin/nats-server.
 # witness:

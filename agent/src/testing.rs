@@ -34,7 +34,6 @@ pub mod engine {
         pub use crate::nimsforest::engine::{
             NimsforestEngine, NimsforestPaths, command, own_ipv6, render_registry_view,
         };
-        pub use crate::servers::engine::launch_spec::SingleNodeClusterPortMode;
     }
     pub mod ports {
         pub use crate::servers::engine::ports::{PortOwner, find_owner};

@@ -147,7 +147,7 @@ crate::config_sections! {
 
     /// The `engine.server` section, which configures the standby nats-server.
     StandbyServerSection {
-        /// Binary of the standby nats-server. Default: the witness's binary.
+        /// Binary of the standby nats-server. Default: `/opt/nimsforest/bin/nats-server`, or `witness.binary` if that is set.
         binary: Option<PathBuf> as "path",
         /// Download source of the standby server's binary.
         #[serde(serialize_with = "serialize_flow_map")]
@@ -156,7 +156,7 @@ crate::config_sections! {
 
     /// The `witness` section of agent.yaml.
     WitnessSection {
-        /// The witness's nats-server binary. Default: the engine's binary, or `nats-server` in `PATH` for NimsForest.
+        /// The witness's nats-server binary. Default: the engine's binary, or the standby server's for NimsForest.
         binary: Option<PathBuf> as "path",
         /// Download source of the witness binary.
         #[serde(serialize_with = "serialize_flow_map")]

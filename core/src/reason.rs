@@ -398,10 +398,9 @@ reasons! {
         "wait for the command to finish; if it was interrupted, run `morpheus node repair FOREST`";
     /// NimsForest is running, but its application is not fully operational.
     NimsforestNotReady = "nimsforest_not_ready", "wait; if this persists, check the NimsForest log";
-    /// No nats-server with the minor version that NimsForest embeds is available to prepare its store.
-    /// NimsForest can only be started once, on an empty store.
+    /// NimsForest cannot start, because its standby nats-server is missing or lacks the minor version that it embeds.
     NimsforestNoServer = "nimsforest_no_server",
-        "install a nats-server of that minor version and set engine.server.binary to it; the agent then \
+        "install a nats-server of that minor version at the path of engine.server.binary; the agent then \
          resumes automatically";
     /// The node that runs NimsForest is unreachable, and a forest of two nodes cannot fail over
     /// automatically.

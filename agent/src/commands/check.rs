@@ -1,5 +1,6 @@
 //! `forest-agent check`: checks every step of `run` without applying any. Changes nothing.
 
+use std::path::Path;
 use std::process::ExitCode;
 use std::sync::Arc;
 
@@ -25,7 +26,7 @@ use crate::servers::engine::nats_config::{NatsServerConfigInputs, NatsServerRole
 use crate::servers::engine::server_options::NodeServerOptions;
 use crate::servers::engine::store::downgrade_guard::StoreDowngradeGuard;
 use crate::servers::engine::version::BinaryVersionCache;
-use crate::servers::engine::{EngineProperties, config_files, nats_server};
+use crate::servers::engine::{config_files, nats_server};
 use crate::servers::supervisor::ChildCommand;
 
 /// Returns the prediction for the step `name`, given the result of its check.
@@ -129,7 +130,7 @@ async fn predict_steps(
     for (name, step) in steps::for_one_shot_check(settings, environment.step_deps(cache, &versions)) {
         let line = match (name, &agent_report) {
             (ReconcileStepName::Engine, agent_report) => {
-                predict_engine(settings, environment, agent_report.as_ref(), &lines).await
+                predict_engine(settings, agent_report.as_ref(), &lines).await
             }
             (ReconcileStepName::Leave | ReconcileStepName::Witness, Some(_)) => prediction(
                 name,
@@ -229,13 +230,12 @@ fn would_fail(name: ReconcileStepName, detail: &str) -> DryRunStepPrediction {
 /// could start.
 async fn predict_engine(
     settings: &AgentSettings,
-    environment: &ProcessEnv,
     agent_report: Option<&HealthReport>,
     lines: &[DryRunStepPrediction],
 ) -> DryRunStepPrediction {
     let name = ReconcileStepName::Engine;
     let downgrade_guard = StoreDowngradeGuard::for_engine(settings, &BinaryVersionCache::default());
-    if let Err(fault) = preflight::check_binary_versions(settings, environment.search_path())
+    if let Err(fault) = preflight::check_binary_versions(settings)
         && fault.reason == Reason::EngineUnsupported
     {
         return prediction(name, Err(fault));
@@ -245,6 +245,11 @@ async fn predict_engine(
     if let Err(fault) = downgrade_guard.check_binary(&settings.engine.binary)
         && (fault.reason == Reason::EngineDowngrade
             || (fault.reason == Reason::EngineUnsupported && is_binary_in_sync))
+    {
+        return prediction(name, Err(fault));
+    }
+    if let Err(fault) =
+        preflight::check_standby_server(settings).and_then(|()| preflight::check_store(settings))
     {
         return prediction(name, Err(fault));
     }
@@ -273,16 +278,20 @@ async fn predict_engine(
         DryRunStepOutcome::Ok => {}
     }
     let binary = settings.engine.binary.display();
-    if EngineProperties::of(settings).reads_generated_config
-        && let Err(fault) = validate_server_config(settings).await
+    let server = match settings.standby_binary() {
+        Some(standby) => standby.download.is_none().then_some(standby.path),
+        None => Some(settings.engine.binary.clone()),
+    };
+    if let Some(server) = server
+        && let Err(fault) = validate_server_config(settings, &server).await
     {
         return prediction(name, Err(fault));
     }
     would_change(name, &format!("no agent is running; `forest-agent run` would start {binary}"))
 }
 
-/// Validates a generated configuration with nats-server, in a temporary directory.
-async fn validate_server_config(settings: &AgentSettings) -> Result<(), Fault> {
+/// Validates a generated configuration with the nats-server `binary`, in a temporary directory.
+async fn validate_server_config(settings: &AgentSettings, binary: &Path) -> Result<(), Fault> {
     let cached = steps::cached_secrets(settings);
     let (signed, variables) = cached.map(|cached| (cached.server_config, cached.env)).unwrap_or_default();
     let options = NodeServerOptions::resolve(settings, &signed, &variables)?;
@@ -300,13 +309,13 @@ async fn validate_server_config(settings: &AgentSettings) -> Result<(), Fault> {
         store_options: StoreOptionsSource::WITHOUT_STREAMS,
         cluster: None,
     };
-    let command = ChildCommand::new(&settings.engine.binary);
+    let command = ChildCommand::new(binary);
     let config_path = dir.path().join(config_files::CONFIG_FILE_NAME);
     let launch_spec =
         ServerLaunchSpec { command, config_path, config: config.render(), extra_files: Vec::new() };
     launch_spec.write()?;
     nats_server::check_config(&launch_spec.command, &launch_spec.config_path).await?;
-    nats_server::check_options(&options, &settings.engine.binary, ConfiguredServer::Engine).await
+    nats_server::check_options(&options, binary, ConfiguredServer::Engine).await
 }
 
 fn render(lines: &[DryRunStepPrediction], colour: bool) -> String {

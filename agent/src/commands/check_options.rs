@@ -2,7 +2,7 @@
 
 use forest_core::server_config::{CheckOptionsOutput, ConfiguredServer, ServerConfig};
 
-use super::{AgentCliCommandError, ProcessEnv, block_on};
+use super::{AgentCliCommandError, block_on};
 use crate::config::AgentSettings;
 use crate::reconciler::steps;
 use crate::servers::engine::server_options::NodeServerOptions;
@@ -11,7 +11,6 @@ use crate::servers::engine::{configured_engine, nats_server};
 
 pub(super) fn perform(
     settings: &AgentSettings,
-    environment: &ProcessEnv,
     config: &ServerConfig,
 ) -> Result<CheckOptionsOutput, AgentCliCommandError> {
     let variables = steps::cached_secrets(settings).map(|cached| cached.env).unwrap_or_default();
@@ -19,7 +18,7 @@ pub(super) fn perform(
     let engine = configured_engine(settings);
     if engine.properties().reads_generated_config {
         // A separate binary for the other servers is downloaded only when one of them is needed.
-        let auxiliary = engine.witness_binary(settings, environment.search_path())?.path;
+        let auxiliary = settings.witness_binary().path;
         let auxiliary = if auxiliary.exists() { &auxiliary } else { &settings.engine.binary };
         block_on(futures::future::try_join3(
             nats_server::check_options(&options, &settings.engine.binary, ConfiguredServer::Engine),

@@ -29,7 +29,7 @@ pub(super) fn perform(
     config: &Path,
     environment: &ProcessEnv,
 ) -> Result<SystemdInstallOutcome, AgentCliCommandError> {
-    preflight::check_binary_versions(settings, environment.search_path())?;
+    preflight::check_binary_versions(settings)?;
     if !Path::new(SYSTEMD_RUNTIME_DIR).is_dir() {
         let message = "cannot install the units: systemd is not running (/run/systemd/system does not \
              exist); run `forest-agent run` under your own process supervisor";

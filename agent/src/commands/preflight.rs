@@ -1,8 +1,7 @@
 //! Checks of the machine that `check` runs in addition to the steps: ownership of the agent's directories, binary
-//! versions and free ports. Nothing is changed.
+//! versions, the store and free ports. Nothing is changed.
 
 use std::collections::BTreeSet;
-use std::ffi::OsStr;
 use std::net::SocketAddr;
 
 use forest_core::reason::Reason;
@@ -11,10 +10,12 @@ use crate::config::AgentSettings;
 use crate::fault::{Fault, format_chain};
 use crate::host::atomic_file;
 use crate::host::state_file::format;
+use crate::membership::plan::ClusterJoinWaitReason;
 use crate::reconciler::steps::{ReconcileStepSyncStatus, ensure_dir_creatable};
 use crate::servers::engine::configured_engine;
 use crate::servers::engine::nats_server::NatsServerEngine;
 use crate::servers::engine::ports::{PortOwner, find_owner};
+use crate::servers::engine::store::{self, JetStreamStoreContentKind};
 use crate::servers::engine::version::BinaryVersionCache;
 
 /// Checks that `state_dir` and `runtime_dir` can be created or belong to this user, and that the state format is
@@ -29,26 +30,45 @@ pub(super) fn check_agent_dirs(settings: &AgentSettings) -> Result<ReconcileStep
     Ok(ReconcileStepSyncStatus::InSync(settings.state_dir.display().to_string()))
 }
 
-/// Checks the versions of the engine, the witness and NimsForest's standby server. `path` is the value of PATH.
+/// Checks the versions of the engine, the witness and NimsForest's standby server.
 ///
 /// A binary that is missing or has a download configured is skipped. The agent checks it before it starts it.
 ///
 /// # Errors
 /// `engine_unsupported` if a binary is too old, and `engine_not_executable` if it does not answer `--version`.
-pub(super) fn check_binary_versions(settings: &AgentSettings, path: Option<&OsStr>) -> Result<(), Fault> {
+pub(super) fn check_binary_versions(settings: &AgentSettings) -> Result<(), Fault> {
     let versions = BinaryVersionCache::default();
     let engine = &settings.engine;
     let program = configured_engine(settings);
     if engine.download.is_none() {
         versions.require_supported(&engine.binary, program)?;
     }
-    let standby = program.standby_binary(settings, path);
-    for server in std::iter::once(program.witness_binary(settings, path)).chain(standby).flatten() {
+    for server in std::iter::once(settings.witness_binary()).chain(settings.standby_binary()) {
         if server.download.is_none() && server.path != engine.binary {
             versions.require_supported(&server.path, &NatsServerEngine)?;
         }
     }
     Ok(())
+}
+
+/// Checks that the standby server exists and suits the engine, unless there is none or the agent downloads it.
+pub(super) fn check_standby_server(settings: &AgentSettings) -> Result<(), Fault> {
+    let Some(server) = settings.standby_binary().filter(|server| server.download.is_none()) else {
+        return Ok(());
+    };
+    configured_engine(settings).check_server_compatible(
+        settings,
+        &BinaryVersionCache::default(),
+        &server.path,
+    )
+}
+
+/// Checks that no standalone server has written the store. The step `data_dir` reports a directory that is unusable.
+pub(super) fn check_store(settings: &AgentSettings) -> Result<(), Fault> {
+    match store::classify(&settings.engine.data_dir) {
+        Ok(JetStreamStoreContentKind::Standalone) => Err(ClusterJoinWaitReason::StandaloneStore.to_fault()),
+        _ => Ok(()),
+    }
 }
 
 /// Checks that each port in `listen` is free or held by a child process of a previous agent.

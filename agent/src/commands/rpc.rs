@@ -108,9 +108,7 @@ fn serve(config: &Path, environment: &ProcessEnv) -> Result<(), AgentCliCommandE
         }
         Request::Pin(request) => reply(request, pin::perform(&*settings()?, config, &request.0)),
         Request::Remount(request) => reply(request, remount::perform(&*settings()?, config, request)),
-        Request::CheckOptions(request) => {
-            reply(request, check_options::perform(&*settings()?, environment, &request.0))
-        }
+        Request::CheckOptions(request) => reply(request, check_options::perform(&*settings()?, &request.0)),
         Request::Reboot(request) => reply(request, reboot()),
         Request::TestNotifications(request) => reply(request, notify::perform(&*settings()?)),
         Request::Leave(request) => reply(request, leave::perform(&*settings()?, *request)),

@@ -70,7 +70,7 @@ pub struct AgentSettings {
     pub node_info: PathBuf,
 }
 
-/// Default path of a nats-server that is downloaded for a NimsForest node.
+/// Default path of the nats-server on a NimsForest node.
 const DEFAULT_NATS_SERVER_PATH: &str = "/opt/nimsforest/bin/nats-server";
 
 impl BinaryPathAndDownloadSource {
@@ -92,6 +92,26 @@ impl QuorumWitnessSettings {
 }
 
 impl AgentSettings {
+    /// Returns the binary of the standby server, or `None` if the engine has no such server. Without `engine.server`, it
+    /// is the one that is configured for the witness, or else the default path.
+    #[must_use]
+    pub fn standby_binary(&self) -> Option<BinaryPathAndDownloadSource> {
+        let configured = self.engine.server.clone().or_else(|| self.witness.configured_binary());
+        let default =
+            || BinaryPathAndDownloadSource { path: DEFAULT_NATS_SERVER_PATH.into(), download: None };
+        (self.engine.kind == EngineKind::Nimsforest).then(|| configured.unwrap_or_else(default))
+    }
+
+    /// Returns the binary of the witness: its own, or else that of the standby server or the engine.
+    #[must_use]
+    pub fn witness_binary(&self) -> BinaryPathAndDownloadSource {
+        let own_or_standby = self.witness.configured_binary().or_else(|| self.standby_binary());
+        own_or_standby.unwrap_or_else(|| BinaryPathAndDownloadSource {
+            path: self.engine.binary.clone(),
+            download: None,
+        })
+    }
+
     /// Returns the witness's configured listen addresses, or its default ports on the hosts of `listen`.
     #[must_use]
     pub fn witness_listen(&self) -> AuxServerListenAddresses {
@@ -212,7 +232,7 @@ pub struct BinaryPathAndDownloadSource {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct QuorumWitnessSettings {
     /// Path of a nats-server binary for the witness. Defaults to the engine's binary if that is nats-server, or else to
-    /// the one in `PATH`.
+    /// the standby server's.
     pub binary: Option<PathBuf>,
     /// Download source of the witness's nats-server, used if the binary is missing.
     pub download: Option<BinaryDownloadUrlAndDigest>,

@@ -38,7 +38,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 #[derive(Debug, Clone)]
 pub struct TempSystemAccountServerLauncher {
     settings: Arc<AgentSettings>,
-    binary: Result<PathBuf, Fault>,
+    binary: PathBuf,
     supervisor_tx: DesiredRunSender,
 }
 
@@ -73,11 +73,7 @@ fn stop_admin_server(supervisor_tx: &DesiredRunSender, reason: &str) {
 impl TempSystemAccountServerLauncher {
     /// Creates the handle for temporary admin servers and stops any that was left by a previous agent run. `binary` is
     /// a nats-server.
-    pub fn new(
-        settings: Arc<AgentSettings>,
-        binary: Result<PathBuf, Fault>,
-        supervisor_tx: DesiredRunSender,
-    ) -> Self {
+    pub fn new(settings: Arc<AgentSettings>, binary: PathBuf, supervisor_tx: DesiredRunSender) -> Self {
         stop_admin_server(&supervisor_tx, "no system account request is pending");
         Self { settings, binary, supervisor_tx }
     }
@@ -92,7 +88,7 @@ impl TempSystemAccountServerLauncher {
         target: AdminServerClusterJoinInputs<'_>,
         request: impl Fn(NatsClient) -> BoxFuture<'static, Result<(), NatsServerRequestError>> + Send,
     ) -> Result<(), Fault> {
-        let spec = self.launch_spec(target)?;
+        let spec = self.launch_spec(target);
         spec.write()?;
         nats_server::check_config(&spec.command, &spec.config_path).await?;
         let _guard = TempServerStopGuard(&self.supervisor_tx);
@@ -118,9 +114,8 @@ impl TempSystemAccountServerLauncher {
         }
     }
 
-    fn launch_spec(&self, target: AdminServerClusterJoinInputs<'_>) -> Result<ServerLaunchSpec, Fault> {
+    fn launch_spec(&self, target: AdminServerClusterJoinInputs<'_>) -> ServerLaunchSpec {
         let settings = &self.settings;
-        let binary = self.binary.clone()?;
         let listen = settings.witness_listen();
         let name = format!("a-{}", settings.node);
         let config = NatsServerConfigInputs {
@@ -143,8 +138,8 @@ impl TempSystemAccountServerLauncher {
         };
         let config_path = settings.runtime_dir.join(CONFIG_FILE_NAME);
         // The admin server has no store and needs no writable directory.
-        let command = nats_server::command(&binary, &config_path, Path::new("/"));
+        let command = nats_server::command(&self.binary, &config_path, Path::new("/"));
         let command = command.run_as(settings.engine.user.as_deref(), None);
-        Ok(ServerLaunchSpec { command, config: config.render(), config_path, extra_files: Vec::new() })
+        ServerLaunchSpec { command, config: config.render(), config_path, extra_files: Vec::new() }
     }
 }

@@ -17,7 +17,6 @@ use crate::membership::plan::{
     witness_assignment_for,
 };
 use crate::node::ObservedClusterMember;
-use crate::servers::engine::EngineProperties;
 use crate::servers::engine::store::{self, JetStreamStoreContentKind};
 use crate::servers::witness;
 
@@ -39,7 +38,6 @@ pub struct MembershipPlanWithInputs {
     /// The founder's route address, if this node bootstraps the meta group together with the founder.
     pub founder_route: Option<SocketAddr>,
     store: JetStreamStoreContentKind,
-    has_peers: bool,
 }
 
 impl MembershipPlanWithInputs {
@@ -99,20 +97,13 @@ impl MembershipPlanWithInputs {
         };
         let routes = route_addresses(settings, observed.address(), route_peers);
         let founder_route = founder.map(RegisteredNode::cluster_addr);
-        Ok(Self { routes, founder_route, plan, record, nodes, store, has_peers })
+        Ok(Self { routes, founder_route, plan, record, nodes, store })
     }
 
     /// Returns whether the engine will bootstrap a meta group. Otherwise an engine with an empty store joins one.
     #[must_use]
     pub fn will_bootstrap(&self) -> bool {
         self.store == JetStreamStoreContentKind::Empty && self.plan.is_bootstrapping
-    }
-
-    /// Returns whether the engine has started standalone, has no peers, and therefore keeps running standalone.
-    #[must_use]
-    pub fn is_permanently_standalone(&self, settings: &AgentSettings) -> bool {
-        let started_standalone = self.store == JetStreamStoreContentKind::Standalone && !self.has_peers;
-        started_standalone && EngineProperties::of(settings).may_run_standalone
     }
 
     /// Returns whether the engine's store is empty.

@@ -27,11 +27,11 @@ use forest_core::registry::RegisteredNode;
 use forest_core::version::NatsVersion;
 use serde_json::{Value, json};
 
-use crate::config::{AgentSettings, BinaryPathAndDownloadSource};
+use crate::config::AgentSettings;
 use crate::fault::Fault;
 use crate::host::network::netlink;
 use crate::servers::engine::diagnose::{self, EngineLogDiagnosisRule};
-use crate::servers::engine::launch_spec::{ServerLaunchSpec, SingleNodeClusterPortMode};
+use crate::servers::engine::launch_spec::ServerLaunchSpec;
 use crate::servers::engine::nats_server::NatsServerEngine;
 use crate::servers::engine::version::BinaryVersionCache;
 use crate::servers::engine::{Engine, EngineProperties};
@@ -51,7 +51,6 @@ const PROPERTIES: EngineProperties = EngineProperties {
     secures_routes: false,
     has_placement_tags: false,
     has_fixed_client_port: false,
-    may_run_standalone: true,
     internal_subjects: &stream_names::INTERNAL_SUBJECTS,
     // The server responds before the application has started, and that startup can still fail.
     stabilization_delay: Duration::from_secs(3),
@@ -80,10 +79,9 @@ impl Engine for NimsforestEngine {
         settings: &AgentSettings,
         address: NodeAddress,
         peers: &[RegisteredNode],
-        single_node_mode: SingleNodeClusterPortMode,
     ) -> Result<Option<ServerLaunchSpec>, Fault> {
         let AgentSettings { forest, node, engine, .. } = settings;
-        let view = render_registry_view(forest, node, address, own_ipv6()?, peers, single_node_mode);
+        let view = render_registry_view(forest, node, address, own_ipv6()?, peers);
         let config_path = settings.runtime_dir.join(REGISTRY_VIEW_FILE_NAME);
         let paths = NimsforestPaths {
             binary: &engine.binary,
@@ -97,25 +95,6 @@ impl Engine for NimsforestEngine {
 
     fn identify_process(&self, settings: &AgentSettings, pid: u32) -> Option<&'static dyn Engine> {
         Some(if standby::is_standby_process(settings, pid)? { &NatsServerEngine } else { &Self })
-    }
-
-    /// In order of preference, this is the configured binary, the standby server's, or the first in `PATH`.
-    fn witness_binary(
-        &self,
-        settings: &AgentSettings,
-        search_path: Option<&OsStr>,
-    ) -> Result<BinaryPathAndDownloadSource, Fault> {
-        let configured = settings.witness.configured_binary().or_else(|| settings.engine.server.clone());
-        configured.map_or_else(|| find_nats_server_in_path(search_path), Ok)
-    }
-
-    /// In order of preference, this is the configured binary, the witness's, or the first in `PATH`.
-    fn standby_binary(
-        &self,
-        settings: &AgentSettings,
-        search_path: Option<&OsStr>,
-    ) -> Option<Result<BinaryPathAndDownloadSource, Fault>> {
-        Some(settings.engine.server.clone().map_or_else(|| self.witness_binary(settings, search_path), Ok))
     }
 
     fn check_server_compatible(
@@ -145,18 +124,6 @@ impl Engine for NimsforestEngine {
     fn find_warning(&self, retained_lines: &[RetainedLogLine]) -> Option<Fault> {
         log_patterns::find_warning(retained_lines)
     }
-}
-
-fn find_nats_server_in_path(path: Option<&OsStr>) -> Result<BinaryPathAndDownloadSource, Fault> {
-    let dirs = path.map(|path| std::env::split_paths(path).collect::<Vec<_>>()).unwrap_or_default();
-    let binary = dirs.iter().map(|dir| dir.join("nats-server")).find(|file| file.is_file());
-    binary.map(|path| BinaryPathAndDownloadSource { path, download: None }).ok_or_else(|| {
-        Fault::new(Reason::NoWitness, "no nats-server found in PATH; NimsForest needs one for the witness")
-            .with_remedy(
-                "install nats-server in PATH or set witness.binary; it must have the same minor version as \
-             NimsForest's embedded server (see /health)",
-            )
-    })
 }
 
 /// Paths that are passed to NimsForest.
@@ -191,7 +158,6 @@ pub fn render_registry_view(
     own_address: NodeAddress,
     first_address: Ipv6Addr,
     peers: &[RegisteredNode],
-    mode: SingleNodeClusterPortMode,
 ) -> String {
     let mut nodes = vec![view_entry(node.as_str(), forest, &first_address.to_string())];
     let has_own_address = |peer: &&RegisteredNode| {
@@ -199,7 +165,8 @@ pub fn render_registry_view(
     };
     let peers = peers.iter().filter(|peer| !has_own_address(peer));
     nodes.extend(peers.map(|peer| view_entry(peer.id.as_str(), forest, &peer.address.to_string())));
-    if nodes.len() == 1 && mode == SingleNodeClusterPortMode::OpenClusterPort {
+    // NimsForest opens its cluster port only if it has a peer, and the witness needs that port.
+    if nodes.len() == 1 {
         nodes.push(view_entry("loopback", forest, &Ipv6Addr::LOCALHOST.to_string()));
     }
     let mut by_forest = serde_json::Map::new();
@@ -241,7 +208,7 @@ mod tests {
 
     const FIRST_IPV6: &str = "fe80::1";
 
-    fn view_of(entries: &[(&str, &str)], mode: SingleNodeClusterPortMode) -> Vec<(String, String)> {
+    fn view_of(entries: &[(&str, &str)]) -> Vec<(String, String)> {
         let peer = |(id, ip): &(&str, &str)| RegisteredNode {
             id: id.parse().unwrap(),
             address: ip.parse().unwrap(),
@@ -252,8 +219,7 @@ mod tests {
         let forest = "grove".parse().unwrap();
         let node = "grove-node-1".parse().unwrap();
         let own_address = "fd00::2".parse().unwrap();
-        let text =
-            render_registry_view(&forest, &node, own_address, FIRST_IPV6.parse().unwrap(), &peers, mode);
+        let text = render_registry_view(&forest, &node, own_address, FIRST_IPV6.parse().unwrap(), &peers);
         let view: Value = serde_json::from_str(&text).unwrap();
         let text = |node: &Value, key: &str| node[key].as_str().unwrap().to_owned();
         let nodes = view["nodes"]["grove"].as_array().unwrap();
@@ -266,34 +232,16 @@ mod tests {
 
     #[test]
     fn node_list_for_nimsforest_has_this_nodes_first_ipv6_and_normalized_peer_addresses() {
-        let view = view_of(
-            &[("grove-node-2", "FD00::0003"), ("grove-node-3", "10.0.0.7")],
-            SingleNodeClusterPortMode::OpenClusterPort,
-        );
+        let view = view_of(&[("grove-node-2", "FD00::0003"), ("grove-node-3", "10.0.0.7")]);
         let expected =
             [("grove-node-1", FIRST_IPV6), ("grove-node-2", "fd00::3"), ("grove-node-3", "10.0.0.7")];
         assert_eq!(view, pairs(&expected));
     }
 
     #[test]
-    fn single_node_list_for_nimsforest_gets_a_loopback_peer_only_to_open_the_cluster_port() {
-        assert_eq!(
-            view_of(&[], SingleNodeClusterPortMode::Standalone),
-            pairs(&[("grove-node-1", FIRST_IPV6)])
-        );
-        assert_eq!(
-            view_of(&[], SingleNodeClusterPortMode::OpenClusterPort),
-            pairs(&[("grove-node-1", FIRST_IPV6), ("loopback", "::1")])
-        );
-    }
-
-    #[test]
-    fn node_list_for_nimsforest_omits_stale_nodes_that_have_an_address_of_this_node() {
-        let view = view_of(
-            &[("stale", "fd00::2"), ("stale-too", FIRST_IPV6)],
-            SingleNodeClusterPortMode::Standalone,
-        );
-        assert_eq!(view, pairs(&[("grove-node-1", FIRST_IPV6)]));
+    fn node_list_for_nimsforest_has_a_loopback_peer_if_all_others_have_an_address_of_this_node() {
+        let view = view_of(&[("stale", "fd00::2"), ("stale-too", FIRST_IPV6)]);
+        assert_eq!(view, pairs(&[("grove-node-1", FIRST_IPV6), ("loopback", "::1")]));
     }
 
     #[test]

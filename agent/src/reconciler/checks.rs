@@ -449,12 +449,9 @@ fn witness_fault(inputs: &HealthCheckInputs<'_>) -> Option<Fault> {
         let detail = exit.map_or(String::new(), |exit| format!(" (exited at {})", exit.time));
         Fault::new(Reason::WitnessDown, format!("witness {} is not running{detail}", assignment.name))
     };
-    // An engine that started without a cluster needs no witness.
-    let is_standalone = EngineProperties::of(inputs.settings).may_run_standalone
-        && inputs.observed.cluster.view.cluster_name.is_empty();
     fault_from_step
         .filter(|fault| fault.reason != Reason::WitnessDown)
-        .or_else(|| (should_run && !is_standalone).then(down_fault))
+        .or_else(|| should_run.then(down_fault))
 }
 
 fn witness_assignment(share: &ObservedShare) -> Option<&QuorumWitnessAssignment> {

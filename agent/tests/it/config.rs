@@ -337,3 +337,11 @@ fn data_dir_that_contains_a_trusted_path_is_rejected() {
     let error = parse_error_with_ids("state_dir: /srv/js/state\nengine:\n  data_dir: /srv/js\n");
     assert!(error.contains("engine.data_dir: `/srv/js` contains state_dir"), "{error}");
 }
+
+#[test]
+fn standby_server_and_witness_of_nimsforest_default_to_the_installed_nats_server() {
+    let settings = parse(&format!("{IDS}engine: {{ kind: nimsforest }}\n")).unwrap();
+    let standby = settings.standby_binary().unwrap();
+    assert_eq!(standby.path, PathBuf::from("/opt/nimsforest/bin/nats-server"));
+    assert_eq!(settings.witness_binary(), standby);
+}

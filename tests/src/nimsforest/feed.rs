@@ -47,13 +47,11 @@ pub struct PaymentPublisherOptions {
     pub interval: Duration,
     /// The number of payments after which the publisher stops by itself.
     pub limit: Option<usize>,
-    /// Whether to connect to NimsForest's own random port instead of the node's fixed client port.
-    pub embedded_port: bool,
 }
 
 impl Default for PaymentPublisherOptions {
     fn default() -> Self {
-        Self { message_ids: true, interval: Duration::from_millis(10), limit: None, embedded_port: false }
+        Self { message_ids: true, interval: Duration::from_millis(10), limit: None }
     }
 }
 
@@ -87,12 +85,7 @@ impl NimsforestLoadPublisher {
         count: usize,
         message_ids: bool,
     ) -> NimsforestTestPublisherStats {
-        let options = PaymentPublisherOptions {
-            message_ids,
-            interval: Duration::ZERO,
-            limit: Some(count),
-            embedded_port: false,
-        };
+        let options = PaymentPublisherOptions { message_ids, interval: Duration::ZERO, limit: Some(count) };
         let publisher = Self::start_with(network, n, options);
         wait_until("the backlog is acknowledged", || (publisher.acknowledged_count() >= count).then_some(()));
         publisher.stop()
@@ -186,7 +179,7 @@ async fn publish_loop(
             if connection.is_none() {
                 connection = match login {
                     Some(login) => login.connect().await.ok(),
-                    None => connect(options.embedded_port).await,
+                    None => connect().await,
                 };
             }
             if let Some(client) = &connection
@@ -217,11 +210,9 @@ pub fn payment_message(number: u64) -> String {
     json!({ "subject": PAYMENT_SUBJECT, "data": BASE64.encode(payload) }).to_string()
 }
 
-async fn connect(embedded_port: bool) -> Option<Connection> {
-    let port =
-        if embedded_port { tokio::task::spawn_blocking(client_port).await.ok()?? } else { CLIENT_PORT };
+async fn connect() -> Option<Connection> {
     let options = async_nats::ConnectOptions::new().ignore_discovered_servers().max_reconnects(1);
-    let connecting = options.connect(format!("nats://127.0.0.1:{port}"));
+    let connecting = options.connect(format!("nats://127.0.0.1:{CLIENT_PORT}"));
     tokio::time::timeout(ATTEMPT_TIMEOUT, connecting).await.ok()?.ok()
 }
 

@@ -45,6 +45,8 @@ fn standalone_store_stays_untouched_and_snapshots_of_a_copy_move_its_streams_and
     fs::create_dir_all(copy_host.path("jetstream")).unwrap();
     assert!(Command::new("cp").arg("-r").args([&store, &copy]).status().unwrap().success());
 
+    let prediction = node.run(&["check"]);
+    assert!(String::from_utf8_lossy(&prediction.stdout).contains("[standalone_store]"), "{prediction:?}");
     node.start();
 
     let check = node.wait_for_reason("engine:process", "standalone_store");

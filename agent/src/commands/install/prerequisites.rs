@@ -31,19 +31,18 @@ pub(super) fn prepare(settings: &AgentSettings) -> anyhow::Result<()> {
     for dir in writable_dirs(settings) {
         atomic_file::create_private_dir(&dir)?;
     }
+    let server = settings.standby_binary().map(|server| server.path);
     if let Some(ingress_user) = ServiceUser::lookup(Some(ingress_name))? {
         // Most forests have no external clients, so a binary in a home directory is reported only when it is needed.
-        let standby_binary = engine.server.as_ref().map(|server| &server.path);
-        let binary = standby_binary.or(settings.witness.binary.as_ref()).unwrap_or(&engine.binary);
+        let binary = server.as_ref().or(settings.witness.binary.as_ref()).unwrap_or(&engine.binary);
         let dirs = ingress_user.inaccessible_ancestors(binary);
         for dir in dirs.iter().filter(|dir| !is_hidden_by_protect_home(dir)) {
             atomic_file::allow_traversal(dir)?;
         }
     }
     let Some(service_user) = ServiceUser::lookup(Some(name))? else { return Ok(()) };
-    let server = engine.server.as_ref().map(|server| &server.path);
     let required_paths =
-        [Some(&engine.binary), settings.witness.binary.as_ref(), server, Some(&engine.data_dir)];
+        [Some(&engine.binary), settings.witness.binary.as_ref(), server.as_ref(), Some(&engine.data_dir)];
     for dir in required_paths.into_iter().flatten().flat_map(|path| service_user.inaccessible_ancestors(path))
     {
         if is_hidden_by_protect_home(&dir) {
@@ -71,8 +70,8 @@ pub(super) fn writable_dirs(settings: &AgentSettings) -> Vec<PathBuf> {
         Some(share) => parent_of(&share.mountpoint),
         None => parent_of(&settings.registry),
     };
-    let server = settings.engine.server.as_ref().map(|server| &server.path);
-    let binaries = [Some(&settings.engine.binary), settings.witness.binary.as_ref(), server];
+    let server = settings.standby_binary().map(|server| server.path);
+    let binaries = [Some(&settings.engine.binary), settings.witness.binary.as_ref(), server.as_ref()];
     let binaries = binaries.into_iter().flatten().map(|binary| parent_of(binary));
     let agent_dirs =
         [&settings.state_dir, &settings.runtime_dir, &settings.engine.data_dir].map(Clone::clone);

@@ -46,7 +46,7 @@ pub(super) fn verify_store(evidence: &NodeStoreIdentityEvidence<'_>) -> Result<b
     let ids_match = previous.zip(own_marker).is_some_and(|(record, marker)| record.id == marker.id);
     if evidence.store == JetStreamStoreContentKind::Empty {
         return match previous {
-            // A member's store is never empty, but that of a standalone NimsForest may be.
+            // A member's store is never empty.
             _ if evidence.was_member && (ids_match || (previous.is_none() && own_marker.is_some())) => {
                 Err(StoreIdentityMismatch::Emptied)
             }

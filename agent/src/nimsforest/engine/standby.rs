@@ -103,8 +103,8 @@ impl EmbeddedNatsVersionResolver {
     /// An unknown version passes. This call blocks.
     ///
     /// # Errors
-    /// Fails with `nimsforest_no_server` if the minor versions differ, with `engine_not_executable` if `--version`
-    /// times out, and with `engine_unsupported` if NimsForest embeds a server that is too old.
+    /// Fails with `nimsforest_no_server` if it is missing or the minor versions differ, with `engine_not_executable` if
+    /// `--version` times out, and with `engine_unsupported` if NimsForest embeds a server that is too old.
     pub fn check_standby(&self, standby_binary: &Path) -> Result<(), Fault> {
         self.check_standby_with_reported(None, standby_binary)
     }
@@ -116,8 +116,19 @@ impl EmbeddedNatsVersionResolver {
         reported: Option<NatsVersion>,
         standby_binary: &Path,
     ) -> Result<(), Fault> {
+        let embedded = self.version().or(reported);
+        let unsuitable = |message: String| {
+            Fault::new(Reason::NimsforestNoServer, message)
+                .with_remedy(standby_remedy(embedded, standby_binary))
+        };
+        if !standby_binary.exists() {
+            let path = standby_binary.display();
+            return Err(unsuitable(format!(
+                "NimsForest needs a standby nats-server, but {path} does not exist"
+            )));
+        }
         let server = self.versions.version_of(standby_binary, &NatsServerEngine)?;
-        let Some(embedded) = self.version().or(reported) else { return Ok(()) };
+        let Some(embedded) = embedded else { return Ok(()) };
         embedded.require_supported(self.binary.display())?;
         let Some(server) = server else { return Ok(()) };
         if embedded.has_same_minor(server) {
@@ -130,16 +141,18 @@ impl EmbeddedNatsVersionResolver {
             self.binary.display(),
             standby_binary.display()
         );
-        Err(Fault::new(Reason::NimsforestNoServer, message).with_remedy(standby_remedy(embedded)))
+        Err(unsuitable(message))
     }
 }
 
-/// Returns the remedy for an unsuitable standby server, given NimsForest's embedded version.
-pub fn standby_remedy(embedded: NatsVersion) -> String {
+/// Returns the remedy for an unsuitable standby server at `path`, given NimsForest's embedded version if it is known.
+fn standby_remedy(embedded: Option<NatsVersion>, path: &Path) -> String {
+    let version =
+        embedded.map_or("of the minor version that NimsForest embeds".to_owned(), NatsVersion::minor);
     format!(
-        "install nats-server {} (https://github.com/nats-io/nats-server/releases) and set \
-         engine.server.binary to its path; the agent then continues automatically",
-        embedded.minor()
+        "download nats-server {version} from https://github.com/nats-io/nats-server/releases and run `sudo install -D \
+         nats-server {}`; the agent then continues automatically",
+        path.display()
     )
 }
 

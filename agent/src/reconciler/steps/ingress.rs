@@ -166,7 +166,7 @@ impl IngressServerReconcileStep {
         let config_path = config_files::config_path(&self.settings, ConfiguredServer::Ingress);
         let inputs = IngressServerLaunchInputs {
             settings: &self.settings,
-            binary: &self.binary.path.clone()?,
+            binary: &self.binary.path,
             key: &last_read.key,
             address: addresses.address,
             routes: &route_addresses(&self.settings, Some(addresses.address), &observed.share.peers().peers),

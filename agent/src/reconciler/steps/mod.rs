@@ -42,7 +42,6 @@ use crate::data::stream_inventory::StreamInventoryGatherer;
 use crate::firewall::tools::SystemFirewallTools;
 use crate::membership::planned_restart::PlannedRestartCoordinator;
 use crate::node::{ClusterRecordSnapshot, DesiredRunSender, ObservedShare, SecretsSnapshot};
-use crate::servers::engine::configured_engine;
 use crate::servers::engine::version::BinaryVersionCache;
 
 pub use address::NodeAddressSelectionStep;
@@ -129,12 +128,8 @@ fn build_steps(
     let ReconcileStepDeps { timeouts, registry_cache, search_path, versions, share_socket } = deps;
     let registrar = NodeRegistrar::new(Arc::clone(settings), timeouts);
     let secrets_store = SecretsStore::new(registrar.clone());
-    let program = configured_engine(settings);
-    let auxiliary_binary =
-        AuxiliaryServerBinary::new(settings, program.witness_binary(settings, search_path));
-    let standby_binary = program
-        .standby_binary(settings, search_path)
-        .map(|binary| AuxiliaryServerBinary::new(settings, binary));
+    let auxiliary_binary = AuxiliaryServerBinary::new(settings, settings.witness_binary());
+    let standby_binary = settings.standby_binary().map(|binary| AuxiliaryServerBinary::new(settings, binary));
     let ingress_binary = standby_binary.as_ref().unwrap_or(&auxiliary_binary).clone();
     let witness = QuorumWitnessReconcileStep::new(
         Arc::clone(settings),

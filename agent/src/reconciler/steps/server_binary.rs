@@ -14,21 +14,18 @@ use crate::reconciler::steps::{ReconcileStep, ReconcileStepSyncStatus};
 
 #[derive(Clone)]
 pub struct AuxiliaryServerBinary {
-    /// The path of the nats-server for the witness, ingress or standby server, or the fault if none was found.
-    pub(super) path: Result<PathBuf, Fault>,
+    /// The path of the nats-server for the witness, ingress or standby server.
+    pub(super) path: PathBuf,
     /// The reconcile step that downloads the auxiliary nats-server binary, if a download is configured.
     downloader: Option<BinaryDownloadStep>,
 }
 
 impl AuxiliaryServerBinary {
-    pub fn new(settings: &AgentSettings, resolved: Result<BinaryPathAndDownloadSource, Fault>) -> Self {
-        let downloader = resolved.as_ref().ok().filter(|binary| binary.download.is_some());
-        Self {
-            downloader: downloader.map(|binary| {
-                BinaryDownloadStep::for_binary(settings, binary.path.clone(), binary.download.clone())
-            }),
-            path: resolved.map(|binary| binary.path),
-        }
+    pub fn new(settings: &AgentSettings, binary: BinaryPathAndDownloadSource) -> Self {
+        let BinaryPathAndDownloadSource { path, download } = binary;
+        let downloader =
+            download.is_some().then(|| BinaryDownloadStep::for_binary(settings, path.clone(), download));
+        Self { path, downloader }
     }
 
     /// Returns the problem with the auxiliary nats-server binary if a download would fix it. Blocks while a changed

@@ -109,17 +109,13 @@ impl QuorumWitnessReconcileStep {
         }
         let membership = MembershipPlanWithInputs::collect(&self.settings, observed)?;
         let plan = &membership.plan.witness;
-        let decision = if membership.is_permanently_standalone(&self.settings) {
-            decide_absent(&actual, "a standalone server needs no witness")
-        } else {
-            if let QuorumWitnessPlan::Run(assignment) = plan {
-                if let (Some(fault), None) = (&observed.firewall_start_blocker, observed.witness.pid) {
-                    return Err(fault.clone());
-                }
-                actual.run_state = self.actual_run_state(&membership, observed, assignment)?;
+        if let QuorumWitnessPlan::Run(assignment) = plan {
+            if let (Some(fault), None) = (&observed.firewall_start_blocker, observed.witness.pid) {
+                return Err(fault.clone());
             }
-            decide(plan, &actual)
-        };
+            actual.run_state = self.actual_run_state(&membership, observed, assignment)?;
+        }
+        let decision = decide(plan, &actual);
         Ok(QuorumWitnessCheckResult { membership: Some(membership), decision })
     }
 
@@ -168,11 +164,10 @@ impl QuorumWitnessReconcileStep {
                 "the forest's secrets or the node's address are no longer available",
             ));
         };
-        let binary = self.binary.path.clone()?;
         let settings = &*self.settings;
         let inputs = witness::QuorumWitnessLaunchInputs {
             settings,
-            binary: &binary,
+            binary: &self.binary.path,
             name: &assignment.name,
             key,
             address,
@@ -188,7 +183,7 @@ impl QuorumWitnessReconcileStep {
 
     /// Checks that the witness's version can form a meta group with the engine.
     fn check_version_compatible(&self) -> Result<(), Fault> {
-        let Ok(binary) = &self.binary.path else { return Ok(()) };
+        let binary = &self.binary.path;
         configured_engine(&self.settings).check_server_compatible(&self.settings, &self.versions, binary)
     }
 

@@ -10,16 +10,6 @@ use crate::servers::engine::config_files::staged_path;
 use crate::servers::engine::nats_config::RenderedNatsConfig;
 use crate::servers::supervisor::ChildCommand;
 
-/// Whether an application that embeds its server opens its cluster port on a node without peers.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum SingleNodeClusterPortMode {
-    /// Start without the cluster port. This is required while no other server can form a quorum with it, because a
-    /// single server that expects a cluster never elects a meta leader.
-    Standalone,
-    /// Open the cluster port, by listing `::1` as a peer.
-    OpenClusterPort,
-}
-
 /// Desired command and files of a server. The type has no `Debug`, because the files may contain passwords.
 #[derive(Clone, PartialEq, Eq)]
 pub struct ServerLaunchSpec {

@@ -37,7 +37,6 @@ pub mod store;
 pub mod tls_files;
 pub mod version;
 
-use std::ffi::OsStr;
 use std::fmt;
 use std::path::Path;
 
@@ -48,12 +47,12 @@ use forest_core::registry::RegisteredNode;
 use forest_core::spec::ForestSpec;
 use forest_core::version::NatsVersion;
 
-use crate::config::{AgentSettings, BinaryPathAndDownloadSource};
+use crate::config::AgentSettings;
 use crate::fault::Fault;
 use crate::nimsforest::engine::NimsforestEngine;
 use crate::servers::supervisor::RetainedLogLine;
 use diagnose::EngineLogDiagnosisRule;
-use launch_spec::{ServerLaunchSpec, SingleNodeClusterPortMode};
+use launch_spec::ServerLaunchSpec;
 pub use properties::EngineProperties;
 use version::BinaryVersionCache;
 
@@ -97,37 +96,17 @@ pub trait Engine: fmt::Debug + Sync {
         settings: &AgentSettings,
         address: NodeAddress,
         peers: &[RegisteredNode],
-        single_node_mode: SingleNodeClusterPortMode,
     ) -> Result<Option<ServerLaunchSpec>, Fault>;
 
     /// Returns the program that the engine process `pid` runs: this one or its standby server. Returns `None` during an
     /// exec, and the caller should then retry.
     fn identify_process(&self, settings: &AgentSettings, pid: u32) -> Option<&'static dyn Engine>;
 
-    /// Returns the nats-server binary of the witness, and of the ingress server if there is no standby server.
-    /// `search_path` is the value of `PATH`.
-    ///
-    /// # Errors
-    /// Fails with `no_witness` if there is none.
-    fn witness_binary(
-        &self,
-        settings: &AgentSettings,
-        search_path: Option<&OsStr>,
-    ) -> Result<BinaryPathAndDownloadSource, Fault>;
-
-    /// Returns the binary of the standby server like [`Self::witness_binary`], or `None` if this engine
-    /// has no standby server (`has_standby_server`).
-    fn standby_binary(
-        &self,
-        settings: &AgentSettings,
-        search_path: Option<&OsStr>,
-    ) -> Option<Result<BinaryPathAndDownloadSource, Fault>>;
-
     /// Checks that the nats-server `binary` can be in one cluster with this engine, as a witness or a standby server.
     /// This call blocks.
     ///
     /// # Errors
-    /// Fails if the versions are incompatible, or if one of them cannot be read now.
+    /// Fails if the versions are incompatible, or if they matter and `binary` is missing or cannot be queried now.
     fn check_server_compatible(
         &self,
         settings: &AgentSettings,

@@ -51,7 +51,7 @@ pub struct NatsServerConfigInputs<'a> {
     pub store_dir: &'a Path,
     /// The sync policy and the store limits. A server without JetStream ignores them.
     pub store_options: StoreOptionsSource,
-    /// Cluster settings, or `None` for a standalone server.
+    /// Cluster settings, or `None` for a configuration that is only validated.
     pub cluster: Option<NatsClusterConfig<'a>>,
 }
 
@@ -144,7 +144,7 @@ impl RenderedNatsConfig {
         self.0.lines().find(is_account_list) != previous.lines().find(is_account_list)
     }
 
-    /// Returns the route pooling, or `None` for a standalone server.
+    /// Returns the route pooling, or `None` without cluster settings.
     pub(crate) fn pooling(&self) -> Option<RoutePooling> {
         RoutePooling::from_config(&self.0)
     }

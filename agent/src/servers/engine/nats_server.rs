@@ -17,11 +17,11 @@ use forest_core::version::NatsVersion;
 use tokio::process::Command as Process;
 use tokio::time::timeout;
 
-use crate::config::{AgentSettings, BinaryPathAndDownloadSource};
+use crate::config::AgentSettings;
 use crate::fault::{Fault, format_chain};
 use crate::host::service_user::ServiceUser;
 use crate::servers::engine::diagnose::{self, EngineLogDiagnosisRule};
-use crate::servers::engine::launch_spec::{ServerLaunchSpec, SingleNodeClusterPortMode};
+use crate::servers::engine::launch_spec::ServerLaunchSpec;
 use crate::servers::engine::server_options::NodeServerOptions;
 use crate::servers::engine::version::BinaryVersionCache;
 use crate::servers::engine::{Engine, EngineProperties};
@@ -39,7 +39,6 @@ const PROPERTIES: EngineProperties = EngineProperties {
     secures_routes: true,
     has_placement_tags: true,
     has_fixed_client_port: true,
-    may_run_standalone: false,
     internal_subjects: &[],
     stabilization_delay: Duration::ZERO,
     self_managed_streams: &[],
@@ -64,31 +63,12 @@ impl Engine for NatsServerEngine {
         _: &AgentSettings,
         _: NodeAddress,
         _: &[RegisteredNode],
-        _: SingleNodeClusterPortMode,
     ) -> Result<Option<ServerLaunchSpec>, Fault> {
         Ok(None)
     }
 
     fn identify_process(&self, _: &AgentSettings, _: u32) -> Option<&'static dyn Engine> {
         Some(&Self)
-    }
-
-    /// The witness uses the engine's binary unless it has its own.
-    fn witness_binary(
-        &self,
-        settings: &AgentSettings,
-        _: Option<&OsStr>,
-    ) -> Result<BinaryPathAndDownloadSource, Fault> {
-        let path = settings.witness.binary.clone().unwrap_or_else(|| settings.engine.binary.clone());
-        Ok(BinaryPathAndDownloadSource { path, download: settings.witness.download.clone() })
-    }
-
-    fn standby_binary(
-        &self,
-        _: &AgentSettings,
-        _: Option<&OsStr>,
-    ) -> Option<Result<BinaryPathAndDownloadSource, Fault>> {
-        None
     }
 
     /// All supported versions can be in one cluster.

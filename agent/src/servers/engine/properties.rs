@@ -29,8 +29,6 @@ pub struct EngineProperties {
     /// Whether the server listens on `listen.client`. Otherwise it picks a random port on all addresses and reports it
     /// in `/varz`, and the agent proxies `listen.client` to that port.
     pub has_fixed_client_port: bool,
-    /// Whether a node without peers may run the engine outside a cluster. Its store can then never join one.
-    pub may_run_standalone: bool,
     /// The subjects on which the agents coordinate, and that no external client may use.
     pub internal_subjects: &'static [&'static str],
     /// Time for which a restarted engine must stay healthy before the restart counts as successful.

@@ -27,9 +27,8 @@ pub enum ChildProcessControlRequest {
     /// Run a different command once, without restarting it. However it exits, the regular command starts again
     /// immediately.
     RunOnce {
-        /// Pid of the child process to stop so that the one-off command can run. With `None`, the run starts only if
-        /// the child is idle or stopped.
-        replace_pid: Option<u32>,
+        /// Pid of the child process to stop so that the one-off command can run.
+        replace_pid: u32,
         command: ChildCommand,
         /// Human-readable reason for running the one-off command.
         reason: String,

@@ -190,17 +190,11 @@ impl SupervisorTask {
                 self.one_off_command = None;
                 self.handle_event(SupervisorEvent::SetDesired(DesiredChildState::Stop(reason)));
             }
-            ChildProcessControlRequest::RunOnce { replace_pid: Some(pid), command, .. }
-                if self.is_running_pid(pid) =>
+            ChildProcessControlRequest::RunOnce { replace_pid, command, .. }
+                if self.is_running_pid(replace_pid) =>
             {
                 self.one_off_command = Some(command);
                 self.handle_event(SupervisorEvent::Replace);
-            }
-            ChildProcessControlRequest::RunOnce { replace_pid: None, command, .. }
-                if matches!(self.state.phase, SupervisorPhase::Idle | SupervisorPhase::Stopped) =>
-            {
-                self.one_off_command = Some(command);
-                self.handle_event(SupervisorEvent::SetDesired(DesiredChildState::Run));
             }
             ChildProcessControlRequest::RunOnce { .. } => {}
             ChildProcessControlRequest::Replace { pid } if self.is_running_pid(pid) => {

@@ -191,7 +191,7 @@ async fn configured_env_values_are_redacted_from_child_logs_in_one_off_and_regul
         command: command_with_key(value),
         reason: String::new(),
     };
-    handle.set_desired(run_once(None, "first-canary"));
+    handle.set_desired(ChildProcessControlRequest::Run(command_with_key("first-canary")));
     let first = wait_until_running(&handle).await.cast_unsigned();
     let has_line_count = |count| {
         move |status: &ChildProcessStatus| {
@@ -199,7 +199,7 @@ async fn configured_env_values_are_redacted_from_child_logs_in_one_off_and_regul
         }
     };
     wait_for(&handle, "the first run's output", has_line_count(1)).await;
-    handle.set_desired(run_once(Some(first), "second-canary"));
+    handle.set_desired(run_once(first, "second-canary"));
     wait_for(&handle, "the second run's output", has_line_count(2)).await;
     handle.set_desired(ChildProcessControlRequest::Run(command_with_key("third-canary")));
     handle.set_desired(ChildProcessControlRequest::Replace {

@@ -5,9 +5,7 @@ use std::cell::Cell;
 use std::fs;
 use std::process::Command;
 
-use forest_tests::nimsforest::{
-    NimsforestFixture, NimsforestLoadPublisher, NimsforestTestPublisherStats, PaymentPublisherOptions,
-};
+use forest_tests::nimsforest::{NimsforestFixture, NimsforestLoadPublisher, NimsforestTestPublisherStats};
 use forest_tests::wait::{round_count, wait_for_value, wait_until};
 use forest_tests::{nats, process};
 use rustix::process::Signal;
@@ -99,51 +97,32 @@ fn upgrade_command_starts_the_new_nimsforest_and_loses_no_messages() {
     });
 }
 
-/// The test runs NimsForest without an agent to produce a store on which it can no longer start.
+/// The test runs NimsForest without an agent to produce a standalone store.
 #[test]
 #[ignore = "slow: make test-slow"]
-fn agent_repairs_a_store_on_which_nimsforest_cannot_start() {
-    let mut forest = NimsforestFixture::new(1);
+fn agent_refuses_the_store_of_a_standalone_nimsforest_until_it_is_moved_away() {
+    let forest = NimsforestFixture::new(1);
     let mut node = forest.next_node().prepare();
     let data = node.path("jetstream");
     fs::create_dir_all(&data).unwrap();
     let info = forest.path("node-info.json");
     fs::write(&info, r#"{"forest_id":"grove","node_id":"grove-node-1"}"#).unwrap();
-    let start = || {
-        let mut command = Command::new(forest.path("forest"));
-        command.arg("run").env("NATS_CLUSTER_NODE_INFO", &info).env("JETSTREAM_DIR", &data);
-        command.env("NATS_CLUSTER_REGISTRY", forest.path("none"));
-        command.stdout(fs::File::create(forest.path("output")).unwrap());
-        forest.network.in_namespace(1, || command.spawn().unwrap())
-    };
-    let mut first = start();
+    let mut command = Command::new(forest.path("forest"));
+    command.arg("run").env("NATS_CLUSTER_NODE_INFO", &info).env("JETSTREAM_DIR", &data);
+    command.env("NATS_CLUSTER_REGISTRY", forest.path("none"));
+    command.stdout(fs::File::create(forest.path("output")).unwrap());
+    let mut first = forest.network.in_namespace(1, || command.spawn().unwrap());
     wait_for_value("NimsForest is operational", || forest.operational_count(), |run_count| *run_count == 1);
-    let options = PaymentPublisherOptions { embedded_port: true, ..PaymentPublisherOptions::default() };
-    let publisher = NimsforestLoadPublisher::start_with(&forest.network, 1, options);
-    wait_until("messages are acknowledged", || (publisher.acknowledged_count() > 20).then_some(()));
-    let sent = publisher.stop();
-    forest.wait_for_tasks(1, &sent.acknowledged);
     first.kill().unwrap();
     first.wait().unwrap();
-    assert_eq!(
-        start().wait().unwrap().code(),
-        Some(1),
-        "NimsForest should fail to restart without the agent"
-    );
+
     node.start();
-    forest.nodes.push(node);
-    let health = forest.nodes[0].wait_until_healthy();
-    assert_eq!(health["engine"]["kind"], "nimsforest");
-    assert_eq!(forest.operational_count(), 2);
-    forest.assert_no_messages_lost(1, &sent);
-    process::signal(forest.nodes[0].engine_pid(), Signal::KILL);
-    wait_for_value(
-        "NimsForest restarts on the repaired store",
-        || forest.operational_count(),
-        |run_count| *run_count == 3,
-    );
-    forest.nodes[0].wait_until_healthy();
-    assert_eq!(forest.nodes[0].stop(), Some(0));
+
+    node.wait_for_reason("engine:process", "standalone_store");
+    assert_eq!(forest.operational_count(), 1);
+    fs::rename(data.join("jetstream"), forest.path("old-store")).unwrap();
+    node.wait_until_healthy();
+    assert_eq!(node.stop(), Some(0));
 }
 
 /// NimsForest cannot be restarted if the standby nats-server, which runs while NimsForest is down, has a different
@@ -165,7 +144,7 @@ fn nimsforest_is_not_restarted_if_the_standby_nats_server_differs_from_its_embed
     forest.nodes[0].start();
     let check = forest.nodes[0].wait_for_reason("engine:process", "nimsforest_no_server");
     let output = check["output"].as_str().unwrap();
-    assert!(output.contains("2.12") && output.contains("engine.server.binary"), "{output}");
+    assert!(output.contains("2.12") && output.contains("install -D nats-server"), "{output}");
     assert_eq!(forest.operational_count(), run_count);
     fs::write(&config, text).unwrap();
     assert_eq!(forest.nodes[0].stop(), Some(0));

@@ -14,7 +14,7 @@ use forest_tests::nimsforest::{
 use forest_tests::node::{Node, node_builder};
 use forest_tests::ports::{self, ReservedPort};
 use forest_tests::wait::{wait_for_value, wait_until};
-use forest_tests::{nats, process};
+use forest_tests::{executables, nats, process};
 use rustix::process::Signal;
 
 /// Runs `test` in a network namespace that has an IPv6 address, which NimsForest requires and the host may lack. These
@@ -73,8 +73,22 @@ fn single_node_forest() -> NimsforestFixture {
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn nimsforest_runs_and_is_probed_at_its_random_port() {
-    let mut forest = single_node_forest();
+fn nimsforest_starts_once_its_standby_server_exists_and_is_probed_at_its_random_port() {
+    let mut forest = NimsforestFixture::new(1);
+    forest.server = forest.path("bin/nats-server");
+    let mut node = forest.next_node().prepare();
+    let prediction = node.run(&["check"]);
+    let remedy = format!("install -D nats-server {}", forest.server.display());
+    assert_eq!(prediction.status.code(), Some(1), "{prediction:?}");
+    assert!(String::from_utf8_lossy(&prediction.stdout).contains(&remedy), "{prediction:?}");
+    node.start();
+    node.wait_for_reason("engine:process", "nimsforest_no_server");
+    assert!(!node.path("jetstream/jetstream").exists(), "no server should have created a store");
+    forest.nodes.push(node);
+
+    fs::create_dir(forest.path("bin")).unwrap();
+    executables::copy_executable(&nats::oldest_supported(), &forest.server);
+
     // The node is clustered from the start, with the witness as the second member.
     forest.wait_until_healthy(2);
     let publisher = NimsforestLoadPublisher::start(&forest.network, 1);

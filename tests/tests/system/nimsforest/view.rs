@@ -2,9 +2,7 @@
 
 use std::fs;
 
-use forest_agent::testing::engine::nimsforest::{
-    NimsforestPaths, SingleNodeClusterPortMode, command, own_ipv6, render_registry_view,
-};
+use forest_agent::testing::engine::nimsforest::{NimsforestPaths, command, own_ipv6, render_registry_view};
 use forest_tests::child_guard::ChildGuard;
 use forest_tests::wait::wait_for_value;
 use forest_tests::{fake_nimsforest, nats};
@@ -25,7 +23,6 @@ fn nimsforest_recognizes_its_own_registry_entry_when_the_node_has_an_ipv4_addres
             "10.0.0.7".parse().unwrap(),
             own_ipv6().unwrap(),
             &[],
-            SingleNodeClusterPortMode::Standalone,
         );
         fs::write(&registry, content).unwrap();
         let paths = NimsforestPaths {
@@ -39,7 +36,12 @@ fn nimsforest_recognizes_its_own_registry_entry_when_the_node_has_an_ipv4_addres
 
         let running = ChildGuard::start(&command, &dir.path().join("log")).unwrap();
 
-        let has_no_peers = |lines: &Vec<String>| lines.iter().any(|line| line.contains("peers: none"));
-        wait_for_value("NimsForest reports no peers", || running.log_lines(), has_no_peers);
+        let has_only_loopback =
+            |lines: &Vec<String>| lines.iter().any(|line| line.contains(r#"peers: ["::1"]"#));
+        wait_for_value(
+            "NimsForest reports only the loopback peer",
+            || running.log_lines(),
+            has_only_loopback,
+        );
     });
 }

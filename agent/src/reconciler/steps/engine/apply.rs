@@ -78,10 +78,6 @@ impl EngineReconcileStep {
                 let holder = if is_bootstrap_peer { "this node" } else { "another server" };
                 Ok(format!("{holder} bootstraps the meta group together with the founder"))
             }
-            DesiredEngine::RunWithoutStandby(spec, fault) => {
-                self.install_files(&observed).await?;
-                self.start_without_standby(*spec, &fault).await
-            }
             DesiredEngine::Run(run) if run.releases_join_slot => {
                 self.finish_joining(*run, action, &observed).await
             }

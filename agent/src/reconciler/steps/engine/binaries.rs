@@ -9,11 +9,7 @@ use forest_core::version::NatsVersion;
 use super::EngineReconcileStep;
 use super::desired::EngineRunSpec;
 use crate::fault::Fault;
-use crate::nimsforest::engine::standby;
 use crate::node::ObservedClusterMember;
-use crate::reconciler::steps::blocking::run_blocking;
-use crate::servers::engine::launch_spec::ServerLaunchSpec;
-use crate::servers::supervisor::ChildProcessControlRequest;
 
 /// Maximum wait for a running NimsForest to report its embedded server version.
 const VERSION_REPORT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -24,19 +20,8 @@ impl EngineReconcileStep {
         let Some(standby_binary) = &self.standby_binary else {
             return Ok(self.settings.engine.binary.clone());
         };
-        let path = standby_binary.path.clone()?;
+        let path = standby_binary.path.clone();
         if standby_binary.pending_download(&observed.share)?.is_none() {
-            if !path.exists() {
-                let message = format!(
-                    "the standby nats-server binary {} for NimsForest does not exist",
-                    path.display()
-                );
-                let fault = Fault::new(Reason::NimsforestNoServer, message);
-                return Err(match self.embedded_version.version() {
-                    Some(version) => fault.with_remedy(standby::standby_remedy(version)),
-                    None => fault,
-                });
-            }
             self.embedded_version
                 .check_standby_with_reported(self.reported_embedded_version(observed)?, &path)?;
         }
@@ -76,27 +61,6 @@ impl EngineReconcileStep {
             .iter()
             .try_for_each(|spec| self.downgrade_guard.check_binary(&spec.command.binary).map(drop))
     }
-
-    /// Starts NimsForest once without a standby server. It is never restarted automatically, because nothing could
-    /// prepare its store.
-    pub(super) async fn start_without_standby(
-        &self,
-        spec: ServerLaunchSpec,
-        fault: &Fault,
-    ) -> Result<String, Fault> {
-        let spec_to_write = spec.clone();
-        run_blocking(move || spec_to_write.write()).await?;
-        let reason = format!(
-            "starting NimsForest on an empty store; it cannot be restarted without a standby nats-server: {}",
-            fault.message
-        );
-        self.request_run(ChildProcessControlRequest::RunOnce {
-            replace_pid: None,
-            command: spec.command,
-            reason: reason.clone(),
-        });
-        Ok(reason)
-    }
 }
 
 #[cfg(test)]
@@ -128,7 +92,7 @@ mod tests {
         let settings = Arc::new(AgentSettings::parse(&text, Path::new("agent.yaml")).unwrap());
         let server = AuxiliaryServerBinary::new(
             &settings,
-            Ok(BinaryPathAndDownloadSource { path: temp_path("server"), download: None }),
+            BinaryPathAndDownloadSource { path: temp_path("server"), download: None },
         );
         let registrar = NodeRegistrar::new(Arc::clone(&settings), Default::default());
         let supervisor_tx = tokio::sync::mpsc::unbounded_channel().0;

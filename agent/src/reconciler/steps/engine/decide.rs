@@ -185,10 +185,6 @@ pub(super) fn decide(
             ReconcileDecision::Pending(fault.clone(), EngineProcessAction::KeepRunning)
         }
         DesiredEngine::DoNotStart(fault) => ReconcileDecision::Waiting(fault.clone()),
-        DesiredEngine::RunWithoutStandby(..) if child.is_unsupervised() || child.stopped => {
-            drifted(Reason::EngineStarting, "NimsForest has not been started yet")
-        }
-        DesiredEngine::RunWithoutStandby(_, fault) => ReconcileDecision::Waiting(fault.clone()),
         DesiredEngine::AcquireJoinSlot(..) | DesiredEngine::BecomeBootstrapPeer => {
             drifted(Reason::WaitsForFounder, "the engine is waiting for its slot to join the meta group")
         }

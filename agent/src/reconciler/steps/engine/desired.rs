@@ -16,7 +16,7 @@ use crate::membership::join_marker::MetaGroupJoinPhase;
 use crate::membership::plan::{ClusterJoinWaitReason, NextClusterJoinAction, expected_voter_count};
 use crate::membership::route_mesh::RouteMesh;
 use crate::node::{ObservedClusterMember, ObservedShare};
-use crate::servers::engine::launch_spec::{ServerLaunchSpec, SingleNodeClusterPortMode};
+use crate::servers::engine::launch_spec::ServerLaunchSpec;
 use crate::servers::engine::nats_config::{
     NatsClusterConfig, NatsServerConfigInputs, NatsServerRole, StoreOptionsSource,
 };
@@ -30,9 +30,6 @@ use crate::servers::engine::{
 /// The engine's desired state.
 pub(super) enum DesiredEngine {
     Run(Box<EngineRunSpec>),
-    /// Start NimsForest once on an empty store. The fault explains why no standby server could prepare the store for a
-    /// restart.
-    RunWithoutStandby(Box<ServerLaunchSpec>, Fault),
     /// Acquire a join slot (permission to join the meta group now), revoking those of the listed nodes. The number is
     /// the expected voter count, or `None` for an exclusive slot.
     AcquireJoinSlot(Vec<String>, Option<usize>),
@@ -132,48 +129,12 @@ pub(super) fn desired_engine(
             ..spec
         })
     };
-    let peers = observed.share.peers();
     let engine = configured_engine(settings);
-    let application_spec = |single_node_mode| {
-        let spec = engine.application_launch_spec(settings, address, &peers.peers, single_node_mode)?;
-        spec.map(with_launch_options).transpose()
-    };
     let server = match server {
         Ok(server) => server,
-        Err(fault)
-            if membership.has_empty_store() && membership.plan.engine == NextClusterJoinAction::Run =>
-        {
-            // Start standalone, because a single node in cluster mode has no quorum and would never elect a leader.
-            return Ok(match application_spec(SingleNodeClusterPortMode::Standalone)? {
-                Some(spec) => DesiredEngine::RunWithoutStandby(Box::new(spec), fault),
-                None => DesiredEngine::DoNotStart(fault),
-            });
-        }
         Err(fault) => return Ok(DesiredEngine::DoNotStart(fault)),
     };
-    if membership.is_permanently_standalone(settings) {
-        let spec = server_launch_spec(settings, server, true, None);
-        let nimsforest_spec = application_spec(SingleNodeClusterPortMode::Standalone)?;
-        let run = EngineRunSpec {
-            server_spec: spec,
-            nimsforest_spec,
-            join_marker: None,
-            releases_join_slot: false,
-            expired_grants: Vec::new(),
-            start_after: None,
-        };
-        return Ok(DesiredEngine::Run(Box::new(run)));
-    }
     match (&membership.plan.engine, membership.record.as_ref().zip(observed.share.node_key())) {
-        (NextClusterJoinAction::Wait(ClusterJoinWaitReason::StandaloneStore), _)
-            if engine.properties().may_run_standalone =>
-        {
-            let remedy = "remove the other nodes with `morpheus shrink FOREST NODE`: NimsForest's store on this node is \
-                 standalone and cannot join a cluster. NimsForest then starts automatically";
-            Ok(DesiredEngine::DoNotStart(
-                ClusterJoinWaitReason::StandaloneStore.to_fault().with_remedy(remedy),
-            ))
-        }
         (NextClusterJoinAction::Wait(wait), _) => Ok(DesiredEngine::DoNotStart(wait.to_fault())),
         (NextClusterJoinAction::AcquireJoinSlot(stale_slots), _) => Ok(DesiredEngine::AcquireJoinSlot(
             stale_slots.clone(),
@@ -195,7 +156,9 @@ pub(super) fn desired_engine(
             let is_engine = !engine.properties().has_standby_server;
             let spec = if is_engine { with_launch_options(spec)? } else { spec };
             let nimsforest_spec = if observed.nimsforest.is_active_node(settings, &observed.share) {
-                application_spec(SingleNodeClusterPortMode::OpenClusterPort)?
+                let spec =
+                    engine.application_launch_spec(settings, address, &observed.share.peers().peers)?;
+                spec.map(with_launch_options).transpose()?
             } else {
                 None
             };
@@ -230,7 +193,7 @@ struct RouteConfigInputs<'a> {
 /// Returns the launch spec of a cluster member.
 fn member_spec(
     settings: &AgentSettings,
-    server: NatsServerBinary<'_>,
+    NatsServerBinary { binary, has_client_gate, options, pooling }: NatsServerBinary<'_>,
     membership: &MembershipPlanWithInputs,
     record: &SharedClusterRecord,
     RouteConfigInputs { address, key, mesh }: RouteConfigInputs<'_>,
@@ -248,29 +211,19 @@ fn member_spec(
         advertise: SocketAddr::new(address.ip(), listen.cluster.port()),
         routes: &membership.routes,
         expected_voters: membership.plan.expected_voters.unwrap_or_default(),
-        pooling: mesh.pooling_of(server.pooling, &settings.runtime_dir.join(config_files::CONFIG_FILE_NAME)),
+        pooling: mesh.pooling_of(pooling, &settings.runtime_dir.join(config_files::CONFIG_FILE_NAME)),
         auxiliary_routes: &auxiliary_routes,
         key,
         tls: tls.as_ref(),
     };
-    server_launch_spec(settings, server, accepts_streams, Some(cluster))
-}
-
-fn server_launch_spec(
-    settings: &AgentSettings,
-    NatsServerBinary { binary, has_client_gate, options, .. }: NatsServerBinary<'_>,
-    accepts_streams: bool,
-    cluster: Option<NatsClusterConfig<'_>>,
-) -> ServerLaunchSpec {
     let engine = &settings.engine;
-    let listen = settings.listen;
     let config = NatsServerConfigInputs {
         name: settings.node.as_str(),
         role: NatsServerRole::Engine { monitor: listen.monitor, accepts_streams, has_client_gate },
         client_listen: listen.client,
         store_dir: &engine.data_dir,
         store_options: StoreOptionsSource::IncludeFile,
-        cluster,
+        cluster: Some(cluster),
     };
     let config_path = settings.runtime_dir.join(config_files::CONFIG_FILE_NAME);
     let command = nats_server::command(binary, &config_path, &engine.data_dir)

@@ -149,8 +149,7 @@ impl EngineReconcileStep {
         let account = ServiceUser::lookup(self.settings.engine.user.as_deref()).ok()?;
         let user = account.map_or_else(|| rustix::process::geteuid().as_raw(), |account| account.uid);
         let is_current = |pid| {
-            let binary = self.witness_binary.path.as_deref();
-            binary.is_ok_and(|binary| !runs_different_binary(pid, binary))
+            !runs_different_binary(pid, &self.witness_binary.path)
                 && std::fs::metadata(format!("/proc/{pid}")).is_ok_and(|process| process.uid() == user)
                 && witness_restart_fault(&self.settings).is_none()
                 && !staged_path(&witness::config_path(&self.settings)).exists()
@@ -226,7 +225,8 @@ impl EngineReconcileStep {
     async fn wait_until_restarted(&self, pid: u32, requires_leader: bool) {
         let Ok(monitor) = MonitoringClient::new(REQUEST_TIMEOUT) else { return };
         let is_serving = |jsz: Jsz| {
-            !jsz.disabled && (!requires_leader || jsz.meta_cluster.is_none_or(|meta| !meta.leader.is_empty()))
+            !jsz.disabled
+                && (!requires_leader || jsz.meta_cluster.is_some_and(|meta| !meta.leader.is_empty()))
         };
         let has_restarted = || async {
             !lame_duck::is_alive(pid) && monitor.jsz(self.settings.listen.monitor).await.is_ok_and(is_serving)

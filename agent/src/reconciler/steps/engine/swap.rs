@@ -128,8 +128,7 @@ impl EngineReconcileStep {
         }
         let view = &observed.cluster.view;
         let is_responding = view.responding_pid.is_some() && view.responding_pid == observed.engine.pid();
-        let is_jetstream_ready =
-            is_responding && (view.reported_leader.is_some() || view.cluster_name.is_empty());
+        let is_jetstream_ready = is_responding && view.reported_leader.is_some();
         Some(NimsforestStandbySwitchInputs {
             pid: observed.engine.pid(),
             is_jetstream_ready,
@@ -187,7 +186,7 @@ impl EngineReconcileStep {
         );
         let command = nimsforest_spec.command.clone();
         self.request_run(ChildProcessControlRequest::RunOnce {
-            replace_pid: Some(pid),
+            replace_pid: pid,
             command,
             reason: reason.clone(),
         });
@@ -219,7 +218,7 @@ impl EngineReconcileStep {
     }
 
     /// Writes the signed files for the start of NimsForest that follows.
-    pub(super) async fn install_files(&self, observed: &ObservedClusterMember) -> Result<(), Fault> {
+    async fn install_files(&self, observed: &ObservedClusterMember) -> Result<(), Fault> {
         let settings = self.settings.clone();
         let signed = observed.share.engine_files();
         run_blocking(move || files::install(&settings, &signed)).await
@@ -254,8 +253,7 @@ impl EngineReconcileStep {
 
 /// Returns whether the lease was lost or is being released. The role is current even if `observed` is old.
 fn is_start_cancelled(observed: &ObservedClusterMember) -> bool {
-    let is_clustered = !observed.cluster.view.cluster_name.is_empty();
-    is_clustered && observed.nimsforest.failover_status.desired_role() == DesiredNimsforestRole::Standby
+    observed.nimsforest.failover_status.desired_role() == DesiredNimsforestRole::Standby
 }
 
 /// Waits until no client is bound to NimsForest's exclusive consumer.

@@ -31,7 +31,7 @@ pub mod engine {
         pub use crate::servers::engine::nats_server::{NatsServerEngine, check_config, command};
     }
     pub mod nimsforest {
-        pub use crate::nimsforest::engine::{
+        pub use crate::servers::engine::nimsforest::{
             NimsforestEngine, NimsforestPaths, command, own_ipv6, render_registry_view,
         };
     }

@@ -37,13 +37,12 @@ use crate::membership::gate::NodeGate;
 use crate::membership::planned_restart::PlannedRestartCoordinator;
 use crate::membership::{client_gate, store_identity};
 use crate::nimsforest::controller;
-use crate::nimsforest::engine::log_patterns;
 use crate::nimsforest::holding::relay;
-use crate::nimsforest::observed::role::{FailoverStatusReceiver, NimsforestFailoverStatus};
 use crate::nimsforest::proxy::{NimsforestClientTcpProxy, ProxyPortReleaseHandle};
 use crate::nimsforest::shutdown::ShutdownHandover;
 use crate::nimsforest::store_sync::{run_store_sync, sync_after_shutdown};
 use crate::nimsforest::webhooks::NimsforestWebhookRelay;
+use crate::node::nimsforest::role::{FailoverStatusReceiver, NimsforestFailoverStatus};
 use crate::node::{
     AgentInstanceInfo, BackgroundStatus, BinaryDigests, CheckResults, ClusterStatusSnapshot,
     EngineStatusSnapshot, HealthCheckResult, NodeStatusSnapshot, ObservedNetwork, ObservedNodeState,
@@ -58,6 +57,7 @@ use crate::reconciler::{
     ShutdownRequests, event_log, probe, systemd,
 };
 use crate::servers::engine::nats_server::supported_version_hook;
+use crate::servers::engine::nimsforest::log_patterns;
 use crate::servers::engine::store::downgrade_guard;
 use crate::servers::engine::version::BinaryVersionCache;
 use crate::servers::engine::{EngineProperties, launch_options, staged_config};

@@ -9,8 +9,8 @@ use forest_core::health::LocalUsersReport;
 
 use crate::config::AgentSettings;
 use crate::host::service_user::find_in_passwd;
-use crate::nimsforest::engine::random_port::ClosedPortRange;
 use crate::servers::engine::EngineProperties;
+use crate::servers::engine::nimsforest::random_port::ClosedPortRange;
 
 const ROOT_UID: u32 = 0;
 

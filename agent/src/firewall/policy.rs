@@ -11,9 +11,9 @@ use ipnet::IpNet;
 
 use super::local_users::LocalUserPolicy;
 use crate::config::{AgentSettings, AuxServerListenAddresses, FirewallAllowedSources};
-use crate::nimsforest::engine::random_port::ClosedPortRange;
 use crate::node::NodeAddresses;
 use crate::servers::engine::EngineProperties;
+use crate::servers::engine::nimsforest::random_port::ClosedPortRange;
 
 /// Maximum total number of additional peer addresses, beyond each node's primary address. The limit exists because
 /// anyone with access to the share can add addresses.

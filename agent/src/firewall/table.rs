@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use super::local_users::{LocalUserPolicy, RejectedUsers};
 use super::policy::{FirewallPolicy, FirewallPortRule, PortAllowedSources, ROUTES_RULE};
 use super::simulate::{NftRuleset, SimulatedPacket};
-use crate::nimsforest::engine::random_port::ClosedPortRange;
+use crate::servers::engine::nimsforest::random_port::ClosedPortRange;
 
 /// The address family of the agent's nftables table: both IPv4 and IPv6.
 pub const TABLE_FAMILY: &str = "inet";

@@ -6,13 +6,13 @@ use forest_core::health::{AgentStep, CertificateReport};
 use super::*;
 use crate::fault::Fault;
 use crate::health::report_cache::HealthReportCache;
-use crate::nimsforest::engine::NimsforestEngine;
 use crate::node::{
     AgentEventLog, AgentInstanceInfo, CheckResults, ClusterStatusSnapshot, EngineStatusSnapshot,
     HealthCheckResult, NodeAddresses, ObservedNetwork, PeerReachabilityResult, ReconcileStatsByStep,
 };
 use crate::servers::engine::Engine;
 use crate::servers::engine::nats_server::NatsServerEngine;
+use crate::servers::engine::nimsforest::NimsforestEngine;
 
 pub(crate) fn healthy_snapshot(now: Instant) -> NodeStatusSnapshot {
     let pass = |observed| HealthCheckResult::pass(observed, "fine", now);

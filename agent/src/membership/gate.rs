@@ -29,8 +29,8 @@ use crate::config::AgentSettings;
 use crate::data::stream_inventory::StreamInventoryGatherer;
 use crate::fault::Fault;
 use crate::host::state_file::AgentStateFile;
-use crate::nimsforest::engine::stream_names::HOLDER_MANAGED_STREAMS;
 use crate::node::{GateFailure, GateRecord, NodeStatusSnapshot, PendingGate};
+use crate::servers::engine::nimsforest::stream_names::HOLDER_MANAGED_STREAMS;
 
 /// A busy stream needs two readings, so the first ones follow each other closely.
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(20);

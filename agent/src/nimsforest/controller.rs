@@ -39,8 +39,8 @@ use super::watchdog::run_watchdog;
 use crate::config::AgentSettings;
 use crate::data::stream_inventory::StreamInventoryGatherer;
 use crate::membership::planned_restart::PlannedRestartCoordinator;
-use crate::nimsforest::observed::role::{DesiredNimsforestRole, NimsforestFailoverStatus};
 use crate::nimsforest::stream_status::StreamStatus;
+use crate::node::nimsforest::role::{DesiredNimsforestRole, NimsforestFailoverStatus};
 use crate::node::{DesiredRunSender, ObservedNodeState, ProbedClusterState};
 use crate::servers::engine::EngineProperties;
 

@@ -10,7 +10,7 @@ use tokio::time::sleep;
 
 use super::lease::LeaderLeaseTracker;
 use super::own_thread::run_on_own_thread;
-use crate::nimsforest::observed::relay::HeldMessageRelayHandle;
+use crate::node::nimsforest::relay::HeldMessageRelayHandle;
 use crate::node::{ChildProcessName, DesiredRunSender, ObservedNodeState};
 use crate::servers::supervisor::ChildProcessControlRequest;
 

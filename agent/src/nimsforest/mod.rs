@@ -1,5 +1,6 @@
-//! Support for NimsForest as the engine. [`engine`] starts the program and reads its log, [`observed`] is its part of the
-//! node's state, and [`probe`] and [`run_tracking`] update that. [`proxy`] and [`webhooks`] carry its traffic.
+//! Support for NimsForest as the engine. [`crate::servers::engine::nimsforest`] starts the program and reads its log.
+//! [`probe`] and [`run_tracking`] update its state in [`crate::node::nimsforest`]. [`proxy`] and [`webhooks`] carry its
+//! traffic.
 //!
 //! The rest is failover. The [`controller`] chooses the node that runs NimsForest and prepares its start.
 //!
@@ -17,12 +18,10 @@
 
 pub mod controller;
 mod down_nodes;
-pub mod engine;
 mod fence;
 pub mod holding;
 mod leader_announcement;
 pub mod lease;
-pub mod observed;
 mod own_thread;
 mod pending_leaders;
 pub mod plan;

@@ -11,9 +11,9 @@ use tokio::sync::watch;
 use super::fence::nimsforest_pid;
 use crate::config::AgentSettings;
 use crate::membership::client_gate::varz_once_listening;
-use crate::nimsforest::engine::client_port;
-use crate::nimsforest::observed::role::NimsforestFailoverStatus;
+use crate::node::nimsforest::role::NimsforestFailoverStatus;
 use crate::node::{ClientProxyTarget, ObservedNodeState};
+use crate::servers::engine::nimsforest::client_port;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);

@@ -9,8 +9,8 @@ use forest_jetstream::monitor::dial_address;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
-use crate::nimsforest::engine::log_patterns::OPERATIONAL_PATTERN;
-use crate::nimsforest::observed::runs::{NimsforestApplicationProbeResult, NimsforestRunHistory};
+use crate::node::nimsforest::runs::{NimsforestApplicationProbeResult, NimsforestRunHistory};
+use crate::servers::engine::nimsforest::log_patterns::OPERATIONAL_PATTERN;
 
 /// Time after which a process that has not reported the end of its start is examined. The tested version starts within
 /// seven seconds.

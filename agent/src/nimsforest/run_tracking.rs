@@ -4,9 +4,9 @@
 use std::time::Instant;
 
 use crate::fault::Fault;
-use crate::nimsforest::observed::runs::NimsforestRunHistory;
-use crate::nimsforest::observed::startup::NimsforestStartupState;
 use crate::node::ObservedEngine;
+use crate::node::nimsforest::runs::NimsforestRunHistory;
+use crate::node::nimsforest::startup::NimsforestStartupState;
 use crate::servers::engine::Engine;
 use crate::servers::engine::diagnose::{EngineExitEvidence, diagnose};
 use crate::servers::supervisor::{ChildProcessPhase, ChildProcessStatus};

@@ -18,12 +18,12 @@ use forest_jetstream::sequence_gap::close_gap;
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
-use crate::nimsforest::engine::stream_names::{HELD_NEW_PREFIX, HELD_OLD_PREFIX, RIVER_SUBJECTS};
 use crate::nimsforest::stream_status::StreamStatus;
+use crate::servers::engine::nimsforest::stream_names::{HELD_NEW_PREFIX, HELD_OLD_PREFIX, RIVER_SUBJECTS};
 
 pub use forest_core::streams::NIMSFOREST_STREAMS;
 
-pub use crate::nimsforest::engine::stream_names::{
+pub use crate::servers::engine::nimsforest::stream_names::{
     DECOMPOSER, HELD, HOLDER_MANAGED_STREAMS, HUMUS, RIVER, SOIL,
 };
 

@@ -133,8 +133,8 @@ impl ObservedEngine {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::nimsforest::engine::NimsforestEngine;
     use crate::servers::engine::nats_server::NatsServerEngine;
+    use crate::servers::engine::nimsforest::NimsforestEngine;
 
     #[test]
     fn engine_with_a_standby_server_has_no_running_program_until_its_current_process_is_identified() {

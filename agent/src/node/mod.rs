@@ -16,6 +16,7 @@ mod hang;
 mod join_slots;
 pub mod nats_checks;
 mod network;
+pub mod nimsforest;
 mod observed;
 mod probe_result;
 mod share;

@@ -13,7 +13,7 @@ use crate::config::AgentSettings;
 use crate::fault::Fault;
 use crate::host::atomic_file::FileIdentity;
 use crate::host::share::OpenedShare;
-use crate::nimsforest::observed::ObservedNimsforest;
+use crate::node::nimsforest::ObservedNimsforest;
 use crate::node::{
     AcceptedDocument, ClusterRecordSnapshot, NodeAddresses, NodeHealthProbeResult, ObservedChildProcess,
     ObservedCluster, ObservedEngine, ObservedNetwork, ObservedShare, RegistrySnapshot, SystemAccountEndpoint,

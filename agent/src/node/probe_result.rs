@@ -8,8 +8,8 @@ use forest_jetstream::liveness::LivenessProbeResult;
 
 use super::nats_checks::EngineProbeResult;
 use crate::config::AgentSettings;
-use crate::nimsforest::observed::runs::NimsforestApplicationProbeResult;
 use crate::node::nats_checks::{check_jetstream, check_server};
+use crate::node::nimsforest::runs::NimsforestApplicationProbeResult;
 use crate::node::{ObservedShare, PeerReachabilityResult, ProbedClusterState};
 use crate::servers::engine::EngineProperties;
 

@@ -23,10 +23,8 @@ const ASYNC_CORE_MODULES: [&str; 4] =
 const FLOCK_MODULE: &str = "core/src/registry/flock.rs";
 
 /// Path prefixes of the implementations of the agent's `Engine` trait.
-const ENGINE_IMPLEMENTATIONS: [&str; 2] = ["agent/src/servers/engine/nats_server", "agent/src/nimsforest/"];
-
-/// The parts of the agent's `nimsforest` module that extend a lower module, and therefore count as part of it.
-const NIMSFOREST_EXTENSIONS: [(&str, &str); 2] = [("engine", "servers"), ("observed", "node")];
+const ENGINE_IMPLEMENTATIONS: [&str; 3] =
+    ["agent/src/servers/engine/nats_server", "agent/src/servers/engine/nimsforest", "agent/src/nimsforest/"];
 
 /// Path prefixes of the agent's modules that work inside a store, even where they do not name its directory.
 const STORE_MODULES: [&str; 3] = [
@@ -54,12 +52,12 @@ const PATH_BASED_CALLS: [&str; 13] = [
 
 /// The path-based calls in code that knows a store's directory, by file. Each concerns `/proc` or a file of root.
 const CALLS_OUTSIDE_STORES: &[(&str, &[&str])] = &[
-    ("engine/random_port.rs", &["read_to_string(PORT_RANGE_FILE)"]),
+    ("nimsforest/random_port.rs", &["read_to_string(PORT_RANGE_FILE)"]),
     ("membership/client_gate.rs", &["fs::read(&self.file)"]),
     ("membership/store_identity.rs", &["/proc/self/mountinfo"]),
     ("reconciler/host_changes.rs", &["/proc/self/mountinfo"]),
     ("commands/uninstall.rs", &["fs::remove_dir(dir)"]),
-    ("nimsforest/engine.rs", &["File::open(binary)"]),
+    ("engine/nimsforest.rs", &["File::open(binary)"]),
     ("store/downgrade_guard.rs", &["let files = fs::read_dir", "log_files", "fs::read_dir(root)"]),
     ("store/options_file.rs", &["fs::read_to_string(path)"]),
     ("engine/nats_server.rs", &["fs::write(file.path()"]),
@@ -152,16 +150,10 @@ fn modules_import_only_from_lower_layers() {
     for (folder, layers) in documented {
         let layer = |module: &str| layers.iter().position(|layer| layer.iter().any(|name| name == module));
         for file in sources() {
-            let Some(mut module) = file.strip_prefix(&format!("{folder}/")).and_then(module_of) else {
+            let Some(module) = file.strip_prefix(&format!("{folder}/")).and_then(module_of) else {
                 continue;
             };
-            let mut code = read(&file);
-            for (part, extended) in NIMSFOREST_EXTENSIONS {
-                code = code.replace(&format!("crate::nimsforest::{part}"), &format!("crate::{extended}"));
-                if file.starts_with(&format!("agent/src/nimsforest/{part}")) {
-                    module = extended;
-                }
-            }
+            let code = read(&file);
             let own = layer(module).unwrap_or_else(|| {
                 panic!("{folder}/{module} is in no layer: add it to docs/ARCHITECTURE.md, above its imports")
             });

@@ -13,8 +13,8 @@ use forest_jetstream::mover::{MoveStatus, ReplicaGoal, ReplicaGoals, ReplicaMove
 
 use super::ControlOperation;
 use crate::fault::Fault;
-use crate::nimsforest::engine::stream_names::HOLDER_MANAGED_STREAMS;
 use crate::servers::engine::EngineProperties;
+use crate::servers::engine::nimsforest::stream_names::HOLDER_MANAGED_STREAMS;
 
 /// Number of streams that are copied at once. The copies compete with the applications for disks and the network.
 const MAX_CONCURRENT_MOVES: usize = 4;

@@ -12,8 +12,8 @@ use tokio::time::Instant;
 use super::ControlOperation;
 use crate::config::AgentSettings;
 use crate::nimsforest::lease::stream::{LeaderLeaseStreamClient, NimsforestSwitchoverRequest};
-use crate::nimsforest::observed::relay::NIMSFOREST_DRAIN_TIMEOUT;
 use crate::nimsforest::streams::{self, HOLDER_MANAGED_STREAMS, NimsforestStreamAndConsumerState};
+use crate::node::nimsforest::relay::NIMSFOREST_DRAIN_TIMEOUT;
 
 /// Interval between queries of the successor's health, which this node's snapshot does not show.
 const SUCCESSOR_POLL_INTERVAL: Duration = Duration::from_millis(250);

@@ -26,7 +26,7 @@ use super::pipeline::BackgroundWriter;
 use super::{file_fault, interrupted_fault, open_target};
 use crate::config::AgentSettings;
 use crate::fault::Fault;
-use crate::nimsforest::engine::stream_names::{HELD, HUMUS, LEASE_STREAM, RIVER, SOIL};
+use crate::servers::engine::nimsforest::stream_names::{HELD, HUMUS, LEASE_STREAM, RIVER, SOIL};
 
 /// Maximum time that an operator's backup waits for another one, such as a scheduled one that has little to copy.
 const OTHER_BACKUP_TIMEOUT: Duration = Duration::from_secs(15);

@@ -30,9 +30,9 @@ use crate::data::stream_inventory::StreamInventoryGatherer;
 use crate::fault::Fault;
 use crate::membership::leave::request::{LeaveRequestFile, NodeLeaveRequest};
 use crate::membership::plan::MIN_NODES_WITHOUT_WITNESS;
-use crate::nimsforest::engine::stream_names::{DECOMPOSER, HUMUS};
 use crate::node::{ObservedClusterMember, SystemAccountEndpoint};
 use crate::servers::engine::EngineProperties;
+use crate::servers::engine::nimsforest::stream_names::{DECOMPOSER, HUMUS};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);

@@ -23,12 +23,14 @@ use super::drain::{self, NimsforestIdleDetector};
 use super::transfer::MessageTransfer;
 use super::{REQUEST_TIMEOUT, RETRY_INTERVAL, ensure_stream, request};
 use crate::config::AgentSettings;
-use crate::nimsforest::engine::stream_names::{HELD, HELD_NEW_PREFIX, HELD_OLD_PREFIX, RIVER_SUBJECTS};
-use crate::nimsforest::engine::watched_subjects::BUILT_IN_SUBJECTS;
-use crate::nimsforest::observed::relay::{HeldMessageRelayHandle, NIMSFOREST_DRAIN_TIMEOUT};
 use crate::nimsforest::streams::{STORED_NOTICE_SUBJECTS, holding_stream_config};
+use crate::node::nimsforest::relay::{HeldMessageRelayHandle, NIMSFOREST_DRAIN_TIMEOUT};
 use crate::node::{ClientProxyTarget, NodeStatusSnapshot, ObservedNodeState};
 use crate::servers::engine::EngineProperties;
+use crate::servers::engine::nimsforest::stream_names::{
+    HELD, HELD_NEW_PREFIX, HELD_OLD_PREFIX, RIVER_SUBJECTS,
+};
+use crate::servers::engine::nimsforest::watched_subjects::BUILT_IN_SUBJECTS;
 
 /// Interval between checks of `HELD` while it announces no message.
 const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(2);

@@ -17,7 +17,7 @@ use serde::{Deserialize, Deserializer};
 use serde_json::json;
 
 use super::{REQUEST_TIMEOUT, request};
-use crate::nimsforest::engine::stream_names::{HELD, HELD_NEW_PREFIX, HELD_OLD_PREFIX, RIVER};
+use crate::servers::engine::nimsforest::stream_names::{HELD, HELD_NEW_PREFIX, HELD_OLD_PREFIX, RIVER};
 
 /// Size in bytes of a header block without headers: the version line and the closing empty line.
 const HEADER_BLOCK_BYTES: usize = "NATS/1.0\r\n\r\n".len();

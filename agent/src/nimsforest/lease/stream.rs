@@ -13,7 +13,7 @@ use forest_jetstream::error::{NatsApiErrorKind, NatsRequestErrorCause, NatsServe
 use serde_json::json;
 
 use super::{LeaderLease, StoredLeaderLease};
-pub use crate::nimsforest::engine::stream_names::LEASE_STREAM;
+pub use crate::servers::engine::nimsforest::stream_names::LEASE_STREAM;
 
 const LEASE_SUBJECT: &str = "FOREST_AGENTS.lease";
 const PROMOTE_SUBJECT: &str = "FOREST_AGENTS.promote";

@@ -25,9 +25,9 @@ use super::proxy::ProxyPortReleaseHandle;
 use crate::config::AgentSettings;
 use crate::fault::Fault;
 use crate::health;
-use crate::nimsforest::engine::watched_subjects::DEFAULT_CONFIG_PATHS;
-use crate::nimsforest::observed::startup::parse_go_listen_address;
+use crate::node::nimsforest::startup::parse_go_listen_address;
 use crate::node::{NodeStatusSnapshot, ObservedNodeState};
+use crate::servers::engine::nimsforest::watched_subjects::DEFAULT_CONFIG_PATHS;
 use crate::servers::engine::{EngineProperties, launch_options};
 
 const ADDRESS_VARIABLE: &str = "NIMSFOREST_WEBHOOK_ADDR";

@@ -8,7 +8,7 @@ use forest_core::reason::Reason;
 
 use super::{HealthCheckInputs, failed_step_fault};
 use crate::fault::Fault;
-use crate::nimsforest::observed::ObservedNimsforest;
+use crate::node::nimsforest::ObservedNimsforest;
 use crate::node::{HealthCheckMeasurement, HealthCheckResult};
 
 /// NimsForest's fixed monitoring port, on which it listens on all addresses.

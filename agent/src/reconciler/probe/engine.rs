@@ -11,8 +11,8 @@ use forest_jetstream::error::NatsServerRequestError;
 use forest_jetstream::liveness::{self, PortProbeResult};
 use forest_jetstream::monitor::{MonitoringClient, dial_address};
 
-use crate::nimsforest::engine::client_port;
 use crate::node::EngineProbeResult;
+use crate::servers::engine::nimsforest::client_port;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EngineProbeAddresses {

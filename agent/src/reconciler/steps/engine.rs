@@ -15,13 +15,13 @@ use crate::config::AgentSettings;
 use crate::fault::Fault;
 use crate::membership::join_marker::JoinMarkerFile;
 use crate::membership::planned_restart::PlannedRestartCoordinator;
-use crate::nimsforest::engine::standby::EmbeddedNatsVersionResolver;
 use crate::node::{
     ChildProcessName, DesiredRunSender, ObservedClusterMember, ObservedNodeState, ObservedStateUpdate,
 };
 use crate::reconciler::steps::{
     ReconcileDecision, ReconcileStep, ReconcileStepCheckOutcome, ReconcileStepSyncStatus,
 };
+use crate::servers::engine::nimsforest::standby::EmbeddedNatsVersionResolver;
 use crate::servers::engine::restart_request::RestartRequestFile;
 use crate::servers::engine::store::downgrade_guard::StoreDowngradeGuard;
 use crate::servers::engine::store::encryption;

@@ -19,12 +19,12 @@ use crate::firewall::policy::FirewallPolicy;
 use crate::firewall::sync::NftablesAndUfwRuleManager;
 use crate::firewall::tools::FirewallSystemOperations;
 use crate::host::service_user::read_passwd;
-use crate::nimsforest::engine::random_port::ClosedPortRange;
 use crate::nimsforest::stale_routes::close_routes;
 use crate::node::{ObservedNetwork, ObservedNodeState, ObservedShare, ObservedStateUpdate};
 use crate::reconciler::steps::blocking::run_blocking;
 use crate::reconciler::steps::{ReconcileStep, ReconcileStepCheckOutcome, ReconcileStepSyncStatus};
 use crate::servers::engine::EngineProperties;
+use crate::servers::engine::nimsforest::random_port::ClosedPortRange;
 
 #[derive(Clone)]
 pub struct FirewallReconcileStep {

@@ -26,8 +26,8 @@ use crate::membership::admin_server::TempSystemAccountServerLauncher;
 use crate::membership::inputs::MembershipPlanWithInputs;
 use crate::membership::plan::QuorumWitnessPlan;
 use crate::membership::start_order::wait_for_route_port;
-use crate::nimsforest::observed::role::DesiredNimsforestRole;
 use crate::nimsforest::streams::HOLDER_MANAGED_STREAMS;
+use crate::node::nimsforest::role::DesiredNimsforestRole;
 use crate::node::{
     ChildProcessName, DesiredRunSender, ObservedClusterMember, ObservedNodeState, ObservedShare,
 };

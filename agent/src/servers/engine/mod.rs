@@ -1,6 +1,6 @@
 //! The engine: the child process that contains the NATS server, either nats-server itself or NimsForest.
 //!
-//! Everything that differs between the two is behind the [`Engine`] trait, which [`nats_server`] and [`NimsforestEngine`]
+//! Everything that differs between the two is behind the [`Engine`] trait, which [`nats_server`] and [`nimsforest`]
 //! implement. Other code calls its methods or reads an [`EngineProperties`] field, and never asks which engine it has.
 //! The other submodules are shared:
 //!
@@ -27,6 +27,7 @@ pub mod launch_spec;
 pub mod log_cursor;
 pub mod nats_config;
 pub mod nats_server;
+pub mod nimsforest;
 pub mod ports;
 mod properties;
 pub mod restart_request;
@@ -49,7 +50,6 @@ use forest_core::version::NatsVersion;
 
 use crate::config::AgentSettings;
 use crate::fault::Fault;
-use crate::nimsforest::engine::NimsforestEngine;
 use crate::servers::supervisor::RetainedLogLine;
 use diagnose::EngineLogDiagnosisRule;
 use launch_spec::ServerLaunchSpec;
@@ -61,7 +61,7 @@ use version::BinaryVersionCache;
 pub fn configured_engine(settings: &AgentSettings) -> &'static dyn Engine {
     match settings.engine.kind {
         EngineKind::NatsServer => &nats_server::NatsServerEngine,
-        EngineKind::Nimsforest => &NimsforestEngine,
+        EngineKind::Nimsforest => &nimsforest::NimsforestEngine,
     }
 }
 

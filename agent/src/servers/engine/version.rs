@@ -78,8 +78,8 @@ mod tests {
     use forest_core::reason::Reason;
 
     use super::*;
-    use crate::nimsforest::engine::NimsforestEngine;
     use crate::servers::engine::nats_server::NatsServerEngine;
+    use crate::servers::engine::nimsforest::NimsforestEngine;
 
     #[test]
     fn server_binary_that_is_open_for_writing_fails_the_version_check() {

@@ -19,15 +19,15 @@ use tokio::time::timeout;
 use super::EngineReconcileStep;
 use super::desired::EngineRunSpec;
 use crate::fault::Fault;
-use crate::nimsforest::engine::watched_subjects::watched_subjects;
-use crate::nimsforest::observed::role::DesiredNimsforestRole;
-use crate::nimsforest::observed::runs::NimsforestRunHistory;
 use crate::nimsforest::plan::single_replica_on;
 use crate::nimsforest::{holding, streams};
+use crate::node::nimsforest::role::DesiredNimsforestRole;
+use crate::node::nimsforest::runs::NimsforestRunHistory;
 use crate::node::{ObservedClusterMember, SystemAccountEndpoint};
 use crate::reconciler::steps::blocking::run_blocking;
 use crate::servers::engine::files;
 use crate::servers::engine::launch_spec::ServerLaunchSpec;
+use crate::servers::engine::nimsforest::watched_subjects::watched_subjects;
 use crate::servers::supervisor::ChildProcessControlRequest;
 
 /// Timeout for a running NimsForest to become operational. It exits much sooner by itself if JetStream does not
@@ -274,7 +274,7 @@ mod tests {
     use forest_core::health::LastEngineExit;
 
     use super::*;
-    use crate::nimsforest::observed::startup::NimsforestStartupState;
+    use crate::node::nimsforest::startup::NimsforestStartupState;
 
     fn inputs(runs: &NimsforestRunHistory, now: Instant) -> NimsforestStandbySwitchInputs<'_> {
         NimsforestStandbySwitchInputs { pid: Some(7), is_jetstream_ready: true, runs, now }

@@ -1,8 +1,8 @@
 //! Diagnosis tests. The nats-server lines were captured from real failures, and the NimsForest lines match its output.
 
 use super::*;
-use crate::nimsforest::engine::NimsforestEngine;
 use crate::servers::engine::nats_server::NatsServerEngine;
+use crate::servers::engine::nimsforest::NimsforestEngine;
 
 const START_LINE: &str = "[11579] 2026/11/22 21:09:51.320897 [INF] Starting nats-server";
 const LOG_PREFIX: &str = "[11579] 2026/11/22 21:09:51.322511";

@@ -1,6 +1,6 @@
 use super::*;
-use crate::nimsforest::engine::NimsforestEngine;
 use crate::servers::engine::nats_server::NatsServerEngine;
+use crate::servers::engine::nimsforest::NimsforestEngine;
 
 fn launch_spec() -> ServerLaunchSpec {
     ServerLaunchSpec {

@@ -11,7 +11,7 @@ use std::path::Path;
 
 use procfs::process::{Process, all_processes};
 
-use crate::nimsforest::engine::STORE_VARIABLE;
+use crate::servers::engine::nimsforest::STORE_VARIABLE;
 use crate::servers::engine::ports;
 
 /// The file that holds the ephemeral port range, for IPv6 too.

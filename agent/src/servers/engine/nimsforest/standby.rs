@@ -15,9 +15,9 @@ use serde::{Deserialize, Serialize};
 use crate::config::AgentSettings;
 use crate::fault::Fault;
 use crate::host::state_file::{AgentStateFile, AgentStateFileContents, StateFileKind};
-use crate::nimsforest::engine::NimsforestEngine;
 use crate::servers::engine::config_files;
 use crate::servers::engine::nats_server::NatsServerEngine;
+use crate::servers::engine::nimsforest::NimsforestEngine;
 use crate::servers::engine::version::BinaryVersionCache;
 
 /// Maximum attempts to read a process's command line from `/proc`, which is briefly empty during an exec.

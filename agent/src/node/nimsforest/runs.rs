@@ -8,8 +8,8 @@ use forest_core::reason::Reason;
 use forest_jetstream::error::NatsServerRequestError;
 
 use crate::fault::Fault;
-use crate::nimsforest::engine::log_patterns::untested_version_fault;
-use crate::nimsforest::observed::startup::NimsforestStartupState;
+use crate::node::nimsforest::startup::NimsforestStartupState;
+use crate::servers::engine::nimsforest::log_patterns::untested_version_fault;
 
 /// Time for which a NimsForest process must be healthy before earlier failures are forgotten.
 const FAILURE_RESET_DELAY: Duration = Duration::from_secs(60);

@@ -13,10 +13,10 @@ use tokio::sync::watch;
 
 use crate::config::AgentSettings;
 use crate::fault::Fault;
-use crate::nimsforest::observed::relay::HeldMessageRelayHandle;
-use crate::nimsforest::observed::role::{DesiredNimsforestRole, FailoverStatusReceiver};
-use crate::nimsforest::observed::runs::NimsforestRunHistory;
-use crate::nimsforest::observed::store_sync::StoreSyncStatus;
+use crate::node::nimsforest::relay::HeldMessageRelayHandle;
+use crate::node::nimsforest::role::{DesiredNimsforestRole, FailoverStatusReceiver};
+use crate::node::nimsforest::runs::NimsforestRunHistory;
+use crate::node::nimsforest::store_sync::StoreSyncStatus;
 use crate::node::{NodeHealthProbeResult, ObservedEngine, ObservedShare};
 use crate::servers::engine::EngineProperties;
 
